@@ -13,17 +13,27 @@ const JSON: &str = "#[derive(serde::Serialize, serde::Deserialize, utoipa::ToSch
 const PUBLIC: &str = ".kvindex.v1";
 
 /// Byte fields that are encoded as base64 in JSON.
-const BYTES: [&str; 4] =
-    ["Prompt.token_ids_le", "PublishEvent.token_ids_le", "PublishRequest.payload", "ExtraKey.digest"];
+const BYTES: [&str; 4] = [
+    "Prompt.token_ids_le",
+    "PublishEvent.token_ids_le",
+    "PublishRequest.payload",
+    "ExtraKey.digest",
+];
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo:rerun-if-changed=kvindex");
     println!("cargo:rerun-if-changed=dialects");
     let configure = || tonic_prost_build::configure().bytes(".").btree_map(".");
-    let others = protox::compile(["kvindex/peer/v1/peer.proto", "dialects/sglang.proto"], ["."])?;
-    configure().build_server(cfg!(feature = "server")).compile_fds(others)?;
+    let others = protox::compile(
+        ["kvindex/peer/v1/peer.proto", "dialects/sglang.proto"],
+        ["."],
+    )?;
+    configure()
+        .build_server(cfg!(feature = "server"))
+        .compile_fds(others)?;
 
-    let files = ["query", "schedule", "ingest", "cluster"].map(|name| format!("kvindex/v1/{name}.proto"));
+    let files =
+        ["query", "schedule", "ingest", "cluster"].map(|name| format!("kvindex/v1/{name}.proto"));
     let descriptors = protox::compile(files, ["."])?;
     let folder = PathBuf::from(std::env::var("OUT_DIR")?);
     std::fs::write(folder.join("kvindex.v1.bin"), descriptors.encode_to_vec())?;
@@ -34,15 +44,23 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     if !cfg!(feature = "server") {
         return Ok(build.compile_fds(descriptors)?);
     }
-    build = build.message_attribute(PUBLIC, JSON).message_attribute(PUBLIC, "#[serde(default)]");
+    build = build
+        .message_attribute(PUBLIC, JSON)
+        .message_attribute(PUBLIC, "#[serde(default)]");
     // Unknown JSON fields are rejected, so that a mistyped name is not silently ignored.
     for name in request_messages(&descriptors) {
         build = build.message_attribute(name, "#[serde(deny_unknown_fields)]");
     }
     for message in descriptors.file.iter().flat_map(|file| &file.message_type) {
-        for field in message.field.iter().filter(|field| field.r#type() == Type::Enum) {
-            build = build
-                .field_attribute(format!("{PUBLIC}.{}.{}", message.name(), field.name()), as_word(field));
+        for field in message
+            .field
+            .iter()
+            .filter(|field| field.r#type() == Type::Enum)
+        {
+            build = build.field_attribute(
+                format!("{PUBLIC}.{}.{}", message.name(), field.name()),
+                as_word(field),
+            );
         }
     }
     for field in BYTES {
@@ -56,11 +74,19 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
 
 /// Returns the full names of the messages that clients send, including those inside of others.
 fn request_messages(descriptors: &FileDescriptorSet) -> BTreeSet<String> {
-    let methods = descriptors.file.iter().flat_map(|file| &file.service).flat_map(|service| &service.method);
-    let (mut open, mut found) = (Vec::from_iter(methods.map(|method| method.input_type())), BTreeSet::new());
+    let methods = descriptors
+        .file
+        .iter()
+        .flat_map(|file| &file.service)
+        .flat_map(|service| &service.method);
+    let (mut open, mut found) = (
+        Vec::from_iter(methods.map(|method| method.input_type())),
+        BTreeSet::new(),
+    );
     while let Some(name) = open.pop() {
         let mut messages = descriptors.file.iter().flat_map(|file| &file.message_type);
-        if let Some(message) = messages.find(|message| name == format!("{PUBLIC}.{}", message.name()))
+        if let Some(message) =
+            messages.find(|message| name == format!("{PUBLIC}.{}", message.name()))
             && found.insert(name.to_owned())
         {
             open.extend(message.field.iter().map(FieldDescriptorProto::type_name));
@@ -73,10 +99,23 @@ fn request_messages(descriptors: &FileDescriptorSet) -> BTreeSet<String> {
 fn words(descriptor: &EnumDescriptorProto) -> String {
     let prefix = descriptor.value[0].name().trim_end_matches("UNSPECIFIED");
     let words = descriptor.value.iter().zip(0..).map(|(value, number)| {
-        assert_eq!(value.number(), number, "the values of {} must count from 0", descriptor.name());
-        if number == 0 { String::new() } else { value.name().replacen(prefix, "", 1).to_lowercase() }
+        assert_eq!(
+            value.number(),
+            number,
+            "the values of {} must count from 0",
+            descriptor.name()
+        );
+        if number == 0 {
+            String::new()
+        } else {
+            value.name().replacen(prefix, "", 1).to_lowercase()
+        }
     });
-    format!("words!({}, {:?});\n", descriptor.name(), Vec::from_iter(words))
+    format!(
+        "words!({}, {:?});\n",
+        descriptor.name(),
+        Vec::from_iter(words)
+    )
 }
 
 /// Returns the attributes that make an enum field a word in JSON and OpenAPI.
@@ -86,5 +125,7 @@ fn as_word(field: &FieldDescriptorProto) -> String {
         Label::Repeated => ("Repeated", format!("Vec<{name}>")),
         _ => ("Single", format!(r#"{name}, default = """#)),
     };
-    format!(r#"#[serde(with = "crate::json_words::{adapter}::<{name}>")] #[schema(value_type = {schema})]"#)
+    format!(
+        r#"#[serde(with = "crate::json_words::{adapter}::<{name}>")] #[schema(value_type = {schema})]"#
+    )
 }

@@ -65,9 +65,14 @@ impl QueryClient {
             .header("te", "trailers")
             .body(())?;
         if let Some(timeout) = timeout {
-            head.headers_mut().insert("grpc-timeout", format!("{}m", timeout.as_millis()).parse()?);
+            head.headers_mut()
+                .insert("grpc-timeout", format!("{}m", timeout.as_millis()).parse()?);
         }
-        Ok(Self { sender, head, question })
+        Ok(Self {
+            sender,
+            head,
+            question,
+        })
     }
 
     pub(crate) async fn query(&mut self, max_wait: Duration) -> Outcome {

@@ -19,7 +19,10 @@ pub(crate) async fn run() -> anyhow::Result<()> {
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     println!("{}", listener.local_addr()?);
     let incoming = TcpIncoming::from(listener).with_nodelay(Some(true));
-    Ok(Server::builder().add_service(Bare).serve_with_incoming(incoming).await?)
+    Ok(Server::builder()
+        .add_service(Bare)
+        .serve_with_incoming(incoming)
+        .await?)
 }
 
 /// Answers every call of kvindex's query service.
@@ -40,7 +43,11 @@ impl Service<http::Request<Body>> for Bare {
     }
 
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
-        Box::pin(async { Ok(Grpc::new(ProstCodec::<(), ()>::default()).unary(Self, request).await) })
+        Box::pin(async {
+            Ok(Grpc::new(ProstCodec::<(), ()>::default())
+                .unary(Self, request)
+                .await)
+        })
     }
 }
 

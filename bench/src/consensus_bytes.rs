@@ -40,7 +40,9 @@ struct Cost {
 fn recorded(recording: &Recording) -> anyhow::Result<Vec<(u64, ShardCommand)>> {
     let workers = workers(recording)?;
     let hashed = hash_all(recording, &workers, &decode_all(recording)?);
-    let timed = commands(recording, &workers, hashed).into_iter().zip(&recording.records);
+    let timed = commands(recording, &workers, hashed)
+        .into_iter()
+        .zip(&recording.records);
     let stamped = timed.map(|(mut command, record)| {
         if let Command::Events(events) = &mut command {
             events.at_ms += BASE_MS;
@@ -85,14 +87,21 @@ impl Log {
 impl Cost {
     fn of(commands: &[(u64, ShardCommand)], gathered: bool) -> anyhow::Result<Self> {
         let stores = Log::of(&without_removals(commands), gathered)?;
-        Ok(Self { all: Log::of(commands, gathered)?, stores })
+        Ok(Self {
+            all: Log::of(commands, gathered)?,
+            stores,
+        })
     }
 
     /// Returns the bytes per stored block, per removed block, and of the whole log per stored block.
     fn shares(&self, stored: usize, removed: usize) -> [f64; 3] {
         let share = |bytes: usize, blocks: usize| bytes as f64 / blocks.max(1) as f64;
         let of_removals = self.all.bytes.saturating_sub(self.stores.bytes);
-        [share(self.stores.bytes, stored), share(of_removals, removed), share(self.all.bytes, stored)]
+        [
+            share(self.stores.bytes, stored),
+            share(of_removals, removed),
+            share(self.all.bytes, stored),
+        ]
     }
 }
 
@@ -111,7 +120,9 @@ fn without_removals(commands: &[(u64, ShardCommand)]) -> Vec<(u64, ShardCommand)
     for (_, command) in &mut stores {
         if let ShardCommand::Index(Command::Events(events)) = command {
             for batch in &mut events.batches {
-                batch.changes.retain(|change| !matches!(change, Change::Removed { .. }));
+                batch
+                    .changes
+                    .retain(|change| !matches!(change, Change::Removed { .. }));
             }
         }
     }
@@ -119,7 +130,11 @@ fn without_removals(commands: &[(u64, ShardCommand)]) -> Vec<(u64, ShardCommand)
 }
 
 /// Adds the row of a recording. Returns the number of its stored and removed blocks.
-fn add_sizes(results: &mut Results, case: &str, commands: &[(u64, ShardCommand)]) -> anyhow::Result<usize> {
+fn add_sizes(
+    results: &mut Results,
+    case: &str,
+    commands: &[(u64, ShardCommand)],
+) -> anyhow::Result<usize> {
     let (mut stored, mut removed) = (0, 0);
     for change in changes(commands) {
         match change {
@@ -136,8 +151,14 @@ fn add_sizes(results: &mut Results, case: &str, commands: &[(u64, ShardCommand)]
         .set("recording", case)
         .set("stored blocks", stored)
         .set("removed blocks", removed)
-        .set("stored blocks per batch", stored as f64 / commands.len().max(1) as f64)
-        .set("batches per entry", commands.len() as f64 / gathered.all.entries.max(1) as f64)
+        .set(
+            "stored blocks per batch",
+            stored as f64 / commands.len().max(1) as f64,
+        )
+        .set(
+            "batches per entry",
+            commands.len() as f64 / gathered.all.entries.max(1) as f64,
+        )
         .set("stored, B/block", per_stored)
         .set("removed, B/block", per_removed)
         .set("total, B/block", total)
@@ -147,8 +168,15 @@ fn add_sizes(results: &mut Results, case: &str, commands: &[(u64, ShardCommand)]
 }
 
 /// Returns the cost of encoding and decoding in nanoseconds per block, in entries of about 16 KiB.
-fn times(commands: &[(u64, ShardCommand)], blocks: usize, rounds: usize) -> anyhow::Result<[f64; 2]> {
-    let commands: Vec<ShardCommand> = commands.iter().map(|(_, command)| command.clone()).collect();
+fn times(
+    commands: &[(u64, ShardCommand)],
+    blocks: usize,
+    rounds: usize,
+) -> anyhow::Result<[f64; 2]> {
+    let commands: Vec<ShardCommand> = commands
+        .iter()
+        .map(|(_, command)| command.clone())
+        .collect();
     let (mut encoding, mut decoding) = (Vec::new(), Vec::new());
     for _ in 0..rounds {
         let (mut writing, mut reading) = (Duration::ZERO, Duration::ZERO);
@@ -168,11 +196,16 @@ fn times(commands: &[(u64, ShardCommand)], blocks: usize, rounds: usize) -> anyh
 
 /// Measures all recordings of a folder.
 pub(crate) fn run(results: &mut Results, folder: &Path, rounds: usize) -> anyhow::Result<()> {
-    let files = std::fs::read_dir(folder).with_context(|| format!("folder {}", folder.display()))?;
+    let files =
+        std::fs::read_dir(folder).with_context(|| format!("folder {}", folder.display()))?;
     let mut cases = Vec::new();
     for file in files {
         let name = file?.file_name();
-        cases.extend(name.to_str().and_then(|name| name.strip_suffix(".kvrec.gz")).map(str::to_owned));
+        cases.extend(
+            name.to_str()
+                .and_then(|name| name.strip_suffix(".kvrec.gz"))
+                .map(str::to_owned),
+        );
     }
     cases.sort_unstable();
     results.conditions.set("rounds", rounds);

@@ -76,18 +76,30 @@ impl Drop for BareServer {
 
 /// Measures each query on each server.
 pub(crate) async fn run(results: &mut Results, args: &CpuArgs) -> anyhow::Result<()> {
-    let program = args.program.clone().map_or_else(crate::replication::program, Ok)?;
-    ensure!(program.exists(), "{} not found; run `cargo build --release --bin kvindex`", program.display());
+    let program = args
+        .program
+        .clone()
+        .map_or_else(crate::replication::program, Ok)?;
+    ensure!(
+        program.exists(),
+        "{} not found; run `cargo build --release --bin kvindex`",
+        program.display()
+    );
     let tokens = some_tokens(TOKENS);
     pin("0")?;
     let (_bare_process, bare) = start_bare()?;
     let (node, server) = start_node(&program, "kvindex", &tokens).await?;
-    let (mut nodes, mut servers) =
-        (vec![node], vec![("bare tonic".into(), bare), ("kvindex".into(), server)]);
+    let (mut nodes, mut servers) = (
+        vec![node],
+        vec![("bare tonic".into(), bare), ("kvindex".into(), server)],
+    );
     for (number, baseline) in args.baseline.iter().enumerate() {
         let (node, server) = start_node(baseline, &format!("baseline-{number}"), &tokens).await?;
         nodes.push(node);
-        servers.push((baseline.file_name().unwrap_or_default().to_string_lossy(), server));
+        servers.push((
+            baseline.file_name().unwrap_or_default().to_string_lossy(),
+            server,
+        ));
     }
     pin("1")?;
     results
@@ -114,21 +126,35 @@ pub(crate) async fn run(results: &mut Results, args: &CpuArgs) -> anyhow::Result
                 .set("query", query.name.as_str())
                 .set("server", name.clone())
                 .set("µs", median(rounds.iter().copied()))
-                .set("÷ bare tonic", median(rounds.iter().zip(&costs[0]).map(|(cost, bare)| cost / bare)));
+                .set(
+                    "÷ bare tonic",
+                    median(rounds.iter().zip(&costs[0]).map(|(cost, bare)| cost / bare)),
+                );
         }
     }
     Ok(())
 }
 
 /// Starts a node on the cores of this process, with workers that hold the prompt.
-async fn start_node(program: &Path, name: &str, tokens: &[u32]) -> anyhow::Result<(Cluster, Server)> {
-    let options = Options { program: program.into(), network: Network::Loopback, flags: Vec::new() };
+async fn start_node(
+    program: &Path,
+    name: &str,
+    tokens: &[u32],
+) -> anyhow::Result<(Cluster, Server)> {
+    let options = Options {
+        program: program.into(),
+        network: Network::Loopback,
+        flags: Vec::new(),
+    };
     let mut node = Cluster::standalone(options, name)?;
     node.run(0)?;
     node.until_serving(0, TIMEOUT).await?;
     fill(node.channel(0)?, tokens).await?;
     check(node.channel(0)?, &queries(tokens)).await?;
-    let server = Server { pid: node.pid(0)?, address: node.address(0) };
+    let server = Server {
+        pid: node.pid(0)?,
+        address: node.address(0),
+    };
     Ok((node, server))
 }
 
@@ -139,13 +165,22 @@ impl QueryCase {
 }
 
 /// Returns the CPU seconds that the server used in about `time`, and how many calls it answered.
-pub(crate) async fn run_load(server: &Server, body: Bytes, time: Duration) -> anyhow::Result<(f64, u32)> {
+pub(crate) async fn run_load(
+    server: &Server,
+    body: Bytes,
+    time: Duration,
+) -> anyhow::Result<(f64, u32)> {
     let mut askers = Vec::new();
     for _ in 0..CONNECTIONS {
-        askers.push(QueryClient::connect(&server.address.parse()?, body.clone(), Some(TIMEOUT)).await?);
+        askers.push(
+            QueryClient::connect(&server.address.parse()?, body.clone(), Some(TIMEOUT)).await?,
+        );
     }
     let (before, began, mut asking) = (cpu_seconds(server.pid)?, Instant::now(), JoinSet::new());
-    for asker in askers.iter().flat_map(|asker| std::iter::repeat_n(asker, IN_FLIGHT)) {
+    for asker in askers
+        .iter()
+        .flat_map(|asker| std::iter::repeat_n(asker, IN_FLIGHT))
+    {
         let mut asker = asker.clone();
         asking.spawn(async move {
             let mut answered = 0u32;
@@ -157,7 +192,11 @@ pub(crate) async fn run_load(server: &Server, body: Bytes, time: Duration) -> an
             Ok(answered)
         });
     }
-    let answered: u32 = asking.join_all().await.into_iter().sum::<anyhow::Result<_>>()?;
+    let answered: u32 = asking
+        .join_all()
+        .await
+        .into_iter()
+        .sum::<anyhow::Result<_>>()?;
     Ok((cpu_seconds(server.pid)? - before, answered))
 }
 
@@ -168,28 +207,60 @@ fn start_bare() -> anyhow::Result<(BareServer, Server)> {
     let (server, mut address) = (BareServer(child), String::new());
     BufReader::new(output).read_line(&mut address)?;
     let pid = server.0.id();
-    Ok((server, Server { pid, address: address.trim().to_owned() }))
+    Ok((
+        server,
+        Server {
+            pid,
+            address: address.trim().to_owned(),
+        },
+    ))
 }
 
 /// Returns the queries, the longest last.
 pub(crate) fn queries(tokens: &[u32]) -> Vec<QueryCase> {
     let of = |prompt: v1::Prompt| v1::MatchRequest {
-        prompt: Some(v1::Prompt { model: MODEL.into(), ..prompt }),
+        prompt: Some(v1::Prompt {
+            model: MODEL.into(),
+            ..prompt
+        }),
         ..Default::default()
     };
     let by_tokens = |count: usize| {
-        let token_ids_le = tokens[..count].iter().flat_map(|token| token.to_le_bytes()).collect();
-        let request = of(v1::Prompt { token_ids_le, ..Default::default() });
-        QueryCase { name: format!("{count} tokens"), request }
+        let token_ids_le = tokens[..count]
+            .iter()
+            .flat_map(|token| token.to_le_bytes())
+            .collect();
+        let request = of(v1::Prompt {
+            token_ids_le,
+            ..Default::default()
+        });
+        QueryCase {
+            name: format!("{count} tokens"),
+            request,
+        }
     };
     let block_size = BLOCK as u32;
     let sequence_hashes = sequence_hashes(tokens).take(BLOCKS).collect();
-    let by_sequence = v1::Prompt { sequence_hashes, block_size, ..Default::default() };
+    let by_sequence = v1::Prompt {
+        sequence_hashes,
+        block_size,
+        ..Default::default()
+    };
     let engine_block_hashes = engine_hashes(tokens).take(BLOCKS).collect();
-    let by_engine = v1::Prompt { engine_block_hashes, block_size, ..Default::default() };
+    let by_engine = v1::Prompt {
+        engine_block_hashes,
+        block_size,
+        ..Default::default()
+    };
     vec![
-        QueryCase { name: format!("{BLOCKS} sequence hashes"), request: of(by_sequence) },
-        QueryCase { name: format!("{BLOCKS} engine hashes"), request: of(by_engine) },
+        QueryCase {
+            name: format!("{BLOCKS} sequence hashes"),
+            request: of(by_sequence),
+        },
+        QueryCase {
+            name: format!("{BLOCKS} engine hashes"),
+            request: of(by_engine),
+        },
         by_tokens(2_000),
         by_tokens(tokens.len()),
     ]
@@ -223,7 +294,14 @@ pub(crate) async fn fill(channel: Channel, tokens: &[u32]) -> anyhow::Result<()>
         };
         ingest.register(worker).await?;
         let events = vec![stored(tokens)];
-        ingest.publish(v1::PublishRequest { worker_id, generation: 1, events, ..Default::default() }).await?;
+        ingest
+            .publish(v1::PublishRequest {
+                worker_id,
+                generation: 1,
+                events,
+                ..Default::default()
+            })
+            .await?;
     }
     Ok(())
 }
@@ -243,8 +321,15 @@ async fn check(channel: Channel, questions: &[QueryCase]) -> anyhow::Result<()> 
     let mut client = QueryServiceClient::new(channel);
     for question in questions {
         let answer = client.r#match(question.request.clone()).await?.into_inner();
-        let whole = answer.workers.iter().filter(|worker| worker.matched_tokens == answer.prompt_tokens);
-        ensure!(whole.count() == WORKERS, "{}: wrong answer: {answer:?}", question.name);
+        let whole = answer
+            .workers
+            .iter()
+            .filter(|worker| worker.matched_tokens == answer.prompt_tokens);
+        ensure!(
+            whole.count() == WORKERS,
+            "{}: wrong answer: {answer:?}",
+            question.name
+        );
     }
     Ok(())
 }

@@ -30,7 +30,10 @@ struct RequestFormat {
 /// Measures all formats.
 pub(crate) async fn run(results: &mut Results, tokens: usize, rounds: usize) -> anyhow::Result<()> {
     let mut config = Config::defaults();
-    (config.dialects.served.mooncake, config.dialects.served.dynamo) = (Some(MooncakeJson::Rfc), true);
+    (
+        config.dialects.served.mooncake,
+        config.dialects.served.dynamo,
+    ) = (Some(MooncakeJson::Rfc), true);
     let server = App::start(config, TcpListener::bind("127.0.0.1:0").await?).await?;
     let ids = some_tokens(tokens);
     fill(&server, &ids).await?;
@@ -38,11 +41,18 @@ pub(crate) async fn run(results: &mut Results, tokens: usize, rounds: usize) -> 
     let done = tokio::task::spawn_blocking(move || measure(address, forms(&ids)?, rounds)).await?;
     let forms = done?;
     server.shutdown().await?;
-    results.conditions.set("tokens", tokens).set("calls", rounds * CALLS);
+    results
+        .conditions
+        .set("tokens", tokens)
+        .set("calls", rounds * CALLS);
     let native = median(forms[0].times_us.clone());
     for form in forms {
         let ratio = median(form.times_us.clone()) / native;
-        results.row("dialects").set("format", form.name).spread("µs", form.times_us).set("÷ native", ratio);
+        results
+            .row("dialects")
+            .set("format", form.name)
+            .spread("µs", form.times_us)
+            .set("÷ native", ratio);
     }
     Ok(())
 }
@@ -60,13 +70,26 @@ fn forms(ids: &[u32]) -> anyhow::Result<Vec<RequestFormat>> {
     };
     let json = "application/json";
     let native = format!("{{\"prompt\":{{\"model\":\"{MODEL}\",\"token_ids\":[{list}]}}}}");
-    let mooncake = format!("{{\"model\":\"{MODEL}\",\"block_size\":{BLOCK},\"token_ids\":[{list}]}}");
+    let mooncake =
+        format!("{{\"model\":\"{MODEL}\",\"block_size\":{BLOCK},\"token_ids\":[{list}]}}");
     let dynamo = format!("{{\"model_name\":\"{MODEL}\",\"token_ids\":[{list}]}}");
-    let mut packed = form("Mooncake, MessagePack", "/query", "application/msgpack", packed(ids)?, "");
+    let mut packed = form(
+        "Mooncake, MessagePack",
+        "/query",
+        "application/msgpack",
+        packed(ids)?,
+        "",
+    );
     packed.wanted = "longest_matched".into();
     let longest = "\"longest_matched\":";
     Ok(vec![
-        form("native JSON", "/v1/match", json, native.into(), "\"matched_tokens\":"),
+        form(
+            "native JSON",
+            "/v1/match",
+            json,
+            native.into(),
+            "\"matched_tokens\":",
+        ),
         form("Mooncake, JSON", "/query", json, mooncake.into(), longest),
         form("Dynamo, JSON", "/query", json, dynamo.into(), longest),
         packed,
@@ -100,7 +123,12 @@ fn measure(
             let (time, answer) = timed(|| call(&mut connection, form));
             let answer = answer?;
             let found = String::from_utf8_lossy(&answer).contains(&form.wanted);
-            anyhow::ensure!(found, "{}: the response does not contain {}", form.name, form.wanted);
+            anyhow::ensure!(
+                found,
+                "{}: the response does not contain {}",
+                form.name,
+                form.wanted
+            );
             // The first round is a warm-up.
             if round > 0 {
                 form.times_us.push(micros(time));
@@ -112,7 +140,12 @@ fn measure(
 
 /// Sends a request on a persistent connection. Supports only responses with a content length.
 fn call(connection: &mut TcpStream, form: &RequestFormat) -> anyhow::Result<Vec<u8>> {
-    let RequestFormat { path, content_type, body, .. } = form;
+    let RequestFormat {
+        path,
+        content_type,
+        body,
+        ..
+    } = form;
     let length = body.len();
     let head = format!(
         "POST {path} HTTP/1.1\r\nhost: bench\r\ncontent-type: {content_type}\r\ncontent-length: {length}\r\n\r\n"
@@ -124,10 +157,15 @@ fn call(connection: &mut TcpStream, form: &RequestFormat) -> anyhow::Result<Vec<
         let count = connection.read(&mut piece)?;
         anyhow::ensure!(count > 0, "the server closed the connection");
         answer.extend_from_slice(piece.get(..count).unwrap_or_default());
-        let Some(end) = answer.windows(4).position(|window| window == b"\r\n\r\n") else { continue };
-        let head = String::from_utf8_lossy(answer.get(..end).unwrap_or_default()).to_ascii_lowercase();
+        let Some(end) = answer.windows(4).position(|window| window == b"\r\n\r\n") else {
+            continue;
+        };
+        let head =
+            String::from_utf8_lossy(answer.get(..end).unwrap_or_default()).to_ascii_lowercase();
         anyhow::ensure!(head.starts_with("http/1.1 200"), "{}: {head}", form.name);
-        let value = head.lines().find_map(|line| line.strip_prefix("content-length:")?.trim().parse().ok());
+        let value = head
+            .lines()
+            .find_map(|line| line.strip_prefix("content-length:")?.trim().parse().ok());
         let length: usize = value.context("the response has no content-length")?;
         if answer.len() >= end + 4 + length {
             return Ok(answer.split_off(end + 4));

@@ -20,8 +20,14 @@ pub(crate) fn workers(recording: &Recording) -> anyhow::Result<Vec<(WorkerSpec, 
         if recording.header.engine == kvindex_demo::recording::EngineKind::Sglang {
             spec.engine = EngineKind::Sglang;
         }
-        spec.engine_version = Some(format!("{}.{}.{}", version.major, version.minor, version.patch));
-        let stream = StreamId { worker: spec.id.clone(), dp_rank: DpRank(engine.dp_rank) };
+        spec.engine_version = Some(format!(
+            "{}.{}.{}",
+            version.major, version.minor, version.patch
+        ));
+        let stream = StreamId {
+            worker: spec.id.clone(),
+            dp_rank: DpRank(engine.dp_rank),
+        };
         Ok((spec, stream))
     };
     recording.header.engines.iter().map(spec).collect()
@@ -55,14 +61,22 @@ pub(crate) fn commands(
             at_ms: record.t_us / 1000,
             payload_digest: None,
             registration: Registration::default(),
-            batches: vec![Batch { seq: BatchSeq(record.seq), changes }].into(),
+            batches: vec![Batch {
+                seq: BatchSeq(record.seq),
+                changes,
+            }]
+            .into(),
         }))
     };
     records.filter_map(command).collect()
 }
 
 pub(crate) fn decode_all(recording: &Recording) -> anyhow::Result<Vec<EventBatch>> {
-    recording.records.iter().map(|record| Ok(decode(&record.payload)?.batch)).collect()
+    recording
+        .records
+        .iter()
+        .map(|record| Ok(decode(&record.payload)?.batch))
+        .collect()
 }
 
 pub(crate) fn hash_all(
@@ -71,20 +85,42 @@ pub(crate) fn hash_all(
     batches: &[EventBatch],
 ) -> Vec<Changes> {
     let mut hasher = BlockHasher::new();
-    let engines = recording.records.iter().filter_map(|record| workers.get(record.engine as usize));
-    engines.zip(batches).map(|((spec, _), batch)| batch.hash_tokens(&spec.profile(), &mut hasher)).collect()
+    let engines = recording
+        .records
+        .iter()
+        .filter_map(|record| workers.get(record.engine as usize));
+    engines
+        .zip(batches)
+        .map(|((spec, _), batch)| batch.hash_tokens(&spec.profile(), &mut hasher))
+        .collect()
 }
 
 /// Returns the number of blocks in stores and in removals.
 pub(crate) fn blocks(hashed: &[Changes]) -> (usize, usize) {
     let changes = || hashed.iter().flatten();
-    let stored = changes().map(|c| if let Change::Stored(run) = c { run.engine_hashes.len() } else { 0 });
-    let removed = changes().map(|c| if let Change::Removed { hashes, .. } = c { hashes.len() } else { 0 });
+    let stored = changes().map(|c| {
+        if let Change::Stored(run) = c {
+            run.engine_hashes.len()
+        } else {
+            0
+        }
+    });
+    let removed = changes().map(|c| {
+        if let Change::Removed { hashes, .. } = c {
+            hashes.len()
+        } else {
+            0
+        }
+    });
     (stored.sum(), removed.sum())
 }
 
 /// Runs all rounds.
-pub(crate) fn run(results: &mut Results, recording: &Recording, rounds: usize) -> anyhow::Result<()> {
+pub(crate) fn run(
+    results: &mut Results,
+    recording: &Recording,
+    rounds: usize,
+) -> anyhow::Result<()> {
     let workers = workers(recording)?;
     let (mut decoding, mut hashing, mut applying) = (Vec::new(), Vec::new(), Vec::new());
     let mut counted = (0, 0);
@@ -111,9 +147,14 @@ pub(crate) fn run(results: &mut Results, recording: &Recording, rounds: usize) -
         .set("rounds", rounds);
     let mut total_ns = 0.0;
     for (step, times) in [("decode", decoding), ("hash", hashing), ("apply", applying)] {
-        let per_block = times.iter().map(|time| time.as_nanos() as f64 / (stored + removed) as f64);
+        let per_block = times
+            .iter()
+            .map(|time| time.as_nanos() as f64 / (stored + removed) as f64);
         total_ns += median(per_block.clone());
-        results.row("ingest steps").set("step", step).spread("ns/block", per_block);
+        results
+            .row("ingest steps")
+            .set("step", step)
+            .spread("ns/block", per_block);
     }
     results.row("ingest rate").set("M blocks/s", 1e3 / total_ns);
     Ok(())

@@ -200,21 +200,41 @@ fn run(results: &mut Results, task: Task) -> anyhow::Result<()> {
         Task::ConsensusBytes(args) => consensus_bytes::run(results, &args.recordings, args.rounds),
         Task::Cpu(args) => one_thread()?.block_on(cpu::run(results, &args)),
         Task::BareServer => Runtime::new()?.block_on(bare_server::run()),
-        Task::Dialects { tokens, rounds } => Runtime::new()?.block_on(dialects::run(results, tokens, rounds)),
-        Task::Ingest(args) => ingest::run(results, &Recording::open(&args.recording.recording)?, args.rounds),
+        Task::Dialects { tokens, rounds } => {
+            Runtime::new()?.block_on(dialects::run(results, tokens, rounds))
+        }
+        Task::Ingest(args) => ingest::run(
+            results,
+            &Recording::open(&args.recording.recording)?,
+            args.rounds,
+        ),
         Task::Memory(args) => memory::run(results, &Recording::open(&args.recording)?),
         Task::Mirrors { rounds } => mirrors::run(results, rounds),
         Task::Prompt { tokens, rounds } => prompt::run(results, tokens, rounds),
-        Task::Overload { seconds, rounds, load, program } => {
+        Task::Overload {
+            seconds,
+            rounds,
+            load,
+            program,
+        } => {
             let program = program.map_or_else(replication::program, Ok)?;
-            let plan = overload::Plan { time: Duration::from_secs(seconds), rounds, load };
+            let plan = overload::Plan {
+                time: Duration::from_secs(seconds),
+                rounds,
+                load,
+            };
             one_thread()?.block_on(overload::run(results, program, plan))
         }
         Task::Hits(args) => hits::run(results, &args),
-        Task::Sizing { entries, seconds, program } => {
+        Task::Sizing {
+            entries,
+            seconds,
+            program,
+        } => {
             let program = program.map_or_else(replication::program, Ok)?;
             let time = Duration::from_secs(seconds);
-            let run = replication::sizing::run(results, program, Path::new(RECORDING), entries, time);
+            let run =
+                replication::sizing::run(results, program, Path::new(RECORDING), entries, time);
             Runtime::new()?.block_on(run)
         }
         Task::Snapshots { entries, program } => {
@@ -231,8 +251,19 @@ fn run(results: &mut Results, task: Task) -> anyhow::Result<()> {
 
 fn replicate(results: &mut Results, args: ReplicationArgs) -> anyhow::Result<()> {
     let program = args.program.map_or_else(replication::program, Ok)?;
-    let scale = if args.smoke { Scale::smoke() } else { Scale::full() }.with_entries(args.entries);
-    Runtime::new()?.block_on(replication::run(results, program, Path::new(RECORDING), scale, &args.only))
+    let scale = if args.smoke {
+        Scale::smoke()
+    } else {
+        Scale::full()
+    }
+    .with_entries(args.entries);
+    Runtime::new()?.block_on(replication::run(
+        results,
+        program,
+        Path::new(RECORDING),
+        scale,
+        &args.only,
+    ))
 }
 
 fn everything(results: &mut Results, smoke: bool) -> anyhow::Result<()> {
@@ -253,5 +284,13 @@ fn everything(results: &mut Results, smoke: bool) -> anyhow::Result<()> {
         );
         return Ok(());
     }
-    replicate(results, ReplicationArgs { smoke, program: Some(program), only: Vec::new(), entries: None })
+    replicate(
+        results,
+        ReplicationArgs {
+            smoke,
+            program: Some(program),
+            only: Vec::new(),
+            entries: None,
+        },
+    )
 }

@@ -65,7 +65,9 @@ pub(crate) fn run(results: &mut Results, recording: &Recording) -> anyhow::Resul
     let live = LIVE.load(Ordering::Relaxed).saturating_sub(before);
     let stats = index.stats();
     for (spec, _) in &workers {
-        index.apply(&Command::Unregister { worker: spec.id.clone() });
+        index.apply(&Command::Unregister {
+            worker: spec.id.clone(),
+        });
     }
     let left = LIVE.load(Ordering::Relaxed).saturating_sub(before);
     results

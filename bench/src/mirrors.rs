@@ -17,26 +17,45 @@ const BLOCK_SIZE: usize = 16;
 /// Returns an error if a hash profile cannot be created, which would be a bug here.
 pub(crate) fn run(results: &mut Results, rounds: usize) -> anyhow::Result<()> {
     let tokens = BLOCKS * BLOCK_SIZE as u32;
-    let narrow: Vec<u32> = (0..tokens).map(|i| i.wrapping_mul(2_654_435_761) % 151_936).collect();
+    let narrow: Vec<u32> = (0..tokens)
+        .map(|i| i.wrapping_mul(2_654_435_761) % 151_936)
+        .collect();
     let wide: Vec<u64> = narrow.iter().copied().map(u64::from).collect();
     let mut hasher = BlockHasher::new();
     let own = nanos(rounds, &mut || {
         let chained = narrow
             .chunks_exact(BLOCK_SIZE)
-            .fold(None, |parent, tokens| Some(SequenceHash::chain(parent, hasher.local(tokens, &[]))));
+            .fold(None, |parent, tokens| {
+                Some(SequenceHash::chain(parent, hasher.local(tokens, &[])))
+            });
         black_box(chained);
     });
-    results.conditions.set("tokens per block", BLOCK_SIZE).set("rounds", rounds);
+    results
+        .conditions
+        .set("tokens per block", BLOCK_SIZE)
+        .set("rounds", rounds);
     let mut add = |hash: &str, cost: f64| {
-        results.row("hashes").set("hash", hash).set("ns/block", cost).set("÷ kvindex", cost / own);
+        results
+            .row("hashes")
+            .set("hash", hash)
+            .set("ns/block", cost)
+            .set("÷ kvindex", cost / own);
     };
     add("kvindex", own);
     for algorithm in HashProfile::ALGORITHMS {
-        let seed = VllmAlgorithm::ALL.iter().any(|vllm| vllm.name() == algorithm).then_some("0");
+        let seed = VllmAlgorithm::ALL
+            .iter()
+            .any(|vllm| vllm.name() == algorithm)
+            .then_some("0");
         let profile = HashProfile::parse(algorithm, seed, None, None)?;
-        let prompt = MirrorPrompt { extra_key: Some("a"), ..MirrorPrompt::tokens(&wide) };
+        let prompt = MirrorPrompt {
+            extra_key: Some("a"),
+            ..MirrorPrompt::tokens(&wide)
+        };
         profile.block_hashes(&prompt, BLOCK_SIZE)?;
-        let cost = nanos(rounds, &mut || drop(black_box(profile.block_hashes(&prompt, BLOCK_SIZE))));
+        let cost = nanos(rounds, &mut || {
+            drop(black_box(profile.block_hashes(&prompt, BLOCK_SIZE)))
+        });
         add(algorithm, cost);
     }
     Ok(())

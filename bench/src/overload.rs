@@ -80,7 +80,10 @@ impl Calls {
 
 fn quantile_us(sorted: &[Duration], share: f64) -> f64 {
     let last = sorted.len().saturating_sub(1);
-    sorted.get((last as f64 * share) as usize).copied().map_or(f64::NAN, micros)
+    sorted
+        .get((last as f64 * share) as usize)
+        .copied()
+        .map_or(f64::NAN, micros)
 }
 
 /// A node with its clients.
@@ -91,36 +94,63 @@ struct OverloadSetup {
 
 impl OverloadSetup {
     /// Starts a node and the connections. Each call has the given timeout.
-    async fn set_up(program: PathBuf, connections: usize, timeout: Option<Duration>) -> anyhow::Result<Self> {
-        let options = Options { program, network: Network::Loopback, flags: Vec::new() };
+    async fn set_up(
+        program: PathBuf,
+        connections: usize,
+        timeout: Option<Duration>,
+    ) -> anyhow::Result<Self> {
+        let options = Options {
+            program,
+            network: Network::Loopback,
+            flags: Vec::new(),
+        };
         let mut node = Cluster::standalone(options, "overload")?;
         // A child process inherits the parent's cores.
         pin(NODE_CORE)?;
         node.run(0)?;
         pin(CLIENT_CORE)?;
         node.until_serving(0, CALL_TIMEOUT).await?;
-        let tokens: Vec<u32> = (0..TOKENS).map(|i| i.wrapping_mul(2_654_435_761) % 128_256).collect();
+        let tokens: Vec<u32> = (0..TOKENS)
+            .map(|i| i.wrapping_mul(2_654_435_761) % 128_256)
+            .collect();
         fill(node.channel(0)?, &tokens).await?;
-        let packed: Vec<u8> = tokens.iter().flat_map(|token| token.to_le_bytes()).collect();
-        let prompt =
-            v1::Prompt { model: "bench".into(), token_ids_le: Bytes::from(packed), ..Default::default() };
-        let question = framed(&v1::MatchRequest { prompt: Some(prompt), ..Default::default() });
+        let packed: Vec<u8> = tokens
+            .iter()
+            .flat_map(|token| token.to_le_bytes())
+            .collect();
+        let prompt = v1::Prompt {
+            model: "bench".into(),
+            token_ids_le: Bytes::from(packed),
+            ..Default::default()
+        };
+        let question = framed(&v1::MatchRequest {
+            prompt: Some(prompt),
+            ..Default::default()
+        });
         let authority: Authority = node.address(0).parse()?;
         let mut askers = Vec::new();
         for _ in 0..connections {
             askers.push(QueryClient::connect(&authority, question.clone(), timeout).await?);
         }
-        Ok(Self { _node: node, askers })
+        Ok(Self {
+            _node: node,
+            askers,
+        })
     }
 
     fn client(&self, number: usize) -> anyhow::Result<QueryClient> {
-        self.askers.get(number % self.askers.len()).cloned().context("no connection")
+        self.askers
+            .get(number % self.askers.len())
+            .cloned()
+            .context("no connection")
     }
 
     /// Returns the node's maximum rate in answers per second, with few concurrent queries.
     async fn max_rate(&self, time: Duration) -> anyhow::Result<f64> {
         let began = Instant::now();
-        let calls = self.run_closed_loop(PEAK_CONCURRENCY, CALL_TIMEOUT, time).await?;
+        let calls = self
+            .run_closed_loop(PEAK_CONCURRENCY, CALL_TIMEOUT, time)
+            .await?;
         Ok(calls.answered.len() as f64 / began.elapsed().as_secs_f64())
     }
 
@@ -145,7 +175,12 @@ impl OverloadSetup {
             });
         }
         let mut calls = Calls::default();
-        asking.join_all().await.into_iter().flatten().for_each(|call| calls.add(call));
+        asking
+            .join_all()
+            .await
+            .into_iter()
+            .flatten()
+            .for_each(|call| calls.add(call));
         Ok(calls.sort())
     }
 
@@ -182,8 +217,11 @@ async fn fill(channel: Channel, tokens: &[u32]) -> anyhow::Result<()> {
     let mut ingest = IngestServiceClient::new(channel);
     for number in 0..WORKERS {
         let worker_id = format!("w{number}");
-        let worker =
-            v1::RegisterRequest { worker_id: worker_id.clone(), model: "bench".into(), ..Default::default() };
+        let worker = v1::RegisterRequest {
+            worker_id: worker_id.clone(),
+            model: "bench".into(),
+            ..Default::default()
+        };
         ingest.register(worker).await?;
         let stored = v1::PublishEvent {
             r#type: v1::EventType::Stored.into(),
@@ -192,8 +230,12 @@ async fn fill(channel: Channel, tokens: &[u32]) -> anyhow::Result<()> {
             block_size: BLOCK,
             ..Default::default()
         };
-        let batch =
-            v1::PublishRequest { worker_id, generation: 1, events: vec![stored], ..Default::default() };
+        let batch = v1::PublishRequest {
+            worker_id,
+            generation: 1,
+            events: vec![stored],
+            ..Default::default()
+        };
         ingest.publish(batch).await?;
     }
     Ok(())
@@ -201,7 +243,11 @@ async fn fill(channel: Channel, tokens: &[u32]) -> anyhow::Result<()> {
 
 /// Runs all rounds.
 pub(crate) async fn run(results: &mut Results, program: PathBuf, plan: Plan) -> anyhow::Result<()> {
-    ensure!(program.exists(), "{} not found; run `cargo build --release --bin kvindex`", program.display());
+    ensure!(
+        program.exists(),
+        "{} not found; run `cargo build --release --bin kvindex`",
+        program.display()
+    );
     results
         .conditions
         .set("tokens", TOKENS)
@@ -219,8 +265,10 @@ pub(crate) async fn run(results: &mut Results, program: PathBuf, plan: Plan) -> 
             let load = plan.load.unwrap_or(best);
             let calm = stage.run_open_loop(load / 10.0, plan.time).await?;
             let crowd = stage.run_open_loop(load * 2.0, plan.time).await?;
-            let (calm_p99, crowd_p99) =
-                (quantile_us(&calm.answered, 0.99), quantile_us(&crowd.answered, 0.99));
+            let (calm_p99, crowd_p99) = (
+                quantile_us(&calm.answered, 0.99),
+                quantile_us(&crowd.answered, 0.99),
+            );
             let asked = crowd.answered.len() + crowd.refused.len() + crowd.lost;
             results
                 .row("open loop")
@@ -231,16 +279,29 @@ pub(crate) async fn run(results: &mut Results, program: PathBuf, plan: Plan) -> 
                 .set("p99 at 10 %, µs", calm_p99)
                 .set("p99 of answers at 200 %, µs", crowd_p99)
                 .set("p99 ratio", crowd_p99 / calm_p99)
-                .set("answered at 200 %, %", 100.0 * crowd.answered.len() as f64 / asked.max(1) as f64)
+                .set(
+                    "answered at 200 %, %",
+                    100.0 * crowd.answered.len() as f64 / asked.max(1) as f64,
+                )
                 .set("p50 of rejections, µs", quantile_us(&crowd.refused, 0.5))
                 .set("p99 of rejections, µs", quantile_us(&crowd.refused, 0.99))
                 .set("failed", crowd.lost)
-                .set("p99 of the client's delay, µs", quantile_us(&crowd.late, 0.99));
+                .set(
+                    "p99 of the client's delay, µs",
+                    quantile_us(&crowd.late, 0.99),
+                );
         }
     }
-    let crowd = OverloadSetup::set_up(program, MANY_CLIENTS_CONNECTIONS, Some(MANY_CLIENTS_TIMEOUT)).await?;
+    let crowd = OverloadSetup::set_up(
+        program,
+        MANY_CLIENTS_CONNECTIONS,
+        Some(MANY_CLIENTS_TIMEOUT),
+    )
+    .await?;
     for round in 1..=plan.rounds {
-        let calls = crowd.run_closed_loop(MANY_CLIENTS, MANY_CLIENTS_TIMEOUT, plan.time).await?;
+        let calls = crowd
+            .run_closed_loop(MANY_CLIENTS, MANY_CLIENTS_TIMEOUT, plan.time)
+            .await?;
         results
             .row("closed loop")
             .set("round", round)

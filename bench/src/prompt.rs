@@ -44,7 +44,9 @@ struct PromptTimes {
 /// runtime and the client a separate one, like a separate process.
 pub(crate) fn run(results: &mut Results, tokens: usize, rounds: usize) -> anyhow::Result<()> {
     let node = Runtime::new()?;
-    let asker = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let asker = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
     let server = node.block_on(async {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         anyhow::Ok(App::start(Config::defaults(), listener).await?)
@@ -52,13 +54,21 @@ pub(crate) fn run(results: &mut Results, tokens: usize, rounds: usize) -> anyhow
     let ids = some_tokens(tokens);
     node.block_on(fill(&server, &ids))?;
     let times = asker.block_on(measure_both(&server, &ids, rounds * CALLS))?;
-    results.conditions.set("tokens", tokens).set("workers", WORKERS).set("calls", times.whole.len());
+    results
+        .conditions
+        .set("tokens", tokens)
+        .set("workers", WORKERS)
+        .set("calls", times.whole.len());
     add_times(results, times);
     node.block_on(server.shutdown())?;
     Ok(())
 }
 
-async fn measure_both(server: &RunningApp, ids: &[u32], calls: usize) -> anyhow::Result<PromptTimes> {
+async fn measure_both(
+    server: &RunningApp,
+    ids: &[u32],
+    calls: usize,
+) -> anyhow::Result<PromptTimes> {
     let packed: Vec<u8> = ids.iter().flat_map(|id| id.to_le_bytes()).collect();
     let packed = Bytes::from(packed);
     let one = packed.slice(..4);
@@ -68,14 +78,22 @@ async fn measure_both(server: &RunningApp, ids: &[u32], calls: usize) -> anyhow:
     let (mut times, index) = (PromptTimes::default(), filled_index(&packed));
     for _ in 0..calls {
         let (time, answer) = measure(&mut client, packed.clone()).await?;
-        let best = answer.workers.first().context("the answer lists no worker")?;
-        anyhow::ensure!(best.matched_blocks as usize == ids.len() / BLOCK, "wrong answer: {best:?}");
+        let best = answer
+            .workers
+            .first()
+            .context("the answer lists no worker")?;
+        anyhow::ensure!(
+            best.matched_blocks as usize == ids.len() / BLOCK,
+            "wrong answer: {best:?}"
+        );
         let timing = answer.timing.unwrap_or_default();
         times.whole.push(time);
         times.decode.push(Duration::from_micros(timing.decode_us));
         times.hash.push(Duration::from_micros(timing.hash_us));
         times.walk.push(Duration::from_micros(timing.search_us));
-        times.round_trip.push(measure(&mut client, one.clone()).await?.0);
+        times
+            .round_trip
+            .push(measure(&mut client, one.clone()).await?.0);
         in_process(&index, &packed, &mut times)?;
     }
     Ok(times)
@@ -85,8 +103,15 @@ async fn measure(
     client: &mut QueryServiceClient<Channel>,
     packed: Bytes,
 ) -> anyhow::Result<(Duration, v1::MatchResponse)> {
-    let prompt = v1::Prompt { model: MODEL.into(), token_ids_le: packed, ..v1::Prompt::default() };
-    let request = v1::MatchRequest { prompt: Some(prompt), ..v1::MatchRequest::default() };
+    let prompt = v1::Prompt {
+        model: MODEL.into(),
+        token_ids_le: packed,
+        ..v1::Prompt::default()
+    };
+    let request = v1::MatchRequest {
+        prompt: Some(prompt),
+        ..v1::MatchRequest::default()
+    };
     let started = Instant::now();
     let answer = client.r#match(request).await?.into_inner();
     Ok((started.elapsed(), answer))
@@ -94,7 +119,11 @@ async fn measure(
 
 /// Sends the same query to an index in this process.
 fn in_process(index: &KvIndex, packed: &[u8], times: &mut PromptTimes) -> anyhow::Result<()> {
-    let prompt = kvindex_core::Prompt::Tokens { tokens: Tokens::LeBytes(packed), salt: None, items: &[] };
+    let prompt = kvindex_core::Prompt::Tokens {
+        tokens: Tokens::LeBytes(packed),
+        salt: None,
+        items: &[],
+    };
     let query = Query::new(MODEL, prompt);
     let (hashing, prepared) = timed(|| -> Result<_, QueryError> {
         let mut prepared = PreparedQuery::new(index, &query)?;
@@ -104,7 +133,10 @@ fn in_process(index: &KvIndex, packed: &[u8], times: &mut PromptTimes) -> anyhow
     let mut prepared = prepared?;
     let (walking, found) = timed(|| prepared.find(index));
     anyhow::ensure!(
-        found.workers.iter().all(|w| w.matched_blocks == packed.len() / 4 / BLOCK),
+        found
+            .workers
+            .iter()
+            .all(|w| w.matched_blocks == packed.len() / 4 / BLOCK),
         "wrong answer"
     );
     times.in_process.push(hashing + walking);
@@ -115,7 +147,11 @@ fn in_process(index: &KvIndex, packed: &[u8], times: &mut PromptTimes) -> anyhow
 
 fn add_times(results: &mut Results, times: PromptTimes) {
     let p99_of = |times: &[Duration]| micros(p99(times.to_vec()));
-    let (whole, trip, inside) = (p99_of(&times.whole), p99_of(&times.round_trip), p99_of(&times.in_process));
+    let (whole, trip, inside) = (
+        p99_of(&times.whole),
+        p99_of(&times.round_trip),
+        p99_of(&times.in_process),
+    );
     for (name, times) in [
         ("whole call", times.whole),
         ("server: decode", times.decode),
@@ -127,26 +163,34 @@ fn add_times(results: &mut Results, times: PromptTimes) {
         ("in process: match and respond", times.in_process_walk),
     ] {
         let row = results.row("prompt").set("part", name);
-        row.spread("µs", times.iter().copied().map(micros)).set("p99, µs", p99_of(&times));
+        row.spread("µs", times.iter().copied().map(micros))
+            .set("p99, µs", p99_of(&times));
     }
-    results.row("prompt p99").set("whole call minus one token, ÷ in process", (whole - trip) / inside);
+    results.row("prompt p99").set(
+        "whole call minus one token, ÷ in process",
+        (whole - trip) / inside,
+    );
 }
 
 /// Returns a prompt of `count` tokens.
 pub(crate) fn some_tokens(count: usize) -> Vec<u32> {
-    (0..count as u32).map(|i| i.wrapping_mul(2_654_435_761) % 128_256).collect()
+    (0..count as u32)
+        .map(|i| i.wrapping_mul(2_654_435_761) % 128_256)
+        .collect()
 }
 
 fn commands(ids: &[u32]) -> Vec<kvindex_core::Command> {
     use kvindex_core::command::{Batch, StreamEvents};
     use kvindex_core::ids::{Generation, Registration};
     use kvindex_core::{
-        BatchSeq, BlockStored, Command, DpRank, EngineBlockHash, EventBatch, KvEvent, StreamId, WorkerId,
-        WorkerSpec,
+        BatchSeq, BlockStored, Command, DpRank, EngineBlockHash, EventBatch, KvEvent, StreamId,
+        WorkerId, WorkerSpec,
     };
     let mut all = Vec::new();
     for worker in 0..WORKERS {
-        let Ok(id) = WorkerId::new(format!("w{worker}")) else { continue };
+        let Ok(id) = WorkerId::new(format!("w{worker}")) else {
+            continue;
+        };
         all.push(Command::register(WorkerSpec::new(id.clone(), MODEL)));
         let mut parent: Option<SequenceHash> = None;
         let mut hasher = BlockHasher::new();
@@ -161,19 +205,31 @@ fn commands(ids: &[u32]) -> Vec<kvindex_core::Command> {
         let batch = EventBatch::new(vec![KvEvent::BlockStored(stored)]);
         let changes = batch.hash_tokens(&Default::default(), &mut BlockHasher::new());
         all.push(Command::Events(StreamEvents {
-            stream: StreamId { worker: id, dp_rank: DpRank(0) },
+            stream: StreamId {
+                worker: id,
+                dp_rank: DpRank(0),
+            },
             generation: Generation(0),
             at_ms: 0,
             payload_digest: None,
             registration: Registration::default(),
-            batches: vec![Batch { seq: BatchSeq(0), changes }].into(),
+            batches: vec![Batch {
+                seq: BatchSeq(0),
+                changes,
+            }]
+            .into(),
         }));
     }
     all
 }
 
 fn filled_index(packed: &[u8]) -> kvindex_core::KvIndex {
-    let ids: Vec<u32> = packed.as_chunks::<4>().0.iter().map(|word| u32::from_le_bytes(*word)).collect();
+    let ids: Vec<u32> = packed
+        .as_chunks::<4>()
+        .0
+        .iter()
+        .map(|word| u32::from_le_bytes(*word))
+        .collect();
     let index = kvindex_core::KvIndex::default();
     for command in commands(&ids) {
         index.apply(&command);
@@ -185,7 +241,13 @@ pub(crate) async fn fill(server: &RunningApp, ids: &[u32]) -> anyhow::Result<()>
     let replica = server.cluster().replica().context("the node has no log")?;
     for command in commands(ids) {
         let shard = replica.shard_of(command.worker());
-        replica.propose(shard, &[ShardCommand::Index(command)], Duration::from_secs(60)).await?;
+        replica
+            .propose(
+                shard,
+                &[ShardCommand::Index(command)],
+                Duration::from_secs(60),
+            )
+            .await?;
     }
     Ok(())
 }

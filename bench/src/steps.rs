@@ -28,13 +28,22 @@ pub(crate) fn run(results: &mut Results, runs: u64, sequences: u64) {
             std::hint::black_box(index.entry_count());
             started.elapsed()
         });
-        Vec::from_iter(reads.take_while(|_| !is_done.load(Relaxed)).filter(|took| *took > MIN_WAIT))
+        Vec::from_iter(
+            reads
+                .take_while(|_| !is_done.load(Relaxed))
+                .filter(|took| *took > MIN_WAIT),
+        )
     });
     waits.sort_unstable_by(|a, b| b.cmp(a));
     let ms = |share: f64| {
-        waits.get((waits.len() as f64 * share) as usize).map_or(0.0, |it| it.as_secs_f64() * 1e3)
+        waits
+            .get((waits.len() as f64 * share) as usize)
+            .map_or(0.0, |it| it.as_secs_f64() * 1e3)
     };
-    results.conditions.set("runs per other worker", runs).set("sequences", sequences);
+    results
+        .conditions
+        .set("runs per other worker", runs)
+        .set("sequences", sequences);
     results
         .row("lock waits")
         .set("waits", waits.len())

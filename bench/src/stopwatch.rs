@@ -17,5 +17,8 @@ pub(crate) fn micros(time: Duration) -> f64 {
 /// Returns the 99th percentile.
 pub(crate) fn p99(mut times: Vec<Duration>) -> Duration {
     times.sort_unstable();
-    times.get(times.len().saturating_sub(1) * 99 / 100).copied().unwrap_or_default()
+    times
+        .get(times.len().saturating_sub(1) * 99 / 100)
+        .copied()
+        .unwrap_or_default()
 }

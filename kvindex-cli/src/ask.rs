@@ -47,14 +47,27 @@ pub(crate) fn run(args: MatchArgs, format: Output) -> anyhow::Result<ExitCode> {
     };
     let (answer, estimate) = with_client(&args.server, async |client| {
         let QueryPrompt { prompt, estimate } = args.prompt.message(&client, &args.server).await?;
-        Ok((client.match_prompt(v1::MatchRequest { prompt: Some(prompt), ..request }).await, estimate))
+        Ok((
+            client
+                .match_prompt(v1::MatchRequest {
+                    prompt: Some(prompt),
+                    ..request
+                })
+                .await,
+            estimate,
+        ))
     })?;
     let response = match answer {
         Answer::Known(response) => response,
-        Answer::Unknown { reason } => return Err(failure::from_unknown(&args.server.server, &reason)),
+        Answer::Unknown { reason } => {
+            return Err(failure::from_unknown(&args.server.server, &reason));
+        }
     };
     match format {
-        Output::Json => output::json_line(&WithEstimate { response: &response, estimate })?,
+        Output::Json => output::json_line(&WithEstimate {
+            response: &response,
+            estimate,
+        })?,
         Output::Table if response.no_match.is_some() => {}
         Output::Table => output::line(&tables::matches(&response))?,
     }

@@ -4,8 +4,8 @@ use clap::{Parser, Subcommand};
 
 use crate::output::Output;
 use crate::{
-    ask, cluster, config, demo, discover, doctor, dump, explain, hits, man, picker, pool, replay, router,
-    serve, token, top, watch, workers,
+    ask, cluster, config, demo, discover, doctor, dump, explain, hits, man, picker, pool, replay,
+    router, serve, token, top, watch, workers,
 };
 
 /// KV-cache index for LLM inference routers: shows how much of a prompt each worker has cached.

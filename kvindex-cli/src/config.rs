@@ -76,10 +76,20 @@ fn show(args: &ShowArgs, output: Output) -> anyhow::Result<()> {
     let settings = args.read.load()?.settings;
     // The section may be left out.
     let is_named = |setting: &Setting, name: &str| {
-        setting.key == name || setting.key.split_once('.').is_some_and(|(_, key)| key == name)
+        setting.key == name
+            || setting
+                .key
+                .split_once('.')
+                .is_some_and(|(_, key)| key == name)
     };
-    if let Some(unknown) = args.keys.iter().find(|key| !settings.iter().any(|s| is_named(s, key))) {
-        return Err(failure::usage(format!("{unknown}: unknown key; `kvindex config keys` lists all keys")));
+    if let Some(unknown) = args
+        .keys
+        .iter()
+        .find(|key| !settings.iter().any(|s| is_named(s, key)))
+    {
+        return Err(failure::usage(format!(
+            "{unknown}: unknown key; `kvindex config keys` lists all keys"
+        )));
     }
     let wanted = settings.iter().filter(|setting| {
         (args.keys.is_empty() || args.keys.iter().any(|key| is_named(setting, key)))
@@ -89,7 +99,8 @@ fn show(args: &ShowArgs, output: Output) -> anyhow::Result<()> {
         Output::Json => {
             let shown = wanted.map(|Setting { key, value, origin }| {
                 // The values shown are valid in TOML and in JSON.
-                let value: serde_json::Value = serde_json::from_str(value).unwrap_or_else(|_| json!(value));
+                let value: serde_json::Value =
+                    serde_json::from_str(value).unwrap_or_else(|_| json!(value));
                 (*key, json!({ "value": value, "origin": origin }))
             });
             output::json_line(&shown.collect::<BTreeMap<_, _>>())
@@ -125,10 +136,16 @@ fn keys() -> String {
          out:\n\n\
          | file | flag | variable |\n| --- | --- | --- |\n",
     );
-    for key in ["discovery.namespace", "server.listen", "limits.max_index"].into_iter().filter_map(Key::find)
+    for key in ["discovery.namespace", "server.listen", "limits.max_index"]
+        .into_iter()
+        .filter_map(Key::find)
     {
-        let (section, name, flag, variable) = (key.section(), key.key(), key.flag(), key.variable());
-        let _ = writeln!(page, "| `{name}` in `[{section}]` | `{flag}` | `{variable}` |");
+        let (section, name, flag, variable) =
+            (key.section(), key.key(), key.flag(), key.variable());
+        let _ = writeln!(
+            page,
+            "| `{name}` in `[{section}]` | `{flag}` | `{variable}` |"
+        );
     }
     page.push_str(
         "\nFlags override the environment, which overrides the file. Texts, logs and errors name a key with its section, \
@@ -143,7 +160,8 @@ fn keys() -> String {
          stays registered: unregister it.\n\n\
          ## Essential\n\n",
     );
-    let (essential, advanced): (Vec<&Key>, Vec<&Key>) = Key::all().iter().partition(|key| key.is_essential);
+    let (essential, advanced): (Vec<&Key>, Vec<&Key>) =
+        Key::all().iter().partition(|key| key.is_essential);
     table(&mut page, &essential);
     page.push_str("\n## Advanced\n");
     for keys in advanced.chunk_by(|a, b| a.section() == b.section()) {
@@ -157,10 +175,22 @@ fn table(page: &mut String, keys: &[&Key]) {
     let defaults = Config::defaults().settings();
     page.push_str("| key | flag | default | meaning |\n| --- | --- | --- | --- |\n");
     for key in keys {
-        let default =
-            defaults.iter().find(|setting| setting.key == key.name()).map_or("", |s| s.value.as_str());
-        let default = if default == "\"\"" { String::new() } else { format!("`{default}`") };
+        let default = defaults
+            .iter()
+            .find(|setting| setting.key == key.name())
+            .map_or("", |s| s.value.as_str());
+        let default = if default == "\"\"" {
+            String::new()
+        } else {
+            format!("`{default}`")
+        };
         let mark = if key.is_live { " *" } else { "" };
-        let _ = writeln!(page, "| `{}`{mark} | `{}` | {default} | {} |", key.name(), key.flag(), key.help);
+        let _ = writeln!(
+            page,
+            "| `{}`{mark} | `{}` | {default} | {} |",
+            key.name(),
+            key.flag(),
+            key.help
+        );
     }
 }

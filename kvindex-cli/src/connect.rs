@@ -28,7 +28,12 @@ pub(crate) struct ServerArgs {
     )]
     pub(crate) server: String,
     /// File that contains the access token; to pass the token itself, set KVINDEX_TOKEN
-    #[arg(long, value_name = "PATH", env = "KVINDEX_TOKEN_FILE", help_heading = "Server")]
+    #[arg(
+        long,
+        value_name = "PATH",
+        env = "KVINDEX_TOKEN_FILE",
+        help_heading = "Server"
+    )]
     pub(crate) token_file: Option<PathBuf>,
     /// CA certificate to verify the node with, in PEM format; required for https
     #[arg(long, value_name = "PATH", env = "KVINDEX_CA", help_heading = "Server")]
@@ -52,7 +57,12 @@ pub(crate) struct ServerArgs {
     )]
     pub(crate) client_key: Option<PathBuf>,
     /// Host name to expect in the node's certificate [default: the host of --server]
-    #[arg(long, value_name = "NAME", env = "KVINDEX_SERVER_NAME", help_heading = "Server")]
+    #[arg(
+        long,
+        value_name = "NAME",
+        env = "KVINDEX_SERVER_NAME",
+        help_heading = "Server"
+    )]
     pub(crate) server_name: Option<String>,
     /// Time to wait for a response
     #[arg(
@@ -84,7 +94,8 @@ pub(crate) fn with_client<T>(
         .context("cannot start the async runtime")?;
     runtime.block_on(async {
         let config = config(server)?;
-        let client = Client::connect(config).map_err(|error| failure::usage(format!("--server: {error}")))?;
+        let client = Client::connect(config)
+            .map_err(|error| failure::usage(format!("--server: {error}")))?;
         call(client).await
     })
 }
@@ -95,12 +106,21 @@ pub(crate) fn token(file: Option<&Path>) -> anyhow::Result<Option<String>> {
     let Some(path) = file else {
         let variable = std::env::var_os(TOKEN_VARIABLE).filter(|token| !token.is_empty());
         let not_text = |_| failure::usage(format!("{TOKEN_VARIABLE} is not valid UTF-8"));
-        return variable.map(|token| token.into_string().map_err(not_text)).transpose();
+        return variable
+            .map(|token| token.into_string().map_err(not_text))
+            .transpose();
     };
-    let text = std::fs::read_to_string(path)
-        .map_err(|error| failure::usage(format!("--token-file: cannot read {}: {error}", path.display())))?;
+    let text = std::fs::read_to_string(path).map_err(|error| {
+        failure::usage(format!(
+            "--token-file: cannot read {}: {error}",
+            path.display()
+        ))
+    })?;
     if text.trim().is_empty() {
-        return Err(failure::usage(format!("--token-file: {} is empty", path.display())));
+        return Err(failure::usage(format!(
+            "--token-file: {} is empty",
+            path.display()
+        )));
     }
     Ok(Some(text))
 }
@@ -113,12 +133,17 @@ pub(crate) fn nodes(addresses: &str) -> ClientConfig {
 /// Returns the client configuration for the server flags.
 pub(crate) fn config(server: &ServerArgs) -> anyhow::Result<ClientConfig> {
     let timeout = server.timeout;
-    let mut config = nodes(&server.server).routing_timeout(timeout).admin_timeout(timeout);
+    let mut config = nodes(&server.server)
+        .routing_timeout(timeout)
+        .admin_timeout(timeout);
     if let Some(ca) = &server.ca {
         config = config.ca(read("--ca", ca)?);
     }
     if let (Some(certificate), Some(key)) = (&server.client_cert, &server.client_key) {
-        config = config.client_certificate(read("--client-cert", certificate)?, read("--client-key", key)?);
+        config = config.client_certificate(
+            read("--client-cert", certificate)?,
+            read("--client-key", key)?,
+        );
     }
     if let Some(name) = &server.server_name {
         config = config.server_name(name);

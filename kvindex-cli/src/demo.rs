@@ -32,7 +32,11 @@ pub(crate) fn run(args: &DemoArgs, format: Output) -> anyhow::Result<ExitCode> {
     let is_brief = args.recording.is_none() && args.nodes == 1 && format == Output::Table;
     let mut check = RecordingCheck::start(args.recording.as_deref(), args.listen, args.nodes)?;
     if is_brief {
-        output::line(&tokio::runtime::Runtime::new()?.block_on(RoutingComparison::run())?.to_string())?;
+        output::line(
+            &tokio::runtime::Runtime::new()?
+                .block_on(RoutingComparison::run())?
+                .to_string(),
+        )?;
     } else if format == Output::Table {
         output::line(&check.intro())?;
     }
@@ -51,5 +55,9 @@ pub(crate) fn run(args: &DemoArgs, format: Output) -> anyhow::Result<ExitCode> {
         check.wait_for_ctrl_c()?;
     }
     check.shutdown()?;
-    Ok(if report.is_good { ExitCode::SUCCESS } else { ExitCode::from(1) })
+    Ok(if report.is_good {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::from(1)
+    })
 }

@@ -4,7 +4,9 @@
 use anyhow::Context;
 use clap::Args;
 use kvindex_kubernetes::DiscoveryConfig;
-use kvindex_kubernetes::{NO_ENGINES_NOTE, NearTerm, PodReport, Selection, Survey, SurveyError, survey};
+use kvindex_kubernetes::{
+    NO_ENGINES_NOTE, NearTerm, PodReport, Selection, Survey, SurveyError, survey,
+};
 use kvindex_server::config::Flags;
 use std::fmt::Write;
 use std::path::PathBuf;
@@ -35,8 +37,7 @@ pub(crate) fn run(args: &DiscoverArgs, format: Output) -> anyhow::Result<ExitCod
         .load_section(args.config.as_deref())
         .map_err(|error| failure::usage(format!("configuration: {error}")))?;
     if config.pod_selector.is_none() && config.service_selector.is_none() {
-        let text =
-            "no selector for engines: set --discovery-pod-selector, --discovery-service-selector, or both";
+        let text = "no selector for engines: set --discovery-pod-selector, --discovery-service-selector, or both";
         return Err(failure::usage(text));
     }
     let runtime = tokio::runtime::Builder::new_current_thread()
@@ -49,7 +50,11 @@ pub(crate) fn run(args: &DiscoverArgs, format: Output) -> anyhow::Result<ExitCod
         Output::Table => output::line(&as_text(&survey, args.explain))?,
     }
     let found = survey.selection.engines > 0;
-    Ok(if found { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if found {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    })
 }
 
 fn survey_error(error: SurveyError) -> anyhow::Error {
@@ -61,14 +66,29 @@ fn survey_error(error: SurveyError) -> anyhow::Error {
 }
 
 fn as_text(survey: &Survey, explain: bool) -> String {
-    let Survey { server, namespace, selection, pods, .. } = survey;
+    let Survey {
+        server,
+        namespace,
+        selection,
+        pods,
+        ..
+    } = survey;
     let mut text = format!("{server} namespace {namespace}\n");
     append_selectors(&mut text, selection);
-    let shown: Vec<&PodReport> = pods.iter().filter(|report| explain || report.is_engine()).collect();
+    let shown: Vec<&PodReport> = pods
+        .iter()
+        .filter(|report| explain || report.is_engine())
+        .collect();
     if !shown.is_empty() {
         let _ = writeln!(text, "\n{}\n", rows(&shown));
     }
-    let Selection { pods, selected, engines, starting, .. } = selection;
+    let Selection {
+        pods,
+        selected,
+        engines,
+        starting,
+        ..
+    } = selection;
     let _ = write!(text, "{pods} pods, {selected} selected, {engines} engines");
     if *starting > 0 {
         let _ = write!(text, ", {starting} starting");
@@ -92,7 +112,11 @@ fn append_selectors(text: &mut String, selection: &Selection) {
         let _ = writeln!(text, "pods behind Services that match {selector}");
     }
     for service in &selection.services {
-        let _ = write!(text, "  {}: {} pods, {} engines", service.service, service.pods, service.engines);
+        let _ = write!(
+            text,
+            "  {}: {} pods, {} engines",
+            service.service, service.pods, service.engines
+        );
         if service.others > 0 {
             let _ = write!(text, ", {} endpoints that are not pods", service.others);
         }
@@ -110,10 +134,24 @@ fn rows(reports: &[&PodReport]) -> String {
             [only] => only.clone(),
             [first, .., last] => format!("{first} to {last}"),
         };
-        let role = if report.role.is_empty() { "-" } else { &report.role };
+        let role = if report.role.is_empty() {
+            "-"
+        } else {
+            &report.role
+        };
         let ready = if report.ready { "yes" } else { "no" };
         let why = why.join("; ");
-        rows.add_row([&report.pod, report.verdict.name(), role, ready, &streams, &why].map(tables::cell));
+        rows.add_row(
+            [
+                &report.pod,
+                report.verdict.name(),
+                role,
+                ready,
+                &streams,
+                &why,
+            ]
+            .map(tables::cell),
+        );
     }
     tables::lines(&rows)
 }

@@ -30,9 +30,13 @@ pub(crate) struct DumpArgs {
 /// Prints every stored block, then the totals.
 pub(crate) fn run(args: &DumpArgs, output: Output) -> anyhow::Result<ExitCode> {
     let loaded = Config::load(args.config.as_deref(), &args.settings);
-    let config = loaded.map_err(|error| failure::usage(format!("configuration: {error}")))?.config;
+    let config = loaded
+        .map_err(|error| failure::usage(format!("configuration: {error}")))?
+        .config;
     let Some(folder) = &config.cluster.data_dir else {
-        return Err(failure::usage("no data directory; set --data-dir, or --config to the node's file"));
+        return Err(failure::usage(
+            "no data directory; set --data-dir, or --config to the node's file",
+        ));
     };
     let read = tokio::runtime::Runtime::new()?.block_on(kvindex_server::read_data_dir(&config));
     let index = read.with_context(|| format!("cannot read {}", folder.display()))?;
@@ -41,7 +45,12 @@ pub(crate) fn run(args: &DumpArgs, output: Output) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-fn print(index: &KvIndex, totals: bool, output: Output, out: &mut impl Write) -> std::io::Result<()> {
+fn print(
+    index: &KvIndex,
+    totals: bool,
+    output: Output,
+    out: &mut impl Write,
+) -> std::io::Result<()> {
     let stats = index.stats();
     let as_json = output == Output::Json;
     if !totals {
@@ -52,9 +61,23 @@ fn print(index: &KvIndex, totals: bool, output: Output, out: &mut impl Write) ->
                 "worker", "dp", "tier", "group", "namespace", "sequence hash", "copies"
             )?;
         }
-        for HeldBlock { stream, tier, group, position, copies, .. } in index.held_blocks() {
-            let Some((namespace, hash)) = position else { continue };
-            let (worker, rank, hash) = (stream.worker.as_str(), stream.dp_rank, format!("{:016x}", hash.0));
+        for HeldBlock {
+            stream,
+            tier,
+            group,
+            position,
+            copies,
+            ..
+        } in index.held_blocks()
+        {
+            let Some((namespace, hash)) = position else {
+                continue;
+            };
+            let (worker, rank, hash) = (
+                stream.worker.as_str(),
+                stream.dp_rank,
+                format!("{:016x}", hash.0),
+            );
             if as_json {
                 let entry = json!({"worker_id": worker, "dp_rank": rank, "tier": tier.name(), "group": group,
                                    "namespace": namespace, "sequence_hash": hash, "copies": copies});
@@ -91,7 +114,10 @@ fn print(index: &KvIndex, totals: bool, output: Output, out: &mut impl Write) ->
 
 /// Returns tenant, model, block size and LoRA adapter of a namespace as one word.
 fn describe(namespace: &Namespace) -> String {
-    let mut text = format!("{}/{}/{}", namespace.tenant, namespace.model, namespace.block_size);
+    let mut text = format!(
+        "{}/{}/{}",
+        namespace.tenant, namespace.model, namespace.block_size
+    );
     if let Some(lora) = &namespace.lora {
         text.push_str(&format!("+{lora}"));
     }

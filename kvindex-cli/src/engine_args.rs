@@ -34,14 +34,25 @@ impl EngineArgs {
 
 fn parse_group(text: &str) -> Result<v1::KvCacheGroup, String> {
     let mut parts = text.split(':');
-    let mut part = |what: &str| parts.next().ok_or_else(|| format!("{text:?} has no {what}"));
-    let number =
-        |what: &str, text: &str| text.parse::<u32>().map_err(|_| format!("{what}: {text:?} is not a number"));
+    let mut part = |what: &str| {
+        parts
+            .next()
+            .ok_or_else(|| format!("{text:?} has no {what}"))
+    };
+    let number = |what: &str, text: &str| {
+        text.parse::<u32>()
+            .map_err(|_| format!("{what}: {text:?} is not a number"))
+    };
     let group = v1::KvCacheGroup {
         group_idx: number("group", part("group")?)?,
-        kind: part("kind")?.parse::<v1::GroupKind>().map_err(|rule| format!("kind {rule}"))?.into(),
+        kind: part("kind")?
+            .parse::<v1::GroupKind>()
+            .map_err(|rule| format!("kind {rule}"))?
+            .into(),
         block_size: number("block size", part("block size")?)?,
-        sliding_window: parts.next().map_or(Ok(0), |window| number("window", window))?,
+        sliding_window: parts
+            .next()
+            .map_or(Ok(0), |window| number("window", window))?,
     };
     match parts.next() {
         None => Ok(group),
@@ -57,8 +68,14 @@ mod tests {
     #[test]
     fn groups_are_read() {
         let window = parse_group("1:sliding_window:16:1024").unwrap();
-        assert_eq!((window.group_idx, window.block_size, window.sliding_window), (1, 16, 1024));
-        assert_eq!(parse_group("0:full_attention:32").unwrap().sliding_window, 0);
+        assert_eq!(
+            (window.group_idx, window.block_size, window.sliding_window),
+            (1, 16, 1024)
+        );
+        assert_eq!(
+            parse_group("0:full_attention:32").unwrap().sliding_window,
+            0
+        );
         for (text, error) in [
             ("0", "has no kind"),
             ("x:mamba:16", "group: \"x\" is not a number"),

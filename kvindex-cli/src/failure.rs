@@ -27,7 +27,10 @@ impl fmt::Display for Failure {
                 f.write_str(message)
             }
             Self::Unreachable { server, reason } => {
-                write!(f, "{reason}\nis `kvindex serve` running at {server}? (--server, KVINDEX_SERVER)")
+                write!(
+                    f,
+                    "{reason}\nis `kvindex serve` running at {server}? (--server, KVINDEX_SERVER)"
+                )
             }
         }
     }
@@ -42,15 +45,19 @@ pub(crate) fn usage(message: impl Into<String>) -> anyhow::Error {
 
 /// Returns an error if the node reports that the query cannot match.
 pub(crate) fn check_no_match(no_match: Option<v1::NoMatch>) -> anyhow::Result<ExitCode> {
-    no_match.map_or(Ok(ExitCode::SUCCESS), |no_match| Err(Failure::NoMatch(no_match.message).into()))
+    no_match.map_or(Ok(ExitCode::SUCCESS), |no_match| {
+        Err(Failure::NoMatch(no_match.message).into())
+    })
 }
 
 /// Creates the error of a failed admin call to `server`.
 pub(crate) fn from_call(server: &str, error: CallError) -> anyhow::Error {
     match error {
-        CallError::TimedOut { .. } | CallError::Unreachable { .. } => {
-            Failure::Unreachable { server: server.to_owned(), reason: error.to_string() }.into()
+        CallError::TimedOut { .. } | CallError::Unreachable { .. } => Failure::Unreachable {
+            server: server.to_owned(),
+            reason: error.to_string(),
         }
+        .into(),
         CallError::Refused { code, message } => {
             let next = next_step(&format!("{code:?}"));
             anyhow::anyhow!("the server at {server} refused: {message}{next}")
@@ -62,10 +69,17 @@ pub(crate) fn from_call(server: &str, error: CallError) -> anyhow::Error {
 pub(crate) fn from_unknown(server: &str, reason: &UnknownReason) -> anyhow::Error {
     match reason {
         UnknownReason::TimedOut { .. } | UnknownReason::Unreachable { .. } => {
-            Failure::Unreachable { server: server.to_owned(), reason: reason.to_string() }.into()
+            Failure::Unreachable {
+                server: server.to_owned(),
+                reason: reason.to_string(),
+            }
+            .into()
         }
         UnknownReason::Refused { code, message } => {
-            anyhow::anyhow!("the server at {server} refused: {message}{}", next_step(code))
+            anyhow::anyhow!(
+                "the server at {server} refused: {message}{}",
+                next_step(code)
+            )
         }
     }
 }
@@ -77,9 +91,13 @@ fn next_step(code: &str) -> &'static str {
             "\nset a token with --token-file or KVINDEX_TOKEN; `kvindex token new` creates one"
         }
         "permissiondenied" => "\nuse a token with this right for this tenant: see docs/security.md",
-        "resourceexhausted" => "\nsend a smaller request or retry later; docs/limits.md lists the limits",
+        "resourceexhausted" => {
+            "\nsend a smaller request or retry later; docs/limits.md lists the limits"
+        }
         "unavailable" | "aborted" => "\nretry; `kvindex doctor` checks the node",
-        "unimplemented" => "\nthe node is older than this program; `kvindex --version` prints this version",
+        "unimplemented" => {
+            "\nthe node is older than this program; `kvindex --version` prints this version"
+        }
         _ => "",
     }
 }
@@ -87,16 +105,23 @@ fn next_step(code: &str) -> &'static str {
 /// Joins an error and its causes. Many errors already contain the text of their cause, which is not repeated.
 fn message(error: &anyhow::Error) -> String {
     let causes = error.chain().skip(1).map(ToString::to_string);
-    causes.fold(
-        error.to_string(),
-        |text, cause| if text.contains(&cause) { text } else { format!("{text}: {cause}") },
-    )
+    causes.fold(error.to_string(), |text, cause| {
+        if text.contains(&cause) {
+            text
+        } else {
+            format!("{text}: {cause}")
+        }
+    })
 }
 
 /// Prints an error and returns its exit code.
 pub(crate) fn report(error: &anyhow::Error) -> ExitCode {
     let is_closed_pipe = |cause: &io::Error| cause.kind() == io::ErrorKind::BrokenPipe;
-    if error.chain().filter_map(|cause| cause.downcast_ref()).any(is_closed_pipe) {
+    if error
+        .chain()
+        .filter_map(|cause| cause.downcast_ref())
+        .any(is_closed_pipe)
+    {
         // The reader closed the pipe, as in `kvindex watch | head`.
         return ExitCode::SUCCESS;
     }

@@ -8,7 +8,18 @@ use crate::command::Cli;
 const SECTIONS: [(&str, &[&str]); 5] = [
     ("Run", &["demo", "serve", "picker", "router"]),
     ("Query", &["match", "explain", "hits", "top", "watch"]),
-    ("Workers", &["workers", "register", "unregister", "drain", "undrain", "clear", "discover"]),
+    (
+        "Workers",
+        &[
+            "workers",
+            "register",
+            "unregister",
+            "drain",
+            "undrain",
+            "clear",
+            "discover",
+        ],
+    ),
     ("Operate", &["doctor", "cluster", "config", "pool", "token"]),
     ("Tools", &["replay", "dump", "completions", "man"]),
 ];
@@ -20,7 +31,10 @@ const ADVANCED_FLAGS: &str = "ca client-cert client-key server-name timeout toke
 
 /// Examples by command and subcommand.
 const EXAMPLES: [(&[&str], &str); 41] = [
-    (&["serve"], "kvindex serve --listen 127.0.0.1:9590\n  kvindex serve --config kvindex.toml"),
+    (
+        &["serve"],
+        "kvindex serve --listen 127.0.0.1:9590\n  kvindex serve --config kvindex.toml",
+    ),
     (&["demo"], "kvindex demo --stay --listen 127.0.0.1:9590"),
     (
         &["match"],
@@ -34,14 +48,26 @@ const EXAMPLES: [(&[&str], &str); 41] = [
          kvindex explain --model llama --tokens-file prompt.json --worker vllm-0 --table\n  \
          kvindex explain --model llama --prompts requests.jsonl",
     ),
-    (&["hits"], "kvindex hits\n  kvindex hits --model llama --last 24h --output json"),
-    (&["top"], "kvindex top --sort lag\n  kvindex top --once --filter suspect"),
+    (
+        &["hits"],
+        "kvindex hits\n  kvindex hits --model llama --last 24h --output json",
+    ),
+    (
+        &["top"],
+        "kvindex top --sort lag\n  kvindex top --once --filter suspect",
+    ),
     (&["picker"], "kvindex picker try"),
     (&["picker", "try"], "kvindex picker try"),
-    (&["picker", "serve"], "kvindex picker serve --inference-pool llama --server http://kvindex:9590"),
+    (
+        &["picker", "serve"],
+        "kvindex picker serve --inference-pool llama --server http://kvindex:9590",
+    ),
     (&["router"], "kvindex router try"),
     (&["router", "try"], "kvindex router try"),
-    (&["router", "serve"], "kvindex router serve --server http://127.0.0.1:9590 --listen 127.0.0.1:8080"),
+    (
+        &["router", "serve"],
+        "kvindex router serve --server http://127.0.0.1:9590 --listen 127.0.0.1:8080",
+    ),
     (&["router", "engine"], "kvindex router engine --id engine-0"),
     (&["workers"], "kvindex workers --model llama"),
     (&["register"], "kvindex register 10.0.0.7:8000"),
@@ -54,22 +80,58 @@ const EXAMPLES: [(&[&str], &str); 41] = [
     (&["cluster", "remove"], "kvindex cluster remove 3 --dry-run"),
     (&["cluster", "promote"], "kvindex cluster promote 4"),
     (&["cluster", "demote"], "kvindex cluster demote 4 --yes"),
-    (&["cluster", "transfer"], "kvindex cluster transfer 0 --to 2"),
+    (
+        &["cluster", "transfer"],
+        "kvindex cluster transfer 0 --to 2",
+    ),
     (&["config"], "kvindex config show --changed"),
-    (&["config", "show"], "kvindex config show server.listen limits.max_index --config kvindex.toml"),
-    (&["config", "check"], "kvindex config check --config kvindex.toml"),
-    (&["config", "keys"], "kvindex config keys > configuration.md"),
-    (&["config", "schema"], "kvindex config schema > kvindex.schema.json"),
+    (
+        &["config", "show"],
+        "kvindex config show server.listen limits.max_index --config kvindex.toml",
+    ),
+    (
+        &["config", "check"],
+        "kvindex config check --config kvindex.toml",
+    ),
+    (
+        &["config", "keys"],
+        "kvindex config keys > configuration.md",
+    ),
+    (
+        &["config", "schema"],
+        "kvindex config schema > kvindex.schema.json",
+    ),
     (&["doctor"], "kvindex doctor --config kvindex.toml"),
-    (&["discover"], "kvindex discover --discovery-pod-selector openfuyao.com/engine=vllm --explain"),
-    (&["pool"], "kvindex pool check --config kvindex.toml --request chat.json"),
-    (&["pool", "check"], "kvindex pool check --config kvindex.toml --request chat.json"),
+    (
+        &["discover"],
+        "kvindex discover --discovery-pod-selector openfuyao.com/engine=vllm --explain",
+    ),
+    (
+        &["pool"],
+        "kvindex pool check --config kvindex.toml --request chat.json",
+    ),
+    (
+        &["pool", "check"],
+        "kvindex pool check --config kvindex.toml --request chat.json",
+    ),
     (&["watch"], "kvindex watch --worker vllm-0 --count 10"),
-    (&["replay"], "kvindex replay crates/demo/cases/basic --linger 600s --register http://127.0.0.1:9590"),
+    (
+        &["replay"],
+        "kvindex replay crates/demo/cases/basic --linger 600s --register http://127.0.0.1:9590",
+    ),
     (&["dump"], "kvindex dump --data-dir data --totals"),
-    (&["token"], "kvindex token new --name router --tenants acme --rights read"),
-    (&["token", "new"], "kvindex token new --name router --tenants acme --rights read"),
-    (&["completions"], "kvindex completions bash > /etc/bash_completion.d/kvindex"),
+    (
+        &["token"],
+        "kvindex token new --name router --tenants acme --rights read",
+    ),
+    (
+        &["token", "new"],
+        "kvindex token new --name router --tenants acme --rights read",
+    ),
+    (
+        &["completions"],
+        "kvindex completions bash > /etc/bash_completion.d/kvindex",
+    ),
     (&["man"], "kvindex man --dir /usr/local/share/man/man1"),
 ];
 
@@ -84,16 +146,33 @@ pub(crate) fn command() -> Command {
         sections(&command)
     );
     for name in ["match", "explain"] {
-        let usage = format!("kvindex {name} <--tokens IDS | --text TEXT | --request PATH | …> [OPTIONS]");
+        let usage =
+            format!("kvindex {name} <--tokens IDS | --text TEXT | --request PATH | …> [OPTIONS]");
         command = command.mut_subcommand(name, |command| command.override_usage(usage));
     }
-    let unused =
-        ["sequence_hashes", "engine_hashes", "model", "tenant", "lora", "salt", "items", "block_size"];
+    let unused = [
+        "sequence_hashes",
+        "engine_hashes",
+        "model",
+        "tenant",
+        "lora",
+        "salt",
+        "items",
+        "block_size",
+    ];
     command = command.mut_subcommand("pool", |pool| {
         pool.mut_subcommand("check", |check| {
             check
-                .override_usage("kvindex pool check [ID] --config PATH <--tokens IDS | --request PATH | …>")
-                .mut_args(|arg| if unused.contains(&arg.get_id().as_str()) { arg.hide(true) } else { arg })
+                .override_usage(
+                    "kvindex pool check [ID] --config PATH <--tokens IDS | --request PATH | …>",
+                )
+                .mut_args(|arg| {
+                    if unused.contains(&arg.get_id().as_str()) {
+                        arg.hide(true)
+                    } else {
+                        arg
+                    }
+                })
         })
     });
     hide_advanced_flags(command).help_template(template)
@@ -101,13 +180,19 @@ pub(crate) fn command() -> Command {
 
 /// Returns the list of commands in sections, which clap does not support, and the heading of the options.
 fn sections(command: &Command) -> String {
-    let (header, literal) = (command.get_styles().get_header(), command.get_styles().get_literal());
+    let (header, literal) = (
+        command.get_styles().get_header(),
+        command.get_styles().get_literal(),
+    );
     let mut text = String::new();
     for (title, names) in SECTIONS {
         text += &format!("\n{header}{title}:{header:#}\n");
         for name in names {
-            let about =
-                command.find_subcommand(name).and_then(Command::get_about).cloned().unwrap_or_default();
+            let about = command
+                .find_subcommand(name)
+                .and_then(Command::get_about)
+                .cloned()
+                .unwrap_or_default();
             text += &format!("  {literal}{name:<12}{literal:#} {about}\n");
         }
     }
@@ -117,14 +202,22 @@ fn sections(command: &Command) -> String {
 fn hide_advanced_flags(command: Command) -> Command {
     let is_advanced = |long: &str| ADVANCED_FLAGS.split(' ').any(|flag| flag == long);
     command
-        .mut_args(|arg| if arg.get_long().is_some_and(is_advanced) { arg.hide_short_help(true) } else { arg })
+        .mut_args(|arg| {
+            if arg.get_long().is_some_and(is_advanced) {
+                arg.hide_short_help(true)
+            } else {
+                arg
+            }
+        })
         .mut_subcommands(hide_advanced_flags)
 }
 
 fn with_example(command: Command, path: &[&str], text: &str) -> Command {
     match path {
         [] => command.after_help(format!("Examples:\n  {text}")),
-        [name, rest @ ..] => command.mut_subcommand(*name, |command| with_example(command, rest, text)),
+        [name, rest @ ..] => {
+            command.mut_subcommand(*name, |command| with_example(command, rest, text))
+        }
     }
 }
 
@@ -135,7 +228,10 @@ mod tests {
     fn check(command: &Command, path: &str) {
         for command in command.get_subcommands() {
             let path = format!("{path} {}", command.get_name());
-            let help = command.get_after_help().map(ToString::to_string).unwrap_or_default();
+            let help = command
+                .get_after_help()
+                .map(ToString::to_string)
+                .unwrap_or_default();
             assert!(help.contains(&path), "`{path}` has no example: {help:?}");
             check(command, &path);
         }
@@ -149,14 +245,23 @@ mod tests {
     #[test]
     fn every_command_is_in_a_section() {
         for command in command().get_subcommands() {
-            assert!(SECTIONS.iter().any(|(_, names)| names.contains(&command.get_name())), "{command}");
+            assert!(
+                SECTIONS
+                    .iter()
+                    .any(|(_, names)| names.contains(&command.get_name())),
+                "{command}"
+            );
         }
     }
 
     /// Returns the `kvindex` command in a line of shell code, as words.
     fn command_in(line: &str) -> Option<Vec<String>> {
-        let words =
-            shlex::split(&line.replace("$1", "1").replace("\"$@\";", "workers |").replace(" 2>", " >"))?;
+        let words = shlex::split(
+            &line
+                .replace("$1", "1")
+                .replace("\"$@\";", "workers |")
+                .replace(" 2>", " >"),
+        )?;
         let is_program = |at: &usize| {
             let before = words[..*at].last();
             let is_assignment = words[*at].contains('=');
@@ -179,7 +284,9 @@ mod tests {
     #[test]
     #[allow(clippy::unwrap_used)]
     fn every_command_in_the_documentation_parses() {
-        use clap::error::ErrorKind::{DisplayHelp, DisplayVersion, InvalidSubcommand, UnknownArgument};
+        use clap::error::ErrorKind::{
+            DisplayHelp, DisplayVersion, InvalidSubcommand, UnknownArgument,
+        };
         let root = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
         let folders = [".", "docs", "docs/how-to", "bench/results", "deploy"];
         let files = folders
@@ -187,31 +294,45 @@ mod tests {
             .flat_map(|folder| root.join(folder).read_dir().unwrap())
             .map(|file| file.unwrap().path());
         let (mut cli, mut checked, mut wrong) = (command(), 0, Vec::new());
-        for file in
-            files.filter(|file| file.extension() == Some("md".as_ref()) && !file.ends_with("CHANGELOG.md"))
-        {
+        for file in files.filter(|file| {
+            file.extension() == Some("md".as_ref()) && !file.ends_with("CHANGELOG.md")
+        }) {
             let text = std::fs::read_to_string(&file).unwrap().replace("\\\n", " ");
             for (number, part) in text.split("```").enumerate() {
                 let is_block = number % 2 == 1;
                 let lines: Vec<&str> = match is_block {
                     true if part.starts_with("text") => continue,
                     true => part.lines().collect(),
-                    false => {
-                        part.split('`').skip(1).step_by(2).filter(|code| !code.contains("COMMAND")).collect()
-                    }
+                    false => part
+                        .split('`')
+                        .skip(1)
+                        .step_by(2)
+                        .filter(|code| !code.contains("COMMAND"))
+                        .collect(),
                 };
                 for words in lines.into_iter().filter_map(command_in) {
                     checked += 1;
-                    match cli.try_get_matches_from_mut(&words).err().map(|error| error.kind()) {
+                    match cli
+                        .try_get_matches_from_mut(&words)
+                        .err()
+                        .map(|error| error.kind())
+                    {
                         None | Some(DisplayHelp | DisplayVersion) => {}
                         // A sentence may name a command or flag without its values.
-                        Some(kind) if !is_block && ![InvalidSubcommand, UnknownArgument].contains(&kind) => {}
-                        Some(kind) => wrong.push(format!("{}: {}: {kind}", file.display(), words.join(" "))),
+                        Some(kind)
+                            if !is_block
+                                && ![InvalidSubcommand, UnknownArgument].contains(&kind) => {}
+                        Some(kind) => {
+                            wrong.push(format!("{}: {}: {kind}", file.display(), words.join(" ")))
+                        }
                     }
                 }
             }
         }
-        assert!(wrong.is_empty() && checked > 50, "{checked} commands: {wrong:#?}");
+        assert!(
+            wrong.is_empty() && checked > 50,
+            "{checked} commands: {wrong:#?}"
+        );
     }
 
     /// Parses each line of each example, split at white space.

@@ -30,10 +30,21 @@ pub(crate) struct HitsArgs {
 }
 
 pub(crate) fn run(args: HitsArgs, format: Output) -> anyhow::Result<ExitCode> {
-    let HitsArgs { model, tenant, last, server } = args;
+    let HitsArgs {
+        model,
+        tenant,
+        last,
+        server,
+    } = args;
     let minutes = last.as_secs().div_ceil(60) as u32;
     let response = with_client(&server, async |client| {
-        Ok(client.hits(v1::HitsRequest { model, tenant, minutes }).await?)
+        Ok(client
+            .hits(v1::HitsRequest {
+                model,
+                tenant,
+                minutes,
+            })
+            .await?)
     })?;
     for node in &response.missing_nodes {
         eprintln!("warning: node {node} did not respond; its queries are missing");
@@ -45,7 +56,12 @@ pub(crate) fn run(args: HitsArgs, format: Output) -> anyhow::Result<ExitCode> {
         }
         Output::Table => {
             let width = OutputStyle::of_stdout().width.min(100);
-            let sections = Vec::from_iter(response.models.iter().map(|hits| section(hits, minutes, width)));
+            let sections = Vec::from_iter(
+                response
+                    .models
+                    .iter()
+                    .map(|hits| section(hits, minutes, width)),
+            );
             output::line(&sections.join("\n\n\n"))?;
         }
     }
@@ -74,16 +90,36 @@ fn section(hits: &v1::ModelHits, minutes: u32, width: usize) -> String {
         hits.samples
     )];
     let finding = |level: &str, found: &v1::HitFinding| {
-        wrap(&format!("{level} {}: {} {}", found.cause, found.message, found.remedy), width)
+        wrap(
+            &format!(
+                "{level} {}: {} {}",
+                found.cause, found.message, found.remedy
+            ),
+            width,
+        )
     };
-    parts.extend(hits.findings.iter().filter(|found| found.alarm).map(|found| finding("ALARM", found)));
+    parts.extend(
+        hits.findings
+            .iter()
+            .filter(|found| found.alarm)
+            .map(|found| finding("ALARM", found)),
+    );
     let mut bins = table(&["prompt tokens", ">tokens", ">share", ""]);
     for bin in hits.bins.iter().filter(|bin| bin.tokens > 0) {
         let share = bin.tokens as f64 / hits.prompt_tokens as f64;
         let bar = "█".repeat((share.min(1.0) * BAR_WIDTH).round() as usize);
-        bins.add_row([cell(&bin.description), cell(bin.tokens), cell(percent(share)), cell(bar)]);
+        bins.add_row([
+            cell(&bin.description),
+            cell(bin.tokens),
+            cell(percent(share)),
+            cell(bar),
+        ]);
     }
-    let mut breaks = table(&["known prefix ends", ">prompts", ">followed by repeated text"]);
+    let mut breaks = table(&[
+        "known prefix ends",
+        ">prompts",
+        ">followed by repeated text",
+    ]);
     for found in hits.breaks.iter().take(3) {
         breaks.add_row([
             format!("after {} tokens", found.token),
@@ -99,22 +135,50 @@ fn section(hits: &v1::ModelHits, minutes: u32, width: usize) -> String {
             percent(point.perfect_hit_rate),
         ]);
     }
-    parts.extend([requests(hits), bins, breaks, curve].iter().filter(|table| !table.is_empty()).map(lines));
+    parts.extend(
+        [requests(hits), bins, breaks, curve]
+            .iter()
+            .filter(|table| !table.is_empty())
+            .map(lines),
+    );
     parts.push(wrap(&hits.summary, width));
-    parts.extend(hits.findings.iter().filter(|found| !found.alarm).map(|found| finding("cause", found)));
+    parts.extend(
+        hits.findings
+            .iter()
+            .filter(|found| !found.alarm)
+            .map(|found| finding("cause", found)),
+    );
     parts.join("\n\n")
 }
 
 /// Returns the requests by how much of them was queried; an empty table if all were matched.
 fn requests(hits: &v1::ModelHits) -> comfy_table::Table {
     let mut groups = table(&["requests", ">number", ">share", ">share of tokens"]);
-    if hits.requests.iter().all(|group| group.kind() == v1::RequestKind::Matched) {
+    if hits
+        .requests
+        .iter()
+        .all(|group| group.kind() == v1::RequestKind::Matched)
+    {
         return groups;
     }
-    let all: f64 = hits.requests.iter().map(|group| group.requests as f64).sum();
-    for v1::RequestGroup { kind, reason, requests, tokens } in &hits.requests {
+    let all: f64 = hits
+        .requests
+        .iter()
+        .map(|group| group.requests as f64)
+        .sum();
+    for v1::RequestGroup {
+        kind,
+        reason,
+        requests,
+        tokens,
+    } in &hits.requests
+    {
         let kind = v1::RequestKind::word(*kind);
-        let name = if reason.is_empty() { kind } else { format!("{kind}: {reason}") };
+        let name = if reason.is_empty() {
+            kind
+        } else {
+            format!("{kind}: {reason}")
+        };
         let of_tokens = *tokens as f64 / hits.prompt_tokens.max(1) as f64;
         groups.add_row([
             cell(name),

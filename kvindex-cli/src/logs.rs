@@ -42,19 +42,26 @@ impl Logs {
         let mut layers = vec![lines];
         layers.extend(traces.as_ref().map(|traces| {
             let spans = tracing_opentelemetry::layer().with_tracer(traces.tracer("kvindex"));
-            spans.with_filter(Targets::new().with_target(CALL_TARGET, LevelFilter::INFO)).boxed()
+            spans
+                .with_filter(Targets::new().with_target(CALL_TARGET, LevelFilter::INFO))
+                .boxed()
         }));
         tracing_subscriber::registry().with(layers).init();
         // Platforms set these variables for all pods, so they must not stop the program.
         if let Err(error) = provider {
             tracing::warn!("traces are off: {error:#}");
         }
-        Ok(Self { filter: handle, traces })
+        Ok(Self {
+            filter: handle,
+            traces,
+        })
     }
 
     /// Replaces the log filter.
     pub(crate) fn set_filter(&self, filter: &str) -> anyhow::Result<()> {
-        self.filter.reload(parse(filter)?).context("cannot change the log filter")
+        self.filter
+            .reload(parse(filter)?)
+            .context("cannot change the log filter")
     }
 }
 
@@ -72,8 +79,11 @@ impl Drop for Logs {
 /// Parses a log filter. Spans of calls are off unless the filter names them: in log lines they would repeat what
 /// metrics count.
 pub(crate) fn parse(filter: &str) -> anyhow::Result<EnvFilter> {
-    let parsed = EnvFilter::try_new(filter)
-        .map_err(|error| failure::usage(format!("server.log_filter (--log-filter) = {filter:?}: {error}")))?;
+    let parsed = EnvFilter::try_new(filter).map_err(|error| {
+        failure::usage(format!(
+            "server.log_filter (--log-filter) = {filter:?}: {error}"
+        ))
+    })?;
     let silent = format!("{CALL_TARGET}=off");
     if filter.contains(CALL_TARGET) {
         return Ok(parsed);
@@ -83,14 +93,20 @@ pub(crate) fn parse(filter: &str) -> anyhow::Result<EnvFilter> {
 
 /// Returns `None` unless the environment names a collector.
 fn provider(service: &'static str) -> anyhow::Result<Option<SdkTracerProvider>> {
-    let variable =
-        |name: &str| std::env::var(format!("OTEL_{name}")).unwrap_or_default().to_ascii_lowercase();
+    let variable = |name: &str| {
+        std::env::var(format!("OTEL_{name}"))
+            .unwrap_or_default()
+            .to_ascii_lowercase()
+    };
     let of_exporter = |name| {
-        let values = ["TRACES_", ""].map(|signal| variable(&format!("EXPORTER_OTLP_{signal}{name}")));
+        let values =
+            ["TRACES_", ""].map(|signal| variable(&format!("EXPORTER_OTLP_{signal}{name}")));
         values.into_iter().find(|value| !value.is_empty())
     };
     let is_off = variable("SDK_DISABLED") == "true" || variable("TRACES_EXPORTER") == "none";
-    let Some(endpoint) = of_exporter("ENDPOINT").filter(|_| !is_off) else { return Ok(None) };
+    let Some(endpoint) = of_exporter("ENDPOINT").filter(|_| !is_off) else {
+        return Ok(None);
+    };
     ensure!(
         endpoint.starts_with("http://"),
         "OTEL_EXPORTER_OTLP_ENDPOINT must look like http://otel-collector:4317; for TLS, run a local agent"
@@ -99,14 +115,17 @@ fn provider(service: &'static str) -> anyhow::Result<Option<SdkTracerProvider>> 
         of_exporter("PROTOCOL").is_none_or(|name| name == "grpc"),
         "OTEL_EXPORTER_OTLP_PROTOCOL must be grpc"
     );
-    let mut provider =
-        SdkTracerProvider::builder().with_batch_exporter(SpanExporter::builder().with_tonic().build()?);
-    if variable("SERVICE_NAME").is_empty() && !variable("RESOURCE_ATTRIBUTES").contains("service.name=") {
+    let mut provider = SdkTracerProvider::builder()
+        .with_batch_exporter(SpanExporter::builder().with_tonic().build()?);
+    if variable("SERVICE_NAME").is_empty()
+        && !variable("RESOURCE_ATTRIBUTES").contains("service.name=")
+    {
         provider = provider.with_resource(Resource::builder().with_service_name(service).build());
     }
     if variable("TRACES_SAMPLER").is_empty() {
-        provider = provider
-            .with_sampler(Sampler::ParentBased(Sampler::TraceIdRatioBased(DEFAULT_TRACED_SHARE).into()));
+        provider = provider.with_sampler(Sampler::ParentBased(
+            Sampler::TraceIdRatioBased(DEFAULT_TRACED_SHARE).into(),
+        ));
     }
     Ok(Some(provider.build()))
 }

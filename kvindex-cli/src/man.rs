@@ -26,8 +26,11 @@ pub(crate) fn run(args: &ManArgs, command: Command) -> anyhow::Result<ExitCode> 
     };
     let shown = dir.display();
     std::fs::create_dir_all(dir).with_context(|| format!("--dir: cannot create {shown}"))?;
-    clap_mangen::generate_to(command, dir).with_context(|| format!("--dir: cannot write to {shown}"))?;
-    output::line(&format!("manual pages written to {shown}; start with `man {shown}/kvindex.1`"))?;
+    clap_mangen::generate_to(command, dir)
+        .with_context(|| format!("--dir: cannot write to {shown}"))?;
+    output::line(&format!(
+        "manual pages written to {shown}; start with `man {shown}/kvindex.1`"
+    ))?;
     Ok(ExitCode::SUCCESS)
 }
 
@@ -37,7 +40,10 @@ pub(crate) struct CompletionsArgs {
     shell: Shell,
 }
 
-pub(crate) fn completions(args: &CompletionsArgs, mut command: Command) -> anyhow::Result<ExitCode> {
+pub(crate) fn completions(
+    args: &CompletionsArgs,
+    mut command: Command,
+) -> anyhow::Result<ExitCode> {
     let mut script = Vec::new();
     clap_complete::generate(args.shell, &mut command, "kvindex", &mut script);
     output::write(&script)?;

@@ -36,10 +36,13 @@ impl OutputStyle {
     pub(crate) fn of_stdout() -> Self {
         let is_terminal = std::io::stdout().is_terminal();
         let set = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty());
-        let colours =
-            is_terminal && set("NO_COLOR").is_none() && set("TERM").is_none_or(|term| term != "dumb");
+        let colours = is_terminal
+            && set("NO_COLOR").is_none()
+            && set("TERM").is_none_or(|term| term != "dumb");
         Self {
-            width: usize::from(stdout_width(is_terminal).clamp(*WIDTH_RANGE.start(), *WIDTH_RANGE.end())),
+            width: usize::from(
+                stdout_width(is_terminal).clamp(*WIDTH_RANGE.start(), *WIDTH_RANGE.end()),
+            ),
             colours,
         }
     }
@@ -64,7 +67,14 @@ impl OutputStyle {
 
 /// Returns the terminal's width, or the value of `COLUMNS` for a pipe.
 fn stdout_width(is_terminal: bool) -> u16 {
-    let from_terminal = if is_terminal { terminal::size().ok().map(|(columns, _)| columns) } else { None };
+    let from_terminal = if is_terminal {
+        terminal::size().ok().map(|(columns, _)| columns)
+    } else {
+        None
+    };
     let from_env = || std::env::var("COLUMNS").ok()?.parse().ok();
-    from_terminal.filter(|columns| *columns > 0).or_else(from_env).unwrap_or(DEFAULT_WIDTH)
+    from_terminal
+        .filter(|columns| *columns > 0)
+        .or_else(from_env)
+        .unwrap_or(DEFAULT_WIDTH)
 }

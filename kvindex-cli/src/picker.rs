@@ -85,10 +85,16 @@ async fn serve(args: PickerServeArgs, format: Output) -> anyhow::Result<()> {
             certificate: connect::read("--tls-cert", cert)?,
             key: connect::read("--tls-key", key)?,
         }),
-        _ => (!args.plaintext).then(TlsIdentity::self_signed).transpose()?,
+        _ => (!args.plaintext)
+            .then(TlsIdentity::self_signed)
+            .transpose()?,
     };
-    let bind = |flag, address| kvindex_net::listen(address).with_context(|| format!("{flag} {address}"));
-    let (listener, admin) = (bind("--listen", args.listen)?, bind("--admin-listen", args.admin_listen)?);
+    let bind =
+        |flag, address| kvindex_net::listen(address).with_context(|| format!("{flag} {address}"));
+    let (listener, admin) = (
+        bind("--listen", args.listen)?,
+        bind("--admin-listen", args.admin_listen)?,
+    );
     tracing::info!(listen = %listener.local_addr()?, admin = %admin.local_addr()?, tls = tls.is_some(), "serving");
     let options = PickerOptions {
         pool: args.inference_pool,

@@ -53,7 +53,10 @@ pub(crate) fn run(args: PoolArgs, format: Output) -> anyhow::Result<ExitCode> {
         .map_err(|error| failure::usage(error.to_string()))?;
     let pool = select(&loaded.config.pools, args.id.as_deref())?;
     let check = with_client(&args.server, async |client| {
-        let tokens = args.prompt.plain_tokens(pool, &client, &args.server).await?;
+        let tokens = args
+            .prompt
+            .plain_tokens(pool, &client, &args.server)
+            .await?;
         let check = tokio::time::timeout(TIMEOUT, pool::check(pool, &tokens, args.max_keys)).await;
         check
             .unwrap_or_else(|_| Err(format!("the master did not answer within {TIMEOUT:?}")))
@@ -64,17 +67,26 @@ pub(crate) fn run(args: PoolArgs, format: Output) -> anyhow::Result<ExitCode> {
         Output::Json => output::json_line(&check)?,
         Output::Table => output::line(&report(&pool.id, &check, matches))?,
     }
-    Ok(if matches { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if matches {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    })
 }
 
 fn select<'a>(pools: &'a [PoolConfig], id: Option<&str>) -> anyhow::Result<&'a PoolConfig> {
     match (pools, id) {
-        ([], _) => Err(failure::usage("--config: the file has no [[pools]]; see docs/pools.md")),
+        ([], _) => Err(failure::usage(
+            "--config: the file has no [[pools]]; see docs/pools.md",
+        )),
         ([only], None) => Ok(only),
-        _ => pools.iter().find(|pool| Some(pool.id.as_str()) == id).ok_or_else(|| {
-            let ids: Vec<&str> = pools.iter().map(|pool| pool.id.as_str()).collect();
-            failure::usage(format!("name one of the file's pools: {}", ids.join(", ")))
-        }),
+        _ => pools
+            .iter()
+            .find(|pool| Some(pool.id.as_str()) == id)
+            .ok_or_else(|| {
+                let ids: Vec<&str> = pools.iter().map(|pool| pool.id.as_str()).collect();
+                failure::usage(format!("name one of the file's pools: {}", ids.join(", ")))
+            }),
     }
 }
 
@@ -96,11 +108,21 @@ fn report(id: &str, check: &PoolCheck, matches: bool) -> String {
          and compare hash_profile.hash_seed with the engine's PYTHONHASHSEED."
             .to_owned()
     } else {
-        let value = |value: &Value| if value.is_null() { "unset".to_owned() } else { value.to_string() };
-        let lines = check
-            .differences
-            .iter()
-            .map(|it| format!("{} is {}, must be {}", it.setting, value(&it.configured), value(&it.actual)));
+        let value = |value: &Value| {
+            if value.is_null() {
+                "unset".to_owned()
+            } else {
+                value.to_string()
+            }
+        };
+        let lines = check.differences.iter().map(|it| {
+            format!(
+                "{} is {}, must be {}",
+                it.setting,
+                value(&it.configured),
+                value(&it.actual)
+            )
+        });
         lines.collect::<Vec<_>>().join("\n")
     };
     let (count, expected, found) = (check.key_count, keys(&check.expected), keys(&check.found));

@@ -87,6 +87,9 @@ mod tests {
         assert!(text.contains('\u{9b}'));
         let escaped = json(&text);
         assert!(!escaped.contains(is_harmful), "{escaped}");
-        assert_eq!(serde_json::from_str::<String>(&escaped).unwrap(), "a\u{9b}b\u{1b}c\u{202e}é");
+        assert_eq!(
+            serde_json::from_str::<String>(&escaped).unwrap(),
+            "a\u{9b}b\u{1b}c\u{202e}é"
+        );
     }
 }

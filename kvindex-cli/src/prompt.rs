@@ -132,7 +132,9 @@ impl PromptInput {
             _ => serde_json::from_str(json).map(Self::Tokens),
         };
         parsed.map_err(|error| {
-            failure::usage(format!("must be a request, a string or an array of token IDs: {error}"))
+            failure::usage(format!(
+                "must be a request, a string or an array of token IDs: {error}"
+            ))
         })
     }
 }
@@ -164,7 +166,11 @@ pub(crate) struct PromptConverter<'a> {
 
 impl PromptArgs {
     /// Returns the prompt for a query. Prints a warning if it stands only for a part of the request.
-    pub(crate) async fn message(&self, client: &Client, server: &ServerArgs) -> anyhow::Result<QueryPrompt> {
+    pub(crate) async fn message(
+        &self,
+        client: &Client,
+        server: &ServerArgs,
+    ) -> anyhow::Result<QueryPrompt> {
         let input = self.input()?;
         let converted = self.converter(client, server).message(input).await?;
         if let Some(reason) = &converted.estimate {
@@ -181,12 +187,19 @@ impl PromptArgs {
         server: &ServerArgs,
     ) -> anyhow::Result<Vec<u32>> {
         let others = [&self.model, &self.tenant, &self.lora, &self.salt];
-        if others.iter().any(|flag| flag.is_some()) || self.block_size.is_some() || !self.items.is_empty() {
+        if others.iter().any(|flag| flag.is_some())
+            || self.block_size.is_some()
+            || !self.items.is_empty()
+        {
             return Err(failure::usage(
                 "give the prompt only as token IDs, text or request; the other flags of a prompt do not apply",
             ));
         }
-        let args = Self { model: Some(pool.model.clone()), tenant: Some(pool.tenant.clone()), ..self };
+        let args = Self {
+            model: Some(pool.model.clone()),
+            tenant: Some(pool.tenant.clone()),
+            ..self
+        };
         let prompt = args.message(client, server).await?.prompt;
         if prompt.cache_salt.is_some() {
             return Err(failure::usage(
@@ -196,21 +209,40 @@ impl PromptArgs {
         Ok(kvindex_core::query::Tokens::LeBytes(&prompt.token_ids_le).to_vec())
     }
 
-    pub(crate) fn converter<'a>(&'a self, client: &'a Client, server: &'a ServerArgs) -> PromptConverter<'a> {
-        PromptConverter { args: self, only_model: OnceCell::new(), client, server: &server.server }
+    pub(crate) fn converter<'a>(
+        &'a self,
+        client: &'a Client,
+        server: &'a ServerArgs,
+    ) -> PromptConverter<'a> {
+        PromptConverter {
+            args: self,
+            only_model: OnceCell::new(),
+            client,
+            server: &server.server,
+        }
     }
 
     async fn only_model(&self, client: &Client, server: &str) -> anyhow::Result<String> {
-        let request =
-            v1::ListWorkersRequest { model: None, tenant: Some(self.tenant.clone().unwrap_or_default()) };
-        let listed = client.list_workers(request).await.map_err(|error| failure::from_call(server, error))?;
-        let models: BTreeSet<String> = listed.workers.into_iter().map(|worker| worker.model).collect();
+        let request = v1::ListWorkersRequest {
+            model: None,
+            tenant: Some(self.tenant.clone().unwrap_or_default()),
+        };
+        let listed = client
+            .list_workers(request)
+            .await
+            .map_err(|error| failure::from_call(server, error))?;
+        let models: BTreeSet<String> = listed
+            .workers
+            .into_iter()
+            .map(|worker| worker.model)
+            .collect();
         match Vec::from_iter(models).as_slice() {
             [] => Err(Failure::NoMatch("no workers are registered for this tenant".into()).into()),
             [only] => Ok(only.clone()),
-            several => {
-                Err(failure::usage(format!("--model is required; known models: {}", several.join(", "))))
-            }
+            several => Err(failure::usage(format!(
+                "--model is required; known models: {}",
+                several.join(", ")
+            ))),
         }
     }
 
@@ -226,11 +258,18 @@ impl PromptArgs {
         } else if let Some(given) = &self.text {
             text("--text", given.clone())
         } else if let Some(path) = &self.text_file {
-            text("--text-file", read_text("--text-file", path, MAX_FILE_BYTES)?)
+            text(
+                "--text-file",
+                read_text("--text-file", path, MAX_FILE_BYTES)?,
+            )
         } else if let Some(path) = &self.request {
-            PromptInput::from_json(&read_text("--request", path, MAX_FILE_BYTES)?).context("--request")
+            PromptInput::from_json(&read_text("--request", path, MAX_FILE_BYTES)?)
+                .context("--request")
         } else if let Some(path) = &self.tokens_file {
-            tokens_of("--tokens-file", &read_text("--tokens-file", path, MAX_FILE_BYTES)?)
+            tokens_of(
+                "--tokens-file",
+                &read_text("--tokens-file", path, MAX_FILE_BYTES)?,
+            )
         } else {
             tokens_of("--tokens", self.tokens.as_deref().unwrap_or_default())
         }
@@ -240,9 +279,14 @@ impl PromptArgs {
 impl PromptConverter<'_> {
     pub(crate) async fn message(&self, input: PromptInput) -> anyhow::Result<QueryPrompt> {
         let (args, block_size) = (self.args, self.args.block_size.unwrap_or(0));
-        let exact = |prompt: &v1::Prompt| QueryPrompt { prompt: prompt.clone(), estimate: None };
+        let exact = |prompt: &v1::Prompt| QueryPrompt {
+            prompt: prompt.clone(),
+            estimate: None,
+        };
         let QueryPrompt { prompt, estimate } = match input {
-            PromptInput::Tokens(ids) => exact(PromptTokens::new(self.model().await?, &ids).message()),
+            PromptInput::Tokens(ids) => {
+                exact(PromptTokens::new(self.model().await?, &ids).message())
+            }
             PromptInput::Text(text) => self.tokenize(text, String::new()).await?,
             PromptInput::Request(request) => self.tokenize(String::new(), request).await?,
             PromptInput::SequenceHashes(hashes) => {
@@ -268,26 +312,54 @@ impl PromptConverter<'_> {
         if let Some(model) = &self.args.model {
             return Ok(model);
         }
-        Ok(self.only_model.get_or_try_init(|| self.args.only_model(self.client, self.server)).await?)
+        Ok(self
+            .only_model
+            .get_or_try_init(|| self.args.only_model(self.client, self.server))
+            .await?)
     }
 
     async fn tokenize(&self, text: String, request: String) -> anyhow::Result<QueryPrompt> {
         let flags = [&self.args.model, &self.args.tenant, &self.args.api];
         let [model, tenant, api] = flags.map(|flag| flag.clone().unwrap_or_default());
         let api = v1::RequestApi::named(&api).into();
-        let response = self.client.tokenize(v1::TokenizeRequest { model, tenant, text, request, api }).await;
+        let response = self
+            .client
+            .tokenize(v1::TokenizeRequest {
+                model,
+                tenant,
+                text,
+                request,
+                api,
+            })
+            .await;
         let response = response.map_err(|error| match error {
-            CallError::Refused { code: Code::NotFound, message } => Failure::NoMatch(message).into(),
-            CallError::Refused { code: Code::InvalidArgument, message } => failure::usage(message),
-            CallError::Refused { code: Code::FailedPrecondition, message } => {
+            CallError::Refused {
+                code: Code::NotFound,
+                message,
+            } => Failure::NoMatch(message).into(),
+            CallError::Refused {
+                code: Code::InvalidArgument,
+                message,
+            } => failure::usage(message),
+            CallError::Refused {
+                code: Code::FailedPrecondition,
+                message,
+            } => {
                 anyhow::anyhow!(message)
             }
             error => failure::from_call(self.server, error),
         })?;
         let rendered = response.prompt.context("the node has returned no prompt")?;
-        let packed = PromptTokens::new(&rendered.model, &rendered.token_ids).message().token_ids_le.clone();
+        let packed = PromptTokens::new(&rendered.model, &rendered.token_ids)
+            .message()
+            .token_ids_le
+            .clone();
         Ok(QueryPrompt {
-            prompt: v1::Prompt { token_ids: Vec::new(), token_ids_le: packed, ..rendered },
+            prompt: v1::Prompt {
+                token_ids: Vec::new(),
+                token_ids_le: packed,
+                ..rendered
+            },
             estimate: Some(response.estimate).filter(|reason| !reason.is_empty()),
         })
     }
@@ -295,15 +367,23 @@ impl PromptConverter<'_> {
 
 fn tokens_of(flag: &str, text: &str) -> anyhow::Result<PromptInput> {
     let number = |word: &str| {
-        word.parse()
-            .map_err(|_| failure::usage(format!("{flag}: {word:?} is not a token ID (0 to {})", u32::MAX)))
+        word.parse().map_err(|_| {
+            failure::usage(format!(
+                "{flag}: {word:?} is not a token ID (0 to {})",
+                u32::MAX
+            ))
+        })
     };
-    let ids = words(text).map(number).collect::<anyhow::Result<Vec<u32>>>()?;
+    let ids = words(text)
+        .map(number)
+        .collect::<anyhow::Result<Vec<u32>>>()?;
     match ids.len() {
-        0 => Err(failure::usage(format!("{flag}: no token IDs; example: 1,2,3"))),
-        found if found > MAX_PROMPT_TOKENS => {
-            Err(failure::usage(format!("{flag}: {found} token IDs, the limit is {MAX_PROMPT_TOKENS}")))
-        }
+        0 => Err(failure::usage(format!(
+            "{flag}: no token IDs; example: 1,2,3"
+        ))),
+        found if found > MAX_PROMPT_TOKENS => Err(failure::usage(format!(
+            "{flag}: {found} token IDs, the limit is {MAX_PROMPT_TOKENS}"
+        ))),
         _ => Ok(PromptInput::Tokens(ids)),
     }
 }
@@ -324,16 +404,23 @@ fn read_text(flag: &str, path: &str, limit: u64) -> anyhow::Result<String> {
         .read_to_end(&mut bytes)
         .with_context(|| format!("{flag}: cannot read {path}"))?;
     if bytes.len() as u64 > limit {
-        return Err(failure::usage(format!("{flag}: {path} is larger than {limit} bytes")));
+        return Err(failure::usage(format!(
+            "{flag}: {path} is larger than {limit} bytes"
+        )));
     }
-    String::from_utf8(bytes).map_err(|_| failure::usage(format!("{flag}: {path} is not valid UTF-8")))
+    String::from_utf8(bytes)
+        .map_err(|_| failure::usage(format!("{flag}: {path} is not valid UTF-8")))
 }
 
 /// Returns the items of a list, which may be a JSON array.
 fn words(text: &str) -> impl Iterator<Item = &str> {
     let text = text.trim();
-    let list = text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(text);
-    list.split(|c: char| c == ',' || c.is_whitespace()).filter(|word| !word.is_empty())
+    let list = text
+        .strip_prefix('[')
+        .and_then(|rest| rest.strip_suffix(']'))
+        .unwrap_or(text);
+    list.split(|c: char| c == ',' || c.is_whitespace())
+        .filter(|word| !word.is_empty())
 }
 
 fn hashes_of(flag: &str, text: &str) -> anyhow::Result<Vec<u64>> {
@@ -343,12 +430,19 @@ fn hashes_of(flag: &str, text: &str) -> anyhow::Result<Vec<u64>> {
             None => word.parse(),
         };
         parsed.map_err(|_| {
-            failure::usage(format!("{flag}: {word:?} is not a hash (0 to {}, or 0x and 16 digits)", u64::MAX))
+            failure::usage(format!(
+                "{flag}: {word:?} is not a hash (0 to {}, or 0x and 16 digits)",
+                u64::MAX
+            ))
         })
     };
-    let hashes = words(text).map(number).collect::<anyhow::Result<Vec<u64>>>()?;
+    let hashes = words(text)
+        .map(number)
+        .collect::<anyhow::Result<Vec<u64>>>()?;
     if hashes.is_empty() {
-        return Err(failure::usage(format!("{flag}: no hashes; example: 0x4cf1,0x77aa")));
+        return Err(failure::usage(format!(
+            "{flag}: no hashes; example: 0x4cf1,0x77aa"
+        )));
     }
     Ok(hashes)
 }
@@ -358,7 +452,9 @@ fn parse_item(text: &str) -> Result<PromptItem, String> {
     let mut parts = text.rsplitn(3, ':');
     let (length, offset, identifier) = (parts.next(), parts.next(), parts.next());
     let number = |name: &str, text: Option<&str>| {
-        text.unwrap_or_default().parse().map_err(|_| format!("{name} must be a number of tokens, 0 or more"))
+        text.unwrap_or_default()
+            .parse()
+            .map_err(|_| format!("{name} must be a number of tokens, 0 or more"))
     };
     match identifier {
         None | Some("") => Err("must be ID:OFFSET:LENGTH, such as 4f1c:12:576".into()),

@@ -7,8 +7,8 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use kvindex_demo::check;
 use kvindex_demo::recording::{
-    EngineEndpoints, Faults, Pace, Publisher, PublisherOptions, PublisherStats, Recording, ReplayFrames,
-    SeqRange,
+    EngineEndpoints, Faults, Pace, Publisher, PublisherOptions, PublisherStats, Recording,
+    ReplayFrames, SeqRange,
 };
 use serde_json::json;
 use tonic::transport::Channel;
@@ -89,7 +89,14 @@ struct FaultArgs {
 
 /// Plays the recording to its end.
 pub(crate) fn run(args: ReplayArgs, output: Output) -> anyhow::Result<ExitCode> {
-    let ReplayArgs { case, play, wait, linger, register, model } = args;
+    let ReplayArgs {
+        case,
+        play,
+        wait,
+        linger,
+        register,
+        model,
+    } = args;
     let recording = Recording::open(&check::without_suffix(&case))?;
     let publisher = Publisher::start(recording, play.options())?;
     for engine in publisher.endpoints() {
@@ -97,9 +104,13 @@ pub(crate) fn run(args: ReplayArgs, output: Output) -> anyhow::Result<ExitCode> 
     }
     if let Some(server) = &register {
         let workers = register_at(server, &publisher, &model)?;
-        let value = json!({"event": "registered", "server": server, "model": model, "workers": workers});
+        let value =
+            json!({"event": "registered", "server": server, "model": model, "workers": workers});
         print_event(output, &value, || {
-            format!("registered {} workers of model {model} at {server}", workers.len())
+            format!(
+                "registered {} workers of model {model} at {server}",
+                workers.len()
+            )
         })?;
     }
     if !wait.is_zero() && !publisher.wait_for_subscribers(wait) {
@@ -119,14 +130,22 @@ fn register_at(server: &str, publisher: &Publisher, model: &str) -> anyhow::Resu
     let runtime = tokio::runtime::Runtime::new().context("cannot start the async runtime")?;
     runtime.block_on(async {
         let channel = connect(server).await?;
-        check::register(channel, &publisher.recording().header, publisher.endpoints(), model).await
+        check::register(
+            channel,
+            &publisher.recording().header,
+            publisher.endpoints(),
+            model,
+        )
+        .await
     })
 }
 
 /// Connects to a server such as `http://127.0.0.1:9590`.
 async fn connect(server: &str) -> anyhow::Result<Channel> {
     let endpoint = Channel::from_shared(server.to_owned()).map_err(|error| {
-        failure::usage(format!("{server:?} is not a server such as http://127.0.0.1:9590: {error}"))
+        failure::usage(format!(
+            "{server:?} is not a server such as http://127.0.0.1:9590: {error}"
+        ))
     })?;
     endpoint.connect().await.map_err(|error| {
         let (server, reason) = (server.to_owned(), format!("cannot reach {server}: {error}"));
@@ -141,10 +160,28 @@ impl PlayArgs {
             (None, Some(speed)) => Pace::Speed(speed),
             (None, None) => Pace::Unpaced,
         };
-        let replay_frames = if self.replay_frames == 2 { ReplayFrames::Two } else { ReplayFrames::Three };
-        let FaultArgs { drop, lose, dup, restart, drop_fraction, seed } = self.faults;
-        let faults =
-            Faults { drop, lose, dup, drop_fraction, seed, restart_after: restart, ..Faults::default() };
+        let replay_frames = if self.replay_frames == 2 {
+            ReplayFrames::Two
+        } else {
+            ReplayFrames::Three
+        };
+        let FaultArgs {
+            drop,
+            lose,
+            dup,
+            restart,
+            drop_fraction,
+            seed,
+        } = self.faults;
+        let faults = Faults {
+            drop,
+            lose,
+            dup,
+            drop_fraction,
+            seed,
+            restart_after: restart,
+            ..Faults::default()
+        };
         PublisherOptions {
             host: self.host,
             port: self.port,
@@ -158,7 +195,14 @@ impl PlayArgs {
 }
 
 fn show_engine(format: Output, engine: &EngineEndpoints) -> anyhow::Result<()> {
-    let EngineEndpoints { engine: index, name, topic, dp_rank, publish, replay } = engine;
+    let EngineEndpoints {
+        engine: index,
+        name,
+        topic,
+        dp_rank,
+        publish,
+        replay,
+    } = engine;
     let value = json!({"event": "engine", "engine": index, "name": name, "topic": topic, "dp_rank": dp_rank,
                        "endpoint": publish, "replay_endpoint": replay});
     print_event(format, &value, || {
@@ -172,7 +216,15 @@ fn show_end(format: Output, played: usize, stats: &PublisherStats) -> anyhow::Re
                        "restarts": stats.restarts, "replay_requests": stats.replay_requests,
                        "replayed": stats.replayed});
     print_event(format, &value, || {
-        let PublisherStats { published, dropped, lost, duplicated, restarts, replayed, .. } = stats;
+        let PublisherStats {
+            published,
+            dropped,
+            lost,
+            duplicated,
+            restarts,
+            replayed,
+            ..
+        } = stats;
         format!(
             "played {played} event batches: {published} published, {dropped} dropped, {lost} lost, \
              {duplicated} duplicated, {restarts} restarts, {replayed} replayed so far"
@@ -196,9 +248,14 @@ fn seq_range(text: &str) -> Result<SeqRange, String> {
     let parse = || {
         let (engine, seqs) = text.split_once(':')?;
         let (first, last) = seqs.split_once('-').unwrap_or((seqs, seqs));
-        Some((engine.parse().ok()?, first.parse::<u64>().ok()?, last.parse::<u64>().ok()?))
+        Some((
+            engine.parse().ok()?,
+            first.parse::<u64>().ok()?,
+            last.parse::<u64>().ok()?,
+        ))
     };
-    let (engine, first, last) = parse().ok_or("must be engine:first-last in numbers, such as 2:100-140")?;
+    let (engine, first, last) =
+        parse().ok_or("must be engine:first-last in numbers, such as 2:100-140")?;
     if first > last {
         return Err(format!("first batch {first} is after last batch {last}"));
     }

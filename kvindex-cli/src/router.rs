@@ -86,9 +86,23 @@ impl GatewayArgs {
         Client::connect(config).map_err(|error| failure::usage(format!("--server: {error}")))
     }
 
-    pub(crate) fn start_logging(&self, service: &'static str, format: Output) -> anyhow::Result<Logs> {
-        let format = if format == Output::Json { LogFormat::Json } else { LogFormat::Text };
-        Logs::start(service, &LogConfig { format, filter: self.log_filter.clone() })
+    pub(crate) fn start_logging(
+        &self,
+        service: &'static str,
+        format: Output,
+    ) -> anyhow::Result<Logs> {
+        let format = if format == Output::Json {
+            LogFormat::Json
+        } else {
+            LogFormat::Text
+        };
+        Logs::start(
+            service,
+            &LogConfig {
+                format,
+                filter: self.log_filter.clone(),
+            },
+        )
     }
 }
 
@@ -195,7 +209,10 @@ pub(crate) struct ShutdownSignals {
 impl ShutdownSignals {
     pub(crate) fn listen() -> anyhow::Result<Self> {
         let listen = |kind| signal(kind).context("cannot wait for signals");
-        Ok(Self { interrupt: listen(SignalKind::interrupt())?, terminate: listen(SignalKind::terminate())? })
+        Ok(Self {
+            interrupt: listen(SignalKind::interrupt())?,
+            terminate: listen(SignalKind::terminate())?,
+        })
     }
 
     pub(crate) async fn next(&mut self) {
@@ -210,9 +227,11 @@ async fn serve(args: RouterServeArgs, format: Output) -> anyhow::Result<()> {
     let _logs = args.gateway.start_logging("kvindex-router", format)?;
     let mut signals = ShutdownSignals::listen()?;
     let client = args.gateway.connect()?;
-    let listener =
-        TcpListener::bind(&args.listen).await.with_context(|| format!("--listen {}", args.listen))?;
-    let bind = |address| kvindex_net::listen(address).with_context(|| format!("--admin-listen {address}"));
+    let listener = TcpListener::bind(&args.listen)
+        .await
+        .with_context(|| format!("--listen {}", args.listen))?;
+    let bind =
+        |address| kvindex_net::listen(address).with_context(|| format!("--admin-listen {address}"));
     let admin = args.admin_listen.map(bind).transpose()?;
     println!(
         "serving http://{} with index {}; Ctrl-C to stop",
@@ -247,8 +266,14 @@ async fn engine(args: SimulatedEngineArgs) -> anyhow::Result<()> {
     let client = Client::connect(client).context("--index")?;
     let (model, blocks, ranks) = (args.model, args.blocks, args.ranks);
     let events = args.kv_events_config.unwrap_or_default();
-    let options =
-        EngineOptions { listen: args.listen, model, blocks, ranks, events, ..EngineOptions::default() };
+    let options = EngineOptions {
+        listen: args.listen,
+        model,
+        blocks,
+        ranks,
+        events,
+        ..EngineOptions::default()
+    };
     let engine = Engine::start(options.clone()).await?;
     let Some(id) = args.id else {
         println!("engine on http://{}; Ctrl-C to stop", engine.address());
@@ -261,11 +286,25 @@ async fn engine(args: SimulatedEngineArgs) -> anyhow::Result<()> {
         replace: true,
         ..testbed::registration(&id, &options, &engine)
     };
-    client.register(worker).await.map_err(|error| failure::from_call(&args.index, error))?;
-    let events: Vec<String> = engine.streams().into_iter().map(|stream| stream.endpoint).collect();
-    println!("{id} on http://{}, events at {}; Ctrl-C to stop", engine.address(), events.join(", "));
+    client
+        .register(worker)
+        .await
+        .map_err(|error| failure::from_call(&args.index, error))?;
+    let events: Vec<String> = engine
+        .streams()
+        .into_iter()
+        .map(|stream| stream.endpoint)
+        .collect();
+    println!(
+        "{id} on http://{}, events at {}; Ctrl-C to stop",
+        engine.address(),
+        events.join(", ")
+    );
     signals.next().await;
-    client.unregister(id).await.context("cannot unregister the engine from the index")?;
+    client
+        .unregister(id)
+        .await
+        .context("cannot unregister the engine from the index")?;
     Ok(())
 }
 
@@ -277,8 +316,12 @@ mod tests {
 
     #[test]
     fn flags_have_the_defaults_of_the_library() {
-        let matches = GatewayArgs::augment_args(clap::Command::new("gateway")).get_matches_from(["gateway"]);
+        let matches =
+            GatewayArgs::augment_args(clap::Command::new("gateway")).get_matches_from(["gateway"]);
         let options = GatewayArgs::from_arg_matches(&matches).unwrap().options();
-        assert_eq!(format!("{options:?}"), format!("{:?}", GatewayOptions::default()));
+        assert_eq!(
+            format!("{options:?}"),
+            format!("{:?}", GatewayOptions::default())
+        );
     }
 }

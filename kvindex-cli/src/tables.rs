@@ -16,7 +16,11 @@ const RIGHT: char = '>';
 pub(crate) fn table(headings: &[&str]) -> Table {
     let mut table = Table::new();
     table.load_preset(presets::NOTHING);
-    table.set_header(headings.iter().map(|heading| heading.trim_start_matches(RIGHT)));
+    table.set_header(
+        headings
+            .iter()
+            .map(|heading| heading.trim_start_matches(RIGHT)),
+    );
     for (index, heading) in headings.iter().enumerate() {
         if let (true, Some(column)) = (heading.starts_with(RIGHT), table.column_mut(index)) {
             column.set_cell_alignment(CellAlignment::Right);
@@ -37,13 +41,25 @@ pub(crate) fn lines(table: &Table) -> String {
 
 /// Formats the response to `match`.
 pub(crate) fn matches(response: &v1::MatchResponse) -> String {
-    let summary = format!("prompt of {} tokens{}", response.prompt_tokens, timing(response.timing.as_ref()))
-        + &pool_line(response.pool.as_ref());
+    let summary = format!(
+        "prompt of {} tokens{}",
+        response.prompt_tokens,
+        timing(response.timing.as_ref())
+    ) + &pool_line(response.pool.as_ref());
     if response.workers.is_empty() {
         return format!("no worker has as many blocks as --min-blocks\n{summary}");
     }
-    let mut rows =
-        table(&["worker", ">rank", "address", ">tokens", ">share", ">uncached", ">blocks", "tiers", "trust"]);
+    let mut rows = table(&[
+        "worker",
+        ">rank",
+        "address",
+        ">tokens",
+        ">share",
+        ">uncached",
+        ">blocks",
+        "tiers",
+        "trust",
+    ]);
     for worker in &response.workers {
         rows.add_row(vec![
             cell(format!(
@@ -75,28 +91,46 @@ pub(crate) fn matches(response: &v1::MatchResponse) -> String {
 
 /// Returns a further line about the pool's prefix, or nothing if the model has no pool.
 pub(crate) fn pool_line(pool: Option<&v1::PoolMatch>) -> String {
-    let Some(v1::PoolMatch { pool_id, state, reason, matched_tokens, age_ms, .. }) = pool else {
+    let Some(v1::PoolMatch {
+        pool_id,
+        state,
+        reason,
+        matched_tokens,
+        age_ms,
+        ..
+    }) = pool
+    else {
         return String::new();
     };
     let text = match matched_tokens {
         Some(tokens) if reason.is_empty() => {
             format!("pool {pool_id} holds {tokens} tokens, as of {age_ms} ms ago")
         }
-        _ => format!("pool {pool_id} is {}: {reason}", v1::PoolState::word(*state)),
+        _ => format!(
+            "pool {pool_id} is {}: {reason}",
+            v1::PoolState::word(*state)
+        ),
     };
     format!("\n{}", printable::name(&text))
 }
 
 /// Returns a remark if the pool changes what a worker can reuse.
 pub(crate) fn with_pool(worker: &v1::WorkerMatch) -> String {
-    let changed = worker.with_pool_tokens.filter(|tokens| *tokens != worker.matched_tokens);
-    changed.map_or_else(String::new, |tokens| format!(" ({tokens} tokens with the pool)"))
+    let changed = worker
+        .with_pool_tokens
+        .filter(|tokens| *tokens != worker.matched_tokens);
+    changed.map_or_else(String::new, |tokens| {
+        format!(" ({tokens} tokens with the pool)")
+    })
 }
 
 /// Formats the response to `explain`.
 pub(crate) fn explanations(response: &v1::ExplainResponse) -> String {
-    let summary = format!("prompt of {} tokens{}", response.prompt_tokens, timing(response.timing.as_ref()))
-        + &pool_line(response.pool.as_ref());
+    let summary = format!(
+        "prompt of {} tokens{}",
+        response.prompt_tokens,
+        timing(response.timing.as_ref())
+    ) + &pool_line(response.pool.as_ref());
     let mut rows = table(&[
         "worker",
         ">rank",
@@ -114,7 +148,11 @@ pub(crate) fn explanations(response: &v1::ExplainResponse) -> String {
             cell(matched.dp_rank),
             cell(matched.matched_blocks),
             cell(worker.prompt_blocks),
-            cell(worker.broke_at.map_or_else(|| "-".into(), |_| matched.matched_tokens.to_string())),
+            cell(
+                worker
+                    .broke_at
+                    .map_or_else(|| "-".into(), |_| matched.matched_tokens.to_string()),
+            ),
             cell(worker.held_beyond),
             cell(worker.detail.clone() + &with_pool(&matched)),
             cell(trust(matched.trust.as_ref(), &matched.doubt_names())),
@@ -152,11 +190,19 @@ pub(crate) fn workers(response: &v1::ListWorkersResponse) -> String {
                 cell(&worker.tenant),
                 cell(worker.engine().name()),
                 cell(stream.map_or_else(|| "-".into(), |stream| stream.dp_rank.to_string())),
-                cell(stream.and_then(|s| s.endpoint.as_deref()).unwrap_or("pushed")),
+                cell(
+                    stream
+                        .and_then(|s| s.endpoint.as_deref())
+                        .unwrap_or("pushed"),
+                ),
                 cell(trust(stamp.as_ref(), &[])),
                 cell(stamp.as_ref().map_or(0, |stamp| stamp.lag_ms)),
                 cell(stamp.as_ref().map_or(0, |stamp| stamp.generation)),
-                cell(stamp.and_then(|stamp| stamp.applied_seq).map_or_else(|| "-".into(), |s| s.to_string())),
+                cell(
+                    stamp
+                        .and_then(|stamp| stamp.applied_seq)
+                        .map_or_else(|| "-".into(), |s| s.to_string()),
+                ),
                 cell(stream.map_or(0, |stream| stream.blocks)),
                 cell(stream.map_or("-", |stream| stream.hash_check().name())),
             ]
@@ -166,8 +212,16 @@ pub(crate) fn workers(response: &v1::ListWorkersResponse) -> String {
         }
         rows.add_rows(worker.streams.iter().map(|stream| row(Some(stream))));
     }
-    let has_problems = response.workers.iter().any(|worker| !worker.problems.is_empty());
-    lines(&rows) + if has_problems { "\nsome engines have problems; `kvindex doctor` lists them" } else { "" }
+    let has_problems = response
+        .workers
+        .iter()
+        .any(|worker| !worker.problems.is_empty());
+    lines(&rows)
+        + if has_problems {
+            "\nsome engines have problems; `kvindex doctor` lists them"
+        } else {
+            ""
+        }
 }
 
 fn drained_note(is_drained: bool) -> &'static str {
@@ -176,20 +230,34 @@ fn drained_note(is_drained: bool) -> &'static str {
 
 /// Returns a worker's model, with the numbers of its engine's other names and adapters.
 fn model_names(worker: &v1::Worker) -> String {
-    let Some(served) = &worker.served else { return worker.model.clone() };
-    let other_names = served.names.iter().filter(|name| **name != worker.model).count();
+    let Some(served) = &worker.served else {
+        return worker.model.clone();
+    };
+    let other_names = served
+        .names
+        .iter()
+        .filter(|name| **name != worker.model)
+        .count();
     let more = |count: usize, what: &str| match count {
         0 => String::new(),
         1 => format!(" + 1 {what}"),
         _ => format!(" + {count} {what}s"),
     };
-    format!("{}{}{}", worker.model, more(other_names, "name"), more(served.adapters.len(), "adapter"))
+    format!(
+        "{}{}{}",
+        worker.model,
+        more(other_names, "name"),
+        more(served.adapters.len(), "adapter")
+    )
 }
 
 /// Formats the time that the node took, to append to a summary.
 pub(crate) fn timing(timing: Option<&v1::Timing>) -> String {
     timing.map_or_else(String::new, |t| {
-        let us = t.decode_us.saturating_add(t.hash_us).saturating_add(t.search_us);
+        let us = t
+            .decode_us
+            .saturating_add(t.hash_us)
+            .saturating_add(t.search_us);
         format!("; answered in {us} µs")
     })
 }
@@ -209,11 +277,18 @@ pub(crate) fn tiers(worker: &v1::WorkerMatch) -> String {
         if tier.blocks == tier.prefix_blocks {
             format!("{} {}", tier.tier, tier.blocks)
         } else {
-            format!("{} {} (prefix {})", tier.tier, tier.blocks, tier.prefix_blocks)
+            format!(
+                "{} {} (prefix {})",
+                tier.tier, tier.blocks, tier.prefix_blocks
+            )
         }
     };
     let tiers: Vec<String> = worker.tiers.iter().map(tier).collect();
-    if tiers.is_empty() { "-".into() } else { tiers.join(", ") }
+    if tiers.is_empty() {
+        "-".into()
+    } else {
+        tiers.join(", ")
+    }
 }
 
 /// Returns the name of a trust state, or a dash.
@@ -226,7 +301,10 @@ pub(crate) fn trust_name(trust: Option<&v1::Trust>) -> &'static str {
 
 fn trust(trust: Option<&v1::Trust>, doubts: &[String]) -> String {
     let mut text = trust_name(trust).to_owned();
-    if let Some(reason) = trust.map(|trust| trust.reason.as_str()).filter(|reason| !reason.is_empty()) {
+    if let Some(reason) = trust
+        .map(|trust| trust.reason.as_str())
+        .filter(|reason| !reason.is_empty())
+    {
         text += &format!(": {reason}");
     }
     if !doubts.is_empty() {
@@ -236,5 +314,8 @@ fn trust(trust: Option<&v1::Trust>, doubts: &[String]) -> String {
 }
 
 fn best(worker: Option<&v1::WorkerMatch>) -> String {
-    worker.map_or_else(|| "-".into(), |w| format!("{} ({} tokens)", w.worker_id, w.matched_tokens))
+    worker.map_or_else(
+        || "-".into(),
+        |w| format!("{} ({} tokens)", w.worker_id, w.matched_tokens),
+    )
 }

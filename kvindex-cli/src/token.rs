@@ -28,7 +28,12 @@ struct NewArgs {
     #[arg(long, value_name = "NAME")]
     name: String,
     /// Rights of the token: read, publish, admin, metrics
-    #[arg(long, value_name = "LIST", value_delimiter = ',', default_value = "read")]
+    #[arg(
+        long,
+        value_name = "LIST",
+        value_delimiter = ',',
+        default_value = "read"
+    )]
     rights: Vec<String>,
     /// Tenants that the token gives access to; * for all
     #[arg(long, value_name = "LIST", value_delimiter = ',', required = true)]
@@ -55,14 +60,23 @@ pub(crate) fn run(args: TokenArgs, format: Output) -> anyhow::Result<ExitCode> {
     let TokenCommand::New(args) = args.command;
     let token = NewToken::generate()?;
     let entry = entry(&args, &token.sha256())?;
-    check_access(&entry)
-        .map_err(|error| failure::usage(error.to_string().replace("access.file: tokens[0].", "--")))?;
+    check_access(&entry).map_err(|error| {
+        failure::usage(error.to_string().replace("access.file: tokens[0].", "--"))
+    })?;
     match format {
-        Output::Json => output::json_line(&TokenOutput { token: token.secret(), entry: &entry })?,
+        Output::Json => output::json_line(&TokenOutput {
+            token: token.secret(),
+            entry: &entry,
+        })?,
         Output::Table => {
-            let hint = "# The token. It is not shown again: store it where only its user can read it.";
+            let hint =
+                "# The token. It is not shown again: store it where only its user can read it.";
             let heading = "# Entry for the access file:";
-            output::line(&format!("{hint}\n{}\n\n{heading}\n{}", token.secret(), entry.trim_end()))?;
+            output::line(&format!(
+                "{hint}\n{}\n\n{heading}\n{}",
+                token.secret(),
+                entry.trim_end()
+            ))?;
         }
     }
     Ok(ExitCode::SUCCESS)
@@ -75,8 +89,9 @@ fn entry(args: &NewArgs, sha256: &str) -> anyhow::Result<String> {
         serde_json::to_string(&args.rights)?,
         serde_json::to_string(&args.tenants)?,
     );
-    let mut entry =
-        format!("[[tokens]]\nname = {name}\nsha256 = \"{sha256}\"\nrights = {rights}\ntenants = {tenants}\n");
+    let mut entry = format!(
+        "[[tokens]]\nname = {name}\nsha256 = \"{sha256}\"\nrights = {rights}\ntenants = {tenants}\n"
+    );
     for (key, number) in [("queries_per_s", args.queries_per_s), ("burst", args.burst)] {
         if let Some(number) = number {
             writeln!(entry, "{key} = {number}")?;

@@ -4,7 +4,9 @@ use kvindex_server::config::{parse_duration, parse_size};
 use std::time::Duration;
 
 /// Parses a duration from `MIN_MS` to `MAX_MS` milliseconds.
-pub(crate) fn duration<const MIN_MS: u64, const MAX_MS: u64>(text: &str) -> Result<Duration, String> {
+pub(crate) fn duration<const MIN_MS: u64, const MAX_MS: u64>(
+    text: &str,
+) -> Result<Duration, String> {
     parse_duration(text, MIN_MS..=MAX_MS)
 }
 

@@ -28,9 +28,15 @@ pub(crate) struct WatchArgs {
 
 pub(crate) fn run(args: WatchArgs, format: Output) -> anyhow::Result<ExitCode> {
     let server = args.server.server.as_str();
-    let request = v1::WatchRequest { worker_ids: args.workers, model: args.model };
+    let request = v1::WatchRequest {
+        worker_ids: args.workers,
+        model: args.model,
+    };
     with_client(&args.server, async |client| {
-        let mut watcher = client.watch(request).await.map_err(|error| failure::from_call(server, error))?;
+        let mut watcher = client
+            .watch(request)
+            .await
+            .map_err(|error| failure::from_call(server, error))?;
         // Printed once the watch is active, and to standard error, because standard output is for data.
         eprintln!("watching {server}; press Ctrl-C to stop");
         let mut left = args.count;
@@ -44,7 +50,11 @@ pub(crate) fn run(args: WatchArgs, format: Output) -> anyhow::Result<ExitCode> {
             };
             let Some(event) = event else {
                 let reason = "the server closed the watch".into();
-                return Err(Failure::Unreachable { server: server.to_owned(), reason }.into());
+                return Err(Failure::Unreachable {
+                    server: server.to_owned(),
+                    reason,
+                }
+                .into());
             };
             match format {
                 Output::Json => output::json_line(&event)?,
@@ -59,9 +69,17 @@ pub(crate) fn run(args: WatchArgs, format: Output) -> anyhow::Result<ExitCode> {
 
 fn line(event: &v1::WatchResponse) -> String {
     if event.kind() == v1::ChangeKind::Dropped {
-        return format!("dropped      {} changes, because this client reads too slowly", event.count);
+        return format!(
+            "dropped      {} changes, because this client reads too slowly",
+            event.count
+        );
     }
-    let mut line = format!("{:<12} {} rank {}", event.kind().name(), event.worker_id, event.dp_rank);
+    let mut line = format!(
+        "{:<12} {} rank {}",
+        event.kind().name(),
+        event.worker_id,
+        event.dp_rank
+    );
     line += &format!(" generation {}", event.generation);
     if let Some(seq) = event.seq {
         line += &format!(" batch {seq}");

@@ -100,13 +100,23 @@ pub(crate) struct OneWorkerArgs {
 }
 
 pub(crate) fn list(args: WorkersArgs, format: Output) -> anyhow::Result<ExitCode> {
-    let request = v1::ListWorkersRequest { model: args.model, tenant: args.tenant };
+    let request = v1::ListWorkersRequest {
+        model: args.model,
+        tenant: args.tenant,
+    };
     let (response, outage) = with_client(&args.server, async |client| {
         let listed = client
             .list_workers(request)
             .await
             .map_err(|error| failure::from_call(&args.server.server, error))?;
-        Ok((listed, if format == Output::Table { cluster::outage(&client).await } else { None }))
+        Ok((
+            listed,
+            if format == Output::Table {
+                cluster::outage(&client).await
+            } else {
+                None
+            },
+        ))
     })?;
     match format {
         Output::Json => output::json_line(&response)?,
@@ -143,7 +153,10 @@ pub(crate) fn register(args: RegisterArgs, format: Output) -> anyhow::Result<Exi
     };
     args.engine_facts.fill(&mut request);
     let response = with_client(&args.server, async |client| {
-        client.register(request).await.map_err(|error| failure::from_call(&args.server.server, error))
+        client
+            .register(request)
+            .await
+            .map_err(|error| failure::from_call(&args.server.server, error))
     })?;
     match format {
         Output::Json => output::json_line(&response)?,
@@ -175,10 +188,18 @@ fn id_and_address(
     }
 }
 
-pub(crate) fn drain(args: &OneWorkerArgs, drained: bool, format: Output) -> anyhow::Result<ExitCode> {
+pub(crate) fn drain(
+    args: &OneWorkerArgs,
+    drained: bool,
+    format: Output,
+) -> anyhow::Result<ExitCode> {
     let worker = args.worker_id.as_str();
     let changed = with_client(&args.server, async |client| {
-        let result = if drained { client.drain(worker).await } else { client.undrain(worker).await };
+        let result = if drained {
+            client.drain(worker).await
+        } else {
+            client.undrain(worker).await
+        };
         result.map_err(|error| failure::from_call(&args.server.server, error))
     })?;
     let outcome = match (drained, changed) {
@@ -217,7 +238,10 @@ pub(crate) fn clear(args: &OneWorkerArgs, format: Output) -> anyhow::Result<Exit
     match format {
         Output::Json => output::json_line(&v1::ClearResponse { blocks })?,
         Output::Table => {
-            output::line(&format!("{}: {blocks} blocks removed from the index", args.worker_id))?;
+            output::line(&format!(
+                "{}: {blocks} blocks removed from the index",
+                args.worker_id
+            ))?;
         }
     }
     Ok(ExitCode::SUCCESS)

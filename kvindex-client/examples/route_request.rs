@@ -12,10 +12,16 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let [server, model, tokens] = arguments.as_slice() else {
         return Err("usage: route_request SERVER MODEL TOKEN,TOKEN,…".into());
     };
-    let tokens: Vec<u32> = tokens.split(',').map(|id| id.trim().parse()).collect::<Result<_, _>>()?;
+    let tokens: Vec<u32> = tokens
+        .split(',')
+        .map(|id| id.trim().parse())
+        .collect::<Result<_, _>>()?;
     let client = Client::connect(ClientConfig::new(server.as_str()))?;
 
-    match client.schedule(&PromptTokens::new(model.as_str(), &tokens)).await {
+    match client
+        .schedule(&PromptTokens::new(model.as_str(), &tokens))
+        .await
+    {
         Ok((choice, mut reservation)) => {
             let engine = choice.engine.clone().unwrap_or_default();
             println!(

@@ -15,7 +15,10 @@ const DEFAULT_PORT: u16 = 9590;
 /// # Errors
 /// If the address has another form.
 pub fn server_url(address: &str, tls: bool) -> Result<String, ConnectError> {
-    let invalid = |reason: &str| ConnectError::Address { server: address.into(), reason: reason.into() };
+    let invalid = |reason: &str| ConnectError::Address {
+        server: address.into(),
+        reason: reason.into(),
+    };
     let (scheme, default_port, rest) = match address.split_once("://") {
         None => (if tls { "https" } else { "http" }, DEFAULT_PORT, address),
         Some(("http", rest)) => ("http", 80, rest),
@@ -28,9 +31,15 @@ pub fn server_url(address: &str, tls: bool) -> Result<String, ConnectError> {
         None => (rest, Some(default_port)),
     };
     let port = port.ok_or_else(|| invalid("must end with a port from 1 to 65535"))?;
-    let ipv6 = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));
+    let ipv6 = host
+        .strip_prefix('[')
+        .and_then(|host| host.strip_suffix(']'));
     let (name, signs) = ipv6.map_or((host, "_.-"), |address| (address, "_.:%"));
-    if name.is_empty() || !name.chars().all(|c| c.is_ascii_alphanumeric() || signs.contains(c)) {
+    if name.is_empty()
+        || !name
+            .chars()
+            .all(|c| c.is_ascii_alphanumeric() || signs.contains(c))
+    {
         return Err(invalid("has no valid host"));
     }
     Ok(format!("{scheme}://{host}:{port}"))
@@ -47,7 +56,11 @@ mod tests {
             let url = Client::connect(ClientConfig::new(address))
                 .ok()
                 .map(|client| client.config.server().to_owned());
-            assert_eq!(url, (expected != "-").then(|| format!("http://{expected}")), "{address:?}");
+            assert_eq!(
+                url,
+                (expected != "-").then(|| format!("http://{expected}")),
+                "{address:?}"
+            );
         }
     }
 }

@@ -20,7 +20,10 @@ impl Watcher {
     /// # Errors
     /// If the connection is lost.
     pub async fn next(&mut self) -> Result<Option<v1::WatchResponse>, CallError> {
-        self.events.message().await.map_err(|status| CallError::from_status(&status))
+        self.events
+            .message()
+            .await
+            .map_err(|status| CallError::from_status(&status))
     }
 }
 
@@ -42,11 +45,18 @@ impl Client {
     ///
     /// # Errors
     /// If no node is reachable, the node does not answer in time, or it rejects the prompt.
-    pub async fn explain(&self, request: v1::ExplainRequest) -> Result<v1::ExplainResponse, CallError> {
+    pub async fn explain(
+        &self,
+        request: v1::ExplainRequest,
+    ) -> Result<v1::ExplainResponse, CallError> {
         let max_bytes = self.config.max_answer_bytes;
         let call = |channel| {
             let request = request.clone();
-            async move { crate::calls::query_client(channel, max_bytes).explain(request).await }
+            async move {
+                crate::calls::query_client(channel, max_bytes)
+                    .explain(request)
+                    .await
+            }
         };
         self.admin(Retry::Always, call).await
     }
@@ -55,11 +65,18 @@ impl Client {
     ///
     /// # Errors
     /// If no node is reachable, the model is unknown, or its engines do not render the request.
-    pub async fn tokenize(&self, request: v1::TokenizeRequest) -> Result<v1::TokenizeResponse, CallError> {
+    pub async fn tokenize(
+        &self,
+        request: v1::TokenizeRequest,
+    ) -> Result<v1::TokenizeResponse, CallError> {
         let max_bytes = self.config.max_answer_bytes;
         let call = |channel| {
             let request = request.clone();
-            async move { crate::calls::query_client(channel, max_bytes).tokenize(request).await }
+            async move {
+                crate::calls::query_client(channel, max_bytes)
+                    .tokenize(request)
+                    .await
+            }
         };
         self.admin(Retry::Always, call).await
     }
@@ -75,7 +92,11 @@ impl Client {
         let max_bytes = self.config.max_answer_bytes;
         let call = |channel| {
             let request = request.clone();
-            async move { crate::calls::query_client(channel, max_bytes).list_workers(request).await }
+            async move {
+                crate::calls::query_client(channel, max_bytes)
+                    .list_workers(request)
+                    .await
+            }
         };
         self.admin(Retry::Always, call).await
     }
@@ -91,7 +112,11 @@ impl Client {
         let max_bytes = self.config.max_answer_bytes;
         let call = |channel| {
             let request = request.clone();
-            async move { crate::calls::query_client(channel, max_bytes).hot_prefixes(request).await }
+            async move {
+                crate::calls::query_client(channel, max_bytes)
+                    .hot_prefixes(request)
+                    .await
+            }
         };
         self.admin(Retry::Always, call).await
     }
@@ -113,7 +138,10 @@ impl Client {
     /// # Errors
     /// If no node is reachable, the node does not answer in time, the definition is invalid, or it differs from the
     /// registered one and `replace` is not set.
-    pub async fn register(&self, request: v1::RegisterRequest) -> Result<v1::RegisterResponse, CallError> {
+    pub async fn register(
+        &self,
+        request: v1::RegisterRequest,
+    ) -> Result<v1::RegisterResponse, CallError> {
         let call = |channel| {
             let request = request.clone();
             async move { IngestServiceClient::new(channel).register(request).await }
@@ -126,7 +154,9 @@ impl Client {
     /// # Errors
     /// If no node is reachable or the node does not answer in time.
     pub async fn unregister(&self, worker_id: impl Into<String>) -> Result<bool, CallError> {
-        let request = v1::UnregisterRequest { worker_id: worker_id.into() };
+        let request = v1::UnregisterRequest {
+            worker_id: worker_id.into(),
+        };
         let call = |channel| {
             let request = request.clone();
             async move { IngestServiceClient::new(channel).unregister(request).await }
@@ -140,7 +170,9 @@ impl Client {
     /// # Errors
     /// If no node is reachable, the node does not answer in time, or the worker is not registered.
     pub async fn clear(&self, worker_id: impl Into<String>) -> Result<u64, CallError> {
-        let request = v1::ClearRequest { worker_id: worker_id.into() };
+        let request = v1::ClearRequest {
+            worker_id: worker_id.into(),
+        };
         let call = |channel| {
             let request = request.clone();
             async move { IngestServiceClient::new(channel).clear(request).await }
@@ -155,7 +187,11 @@ impl Client {
     /// # Errors
     /// If no node is reachable, the node does not answer in time, or the worker is not registered.
     pub async fn drain(&self, worker_id: impl Into<String>) -> Result<bool, CallError> {
-        self.set_drained(v1::DrainRequest { worker_id: worker_id.into(), undrain: false }).await
+        self.set_drained(v1::DrainRequest {
+            worker_id: worker_id.into(),
+            undrain: false,
+        })
+        .await
     }
 
     /// Lets routers use a drained worker again. Returns false if it was not drained.
@@ -163,7 +199,11 @@ impl Client {
     /// # Errors
     /// As for [`Self::drain`].
     pub async fn undrain(&self, worker_id: impl Into<String>) -> Result<bool, CallError> {
-        self.set_drained(v1::DrainRequest { worker_id: worker_id.into(), undrain: true }).await
+        self.set_drained(v1::DrainRequest {
+            worker_id: worker_id.into(),
+            undrain: true,
+        })
+        .await
     }
 
     async fn set_drained(&self, request: v1::DrainRequest) -> Result<bool, CallError> {
@@ -181,7 +221,10 @@ impl Client {
     /// # Errors
     /// If no node is reachable, the node does not answer in time, the worker is not registered, or the batch is not the
     /// next one of its stream.
-    pub async fn publish(&self, request: v1::PublishRequest) -> Result<v1::PublishResponse, CallError> {
+    pub async fn publish(
+        &self,
+        request: v1::PublishRequest,
+    ) -> Result<v1::PublishResponse, CallError> {
         let call = |channel| {
             let request = request.clone();
             async move { IngestServiceClient::new(channel).publish(request).await }

@@ -87,17 +87,26 @@ impl Answer {
         let reason = match error {
             CallError::TimedOut { after } => UnknownReason::TimedOut { after },
             CallError::Unreachable { reason } => UnknownReason::Unreachable { reason },
-            CallError::Refused { code, message } => UnknownReason::Refused { code: code_name(code), message },
+            CallError::Refused { code, message } => UnknownReason::Refused {
+                code: code_name(code),
+                message,
+            },
         };
         Self::logged(reason)
     }
 
     /// Converts the result of one query.
-    pub(crate) fn from_parts(response: Option<v1::MatchResponse>, error: Option<v1::Error>) -> Self {
+    pub(crate) fn from_parts(
+        response: Option<v1::MatchResponse>,
+        error: Option<v1::Error>,
+    ) -> Self {
         static LAST_WARNING: Mutex<Option<Instant>> = Mutex::new(None);
         let Some(response) = response else {
             let error = error.unwrap_or_default();
-            return Self::logged(UnknownReason::Refused { code: error.code, message: error.message });
+            return Self::logged(UnknownReason::Refused {
+                code: error.code,
+                message: error.message,
+            });
         };
         // Short prompts and new adapters are part of normal traffic.
         if let Some(no_match) = &response.no_match
@@ -125,7 +134,9 @@ impl Answer {
 
 /// Returns true if a warning is due, and records its time in `last`.
 fn is_due(last: &Mutex<Option<Instant>>, now: Instant) -> bool {
-    let Ok(mut last) = last.try_lock() else { return false };
+    let Ok(mut last) = last.try_lock() else {
+        return false;
+    };
     let is_due = last.is_none_or(|last| now.saturating_duration_since(last) >= WARNING_INTERVAL);
     if is_due {
         *last = Some(now);
@@ -162,7 +173,8 @@ mod tests {
     #[test]
     fn first_warning_is_logged_then_one_per_minute() {
         let (last, start) = (Mutex::new(None), Instant::now());
-        let logged = [0, 1, 59, 60, 61].map(|seconds| is_due(&last, start + Duration::from_secs(seconds)));
+        let logged =
+            [0, 1, 59, 60, 61].map(|seconds| is_due(&last, start + Duration::from_secs(seconds)));
         assert_eq!(logged, [true, false, false, true, false]);
     }
 }

@@ -41,7 +41,11 @@ pub(crate) enum QuerySize {
 
 impl QuerySize {
     pub(crate) fn of<'a>(requests: impl IntoIterator<Item = &'a v1::MatchRequest>) -> Self {
-        Self::of_prompts(requests.into_iter().filter_map(|request| request.prompt.as_ref()))
+        Self::of_prompts(
+            requests
+                .into_iter()
+                .filter_map(|request| request.prompt.as_ref()),
+        )
     }
 
     pub(crate) fn of_prompts<'a>(prompts: impl IntoIterator<Item = &'a v1::Prompt>) -> Self {
@@ -84,7 +88,10 @@ impl Client {
         F: Future<Output = Result<Response<T>, Status>>,
     {
         let balancer = self.balancer();
-        balancer.counts.routing_calls.fetch_add(1, Ordering::Relaxed);
+        balancer
+            .counts
+            .routing_calls
+            .fetch_add(1, Ordering::Relaxed);
         balancer.retries.earn();
         balancer.hedges.earn();
         let answered = self.attempts(size, call, age).await;
@@ -106,7 +113,9 @@ impl Client {
         let balancer = self.balancer();
         let began = Instant::now();
         let deadline = began + self.config.routing_timeout;
-        let first = balancer.first().ok_or_else(|| balancer.no_usable_endpoint())?;
+        let first = balancer
+            .first()
+            .ok_or_else(|| balancer.no_usable_endpoint())?;
         let mut tried = vec![Arc::clone(&first)];
         let mut in_flight = FuturesUnordered::new();
         in_flight.push(self.attempt(first, size, &call, &age, deadline));
@@ -132,9 +141,15 @@ impl Client {
                 else => return Err(balancer.no_usable_endpoint()),
             };
             let failed = match ended {
-                Ok(CheckedAnswer { answer, is_stale: false }) => {
+                Ok(CheckedAnswer {
+                    answer,
+                    is_stale: false,
+                }) => {
                     let won = hedged.is_some_and(|hedged| Arc::ptr_eq(&hedged, &endpoint));
-                    balancer.counts.hedges_won.fetch_add(u64::from(won), Ordering::Relaxed);
+                    balancer
+                        .counts
+                        .hedges_won
+                        .fetch_add(u64::from(won), Ordering::Relaxed);
                     if won && !in_flight.is_empty() {
                         // The cancelled call would have taken longer than this. Without this sample the slowest calls
                         // are missing from the percentile, and hedges are sent earlier and earlier.
@@ -142,23 +157,35 @@ impl Client {
                     }
                     return Ok(answer);
                 }
-                Ok(CheckedAnswer { answer, is_stale: true }) => {
+                Ok(CheckedAnswer {
+                    answer,
+                    is_stale: true,
+                }) => {
                     stale = Some(answer);
                     None
                 }
                 // Prefer a stale answer to the refusal of another node.
-                Err((error, verdict)) if !verdict.is_endpoint_failure() => return stale.ok_or(error),
+                Err((error, verdict)) if !verdict.is_endpoint_failure() => {
+                    return stale.ok_or(error);
+                }
                 Err((error, _)) => Some(error),
             };
             if !in_flight.is_empty() {
                 continue;
             }
             // With a stale answer at hand, only an up-to-date endpoint is worth a retry.
-            let worst = if stale.is_some() { Health::Good } else { Health::Behind };
+            let worst = if stale.is_some() {
+                Health::Good
+            } else {
+                Health::Behind
+            };
             let may_retry = tried.len() < MAX_ATTEMPTS && Instant::now() < deadline;
-            let other = balancer.pick(worst, &tried).filter(|_| may_retry && balancer.retries.spend());
+            let other = balancer
+                .pick(worst, &tried)
+                .filter(|_| may_retry && balancer.retries.spend());
             let Some(other) = other else {
-                return stale.ok_or_else(|| failed.unwrap_or_else(|| balancer.no_usable_endpoint()));
+                return stale
+                    .ok_or_else(|| failed.unwrap_or_else(|| balancer.no_usable_endpoint()));
             };
             tried.push(Arc::clone(&other));
             in_flight.push(self.attempt(other, size, &call, &age, deadline));
@@ -173,7 +200,10 @@ impl Client {
         call: impl Fn(CallChannel) -> F,
         age: impl Fn(&T) -> Option<Duration>,
         deadline: Instant,
-    ) -> (Arc<Endpoint>, Result<CheckedAnswer<T>, (CallError, Verdict)>)
+    ) -> (
+        Arc<Endpoint>,
+        Result<CheckedAnswer<T>, (CallError, Verdict)>,
+    )
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
@@ -181,9 +211,15 @@ impl Client {
         let left = deadline.saturating_duration_since(Instant::now());
         let ended = match error::with_timeout(left, call(endpoint.call_channel(Some(left)))).await {
             Ok(answer) => {
-                let is_stale =
-                    self.config.max_age.is_some_and(|max_age| age(&answer).is_none_or(|age| age > max_age));
-                let verdict = if is_stale { Verdict::stale() } else { Verdict::answered() };
+                let is_stale = self
+                    .config
+                    .max_age
+                    .is_some_and(|max_age| age(&answer).is_none_or(|age| age > max_age));
+                let verdict = if is_stale {
+                    Verdict::stale()
+                } else {
+                    Verdict::answered()
+                };
                 let took = attempt.end(&verdict);
                 if size == QuerySize::Ordinary {
                     self.balancer().record_latency(took);
@@ -198,7 +234,9 @@ impl Client {
                 }
                 // Report the configured timeout, not what was left of it.
                 let error = match error {
-                    CallError::TimedOut { .. } => CallError::TimedOut { after: self.config.routing_timeout },
+                    CallError::TimedOut { .. } => CallError::TimedOut {
+                        after: self.config.routing_timeout,
+                    },
                     other => other,
                 };
                 Err((error, verdict))
@@ -225,7 +263,9 @@ impl Client {
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        self.admin_at(retry, false, call).await.map(|(answer, _)| answer)
+        self.admin_at(retry, false, call)
+            .await
+            .map(|(answer, _)| answer)
     }
 
     /// Like [`Client::admin`], but also returns the endpoint that answered. For a stream, the timeout only applies to
@@ -267,7 +307,9 @@ impl Client {
             }
         }
         Err(match last {
-            Some(CallError::TimedOut { .. }) => CallError::TimedOut { after: self.config.admin_timeout },
+            Some(CallError::TimedOut { .. }) => CallError::TimedOut {
+                after: self.config.admin_timeout,
+            },
             Some(error) => error,
             None => balancer.no_usable_endpoint(),
         })

@@ -13,7 +13,9 @@ const MS: Duration = Duration::from_millis(1);
 fn client(endpoints: usize, hedge: Hedge) -> Client {
     let names = (1..=endpoints).map(|port| format!("http://127.0.0.1:{port}"));
     // Disable probes: nothing listens on these ports.
-    let config = ClientConfig::of(names).probe_interval(Duration::from_secs(3600)).hedge(hedge);
+    let config = ClientConfig::of(names)
+        .probe_interval(Duration::from_secs(3600))
+        .hedge(hedge);
     Client::connect(config.routing_timeout(Duration::from_secs(2))).unwrap()
 }
 
@@ -33,9 +35,18 @@ async fn hedged_calls_do_not_shorten_the_hedge_delay() {
         let stalls = AtomicBool::new(number % 16 == 0);
         let call = |_| {
             let stalls = stalls.swap(false, Ordering::Relaxed);
-            async move { if stalls { std::future::pending().await } else { Ok(Response::new(())) } }
+            async move {
+                if stalls {
+                    std::future::pending().await
+                } else {
+                    Ok(Response::new(()))
+                }
+            }
         };
-        client.routing_call(QuerySize::Ordinary, call, fresh).await.unwrap();
+        client
+            .routing_call(QuerySize::Ordinary, call, fresh)
+            .await
+            .unwrap();
     }
     assert!(client.stats().hedges >= 20, "{:#?}", client.stats());
     let now = client.balancer().hedge_delay(MS);
@@ -58,25 +69,49 @@ async fn hedged_call_counts_as_an_attempt() {
         }
     };
     let failed: Result<(), CallError> = client.routing_call(QuerySize::Ordinary, call, fresh).await;
-    assert!(matches!(failed, Err(CallError::TimedOut { .. })), "{failed:?}");
-    assert_eq!((calls.into_inner(), client.stats().hedges), (MAX_ATTEMPTS, 0));
+    assert!(
+        matches!(failed, Err(CallError::TimedOut { .. })),
+        "{failed:?}"
+    );
+    assert_eq!(
+        (calls.into_inner(), client.stats().hedges),
+        (MAX_ATTEMPTS, 0)
+    );
 }
 
 /// Regression test: a stale answer was dropped when the next endpoint refused the call.
 #[tokio::test(start_paused = true)]
 async fn stale_answer_is_returned_if_the_next_endpoint_refuses() {
     let names = ["http://127.0.0.1:1", "http://127.0.0.1:2"];
-    let config = ClientConfig::of(names).probe_interval(Duration::from_secs(3600)).hedge(Hedge::Off);
+    let config = ClientConfig::of(names)
+        .probe_interval(Duration::from_secs(3600))
+        .hedge(Hedge::Off);
     let client = Client::connect(config.max_age(MS)).unwrap();
     let first = AtomicBool::new(true);
     let call = |_| {
         let is_first = first.swap(false, Ordering::Relaxed);
-        async move { if is_first { Ok(Response::new(())) } else { Err(Status::unauthenticated("who?")) } }
+        async move {
+            if is_first {
+                Ok(Response::new(()))
+            } else {
+                Err(Status::unauthenticated("who?"))
+            }
+        }
     };
-    let answered = client.routing_call(QuerySize::Ordinary, call, |(): &()| Some(2 * MS)).await;
+    let answered = client
+        .routing_call(QuerySize::Ordinary, call, |(): &()| Some(2 * MS))
+        .await;
     assert!(answered.is_ok(), "{answered:?}");
     assert_eq!(
-        (client.stats().endpoints.iter().map(|e| e.refused).sum::<u64>(), client.stats().unknown),
+        (
+            client
+                .stats()
+                .endpoints
+                .iter()
+                .map(|e| e.refused)
+                .sum::<u64>(),
+            client.stats().unknown
+        ),
         (1, 0)
     );
 }
@@ -84,13 +119,22 @@ async fn stale_answer_is_returned_if_the_next_endpoint_refuses() {
 /// Regression test: one user's long prompts opened the circuit breaker for all queries.
 #[tokio::test(start_paused = true)]
 async fn only_timeouts_of_ordinary_queries_exclude_a_node() {
-    for (tokens, expected) in [(LARGE_QUERY + 1, EndpointState::Active), (LARGE_QUERY, EndpointState::Broken)]
-    {
+    for (tokens, expected) in [
+        (LARGE_QUERY + 1, EndpointState::Active),
+        (LARGE_QUERY, EndpointState::Broken),
+    ] {
         let client = client(1, Hedge::Off);
         let size = QuerySize::of([&(&PromptTokens::new("llama", &vec![1; tokens])).into()]);
         for _ in 0..30 {
-            client.routing_call(size, |_| std::future::pending(), fresh).await.unwrap_err();
+            client
+                .routing_call(size, |_| std::future::pending(), fresh)
+                .await
+                .unwrap_err();
         }
-        assert_eq!(client.stats().endpoints[0].state, expected, "{tokens} tokens");
+        assert_eq!(
+            client.stats().endpoints[0].state,
+            expected,
+            "{tokens} tokens"
+        );
     }
 }

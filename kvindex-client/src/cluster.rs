@@ -24,23 +24,41 @@ impl Client {
     ///
     /// # Errors
     /// If no node is reachable, or the node does not answer in time.
-    pub async fn cluster_status(&self, digests: bool) -> Result<v1::ClusterStatusResponse, CallError> {
-        self.status(v1::ClusterStatusRequest { digests, probe: false }).await
+    pub async fn cluster_status(
+        &self,
+        digests: bool,
+    ) -> Result<v1::ClusterStatusResponse, CallError> {
+        self.status(v1::ClusterStatusRequest {
+            digests,
+            probe: false,
+        })
+        .await
     }
 
     /// Like [`Client::cluster_status`], and the node also checks which nodes are down. Takes a second if one is.
     ///
     /// # Errors
     /// As for [`Client::cluster_status`].
-    pub async fn probe_cluster(&self, digests: bool) -> Result<v1::ClusterStatusResponse, CallError> {
-        self.status(v1::ClusterStatusRequest { digests, probe: true }).await
+    pub async fn probe_cluster(
+        &self,
+        digests: bool,
+    ) -> Result<v1::ClusterStatusResponse, CallError> {
+        self.status(v1::ClusterStatusRequest {
+            digests,
+            probe: true,
+        })
+        .await
     }
 
     async fn status(
         &self,
         request: v1::ClusterStatusRequest,
     ) -> Result<v1::ClusterStatusResponse, CallError> {
-        let call = |channel| async move { ClusterServiceClient::new(channel).cluster_status(request).await };
+        let call = |channel| async move {
+            ClusterServiceClient::new(channel)
+                .cluster_status(request)
+                .await
+        };
         self.admin(Retry::Always, call).await
     }
 
@@ -61,7 +79,11 @@ impl Client {
     /// node does not exist, it is the last voter, or, without `force`, too few of the remaining nodes respond.
     pub async fn remove_node(&self, node_id: u64, force: bool) -> Result<(), CallError> {
         let request = v1::RemoveNodeRequest { node_id, force };
-        let call = |channel| async move { ClusterServiceClient::new(channel).remove_node(request).await };
+        let call = |channel| async move {
+            ClusterServiceClient::new(channel)
+                .remove_node(request)
+                .await
+        };
         self.admin(Retry::IfUnsent, call).await.map(|_| ())
     }
 
@@ -82,7 +104,8 @@ impl Client {
     /// node does not exist, or it is the last voter.
     pub async fn set_voter(&self, node_id: u64, voter: bool) -> Result<(), CallError> {
         let request = v1::SetVoterRequest { node_id, voter };
-        let call = |channel| async move { ClusterServiceClient::new(channel).set_voter(request).await };
+        let call =
+            |channel| async move { ClusterServiceClient::new(channel).set_voter(request).await };
         self.admin(Retry::Always, call).await.map(|_| ())
     }
 
@@ -103,7 +126,8 @@ impl Client {
     /// of the shard.
     pub async fn hand_over(&self, shard: u32, node_id: u64) -> Result<(), CallError> {
         let request = v1::HandOverRequest { shard, node_id };
-        let call = |channel| async move { ClusterServiceClient::new(channel).hand_over(request).await };
+        let call =
+            |channel| async move { ClusterServiceClient::new(channel).hand_over(request).await };
         self.admin(Retry::Always, call).await.map(|_| ())
     }
 }

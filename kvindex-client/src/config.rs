@@ -220,9 +220,17 @@ impl ClientConfig {
     }
 
     pub(crate) fn bearer(&self) -> Result<Bearer, ConnectError> {
-        let Some(path) = &self.token_file else { return self.token.bearer().ok_or(ConnectError::Token) };
-        let unusable = |reason: String| ConnectError::TokenFile { path: path.clone(), reason };
-        Token::read(path).map_err(unusable)?.bearer().ok_or(ConnectError::Token)
+        let Some(path) = &self.token_file else {
+            return self.token.bearer().ok_or(ConnectError::Token);
+        };
+        let unusable = |reason: String| ConnectError::TokenFile {
+            path: path.clone(),
+            reason,
+        };
+        Token::read(path)
+            .map_err(unusable)?
+            .bearer()
+            .ok_or(ConnectError::Token)
     }
 
     pub(crate) fn token_path(&self) -> Option<&Path> {
@@ -278,9 +286,15 @@ impl ClientConfig {
     }
 
     /// Creates a lazy connection to `server`, or to its address `at`.
-    pub(crate) fn channel(&self, server: &str, at: Option<SocketAddr>) -> Result<Channel, ConnectError> {
-        let refuse =
-            |reason: &str| ConnectError::Address { server: server.to_owned(), reason: reason.to_owned() };
+    pub(crate) fn channel(
+        &self,
+        server: &str,
+        at: Option<SocketAddr>,
+    ) -> Result<Channel, ConnectError> {
+        let refuse = |reason: &str| ConnectError::Address {
+            server: server.to_owned(),
+            reason: reason.to_owned(),
+        };
         let read = |address: String| {
             Endpoint::from_shared(address).map_err(|error| refuse(&error::root_cause(&error)))
         };
@@ -305,8 +319,13 @@ impl ClientConfig {
         if scheme != "https" {
             return Ok(endpoint.connect_lazy());
         }
-        let tls = self.tls.config(named.uri()).map_err(|reason| refuse(&reason))?;
-        let unusable = |error| ConnectError::Certificates { reason: error::root_cause(&error) };
+        let tls = self
+            .tls
+            .config(named.uri())
+            .map_err(|reason| refuse(&reason))?;
+        let unusable = |error| ConnectError::Certificates {
+            reason: error::root_cause(&error),
+        };
         Ok(endpoint.tls_config(tls).map_err(unusable)?.connect_lazy())
     }
 }

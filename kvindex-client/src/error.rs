@@ -46,21 +46,35 @@ impl CallError {
         match self {
             Self::TimedOut { .. } | Self::Unreachable { .. } => true,
             Self::Refused { code, .. } => {
-                matches!(code, Code::Unavailable | Code::Aborted | Code::DeadlineExceeded)
+                matches!(
+                    code,
+                    Code::Unavailable | Code::Aborted | Code::DeadlineExceeded
+                )
             }
         }
     }
 
     pub(crate) fn from_status(status: &Status) -> Self {
         // The node's own errors have neither a source nor these codes: these come from the transport.
-        let broken = matches!(status.code(), Code::Unavailable | Code::Unknown | Code::Cancelled);
+        let broken = matches!(
+            status.code(),
+            Code::Unavailable | Code::Unknown | Code::Cancelled
+        );
         match status.source() {
             Some(source) => match crate::tls::describe_error(source) {
                 Some(reason) => Self::Unreachable { reason },
-                None if broken => Self::Unreachable { reason: root_cause(source) },
-                None => Self::Refused { code: status.code(), message: status.message().to_owned() },
+                None if broken => Self::Unreachable {
+                    reason: root_cause(source),
+                },
+                None => Self::Refused {
+                    code: status.code(),
+                    message: status.message().to_owned(),
+                },
             },
-            None => Self::Refused { code: status.code(), message: status.message().to_owned() },
+            None => Self::Refused {
+                code: status.code(),
+                message: status.message().to_owned(),
+            },
         }
     }
 }
@@ -88,44 +102,68 @@ pub(crate) struct Verdict {
 
 impl Verdict {
     pub(crate) fn answered() -> Self {
-        Self { outcome: Outcome::Answered, text: String::new(), unsent: false, penalty: Duration::ZERO }
+        Self {
+            outcome: Outcome::Answered,
+            text: String::new(),
+            unsent: false,
+            penalty: Duration::ZERO,
+        }
     }
 
     /// A stream was opened. Its answers are recorded separately.
     pub(crate) fn opened() -> Self {
-        Self { outcome: Outcome::Opened, ..Self::answered() }
+        Self {
+            outcome: Outcome::Opened,
+            ..Self::answered()
+        }
     }
 
     /// A stream's answer that was buffered before the caller read it, so that the node's latency is unknown.
     pub(crate) fn read_late() -> Self {
-        Self { outcome: Outcome::ReadLate, ..Self::answered() }
+        Self {
+            outcome: Outcome::ReadLate,
+            ..Self::answered()
+        }
     }
 
     pub(crate) fn cancelled() -> Self {
-        Self { outcome: Outcome::Cancelled, ..Self::answered() }
+        Self {
+            outcome: Outcome::Cancelled,
+            ..Self::answered()
+        }
     }
 
     pub(crate) fn stale() -> Self {
-        Self { outcome: Outcome::Stale, ..Self::answered() }
+        Self {
+            outcome: Outcome::Stale,
+            ..Self::answered()
+        }
     }
 
     pub(crate) fn timed_out() -> Self {
-        Self { outcome: Outcome::TimedOut, text: "no answer in time".into(), ..Self::answered() }
+        Self {
+            outcome: Outcome::TimedOut,
+            text: "no answer in time".into(),
+            ..Self::answered()
+        }
     }
 
     /// Classifies a failed call that had the given timeout.
     pub(crate) fn of(status: &Status, error: &CallError, timeout: Duration) -> Self {
         let code = status.code();
         // An overloaded node sends a pushback time; a node that rejects an oversized query does not.
-        let is_overloaded = code == Code::ResourceExhausted && status.metadata().contains_key(PUSHBACK);
+        let is_overloaded =
+            code == Code::ResourceExhausted && status.metadata().contains_key(PUSHBACK);
         let outcome = match error {
             CallError::TimedOut { .. } => Outcome::TimedOut,
             CallError::Unreachable { .. } => Outcome::Unavailable,
             CallError::Refused { .. } if is_overloaded => Outcome::Overloaded,
             CallError::Refused { code, .. } => match code {
-                Code::Unavailable | Code::Aborted | Code::Internal | Code::Unknown | Code::DataLoss => {
-                    Outcome::Unavailable
-                }
+                Code::Unavailable
+                | Code::Aborted
+                | Code::Internal
+                | Code::Unknown
+                | Code::DataLoss => Outcome::Unavailable,
                 _ => Outcome::Refused,
             },
         };
@@ -139,7 +177,10 @@ impl Verdict {
 
     /// Returns true if the endpoint caused the failure, so that another one may succeed.
     pub(crate) fn is_endpoint_failure(&self) -> bool {
-        matches!(self.outcome, Outcome::Unavailable | Outcome::Overloaded | Outcome::TimedOut)
+        matches!(
+            self.outcome,
+            Outcome::Unavailable | Outcome::Overloaded | Outcome::TimedOut
+        )
     }
 }
 

@@ -16,7 +16,14 @@ impl Client {
     /// after the first call of this function. A request of [`Client::schedule`] needs no such report.
     pub fn served(&self, worker: &v1::WorkerMatch, cached_tokens: Option<u64>) {
         self.balancer().has_routes.store(true, Ordering::Relaxed);
-        let v1::WorkerMatch { sample_id: sample_id @ 1.., dp_rank, .. } = *worker else { return };
+        let v1::WorkerMatch {
+            sample_id: sample_id @ 1..,
+            dp_rank,
+            ..
+        } = *worker
+        else {
+            return;
+        };
         self.report_route(v1::ReportRouteRequest {
             sample_id,
             worker_id: worker.worker_id.clone(),
@@ -34,16 +41,21 @@ impl Client {
     /// Like [`Client::served`], with all fields of a report. Use it for a request that had no query, or whose query had
     /// only the prompt's beginning.
     pub fn report_route(&self, request: v1::ReportRouteRequest) {
-        let (Ok(runtime), Some(endpoint)) =
-            (tokio::runtime::Handle::try_current(), self.balancer().pick(Health::Behind, &[]))
-        else {
+        let (Ok(runtime), Some(endpoint)) = (
+            tokio::runtime::Handle::try_current(),
+            self.balancer().pick(Health::Behind, &[]),
+        ) else {
             return;
         };
         let timeout = self.config.admin_timeout;
-        let mut query = query_client(endpoint.call_channel(Some(timeout)), self.config.max_answer_bytes);
+        let mut query = query_client(
+            endpoint.call_channel(Some(timeout)),
+            self.config.max_answer_bytes,
+        );
         // Not retried, and not counted against the node: statistics must not affect routing.
         runtime.spawn(async move {
-            if let Err((error, _)) = error::with_timeout(timeout, query.report_route(request)).await {
+            if let Err((error, _)) = error::with_timeout(timeout, query.report_route(request)).await
+            {
                 tracing::debug!(%error, "route not reported");
             }
         });

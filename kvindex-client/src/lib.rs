@@ -54,7 +54,8 @@ pub use address::server_url;
 pub use admin::Watcher;
 pub use answer::{Answer, UnknownReason};
 pub use config::{
-    ClientConfig, ConnectError, DEFAULT_ADMIN_TIMEOUT, DEFAULT_PROBE_INTERVAL, DEFAULT_ROUTING_TIMEOUT, Hedge,
+    ClientConfig, ConnectError, DEFAULT_ADMIN_TIMEOUT, DEFAULT_PROBE_INTERVAL,
+    DEFAULT_ROUTING_TIMEOUT, Hedge,
 };
 pub use error::CallError;
 pub use kvindex_proto::v1;

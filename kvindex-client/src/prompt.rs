@@ -32,8 +32,15 @@ impl PromptTokens {
     /// Creates a prompt for `model`, the name registered by the workers. The tokens are sent packed, 4 bytes each.
     #[must_use]
     pub fn new(model: impl Into<String>, tokens: &[u32]) -> Self {
-        let packed: Vec<u8> = tokens.iter().flat_map(|token| token.to_le_bytes()).collect();
-        let prompt = v1::Prompt { model: model.into(), token_ids_le: packed.into(), ..v1::Prompt::default() };
+        let packed: Vec<u8> = tokens
+            .iter()
+            .flat_map(|token| token.to_le_bytes())
+            .collect();
+        let prompt = v1::Prompt {
+            model: model.into(),
+            token_ids_le: packed.into(),
+            ..v1::Prompt::default()
+        };
         Self { prompt }
     }
 
@@ -63,7 +70,11 @@ impl PromptTokens {
     /// token, and the number of placeholder tokens.
     #[must_use]
     pub fn item(mut self, identifier: impl Into<String>, offset: u64, length: u64) -> Self {
-        self.prompt.items.push(v1::PromptItem { identifier: identifier.into(), offset, length });
+        self.prompt.items.push(v1::PromptItem {
+            identifier: identifier.into(),
+            offset,
+            length,
+        });
         self
     }
 
@@ -86,8 +97,12 @@ impl PromptHashes {
     /// of blocks of `block_size` tokens.
     #[must_use]
     pub fn sequence(model: impl Into<String>, block_size: u32, hashes: Vec<u64>) -> Self {
-        let prompt =
-            v1::Prompt { model: model.into(), block_size, sequence_hashes: hashes, ..v1::Prompt::default() };
+        let prompt = v1::Prompt {
+            model: model.into(),
+            block_size,
+            sequence_hashes: hashes,
+            ..v1::Prompt::default()
+        };
         Self { prompt }
     }
 
@@ -127,12 +142,18 @@ impl PromptHashes {
 impl From<&PromptTokens> for v1::MatchRequest {
     fn from(prompt: &PromptTokens) -> Self {
         // The packed tokens are shared, not copied.
-        Self { prompt: Some(prompt.prompt.clone()), ..Self::default() }
+        Self {
+            prompt: Some(prompt.prompt.clone()),
+            ..Self::default()
+        }
     }
 }
 
 impl From<&PromptHashes> for v1::MatchRequest {
     fn from(prompt: &PromptHashes) -> Self {
-        Self { prompt: Some(prompt.prompt.clone()), ..Self::default() }
+        Self {
+            prompt: Some(prompt.prompt.clone()),
+            ..Self::default()
+        }
     }
 }

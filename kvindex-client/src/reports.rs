@@ -60,7 +60,10 @@ impl Reports {
 
     fn take(&self, with_unchanged: bool) -> Vec<v1::Progress> {
         let mut table = self.table();
-        let (mut all, changed) = (std::mem::take(&mut table.ended), std::mem::take(&mut table.changed));
+        let (mut all, changed) = (
+            std::mem::take(&mut table.ended),
+            std::mem::take(&mut table.changed),
+        );
         if with_unchanged {
             all.extend(table.open.values().cloned());
         } else {
@@ -96,10 +99,17 @@ pub(crate) async fn run(balancer: Arc<Balancer>) {
 /// Returns false if no node has answered. That does not count against the nodes: only routing calls exclude them.
 async fn send(balancer: &Balancer, batch: &[v1::Progress]) -> bool {
     let mut tried = Vec::new();
-    while let Some(endpoint) = balancer.pick(Health::Open, &tried).filter(|_| tried.len() < ATTEMPTS) {
+    while let Some(endpoint) = balancer
+        .pick(Health::Open, &tried)
+        .filter(|_| tried.len() < ATTEMPTS)
+    {
         let mut service = ScheduleServiceClient::new(endpoint.call_channel(Some(TIMEOUT)));
-        let call = service.report_progress(v1::ReportProgressRequest { requests: batch.to_vec() });
-        let Err((error, verdict)) = with_timeout(TIMEOUT, call).await else { return true };
+        let call = service.report_progress(v1::ReportProgressRequest {
+            requests: batch.to_vec(),
+        });
+        let Err((error, verdict)) = with_timeout(TIMEOUT, call).await else {
+            return true;
+        };
         tracing::debug!(server = endpoint.server, %error, "progress not reported");
         if !verdict.is_endpoint_failure() {
             return true;

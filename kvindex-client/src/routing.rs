@@ -32,7 +32,10 @@ impl Client {
     pub fn connect(config: ClientConfig) -> Result<Self, ConnectError> {
         let config = config.with_urls()?;
         let running = Arc::new(BalancerHandle::start(&config)?);
-        Ok(Self { running, config: Arc::new(config) })
+        Ok(Self {
+            running,
+            config: Arc::new(config),
+        })
     }
 
     /// Waits until a background task of this client has ended or panicked, and returns the task's name. The client then
@@ -68,7 +71,10 @@ impl Client {
         request.will_report |= self.will_report();
         let size = QuerySize::of([&request]);
         let call = |channel| {
-            let (mut query, request) = (query_client(channel, self.config.max_answer_bytes), request.clone());
+            let (mut query, request) = (
+                query_client(channel, self.config.max_answer_bytes),
+                request.clone(),
+            );
             async move { query.r#match(request).await }
         };
         match self.routing_call(size, call, age_of).await {
@@ -80,11 +86,16 @@ impl Client {
     /// Sends many queries in one call. Returns one answer for each, in the same order.
     pub async fn match_batch(&self, mut requests: Vec<v1::MatchRequest>) -> Vec<Answer> {
         let query_count = requests.len();
-        requests.iter_mut().for_each(|request| request.will_report |= self.will_report());
+        requests
+            .iter_mut()
+            .for_each(|request| request.will_report |= self.will_report());
         let size = QuerySize::of(&requests);
         let request = v1::MatchBatchRequest { requests };
         let call = |channel| {
-            let (mut query, request) = (query_client(channel, self.config.max_answer_bytes), request.clone());
+            let (mut query, request) = (
+                query_client(channel, self.config.max_answer_bytes),
+                request.clone(),
+            );
             async move { query.match_batch(request).await }
         };
         let failed = match self.routing_call(size, call, oldest_of).await {
@@ -126,7 +137,11 @@ impl Client {
 }
 
 fn best_and_lengths(request: v1::MatchRequest) -> v1::MatchRequest {
-    v1::MatchRequest { top_k: Some(16), lengths: true, ..request }
+    v1::MatchRequest {
+        top_k: Some(16),
+        lengths: true,
+        ..request
+    }
 }
 
 /// Returns the age of an answer, or `None` if it is unknown.
@@ -143,6 +158,11 @@ pub(crate) fn age_of_freshness(freshness: Option<&v1::Freshness>) -> Option<Dura
 }
 
 fn oldest_of(response: &v1::MatchBatchResponse) -> Option<Duration> {
-    let answers = response.results.iter().filter_map(|result| result.response.as_ref());
-    answers.map(age_of).try_fold(Duration::ZERO, |oldest, age| age.map(|age| age.max(oldest)))
+    let answers = response
+        .results
+        .iter()
+        .filter_map(|result| result.response.as_ref());
+    answers
+        .map(age_of)
+        .try_fold(Duration::ZERO, |oldest, age| age.map(|age| age.max(oldest)))
 }

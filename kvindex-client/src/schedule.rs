@@ -28,13 +28,19 @@ fn heartbeat_timeout(routing_timeout: Duration) -> Duration {
 
 impl From<&PromptTokens> for v1::ScheduleRequest {
     fn from(prompt: &PromptTokens) -> Self {
-        Self { prompt: Some(prompt.message().clone()), ..Self::default() }
+        Self {
+            prompt: Some(prompt.message().clone()),
+            ..Self::default()
+        }
     }
 }
 
 impl From<&PromptHashes> for v1::ScheduleRequest {
     fn from(prompt: &PromptHashes) -> Self {
-        Self { prompt: Some(prompt.message().clone()), ..Self::default() }
+        Self {
+            prompt: Some(prompt.message().clone()),
+            ..Self::default()
+        }
     }
 }
 
@@ -74,7 +80,8 @@ impl Client {
         &self,
         request: impl Into<v1::ScheduleRequest>,
     ) -> Result<(v1::ScheduleResponse, Reservation), CallError> {
-        self.schedule_with_headers(request.into(), HeaderMap::new()).await
+        self.schedule_with_headers(request.into(), HeaderMap::new())
+            .await
     }
 
     /// Like [`schedule`](Self::schedule), with further headers on the first call, such as a trace's `traceparent`.
@@ -86,10 +93,19 @@ impl Client {
         request: v1::ScheduleRequest,
         headers: HeaderMap,
     ) -> Result<(v1::ScheduleResponse, Reservation), CallError> {
-        let (model, tenant) =
-            request.prompt.as_ref().map(|it| (it.model.clone(), it.tenant.clone())).unwrap_or_default();
-        let mut reservation =
-            Reservation::new(self, v1::Reservation { model, tenant, ..v1::Reservation::default() });
+        let (model, tenant) = request
+            .prompt
+            .as_ref()
+            .map(|it| (it.model.clone(), it.tenant.clone()))
+            .unwrap_or_default();
+        let mut reservation = Reservation::new(
+            self,
+            v1::Reservation {
+                model,
+                tenant,
+                ..v1::Reservation::default()
+            },
+        );
         let request = v1::ScheduleRequest {
             request_id: reservation.record.request_id,
             lease_ms: LEASE_MS,
@@ -108,9 +124,13 @@ impl Client {
             async move { service.schedule(request).await }
         };
         let age = |response: &v1::ScheduleResponse| age_of_freshness(response.freshness.as_ref());
-        let mut response = self.routing_call(QuerySize::of_prompts(&request.prompt), call, age).await?;
+        let mut response = self
+            .routing_call(QuerySize::of_prompts(&request.prompt), call, age)
+            .await?;
         while response.engine.is_none() {
-            response = self.await_heartbeat(&request, reservation.arrived.elapsed()).await?;
+            response = self
+                .await_heartbeat(&request, reservation.arrived.elapsed())
+                .await?;
         }
         reservation.record = v1::Reservation {
             request_id: request.request_id,
@@ -126,7 +146,8 @@ impl Client {
         request: &v1::ScheduleRequest,
         held: Duration,
     ) -> Result<v1::ScheduleResponse, CallError> {
-        let max_hold = Duration::from_millis(request.max_hold_ms.unwrap_or(DEFAULT_MAX_HOLD_MS).into());
+        let max_hold =
+            Duration::from_millis(request.max_hold_ms.unwrap_or(DEFAULT_MAX_HOLD_MS).into());
         let timeout = heartbeat_timeout(self.config.routing_timeout);
         if held > max_hold + timeout {
             return Err(CallError::TimedOut { after: held });
@@ -180,11 +201,19 @@ impl Client {
 impl Reservation {
     fn new(client: &Client, record: v1::Reservation) -> Self {
         // Not `fastrand`, whose seed two processes that start together may share.
-        let request_id = std::hash::BuildHasher::hash_one(&std::hash::RandomState::new(), ()).max(1);
+        let request_id =
+            std::hash::BuildHasher::hash_one(&std::hash::RandomState::new(), ()).max(1);
         Self {
             client: client.clone(),
-            record: v1::Reservation { request_id, lease_ms: LEASE_MS, ..record },
-            progress: v1::Progress { state: v1::ProgressState::Sent.into(), ..v1::Progress::default() },
+            record: v1::Reservation {
+                request_id,
+                lease_ms: LEASE_MS,
+                ..record
+            },
+            progress: v1::Progress {
+                state: v1::ProgressState::Sent.into(),
+                ..v1::Progress::default()
+            },
             arrived: Instant::now(),
             ending: v1::ProgressState::Cancelled,
         }
@@ -196,11 +225,17 @@ impl Reservation {
     }
 
     fn message(&self) -> v1::Progress {
-        v1::Progress { reservation: Some(self.record.clone()), ..self.progress.clone() }
+        v1::Progress {
+            reservation: Some(self.record.clone()),
+            ..self.progress.clone()
+        }
     }
 
     fn publish(&self, is_news: bool) {
-        self.client.balancer().reports.set(self.record.request_id, self.message(), is_news);
+        self.client
+            .balancer()
+            .reports
+            .set(self.record.request_id, self.message(), is_news);
     }
 
     /// Counts the time to first token from this moment, not from the call.
@@ -233,8 +268,8 @@ impl Reservation {
     /// Ends the request, with its response's `cached_tokens` for [`Client::hits`] and its number of generated tokens.
     pub fn end(mut self, cached_tokens: Option<u64>, output_tokens: u64) {
         let first_token_ms = self.progress.first_token_ms.filter(|_| output_tokens > 1);
-        self.progress.token_ms =
-            first_token_ms.map(|first| (self.elapsed_ms() - first).max(0.0) / (output_tokens - 1) as f64);
+        self.progress.token_ms = first_token_ms
+            .map(|first| (self.elapsed_ms() - first).max(0.0) / (output_tokens - 1) as f64);
         self.progress.cached_tokens = cached_tokens;
     }
 
@@ -256,7 +291,10 @@ impl Reservation {
 impl Drop for Reservation {
     fn drop(&mut self) {
         self.progress.state = self.ending.into();
-        self.client.balancer().reports.end(self.record.request_id, self.message());
+        self.client
+            .balancer()
+            .reports
+            .end(self.record.request_id, self.message());
     }
 }
 
@@ -266,6 +304,9 @@ mod tests {
 
     #[test]
     fn frozen_node_is_noticed_after_500_ms_by_default() {
-        assert_eq!(heartbeat_timeout(crate::DEFAULT_ROUTING_TIMEOUT), Duration::from_millis(500));
+        assert_eq!(
+            heartbeat_timeout(crate::DEFAULT_ROUTING_TIMEOUT),
+            Duration::from_millis(500)
+        );
     }
 }

@@ -127,7 +127,10 @@ impl EndpointStats {
             Outcome::Answered => {
                 self.answered += 1;
                 self.latency_sum += took;
-                let bucket = LATENCY_BOUNDS.iter().take_while(|bound| took > **bound).count();
+                let bucket = LATENCY_BOUNDS
+                    .iter()
+                    .take_while(|bound| took > **bound)
+                    .count();
                 if let Some(count) = self.buckets.get_mut(bucket) {
                     *count += 1;
                 }
@@ -157,6 +160,9 @@ mod tests {
         stats.count(Outcome::TimedOut, Duration::from_secs(60));
         assert_eq!(stats.buckets, [1, 1, 0, 0, 0, 0, 0, 0, 0, 0, 1]);
         assert_eq!((stats.answered, stats.timed_out), (3, 1));
-        assert_eq!(stats.latency_sum, Duration::from_secs(60) + Duration::from_micros(501));
+        assert_eq!(
+            stats.latency_sum,
+            Duration::from_secs(60) + Duration::from_micros(501)
+        );
     }
 }

@@ -76,7 +76,12 @@ struct Pending {
 
 impl MatchStream {
     pub(crate) fn new(client: Client) -> Self {
-        Self { client, open: None, pending: VecDeque::new(), next_id: 0 }
+        Self {
+            client,
+            open: None,
+            pending: VecDeque::new(),
+            next_id: 0,
+        }
     }
 
     /// Sends a query and returns its id. Returns within the routing timeout; a query that could not be sent gets the
@@ -88,7 +93,12 @@ impl MatchStream {
         let sent = Instant::now();
         let deadline = sent + self.client.config.routing_timeout;
         let failed = self.try_send(id, request, deadline).await.err();
-        self.pending.push_back(Pending { id, sent, deadline, failed });
+        self.pending.push_back(Pending {
+            id,
+            sent,
+            deadline,
+            failed,
+        });
         id
     }
 
@@ -96,7 +106,8 @@ impl MatchStream {
     /// answered.
     pub async fn next(&mut self) -> Option<StreamAnswer> {
         let front = self.pending.front()?;
-        let (id, sent, deadline, failed) = (front.id, front.sent, front.deadline, front.failed.clone());
+        let (id, sent, deadline, failed) =
+            (front.id, front.sent, front.deadline, front.failed.clone());
         let answer = match failed {
             Some(error) => Answer::unknown(error),
             None => self.receive(id, sent, deadline).await,
@@ -124,10 +135,16 @@ impl MatchStream {
         if self.open.is_none() {
             self.open = Some(self.connect(deadline).await?);
         }
-        let Some(open) = &self.open else { return Err(stream_closed()) };
+        let Some(open) = &self.open else {
+            return Err(stream_closed());
+        };
         let left = deadline.saturating_duration_since(Instant::now());
         let timeout_ms = u32::try_from(left.as_millis()).unwrap_or(u32::MAX).max(1);
-        let message = v1::MatchStreamRequest { id, request: Some(request), timeout_ms };
+        let message = v1::MatchStreamRequest {
+            id,
+            request: Some(request),
+            timeout_ms,
+        };
         match timeout_at(deadline, open.queries.send(message)).await {
             Ok(Ok(())) => Ok(()),
             Ok(Err(_)) => {
@@ -149,13 +166,21 @@ impl MatchStream {
             let endpoint = endpoint.ok_or_else(|| balancer.no_usable_endpoint())?;
             let (queries, receiver) = mpsc::channel(QUEUE_CAPACITY);
             let attempt = endpoint.begin(true);
-            let mut query = query_client(endpoint.call_channel(None), self.client.config.max_answer_bytes);
+            let mut query = query_client(
+                endpoint.call_channel(None),
+                self.client.config.max_answer_bytes,
+            );
             let call = query.match_stream(ReceiverStream::new(receiver));
             let left = deadline.saturating_duration_since(Instant::now());
             match error::with_timeout(left, call).await {
                 Ok(answers) => {
                     attempt.end(&Verdict::opened());
-                    return Ok(OpenStream { endpoint, queries, answers, last_late: None });
+                    return Ok(OpenStream {
+                        endpoint,
+                        queries,
+                        answers,
+                        last_late: None,
+                    });
                 }
                 Err((error, verdict)) => {
                     attempt.end(&verdict);
@@ -181,7 +206,9 @@ impl MatchStream {
         // A caller that reads after the deadline did not wait, so a timeout is not the node's fault.
         let in_time = Instant::now() < deadline;
         loop {
-            let Some(open) = &mut self.open else { return Answer::unknown(stream_closed()) };
+            let Some(open) = &mut self.open else {
+                return Answer::unknown(stream_closed());
+            };
             // A buffered answer arrived at an unknown time before.
             let (received, waited) = match open.answers.message().now_or_never() {
                 Some(received) => (Ok(received), false),
@@ -189,7 +216,11 @@ impl MatchStream {
             };
             match received {
                 Ok(Ok(Some(answer))) if answer.id == id => {
-                    let verdict = if waited { Verdict::answered() } else { Verdict::read_late() };
+                    let verdict = if waited {
+                        Verdict::answered()
+                    } else {
+                        Verdict::read_late()
+                    };
                     open.endpoint.record_call(&verdict, sent.elapsed(), waited);
                     return Answer::from_parts(answer.response, answer.error);
                 }
@@ -207,11 +238,14 @@ impl MatchStream {
                 }
                 Err(_) => {
                     if waited {
-                        open.endpoint.record_call(&Verdict::timed_out(), sent.elapsed(), true);
+                        open.endpoint
+                            .record_call(&Verdict::timed_out(), sent.elapsed(), true);
                     }
                     let error = self.timed_out();
                     let current = self.open.as_ref().map(|open| &open.endpoint);
-                    if current.is_some_and(|endpoint| self.client.balancer().should_fail_over(endpoint)) {
+                    if current
+                        .is_some_and(|endpoint| self.client.balancer().should_fail_over(endpoint))
+                    {
                         return self.fail_pending(&error);
                     }
                     return Answer::unknown(error);
@@ -222,7 +256,9 @@ impl MatchStream {
 
     /// Closes the stream if its node's answers are too old, so that the next query goes to another node.
     fn close_if_stale(&mut self, response: &v1::MatchResponse) {
-        let (Some(max_age), Some(open)) = (self.client.config.max_age, &self.open) else { return };
+        let (Some(max_age), Some(open)) = (self.client.config.max_age, &self.open) else {
+            return;
+        };
         if age_of(response).is_none_or(|age| age > max_age) {
             open.endpoint.record_call(&Verdict::stale(), max_age, false);
             if self.pending.is_empty() {
@@ -232,7 +268,9 @@ impl MatchStream {
     }
 
     fn timed_out(&self) -> CallError {
-        CallError::TimedOut { after: self.client.config.routing_timeout }
+        CallError::TimedOut {
+            after: self.client.config.routing_timeout,
+        }
     }
 
     /// Closes the stream and fails all pending queries.
@@ -246,5 +284,7 @@ impl MatchStream {
 }
 
 fn stream_closed() -> CallError {
-    CallError::Unreachable { reason: "the match stream was closed".into() }
+    CallError::Unreachable {
+        reason: "the match stream was closed".into(),
+    }
 }

@@ -33,11 +33,20 @@ impl Tls {
 
     /// Returns the TLS configuration for an `https` address.
     pub(crate) fn config(&self, uri: &Uri) -> Result<ClientTlsConfig, String> {
-        let ca = self.ca.as_ref().ok_or("https needs the CA that signed the node's certificate")?;
+        let ca = self
+            .ca
+            .as_ref()
+            .ok_or("https needs the CA that signed the node's certificate")?;
         // IPv6 addresses have brackets in a URI but not in a certificate.
-        let host = uri.host().unwrap_or_default().trim_start_matches('[').trim_end_matches(']');
+        let host = uri
+            .host()
+            .unwrap_or_default()
+            .trim_start_matches('[')
+            .trim_end_matches(']');
         let name = self.server_name.as_deref().unwrap_or(host);
-        let mut config = ClientTlsConfig::new().ca_certificate(Certificate::from_pem(ca)).domain_name(name);
+        let mut config = ClientTlsConfig::new()
+            .ca_certificate(Certificate::from_pem(ca))
+            .domain_name(name);
         if let Some((certificate, key)) = &self.identity {
             config = config.identity(Identity::from_pem(certificate, key));
         }
@@ -49,9 +58,13 @@ impl Tls {
 pub(crate) fn describe_error(error: &(dyn Error + 'static)) -> Option<String> {
     let (mut next, mut texts) = (Some(error), String::new());
     while let Some(error) = next {
-        let inner = error.downcast_ref::<io::Error>().and_then(io::Error::get_ref);
+        let inner = error
+            .downcast_ref::<io::Error>()
+            .and_then(io::Error::get_ref);
         let inner = inner.map(|inner| inner as &(dyn Error + 'static));
-        let tls = error.downcast_ref().or_else(|| inner.and_then(|inner| inner.downcast_ref()));
+        let tls = error
+            .downcast_ref()
+            .or_else(|| inner.and_then(|inner| inner.downcast_ref()));
         if let Some(tls) = tls {
             return Some(describe_rustls_error(tls));
         }
@@ -75,9 +88,8 @@ fn describe_rustls_error(error: &rustls::Error) -> String {
         rustls::Error::InvalidMessage(InvalidMessage::InvalidContentType) => {
             "the node does not speak TLS there: use http://".into()
         }
-        rustls::Error::AlertReceived(alert) => {
-            describe_alert(*alert).unwrap_or_else(|| format!("the node aborted the TLS handshake: {error}"))
-        }
+        rustls::Error::AlertReceived(alert) => describe_alert(*alert)
+            .unwrap_or_else(|| format!("the node aborted the TLS handshake: {error}")),
         other => format!("TLS: {other}"),
     }
 }
@@ -86,7 +98,9 @@ fn describe_alert(alert: AlertDescription) -> Option<String> {
     let text = match alert {
         AlertDescription::CertificateRequired => "the node requires a client certificate",
         AlertDescription::UnknownCA => "the node does not trust the CA of the client certificate",
-        AlertDescription::CertificateExpired => "the node rejected the client certificate: it has expired",
+        AlertDescription::CertificateExpired => {
+            "the node rejected the client certificate: it has expired"
+        }
         AlertDescription::BadCertificate | AlertDescription::CertificateUnknown => {
             "the node rejected the client certificate"
         }
@@ -108,12 +122,17 @@ fn describe_by_text(texts: &str) -> Option<String> {
         return Some("the node speaks TLS there: use https://".into());
     }
     // All three have the same cause. Which one occurs depends on timing.
-    if ["connection closed", "broken pipe", "connection reset"].iter().any(|end| texts.contains(end)) {
+    if ["connection closed", "broken pipe", "connection reset"]
+        .iter()
+        .any(|end| texts.contains(end))
+    {
         // The reason may be lost: in TLS 1.3 a client certificate is rejected after the client considers itself
         // connected, and HTTP drops the last alert.
         let why = "the node may have stopped, speak TLS (use https://), or demand another client certificate";
         return Some(format!("connection closed; {why}"));
     }
-    let found = alerts.iter().find(|(word, _)| texts.contains(&format!("fatal alert: {word}")));
+    let found = alerts
+        .iter()
+        .find(|(word, _)| texts.contains(&format!("fatal alert: {word}")));
     found.and_then(|(_, alert)| describe_alert(*alert))
 }

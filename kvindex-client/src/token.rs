@@ -24,7 +24,8 @@ impl Token {
 
     /// Reads a token from a file.
     pub(crate) fn read(path: &Path) -> Result<Self, String> {
-        let text = std::fs::read_to_string(path).map_err(|error| format!("cannot be read: {error}"))?;
+        let text =
+            std::fs::read_to_string(path).map_err(|error| format!("cannot be read: {error}"))?;
         if text.trim().is_empty() {
             return Err("is empty".into());
         }
@@ -38,7 +39,9 @@ impl Token {
     }
 
     fn value(&self) -> Option<Option<MetadataValue<Ascii>>> {
-        let Some(secret) = &self.0 else { return Some(None) };
+        let Some(secret) = &self.0 else {
+            return Some(None);
+        };
         let mut value: MetadataValue<Ascii> = format!("Bearer {}", secret.trim()).parse().ok()?;
         value.set_sensitive(true);
         Some(Some(value))
@@ -63,7 +66,9 @@ impl Bearer {
             tokio::time::sleep(RELOAD_INTERVAL).await;
             let read = path.clone();
             // Reading from a network file system may block.
-            let Ok(token) = tokio::task::spawn_blocking(move || Token::read(&read)).await else { continue };
+            let Ok(token) = tokio::task::spawn_blocking(move || Token::read(&read)).await else {
+                continue;
+            };
             match token.map(|token| token.value().flatten()) {
                 Ok(Some(value)) => self.update(value),
                 Ok(None) => {
@@ -96,7 +101,9 @@ pub(crate) struct CallHeaders {
 impl Interceptor for CallHeaders {
     fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
         if let Some(value) = self.bearer.0.load().as_deref() {
-            request.metadata_mut().insert("authorization", value.clone());
+            request
+                .metadata_mut()
+                .insert("authorization", value.clone());
         }
         if let Some(timeout) = self.timeout {
             request.set_timeout(timeout);
@@ -114,13 +121,25 @@ mod tests {
     fn token_is_sent_but_not_printed() {
         let token = Token::new("kvi_secret\n");
         let timeout = Some(Duration::from_millis(20));
-        let mut headers = CallHeaders { bearer: token.bearer().unwrap(), timeout };
+        let mut headers = CallHeaders {
+            bearer: token.bearer().unwrap(),
+            timeout,
+        };
         let request = headers.call(Request::new(())).unwrap();
-        assert_eq!(request.metadata().get("authorization").unwrap(), "Bearer kvi_secret");
+        assert_eq!(
+            request.metadata().get("authorization").unwrap(),
+            "Bearer kvi_secret"
+        );
         assert_eq!(request.metadata().get("grpc-timeout").unwrap(), "20000000n");
-        assert!(!format!("{token:?} {headers:?}").contains("secret"), "{token:?} {headers:?}");
+        assert!(
+            !format!("{token:?} {headers:?}").contains("secret"),
+            "{token:?} {headers:?}"
+        );
         assert!(Token::new("two\nlines").bearer().is_none());
-        let mut none = CallHeaders { bearer: Token::default().bearer().unwrap(), timeout: None };
+        let mut none = CallHeaders {
+            bearer: Token::default().bearer().unwrap(),
+            timeout: None,
+        };
         assert!(none.call(Request::new(())).unwrap().metadata().is_empty());
     }
 }

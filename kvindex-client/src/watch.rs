@@ -84,7 +84,12 @@ impl Follower {
     /// If a node rejects the watch for a reason that a retry would not change.
     pub async fn next(&mut self) -> Result<Followed, CallError> {
         loop {
-            let Some(OpenWatch { events, endpoint, since }) = &mut self.open else {
+            let Some(OpenWatch {
+                events,
+                endpoint,
+                since,
+            }) = &mut self.open
+            else {
                 if let Some(begun) = self.begin().await? {
                     return Ok(begun);
                 }
@@ -92,8 +97,13 @@ impl Follower {
             };
             let how = match timeout(HEALTH_CHECK_INTERVAL, events.message()).await {
                 Ok(Ok(Some(change))) if change.kind() == v1::ChangeKind::Dropped => {
-                    let reason = ResyncReason::TooSlow { dropped: change.count };
-                    return Ok(Followed::Resync { server: endpoint.server.clone(), reason });
+                    let reason = ResyncReason::TooSlow {
+                        dropped: change.count,
+                    };
+                    return Ok(Followed::Resync {
+                        server: endpoint.server.clone(),
+                        reason,
+                    });
                 }
                 Ok(Ok(Some(change))) => return Ok(Followed::Change(change)),
                 Ok(Ok(None)) => "the node closed the watch".to_owned(),
@@ -101,7 +111,11 @@ impl Follower {
                 Err(_) if !self.client.balancer().should_fail_over(endpoint) => continue,
                 Err(_) => "the node was excluded".to_owned(),
             };
-            tracing::debug!(server = endpoint.server, how, "watch ended; starting another one");
+            tracing::debug!(
+                server = endpoint.server,
+                how,
+                "watch ended; starting another one"
+            );
             let lasted = since.elapsed();
             self.reason = ResyncReason::Interrupted { how };
             self.open = None;
@@ -118,8 +132,15 @@ impl Follower {
         match self.client.open_watch(&self.request).await {
             Ok((events, endpoint)) => {
                 let server = endpoint.server.clone();
-                self.open = Some(OpenWatch { events, endpoint, since: Instant::now() });
-                Ok(Some(Followed::Resync { server, reason: self.reason.clone() }))
+                self.open = Some(OpenWatch {
+                    events,
+                    endpoint,
+                    since: Instant::now(),
+                });
+                Ok(Some(Followed::Resync {
+                    server,
+                    reason: self.reason.clone(),
+                }))
             }
             Err(error) if !is_transient(&error) => Err(error),
             Err(error) => {
@@ -140,7 +161,13 @@ impl Follower {
 /// Returns true if a later attempt may succeed, for example because the node has its maximum number of watchers now.
 fn is_transient(error: &CallError) -> bool {
     error.is_retryable()
-        || matches!(error, CallError::Refused { code: Code::ResourceExhausted | Code::Internal, .. })
+        || matches!(
+            error,
+            CallError::Refused {
+                code: Code::ResourceExhausted | Code::Internal,
+                ..
+            }
+        )
 }
 
 impl Client {
@@ -173,7 +200,14 @@ impl Client {
     pub fn follow(&self, request: v1::WatchRequest) -> Follower {
         let client = self.clone();
         let reason = ResyncReason::Started;
-        Follower { client, request, open: None, reason, not_before: Instant::now(), pause: INITIAL_PAUSE }
+        Follower {
+            client,
+            request,
+            open: None,
+            reason,
+            not_before: Instant::now(),
+            pause: INITIAL_PAUSE,
+        }
     }
 
     pub(crate) async fn open_watch(

@@ -6,8 +6,8 @@
 use bytes::Bytes;
 use kvindex_core::replication::ShardId;
 use kvindex_core::replication::log_store::{
-    BackendKind, LogBackend, LogChange, LogError, LogStore, MemoryBackend, SegmentBackend, SledBackend,
-    WriteMode,
+    BackendKind, LogBackend, LogChange, LogError, LogStore, MemoryBackend, SegmentBackend,
+    SledBackend, WriteMode,
 };
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -42,10 +42,17 @@ fn noise(bytes: usize, seed: u64) -> Bytes {
 fn used() -> (f64, u64) {
     let stat = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
     let after = stat.rsplit(')').next().unwrap_or_default();
-    let ticks: u64 =
-        after.split_whitespace().skip(11).take(2).filter_map(|word| word.parse::<u64>().ok()).sum();
+    let ticks: u64 = after
+        .split_whitespace()
+        .skip(11)
+        .take(2)
+        .filter_map(|word| word.parse::<u64>().ok())
+        .sum();
     let io = std::fs::read_to_string("/proc/self/io").unwrap_or_default();
-    let written = io.lines().find_map(|line| line.strip_prefix("write_bytes: ")?.parse().ok()).unwrap_or(0);
+    let written = io
+        .lines()
+        .find_map(|line| line.strip_prefix("write_bytes: ")?.parse().ok())
+        .unwrap_or(0);
     #[allow(clippy::cast_precision_loss)]
     (ticks as f64 / 100.0, written)
 }
@@ -61,7 +68,11 @@ async fn batches(kind: BackendKind, folder: &Path) -> Result<f64, LogError> {
         let started = Instant::now();
         let changes = records.iter().map(|record| {
             index += 1;
-            LogChange::Append { shard: ShardId(0), index, record: record.clone() }
+            LogChange::Append {
+                shard: ShardId(0),
+                index,
+                record: record.clone(),
+            }
         });
         backend.commit(changes.collect()).await?;
         times.push(started.elapsed());
@@ -71,8 +82,14 @@ async fn batches(kind: BackendKind, folder: &Path) -> Result<f64, LogError> {
     let (cpu_after, written_after) = used();
     times.sort();
     let bytes = times.len() as f64 * f64::from(256 << 10);
-    let at =
-        |share: usize| times.get(times.len() * share / 100).copied().unwrap_or_default().as_secs_f64() * 1e3;
+    let at = |share: usize| {
+        times
+            .get(times.len() * share / 100)
+            .copied()
+            .unwrap_or_default()
+            .as_secs_f64()
+            * 1e3
+    };
     let rate = times.len() as f64 / seconds;
     println!(
         "| {kind} | {rate:.0} | {:.0} | {:.2} / {:.2} | {:.2} | {:.1} |",
@@ -96,7 +113,11 @@ async fn group_commit(kind: BackendKind, folder: &Path) -> Result<(), LogError> 
         shards.spawn(async move {
             let mut index = 0;
             while begin.elapsed() < MEASURED {
-                let change = LogChange::Append { shard, index, record: record.clone() };
+                let change = LogChange::Append {
+                    shard,
+                    index,
+                    record: record.clone(),
+                };
                 store.write(vec![change], WriteMode::Flushed).await?;
                 index += 1;
             }
@@ -123,11 +144,19 @@ async fn purged(kind: BackendKind, folder: &Path) -> Result<(), LogError> {
     for round in 0..rounds {
         for shard in (0..SHARDS).map(ShardId) {
             let from = round * 32;
-            let append = |index| LogChange::Append { shard, index, record: record.clone() };
+            let append = |index| LogChange::Append {
+                shard,
+                index,
+                record: record.clone(),
+            };
             let mut changes: Vec<_> = (from..from + 32).map(append).collect();
             if from >= KEPT {
                 let first = from - KEPT;
-                changes.push(LogChange::Remove { shard, first, last: first + 31 });
+                changes.push(LogChange::Remove {
+                    shard,
+                    first,
+                    last: first + 31,
+                });
             }
             backend.commit(changes).await?;
         }
@@ -136,14 +165,21 @@ async fn purged(kind: BackendKind, folder: &Path) -> Result<(), LogError> {
     backend.close().await?;
     drop(backend);
     let left = folder_bytes(folder);
-    println!("| {kind} | {} | {} | {:.1} |", most >> 20, left >> 20, begin.elapsed().as_secs_f64());
+    println!(
+        "| {kind} | {} | {} | {:.1} |",
+        most >> 20,
+        left >> 20,
+        begin.elapsed().as_secs_f64()
+    );
     Ok(())
 }
 
 /// Returns the disk usage of a folder's files in bytes.
 fn folder_bytes(folder: &Path) -> u64 {
     use std::os::unix::fs::MetadataExt;
-    let Ok(entries) = std::fs::read_dir(folder) else { return 0 };
+    let Ok(entries) = std::fs::read_dir(folder) else {
+        return 0;
+    };
     let sizes = entries.flatten().map(|entry| match entry.metadata() {
         Ok(data) if data.is_dir() => folder_bytes(&entry.path()),
         Ok(data) => data.blocks() * 512,
@@ -155,9 +191,14 @@ fn folder_bytes(folder: &Path) -> u64 {
 #[tokio::main]
 async fn main() -> Result<(), LogError> {
     let mut arguments = std::env::args().skip(1);
-    let folder =
-        arguments.next().map_or_else(|| std::env::temp_dir().join("kvindex-log-store"), PathBuf::from);
-    let rounds = arguments.next().and_then(|text| text.parse().ok()).unwrap_or(3);
+    let folder = arguments.next().map_or_else(
+        || std::env::temp_dir().join("kvindex-log-store"),
+        PathBuf::from,
+    );
+    let rounds = arguments
+        .next()
+        .and_then(|text| text.parse().ok())
+        .unwrap_or(3);
     println!(
         "| engine | batches/s | MiB/s | p50 / p99 ms | bytes written per byte | CPU s/GiB |\n|---|---|---|---|---|---|"
     );

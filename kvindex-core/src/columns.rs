@@ -41,8 +41,14 @@ impl HashWord for u64 {
     }
 }
 
-pub(crate) fn serialize<T: HashWord, S: Serializer>(column: &[T], to: S) -> Result<S::Ok, S::Error> {
-    let words: SmallVec<[[u8; 8]; 32]> = column.iter().map(|hash| hash.to_word().to_le_bytes()).collect();
+pub(crate) fn serialize<T: HashWord, S: Serializer>(
+    column: &[T],
+    to: S,
+) -> Result<S::Ok, S::Error> {
+    let words: SmallVec<[[u8; 8]; 32]> = column
+        .iter()
+        .map(|hash| hash.to_word().to_le_bytes())
+        .collect();
     to.serialize_bytes(words.as_flattened())
 }
 
@@ -70,7 +76,10 @@ impl<T: HashWord, C: FromIterator<T> + IntoIterator<Item = T>> Visitor<'_> for C
         if !rest.is_empty() {
             return Err(E::custom("a hash column is not a multiple of 8 bytes"));
         }
-        Ok(words.iter().map(|word| T::from_word(u64::from_le_bytes(*word))).collect())
+        Ok(words
+            .iter()
+            .map(|word| T::from_word(u64::from_le_bytes(*word)))
+            .collect())
     }
 }
 
@@ -79,7 +88,10 @@ impl<T: HashWord, C: FromIterator<T> + IntoIterator<Item = T>> Visitor<'_> for C
 pub(crate) mod optional {
     use super::{Column, Deserializer, Error, HashWord, Serializer};
 
-    pub(crate) fn serialize<T: HashWord, S: Serializer>(hash: &Option<T>, to: S) -> Result<S::Ok, S::Error> {
+    pub(crate) fn serialize<T: HashWord, S: Serializer>(
+        hash: &Option<T>,
+        to: S,
+    ) -> Result<S::Ok, S::Error> {
         super::serialize(hash.as_slice(), to)
     }
 

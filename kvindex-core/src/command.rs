@@ -95,9 +95,9 @@ impl Command {
     pub fn stream(&self) -> Option<&StreamId> {
         match self {
             Self::Events(events) => Some(&events.stream),
-            Self::NewGeneration { stream, .. } | Self::Gap { stream, .. } | Self::Clear { stream, .. } => {
-                Some(stream)
-            }
+            Self::NewGeneration { stream, .. }
+            | Self::Gap { stream, .. }
+            | Self::Clear { stream, .. } => Some(stream),
             Self::Evict(blocks) => Some(&blocks.stream),
             Self::Register(..) | Self::Unregister { .. } => None,
         }
@@ -222,7 +222,11 @@ impl Change {
             Self::Cleared { tier } => (tier.as_ref(), None),
             Self::Unreadable => (None, None),
         };
-        let tier = if let Some(Tier::Other(name)) = tier { name.len() } else { 0 };
+        let tier = if let Some(Tier::Other(name)) = tier {
+            name.len()
+        } else {
+            0
+        };
         let (engine, local) = self.hashes();
         CHANGE_BYTES + tier + adapter.map_or(0, str::len) + 8 * (engine + local)
     }

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 /// Upper bounds of the buckets in microseconds.
 const BOUNDS_US: [u64; 14] = [
-    100, 250, 500, 1_000, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000, 250_000, 500_000, 1_000_000,
-    5_000_000,
+    100, 250, 500, 1_000, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000, 250_000, 500_000,
+    1_000_000, 5_000_000,
 ];
 
 /// A histogram of durations.
@@ -42,13 +42,22 @@ impl Durations {
     /// Returns the current counts.
     #[must_use]
     pub fn counts(&self) -> DurationCounts {
-        let bounds =
-            BOUNDS_US.iter().map(|us| Duration::from_micros(*us).as_secs_f64()).chain([f64::INFINITY]);
-        let counts = self.buckets.iter().map(|bucket| bucket.load(Ordering::Relaxed));
+        let bounds = BOUNDS_US
+            .iter()
+            .map(|us| Duration::from_micros(*us).as_secs_f64())
+            .chain([f64::INFINITY]);
+        let counts = self
+            .buckets
+            .iter()
+            .map(|bucket| bucket.load(Ordering::Relaxed));
         let buckets: Vec<(f64, u64)> = bounds.zip(counts).collect();
         let count = buckets.iter().map(|(_, count)| count).sum();
         let sum = Duration::from_micros(self.sum_us.load(Ordering::Relaxed)).as_secs_f64();
-        DurationCounts { buckets, sum, count }
+        DurationCounts {
+            buckets,
+            sum,
+            count,
+        }
     }
 }
 
@@ -63,9 +72,16 @@ mod tests {
             durations.record(Duration::from_micros(us));
         }
         let counts = durations.counts();
-        let filled: Vec<(f64, u64)> =
-            counts.buckets.iter().copied().filter(|(_, count)| *count > 0).collect();
-        assert_eq!(filled, [(0.0001, 2), (0.00025, 1), (5.0, 1), (f64::INFINITY, 1)]);
+        let filled: Vec<(f64, u64)> = counts
+            .buckets
+            .iter()
+            .copied()
+            .filter(|(_, count)| *count > 0)
+            .collect();
+        assert_eq!(
+            filled,
+            [(0.0001, 2), (0.00025, 1), (5.0, 1), (f64::INFINITY, 1)]
+        );
         assert_eq!(counts.count, 5);
         assert!((counts.sum - 10.000_202).abs() < 1e-9, "{counts:?}");
     }

@@ -102,7 +102,12 @@ impl EngineProfile {
                     (true, true) => ItemForm::Bare,
                     (true, false) => ItemForm::WithOffset,
                 };
-                HashScheme { salt: carries_extra_keys, items, lookahead, content_only: false }
+                HashScheme {
+                    salt: carries_extra_keys,
+                    items,
+                    lookahead,
+                    content_only: false,
+                }
             }
             EngineKind::Sglang => HashScheme {
                 salt: self.version.is_none_or(|v| v >= (0, 5, 18)),
@@ -195,7 +200,12 @@ impl GroupSpec {
     /// Creates a group with blocks of `block_size` tokens, and without a sliding window.
     #[must_use]
     pub fn new(group: Group, kind: GroupKind, block_size: u32) -> Self {
-        Self { group, kind, block_size, sliding_window: None }
+        Self {
+            group,
+            kind,
+            block_size,
+            sliding_window: None,
+        }
     }
 
     builder_methods! {
@@ -214,6 +224,9 @@ mod tests {
 
     #[test]
     fn gcd_returns_the_greatest_common_divisor() {
-        assert_eq!([gcd(0, 16), gcd(16, 0), gcd(32, 48), gcd(64, 16)], [16, 16, 16, 16]);
+        assert_eq!(
+            [gcd(0, 16), gcd(16, 0), gcd(32, 48), gcd(64, 16)],
+            [16, 16, 16, 16]
+        );
     }
 }

@@ -29,7 +29,10 @@ impl EventBatch {
     /// Creates a batch without a time and without a rank.
     #[must_use]
     pub fn new(events: Vec<KvEvent>) -> Self {
-        Self { events, ..Self::default() }
+        Self {
+            events,
+            ..Self::default()
+        }
     }
 
     builder_methods! {
@@ -90,7 +93,12 @@ impl BlockStored {
     /// Creates an event about the first blocks of a prompt, on the device.
     #[must_use]
     pub fn new(block_hashes: Vec<EngineBlockHash>, token_ids: Vec<u32>, block_size: u32) -> Self {
-        Self { block_hashes, token_ids, block_size, ..Self::default() }
+        Self {
+            block_hashes,
+            token_ids,
+            block_size,
+            ..Self::default()
+        }
     }
 
     builder_methods! {
@@ -127,7 +135,10 @@ impl BlockRemoved {
     /// Creates an event about blocks on the device.
     #[must_use]
     pub fn new(block_hashes: Vec<EngineBlockHash>) -> Self {
-        Self { block_hashes, ..Self::default() }
+        Self {
+            block_hashes,
+            ..Self::default()
+        }
     }
 
     builder_methods! {
@@ -148,9 +159,14 @@ impl EventBatch {
     /// the hash block size, so that the groups share one chain.
     #[must_use]
     pub fn hash_tokens(&self, engine: &EngineProfile, hasher: &mut BlockHasher) -> Changes {
-        let hash_block_size = self.block_sizes().fold(engine.hash_block_size.unwrap_or(0), gcd);
+        let hash_block_size = self
+            .block_sizes()
+            .fold(engine.hash_block_size.unwrap_or(0), gcd);
         let salts = self.salts();
-        self.events.iter().map(|event| event.hash_tokens(engine, hash_block_size, &salts, hasher)).collect()
+        self.events
+            .iter()
+            .map(|event| event.hash_tokens(engine, hash_block_size, &salts, hasher))
+            .collect()
     }
 
     fn stored(&self) -> impl Iterator<Item = &BlockStored> {
@@ -176,8 +192,17 @@ impl EventBatch {
     /// with fewer tokens.
     fn block_sizes(&self) -> impl Iterator<Item = u32> {
         let mut largest: SmallVec<[(&Tier, Group, u32); 4]> = SmallVec::new();
-        for BlockStored { tier, group, block_size, .. } in self.stored() {
-            match largest.iter_mut().find(|(of, known, _)| (*of, known) == (tier, group)) {
+        for BlockStored {
+            tier,
+            group,
+            block_size,
+            ..
+        } in self.stored()
+        {
+            match largest
+                .iter_mut()
+                .find(|(of, known, _)| (*of, known) == (tier, group))
+            {
                 Some((_, _, size)) => *size = (*size).max(*block_size),
                 None => largest.push((tier, *group, *block_size)),
             }
@@ -217,8 +242,10 @@ impl BlockStored {
     /// Returns what the hashes of these blocks cover besides tokens.
     #[must_use]
     pub fn hash_scheme(&self, engine: &EngineProfile) -> HashScheme {
-        let lookahead =
-            self.lookahead.first().map_or(0, |tokens| u8::try_from(tokens.len()).unwrap_or(u8::MAX));
+        let lookahead = self
+            .lookahead
+            .first()
+            .map_or(0, |tokens| u8::try_from(tokens.len()).unwrap_or(u8::MAX));
         engine.hash_scheme(self.carries_extra_keys, lookahead)
     }
 
@@ -252,7 +279,9 @@ impl BlockStored {
 
     /// Returns the adapter's name as used in the namespace; `lora_id:N` if the engine sends only a number.
     fn lora(&self) -> Option<String> {
-        self.lora_name.clone().or_else(|| self.lora_id.map(|id| format!("lora_id:{id}")))
+        self.lora_name
+            .clone()
+            .or_else(|| self.lora_id.map(|id| format!("lora_id:{id}")))
     }
 
     /// Returns the local hashes of all hash blocks that the tokens cover, `hashes_per_block` per block. Empty if the
@@ -277,7 +306,9 @@ impl BlockStored {
             return Column::new();
         }
         let chunks = self.token_ids.chunks_exact(size).enumerate();
-        chunks.map(|(i, tokens)| hasher.local(tokens, &self.identity_of(i))).collect()
+        chunks
+            .map(|(i, tokens)| hasher.local(tokens, &self.identity_of(i)))
+            .collect()
     }
 
     /// Returns one local hash for each `hash_block_size` tokens. Empty if a block has an extra key other than the salt,
@@ -295,10 +326,15 @@ impl BlockStored {
         }
         if salt.is_none() && self.may_omit_salt() {
             // An engine hash covers the whole prefix, so events that share one have the same salt.
-            salt = self.block_hashes.iter().find_map(|block| salts.get(block).copied());
+            salt = self
+                .block_hashes
+                .iter()
+                .find_map(|block| salts.get(block).copied());
         }
         let hash_blocks = self.token_ids.chunks_exact(hash_block_size);
-        hash_blocks.map(|tokens| hasher.local(tokens, salt.take().unwrap_or_default())).collect()
+        hash_blocks
+            .map(|tokens| hasher.local(tokens, salt.take().unwrap_or_default()))
+            .collect()
     }
 
     /// Returns the extra keys of the prompt's first block, if the event lists it and they consist of a salt.
@@ -311,7 +347,10 @@ impl BlockStored {
 
     /// Returns true if the event starts a prompt and leaves out blocks. Only the first block carries the salt.
     fn may_omit_salt(&self) -> bool {
-        let listed_tokens = self.block_hashes.len().saturating_mul(self.block_size as usize);
+        let listed_tokens = self
+            .block_hashes
+            .len()
+            .saturating_mul(self.block_size as usize);
         self.parent.is_none() && self.token_ids.len() > listed_tokens
     }
 

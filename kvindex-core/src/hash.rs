@@ -60,7 +60,9 @@ impl EngineBlockHash {
         if bytes.len() > 64 {
             return None;
         }
-        bytes.last_chunk::<8>().map(|tail| Self(u64::from_be_bytes(*tail)))
+        bytes
+            .last_chunk::<8>()
+            .map(|tail| Self(u64::from_be_bytes(*tail)))
     }
 }
 
@@ -100,7 +102,9 @@ impl ExtraKey {
             Self::Lookahead(tokens) => {
                 out.push(4);
                 out.extend_from_slice(&(tokens.len() as u64).to_le_bytes());
-                tokens.iter().for_each(|t| out.extend_from_slice(&t.to_le_bytes()));
+                tokens
+                    .iter()
+                    .for_each(|t| out.extend_from_slice(&t.to_le_bytes()));
             }
         }
     }
@@ -128,7 +132,8 @@ impl BlockHasher {
     /// ```
     pub fn local(&mut self, tokens: &[u32], extra: &[ExtraKey]) -> LocalBlockHash {
         self.bytes.clear();
-        self.bytes.extend(tokens.iter().flat_map(|token| token.to_le_bytes()));
+        self.bytes
+            .extend(tokens.iter().flat_map(|token| token.to_le_bytes()));
         for key in extra {
             key.encode(&mut self.bytes);
         }
@@ -160,7 +165,9 @@ impl SequenceHash {
 
 /// What an engine's block hashes cover besides tokens, as far as its events show it. Part of the namespace, so that
 /// blocks which are identified differently never match by accident.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
+)]
 pub struct HashScheme {
     /// Whether events show cache salts.
     pub salt: bool,
@@ -173,7 +180,9 @@ pub struct HashScheme {
 }
 
 /// How an engine's events identify the multimodal items in a block.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
+)]
 pub enum ItemForm {
     /// Not at all: different images have equal placeholder tokens and cannot be distinguished.
     #[default]

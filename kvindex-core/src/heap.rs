@@ -3,7 +3,11 @@
 /// Returns the bytes that an allocation of this size takes from the system: glibc adds 8, rounds up to 16, and takes at
 /// least 32.
 pub(crate) fn allocated(bytes: usize) -> usize {
-    if bytes == 0 { 0 } else { ((bytes + 8).next_multiple_of(16)).max(32) }
+    if bytes == 0 {
+        0
+    } else {
+        ((bytes + 8).next_multiple_of(16)).max(32)
+    }
 }
 
 /// Returns the memory of a vector with this capacity, in bytes.
@@ -33,6 +37,9 @@ mod tests {
 
     #[test]
     fn small_allocations_take_at_least_thirty_two_bytes() {
-        assert_eq!([0, 1, 24, 25, 40, 41].map(allocated), [0, 32, 32, 48, 48, 64]);
+        assert_eq!(
+            [0, 1, 24, 25, 40, 41].map(allocated),
+            [0, 32, 32, 48, 48, 64]
+        );
     }
 }

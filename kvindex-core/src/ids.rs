@@ -40,7 +40,10 @@ pub fn check_name(field: &'static str, name: &str) -> Result<(), NameError> {
         return Err(NameError::Empty { field });
     }
     if name.len() > MAX_NAME_BYTES {
-        return Err(NameError::TooLong { field, len: name.len() });
+        return Err(NameError::TooLong {
+            field,
+            len: name.len(),
+        });
     }
     if name.chars().any(char::is_control) {
         return Err(NameError::ControlCharacter { field });
@@ -151,7 +154,10 @@ pub struct StreamRef<'a> {
 
 impl<'a> From<&'a StreamId> for StreamRef<'a> {
     fn from(id: &'a StreamId) -> Self {
-        Self { worker: &id.worker, dp_rank: id.dp_rank }
+        Self {
+            worker: &id.worker,
+            dp_rank: id.dp_rank,
+        }
     }
 }
 
@@ -228,9 +234,15 @@ mod tests {
 
     #[test]
     fn invalid_worker_ids_are_refused() {
-        assert_eq!(WorkerId::new("").unwrap_err().to_string(), "worker id is empty");
+        assert_eq!(
+            WorkerId::new("").unwrap_err().to_string(),
+            "worker id is empty"
+        );
         let long = WorkerId::new("x".repeat(MAX_NAME_BYTES + 1)).unwrap_err();
-        assert!(long.to_string().contains(&MAX_NAME_BYTES.to_string()), "{long}");
+        assert!(
+            long.to_string().contains(&MAX_NAME_BYTES.to_string()),
+            "{long}"
+        );
         assert!(WorkerId::new("a\nb").is_err());
         assert_eq!(WorkerId::new("vllm-0").unwrap().to_string(), "vllm-0");
     }

@@ -62,6 +62,10 @@ pub struct IndexLimits {
 
 impl Default for IndexLimits {
     fn default() -> Self {
-        Self { max_orphans_per_owner: 65_536, journal_removals: 65_536, journal_incidents_per_stream: 64 }
+        Self {
+            max_orphans_per_owner: 65_536,
+            journal_removals: 65_536,
+            journal_incidents_per_stream: 64,
+        }
     }
 }

@@ -156,8 +156,11 @@ impl WorkerSpec {
             kind: self.engine,
             version: self.version(),
             cleared: self.cleared,
-            hash_block_size: (!self.groups.is_empty())
-                .then(|| self.groups.iter().fold(0, |size, group| gcd(size, group.block_size))),
+            hash_block_size: (!self.groups.is_empty()).then(|| {
+                self.groups
+                    .iter()
+                    .fold(0, |size, group| gcd(size, group.block_size))
+            }),
         }
     }
 
@@ -173,10 +176,16 @@ impl WorkerSpec {
 #[must_use]
 pub fn parse_version(text: &str) -> Option<(u32, u32, u32)> {
     let mut parts = text.trim_start_matches('v').split('.').map(|part| {
-        let digits = part.find(|c: char| !c.is_ascii_digit()).unwrap_or(part.len());
+        let digits = part
+            .find(|c: char| !c.is_ascii_digit())
+            .unwrap_or(part.len());
         part[..digits].parse::<u32>().ok()
     });
-    Some((parts.next()??, parts.next()??, parts.next().flatten().unwrap_or(0)))
+    Some((
+        parts.next()??,
+        parts.next()??,
+        parts.next().flatten().unwrap_or(0),
+    ))
 }
 
 /// Scope in which equal prompts have equal blocks. Blocks of different namespaces never match.

@@ -38,7 +38,8 @@ impl BlockBuffer {
         let Self { full, last, len } = std::mem::take(self);
         let mut all = Vec::with_capacity(prefix.len() + len);
         all.extend_from_slice(prefix);
-        full.into_iter().for_each(|block| all.extend_from_slice(&block));
+        full.into_iter()
+            .for_each(|block| all.extend_from_slice(&block));
         all.extend_from_slice(&last);
         all
     }

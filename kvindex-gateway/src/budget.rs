@@ -135,7 +135,10 @@ pub(crate) struct Lease {
 
 impl Budget {
     pub(crate) fn new(max_bytes: usize) -> Arc<Self> {
-        Arc::new(Self { max_bytes, table: Mutex::default() })
+        Arc::new(Self {
+            max_bytes,
+            table: Mutex::default(),
+        })
     }
 
     pub(crate) fn max_bytes(&self) -> usize {
@@ -169,14 +172,20 @@ impl Budget {
         let mut table = self.table.lock();
         let id = table.insert(entry);
         table.evict_down_to(self.max_bytes);
-        Lease { budget: Arc::clone(self), id, signal }
+        Lease {
+            budget: Arc::clone(self),
+            id,
+            signal,
+        }
     }
 
     /// Ends the leases that have waited too long at `now`. O(leases).
     pub(crate) fn expire(&self, now: Instant) {
         let mut table = self.table.lock();
-        let expired: Vec<_> =
-            table.endable().filter_map(|(id, entry)| Some((id, entry.expiry(now)?))).collect();
+        let expired: Vec<_> = table
+            .endable()
+            .filter_map(|(id, entry)| Some((id, entry.expiry(now)?)))
+            .collect();
         for (id, end) in expired {
             table.end(id, end);
         }
@@ -188,7 +197,10 @@ impl Budget {
     /// Makes all leases older, in place of a long sleep.
     pub(crate) fn age(&self, time: Duration) {
         let mut table = self.table.lock();
-        table.entries.values_mut().for_each(|entry| entry.since -= time);
+        table
+            .entries
+            .values_mut()
+            .for_each(|entry| entry.since -= time);
         table.victims.clear();
     }
 }
@@ -222,7 +234,10 @@ impl LeaseTable {
     }
 
     fn endable(&self) -> impl Iterator<Item = (u64, &LeaseEntry)> {
-        self.entries.iter().filter(|(_, entry)| entry.streams == 0).map(|(id, entry)| (*id, entry))
+        self.entries
+            .iter()
+            .filter(|(_, entry)| entry.streams == 0)
+            .map(|(id, entry)| (*id, entry))
     }
 
     fn evict_down_to(&mut self, max_bytes: usize) {
@@ -250,17 +265,26 @@ impl LeaseTable {
     /// Returns the next leases to evict, the most costly first. They are all of one group: the unused leases if there
     /// are any, else those at engines if they hold more than half of the budget, else the others.
     fn choose_victims(&self, max_bytes: usize, now: Instant) -> VecDeque<u64> {
-        let mut leases: Vec<_> =
-            self.endable().map(|(id, entry)| (id, entry, self.share_of(entry))).collect();
+        let mut leases: Vec<_> = self
+            .endable()
+            .map(|(id, entry)| (id, entry, self.share_of(entry)))
+            .collect();
         if leases.iter().any(|(_, entry, _)| entry.is_unused(now)) {
             leases.retain(|(_, entry, _)| entry.is_unused(now));
         } else {
-            let (at_engines, others): (Vec<_>, Vec<_>) =
-                leases.into_iter().partition(|(_, entry, _)| entry.is_at_engine());
+            let (at_engines, others): (Vec<_>, Vec<_>) = leases
+                .into_iter()
+                .partition(|(_, entry, _)| entry.is_at_engine());
             let engine_bytes: usize = at_engines.iter().map(|(_, _, bytes)| bytes).sum();
-            leases = if engine_bytes > max_bytes / 2 || others.is_empty() { at_engines } else { others };
+            leases = if engine_bytes > max_bytes / 2 || others.is_empty() {
+                at_engines
+            } else {
+                others
+            };
         }
-        leases.sort_by_cached_key(|(_, entry, bytes)| (Reverse(entry.cost(*bytes, now)), entry.since));
+        leases.sort_by_cached_key(|(_, entry, bytes)| {
+            (Reverse(entry.cost(*bytes, now)), entry.since)
+        });
         let (mut victims, mut freed) = (VecDeque::new(), 0);
         for (id, _, bytes) in leases {
             victims.push_back(id);
@@ -285,7 +309,11 @@ impl LeaseEntry {
     }
 
     fn waits_for(&self) -> Wait {
-        if self.unread > 0 { Wait::Client } else { self.wait }
+        if self.unread > 0 {
+            Wait::Client
+        } else {
+            self.wait
+        }
     }
 
     fn is_at_engine(&self) -> bool {
@@ -300,7 +328,11 @@ impl LeaseEntry {
     /// Returns `bytes` times milliseconds of waiting.
     fn cost(&self, bytes: usize, now: Instant) -> u128 {
         let waited = now - self.since;
-        let waited = if self.is_at_engine() { waited.min(MAX_ENGINE_WAIT) } else { waited };
+        let waited = if self.is_at_engine() {
+            waited.min(MAX_ENGINE_WAIT)
+        } else {
+            waited
+        };
         bytes as u128 * (waited.as_millis() + 1)
     }
 
@@ -371,7 +403,9 @@ impl Lease {
 
     fn update(&self, change: impl FnOnce(&mut LeaseEntry)) {
         let table = &mut *self.budget.table.lock();
-        let Some(entry) = table.entries.get_mut(&self.id) else { return };
+        let Some(entry) = table.entries.get_mut(&self.id) else {
+            return;
+        };
         table.bytes -= entry.bytes();
         change(entry);
         table.bytes += entry.bytes();
@@ -406,7 +440,11 @@ mod tests {
             uploads.iter().for_each(|upload| upload.hold(0));
             let newcomer = budget.lease(10);
             newcomer.hold(4990);
-            assert_eq!((newcomer.end(), ended(&uploads)), (None, 5000_usize.div_ceil(size)), "{size}");
+            assert_eq!(
+                (newcomer.end(), ended(&uploads)),
+                (None, 5000_usize.div_ceil(size)),
+                "{size}"
+            );
             drop((uploads, newcomer));
             assert_eq!(budget.held_bytes(), 0);
         }
@@ -429,7 +467,10 @@ mod tests {
             }
             others.push(other);
         }
-        assert_eq!((connection.end(), running.end(), ended(&others[..90])), (None, None, 90));
+        assert_eq!(
+            (connection.end(), running.end(), ended(&others[..90])),
+            (None, None, 90)
+        );
         assert_eq!(budget.held_bytes(), 1000);
     }
 
@@ -442,7 +483,10 @@ mod tests {
         large.wait_for(Wait::Engine);
         advance(SECOND).await;
         let newcomer = budget.lease(10);
-        assert_eq!([small.end(), large.end(), newcomer.end()], [None, Some(LeaseEnd::Evicted), None]);
+        assert_eq!(
+            [small.end(), large.end(), newcomer.end()],
+            [None, Some(LeaseEnd::Evicted), None]
+        );
     }
 
     #[tokio::test(start_paused = true)]
@@ -480,8 +524,12 @@ mod tests {
     async fn connections_of_requests_at_engines_do_not_displace_newcomers() {
         let budget = Budget::new(1000);
         let connections = [90; 10].map(|bytes| budget.lease(bytes));
-        let streams = connections.each_ref().map(|connection| connection.stream(10));
-        streams.iter().for_each(|stream| stream.wait_for(Wait::Engine));
+        let streams = connections
+            .each_ref()
+            .map(|connection| connection.stream(10));
+        streams
+            .iter()
+            .for_each(|stream| stream.wait_for(Wait::Engine));
         assert_eq!((budget.lease(10).end(), ended(&streams)), (None, 1));
     }
 
@@ -492,7 +540,10 @@ mod tests {
         upload.hold(970);
         advance(SECOND).await;
         let new = [10; 2].map(|bytes| budget.lease(bytes));
-        assert_eq!((upload.end(), unused.end(), ended(&new)), (None, Some(LeaseEnd::Evicted), 0));
+        assert_eq!(
+            (upload.end(), unused.end(), ended(&new)),
+            (None, Some(LeaseEnd::Evicted), 0)
+        );
         let _third = budget.lease(10);
         assert_eq!((upload.end(), ended(&new)), (Some(LeaseEnd::Evicted), 0));
     }

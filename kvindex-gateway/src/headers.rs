@@ -23,6 +23,7 @@ pub(crate) fn is_reserved(name: &str) -> bool {
     ];
     [DESTINATION, RANK, LLMD_PREFILL].contains(&name)
         || LLMD.contains(&name)
-        || name.starts_with("x-override-") && (name.contains("-bootstrap-") || name.ends_with("-dp-rank"))
+        || name.starts_with("x-override-")
+            && (name.contains("-bootstrap-") || name.ends_with("-dp-rank"))
         || name.starts_with("x-openfuyao-") && name.ends_with("-pod-address-port")
 }

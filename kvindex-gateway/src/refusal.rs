@@ -21,11 +21,19 @@ pub(crate) struct Refusal {
 
 impl Refusal {
     pub(crate) fn new(status: u16, reason: &'static str, message: impl Into<String>) -> Self {
-        Self { status, reason, message: message.into() }
+        Self {
+            status,
+            reason,
+            message: message.into(),
+        }
     }
 
     pub(crate) fn body_too_large() -> Self {
-        Self::new(413, "body_too_large", format!("the body exceeds the limit of {MAX_BODY} bytes"))
+        Self::new(
+            413,
+            "body_too_large",
+            format!("the body exceeds the limit of {MAX_BODY} bytes"),
+        )
     }
 
     pub(crate) fn no_endpoints(message: impl Into<String>) -> Self {
@@ -34,7 +42,11 @@ impl Refusal {
 
     /// Returns the body, in OpenAI's format.
     pub(crate) fn body(&self) -> Value {
-        let kind = if self.status < 500 { "invalid_request_error" } else { "server_error" };
+        let kind = if self.status < 500 {
+            "invalid_request_error"
+        } else {
+            "server_error"
+        };
         json!({"error": {"message": self.message, "type": kind, "code": self.status}})
     }
 }

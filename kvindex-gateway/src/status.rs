@@ -55,7 +55,10 @@ impl PickRecord {
             held: route.held,
             endpoint: route.prefill.engine.address.authority.clone(),
             worker: route.prefill.engine.worker.clone(),
-            decode: route.decode.as_ref().map(|decode| decode.engine.address.authority.clone()),
+            decode: route
+                .decode
+                .as_ref()
+                .map(|decode| decode.engine.address.authority.clone()),
             reason: route.reason.name(),
             outcome: prompt.outcome,
             tokens: prompt.tokens,
@@ -72,8 +75,14 @@ impl PickRecord {
             ("x-kvindex-worker", self.worker.clone()),
             ("x-kvindex-reason", self.reason.into()),
             ("x-kvindex-outcome", self.outcome.name().into()),
-            ("x-kvindex-outcome-reason", self.outcome.reason().unwrap_or_default().into()),
-            ("x-kvindex-unknown", self.outcome.unknown().unwrap_or_default().into()),
+            (
+                "x-kvindex-outcome-reason",
+                self.outcome.reason().unwrap_or_default().into(),
+            ),
+            (
+                "x-kvindex-unknown",
+                self.outcome.unknown().unwrap_or_default().into(),
+            ),
             ("x-kvindex-prompt-tokens", self.tokens.to_string()),
             ("x-kvindex-matched-tokens", self.matched.to_string()),
             ("x-kvindex-queued-tokens", self.queued.to_string()),
@@ -117,7 +126,10 @@ impl PickRecord {
 
     fn row(&self) -> [String; 10] {
         let outcome = self.outcome.name();
-        let outcome = self.outcome.reason().map_or(outcome.into(), |reason| format!("{outcome} ({reason})"));
+        let outcome = self
+            .outcome
+            .reason()
+            .map_or(outcome.into(), |reason| format!("{outcome} ({reason})"));
         [
             format!("{} s ago", self.at.elapsed().as_secs()),
             self.endpoint.clone(),
@@ -181,7 +193,9 @@ impl GatewayStatus {
     pub(crate) fn record_pick(&self, pick: PickRecord, request: &ClientRequest) {
         pick.log(request.id.as_deref());
         self.requests.get_or_create(&labels(pick.outcome)).inc();
-        self.prompt_tokens.get_or_create(&labels(pick.outcome)).inc_by(pick.tokens);
+        self.prompt_tokens
+            .get_or_create(&labels(pick.outcome))
+            .inc_by(pick.tokens);
         self.picks.get_or_create(&[("reason", pick.reason)]).inc();
         match pick.outcome {
             Outcome::Blind(reason) => self.blind.get_or_create(&[("reason", reason)]).inc(),
@@ -214,7 +228,11 @@ impl GatewayStatus {
     fn registry(&self) -> Registry {
         let mut registry = Registry::with_prefix(format!("kvindex_{}", self.front));
         for (name, help, counts) in [
-            ("requests", "Routed requests by how well their place in the caches was known", &self.requests),
+            (
+                "requests",
+                "Routed requests by how well their place in the caches was known",
+                &self.requests,
+            ),
             (
                 "prompt_tokens",
                 "Prompt tokens of these requests; an estimate unless matched",
@@ -225,34 +243,63 @@ impl GatewayStatus {
         }
         for (name, help, counts) in [
             ("picks", "Picks by their reason", &self.picks),
-            ("blind", "Picks for prompts without a reliable answer of the index", &self.blind),
-            ("refused", "Requests that were answered with an error", &self.refused),
-            ("served", "Responses by the endpoint that sent them", &self.served),
+            (
+                "blind",
+                "Picks for prompts without a reliable answer of the index",
+                &self.blind,
+            ),
+            (
+                "refused",
+                "Requests that were answered with an error",
+                &self.refused,
+            ),
+            (
+                "served",
+                "Responses by the endpoint that sent them",
+                &self.served,
+            ),
         ] {
             registry.register(name, help, counts.clone());
         }
         for (name, help, count) in [
-            ("matched_tokens", "Prompt tokens that matched at the picked endpoint", &self.matched_tokens),
-            ("reports", "Requests that asked the engine to report its cache hit", &self.reports),
+            (
+                "matched_tokens",
+                "Prompt tokens that matched at the picked endpoint",
+                &self.matched_tokens,
+            ),
+            (
+                "reports",
+                "Requests that asked the engine to report its cache hit",
+                &self.reports,
+            ),
         ] {
             registry.register(name, help, count.clone());
         }
         let help = "Time from the complete request to its pick, without holding";
         registry.register("pick_duration_seconds", help, self.duration.clone());
         if self.front == "picker" {
-            registry.register("open_streams", "Open streams from gateways", self.open_streams.clone());
+            registry.register(
+                "open_streams",
+                "Open streams from gateways",
+                self.open_streams.clone(),
+            );
         }
         registry
     }
 }
 
 fn labels(outcome: Outcome) -> [(&'static str, &'static str); 2] {
-    [("outcome", outcome.name()), ("reason", outcome.reason().unwrap_or("none"))]
+    [
+        ("outcome", outcome.name()),
+        ("reason", outcome.reason().unwrap_or("none")),
+    ]
 }
 
 /// Returns the server of the admin port: the status page, the metrics, and `routes`.
 pub(crate) fn admin_server(pipeline: &Arc<Pipeline>, routes: axum::Router) -> Server {
-    let own = axum::Router::new().route("/", get(page)).route("/metrics", get(metrics));
+    let own = axum::Router::new()
+        .route("/", get(page))
+        .route("/metrics", get(metrics));
     Server {
         routes: routes.merge(own.with_state(Arc::clone(pipeline))),
         tls: None,
@@ -263,14 +310,34 @@ pub(crate) fn admin_server(pipeline: &Arc<Pipeline>, routes: axum::Router) -> Se
 /// Returns the metrics in the OpenMetrics text format.
 async fn metrics(State(pipeline): State<Arc<Pipeline>>) -> impl IntoResponse {
     let (mut registry, engines) = (pipeline.status.registry(), pipeline.fleet.all());
-    registry.register("ejections", "Times that an endpoint began to fail", pipeline.fleet.ejections.clone());
+    registry.register(
+        "ejections",
+        "Times that an endpoint began to fail",
+        pipeline.fleet.ejections.clone(),
+    );
     let sum = |of: fn(&Backend) -> u64| engines.iter().map(|engine| of(engine)).sum::<u64>();
-    let is_available = |engine: &Backend| ["ready", "on_trial"].contains(&engine.condition_name()).into();
-    let is_failing = |engine: &Backend| Condition::FAILURES.contains(&engine.condition_name()).into();
+    let is_available = |engine: &Backend| {
+        ["ready", "on_trial"]
+            .contains(&engine.condition_name())
+            .into()
+    };
+    let is_failing = |engine: &Backend| {
+        Condition::FAILURES
+            .contains(&engine.condition_name())
+            .into()
+    };
     for (name, help, value) in [
         ("endpoints", "Ready endpoints", sum(|_| 1)),
-        ("available_endpoints", "Ready endpoints that are not ejected, asleep or drained", sum(is_available)),
-        ("failing_endpoints", "Ready endpoints that fail or are unreachable", sum(is_failing)),
+        (
+            "available_endpoints",
+            "Ready endpoints that are not ejected, asleep or drained",
+            sum(is_available),
+        ),
+        (
+            "failing_endpoints",
+            "Ready endpoints that fail or are unreachable",
+            sum(is_failing),
+        ),
         (
             "indexed_endpoints",
             "Ready endpoints that are workers of the index",
@@ -297,7 +364,13 @@ async fn metrics(State(pipeline): State<Arc<Pipeline>>) -> impl IntoResponse {
     let mut text = String::new();
     // Writing to a string cannot fail.
     let _ = prometheus_client::encoding::text::encode(&mut text, &registry);
-    ([(CONTENT_TYPE, "application/openmetrics-text; version=1.0.0; charset=utf-8")], text)
+    (
+        [(
+            CONTENT_TYPE,
+            "application/openmetrics-text; version=1.0.0; charset=utf-8",
+        )],
+        text,
+    )
 }
 
 /// Returns the status page. It has no script, and reloads itself.
@@ -307,7 +380,12 @@ async fn page(State(pipeline): State<Arc<Pipeline>>) -> Html<String> {
     let endpoint = |engine: &Arc<Backend>| {
         [
             engine.address.authority.clone(),
-            if engine.worker.is_empty() { "not in the index" } else { &engine.worker }.into(),
+            if engine.worker.is_empty() {
+                "not in the index"
+            } else {
+                &engine.worker
+            }
+            .into(),
             format!("{:?}", engine.role).to_lowercase(),
             engine.condition_name().replace('_', " "),
             engine.state.own_requests().to_string(),
@@ -316,7 +394,14 @@ async fn page(State(pipeline): State<Arc<Pipeline>>) -> Html<String> {
     };
     let endpoints = panel(
         "Endpoints",
-        ["endpoint", "worker", "role", "condition", "requests of this replica", "waiting at the engine"],
+        [
+            "endpoint",
+            "worker",
+            "role",
+            "condition",
+            "requests of this replica",
+            "waiting at the engine",
+        ],
         engines.iter().map(endpoint),
     );
     let picks = panel(
@@ -333,7 +418,12 @@ async fn page(State(pipeline): State<Arc<Pipeline>>) -> Html<String> {
             "took",
             "held",
         ],
-        pipeline.status.last_picks.lock().iter().map(PickRecord::row),
+        pipeline
+            .status
+            .last_picks
+            .lock()
+            .iter()
+            .map(PickRecord::row),
     );
     let (front, style) = (pipeline.status.front, kvindex_net::PAGE_STYLE);
     Html(format!(

@@ -13,7 +13,11 @@ pub(crate) struct Supervisor {
 }
 
 impl Supervisor {
-    pub(crate) fn spawn(&mut self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
+    pub(crate) fn spawn(
+        &mut self,
+        name: &'static str,
+        task: impl Future<Output = ()> + Send + 'static,
+    ) {
         self.names.insert(self.tasks.spawn(task).id(), name);
     }
 
@@ -35,7 +39,9 @@ impl Supervisor {
             },
         };
         tracing::error!(task, cause, "background task failed; exiting");
-        Err(anyhow!("the background task {task:?} failed; this is a bug, please report it"))
+        Err(anyhow!(
+            "the background task {task:?} failed; this is a bug, please report it"
+        ))
     }
 }
 
@@ -54,7 +60,10 @@ mod tests {
             supervisor.spawn("runs", pending());
             supervisor.spawn("fails", async move { assert!(!panics) });
             let error = supervisor.run(&client, pending()).await.unwrap_err();
-            assert!(error.to_string().contains(r#"task "fails" failed"#), "{error}");
+            assert!(
+                error.to_string().contains(r#"task "fails" failed"#),
+                "{error}"
+            );
         }
     }
 }

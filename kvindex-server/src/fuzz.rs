@@ -35,9 +35,13 @@ static LIMITS: LazyLock<ApiLimits> = LazyLock::new(|| ApiLimits {
 /// Panics if the output is larger than the input.
 #[must_use]
 pub fn event_batch(payload: &[u8]) -> bool {
-    let Ok(decoded) = decode(payload) else { return false };
+    let Ok(decoded) = decode(payload) else {
+        return false;
+    };
     assert!(blocks_of(&decoded.batch) <= payload.len());
-    let changes = decoded.batch.hash_tokens(&EngineProfile::default(), &mut BlockHasher::new());
+    let changes = decoded
+        .batch
+        .hash_tokens(&EngineProfile::default(), &mut BlockHasher::new());
     assert_eq!(changes.len(), decoded.batch.events.len());
     true
 }
@@ -48,10 +52,15 @@ pub fn event_batch(payload: &[u8]) -> bool {
 /// Panics if the result changes, or if it is larger than the input justifies.
 #[must_use]
 pub fn log_entry(entry: &[u8]) -> bool {
-    let Ok(decoded) = replication::decode(entry) else { return false };
-    assert!(count_hashes(&decoded.commands) <= entry.len(), "more hashes than the bytes justify");
-    let again =
-        replication::encode(decoded.version, &decoded.commands).expect("decoded commands can be encoded");
+    let Ok(decoded) = replication::decode(entry) else {
+        return false;
+    };
+    assert!(
+        count_hashes(&decoded.commands) <= entry.len(),
+        "more hashes than the bytes justify"
+    );
+    let again = replication::encode(decoded.version, &decoded.commands)
+        .expect("decoded commands can be encoded");
     assert_eq!(replication::decode(&again).as_ref(), Ok(&decoded));
     true
 }
@@ -73,7 +82,9 @@ fn count_hashes(commands: &[ShardCommand]) -> usize {
 /// Parses an HTTP body. The first byte selects the call.
 #[must_use]
 pub fn http_body(input: &[u8]) -> bool {
-    let Some((kind, body)) = input.split_first() else { return false };
+    let Some((kind, body)) = input.split_first() else {
+        return false;
+    };
     parse_request(*kind, body, &JSON)
 }
 
@@ -85,7 +96,9 @@ pub fn http_body(input: &[u8]) -> bool {
 /// Panics if the result changes, or if an invalid body is not refused as a client error.
 #[must_use]
 pub fn dialect_body(input: &[u8]) -> bool {
-    let Some((kind, body)) = input.split_first() else { return false };
+    let Some((kind, body)) = input.split_first() else {
+        return false;
+    };
     let (wire, by_hash) = (WIRES[usize::from(kind & 3)], kind & 4 == 4);
     let prompt = match prompt_of(wire, by_hash, body, &LIMITS) {
         Ok(prompt) => prompt,
@@ -115,18 +128,28 @@ pub fn dialect_body(input: &[u8]) -> bool {
         WireFormat::Rfc | WireFormat::Dynamo => vec![(wire, json)],
     };
     for (wire, body) in again {
-        assert_eq!(prompt_of(wire, by_hash, &body, &LIMITS).as_ref(), Ok(&prompt), "{wire:?} {written}");
+        assert_eq!(
+            prompt_of(wire, by_hash, &body, &LIMITS).as_ref(),
+            Ok(&prompt),
+            "{wire:?} {written}"
+        );
     }
     true
 }
 
-const WIRES: [WireFormat; 4] =
-    [WireFormat::Rfc, WireFormat::MsgPack, WireFormat::Conductor, WireFormat::Dynamo];
+const WIRES: [WireFormat; 4] = [
+    WireFormat::Rfc,
+    WireFormat::MsgPack,
+    WireFormat::Conductor,
+    WireFormat::Dynamo,
+];
 
 /// Returns the same prompt with its packed tokens as a list.
 fn unpack_tokens(mut prompt: v1::Prompt) -> v1::Prompt {
     let words = std::mem::take(&mut prompt.token_ids_le);
-    let words = words.chunks_exact(4).filter_map(|word| Some(u32::from_le_bytes(word.try_into().ok()?)));
+    let words = words
+        .chunks_exact(4)
+        .filter_map(|word| Some(u32::from_le_bytes(word.try_into().ok()?)));
     prompt.token_ids.extend(words);
     prompt
 }
@@ -134,12 +157,19 @@ fn unpack_tokens(mut prompt: v1::Prompt) -> v1::Prompt {
 /// Returns a prompt as a body of this format. Absent fields are left out.
 fn dialect_json(wire: WireFormat, by_hash: bool, prompt: &v1::Prompt) -> Value {
     let is_dynamo = wire == WireFormat::Dynamo;
-    let (model, tenant) = if is_dynamo { ("model_name", "routing_group") } else { ("model", "tenant_id") };
+    let (model, tenant) = if is_dynamo {
+        ("model_name", "routing_group")
+    } else {
+        ("model", "tenant_id")
+    };
     let mut body = json!({(model): prompt.model, (tenant): prompt.tenant});
     if !is_dynamo {
         body["block_size"] = prompt.block_size.into();
     }
-    for (name, text) in [("lora_name", &prompt.lora_name), ("cache_salt", &prompt.cache_salt)] {
+    for (name, text) in [
+        ("lora_name", &prompt.lora_name),
+        ("cache_salt", &prompt.cache_salt),
+    ] {
         if let Some(text) = text {
             body[name] = text.as_str().into();
         }
@@ -155,7 +185,9 @@ fn dialect_json(wire: WireFormat, by_hash: bool, prompt: &v1::Prompt) -> Value {
 /// Parses a gRPC message. The first byte selects the call.
 #[must_use]
 pub fn grpc_message(input: &[u8]) -> bool {
-    let Some((kind, body)) = input.split_first() else { return false };
+    let Some((kind, body)) = input.split_first() else {
+        return false;
+    };
     let call = match kind % 5 {
         0 => "match",
         1 => "match_batch",
@@ -175,10 +207,21 @@ struct Parsers {
     publish: fn(&[u8]) -> Option<v1::PublishRequest>,
 }
 
-const JSON: Parsers = Parsers { find: json, batch: json, explain: json, register: json, publish: json };
+const JSON: Parsers = Parsers {
+    find: json,
+    batch: json,
+    explain: json,
+    register: json,
+    publish: json,
+};
 
-const PROTOBUF: Parsers =
-    Parsers { find: protobuf, batch: protobuf, explain: protobuf, register: protobuf, publish: protobuf };
+const PROTOBUF: Parsers = Parsers {
+    find: protobuf,
+    batch: protobuf,
+    explain: protobuf,
+    register: protobuf,
+    publish: protobuf,
+};
 
 fn json<T: DeserializeOwned>(body: &[u8]) -> Option<T> {
     parse_json(body).ok()
@@ -195,9 +238,8 @@ fn parse_request(kind: u8, body: &[u8], parsers: &Parsers) -> bool {
     };
     match kind % 5 {
         0 => (parsers.find)(body).is_some_and(|request| is_valid(&request)),
-        1 => {
-            (parsers.batch)(body).is_some_and(|batch| batch.requests.iter().take(limits.batch).all(is_valid))
-        }
+        1 => (parsers.batch)(body)
+            .is_some_and(|batch| batch.requests.iter().take(limits.batch).all(is_valid)),
         2 => (parsers.explain)(body).is_some_and(|request| {
             ValidatedQuery::from_explain(&request, limits, &caller).is_ok_and(query_empty_index)
         }),
@@ -219,9 +261,13 @@ fn query_empty_index(validated: ValidatedQuery<'_>) -> bool {
 /// Panics if the configuration changes.
 #[must_use]
 pub fn configuration(input: &[u8]) -> bool {
-    let Ok(text) = std::str::from_utf8(input) else { return false };
+    let Ok(text) = std::str::from_utf8(input) else {
+        return false;
+    };
     let access = check_access(text).is_ok();
-    let Ok(config) = Config::from_toml(text) else { return access };
+    let Ok(config) = Config::from_toml(text) else {
+        return access;
+    };
     // Static workers are not printed.
     let printed: String = config
         .settings()
@@ -251,8 +297,11 @@ pub fn snapshot(input: &[u8]) -> bool {
         bytes[HEADER + body..].copy_from_slice(&sum.to_le_bytes());
     }
     let limits = IndexLimits::default();
-    let Ok(index) = KvIndex::restore(&bytes, limits) else { return false };
-    let again = KvIndex::restore(&index.snapshot(), limits).expect("a restored index has a valid snapshot");
+    let Ok(index) = KvIndex::restore(&bytes, limits) else {
+        return false;
+    };
+    let again =
+        KvIndex::restore(&index.snapshot(), limits).expect("a restored index has a valid snapshot");
     assert_eq!(again.digest(), index.digest());
     true
 }

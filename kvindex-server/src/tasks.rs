@@ -28,7 +28,11 @@ impl Tasks {
     }
 
     /// Starts a task that never returns. It is cancelled when the tasks stop.
-    pub(crate) fn spawn(&mut self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
+    pub(crate) fn spawn(
+        &mut self,
+        name: &'static str,
+        task: impl Future<Output = ()> + Send + 'static,
+    ) {
         let mut stopping = self.stopping();
         self.spawn_graceful(name, async move {
             tokio::select! {
@@ -52,7 +56,11 @@ impl Tasks {
                 Ok(()) => "ended unexpectedly".to_owned(),
                 Err(panic) => format!("panicked: {}", panic_message(&*panic)),
             };
-            tracing::error!(task = name, cause, "background task failed; stopping the node");
+            tracing::error!(
+                task = name,
+                cause,
+                "background task failed; stopping the node"
+            );
             Err(TaskFailure { task: name, cause })
         });
     }
@@ -94,7 +102,9 @@ pub(crate) fn catch_panic<T>(work: impl FnOnce() -> T) -> Result<T, String> {
 
 fn panic_message(panic: &(dyn Any + Send)) -> &str {
     let formatted = panic.downcast_ref::<String>().map(String::as_str);
-    formatted.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("no message")
+    formatted
+        .or_else(|| panic.downcast_ref::<&str>().copied())
+        .unwrap_or("no message")
 }
 
 #[cfg(test)]

@@ -14,5 +14,7 @@ pub(crate) fn serialize<S: Serializer>(bytes: &Bytes, to: S) -> Result<S::Ok, S:
 pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Bytes, D::Error> {
     let text: Cow<'de, str> = Deserialize::deserialize(from)?;
     let bytes = STANDARD.decode(text.as_bytes());
-    bytes.map(Bytes::from).map_err(|error| D::Error::custom(format!("not base64: {error}")))
+    bytes
+        .map(Bytes::from)
+        .map_err(|error| D::Error::custom(format!("not base64: {error}")))
 }

@@ -15,7 +15,10 @@ impl<E: TryFrom<i32> + Into<i32> + FromStr<Err = String> + Display + Default> Si
     }
 
     pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<i32, D::Error> {
-        String::deserialize(from)?.parse().map(E::into).map_err(Error::custom)
+        String::deserialize(from)?
+            .parse()
+            .map(E::into)
+            .map_err(Error::custom)
     }
 }
 
@@ -24,7 +27,11 @@ pub(crate) struct Repeated<E>(PhantomData<E>);
 
 impl<E: TryFrom<i32> + Into<i32> + FromStr<Err = String> + Display + Default> Repeated<E> {
     pub(crate) fn serialize<S: Serializer>(numbers: &[i32], to: S) -> Result<S::Ok, S::Error> {
-        to.collect_seq(numbers.iter().map(|number| E::try_from(*number).unwrap_or_default().to_string()))
+        to.collect_seq(
+            numbers
+                .iter()
+                .map(|number| E::try_from(*number).unwrap_or_default().to_string()),
+        )
     }
 
     pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<i32>, D::Error> {

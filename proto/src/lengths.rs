@@ -38,7 +38,14 @@ impl StreamLength<'_> {
     /// worker and no doubts, and of the tiers only the prefix on the device.
     #[must_use]
     pub fn to_match(&self) -> WorkerMatch {
-        let MatchLength { matched_tokens, device_tokens, block_size, drained, sample_id, .. } = *self.length;
+        let MatchLength {
+            matched_tokens,
+            device_tokens,
+            block_size,
+            drained,
+            sample_id,
+            ..
+        } = *self.length;
         let blocks = |tokens: u64| tokens.checked_div(block_size.into()).unwrap_or(0);
         let device = TierMatch {
             tier: "device".into(),
@@ -46,7 +53,11 @@ impl StreamLength<'_> {
             prefix_blocks: blocks(device_tokens),
             prefix_tokens: device_tokens,
         };
-        let trust = Trust { state: self.length.state, generation: self.generation, ..Trust::default() };
+        let trust = Trust {
+            state: self.length.state,
+            generation: self.generation,
+            ..Trust::default()
+        };
         WorkerMatch {
             worker_id: self.worker_id.into(),
             dp_rank: self.dp_rank,

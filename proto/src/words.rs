@@ -24,14 +24,19 @@ macro_rules! words {
             /// Panics in debug builds if there is no such value. Otherwise the result is unspecified then.
             #[must_use]
             pub fn named(name: &str) -> Self {
-                debug_assert!(Self::WORDS.contains(&name), "{} lacks {name}", stringify!($name));
+                debug_assert!(
+                    Self::WORDS.contains(&name),
+                    "{} lacks {name}",
+                    stringify!($name)
+                );
                 name.parse().unwrap_or_default()
             }
 
             /// Returns the word for a field's number, or the number if this version does not know it.
             #[must_use]
             pub fn word(number: i32) -> String {
-                Self::try_from(number).map_or_else(|_| number.to_string(), |value| value.name().into())
+                Self::try_from(number)
+                    .map_or_else(|_| number.to_string(), |value| value.name().into())
             }
 
             /// Returns the value of a request's field. The field's getter would turn an unknown one into the default.
@@ -61,7 +66,8 @@ macro_rules! words {
         #[cfg(feature = "server")]
         impl utoipa::PartialSchema for v1::$name {
             fn schema() -> utoipa::openapi::RefOr<utoipa::openapi::Schema> {
-                let text = utoipa::openapi::ObjectBuilder::new().schema_type(utoipa::openapi::Type::String);
+                let text = utoipa::openapi::ObjectBuilder::new()
+                    .schema_type(utoipa::openapi::Type::String);
                 text.enum_values(Some(Self::WORDS.iter().copied())).into()
             }
         }
@@ -74,7 +80,10 @@ macro_rules! words {
 include!(concat!(env!("OUT_DIR"), "/words.rs"));
 
 fn refusal(text: &str, words: &[&str]) -> String {
-    format!("is \"{text:.64}\", must be one of {}", words[1..].join(", "))
+    format!(
+        "is \"{text:.64}\", must be one of {}",
+        words[1..].join(", ")
+    )
 }
 
 impl WorkerMatch {

@@ -55,7 +55,10 @@ impl Row {
     }
 
     fn to_json(&self) -> String {
-        let fields = self.0.iter().map(|(name, value)| format!("{}: {value}", Value::from(name.as_str())));
+        let fields = self
+            .0
+            .iter()
+            .map(|(name, value)| format!("{}: {value}", Value::from(name.as_str())));
         format!("{{{}}}", Vec::from_iter(fields).join(", "))
     }
 }

@@ -27,14 +27,21 @@ impl Wrong {
         let got: BTreeMap<u32, u32> = got.iter().copied().collect();
         let right: BTreeMap<u32, u32> = right.iter().copied().collect();
         let more = |a: &BTreeMap<u32, u32>, b: &BTreeMap<u32, u32>| {
-            a.iter().filter(|(worker, depth)| b.get(worker).copied().unwrap_or(0) < **depth).count() as u64
+            a.iter()
+                .filter(|(worker, depth)| b.get(worker).copied().unwrap_or(0) < **depth)
+                .count() as u64
         };
         self.over += more(&got, &right);
         self.under += more(&right, &got);
     }
 
     /// Asks all queries and compares the answers.
-    pub(crate) fn check_all<I: KvIndex>(&mut self, index: &I, questions: &[Question], queries: &[I::Query]) {
+    pub(crate) fn check_all<I: KvIndex>(
+        &mut self,
+        index: &I,
+        questions: &[Question],
+        queries: &[I::Query],
+    ) {
         for (question, query) in questions.iter().zip(queries) {
             self.check(&I::credits(&index.find(query)), &question.right);
         }
@@ -54,23 +61,38 @@ pub(crate) struct Answers(BTreeMap<(String, Implementation), Wrong>);
 
 impl Answers {
     pub(crate) fn add(&mut self, load: &str, which: Implementation, wrong: Wrong) {
-        self.0.entry((load.to_owned(), which)).or_default().add(wrong);
+        self.0
+            .entry((load.to_owned(), which))
+            .or_default()
+            .add(wrong);
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&str, Implementation, &Wrong)> {
-        self.0.iter().map(|((load, which), wrong)| (load.as_str(), *which, wrong))
+        self.0
+            .iter()
+            .map(|((load, which), wrong)| (load.as_str(), *which, wrong))
     }
 
     /// Returns the number of wrong answers of one implementation on all loads.
     pub(crate) fn wrong(&self, which: Implementation) -> u64 {
-        self.iter().filter(|(_, of, _)| *of == which).map(|(_, _, wrong)| wrong.wrong).sum()
+        self.iter()
+            .filter(|(_, of, _)| *of == which)
+            .map(|(_, _, wrong)| wrong.wrong)
+            .sum()
     }
 
     /// Returns one line per load on which kvindex gave wrong answers.
     pub(crate) fn ours(&self) -> Vec<String> {
-        let bad = self.iter().filter(|(_, which, wrong)| which.is_ours() && wrong.wrong > 0);
+        let bad = self
+            .iter()
+            .filter(|(_, which, wrong)| which.is_ours() && wrong.wrong > 0);
         bad.map(|(load, which, wrong)| {
-            format!("{}: {} of {} answers wrong on {load}", which.name(), wrong.wrong, wrong.asked)
+            format!(
+                "{}: {} of {} answers wrong on {load}",
+                which.name(),
+                wrong.wrong,
+                wrong.asked
+            )
         })
         .collect()
     }
@@ -85,6 +107,14 @@ mod tests {
         let mut wrong = Wrong::default();
         wrong.check(&[(0, 5), (1, 3)], &[(0, 5), (1, 3)]);
         wrong.check(&[(0, 6), (1, 3)], &[(0, 5), (1, 4), (2, 1)]);
-        assert_eq!(wrong, Wrong { asked: 2, wrong: 1, over: 1, under: 2 });
+        assert_eq!(
+            wrong,
+            Wrong {
+                asked: 2,
+                wrong: 1,
+                over: 1,
+                under: 2
+            }
+        );
     }
 }

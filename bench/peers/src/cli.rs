@@ -63,7 +63,8 @@ impl Part {
 
 impl std::fmt::Display for Part {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        self.to_possible_value().map_or(Ok(()), |value| f.write_str(value.get_name()))
+        self.to_possible_value()
+            .map_or(Ok(()), |value| f.write_str(value.get_name()))
     }
 }
 
@@ -126,6 +127,10 @@ const COUNTED: [Implementation; 5] = [
 impl ChildArgs {
     /// Returns the scale that the parent process uses.
     pub(crate) fn scale(&self, normal: fn(u64) -> Scale) -> Scale {
-        if self.smoke { Scale::smoke(self.seed) } else { normal(self.seed) }
+        if self.smoke {
+            Scale::smoke(self.seed)
+        } else {
+            normal(self.seed)
+        }
     }
 }

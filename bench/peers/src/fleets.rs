@@ -7,7 +7,9 @@ use std::time::{Duration, Instant};
 
 use kvindex_bench_output::{Results, median};
 use kvindex_core::hash::LocalBlockHash;
-use kvindex_core::{Command, IndexLimits, KvIndex, Matches, Prompt, Query, SequenceHash, Tier, WorkerSpec};
+use kvindex_core::{
+    Command, IndexLimits, KvIndex, Matches, Prompt, Query, SequenceHash, Tier, WorkerSpec,
+};
 
 use crate::allocator;
 use crate::indexes::kvindex::{BLOCK_SIZE, MODEL, NODE_SHARDS, command, removed, stored, stream};
@@ -33,8 +35,19 @@ struct Fleet {
 
 /// Returns the system prompt and `own` blocks of a conversation.
 fn conversation(number: u64, own: u64) -> Vec<Block> {
-    let of = |i: u64| if i < SYSTEM_BLOCKS { mix(i + 1) } else { mix(mix(number + 1) ^ i) };
-    (0..SYSTEM_BLOCKS + own).map(|i| Block { engine: of(i), local: of(i) }).collect()
+    let of = |i: u64| {
+        if i < SYSTEM_BLOCKS {
+            mix(i + 1)
+        } else {
+            mix(mix(number + 1) ^ i)
+        }
+    };
+    (0..SYSTEM_BLOCKS + own)
+        .map(|i| Block {
+            engine: of(i),
+            local: of(i),
+        })
+        .collect()
 }
 
 fn hashes(blocks: &[Block]) -> Vec<SequenceHash> {
@@ -54,12 +67,22 @@ impl Fleet {
             let mut spec = WorkerSpec::new(stream(engine).worker, MODEL);
             spec.offload_chunk = Some(1);
             index.apply(&Command::register(spec));
-            let blocks = conversation(engine.into(), if engine == 0 { LONG_BLOCKS } else { OWN_BLOCKS });
+            let blocks = conversation(
+                engine.into(),
+                if engine == 0 { LONG_BLOCKS } else { OWN_BLOCKS },
+            );
             for (seq, tier) in (0..).zip([Tier::Device, Tier::Host]) {
-                index.apply(&command(&stream(engine), seq, stored(tier, None, &blocks, |hash| hash)));
+                index.apply(&command(
+                    &stream(engine),
+                    seq,
+                    stored(tier, None, &blocks, |hash| hash),
+                ));
             }
         }
-        Self { index, next: vec![2; engines as usize] }
+        Self {
+            index,
+            next: vec![2; engines as usize],
+        }
     }
 
     fn find(&self, hashes: &[SequenceHash], top_k: Option<usize>) -> Matches {
@@ -92,7 +115,12 @@ impl Fleet {
             for (engine, next) in (0..).zip(&mut self.next) {
                 let blocks = conversation(mix(*next) ^ u64::from(engine), BLOCKS_PER_COMMAND);
                 let (system, own) = blocks.split_at(SYSTEM_BLOCKS as usize);
-                let store = stored(Tier::Device, system.last().map(|last| last.engine), own, |hash| hash);
+                let store = stored(
+                    Tier::Device,
+                    system.last().map(|last| last.engine),
+                    own,
+                    |hash| hash,
+                );
                 let remove = removed(own.iter().rev().map(|block| block.engine));
                 let id = stream(engine);
                 let commands = [command(&id, *next, store), command(&id, *next + 1, remove)];
@@ -100,8 +128,11 @@ impl Fleet {
                 *next += 2;
             }
             for (shard, commands) in (0..).zip(by_shard) {
-                entries
-                    .extend(commands.chunks(COMMANDS_PER_ENTRY).map(|commands| (shard, commands.to_vec())));
+                entries.extend(
+                    commands
+                        .chunks(COMMANDS_PER_ENTRY)
+                        .map(|commands| (shard, commands.to_vec())),
+                );
             }
         }
         entries
@@ -112,13 +143,19 @@ impl Fleet {
         let (entries, is_done, fleet) = (self.entries(rounds), AtomicBool::new(false), &*self);
         std::thread::scope(|scope| {
             for _ in 0..QUERY_THREADS {
-                scope.spawn(|| (0..).take_while(|_| !is_done.load(Relaxed)).for_each(|i| work(fleet, i)));
+                scope.spawn(|| {
+                    (0..)
+                        .take_while(|_| !is_done.load(Relaxed))
+                        .for_each(|i| work(fleet, i))
+                });
             }
             let (started, mut blocks) = (Instant::now(), 0);
             for (shard, commands) in &entries {
                 let mut writer = fleet.index.writer(*shard);
                 let outcomes = commands.iter().map(|command| writer.apply(command, None));
-                blocks += outcomes.map(|outcome| outcome.stored + outcome.removed).sum::<u64>();
+                blocks += outcomes
+                    .map(|outcome| outcome.stored + outcome.removed)
+                    .sum::<u64>();
             }
             is_done.store(true, Relaxed);
             blocks as f64 / started.elapsed().as_secs_f64()
@@ -128,19 +165,39 @@ impl Fleet {
 
 /// Measures each fleet size. Fails if an answer is wrong.
 pub(crate) fn run(results: &mut Results, smoke: bool) -> anyhow::Result<()> {
-    let (sizes, millis, commands) =
-        if smoke { (&[64][..], 1, 256) } else { (&[64, 1000, 10_000][..], 500, 100_000) };
+    let (sizes, millis, commands) = if smoke {
+        (&[64][..], 1, 256)
+    } else {
+        (&[64, 1000, 10_000][..], 500, 100_000)
+    };
     let duration = Duration::from_millis(millis);
-    for (engines, shards) in sizes.iter().flat_map(|engines| [(*engines, 1), (*engines, NODE_SHARDS)]) {
+    for (engines, shards) in sizes
+        .iter()
+        .flat_map(|engines| [(*engines, 1), (*engines, NODE_SHARDS)])
+    {
         let mut fleet = Fleet::new(engines, shards);
-        let prompts: Vec<_> = (1..64).map(|number| hashes(&conversation(number, OWN_BLOCKS))).collect();
+        let prompts: Vec<_> = (1..64)
+            .map(|number| hashes(&conversation(number, OWN_BLOCKS)))
+            .collect();
         let [lengths, best, all] =
             [Some(0), Some(TOP_K), None].map(|top_k| fleet.time(&prompts, top_k, duration));
-        let long = fleet.time(&[hashes(&conversation(0, LONG_BLOCKS))], Some(TOP_K), duration);
-        let (found, allocations) = allocator::count_allocations(|| fleet.find(&prompts[4], Some(TOP_K)));
-        let blocks: Vec<_> =
-            found.workers.iter().map(|it| (it.matched_blocks as u64, it.tiers.len())).collect();
-        let expected = [vec![(SYSTEM_BLOCKS + OWN_BLOCKS, 2)], vec![(SYSTEM_BLOCKS, 2); TOP_K - 1]].concat();
+        let long = fleet.time(
+            &[hashes(&conversation(0, LONG_BLOCKS))],
+            Some(TOP_K),
+            duration,
+        );
+        let (found, allocations) =
+            allocator::count_allocations(|| fleet.find(&prompts[4], Some(TOP_K)));
+        let blocks: Vec<_> = found
+            .workers
+            .iter()
+            .map(|it| (it.matched_blocks as u64, it.tiers.len()))
+            .collect();
+        let expected = [
+            vec![(SYSTEM_BLOCKS + OWN_BLOCKS, 2)],
+            vec![(SYSTEM_BLOCKS, 2); TOP_K - 1],
+        ]
+        .concat();
         anyhow::ensure!(
             blocks == expected && found.workers[0].worker.id == stream(5).worker,
             "wrong answer: {found:?}"
@@ -148,7 +205,9 @@ pub(crate) fn run(results: &mut Results, smoke: bool) -> anyhow::Result<()> {
         let rounds = commands / 2 / u64::from(engines);
         let ratios = [(); 5].map(|()| {
             let spinning = fleet.ingest_rate(rounds, |_, i| _ = black_box(mix(i as u64)));
-            let query = |fleet: &Fleet, i: usize| drop(fleet.find(&prompts[i % prompts.len()], Some(TOP_K)));
+            let query = |fleet: &Fleet, i: usize| {
+                drop(fleet.find(&prompts[i % prompts.len()], Some(TOP_K)))
+            };
             fleet.ingest_rate(rounds, query) / spinning
         });
         results

@@ -35,8 +35,11 @@ pub(crate) fn run(
     seed: u64,
     smoke: bool,
 ) -> anyhow::Result<Samples> {
-    let version =
-        Command::new("valgrind").arg("--version").stdout(Stdio::null()).stderr(Stdio::null()).status();
+    let version = Command::new("valgrind")
+        .arg("--version")
+        .stdout(Stdio::null())
+        .stderr(Stdio::null())
+        .status();
     anyhow::ensure!(
         version.is_ok_and(|status| status.success()),
         "cannot run valgrind, which counts the instructions; install the package `valgrind`"
@@ -63,26 +66,45 @@ impl Drop for Temporary {
 }
 
 /// Runs one index on one load. Returns the instructions per unit of each figure.
-fn count(which: Implementation, load: &str, seed: u64, smoke: bool) -> anyhow::Result<Vec<(String, f64)>> {
-    let name = format!("kvindex-callgrind-{}-{}-{load}", std::process::id(), which.name());
+fn count(
+    which: Implementation,
+    load: &str,
+    seed: u64,
+    smoke: bool,
+) -> anyhow::Result<Vec<(String, f64)>> {
+    let name = format!(
+        "kvindex-callgrind-{}-{}-{load}",
+        std::process::id(),
+        which.name()
+    );
     let directory = Temporary(std::env::temp_dir().join(name));
     std::fs::create_dir_all(&directory.0)?;
     let counts = directory.0.join("out");
     let mut child = Command::new("valgrind");
-    child.args(["--tool=callgrind", BOUNDARY]).arg(format!("--callgrind-out-file={}", counts.display()));
-    child.arg(std::env::current_exe()?).args(["phases-of", which.name(), "--load", load]);
+    child
+        .args(["--tool=callgrind", BOUNDARY])
+        .arg(format!("--callgrind-out-file={}", counts.display()));
+    child
+        .arg(std::env::current_exe()?)
+        .args(["phases-of", which.name(), "--load", load]);
     child.args(["--seed", &seed.to_string()]);
     if smoke {
         child.arg("--smoke");
     }
     let output = child.output().context("cannot start valgrind")?;
     let errors = String::from_utf8_lossy(&output.stderr);
-    anyhow::ensure!(output.status.success(), "{} under valgrind on {load}: {errors}", which.name());
+    anyhow::ensure!(
+        output.status.success(),
+        "{} under valgrind on {load}: {errors}",
+        which.name()
+    );
     let said = String::from_utf8_lossy(&output.stdout).into_owned();
     let mut figures = Vec::new();
     // Dump 1 covers the time before the first phase.
     for (dump, line) in said.lines().enumerate() {
-        let (figure, units) = line.rsplit_once('\t').context("phases: a line has no number of units")?;
+        let (figure, units) = line
+            .rsplit_once('\t')
+            .context("phases: a line has no number of units")?;
         if figure == WARM_UP {
             continue;
         }
@@ -94,9 +116,15 @@ fn count(which: Implementation, load: &str, seed: u64, smoke: bool) -> anyhow::R
 
 /// Returns the total number of instructions in a callgrind file.
 fn total_of(file: &Path) -> anyhow::Result<f64> {
-    let text = std::fs::read_to_string(file).with_context(|| format!("callgrind's {}", file.display()))?;
-    let find = |name: &str| text.lines().find_map(|line| line.strip_prefix(name)?.trim().parse::<f64>().ok());
-    find("totals:").or_else(|| find("summary:")).context("the callgrind file has no total")
+    let text =
+        std::fs::read_to_string(file).with_context(|| format!("callgrind's {}", file.display()))?;
+    let find = |name: &str| {
+        text.lines()
+            .find_map(|line| line.strip_prefix(name)?.trim().parse::<f64>().ok())
+    };
+    find("totals:")
+        .or_else(|| find("summary:"))
+        .context("the callgrind file has no total")
 }
 
 /// Child process: runs the phases with a boundary around each, and prints the name and the number of blocks or queries
@@ -104,17 +132,42 @@ fn total_of(file: &Path) -> anyhow::Result<f64> {
 pub(crate) fn child(which: Implementation, load: &str, scale: &Scale) -> anyhow::Result<()> {
     if load == "zipf" {
         let work = ZipfLoad::new(scale);
-        let ask = scale.lengths().map(|len| (len, work.questions(len, scale.questions))).collect();
+        let ask = scale
+            .lengths()
+            .map(|len| (len, work.questions(len, scale.questions)))
+            .collect();
         let evictions = [
             ("remove, one hash per event", &work.evict_single),
             ("remove, up to 32 hashes per event", &work.evict_batch),
         ];
-        return visit(which, &mut Visit { load, fill: &work.fill, ask, evictions: &evictions });
+        return visit(
+            which,
+            &mut Visit {
+                load,
+                fill: &work.fill,
+                ask,
+                evictions: &evictions,
+            },
+        );
     }
     let shape = LONG_SHAPES.into_iter().find(|shape| shape.name == load);
-    let work = LongLoad::new(shape.with_context(|| format!("no load named {load}"))?, scale);
-    let ask = scale.lengths().map(|len| (len, work.questions(len))).collect();
-    visit(which, &mut Visit { load, fill: &work.fill, ask, evictions: &[] })
+    let work = LongLoad::new(
+        shape.with_context(|| format!("no load named {load}"))?,
+        scale,
+    );
+    let ask = scale
+        .lengths()
+        .map(|len| (len, work.questions(len)))
+        .collect();
+    visit(
+        which,
+        &mut Visit {
+            load,
+            fill: &work.fill,
+            ask,
+            evictions: &[],
+        },
+    )
 }
 
 struct Visit<'a> {
@@ -133,9 +186,19 @@ impl Visitor for Visit<'_> {
     ) -> anyhow::Result<()> {
         let index = make();
         let fill = prepare(&index, self.fill);
-        let evictions: Vec<Vec<I::Event>> = self.evictions.iter().map(|(_, s)| prepare(&index, s)).collect();
+        let evictions: Vec<Vec<I::Event>> = self
+            .evictions
+            .iter()
+            .map(|(_, s)| prepare(&index, s))
+            .collect();
         let convert = |(len, questions): &(usize, Vec<Question>)| {
-            (*len, questions.iter().map(|q| index.query(&q.locals)).collect::<Vec<_>>())
+            (
+                *len,
+                questions
+                    .iter()
+                    .map(|q| index.query(&q.locals))
+                    .collect::<Vec<_>>(),
+            )
         };
         let queries: Vec<(usize, Vec<I::Query>)> = self.ask.iter().map(convert).collect();
         let mut said = vec![format!("{} store\t{}", self.load, self.fill.stored())];
@@ -150,14 +213,20 @@ impl Visitor for Visit<'_> {
         boundary();
         for (len, queries) in &queries {
             let rounds = ASKED.div_ceil(queries.len().max(1));
-            queries.iter().for_each(|query| drop(black_box(index.find(query))));
+            queries
+                .iter()
+                .for_each(|query| drop(black_box(index.find(query))));
             boundary();
             said.push(format!("{WARM_UP}\t1"));
             for query in std::iter::repeat_n(queries, rounds).flatten() {
                 drop(black_box(index.find(query)));
             }
             boundary();
-            said.push(format!("{} match {len}\t{}", self.load, queries.len() * rounds));
+            said.push(format!(
+                "{} match {len}\t{}",
+                self.load,
+                queries.len() * rounds
+            ));
         }
         for ((name, stream), events) in self.evictions.iter().zip(evictions) {
             events.into_iter().for_each(|event| index.apply(event));

@@ -19,9 +19,17 @@ pub(crate) fn process_cpu() -> f64 {
 fn machine_busy() -> f64 {
     let stat = std::fs::read_to_string("/proc/stat").unwrap_or_default();
     let first = stat.lines().next().unwrap_or_default();
-    let ticks: Vec<f64> = first.split_whitespace().skip(1).filter_map(|word| word.parse().ok()).collect();
+    let ticks: Vec<f64> = first
+        .split_whitespace()
+        .skip(1)
+        .filter_map(|word| word.parse().ok())
+        .collect();
     // user, nice, system, irq, softirq
-    [0, 1, 2, 5, 6].iter().filter_map(|at| ticks.get(*at)).sum::<f64>() / TICKS
+    [0, 1, 2, 5, 6]
+        .iter()
+        .filter_map(|at| ticks.get(*at))
+        .sum::<f64>()
+        / TICKS
 }
 
 fn cores() -> usize {
@@ -51,7 +59,11 @@ impl Watch {
     }
 
     fn now() -> Self {
-        Self { started: Instant::now(), busy: machine_busy(), own: process_cpu() }
+        Self {
+            started: Instant::now(),
+            busy: machine_busy(),
+            own: process_cpu(),
+        }
     }
 
     /// Returns the share of the machine that other processes used since the start.
@@ -89,6 +101,8 @@ pub(crate) fn describe() -> String {
         Some(line.split_once(':')?.1.trim().to_owned())
     };
     let name = field("model name").unwrap_or_else(|| "an unknown processor".into());
-    let cache = field("cache size").map(|size| format!(", {size} of cache")).unwrap_or_default();
+    let cache = field("cache size")
+        .map(|size| format!(", {size} of cache"))
+        .unwrap_or_default();
     format!("{} cores of {name}{cache}", cores())
 }

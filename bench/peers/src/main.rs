@@ -60,7 +60,9 @@ fn run_command(results: &mut Results, cli: Cli) -> anyhow::Result<()> {
         Some(Task::Probes) => probes_only(results),
         Some(Task::Service(args)) => service::run(results, &args),
         Some(Task::DynamoServer { threads }) => service::dynamo(threads),
-        Some(Task::MemoryOf(args)) => runs::memory::child(args.which, &args.load, &args.scale(Scale::full)),
+        Some(Task::MemoryOf(args)) => {
+            runs::memory::child(args.which, &args.load, &args.scale(Scale::full))
+        }
         Some(Task::PhasesOf(args)) => {
             instructions::child(args.which, &args.load, &args.scale(Scale::counted))
         }
@@ -80,7 +82,12 @@ fn new_run(scale: Scale, rounds: usize, patience: Duration, only: &[Implementati
 }
 
 /// Runs all measurements in order. Fails if kvindex gives a wrong answer.
-fn measure(results: &mut Results, run: &mut Run, parts: &[Part], smoke: bool) -> anyhow::Result<()> {
+fn measure(
+    results: &mut Results,
+    run: &mut Run,
+    parts: &[Part],
+    smoke: bool,
+) -> anyhow::Result<()> {
     let probes = runs::probes::run(run)?;
     let load = ZipfLoad::new(&run.scale);
     if parts.contains(&Part::Zipf) {
@@ -90,7 +97,10 @@ fn measure(results: &mut Results, run: &mut Run, parts: &[Part], smoke: bool) ->
         runs::mixed::run(run, &load)?;
     }
     drop(load);
-    for shape in LONG_SHAPES.into_iter().filter(|_| parts.contains(&Part::Long)) {
+    for shape in LONG_SHAPES
+        .into_iter()
+        .filter(|_| parts.contains(&Part::Long))
+    {
         runs::long::run(run, shape)?;
     }
     if let Some(file) = run.trace.clone() {
@@ -100,9 +110,13 @@ fn measure(results: &mut Results, run: &mut Run, parts: &[Part], smoke: bool) ->
         runs::memory::run(run, smoke)?;
     }
     for which in run.implementations.clone() {
-        let wrong = probes.iter().filter(|probe| probe.which == which && !probe.is_right()).count();
+        let wrong = probes
+            .iter()
+            .filter(|probe| probe.which == which && !probe.is_right())
+            .count();
         run.samples.add(figures::PROBES, which, wrong as f64, 0.0);
-        run.samples.add(figures::WRONG, which, run.answers.wrong(which) as f64, 0.0);
+        run.samples
+            .add(figures::WRONG, which, run.answers.wrong(which) as f64, 0.0);
     }
     let figures = figures::all();
     tables::medians(results, &figures, &run.samples);
@@ -110,8 +124,17 @@ fn measure(results: &mut Results, run: &mut Run, parts: &[Part], smoke: bool) ->
     tables::answers(results, &run.answers);
     tables::probes(results, &probes);
     let mut bad = run.answers.ours();
-    bad.extend(probes.iter().filter(|p| p.which.is_ours() && !p.is_right()).map(|p| format!("{p:?}")));
-    anyhow::ensure!(bad.is_empty(), "wrong answers of kvindex:\n{}", bad.join("\n"));
+    bad.extend(
+        probes
+            .iter()
+            .filter(|p| p.which.is_ours() && !p.is_right())
+            .map(|p| format!("{p:?}")),
+    );
+    anyhow::ensure!(
+        bad.is_empty(),
+        "wrong answers of kvindex:\n{}",
+        bad.join("\n")
+    );
     Ok(())
 }
 
@@ -129,14 +152,21 @@ fn full_report(results: &mut Results, args: &ReportArgs) -> anyhow::Result<()> {
         .set("zipf system prompts", run.scale.prompts)
         .set("blocks per chain", run.scale.depth)
         .set("chaining, ns/block", indexes::kvindex::chaining_ns())
-        .set("trace", args.trace.as_ref().and_then(|path| path.file_name()?.to_str()));
+        .set(
+            "trace",
+            args.trace
+                .as_ref()
+                .and_then(|path| path.file_name()?.to_str()),
+        );
     Ok(())
 }
 
 fn smoke(results: &mut Results) -> anyhow::Result<()> {
     let mut run = new_run(Scale::smoke(42), 1, Duration::ZERO, &Implementation::ALL);
     measure(results, &mut run, &Part::ALL, true)?;
-    let first_ratio = figures::all()[0].outcome(&run.samples).and_then(|outcome| outcome.ratio);
+    let first_ratio = figures::all()[0]
+        .outcome(&run.samples)
+        .and_then(|outcome| outcome.ratio);
     anyhow::ensure!(first_ratio.is_some(), "the report is incomplete");
     fleets::run(results, true)
 }
@@ -149,7 +179,11 @@ fn probes_only(results: &mut Results) -> anyhow::Result<()> {
 
 fn count_instructions(results: &mut Results, args: &InstructionArgs) -> anyhow::Result<()> {
     let samples = instructions::run(&args.only, &args.loads, args.seed, args.smoke)?;
-    let scale = if args.smoke { Scale::smoke(args.seed) } else { Scale::counted(args.seed) };
+    let scale = if args.smoke {
+        Scale::smoke(args.seed)
+    } else {
+        Scale::counted(args.seed)
+    };
     results
         .conditions
         .set("zipf entries", scale.entries)

@@ -28,7 +28,10 @@ pub(crate) struct Samples {
 
 impl Samples {
     pub(crate) fn add(&mut self, figure: &str, which: Implementation, value: f64, others: f64) {
-        self.taken.entry((figure.to_owned(), which)).or_default().push((value, others));
+        self.taken
+            .entry((figure.to_owned(), which))
+            .or_default()
+            .push((value, others));
     }
 
     pub(crate) fn kept(&self, figure: &str, which: Implementation) -> Option<SampleSummary> {
@@ -40,12 +43,21 @@ impl Samples {
         values.sort_by(f64::total_cmp);
         let (least, greatest) = (*values.first()?, *values.last()?);
         let median = values[(values.len() - 1) / 2].midpoint(values[values.len() / 2]);
-        Some(SampleSummary { median, least, greatest, disturbed })
+        Some(SampleSummary {
+            median,
+            least,
+            greatest,
+            disturbed,
+        })
     }
 
     /// Returns the names of all figures in alphabetical order.
     pub(crate) fn figures(&self) -> Vec<&str> {
-        let mut names: Vec<&str> = self.taken.keys().map(|(figure, _)| figure.as_str()).collect();
+        let mut names: Vec<&str> = self
+            .taken
+            .keys()
+            .map(|(figure, _)| figure.as_str())
+            .collect();
         names.dedup();
         names
     }
@@ -61,17 +73,37 @@ mod tests {
         for value in [1.0, 3.0] {
             samples.add("figure", Implementation::Kvindex, value, 0.0);
         }
-        assert_eq!(samples.kept("figure", Implementation::Kvindex).map(|kept| kept.median), Some(2.0));
+        assert_eq!(
+            samples
+                .kept("figure", Implementation::Kvindex)
+                .map(|kept| kept.median),
+            Some(2.0)
+        );
     }
 
     #[test]
     fn disturbed_samples_are_excluded_from_the_median() {
         let mut samples = Samples::default();
-        for (value, others) in [(900.0, 0.9), (1.0, 0.0), (2.0, 0.1), (3.0, 0.0), (4.0, 0.0), (5.0, 0.2)] {
+        for (value, others) in [
+            (900.0, 0.9),
+            (1.0, 0.0),
+            (2.0, 0.1),
+            (3.0, 0.0),
+            (4.0, 0.0),
+            (5.0, 0.2),
+        ] {
             samples.add("figure", Implementation::Kvindex, value, others);
         }
         let kept = samples.kept("figure", Implementation::Kvindex);
-        assert_eq!(kept, Some(SampleSummary { median: 3.0, least: 1.0, greatest: 5.0, disturbed: 0.2 }));
+        assert_eq!(
+            kept,
+            Some(SampleSummary {
+                median: 3.0,
+                least: 1.0,
+                greatest: 5.0,
+                disturbed: 0.2
+            })
+        );
         assert_eq!(samples.kept("figure", Implementation::Crtc), None);
     }
 }

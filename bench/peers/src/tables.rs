@@ -17,7 +17,9 @@ fn columns(figure: &Figure, samples: &Samples) -> Vec<(&'static str, Option<Samp
     let column = |which: Implementation| match which {
         Implementation::Kvindex => Some((which.name(), samples.kept(&figure.samples, figure.ours))),
         Implementation::KvindexPrivate => None,
-        _ if which.is_ours() && figure.ours == Implementation::KvindexPrivate => Some((which.name(), None)),
+        _ if which.is_ours() && figure.ours == Implementation::KvindexPrivate => {
+            Some((which.name(), None))
+        }
         _ => Some((which.name(), samples.kept(&figure.samples, which))),
     };
     Implementation::ALL.into_iter().filter_map(column).collect()
@@ -27,8 +29,13 @@ fn columns(figure: &Figure, samples: &Samples) -> Vec<(&'static str, Option<Samp
 pub(crate) fn medians(results: &mut Results, figures: &[Figure], samples: &Samples) {
     let mut reached = Vec::new();
     for figure in figures {
-        let Some(outcome) = figure.outcome(samples) else { continue };
-        let row = results.row("figures").set("figure", figure.title.as_str()).set("unit", figure.unit);
+        let Some(outcome) = figure.outcome(samples) else {
+            continue;
+        };
+        let row = results
+            .row("figures")
+            .set("figure", figure.title.as_str())
+            .set("unit", figure.unit);
         for (name, kept) in columns(figure, samples) {
             row.set(name, kept.map(|kept| kept.median));
         }
@@ -38,23 +45,39 @@ pub(crate) fn medians(results: &mut Results, figures: &[Figure], samples: &Sampl
             Bar::AtLeast(least) => Some(("≥", least)),
             Bar::Open => None,
         };
-        let best = outcome.best.and_then(|(which, _)| samples.kept(&figure.samples, which));
-        let disturbed = best.map_or(0.0, |kept| kept.disturbed).max(outcome.ours.disturbed);
-        row.set("best peer", outcome.ratio.and(outcome.best).map(|(which, _)| which.name()))
-            .set("ratio", outcome.ratio)
-            .set("bound", target.map(|(bound, _)| bound))
-            .set("target", target.map(|(_, value)| value))
-            .set("reached", outcome.reached)
-            .set("disturbed", disturbed > DISTURBED);
+        let best = outcome
+            .best
+            .and_then(|(which, _)| samples.kept(&figure.samples, which));
+        let disturbed = best
+            .map_or(0.0, |kept| kept.disturbed)
+            .max(outcome.ours.disturbed);
+        row.set(
+            "best peer",
+            outcome
+                .ratio
+                .and(outcome.best)
+                .map(|(which, _)| which.name()),
+        )
+        .set("ratio", outcome.ratio)
+        .set("bound", target.map(|(bound, _)| bound))
+        .set("target", target.map(|(_, value)| value))
+        .set("reached", outcome.reached)
+        .set("disturbed", disturbed > DISTURBED);
         reached.extend(outcome.reached);
     }
     let count = reached.iter().filter(|reached| **reached).count();
-    results.row("targets").set("targets", reached.len()).set("reached", count);
+    results
+        .row("targets")
+        .set("targets", reached.len())
+        .set("reached", count);
 }
 
 /// Adds the range of the samples, and the largest CPU share of other processes during one of them.
 pub(crate) fn spreads(results: &mut Results, figures: &[Figure], samples: &Samples) {
-    for figure in figures.iter().filter(|figure| figure.outcome(samples).is_some()) {
+    for figure in figures
+        .iter()
+        .filter(|figure| figure.outcome(samples).is_some())
+    {
         let row = results.row("spread").set("figure", figure.title.as_str());
         let mut disturbed = 0.0;
         for (name, kept) in columns(figure, samples) {
@@ -81,14 +104,30 @@ pub(crate) fn answers(results: &mut Results, answers: &Answers) {
 
 pub(crate) fn probes(results: &mut Results, probes: &[Probe]) {
     let text = |credits: &[Credit]| {
-        let words = Vec::from_iter(credits.iter().map(|(worker, blocks)| format!("{worker}:{blocks}")));
-        if words.is_empty() { "none".into() } else { words.join(" ") }
+        let words = Vec::from_iter(
+            credits
+                .iter()
+                .map(|(worker, blocks)| format!("{worker}:{blocks}")),
+        );
+        if words.is_empty() {
+            "none".into()
+        } else {
+            words.join(" ")
+        }
     };
     for first in probes.iter().filter(|probe| probe.which == probes[0].which) {
         let row = results.row("probes");
-        row.set("event sequence", first.story).set("correct answer", text(&first.right));
+        row.set("event sequence", first.story)
+            .set("correct answer", text(&first.right));
         for probe in probes.iter().filter(|probe| probe.story == first.story) {
-            row.set(probe.which.name(), if probe.is_right() { "ok".into() } else { text(&probe.got) });
+            row.set(
+                probe.which.name(),
+                if probe.is_right() {
+                    "ok".into()
+                } else {
+                    text(&probe.got)
+                },
+            );
         }
     }
 }

@@ -35,16 +35,27 @@ pub(crate) fn rate<I: KvIndex + Sync>(index: &I, queries: &[I::Query], threads: 
 
 /// Returns the latency in nanoseconds of each query on this thread while another thread applies the events, or while
 /// the index's own threads do so.
-pub(crate) fn mixed<I: KvIndex + Sync>(index: &I, events: Vec<I::Event>, queries: &[I::Query]) -> Vec<f64> {
+pub(crate) fn mixed<I: KvIndex + Sync>(
+    index: &I,
+    events: Vec<I::Event>,
+    queries: &[I::Query],
+) -> Vec<f64> {
     let mut later = Some(events);
     if I::QUEUES {
-        later.take().into_iter().flatten().for_each(|event| index.apply(event));
+        later
+            .take()
+            .into_iter()
+            .flatten()
+            .for_each(|event| index.apply(event));
     }
     let done = AtomicBool::new(false);
     let mut nanoseconds = Vec::new();
     std::thread::scope(|scope| {
         scope.spawn(|| {
-            later.into_iter().flatten().for_each(|event| index.apply(event));
+            later
+                .into_iter()
+                .flatten()
+                .for_each(|event| index.apply(event));
             index.barrier();
             done.store(true, Relaxed);
         });

@@ -47,8 +47,16 @@ pub(crate) struct Latency {
 /// Returns the median and the 99th percentile.
 pub(crate) fn quantiles(mut nanoseconds: Vec<f64>) -> Latency {
     nanoseconds.sort_by(f64::total_cmp);
-    let at = |share: usize| nanoseconds.get(nanoseconds.len() * share / 100).copied().unwrap_or(f64::NAN);
-    Latency { p50: at(50), p99: at(99) }
+    let at = |share: usize| {
+        nanoseconds
+            .get(nanoseconds.len() * share / 100)
+            .copied()
+            .unwrap_or(f64::NAN)
+    };
+    Latency {
+        p50: at(50),
+        p99: at(99),
+    }
 }
 
 /// Runs all queries `rounds` times after a warm-up, or more often if that is too short to measure. Times each query.

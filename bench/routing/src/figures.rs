@@ -57,7 +57,9 @@ impl Figures {
             p90: quantile(&times, 0.9),
             p99: quantile(&times, 0.99),
             longest: quantile(&times, 1.0),
-            per_token: mean(answers.map(|it| (it.finished_s - it.first_token_s) / (it.output - 1) as f64)),
+            per_token: mean(
+                answers.map(|it| (it.finished_s - it.first_token_s) / (it.output - 1) as f64),
+            ),
             rate: served.len() as f64
                 / (arrivals().fold(0.0, f64::max) - arrivals().fold(f64::INFINITY, f64::min)),
             hit_rate: mean(served.iter().map(|it| it.saved as f64))
@@ -95,7 +97,10 @@ fn mean(values: impl Iterator<Item = f64>) -> f64 {
 /// Returns the smallest of the sorted values that at least this share of all values does not exceed.
 fn quantile(sorted: &[f64], share: f64) -> f64 {
     let rank = (share * sorted.len() as f64).ceil() as usize;
-    sorted.get(rank.saturating_sub(1)).copied().unwrap_or(f64::NAN)
+    sorted
+        .get(rank.saturating_sub(1))
+        .copied()
+        .unwrap_or(f64::NAN)
 }
 
 #[cfg(test)]
@@ -124,6 +129,9 @@ mod tests {
             rate: 100.0 / 99.0,
             hit_rate: 0.25,
         };
-        assert_eq!(Figures::of(&Vec::from_iter((1..=100).map(served))), expected);
+        assert_eq!(
+            Figures::of(&Vec::from_iter((1..=100).map(served))),
+            expected
+        );
     }
 }

@@ -16,11 +16,15 @@ pub(crate) struct LaggingIndex {
 
 impl LaggingIndex {
     pub(crate) fn new(blocks: usize) -> Self {
-        Self { holders: vec![0; blocks], ..Self::default() }
+        Self {
+            holders: vec![0; blocks],
+            ..Self::default()
+        }
     }
 
     pub(crate) fn publish(&mut self, now: f64, engine: usize, event: EngineEvent) {
-        self.in_transit.push_back((now + EVENT_LAG_S, engine, event));
+        self.in_transit
+            .push_back((now + EVENT_LAG_S, engine, event));
     }
 
     pub(crate) fn advance(&mut self, now: f64) {
@@ -28,10 +32,14 @@ impl LaggingIndex {
         for (_, engine, event) in self.in_transit.drain(..due) {
             match event {
                 EngineEvent::Stored { blocks, .. } => {
-                    blocks.iter().for_each(|it| self.holders[*it as usize] |= 1 << engine);
+                    blocks
+                        .iter()
+                        .for_each(|it| self.holders[*it as usize] |= 1 << engine);
                 }
                 EngineEvent::Removed(blocks) => {
-                    blocks.iter().for_each(|it| self.holders[*it as usize] &= !(1 << engine));
+                    blocks
+                        .iter()
+                        .for_each(|it| self.holders[*it as usize] &= !(1 << engine));
                 }
                 EngineEvent::FirstToken { .. } | EngineEvent::Finished(_) => {}
             }

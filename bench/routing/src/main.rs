@@ -40,7 +40,12 @@ struct Cell<'a> {
 /// The named values of a cell, for each table.
 type Rows = [Vec<(&'static str, f64)>; TABLES.len()];
 
-const TABLES: [&str; 4] = ["mean, s", "÷ best peer", "mean ÷ one replica", "goodput, requests/s"];
+const TABLES: [&str; 4] = [
+    "mean, s",
+    "÷ best peer",
+    "mean ÷ one replica",
+    "goodput, requests/s",
+];
 
 impl Cell<'_> {
     fn with(mut self, change: impl FnOnce(&mut Setup)) -> Self {
@@ -49,7 +54,17 @@ impl Cell<'_> {
     }
 
     fn run(self, routing: Routing) -> Figures {
-        let run = |seed| replay(self.requests, Setup { routing, seed, ..self.setup }, &mut ());
+        let run = |seed| {
+            replay(
+                self.requests,
+                Setup {
+                    routing,
+                    seed,
+                    ..self.setup
+                },
+                &mut (),
+            )
+        };
         Figures::mean_of(&Vec::from_iter((1..=self.seeds).map(run)))
     }
 
@@ -59,13 +74,22 @@ impl Cell<'_> {
 
     /// Returns the highest load with good figures, and its requests per second.
     fn goodput(self, routing: Routing) -> (f64, f64) {
-        let (mut low, mut high, seeds) =
-            if self.requests[0].session.is_some() { (1.0, 40.0, 2) } else { (0.2, 6.0, 1) };
+        let (mut low, mut high, seeds) = if self.requests[0].session.is_some() {
+            (1.0, 40.0, 2)
+        } else {
+            (0.2, 6.0, 1)
+        };
         let mut rate = 0.0;
         for _ in 0..BISECTIONS {
             let load = f64::sqrt(low * high);
-            let figures = Self { seeds, ..self }.with(|setup| setup.load = load).run(routing);
-            if figures.is_good() { (low, rate) = (load, figures.rate) } else { high = load }
+            let figures = Self { seeds, ..self }
+                .with(|setup| setup.load = load)
+                .run(routing);
+            if figures.is_good() {
+                (low, rate) = (load, figures.rate)
+            } else {
+                high = load
+            }
         }
         (low, rate)
     }
@@ -84,16 +108,29 @@ impl Cell<'_> {
             ("p90", ratio(|it| it.p90)),
             ("p99", ratio(|it| it.p99)),
             ("longest", ratio(|it| it.longest)),
-            ("goodput", goodput / goodputs.iter().map(|(_, rate)| *rate).fold(0.0, f64::max)),
-            ("mean, half the load", mean_ratio(cell.with(|setup| setup.load = 0.5 * limit))),
+            (
+                "goodput",
+                goodput / goodputs.iter().map(|(_, rate)| *rate).fold(0.0, f64::max),
+            ),
+            (
+                "mean, half the load",
+                mean_ratio(cell.with(|setup| setup.load = 0.5 * limit)),
+            ),
             // Every second engine has half the speed, so the fleet has three quarters.
             (
                 "mean, mixed speeds",
-                mean_ratio(cell.with(|setup| (setup.slowness, setup.load) = (2.0, 0.75 * setup.load))),
+                mean_ratio(
+                    cell.with(|setup| (setup.slowness, setup.load) = (2.0, 0.75 * setup.load)),
+                ),
             ),
         ];
         let by_router = |peers: [f64; 6], ours| {
-            Peer::CACHE_AWARE.map(Peer::name).into_iter().zip(peers).chain([("kvindex", ours)]).collect()
+            Peer::CACHE_AWARE
+                .map(Peer::name)
+                .into_iter()
+                .zip(peers)
+                .chain([("kvindex", ours)])
+                .collect()
         };
         [
             by_router(peers.map(|it| it.mean), ours.mean),
@@ -105,14 +142,27 @@ impl Cell<'_> {
 
     fn variants(self, mean: f64) -> Vec<(&'static str, f64)> {
         let replicated = self.with(|setup| setup.replicas = REPLICAS);
-        let in_bursts = |cell: Self| cell.with(|setup| setup.bursts = true).run(Routing::Scheduler).mean;
+        let in_bursts = |cell: Self| {
+            cell.with(|setup| setup.bursts = true)
+                .run(Routing::Scheduler)
+                .mean
+        };
         vec![
             ("no holding", self.run(Routing::NoHolding).mean / mean),
             ("4 replicas", replicated.run(Routing::Scheduler).mean / mean),
             ("4, both in bursts", in_bursts(replicated) / in_bursts(self)),
-            ("4 of the best peer", best(&replicated.run_peers(), |it| it.mean) / mean),
-            ("4 without a node", replicated.run(Routing::NoNode(1.0)).mean / mean),
-            ("the same, metrics every 50 ms", replicated.run(Routing::NoNode(0.05)).mean / mean),
+            (
+                "4 of the best peer",
+                best(&replicated.run_peers(), |it| it.mean) / mean,
+            ),
+            (
+                "4 without a node",
+                replicated.run(Routing::NoNode(1.0)).mean / mean,
+            ),
+            (
+                "the same, metrics every 50 ms",
+                replicated.run(Routing::NoNode(0.05)).mean / mean,
+            ),
         ]
     }
 }
@@ -123,17 +173,45 @@ fn best(runs: &[Figures], figure: fn(&Figures) -> f64) -> f64 {
 
 /// Measures a prefill pool and engines that also decode, each with a small and a large cache.
 fn measure_trace(name: &str, requests: &[Request], args: &Args) -> Vec<(String, Rows)> {
-    let small = Setup { engines: args.engines.into(), ..Setup::default() };
-    let large = Setup { cache_blocks: if requests[0].session.is_some() { 4000 } else { 8000 }, ..small };
-    let decoding = |setup| Setup { decodes: true, ..setup };
-    let fleets = [("P S", small), ("P L", large), ("A S", decoding(small)), ("A L", decoding(large))];
+    let small = Setup {
+        engines: args.engines.into(),
+        ..Setup::default()
+    };
+    let large = Setup {
+        cache_blocks: if requests[0].session.is_some() {
+            4000
+        } else {
+            8000
+        },
+        ..small
+    };
+    let decoding = |setup| Setup {
+        decodes: true,
+        ..setup
+    };
+    let fleets = [
+        ("P S", small),
+        ("P L", large),
+        ("A S", decoding(small)),
+        ("A L", decoding(large)),
+    ];
     std::thread::scope(|scope| {
         let threads = fleets.map(|(fleet, setup)| {
             scope.spawn(move || {
-                (format!("{name} {fleet}"), Cell { requests, setup, seeds: args.seeds }.measure())
+                (
+                    format!("{name} {fleet}"),
+                    Cell {
+                        requests,
+                        setup,
+                        seeds: args.seeds,
+                    }
+                    .measure(),
+                )
             })
         });
-        threads.map(|thread| thread.join().expect("a run has panicked")).into()
+        threads
+            .map(|thread| thread.join().expect("a run has panicked"))
+            .into()
     })
 }
 
@@ -155,8 +233,10 @@ fn main() -> anyhow::Result<()> {
     let (args, mut cells) = (Args::parse(), Vec::new());
     for path in &args.traces {
         let (name, requests) = (trace::name(path), trace::read(path)?);
-        let (largest, limit) =
-            (requests.iter().map(Request::all_blocks).max().unwrap_or(0), Setup::default().cache_blocks);
+        let (largest, limit) = (
+            requests.iter().map(Request::all_blocks).max().unwrap_or(0),
+            Setup::default().cache_blocks,
+        );
         ensure!(
             largest <= limit,
             "{name}: a request needs {largest} blocks, the small cache has {limit}; remove it"
@@ -165,7 +245,10 @@ fn main() -> anyhow::Result<()> {
         cells.extend(measure_trace(&name, &requests, &args));
     }
     let mut results = Results::default();
-    results.conditions.set("engines", args.engines).set("seeds", args.seeds);
+    results
+        .conditions
+        .set("engines", args.engines)
+        .set("seeds", args.seeds);
     (0..TABLES.len()).for_each(|table| add_table(&mut results, table, &cells));
     results.print();
     Ok(())

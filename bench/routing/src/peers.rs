@@ -67,7 +67,9 @@ impl<'a> PeerRouter<'a> {
             peer,
             setup,
             requests,
-            records: (0..setup.replicas).map(|_| (0..setup.engines).map(record).collect()).collect(),
+            records: (0..setup.replicas)
+                .map(|_| (0..setup.engines).map(record).collect())
+                .collect(),
             metrics: vec![Metrics::default(); setup.engines],
             scrapes: Timer::new(SCRAPE_INTERVAL_S),
             random: fastrand::Rng::with_seed(!setup.seed),
@@ -84,8 +86,10 @@ impl<'a> PeerRouter<'a> {
             Peer::Sglang => record.tree.prefix(&request.blocks),
             Peer::RoundRobin | Peer::Dynamo | Peer::Hermes => indexed,
             Peer::Llmd | Peer::LlmdSticky | Peer::Lmetric => {
-                let unindexed =
-                    record.flights.iter().filter(|it| it.first_token_at + EVENT_LAG_S > world.now);
+                let unindexed = record
+                    .flights
+                    .iter()
+                    .filter(|it| it.first_token_at + EVENT_LAG_S > world.now);
                 unindexed.map(common).fold(indexed, usize::max)
             }
         };
@@ -94,7 +98,10 @@ impl<'a> PeerRouter<'a> {
             hit: 1.0 - beyond(cached) / request.tokens as f64,
             new_tokens: beyond(cached),
             own_tokens: beyond(unfinished().map(common).max().unwrap_or(0)),
-            backlog: unfinished().filter(|it| it.first_token_at > world.now).map(|it| it.new_tokens).sum(),
+            backlog: unfinished()
+                .filter(|it| it.first_token_at > world.now)
+                .map(|it| it.new_tokens)
+                .sum(),
             active_tokens: unfinished().map(|flight| flight.own_tokens).sum(),
             requests: unfinished().count() as f64,
             sent: record.sent as f64,
@@ -114,22 +121,40 @@ impl<'a> PeerRouter<'a> {
             Peer::Dynamo => prefill,
             Peer::Llmd => {
                 let (least, most) = (min(|it| it.waiting), max(|it| it.waiting));
-                2.0 * (own.waiting - least) / (most - least).max(1.0) + 2.0 * own.usage - 3.0 * own.hit
+                2.0 * (own.waiting - least) / (most - least).max(1.0) + 2.0 * own.usage
+                    - 3.0 * own.hit
             }
             Peer::LlmdSticky => {
-                let best_sticky = min(|it| if it.hit >= 0.8 { it.backlog } else { f64::INFINITY });
-                let is_excluded = own.hit < 0.8 && best_sticky <= min(|it| it.backlog) + STICKY_TOKENS;
+                let best_sticky = min(|it| {
+                    if it.hit >= 0.8 {
+                        it.backlog
+                    } else {
+                        f64::INFINITY
+                    }
+                });
+                let is_excluded =
+                    own.hit < 0.8 && best_sticky <= min(|it| it.backlog) + STICKY_TOKENS;
                 if is_excluded { f64::INFINITY } else { prefill }
             }
             Peer::Sglang => {
-                let (least, most, best_hit) =
-                    (min(|it| it.requests), max(|it| it.requests), max(|it| it.hit));
+                let (least, most, best_hit) = (
+                    min(|it| it.requests),
+                    max(|it| it.requests),
+                    max(|it| it.hit),
+                );
                 let is_balanced = most - least <= 64.0 || most <= 1.5 * least;
-                if is_balanced && best_hit > 0.3 && own.hit < best_hit { f64::INFINITY } else { own.requests }
+                if is_balanced && best_hit > 0.3 && own.hit < best_hit {
+                    f64::INFINITY
+                } else {
+                    own.requests
+                }
             }
             Peer::Hermes => {
                 let queue = own.waiting / max(|it| it.waiting).max(1.0);
-                (1.0 - own.hit) + own.usage + queue + own.active_tokens / max(|it| it.active_tokens).max(1.0)
+                (1.0 - own.hit)
+                    + own.usage
+                    + queue
+                    + own.active_tokens / max(|it| it.active_tokens).max(1.0)
             }
             Peer::Lmetric => prefill * (own.requests + 1.0),
         }
@@ -146,11 +171,21 @@ impl Router for PeerRouter<'_> {
         if self.peer != Peer::RoundRobin {
             self.random.shuffle(&mut costs);
         }
-        let (engine, _) =
-            costs.into_iter().min_by(|one, other| one.1.total_cmp(&other.1)).unwrap_or_default();
-        let (record, Signals { new_tokens, own_tokens, .. }) =
-            (&mut self.records[replica][engine], &all[engine]);
-        record.flights.retain(|it| !it.is_finished || it.first_token_at + EVENT_LAG_S > world.now);
+        let (engine, _) = costs
+            .into_iter()
+            .min_by(|one, other| one.1.total_cmp(&other.1))
+            .unwrap_or_default();
+        let (
+            record,
+            Signals {
+                new_tokens,
+                own_tokens,
+                ..
+            },
+        ) = (&mut self.records[replica][engine], &all[engine]);
+        record
+            .flights
+            .retain(|it| !it.is_finished || it.first_token_at + EVENT_LAG_S > world.now);
         record.flights.push(Flight {
             request,
             new_tokens: *new_tokens,
@@ -182,7 +217,8 @@ impl Router for PeerRouter<'_> {
     fn advance(&mut self, world: &World) {
         if self.scrapes.has_fired(world.now) {
             self.metrics.clear();
-            self.metrics.extend(world.engines.iter().map(|engine| engine.metrics()));
+            self.metrics
+                .extend(world.engines.iter().map(|engine| engine.metrics()));
         }
     }
 

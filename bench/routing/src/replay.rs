@@ -26,7 +26,14 @@ pub trait Observer {
     fn routed(&mut self, _now: f64, _request: &Request, _engine: usize, _engines: &[EngineModel]) {}
 
     /// An engine has ended a step with this event.
-    fn handle_event(&mut self, _now: f64, _engine: usize, _event: &EngineEvent, _engines: &[EngineModel]) {}
+    fn handle_event(
+        &mut self,
+        _now: f64,
+        _engine: usize,
+        _event: &EngineEvent,
+        _engines: &[EngineModel],
+    ) {
+    }
 }
 
 impl Observer for () {}
@@ -58,7 +65,12 @@ struct Replay<'a> {
 /// Panics if there is no request, or if one does not fit into an engine's memory.
 pub fn replay(requests: &[Request], setup: Setup, observer: &mut dyn Observer) -> Figures {
     let engine = |number| {
-        EngineModel::new(setup.cache_blocks, BLOCK_TOKENS, setup.decodes, [1.0, setup.slowness][number % 2])
+        EngineModel::new(
+            setup.cache_blocks,
+            BLOCK_TOKENS,
+            setup.decodes,
+            [1.0, setup.slowness][number % 2],
+        )
     };
     let (traffic, first) = Traffic::start(requests, setup);
     let mut replay = Replay {
@@ -79,29 +91,44 @@ pub fn replay(requests: &[Request], setup: Setup, observer: &mut dyn Observer) -
         served: vec![Served::default(); requests.len()],
         open: 0,
     };
-    first.into_iter().for_each(|(time, request)| replay.expect(time, request, None));
+    first
+        .into_iter()
+        .for_each(|(time, request)| replay.expect(time, request, None));
     while replay.step() {
         if replay.open > MAX_OPEN * setup.engines {
             return Figures::OVERLOADED;
         }
     }
-    assert_eq!(replay.open, 0, "requests were never served; is the cache too small for them?");
-    replay.served.retain(|served| served.tokens > 0 && replay.traffic.measured.contains(&served.came_s));
+    assert_eq!(
+        replay.open, 0,
+        "requests were never served; is the cache too small for them?"
+    );
+    replay
+        .served
+        .retain(|served| served.tokens > 0 && replay.traffic.measured.contains(&served.came_s));
     Figures::of(&replay.served)
 }
 
 impl Replay<'_> {
     fn expect(&mut self, time: f64, request: usize, engine: Option<usize>) {
-        self.arrivals.push(Reverse(Arrival { time: time.to_bits(), request, engine }));
+        self.arrivals.push(Reverse(Arrival {
+            time: time.to_bits(),
+            request,
+            engine,
+        }));
     }
 
     fn replica_of(&self, request: usize) -> usize {
-        fastrand::Rng::with_seed(self.setup.seed << 32 | request as u64).usize(..self.setup.replicas)
+        fastrand::Rng::with_seed(self.setup.seed << 32 | request as u64)
+            .usize(..self.setup.replicas)
     }
 
     /// Processes the next event. Returns false after the last one.
     fn step(&mut self) -> bool {
-        let arrival_at = self.arrivals.peek().map_or(f64::INFINITY, |next| f64::from_bits(next.0.time));
+        let arrival_at = self
+            .arrivals
+            .peek()
+            .map_or(f64::INFINITY, |next| f64::from_bits(next.0.time));
         let now = self
             .world
             .engines
@@ -114,7 +141,12 @@ impl Replay<'_> {
         self.world.now = now;
         self.world.index.advance(now);
         self.router.advance(&self.world);
-        if let Some(engine) = self.world.engines.iter().position(|engine| engine.next_time() == now) {
+        if let Some(engine) = self
+            .world
+            .engines
+            .iter()
+            .position(|engine| engine.next_time() == now)
+        {
             self.world.engines[engine]
                 .end_steps()
                 .into_iter()
@@ -126,8 +158,13 @@ impl Replay<'_> {
         }
         for (number, engine) in self.router.take_routed() {
             let request = &self.requests[number];
-            self.observer.routed(now, request, engine, &self.world.engines);
-            self.expect(now + HOP_S + HOP_TOKEN_S * request.tokens as f64, number, Some(engine));
+            self.observer
+                .routed(now, request, engine, &self.world.engines);
+            self.expect(
+                now + HOP_S + HOP_TOKEN_S * request.tokens as f64,
+                number,
+                Some(engine),
+            );
         }
         true
     }
@@ -138,20 +175,30 @@ impl Replay<'_> {
             return self.world.engines[engine].submit(now, request.job());
         }
         self.open += 1;
-        self.served[request.number] =
-            Served { came_s: now, tokens: request.tokens, output: request.output, ..Served::default() };
-        self.router.arrive(&self.world, self.replica_of(request.number), request.number);
+        self.served[request.number] = Served {
+            came_s: now,
+            tokens: request.tokens,
+            output: request.output,
+            ..Served::default()
+        };
+        self.router
+            .arrive(&self.world, self.replica_of(request.number), request.number);
     }
 
     fn handle_event(&mut self, engine: usize, event: EngineEvent) {
         let now = self.world.now;
-        self.observer.handle_event(now, engine, &event, &self.world.engines);
+        self.observer
+            .handle_event(now, engine, &event, &self.world.engines);
         let request = match event {
             EngineEvent::Stored { .. } | EngineEvent::Removed(_) => {
                 return self.world.index.publish(now, engine, event);
             }
             EngineEvent::FirstToken { request, saved } => {
-                self.served[request] = Served { first_token_s: now, saved, ..self.served[request] };
+                self.served[request] = Served {
+                    first_token_s: now,
+                    saved,
+                    ..self.served[request]
+                };
                 request
             }
             EngineEvent::Finished(request) => {
@@ -163,7 +210,8 @@ impl Replay<'_> {
                 request
             }
         };
-        self.router.respond(now, self.replica_of(request), engine, &event);
+        self.router
+            .respond(now, self.replica_of(request), engine, &event);
     }
 }
 
@@ -176,7 +224,8 @@ mod tests {
     fn sessions() -> Vec<Request> {
         let request = |number: usize| {
             let (session, turn) = (number as u64 / 10, number as u64 % 10);
-            let blocks = Vec::from_iter((0..20 + session % 40 + turn).map(|block| 100 * session + block));
+            let blocks =
+                Vec::from_iter((0..20 + session % 40 + turn).map(|block| 100 * session + block));
             let tokens = blocks.len() as u64 * BLOCK_TOKENS + 9;
             Request {
                 number,
@@ -195,7 +244,17 @@ mod tests {
     #[test]
     fn runs_repeat_and_every_policy_beats_round_robin() {
         let requests = sessions();
-        let run = |routing| replay(&requests, Setup { routing, load: 4.0, ..Setup::default() }, &mut ());
+        let run = |routing| {
+            replay(
+                &requests,
+                Setup {
+                    routing,
+                    load: 4.0,
+                    ..Setup::default()
+                },
+                &mut (),
+            )
+        };
         let round_robin = run(Routing::Peer(Peer::RoundRobin));
         let ours = [Routing::Scheduler, Routing::NoHolding, Routing::NoNode(1.0)];
         for routing in Peer::CACHE_AWARE.map(Routing::Peer).into_iter().chain(ours) {

@@ -37,7 +37,10 @@ pub(crate) struct Timer {
 
 impl Timer {
     pub(crate) fn new(interval: f64) -> Self {
-        Self { interval, next: 0.0 }
+        Self {
+            interval,
+            next: 0.0,
+        }
     }
 
     /// Returns true if it has fired since the last call.

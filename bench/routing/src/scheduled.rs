@@ -2,7 +2,8 @@
 
 use foldhash::HashMap;
 use kvindex_scheduler::{
-    self as scheduler, Cached, Candidate, Ending, EngineId, Hint, Prefix, Reason, RequestId, Scheduler,
+    self as scheduler, Cached, Candidate, Ending, EngineId, Hint, Prefix, Reason, RequestId,
+    Scheduler,
 };
 
 use crate::router::{Router, Timer, World};
@@ -73,8 +74,15 @@ impl<'a> ScheduledRouter<'a> {
 
     fn candidates(&self, world: &World, request: &Request) -> Vec<Candidate> {
         let candidate = |engine| {
-            let tokens = if self.has_node() { indexed_tokens(world, engine, request) } else { 0 };
-            Candidate { cached: Cached::on_device(tokens), ..Candidate::new(EngineId(engine as u64)) }
+            let tokens = if self.has_node() {
+                indexed_tokens(world, engine, request)
+            } else {
+                0
+            };
+            Candidate {
+                cached: Cached::on_device(tokens),
+                ..Candidate::new(EngineId(engine as u64))
+            }
         };
         (0..self.setup.engines).map(candidate).collect()
     }
@@ -86,19 +94,35 @@ impl<'a> ScheduledRouter<'a> {
             ..scheduler::Request::matched(tokens)
         };
         if self.has_node() {
-            let max_hold =
-                if self.setup.routing == Routing::Scheduler { scheduler::DEFAULT_MAX_HOLD } else { 0.0 };
+            let max_hold = if self.setup.routing == Routing::Scheduler {
+                scheduler::DEFAULT_MAX_HOLD
+            } else {
+                0.0
+            };
             return scheduler::Request {
                 prefix: Prefix::new(&request.blocks, BLOCK_TOKENS as u32, 0),
                 max_hold,
                 ..matched
             };
         }
-        let agreed =
-            EngineId(fastrand::Rng::with_seed(request.conversation).u64(..self.setup.engines as u64));
-        let by_hash = if request.has_history { Hint::Sent(agreed, tokens) } else { Hint::Agreed(agreed) };
-        let hint = self.replicas[replica].last_routes.get(&request.conversation).copied().unwrap_or(by_hash);
-        scheduler::Request { known_tokens: 0, hint: Some(hint), ..matched }
+        let agreed = EngineId(
+            fastrand::Rng::with_seed(request.conversation).u64(..self.setup.engines as u64),
+        );
+        let by_hash = if request.has_history {
+            Hint::Sent(agreed, tokens)
+        } else {
+            Hint::Agreed(agreed)
+        };
+        let hint = self.replicas[replica]
+            .last_routes
+            .get(&request.conversation)
+            .copied()
+            .unwrap_or(by_hash);
+        scheduler::Request {
+            known_tokens: 0,
+            hint: Some(hint),
+            ..matched
+        }
     }
 
     fn dispatch(&mut self, now: f64, replica: usize) {
@@ -107,9 +131,14 @@ impl<'a> ScheduledRouter<'a> {
             self.routed.push((request.number, engine.0 as usize));
             if self.has_node() {
                 self.prefills.push((request.number, engine.0 as usize));
-            } else if matches!(assignment.reason, Reason::SameConversation | Reason::ConversationHash) {
+            } else if matches!(
+                assignment.reason,
+                Reason::SameConversation | Reason::ConversationHash
+            ) {
                 let hint = Hint::Sent(engine, request.tokens as u32);
-                self.replicas[replica].last_routes.insert(request.conversation, hint);
+                self.replicas[replica]
+                    .last_routes
+                    .insert(request.conversation, hint);
             }
         }
     }
@@ -140,7 +169,9 @@ impl<'a> ScheduledRouter<'a> {
                 tokens,
             )
         });
-        self.schedulers.iter_mut().for_each(|scheduler| scheduler.tick(world.now));
+        self.schedulers
+            .iter_mut()
+            .for_each(|scheduler| scheduler.tick(world.now));
         if self.refreshes.has_fired(world.now) {
             for (id, _) in Vec::from_iter(self.schedulers[0].held()) {
                 let candidates = self.candidates(world, &self.requests[id.0 as usize]);
@@ -158,15 +189,26 @@ fn indexed_tokens(world: &World, engine: usize, request: &Request) -> u32 {
 impl Router for ScheduledRouter<'_> {
     fn arrive(&mut self, world: &World, replica: usize, number: usize) {
         let request = &self.requests[number];
-        let (described, candidates) = (self.describe(replica, request), self.candidates(world, request));
-        let submitted =
-            self.scheduler_of(replica).submit(world.now, RequestId(number as u64), described, candidates);
+        let (described, candidates) = (
+            self.describe(replica, request),
+            self.candidates(world, request),
+        );
+        let submitted = self.scheduler_of(replica).submit(
+            world.now,
+            RequestId(number as u64),
+            described,
+            candidates,
+        );
         submitted.expect("every simulated engine is a candidate");
         self.dispatch(world.now, replica);
     }
 
     fn respond(&mut self, now: f64, replica: usize, _: usize, event: &EngineEvent) {
-        let Replica { reports, reports_at, .. } = &mut self.replicas[replica];
+        let Replica {
+            reports,
+            reports_at,
+            ..
+        } = &mut self.replicas[replica];
         if reports.is_empty() {
             *reports_at = now.max(*reports_at + REPORT_PAUSE_S) + REPORT_S;
         }
@@ -175,12 +217,15 @@ impl Router for ScheduledRouter<'_> {
 
     fn advance(&mut self, world: &World) {
         for replica in 0..self.replicas.len() {
-            if !self.replicas[replica].reports.is_empty() && self.replicas[replica].reports_at <= world.now {
+            if !self.replicas[replica].reports.is_empty()
+                && self.replicas[replica].reports_at <= world.now
+            {
                 self.deliver_reports(world.now, replica);
             }
         }
         if self.scrapes.has_fired(world.now) {
-            for (engine, metrics) in (0..).zip(world.engines.iter().map(|engine| engine.metrics())) {
+            for (engine, metrics) in (0..).zip(world.engines.iter().map(|engine| engine.metrics()))
+            {
                 for scheduler in &mut self.schedulers {
                     scheduler.record_metrics(
                         world.now,
@@ -198,8 +243,16 @@ impl Router for ScheduledRouter<'_> {
 
     fn next_time(&self) -> f64 {
         // Without held requests, a tick can wait for the next change of the world.
-        let tick = if self.schedulers[0].held().len() > 0 { self.ticks.next } else { f64::INFINITY };
-        self.replicas.iter().filter(|it| !it.reports.is_empty()).map(|it| it.reports_at).fold(tick, f64::min)
+        let tick = if self.schedulers[0].held().len() > 0 {
+            self.ticks.next
+        } else {
+            f64::INFINITY
+        };
+        self.replicas
+            .iter()
+            .filter(|it| !it.reports.is_empty())
+            .map(|it| it.reports_at)
+            .fold(tick, f64::min)
     }
 
     fn take_routed(&mut self) -> Vec<(usize, usize)> {

@@ -74,8 +74,14 @@ pub enum Peer {
 
 impl Peer {
     /// The peers that consider caches.
-    pub const CACHE_AWARE: [Self; 6] =
-        [Self::Dynamo, Self::Llmd, Self::LlmdSticky, Self::Sglang, Self::Hermes, Self::Lmetric];
+    pub const CACHE_AWARE: [Self; 6] = [
+        Self::Dynamo,
+        Self::Llmd,
+        Self::LlmdSticky,
+        Self::Sglang,
+        Self::Hermes,
+        Self::Lmetric,
+    ];
 
     /// Returns its name in tables.
     #[must_use]

@@ -40,8 +40,19 @@ pub struct Request {
 
 impl Request {
     pub(crate) fn job(&self) -> Job {
-        let Self { number, tokens, output, .. } = *self;
-        Job { number, tokens, output, blocks: self.blocks[..].into(), ..Job::default() }
+        let Self {
+            number,
+            tokens,
+            output,
+            ..
+        } = *self;
+        Job {
+            number,
+            tokens,
+            output,
+            blocks: self.blocks[..].into(),
+            ..Job::default()
+        }
     }
 
     /// Returns the number of blocks of prompt and answer, including partial ones.
@@ -55,7 +66,11 @@ impl Request {
     }
 
     pub(crate) fn common_blocks(&self, other: &Self) -> usize {
-        self.blocks.iter().zip(&other.blocks).take_while(|(one, other)| one == other).count()
+        self.blocks
+            .iter()
+            .zip(&other.blocks)
+            .take_while(|(one, other)| one == other)
+            .count()
     }
 
     /// Returns the prompt tokens that need no computation if `held` blocks are cached.
@@ -81,11 +96,23 @@ struct Line {
 pub fn read(path: &Path) -> anyhow::Result<Vec<Request>> {
     let named = || format!("trace {}", path.display());
     let mut head = [0u8; 2];
-    let is_gzip = File::open(path).with_context(named)?.read_exact(&mut head).is_ok() && head == [0x1f, 0x8b];
+    let is_gzip = File::open(path)
+        .with_context(named)?
+        .read_exact(&mut head)
+        .is_ok()
+        && head == [0x1f, 0x8b];
     let file = File::open(path).with_context(named)?;
-    let bytes: Box<dyn Read> = if is_gzip { Box::new(MultiGzDecoder::new(file)) } else { Box::new(file) };
+    let bytes: Box<dyn Read> = if is_gzip {
+        Box::new(MultiGzDecoder::new(file))
+    } else {
+        Box::new(file)
+    };
     let mut requests = parse(BufReader::new(bytes)).with_context(named)?;
-    anyhow::ensure!(!requests.is_empty(), "trace {}: the file has no requests", path.display());
+    anyhow::ensure!(
+        !requests.is_empty(),
+        "trace {}: the file has no requests",
+        path.display()
+    );
     number_blocks(&mut requests);
     find_conversations(&mut requests);
     if requests[0].session.is_some() {
@@ -97,12 +124,18 @@ pub fn read(path: &Path) -> anyhow::Result<Vec<Request>> {
 /// Returns the name of a trace in tables.
 pub fn name(path: &Path) -> String {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
-    name.trim_end_matches(".gz").trim_end_matches(".jsonl").to_owned()
+    name.trim_end_matches(".gz")
+        .trim_end_matches(".jsonl")
+        .to_owned()
 }
 
 /// Returns a number above all blocks. A block's number is above its parent's.
 pub(crate) fn block_count(requests: &[Request]) -> usize {
-    requests.iter().filter_map(|request| request.blocks.last()).max().map_or(0, |last| *last as usize + 1)
+    requests
+        .iter()
+        .filter_map(|request| request.blocks.last())
+        .max()
+        .map_or(0, |last| *last as usize + 1)
 }
 
 fn parse(lines: impl BufRead) -> anyhow::Result<Vec<Request>> {
@@ -112,7 +145,8 @@ fn parse(lines: impl BufRead) -> anyhow::Result<Vec<Request>> {
         if line.trim().is_empty() {
             continue;
         }
-        let request = request(&line, requests.len()).with_context(|| format!("line {}", index + 1))?;
+        let request =
+            request(&line, requests.len()).with_context(|| format!("line {}", index + 1))?;
         let before = requests.last().map_or(0.0, |last| last.at_s);
         anyhow::ensure!(
             request.session.is_some() || request.at_s >= before,
@@ -129,7 +163,11 @@ fn request(line: &str, number: usize) -> anyhow::Result<Request> {
     const FORM: &str =
         "expected timestamp (ms), input_length, output_length and hash_ids (one for 512 tokens)";
     let mut line: Line = serde_json::from_str(line).context(FORM)?;
-    anyhow::ensure!(line.timestamp >= 0.0, "timestamp {} is negative", line.timestamp);
+    anyhow::ensure!(
+        line.timestamp >= 0.0,
+        "timestamp {} is negative",
+        line.timestamp
+    );
     anyhow::ensure!(line.input_length > 0, "input_length is 0");
     let hashes = line.hash_ids.len() as u64;
     let full = line.input_length / BLOCK_TOKENS;
@@ -169,10 +207,17 @@ fn find_conversations(requests: &mut [Request]) {
     /// A block that more than one in `SHARED` requests have belongs to a system prompt.
     const SHARED: usize = 100;
     let mut counts = vec![0; block_count(requests)];
-    requests.iter().flat_map(|request| &request.blocks).for_each(|block| counts[*block as usize] += 1);
+    requests
+        .iter()
+        .flat_map(|request| &request.blocks)
+        .for_each(|block| counts[*block as usize] += 1);
     let (most, mut seen) = ((requests.len() / SHARED).max(1), HashSet::default());
     for request in requests {
-        let own = request.blocks.iter().copied().find(|block| counts[*block as usize] <= most);
+        let own = request
+            .blocks
+            .iter()
+            .copied()
+            .find(|block| counts[*block as usize] <= most);
         request.conversation = own.unwrap_or((counts.len() + request.number) as u64);
         request.has_history = !seen.insert(request.conversation);
     }
@@ -184,13 +229,22 @@ fn copy_sessions(requests: &mut Vec<Request>) {
     let (mut first_session, mut is_shared) = (vec![None; blocks], vec![false; blocks]);
     for request in &*requests {
         for block in request.blocks.iter().map(|block| *block as usize) {
-            is_shared[block] |= *first_session[block].get_or_insert(request.session) != request.session;
+            is_shared[block] |=
+                *first_session[block].get_or_insert(request.session) != request.session;
         }
     }
     for number in count..count * SESSION_COPIES {
-        let (mut request, copy) =
-            (Request { number, ..requests[number % count].clone() }, (number / count) as u64);
-        let own = request.blocks.iter_mut().filter(|block| !is_shared[**block as usize]);
+        let (mut request, copy) = (
+            Request {
+                number,
+                ..requests[number % count].clone()
+            },
+            (number / count) as u64,
+        );
+        let own = request
+            .blocks
+            .iter_mut()
+            .filter(|block| !is_shared[**block as usize]);
         own.for_each(|block| *block += copy * blocks as u64);
         request.session = request.session.map(|session| session ^ copy << 48);
         request.conversation ^= copy << 48;
@@ -228,8 +282,14 @@ mod tests {
                 r#"{"timestamp": 0, "input_length": 0, "output_length": 7, "hash_ids": []}"#,
                 "input_length is 0",
             ),
-            (r#"{"timestamp": 0, "input_length": 5, "hash_ids": []}"#, "expected timestamp"),
-            (&format!("{good}\n{}", good.replace("1500", "1499")), "line 2: timestamp"),
+            (
+                r#"{"timestamp": 0, "input_length": 5, "hash_ids": []}"#,
+                "expected timestamp",
+            ),
+            (
+                &format!("{good}\n{}", good.replace("1500", "1499")),
+                "line 2: timestamp",
+            ),
         ] {
             let error = format!("{:#}", parse(bad.as_bytes()).unwrap_err());
             assert!(error.contains(expected), "{error}");
@@ -247,7 +307,10 @@ mod tests {
             ..Request::default()
         };
         assert_eq!(request.saved_by(2), 512);
-        let longer = Request { tokens: 1025, ..request.clone() };
+        let longer = Request {
+            tokens: 1025,
+            ..request.clone()
+        };
         assert_eq!(longer.saved_by(2), 1024);
     }
 
@@ -261,7 +324,9 @@ mod tests {
             blocks: blocks.to_vec(),
             ..Request::default()
         };
-        let mut requests: Vec<Request> = (0..300).map(|n| request(n, &[0, 1000 + n as u64 / 2])).collect();
+        let mut requests: Vec<Request> = (0..300)
+            .map(|n| request(n, &[0, 1000 + n as u64 / 2]))
+            .collect();
         requests.push(request(300, &[0]));
         find_conversations(&mut requests);
         let sessions = Vec::from_iter(requests.iter().map(|request| request.conversation));

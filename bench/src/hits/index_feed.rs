@@ -9,7 +9,9 @@ use kvindex_core::command::{Batch, StreamEvents};
 use kvindex_core::engine::EngineProfile;
 use kvindex_core::hash::BlockHasher;
 use kvindex_core::ids::{Generation, Registration};
-use kvindex_core::{BatchSeq, Command, DpRank, KvIndex, Query, StreamId, WorkerId, WorkerMatch, WorkerSpec};
+use kvindex_core::{
+    BatchSeq, Command, DpRank, KvIndex, Query, StreamId, WorkerId, WorkerMatch, WorkerSpec,
+};
 use kvindex_demo::recording::splitmix64;
 use kvindex_ingest::decode::decode;
 use kvindex_server::hits::ModelHits;
@@ -70,7 +72,10 @@ impl IndexFeed {
             index.apply(&Command::register(spec.clone()));
             workers.push(Worker {
                 spec: spec.into(),
-                stream: StreamId { worker: id, dp_rank: DpRank(0) },
+                stream: StreamId {
+                    worker: id,
+                    dp_rank: DpRank(0),
+                },
                 profile,
                 next: 0,
             });
@@ -91,7 +96,10 @@ impl IndexFeed {
     }
 
     pub(super) fn find(&self, query: &Query<'_>) -> Vec<WorkerMatch> {
-        self.index.find(query).map(|found| found.workers).unwrap_or_default()
+        self.index
+            .find(query)
+            .map(|found| found.workers)
+            .unwrap_or_default()
     }
 
     /// Publishes an engine's event if it changes the cache.
@@ -105,7 +113,8 @@ impl IndexFeed {
 
     fn stored(&mut self, now: f64, engine: usize, blocks: &[u64], parent: Option<u64>) {
         self.tokens.clear();
-        self.tokens.extend(blocks.iter().flat_map(|block| tokens_of(*block)));
+        self.tokens
+            .extend(blocks.iter().flat_map(|block| tokens_of(*block)));
         let mut payload = Vec::with_capacity(64 + self.tokens.len() * 5);
         // Writing to memory cannot fail.
         let _ = write_stored(&mut payload, now, blocks, parent, &self.tokens);
@@ -120,8 +129,12 @@ impl IndexFeed {
 
     pub(super) fn apply_until(&mut self, now: f64) -> anyhow::Result<()> {
         while self.coming.front().is_some_and(|(at, ..)| *at <= now) {
-            let Some((at, engine, payload)) = self.coming.pop_front() else { break };
-            let Some(worker) = self.workers.get_mut(engine) else { continue };
+            let Some((at, engine, payload)) = self.coming.pop_front() else {
+                break;
+            };
+            let Some(worker) = self.workers.get_mut(engine) else {
+                continue;
+            };
             let decoded = decode(&payload)?;
             let changes = decoded.hash_tokens(&worker.profile, &mut self.hasher);
             let command = Command::Events(StreamEvents {
@@ -130,22 +143,37 @@ impl IndexFeed {
                 at_ms: (at * 1e3) as u64,
                 payload_digest: None,
                 registration: Registration::default(),
-                batches: vec![Batch { seq: BatchSeq(worker.next), changes }].into(),
+                batches: vec![Batch {
+                    seq: BatchSeq(worker.next),
+                    changes,
+                }]
+                .into(),
             });
-            let mut collectors =
-                Vec::from_iter(self.nodes.iter().map(|node| node.hits.collector(Arc::clone(&worker.spec))));
+            let mut collectors = Vec::from_iter(
+                self.nodes
+                    .iter()
+                    .map(|node| node.hits.collector(Arc::clone(&worker.spec))),
+            );
             let outcome = self.index.apply_observed(&command, &mut |event| {
-                collectors.iter_mut().for_each(|changes| changes.record(event));
+                collectors
+                    .iter_mut()
+                    .for_each(|changes| changes.record(event));
             });
             for (node, mut changes) in self.nodes.iter().zip(collectors) {
                 changes.read_capacity(|| {
-                    self.index.worker_streams(&worker.spec.id).map_or(0, |it| it.entries())
+                    self.index
+                        .worker_streams(&worker.spec.id)
+                        .map_or(0, |it| it.entries())
                 });
                 node.hits.apply(&changes, node.clock_ms(at));
             }
             worker.next += 1;
-            let lost = outcome.orphaned + outcome.refused + outcome.removed_unknown + outcome.copies;
-            anyhow::ensure!(lost == 0, "the index lost events of engine {engine}: {outcome:?}");
+            let lost =
+                outcome.orphaned + outcome.refused + outcome.removed_unknown + outcome.copies;
+            anyhow::ensure!(
+                lost == 0,
+                "the index lost events of engine {engine}: {outcome:?}"
+            );
         }
         Ok(())
     }
@@ -158,7 +186,11 @@ pub(super) fn scaled(tokens: u64) -> u64 {
 
 /// Returns a request's tokens, including those of its partial block.
 pub(super) fn prompt_of(request: &Request) -> Vec<u32> {
-    let tokens = request.blocks.iter().chain([&u64::MAX]).flat_map(|block| tokens_of(*block));
+    let tokens = request
+        .blocks
+        .iter()
+        .chain([&u64::MAX])
+        .flat_map(|block| tokens_of(*block));
     tokens.take(scaled(request.tokens) as usize).collect()
 }
 
@@ -238,7 +270,13 @@ mod tests {
         feed.stored(1.1, 1, &[9], Some(8));
         feed.stored(1.2, 0, &[7], None);
         feed.removed(1.3, 1, &[9, 8]);
-        for (now, expected) in [(1.49, [0, 0]), (1.5, [0, 2]), (1.6, [0, 3]), (1.75, [1, 3]), (1.9, [1, 1])] {
+        for (now, expected) in [
+            (1.49, [0, 0]),
+            (1.5, [0, 2]),
+            (1.6, [0, 3]),
+            (1.75, [1, 3]),
+            (1.9, [1, 1]),
+        ] {
             feed.apply_until(now).unwrap();
             let mut found = feed.find(&Query::tokens(MODEL, &tokens));
             found.sort_by_key(|it| it.worker.id.clone());

@@ -10,7 +10,8 @@ use kvindex_bench_output::{Results, Row};
 use kvindex_core::worker::DEFAULT_TENANT;
 use kvindex_core::{DpRank, Query};
 use kvindex_server::hits::{
-    Bin, FleetMatches, HitCounts, ModelHits, QueryContext, RETENTION_MS, RouteReport, StoredPrefix, findings,
+    Bin, FleetMatches, HitCounts, ModelHits, QueryContext, RETENTION_MS, RouteReport, StoredPrefix,
+    findings,
 };
 
 use index_feed::{IndexFeed, MODEL, NodeStatistics, prompt_of};
@@ -33,8 +34,14 @@ const CLUSTER: usize = 3;
 /// Makes the cluster's nodes get more queries per second than they sample.
 const CLUSTER_SPEED_UP: f64 = 20.0;
 /// The bins that the simulation can fill. Its engines never clear their caches.
-const BINS: [Bin; 6] =
-    [Bin::Reused, Bin::Unused, Bin::Elsewhere, Bin::Evicted, Bin::NeverSeen, Bin::PartialBlock];
+const BINS: [Bin; 6] = [
+    Bin::Reused,
+    Bin::Unused,
+    Bin::Elsewhere,
+    Bin::Evicted,
+    Bin::NeverSeen,
+    Bin::PartialBlock,
+];
 
 #[derive(Args, Debug)]
 pub(crate) struct HitsArgs {
@@ -75,42 +82,78 @@ struct HitObserver {
 impl Observer for HitObserver {
     fn routed(&mut self, now: f64, request: &Request, engine: usize, engines: &[EngineModel]) {
         let held = |engine: &EngineModel| request.saved_by(engine.prefix(&request.blocks));
-        let seen =
-            request.saved_by(request.blocks.iter().take_while(|block| self.seen.contains(block)).count());
+        let seen = request.saved_by(
+            request
+                .blocks
+                .iter()
+                .take_while(|block| self.seen.contains(block))
+                .count(),
+        );
         let best = engines.iter().map(held).max().unwrap_or(0);
         let mut samples = [(0, None), (1 + request.number % CLUSTER, None)];
         if let Some(feed) = &mut self.feed {
-            feed.apply_until(now).expect("the simulated events are valid");
+            feed.apply_until(now)
+                .expect("the simulated events are valid");
             let tokens = prompt_of(request);
             let query = Query::tokens(MODEL, &tokens);
             let matches = FleetMatches::find(&feed.index, &query).expect("the query is valid");
-            let context = QueryContext { will_report: true, total_tokens: 0 };
+            let context = QueryContext {
+                will_report: true,
+                total_tokens: 0,
+            };
             for (node, sample) in &mut samples {
                 let (hits, now_ms) = (&feed.nodes[*node].hits, feed.nodes[*node].clock_ms(now));
                 *sample = hits
                     .sample(&query, context)
                     .and_then(|weight| hits.record(weight, &query, &matches, context, now_ms));
                 hits.run_checks(now_ms, |query, _| {
-                    Some(StoredPrefix { tokens: feed.find(query).first()?.matched_tokens, is_live: true })
+                    Some(StoredPrefix {
+                        tokens: feed.find(query).first()?.matched_tokens,
+                        is_live: true,
+                    })
                 });
             }
         }
-        let ends = [0, held(&engines[engine]), best, seen, request.saved_by(usize::MAX), request.tokens];
-        self.truths.push(Truth { ends, met_full_caches: self.full_engines.len() >= ENGINES / 2, samples });
+        let ends = [
+            0,
+            held(&engines[engine]),
+            best,
+            seen,
+            request.saved_by(usize::MAX),
+            request.tokens,
+        ];
+        self.truths.push(Truth {
+            ends,
+            met_full_caches: self.full_engines.len() >= ENGINES / 2,
+            samples,
+        });
         self.report(now, request.number, engine, None);
     }
 
-    fn handle_event(&mut self, now: f64, engine: usize, event: &EngineEvent, engines: &[EngineModel]) {
-        self.feed.iter_mut().for_each(|feed| feed.publish(now, engine, event));
+    fn handle_event(
+        &mut self,
+        now: f64,
+        engine: usize,
+        event: &EngineEvent,
+        engines: &[EngineModel],
+    ) {
+        self.feed
+            .iter_mut()
+            .for_each(|feed| feed.publish(now, engine, event));
         match event {
             EngineEvent::FirstToken { request, saved } => {
                 self.truths[*request].ends[0] = *saved;
                 self.report(now, *request, engine, Some(index_feed::scaled(*saved)));
             }
             EngineEvent::Stored { blocks, .. } => {
-                let others = engines.iter().enumerate().filter(|(other, _)| *other != engine);
-                self.recomputed_blocks +=
-                    others.map(|(_, other)| other.prefix(blocks) as u64).max().unwrap_or(0);
+                let others = engines
+                    .iter()
+                    .enumerate()
+                    .filter(|(other, _)| *other != engine);
+                self.recomputed_blocks += others
+                    .map(|(_, other)| other.prefix(blocks) as u64)
+                    .max()
+                    .unwrap_or(0);
                 self.stored_blocks += blocks.len() as u64;
                 self.seen.extend(blocks);
             }
@@ -124,7 +167,9 @@ impl HitObserver {
     fn report(&self, now: f64, request: usize, engine: usize, cached_tokens: Option<u64>) {
         let Some(feed) = &self.feed else { return };
         for (node, sample) in self.truths[request].samples {
-            let (Some(sample), worker) = (sample, feed.spec(engine)) else { continue };
+            let (Some(sample), worker) = (sample, feed.spec(engine)) else {
+                continue;
+            };
             let report = RouteReport {
                 sample,
                 worker: worker.id.clone(),
@@ -133,22 +178,30 @@ impl HitObserver {
                 cached_tokens,
                 prompt_tokens: None,
             };
-            feed.nodes[node].hits.report(report, worker, feed.nodes[node].clock_ms(now));
+            feed.nodes[node]
+                .hits
+                .report(report, worker, feed.nodes[node].clock_ms(now));
         }
     }
 
     /// Returns the true share of the tokens in the first `bins` bins, for the requests from `first` on.
     fn true_share(&self, bins: usize, first: usize) -> f64 {
         let tokens = |bins| {
-            self.truths[first..].iter().filter_map(|truth| truth.ends[..bins].iter().max()).sum::<u64>()
+            self.truths[first..]
+                .iter()
+                .filter_map(|truth| truth.ends[..bins].iter().max())
+                .sum::<u64>()
         };
         tokens(bins) as f64 / tokens(BINS.len()) as f64
     }
 
     /// Returns the counts of the single node and of the cluster.
     fn estimates(&self) -> [HitCounts; 2] {
-        let mut nodes =
-            self.feed.iter().flat_map(|feed| &feed.nodes).map(|node| node.hits.timeline(RETENTION_MS, 0));
+        let mut nodes = self
+            .feed
+            .iter()
+            .flat_map(|feed| &feed.nodes)
+            .map(|node| node.hits.timeline(RETENTION_MS, 0));
         let [single, mut cluster] = [(); 2].map(|()| nodes.next().unwrap_or_default());
         nodes.for_each(|node| cluster.add_node(node));
         [single.total(), cluster.total()]
@@ -165,18 +218,38 @@ fn observe(
     let mut feed = None;
     if let Some(copies) = history {
         let nodes = &mut feed.insert(IndexFeed::new(ENGINES, EVENT_LAG_S)?).nodes;
-        let node = |speed_up| NodeStatistics { hits: ModelHits::new(DEFAULT_TENANT, MODEL, 0), speed_up };
+        let node = |speed_up| NodeStatistics {
+            hits: ModelHits::new(DEFAULT_TENANT, MODEL, 0),
+            speed_up,
+        };
         nodes.push(node(1.0));
         nodes.resize_with(1 + CLUSTER, || node(CLUSTER_SPEED_UP));
-        nodes[1..].iter().for_each(|node| node.hits.limit_history(copies, 0));
+        nodes[1..]
+            .iter()
+            .for_each(|node| node.hits.limit_history(copies, 0));
     }
-    let mut observer = HitObserver { feed, ..HitObserver::default() };
-    anyhow::ensure!(requests[0].session.is_none(), "the trace has sessions; give one with timestamps");
+    let mut observer = HitObserver {
+        feed,
+        ..HitObserver::default()
+    };
     anyhow::ensure!(
-        requests.iter().all(|request| request.prompt_blocks() <= cache_blocks),
+        requests[0].session.is_none(),
+        "the trace has sessions; give one with timestamps"
+    );
+    anyhow::ensure!(
+        requests
+            .iter()
+            .all(|request| request.prompt_blocks() <= cache_blocks),
         "a request does not fit into {cache_blocks} blocks; raise --cache-blocks"
     );
-    let setup = Setup { routing, engines: ENGINES, cache_blocks, load: LOAD, seed: SEED, ..Setup::default() };
+    let setup = Setup {
+        routing,
+        engines: ENGINES,
+        cache_blocks,
+        load: LOAD,
+        seed: SEED,
+        ..Setup::default()
+    };
     anyhow::ensure!(
         replay(requests, setup, &mut observer).mean.is_finite(),
         "the simulated fleet is overloaded"
@@ -222,9 +295,15 @@ impl Errors {
         for (router, routing) in ROUTINGS {
             let today = observe(requests, routing, blocks, Some(history))?;
             let estimates = today.estimates();
-            self.false_alarms += estimates.iter().flat_map(findings).filter(|found| found.is_alarm).count();
+            self.false_alarms += estimates
+                .iter()
+                .flat_map(findings)
+                .filter(|found| found.is_alarm)
+                .count();
             let mut row = Row::default();
-            row.set("trace", name).set("blocks", blocks).set("routing", router);
+            row.set("trace", name)
+                .set("blocks", blocks)
+                .set("routing", router);
             let (mut bins, mut routed, mut perfect) = (row.clone(), row.clone(), row);
             for (i, bin) in BINS.into_iter().enumerate() {
                 let truth = today.true_share(i + 1, 0) - today.true_share(i, 0);
@@ -235,17 +314,33 @@ impl Errors {
                 &mut bins,
                 "recomputed",
                 today.recomputed_blocks as f64 / today.stored_blocks as f64,
-                estimates.each_ref().map(|counts| counts.computed.recomputed / counts.computed.all),
+                estimates
+                    .each_ref()
+                    .map(|counts| counts.computed.recomputed / counts.computed.all),
             );
             *results.row("bins") = bins;
-            let Some(first) = today.truths.iter().position(|truth| truth.met_full_caches) else { continue };
-            for points in estimates[0].curve().into_iter().zip(estimates[1].curve()).map(<[_; 2]>::from) {
-                let resized = observe(requests, routing, (blocks as f64 * points[0].size) as usize, None)?;
+            let Some(first) = today.truths.iter().position(|truth| truth.met_full_caches) else {
+                continue;
+            };
+            for points in estimates[0]
+                .curve()
+                .into_iter()
+                .zip(estimates[1].curve())
+                .map(<[_; 2]>::from)
+            {
+                let resized = observe(
+                    requests,
+                    routing,
+                    (blocks as f64 * points[0].size) as usize,
+                    None,
+                )?;
                 let size = format!("× {}", points[0].size);
                 let shares = points.map(|point| point.routed.unwrap_or(0.0));
-                self.routed.compare(&mut routed, &size, resized.true_share(1, first), shares);
+                self.routed
+                    .compare(&mut routed, &size, resized.true_share(1, first), shares);
                 let shares = points.map(|point| point.perfect);
-                self.perfect.compare(&mut perfect, &size, resized.true_share(3, first), shares);
+                self.perfect
+                    .compare(&mut perfect, &size, resized.true_share(3, first), shares);
             }
             *results.row("cache size") = routed;
             *results.row("perfect routing") = perfect;
@@ -262,10 +357,21 @@ pub(crate) fn run(results: &mut Results, args: &HitsArgs) -> anyhow::Result<()> 
     for path in &args.trace {
         let requests = trace::read(path)?;
         for blocks in &args.cache_blocks {
-            errors.add_trace(results, &trace::name(path), &requests, *blocks, args.history)?;
+            errors.add_trace(
+                results,
+                &trace::name(path),
+                &requests,
+                *blocks,
+                args.history,
+            )?;
         }
     }
-    let Errors { bins, routed, perfect, false_alarms } = errors;
+    let Errors {
+        bins,
+        routed,
+        perfect,
+        false_alarms,
+    } = errors;
     results
         .conditions
         .set("engines", ENGINES)
@@ -273,9 +379,14 @@ pub(crate) fn run(results: &mut Results, args: &HitsArgs) -> anyhow::Result<()> 
         .set("cluster nodes", CLUSTER)
         .set("cluster speed-up", CLUSTER_SPEED_UP)
         .set("cluster history, block copies", args.history);
-    for (table, largest) in [("bins", bins), ("cache size", routed), ("perfect routing", perfect)] {
+    for (table, largest) in [
+        ("bins", bins),
+        ("cache size", routed),
+        ("perfect routing", perfect),
+    ] {
         let row = results.row("largest errors").set("table", table);
-        row.set("node, points", largest.0[0]).set("cluster, points", largest.0[1]);
+        row.set("node, points", largest.0[0])
+            .set("cluster, points", largest.0[1]);
     }
     results.row("alarms").set("false alarms", false_alarms);
     Ok(())
@@ -312,11 +423,20 @@ mod tests {
         };
         let requests = Vec::from_iter((0..3000).map(request));
         let (mut errors, mut results) = (Errors::default(), Results::default());
-        errors.add_trace(&mut results, "conversations", &requests, 200, 1000).expect("all requests fit");
+        errors
+            .add_trace(&mut results, "conversations", &requests, 200, 1000)
+            .expect("all requests fit");
         assert_eq!(errors.false_alarms, 0);
         // Here a larger cache changes the routing more than on the published traces, which have a target of 3.
-        for (largest, target) in [(&errors.bins, 2.0), (&errors.routed, 6.0), (&errors.perfect, 6.0)] {
-            assert!(largest.0[0].is_some_and(|error| error <= target), "{results:?}");
+        for (largest, target) in [
+            (&errors.bins, 2.0),
+            (&errors.routed, 6.0),
+            (&errors.perfect, 6.0),
+        ] {
+            assert!(
+                largest.0[0].is_some_and(|error| error <= target),
+                "{results:?}"
+            );
         }
     }
 }

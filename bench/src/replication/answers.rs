@@ -53,13 +53,26 @@ struct QuerySetup {
 /// Returns the queries recorded at a checkpoint, for every fleet.
 fn queries(bench: &Bench, fleets: usize) -> anyhow::Result<(Vec<v1::MatchRequest>, usize)> {
     let checkpoint = bench.case.checkpoint_near(FILLED)?;
-    let asked = checkpoint.queries.iter().filter(|query| !query.tokens.is_empty());
+    let asked = checkpoint
+        .queries
+        .iter()
+        .filter(|query| !query.tokens.is_empty());
     let of_fleets = asked.flat_map(|query| {
-        let tokens: Vec<u8> = query.tokens.iter().flat_map(|token| token.to_le_bytes()).collect();
+        let tokens: Vec<u8> = query
+            .tokens
+            .iter()
+            .flat_map(|token| token.to_le_bytes())
+            .collect();
         (0..fleets).map(move |fleet| {
-            let prompt =
-                v1::Prompt { model: model(fleet), token_ids_le: tokens.clone().into(), ..Default::default() };
-            v1::MatchRequest { prompt: Some(prompt), ..Default::default() }
+            let prompt = v1::Prompt {
+                model: model(fleet),
+                token_ids_le: tokens.clone().into(),
+                ..Default::default()
+            };
+            v1::MatchRequest {
+                prompt: Some(prompt),
+                ..Default::default()
+            }
         })
     });
     Ok((of_fleets.collect(), checkpoint.pos * fleets))
@@ -92,8 +105,12 @@ impl QuerySetup {
 
     /// Waits until both have applied the first `records` records.
     async fn until_applied(&self, records: usize) -> anyhow::Result<()> {
-        self.engines.until_applied(&self.alone, [0], records).await?;
-        self.engines.until_applied(&self.cluster, self.cluster.all(), records).await
+        self.engines
+            .until_applied(&self.alone, [0], records)
+            .await?;
+        self.engines
+            .until_applied(&self.cluster, self.cluster.all(), records)
+            .await
     }
 
     /// Checks that both give equal answers, with at least one match.
@@ -107,7 +124,10 @@ impl QuerySetup {
                 follower.r#match(question.clone()).await?.into_inner(),
             ]
             .map(matched);
-            ensure!(one == other, "answers differ: follower {other:?}, single node {one:?}");
+            ensure!(
+                one == other,
+                "answers differ: follower {other:?}, single node {one:?}"
+            );
             found += one.iter().map(|(_, blocks)| blocks).sum::<u64>();
         }
         ensure!(found > 0, "no query has a match");
@@ -116,11 +136,15 @@ impl QuerySetup {
 
     /// Queries both nodes in turn while `more` returns true for the number of answers per node.
     async fn measure(&self, every: Duration, more: impl Fn(usize) -> bool) -> anyhow::Result<Pair> {
-        let mut clients = [self.alone.channel(0)?, self.cluster.channel(self.follower)?].map(Client::new);
+        let mut clients =
+            [self.alone.channel(0)?, self.cluster.channel(self.follower)?].map(Client::new);
         let mut due = tokio::time::interval(every);
         due.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
         for number in (0..).take_while(|number| more(*number)) {
-            let question = self.queries.get(number % self.queries.len()).context("no question")?;
+            let question = self
+                .queries
+                .get(number % self.queries.len())
+                .context("no question")?;
             // Alternate the order, because the second query finds warm CPU caches.
             let order = if number % 2 == 0 { [0, 1] } else { [1, 0] };
             for client in order {
@@ -141,7 +165,10 @@ struct Client {
 
 impl Client {
     fn new(channel: Channel) -> Self {
-        Self { client: QueryServiceClient::new(channel), times: Vec::new() }
+        Self {
+            client: QueryServiceClient::new(channel),
+            times: Vec::new(),
+        }
     }
 
     async fn query(&mut self, question: v1::MatchRequest) -> anyhow::Result<()> {
@@ -153,16 +180,27 @@ impl Client {
 }
 
 fn matched(answer: v1::MatchResponse) -> Vec<(String, u64)> {
-    let mut held: Vec<_> =
-        answer.workers.into_iter().map(|worker| (worker.worker_id, worker.matched_blocks)).collect();
+    let mut held: Vec<_> = answer
+        .workers
+        .into_iter()
+        .map(|worker| (worker.worker_id, worker.matched_blocks))
+        .collect();
     held.sort_unstable();
     held
 }
 
 fn times(mut times: Vec<Duration>) -> Latencies {
     times.sort_unstable();
-    let at = |share: f64| times.get((times.len() as f64 * share) as usize).copied().unwrap_or_default();
-    Latencies { p50: at(0.5), p99: at(0.99) }
+    let at = |share: f64| {
+        times
+            .get((times.len() as f64 * share) as usize)
+            .copied()
+            .unwrap_or_default()
+    };
+    Latencies {
+        p50: at(0.5),
+        p99: at(0.99),
+    }
 }
 
 /// Runs all rounds on one pair of nodes.
@@ -174,7 +212,9 @@ pub(super) async fn rounds(bench: &Bench) -> anyhow::Result<Vec<QueryRound>> {
     stage.check_equal_answers().await?;
     let mut asked = Vec::new();
     for round in 0..scale.rounds {
-        let idle = stage.measure(scale.ask_every, |answers| answers < scale.asks).await?;
+        let idle = stage
+            .measure(scale.ask_every, |answers| answers < scale.asks)
+            .await?;
         let left = stage.engines.records() - filled;
         let end = filled + left * (round + 1) / scale.rounds;
         let begin = filled + left * round / scale.rounds;
@@ -184,11 +224,17 @@ pub(super) async fn rounds(bench: &Bench) -> anyhow::Result<Vec<QueryRound>> {
             playing.store(false, Ordering::Relaxed);
             played
         };
-        let (busy, played) =
-            tokio::join!(stage.measure(scale.ask_every, |_| playing.load(Ordering::Relaxed)), play);
+        let (busy, played) = tokio::join!(
+            stage.measure(scale.ask_every, |_| playing.load(Ordering::Relaxed)),
+            play
+        );
         let rate = (end - begin) as f64 * bench.case.blocks_per_batch() / played?.as_secs_f64();
         stage.until_applied(end).await?;
-        asked.push(QueryRound { idle, busy: busy?, rate });
+        asked.push(QueryRound {
+            idle,
+            busy: busy?,
+            rate,
+        });
     }
     Ok(asked)
 }

@@ -27,9 +27,16 @@ pub(super) struct Engines {
 impl Engines {
     /// Opens the engines' sockets for `nodes` subscribers.
     pub(super) fn start(load: EventLoad, pace: Pace, nodes: usize) -> anyhow::Result<Self> {
-        let options = PublisherOptions { pace, subscribers: nodes, ..PublisherOptions::default() };
+        let options = PublisherOptions {
+            pace,
+            subscribers: nodes,
+            ..PublisherOptions::default()
+        };
         let publisher = Publisher::start(load.recording, options)?;
-        Ok(Self { publisher: Arc::new(publisher), models: load.models })
+        Ok(Self {
+            publisher: Arc::new(publisher),
+            models: load.models,
+        })
     }
 
     /// Registers the engines through one node.
@@ -51,7 +58,10 @@ impl Engines {
                 streams: vec![stream],
                 ..v1::RegisterRequest::default()
             };
-            client.register(request).await.with_context(|| format!("cannot register {}", engine.name))?;
+            client
+                .register(request)
+                .await
+                .with_context(|| format!("cannot register {}", engine.name))?;
         }
         Ok(())
     }
@@ -59,7 +69,8 @@ impl Engines {
     /// Waits until every engine has all its subscribers.
     pub(super) async fn until_subscribed(&self) -> anyhow::Result<()> {
         let publisher = Arc::clone(&self.publisher);
-        let heard = tokio::task::spawn_blocking(move || publisher.wait_for_subscribers(TIMEOUT)).await?;
+        let heard =
+            tokio::task::spawn_blocking(move || publisher.wait_for_subscribers(TIMEOUT)).await?;
         ensure!(heard, "not all nodes subscribed to all engines");
         Ok(())
     }
@@ -98,12 +109,17 @@ impl Engines {
             let channel = cluster.channel(number)?;
             // Retry if the node is too busy to answer in time.
             while !progress::applied(&channel).await.is_ok_and(|now| {
-                let has =
-                    |(worker, seq): (&&str, &u64)| now.get(*worker).is_some_and(|(_, at)| *at >= Some(*seq));
+                let has = |(worker, seq): (&&str, &u64)| {
+                    now.get(*worker).is_some_and(|(_, at)| *at >= Some(*seq))
+                };
                 last.iter().all(has)
             }) {
                 if started.elapsed() > TIMEOUT {
-                    bail!("node {} has not applied everything after {} s", number + 1, TIMEOUT.as_secs());
+                    bail!(
+                        "node {} has not applied everything after {} s",
+                        number + 1,
+                        TIMEOUT.as_secs()
+                    );
                 }
                 tokio::time::sleep(POLL_INTERVAL).await;
             }

@@ -84,7 +84,11 @@ pub(super) async fn started(mut cluster: Cluster, nodes: usize) -> anyhow::Resul
 }
 
 /// Ingests all events of `fleets` fleets with this configuration.
-pub(super) async fn round(bench: &Bench, takers: Topology, fleets: usize) -> anyhow::Result<IngestRound> {
+pub(super) async fn round(
+    bench: &Bench,
+    takers: Topology,
+    fleets: usize,
+) -> anyhow::Result<IngestRound> {
     let nodes = if takers == Topology::Alone { 1 } else { NODES };
     let cluster = started(takers.cluster(bench)?, nodes).await?;
     let load = bench.case.fleets(fleets);
@@ -95,8 +99,15 @@ pub(super) async fn round(bench: &Bench, takers: Topology, fleets: usize) -> any
     if nodes > 1 && bench.scale.balanced {
         cluster.until_balanced().await?;
     }
-    let pids = cluster.all().map(|number| cluster.pid(number)).collect::<Result<Vec<_>, _>>()?;
-    let cpu = || pids.iter().map(|pid| cpu_seconds(*pid)).collect::<Result<Vec<_>, _>>();
+    let pids = cluster
+        .all()
+        .map(|number| cluster.pid(number))
+        .collect::<Result<Vec<_>, _>>()?;
+    let cpu = || {
+        pids.iter()
+            .map(|pid| cpu_seconds(*pid))
+            .collect::<Result<Vec<_>, _>>()
+    };
     // The leaders must notice the registrations first.
     tokio::time::sleep(bench.scale.settle).await;
     let (idle_before, idle_since) = (cpu()?, Instant::now());
@@ -106,27 +117,50 @@ pub(super) async fn round(bench: &Bench, takers: Topology, fleets: usize) -> any
     eprintln!("{takers:?}: playing the events");
     let (before, own_before, start) = (cpu()?, cpu_seconds(std::process::id())?, Instant::now());
     let published = engines.play_until(usize::MAX).await?;
-    engines.until_applied(&cluster, cluster.all(), engines.records()).await?;
+    engines
+        .until_applied(&cluster, cluster.all(), engines.records())
+        .await?;
     let (whole, after) = (start.elapsed(), cpu()?);
     let publisher_cpu = cpu_seconds(std::process::id())? - own_before;
     let mut cpu = difference(&after, &before);
     if takers == Topology::OneShard {
-        let leads = cluster.leaders(0).await?.iter().position(|led| !led.is_empty()).unwrap_or(0);
+        let leads = cluster
+            .leaders(0)
+            .await?
+            .iter()
+            .position(|led| !led.is_empty())
+            .unwrap_or(0);
         cpu.swap(0, leads);
     }
     let entries = check(&cluster, nodes).await?;
-    Ok(IngestRound { blocks, whole, published, idle, cpu, publisher_cpu, entries })
+    Ok(IngestRound {
+        blocks,
+        whole,
+        published,
+        idle,
+        cpu,
+        publisher_cpu,
+        entries,
+    })
 }
 
 fn difference(after: &[f64], before: &[f64]) -> Vec<f64> {
-    after.iter().zip(before).map(|(after, before)| after - before).collect()
+    after
+        .iter()
+        .zip(before)
+        .map(|(after, before)| after - before)
+        .collect()
 }
 
 /// Checks that no batch was lost and that all nodes hold the same. Returns the number of entries.
 async fn check(cluster: &Cluster, nodes: usize) -> anyhow::Result<u64> {
     for number in cluster.all() {
         let lost = progress::lost_in_gaps(cluster, number);
-        ensure!(lost == 0, "node {} lost {lost} batches, so the measurement is invalid", number + 1);
+        ensure!(
+            lost == 0,
+            "node {} lost {lost} batches, so the measurement is invalid",
+            number + 1
+        );
     }
     if nodes > 1 {
         cluster.until_equal().await?;
@@ -137,6 +171,9 @@ async fn check(cluster: &Cluster, nodes: usize) -> anyhow::Result<u64> {
 /// Checks that all configurations ended with the same number of entries.
 pub(super) fn check_equal_entries(taken: &[&IngestRound]) -> anyhow::Result<()> {
     let entries: Vec<u64> = taken.iter().map(|taken| taken.entries).collect();
-    ensure!(entries.windows(2).all(|two| two[0] == two[1]), "the nodes' indexes differ: {entries:?} entries");
+    ensure!(
+        entries.windows(2).all(|two| two[0] == two[1]),
+        "the nodes' indexes differ: {entries:?} entries"
+    );
     Ok(())
 }

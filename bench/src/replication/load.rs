@@ -40,13 +40,21 @@ impl RecordedCase {
         let mut recording = Recording::open(path)?;
         let mut heard = BTreeSet::new();
         let restarts = |record: &Record| !heard.insert(record.engine) && record.seq == 0;
-        let usable = recording.records.iter().position(restarts).unwrap_or(recording.records.len());
+        let usable = recording
+            .records
+            .iter()
+            .position(restarts)
+            .unwrap_or(recording.records.len());
         recording.records.truncate(usable);
         let mut checkpoints = Truth::open(path)?.collect::<Result<Vec<_>, _>>()?;
         checkpoints.retain(|checkpoint| checkpoint.pos <= usable);
         let hashed = hash_all(&recording, &workers(&recording)?, &decode_all(&recording)?);
         let (stored, removed) = blocks(&hashed);
-        Ok(Self { recording, checkpoints, blocks: stored + removed })
+        Ok(Self {
+            recording,
+            checkpoints,
+            blocks: stored + removed,
+        })
     }
 
     /// Returns the name of the recording.
@@ -61,7 +69,10 @@ impl RecordedCase {
 
     /// Returns a load of `fleets` fleets that all play the recording. Each has its own model, and so its own blocks.
     pub(super) fn fleets(&self, fleets: usize) -> EventLoad {
-        let mut recording = Recording { header: self.recording.header.clone(), records: Vec::new() };
+        let mut recording = Recording {
+            header: self.recording.header.clone(),
+            records: Vec::new(),
+        };
         let engines = std::mem::take(&mut recording.header.engines);
         let mut models = Vec::new();
         for fleet in 0..fleets {
@@ -80,13 +91,20 @@ impl RecordedCase {
             };
             recording.records.extend((0..fleets).map(of_fleet));
         }
-        EventLoad { recording, models, blocks: self.blocks * fleets }
+        EventLoad {
+            recording,
+            models,
+            blocks: self.blocks * fleets,
+        }
     }
 
     /// Returns the checkpoint closest to a share of the recording.
     pub(super) fn checkpoint_near(&self, share: f64) -> anyhow::Result<&Checkpoint> {
         let records = (self.recording.records.len() as f64 * share) as usize;
-        let nearest = self.checkpoints.iter().min_by_key(|checkpoint| checkpoint.pos.abs_diff(records));
+        let nearest = self
+            .checkpoints
+            .iter()
+            .min_by_key(|checkpoint| checkpoint.pos.abs_diff(records));
         nearest.context("the recording has no checkpoint")
     }
 }
@@ -99,9 +117,16 @@ pub(super) fn model(fleet: usize) -> String {
 /// Returns prefills with at least `entries` (block, holder) entries: conversations with shared system prompts, each
 /// held by two engines. With `alike`, all engines use the same hashes.
 pub(super) fn prefills(case: &RecordedCase, entries: usize, alike: bool) -> EventLoad {
-    let mut recording = Recording { header: case.recording.header.clone(), records: Vec::new() };
+    let mut recording = Recording {
+        header: case.recording.header.clone(),
+        records: Vec::new(),
+    };
     let Some(pattern) = recording.header.engines.first().cloned() else {
-        return EventLoad { recording, models: Vec::new(), blocks: 0 };
+        return EventLoad {
+            recording,
+            models: Vec::new(),
+            blocks: 0,
+        };
     };
     let engine = |index: u32| {
         let (mut engine, name) = (pattern.clone(), format!("engine-{index}"));
@@ -109,7 +134,11 @@ pub(super) fn prefills(case: &RecordedCase, entries: usize, alike: bool) -> Even
         engine
     };
     recording.header.engines = (0..ENGINES).map(engine).collect();
-    let mut load = Prefills { records: Vec::new(), next: vec![0; ENGINES as usize], alike };
+    let mut load = Prefills {
+        records: Vec::new(),
+        next: vec![0; ENGINES as usize],
+        alike,
+    };
     let mut held = BTreeSet::new();
     let (mut stored, mut conversation) = (0, 0);
     while stored < entries {
@@ -117,7 +146,11 @@ pub(super) fn prefills(case: &RecordedCase, entries: usize, alike: bool) -> Even
         let length = SYSTEM + 32 + splitmix64(conversation) % 480;
         let home = splitmix64(conversation ^ 0xa7) as u32 % ENGINES;
         for engine in [home, (home + 1) % ENGINES] {
-            let from = if held.insert((engine, prompt)) { 0 } else { SYSTEM };
+            let from = if held.insert((engine, prompt)) {
+                0
+            } else {
+                SYSTEM
+            };
             let to = length.min(from + (entries - stored) as u64);
             load.prefill(engine, (prompt, conversation), from..to);
             stored += to.saturating_sub(from) as usize;
@@ -125,7 +158,11 @@ pub(super) fn prefills(case: &RecordedCase, entries: usize, alike: bool) -> Even
         conversation += 1;
     }
     recording.records = load.records;
-    EventLoad { recording, models: vec![model(0); ENGINES as usize], blocks: stored }
+    EventLoad {
+        recording,
+        models: vec![model(0); ENGINES as usize],
+        blocks: stored,
+    }
 }
 
 struct Prefills {
@@ -136,24 +173,45 @@ struct Prefills {
 }
 
 impl Prefills {
-    fn prefill(&mut self, engine: u32, (prompt, conversation): (u64, u64), range: std::ops::Range<u64>) {
+    fn prefill(
+        &mut self,
+        engine: u32,
+        (prompt, conversation): (u64, u64),
+        range: std::ops::Range<u64>,
+    ) {
         // A block's hash depends on the whole prompt up to it.
-        let seed =
-            |at: u64| if at < SYSTEM { prompt << 32 | at } else { (1 << 63) | conversation << 16 | at };
+        let seed = |at: u64| {
+            if at < SYSTEM {
+                prompt << 32 | at
+            } else {
+                (1 << 63) | conversation << 16 | at
+            }
+        };
         let salt = if self.alike { 0 } else { u64::from(engine) + 1 };
         let name = |at: u64| splitmix64(splitmix64(seed(at)) ^ salt);
         let range: Vec<u64> = range.collect();
         for step in range.chunks(STEP) {
-            let parent = step.first().and_then(|first| first.checked_sub(1)).map(name);
+            let parent = step
+                .first()
+                .and_then(|first| first.checked_sub(1))
+                .map(name);
             let names: Vec<u64> = step.iter().copied().map(name).collect();
             let tokens = step.iter().flat_map(|at| {
                 let block = splitmix64(seed(*at) ^ 0x70);
                 (0..BLOCK_TOKENS).map(move |i| (splitmix64(block ^ i) % 128_256) as u32)
             });
             let payload = stored(&names, parent, &tokens.collect::<Vec<_>>());
-            let Some(next) = self.next.get_mut(engine as usize) else { continue };
+            let Some(next) = self.next.get_mut(engine as usize) else {
+                continue;
+            };
             let t_us = self.records.len() as u64;
-            self.records.push(Record { engine, seq: *next, t_us, topic: b"kv-events".to_vec(), payload });
+            self.records.push(Record {
+                engine,
+                seq: *next,
+                t_us,
+                topic: b"kv-events".to_vec(),
+                payload,
+            });
             *next += 1;
         }
     }
@@ -175,7 +233,9 @@ fn stored(names: &[u64], parent: Option<u64>, tokens: &[u32]) -> Vec<u8> {
         }
         match parent {
             Some(parent) => write_uint(&mut out, parent).map(drop)?,
-            None => write_nil(&mut out).map_err(rmp::encode::ValueWriteError::InvalidMarkerWrite)?,
+            None => {
+                write_nil(&mut out).map_err(rmp::encode::ValueWriteError::InvalidMarkerWrite)?
+            }
         }
         write_array_len(&mut out, tokens.len() as u32)?;
         for token in tokens {

@@ -95,7 +95,10 @@ impl Scale {
 
     /// Returns the settings with another number of entries, if given.
     pub(crate) fn with_entries(self, entries: Option<usize>) -> Self {
-        Self { entries: entries.unwrap_or(self.entries), ..self }
+        Self {
+            entries: entries.unwrap_or(self.entries),
+            ..self
+        }
     }
 }
 
@@ -120,14 +123,25 @@ struct Bench {
 impl Bench {
     fn options(&self, flags: &[&str]) -> Options {
         let flags = flags.iter().map(|flag| (*flag).to_owned()).collect();
-        Options { program: self.program.clone(), network: Network::Loopback, flags }
+        Options {
+            program: self.program.clone(),
+            network: Network::Loopback,
+            flags,
+        }
     }
 }
 
 /// Returns the configurations. The first is the single node that the others are compared with.
 fn settings(scale: &Scale) -> Vec<Topology> {
-    let all = [Topology::Alone, Topology::Three("memory"), Topology::Three("fsync"), Topology::OneShard];
-    all.into_iter().take(if scale.whole { all.len() } else { 2 }).collect()
+    let all = [
+        Topology::Alone,
+        Topology::Three("memory"),
+        Topology::Three("fsync"),
+        Topology::OneShard,
+    ];
+    all.into_iter()
+        .take(if scale.whole { all.len() } else { 2 })
+        .collect()
 }
 
 /// Returns the default path of the kvindex program, next to this one.
@@ -143,17 +157,31 @@ pub(crate) async fn run(
     scale: Scale,
     parts: &[Part],
 ) -> anyhow::Result<()> {
-    ensure!(program.exists(), "{} not found; run `cargo build --release --bin kvindex`", program.display());
-    let bench = Bench { program, case: RecordedCase::open(recording)?, scale };
+    ensure!(
+        program.exists(),
+        "{} not found; run `cargo build --release --bin kvindex`",
+        program.display()
+    );
+    let bench = Bench {
+        program,
+        case: RecordedCase::open(recording)?,
+        scale,
+    };
     results
         .conditions
         .set("cores", crate::machine::cores())
-        .set("file system", crate::machine::file_system(&std::env::temp_dir()))
+        .set(
+            "file system",
+            crate::machine::file_system(&std::env::temp_dir()),
+        )
         .set("replication rounds", bench.scale.rounds)
         .set("recording", bench.case.name())
         .set("ingest: fleets", bench.scale.fleets)
         .set("match: fleets", bench.scale.asked_fleets)
-        .set("match: interval, ms", bench.scale.ask_every.as_secs_f64() * 1e3)
+        .set(
+            "match: interval, ms",
+            bench.scale.ask_every.as_secs_f64() * 1e3,
+        )
         .set("match: idle queries per round", bench.scale.asks);
     let mut ingest = Vec::new();
     let wanted = |part| parts.is_empty() || parts.contains(&part);
@@ -161,7 +189,11 @@ pub(crate) async fn run(
         let mut row = Vec::new();
         for takers in settings(&bench.scale) {
             let taken = intake::round(&bench, takers, bench.scale.fleets).await?;
-            eprintln!("round {}, {takers:?}: {:.2} M blocks/s", round + 1, taken.rate() / 1e6);
+            eprintln!(
+                "round {}, {takers:?}: {:.2} M blocks/s",
+                round + 1,
+                taken.rate() / 1e6
+            );
             row.push(taken);
         }
         intake::check_equal_entries(&row.iter().collect::<Vec<_>>())?;
@@ -174,7 +206,11 @@ pub(crate) async fn run(
         eprintln!("measuring queries");
         tables::queries(results, &answers::rounds(&bench).await?);
     }
-    let names = if bench.scale.whole { &[true, false][..] } else { &[true] };
+    let names = if bench.scale.whole {
+        &[true, false][..]
+    } else {
+        &[true]
+    };
     for alike in names.iter().filter(|_| wanted(Part::Return)) {
         eprintln!("measuring restart and catch-up");
         tables::rejoin(results, &returning::rounds(&bench, *alike).await?);

@@ -20,8 +20,16 @@ pub(super) struct PushedEngine {
 
 impl PushedEngine {
     /// Registers an engine that holds the system prompt on these media.
-    pub(super) async fn register(node: Channel, number: u64, media: &[&str]) -> anyhow::Result<Self> {
-        let mut engine = Self { number, client: IngestServiceClient::new(node), next_seq: 0 };
+    pub(super) async fn register(
+        node: Channel,
+        number: u64,
+        media: &[&str],
+    ) -> anyhow::Result<Self> {
+        let mut engine = Self {
+            number,
+            client: IngestServiceClient::new(node),
+            next_seq: 0,
+        };
         let worker = v1::RegisterRequest {
             worker_id: engine.id(),
             model: MODEL.into(),
@@ -40,18 +48,24 @@ impl PushedEngine {
 
     /// Returns a seed for each block of a conversation; `None` is the system prompt.
     fn seeds(&self, conversation: Option<u64>, blocks: u64) -> impl Iterator<Item = u64> + use<> {
-        let first = conversation.map_or(0, |conversation| splitmix64(self.number << 32 | conversation));
+        let first = conversation.map_or(0, |conversation| {
+            splitmix64(self.number << 32 | conversation)
+        });
         (0..blocks).map(move |at| splitmix64(first.wrapping_add(at)))
     }
 
     /// Every engine has its own hashes.
     fn hashes(&self, conversation: Option<u64>, blocks: u64) -> Vec<u64> {
-        self.seeds(conversation, blocks).map(|seed| splitmix64(seed ^ self.number)).collect()
+        self.seeds(conversation, blocks)
+            .map(|seed| splitmix64(seed ^ self.number))
+            .collect()
     }
 
     fn packed_tokens(&self, conversation: Option<u64>, blocks: u64) -> Vec<u8> {
         let block = |seed: u64| [seed.to_le_bytes(); BLOCK_TOKENS as usize / 2];
-        Vec::from_iter(self.seeds(conversation, blocks).map(block)).into_flattened().into_flattened()
+        Vec::from_iter(self.seeds(conversation, blocks).map(block))
+            .into_flattened()
+            .into_flattened()
     }
 
     /// Returns the event that stores a conversation below the system prompt.
@@ -68,7 +82,11 @@ impl PushedEngine {
 
     /// Returns the event that removes a conversation, last block first.
     pub(super) fn removed(&self, conversation: u64, blocks: u64) -> v1::PublishEvent {
-        let block_hashes = self.hashes(Some(conversation), blocks).into_iter().rev().collect();
+        let block_hashes = self
+            .hashes(Some(conversation), blocks)
+            .into_iter()
+            .rev()
+            .collect();
         v1::PublishEvent {
             r#type: v1::EventType::Removed.into(),
             block_hashes,
@@ -77,9 +95,15 @@ impl PushedEngine {
     }
 
     /// Publishes an event for each medium, and waits until the node has applied them.
-    pub(super) async fn publish(&mut self, event: &v1::PublishEvent, media: &[&str]) -> anyhow::Result<()> {
-        let events =
-            media.iter().map(|medium| v1::PublishEvent { medium: (*medium).into(), ..event.clone() });
+    pub(super) async fn publish(
+        &mut self,
+        event: &v1::PublishEvent,
+        media: &[&str],
+    ) -> anyhow::Result<()> {
+        let events = media.iter().map(|medium| v1::PublishEvent {
+            medium: (*medium).into(),
+            ..event.clone()
+        });
         let request = v1::PublishRequest {
             worker_id: self.id(),
             generation: 1,
@@ -94,15 +118,26 @@ impl PushedEngine {
 
     /// Returns a query for the system prompt and a conversation.
     pub(super) fn query(&self, conversation: u64, blocks: u64) -> v1::MatchRequest {
-        let tokens =
-            [self.packed_tokens(None, SYSTEM_BLOCKS), self.packed_tokens(Some(conversation), blocks)];
-        let prompt =
-            v1::Prompt { model: MODEL.into(), token_ids_le: tokens.concat().into(), ..Default::default() };
-        v1::MatchRequest { prompt: Some(prompt), ..v1::MatchRequest::default() }
+        let tokens = [
+            self.packed_tokens(None, SYSTEM_BLOCKS),
+            self.packed_tokens(Some(conversation), blocks),
+        ];
+        let prompt = v1::Prompt {
+            model: MODEL.into(),
+            token_ids_le: tokens.concat().into(),
+            ..Default::default()
+        };
+        v1::MatchRequest {
+            prompt: Some(prompt),
+            ..v1::MatchRequest::default()
+        }
     }
 
     /// Returns true if this engine is the best of an answer, and holds the whole prompt.
     pub(super) fn holds_all_of(&self, answer: &v1::MatchResponse) -> bool {
-        answer.workers.first().is_some_and(|best| best.worker_id == self.id() && best.uncached_tokens == 0)
+        answer
+            .workers
+            .first()
+            .is_some_and(|best| best.worker_id == self.id() && best.uncached_tokens == 0)
     }
 }

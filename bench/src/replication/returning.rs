@@ -46,8 +46,12 @@ pub(super) struct Joined {
 async fn filled(bench: &Bench, alike: bool) -> anyhow::Result<(Cluster, Engines, u64)> {
     // Take snapshots often, so that little of the log remains after the last one.
     let shards = bench.scale.shards.to_string();
-    let options =
-        bench.options(&["--cluster-snapshot-log", bench.scale.snapshot_log, "--cluster-shards", &shards]);
+    let options = bench.options(&[
+        "--cluster-snapshot-log",
+        bench.scale.snapshot_log,
+        "--cluster-shards",
+        &shards,
+    ]);
     let name = if alike { "alike" } else { "private" };
     let cluster = started(Cluster::start(options, name, NODES)?, NODES).await?;
     let load = prefills(&bench.case, bench.scale.entries, alike);
@@ -59,7 +63,9 @@ async fn filled(bench: &Bench, alike: bool) -> anyhow::Result<(Cluster, Engines,
         cluster.until_balanced().await?;
     }
     engines.play_until(usize::MAX).await?;
-    engines.until_applied(&cluster, cluster.all(), engines.records()).await?;
+    engines
+        .until_applied(&cluster, cluster.all(), engines.records())
+        .await?;
     for number in cluster.all() {
         check_entries(&cluster, number, entries)?;
     }
@@ -69,7 +75,12 @@ async fn filled(bench: &Bench, alike: bool) -> anyhow::Result<(Cluster, Engines,
 /// Waits until no node takes a snapshot any more. Returns their total size in bytes.
 async fn settled_snapshots(cluster: &Cluster) -> anyhow::Result<u64> {
     let folder = |number| cluster.data(number).join("snapshots");
-    let bytes = || cluster.all().map(|number| bytes_in(&folder(number), "")).collect::<Result<Vec<_>, _>>();
+    let bytes = || {
+        cluster
+            .all()
+            .map(|number| bytes_in(&folder(number), ""))
+            .collect::<Result<Vec<_>, _>>()
+    };
     let mut before = bytes()?;
     loop {
         // The node checks the log size every second.
@@ -85,7 +96,11 @@ async fn settled_snapshots(cluster: &Cluster) -> anyhow::Result<u64> {
 /// Checks the number of entries of a node. Walks the whole index, so it must not be used for polling.
 fn check_entries(cluster: &Cluster, number: usize, entries: u64) -> anyhow::Result<()> {
     let held = cluster.metric(number, "kvindex_index_entries");
-    ensure!(held == Some(entries), "node {} holds {held:?} of {entries} entries", number + 1);
+    ensure!(
+        held == Some(entries),
+        "node {} holds {held:?} of {entries} entries",
+        number + 1
+    );
     Ok(())
 }
 
@@ -117,11 +132,16 @@ async fn join(
         {
             break id;
         }
-        ensure!(started.elapsed() < TIMEOUT, "the node did not join the cluster in time");
+        ensure!(
+            started.elapsed() < TIMEOUT,
+            "the node did not join the cluster in time"
+        );
         tokio::time::sleep(POLL_INTERVAL).await;
     };
     let member = started.elapsed();
-    engines.until_applied(cluster, [number], engines.records()).await?;
+    engines
+        .until_applied(cluster, [number], engines.records())
+        .await?;
     cluster.until_serving(number, TIMEOUT).await?;
     let caught_up = started.elapsed() - member;
     check_entries(cluster, number, entries)?;
@@ -130,13 +150,24 @@ async fn join(
     let by_snapshot = (0..bench.scale.shards).filter(of_shard).count();
     let bytes = bytes_in(&snapshots, ".snapshot")?;
     let mut client = ClusterServiceClient::new(cluster.channel(0)?);
-    let removed = client.remove_node(v1::RemoveNodeRequest { node_id: id, force: false }).await;
+    let removed = client
+        .remove_node(v1::RemoveNodeRequest {
+            node_id: id,
+            force: false,
+        })
+        .await;
     removed.context("cannot remove the node that joined")?;
     // Wait until the leaders know about the removal, or they would wait for the node.
     tokio::time::sleep(bench.scale.settle).await;
     cluster.kill(number)?;
-    std::fs::remove_dir_all(cluster.data(number)).context("cannot delete the removed node's data")?;
-    Ok(Joined { member, caught_up, by_snapshot, bytes })
+    std::fs::remove_dir_all(cluster.data(number))
+        .context("cannot delete the removed node's data")?;
+    Ok(Joined {
+        member,
+        caught_up,
+        by_snapshot,
+        bytes,
+    })
 }
 
 /// Runs all rounds on one cluster.
@@ -150,5 +181,11 @@ pub(super) async fn rounds(bench: &Bench, alike: bool) -> anyhow::Result<RejoinR
     for _ in 0..bench.scale.rounds {
         joins.push(join(bench, (&mut cluster, &engines), entries).await?);
     }
-    Ok(RejoinResults { alike, entries, snapshots, restarts, joins })
+    Ok(RejoinResults {
+        alike,
+        entries,
+        snapshots,
+        restarts,
+        joins,
+    })
 }

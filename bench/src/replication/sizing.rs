@@ -32,13 +32,27 @@ pub(crate) async fn run(
     entries: usize,
     time: Duration,
 ) -> anyhow::Result<()> {
-    ensure!(program.exists(), "{} not found; run `cargo build --release --bin kvindex`", program.display());
-    let bench = Bench { program, case: RecordedCase::open(recording)?, scale: Scale::full() };
-    results.conditions.set("entries", entries).set("tokens", TOKENS);
+    ensure!(
+        program.exists(),
+        "{} not found; run `cargo build --release --bin kvindex`",
+        program.display()
+    );
+    let bench = Bench {
+        program,
+        case: RecordedCase::open(recording)?,
+        scale: Scale::full(),
+    };
+    results
+        .conditions
+        .set("entries", entries)
+        .set("tokens", TOKENS);
     for (name, alike) in [("equal", true), ("different", false)] {
         round(results, &bench, (name, alike), entries, time).await?;
     }
-    for (engines, tiers) in [64, 1000, 4000].into_iter().flat_map(|engines| [(engines, 1), (engines, 2)]) {
+    for (engines, tiers) in [64, 1000, 4000]
+        .into_iter()
+        .flat_map(|engines| [(engines, 1), (engines, 2)])
+    {
         fleet_round(results, &bench, engines, &MEDIA[..tiers], time / 2).await?;
     }
     Ok(())
@@ -57,20 +71,32 @@ async fn fleet_round(
     let (pid, mut fleet) = (cluster.pid(0)?, Vec::new());
     for number in 0..engines {
         let mut engine = PushedEngine::register(cluster.channel(0)?, number, media).await?;
-        engine.publish(&engine.stored(Some(0), OWN_BLOCKS), media).await?;
+        engine
+            .publish(&engine.stored(Some(0), OWN_BLOCKS), media)
+            .await?;
         fleet.push(engine);
     }
     let mut client = QueryServiceClient::new(cluster.channel(0)?);
-    let row = results.row("fleets").set("engines", engines).set("tiers", media.len());
+    let row = results
+        .row("fleets")
+        .set("engines", engines)
+        .set("tiers", media.len());
     for (column, top_k, lengths) in [
         ("best 16, µs", Some(16), false),
         ("best and all lengths, µs", Some(1), true),
         ("all rows, µs", None, false),
     ] {
-        let query = v1::MatchRequest { top_k, lengths, ..fleet[5].query(0, OWN_BLOCKS) };
+        let query = v1::MatchRequest {
+            top_k,
+            lengths,
+            ..fleet[5].query(0, OWN_BLOCKS)
+        };
         let (before, started, mut calls) = (cpu_seconds(pid)?, Instant::now(), 0.0);
         while started.elapsed() < time {
-            ensure!(fleet[5].holds_all_of(client.r#match(query.clone()).await?.get_ref()), "wrong answer");
+            ensure!(
+                fleet[5].holds_all_of(client.r#match(query.clone()).await?.get_ref()),
+                "wrong answer"
+            );
             calls += 1.0;
         }
         row.set(column, (cpu_seconds(pid)? - before) / calls * 1e6);
@@ -86,7 +112,10 @@ async fn round(
     time: Duration,
 ) -> anyhow::Result<()> {
     let cluster = started(Cluster::standalone(bench.options(&[]), name)?, 1).await?;
-    let server = Server { pid: cluster.pid(0)?, address: cluster.address(0) };
+    let server = Server {
+        pid: cluster.pid(0)?,
+        address: cluster.address(0),
+    };
     let tokens = some_tokens(TOKENS);
     fill(cluster.channel(0)?, &tokens).await?;
     let query = queries(&tokens).pop().context("no query")?.body();
@@ -97,8 +126,12 @@ async fn round(
     let engines = Engines::start(load, pace, 1)?;
     engines.register(cluster.channel(0)?).await?;
     engines.until_subscribed().await?;
-    let held =
-        || cluster.metric(0, "kvindex_index_entries").context("no metrics").map(|entries| entries as f64);
+    let held = || {
+        cluster
+            .metric(0, "kvindex_index_entries")
+            .context("no metrics")
+            .map(|entries| entries as f64)
+    };
 
     let (empty, held_before) = (resident_bytes(server.pid)?, held()?);
     let before = cpu_seconds(server.pid)?;
@@ -106,17 +139,26 @@ async fn round(
     engines.until_applied(&cluster, [0], records / 2).await?;
     let cpu_of_half = cpu_seconds(server.pid)? - before;
     let half = held()? - held_before;
-    let (bytes, block) = ((resident_bytes(server.pid)? - empty) / half, cpu_of_half / half);
+    let (bytes, block) = (
+        (resident_bytes(server.pid)? - empty) / half,
+        cpu_of_half / half,
+    );
 
     let (cpu, answered) = run_load(&server, query.clone(), time).await?;
     let per_query = cpu / f64::from(answered);
 
     let (held_before, before) = (held()?, cpu_seconds(server.pid)?);
-    let (played, asked) = tokio::join!(engines.play_until(usize::MAX), run_load(&server, query, time));
+    let (played, asked) = tokio::join!(
+        engines.play_until(usize::MAX),
+        run_load(&server, query, time)
+    );
     let (seconds, (_, answered)) = (played?.as_secs_f64(), asked?);
     engines.until_applied(&cluster, [0], records).await?;
     let measured = (cpu_seconds(server.pid)? - before) / seconds;
-    let (blocks, queries) = ((held()? - held_before) / seconds, f64::from(answered) / seconds);
+    let (blocks, queries) = (
+        (held()? - held_before) / seconds,
+        f64::from(answered) / seconds,
+    );
     let predicted = blocks * block + queries * per_query;
     results
         .row("constants")

@@ -45,7 +45,11 @@ impl Probe {
         for number in ENGINES..ENGINES + PROBE_ENGINES {
             engines.push(PushedEngine::register(node.clone(), number, &MEDIA).await?);
         }
-        Ok(Self { client: QueryServiceClient::new(node), engines, calls: 0 })
+        Ok(Self {
+            client: QueryServiceClient::new(node),
+            engines,
+            calls: 0,
+        })
     }
 
     /// Stores a block and queries it, again and again.
@@ -55,24 +59,49 @@ impl Probe {
             self.calls += 1;
             let engine = &mut self.engines[(self.calls % PROBE_ENGINES) as usize];
             let began = Instant::now();
-            engine.publish(&engine.stored(Some(self.calls), 1), &MEDIA).await?;
+            engine
+                .publish(&engine.stored(Some(self.calls), 1), &MEDIA)
+                .await?;
             waits.event = waits.event.max(began.elapsed());
-            let (query, began) =
-                (v1::MatchRequest { top_k: Some(16), ..engine.query(self.calls, 1) }, Instant::now());
+            let (query, began) = (
+                v1::MatchRequest {
+                    top_k: Some(16),
+                    ..engine.query(self.calls, 1)
+                },
+                Instant::now(),
+            );
             let answer = self.client.r#match(query).await?.into_inner();
             waits.query = waits.query.max(began.elapsed());
-            ensure!(engine.holds_all_of(&answer), "the stored block is not in the answer: {answer:?}");
+            ensure!(
+                engine.holds_all_of(&answer),
+                "the stored block is not in the answer: {answer:?}"
+            );
             tokio::time::sleep(PROBE_INTERVAL).await;
         }
-        Ok(Waits { period: started.elapsed(), ..waits })
+        Ok(Waits {
+            period: started.elapsed(),
+            ..waits
+        })
     }
 }
 
 /// Fills a cluster of one node with about `entries` entries, and replaces conversations until it has written some
 /// snapshots. The load pauses during these, so that the times are not those of a busy machine.
-pub(crate) async fn run(results: &mut Results, program: PathBuf, entries: u64) -> anyhow::Result<()> {
+pub(crate) async fn run(
+    results: &mut Results,
+    program: PathBuf,
+    entries: u64,
+) -> anyhow::Result<()> {
     let flags = ["--max-index", "0"].map(String::from).to_vec();
-    let mut cluster = Cluster::start(Options { program, network: Network::Loopback, flags }, "snapshots", 1)?;
+    let mut cluster = Cluster::start(
+        Options {
+            program,
+            network: Network::Loopback,
+            flags,
+        },
+        "snapshots",
+        1,
+    )?;
     cluster.run(0)?;
     cluster.until_ready().await?;
     let (node, folder) = (cluster.channel(0)?, cluster.data(0).join("snapshots"));
@@ -84,11 +113,20 @@ pub(crate) async fn run(results: &mut Results, program: PathBuf, entries: u64) -
     let mut rows = Vec::new();
     for turn in 0.. {
         let (conversation, engine) = (turn / ENGINES, &mut engines[(turn % ENGINES) as usize]);
-        engine.publish(&engine.stored(Some(conversation), BLOCKS), &MEDIA).await?;
-        let Some(oldest) = conversation.checked_sub(held) else { continue };
-        engine.publish(&engine.removed(oldest, BLOCKS), &MEDIA).await?;
+        engine
+            .publish(&engine.stored(Some(conversation), BLOCKS), &MEDIA)
+            .await?;
+        let Some(oldest) = conversation.checked_sub(held) else {
+            continue;
+        };
+        engine
+            .publish(&engine.removed(oldest, BLOCKS), &MEDIA)
+            .await?;
         if is_writing(&folder) {
-            rows.push(("snapshot of one shard", probe.run_while(|| is_writing(&folder)).await?));
+            rows.push((
+                "snapshot of one shard",
+                probe.run_while(|| is_writing(&folder)).await?,
+            ));
         }
         if rows.len() == SNAPSHOTS {
             break;
@@ -104,19 +142,39 @@ pub(crate) async fn run(results: &mut Results, program: PathBuf, entries: u64) -
     let (waits, ()) = tokio::try_join!(probe.run_while(|| Instant::now() < until), digests)?;
     rows.push(("digests without pause", waits));
     let until = Instant::now() + IDLE_TIME;
-    rows.push(("nothing else", probe.run_while(|| Instant::now() < until).await?));
+    rows.push((
+        "nothing else",
+        probe.run_while(|| Instant::now() < until).await?,
+    ));
 
-    for (name, Waits { period, query, event }) in rows {
-        let [period, query, event] = [period, query * 1000, event * 1000].map(|time| time.as_secs_f64());
-        let row = results.row("waits").set("during", name).set("seconds", period);
-        row.set("longest query, ms", query).set("longest event, ms", event);
+    for (
+        name,
+        Waits {
+            period,
+            query,
+            event,
+        },
+    ) in rows
+    {
+        let [period, query, event] =
+            [period, query * 1000, event * 1000].map(|time| time.as_secs_f64());
+        let row = results
+            .row("waits")
+            .set("during", name)
+            .set("seconds", period);
+        row.set("longest query, ms", query)
+            .set("longest event, ms", event);
     }
     memory_and_restart(results, &mut cluster, &folder).await
 }
 
 fn is_writing(folder: &Path) -> bool {
     let mut files = std::fs::read_dir(folder).into_iter().flatten().flatten();
-    files.any(|file| file.path().extension().is_some_and(|extension| extension == "tmp"))
+    files.any(|file| {
+        file.path()
+            .extension()
+            .is_some_and(|extension| extension == "tmp")
+    })
 }
 
 async fn memory_and_restart(
@@ -124,14 +182,28 @@ async fn memory_and_restart(
     cluster: &mut Cluster,
     folder: &Path,
 ) -> anyhow::Result<()> {
-    let metric = |name| cluster.metric(0, name).map(|value| value as f64).context("no metrics");
-    let (entries, index) = (metric("kvindex_index_entries")?, metric("kvindex_index_bytes")?);
-    let (peak, snapshots) = (peak_resident_bytes(cluster.pid(0)?)?, bytes_in(folder, ".snapshot")? as f64);
+    let metric = |name| {
+        cluster
+            .metric(0, name)
+            .map(|value| value as f64)
+            .context("no metrics")
+    };
+    let (entries, index) = (
+        metric("kvindex_index_entries")?,
+        metric("kvindex_index_bytes")?,
+    );
+    let (peak, snapshots) = (
+        peak_resident_bytes(cluster.pid(0)?)?,
+        bytes_in(folder, ".snapshot")? as f64,
+    );
     cluster.kill(0)?;
     let started = Instant::now();
     cluster.run(0)?;
     cluster.until_serving(0, RESTART_TIMEOUT).await?;
-    let (restart, peak_of_restart) = (started.elapsed().as_secs_f64(), peak_resident_bytes(cluster.pid(0)?)?);
+    let (restart, peak_of_restart) = (
+        started.elapsed().as_secs_f64(),
+        peak_resident_bytes(cluster.pid(0)?)?,
+    );
     ensure!(
         cluster.metric(0, "kvindex_index_entries") == Some(entries as u64),
         "the restart changed the entries"

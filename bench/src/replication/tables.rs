@@ -17,19 +17,31 @@ enum Target {
 }
 
 impl Target {
-    fn compare(self, results: &mut Results, figure: &str, values: impl Iterator<Item = f64> + Clone) {
+    fn compare(
+        self,
+        results: &mut Results,
+        figure: &str,
+        values: impl Iterator<Item = f64> + Clone,
+    ) {
         let (bound, target, reached) = match self {
             Self::AtLeast(target) => ("≥", target, median(values.clone()) >= target),
             Self::AtMost(target) => ("≤", target, median(values.clone()) <= target),
         };
-        let row = results.row("targets").set("figure", figure).spread("median", values);
-        row.set("bound", bound).set("target", target).set("reached", reached);
+        let row = results
+            .row("targets")
+            .set("figure", figure)
+            .spread("median", values);
+        row.set("bound", bound)
+            .set("target", target)
+            .set("reached", reached);
     }
 }
 
 /// Adds a row for each topology. Each round has all topologies, the single node first.
 pub(super) fn ingest(results: &mut Results, topologies: &[Topology], rounds: &[Vec<IngestRound>]) {
-    results.conditions.set("ingest: M blocks", rounds[0][0].blocks as f64 / 1e6);
+    results
+        .conditions
+        .set("ingest: M blocks", rounds[0][0].blocks as f64 / 1e6);
     for (number, topology) in topologies.iter().enumerate() {
         let (name, target) = match topology {
             Topology::Alone => ("one node, memory", None),
@@ -37,11 +49,17 @@ pub(super) fn ingest(results: &mut Results, topologies: &[Topology], rounds: &[V
             Topology::Three(_) => ("three nodes, memory", Some(Target::AtLeast(0.5))),
             Topology::OneShard => ("three nodes, memory, one shard", None),
         };
-        let each = |value: fn(&IngestRound) -> f64| rounds.iter().map(move |round| value(&round[number]));
-        let ratios = rounds.iter().map(|round| round[number].rate() / round[0].rate());
-        let cpu_ratios = rounds.iter().map(|round| round[0].mean_cpu() / round[number].mean_cpu());
+        let each =
+            |value: fn(&IngestRound) -> f64| rounds.iter().map(move |round| value(&round[number]));
+        let ratios = rounds
+            .iter()
+            .map(|round| round[number].rate() / round[0].rate());
+        let cpu_ratios = rounds
+            .iter()
+            .map(|round| round[0].mean_cpu() / round[number].mean_cpu());
         let published = each(|it| it.published.div_duration_f64(it.whole));
-        let busy = each(|it| (it.cpu.iter().sum::<f64>() + it.publisher_cpu) / it.whole.as_secs_f64());
+        let busy =
+            each(|it| (it.cpu.iter().sum::<f64>() + it.publisher_cpu) / it.whole.as_secs_f64());
         results
             .row("ingest")
             .set("nodes", name)
@@ -49,7 +67,10 @@ pub(super) fn ingest(results: &mut Results, topologies: &[Topology], rounds: &[V
             .spread("÷ one node", ratios.clone())
             .set("publisher finished after, %", 100.0 * median(published))
             .spread("CPU s per node", each(|it| it.per_million(it.mean_cpu())))
-            .set("CPU s, publisher", median(each(|it| it.per_million(it.publisher_cpu))))
+            .set(
+                "CPU s, publisher",
+                median(each(|it| it.per_million(it.publisher_cpu))),
+            )
             .set("cores per idle node", median(each(|it| it.idle)))
             .set("machine busy, %", 100.0 * median(busy) / cores() as f64)
             .spread("CPU of one node ÷ this", cpu_ratios);
@@ -57,7 +78,10 @@ pub(super) fn ingest(results: &mut Results, topologies: &[Topology], rounds: &[V
             results
                 .row("one shard")
                 .spread("CPU s, leader", each(|it| it.per_million(it.cpu[0])))
-                .spread("CPU s per follower", each(|it| it.per_million(it.cpu[1].midpoint(it.cpu[2]))));
+                .spread(
+                    "CPU s per follower",
+                    each(|it| it.per_million(it.cpu[1].midpoint(it.cpu[2]))),
+                );
         }
         if let Some(target) = target {
             target.compare(results, &format!("ingest ÷ one node: {name}"), ratios);
@@ -66,8 +90,12 @@ pub(super) fn ingest(results: &mut Results, topologies: &[Topology], rounds: &[V
 }
 
 pub(super) fn queries(results: &mut Results, rounds: &[QueryRound]) {
-    results.conditions.spread("match: k blocks/s", rounds.iter().map(|round| round.rate / 1e3));
-    let (idle, busy): (Vec<Pair>, Vec<Pair>) = rounds.iter().map(|round| (round.idle, round.busy)).unzip();
+    results.conditions.spread(
+        "match: k blocks/s",
+        rounds.iter().map(|round| round.rate / 1e3),
+    );
+    let (idle, busy): (Vec<Pair>, Vec<Pair>) =
+        rounds.iter().map(|round| (round.idle, round.busy)).unzip();
     for (phase, pairs) in [("idle", idle), ("during ingest", busy)] {
         let p50 = Vec::from_iter(pairs.iter().map(|pair| (pair.alone.p50, pair.follower.p50)));
         let p99 = Vec::from_iter(pairs.iter().map(|pair| (pair.alone.p99, pair.follower.p99)));
@@ -76,8 +104,14 @@ pub(super) fn queries(results: &mut Results, rounds: &[QueryRound]) {
             results
                 .row("match")
                 .set("figure", format!("{phase}, {quantile}"))
-                .spread("single node, µs", times.iter().map(|(alone, _)| micros(*alone)))
-                .spread("follower, µs", times.iter().map(|(_, follower)| micros(*follower)))
+                .spread(
+                    "single node, µs",
+                    times.iter().map(|(alone, _)| micros(*alone)),
+                )
+                .spread(
+                    "follower, µs",
+                    times.iter().map(|(_, follower)| micros(*follower)),
+                )
                 .spread("follower ÷ single node", times.iter().map(ratio));
         }
         let figure = format!("match p99, follower ÷ single node, {phase}");
@@ -97,10 +131,27 @@ pub(super) fn rejoin(results: &mut Results, rejoin: &RejoinResults) {
         .set("snapshots, MB", rejoin.snapshots as f64 / 1e6)
         .spread("restart, s", restarts.clone())
         .spread("joining, s", joins().map(|join| join.member.as_secs_f64()))
-        .spread("shards by snapshot", joins().map(|join| join.by_snapshot as f64))
-        .set("B/entry", median(joins().map(|join| join.bytes as f64)) / entries)
-        .spread("catch-up, s", joins().map(|join| join.caught_up.as_secs_f64()))
+        .spread(
+            "shards by snapshot",
+            joins().map(|join| join.by_snapshot as f64),
+        )
+        .set(
+            "B/entry",
+            median(joins().map(|join| join.bytes as f64)) / entries,
+        )
+        .spread(
+            "catch-up, s",
+            joins().map(|join| join.caught_up.as_secs_f64()),
+        )
         .spread("M entries/s", rates.clone());
-    Target::AtMost(10.0).compare(results, &format!("restart to ready, s: {hashes} hashes"), restarts);
-    Target::AtLeast(1.0).compare(results, &format!("catch-up, M entries/s: {hashes} hashes"), rates);
+    Target::AtMost(10.0).compare(
+        results,
+        &format!("restart to ready, s: {hashes} hashes"),
+        restarts,
+    );
+    Target::AtLeast(1.0).compare(
+        results,
+        &format!("catch-up, M entries/s: {hashes} hashes"),
+        rates,
+    );
 }

@@ -46,7 +46,8 @@ impl RoutingComparison {
         let bar = progress_bar((2 * CONVERSATIONS * TURNS).into(), "requests");
         let sent = AtomicUsize::new(0);
         let next_engine = |testbed: &Testbed| {
-            let (_, engine) = &testbed.engines[sent.fetch_add(1, Ordering::Relaxed) % ENGINES.len()];
+            let (_, engine) =
+                &testbed.engines[sent.fetch_add(1, Ordering::Relaxed) % ENGINES.len()];
             format!("http://{}", engine.address())
         };
         bar.set_message("round robin");
@@ -54,28 +55,48 @@ impl RoutingComparison {
         bar.set_message("kvindex");
         let scheduler = measure(&|testbed| testbed.url.clone(), &bar).await?;
         bar.finish_and_clear();
-        Ok(Self { round_robin, scheduler })
+        Ok(Self {
+            round_robin,
+            scheduler,
+        })
     }
 }
 
 /// Holds all conversations. `destination` returns the URL for the next request.
-async fn measure(destination: &dyn Fn(&Testbed) -> String, bar: &ProgressBar) -> anyhow::Result<Totals> {
-    let options = EngineOptions { slowness: 1.0, ..EngineOptions::default() };
+async fn measure(
+    destination: &dyn Fn(&Testbed) -> String,
+    bar: &ProgressBar,
+) -> anyhow::Result<Totals> {
+    let options = EngineOptions {
+        slowness: 1.0,
+        ..EngineOptions::default()
+    };
     let mut testbed = Testbed::start(&ENGINES.map(|id| (id, None, None)), options).await?;
     let began = Instant::now();
     let converse = async |conversation| {
         let (mut chat, mut replies) = (testbed.chat("", true), Vec::new());
         for turn in 0..TURNS {
             sleep_until(began + INTERVAL * (turn * CONVERSATIONS + conversation)).await;
-            chat["messages"] = (0..=2 * turn).map(|position| message(conversation, position)).collect();
-            replies.push(post(&(destination(&testbed) + "/v1/chat/completions"), &[], &chat).await?);
+            chat["messages"] = (0..=2 * turn)
+                .map(|position| message(conversation, position))
+                .collect();
+            replies.push(
+                post(
+                    &(destination(&testbed) + "/v1/chat/completions"),
+                    &[],
+                    &chat,
+                )
+                .await?,
+            );
             bar.inc(1);
         }
         anyhow::Ok(replies)
     };
     let mut totals = Totals::default();
-    for reply in
-        try_join_all((0..CONVERSATIONS).map(|conversation| converse(conversation))).await?.iter().flatten()
+    for reply in try_join_all((0..CONVERSATIONS).map(|conversation| converse(conversation)))
+        .await?
+        .iter()
+        .flatten()
     {
         totals.add(reply)?;
     }
@@ -84,17 +105,39 @@ async fn measure(destination: &dyn Fn(&Testbed) -> String, bar: &ProgressBar) ->
 }
 
 fn message(conversation: u32, position: u32) -> Value {
-    let role = if position.is_multiple_of(2) { "user" } else { "assistant" };
-    let tokens = if position == 0 { DOCUMENT_TOKENS } else { MESSAGE_TOKENS };
-    let text = String::from_iter(format!("{conversation}.{position} ").chars().cycle().take(tokens));
+    let role = if position.is_multiple_of(2) {
+        "user"
+    } else {
+        "assistant"
+    };
+    let tokens = if position == 0 {
+        DOCUMENT_TOKENS
+    } else {
+        MESSAGE_TOKENS
+    };
+    let text = String::from_iter(
+        format!("{conversation}.{position} ")
+            .chars()
+            .cycle()
+            .take(tokens),
+    );
     json!({"role": role, "content": text})
 }
 
 impl Totals {
     fn add(&mut self, reply: &Reply) -> anyhow::Result<()> {
-        ensure!(reply.status == 200, "status {}: {}", reply.status, reply.text());
+        ensure!(
+            reply.status == 200,
+            "status {}: {}",
+            reply.status,
+            reply.text()
+        );
         let last = reply.events()?.pop().unwrap_or_default();
-        let count = |path| last.pointer(path).and_then(Value::as_u64).context("the response has no usage");
+        let count = |path| {
+            last.pointer(path)
+                .and_then(Value::as_u64)
+                .context("the response has no usage")
+        };
         self.prompt_tokens += count("/usage/prompt_tokens")?;
         self.cached_tokens += count("/usage/prompt_tokens_details/cached_tokens")?;
         self.first_token += reply.chunks[0].0;
@@ -110,7 +153,10 @@ impl fmt::Display for RoutingComparison {
             ENGINES.len()
         )?;
         writeln!(f, " routing      cache hits  mean time to first token")?;
-        for (name, totals) in [("round robin", &self.round_robin), ("kvindex", &self.scheduler)] {
+        for (name, totals) in [
+            ("round robin", &self.round_robin),
+            ("kvindex", &self.scheduler),
+        ] {
             let hits = 100 * totals.cached_tokens / totals.prompt_tokens.max(1);
             let mean_ms = (totals.first_token / (CONVERSATIONS * TURNS)).as_millis();
             writeln!(f, " {name:<11}  {hits:>8} %  {mean_ms:>21} ms")?;

@@ -25,8 +25,14 @@ impl ReservedPort {
         socket.set_reuse_address(true)?;
         // The socket never listens. BSD lets a second socket share its port only if their addresses differ.
         socket.bind(&SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)).into())?;
-        let address = socket.local_addr()?.as_socket().ok_or(io::ErrorKind::AddrNotAvailable)?;
-        Ok(Self { port: address.port(), _socket: socket })
+        let address = socket
+            .local_addr()?
+            .as_socket()
+            .ok_or(io::ErrorKind::AddrNotAvailable)?;
+        Ok(Self {
+            port: address.port(),
+            _socket: socket,
+        })
     }
 
     /// Returns the port's address on `127.0.0.1`.
@@ -50,7 +56,13 @@ mod tests {
             assert_eq!(refused.kind(), io::ErrorKind::ConnectionRefused);
             // Linux chooses among about 7,000 ports, so it would choose a free one several times.
             for _ in 0..30_000 {
-                assert_ne!(TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap(), port.address());
+                assert_ne!(
+                    TcpListener::bind("127.0.0.1:0")
+                        .unwrap()
+                        .local_addr()
+                        .unwrap(),
+                    port.address()
+                );
             }
             let _server = TcpListener::bind(port.address()).unwrap();
         }

@@ -55,13 +55,19 @@ impl Reply {
     /// Returns the whole body.
     #[must_use]
     pub fn text(&self) -> String {
-        self.chunks.iter().map(|(_, chunk)| chunk.as_str()).collect()
+        self.chunks
+            .iter()
+            .map(|(_, chunk)| chunk.as_str())
+            .collect()
     }
 
     /// Returns a header's value; empty if it is missing.
     #[must_use]
     pub fn header(&self, name: &str) -> &str {
-        self.headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default()
+        self.headers
+            .get(name)
+            .and_then(|value| value.to_str().ok())
+            .unwrap_or_default()
     }
 
     /// Parses a stream of server-sent events. The final `[DONE]` is not included.
@@ -70,9 +76,13 @@ impl Reply {
     /// If the body is not such a stream or does not end with `[DONE]`.
     pub fn events(&self) -> anyhow::Result<Vec<Value>> {
         let text = self.text();
-        let text = text.strip_suffix("data: [DONE]\n\n").context("the stream does not end with [DONE]")?;
+        let text = text
+            .strip_suffix("data: [DONE]\n\n")
+            .context("the stream does not end with [DONE]")?;
         let events = text.split_terminator("\n\n").map(|event| {
-            let data = event.strip_prefix("data: ").with_context(|| format!("invalid event: {event}"))?;
+            let data = event
+                .strip_prefix("data: ")
+                .with_context(|| format!("invalid event: {event}"))?;
             Ok(serde_json::from_str(data)?)
         });
         events.collect()
@@ -97,7 +107,11 @@ pub fn registration(id: &str, options: &EngineOptions, engine: &Engine) -> v1::R
 /// Returns options with which a busy machine does not change the routing, and responses explain it.
 #[must_use]
 pub fn gateway_options() -> GatewayOptions {
-    GatewayOptions { tokenize_timeout: STEP_TIMEOUT, explain_headers: true, ..GatewayOptions::default() }
+    GatewayOptions {
+        tokenize_timeout: STEP_TIMEOUT,
+        explain_headers: true,
+        ..GatewayOptions::default()
+    }
 }
 
 impl Testbed {
@@ -109,7 +123,10 @@ impl Testbed {
         Self::with_router(
             specs,
             options,
-            RouterOptions { gateway: gateway_options(), ..RouterOptions::default() },
+            RouterOptions {
+                gateway: gateway_options(),
+                ..RouterOptions::default()
+            },
         )
         .await
     }
@@ -124,10 +141,14 @@ impl Testbed {
         router_options: RouterOptions,
     ) -> anyhow::Result<Self> {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
-        let index = App::start(Config::defaults(), listener).await.context("cannot start the index")?;
+        let index = App::start(Config::defaults(), listener)
+            .await
+            .context("cannot start the index")?;
         // Long timeouts: a busy machine must not change the routing.
         let config = ClientConfig::new(format!("http://{}", index.local_addr()));
-        let config = config.routing_timeout(STEP_TIMEOUT).admin_timeout(STEP_TIMEOUT);
+        let config = config
+            .routing_timeout(STEP_TIMEOUT)
+            .admin_timeout(STEP_TIMEOUT);
         let client = Client::connect(config.clone())?;
         let mut engines = Vec::new();
         for (id, role, group) in specs {
@@ -137,7 +158,10 @@ impl Testbed {
                 pd_group: group.map(str::to_owned),
                 ..registration(id, &options, &engine)
             };
-            client.register(worker).await.with_context(|| format!("registering {id}"))?;
+            client
+                .register(worker)
+                .await
+                .with_context(|| format!("registering {id}"))?;
             engines.push((*id, engine));
         }
         let router_client = Client::connect(config)?;
@@ -145,8 +169,15 @@ impl Testbed {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let url = format!("http://{}", listener.local_addr()?);
         tokio::spawn(Arc::clone(&router).serve(listener, None, std::future::pending()));
-        let testbed =
-            Self { index: Some(index), client, router_client, engines, router, url, model: options.model };
+        let testbed = Self {
+            index: Some(index),
+            client,
+            router_client,
+            engines,
+            router,
+            url,
+            model: options.model,
+        };
         testbed.wait_connected(specs.len()).await?;
         Ok(testbed)
     }
@@ -162,14 +193,21 @@ impl Testbed {
             address: Some(address.into()),
             ..v1::RegisterRequest::default()
         };
-        self.client.register(worker).await.with_context(|| format!("registering {id}"))?;
-        self.wait_connected(self.router.fleet().all().len() + 1).await
+        self.client
+            .register(worker)
+            .await
+            .with_context(|| format!("registering {id}"))?;
+        self.wait_connected(self.router.fleet().all().len() + 1)
+            .await
     }
 
     async fn wait_connected(&self, count: usize) -> anyhow::Result<()> {
         let began = Instant::now();
         loop {
-            let listed = self.client.list_workers(v1::ListWorkersRequest::default()).await?;
+            let listed = self
+                .client
+                .list_workers(v1::ListWorkersRequest::default())
+                .await?;
             let streams = listed.workers.iter().flat_map(|worker| &worker.streams);
             // A new engine is connected but has sent no events, so its stream is not live yet.
             let is_connecting = |stream: &&v1::WorkerStream| {
@@ -178,10 +216,15 @@ impl Testbed {
                 })
             };
             self.router.fleet().refresh().await?;
-            if streams.filter(is_connecting).count() == 0 && self.router.fleet().all().len() == count {
+            if streams.filter(is_connecting).count() == 0
+                && self.router.fleet().all().len() == count
+            {
                 return Ok(());
             }
-            ensure!(began.elapsed() < STEP_TIMEOUT, "engines not connected to the index: {listed:?}");
+            ensure!(
+                began.elapsed() < STEP_TIMEOUT,
+                "engines not connected to the index: {listed:?}"
+            );
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
@@ -222,7 +265,9 @@ impl Testbed {
     /// Returns the URL of the index, or `None` if it was stopped.
     #[must_use]
     pub fn index_url(&self) -> Option<String> {
-        self.index.as_ref().map(|index| format!("http://{}", index.local_addr()))
+        self.index
+            .as_ref()
+            .map(|index| format!("http://{}", index.local_addr()))
     }
 
     /// Waits until the index reports at least `min_tokens` cached tokens of a prompt for a worker, and returns the
@@ -230,7 +275,12 @@ impl Testbed {
     ///
     /// # Errors
     /// If that does not happen in time.
-    pub async fn wait_cached(&self, worker: &str, tokens: &[u32], min_tokens: u64) -> anyhow::Result<u64> {
+    pub async fn wait_cached(
+        &self,
+        worker: &str,
+        tokens: &[u32],
+        min_tokens: u64,
+    ) -> anyhow::Result<u64> {
         let began = Instant::now();
         while began.elapsed() < STEP_TIMEOUT {
             let prompt = PromptTokens::new(self.model.as_str(), tokens);
@@ -252,10 +302,13 @@ impl Testbed {
     pub async fn tokens(&self, request: &Value) -> anyhow::Result<Vec<u32>> {
         let (_, engine) = self.engines.first().context("no engine")?;
         let client = HttpClient::builder(TokioExecutor::new()).build_http::<Body>();
-        let builder =
-            Request::builder().method(Method::POST).header(header::CONTENT_TYPE, "application/json");
+        let builder = Request::builder()
+            .method(Method::POST)
+            .header(header::CONTENT_TYPE, "application/json");
         let builder = builder.uri(format!("http://{}/tokenize", engine.address()));
-        let answer = client.request(builder.body(Body::from(request.to_string()))?).await?;
+        let answer = client
+            .request(builder.body(Body::from(request.to_string()))?)
+            .await?;
         let bytes = axum::body::to_bytes(Body::new(answer.into_body()), usize::MAX).await?;
         let mut answer: Value = serde_json::from_slice(&bytes)?;
         Ok(serde_json::from_value(answer["tokens"].take())?)
@@ -285,12 +338,18 @@ pub async fn post(url: &str, headers: &[(&str, &str)], body: &Value) -> anyhow::
         request = request.header(*name, *value);
     }
     let began = Instant::now();
-    let answer = client.request(request.body(Body::from(body.to_string()))?).await?;
+    let answer = client
+        .request(request.body(Body::from(body.to_string()))?)
+        .await?;
     let (head, body) = answer.into_parts();
     let mut chunks = Vec::new();
     let mut stream = Body::new(body).into_data_stream();
     while let Some(chunk) = stream.next().await {
         chunks.push((began.elapsed(), String::from_utf8(chunk?.to_vec())?));
     }
-    Ok(Reply { status: head.status.as_u16(), headers: head.headers, chunks })
+    Ok(Reply {
+        status: head.status.as_u16(),
+        headers: head.headers,
+        chunks,
+    })
 }

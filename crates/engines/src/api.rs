@@ -20,8 +20,11 @@ pub enum Api {
 }
 
 /// Text that a request of the Messages API may have, and a chat cannot: in `tools`, and in `messages`.
-const MESSAGES_MARKERS: [(&str, &str); 3] =
-    [("tools", r#""input_schema":"#), ("messages", r#""tool_use_id":"#), ("messages", r#""media_type":"#)];
+const MESSAGES_MARKERS: [(&str, &str); 3] = [
+    ("tools", r#""input_schema":"#),
+    ("messages", r#""tool_use_id":"#),
+    ("messages", r#""media_type":"#),
+];
 
 impl Api {
     /// All APIs.
@@ -63,19 +66,30 @@ impl Api {
     /// Returns the API of a path. Only the path's end counts, because a gateway may remove a prefix later.
     #[must_use]
     pub fn of_path(path: &str) -> Option<Self> {
-        let path = path.split('?').next().unwrap_or_default().trim_end_matches('/');
-        Self::ALL.into_iter().find(|api| path.ends_with(api.path().trim_start_matches("/v1")))
+        let path = path
+            .split('?')
+            .next()
+            .unwrap_or_default()
+            .trim_end_matches('/');
+        Self::ALL
+            .into_iter()
+            .find(|api| path.ends_with(api.path().trim_start_matches("/v1")))
     }
 
     /// Returns the API that a request's fields suggest, for a request without a path.
     #[must_use]
     pub fn of_body(body: &RequestBody) -> Option<Self> {
         let has = |field| body.raw(field).is_some();
-        let has_marker =
-            |(field, marker): (&str, &str)| body.text(field).is_some_and(|json| json.contains(marker));
+        let has_marker = |(field, marker): (&str, &str)| {
+            body.text(field).is_some_and(|json| json.contains(marker))
+        };
         if has("messages") {
             let is_messages = has("system") || MESSAGES_MARKERS.into_iter().any(has_marker);
-            return Some(if is_messages { Self::Messages } else { Self::Chat });
+            return Some(if is_messages {
+                Self::Messages
+            } else {
+                Self::Chat
+            });
         }
         let by_field = [
             ("prompt", Self::Completions),
@@ -84,7 +98,10 @@ impl Api {
             ("input_ids", Self::SglangGenerate),
             ("text", Self::SglangGenerate),
         ];
-        by_field.into_iter().find(|(field, _)| has(field)).map(|(_, api)| api)
+        by_field
+            .into_iter()
+            .find(|(field, _)| has(field))
+            .map(|(_, api)| api)
     }
 }
 
@@ -97,9 +114,17 @@ mod tests {
     fn api_is_found_by_the_end_of_the_path() {
         for api in Api::ALL {
             assert_eq!(Api::of_path(api.path()), Some(api));
-            assert_eq!(Api::of_path(&format!("/team/model{}?beta=true", api.path())), Some(api));
+            assert_eq!(
+                Api::of_path(&format!("/team/model{}?beta=true", api.path())),
+                Some(api)
+            );
         }
-        for other in ["/v1/embeddings", "/v1/messages/count_tokens", "/v1/responses/resp_1", "/"] {
+        for other in [
+            "/v1/embeddings",
+            "/v1/messages/count_tokens",
+            "/v1/responses/resp_1",
+            "/",
+        ] {
             assert_eq!(Api::of_path(other), None, "{other}");
         }
     }
@@ -107,14 +132,27 @@ mod tests {
     #[test]
     fn api_is_found_by_the_fields() {
         for (body, api) in [
-            (r#"{"messages": [{"content": "say \"tool_use_id\":"}]}"#, Some(Api::Chat)),
+            (
+                r#"{"messages": [{"content": "say \"tool_use_id\":"}]}"#,
+                Some(Api::Chat),
+            ),
             (r#"{"messages": [], "system": "s"}"#, Some(Api::Messages)),
-            (r#"{"messages": [], "tools": [{"input_schema": {}}]}"#, Some(Api::Messages)),
-            (r#"{"input": "a", "text": {"format": {}}}"#, Some(Api::Responses)),
+            (
+                r#"{"messages": [], "tools": [{"input_schema": {}}]}"#,
+                Some(Api::Messages),
+            ),
+            (
+                r#"{"input": "a", "text": {"format": {}}}"#,
+                Some(Api::Responses),
+            ),
             (r#"{"text": "a"}"#, Some(Api::SglangGenerate)),
             (r#"{"model": "m"}"#, None),
         ] {
-            assert_eq!(Api::of_body(&RequestBody::parse(&body.into()).unwrap()), api, "{body}");
+            assert_eq!(
+                Api::of_body(&RequestBody::parse(&body.into()).unwrap()),
+                api,
+                "{body}"
+            );
         }
     }
 }

@@ -58,7 +58,10 @@ impl RequestBody {
             .map_err(|error| format!("the body is not a valid JSON object: {error}"))?;
         body.remove_reserved_within(EXTRA_ARGS)?;
         // SGLang's may be a list, and have no such options.
-        if body.raw(SAMPLING).is_some_and(|json| json.starts_with(b"{")) {
+        if body
+            .raw(SAMPLING)
+            .is_some_and(|json| json.starts_with(b"{"))
+        {
             let mut sampling = body.object(SAMPLING)?;
             sampling.remove_reserved_within(SAMPLING_EXTRA_ARGS)?;
             body.set_if_changed(SAMPLING, &sampling);
@@ -67,7 +70,8 @@ impl RequestBody {
     }
 
     fn remove_reserved_within(&mut self, name: &str) -> Result<(), String> {
-        self.object(name).map(|object| self.set_if_changed(name, &object))
+        self.object(name)
+            .map(|object| self.set_if_changed(name, &object))
     }
 
     fn set_if_changed(&mut self, name: &str, object: &Self) {
@@ -90,7 +94,9 @@ impl RequestBody {
 
     /// Returns the object in a field, without its reserved fields.
     fn object(&self, name: &str) -> Result<Self, String> {
-        let object = self.raw(name).map_or_else(|| Ok(Self::default()), Self::without_reserved);
+        let object = self
+            .raw(name)
+            .map_or_else(|| Ok(Self::default()), Self::without_reserved);
         object.map_err(|error| format!("{name}: {error}"))
     }
 
@@ -111,7 +117,9 @@ impl RequestBody {
 
     /// Returns the model's name; `None` if it is missing, no string, or longer than [`MAX_MODEL_BYTES`].
     pub fn model(&self) -> Option<String> {
-        self.raw("model").filter(|name| name.len() <= MAX_MODEL_BYTES).and_then(|_| self.get("model"))
+        self.raw("model")
+            .filter(|name| name.len() <= MAX_MODEL_BYTES)
+            .and_then(|_| self.get("model"))
     }
 
     /// Returns true if the client asks for a streamed response.
@@ -153,7 +161,10 @@ impl RequestBody {
 
     /// Returns the memory that the fields take besides their values.
     pub fn overhead_bytes(&self) -> usize {
-        self.fields.keys().map(|name| name.len() + FIELD_OVERHEAD).sum()
+        self.fields
+            .keys()
+            .map(|name| name.len() + FIELD_OVERHEAD)
+            .sum()
     }
 
     /// Returns true if a field was set or removed.
@@ -196,9 +207,14 @@ impl<'a> Visitor<'a> for FieldSplitter<'a> {
                 )));
             }
             // A repeated field is forwarded once, so that the engine reads the value that was checked.
-            body.is_changed |= body.fields.insert(name, self.0.slice_ref(value.get().as_bytes())).is_some();
+            body.is_changed |= body
+                .fields
+                .insert(name, self.0.slice_ref(value.get().as_bytes()))
+                .is_some();
             if body.fields.len() > MAX_FIELDS {
-                return Err(A::Error::custom(format!("the limit is {MAX_FIELDS} fields")));
+                return Err(A::Error::custom(format!(
+                    "the limit is {MAX_FIELDS} fields"
+                )));
             }
         }
         Ok(body)
@@ -213,22 +229,40 @@ mod tests {
     #[test]
     fn only_reserved_fields_change_a_body() {
         let parse = |text: &'static str| RequestBody::parse(&Bytes::from(text)).unwrap();
-        assert_eq!(parse(r#"{"b": 1e400, "vllm_xargs": null}"#).changed_text(), None);
+        assert_eq!(
+            parse(r#"{"b": 1e400, "vllm_xargs": null}"#).changed_text(),
+            None
+        );
         let mut body = parse(
             r#"{"b\"": [1, 2], "bootstrap_h\u006fst": 1, "vllm_xargs": {"a": 1, "kv_transfer_params": 2}}"#,
         );
-        assert_eq!(body.changed_text().unwrap(), r#"{"b\"":[1, 2],"vllm_xargs":{"a":1}}"#);
-        let generate =
-            parse(r#"{"routed_dp_rank": 1, "sampling_params": {"extra_args": {"kv_transfer_params": 2}}}"#);
-        assert_eq!(generate.changed_text().unwrap(), r#"{"sampling_params":{"extra_args":{}}}"#);
+        assert_eq!(
+            body.changed_text().unwrap(),
+            r#"{"b\"":[1, 2],"vllm_xargs":{"a":1}}"#
+        );
+        let generate = parse(
+            r#"{"routed_dp_rank": 1, "sampling_params": {"extra_args": {"kv_transfer_params": 2}}}"#,
+        );
+        assert_eq!(
+            generate.changed_text().unwrap(),
+            r#"{"sampling_params":{"extra_args":{}}}"#
+        );
         body.request_report();
-        assert_eq!(body.raw(EXTRA_ARGS).unwrap(), r#"{"a":1,"kv_cache_report_mode":"full"}"#);
+        assert_eq!(
+            body.raw(EXTRA_ARGS).unwrap(),
+            r#"{"a":1,"kv_cache_report_mode":"full"}"#
+        );
     }
 
     #[test]
     fn errors_do_not_repeat_the_input() {
         let (text, number) = (format!("\"{}\"", "\x7f".repeat(10_000)), "1".repeat(10_000));
-        for value in [format!(" \n{text}"), format!("[{text}]"), format!("{{{text}:1}}"), number] {
+        for value in [
+            format!(" \n{text}"),
+            format!("[{text}]"),
+            format!("{{{text}:1}}"),
+            number,
+        ] {
             for body in [format!("{{\"{EXTRA_ARGS}\": {value}}}"), value] {
                 let error = RequestBody::parse(&body.into()).unwrap_err();
                 assert!(error.len() < 200, "{error:.200}");

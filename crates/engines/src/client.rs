@@ -12,7 +12,9 @@ use std::error::Error;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio_rustls::rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use tokio_rustls::rustls::client::danger::{
+    HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier,
+};
 use tokio_rustls::rustls::crypto::ring;
 use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use tokio_rustls::rustls::{self, ClientConfig, DigitallySignedStruct, SignatureScheme};
@@ -40,11 +42,15 @@ impl EngineAddress {
     /// If the text has no port, or has a user or a path.
     pub fn parse(text: &str) -> Result<Self, String> {
         let secure = text.strip_prefix("https://");
-        let authority = secure.or(text.strip_prefix("http://")).unwrap_or(text).trim_end_matches('/');
+        let authority = secure
+            .or(text.strip_prefix("http://"))
+            .unwrap_or(text)
+            .trim_end_matches('/');
         match authority.parse::<http::uri::Authority>() {
-            Ok(parsed) if parsed.port_u16().is_some() && !authority.contains('@') => {
-                Ok(Self { authority: authority.into(), is_https: secure.is_some() })
-            }
+            Ok(parsed) if parsed.port_u16().is_some() && !authority.contains('@') => Ok(Self {
+                authority: authority.into(),
+                is_https: secure.is_some(),
+            }),
             _ => Err("must be HOST:PORT or https://HOST:PORT, such as 10.0.0.7:8000".into()),
         }
     }
@@ -52,7 +58,9 @@ impl EngineAddress {
     /// Returns the host; an IPv6 address has brackets.
     #[must_use]
     pub fn host(&self) -> &str {
-        self.authority.rsplit_once(':').map_or(&self.authority, |(host, _)| host)
+        self.authority
+            .rsplit_once(':')
+            .map_or(&self.authority, |(host, _)| host)
     }
 
     fn scheme(&self) -> &'static str {
@@ -83,13 +91,20 @@ impl EngineCall {
     /// Creates a GET request.
     #[must_use]
     pub fn get(path: impl Into<String>) -> Self {
-        Self { path: path.into(), ..Self::default() }
+        Self {
+            path: path.into(),
+            ..Self::default()
+        }
     }
 
     /// Creates a POST request with a JSON body.
     #[must_use]
     pub fn post(path: impl Into<String>, body: impl Into<Bytes>) -> Self {
-        Self { method: Method::POST, body: body.into(), ..Self::get(path) }
+        Self {
+            method: Method::POST,
+            body: body.into(),
+            ..Self::get(path)
+        }
     }
 
     /// Sets the headers.
@@ -149,18 +164,39 @@ impl EngineClient {
         engine: &EngineAddress,
         call: EngineCall,
     ) -> Result<Response<Incoming>, EngineError> {
-        let EngineCall { method, path, mut headers, body } = call;
-        let uri = Uri::builder().scheme(engine.scheme()).authority(&*engine.authority).path_and_query(path);
-        let uri = uri.build().map_err(|error| EngineError::Unreachable(error.to_string()))?;
+        let EngineCall {
+            method,
+            path,
+            mut headers,
+            body,
+        } = call;
+        let uri = Uri::builder()
+            .scheme(engine.scheme())
+            .authority(&*engine.authority)
+            .path_and_query(path);
+        let uri = uri
+            .build()
+            .map_err(|error| EngineError::Unreachable(error.to_string()))?;
         let has_body = !body.is_empty();
         if has_body {
-            headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
+            headers.insert(
+                header::CONTENT_TYPE,
+                HeaderValue::from_static("application/json"),
+            );
         }
         let mut request = Request::new(Full::new(body));
-        (*request.method_mut(), *request.uri_mut(), *request.headers_mut()) = (method, uri, headers);
+        (
+            *request.method_mut(),
+            *request.uri_mut(),
+            *request.headers_mut(),
+        ) = (method, uri, headers);
         let connection = capture_connection(&mut request);
         let response = self.0.request(request).await.map_err(|error| {
-            let kind = if error.is_connect() { EngineError::Unreachable } else { EngineError::Broken };
+            let kind = if error.is_connect() {
+                EngineError::Unreachable
+            } else {
+                EngineError::Broken
+            };
             kind(root_cause(&error))
         })?;
         // A server that rejects a request before it has read the body may close the connection without notice.
@@ -185,7 +221,11 @@ impl EngineClient {
     ) -> Result<(StatusCode, Bytes), EngineError> {
         let (head, body) = self.send(engine, call).await?.into_parts();
         let body = Limited::new(body, max_bytes).collect().await;
-        Ok((head.status, body.map_err(|error| EngineError::Broken(root_cause(&*error)))?.to_bytes()))
+        Ok((
+            head.status,
+            body.map_err(|error| EngineError::Broken(root_cause(&*error)))?
+                .to_bytes(),
+        ))
     }
 }
 
@@ -227,7 +267,9 @@ impl ServerCertVerifier for AnyCertificate {
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        ring::default_provider().signature_verification_algorithms.supported_schemes()
+        ring::default_provider()
+            .signature_verification_algorithms
+            .supported_schemes()
     }
 }
 
@@ -249,10 +291,17 @@ mod tests {
         let engine = EngineAddress::parse(&listener.local_addr().unwrap().to_string()).unwrap();
         let service = routes.into_make_service_with_connect_info::<SocketAddr>();
         tokio::spawn(axum::serve(listener, service).into_future());
-        for (status, body, is_reused) in
-            [(200, "{}", true), (404, "", true), (401, "{}", false), (404, "{}", false), (503, "{}", false)]
-        {
-            let (client, call) = (EngineClient::default(), EngineCall::post(format!("/{status}"), body));
+        for (status, body, is_reused) in [
+            (200, "{}", true),
+            (404, "", true),
+            (401, "{}", false),
+            (404, "{}", false),
+            (503, "{}", false),
+        ] {
+            let (client, call) = (
+                EngineClient::default(),
+                EngineCall::post(format!("/{status}"), body),
+            );
             let (_, first) = client.fetch(&engine, call.clone(), 100).await.unwrap();
             let (_, second) = client.fetch(&engine, call, 100).await.unwrap();
             assert_eq!(first == second, is_reused, "status {status}, body {body:?}");
@@ -261,9 +310,19 @@ mod tests {
 
     #[test]
     fn address_is_a_host_and_a_port_with_an_optional_scheme() {
-        let shown = |text| EngineAddress::parse(text).map(|address| address.to_string()).ok();
+        let shown = |text| {
+            EngineAddress::parse(text)
+                .map(|address| address.to_string())
+                .ok()
+        };
         assert_eq!(shown("a:1").as_deref(), Some("http://a:1"));
-        assert_eq!(shown("https://[::1]:1/").as_deref(), Some("https://[::1]:1"));
-        assert_eq!(["a", "a:1/v1", "user@a:1", "tcp://a:1", "a:1?x", ""].map(shown), [const { None }; 6]);
+        assert_eq!(
+            shown("https://[::1]:1/").as_deref(),
+            Some("https://[::1]:1")
+        );
+        assert_eq!(
+            ["a", "a:1/v1", "user@a:1", "tcp://a:1", "a:1?x", ""].map(shown),
+            [const { None }; 6]
+        );
     }
 }

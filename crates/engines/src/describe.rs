@@ -89,21 +89,39 @@ impl ModelList {
         struct Cards {
             data: Vec<ModelCard>,
         }
-        let cards = serde_json::from_slice::<Cards>(body).map_err(|_| DescribeError::NoModels)?.data;
-        if cards.iter().map(|card| card.id.len() + size_of::<String>()).sum::<usize>() > MAX_NAMES_BYTES {
+        let cards = serde_json::from_slice::<Cards>(body)
+            .map_err(|_| DescribeError::NoModels)?
+            .data;
+        if cards
+            .iter()
+            .map(|card| card.id.len() + size_of::<String>())
+            .sum::<usize>()
+            > MAX_NAMES_BYTES
+        {
             return Err(DescribeError::TooManyNames);
         }
         let owner = cards.first().and_then(|card| card.owned_by.as_deref());
         let mut list = Self {
             served: ServedModels::default(),
             marks_adapters: cards.iter().any(|card| card.has_parent.is_some()),
-            owner: EngineKind::ALL.into_iter().find(|kind| owner == Some(kind.name())),
+            owner: EngineKind::ALL
+                .into_iter()
+                .find(|kind| owner == Some(kind.name())),
         };
         for card in cards.into_iter().filter(|card| is_name(&card.id)) {
             let ServedModels { names, adapters } = &mut list.served;
-            if card.has_parent == Some(true) { adapters } else { names }.push(card.id);
+            if card.has_parent == Some(true) {
+                adapters
+            } else {
+                names
+            }
+            .push(card.id);
         }
-        if list.served.names.is_empty() { Err(DescribeError::NoModels) } else { Ok(list) }
+        if list.served.names.is_empty() {
+            Err(DescribeError::NoModels)
+        } else {
+            Ok(list)
+        }
     }
 }
 
@@ -157,8 +175,14 @@ pub async fn list_models(
     engine: &EngineAddress,
     headers: &HeaderMap,
 ) -> Result<ModelList, DescribeError> {
-    let questions = Questions { client, engine, headers };
-    tokio::time::timeout(DESCRIBE_TIMEOUT, questions.models()).await.unwrap_or(Err(DescribeError::Timeout))
+    let questions = Questions {
+        client,
+        engine,
+        headers,
+    };
+    tokio::time::timeout(DESCRIBE_TIMEOUT, questions.models())
+        .await
+        .unwrap_or(Err(DescribeError::Timeout))
 }
 
 /// Asks an engine for all that it tells, with about five requests. `headers` may contain an API key.
@@ -172,8 +196,14 @@ pub async fn describe(
     engine: &EngineAddress,
     headers: &HeaderMap,
 ) -> Result<EngineDescription, DescribeError> {
-    let questions = Questions { client, engine, headers };
-    tokio::time::timeout(DESCRIBE_TIMEOUT, questions.all()).await.unwrap_or(Err(DescribeError::Timeout))
+    let questions = Questions {
+        client,
+        engine,
+        headers,
+    };
+    tokio::time::timeout(DESCRIBE_TIMEOUT, questions.all())
+        .await
+        .unwrap_or(Err(DescribeError::Timeout))
 }
 
 struct Questions<'a> {
@@ -189,7 +219,10 @@ impl Questions<'_> {
     }
 
     /// Returns `None` if the engine lacks the route, or answers in another format.
-    async fn json<T: DeserializeOwned>(&self, path: &'static str) -> Result<Option<T>, DescribeError> {
+    async fn json<T: DeserializeOwned>(
+        &self,
+        path: &'static str,
+    ) -> Result<Option<T>, DescribeError> {
         match self.get(path, MAX_JSON_BYTES).await? {
             (StatusCode::OK, body) => Ok(serde_json::from_slice(&body).ok()),
             (status, _) if is_passing_failure(status) => Err(DescribeError::Status(path, status)),
@@ -209,7 +242,11 @@ impl Questions<'_> {
 
     async fn all(&self) -> Result<EngineDescription, DescribeError> {
         let models = self.models().await?;
-        let mut description = EngineDescription { kind: models.owner, models, ..Default::default() };
+        let mut description = EngineDescription {
+            kind: models.owner,
+            models,
+            ..Default::default()
+        };
         if description.kind != Some(EngineKind::Vllm) {
             self.ask_sglang(&mut description).await?;
         }
@@ -220,7 +257,9 @@ impl Questions<'_> {
             event_sources::use_engine_host(sources, self.engine).await?;
         }
         description.version.take_if(|version| !is_name(version));
-        description.block_size.take_if(|size| !(1..=MAX_BLOCK_SIZE).contains(size));
+        description
+            .block_size
+            .take_if(|size| !(1..=MAX_BLOCK_SIZE).contains(size));
         Ok(description)
     }
 
@@ -229,8 +268,13 @@ impl Questions<'_> {
         struct Version {
             version: String,
         }
-        description.version = self.json::<Version>("/version").await?.map(|told| told.version);
-        let publishers = self.json::<BTreeMap<u32, PublisherConfig>>("/kv_event_sources").await?;
+        description.version = self
+            .json::<Version>("/version")
+            .await?
+            .map(|told| told.version);
+        let publishers = self
+            .json::<BTreeMap<u32, PublisherConfig>>("/kv_event_sources")
+            .await?;
         description.events = publishers.and_then(event_sources::of_vllm);
         if description.version.is_some() || description.events.is_some() {
             description.kind = Some(EngineKind::Vllm);
@@ -238,7 +282,10 @@ impl Questions<'_> {
         if description.kind.is_some() {
             description.renders_messages = self.renders_messages().await;
         }
-        match self.get(EngineMetrics::PATH, EngineMetrics::MAX_BYTES).await {
+        match self
+            .get(EngineMetrics::PATH, EngineMetrics::MAX_BYTES)
+            .await
+        {
             Ok((StatusCode::OK, page)) => description.read_metrics(&String::from_utf8_lossy(&page)),
             Ok((StatusCode::NOT_FOUND, _)) => description.has_metrics = Some(false),
             _ => {}
@@ -249,7 +296,12 @@ impl Questions<'_> {
     /// Posts an empty request, which a working route rejects as invalid. A GET would not tell it from a disabled one.
     async fn renders_messages(&self) -> Option<bool> {
         let call = EngineCall::post("/v1/messages/render", "").with_headers(self.headers.clone());
-        match self.client.fetch(self.engine, call, MAX_JSON_BYTES).await.ok()? {
+        match self
+            .client
+            .fetch(self.engine, call, MAX_JSON_BYTES)
+            .await
+            .ok()?
+        {
             (status, body) if is_missing_route(status, &body) => Some(false),
             (StatusCode::BAD_REQUEST | StatusCode::UNPROCESSABLE_ENTITY, _) => Some(true),
             _ => None,
@@ -259,7 +311,11 @@ impl Questions<'_> {
     async fn ask_sglang(&self, description: &mut EngineDescription) -> Result<(), DescribeError> {
         // Older releases have only the second route.
         for path in ["/server_info", "/get_server_info"] {
-            if let Some(info) = self.json::<ServerInfo>(path).await?.filter(ServerInfo::is_sglang) {
+            if let Some(info) = self
+                .json::<ServerInfo>(path)
+                .await?
+                .filter(ServerInfo::is_sglang)
+            {
                 description.read_server_info(info);
                 break;
             }
@@ -313,19 +369,28 @@ impl ServerInfo {
 impl EngineDescription {
     fn read_server_info(&mut self, info: ServerInfo) {
         let summary = info.kv_events.as_ref();
-        let ranks = summary.and_then(|summary| summary.dp_size).or(info.dp_size).unwrap_or(1);
+        let ranks = summary
+            .and_then(|summary| summary.dp_size)
+            .or(info.dp_size)
+            .unwrap_or(1);
         self.kind = Some(EngineKind::Sglang);
         self.events = event_sources::of_sglang(info.kv_events_config.as_deref(), summary, ranks);
-        self.block_size = summary.and_then(|summary| summary.block_size).or(info.page_size);
+        self.block_size = summary
+            .and_then(|summary| summary.block_size)
+            .or(info.page_size);
         let names = &mut self.models.served.names;
-        if let Some(name) = info.served_model_name.filter(|name| is_name(name) && !names.contains(name)) {
+        if let Some(name) = info
+            .served_model_name
+            .filter(|name| is_name(name) && !names.contains(name))
+        {
             names.insert(0, name);
         }
         self.version = info.version;
         self.machines = info.nnodes;
         self.cache_tokens = info.max_total_num_tokens;
-        self.role =
-            ["prefill", "decode"].into_iter().find(|role| info.disaggregation_mode.as_deref() == Some(role));
+        self.role = ["prefill", "decode"]
+            .into_iter()
+            .find(|role| info.disaggregation_mode.as_deref() == Some(role));
         self.caches_prefixes = info.disable_radix_cache.map(|is_off| !is_off);
         self.has_metrics = info.enable_metrics;
         self.reports_cached_tokens = info.enable_cache_report;

@@ -17,20 +17,36 @@ async fn described(routes: Value) -> Result<EngineDescription, DescribeError> {
         })
     };
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let engine =
-        EngineAddress::parse(&format!("localhost:{}", listener.local_addr().unwrap().port())).unwrap();
+    let engine = EngineAddress::parse(&format!(
+        "localhost:{}",
+        listener.local_addr().unwrap().port()
+    ))
+    .unwrap();
     tokio::spawn(axum::serve(listener, axum::Router::new().fallback(respond)).into_future());
     // Without the time limit, which a busy machine could exceed.
-    Questions { client: &EngineClient::default(), engine: &engine, headers: &HeaderMap::new() }.all().await
+    Questions {
+        client: &EngineClient::default(),
+        engine: &engine,
+        headers: &HeaderMap::new(),
+    }
+    .all()
+    .await
 }
 
 /// Returns rank, rank header and both endpoints of each source.
 fn sources(description: &EngineDescription) -> Vec<String> {
     let engine = EngineAddress::parse("localhost:1").unwrap();
     let line = |source: &EventSource| {
-        let [publisher, replay] = [&source.publisher, &source.replay]
-            .map(|socket| socket.as_ref().and_then(|socket| socket.endpoint(&engine)).unwrap_or("-".into()));
-        format!("{} {} {publisher} {replay}", source.rank, source.rank_header)
+        let [publisher, replay] = [&source.publisher, &source.replay].map(|socket| {
+            socket
+                .as_ref()
+                .and_then(|socket| socket.endpoint(&engine))
+                .unwrap_or("-".into())
+        });
+        format!(
+            "{} {} {publisher} {replay}",
+            source.rank, source.rank_header
+        )
     };
     description.events.iter().flatten().map(line).collect()
 }
@@ -65,9 +81,18 @@ async fn vllm_is_followed_only_on_its_own_host() {
         "12 4 - -",
     ];
     assert_eq!(sources(&description), expected);
-    assert_eq!((description.kind, description.version.as_deref()), (Some(EngineKind::Vllm), Some("0.35.0")));
-    assert_eq!((description.block_size, description.cache_tokens), (Some(16), Some(160)));
-    assert_eq!((description.has_metrics, description.renders_messages), (Some(true), Some(true)));
+    assert_eq!(
+        (description.kind, description.version.as_deref()),
+        (Some(EngineKind::Vllm), Some("0.35.0"))
+    );
+    assert_eq!(
+        (description.block_size, description.cache_tokens),
+        (Some(16), Some(160))
+    );
+    assert_eq!(
+        (description.has_metrics, description.renders_messages),
+        (Some(true), Some(true))
+    );
     assert_eq!(description.models.served(&[]).adapters, ["sql"]);
 }
 
@@ -75,10 +100,13 @@ async fn vllm_is_followed_only_on_its_own_host() {
 async fn ranks_of_sglang_use_the_next_ports() {
     let flag = json!({"publisher": "zmq", "replay_endpoint": "tcp://*:6590"}).to_string();
     let old = json!({"dp_size": 2, "kv_events_config": flag, "disaggregation_mode": "decode"});
-    let summary = json!({"dp_size": 2, "endpoint_port_base": 5557, "replay_endpoint_port_base": 6590});
+    let summary =
+        json!({"dp_size": 2, "endpoint_port_base": 5557, "replay_endpoint_port_base": 6590});
     let new = json!({"dp_size": 1, "kv_events": summary, "disaggregation_mode": "decode"});
     for (path, info) in [("/get_server_info", old), ("/server_info", new)] {
-        let description = described(json!({"/v1/models": models("sglang"), path: info})).await.unwrap();
+        let description = described(json!({"/v1/models": models("sglang"), path: info}))
+            .await
+            .unwrap();
         let expected = [
             "0 0 tcp://localhost:5557 tcp://localhost:6590",
             "1 1 tcp://localhost:5558 tcp://localhost:6591",
@@ -94,38 +122,71 @@ async fn model_of_sglang_keeps_its_name_when_the_weights_are_updated() {
         "/v1/models": {"data": [{"id": "/checkpoints/200", "owned_by": "sglang"}]},
         "/server_info": {"dp_size": 1, "served_model_name": "llama"},
     });
-    assert_eq!(described(routes).await.unwrap().models.first_name(), Some("llama"));
+    assert_eq!(
+        described(routes).await.unwrap().models.first_name(),
+        Some("llama")
+    );
 }
 
 #[tokio::test]
 async fn missing_route_differs_from_events_off_and_from_a_failure() {
     let events = async |response: Value| {
         let routes = json!({"/v1/models": models("vllm"), "/kv_event_sources": response});
-        described(routes).await.map(|description| description.events)
+        described(routes)
+            .await
+            .map(|description| description.events)
     };
     assert_eq!(events(json!(404)).await, Ok(None));
     assert_eq!(events(json!({})).await, Ok(Some(Vec::new())));
     assert_eq!(events(json!({"4000000000": {}})).await, Ok(None));
-    assert!(matches!(events(json!(503)).await, Err(DescribeError::Status("/kv_event_sources", _))));
+    assert!(matches!(
+        events(json!(503)).await,
+        Err(DescribeError::Status("/kv_event_sources", _))
+    ));
 }
 
 #[test]
 fn unmarked_names_are_adapters_if_the_base_names_are_known() {
     let adapters = |cards: Value, base_names: &[&str]| {
         let list = ModelList::parse(json!({"data": cards}).to_string().as_bytes()).unwrap();
-        list.served(&base_names.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>()).adapters
+        list.served(
+            &base_names
+                .iter()
+                .map(|name| (*name).to_owned())
+                .collect::<Vec<_>>(),
+        )
+        .adapters
     };
     let unmarked = json!([{"id": "m"}, {"id": "x"}, {"id": "line\nbreak"}]);
     assert_eq!(adapters(unmarked.clone(), &["m"]), ["x"]);
-    assert!(adapters(unmarked.clone(), &[]).is_empty() && adapters(unmarked, &["other"]).is_empty());
-    assert!(adapters(json!([{"id": "m", "parent": null}, {"id": "x", "parent": null}]), &["m"]).is_empty());
+    assert!(
+        adapters(unmarked.clone(), &[]).is_empty() && adapters(unmarked, &["other"]).is_empty()
+    );
+    assert!(
+        adapters(
+            json!([{"id": "m", "parent": null}, {"id": "x", "parent": null}]),
+            &["m"]
+        )
+        .is_empty()
+    );
 }
 
 #[test]
 fn other_responses_and_too_many_names_are_refused() {
-    for body in ["<html>", r#"{"data": []}"#, r#"{"data": [{"id": "a", "parent": "b"}]}"#] {
-        assert_eq!(ModelList::parse(body.as_bytes()), Err(DescribeError::NoModels), "{body}");
+    for body in [
+        "<html>",
+        r#"{"data": []}"#,
+        r#"{"data": [{"id": "a", "parent": "b"}]}"#,
+    ] {
+        assert_eq!(
+            ModelList::parse(body.as_bytes()),
+            Err(DescribeError::NoModels),
+            "{body}"
+        );
     }
     let many = json!({"data": vec![json!({"id": "a"}); 20_000]}).to_string();
-    assert_eq!(ModelList::parse(many.as_bytes()), Err(DescribeError::TooManyNames));
+    assert_eq!(
+        ModelList::parse(many.as_bytes()),
+        Err(DescribeError::TooManyNames)
+    );
 }

@@ -45,7 +45,10 @@ impl EventSocket {
     #[must_use]
     pub fn endpoint(&self, engine: &EngineAddress) -> Option<String> {
         let host = engine.host();
-        self.host.as_ref().is_none_or(|named| named == host).then(|| format!("tcp://{host}:{}", self.port))
+        self.host
+            .as_ref()
+            .is_none_or(|named| named == host)
+            .then(|| format!("tcp://{host}:{}", self.port))
     }
 
     fn parse(endpoint: &str, port_offset: u32) -> Option<Self> {
@@ -55,9 +58,14 @@ impl EventSocket {
         if host == "*" || ip_address(host).is_some_and(|ip| ip.is_unspecified()) {
             return Some(Self { host: None, port });
         }
-        let is_host =
-            is_name(host) && host.chars().all(|c| c.is_ascii_alphanumeric() || "-_.:[]".contains(c));
-        is_host.then(|| Self { host: Some(host.into()), port })
+        let is_host = is_name(host)
+            && host
+                .chars()
+                .all(|c| c.is_ascii_alphanumeric() || "-_.:[]".contains(c));
+        is_host.then(|| Self {
+            host: Some(host.into()),
+            port,
+        })
     }
 }
 
@@ -84,7 +92,11 @@ impl PublisherConfig {
             publisher: socket(self.endpoint.as_deref().unwrap_or(DEFAULT_ENDPOINT)),
             replay: self.replay_endpoint.as_deref().and_then(socket),
             // The empty topic receives all events.
-            topic: self.topic.clone().filter(|topic| is_name(topic)).unwrap_or_default(),
+            topic: self
+                .topic
+                .clone()
+                .filter(|topic| is_name(topic))
+                .unwrap_or_default(),
         }
     }
 }
@@ -97,13 +109,19 @@ pub(crate) fn of_vllm(mut publishers: BTreeMap<u32, PublisherConfig>) -> Option<
     let source = |(position, (rank, config)): (u32, (&u32, &PublisherConfig))| {
         let mut source = config.source(*rank, position, 0);
         // vLLM binds only `*` and `::`, and connects to this address.
-        source
-            .publisher
-            .take_if(|_| config.endpoint.as_ref().is_some_and(|text| text.contains("//0.0.0.0:")));
+        source.publisher.take_if(|_| {
+            config
+                .endpoint
+                .as_ref()
+                .is_some_and(|text| text.contains("//0.0.0.0:"))
+        });
         source
     };
     let sources = (0..).zip(&publishers).map(source);
-    publishers.keys().all(|rank| *rank < MAX_DP_RANKS).then(|| sources.collect())
+    publishers
+        .keys()
+        .all(|rank| *rank < MAX_DP_RANKS)
+        .then(|| sources.collect())
 }
 
 /// Reads SGLang's `--kv-events-config`, or else its summary. Rank n adds n to both ports. Returns `None` if the flag's
@@ -116,7 +134,12 @@ pub(crate) fn of_sglang(
     let config = match (flag, summary) {
         (Some(flag), _) => serde_json::from_str(flag).ok()?,
         (None, Some(summary)) => {
-            let endpoint = |port| format!("tcp://{}:{port}", summary.endpoint_host.as_deref().unwrap_or("*"));
+            let endpoint = |port| {
+                format!(
+                    "tcp://{}:{port}",
+                    summary.endpoint_host.as_deref().unwrap_or("*")
+                )
+            };
             PublisherConfig {
                 enable_kv_cache_events: None,
                 publisher: Some("zmq".into()),
@@ -131,7 +154,9 @@ pub(crate) fn of_sglang(
         return Some(Vec::new());
     }
     let sources = (0..ranks).map(|rank| config.source(rank, rank, rank));
-    (1..=MAX_DP_RANKS).contains(&ranks).then(|| sources.collect())
+    (1..=MAX_DP_RANKS)
+        .contains(&ranks)
+        .then(|| sources.collect())
 }
 
 /// Replaces the IP addresses of the engine's host by that host's name. With `tcp://*:0`, vLLM names its IP address.
@@ -139,7 +164,10 @@ pub(crate) async fn use_engine_host(
     sources: &mut [EventSource],
     engine: &EngineAddress,
 ) -> Result<(), EngineError> {
-    let sockets = sources.iter_mut().flat_map(|source| [&mut source.publisher, &mut source.replay]).flatten();
+    let sockets = sources
+        .iter_mut()
+        .flat_map(|source| [&mut source.publisher, &mut source.replay])
+        .flatten();
     let hosts: Vec<&mut String> = sockets.filter_map(|socket| socket.host.as_mut()).collect();
     if hosts.is_empty() {
         return Ok(());

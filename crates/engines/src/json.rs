@@ -8,14 +8,18 @@ use std::fmt;
 /// Calls `visit` with the text of each item of a valid array. Does nothing for other values.
 pub(crate) fn for_each_item<'a>(json: &'a str, mut visit: impl FnMut(&'a str)) {
     if json.starts_with('[') {
-        let _ = serde_json::Deserializer::from_str(json).deserialize_seq(Parts(|_: &str, item| visit(item)));
+        let _ = serde_json::Deserializer::from_str(json)
+            .deserialize_seq(Parts(|_: &str, item| visit(item)));
     }
 }
 
 /// Calls `visit` with the name and the text of each field of a valid object. Returns false for other values, and if a
 /// name is no valid Unicode.
 pub(crate) fn for_each_field<'a>(json: &'a str, visit: impl FnMut(&str, &'a str)) -> bool {
-    json.starts_with('{') && serde_json::Deserializer::from_str(json).deserialize_map(Parts(visit)).is_ok()
+    json.starts_with('{')
+        && serde_json::Deserializer::from_str(json)
+            .deserialize_map(Parts(visit))
+            .is_ok()
 }
 
 /// Returns the text of an array's item.

@@ -12,7 +12,8 @@ static PERMITS: Semaphore = Semaphore::const_new(1);
 /// Runs `work`, which reads `bytes` of input. Large work waits for other large work, and lets the runtime's other tasks
 /// move to another thread.
 pub async fn run<T>(bytes: usize, work: impl FnOnce() -> T) -> T {
-    if bytes <= MAX_INLINE_BYTES || Handle::current().runtime_flavor() != RuntimeFlavor::MultiThread {
+    if bytes <= MAX_INLINE_BYTES || Handle::current().runtime_flavor() != RuntimeFlavor::MultiThread
+    {
         return work();
     }
     let _permit = PERMITS.acquire().await;

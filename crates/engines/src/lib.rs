@@ -40,7 +40,9 @@ pub mod workers;
 pub use api::Api;
 pub use body::{MAX_MODEL_BYTES, RequestBody, TRANSFER};
 pub use client::{EngineAddress, EngineCall, EngineClient, EngineError};
-pub use describe::{DESCRIBE_TIMEOUT, DescribeError, EngineDescription, ModelList, describe, list_models};
+pub use describe::{
+    DESCRIBE_TIMEOUT, DescribeError, EngineDescription, ModelList, describe, list_models,
+};
 pub use event_sources::{EventSocket, EventSource};
 pub use memory::{BlockHashing, KnownBeginning, PromptMemory};
 pub use metrics::{EngineMetrics, PromptCounters};

@@ -100,23 +100,44 @@ impl BlockHashing {
     /// Returns the sequence hashes of a prompt's whole blocks. `token_ids` are little-endian words. O(tokens).
     #[must_use]
     pub fn hashes(self, token_ids: &[u8], salt: Option<&str>) -> Vec<u64> {
-        let prompt = Prompt::Tokens { tokens: Tokens::LeBytes(token_ids), salt, items: &[] };
+        let prompt = Prompt::Tokens {
+            tokens: Tokens::LeBytes(token_ids),
+            salt,
+            items: &[],
+        };
         let query = Query::new("", prompt);
-        query.block_hashes(self.block_size, self.scheme).iter().map(|hash| hash.0).collect()
+        query
+            .block_hashes(self.block_size, self.scheme)
+            .iter()
+            .map(|hash| hash.0)
+            .collect()
     }
 }
 
 impl PromptMemory {
     /// Stores the hashes of a rendered request, in place of those of its earlier turns. O(tokens).
-    pub fn remember(&self, scope: u64, request: &PromptRequest, token_ids: &[u8], hashing: BlockHashing) {
+    pub fn remember(
+        &self,
+        scope: u64,
+        request: &PromptRequest,
+        token_ids: &[u8],
+        hashing: BlockHashing,
+    ) {
         let (outline, salt) = (&request.outline, request.cache_salt.as_deref());
         // The index could not tell such a prompt from those of other salts.
         if salt.is_some() && !hashing.scheme.salt {
             return;
         }
-        let (end, hashes) = (outline.rendered_end(), hashing.hashes(token_ids, salt).into());
-        let prompt =
-            RenderedPrompt { hashing, hashes, tokens: token_ids.len() / 4, text_bytes: end.bytes.max(1) };
+        let (end, hashes) = (
+            outline.rendered_end(),
+            hashing.hashes(token_ids, salt).into(),
+        );
+        let prompt = RenderedPrompt {
+            hashing,
+            hashes,
+            tokens: token_ids.len() / 4,
+            text_bytes: end.bytes.max(1),
+        };
         self.prompts.insert((scope, end.hash), Arc::new(prompt));
         let mut next_bytes = MIN_DISTANCE;
         for key in outline.keys.iter().filter(|key| key.bytes <= end.bytes) {
@@ -128,16 +149,31 @@ impl PromptMemory {
             if is_spaced || is_earlier_turn || [outline.first_turn, end].contains(key) {
                 let known = self.beginnings.get(&(scope, key.hash));
                 let was_request = *key == end || known.is_some_and(|known| known.was_request);
-                self.beginnings.insert((scope, key.hash), Beginning { prompt: end.hash, was_request });
+                self.beginnings.insert(
+                    (scope, key.hash),
+                    Beginning {
+                        prompt: end.hash,
+                        was_request,
+                    },
+                );
             }
         }
     }
 
     /// Returns the longest known beginning of a request. O(keys + blocks).
     #[must_use]
-    pub fn recall(&self, scope: u64, outline: &Outline, hashing: BlockHashing) -> Option<KnownBeginning> {
+    pub fn recall(
+        &self,
+        scope: u64,
+        outline: &Outline,
+        hashing: BlockHashing,
+    ) -> Option<KnownBeginning> {
         let rendered_bytes = outline.rendered_end().bytes;
-        let mut keys = outline.keys.iter().rev().skip_while(|key| key.bytes > rendered_bytes);
+        let mut keys = outline
+            .keys
+            .iter()
+            .rev()
+            .skip_while(|key| key.bytes > rendered_bytes);
         let (known_bytes, beginning, prompt) = keys.find_map(|key| {
             let beginning = self.beginnings.get(&(scope, key.hash))?;
             let prompt = self.prompts.get(&(scope, beginning.prompt))?;
@@ -149,9 +185,11 @@ impl PromptMemory {
         let rest = if prompt.text_bytes < MIN_DISTANCE {
             outline.end.estimated_tokens()
         } else {
-            (prompt.tokens * outline.end.bytes.saturating_sub(known_bytes) / prompt.text_bytes) as u64
+            (prompt.tokens * outline.end.bytes.saturating_sub(known_bytes) / prompt.text_bytes)
+                as u64
         };
-        let is_own = !outline.has_history || known_bytes >= outline.first_turn.bytes.min(rendered_bytes);
+        let is_own =
+            !outline.has_history || known_bytes >= outline.first_turn.bytes.min(rendered_bytes);
         let is_earlier_turn = outline.has_history && beginning.was_request;
         (blocks > 0).then(|| KnownBeginning {
             hashes: prompt.hashes[..blocks].to_vec(),
@@ -173,17 +211,28 @@ mod tests {
     use serde_json::json;
 
     fn hashing() -> BlockHashing {
-        BlockHashing { block_size: 16, scheme: HashScheme::default() }
+        BlockHashing {
+            block_size: 16,
+            scheme: HashScheme::default(),
+        }
     }
 
     /// Returns a chat that starts with a system prompt, and its token ids: one for each byte.
     fn chat(texts: &[&str]) -> (PromptRequest, Vec<u8>) {
-        let roles = ["system"].iter().chain(["user", "assistant"].iter().cycle());
-        let messages =
-            Vec::from_iter(roles.zip(texts).map(|(role, text)| json!({"role": role, "content": text})));
+        let roles = ["system"]
+            .iter()
+            .chain(["user", "assistant"].iter().cycle());
+        let messages = Vec::from_iter(
+            roles
+                .zip(texts)
+                .map(|(role, text)| json!({"role": role, "content": text})),
+        );
         let body = RequestBody::parse(&json!({"messages": messages}).to_string().into()).unwrap();
         let ids = Vec::from_iter(texts.concat().bytes().map(u32::from));
-        (PromptRequest::read(Api::Chat, &body, EngineKind::Vllm).unwrap(), pack(&ids).into())
+        (
+            PromptRequest::read(Api::Chat, &body, EngineKind::Vllm).unwrap(),
+            pack(&ids).into(),
+        )
     }
 
     fn remember(memory: &PromptMemory, texts: &[&str]) {
@@ -195,45 +244,93 @@ mod tests {
     fn recall(memory: &PromptMemory, texts: &[&str]) -> Option<(usize, bool)> {
         let (request, ids) = chat(texts);
         let known = memory.recall(1, &request.outline, hashing())?;
-        assert!(hashing().hashes(&ids, None).starts_with(&known.hashes[..known.hashes.len() - 1]));
+        assert!(
+            hashing()
+                .hashes(&ids, None)
+                .starts_with(&known.hashes[..known.hashes.len() - 1])
+        );
         assert!(known.total_tokens.abs_diff(ids.len() as u64 / 4) < ids.len() as u64 / 400 + 16);
         Some((16 * known.hashes.len(), known.is_conclusive))
     }
 
     #[test]
     fn each_turn_replaces_the_one_before() {
-        let (memory, texts) =
-            (PromptMemory::default(), Vec::from_iter((0..40).map(|n| format!("{n:8}").repeat(200))));
+        let (memory, texts) = (
+            PromptMemory::default(),
+            Vec::from_iter((0..40).map(|n| format!("{n:8}").repeat(200))),
+        );
         let texts = Vec::from_iter(texts.iter().map(String::as_str));
         for count in (2..40).step_by(2) {
             remember(&memory, &texts[..count]);
-            assert_eq!(recall(&memory, &texts[..count + 2]), Some((1600 * count, true)));
+            assert_eq!(
+                recall(&memory, &texts[..count + 2]),
+                Some((1600 * count, true))
+            );
             assert_eq!(memory.prompts.len(), 1);
         }
         let (request, _) = chat(&texts);
-        assert_eq!(memory.recall(2, &request.outline, hashing()), None, "another scope");
-        assert_eq!(memory.recall(1, &request.outline, BlockHashing { block_size: 32, ..hashing() }), None);
+        assert_eq!(
+            memory.recall(2, &request.outline, hashing()),
+            None,
+            "another scope"
+        );
+        assert_eq!(
+            memory.recall(
+                1,
+                &request.outline,
+                BlockHashing {
+                    block_size: 32,
+                    ..hashing()
+                }
+            ),
+            None
+        );
     }
 
     #[test]
     fn earlier_turn_is_conclusive_and_a_shared_opening_is_not() {
-        let (memory, opening, long) = (PromptMemory::default(), "o".repeat(4000), "l".repeat(40_000));
-        remember(&memory, &[&opening, "Example?", "Example.", &"1".repeat(2000)]);
+        let (memory, opening, long) = (
+            PromptMemory::default(),
+            "o".repeat(4000),
+            "l".repeat(40_000),
+        );
+        remember(
+            &memory,
+            &[&opening, "Example?", "Example.", &"1".repeat(2000)],
+        );
         for (own, expected) in [("1", true), ("2", false)] {
-            let turn = [&opening, "Example?", "Example.", &own.repeat(2000), "So.", &long];
-            assert_eq!(recall(&memory, &turn).map(|(_, is_conclusive)| is_conclusive), Some(expected));
+            let turn = [
+                &opening,
+                "Example?",
+                "Example.",
+                &own.repeat(2000),
+                "So.",
+                &long,
+            ];
+            assert_eq!(
+                recall(&memory, &turn).map(|(_, is_conclusive)| is_conclusive),
+                Some(expected)
+            );
         }
     }
 
     #[test]
     fn document_is_conclusive_and_a_shared_system_prompt_is_not() {
-        let (memory, system, document) = (PromptMemory::default(), "s".repeat(8000), "d".repeat(400_000));
+        let (memory, system, document) = (
+            PromptMemory::default(),
+            "s".repeat(8000),
+            "d".repeat(400_000),
+        );
         remember(&memory, &[&system, &format!("{document} Why?")]);
-        let (tokens, is_conclusive) = recall(&memory, &[&system, &format!("{document} Who?")]).unwrap();
+        let (tokens, is_conclusive) =
+            recall(&memory, &[&system, &format!("{document} Who?")]).unwrap();
         assert!(tokens > 395_000 && is_conclusive, "{tokens}");
         let other = "o".repeat(20_000);
         for texts in [&[&*system, &other][..], &[&system, "Hi.", "Hello.", "Why?"]] {
-            assert_eq!(recall(&memory, texts).map(|(_, is_conclusive)| is_conclusive), Some(false));
+            assert_eq!(
+                recall(&memory, texts).map(|(_, is_conclusive)| is_conclusive),
+                Some(false)
+            );
         }
     }
 }

@@ -12,8 +12,11 @@ const WAITING: [&str; 5] = [
     "sglang:num_decode_prealloc_queue_reqs",
     "trtllm_num_requests_waiting",
 ];
-const RUNNING: [&str; 3] =
-    ["vllm:num_requests_running", "sglang:num_running_reqs", "trtllm_num_requests_running"];
+const RUNNING: [&str; 3] = [
+    "vllm:num_requests_running",
+    "sglang:num_running_reqs",
+    "trtllm_num_requests_running",
+];
 /// One of these changes with every step of an engine, also within a long prefill.
 const PROGRESS: [&str; 5] = [
     "vllm:iteration_tokens_total_count",
@@ -60,11 +63,16 @@ impl EngineMetrics {
     #[must_use]
     pub fn parse(page: &str) -> Self {
         let samples: Vec<Sample<'_>> = page.lines().filter_map(Sample::parse).collect();
-        let named =
-            |names: &'static [&str]| samples.iter().filter(move |sample| names.contains(&sample.name));
-        let requests = |names| sum_of_ranks(named(names)).map(|sum| sum.clamp(0.0, MAX_REQUESTS) as u64);
-        let sleeps =
-            |sample: &Sample<'_>| sample.label("sleep_state") == Some("awake") && sample.value() == 0.0;
+        let named = |names: &'static [&str]| {
+            samples
+                .iter()
+                .filter(move |sample| names.contains(&sample.name))
+        };
+        let requests =
+            |names| sum_of_ranks(named(names)).map(|sum| sum.clamp(0.0, MAX_REQUESTS) as u64);
+        let sleeps = |sample: &Sample<'_>| {
+            sample.label("sleep_state") == Some("awake") && sample.value() == 0.0
+        };
         // A sum, because the order of the lines may change.
         let progress = named(&PROGRESS)
             .map(|sample| xxh3_64_with_seed(sample.name.as_bytes(), sample.value().to_bits()));
@@ -91,15 +99,21 @@ impl CacheConfig {
     pub(crate) fn parse(page: &str) -> Self {
         let samples = page.lines().filter_map(Sample::parse);
         let mut ranks = samples.filter(|sample| sample.name == "vllm:cache_config_info");
-        let Some(first) = ranks.next() else { return Self::default() };
+        let Some(first) = ranks.next() else {
+            return Self::default();
+        };
         let number = |label| first.label(label)?.parse::<u64>().ok();
         // Older releases tell only the blocks of all ranks together.
-        let from_blocks =
-            || (number("num_gpu_blocks")? / (1 + ranks.count() as u64)).checked_mul(number("block_size")?);
+        let from_blocks = || {
+            (number("num_gpu_blocks")? / (1 + ranks.count() as u64))
+                .checked_mul(number("block_size")?)
+        };
         Self {
             block_size: number("block_size").and_then(|size| size.try_into().ok()),
             tokens: number("kv_cache_size_tokens").or_else(from_blocks),
-            caches_prefixes: first.label("enable_prefix_caching").map(|word| word != "False"),
+            caches_prefixes: first
+                .label("enable_prefix_caching")
+                .map(|word| word != "False"),
         }
     }
 }
@@ -109,17 +123,28 @@ impl CacheConfig {
 fn prompt_counters(samples: &[Sample<'_>]) -> Option<PromptCounters> {
     let sum = |name: &str| {
         let series = samples.iter().filter(|sample| sample.name == name);
-        series.map(|sample| sample.value() as u64).reduce(u64::saturating_add)
+        series
+            .map(|sample| sample.value() as u64)
+            .reduce(u64::saturating_add)
     };
     let (tokens, cached) = if let Some(cached) = sum("vllm:prompt_tokens_cached_total") {
         (sum("vllm:prompt_tokens_total")?, cached)
     } else if let Some(local) = sum("vllm:prefix_cache_hits_total") {
         // Older releases count only lookups.
         let external = sum("vllm:external_prefix_cache_hits_total").unwrap_or(0);
-        (sum("vllm:prefix_cache_queries_total")?, local.saturating_add(external))
-    } else if samples.iter().any(|sample| sample.name.starts_with("sglang:")) {
+        (
+            sum("vllm:prefix_cache_queries_total")?,
+            local.saturating_add(external),
+        )
+    } else if samples
+        .iter()
+        .any(|sample| sample.name.starts_with("sglang:"))
+    {
         // A counter appears with its first increase.
-        (sum("sglang:prompt_tokens_total").unwrap_or(0), sum("sglang:cached_tokens_total").unwrap_or(0))
+        (
+            sum("sglang:prompt_tokens_total").unwrap_or(0),
+            sum("sglang:cached_tokens_total").unwrap_or(0),
+        )
     } else {
         return None;
     };
@@ -152,14 +177,26 @@ impl<'a> Sample<'a> {
 
     /// Returns the value; 0 if it is no finite number.
     fn value(&self) -> f64 {
-        let text = self.rest.rsplit('}').next().and_then(|end| end.split_whitespace().next());
-        text.and_then(|text| text.parse().ok()).filter(|value: &f64| value.is_finite()).unwrap_or(0.0)
+        let text = self
+            .rest
+            .rsplit('}')
+            .next()
+            .and_then(|end| end.split_whitespace().next());
+        text.and_then(|text| text.parse().ok())
+            .filter(|value: &f64| value.is_finite())
+            .unwrap_or(0.0)
     }
 
     /// Returns the value of a label, up to its first quote.
     fn label(&self, name: &str) -> Option<&'a str> {
-        let mut values = self.rest.split(['{', ',']).filter_map(|pair| pair.trim_start().strip_prefix(name));
-        values.find_map(|rest| rest.strip_prefix("=\""))?.split('"').next()
+        let mut values = self
+            .rest
+            .split(['{', ','])
+            .filter_map(|pair| pair.trim_start().strip_prefix(name));
+        values
+            .find_map(|rest| rest.strip_prefix("=\""))?
+            .split('"')
+            .next()
     }
 }
 
@@ -211,7 +248,11 @@ mod tests {
             ("vllm:prompt_tokens_total 100", None),
         ] {
             let read = EngineMetrics::parse(page).prompts;
-            assert_eq!(read.map(|counters| (counters.tokens, counters.cached)), expected, "{page}");
+            assert_eq!(
+                read.map(|counters| (counters.tokens, counters.cached)),
+                expected,
+                "{page}"
+            );
         }
     }
 
@@ -222,8 +263,18 @@ mod tests {
                 "{SLEEP_STATE}{{sleep_state=\"awake\"}} {awake}\n{SLEEP_STATE}{{sleep_state=\"discard_all\"}} 0"
             )
         };
-        assert_eq!([0, 1].map(|awake| EngineMetrics::parse(&states(awake)).is_asleep), [true, false]);
-        let progress = |usage| EngineMetrics::parse(&format!("vllm:kv_cache_usage_perc {usage}")).progress;
-        assert_eq!((progress(0.5) == progress(0.5), progress(0.5) == progress(0.6)), (true, false));
+        assert_eq!(
+            [0, 1].map(|awake| EngineMetrics::parse(&states(awake)).is_asleep),
+            [true, false]
+        );
+        let progress =
+            |usage| EngineMetrics::parse(&format!("vllm:kv_cache_usage_perc {usage}")).progress;
+        assert_eq!(
+            (
+                progress(0.5) == progress(0.5),
+                progress(0.5) == progress(0.6)
+            ),
+            (true, false)
+        );
     }
 }

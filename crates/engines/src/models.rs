@@ -47,7 +47,9 @@ impl EngineModel {
 
     /// Returns the adapter in SGLang's form `base:adapter`.
     fn adapter_after_base<'a>(&self, name: &'a str) -> Option<&'a str> {
-        name.rsplit_once(':').filter(|(base, _)| self.has_name(base)).map(|(_, adapter)| adapter)
+        name.rsplit_once(':')
+            .filter(|(base, _)| self.has_name(base))
+            .map(|(_, adapter)| adapter)
     }
 
     fn has_adapter(&self, name: &str) -> bool {
@@ -60,7 +62,9 @@ impl EngineModel {
         let adapter = match self.kind {
             _ if self.has_name(name) => None,
             // SGLang serves any other name with the base model.
-            EngineKind::Sglang => self.adapter_after_base(name).or(self.has_adapter(name).then_some(name)),
+            EngineKind::Sglang => self
+                .adapter_after_base(name)
+                .or(self.has_adapter(name).then_some(name)),
             // vLLM may load an adapter when a request first names it.
             EngineKind::Vllm => self.adapter_after_base(name).or(Some(name)),
         };
@@ -81,8 +85,10 @@ pub fn select_model<E>(
     model_of: impl Fn(&E) -> &EngineModel,
 ) -> Result<ModelSelection<E>, UnknownModel> {
     let only_model = |engines: &[E]| {
-        let models: BTreeSet<_> =
-            engines.iter().filter_map(|engine| model_of(engine).indexed.as_ref()).collect();
+        let models: BTreeSet<_> = engines
+            .iter()
+            .filter_map(|engine| model_of(engine).indexed.as_ref())
+            .collect();
         (models.len() <= 1).then(|| models.first().map(|model| (*model).clone()))
     };
     let has_one_model = only_model(&engines).is_some();
@@ -97,8 +103,12 @@ pub fn select_model<E>(
                 model.served.is_none()
                     && (model.indexed == indexed || model.indexed.is_none() && has_one_model)
             };
-            engines.retain(|engine| model_of(engine).has_name(name) || may_have_it(model_of(engine)));
-        } else if engines.iter().any(|engine| model_of(engine).has_adapter(name)) {
+            engines
+                .retain(|engine| model_of(engine).has_name(name) || may_have_it(model_of(engine)));
+        } else if engines
+            .iter()
+            .any(|engine| model_of(engine).has_adapter(name))
+        {
             engines.retain(|engine| model_of(engine).has_adapter(name));
         } else if !has_one_model {
             engines.retain(|engine| model_of(engine).served.is_none());
@@ -108,9 +118,18 @@ pub fn select_model<E>(
         }
     }
     let is_base = |name: &&str| engines.iter().any(|engine| model_of(engine).has_name(name));
-    let indexed = engines.iter().map(&model_of).find(|model| model.indexed.is_some());
-    let adapter = name.filter(|name| !is_base(name)).and_then(|name| indexed?.adapter_for(name));
-    Ok(ModelSelection { model: only_model(&engines).flatten(), adapter, engines })
+    let indexed = engines
+        .iter()
+        .map(&model_of)
+        .find(|model| model.indexed.is_some());
+    let adapter = name
+        .filter(|name| !is_base(name))
+        .and_then(|name| indexed?.adapter_for(name));
+    Ok(ModelSelection {
+        model: only_model(&engines).flatten(),
+        adapter,
+        engines,
+    })
 }
 
 #[cfg(test)]
@@ -119,15 +138,31 @@ mod tests {
 
     fn engine(kind: EngineKind, names: &[&str], adapters: &[&str]) -> EngineModel {
         let owned = |list: &[&str]| list.iter().map(|name| (*name).to_owned()).collect();
-        let served = Some(ServedModels { names: owned(names), adapters: owned(adapters) });
-        EngineModel { indexed: Some(names[0].into()), kind, served }
+        let served = Some(ServedModels {
+            names: owned(names),
+            adapters: owned(adapters),
+        });
+        EngineModel {
+            indexed: Some(names[0].into()),
+            kind,
+            served,
+        }
     }
 
     /// Returns positions, model and adapter as one text.
     fn select(engines: &[EngineModel], name: Option<&str>) -> String {
-        match select_model(engines.iter().enumerate().collect(), name, |(_, model)| model) {
-            Ok(ModelSelection { engines, model, adapter }) => {
-                let positions: String = engines.iter().map(|(position, _)| position.to_string()).collect();
+        match select_model(engines.iter().enumerate().collect(), name, |(_, model)| {
+            model
+        }) {
+            Ok(ModelSelection {
+                engines,
+                model,
+                adapter,
+            }) => {
+                let positions: String = engines
+                    .iter()
+                    .map(|(position, _)| position.to_string())
+                    .collect();
                 format!(
                     "{positions} {} {}",
                     model.as_deref().unwrap_or("-"),
@@ -162,8 +197,15 @@ mod tests {
 
     #[test]
     fn engines_with_unknown_names_get_the_base_model_and_no_listed_adapter() {
-        let silent = EngineModel { indexed: Some("a".into()), ..EngineModel::default() };
-        let engines = [silent, EngineModel::default(), engine(EngineKind::Vllm, &["a", "alias"], &["sql"])];
+        let silent = EngineModel {
+            indexed: Some("a".into()),
+            ..EngineModel::default()
+        };
+        let engines = [
+            silent,
+            EngineModel::default(),
+            engine(EngineKind::Vllm, &["a", "alias"], &["sql"]),
+        ];
         assert_eq!(select(&engines, Some("alias")), "012 a -");
         assert_eq!(select(&engines, Some("sql")), "2 a sql");
         assert_eq!(select(&engines[1..2], Some("any")), "0 - -");

@@ -100,7 +100,10 @@ impl Outline {
     /// Outlines a request. `prompt` is the JSON text of its messages, or of a text or token ids. O(bytes × depth).
     pub(crate) fn new(body: &RequestBody, prompt: &str, has_messages: bool) -> Self {
         let mut builder = OutlineBuilder::default();
-        for (name, value) in SETTINGS.iter().filter_map(|name| Some((name, body.raw(name)?))) {
+        for (name, value) in SETTINGS
+            .iter()
+            .filter_map(|name| Some((name, body.raw(name)?)))
+        {
             builder.mix(name.as_bytes());
             builder.add_text(value);
         }
@@ -156,10 +159,9 @@ impl OutlineBuilder {
 
     fn push_key(&mut self) {
         let Outline { keys, end, .. } = &mut self.outline;
-        if keys
-            .last()
-            .is_none_or(|last| end.bytes >= last.bytes + MIN_KEY_DISTANCE.max(last.bytes / MAX_KEY_DENSITY))
-        {
+        if keys.last().is_none_or(|last| {
+            end.bytes >= last.bytes + MIN_KEY_DISTANCE.max(last.bytes / MAX_KEY_DENSITY)
+        }) {
             keys.push(*end);
         }
     }
@@ -184,7 +186,8 @@ impl OutlineBuilder {
 
     /// Adds a message or a part of one, and returns the JSON text of its role.
     fn add_part<'a>(&mut self, part: &'a str, depth: usize) -> Option<&'a str> {
-        let (mut role, mut contents, mut is_media) = (None, [None; CONTENT_FIELDS.len()], depth > MAX_DEPTH);
+        let (mut role, mut contents, mut is_media) =
+            (None, [None; CONTENT_FIELDS.len()], depth > MAX_DEPTH);
         let names_media = |text: &str| MEDIA_WORDS.iter().any(|word| text.contains(word));
         let is_object = for_each_field(part, |name, value| match name {
             // Clients move this marker with every turn.
@@ -203,7 +206,10 @@ impl OutlineBuilder {
         if is_media || !is_object && part.starts_with(['{', '[']) {
             self.add_media(part);
         } else if is_object {
-            contents.into_iter().flatten().for_each(|content| self.add_content(content, depth + 1));
+            contents
+                .into_iter()
+                .flatten()
+                .for_each(|content| self.add_content(content, depth + 1));
         } else if !part.starts_with(BILLING_PART) {
             self.add_text(part.as_bytes());
         }
@@ -224,7 +230,11 @@ impl OutlineBuilder {
     }
 
     fn add_media(&mut self, part: &str) {
-        let position = MediaPosition { messages: self.messages, parts: self.parts, text_end: self.text_end };
+        let position = MediaPosition {
+            messages: self.messages,
+            parts: self.parts,
+            text_end: self.text_end,
+        };
         self.outline.media.get_or_insert(position);
         self.mix(part.as_bytes());
         self.outline.end.bytes += MEDIA_BYTES;
@@ -237,10 +247,17 @@ impl OutlineBuilder {
         }
         let user_end = self.user_end.unwrap_or(outline.first_turn);
         let user_start = self.user_start.unwrap_or(user_end.bytes);
-        let first_piece =
-            outline.keys.iter().find(|key| (user_start + 1..user_end.bytes).contains(&key.bytes));
+        let first_piece = outline
+            .keys
+            .iter()
+            .find(|key| (user_start + 1..user_end.bytes).contains(&key.bytes));
         outline.conversation = first_piece.copied().unwrap_or(user_end);
-        outline.keys.extend([outline.conversation, outline.first_turn, outline.rendered_end(), outline.end]);
+        outline.keys.extend([
+            outline.conversation,
+            outline.first_turn,
+            outline.rendered_end(),
+            outline.end,
+        ]);
         outline.keys.sort_by_key(|key| key.bytes);
         outline.keys.dedup();
         outline
@@ -260,8 +277,11 @@ mod tests {
 
     fn chat(contents: &[Value]) -> Value {
         let roles = ["user", "assistant"].iter().cycle();
-        let messages =
-            Vec::from_iter(roles.zip(contents).map(|(role, it)| json!({"role": role, "content": it})));
+        let messages = Vec::from_iter(
+            roles
+                .zip(contents)
+                .map(|(role, it)| json!({"role": role, "content": it})),
+        );
         json!({"model": "m", "messages": messages})
     }
 
@@ -270,15 +290,21 @@ mod tests {
         let turn = |billing: &str, contents: &[Value]| {
             let mut request = chat(contents);
             let billing = format!("x-anthropic-billing-header: {billing}");
-            request["system"] = json!([{"type": "text", "text": billing}, {"type": "text", "text": "Help."}]);
+            request["system"] =
+                json!([{"type": "text", "text": billing}, {"type": "text", "text": "Help."}]);
             request["temperature"] = contents.len().into();
             outline(&request)
         };
-        let first =
-            turn("1", &[json!([{"type": "text", "text": "Why?", "cache_control": {"type": "ephemeral"}}])]);
+        let first = turn(
+            "1",
+            &[json!([{"type": "text", "text": "Why?", "cache_control": {"type": "ephemeral"}}])],
+        );
         let second = turn("22", &["Why?".into(), "So.".into(), "And?".into()]);
         assert!(second.keys.contains(&first.end));
-        assert_eq!((second.conversation, second.first_turn), (first.conversation, first.end));
+        assert_eq!(
+            (second.conversation, second.first_turn),
+            (first.conversation, first.end)
+        );
         assert_eq!((first.has_history, second.has_history), (false, true));
         assert_ne!(turn("1", &["How?".into()]).conversation, first.conversation);
     }
@@ -286,9 +312,16 @@ mod tests {
     #[test]
     fn questions_after_one_document_share_its_pieces_unless_a_setting_differs() {
         let request = |question: &str| chat(&[("d".repeat(5 * PIECE_BYTES) + question).into()]);
-        let (one, other) = (outline(&request("Why?")), outline(&request("Who wrote it?")));
-        let shared =
-            |other: &Outline| one.keys.iter().rfind(|key| other.keys.contains(key)).map(|key| key.bytes);
+        let (one, other) = (
+            outline(&request("Why?")),
+            outline(&request("Who wrote it?")),
+        );
+        let shared = |other: &Outline| {
+            one.keys
+                .iter()
+                .rfind(|key| other.keys.contains(key))
+                .map(|key| key.bytes)
+        };
         assert!(shared(&other) >= Some(5 * PIECE_BYTES) && one.conversation == other.conversation);
         for setting in SETTINGS {
             let mut changed = request("Why?");
@@ -308,7 +341,13 @@ mod tests {
             json!({"type": "tool_result", "content": [text, {"type": "image", "source": {}}]}),
             json!({"content": {"content": {"content": {"content": {"content": "deep"}}}}}),
         ] {
-            let found = outline(&chat(&["a".into(), "b".into(), json!([text, media, media])])).media.unwrap();
+            let found = outline(&chat(&[
+                "a".into(),
+                "b".into(),
+                json!([text, media, media]),
+            ]))
+            .media
+            .unwrap();
             assert_eq!((found.messages, found.parts), (2, 1), "{media}");
             assert!(outline(&chat(&[media])).media.is_some());
         }

@@ -27,11 +27,15 @@ pub enum PromptError {
     Multimodal,
     #[error("the request's text exceeds the limit of {MAX_RENDERED_BYTES} bytes")]
     TooLarge,
-    #[error("a query cannot name extra_key, lora_path, or a model or cache_salt that is no short string")]
+    #[error(
+        "a query cannot name extra_key, lora_path, or a model or cache_salt that is no short string"
+    )]
     HiddenIdentity,
     #[error("the engine does not render this API; start vLLM with --enable-scale-out")]
     NoRenderRoute,
-    #[error("the engine truncates this prompt, and /tokenize does not; start vLLM with --enable-scale-out")]
+    #[error(
+        "the engine truncates this prompt, and /tokenize does not; start vLLM with --enable-scale-out"
+    )]
     Truncated,
     #[error("the engine refused to render the request with status {0}")]
     Rejected(u16),
@@ -112,7 +116,11 @@ impl PromptRequest {
     pub fn read(api: Api, body: &RequestBody, kind: EngineKind) -> Result<Self, PromptError> {
         let (field, json) = prompt_field(api, body).ok_or(PromptError::NoPrompt)?;
         let has_messages = matches!(api, Api::Chat | Api::Messages | Api::Responses);
-        let first = if has_messages { json } else { first_of_batch(json) };
+        let first = if has_messages {
+            json
+        } else {
+            first_of_batch(json)
+        };
         let outline = Outline::new(body, first, has_messages);
         let rest = json.len().saturating_sub(first.len() + "[]".len());
         let is_batch = rest > 0 && item_at(json, 1).is_some();
@@ -123,12 +131,14 @@ impl PromptRequest {
         } else {
             plain_source(body, field, first, kind)
         };
-        let has_media = outline.media.is_some() || MEDIA_FIELDS.iter().any(|name| body.raw(name).is_some());
+        let has_media =
+            outline.media.is_some() || MEDIA_FIELDS.iter().any(|name| body.raw(name).is_some());
         let partial = has_media.then_some(PartialPrompt::BeforeMedia);
         Ok(Self {
             api,
             source: source.unwrap_or_else(IdSource::Missing),
-            max_tokens: short_field(body, "truncate_prompt_tokens").filter(|_| kind == EngineKind::Vllm),
+            max_tokens: short_field(body, "truncate_prompt_tokens")
+                .filter(|_| kind == EngineKind::Vllm),
             cache_salt: short_field(body, "cache_salt"),
             partial: partial.or(is_batch.then_some(PartialPrompt::FirstOfBatch)),
             other_tokens: if is_batch { rest as u64 / 4 } else { 0 },
@@ -139,14 +149,20 @@ impl PromptRequest {
     /// Returns the token ids as little-endian words, if the request has them.
     #[must_use]
     pub fn given_ids(&self) -> Option<&Bytes> {
-        if let IdSource::Given(ids) = &self.source { Some(ids) } else { None }
+        if let IdSource::Given(ids) = &self.source {
+            Some(ids)
+        } else {
+            None
+        }
     }
 
     /// Returns an estimate of the tokens of the whole request, of which `rendered` tokens have ids.
     #[must_use]
     pub fn estimated_tokens(&self, rendered: Option<u64>) -> u64 {
         let unknown = self.outline.rendered_end().estimated_tokens();
-        self.outline.end.estimated_tokens() - unknown + rendered.unwrap_or(unknown) + self.other_tokens
+        self.outline.end.estimated_tokens() - unknown
+            + rendered.unwrap_or(unknown)
+            + self.other_tokens
     }
 
     /// Returns the result of [`Renderer::token_ids`](crate::Renderer::token_ids) if it needs no engine.
@@ -162,7 +178,11 @@ impl PromptRequest {
     /// Returns the size of the body that an engine must render; `None` if no engine is called.
     #[must_use]
     pub fn bytes_to_render(&self) -> Option<usize> {
-        if let IdSource::Render(body) = &self.source { Some(body.len()) } else { None }
+        if let IdSource::Render(body) = &self.source {
+            Some(body.len())
+        } else {
+            None
+        }
     }
 }
 
@@ -175,18 +195,32 @@ fn prompt_field(api: Api, body: &RequestBody) -> Option<(&'static str, &str)> {
         Api::VllmGenerate => &["token_ids"],
         Api::SglangGenerate => &["input_ids", "text"],
     };
-    names.iter().find_map(|name| Some((*name, body.text(name).filter(|json| json.starts_with(['"', '[']))?)))
+    names.iter().find_map(|name| {
+        Some((
+            *name,
+            body.text(name)
+                .filter(|json| json.starts_with(['"', '[']))?,
+        ))
+    })
 }
 
 /// Returns the first prompt of a list of texts or of lists of token ids. Returns other prompts as they are.
 fn first_of_batch(json: &str) -> &str {
-    let is_list = json.strip_prefix('[').is_some_and(|items| items.trim_start().starts_with(['"', '[']));
-    if is_list { item_at(json, 0).unwrap_or(json) } else { json }
+    let is_list = json
+        .strip_prefix('[')
+        .is_some_and(|items| items.trim_start().starts_with(['"', '[']));
+    if is_list {
+        item_at(json, 0).unwrap_or(json)
+    } else {
+        json
+    }
 }
 
 /// Returns a field of at most a few KiB. serde would copy a longer value of another type into its error.
 fn short_field<'a, T: Deserialize<'a>>(body: &'a RequestBody, name: &str) -> Option<T> {
-    body.raw(name).filter(|json| json.len() <= 4096).and_then(|_| body.get(name))
+    body.raw(name)
+        .filter(|json| json.len() <= 4096)
+        .and_then(|_| body.get(name))
 }
 
 /// Returns true if a query would lack a part of the request's identity, and so match the blocks of other clients.
@@ -208,9 +242,12 @@ fn plain_source(
     }
     if prompt.starts_with('[') {
         // serde would copy a string into its error.
-        let ids =
-            Some(prompt).filter(|ids| !ids.contains('"')).and_then(|ids| serde_json::from_str(ids).ok());
-        return ids.map(|ids: Vec<u32>| IdSource::Given(pack(&ids))).ok_or(PromptError::NoPrompt);
+        let ids = Some(prompt)
+            .filter(|ids| !ids.contains('"'))
+            .and_then(|ids| serde_json::from_str(ids).ok());
+        return ids
+            .map(|ids: Vec<u32>| IdSource::Given(pack(&ids)))
+            .ok_or(PromptError::NoPrompt);
     }
     let mut body = body.clone();
     // Messages would be rendered in place of the text.
@@ -231,7 +268,10 @@ fn messages_source(
     let mut body = body.clone();
     if let Some(media) = media {
         // An engine would download and decode the media twice.
-        body.set(field, messages_before(messages, media).ok_or(PromptError::Multimodal)?);
+        body.set(
+            field,
+            messages_before(messages, media).ok_or(PromptError::Multimodal)?,
+        );
     }
     // `/tokenize` would render it in place of the messages.
     body.remove("prompt");
@@ -241,14 +281,18 @@ fn messages_source(
 /// Returns the messages up to the first media; `None` if there are none.
 fn messages_before(messages: &str, media: MediaPosition) -> Option<String> {
     let cut_message = || {
-        let mut message = RequestBody::parse(&item_at(messages, media.messages)?.to_owned().into()).ok()?;
+        let mut message =
+            RequestBody::parse(&item_at(messages, media.messages)?.to_owned().into()).ok()?;
         let content = first_items(message.text("content")?, media.parts, None);
-        ["output", "text"].into_iter().for_each(|other| message.remove(other));
+        ["output", "text"]
+            .into_iter()
+            .for_each(|other| message.remove(other));
         message.set("content", content);
         String::from_utf8(message.to_bytes().into()).ok()
     };
     let last = if media.parts > 0 { cut_message() } else { None };
-    (media.messages > 0 || last.is_some()).then(|| first_items(messages, media.messages, last.as_deref()))
+    (media.messages > 0 || last.is_some())
+        .then(|| first_items(messages, media.messages, last.as_deref()))
 }
 
 /// Returns the whole request, without the fields that the engine's tokenizer would refuse.
@@ -266,7 +310,11 @@ fn render_source(mut body: RequestBody, kind: EngineKind) -> Result<IdSource, Pr
 }
 
 pub(crate) fn pack(ids: &[u32]) -> Bytes {
-    ids.iter().map(|id| id.to_le_bytes()).collect::<Vec<_>>().into_flattened().into()
+    ids.iter()
+        .map(|id| id.to_le_bytes())
+        .collect::<Vec<_>>()
+        .into_flattened()
+        .into()
 }
 
 #[cfg(test)]
@@ -282,24 +330,48 @@ mod tests {
             Err(error) => return error.name().into(),
         };
         let source = match request.source {
-            IdSource::Given(ids) => format!("{:?}", kvindex_core::query::Tokens::LeBytes(&ids).to_vec()),
+            IdSource::Given(ids) => {
+                format!("{:?}", kvindex_core::query::Tokens::LeBytes(&ids).to_vec())
+            }
             IdSource::Render(body) => String::from_utf8(body.into()).unwrap(),
             IdSource::Missing(error) => return error.name().into(),
         };
-        request.partial.map_or(source.clone(), |part| format!("{source} {}", part.name()))
+        request
+            .partial
+            .map_or(source.clone(), |part| format!("{source} {}", part.name()))
     }
 
     #[test]
     fn every_form_of_a_plain_prompt_is_read() {
         for (api, body, expected) in [
-            (Api::Completions, r#"{"prompt": "a", "stream": true}"#, r#"{"prompt":"a"}"#),
-            (Api::Completions, r#"{"prompt": [ "a" ]}"#, r#"{"prompt":"a"}"#),
-            (Api::Completions, r#"{"prompt": ["a", "b"]}"#, r#"{"prompt":"a"} first_of_batch"#),
+            (
+                Api::Completions,
+                r#"{"prompt": "a", "stream": true}"#,
+                r#"{"prompt":"a"}"#,
+            ),
+            (
+                Api::Completions,
+                r#"{"prompt": [ "a" ]}"#,
+                r#"{"prompt":"a"}"#,
+            ),
+            (
+                Api::Completions,
+                r#"{"prompt": ["a", "b"]}"#,
+                r#"{"prompt":"a"} first_of_batch"#,
+            ),
             (Api::Completions, r#"{"prompt": [1, 2]}"#, "[1, 2]"),
-            (Api::Completions, r#"{"prompt": [[1, 2], [3]]}"#, "[1, 2] first_of_batch"),
+            (
+                Api::Completions,
+                r#"{"prompt": [[1, 2], [3]]}"#,
+                "[1, 2] first_of_batch",
+            ),
             (Api::Completions, r#"{"prompt": [1, "a"]}"#, "no_prompt"),
             (Api::Completions, r#"{"prompt": 1}"#, "no_prompt"),
-            (Api::Completions, r#"{"prompt": "a", "cache_salt": ["a"]}"#, "hidden_identity"),
+            (
+                Api::Completions,
+                r#"{"prompt": "a", "cache_salt": ["a"]}"#,
+                "hidden_identity",
+            ),
             (Api::VllmGenerate, r#"{"token_ids": [1]}"#, "[1]"),
             (Api::SglangGenerate, r#"{"input_ids": [[1]]}"#, "[1]"),
             (
@@ -314,22 +386,37 @@ mod tests {
 
     #[test]
     fn engine_gets_unknown_fields_and_the_order_of_keys() {
-        let body = r#"{"messages":[{"role":"user","content":"a"}],"new_field":1,"tools":[{"b":1,"a":2}]}"#;
+        let body =
+            r#"{"messages":[{"role":"user","content":"a"}],"new_field":1,"tools":[{"b":1,"a":2}]}"#;
         assert_eq!(read(Api::Chat, body), body);
     }
 
     #[test]
     fn engine_gets_only_the_text_before_the_first_media() {
-        let (text, image) = (r#"{"type":"text","text":"a"}"#, r#"{"image_url":"http://a"}"#);
+        let (text, image) = (
+            r#"{"type":"text","text":"a"}"#,
+            r#"{"image_url":"http://a"}"#,
+        );
         let message = |parts: &str| format!(r#"{{"content":[{parts}],"role":"user"}}"#);
         let chat = |messages: &[String]| format!(r#"{{"messages":[{}]}}"#, messages.join(","));
         let mixed = message(&[text, image, text].join(","));
         let expected = |messages: &[String]| chat(messages) + " before_media";
-        assert_eq!(read(Api::Chat, &chat(&[mixed.clone(), mixed])), expected(&[message(text)]));
-        assert_eq!(read(Api::Chat, &chat(&[message(text), message(image)])), expected(&[message(text)]));
-        assert_eq!(read(Api::Chat, &chat(&[message(image), message(text)])), "multimodal");
-        let in_system =
-            format!(r#"{{"model":"m","system":[{text},{image}],"messages":[{}]}}"#, message(text));
+        assert_eq!(
+            read(Api::Chat, &chat(&[mixed.clone(), mixed])),
+            expected(&[message(text)])
+        );
+        assert_eq!(
+            read(Api::Chat, &chat(&[message(text), message(image)])),
+            expected(&[message(text)])
+        );
+        assert_eq!(
+            read(Api::Chat, &chat(&[message(image), message(text)])),
+            "multimodal"
+        );
+        let in_system = format!(
+            r#"{{"model":"m","system":[{text},{image}],"messages":[{}]}}"#,
+            message(text)
+        );
         assert_eq!(read(Api::Messages, &in_system), "multimodal");
     }
 }

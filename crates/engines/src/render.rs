@@ -34,7 +34,10 @@ impl Renderer {
     /// Creates a renderer that calls engines with `client`.
     #[must_use]
     pub fn new(client: EngineClient) -> Self {
-        Self { client, missing_routes: Cache::new(MAX_MISSING_ROUTES) }
+        Self {
+            client,
+            missing_routes: Cache::new(MAX_MISSING_ROUTES),
+        }
     }
 
     /// Returns the prompt's token ids as little-endian words. Calls `engine` with `headers`, unless the request has
@@ -54,13 +57,22 @@ impl Renderer {
             IdSource::Given(ids) => return unless_truncated(ids.clone(), request),
             IdSource::Render(body) => body,
         };
-        let call = |path: String| EngineCall::post(path, body.clone()).with_headers(headers.clone());
+        let call =
+            |path: String| EngineCall::post(path, body.clone()).with_headers(headers.clone());
         let has_tokenize = !matches!(request.api, Api::Responses | Api::Messages);
         let route = (engine.clone(), request.api);
-        let is_missing = self.missing_routes.get(&route).is_some_and(|at| at.elapsed() < MISSING_ROUTE_TIME);
+        let is_missing = self
+            .missing_routes
+            .get(&route)
+            .is_some_and(|at| at.elapsed() < MISSING_ROUTE_TIME);
         if !is_missing && request.api != Api::SglangGenerate {
-            match self.call_render_route(engine, call(format!("{}/render", request.api.path()))).await {
-                Err(PromptError::NoRenderRoute) => self.missing_routes.insert(route, Instant::now()),
+            match self
+                .call_render_route(engine, call(format!("{}/render", request.api.path())))
+                .await
+            {
+                Err(PromptError::NoRenderRoute) => {
+                    self.missing_routes.insert(route, Instant::now())
+                }
                 // A proxy may allow only the routes that it knows.
                 Err(PromptError::Rejected(403 | 404)) if has_tokenize => {}
                 result => return result,
@@ -78,11 +90,18 @@ impl Renderer {
         engine: &EngineAddress,
         call: EngineCall,
     ) -> Result<Bytes, PromptError> {
-        let empty = EngineCall { body: "{}".into(), ..call.clone() };
+        let empty = EngineCall {
+            body: "{}".into(),
+            ..call.clone()
+        };
         let result = self.call(engine, call).await;
         let is_missing = matches!(result, Err(PromptError::Failed(_)))
             && self.call(engine, empty).await == Err(PromptError::NoRenderRoute);
-        if is_missing { Err(PromptError::NoRenderRoute) } else { result }
+        if is_missing {
+            Err(PromptError::NoRenderRoute)
+        } else {
+            result
+        }
     }
 
     async fn call(&self, engine: &EngineAddress, call: EngineCall) -> Result<Bytes, PromptError> {
@@ -105,8 +124,10 @@ impl Renderer {
 /// needs a flag, and names the flag.
 pub(crate) fn is_missing_route(status: StatusCode, body: &[u8]) -> bool {
     let contains = |text| String::from_utf8_lossy(body).contains(text);
-    matches!(status, StatusCode::METHOD_NOT_ALLOWED | StatusCode::NOT_IMPLEMENTED)
-        || status == StatusCode::NOT_FOUND && !contains(r#""error""#)
+    matches!(
+        status,
+        StatusCode::METHOD_NOT_ALLOWED | StatusCode::NOT_IMPLEMENTED
+    ) || status == StatusCode::NOT_FOUND && !contains(r#""error""#)
         || status == StatusCode::FORBIDDEN && contains("--enable-scale-out")
 }
 
@@ -127,7 +148,10 @@ fn read_ids(response: &[u8]) -> Option<Bytes> {
     }
     // The response for completions has an item for each prompt.
     let rendered = if response.trim_ascii_start().starts_with(b"[") {
-        serde_json::from_slice::<Vec<Rendered>>(response).ok()?.into_iter().next()?
+        serde_json::from_slice::<Vec<Rendered>>(response)
+            .ok()?
+            .into_iter()
+            .next()?
     } else {
         serde_json::from_slice(response).ok()?
     };
@@ -150,9 +174,10 @@ mod tests {
             called.lock().unwrap().push(uri.path().into());
             match uri.path() {
                 "/tokenize" => (StatusCode::OK, r#"{"tokens": [1, 2]}"#),
-                "/v1/completions/render" if !has_render_routes => {
-                    (StatusCode::FORBIDDEN, r#"{"error": {"message": "Restart with --enable-scale-out"}}"#)
-                }
+                "/v1/completions/render" if !has_render_routes => (
+                    StatusCode::FORBIDDEN,
+                    r#"{"error": {"message": "Restart with --enable-scale-out"}}"#,
+                ),
                 _ if !has_render_routes => (StatusCode::NOT_FOUND, r#"{"detail": "Not Found"}"#),
                 _ if body.contains("other") => (StatusCode::NOT_FOUND, r#"{"error": {}}"#),
                 _ => (StatusCode::OK, r#"[{"token_ids": [3]}]"#),
@@ -170,15 +195,24 @@ mod tests {
         body: &'static str,
     ) -> Result<Bytes, PromptError> {
         let body = RequestBody::parse(&body.into()).unwrap();
-        let request = PromptRequest::read(Api::of_body(&body).unwrap(), &body, EngineKind::Vllm).unwrap();
-        renderer.token_ids(&request, engine, &HeaderMap::new()).await
+        let request =
+            PromptRequest::read(Api::of_body(&body).unwrap(), &body, EngineKind::Vllm).unwrap();
+        renderer
+            .token_ids(&request, engine, &HeaderMap::new())
+            .await
     }
 
     #[tokio::test]
     async fn missing_render_route_is_tried_once() {
-        let ((engine, paths), renderer) = (start_engine(false).await, Renderer::new(EngineClient::default()));
+        let ((engine, paths), renderer) = (
+            start_engine(false).await,
+            Renderer::new(EngineClient::default()),
+        );
         for _ in 0..2 {
-            assert_eq!(render(&renderer, &engine, r#"{"prompt": "a"}"#).await, Ok(pack(&[1, 2])));
+            assert_eq!(
+                render(&renderer, &engine, r#"{"prompt": "a"}"#).await,
+                Ok(pack(&[1, 2]))
+            );
             assert_eq!(
                 render(&renderer, &engine, r#"{"input": "a"}"#).await,
                 Err(PromptError::NoRenderRoute)
@@ -186,10 +220,18 @@ mod tests {
         }
         assert_eq!(
             *paths.lock().unwrap(),
-            ["/v1/completions/render", "/tokenize", "/v1/responses/render", "/tokenize"]
+            [
+                "/v1/completions/render",
+                "/tokenize",
+                "/v1/responses/render",
+                "/tokenize"
+            ]
         );
         let truncated = r#"{"prompt": "a", "truncate_prompt_tokens": 1}"#;
-        assert_eq!(render(&renderer, &engine, truncated).await, Err(PromptError::Truncated));
+        assert_eq!(
+            render(&renderer, &engine, truncated).await,
+            Err(PromptError::Truncated)
+        );
     }
 
     #[tokio::test]
@@ -206,9 +248,19 @@ mod tests {
 
     #[tokio::test]
     async fn unknown_model_does_not_hide_the_render_route() {
-        let ((engine, _), renderer) = (start_engine(true).await, Renderer::new(EngineClient::default()));
+        let ((engine, _), renderer) = (
+            start_engine(true).await,
+            Renderer::new(EngineClient::default()),
+        );
         let other = r#"{"model": "other", "prompt": "a"}"#;
-        assert_eq!(render(&renderer, &engine, other).await, Ok(pack(&[1, 2])), "/tokenize decides");
-        assert_eq!(render(&renderer, &engine, r#"{"prompt": "a"}"#).await, Ok(pack(&[3])));
+        assert_eq!(
+            render(&renderer, &engine, other).await,
+            Ok(pack(&[1, 2])),
+            "/tokenize decides"
+        );
+        assert_eq!(
+            render(&renderer, &engine, r#"{"prompt": "a"}"#).await,
+            Ok(pack(&[3]))
+        );
     }
 }

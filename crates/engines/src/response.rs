@@ -9,13 +9,21 @@ const HEAD_BYTES: usize = 1024;
 const TAIL_BYTES: usize = 4096;
 /// Streams of Messages and Responses begin with events that an engine sends before it has computed anything.
 const OPENING_EVENTS: [&str; 2] = ["event: message_start", "event: response.created"];
-const LATER_EVENTS: [&str; 4] =
-    ["event: content_block", "event: message_delta", "event: response.output", "event: response.completed"];
+const LATER_EVENTS: [&str; 4] = [
+    "event: content_block",
+    "event: message_delta",
+    "event: response.output",
+    "event: response.completed",
+];
 /// The ends of complete streams.
 const LAST_EVENTS: [&str; 3] = ["data: [DONE]", "message_stop", "response.completed"];
 /// The starts of the lines with which a stream reports an error.
-const ERROR_EVENTS: [&str; 4] =
-    [r#"data: {"error""#, r#"data: {"object":"error""#, "event: error", "event: response.failed"];
+const ERROR_EVENTS: [&str; 4] = [
+    r#"data: {"error""#,
+    r#"data: {"object":"error""#,
+    "event: error",
+    "event: response.failed",
+];
 
 /// An answer that another engine might not have given.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -73,7 +81,9 @@ impl EngineFault {
         match code {
             Some(status) => Self::of_status(status),
             None if event.contains("invalid_request") => None,
-            None if event.contains("overloaded") || event.contains("rate_limit") => Some(Self::Refusal),
+            None if event.contains("overloaded") || event.contains("rate_limit") => {
+                Some(Self::Refusal)
+            }
             None => Some(Self::Error),
         }
     }
@@ -81,32 +91,53 @@ impl EngineFault {
 
 /// Returns the number after the last occurrence of a key.
 fn number_after(text: &str, key: &str) -> Option<u64> {
-    text.rsplit_once(key)?.1.trim_start().split(|c: char| !c.is_ascii_digit()).next()?.parse().ok()
+    text.rsplit_once(key)?
+        .1
+        .trim_start()
+        .split(|c: char| !c.is_ascii_digit())
+        .next()?
+        .parse()
+        .ok()
 }
 
 impl ResponseReader {
     /// Reads the next piece of the body. O(1): only its last 4 KiB are searched.
     pub fn read(&mut self, piece: &[u8]) -> ResponsePiece {
         let end = &piece[piece.len().saturating_sub(TAIL_BYTES)..];
-        let lines = || end.split(|byte| *byte == b'\n').filter(|line| !line.trim_ascii().is_empty());
+        let lines = || {
+            end.split(|byte| *byte == b'\n')
+                .filter(|line| !line.trim_ascii().is_empty())
+        };
         if end.len() == piece.len() && lines().all(|line| line.starts_with(b": ") || line == b":") {
             return ResponsePiece::Filler;
         }
         self.keep(piece);
-        if lines().any(|line| ERROR_EVENTS.iter().any(|event| line.starts_with(event.as_bytes()))) {
+        if lines().any(|line| {
+            ERROR_EVENTS
+                .iter()
+                .any(|event| line.starts_with(event.as_bytes()))
+        }) {
             return ResponsePiece::Failure(EngineFault::of_event(&String::from_utf8_lossy(end)));
         }
         if !self.has_output {
-            let has_opening = OPENING_EVENTS.iter().any(|event| self.head.starts_with(event.as_bytes()));
+            let has_opening = OPENING_EVENTS
+                .iter()
+                .any(|event| self.head.starts_with(event.as_bytes()));
             let text = String::from_utf8_lossy(&self.tail);
             self.has_output = !has_opening || LATER_EVENTS.iter().any(|event| text.contains(event));
         }
-        if self.has_output { ResponsePiece::Output } else { ResponsePiece::Filler }
+        if self.has_output {
+            ResponsePiece::Output
+        } else {
+            ResponsePiece::Filler
+        }
     }
 
     fn keep(&mut self, piece: &[u8]) {
-        self.head.extend_from_slice(&piece[..piece.len().min(HEAD_BYTES - self.head.len())]);
-        self.tail.extend_from_slice(&piece[piece.len().saturating_sub(TAIL_BYTES)..]);
+        self.head
+            .extend_from_slice(&piece[..piece.len().min(HEAD_BYTES - self.head.len())]);
+        self.tail
+            .extend_from_slice(&piece[piece.len().saturating_sub(TAIL_BYTES)..]);
         if self.tail.len() > 2 * TAIL_BYTES {
             self.tail.drain(..self.tail.len() - TAIL_BYTES);
         }
@@ -116,7 +147,12 @@ impl ResponseReader {
     #[must_use]
     pub fn id(&self) -> Option<String> {
         let head = String::from_utf8_lossy(&self.head);
-        let (id, _) = head.split_once(r#""id":"#)?.1.trim_start().strip_prefix('"')?.split_once('"')?;
+        let (id, _) = head
+            .split_once(r#""id":"#)?
+            .1
+            .trim_start()
+            .strip_prefix('"')?
+            .split_once('"')?;
         Some(id.into())
     }
 
@@ -124,18 +160,28 @@ impl ResponseReader {
     /// before the first token.
     #[must_use]
     pub fn usage(&self) -> Option<PromptUsage> {
-        let (head, tail) = (String::from_utf8_lossy(&self.head), String::from_utf8_lossy(&self.tail));
+        let (head, tail) = (
+            String::from_utf8_lossy(&self.head),
+            String::from_utf8_lossy(&self.tail),
+        );
         let number = |key| number_after(&tail, key).or_else(|| number_after(&head, key));
         // Messages does not count these in `input_tokens`.
         let read = number(r#""cache_read_input_tokens":"#);
         let created = number(r#""cache_creation_input_tokens":"#);
-        let with_cache = |tokens: u64| read.into_iter().chain(created).fold(tokens, u64::saturating_add);
+        let with_cache = |tokens: u64| {
+            read.into_iter()
+                .chain(created)
+                .fold(tokens, u64::saturating_add)
+        };
         let usage = PromptUsage {
             tokens: number(r#""prompt_tokens":"#).or(number(r#""input_tokens":"#).map(with_cache)),
             cached: number(r#""cached_tokens":"#).or(read),
-            is_final: !tail.contains("\n\n") || LAST_EVENTS.iter().any(|event| tail.contains(event)),
+            is_final: !tail.contains("\n\n")
+                || LAST_EVENTS.iter().any(|event| tail.contains(event)),
         };
-        let has_text = [r#""choices""#, r#""delta""#].iter().any(|key| tail.contains(key));
+        let has_text = [r#""choices""#, r#""delta""#]
+            .iter()
+            .any(|key| tail.contains(key));
         (self.has_output && (has_text || usage.tokens.is_some())).then_some(usage)
     }
 }
@@ -148,7 +194,9 @@ mod tests {
     /// Returns the reader, and what the last piece has shown.
     fn read(pieces: &[&str]) -> (ResponseReader, Option<ResponsePiece>) {
         let mut reader = ResponseReader::default();
-        let shown = pieces.iter().fold(None, |_, piece| Some(reader.read(piece.as_bytes())));
+        let shown = pieces
+            .iter()
+            .fold(None, |_, piece| Some(reader.read(piece.as_bytes())));
         (reader, shown)
     }
 
@@ -162,35 +210,64 @@ mod tests {
             &[
                 r#"{"usage":{"input_tokens":10,"cache_read_input_tokens":64,"cache_creation_input_tokens":16}}"#,
             ],
-            &[r#"{"text":"\"cached_tokens\":7","meta_info":{"prompt_tok"#, r#"ens":90,"cached_tokens":64}}"#],
+            &[
+                r#"{"text":"\"cached_tokens\":7","meta_info":{"prompt_tok"#,
+                r#"ens":90,"cached_tokens":64}}"#,
+            ],
             &[start, &deltas, "event: message_stop\n\n"],
         ] {
-            let expected = PromptUsage { tokens: Some(90), cached: Some(64), is_final: true };
+            let expected = PromptUsage {
+                tokens: Some(90),
+                cached: Some(64),
+                is_final: true,
+            };
             assert_eq!(read(pieces).0.usage(), Some(expected), "{}", pieces[0]);
         }
-        assert_eq!(read(&[start]).0.usage(), None, "the client left before the first token");
-        assert_eq!(read(&["data: {\"choices\":[]}\n\n"]).0.usage(), Some(PromptUsage::default()));
+        assert_eq!(
+            read(&[start]).0.usage(),
+            None,
+            "the client left before the first token"
+        );
+        assert_eq!(
+            read(&["data: {\"choices\":[]}\n\n"]).0.usage(),
+            Some(PromptUsage::default())
+        );
     }
 
     #[test]
     fn only_output_counts_as_output() {
         let created = "event: response.created\ndata: {\"response\":{\"id\": \"resp_1\"}}\n\n";
-        let (token, comment) = ("data: {\"text\":\"\\nevent: error\"}\n\n", ": keep-alive\n\n");
+        let (token, comment) = (
+            "data: {\"text\":\"\\nevent: error\"}\n\n",
+            ": keep-alive\n\n",
+        );
         let error = |code: u16| format!("data: {{\"error\": {{\"code\": {code}}}}}\n\n");
         for (pieces, expected) in [
             (&[token][..], Output),
             (&[token, comment], Filler),
             (&[comment, created], Filler),
-            (&[created, "event: response.out", "put_item.added\n"], Output),
+            (
+                &[created, "event: response.out", "put_item.added\n"],
+                Output,
+            ),
             (&[&error(400)], Failure(None)),
             (&[&error(503)], Failure(Some(EngineFault::Refusal))),
-            (&[&(token.to_owned() + &error(500))], Failure(Some(EngineFault::Error))),
+            (
+                &[&(token.to_owned() + &error(500))],
+                Failure(Some(EngineFault::Error)),
+            ),
             (
                 &["event: error\ndata: {\"error\":{\"type\":\"internal_error\"}}\n\n"],
                 Failure(Some(EngineFault::Error)),
             ),
-            (&["event: error\ndata: {\"error\":{\"type\":\"invalid_request_error\"}}\n\n"], Failure(None)),
-            (&[created, "event: response.failed\ndata: {}\n\n"], Failure(Some(EngineFault::Error))),
+            (
+                &["event: error\ndata: {\"error\":{\"type\":\"invalid_request_error\"}}\n\n"],
+                Failure(None),
+            ),
+            (
+                &[created, "event: response.failed\ndata: {}\n\n"],
+                Failure(Some(EngineFault::Error)),
+            ),
         ] {
             assert_eq!(read(pieces).1, Some(expected), "{pieces:?}");
         }

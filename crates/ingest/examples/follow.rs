@@ -6,17 +6,31 @@ use kvindex_ingest::{Ingest, IngestConfig, Subscription};
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let (index, ingest) = (std::sync::Arc::new(KvIndex::default()), Ingest::new(IngestConfig::default())?);
+    let (index, ingest) = (
+        std::sync::Arc::new(KvIndex::default()),
+        Ingest::new(IngestConfig::default())?,
+    );
     for (number, endpoints) in std::env::args().skip(1).enumerate() {
-        let (publisher, replay) = endpoints.split_once(',').ok_or("expected PUBLISHER,REPLAY")?;
+        let (publisher, replay) = endpoints
+            .split_once(',')
+            .ok_or("expected PUBLISHER,REPLAY")?;
         let worker = WorkerSpec::new(WorkerId::new(format!("engine-{number}"))?, "model");
         index.apply(&Command::register(worker.clone()));
-        ingest.follow(Subscription::new(&worker, publisher).with_replay(replay), index.clone())?;
+        ingest.follow(
+            Subscription::new(&worker, publisher).with_replay(replay),
+            index.clone(),
+        )?;
     }
     for line in std::io::stdin().lines() {
-        let tokens: Vec<u32> = line?.split_whitespace().map(str::parse).collect::<Result<_, _>>()?;
+        let tokens: Vec<u32> = line?
+            .split_whitespace()
+            .map(str::parse)
+            .collect::<Result<_, _>>()?;
         let found = index.find(&Query::tokens("model", &tokens).with_top_k(Some(0)))?;
-        let cached = found.lengths.iter().map(|(stream, tokens)| format!("{}={tokens}", stream.worker));
+        let cached = found
+            .lengths
+            .iter()
+            .map(|(stream, tokens)| format!("{}={tokens}", stream.worker));
         println!("{}", cached.collect::<Vec<_>>().join(" "));
     }
     Ok(())

@@ -31,7 +31,10 @@ struct CommandSize {
 
 impl CommandSize {
     fn plus(self, other: Self) -> Self {
-        Self { blocks: self.blocks + other.blocks, bytes: self.bytes + other.bytes }
+        Self {
+            blocks: self.blocks + other.blocks,
+            bytes: self.bytes + other.bytes,
+        }
     }
 }
 
@@ -44,7 +47,10 @@ impl Batcher {
         (batch, digest): (Batch, u64),
         at_ms: u64,
     ) {
-        let size = CommandSize { blocks: batch.blocks(), bytes: batch.entry_bytes() };
+        let size = CommandSize {
+            blocks: batch.blocks(),
+            bytes: batch.entry_bytes(),
+        };
         self.size = self.size.plus(size);
         if let Some(open) = self.open.map(|open| open.plus(size))
             && open.blocks <= MAX_BLOCKS_PER_COMMAND
@@ -81,7 +87,12 @@ impl Batcher {
     ) {
         self.open = None;
         let stream = stream.clone();
-        self.commands.push(Command::NewGeneration { stream, generation, at_ms, registration });
+        self.commands.push(Command::NewGeneration {
+            stream,
+            generation,
+            at_ms,
+            registration,
+        });
     }
 
     /// Adds a gap: the batches `first` to `last` are lost.
@@ -95,7 +106,15 @@ impl Batcher {
     ) {
         self.open = None;
         let stream = stream.clone();
-        self.commands.push(Command::Gap { stream, generation, first, last, policy, at_ms, registration });
+        self.commands.push(Command::Gap {
+            stream,
+            generation,
+            first,
+            last,
+            policy,
+            at_ms,
+            registration,
+        });
     }
 
     /// Returns true if the commands must be taken before more are added.
@@ -124,24 +143,50 @@ mod tests {
     use kvindex_core::{DpRank, EngineBlockHash, Tier, WorkerId};
 
     fn stream(name: &str) -> StreamId {
-        StreamId { worker: WorkerId::new(name).unwrap(), dp_rank: DpRank(0) }
+        StreamId {
+            worker: WorkerId::new(name).unwrap(),
+            dp_rank: DpRank(0),
+        }
     }
 
     fn add(batcher: &mut Batcher, name: &str, generation: u64, seq: u64, blocks: usize) {
         let hashes = (0..blocks as u64).map(EngineBlockHash).collect();
-        let changes = vec![Change::Removed { tier: Tier::Device, group: Group(0), hashes }].into();
+        let changes = vec![Change::Removed {
+            tier: Tier::Device,
+            group: Group(0),
+            hashes,
+        }]
+        .into();
         let followed = (&stream(name), Registration(1));
-        let batch = (Batch { seq: BatchSeq(seq), changes }, 100 + seq);
+        let batch = (
+            Batch {
+                seq: BatchSeq(seq),
+                changes,
+            },
+            100 + seq,
+        );
         batcher.batch(followed, Generation(generation), batch, 1);
     }
 
     fn shape(commands: &[Command]) -> Vec<String> {
         let show = |command: &Command| match command {
             Command::Events(events) => {
-                let seqs: Vec<_> = events.batches.iter().map(|batch| batch.seq.to_string()).collect();
+                let seqs: Vec<_> = events
+                    .batches
+                    .iter()
+                    .map(|batch| batch.seq.to_string())
+                    .collect();
                 let last = events.batches.last().map(|batch| 100 + batch.seq.0);
-                assert_eq!(events.payload_digest, last, "the digest is the last batch's");
-                format!("{} {} {}", events.stream.worker, events.generation, seqs.join(","))
+                assert_eq!(
+                    events.payload_digest, last,
+                    "the digest is the last batch's"
+                );
+                format!(
+                    "{} {} {}",
+                    events.stream.worker,
+                    events.generation,
+                    seqs.join(",")
+                )
             }
             Command::Gap { first, last, .. } => format!("gap {first}-{last}"),
             other => format!("{other:?}"),
@@ -158,7 +203,13 @@ mod tests {
         add(&mut batcher, "a", 0, 2, 1);
         add(&mut batcher, "a", 1, 0, 1);
         let followed = (&stream("a"), Registration(1));
-        batcher.gap(followed, Generation(1), (BatchSeq(1), BatchSeq(3)), GapPolicy::Purge, 1);
+        batcher.gap(
+            followed,
+            Generation(1),
+            (BatchSeq(1), BatchSeq(3)),
+            GapPolicy::Purge,
+            1,
+        );
         add(&mut batcher, "a", 1, 4, 1);
         let expected = ["a 0 0,1", "b 0 5", "a 0 2", "a 1 0", "gap 1-3", "a 1 4"];
         assert_eq!(shape(&batcher.take()), expected);
@@ -170,8 +221,16 @@ mod tests {
         let mut batcher = Batcher::default();
         let (stream, generation) = (stream("a"), Generation(0));
         for (seq, registration) in [(0, 4), (0, 9), (1, 9)] {
-            let batch = Batch { seq: BatchSeq(seq), changes: Vec::new().into() };
-            batcher.batch((&stream, Registration(registration)), generation, (batch, 100 + seq), 1);
+            let batch = Batch {
+                seq: BatchSeq(seq),
+                changes: Vec::new().into(),
+            };
+            batcher.batch(
+                (&stream, Registration(registration)),
+                generation,
+                (batch, 100 + seq),
+                1,
+            );
         }
         assert_eq!(shape(&batcher.take()), ["a 0 0", "a 0 0,1"]);
     }

@@ -63,10 +63,18 @@ impl Budget {
 
     /// Adds a stream.
     pub(crate) fn share(self: &Arc<Self>) -> BudgetShare {
-        let backlog =
-            Arc::new(BacklogSize { bytes: 0.into(), level: usize::MAX.into(), over_level: Notify::new() });
+        let backlog = Arc::new(BacklogSize {
+            bytes: 0.into(),
+            level: usize::MAX.into(),
+            over_level: Notify::new(),
+        });
         self.change_streams(|backlogs| backlogs.push(Arc::clone(&backlog)));
-        BudgetShare { budget: Arc::clone(self), backlog, counted: 0, in_flight: 0 }
+        BudgetShare {
+            budget: Arc::clone(self),
+            backlog,
+            counted: 0,
+            in_flight: 0,
+        }
     }
 
     /// Returns true if commands in flight take more than half of the budget. No stream may add to them then.
@@ -77,14 +85,19 @@ impl Budget {
     /// Resolves when [`Budget::has_too_much_in_flight`] is false.
     pub(crate) async fn until_less_in_flight(&self) {
         // The sender lives as long as `self`.
-        let _ = self.in_flight.subscribe().wait_for(|bytes| *bytes <= self.limit / 2).await;
+        let _ = self
+            .in_flight
+            .subscribe()
+            .wait_for(|bytes| *bytes <= self.limit / 2)
+            .await;
     }
 
     fn change_streams(&self, change: impl FnOnce(&mut Vec<Arc<BacklogSize>>)) {
         let mut backlogs = self.backlogs.lock();
         change(&mut backlogs);
         let bytes = self.limit / 4 / backlogs.len().max(1);
-        self.max_proposal_bytes.store(bytes.clamp(PROPOSAL_BYTES.0, PROPOSAL_BYTES.1), Relaxed);
+        self.max_proposal_bytes
+            .store(bytes.clamp(PROPOSAL_BYTES.0, PROPOSAL_BYTES.1), Relaxed);
     }
 
     fn total(&self) -> usize {
@@ -93,13 +106,17 @@ impl Budget {
 
     /// Returns the bytes that must still be dropped, once the budget was exceeded.
     fn excess(&self) -> usize {
-        self.total().saturating_sub(self.limit - self.limit / HEADROOM)
+        self.total()
+            .saturating_sub(self.limit - self.limit / HEADROOM)
     }
 
     /// Finds the highest level at which the larger backlogs lose the excess, and wakes their streams. O(streams).
     fn set_level(&self) {
         let (backlogs, excess) = (self.backlogs.lock(), self.excess());
-        let mut sizes: Vec<usize> = backlogs.iter().map(|backlog| backlog.bytes.load(Relaxed)).collect();
+        let mut sizes: Vec<usize> = backlogs
+            .iter()
+            .map(|backlog| backlog.bytes.load(Relaxed))
+            .collect();
         sizes.retain(|bytes| *bytes > 0);
         sizes.sort_unstable();
         let (mut level, mut count, mut sum) = (0, 0, 0);
@@ -107,7 +124,10 @@ impl Budget {
             (count, sum) = (count + 1, sum + largest);
             level = sum.saturating_sub(excess) / count;
         }
-        for backlog in backlogs.iter().filter(|backlog| backlog.bytes.load(Relaxed) > level) {
+        for backlog in backlogs
+            .iter()
+            .filter(|backlog| backlog.bytes.load(Relaxed) > level)
+        {
             backlog.level.store(level, Relaxed);
             backlog.over_level.notify_one();
         }
@@ -124,7 +144,10 @@ impl BudgetShare {
     /// Records the size of the backlog, and of the commands in flight.
     pub(crate) fn record(&mut self, buffered: usize, in_flight: usize) {
         self.backlog.bytes.store(buffered, Relaxed);
-        self.budget.counters.held_bytes.change(self.counted, buffered + in_flight);
+        self.budget
+            .counters
+            .held_bytes
+            .change(self.counted, buffered + in_flight);
         self.counted = buffered + in_flight;
         let before = std::mem::replace(&mut self.in_flight, in_flight);
         if before != in_flight {
@@ -161,10 +184,15 @@ impl BudgetShare {
         let level = self.backlog.level.swap(usize::MAX, Relaxed);
         while follower.buffered_bytes() > level && self.budget.excess() > 0 {
             let before = follower.buffered_bytes();
-            let Some(is_lost) = follower.drop_oldest() else { break };
+            let Some(is_lost) = follower.drop_oldest() else {
+                break;
+            };
             if is_lost {
                 self.budget.counters.backlog_dropped.add(1);
-                self.budget.counters.backlog_dropped_bytes.add((before - follower.buffered_bytes()) as u64);
+                self.budget
+                    .counters
+                    .backlog_dropped_bytes
+                    .add((before - follower.buffered_bytes()) as u64);
             }
             self.record(follower.buffered_bytes(), in_flight);
         }
@@ -174,8 +202,9 @@ impl BudgetShare {
 impl Drop for BudgetShare {
     fn drop(&mut self) {
         self.record(0, 0);
-        self.budget
-            .change_streams(|backlogs| backlogs.retain(|backlog| !Arc::ptr_eq(backlog, &self.backlog)));
+        self.budget.change_streams(|backlogs| {
+            backlogs.retain(|backlog| !Arc::ptr_eq(backlog, &self.backlog))
+        });
     }
 }
 
@@ -189,7 +218,12 @@ mod tests {
     use crate::sequencer::{Arrival, SequencerConfig};
 
     fn arrival(seq: u64, bytes: usize) -> Arrival<()> {
-        Arrival { seq, digest: seq, bytes, batch: () }
+        Arrival {
+            seq,
+            digest: seq,
+            bytes,
+            batch: (),
+        }
     }
 
     fn sizes(followers: &[Follower<()>]) -> Vec<usize> {

@@ -103,26 +103,35 @@ impl Gauge {
 
     /// Changes one stream's share.
     pub(super) fn change(&self, from: usize, to: usize) {
-        self.0.fetch_add((to as u64).wrapping_sub(from as u64), Ordering::Relaxed);
+        self.0
+            .fetch_add((to as u64).wrapping_sub(from as u64), Ordering::Relaxed);
     }
 }
 
 impl IngestCounters {
     /// Returns the number of payloads that could not be decoded, for each reason.
     pub fn decode_errors(&self) -> impl Iterator<Item = (&'static str, u64)> + '_ {
-        DecodeError::NAMES.iter().zip(&self.decode_errors).map(|(name, counter)| (*name, counter.get()))
+        DecodeError::NAMES
+            .iter()
+            .zip(&self.decode_errors)
+            .map(|(name, counter)| (*name, counter.get()))
     }
 
     pub(super) fn count_decode_error(&self, error: &DecodeError) {
         let reasons = DecodeError::NAMES.iter().zip(&self.decode_errors);
-        reasons.filter(|(name, _)| **name == error.name()).for_each(|(_, counter)| counter.add(1));
+        reasons
+            .filter(|(name, _)| **name == error.name())
+            .for_each(|(_, counter)| counter.add(1));
     }
 
     pub(super) fn count_decoded(&self, decoded: &DecodedBatch) {
         self.unknown_events.add(decoded.unknown_events.into());
-        self.events_without_tokens.add(decoded.events_without_tokens.into());
-        self.skipped_hash_width.add(decoded.skipped.hash_width.into());
-        self.skipped_block_size.add(decoded.skipped.block_size.into());
+        self.events_without_tokens
+            .add(decoded.events_without_tokens.into());
+        self.skipped_hash_width
+            .add(decoded.skipped.hash_width.into());
+        self.skipped_block_size
+            .add(decoded.skipped.block_size.into());
         self.skipped_malformed.add(decoded.skipped.malformed.into());
     }
 }

@@ -67,7 +67,8 @@ pub enum IngestError {
 fn bind_error_text(error: zmq::Error) -> String {
     match error {
         zmq::Error::EADDRINUSE => {
-            "the address is in use, by another stream's endpoint or another program on this machine".into()
+            "the address is in use, by another stream's endpoint or another program on this machine"
+                .into()
         }
         zmq::Error::EADDRNOTAVAIL | zmq::Error::ENODEV => "this machine has no such address".into(),
         zmq::Error::EACCES => "binding this port is not permitted".into(),
@@ -83,7 +84,9 @@ pub(crate) fn catch_panic<T>(call: impl FnOnce() -> T) -> io::Result<T> {
 
 pub(crate) fn panic_message(panic: &(dyn Any + Send)) -> &str {
     let formatted = panic.downcast_ref::<String>().map(String::as_str);
-    formatted.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("no message")
+    formatted
+        .or_else(|| panic.downcast_ref::<&str>().copied())
+        .unwrap_or("no message")
 }
 
 #[cfg(test)]
@@ -91,7 +94,8 @@ mod tests {
     #[test]
     fn error_unknown_to_the_zmq_crate_is_returned() {
         const ENFILE: i32 = 23;
-        let error = super::catch_panic(|| zmq::Error::from_raw(ENFILE)).expect_err("the crate panics");
+        let error =
+            super::catch_panic(|| zmq::Error::from_raw(ENFILE)).expect_err("the crate panics");
         assert!(error.to_string().contains("Too many open files"), "{error}");
     }
 }

@@ -87,8 +87,8 @@ impl ProfileCheck {
 
     /// Checks a batch. Returns a verdict if the state changed. Once enough events were compared, nothing is hashed.
     pub(super) fn check_batch(&mut self, batch: &EventBatch) -> Option<CheckUpdate> {
-        let seen_enough =
-            self.plain_events.min(self.keyed_events) >= EVENTS_PER_KIND && self.state == HashCheck::Matches;
+        let seen_enough = self.plain_events.min(self.keyed_events) >= EVENTS_PER_KIND
+            && self.state == HashCheck::Matches;
         if seen_enough || self.proven_wrong {
             return None;
         }
@@ -96,27 +96,44 @@ impl ProfileCheck {
         for event in &batch.events {
             if let KvEvent::BlockStored(stored) = event
                 && self.should_compare(stored)
-                && let Some(compared) = self.profile.compare(stored, self.release_known, BLOCKS_PER_EVENT)
+                && let Some(compared) =
+                    self.profile
+                        .compare(stored, self.release_known, BLOCKS_PER_EVENT)
             {
                 let previous = self.state;
                 self.record(&compared);
                 if self.state != previous && self.state == HashCheck::Differs {
-                    return Some(CheckUpdate { state: self.state, difference: compared.difference });
+                    return Some(CheckUpdate {
+                        state: self.state,
+                        difference: compared.difference,
+                    });
                 }
             }
         }
-        (self.state != before).then_some(CheckUpdate { state: self.state, difference: None })
+        (self.state != before).then_some(CheckUpdate {
+            state: self.state,
+            difference: None,
+        })
     }
 
     fn should_compare(&self, stored: &BlockStored) -> bool {
-        let keyed =
-            !stored.extra_keys.is_empty() || stored.cache_salt.is_some() || !stored.lookahead.is_empty();
-        let seen = if keyed { self.keyed_events } else { self.plain_events };
+        let keyed = !stored.extra_keys.is_empty()
+            || stored.cache_salt.is_some()
+            || !stored.lookahead.is_empty();
+        let seen = if keyed {
+            self.keyed_events
+        } else {
+            self.plain_events
+        };
         seen < EVENTS_PER_KIND || self.state != HashCheck::Matches
     }
 
     fn record(&mut self, compared: &Comparison) {
-        let seen = if compared.keyed { &mut self.keyed_events } else { &mut self.plain_events };
+        let seen = if compared.keyed {
+            &mut self.keyed_events
+        } else {
+            &mut self.plain_events
+        };
         *seen += 1;
         if compared.equal > 0 {
             self.state = HashCheck::Matches;
@@ -124,7 +141,8 @@ impl ProfileCheck {
         if let Some(difference) = compared.difference {
             self.differences += 1;
             self.proven_wrong |= difference.conclusive;
-            let likely_wrong = self.state == HashCheck::Unchecked && self.differences >= MISMATCH_THRESHOLD;
+            let likely_wrong =
+                self.state == HashCheck::Unchecked && self.differences >= MISMATCH_THRESHOLD;
             if self.proven_wrong || likely_wrong {
                 self.state = HashCheck::Differs;
             }
@@ -136,7 +154,12 @@ impl CheckUpdate {
     /// Logs the verdict.
     pub(super) fn log(&self, stream: &StreamId) {
         let hash_check = self.state.name();
-        let Some(Difference { expected, announced, .. }) = self.difference else {
+        let Some(Difference {
+            expected,
+            announced,
+            ..
+        }) = self.difference
+        else {
             tracing::info!(%stream, hash_check, "the engine's block hashes match its hash_profile");
             return;
         };

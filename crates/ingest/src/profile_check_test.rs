@@ -31,7 +31,10 @@ fn verdicts(recording: &Recording, profile: HashProfile) -> Vec<Vec<CheckUpdate>
     engines
         .map(|engine| {
             let mut check = ProfileCheck::new(profile, true);
-            let records = recording.records.iter().filter(|record| record.engine == engine.index);
+            let records = recording
+                .records
+                .iter()
+                .filter(|record| record.engine == engine.index);
             let verdicts = records.filter_map(|record| {
                 if record.seq == 0 {
                     check.restart();
@@ -44,8 +47,11 @@ fn verdicts(recording: &Recording, profile: HashProfile) -> Vec<Vec<CheckUpdate>
 }
 
 fn last_states(recording: &Recording, profile: HashProfile) -> Vec<HashCheck> {
-    let last =
-        |verdicts: Vec<CheckUpdate>| verdicts.last().map_or(HashCheck::Unchecked, |verdict| verdict.state);
+    let last = |verdicts: Vec<CheckUpdate>| {
+        verdicts
+            .last()
+            .map_or(HashCheck::Unchecked, |verdict| verdict.state)
+    };
     verdicts(recording, profile).into_iter().map(last).collect()
 }
 
@@ -89,12 +95,24 @@ fn only_the_correct_profile_matches() {
             vec![HashCheck::Matches; engines],
             "{case}"
         );
-        let all = if header.engine == EngineKind::Vllm { &vllm[..] } else { &sglang[..] };
+        let all = if header.engine == EngineKind::Vllm {
+            &vllm[..]
+        } else {
+            &sglang[..]
+        };
         let wrong: Vec<_> = all.iter().filter(|words| **words != right).collect();
-        assert_eq!(wrong.len(), all.len() - usize::from(case != "xxhash-cbor"), "{case}");
+        assert_eq!(
+            wrong.len(),
+            all.len() - usize::from(case != "xxhash-cbor"),
+            "{case}"
+        );
         for words in wrong {
             let states = last_states(&recording, parse(header, *words));
-            assert_eq!(states, vec![HashCheck::Differs; engines], "{case} {words:?}");
+            assert_eq!(
+                states,
+                vec![HashCheck::Differs; engines],
+                "{case} {words:?}"
+            );
         }
     }
 }
@@ -106,7 +124,10 @@ fn no_recorded_engine_differs_from_its_own_profile() {
     let mut states = Vec::new();
     for entry in std::fs::read_dir(cases).unwrap() {
         let name = entry.unwrap().file_name().into_string().unwrap();
-        let Some(case) = name.strip_suffix(".kvrec.gz").filter(|case| *case != "sglang-v0.5.4") else {
+        let Some(case) = name
+            .strip_suffix(".kvrec.gz")
+            .filter(|case| *case != "sglang-v0.5.4")
+        else {
             continue; // 0.5.4 hashes a page's content alone, and parse refuses it
         };
         let recording = recording(case);
@@ -120,13 +141,22 @@ fn no_recorded_engine_differs_from_its_own_profile() {
         };
         let profile = parse(header, (algorithm, None, none_hash.as_deref()));
         for (engine, verdicts) in verdicts(&recording, profile).iter().enumerate() {
-            let differs = verdicts.iter().find(|verdict| verdict.state == HashCheck::Differs);
+            let differs = verdicts
+                .iter()
+                .find(|verdict| verdict.state == HashCheck::Differs);
             assert_eq!(differs, None, "{case}, engine {engine}");
-            states.push((case.to_owned(), verdicts.last().map(|verdict| verdict.state)));
+            states.push((
+                case.to_owned(),
+                verdicts.last().map(|verdict| verdict.state),
+            ));
         }
     }
     let unchecked: Vec<_> = states.iter().filter(|(_, state)| state.is_none()).collect();
-    assert!(states.len() > 60 && unchecked.is_empty(), "{} engines, unchecked: {unchecked:?}", states.len());
+    assert!(
+        states.len() > 60 && unchecked.is_empty(),
+        "{} engines, unchecked: {unchecked:?}",
+        states.len()
+    );
 }
 
 #[test]
@@ -135,10 +165,16 @@ fn wrong_release_is_detected_by_salts_and_images() {
     let older = HashProfile::parse(
         "sha256",
         None,
-        Some(&hex(recording.header.engines[0].none_hash.as_deref().unwrap())),
+        Some(&hex(recording.header.engines[0]
+            .none_hash
+            .as_deref()
+            .unwrap())),
         Some((0, 30, 0)),
     );
-    assert_eq!(last_states(&recording, older.unwrap()), [HashCheck::Differs; 2]);
+    assert_eq!(
+        last_states(&recording, older.unwrap()),
+        [HashCheck::Differs; 2]
+    );
 }
 
 #[test]
@@ -146,7 +182,13 @@ fn difference_is_reported_once_with_both_hashes() {
     let recording = recording("basic");
     let wrong = parse(&recording.header, ("sha256", Some("0"), None));
     for verdicts in verdicts(&recording, wrong) {
-        let [CheckUpdate { state: HashCheck::Differs, difference: Some(difference) }] = verdicts[..] else {
+        let [
+            CheckUpdate {
+                state: HashCheck::Differs,
+                difference: Some(difference),
+            },
+        ] = verdicts[..]
+        else {
             panic!("{verdicts:?}");
         };
         assert_ne!(difference.expected, difference.announced);
@@ -174,9 +216,13 @@ fn restarted_engine_is_checked_again() {
 fn events_without_salts_need_several_differences() {
     let recording = recording("basic-v0.11.0");
     let (right, wrong) = (("sha256", Some("0"), None), ("sha256", Some("1"), None));
-    assert_eq!(last_states(&recording, parse(&recording.header, right)), [HashCheck::Matches; 2]);
+    assert_eq!(
+        last_states(&recording, parse(&recording.header, right)),
+        [HashCheck::Matches; 2]
+    );
     let mut check = ProfileCheck::new(parse(&recording.header, wrong), true);
-    let is_root = |event: &KvEvent| matches!(event, KvEvent::BlockStored(stored) if stored.parent.is_none());
+    let is_root =
+        |event: &KvEvent| matches!(event, KvEvent::BlockStored(stored) if stored.parent.is_none());
     let roots: Vec<EventBatch> = recording
         .records
         .iter()
@@ -185,27 +231,48 @@ fn events_without_salts_need_several_differences() {
         .filter(is_root)
         .map(|root| EventBatch::new(vec![root]))
         .collect();
-    let states: Vec<_> =
-        roots.iter().map(|root| check.check_batch(root).map(|verdict| verdict.state)).collect();
+    let states: Vec<_> = roots
+        .iter()
+        .map(|root| check.check_batch(root).map(|verdict| verdict.state))
+        .collect();
     let reported = states.iter().position(Option::is_some);
-    assert_eq!((reported, states.iter().flatten().count()), (Some(MISMATCH_THRESHOLD - 1), 1), "{states:?}");
+    assert_eq!(
+        (reported, states.iter().flatten().count()),
+        (Some(MISMATCH_THRESHOLD - 1), 1),
+        "{states:?}"
+    );
     check.profile = parse(&recording.header, right);
     let back = roots.iter().find_map(|root| check.check_batch(root));
-    assert_eq!(back, Some(CheckUpdate { state: HashCheck::Matches, difference: None }));
+    assert_eq!(
+        back,
+        Some(CheckUpdate {
+            state: HashCheck::Matches,
+            difference: None
+        })
+    );
 }
 
 #[test]
 fn repeated_image_is_no_proof_with_pickle_hashes() {
     let event = |identifiers: [&str; 2]| {
-        let item =
-            |(identifier, offset): (&str, i64)| ExtraKey::Item { identifier: identifier.into(), offset };
+        let item = |(identifier, offset): (&str, i64)| ExtraKey::Item {
+            identifier: identifier.into(),
+            offset,
+        };
         BlockStored::new(vec![EngineBlockHash(1)], vec![7; 16], 16)
             .with_carries_extra_keys(true)
-            .with_extra_keys(vec![identifiers.into_iter().zip([0, 8]).map(item).collect()])
+            .with_extra_keys(vec![
+                identifiers.into_iter().zip([0, 8]).map(item).collect(),
+            ])
     };
     let proof = |algorithm, identifiers| {
         let profile = HashProfile::parse(algorithm, Some("0"), None, Some((0, 33, 0))).unwrap();
-        profile.compare(&event(identifiers), true, BLOCKS_PER_EVENT).unwrap().difference.unwrap().conclusive
+        profile
+            .compare(&event(identifiers), true, BLOCKS_PER_EVENT)
+            .unwrap()
+            .difference
+            .unwrap()
+            .conclusive
     };
     assert!(proof("sha256", ["a", "b"]) && proof("sha256_cbor", ["a", "a"]));
     assert!(!proof("sha256", ["a", "a"]));

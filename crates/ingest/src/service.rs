@@ -33,7 +33,11 @@ pub struct IngestConfig {
 
 impl Default for IngestConfig {
     fn default() -> Self {
-        Self { idle_poll: Duration::from_secs(5), replay_timeout: Duration::from_secs(2), budget: 512 << 20 }
+        Self {
+            idle_poll: Duration::from_secs(5),
+            replay_timeout: Duration::from_secs(2),
+            budget: 512 << 20,
+        }
     }
 }
 
@@ -101,7 +105,11 @@ impl Ingest {
             idle_poll_ms: millis(config.idle_poll),
             replay_timeout_ms: millis(config.replay_timeout),
         };
-        Self { shared: Arc::new(shared), statuses, tasks: Mutex::new(Some(BTreeMap::new())) }
+        Self {
+            shared: Arc::new(shared),
+            statuses,
+            tasks: Mutex::new(Some(BTreeMap::new())),
+        }
     }
 
     /// Applies a stream's events to an index from now on, continuing at its position. The worker must be registered
@@ -109,7 +117,11 @@ impl Ingest {
     ///
     /// # Errors
     /// See [`Ingest::subscribe`].
-    pub fn follow(&self, source: Subscription, index: Arc<impl CommandSink>) -> Result<(), IngestError> {
+    pub fn follow(
+        &self,
+        source: Subscription,
+        index: Arc<impl CommandSink>,
+    ) -> Result<(), IngestError> {
         let position = index.position(&source.stream);
         self.subscribe(source, StartMode::Led(position), index)
     }
@@ -132,7 +144,13 @@ impl Ingest {
         }
         let link = self.shared.environment.open(&source)?;
         let status = Arc::new(SharedStatus::new(link.binds(), self.shared.clock.now_ms()));
-        let mut stream = Stream::new(source, Arc::clone(&self.shared), sink, Arc::clone(&status), link);
+        let mut stream = Stream::new(
+            source,
+            Arc::clone(&self.shared),
+            sink,
+            Arc::clone(&status),
+            link,
+        );
         if let StartMode::Led(resume) = mode {
             stream.lead(resume);
         }
@@ -143,7 +161,9 @@ impl Ingest {
         let (orders, received) = mpsc::unbounded_channel();
         self.statuses.table.write().insert(id.clone(), status);
         tasks.insert(id, orders);
-        self.shared.environment.spawn(Box::pin(stream::run(stream, received)));
+        self.shared
+            .environment
+            .spawn(Box::pin(stream::run(stream, received)));
         Ok(())
     }
 
@@ -151,20 +171,28 @@ impl Ingest {
     /// followed. `resume` is the index's position. It must be read after all commands of other leaders and of earlier
     /// proposals have either been applied or can no longer be.
     pub fn lead(&self, stream: &StreamId, resume: Option<Resume>) -> bool {
-        self.orders(stream).is_some_and(|orders| orders.send(Order::Lead(resume)).is_ok())
+        self.orders(stream)
+            .is_some_and(|orders| orders.send(Order::Lead(resume)).is_ok())
     }
 
     /// Moves a stream to standby, where its events are only buffered. Returns false if it is not followed. Waits for a
     /// running proposal; no further one follows until the stream is led again.
     pub async fn stand_by(&self, stream: &StreamId) -> bool {
-        let Some(orders) = self.orders(stream) else { return false };
+        let Some(orders) = self.orders(stream) else {
+            return false;
+        };
         confirmed(&orders, Order::StandBy).await;
         true
     }
 
     /// Ends a stream's task and closes its sockets. Returns false if it was not followed. Waits for a running proposal.
     pub async fn unsubscribe(&self, stream: &StreamId) -> bool {
-        let Some(orders) = self.tasks.lock().as_mut().and_then(|tasks| tasks.remove(stream)) else {
+        let Some(orders) = self
+            .tasks
+            .lock()
+            .as_mut()
+            .and_then(|tasks| tasks.remove(stream))
+        else {
             return false;
         };
         self.statuses.table.write().remove(stream);
@@ -176,7 +204,8 @@ impl Ingest {
     pub async fn shutdown(&self) {
         let tasks = self.tasks.lock().take().unwrap_or_default();
         self.statuses.table.write().clear();
-        futures_util::future::join_all(tasks.values().map(|orders| confirmed(orders, Order::Stop))).await;
+        futures_util::future::join_all(tasks.values().map(|orders| confirmed(orders, Order::Stop)))
+            .await;
     }
 
     /// Returns the state of all streams, and the counters.

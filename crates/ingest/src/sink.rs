@@ -35,7 +35,11 @@ pub trait CommandSink: Send + Sync + 'static {
 }
 
 impl CommandSink for KvIndex {
-    fn propose<'a>(&'a self, _: &'a StreamId, commands: Vec<Command>) -> BoxFuture<'a, Result<(), Rejected>> {
+    fn propose<'a>(
+        &'a self,
+        _: &'a StreamId,
+        commands: Vec<Command>,
+    ) -> BoxFuture<'a, Result<(), Rejected>> {
         Box::pin(async move {
             for command in &commands {
                 self.apply(command);
@@ -45,9 +49,18 @@ impl CommandSink for KvIndex {
     }
 
     fn position(&self, stream: &StreamId) -> Option<Resume> {
-        let StreamStamp { generation, applied, payload_digest, .. } = self.stream(stream)?;
+        let StreamStamp {
+            generation,
+            applied,
+            payload_digest,
+            ..
+        } = self.stream(stream)?;
         // A generation without batches counts too: events of an older generation would be stale.
         let has_position = applied.is_some() || generation > Generation(0);
-        has_position.then_some(Resume { generation, applied, payload_digest })
+        has_position.then_some(Resume {
+            generation,
+            applied,
+            payload_digest,
+        })
     }
 }

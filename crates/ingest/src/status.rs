@@ -72,7 +72,11 @@ impl StreamStatuses {
     #[must_use]
     pub fn all(&self) -> Vec<(StreamId, StreamStatus)> {
         let now_ms = self.clock.now_ms();
-        self.table.read().iter().map(|(id, status)| (id.clone(), status.read(now_ms))).collect()
+        self.table
+            .read()
+            .iter()
+            .map(|(id, status)| (id.clone(), status.read(now_ms)))
+            .collect()
     }
 
     /// Returns the totals since the start.
@@ -142,16 +146,25 @@ impl SharedStatus {
             Phase::Live => 2,
         };
         self.led.store(progress.led, Ordering::Relaxed);
-        self.generation.store(progress.generation.0, Ordering::Relaxed);
+        self.generation
+            .store(progress.generation.0, Ordering::Relaxed);
         self.next.store(progress.next.0, Ordering::Relaxed);
-        self.behind_since_ms.store(progress.behind_since_ms.unwrap_or(NOT_BEHIND), Ordering::Relaxed);
+        self.behind_since_ms.store(
+            progress.behind_since_ms.unwrap_or(NOT_BEHIND),
+            Ordering::Relaxed,
+        );
         self.phase.store(phase, Ordering::Release);
     }
 
     /// Marks the stream as behind while its commands are in flight; [`SharedStatus::publish`] resets this.
     pub(super) fn mark_behind(&self, now_ms: u64) {
         let unset = (NOT_BEHIND, now_ms);
-        let _ = self.behind_since_ms.compare_exchange(unset.0, unset.1, Ordering::Relaxed, Ordering::Relaxed);
+        let _ = self.behind_since_ms.compare_exchange(
+            unset.0,
+            unset.1,
+            Ordering::Relaxed,
+            Ordering::Relaxed,
+        );
     }
 
     /// Marks the stream as pending, because another engine may be connected; [`SharedStatus::publish`] resets this.
@@ -160,11 +173,15 @@ impl SharedStatus {
     }
 
     pub(super) fn set_publishers(&self, publishers: usize) {
-        self.publishers.store(u32::try_from(publishers).unwrap_or(u32::MAX), Ordering::Relaxed);
+        self.publishers.store(
+            u32::try_from(publishers).unwrap_or(u32::MAX),
+            Ordering::Relaxed,
+        );
     }
 
     pub(super) fn mark_running(&self, now_ms: u64) {
-        self.halted_from_ms.store(now_ms + HALTED_AFTER_MS, Ordering::Relaxed);
+        self.halted_from_ms
+            .store(now_ms + HALTED_AFTER_MS, Ordering::Relaxed);
     }
 
     pub(super) fn mark_halted(&self) {
@@ -192,7 +209,10 @@ impl SharedStatus {
         let since = self.behind_since_ms.load(Ordering::Relaxed);
         let publishers = self.publishers.load(Ordering::Relaxed);
         let state = self.hash_check.load(Ordering::Relaxed);
-        let hash_check = HashCheck::ALL.into_iter().find(|check| *check as u8 == state).unwrap_or_default();
+        let hash_check = HashCheck::ALL
+            .into_iter()
+            .find(|check| *check as u8 == state)
+            .unwrap_or_default();
         StreamStatus {
             led: self.led.load(Ordering::Relaxed),
             phase,

@@ -38,7 +38,10 @@ impl Subscription {
     #[must_use]
     pub fn new(worker: &WorkerSpec, endpoint: impl Into<String>) -> Self {
         Self {
-            stream: StreamId { worker: worker.id.clone(), dp_rank: DpRank(0) },
+            stream: StreamId {
+                worker: worker.id.clone(),
+                dp_rank: DpRank(0),
+            },
             registration: Registration::default(),
             profile: worker.profile(),
             endpoint: endpoint.into(),
@@ -53,7 +56,10 @@ impl Subscription {
     /// Sets the engine's replay socket, from which lost and earlier batches are fetched.
     #[must_use]
     pub fn with_replay(self, endpoint: impl Into<String>) -> Self {
-        Self { replay_endpoint: Some(endpoint.into()), ..self }
+        Self {
+            replay_endpoint: Some(endpoint.into()),
+            ..self
+        }
     }
 
     pub(super) fn registered_stream(&self) -> RegisteredStream<'_> {

@@ -69,7 +69,9 @@ impl EngineFlags {
         let ranks = if is_sglang {
             line.sglang_ranks(group_index, &mut notes)
         } else {
-            let has_rust_server = variables.get("VLLM_USE_RUST_FRONTEND").is_some_and(|value| value == "1");
+            let has_rust_server = variables
+                .get("VLLM_USE_RUST_FRONTEND")
+                .is_some_and(|value| value == "1");
             line.vllm_ranks(group_index, has_rust_server, &mut notes)
         };
         let default_port = if is_sglang { 30_000 } else { 8000 };
@@ -107,7 +109,11 @@ impl FlagList {
         // Wrappers such as `nice -n 5` have flags of their own.
         let wrapper = command.windows(2).position(is_serve_command).unwrap_or(0);
         let mut words = Vec::new();
-        for word in command.into_iter().skip(wrapper).filter(|word| !word.is_empty()) {
+        for word in command
+            .into_iter()
+            .skip(wrapper)
+            .filter(|word| !word.is_empty())
+        {
             if word.starts_with('-') {
                 let mut parts = word.splitn(2, '=');
                 words.extend(parts.next().map(|flag| flag.replace('_', "-")));
@@ -122,21 +128,31 @@ impl FlagList {
     /// Returns the command that most likely starts the engine. A script may have one for the leader and one for its
     /// followers, under a condition that is unknown.
     fn of_engine(commands: Vec<ShellCommand>, is_follower: bool) -> Option<Self> {
-        let lines = commands.into_iter().map(|command| (Self::new(command.words), command.is_certain));
+        let lines = commands
+            .into_iter()
+            .map(|command| (Self::new(command.words), command.is_certain));
         let rated = lines.filter_map(|(line, is_certain)| {
             let fits = is_certain || line.has(&["--headless"]) == is_follower;
             Some(((line.likelihood()?, fits), line))
         });
         // Of equal commands this is the first, which `exec` makes the only one.
-        rated.rev().max_by_key(|(rating, _)| *rating).map(|(_, line)| line)
+        rated
+            .rev()
+            .max_by_key(|(rating, _)| *rating)
+            .map(|(_, line)| line)
     }
 
     /// Returns a higher number for a surer sign of an engine; `None` without any.
     fn likelihood(&self) -> Option<u8> {
         let is_module = |word: &str| {
-            ["vllm.entrypoints.", "sglang.launch_server", "dynamo.vllm", "dynamo.sglang"]
-                .iter()
-                .any(|module| word.starts_with(module))
+            [
+                "vllm.entrypoints.",
+                "sglang.launch_server",
+                "dynamo.vllm",
+                "dynamo.sglang",
+            ]
+            .iter()
+            .any(|module| word.starts_with(module))
         };
         let starts_server = |pair: &[String]| is_serve_command(pair) || is_module(&pair[1]);
         if self.0.iter().any(|word| word.starts_with("--help")) {
@@ -146,14 +162,26 @@ impl FlagList {
         } else if self.0.windows(2).any(starts_server) {
             Some(2)
         } else {
-            self.has(&["--model", "--model-path", "--served-model-name", "--headless"]).then_some(1)
+            self.has(&[
+                "--model",
+                "--model-path",
+                "--served-model-name",
+                "--headless",
+            ])
+            .then_some(1)
         }
     }
 
     fn is_sglang(&self) -> bool {
-        let mut program = self.0.iter().take_while(|word| !word.starts_with("--") && *word != "serve");
+        let mut program = self
+            .0
+            .iter()
+            .take_while(|word| !word.starts_with("--") && *word != "serve");
         let is_sglang = |word: &String| {
-            matches!(word.rsplit('/').next(), Some("sglang" | "sglang.launch_server" | "dynamo.sglang"))
+            matches!(
+                word.rsplit('/').next(),
+                Some("sglang" | "sglang.launch_server" | "dynamo.sglang")
+            )
         };
         program.any(is_sglang) || self.has(&["--model-path"])
     }
@@ -164,9 +192,15 @@ impl FlagList {
 
     /// Returns the words after the last of these flags, up to the next flag.
     fn values(&self, flags: &[&str]) -> &[String] {
-        let flag = self.0.iter().rposition(|word| flags.contains(&word.as_str()));
+        let flag = self
+            .0
+            .iter()
+            .rposition(|word| flags.contains(&word.as_str()));
         let rest = &self.0[flag.map_or(self.0.len(), |flag| flag + 1)..];
-        &rest[..rest.iter().take_while(|word| !word.starts_with('-')).count()]
+        &rest[..rest
+            .iter()
+            .take_while(|word| !word.starts_with('-'))
+            .count()]
     }
 
     fn value(&self, flags: &[&str]) -> Option<&str> {
@@ -176,7 +210,9 @@ impl FlagList {
     /// Returns a flag's number. Adds a note if the flag has another value.
     fn number<T: std::str::FromStr>(&self, flags: &[&str], notes: &mut Vec<String>) -> Option<T> {
         let text = self.value(flags)?;
-        text.parse().inspect_err(|_| notes.push(unreadable(flags[0], text, "a number"))).ok()
+        text.parse()
+            .inspect_err(|_| notes.push(unreadable(flags[0], text, "a number")))
+            .ok()
     }
 
     /// Returns a sentence if the engine may get flags that the command line does not show.
@@ -188,18 +224,27 @@ impl FlagList {
             ));
         }
         // After a flag, an unknown word is probably its value.
-        let pair =
-            self.0.windows(2).find(|pair| pair[1].starts_with(UNKNOWN) && !pair[0].starts_with('-'))?;
+        let pair = self
+            .0
+            .windows(2)
+            .find(|pair| pair[1].starts_with(UNKNOWN) && !pair[0].starts_with('-'))?;
         Some(unreadable("an argument", &pair[1], ""))
     }
 
     fn names(&self, notes: &mut Vec<String>) -> Vec<String> {
         let names = match self.values(&["--served-model-name"]) {
-            [] => self.value(&["--model", "--model-path"]).or(self.model_argument()).into_iter().collect(),
+            [] => self
+                .value(&["--model", "--model-path"])
+                .or(self.model_argument())
+                .into_iter()
+                .collect(),
             // An unknown word after the first name is probably further flags.
             [first, more @ ..] => {
                 let more = more.iter().take_while(|name| !name.starts_with(UNKNOWN));
-                std::iter::once(first).chain(more).map(String::as_str).collect::<Vec<_>>()
+                std::iter::once(first)
+                    .chain(more)
+                    .map(String::as_str)
+                    .collect::<Vec<_>>()
             }
         };
         if let Some(name) = names.iter().find(|name| name.contains(UNKNOWN)) {
@@ -214,11 +259,14 @@ impl FlagList {
         let Some(serve) = self.0.iter().position(|word| word == "serve") else {
             // The entry point of vLLM's image is `vllm serve`.
             let first = self.0.first()?;
-            return (first.contains('/') && !first.starts_with(['/', '.', '-'])).then_some(first.as_str());
+            return (first.contains('/') && !first.starts_with(['/', '.', '-']))
+                .then_some(first.as_str());
         };
         let is_argument = |word: &String| !word.starts_with('-') && !word.contains('=');
         let mut pairs = self.0[serve..].windows(2);
-        pairs.find(|pair| !pair[0].starts_with('-') && is_argument(&pair[1])).map(|pair| pair[1].as_str())
+        pairs
+            .find(|pair| !pair[0].starts_with('-') && is_argument(&pair[1]))
+            .map(|pair| pair[1].as_str())
     }
 
     fn events(&self, is_sglang: bool, notes: &mut Vec<String>) -> Result<EventPorts, Verdict> {
@@ -226,44 +274,69 @@ impl FlagList {
         let config = self.events_config()?;
         let publisher = config.publisher.as_deref();
         if is_sglang && publisher != Some("zmq") || publisher == Some("null") {
-            return Err(refused(format!("{EVENTS_FLAG} needs \"publisher\": \"zmq\"")));
+            return Err(refused(format!(
+                "{EVENTS_FLAG} needs \"publisher\": \"zmq\""
+            )));
         }
         if !is_sglang && config.enable_kv_cache_events != Some(true) {
-            return Err(refused(format!("{EVENTS_FLAG} needs \"enable_kv_cache_events\": true")));
+            return Err(refused(format!(
+                "{EVENTS_FLAG} needs \"enable_kv_cache_events\": true"
+            )));
         }
         // docs/engine-settings.md lists which endpoints an engine binds.
         let endpoint = config.endpoint.as_deref().unwrap_or(DEFAULT_ENDPOINT);
-        let host = endpoint.strip_prefix("tcp://").and_then(|rest| Some(rest.rsplit_once(':')?.0));
-        let is_wildcard = matches!(host, Some("*" | "[::]")) || is_sglang && host == Some("0.0.0.0");
+        let host = endpoint
+            .strip_prefix("tcp://")
+            .and_then(|rest| Some(rest.rsplit_once(':')?.0));
+        let is_wildcard =
+            matches!(host, Some("*" | "[::]")) || is_sglang && host == Some("0.0.0.0");
         let Some(publish) = port_of(endpoint).filter(|_| config.bind.unwrap_or(is_wildcard)) else {
             let expected = "a fixed port that the engine binds, such as tcp://*:5557";
-            return Err(refused(unreadable("the events' endpoint", endpoint, expected)));
+            return Err(refused(unreadable(
+                "the events' endpoint",
+                endpoint,
+                expected,
+            )));
         };
         let replay = config.replay_endpoint.as_deref();
         if let Some(endpoint) = replay.filter(|endpoint| port_of(endpoint).is_none()) {
             notes.push(unreadable("replay_endpoint", endpoint, "a fixed TCP port"));
         }
-        Ok(EventPorts { publish, replay: replay.and_then(port_of) })
+        Ok(EventPorts {
+            publish,
+            replay: replay.and_then(port_of),
+        })
     }
 
     /// Reads `--kv-events-config JSON` and vLLM's `--kv-events-config.FIELD VALUE`.
     fn events_config(&self) -> Result<EventsConfig, Verdict> {
         let json = self.value(&[EVENTS_FLAG]);
         let invalid = || Verdict::Refused {
-            reason: unreadable(EVENTS_FLAG, json.unwrap_or("…"), "a valid JSON object; check its quotes"),
+            reason: unreadable(
+                EVENTS_FLAG,
+                json.unwrap_or("…"),
+                "a valid JSON object; check its quotes",
+            ),
         };
         let mut fields: Map<String, Value> =
             serde_json::from_str(json.unwrap_or("{}")).map_err(|_| invalid())?;
         for pair in self.0.windows(2) {
-            if let Some(field) = pair[0].strip_prefix(EVENTS_FLAG).and_then(|rest| rest.strip_prefix('.')) {
-                let value =
-                    pair[1].to_lowercase().parse().map_or_else(|_| pair[1].as_str().into(), Value::Bool);
+            if let Some(field) = pair[0]
+                .strip_prefix(EVENTS_FLAG)
+                .and_then(|rest| rest.strip_prefix('.'))
+            {
+                let value = pair[1]
+                    .to_lowercase()
+                    .parse()
+                    .map_or_else(|_| pair[1].as_str().into(), Value::Bool);
                 fields.insert(field.replace('-', "_"), value);
             }
         }
         if json.is_none() && fields.is_empty() {
             let unknown = self.0.iter().rfind(|word| word.starts_with(UNKNOWN));
-            let cause = self.hidden_flags().or(unknown.map(|word| unreadable("an argument", word, "")));
+            let cause = self
+                .hidden_flags()
+                .or(unknown.map(|word| unreadable("an argument", word, "")));
             let cause = cause.unwrap_or_else(|| "enable KV events".into());
             return Err(Verdict::NoPort {
                 reason: format!("the command line has no {EVENTS_FLAG}; {cause}"),
@@ -286,11 +359,18 @@ impl FlagList {
         } else {
             Some(0)
         };
-        let share = nodes.zip(node).map(|(nodes, node)| ranks_of_node(total.unwrap_or(1), nodes, node));
-        let is_external = self.has(&["--data-parallel-rank", "-dpn", "--data-parallel-external-lb", "-dpe"]);
+        let share = nodes
+            .zip(node)
+            .map(|(nodes, node)| ranks_of_node(total.unwrap_or(1), nodes, node));
+        let is_external = self.has(&[
+            "--data-parallel-rank",
+            "-dpn",
+            "--data-parallel-external-lb",
+            "-dpe",
+        ]);
         let local = number(&["--data-parallel-size-local", "-dpl"]).or(is_external.then_some(1));
-        let first =
-            number(&["--data-parallel-rank", "-dpn"]).or(number(&["--data-parallel-start-rank", "-dpr"]));
+        let first = number(&["--data-parallel-rank", "-dpn"])
+            .or(number(&["--data-parallel-start-rank", "-dpr"]));
         let is_follower = self.has(&["--headless"]);
         let routing = if self.has(&["--data-parallel-multi-port-external-lb", "-dpm"]) {
             RankRouting::PortPerRank
@@ -300,28 +380,35 @@ impl FlagList {
             RankRouting::LocalHeader
         };
         let first_by_node = node.filter(|node| *node > 0 && routing == RankRouting::PortPerRank);
-        let first_by_node = first_by_node.zip(local).map(|(node, local)| node.saturating_mul(local));
+        let first_by_node = first_by_node
+            .zip(local)
+            .map(|(node, local)| node.saturating_mul(local));
         let shared = share.map(|(_, count)| count);
         RankLayout {
             total,
             local: shared.filter(|count| *count == 0).or(local).or(shared),
             first: first.or(first_by_node).or(share.map(|(first, _)| first)),
             is_follower,
-            coordinator: self.host(&["--data-parallel-address", "-dpa"]).or(self.host(&["--master-addr"])),
+            coordinator: self
+                .host(&["--data-parallel-address", "-dpa"])
+                .or(self.host(&["--master-addr"])),
             routing,
         }
     }
 
     fn sglang_ranks(&self, group_index: Option<u32>, notes: &mut Vec<String>) -> RankLayout {
         let mut number = |flags: &[&str]| self.number::<u32>(flags, notes);
-        let attention =
-            number(&["--attn-dp-size", "--attention-data-parallel-size"]).filter(|ranks| *ranks > 1);
+        let attention = number(&["--attn-dp-size", "--attention-data-parallel-size"])
+            .filter(|ranks| *ranks > 1);
         let total = attention.or(number(&["--dp-size", "--data-parallel-size", "--dp"]));
         let stages = number(&["--pp-size", "--pipeline-parallel-size", "--pp"]).unwrap_or(1);
         // Only the nodes of the first pipeline stage publish.
         let nodes = number(&["--nnodes"]).map(|nodes| (nodes / stages.max(1)).max(1));
-        let node =
-            if self.has(&["--node-rank"]) { number(&["--node-rank"]).or(group_index) } else { Some(0) };
+        let node = if self.has(&["--node-rank"]) {
+            number(&["--node-rank"]).or(group_index)
+        } else {
+            Some(0)
+        };
         let share = nodes.map(|nodes| ranks_of_node(total.unwrap_or(1), nodes, node.unwrap_or(0)));
         RankLayout {
             total,
@@ -337,7 +424,10 @@ impl FlagList {
     fn host(&self, flags: &[&str]) -> Option<String> {
         let text = self.value(flags)?;
         let is_address = text.parse::<std::net::IpAddr>().is_ok();
-        let host = text.rsplit_once(':').filter(|_| !is_address).map_or(text, |(host, _)| host);
+        let host = text
+            .rsplit_once(':')
+            .filter(|_| !is_address)
+            .map_or(text, |(host, _)| host);
         Some(host.trim_matches(['[', ']']).to_owned())
     }
 }
@@ -350,12 +440,22 @@ fn is_serve_command(pair: &[String]) -> bool {
 /// Returns the first rank and the number of ranks that publish on `node`, if `total` ranks are spread evenly over
 /// `nodes`. A rank that spans several nodes publishes on the first of them.
 fn ranks_of_node(total: u32, nodes: u32, node: u32) -> (u32, u32) {
-    let first_of = |node: u32| (u64::from(node.min(nodes)) * u64::from(total)).div_ceil(nodes.into()) as u32;
-    (first_of(node), first_of(node.saturating_add(1)) - first_of(node))
+    let first_of =
+        |node: u32| (u64::from(node.min(nodes)) * u64::from(total)).div_ceil(nodes.into()) as u32;
+    (
+        first_of(node),
+        first_of(node.saturating_add(1)) - first_of(node),
+    )
 }
 
 fn port_of(endpoint: &str) -> Option<u16> {
-    endpoint.strip_prefix("tcp://")?.rsplit_once(':')?.1.parse().ok().filter(|port| *port > 0)
+    endpoint
+        .strip_prefix("tcp://")?
+        .rsplit_once(':')?
+        .1
+        .parse()
+        .ok()
+        .filter(|port| *port > 0)
 }
 
 /// Returns why a value cannot be used: it is unknown, or else it is not what is `expected`.
@@ -371,7 +471,11 @@ fn unreadable(subject: &str, value: &str, expected: &str) -> String {
 }
 
 fn shown(value: &str) -> String {
-    value.chars().take(MAX_SHOWN).map(|next| if next == UNKNOWN { '$' } else { next }).collect()
+    value
+        .chars()
+        .take(MAX_SHOWN)
+        .map(|next| if next == UNKNOWN { '$' } else { next })
+        .collect()
 }
 
 #[cfg(test)]

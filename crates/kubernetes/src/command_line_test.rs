@@ -8,7 +8,10 @@ fn parse_in_group(arguments: &[&str], group_index: Option<u32>) -> Option<Engine
     let mut variables = Variables::default();
     variables.set("MODEL", Some("org/m".into()));
     variables.set("EVENTS", Some(EVENTS.into()));
-    let arguments = arguments.iter().map(|argument| variables.substitute(argument)).collect();
+    let arguments = arguments
+        .iter()
+        .map(|argument| variables.substitute(argument))
+        .collect();
     EngineFlags::parse(arguments, variables, group_index)
 }
 
@@ -22,15 +25,33 @@ fn script(text: &str) -> EngineFlags {
 
 #[test]
 fn every_way_to_write_a_command_gives_the_same_engine() {
-    let escaped =
-        format!("vllm serve org/m \\\n --kv-events-config \"{}\"\n # --port 1", EVENTS.replace('"', "\\\""));
+    let escaped = format!(
+        "vllm serve org/m \\\n --kv-events-config \"{}\"\n # --port 1",
+        EVENTS.replace('"', "\\\"")
+    );
     let dotted = "vllm serve --model=org/m --kv-events-config.enable_kv_cache_events True \
                   --kv-events-config.endpoint=tcp://*:6000 --kv-events-config.replay_endpoint tcp://*:6100";
     for arguments in [
         &["vllm", "serve", "org/m", "--kv-events-config", EVENTS][..],
-        &["org/m", "--port=1", "--port=8000", "--kv-events-config", EVENTS],
-        &["--model", "/mnt/x", "--served_model_name", "$(MODEL)", "--kv_events_config=$(EVENTS)"],
-        &["sh", "-c", "exec vllm serve --dtype auto \"${MODEL}\" --kv-events-config \"$EVENTS\" > /log 2>&1"],
+        &[
+            "org/m",
+            "--port=1",
+            "--port=8000",
+            "--kv-events-config",
+            EVENTS,
+        ],
+        &[
+            "--model",
+            "/mnt/x",
+            "--served_model_name",
+            "$(MODEL)",
+            "--kv_events_config=$(EVENTS)",
+        ],
+        &[
+            "sh",
+            "-c",
+            "exec vllm serve --dtype auto \"${MODEL}\" --kv-events-config \"$EVENTS\" > /log 2>&1",
+        ],
         &[
             "sh",
             "-c",
@@ -40,19 +61,51 @@ fn every_way_to_write_a_command_gives_the_same_engine() {
         &["sh", "-c", dotted],
     ] {
         let flags = parse(arguments);
-        assert_eq!(flags.events, Ok(EventPorts { publish: 6000, replay: Some(6100) }), "{arguments:?}");
-        assert_eq!((flags.names, flags.http_port), (vec!["org/m".into()], Some(8000)), "{arguments:?}");
-        assert!(!flags.is_sglang && !flags.is_https && flags.notes.is_empty(), "{arguments:?}");
+        assert_eq!(
+            flags.events,
+            Ok(EventPorts {
+                publish: 6000,
+                replay: Some(6100)
+            }),
+            "{arguments:?}"
+        );
+        assert_eq!(
+            (flags.names, flags.http_port),
+            (vec!["org/m".into()], Some(8000)),
+            "{arguments:?}"
+        );
+        assert!(
+            !flags.is_sglang && !flags.is_https && flags.notes.is_empty(),
+            "{arguments:?}"
+        );
     }
-    assert_eq!(parse_in_group(&["envoy", "--config", "x", "--port", "1"], None), None);
+    assert_eq!(
+        parse_in_group(&["envoy", "--config", "x", "--port", "1"], None),
+        None
+    );
 }
 
 #[test]
 fn sglang_is_recognized_in_all_its_forms() {
-    for command in ["sglang serve m", "python3 -m sglang.launch_server --model m", "/start --model-path=m"] {
-        let flags = script(&format!(r#"{command} --kv-events-config '{{"publisher":"zmq"}}'"#));
-        assert_eq!((flags.is_sglang, flags.http_port, flags.names), (true, Some(30_000), vec!["m".into()]));
-        assert_eq!(flags.events, Ok(EventPorts { publish: 5557, replay: None }));
+    for command in [
+        "sglang serve m",
+        "python3 -m sglang.launch_server --model m",
+        "/start --model-path=m",
+    ] {
+        let flags = script(&format!(
+            r#"{command} --kv-events-config '{{"publisher":"zmq"}}'"#
+        ));
+        assert_eq!(
+            (flags.is_sglang, flags.http_port, flags.names),
+            (true, Some(30_000), vec!["m".into()])
+        );
+        assert_eq!(
+            flags.events,
+            Ok(EventPorts {
+                publish: 5557,
+                replay: None
+            })
+        );
     }
     assert!(!script("vllm serve org/sglang").is_sglang);
 }
@@ -60,39 +113,84 @@ fn sglang_is_recognized_in_all_its_forms() {
 #[test]
 fn all_names_and_https_are_read() {
     let flags = script("vllm serve /w --served-model-name a b --ssl-certfile /c --ssl-keyfile /k");
-    assert_eq!((flags.names, flags.is_https), (vec!["a".into(), "b".into()], true));
+    assert_eq!(
+        (flags.names, flags.is_https),
+        (vec!["a".into(), "b".into()], true)
+    );
     assert!(!script("vllm serve m --ssl-certfile '' --port 1").is_https);
 }
 
 #[test]
 fn missing_events_have_the_true_reason() {
-    let with = |fields: &str| format!(r#"--kv-events-config "{{\"enable_kv_cache_events\":true,{fields}}}""#);
+    let with = |fields: &str| {
+        format!(r#"--kv-events-config "{{\"enable_kv_cache_events\":true,{fields}}}""#)
+    };
     for (flags, verdict, reason) in [
         (String::new(), "no_port", "enable KV events"),
-        ("--config /etc/vllm.yaml".into(), "no_port", "the file /etc/vllm.yaml"),
-        ("--enforce-eager $MORE".into(), "no_port", "an argument is $MORE"),
+        (
+            "--config /etc/vllm.yaml".into(),
+            "no_port",
+            "the file /etc/vllm.yaml",
+        ),
+        (
+            "--enforce-eager $MORE".into(),
+            "no_port",
+            "an argument is $MORE",
+        ),
         ("$MORE".into(), "no_port", "an argument is $MORE"),
-        ("--kv-events-config $SECRET".into(), "refused", "is $SECRET: the script computes it, or a variable"),
-        ("--kv-events-config {\"a\":1}".into(), "refused", "is {a:1}, must be a valid JSON object"),
-        ("--kv-events-config {}".into(), "refused", "needs \"enable_kv_cache_events\": true"),
-        (with(r#"\"publisher\":\"null\""#), "refused", "needs \"publisher\": \"zmq\""),
+        (
+            "--kv-events-config $SECRET".into(),
+            "refused",
+            "is $SECRET: the script computes it, or a variable",
+        ),
+        (
+            "--kv-events-config {\"a\":1}".into(),
+            "refused",
+            "is {a:1}, must be a valid JSON object",
+        ),
+        (
+            "--kv-events-config {}".into(),
+            "refused",
+            "needs \"enable_kv_cache_events\": true",
+        ),
+        (
+            with(r#"\"publisher\":\"null\""#),
+            "refused",
+            "needs \"publisher\": \"zmq\"",
+        ),
         (
             with(r#"\"endpoint\":\"tcp://picker:5557\""#),
             "refused",
             "is tcp://picker:5557, must be a fixed port",
         ),
-        (with(r#"\"endpoint\":\"tcp://*:0\""#), "refused", "is tcp://*:0, must be a fixed port"),
-        (with(r#"\"endpoint\":\"tcp://*:$P\""#), "refused", "is tcp://*:$P: the script computes it"),
+        (
+            with(r#"\"endpoint\":\"tcp://*:0\""#),
+            "refused",
+            "is tcp://*:0, must be a fixed port",
+        ),
+        (
+            with(r#"\"endpoint\":\"tcp://*:$P\""#),
+            "refused",
+            "is tcp://*:$P: the script computes it",
+        ),
     ] {
-        let found = script(&format!("P=$(free port); vllm serve m {flags}")).events.unwrap_err();
-        assert!(found.name() == verdict && found.reason().contains(reason), "{flags}: {found:?}");
+        let found = script(&format!("P=$(free port); vllm serve m {flags}"))
+            .events
+            .unwrap_err();
+        assert!(
+            found.name() == verdict && found.reason().contains(reason),
+            "{flags}: {found:?}"
+        );
     }
 }
 
 #[test]
 fn unknown_values_are_not_guessed() {
     let flags = script("vllm serve org/m --served-model-name a-${N} --port $P -dp $((2*N))");
-    assert_eq!((flags.names.len(), flags.http_port, flags.ranks.total), (0, None, None));
+    assert_eq!(
+        (flags.names.len(), flags.http_port, flags.ranks.total),
+        (0, None, None)
+    );
     assert_eq!(flags.notes.len(), 3, "{:?}", flags.notes);
 }
 
@@ -101,22 +199,63 @@ fn ranks_of_a_pod_follow_from_its_flags() {
     // The command; the first rank, the number of ranks, and whether the pod is a follower.
     for (command, expected) in [
         ("nice -n 5 vllm serve m -dp 8", (None, None, false)),
-        ("vllm serve m -dp 8 -dpl 4 -dpr 4 --headless", (Some(4), Some(4), true)),
+        (
+            "vllm serve m -dp 8 -dpl 4 -dpr 4 --headless",
+            (Some(4), Some(4), true),
+        ),
         ("vllm serve m -dp 8 -dpl 0", (None, Some(0), false)),
-        ("vllm serve m -dp 8 --data-parallel-rank 3", (Some(3), Some(1), false)),
-        ("vllm serve m -dp 8 --nnodes 2 --node-rank 1 --headless", (Some(4), Some(4), true)),
+        (
+            "vllm serve m -dp 8 --data-parallel-rank 3",
+            (Some(3), Some(1), false),
+        ),
+        (
+            "vllm serve m -dp 8 --nnodes 2 --node-rank 1 --headless",
+            (Some(4), Some(4), true),
+        ),
         ("vllm serve m -tp 16 --nnodes 2", (Some(0), Some(1), false)),
-        ("vllm serve m -tp 16 --nnodes 2 --node-rank 1 --headless", (Some(1), Some(0), true)),
-        ("vllm serve m -dp 2 -dpl 1 -n 4 -r 1 --headless", (Some(1), Some(0), true)),
-        ("vllm serve m -dp 2 -dpe -n 4 -r 2", (Some(1), Some(1), false)),
-        ("vllm serve m -dp 8 -dpl 4 -dpm --node-rank 1", (Some(4), Some(4), false)),
-        ("sglang serve m --attn-dp-size 4 --nnodes 2 --node-rank 0", (Some(0), Some(2), false)),
-        ("sglang serve m --dp 4 --enable-dp-attention --nnodes 2 --node-rank 1", (Some(2), Some(2), true)),
-        ("sglang serve m --tp 16 --nnodes 2 --node-rank 1", (Some(1), Some(0), true)),
-        ("sglang serve m --attn-dp-size 4 --pp-size 2 --nnodes 2", (Some(0), Some(4), false)),
-        ("sglang serve m --attn-dp-size 4 --pp-size 2 --nnodes 2 --node-rank 1", (Some(4), Some(0), true)),
+        (
+            "vllm serve m -tp 16 --nnodes 2 --node-rank 1 --headless",
+            (Some(1), Some(0), true),
+        ),
+        (
+            "vllm serve m -dp 2 -dpl 1 -n 4 -r 1 --headless",
+            (Some(1), Some(0), true),
+        ),
+        (
+            "vllm serve m -dp 2 -dpe -n 4 -r 2",
+            (Some(1), Some(1), false),
+        ),
+        (
+            "vllm serve m -dp 8 -dpl 4 -dpm --node-rank 1",
+            (Some(4), Some(4), false),
+        ),
+        (
+            "sglang serve m --attn-dp-size 4 --nnodes 2 --node-rank 0",
+            (Some(0), Some(2), false),
+        ),
+        (
+            "sglang serve m --dp 4 --enable-dp-attention --nnodes 2 --node-rank 1",
+            (Some(2), Some(2), true),
+        ),
+        (
+            "sglang serve m --tp 16 --nnodes 2 --node-rank 1",
+            (Some(1), Some(0), true),
+        ),
+        (
+            "sglang serve m --attn-dp-size 4 --pp-size 2 --nnodes 2",
+            (Some(0), Some(4), false),
+        ),
+        (
+            "sglang serve m --attn-dp-size 4 --pp-size 2 --nnodes 2 --node-rank 1",
+            (Some(4), Some(0), true),
+        ),
     ] {
-        let RankLayout { first, local, is_follower, .. } = script(command).ranks;
+        let RankLayout {
+            first,
+            local,
+            is_follower,
+            ..
+        } = script(command).ranks;
         assert_eq!((first, local, is_follower), expected, "{command}");
     }
 }
@@ -125,8 +264,12 @@ fn ranks_of_a_pod_follow_from_its_flags() {
 fn index_in_a_group_stands_in_for_what_a_script_hides() {
     let branches = "if is_leader; then vllm serve m; else vllm serve m --headless; fi";
     for command in [branches, "sglang serve m --nnodes 2 --node-rank $(my rank)"] {
-        let is_follower =
-            |index| parse_in_group(&["sh", "-c", command], Some(index)).unwrap().ranks.is_follower;
+        let is_follower = |index| {
+            parse_in_group(&["sh", "-c", command], Some(index))
+                .unwrap()
+                .ranks
+                .is_follower
+        };
         assert_eq!([0, 1].map(is_follower), [false, true], "{command}");
     }
 }

@@ -62,11 +62,15 @@ impl Condition {
                 "allow get, list and watch of pods, services and endpointslices.discovery.k8s.io in the namespace, by a \
                  Role and a RoleBinding; for namespace * by a ClusterRole"
             }
-            Self::Unreachable => "check that the API server is running and that its address is correct",
+            Self::Unreachable => {
+                "check that the API server is running and that its address is correct"
+            }
             Self::SelectsNothing | Self::FindsNoEngine => {
                 "run kvindex discover --explain to see why each pod is not an engine"
             }
-            Self::NotRegistered => "retrying; check limits.max_workers and the state of the kvindex cluster",
+            Self::NotRegistered => {
+                "retrying; check limits.max_workers and the state of the kvindex cluster"
+            }
         }
     }
 }
@@ -85,7 +89,11 @@ pub struct DiscoveryFailure {
 impl DiscoveryFailure {
     /// Creates a failure with its condition's advice.
     pub fn new(condition: Condition, message: impl Into<String>) -> Self {
-        Self { condition, message: message.into(), advice: condition.advice() }
+        Self {
+            condition,
+            message: message.into(),
+            advice: condition.advice(),
+        }
     }
 }
 
@@ -98,7 +106,11 @@ pub struct Conditions {
 impl Conditions {
     /// Records that a condition holds, and logs it if it is new.
     pub fn begin(&mut self, failure: DiscoveryFailure) {
-        let DiscoveryFailure { condition, message, advice } = failure;
+        let DiscoveryFailure {
+            condition,
+            message,
+            advice,
+        } = failure;
         if self.active.insert(condition) {
             tracing::warn!(condition = condition.name(), advice, "discovery: {message}");
         }
@@ -132,11 +144,15 @@ mod tests {
         for _ in 0..2 {
             conditions.begin(DiscoveryFailure::new(Condition::Forbidden, "403"));
             assert!(
-                conditions.is_active(Condition::Forbidden) && !conditions.is_active(Condition::Unreachable)
+                conditions.is_active(Condition::Forbidden)
+                    && !conditions.is_active(Condition::Unreachable)
             );
         }
         conditions.end(Condition::Forbidden);
         conditions.end(Condition::Unreachable);
-        assert!(!conditions.is_active(Condition::Forbidden) && !conditions.is_active(Condition::Unreachable));
+        assert!(
+            !conditions.is_active(Condition::Forbidden)
+                && !conditions.is_active(Condition::Unreachable)
+        );
     }
 }

@@ -114,8 +114,8 @@ impl FromStr for PortRef {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let is_name =
-            text.len() <= MAX_PORT_NAME && text.contains(|letter: char| letter.is_ascii_lowercase());
+        let is_name = text.len() <= MAX_PORT_NAME
+            && text.contains(|letter: char| letter.is_ascii_lowercase());
         match text.parse() {
             Ok(number @ 1..) => Ok(Self::Number(number)),
             _ if is_name => Ok(Self::Name(text.into())),
@@ -153,8 +153,20 @@ pub struct LabelKeys {
 
 impl LabelKeys {
     fn by_name(&mut self) -> [(&'static str, &mut String); 5] {
-        let Self { engine, model, role, group, dp_size } = self;
-        [("engine", engine), ("model", model), ("role", role), ("group", group), ("dp_size", dp_size)]
+        let Self {
+            engine,
+            model,
+            role,
+            group,
+            dp_size,
+        } = self;
+        [
+            ("engine", engine),
+            ("model", model),
+            ("role", role),
+            ("group", group),
+            ("dp_size", dp_size),
+        ]
     }
 }
 
@@ -176,9 +188,17 @@ impl FromStr for LabelKeys {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let mut keys = Self::default();
-        for entry in text.split(',').map(str::trim).filter(|entry| !entry.is_empty()) {
+        for entry in text
+            .split(',')
+            .map(str::trim)
+            .filter(|entry| !entry.is_empty())
+        {
             let (name, key) = entry.split_once('=').unwrap_or((entry, ""));
-            let Some((_, field)) = keys.by_name().into_iter().find(|(known, _)| *known == name.trim()) else {
+            let Some((_, field)) = keys
+                .by_name()
+                .into_iter()
+                .find(|(known, _)| *known == name.trim())
+            else {
                 return Err(format!(
                     "{name} must be one of {}",
                     keys.by_name().map(|(known, _)| known).join(", ")
@@ -198,8 +218,13 @@ impl FromStr for LabelKeys {
 impl fmt::Display for LabelKeys {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (mut own, mut defaults) = (self.clone(), Self::default());
-        let changed =
-            own.by_name().into_iter().zip(defaults.by_name()).filter(|(own, default)| own != default);
-        Vec::from_iter(changed.map(|((name, key), _)| format!("{name}={key}"))).join(",").fmt(f)
+        let changed = own
+            .by_name()
+            .into_iter()
+            .zip(defaults.by_name())
+            .filter(|(own, default)| own != default);
+        Vec::from_iter(changed.map(|((name, key), _)| format!("{name}={key}")))
+            .join(",")
+            .fmt(f)
     }
 }

@@ -48,7 +48,13 @@ impl FoundEngine {
             Endpoint::Tcp { port, .. } => *port,
             Endpoint::Bind { .. } | Endpoint::Local(_) => 0,
         };
-        (spec.pod.as_ref().map(|pod| &pod.namespace), &spec.model, &spec.role, &spec.pd_group, port)
+        (
+            spec.pod.as_ref().map(|pod| &pod.namespace),
+            &spec.model,
+            &spec.role,
+            &spec.pd_group,
+            port,
+        )
     }
 
     /// Shifts rank numbers and ports so that the pod's first rank is `first` instead of 0.
@@ -56,11 +62,20 @@ impl FoundEngine {
         if first == 0 {
             return;
         }
-        let shifted =
-            |endpoint: &str| Some(Endpoint::parse(endpoint).ok()?.for_rank(first).ok()?.to_string());
+        let shifted = |endpoint: &str| {
+            Some(
+                Endpoint::parse(endpoint)
+                    .ok()?
+                    .for_rank(first)
+                    .ok()?
+                    .to_string(),
+            )
+        };
         for stream in &mut self.definition.streams {
             // The probe found a publisher on this port, so the endpoint is valid.
-            let Some(endpoint) = shifted(&stream.endpoint) else { continue };
+            let Some(endpoint) = shifted(&stream.endpoint) else {
+                continue;
+            };
             stream.endpoint = endpoint;
             stream.dp_rank.0 += first;
             stream.replay_endpoint = stream.replay_endpoint.as_deref().and_then(shifted);
@@ -89,22 +104,34 @@ pub(super) fn engine_of<'a>(
     report: &mut PodReport,
 ) -> Result<FoundEngine, Verdict> {
     let facts = context.facts_of(pod).filter(|_| !pod.is_follower());
-    let PodRanks { ranks, is_first_known } = ranks_of(pod, facts)?;
+    let PodRanks {
+        ranks,
+        is_first_known,
+    } = ranks_of(pod, facts)?;
     let container = pod.container;
     let (Some(run), Some(worker_id)) = (&container.run, pod.worker_id()) else {
-        let why =
-            if container.waiting_reason.is_empty() { "not started yet" } else { &container.waiting_reason };
+        let why = if container.waiting_reason.is_empty() {
+            "not started yet"
+        } else {
+            &container.waiting_reason
+        };
         return Err(Verdict::NotYet {
             reason: format!("container {} is not running: {why}", container.name),
         });
     };
-    let ip = pod.ip().ok_or_else(|| Verdict::NotYet { reason: "the pod has no address yet".into() })?;
+    let ip = pod.ip().ok_or_else(|| Verdict::NotYet {
+        reason: "the pod has no address yet".into(),
+    })?;
     if !pod.config.family.contains(&ip) {
-        report
-            .notes
-            .push(format!("the pod has no address of the family set by server.ip_family; using {ip}"));
+        report.notes.push(format!(
+            "the pod has no address of the family set by server.ip_family; using {ip}"
+        ));
     }
-    report.notes.extend(pod.flags().into_iter().flat_map(|flags| flags.notes.iter().cloned()));
+    report.notes.extend(
+        pod.flags()
+            .into_iter()
+            .flat_map(|flags| flags.notes.iter().cloned()),
+    );
     if ranks.iter().any(|ports| ports.replay.is_none()) {
         let name = &pod.config.ports.replay;
         report.notes.push(format!(
@@ -120,15 +147,27 @@ pub(super) fn engine_of<'a>(
         streams: ranks.iter().map(|ports| stream(&host(ip), ports)).collect(),
         ..describe(pod, &described, context, &mut report.notes)?
     };
-    let definition = raw.check(context.gap_policy).map_err(|error| refusal(&error, pod))?;
+    let definition = raw
+        .check(context.gap_policy)
+        .map_err(|error| refusal(&error, pod))?;
     report.role = definition.spec.role.clone().unwrap_or_default();
-    report.streams = definition.streams.iter().map(|stream| stream.endpoint.clone()).collect();
-    let port = ranks.first().and_then(|ports| ports.publish.try_into().ok()).unwrap_or(0);
+    report.streams = definition
+        .streams
+        .iter()
+        .map(|stream| stream.endpoint.clone())
+        .collect();
+    let port = ranks
+        .first()
+        .and_then(|ports| ports.publish.try_into().ok())
+        .unwrap_or(0);
     Ok(FoundEngine {
         definition,
         ready: pod.pod.ready,
         recency: (run.started, pod.pod.created, pod.pod.uid.clone()),
-        base: Endpoint::Tcp { host: host(ip), port },
+        base: Endpoint::Tcp {
+            host: host(ip),
+            port,
+        },
         is_first_rank_known: is_first_known,
     })
 }
@@ -142,7 +181,10 @@ fn http_server<'a>(
     let mut server = *pod;
     if pod.is_follower() {
         server = leaders.of(pod).map_err(|reason| notes.push(reason)).ok()?;
-        notes.push(format!("requests reach these ranks through {}", server.pod.name));
+        notes.push(format!(
+            "requests reach these ranks through {}",
+            server.pod.name
+        ));
     }
     if server.http_address().is_none() {
         let name = &pod.config.ports.http;
@@ -160,11 +202,20 @@ fn describe(
     context: &PodContext<'_>,
     notes: &mut Vec<String>,
 ) -> Result<RawWorker, Verdict> {
-    let (keys, facts) = (&pod.config.labels, context.facts_of(server).cloned().unwrap_or_default());
+    let (keys, facts) = (
+        &pod.config.labels,
+        context.facts_of(server).cloned().unwrap_or_default(),
+    );
     let label = |key: &str| pod.label(key).or_else(|| server.label(key));
-    let base_names = server.flags().or(pod.flags()).map(|flags| flags.names.clone()).unwrap_or_default();
+    let base_names = server
+        .flags()
+        .or(pod.flags())
+        .map(|flags| flags.names.clone())
+        .unwrap_or_default();
     let labelled_model = label(&keys.model).filter(|model| !model.is_empty());
-    let Some(model) = labelled_model.or(facts.model.as_deref()).or(base_names.first().map(String::as_str))
+    let Some(model) = labelled_model
+        .or(facts.model.as_deref())
+        .or(base_names.first().map(String::as_str))
     else {
         let reason = format!(
             "there is no label or annotation {} with the model's name, and neither the engine nor its flags give one",
@@ -172,10 +223,17 @@ fn describe(
         );
         return Err(Verdict::Refused { reason });
     };
-    let by_flags = pod.flags().is_some_and(|flags| flags.is_sglang).then_some(EngineKind::Sglang);
-    let engine = roles::engine(label(&keys.engine).or(facts.kind.or(by_flags).map(EngineKind::name)));
+    let by_flags = pod
+        .flags()
+        .is_some_and(|flags| flags.is_sglang)
+        .then_some(EngineKind::Sglang);
+    let engine =
+        roles::engine(label(&keys.engine).or(facts.kind.or(by_flags).map(EngineKind::name)));
     let engine = engine.map_err(|text| Verdict::Refused {
-        reason: format!("{}={text}: unsupported engine, must be vllm or sglang", keys.engine),
+        reason: format!(
+            "{}={text}: unsupported engine, must be vllm or sglang",
+            keys.engine
+        ),
     })?;
     let by_platform = roles::of_platforms(label, context.prefills.has_one_for(server));
     let role = roles::role(label(&keys.role).or(by_platform).or(facts.role.as_deref()));
@@ -188,12 +246,18 @@ fn describe(
         tenant: pod.config.tenant.clone(),
         engine: engine.to_owned(),
         engine_version: facts.version,
-        pod: Some(PodRef { namespace: name.namespace.clone(), name: name.name.clone(), uid: uid.clone() }),
+        pod: Some(PodRef {
+            namespace: name.namespace.clone(),
+            name: name.name.clone(),
+            uid: uid.clone(),
+        }),
         role: Some(role),
         pd_group: label(&keys.group).map(str::to_owned),
         labels: labels(pod.pod),
         base_names,
-        rank_routing: pod.layout().map_or(RankRouting::LocalHeader, |layout| layout.routing),
+        rank_routing: pod
+            .layout()
+            .map_or(RankRouting::LocalHeader, |layout| layout.routing),
         ..RawWorker::default()
     })
 }
@@ -202,7 +266,9 @@ fn stream(host: &str, ports: &RankPorts) -> RawStream {
     RawStream {
         dp_rank: ports.rank,
         endpoint: format!("tcp://{host}:{}", ports.publish),
-        replay_endpoint: ports.replay.map_or_else(String::new, |port| format!("tcp://{host}:{port}")),
+        replay_endpoint: ports
+            .replay
+            .map_or_else(String::new, |port| format!("tcp://{host}:{port}")),
         ..RawStream::default()
     }
 }
@@ -210,13 +276,17 @@ fn stream(host: &str, ports: &RankPorts) -> RawStream {
 /// Returns the labels that queries can filter by: all but those that identify a rollout's revision and those with long
 /// keys.
 fn labels(pod: &Pod) -> BTreeMap<String, String> {
-    const REVISION_LABELS: [&str; 3] =
-        ["pod-template-hash", "controller-revision-hash", "pod-template-generation"];
+    const REVISION_LABELS: [&str; 3] = [
+        "pod-template-hash",
+        "controller-revision-hash",
+        "pod-template-generation",
+    ];
     let kept = pod
         .labels
         .iter()
         .filter(|(key, _)| key.len() <= MAX_LABEL && !REVISION_LABELS.contains(&key.as_str()));
-    kept.map(|(key, value)| (key.clone(), value.clone())).collect()
+    kept.map(|(key, value)| (key.clone(), value.clone()))
+        .collect()
 }
 
 /// Returns the verdict for an error of a definition's field, with the label or setting from which the field was read.
@@ -233,5 +303,7 @@ fn refusal(error: &FieldError, pod: &EnginePod<'_>) -> Verdict {
         None if error.field == "tenant" => "discovery.tenant",
         None => &error.field,
     };
-    Verdict::Refused { reason: format!("{source}: {}", error.message) }
+    Verdict::Refused {
+        reason: format!("{source}: {}", error.message),
+    }
 }

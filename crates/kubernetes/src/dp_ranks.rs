@@ -67,19 +67,25 @@ impl DpRanks {
         known: &[KnownWorker],
         now: Instant,
     ) {
-        self.engines.retain(|worker, _| engines.contains_key(worker));
+        self.engines
+            .retain(|worker, _| engines.contains_key(worker));
         let registered = |worker: &WorkerId| {
-            let at = known.binary_search_by(|known| known.definition.spec.id.cmp(worker)).ok()?;
+            let at = known
+                .binary_search_by(|known| known.definition.spec.id.cmp(worker))
+                .ok()?;
             Some(known.get(at)?.definition.streams.first()?.dp_rank.0)
         };
         for (worker, found) in engines {
-            let engine = self.engines.entry(worker.clone()).or_insert_with(|| EngineRanks {
-                first: registered(worker).unwrap_or(0),
-                port: None,
-                deployment: 0,
-                ready_since: now,
-                next_search: now,
-            });
+            let engine = self
+                .engines
+                .entry(worker.clone())
+                .or_insert_with(|| EngineRanks {
+                    first: registered(worker).unwrap_or(0),
+                    port: None,
+                    deployment: 0,
+                    ready_since: now,
+                    next_search: now,
+                });
             if !found.is_first_rank_known {
                 found.start_at_rank(engine.first);
             }
@@ -102,11 +108,19 @@ impl DpRanks {
         let mut owners = BTreeMap::new();
         for (worker, engine) in found {
             *deployments.entry(engine.deployment()).or_default() += engine.ranks();
-            owners.extend(engine.definition.streams.iter().map(|stream| (stream.endpoint.as_str(), worker)));
+            owners.extend(
+                engine
+                    .definition
+                    .streams
+                    .iter()
+                    .map(|stream| (stream.endpoint.as_str(), worker)),
+            );
         }
         let mut due = Vec::new();
         for (worker, engine) in found {
-            let Some(state) = self.engines.get_mut(worker) else { continue };
+            let Some(state) = self.engines.get_mut(worker) else {
+                continue;
+            };
             let deployment = deployments.get(&engine.deployment()).copied().unwrap_or(0);
             if !engine.ready {
                 (state.ready_since, state.next_search) = (now, now);
@@ -124,15 +138,20 @@ impl DpRanks {
         }
         // Small deployments first, so that a large one with events off does not delay them.
         due.sort_by_key(|(ranks, ..)| *ranks);
-        for (ranks, worker, engine) in
-            due.into_iter().take(MAX_CONCURRENT_SEARCHES.saturating_sub(self.searches.len()))
+        for (ranks, worker, engine) in due
+            .into_iter()
+            .take(MAX_CONCURRENT_SEARCHES.saturating_sub(self.searches.len()))
         {
-            let Some(state) = self.engines.get_mut(worker) else { continue };
+            let Some(state) = self.engines.get_mut(worker) else {
+                continue;
+            };
             // Prevents a second search while this one runs.
             state.next_search = now + GIVE_UP_AFTER;
             let is_free = |rank: &u32| {
-                let owner =
-                    engine.base.for_rank(*rank).map(|endpoint| owners.get(endpoint.to_string().as_str()));
+                let owner = engine
+                    .base
+                    .for_rank(*rank)
+                    .map(|endpoint| owners.get(endpoint.to_string().as_str()));
                 owner.is_ok_and(|owner| owner.is_none_or(|owner| *owner == worker))
             };
             // If the first rank is known, `base` is its endpoint, and only the state of this port is needed.
@@ -141,7 +160,9 @@ impl DpRanks {
                 base: engine.base.clone(),
                 first: if is_known { 0 } else { state.first },
                 ranks: engine.ranks(),
-                candidates: (0..ranks).filter(|rank| !is_known && is_free(rank)).collect(),
+                candidates: (0..ranks)
+                    .filter(|rank| !is_known && is_free(rank))
+                    .collect(),
             };
             let (worker, assumed) = (worker.clone(), state.first);
             self.searches.spawn(async move {
@@ -160,9 +181,12 @@ impl DpRanks {
                 Err(Ok(panic)) => std::panic::resume_unwind(panic),
                 Err(Err(_cancelled)) => continue,
             };
-            let Some(engine) = self.engines.get_mut(&worker) else { continue };
+            let Some(engine) = self.engines.get_mut(&worker) else {
+                continue;
+            };
             engine.port = Some(port);
-            engine.next_search = Instant::now() + (engine.ready_since.elapsed() / 4).max(min_interval);
+            engine.next_search =
+                Instant::now() + (engine.ready_since.elapsed() / 4).max(min_interval);
             if engine.first != first {
                 tracing::info!(%worker, first_rank = first, "found the engine's data-parallel ranks by its ports");
                 engine.first = first;
@@ -186,10 +210,20 @@ impl RankSearch {
             return (self.first, port);
         }
         // Any `ranks` consecutive numbers have one multiple of `ranks` among them.
-        let multiples = self.candidates.iter().copied().filter(|rank| rank % self.ranks == 0);
-        let [hit] = self.publishing(multiples).await[..] else { return (self.first, port) };
+        let multiples = self
+            .candidates
+            .iter()
+            .copied()
+            .filter(|rank| rank % self.ranks == 0);
+        let [hit] = self.publishing(multiples).await[..] else {
+            return (self.first, port);
+        };
         let around = hit.saturating_sub(self.ranks - 1)..hit + self.ranks;
-        let around = self.candidates.iter().copied().filter(|rank| around.contains(rank));
+        let around = self
+            .candidates
+            .iter()
+            .copied()
+            .filter(|rank| around.contains(rank));
         let found = self.publishing(around).await;
         match (found.first(), found.last()) {
             (Some(first), Some(last))

@@ -32,23 +32,42 @@ impl<'a> EnginePod<'a> {
     /// Finds the container, or returns the reason why the pod has no engine.
     pub(super) fn find(pod: &'a Pod, config: &'a DiscoveryConfig) -> Result<Self, Verdict> {
         if pod.terminating {
-            return Err(Verdict::Gone { reason: "the pod is being deleted".into() });
+            return Err(Verdict::Gone {
+                reason: "the pod is being deleted".into(),
+            });
         }
         if matches!(pod.phase.as_str(), "Succeeded" | "Failed") {
-            return Err(Verdict::Gone { reason: format!("the pod's phase is {}", pod.phase) });
+            return Err(Verdict::Gone {
+                reason: format!("the pod's phase is {}", pod.phase),
+            });
         }
         if let Some((container, port)) = declared_publisher(pod, config)? {
-            return Ok(Self { pod, container, declared_port: Some(port), config });
+            return Ok(Self {
+                pod,
+                container,
+                declared_port: Some(port),
+                config,
+            });
         }
-        let first =
-            |is_engine: &dyn Fn(&Container) -> bool| pod.containers.iter().find(|found| is_engine(found));
-        let container =
-            first(&|container| container.flags.as_ref().is_some_and(|flags| flags.events.is_ok()))
-                .or_else(|| first(&|container| container.flags.is_some()))
-                // Other pods are not asked: a broad selector matches other applications, which must not get the API key.
-                .or_else(|| first(&|container| container.has_engine_image));
+        let first = |is_engine: &dyn Fn(&Container) -> bool| {
+            pod.containers.iter().find(|found| is_engine(found))
+        };
+        let container = first(&|container| {
+            container
+                .flags
+                .as_ref()
+                .is_some_and(|flags| flags.events.is_ok())
+        })
+        .or_else(|| first(&|container| container.flags.is_some()))
+        // Other pods are not asked: a broad selector matches other applications, which must not get the API key.
+        .or_else(|| first(&|container| container.has_engine_image));
         let container = container.ok_or_else(|| no_port(pod, config))?;
-        Ok(Self { pod, container, declared_port: None, config })
+        Ok(Self {
+            pod,
+            container,
+            declared_port: None,
+            config,
+        })
     }
 
     pub(super) fn flags(&self) -> Option<&'a EngineFlags> {
@@ -66,7 +85,11 @@ impl<'a> EnginePod<'a> {
 
     /// Returns the value of a label, or else of an annotation with this key.
     pub(super) fn label(&self, key: &str) -> Option<&'a str> {
-        self.pod.labels.get(key).or_else(|| self.pod.annotations.get(key)).map(String::as_str)
+        self.pod
+            .labels
+            .get(key)
+            .or_else(|| self.pod.annotations.get(key))
+            .map(String::as_str)
     }
 
     /// Returns the pod's first usable address of the preferred family, or else its first usable address.
@@ -80,43 +103,85 @@ impl<'a> EnginePod<'a> {
         };
         let mut addresses = self.pod.addresses.iter().filter(usable);
         let first = addresses.clone().next();
-        addresses.find(|address| self.config.family.contains(address)).or(first).copied()
+        addresses
+            .find(|address| self.config.family.contains(address))
+            .or(first)
+            .copied()
     }
 
     /// Returns the address at which the pod serves requests: `host:port` or `https://host:port`.
     pub(super) fn http_address(&self) -> Option<String> {
-        let scheme = if self.flags().is_some_and(|flags| flags.is_https) { "https://" } else { "" };
-        Some(format!("{scheme}{}:{}", host(self.ip()?), self.http_port()?))
+        let scheme = if self.flags().is_some_and(|flags| flags.is_https) {
+            "https://"
+        } else {
+            ""
+        };
+        Some(format!(
+            "{scheme}{}:{}",
+            host(self.ip()?),
+            self.http_port()?
+        ))
     }
 
     /// Returns the HTTP port of the engine's container, or else of any container: requests may go through a sidecar.
     fn http_port(&self) -> Option<u16> {
-        let Self { pod, container, config, .. } = *self;
+        let Self {
+            pod,
+            container,
+            config,
+            ..
+        } = *self;
         let mut all = std::iter::once(container).chain(&pod.containers);
         if let Some(named) = all.find_map(|container| container.port(&config.ports.http)) {
             return Some(named);
         }
         let Some(flags) = self.flags() else {
-            let [only] = container.ports.as_slice() else { return None };
+            let [only] = container.ports.as_slice() else {
+                return None;
+            };
             return self.declared_port.is_none().then_some(only.number);
         };
-        let mut others =
-            pod.containers.iter().filter(|other| other.name != container.name).flat_map(|other| &other.ports);
+        let mut others = pod
+            .containers
+            .iter()
+            .filter(|other| other.name != container.name)
+            .flat_map(|other| &other.ports);
         let has_sidecar =
             pod.labels.contains_key(LLM_D_LABEL) && others.any(|port| port.number == SIDECAR_PORT);
-        if has_sidecar { Some(SIDECAR_PORT) } else { flags.http_port }
+        if has_sidecar {
+            Some(SIDECAR_PORT)
+        } else {
+            flags.http_port
+        }
     }
 
     /// Returns a readable id that differs for every start of the container; `None` if the container does not run.
     pub(super) fn worker_id(&self) -> Option<String> {
-        let ContainerRun { started, restarts, id } = self.container.run.as_ref()?;
-        let (uid, container, port) = (&self.pod.uid, &self.container.name, self.declared_port.unwrap_or(0));
+        let ContainerRun {
+            started,
+            restarts,
+            id,
+        } = self.container.run.as_ref()?;
+        let (uid, container, port) = (
+            &self.pod.uid,
+            &self.container.name,
+            self.declared_port.unwrap_or(0),
+        );
         let digest =
-            xxh3_64(format!("{uid}\0{container}\0{id}\0{started}\0{restarts}\0{port}").as_bytes()) >> 16;
+            xxh3_64(format!("{uid}\0{container}\0{id}\0{started}\0{restarts}\0{port}").as_bytes())
+                >> 16;
         let ObjectName { namespace, name } = &self.pod.name;
-        let cut =
-            name.char_indices().map(|(at, _)| at).take_while(|at| *at <= MAX_POD_NAME).last().unwrap_or(0);
-        let name = if name.len() <= MAX_POD_NAME { name.as_str() } else { &name[..cut] };
+        let cut = name
+            .char_indices()
+            .map(|(at, _)| at)
+            .take_while(|at| *at <= MAX_POD_NAME)
+            .last()
+            .unwrap_or(0);
+        let name = if name.len() <= MAX_POD_NAME {
+            name.as_str()
+        } else {
+            &name[..cut]
+        };
         Some(format!("{namespace}.{name}.{digest:012x}"))
     }
 }
@@ -127,11 +192,16 @@ fn declared_publisher<'a>(
     config: &DiscoveryConfig,
 ) -> Result<Option<(&'a Container, u16)>, Verdict> {
     let PortRef::Number(number) = config.ports.publish else {
-        let named = |container: &'a Container| Some((container, container.port(&config.ports.publish)?));
+        let named =
+            |container: &'a Container| Some((container, container.port(&config.ports.publish)?));
         return Ok(pod.containers.iter().find_map(named));
     };
-    let declares = |container: &&Container| container.ports.iter().any(|port| port.number == number);
-    match (pod.containers.iter().find(declares), pod.containers.as_slice()) {
+    let declares =
+        |container: &&Container| container.ports.iter().any(|port| port.number == number);
+    match (
+        pod.containers.iter().find(declares),
+        pod.containers.as_slice(),
+    ) {
         (Some(container), _) | (None, [container]) => Ok(Some((container, number))),
         (None, containers) => {
             let reason = format!(
@@ -151,8 +221,17 @@ pub(super) fn no_port(pod: &Pod, config: &DiscoveryConfig) -> Verdict {
             reason: "the pod is a worker of a LeaderWorkerSet, and starts no engine".into(),
         };
     }
-    let declared: Vec<String> = pod.containers.iter().flat_map(|c| &c.ports).map(port_text).collect();
-    let declared = if declared.is_empty() { "none declared".into() } else { declared.join(", ") };
+    let declared: Vec<String> = pod
+        .containers
+        .iter()
+        .flat_map(|c| &c.ports)
+        .map(port_text)
+        .collect();
+    let declared = if declared.is_empty() {
+        "none declared".into()
+    } else {
+        declared.join(", ")
+    };
     let reason = format!(
         "no container's command line shows an engine (it may be in a script file), and no port is named {} \
          ({declared}); set discovery.port",
@@ -162,7 +241,11 @@ pub(super) fn no_port(pod: &Pod, config: &DiscoveryConfig) -> Verdict {
 }
 
 fn port_text(port: &Port) -> String {
-    if port.name.is_empty() { port.number.to_string() } else { format!("{} {}", port.name, port.number) }
+    if port.name.is_empty() {
+        port.number.to_string()
+    } else {
+        format!("{} {}", port.name, port.number)
+    }
 }
 
 /// Returns an address as the host of an endpoint.

@@ -39,26 +39,45 @@ pub fn evaluate(
     config: &DiscoveryConfig,
     gap_policy: GapPolicy,
 ) -> Evaluation {
-    let engine_pods: Vec<_> = objects.pods.iter().map(|pod| EnginePod::find(pod, config)).collect();
+    let engine_pods: Vec<_> = objects
+        .pods
+        .iter()
+        .map(|pod| EnginePod::find(pod, config))
+        .collect();
     let found = || engine_pods.iter().flatten().copied();
-    let context =
-        PodContext { leaders: Leaders::new(found()), prefills: Prefills::new(found()), facts, gap_policy };
+    let context = PodContext {
+        leaders: Leaders::new(found()),
+        prefills: Prefills::new(found()),
+        facts,
+        gap_policy,
+    };
     let by_pod = services_by_pod(objects);
-    let mut evaluated: Vec<(PodReport, Option<FoundEngine>)> = Vec::with_capacity(objects.pods.len());
+    let mut evaluated: Vec<(PodReport, Option<FoundEngine>)> =
+        Vec::with_capacity(objects.pods.len());
     let (mut running_workers, mut candidates) = (BTreeSet::new(), BTreeMap::new());
     for (pod, engine_pod) in objects.pods.iter().zip(engine_pods) {
         let mut report = selected_by(pod, by_pod.get(pod.uid.as_str()), config);
-        let found = engine_pod.clone().and_then(|engine_pod| engine_of(&engine_pod, &context, &mut report));
+        let found = engine_pod
+            .clone()
+            .and_then(|engine_pod| engine_of(&engine_pod, &context, &mut report));
         if report.is_selected() {
             report.verdict = match &found {
-                Ok(engine) => Verdict::Engine { worker: engine.definition.spec.id.to_string() },
+                Ok(engine) => Verdict::Engine {
+                    worker: engine.definition.spec.id.to_string(),
+                },
                 Err(verdict) => verdict.clone(),
             };
-            let candidate = engine_pod.ok().and_then(|engine_pod| candidate(&engine_pod, &mut report));
+            let candidate = engine_pod
+                .ok()
+                .and_then(|engine_pod| candidate(&engine_pod, &mut report));
             candidates.extend(candidate.map(|worker| (worker.spec.id.clone(), worker)));
         }
         let engine = found.ok();
-        running_workers.extend(engine.as_ref().map(|engine| engine.definition.spec.id.clone()));
+        running_workers.extend(
+            engine
+                .as_ref()
+                .map(|engine| engine.definition.spec.id.clone()),
+        );
         let selected = report.is_selected();
         evaluated.push((report, engine.filter(|_| selected)));
     }
@@ -70,7 +89,13 @@ pub fn evaluate(
         engines.extend(engine.map(|engine| (engine.definition.spec.id.clone(), engine)));
     }
     pods.sort_by(|a, b| a.pod.cmp(&b.pod));
-    Evaluation { engines, running_workers, candidates, pods, selection }
+    Evaluation {
+        engines,
+        running_workers,
+        candidates,
+        pods,
+        selection,
+    }
 }
 
 /// Returns the selected Services that route to each pod, by pod UID.
@@ -78,11 +103,17 @@ fn services_by_pod(objects: &KubeObjects) -> BTreeMap<&str, BTreeSet<&ObjectName
     let wanted: BTreeMap<(&str, &str), &ObjectName> = objects
         .services
         .iter()
-        .map(|service| ((service.name.namespace.as_str(), service.name.name.as_str()), &service.name))
+        .map(|service| {
+            (
+                (service.name.namespace.as_str(), service.name.name.as_str()),
+                &service.name,
+            )
+        })
         .collect();
     let mut by_pod: BTreeMap<&str, BTreeSet<&ObjectName>> = BTreeMap::new();
     for slice in &objects.slices {
-        if let Some(service) = wanted.get(&(slice.name.namespace.as_str(), slice.service.as_str())) {
+        if let Some(service) = wanted.get(&(slice.name.namespace.as_str(), slice.service.as_str()))
+        {
             for pod in &slice.pods {
                 by_pod.entry(pod).or_default().insert(service);
             }
@@ -92,12 +123,25 @@ fn services_by_pod(objects: &KubeObjects) -> BTreeMap<&str, BTreeSet<&ObjectName
 }
 
 /// Returns a report that says which selectors match the pod.
-fn selected_by(pod: &Pod, services: Option<&BTreeSet<&ObjectName>>, config: &DiscoveryConfig) -> PodReport {
+fn selected_by(
+    pod: &Pod,
+    services: Option<&BTreeSet<&ObjectName>>,
+    config: &DiscoveryConfig,
+) -> PodReport {
     let mut report = PodReport::of(pod);
-    report.services = services.into_iter().flatten().map(|service| service.name.clone()).collect();
-    report.by_pod_selector = config.pod_selector.as_ref().is_some_and(|s| s.matches(&pod.labels));
+    report.services = services
+        .into_iter()
+        .flatten()
+        .map(|service| service.name.clone())
+        .collect();
+    report.by_pod_selector = config
+        .pod_selector
+        .as_ref()
+        .is_some_and(|s| s.matches(&pod.labels));
     if !report.is_selected() {
-        report.verdict = Verdict::NotSelected { failed: failed_terms(pod, config) };
+        report.verdict = Verdict::NotSelected {
+            failed: failed_terms(pod, config),
+        };
     }
     report
 }
@@ -105,13 +149,26 @@ fn selected_by(pod: &Pod, services: Option<&BTreeSet<&ObjectName>>, config: &Dis
 /// Returns a worker with only an id and an address, if the pod's engine can be asked what it serves.
 fn candidate(pod: &EnginePod<'_>, report: &mut PodReport) -> Option<WorkerDefinition> {
     let address = pod.http_address().filter(|_| !pod.is_follower())?;
-    if matches!(report.verdict, Verdict::NoPort { .. } | Verdict::Refused { .. }) {
-        report.notes.push(format!("a node also asks the engine at {address}"));
+    if matches!(
+        report.verdict,
+        Verdict::NoPort { .. } | Verdict::Refused { .. }
+    ) {
+        report
+            .notes
+            .push(format!("a node also asks the engine at {address}"));
     }
     let (worker_id, tenant) = (pod.worker_id()?, pod.config.tenant.clone());
-    let raw = RawWorker { worker_id, tenant, address: Some(address), ..RawWorker::default() };
+    let raw = RawWorker {
+        worker_id,
+        tenant,
+        address: Some(address),
+        ..RawWorker::default()
+    };
     // Discovery completes the worker, not the poller.
-    Some(WorkerDefinition { from_engine: BTreeSet::new(), ..raw.check(GapPolicy::default()).ok()? })
+    Some(WorkerDefinition {
+        from_engine: BTreeSet::new(),
+        ..raw.check(GapPolicy::default()).ok()?
+    })
 }
 
 fn failed_terms(pod: &Pod, config: &DiscoveryConfig) -> Vec<String> {
@@ -146,18 +203,29 @@ fn resolve_endpoint_conflicts(evaluated: &mut [(PodReport, Option<FoundEngine>)]
         }
     }
     for number in 0..evaluated.len() {
-        let Some((_, Some(engine))) = evaluated.get(number) else { continue };
-        let mut endpoints = engine.definition.streams.iter().map(|stream| &stream.endpoint);
+        let Some((_, Some(engine))) = evaluated.get(number) else {
+            continue;
+        };
+        let mut endpoints = engine
+            .definition
+            .streams
+            .iter()
+            .map(|stream| &stream.endpoint);
         let lost = endpoints.find_map(|endpoint| {
             let (owner, _) = owners.get(endpoint).filter(|(owner, _)| *owner != number)?;
             Some((endpoint.clone(), *owner))
         });
-        let Some((endpoint, owner)) = lost else { continue };
-        let owner = evaluated.get(owner).map_or_else(String::new, |(report, _)| report.pod.clone());
+        let Some((endpoint, owner)) = lost else {
+            continue;
+        };
+        let owner = evaluated
+            .get(owner)
+            .map_or_else(String::new, |(report, _)| report.pod.clone());
         if let Some((report, engine)) = evaluated.get_mut(number) {
             *engine = None;
-            report.verdict =
-                Verdict::Refused { reason: format!("{endpoint} belongs to {owner}, which is newer") };
+            report.verdict = Verdict::Refused {
+                reason: format!("{endpoint} belongs to {owner}, which is newer"),
+            };
         }
     }
 }
@@ -169,7 +237,9 @@ fn selection(
 ) -> Selection {
     let reports = || evaluated.iter().map(|(report, _)| report);
     let count_selected = |is: fn(&Verdict) -> bool| {
-        reports().filter(|report| report.is_selected() && is(&report.verdict)).count()
+        reports()
+            .filter(|report| report.is_selected() && is(&report.verdict))
+            .count()
     };
     let services = objects.services.iter().map(|service| {
         let name = &service.name;
@@ -185,7 +255,10 @@ fn selection(
         ServiceReport {
             service: name.to_string(),
             pods: reports().filter(is_backend).count(),
-            engines: reports().filter(is_backend).filter(|report| report.is_engine()).count(),
+            engines: reports()
+                .filter(is_backend)
+                .filter(|report| report.is_engine())
+                .count(),
             others,
         }
     });
@@ -196,7 +269,10 @@ fn selection(
         service_selector: config.service_selector.as_ref().map(ToString::to_string),
         pods: objects.pods.len(),
         selected: reports().filter(|report| report.is_selected()).count(),
-        engines: evaluated.iter().filter(|(_, engine)| engine.is_some()).count(),
+        engines: evaluated
+            .iter()
+            .filter(|(_, engine)| engine.is_some())
+            .count(),
         starting: count_selected(|verdict| matches!(verdict, Verdict::NotYet { .. })),
         ended: count_selected(|verdict| matches!(verdict, Verdict::Gone { .. })),
         services,

@@ -11,15 +11,24 @@ use kvindex_engines::workers::WorkerDefinition;
 use kvindex_net::IpFamily;
 
 pub(crate) fn settings() -> DiscoveryConfig {
-    DiscoveryConfig { pod_selector: Some("app=vllm".parse().unwrap()), ..DiscoveryConfig::default() }
+    DiscoveryConfig {
+        pod_selector: Some("app=vllm".parse().unwrap()),
+        ..DiscoveryConfig::default()
+    }
 }
 
 pub(crate) fn name(text: &str) -> ObjectName {
-    ObjectName { namespace: "ns".into(), name: text.into() }
+    ObjectName {
+        namespace: "ns".into(),
+        name: text.into(),
+    }
 }
 
 pub(crate) fn port(name: &str, number: u16) -> Port {
-    Port { name: name.into(), number }
+    Port {
+        name: name.into(),
+        number,
+    }
 }
 
 /// A running engine pod.
@@ -29,7 +38,9 @@ pub(crate) fn pod(called: &str, address: &str) -> Pod {
         name: name(called),
         host_name: called.into(),
         uid: format!("uid-{called}"),
-        labels: labels.map(|(key, value)| (key.to_owned(), value.to_owned())).into(),
+        labels: labels
+            .map(|(key, value)| (key.to_owned(), value.to_owned()))
+            .into(),
         annotations: BTreeMap::new(),
         addresses: vec![address.parse().unwrap()],
         phase: "Running".into(),
@@ -38,8 +49,16 @@ pub(crate) fn pod(called: &str, address: &str) -> Pod {
         created: 1000,
         containers: vec![Container {
             name: "engine".into(),
-            ports: vec![port("http", 8000), port("zmq-pub", 5557), port("zmq-replay", 5600)],
-            run: Some(ContainerRun { started: 1010, restarts: 0, id: "containerd://1".into() }),
+            ports: vec![
+                port("http", 8000),
+                port("zmq-pub", 5557),
+                port("zmq-replay", 5600),
+            ],
+            run: Some(ContainerRun {
+                started: 1010,
+                restarts: 0,
+                id: "containerd://1".into(),
+            }),
             waiting_reason: String::new(),
             has_engine_image: false,
             flags: None,
@@ -49,24 +68,45 @@ pub(crate) fn pod(called: &str, address: &str) -> Pod {
 
 pub(crate) fn engine(called: &str, role: &str) -> (WorkerId, FoundEngine) {
     let mut pod = pod(called, "10.0.0.1");
-    pod.labels.insert("openfuyao.com/pdRole".into(), role.into());
-    let found = evaluate(&seen(vec![pod]), &KnownFacts::new(), &settings(), GapPolicy::Purge);
+    pod.labels
+        .insert("openfuyao.com/pdRole".into(), role.into());
+    let found = evaluate(
+        &seen(vec![pod]),
+        &KnownFacts::new(),
+        &settings(),
+        GapPolicy::Purge,
+    );
     found.engines.into_iter().next().unwrap()
 }
 
 pub(crate) fn seen(pods: Vec<Pod>) -> KubeObjects {
-    KubeObjects { pods: pods.into_iter().map(Arc::new).collect(), ..KubeObjects::default() }
+    KubeObjects {
+        pods: pods.into_iter().map(Arc::new).collect(),
+        ..KubeObjects::default()
+    }
 }
 
 fn found(pods: Vec<Pod>) -> Evaluation {
-    evaluate(&seen(pods), &KnownFacts::new(), &settings(), GapPolicy::Purge)
+    evaluate(
+        &seen(pods),
+        &KnownFacts::new(),
+        &settings(),
+        GapPolicy::Purge,
+    )
 }
 
 /// Returns the verdict on one pod after changing the pod and the settings.
 fn verdict(change: impl FnOnce(&mut Pod, &mut DiscoveryConfig)) -> PodReport {
     let (mut pod, mut settings) = (pod("p", "10.0.0.1"), settings());
     change(&mut pod, &mut settings);
-    evaluate(&seen(vec![pod]), &KnownFacts::new(), &settings, GapPolicy::Purge).pods.remove(0)
+    evaluate(
+        &seen(vec![pod]),
+        &KnownFacts::new(),
+        &settings,
+        GapPolicy::Purge,
+    )
+    .pods
+    .remove(0)
 }
 
 fn only(found: &Evaluation) -> &WorkerDefinition {
@@ -90,16 +130,34 @@ fn pod_labels_and_ports_define_a_worker() {
     let found = found(vec![pod]);
     let definition = only(&found);
     let spec = &definition.spec;
-    assert_eq!((spec.model.as_str(), spec.engine), ("qwen", kvindex_core::EngineKind::Sglang));
-    assert_eq!((spec.role.as_deref(), spec.pd_group.as_deref()), (Some("prefill"), Some("g1")));
+    assert_eq!(
+        (spec.model.as_str(), spec.engine),
+        ("qwen", kvindex_core::EngineKind::Sglang)
+    );
+    assert_eq!(
+        (spec.role.as_deref(), spec.pd_group.as_deref()),
+        (Some("prefill"), Some("g1"))
+    );
     assert_eq!(spec.address.as_deref(), Some("10.0.0.1:8000"));
     assert_eq!(spec.pod.as_ref().unwrap().uid, "uid-vllm-0");
-    assert_eq!(spec.labels.get("openfuyao.com/tpSize").map(String::as_str), Some("8"));
-    assert!(!spec.labels.contains_key("pod-template-hash"), "this label changes with every rollout");
+    assert_eq!(
+        spec.labels.get("openfuyao.com/tpSize").map(String::as_str),
+        Some("8")
+    );
+    assert!(
+        !spec.labels.contains_key("pod-template-hash"),
+        "this label changes with every rollout"
+    );
     let streams: Vec<_> = definition
         .streams
         .iter()
-        .map(|s| (s.dp_rank.0, s.endpoint.as_str(), s.replay_endpoint.as_deref().unwrap()))
+        .map(|s| {
+            (
+                s.dp_rank.0,
+                s.endpoint.as_str(),
+                s.replay_endpoint.as_deref().unwrap(),
+            )
+        })
         .collect();
     let expected = [
         (0, "tcp://10.0.0.1:5557", "tcp://10.0.0.1:5600"),
@@ -141,9 +199,16 @@ fn worker_id_identifies_one_container_run() {
 #[test]
 fn worker_id_of_a_long_pod_name_is_bounded() {
     let mut long = pod("p", "10.0.0.1");
-    long.name = ObjectName { namespace: "n".repeat(63), name: "p".repeat(253) };
+    long.name = ObjectName {
+        namespace: "n".repeat(63),
+        name: "p".repeat(253),
+    };
     let id = only(&found(vec![long])).spec.id.clone();
-    assert!(id.as_str().len() <= kvindex_core::limits::MAX_NAME_BYTES, "{}", id.as_str().len());
+    assert!(
+        id.as_str().len() <= kvindex_core::limits::MAX_NAME_BYTES,
+        "{}",
+        id.as_str().len()
+    );
 }
 
 #[test]
@@ -156,17 +221,37 @@ fn excluded_pods_have_a_reason() {
             "not_selected",
             "the pod has app=proxy",
         ),
-        ("no such label", |p, _| drop(p.labels.remove("app")), "not_selected", "no label app"),
-        ("deleted", |p, _| p.terminating = true, "gone", "being deleted"),
+        (
+            "no such label",
+            |p, _| drop(p.labels.remove("app")),
+            "not_selected",
+            "no label app",
+        ),
+        (
+            "deleted",
+            |p, _| p.terminating = true,
+            "gone",
+            "being deleted",
+        ),
         ("failed", |p, _| p.phase = "Failed".into(), "gone", "Failed"),
-        ("succeeded", |p, _| p.phase = "Succeeded".into(), "gone", "Succeeded"),
+        (
+            "succeeded",
+            |p, _| p.phase = "Succeeded".into(),
+            "gone",
+            "Succeeded",
+        ),
         (
             "a proxy",
             |p, _| drop(p.containers[0].ports.remove(1)),
             "no_port",
             "no port is named zmq-pub (http 8000",
         ),
-        ("no ports", |p, _| p.containers[0].ports.clear(), "no_port", "none declared"),
+        (
+            "no ports",
+            |p, _| p.containers[0].ports.clear(),
+            "no_port",
+            "none declared",
+        ),
         (
             "crashed",
             |p, _| {
@@ -176,8 +261,18 @@ fn excluded_pods_have_a_reason() {
             "not_yet",
             "CrashLoopBackOff",
         ),
-        ("no address", |p, _| p.addresses.clear(), "not_yet", "no address"),
-        ("no model", |p, _| drop(p.labels.remove("openfuyao.com/model")), "refused", "openfuyao.com/model"),
+        (
+            "no address",
+            |p, _| p.addresses.clear(),
+            "not_yet",
+            "no address",
+        ),
+        (
+            "no model",
+            |p, _| drop(p.labels.remove("openfuyao.com/model")),
+            "refused",
+            "openfuyao.com/model",
+        ),
         (
             "engine",
             |p, _| drop(p.labels.insert("openfuyao.com/engine".into(), "tgi".into())),
@@ -200,7 +295,11 @@ fn excluded_pods_have_a_reason() {
     for (case, change, word, part) in cases {
         let report = verdict(change);
         let reason = report.verdict.reason();
-        assert_eq!((report.verdict.name(), reason.contains(part)), (word, true), "{case}: {reason}");
+        assert_eq!(
+            (report.verdict.name(), reason.contains(part)),
+            (word, true),
+            "{case}: {reason}"
+        );
     }
 }
 
@@ -218,20 +317,31 @@ fn unnamed_ports_are_found_by_number() {
         pod.containers[0].ports.clear();
         settings.ports.publish = PortRef::Number(7777);
     });
-    assert!(report.is_engine(), "the only container is the engine's: {report:?}");
+    assert!(
+        report.is_engine(),
+        "the only container is the engine's: {report:?}"
+    );
     let report = verdict(|pod, settings| {
         pod.containers[0].ports.clear();
         pod.containers.push(pod.containers[0].clone());
         settings.ports.publish = PortRef::Number(7777);
     });
-    assert!(report.verdict.reason().contains("2 containers"), "{report:?}");
+    assert!(
+        report.verdict.reason().contains("2 containers"),
+        "{report:?}"
+    );
 }
 
 #[test]
 fn missing_ports_and_unknown_roles_are_noted() {
     let report = verdict(|pod, _| pod.containers[0].ports = vec![port("zmq-pub", 5557)]);
     assert!(report.is_engine() && report.notes.len() == 2, "{report:?}");
-    let report = verdict(|pod, _| drop(pod.labels.insert("openfuyao.com/pdRole".into(), "router".into())));
+    let report = verdict(|pod, _| {
+        drop(
+            pod.labels
+                .insert("openfuyao.com/pdRole".into(), "router".into()),
+        )
+    });
     assert_eq!((report.is_engine(), report.role.as_str()), (true, "router"));
     assert!(report.notes[0].contains("unknown role"), "{report:?}");
 }
@@ -240,7 +350,8 @@ fn missing_ports_and_unknown_roles_are_noted() {
 fn model_name_can_come_from_an_annotation() {
     let mut pod = pod("p", "10.0.0.1");
     pod.labels.remove("openfuyao.com/model");
-    pod.annotations.insert("openfuyao.com/model".into(), "Qwen/Qwen3-8B".into());
+    pod.annotations
+        .insert("openfuyao.com/model".into(), "Qwen/Qwen3-8B".into());
     assert_eq!(only(&found(vec![pod])).spec.model, "Qwen/Qwen3-8B");
 }
 
@@ -253,16 +364,33 @@ fn preferred_ip_family_is_used_if_available() {
         (IpFamily::Ipv4, "tcp://10.0.0.1:5557"),
         (IpFamily::Ipv6, "tcp://[fd00::1]:5557"),
     ] {
-        let settings = DiscoveryConfig { family, ..settings() };
-        let found = evaluate(&seen(vec![both.clone()]), &KnownFacts::new(), &settings, GapPolicy::Purge);
+        let settings = DiscoveryConfig {
+            family,
+            ..settings()
+        };
+        let found = evaluate(
+            &seen(vec![both.clone()]),
+            &KnownFacts::new(),
+            &settings,
+            GapPolicy::Purge,
+        );
         assert_eq!(only(&found).streams[0].endpoint, endpoint);
     }
     let report = verdict(|_, settings| settings.family = IpFamily::Ipv6);
-    assert_eq!(report.streams, ["tcp://10.0.0.1:5557"], "a preference, not a requirement");
+    assert_eq!(
+        report.streams,
+        ["tcp://10.0.0.1:5557"],
+        "a preference, not a requirement"
+    );
     assert!(report.notes[0].contains("ip_family"), "{report:?}");
-    let report =
-        verdict(|pod, _| pod.addresses = vec!["fe80::1".parse().unwrap(), "10.0.0.2".parse().unwrap()]);
-    assert_eq!(report.streams, ["tcp://10.0.0.2:5557"], "a link-local address has no zone here");
+    let report = verdict(|pod, _| {
+        pod.addresses = vec!["fe80::1".parse().unwrap(), "10.0.0.2".parse().unwrap()]
+    });
+    assert_eq!(
+        report.streams,
+        ["tcp://10.0.0.2:5557"],
+        "a link-local address has no zone here"
+    );
 }
 
 fn service(called: &str, pods: &[&str]) -> (KubeService, Slice) {
@@ -275,7 +403,11 @@ fn service(called: &str, pods: &[&str]) -> (KubeService, Slice) {
     (KubeService { name: name(called) }, slice)
 }
 
-fn behind(services: Vec<(KubeService, Slice)>, pods: Vec<Pod>, settings: &DiscoveryConfig) -> Evaluation {
+fn behind(
+    services: Vec<(KubeService, Slice)>,
+    pods: Vec<Pod>,
+    settings: &DiscoveryConfig,
+) -> Evaluation {
     let (services, slices): (Vec<_>, Vec<_>) = services.into_iter().unzip();
     let seen = KubeObjects {
         services: services.into_iter().map(Arc::new).collect(),
@@ -289,16 +421,34 @@ fn behind(services: Vec<(KubeService, Slice)>, pods: Vec<Pod>, settings: &Discov
 fn pods_are_selected_by_service_or_labels() {
     let mut other = pod("other", "10.0.0.2");
     other.labels.insert("app".into(), "else".into());
-    let both = DiscoveryConfig { service_selector: Some("svc=yes".parse().unwrap()), ..settings() };
+    let both = DiscoveryConfig {
+        service_selector: Some("svc=yes".parse().unwrap()),
+        ..settings()
+    };
     let services = || vec![service("engines", &["other"])];
     let found = behind(services(), vec![pod("p", "10.0.0.1"), other.clone()], &both);
     assert_eq!(found.engines.len(), 2, "{:?}", found.pods);
-    let of_service: Vec<_> = found.engines.values().map(|e| e.definition.spec.service.as_deref()).collect();
+    let of_service: Vec<_> = found
+        .engines
+        .values()
+        .map(|e| e.definition.spec.service.as_deref())
+        .collect();
     assert_eq!(of_service, [Some("engines"), None]);
-    let services_only = DiscoveryConfig { pod_selector: None, ..both };
-    let found = behind(services(), vec![pod("p", "10.0.0.1"), other], &services_only);
+    let services_only = DiscoveryConfig {
+        pod_selector: None,
+        ..both
+    };
+    let found = behind(
+        services(),
+        vec![pod("p", "10.0.0.1"), other],
+        &services_only,
+    );
     assert_eq!(found.engines.len(), 1, "{:?}", found.pods);
-    assert_eq!(found.running_workers.len(), 2, "the pod that is not selected still runs");
+    assert_eq!(
+        found.running_workers.len(),
+        2,
+        "the pod that is not selected still runs"
+    );
 }
 
 #[test]
@@ -312,7 +462,10 @@ fn slices_of_other_services_are_ignored() {
     let (_, others) = service("others", &["p"]);
     let found = behind(vec![(mine, others)], vec![pod("p", "10.0.0.1")], &settings);
     assert_eq!((found.engines.len(), found.selection.selected), (0, 0));
-    assert_eq!(found.selection.no_engines_reason().unwrap(), "no pod is selected by Service ns/mine");
+    assert_eq!(
+        found.selection.no_engines_reason().unwrap(),
+        "no pod is selected by Service ns/mine"
+    );
 }
 
 #[test]
@@ -328,10 +481,19 @@ fn service_with_only_a_proxy_pod_is_explained() {
     let found = behind(vec![service("pd", &["proxy"])], pods(), &settings);
     assert_eq!((found.engines.len(), found.selection.selected), (0, 1));
     let why = found.selection.no_engines_reason().unwrap();
-    assert!(why.contains("ns/pd") && why.contains("discovery.pod_selector"), "{why}");
-    let with_pods = DiscoveryConfig { pod_selector: Some("app=vllm".parse().unwrap()), ..settings };
+    assert!(
+        why.contains("ns/pd") && why.contains("discovery.pod_selector"),
+        "{why}"
+    );
+    let with_pods = DiscoveryConfig {
+        pod_selector: Some("app=vllm".parse().unwrap()),
+        ..settings
+    };
     let found = behind(vec![service("pd", &["proxy"])], pods(), &with_pods);
-    assert_eq!((found.engines.len(), found.selection.no_engines_reason()), (1, None));
+    assert_eq!(
+        (found.engines.len(), found.selection.no_engines_reason()),
+        (1, None)
+    );
 }
 
 #[test]
@@ -361,7 +523,11 @@ fn selection_has_no_error_while_pods_start_or_end() {
         vec![proxy(), created()],
     ] {
         let selection = found(pods).selection;
-        assert_eq!((selection.engines, selection.no_engines_reason()), (0, None), "{selection:?}");
+        assert_eq!(
+            (selection.engines, selection.no_engines_reason()),
+            (0, None),
+            "{selection:?}"
+        );
     }
     for pods in [vec![proxy()], vec![unnamed()], vec![proxy(), deleted()]] {
         assert!(found(pods).selection.no_engines_reason().is_some());
@@ -372,17 +538,39 @@ fn selection_has_no_error_while_pods_start_or_end() {
 fn shared_address_belongs_to_the_newest_pod() {
     let (old, mut new) = (pod("old", "10.0.0.1"), pod("new", "10.0.0.1"));
     new.containers[0].run.as_mut().unwrap().started = 2000;
-    for pods in [vec![old.clone(), new.clone()], vec![new.clone(), old.clone()]] {
+    for pods in [
+        vec![old.clone(), new.clone()],
+        vec![new.clone(), old.clone()],
+    ] {
         let found = found(pods);
-        assert!(only(&found).spec.id.as_str().starts_with("ns.new."), "{:?}", found.pods);
-        let old = found.pods.iter().find(|report| report.pod == "ns/old").unwrap();
-        assert!(old.verdict.reason().contains("belongs to ns/new"), "{old:?}");
+        assert!(
+            only(&found).spec.id.as_str().starts_with("ns.new."),
+            "{:?}",
+            found.pods
+        );
+        let old = found
+            .pods
+            .iter()
+            .find(|report| report.pod == "ns/old")
+            .unwrap();
+        assert!(
+            old.verdict.reason().contains("belongs to ns/new"),
+            "{old:?}"
+        );
     }
     // Each further rank uses the next port, which may be another engine's.
     let mut two_ranks = pod("ranks", "10.0.0.1");
-    two_ranks.labels.insert("openfuyao.com/dpSize".into(), "2".into());
+    two_ranks
+        .labels
+        .insert("openfuyao.com/dpSize".into(), "2".into());
     new.containers[0].ports[1].number = 5558;
-    assert!(only(&found(vec![two_ranks, new])).spec.id.as_str().starts_with("ns.new."));
+    assert!(
+        only(&found(vec![two_ranks, new]))
+            .spec
+            .id
+            .as_str()
+            .starts_with("ns.new.")
+    );
 }
 
 /// After a restart, a node must not take a worker back to its command line while the engine does not answer.
@@ -392,7 +580,14 @@ fn registered_worker_stands_in_for_the_answer_of_its_engine() {
     pod.labels.remove("openfuyao.com/model");
     pod.containers[0].ports.truncate(1);
     pod.containers[0].has_engine_image = true;
-    let with = |facts: KnownFacts| evaluate(&seen(vec![pod.clone()]), &facts, &settings(), GapPolicy::Purge);
+    let with = |facts: KnownFacts| {
+        evaluate(
+            &seen(vec![pod.clone()]),
+            &facts,
+            &settings(),
+            GapPolicy::Purge,
+        )
+    };
     let unasked = with(KnownFacts::new());
     assert!(unasked.engines.is_empty());
     let id = unasked.candidates.keys().next().unwrap().to_string();
@@ -401,9 +596,21 @@ fn registered_worker_stands_in_for_the_answer_of_its_engine() {
         version: Some("0.5.23".into()),
         model: Some("told".into()),
         role: Some("prefill".into()),
-        ranks: Some([2, 3].map(|rank| RankPorts { rank, publish: 7000 * rank, replay: Some(rank) }).into()),
+        ranks: Some(
+            [2, 3]
+                .map(|rank| RankPorts {
+                    rank,
+                    publish: 7000 * rank,
+                    replay: Some(rank),
+                })
+                .into(),
+        ),
     };
     let told = with([(id.clone(), answer.clone())].into());
     assert_eq!(EngineFacts::of_worker(only(&told)), Some(answer));
-    assert_eq!(EngineFacts::of_worker(&engine("p", "prefill").1.definition), None, "it was never asked");
+    assert_eq!(
+        EngineFacts::of_worker(&engine("p", "prefill").1.definition),
+        None,
+        "it was never asked"
+    );
 }

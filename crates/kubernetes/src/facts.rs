@@ -65,7 +65,11 @@ impl EngineFacts {
         };
         let ranks = streams.iter().map(|stream| {
             let replay = stream.replay_endpoint.as_deref().and_then(port);
-            Some(RankPorts { rank: stream.dp_rank.0, publish: port(&stream.endpoint)?, replay })
+            Some(RankPorts {
+                rank: stream.dp_rank.0,
+                publish: port(&stream.endpoint)?,
+                replay,
+            })
         });
         Some(Self {
             kind: Some(spec.engine),

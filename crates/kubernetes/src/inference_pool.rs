@@ -40,13 +40,22 @@ struct PoolSpec {
 
 impl PoolSpec {
     fn of(spec: &Value) -> Option<Self> {
-        let labels = spec["selector"]["matchLabels"].as_object().filter(|labels| !labels.is_empty())?;
-        let terms = labels.iter().map(|(key, value)| Some(format!("{key}={}", value.as_str()?)));
-        let ports =
-            spec["targetPorts"].as_array()?.iter().map(|port| port["number"].as_u64()?.try_into().ok());
+        let labels = spec["selector"]["matchLabels"]
+            .as_object()
+            .filter(|labels| !labels.is_empty())?;
+        let terms = labels
+            .iter()
+            .map(|(key, value)| Some(format!("{key}={}", value.as_str()?)));
+        let ports = spec["targetPorts"]
+            .as_array()?
+            .iter()
+            .map(|port| port["number"].as_u64()?.try_into().ok());
         let mut ports: Vec<u16> = ports.collect::<Option<_>>()?;
         ports.sort_unstable();
-        Some(Self { selector: terms.collect::<Option<Vec<_>>>()?.join(","), ports })
+        Some(Self {
+            selector: terms.collect::<Option<Vec<_>>>()?.join(","),
+            ports,
+        })
     }
 }
 
@@ -62,13 +71,18 @@ impl InferencePool {
     /// # Errors
     /// Returns an error if neither a kubeconfig nor a service account names an API server.
     pub async fn connect(name: String) -> kube::Result<Self> {
-        Ok(Self { client: Client::try_default().await?, name })
+        Ok(Self {
+            client: Client::try_default().await?,
+            name,
+        })
     }
 
     /// Calls `update` with the ready pods after every change, without end.
     pub async fn watch(&self, update: impl Fn(Vec<PoolPod>)) {
         let (client, pool) = (&self.client, self.name.as_str());
-        let (namespace, name) = pool.split_once('/').unwrap_or((client.default_namespace(), pool));
+        let (namespace, name) = pool
+            .split_once('/')
+            .unwrap_or((client.default_namespace(), pool));
         let kind = ApiResource::from_gvk(&GroupVersionKind::gvk(
             "inference.networking.k8s.io",
             "v1",
@@ -102,12 +116,21 @@ impl InferencePool {
 
 fn ready_pods(api: Api<Pod>, spec: PoolSpec) -> BoxStream<'static, Vec<PoolPod>> {
     let (store, writer) = reflector::store();
-    let events = watcher::watcher(api, watcher::Config::default().labels(&spec.selector)).default_backoff();
-    let events = events.modify(|pod| (pod.spec, pod.metadata.managed_fields) = (None, None)).reflect(writer);
+    let events =
+        watcher::watcher(api, watcher::Config::default().labels(&spec.selector)).default_backoff();
+    let events = events
+        .modify(|pod| (pod.spec, pod.metadata.managed_fields) = (None, None))
+        .reflect(writer);
     let list = move |event| {
         std::future::ready(match event {
             Ok(Event::Init | Event::InitApply(_)) => None,
-            Ok(_) => Some(store.state().iter().filter_map(|pod| ready_pod(pod, &spec.ports)).collect()),
+            Ok(_) => Some(
+                store
+                    .state()
+                    .iter()
+                    .filter_map(|pod| ready_pod(pod, &spec.ports))
+                    .collect(),
+            ),
             Err(error) => {
                 tracing::warn!(%error, "cannot watch pods; retrying");
                 None
@@ -119,7 +142,10 @@ fn ready_pods(api: Api<Pod>, spec: PoolSpec) -> BoxStream<'static, Vec<PoolPod>>
 
 fn ready_pod(pod: &Pod, ports: &[u16]) -> Option<PoolPod> {
     // A terminating pod stays ready until its probe fails.
-    let status = pod.status.as_ref().filter(|_| pod.metadata.deletion_timestamp.is_none())?;
+    let status = pod
+        .status
+        .as_ref()
+        .filter(|_| pod.metadata.deletion_timestamp.is_none())?;
     status
         .conditions
         .as_ref()?
@@ -127,8 +153,9 @@ fn ready_pod(pod: &Pod, ports: &[u16]) -> Option<PoolPod> {
         .find(|condition| condition.type_ == "Ready" && condition.status == "True")?;
     let label = |name: &str| pod.labels().get(name).cloned();
     let active = pod.annotations().get(ACTIVE_PORTS);
-    let is_active =
-        |port: &u16| active.is_none_or(|list| list.split(',').any(|item| item.trim().parse() == Ok(*port)));
+    let is_active = |port: &u16| {
+        active.is_none_or(|list| list.split(',').any(|item| item.trim().parse() == Ok(*port)))
+    };
     Some(PoolPod {
         uid: pod.uid()?,
         ip: status.pod_ip.as_ref()?.parse().ok()?,

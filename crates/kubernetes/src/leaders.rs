@@ -9,8 +9,10 @@ use super::engine_pod::EnginePod;
 use super::shell::UNKNOWN;
 
 /// Labels that are equal within a group of a LeaderWorkerSet.
-const GROUP_LABELS: [&str; 2] =
-    ["leaderworkerset.sigs.k8s.io/name", "leaderworkerset.sigs.k8s.io/group-index"];
+const GROUP_LABELS: [&str; 2] = [
+    "leaderworkerset.sigs.k8s.io/name",
+    "leaderworkerset.sigs.k8s.io/group-index",
+];
 
 /// Something that a leader and its followers have in common.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -35,7 +37,11 @@ impl<'a> Leaders<'a> {
         let mut leaders = Self::default();
         for pod in pods.filter(|pod| !pod.is_follower()) {
             for sign in leader_signs(&pod) {
-                leaders.0.entry((&pod.pod.name.namespace, sign)).or_default().push(pod);
+                leaders
+                    .0
+                    .entry((&pod.pod.name.namespace, sign))
+                    .or_default()
+                    .push(pod);
             }
         }
         leaders
@@ -44,16 +50,22 @@ impl<'a> Leaders<'a> {
     /// Returns the follower's leader, or a sentence that says why there is none.
     pub(super) fn of(&self, follower: &EnginePod<'a>) -> Result<EnginePod<'a>, String> {
         let namespace = follower.pod.name.namespace.as_str();
-        let mut found =
-            follower_signs(follower).into_iter().filter_map(|sign| self.0.get(&(namespace, sign)));
+        let mut found = follower_signs(follower)
+            .into_iter()
+            .filter_map(|sign| self.0.get(&(namespace, sign)));
         let cause = match found.next().map(Vec::as_slice) {
             Some([leader]) => return Ok(*leader),
             Some(several) => {
-                format!("{} pods may be its leader; give it the leader's IP or host name", several.len())
+                format!(
+                    "{} pods may be its leader; give it the leader's IP or host name",
+                    several.len()
+                )
             }
             None => "its leader was not found; the selector must match the leader too".into(),
         };
-        Err(format!("no request can reach the ranks of this follower: {cause}"))
+        Err(format!(
+            "no request can reach the ranks of this follower: {cause}"
+        ))
     }
 }
 
@@ -76,9 +88,18 @@ fn leader_signs<'a>(leader: &EnginePod<'a>) -> Vec<LeaderSign<'a>> {
     signs.extend(group(leader).filter(|_| leader.pod.group_index() == Some(0)));
     // With the host's network, pods that run no engine have the same address.
     if let Some(layout) = leader.layout() {
-        signs.extend(leader.pod.addresses.iter().copied().map(LeaderSign::Address));
+        signs.extend(
+            leader
+                .pod
+                .addresses
+                .iter()
+                .copied()
+                .map(LeaderSign::Address),
+        );
         signs.extend(coordinator(leader).map(LeaderSign::Coordinator));
-        let has_followers = layout.local.is_some_and(|local| local < layout.total.unwrap_or(1));
+        let has_followers = layout
+            .local
+            .is_some_and(|local| local < layout.total.unwrap_or(1));
         signs.extend(engine(leader).filter(|_| has_followers));
     }
     signs
@@ -97,7 +118,10 @@ fn follower_signs<'a>(follower: &EnginePod<'a>) -> Vec<LeaderSign<'a>> {
     if host_name.is_empty() || host_name.contains(UNKNOWN) {
         return engine(follower).into_iter().collect();
     }
-    let mut signs = vec![LeaderSign::HostName(host_name), LeaderSign::Coordinator(named)];
+    let mut signs = vec![
+        LeaderSign::HostName(host_name),
+        LeaderSign::Coordinator(named),
+    ];
     // A name that ends with an ordinal is a pod's. Any other may be a Service's, which the leader need not name.
     if !host_name.ends_with("-0") {
         signs.extend(engine(follower));

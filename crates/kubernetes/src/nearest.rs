@@ -32,13 +32,25 @@ pub(crate) fn nearest(selector: &Selector, all: &[&BTreeMap<String, String>]) ->
     }
     let near = |term: &crate::selector::Term| {
         let matching = all.iter().filter(|labels| term.matches(labels)).count();
-        let hint = if matching > 0 { String::new() } else { suggest(&term.key, &term.test, &values) };
-        NearTerm { term: term.to_string(), matching, hint }
+        let hint = if matching > 0 {
+            String::new()
+        } else {
+            suggest(&term.key, &term.test, &values)
+        };
+        NearTerm {
+            term: term.to_string(),
+            matching,
+            hint,
+        }
     };
     selector.terms().iter().map(near).collect()
 }
 
-fn suggest(key: &str, test: &LabelCondition, values: &BTreeMap<&str, BTreeMap<&str, usize>>) -> String {
+fn suggest(
+    key: &str,
+    test: &LabelCondition,
+    values: &BTreeMap<&str, BTreeMap<&str, usize>>,
+) -> String {
     if values.is_empty() {
         return "found no labels".into();
     }
@@ -47,10 +59,16 @@ fn suggest(key: &str, test: &LabelCondition, values: &BTreeMap<&str, BTreeMap<&s
             LabelCondition::In(wanted) => wanted.iter().next().map_or("", String::as_str),
             _ => "",
         };
-        let mut existing: Vec<(&str, usize)> =
-            existing.iter().map(|(value, count)| (*value, *count)).collect();
+        let mut existing: Vec<(&str, usize)> = existing
+            .iter()
+            .map(|(value, count)| (*value, *count))
+            .collect();
         let similarity = |value: &str| strsim::jaro_winkler(value, wanted);
-        existing.sort_by(|a, b| similarity(b.0).total_cmp(&similarity(a.0)).then(b.1.cmp(&a.1)));
+        existing.sort_by(|a, b| {
+            similarity(b.0)
+                .total_cmp(&similarity(a.0))
+                .then(b.1.cmp(&a.1))
+        });
         let more = existing.len().saturating_sub(MAX_SHOWN);
         let mut shown: Vec<String> = existing
             .iter()
@@ -65,10 +83,15 @@ fn suggest(key: &str, test: &LabelCondition, values: &BTreeMap<&str, BTreeMap<&s
     // Deployments use the same names with different prefixes.
     let name = |key: &str| key.rsplit('/').next().unwrap_or(key).to_ascii_lowercase();
     let similarity = |known: &str| strsim::jaro_winkler(&name(known), &name(key));
-    let candidates = values.keys().filter(|known| similarity(known) >= MIN_SIMILARITY);
+    let candidates = values
+        .keys()
+        .filter(|known| similarity(known) >= MIN_SIMILARITY);
     match candidates.max_by(|a, b| similarity(a).total_cmp(&similarity(b))) {
         Some(known) => {
-            let shown = values.get(known).and_then(|values| values.keys().next()).unwrap_or(&"");
+            let shown = values
+                .get(known)
+                .and_then(|values| values.keys().next())
+                .unwrap_or(&"");
             format!("no label {key}; did you mean {known} (such as {known}={shown})?")
         }
         None => {
@@ -86,18 +109,31 @@ mod tests {
     fn suggestions(selector: &str, pods: &[&[(&str, &str)]]) -> Vec<(usize, String)> {
         let pods: Vec<BTreeMap<String, String>> = pods
             .iter()
-            .map(|labels| labels.iter().map(|(k, v)| ((*k).to_owned(), (*v).to_owned())).collect())
+            .map(|labels| {
+                labels
+                    .iter()
+                    .map(|(k, v)| ((*k).to_owned(), (*v).to_owned()))
+                    .collect()
+            })
             .collect();
         let near = nearest(&selector.parse().unwrap(), &pods.iter().collect::<Vec<_>>());
-        near.into_iter().map(|term| (term.matching, term.hint)).collect()
+        near.into_iter()
+            .map(|term| (term.matching, term.hint))
+            .collect()
     }
 
     #[test]
     fn wrong_value_lists_existing_values_by_similarity() {
-        let pods: [&[(&str, &str)]; 3] =
-            [&[("app", "proxy")], &[("app", "vllm-prefill")], &[("app", "proxy")]];
+        let pods: [&[(&str, &str)]; 3] = [
+            &[("app", "proxy")],
+            &[("app", "vllm-prefill")],
+            &[("app", "proxy")],
+        ];
         let near = suggestions("app=vllm", &pods);
-        assert_eq!(near, [(0, "found app=vllm-prefill (1), app=proxy (2)".into())]);
+        assert_eq!(
+            near,
+            [(0, "found app=vllm-prefill (1), app=proxy (2)".into())]
+        );
     }
 
     #[test]
@@ -106,12 +142,17 @@ mod tests {
         let near = suggestions("openfuyao.com/pdrole=prefill,app=vllm", &pods);
         assert_eq!(near[0].0, 0);
         assert!(
-            near[0].1.contains("did you mean openfuyao.com/pdRole (such as openfuyao.com/pdRole=prefill)?"),
+            near[0].1.contains(
+                "did you mean openfuyao.com/pdRole (such as openfuyao.com/pdRole=prefill)?"
+            ),
             "{near:?}"
         );
         assert_eq!(near[1], (1, String::new()));
         let near = suggestions("quite-different", &pods);
-        assert!(near[0].1.ends_with("found app, openfuyao.com/pdRole"), "{near:?}");
+        assert!(
+            near[0].1.ends_with("found app, openfuyao.com/pdRole"),
+            "{near:?}"
+        );
         assert_eq!(suggestions("app=x", &[])[0].1, "found no labels");
     }
 }

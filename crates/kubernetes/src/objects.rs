@@ -50,7 +50,10 @@ pub(crate) struct Pod {
 impl Pod {
     /// Returns the pod's index in its group of a LeaderWorkerSet. The leader has 0.
     pub(crate) fn group_index(&self) -> Option<u32> {
-        self.labels.get("leaderworkerset.sigs.k8s.io/worker-index")?.parse().ok()
+        self.labels
+            .get("leaderworkerset.sigs.k8s.io/worker-index")?
+            .parse()
+            .ok()
     }
 }
 
@@ -74,7 +77,11 @@ impl Container {
     /// Returns the number of a port; `None` for a name that the container does not declare.
     pub(crate) fn port(&self, wanted: &PortRef) -> Option<u16> {
         match wanted {
-            PortRef::Name(name) => self.ports.iter().find(|port| port.name == *name).map(|port| port.number),
+            PortRef::Name(name) => self
+                .ports
+                .iter()
+                .find(|port| port.name == *name)
+                .map(|port| port.number),
             PortRef::Number(number) => Some(*number),
         }
     }

@@ -44,7 +44,12 @@ impl ReconcilePlan {
 /// A worker is unregistered only if the watches that show its absence are current: the pod watch if its pod is gone,
 /// also the Service watches if its pod is no longer selected. While the settings are `untried` and find no engine, only
 /// workers whose pods have ended are unregistered, because the selector may be wrong.
-pub fn plan(found: &Evaluation, known: &[KnownWorker], current: WatchHealth, untried: bool) -> ReconcilePlan {
+pub fn plan(
+    found: &Evaluation,
+    known: &[KnownWorker],
+    current: WatchHealth,
+    untried: bool,
+) -> ReconcilePlan {
     let mut plan = ReconcilePlan::default();
     let may_be_misconfigured = untried && found.engines.is_empty();
     let mut unchanged = BTreeSet::new();
@@ -72,15 +77,22 @@ pub fn plan(found: &Evaluation, known: &[KnownWorker], current: WatchHealth, unt
         }
     }
     if current.pods {
-        let changed = found.engines.iter().filter(|(id, _)| !unchanged.contains(id));
-        plan.register = changed.map(|(_, engine)| engine.definition.clone()).collect();
+        let changed = found
+            .engines
+            .iter()
+            .filter(|(id, _)| !unchanged.contains(id));
+        plan.register = changed
+            .map(|(_, engine)| engine.definition.clone())
+            .collect();
     }
     plan
 }
 
 /// Returns whether the worker's pod exists, as an engine or not.
 fn pod_exists(found: &Evaluation, definition: &WorkerDefinition) -> bool {
-    let Some(pod) = &definition.spec.pod else { return false };
+    let Some(pod) = &definition.spec.pod else {
+        return false;
+    };
     let name = format!("{}/{}", pod.namespace, pod.name);
     found.pods.iter().any(|report| report.pod == name)
 }

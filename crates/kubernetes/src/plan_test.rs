@@ -6,15 +6,30 @@ use crate::engines::tests::{pod, seen, settings};
 use crate::objects::Pod;
 use kvindex_core::command::GapPolicy;
 
-const CURRENT: WatchHealth = WatchHealth { pods: true, selection: true };
+const CURRENT: WatchHealth = WatchHealth {
+    pods: true,
+    selection: true,
+};
 
 fn found(pods: Vec<Pod>) -> Evaluation {
-    evaluate(&seen(pods), &std::collections::BTreeMap::new(), &settings(), GapPolicy::Purge)
+    evaluate(
+        &seen(pods),
+        &std::collections::BTreeMap::new(),
+        &settings(),
+        GapPolicy::Purge,
+    )
 }
 
 fn known(found: &Evaluation, is_discovered: bool) -> Vec<KnownWorker> {
-    let known = |definition: &WorkerDefinition| KnownWorker { definition: definition.clone(), is_discovered };
-    found.engines.values().map(|engine| known(&engine.definition)).collect()
+    let known = |definition: &WorkerDefinition| KnownWorker {
+        definition: definition.clone(),
+        is_discovered,
+    };
+    found
+        .engines
+        .values()
+        .map(|engine| known(&engine.definition))
+        .collect()
 }
 
 /// Returns how many workers are registered, unregistered and kept.
@@ -44,8 +59,15 @@ fn restarted_container_replaces_its_worker_at_the_same_address() {
 fn changed_labels_update_the_worker() {
     let before = found(vec![pod("a", "10.0.0.1")]);
     let mut relabelled = pod("a", "10.0.0.1");
-    relabelled.labels.insert("openfuyao.com/pdRole".into(), "decode".into());
-    let plan = plan(&found(vec![relabelled]), &known(&before, true), CURRENT, false);
+    relabelled
+        .labels
+        .insert("openfuyao.com/pdRole".into(), "decode".into());
+    let plan = plan(
+        &found(vec![relabelled]),
+        &known(&before, true),
+        CURRENT,
+        false,
+    );
     assert_eq!(numbers(&plan), (1, 0, 0));
 }
 
@@ -53,30 +75,62 @@ fn changed_labels_update_the_worker() {
 fn no_worker_is_removed_while_the_pod_watch_fails() {
     let before = found(vec![pod("a", "10.0.0.1")]);
     let gone = found(vec![pod("b", "10.0.0.1")]);
-    let stale = WatchHealth { pods: false, selection: true };
-    assert_eq!(numbers(&plan(&gone, &known(&before, true), stale, false)), (0, 0, 1));
-    assert_eq!(numbers(&plan(&gone, &known(&before, true), CURRENT, false)), (1, 1, 0));
+    let stale = WatchHealth {
+        pods: false,
+        selection: true,
+    };
+    assert_eq!(
+        numbers(&plan(&gone, &known(&before, true), stale, false)),
+        (0, 0, 1)
+    );
+    assert_eq!(
+        numbers(&plan(&gone, &known(&before, true), CURRENT, false)),
+        (1, 1, 0)
+    );
 }
 
 #[test]
 fn failing_service_watch_removes_only_ended_pods() {
     let before = found(vec![pod("a", "10.0.0.1")]);
     let known = known(&before, true);
-    let stale = WatchHealth { pods: true, selection: false };
+    let stale = WatchHealth {
+        pods: true,
+        selection: false,
+    };
     let mut unselected = pod("a", "10.0.0.1");
     unselected.labels.remove("app");
-    assert_eq!(numbers(&plan(&found(vec![unselected.clone()]), &known, stale, false)), (0, 0, 1));
-    assert_eq!(numbers(&plan(&found(vec![unselected]), &known, CURRENT, false)), (0, 1, 0));
-    assert_eq!(numbers(&plan(&found(vec![]), &known, stale, false)), (0, 1, 0));
+    assert_eq!(
+        numbers(&plan(
+            &found(vec![unselected.clone()]),
+            &known,
+            stale,
+            false
+        )),
+        (0, 0, 1)
+    );
+    assert_eq!(
+        numbers(&plan(&found(vec![unselected]), &known, CURRENT, false)),
+        (0, 1, 0)
+    );
+    assert_eq!(
+        numbers(&plan(&found(vec![]), &known, stale, false)),
+        (0, 1, 0)
+    );
     let mut deleted = pod("a", "10.0.0.1");
     deleted.terminating = true;
-    assert_eq!(numbers(&plan(&found(vec![deleted]), &known, stale, false)), (0, 1, 0));
+    assert_eq!(
+        numbers(&plan(&found(vec![deleted]), &known, stale, false)),
+        (0, 1, 0)
+    );
 }
 
 #[test]
 fn static_and_registered_workers_are_not_changed() {
     let there = found(vec![pod("a", "10.0.0.1")]);
-    assert_eq!(numbers(&plan(&found(vec![]), &known(&there, false), CURRENT, false)), (0, 0, 0));
+    assert_eq!(
+        numbers(&plan(&found(vec![]), &known(&there, false), CURRENT, false)),
+        (0, 0, 0)
+    );
     let plan = plan(&there, &known(&there, false), CURRENT, false);
     assert_eq!((numbers(&plan), plan.foreign.len()), ((0, 0, 0), 1));
 }
@@ -85,11 +139,20 @@ fn static_and_registered_workers_are_not_changed() {
 fn untried_settings_remove_only_ended_pods() {
     let before = found(vec![pod("a", "10.0.0.1")]);
     let known = known(&before, true);
-    assert_eq!(numbers(&plan(&found(vec![]), &known, CURRENT, true)), (0, 0, 1));
-    assert_eq!(numbers(&plan(&found(vec![]), &known, CURRENT, false)), (0, 1, 0));
+    assert_eq!(
+        numbers(&plan(&found(vec![]), &known, CURRENT, true)),
+        (0, 0, 1)
+    );
+    assert_eq!(
+        numbers(&plan(&found(vec![]), &known, CURRENT, false)),
+        (0, 1, 0)
+    );
     let mut unselected = pod("a", "10.0.0.1");
     unselected.labels.remove("app");
-    assert_eq!(numbers(&plan(&found(vec![unselected]), &known, CURRENT, true)), (0, 0, 1));
+    assert_eq!(
+        numbers(&plan(&found(vec![unselected]), &known, CURRENT, true)),
+        (0, 0, 1)
+    );
     let mut deleted = pod("a", "10.0.0.1");
     deleted.terminating = true;
     assert_eq!(
@@ -98,5 +161,9 @@ fn untried_settings_remove_only_ended_pods() {
         "the pod is known to have ended"
     );
     let other = found(vec![pod("b", "10.0.0.2")]);
-    assert_eq!(numbers(&plan(&other, &known, CURRENT, true)), (1, 1, 0), "the settings find an engine");
+    assert_eq!(
+        numbers(&plan(&other, &known, CURRENT, true)),
+        (1, 1, 0),
+        "the settings find an engine"
+    );
 }

@@ -74,13 +74,23 @@ mod tests {
             let socket = context.socket(kind).unwrap();
             socket.bind("tcp://127.0.0.1:*").unwrap();
             let endpoint = socket.get_last_endpoint().unwrap().unwrap();
-            assert_eq!(probe(endpoint.trim_start_matches("tcp://")).await, expected, "{kind:?}");
+            assert_eq!(
+                probe(endpoint.trim_start_matches("tcp://")).await,
+                expected,
+                "{kind:?}"
+            );
         }
         // This listener sends nothing first, like an HTTP server.
         let other = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        assert_eq!(probe(&other.local_addr().unwrap().to_string()).await, PortState::Closed);
+        assert_eq!(
+            probe(&other.local_addr().unwrap().to_string()).await,
+            PortState::Closed
+        );
         let closed = kvindex_demo::ReservedPort::new().unwrap();
-        assert_eq!(probe(&closed.address().to_string()).await, PortState::Closed);
+        assert_eq!(
+            probe(&closed.address().to_string()).await,
+            PortState::Closed
+        );
         // With a full queue the kernel drops attempts to connect, as a firewall does.
         let socket = TcpSocket::new_v4().unwrap();
         socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();

@@ -16,8 +16,11 @@ pub(crate) const PREFILL: &str = "prefill";
 /// The role label of llm-d and KServe.
 pub(crate) const LLM_D_LABEL: &str = "llm-d.ai/role";
 /// Labels of AIBrix, Kthena and Dynamo. Their values are free, so only `prefill` and `decode` count.
-const FREE_LABELS: [&str; 3] =
-    ["role-name", "modelserving.volcano.sh/role", "nvidia.com/dynamo-sub-component-type"];
+const FREE_LABELS: [&str; 3] = [
+    "role-name",
+    "modelserving.volcano.sh/role",
+    "nvidia.com/dynamo-sub-component-type",
+];
 
 /// Returns the value of the role label that a serving platform has set. llm-d also labels engines that run both stages
 /// as `decode`, so this value counts only beside a prefill pod.
@@ -38,16 +41,24 @@ impl<'a> Prefills<'a> {
     pub(super) fn new(pods: impl Iterator<Item = EnginePod<'a>>) -> Self {
         let mut models: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
         for pod in pods.filter(|pod| role(pod.label(LLM_D_LABEL)) == PREFILL) {
-            models.entry(pod.pod.name.namespace.as_str()).or_default().insert(model_by_flags(&pod));
+            models
+                .entry(pod.pod.name.namespace.as_str())
+                .or_default()
+                .insert(model_by_flags(&pod));
         }
         Self(models)
     }
 
     /// Returns whether the pod's namespace has a prefill pod that may serve the same model.
     pub(super) fn has_one_for(&self, pod: &EnginePod<'_>) -> bool {
-        let Some(models) = self.0.get(pod.pod.name.namespace.as_str()) else { return false };
-        model_by_flags(pod)
-            .is_none_or(|name| models.iter().any(|model| model.is_none_or(|model| model == name)))
+        let Some(models) = self.0.get(pod.pod.name.namespace.as_str()) else {
+            return false;
+        };
+        model_by_flags(pod).is_none_or(|name| {
+            models
+                .iter()
+                .any(|model| model.is_none_or(|model| model == name))
+        })
     }
 }
 
@@ -88,7 +99,10 @@ pub(crate) fn engine(label: Option<&str>) -> Result<&'static str, String> {
         "vllm-ascend" => EngineKind::Vllm.name().to_owned(),
         name => name.to_owned(),
     };
-    let known = EngineKind::ALL.into_iter().map(EngineKind::name).find(|known| *known == name);
+    let known = EngineKind::ALL
+        .into_iter()
+        .map(EngineKind::name)
+        .find(|known| *known == name);
     known.ok_or_else(|| text.to_owned())
 }
 
@@ -98,15 +112,26 @@ mod tests {
 
     #[test]
     fn role_and_engine_labels_accept_known_spellings() {
-        for label in
-            [None, Some(""), Some("aggregated"), Some("aggregate"), Some("aggreagted"), Some("Aggregated")]
-        {
+        for label in [
+            None,
+            Some(""),
+            Some("aggregated"),
+            Some("aggregate"),
+            Some("aggreagted"),
+            Some("Aggregated"),
+        ] {
             assert_eq!(role(label), AGGREGATE, "{label:?}");
         }
-        assert_eq!((role(Some("prefill")), role(Some("Decode"))), ("prefill".into(), "decode".into()));
+        assert_eq!(
+            (role(Some("prefill")), role(Some("Decode"))),
+            ("prefill".into(), "decode".into())
+        );
         assert!(is_known(PREFILL) && !is_known(&role(Some("proxy"))));
         assert_eq!(engine(Some("vLLM-Ascend")), Ok("vllm"));
-        assert_eq!((engine(None), engine(Some("SGLang"))), (Ok("vllm"), Ok("sglang")));
+        assert_eq!(
+            (engine(None), engine(Some("SGLang"))),
+            (Ok("vllm"), Ok("sglang"))
+        );
         assert_eq!(engine(Some("mindie")), Err("mindie".into()));
     }
 }

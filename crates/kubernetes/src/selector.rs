@@ -56,7 +56,10 @@ impl Selector {
     }
 
     /// Returns the terms that the labels fail.
-    pub fn failing<'a>(&'a self, labels: &'a BTreeMap<String, String>) -> impl Iterator<Item = &'a Term> {
+    pub fn failing<'a>(
+        &'a self,
+        labels: &'a BTreeMap<String, String>,
+    ) -> impl Iterator<Item = &'a Term> {
         self.terms.iter().filter(|term| !term.matches(labels))
     }
 
@@ -125,7 +128,9 @@ fn term(text: &str) -> Result<Term, SelectorError> {
         let values = one_of(text, values)?;
         return match (words.next(), words.next(), words.next()) {
             (Some(key), Some("in"), None) => term_with_key(text, key, LabelCondition::In(values)),
-            (Some(key), Some("notin"), None) => term_with_key(text, key, LabelCondition::NotIn(values)),
+            (Some(key), Some("notin"), None) => {
+                term_with_key(text, key, LabelCondition::NotIn(values))
+            }
             _ => Err(error(text, "needs `in` or `notin` before the values")),
         };
     }
@@ -135,7 +140,11 @@ fn term(text: &str) -> Result<Term, SelectorError> {
             return term_with_key(
                 text,
                 key,
-                if negative { LabelCondition::NotIn(values) } else { LabelCondition::In(values) },
+                if negative {
+                    LabelCondition::NotIn(values)
+                } else {
+                    LabelCondition::In(values)
+                },
             );
         }
     }
@@ -143,19 +152,32 @@ fn term(text: &str) -> Result<Term, SelectorError> {
 }
 
 fn one_of(text: &str, values: &str) -> Result<BTreeSet<String>, SelectorError> {
-    values.split(',').map(|value| checked_value(text, value.trim())).collect()
+    values
+        .split(',')
+        .map(|value| checked_value(text, value.trim()))
+        .collect()
 }
 
 fn term_with_key(text: &str, key: &str, test: LabelCondition) -> Result<Term, SelectorError> {
     let key = key.trim();
-    let (prefix, name) = key.split_once('/').map_or((None, key), |(prefix, name)| (Some(prefix), name));
+    let (prefix, name) = key
+        .split_once('/')
+        .map_or((None, key), |(prefix, name)| (Some(prefix), name));
     if name.is_empty() || !is_name(name) {
         return Err(error(text, &format!("has the invalid key {key:?}")));
     }
-    if prefix.is_some_and(|prefix| prefix.is_empty() || prefix.len() > MAX_PREFIX || !is_domain(prefix)) {
-        return Err(error(text, &format!("has the key {key:?}, whose prefix is not a domain name")));
+    if prefix
+        .is_some_and(|prefix| prefix.is_empty() || prefix.len() > MAX_PREFIX || !is_domain(prefix))
+    {
+        return Err(error(
+            text,
+            &format!("has the key {key:?}, whose prefix is not a domain name"),
+        ));
     }
-    Ok(Term { key: key.to_owned(), test })
+    Ok(Term {
+        key: key.to_owned(),
+        test,
+    })
 }
 
 fn checked_value(text: &str, value: &str) -> Result<String, SelectorError> {
@@ -174,15 +196,21 @@ fn is_name(text: &str) -> bool {
     text.len() <= MAX_NAME
         && ends(text.chars().next())
         && ends(text.chars().next_back())
-        && text.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.'))
+        && text
+            .chars()
+            .all(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.'))
 }
 
 fn is_domain(text: &str) -> bool {
-    text.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || matches!(c, '-' | '.'))
+    text.chars()
+        .all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || matches!(c, '-' | '.'))
 }
 
 fn error(term: &str, reason: &str) -> SelectorError {
-    SelectorError { term: term.to_owned(), reason: reason.to_owned() }
+    SelectorError {
+        term: term.to_owned(),
+        reason: reason.to_owned(),
+    }
 }
 
 impl fmt::Display for Term {
@@ -192,7 +220,9 @@ impl fmt::Display for Term {
         match &self.test {
             LabelCondition::In(values) if values.len() == 1 => write!(f, "{key}={}", list(values)),
             LabelCondition::In(values) => write!(f, "{key} in ({})", list(values)),
-            LabelCondition::NotIn(values) if values.len() == 1 => write!(f, "{key}!={}", list(values)),
+            LabelCondition::NotIn(values) if values.len() == 1 => {
+                write!(f, "{key}!={}", list(values))
+            }
             LabelCondition::NotIn(values) => write!(f, "{key} notin ({})", list(values)),
             LabelCondition::Exists => f.write_str(key),
             LabelCondition::Missing => write!(f, "!{key}"),
@@ -215,12 +245,19 @@ mod tests {
     use super::*;
 
     fn labels(pairs: &[(&str, &str)]) -> BTreeMap<String, String> {
-        pairs.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect()
+        pairs
+            .iter()
+            .map(|(key, value)| ((*key).to_owned(), (*value).to_owned()))
+            .collect()
     }
 
     #[test]
     fn selectors_match_like_the_api_server() {
-        let pod = labels(&[("app", "vllm"), ("openfuyao.com/pdRole", "prefill"), ("empty", "")]);
+        let pod = labels(&[
+            ("app", "vllm"),
+            ("openfuyao.com/pdRole", "prefill"),
+            ("empty", ""),
+        ]);
         for (text, matches) in [
             ("app=vllm", true),
             ("app == vllm", true),
@@ -241,7 +278,11 @@ mod tests {
             let selector: Selector = text.parse().unwrap();
             assert_eq!(selector.matches(&pod), matches, "{text}");
             assert_eq!(selector.failing(&pod).count() == 0, matches, "{text}");
-            assert_eq!(selector.to_string().parse::<Selector>().unwrap(), selector, "{text} printed");
+            assert_eq!(
+                selector.to_string().parse::<Selector>().unwrap(),
+                selector,
+                "{text} printed"
+            );
         }
     }
 

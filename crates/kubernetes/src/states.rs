@@ -29,8 +29,13 @@ pub enum EngineState {
 
 impl EngineState {
     /// All states.
-    pub const ALL: [Self; 5] =
-        [Self::Loading, Self::Emitting, Self::Silent, Self::SilentDecode, Self::EmittingDecode];
+    pub const ALL: [Self; 5] = [
+        Self::Loading,
+        Self::Emitting,
+        Self::Silent,
+        Self::SilentDecode,
+        Self::EmittingDecode,
+    ];
 
     /// Returns the label in metrics.
     pub fn name(self) -> &'static str {
@@ -70,18 +75,28 @@ impl EngineStates {
         self.engines.retain(|worker, _| found.contains_key(worker));
         for (worker, engine) in found {
             let known = self.engines.get(worker);
-            let ready = engine.ready.then(|| known.and_then(|tracked| tracked.ready).unwrap_or(now));
-            let state = classify(engine, has_events(engine), ready.map(|since| now.duration_since(since)));
+            let ready = engine
+                .ready
+                .then(|| known.and_then(|tracked| tracked.ready).unwrap_or(now));
+            let state = classify(
+                engine,
+                has_events(engine),
+                ready.map(|since| now.duration_since(since)),
+            );
             if known.map(|tracked| tracked.state) != Some(state) {
                 log_state(worker, state, port(worker));
             }
-            self.engines.insert(worker.clone(), TrackedEngine { state, ready });
+            self.engines
+                .insert(worker.clone(), TrackedEngine { state, ready });
         }
     }
 
     /// Returns the number of engines in a state.
     pub fn count(&self, state: EngineState) -> usize {
-        self.engines.values().filter(|tracked| tracked.state == state).count()
+        self.engines
+            .values()
+            .filter(|tracked| tracked.state == state)
+            .count()
     }
 
     /// Forgets all engines.
@@ -143,7 +158,12 @@ mod tests {
             let (id, mut engine) = engine("p", role);
             engine.ready = *ready;
             let found = BTreeMap::from([(id, engine)]);
-            states.update(&found, |_| *applied, |_| None, start + Duration::from_secs(*seconds));
+            states.update(
+                &found,
+                |_| *applied,
+                |_| None,
+                start + Duration::from_secs(*seconds),
+            );
             reached.push(states.engines.values().next().unwrap().state);
         }
         reached
@@ -152,19 +172,48 @@ mod tests {
     #[test]
     fn engine_is_loading_then_emitting_or_silent() {
         use EngineState::{Emitting, Loading, Silent};
-        let steps = [(0, false, false), (500, false, false), (501, true, false), (560, true, false)];
-        assert_eq!(states("prefill", &steps), [Loading; 4], "counted from when it became ready");
-        let steps = [(0, true, false), (60, true, false), (61, true, true), (62, false, true)];
-        assert_eq!(states("prefill", &steps), [Loading, Silent, Emitting, Emitting]);
-        let steps = [(0, true, false), (30, false, false), (60, true, false), (100, true, false)];
-        assert_eq!(states("prefill", &steps), [Loading; 4], "it was not ready in between");
+        let steps = [
+            (0, false, false),
+            (500, false, false),
+            (501, true, false),
+            (560, true, false),
+        ];
+        assert_eq!(
+            states("prefill", &steps),
+            [Loading; 4],
+            "counted from when it became ready"
+        );
+        let steps = [
+            (0, true, false),
+            (60, true, false),
+            (61, true, true),
+            (62, false, true),
+        ];
+        assert_eq!(
+            states("prefill", &steps),
+            [Loading, Silent, Emitting, Emitting]
+        );
+        let steps = [
+            (0, true, false),
+            (30, false, false),
+            (60, true, false),
+            (100, true, false),
+        ];
+        assert_eq!(
+            states("prefill", &steps),
+            [Loading; 4],
+            "it was not ready in between"
+        );
     }
 
     #[test]
     fn silent_decode_engine_has_its_own_state() {
         use EngineState::{EmittingDecode, SilentDecode};
         let steps = [(0, true, false), (600, true, false), (601, true, true)];
-        assert_eq!(states("decode", &steps), [SilentDecode, SilentDecode, EmittingDecode]);
+        assert_eq!(
+            states("decode", &steps),
+            [SilentDecode, SilentDecode, EmittingDecode]
+        );
     }
 
     #[test]

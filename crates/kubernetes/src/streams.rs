@@ -36,17 +36,29 @@ pub(super) struct PodRanks {
 }
 
 /// Returns the ranks of a pod, or the reason why it has none. `facts` is the answer of the pod's own engine.
-pub(super) fn ranks_of(pod: &EnginePod<'_>, facts: Option<&EngineFacts>) -> Result<PodRanks, Verdict> {
+pub(super) fn ranks_of(
+    pod: &EnginePod<'_>,
+    facts: Option<&EngineFacts>,
+) -> Result<PodRanks, Verdict> {
     let layout = pod.layout().cloned().unwrap_or_default();
     if layout.local == Some(0) {
-        let part = if layout.is_follower { "a shard of another pod's rank" } else { "only the HTTP server" };
-        return Err(Verdict::NoRanks { reason: format!("the pod runs {part}") });
+        let part = if layout.is_follower {
+            "a shard of another pod's rank"
+        } else {
+            "only the HTTP server"
+        };
+        return Err(Verdict::NoRanks {
+            reason: format!("the pod runs {part}"),
+        });
     }
     let told = facts.and_then(|facts| facts.ranks.as_deref());
     let fits = |first: &RankPorts| pod.declared_port.is_none_or(|port| is_port_of(port, first));
     let (mut ranks, is_first_known) = match told.filter(|told| told.first().is_some_and(fits)) {
         Some(told) => (told.to_vec(), true),
-        None => (vec![first_rank(pod, layout.first.unwrap_or(0), told.is_some())?], layout.first.is_some()),
+        None => (
+            vec![first_rank(pod, layout.first.unwrap_or(0), told.is_some())?],
+            layout.first.is_some(),
+        ),
     };
     let count = match labelled_count(pod)?.or(layout.local) {
         Some(count) => count,
@@ -63,7 +75,10 @@ pub(super) fn ranks_of(pod: &EnginePod<'_>, facts: Option<&EngineFacts>) -> Resu
     while let Some(last) = ranks.last().filter(|_| ranks.len() < count as usize) {
         ranks.push(last.plus(1));
     }
-    Ok(PodRanks { ranks, is_first_known })
+    Ok(PodRanks {
+        ranks,
+        is_first_known,
+    })
 }
 
 /// Returns whether a declared port is that of rank 0, or that of the pod's first rank.
@@ -72,12 +87,25 @@ fn is_port_of(declared: u16, first: &RankPorts) -> bool {
 }
 
 /// Returns the ports of the pod's first rank by its named ports and its command line.
-fn first_rank(pod: &EnginePod<'_>, rank: u32, has_engine_answered: bool) -> Result<RankPorts, Verdict> {
+fn first_rank(
+    pod: &EnginePod<'_>,
+    rank: u32,
+    has_engine_answered: bool,
+) -> Result<RankPorts, Verdict> {
     let at_rank = |publish: u16, replay: Option<u16>| {
-        RankPorts { rank: 0, publish: publish.into(), replay: replay.map(u32::from) }.plus(rank)
+        RankPorts {
+            rank: 0,
+            publish: publish.into(),
+            replay: replay.map(u32::from),
+        }
+        .plus(rank)
     };
-    let events = pod.flags().map_or_else(|| Err(no_port(pod.pod, pod.config)), |flags| flags.events.clone());
-    let replay = declared_replay_port(pod).or(events.as_ref().ok().and_then(|events| events.replay));
+    let events = pod.flags().map_or_else(
+        || Err(no_port(pod.pod, pod.config)),
+        |flags| flags.events.clone(),
+    );
+    let replay =
+        declared_replay_port(pod).or(events.as_ref().ok().and_then(|events| events.replay));
     match (pod.declared_port, events) {
         // The script has subtracted the first rank from the ports, so that all pods publish on the declared one.
         (Some(port), Ok(events)) if u32::from(port) == at_rank(events.publish, None).publish && rank > 0 => {
@@ -99,9 +127,13 @@ fn declared_replay_port(pod: &EnginePod<'_>) -> Option<u16> {
 
 fn labelled_count(pod: &EnginePod<'_>) -> Result<Option<u32>, Verdict> {
     let key = &pod.config.labels.dp_size;
-    let Some(text) = pod.label(key) else { return Ok(None) };
+    let Some(text) = pod.label(key) else {
+        return Ok(None);
+    };
     match text.trim().parse() {
         Ok(count) if count > 0 => Ok(Some(count)),
-        _ => Err(Verdict::Refused { reason: format!("{key}={text}: must be a number of at least 1") }),
+        _ => Err(Verdict::Refused {
+            reason: format!("{key}={text}: must be a number of at least 1"),
+        }),
     }
 }

@@ -52,8 +52,16 @@ pub struct SurveyError {
 
 impl From<DiscoveryFailure> for SurveyError {
     fn from(failure: DiscoveryFailure) -> Self {
-        let DiscoveryFailure { condition, message, advice } = failure;
-        Self { condition: condition.name(), message, advice }
+        let DiscoveryFailure {
+            condition,
+            message,
+            advice,
+        } = failure;
+        Self {
+            condition: condition.name(),
+            message,
+            advice,
+        }
     }
 }
 
@@ -73,12 +81,17 @@ pub async fn survey(config: &DiscoveryConfig) -> Result<Survey, SurveyError> {
         selection: found.selection,
         pods: found.pods,
         pod_terms: terms(config.pod_selector.as_ref(), &pods),
-        service_terms: terms(config.service_selector.as_ref(), &services.iter().collect::<Vec<_>>()),
+        service_terms: terms(
+            config.service_selector.as_ref(),
+            &services.iter().collect::<Vec<_>>(),
+        ),
     })
 }
 
 fn terms(selector: Option<&Selector>, labels: &[&Labels]) -> Vec<NearTerm> {
-    selector.map(|selector| nearest(selector, labels)).unwrap_or_default()
+    selector
+        .map(|selector| nearest(selector, labels))
+        .unwrap_or_default()
 }
 
 /// Returns the same text as [`Survey::nearest_text`], based on the labels of one page of pods and Services.
@@ -88,10 +101,18 @@ pub async fn nearest_labels(config: &DiscoveryConfig) -> Result<String, Discover
     let (pods, services): (Vec<_>, Vec<_>) = (pods.iter().collect(), services.iter().collect());
     let pod_terms = terms(config.pod_selector.as_ref(), &pods);
     let service_terms = terms(config.service_selector.as_ref(), &services);
-    Ok(format_suggestions(&pod_terms, &service_terms, pods.is_empty()))
+    Ok(format_suggestions(
+        &pod_terms,
+        &service_terms,
+        pods.is_empty(),
+    ))
 }
 
-fn format_suggestions(pod_terms: &[NearTerm], service_terms: &[NearTerm], is_without_pods: bool) -> String {
+fn format_suggestions(
+    pod_terms: &[NearTerm],
+    service_terms: &[NearTerm],
+    is_without_pods: bool,
+) -> String {
     let mut text = String::new();
     for (kind, terms) in [("pod", pod_terms), ("Service", service_terms)] {
         for term in terms.iter().filter(|term| term.matching == 0) {
@@ -108,6 +129,10 @@ impl Survey {
     /// Returns the selector terms without matches, each with similar existing labels, to be appended to a sentence.
     #[must_use]
     pub fn nearest_text(&self) -> String {
-        format_suggestions(&self.pod_terms, &self.service_terms, self.selection.pods == 0)
+        format_suggestions(
+            &self.pod_terms,
+            &self.service_terms,
+            self.selection.pods == 0,
+        )
     }
 }

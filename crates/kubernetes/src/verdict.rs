@@ -115,8 +115,9 @@ impl Verdict {
     }
 
     /// Names of all verdicts on selected pods.
-    pub const SELECTED_NAMES: [&'static str; 6] =
-        ["engine", "no_port", "no_ranks", "not_yet", "gone", "refused"];
+    pub const SELECTED_NAMES: [&'static str; 6] = [
+        "engine", "no_port", "no_ranks", "not_yet", "gone", "refused",
+    ];
 
     /// Returns the reason as text; for an engine, the worker's id.
     #[must_use]
@@ -177,8 +178,12 @@ impl Selection {
             return None;
         }
         if self.selected > 0 {
-            let proxies: Vec<&str> =
-                self.services.iter().filter(|s| s.pods > 0).map(|s| s.service.as_str()).collect();
+            let proxies: Vec<&str> = self
+                .services
+                .iter()
+                .filter(|s| s.pods > 0)
+                .map(|s| s.service.as_str())
+                .collect();
             let only_services = self.pod_selector.is_none() && !proxies.is_empty();
             return Some(if only_services {
                 format!(

@@ -39,7 +39,11 @@ enum SyncState {
 
 impl<T> Default for ObjectCache<T> {
     fn default() -> Self {
-        Self { objects: BTreeMap::new(), partial_list: None, state: SyncState::Unwatched }
+        Self {
+            objects: BTreeMap::new(),
+            partial_list: None,
+            state: SyncState::Unwatched,
+        }
     }
 }
 
@@ -54,7 +58,9 @@ impl<T> ObjectCache<T> {
     }
 
     pub(crate) fn add_to_list(&mut self, name: ObjectName, item: T) {
-        self.partial_list.get_or_insert_default().insert(name, Arc::new(item));
+        self.partial_list
+            .get_or_insert_default()
+            .insert(name, Arc::new(item));
     }
 
     /// Replaces the known objects with the received list.
@@ -102,7 +108,8 @@ impl<T> ObjectCache<T> {
 impl View {
     /// Returns all objects, or `None` until each watched kind has been complete once.
     pub fn objects(&self) -> Option<KubeObjects> {
-        let synced = self.pods.has_synced() && self.services.has_synced() && self.slices.has_synced();
+        let synced =
+            self.pods.has_synced() && self.services.has_synced() && self.slices.has_synced();
         synced.then(|| KubeObjects {
             pods: self.pods.items(),
             services: self.services.items(),
@@ -120,8 +127,11 @@ impl View {
 
     /// Returns for how long the oldest current failure has lasted.
     pub fn failing_for(&self, now: Instant) -> Option<Duration> {
-        let failing =
-            [self.pods.failing_for(now), self.services.failing_for(now), self.slices.failing_for(now)];
+        let failing = [
+            self.pods.failing_for(now),
+            self.services.failing_for(now),
+            self.slices.failing_for(now),
+        ];
         failing.into_iter().flatten().max()
     }
 }
@@ -140,7 +150,10 @@ mod tests {
     use super::*;
 
     fn name(text: &str) -> ObjectName {
-        ObjectName { namespace: "ns".into(), name: text.into() }
+        ObjectName {
+            namespace: "ns".into(),
+            name: text.into(),
+        }
     }
 
     fn service(text: &str) -> KubeService {
@@ -149,7 +162,12 @@ mod tests {
 
     fn names(view: &View) -> Option<Vec<String>> {
         let seen = view.objects()?;
-        Some(seen.services.iter().map(|service| service.name.name.clone()).collect())
+        Some(
+            seen.services
+                .iter()
+                .map(|service| service.name.name.clone())
+                .collect(),
+        )
     }
 
     #[test]
@@ -161,7 +179,10 @@ mod tests {
         view.services.add_to_list(name("a"), service("a"));
         assert_eq!(names(&view), None, "the list is incomplete");
         view.services.mark_failing(Instant::now());
-        assert_eq!((names(&view), view.failing_for(Instant::now())), (None, None));
+        assert_eq!(
+            (names(&view), view.failing_for(Instant::now())),
+            (None, None)
+        );
         view.services.begin_list();
         view.services.end_list();
         assert_eq!(names(&view), Some(vec![]));
@@ -180,15 +201,32 @@ mod tests {
         assert_eq!(names(&view), Some(vec!["a".into()]));
         let now = Instant::now();
         view.services.mark_failing(now);
-        assert_eq!(view.current(), WatchHealth { pods: true, selection: false });
+        assert_eq!(
+            view.current(),
+            WatchHealth {
+                pods: true,
+                selection: false
+            }
+        );
         view.services.mark_failing(now + Duration::from_secs(1));
         let later = now + Duration::from_secs(5);
-        assert_eq!(view.failing_for(later), Some(Duration::from_secs(5)), "counted from the first failure");
-        assert_eq!(names(&view), Some(vec!["a".into()]), "an incomplete list has no effect");
+        assert_eq!(
+            view.failing_for(later),
+            Some(Duration::from_secs(5)),
+            "counted from the first failure"
+        );
+        assert_eq!(
+            names(&view),
+            Some(vec!["a".into()]),
+            "an incomplete list has no effect"
+        );
         view.services.begin_list();
         view.services.add_to_list(name("b"), service("b"));
         view.services.end_list();
-        assert_eq!((names(&view), view.failing_for(later)), (Some(vec!["b".into()]), None));
+        assert_eq!(
+            (names(&view), view.failing_for(later)),
+            (Some(vec!["b".into()]), None)
+        );
     }
 
     #[test]

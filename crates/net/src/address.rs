@@ -129,12 +129,18 @@ impl HostPort {
     /// Returns an error if a part is malformed.
     pub fn parse_or(text: &str, port: u16) -> Result<Self, AddressError> {
         let (host, explicit_port) = split(text)?;
-        Ok(Self { host, port: explicit_port.unwrap_or(port) })
+        Ok(Self {
+            host,
+            port: explicit_port.unwrap_or(port),
+        })
     }
 
     /// Like [`Self::parse_or`], and also accepts `http://host:port/`.
     pub fn from_http_url(text: &str, port: u16) -> Result<Self, AddressError> {
-        Self::parse_or(text.trim_start_matches("http://").trim_end_matches('/'), port)
+        Self::parse_or(
+            text.trim_start_matches("http://").trim_end_matches('/'),
+            port,
+        )
     }
 
     /// Returns the socket address. Looks up the number of the interface of a link-local address.
@@ -145,11 +151,14 @@ impl HostPort {
         match &self.host {
             Host::Ip(ip) => Ok(SocketAddr::new(*ip, self.port)),
             Host::Zoned(ip, zone) => {
-                Ok(SocketAddrV6::new(*ip, self.port, 0, super::advertise::interface_index(zone)?).into())
+                Ok(
+                    SocketAddrV6::new(*ip, self.port, 0, super::advertise::interface_index(zone)?)
+                        .into(),
+                )
             }
-            Host::Name(name) => {
-                Err(std::io::Error::other(format!("is the name {name:?}, not an address of this machine")))
-            }
+            Host::Name(name) => Err(std::io::Error::other(format!(
+                "is the name {name:?}, not an address of this machine"
+            ))),
         }
     }
 }
@@ -162,7 +171,10 @@ fn split(text: &str) -> Result<(Host, Option<u16>), AddressError> {
     let port = |text: &str| {
         // `parse` accepts a sign.
         let digits = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
-        digits.then(|| text.parse::<u16>().ok()).flatten().ok_or(AddressError::BadPort)
+        digits
+            .then(|| text.parse::<u16>().ok())
+            .flatten()
+            .ok_or(AddressError::BadPort)
     };
     if text.starts_with('[') {
         let end = text.find(']').ok_or(AddressError::BadBrackets)?;
@@ -184,7 +196,9 @@ fn split(text: &str) -> Result<(Host, Option<u16>), AddressError> {
 fn is_zone(zone: &str) -> bool {
     // Interface names have at most 15 bytes.
     let fits = (1..=15).contains(&zone.len());
-    fits && zone.bytes().all(|byte| byte.is_ascii_graphic() && !matches!(byte, b'[' | b']' | b'%' | b'/'))
+    fits && zone
+        .bytes()
+        .all(|byte| byte.is_ascii_graphic() && !matches!(byte, b'[' | b']' | b'%' | b'/'))
 }
 
 fn is_name(text: &str) -> bool {
@@ -194,8 +208,10 @@ fn is_name(text: &str) -> bool {
         (1..=63).contains(&label.len()) && label.bytes().all(inner)
     };
     // No top-level domain is a number, so `10.0.0.300` is a mistyped address.
-    let last_is_number =
-        name.rsplit('.').next().is_some_and(|last| last.bytes().all(|byte| byte.is_ascii_digit()));
+    let last_is_number = name
+        .rsplit('.')
+        .next()
+        .is_some_and(|last| last.bytes().all(|byte| byte.is_ascii_digit()));
     name.len() <= MAX_NAME && !last_is_number && name.split('.').all(label)
 }
 
@@ -220,10 +236,15 @@ impl From<SocketAddr> for HostPort {
     fn from(address: SocketAddr) -> Self {
         let address = canonical(address);
         let host = match address {
-            SocketAddr::V6(v6) if v6.scope_id() != 0 => Host::Zoned(*v6.ip(), v6.scope_id().to_string()),
+            SocketAddr::V6(v6) if v6.scope_id() != 0 => {
+                Host::Zoned(*v6.ip(), v6.scope_id().to_string())
+            }
             _ => Host::Ip(address.ip()),
         };
-        Self { host, port: address.port() }
+        Self {
+            host,
+            port: address.port(),
+        }
     }
 }
 
@@ -278,10 +299,12 @@ impl AddressScope {
             Self::Routable => None,
             Self::Loopback if listens_on_loopback => None,
             Self::Loopback => Some("is a loopback address, which other machines cannot reach"),
-            Self::LinkLocal => {
-                Some("is link-local: other machines can reach it only with the name of their own interface")
+            Self::LinkLocal => Some(
+                "is link-local: other machines can reach it only with the name of their own interface",
+            ),
+            Self::Unspecified => {
+                Some("is a wildcard address, to which other machines cannot connect")
             }
-            Self::Unspecified => Some("is a wildcard address, to which other machines cannot connect"),
             Self::Multicast => Some("is a multicast address"),
         }
     }

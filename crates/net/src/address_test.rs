@@ -13,14 +13,21 @@ fn addresses_round_trip_through_text() {
         ("[fe80::1%eth0]:9590", "[fe80::1%eth0]:9590"),
         ("[fe80::1%2]:9590", "[fe80::1%2]:9590"),
         ("[::ffff:10.0.0.7]:9590", "10.0.0.7:9590"),
-        ("index-0.peers.ns.svc.cluster.local:9591", "index-0.peers.ns.svc.cluster.local:9591"),
+        (
+            "index-0.peers.ns.svc.cluster.local:9591",
+            "index-0.peers.ns.svc.cluster.local:9591",
+        ),
         ("index-0.peers.:65535", "index-0.peers.:65535"),
         ("my_host:1", "my_host:1"),
     ];
     for (text, printed) in table {
         let read = HostPort::parse(text).unwrap();
         assert_eq!(read.to_string(), printed);
-        assert_eq!(HostPort::parse(printed).unwrap(), read, "{printed} parses to the same address");
+        assert_eq!(
+            HostPort::parse(printed).unwrap(),
+            read,
+            "{printed} parses to the same address"
+        );
     }
 }
 
@@ -86,7 +93,10 @@ fn ipv4_mapped_addresses_become_ipv4() {
         assert_eq!(canonical(other.parse().unwrap()).to_string(), other);
     }
     let scoped = SocketAddrV6::new("fe80::1".parse().unwrap(), 80, 0, 2);
-    assert_eq!(HostPort::from(SocketAddr::from(scoped)).to_string(), "[fe80::1%2]:80");
+    assert_eq!(
+        HostPort::from(SocketAddr::from(scoped)).to_string(),
+        "[fe80::1%2]:80"
+    );
 }
 
 #[test]
@@ -110,7 +120,11 @@ fn only_reachable_addresses_are_advertisable() {
     ];
     for (ip, reach) in table {
         assert_eq!(AddressScope::of(ip.parse().unwrap()), reach, "{ip}");
-        assert_eq!(reach.why_not_advertisable(false).is_none(), reach == AddressScope::Routable, "{ip}");
+        assert_eq!(
+            reach.why_not_advertisable(false).is_none(),
+            reach == AddressScope::Routable,
+            "{ip}"
+        );
     }
     assert_eq!(AddressScope::Loopback.why_not_advertisable(true), None);
     assert!(AddressScope::LinkLocal.why_not_advertisable(true).is_some());

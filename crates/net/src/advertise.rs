@@ -20,8 +20,11 @@ pub enum IpFamily {
 
 impl IpFamily {
     /// All values with their names in the configuration; the default first.
-    pub const ALL: [(&'static str, Self); 3] =
-        [("any", Self::Any), ("ipv4", Self::Ipv4), ("ipv6", Self::Ipv6)];
+    pub const ALL: [(&'static str, Self); 3] = [
+        ("any", Self::Any),
+        ("ipv4", Self::Ipv4),
+        ("ipv6", Self::Ipv6),
+    ];
 
     /// Returns the name of the family, as in the configuration.
     #[must_use]
@@ -47,7 +50,10 @@ impl IpFamily {
 /// Addresses reserved for documentation. No packet is sent to them; the kernel only selects the source address.
 const ROUTE_PROBE_TARGETS: [SocketAddr; 2] = [
     SocketAddr::new(IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 1)), 9),
-    SocketAddr::new(IpAddr::V6(std::net::Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1)), 9),
+    SocketAddr::new(
+        IpAddr::V6(std::net::Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1)),
+        9,
+    ),
 ];
 
 /// Returns an address of this machine at which others reach a listener on `bound`, which is an unspecified address.
@@ -55,9 +61,15 @@ const ROUTE_PROBE_TARGETS: [SocketAddr; 2] = [
 /// # Errors
 /// Returns an error if the machine has no such address of the family. The text lists its addresses.
 pub fn own_address(bound: IpAddr, family: IpFamily) -> Result<IpAddr, String> {
-    let routed: Vec<IpAddr> = ROUTE_PROBE_TARGETS.into_iter().filter_map(source_address_for).collect();
+    let routed: Vec<IpAddr> = ROUTE_PROBE_TARGETS
+        .into_iter()
+        .filter_map(source_address_for)
+        .collect();
     let interfaces = if_addrs::get_if_addrs().unwrap_or_default();
-    let up: Vec<IpAddr> = interfaces.into_iter().map(|interface| interface.ip()).collect();
+    let up: Vec<IpAddr> = interfaces
+        .into_iter()
+        .map(|interface| interface.ip())
+        .collect();
     choose(&routed, &up, bound, family)
 }
 
@@ -75,7 +87,9 @@ pub fn advertised_address(
         return HostPort::parse_or(text, bound.port()).map_err(|error| format!("{text:?} {error}"));
     }
     let bound = HostPort::from(bound);
-    let Some(ip) = bound.host.ip() else { return Ok(bound) };
+    let Some(ip) = bound.host.ip() else {
+        return Ok(bound);
+    };
     let scope = AddressScope::of(ip);
     if scope == AddressScope::Unspecified {
         return Ok(SocketAddr::new(own_address(ip, family)?, bound.port).into());
@@ -87,7 +101,11 @@ pub fn advertised_address(
 }
 
 fn source_address_for(target: SocketAddr) -> Option<IpAddr> {
-    let any: SocketAddr = if target.is_ipv4() { ([0; 4], 0).into() } else { ([0; 16], 0).into() };
+    let any: SocketAddr = if target.is_ipv4() {
+        ([0; 4], 0).into()
+    } else {
+        ([0; 16], 0).into()
+    };
     let socket = UdpSocket::bind(any).ok()?;
     socket.connect(target).ok()?;
     Some(socket.local_addr().ok()?.ip())
@@ -102,24 +120,38 @@ fn choose(
     family: IpFamily,
 ) -> Result<IpAddr, String> {
     let served = |ip: &IpAddr| bound.is_ipv6() || ip.is_ipv4();
-    let reachable =
-        |ip: &&IpAddr| AddressScope::of(**ip) == AddressScope::Routable && family.contains(ip) && served(ip);
-    let first =
-        |all: &[IpAddr], v4: bool| all.iter().filter(reachable).find(|ip| ip.is_ipv4() == v4).copied();
+    let reachable = |ip: &&IpAddr| {
+        AddressScope::of(**ip) == AddressScope::Routable && family.contains(ip) && served(ip)
+    };
+    let first = |all: &[IpAddr], v4: bool| {
+        all.iter()
+            .filter(reachable)
+            .find(|ip| ip.is_ipv4() == v4)
+            .copied()
+    };
     let found = first(routed, true).or_else(|| first(routed, false));
-    let found = found.or_else(|| first(interfaces, true)).or_else(|| first(interfaces, false));
+    let found = found
+        .or_else(|| first(interfaces, true))
+        .or_else(|| first(interfaces, false));
     found.ok_or_else(|| {
         let wanted = match (family, bound) {
             (IpFamily::Ipv6, IpAddr::V4(_)) => {
                 "server.ip_family is ipv6, but the node listens on IPv4 only".to_owned()
             }
             (IpFamily::Any, _) => "no interface has an address that others can reach".to_owned(),
-            (family, _) => format!("no interface has an {} address that others can reach", family.name()),
+            (family, _) => format!(
+                "no interface has an {} address that others can reach",
+                family.name()
+            ),
         };
         let addresses: Vec<String> = interfaces.iter().map(ToString::to_string).collect();
         format!(
             "{wanted} (found: {})",
-            if addresses.is_empty() { "none".to_owned() } else { addresses.join(", ") }
+            if addresses.is_empty() {
+                "none".to_owned()
+            } else {
+                addresses.join(", ")
+            }
         )
     })
 }
@@ -129,7 +161,9 @@ pub(super) fn interface_index(zone: &str) -> io::Result<u32> {
     if let Ok(number) = zone.parse() {
         return Ok(number);
     }
-    let found = if_addrs::get_if_addrs()?.into_iter().find(|interface| interface.name == zone);
+    let found = if_addrs::get_if_addrs()?
+        .into_iter()
+        .find(|interface| interface.name == zone);
     let index = found.and_then(|interface| interface.index);
     index.ok_or_else(|| io::Error::other(format!("this machine has no interface {zone:?}")))
 }
@@ -140,26 +174,74 @@ mod tests {
     use super::*;
 
     fn of(text: &str) -> Vec<IpAddr> {
-        text.split_whitespace().map(|ip| ip.parse().unwrap()).collect()
+        text.split_whitespace()
+            .map(|ip| ip.parse().unwrap())
+            .collect()
     }
 
     #[test]
     fn routed_address_is_preferred() {
         let table = [
             // routed, interfaces, bound, family, chosen
-            ("10.0.0.7 fd00::7", "127.0.0.1 172.17.0.1 10.0.0.7 fd00::7", "::", IpFamily::Any, "10.0.0.7"),
-            ("10.0.0.7 fd00::7", "10.0.0.7 fd00::7", "::", IpFamily::Ipv6, "fd00::7"),
-            ("10.0.0.7 fd00::7", "10.0.0.7 fd00::7", "0.0.0.0", IpFamily::Any, "10.0.0.7"),
-            ("fd00::7", "::1 fe80::1 fd00::7", "::", IpFamily::Any, "fd00::7"),
+            (
+                "10.0.0.7 fd00::7",
+                "127.0.0.1 172.17.0.1 10.0.0.7 fd00::7",
+                "::",
+                IpFamily::Any,
+                "10.0.0.7",
+            ),
+            (
+                "10.0.0.7 fd00::7",
+                "10.0.0.7 fd00::7",
+                "::",
+                IpFamily::Ipv6,
+                "fd00::7",
+            ),
+            (
+                "10.0.0.7 fd00::7",
+                "10.0.0.7 fd00::7",
+                "0.0.0.0",
+                IpFamily::Any,
+                "10.0.0.7",
+            ),
+            (
+                "fd00::7",
+                "::1 fe80::1 fd00::7",
+                "::",
+                IpFamily::Any,
+                "fd00::7",
+            ),
             // No default route: use the address of an interface.
-            ("", "127.0.0.1 169.254.3.3 10.1.0.1 10.2.0.1", "::", IpFamily::Any, "10.1.0.1"),
-            ("", "fe80::1 2001:db8::5", "::", IpFamily::Any, "2001:db8::5"),
+            (
+                "",
+                "127.0.0.1 169.254.3.3 10.1.0.1 10.2.0.1",
+                "::",
+                IpFamily::Any,
+                "10.1.0.1",
+            ),
+            (
+                "",
+                "fe80::1 2001:db8::5",
+                "::",
+                IpFamily::Any,
+                "2001:db8::5",
+            ),
             // The kernel's source addresses are unusable: only loopback and link-local routes.
-            ("169.254.3.3 ::1", "169.254.3.3 10.9.0.1", "::", IpFamily::Ipv4, "10.9.0.1"),
+            (
+                "169.254.3.3 ::1",
+                "169.254.3.3 10.9.0.1",
+                "::",
+                IpFamily::Ipv4,
+                "10.9.0.1",
+            ),
         ];
         for (routed, interfaces, bound, family, chosen) in table {
             let found = choose(&of(routed), &of(interfaces), bound.parse().unwrap(), family);
-            assert_eq!(found, Ok(chosen.parse().unwrap()), "{routed} | {interfaces}");
+            assert_eq!(
+                found,
+                Ok(chosen.parse().unwrap()),
+                "{routed} | {interfaces}"
+            );
         }
     }
 
@@ -169,10 +251,15 @@ mod tests {
             choose(&[], &of(interfaces), bound.parse().unwrap(), family).unwrap_err()
         };
         let error = none("127.0.0.1 fe80::1", "::", IpFamily::Any);
-        assert_eq!(error, "no interface has an address that others can reach (found: 127.0.0.1, fe80::1)");
+        assert_eq!(
+            error,
+            "no interface has an address that others can reach (found: 127.0.0.1, fe80::1)"
+        );
         assert!(none("10.0.0.7", "::", IpFamily::Ipv6).contains("an ipv6 address"));
         assert!(none("fd00::7", "0.0.0.0", IpFamily::Any).contains("fd00::7"));
-        assert!(none("10.0.0.7 fd00::7", "0.0.0.0", IpFamily::Ipv6).contains("listens on IPv4 only"));
+        assert!(
+            none("10.0.0.7 fd00::7", "0.0.0.0", IpFamily::Ipv6).contains("listens on IPv4 only")
+        );
         assert!(none("", "::", IpFamily::Any).contains("found: none"));
     }
 
@@ -182,17 +269,39 @@ mod tests {
             advertised_address(configured, bound.parse().unwrap(), IpFamily::Any)
                 .map(|address| address.to_string())
         };
-        assert_eq!(advertised(Some("node-1"), "[::]:9591").unwrap(), "node-1:9591");
-        assert_eq!(advertised(Some("fd00::7"), "[::]:9591").unwrap(), "[fd00::7]:9591");
-        assert_eq!(advertised(Some("node-1:80"), "10.0.0.7:9591").unwrap(), "node-1:80");
+        assert_eq!(
+            advertised(Some("node-1"), "[::]:9591").unwrap(),
+            "node-1:9591"
+        );
+        assert_eq!(
+            advertised(Some("fd00::7"), "[::]:9591").unwrap(),
+            "[fd00::7]:9591"
+        );
+        assert_eq!(
+            advertised(Some("node-1:80"), "10.0.0.7:9591").unwrap(),
+            "node-1:80"
+        );
         assert_eq!(advertised(None, "10.0.0.7:9591").unwrap(), "10.0.0.7:9591");
-        assert_eq!(advertised(None, "127.0.0.1:9591").unwrap(), "127.0.0.1:9591");
+        assert_eq!(
+            advertised(None, "127.0.0.1:9591").unwrap(),
+            "127.0.0.1:9591"
+        );
         let refused = advertised(None, "[fe80::1]:9591").unwrap_err();
-        assert!(refused.contains("the listen address [fe80::1]:9591 is link-local"), "{refused}");
-        assert!(advertised(Some(""), "10.0.0.7:1").unwrap_err().contains("is empty"));
+        assert!(
+            refused.contains("the listen address [fe80::1]:9591 is link-local"),
+            "{refused}"
+        );
+        assert!(
+            advertised(Some(""), "10.0.0.7:1")
+                .unwrap_err()
+                .contains("is empty")
+        );
         // Only if this machine has such an address.
         if let Ok(own) = advertised(None, "0.0.0.0:9591") {
-            assert!(own.ends_with(":9591") && !own.starts_with("0.0.0.0"), "{own}");
+            assert!(
+                own.ends_with(":9591") && !own.starts_with("0.0.0.0"),
+                "{own}"
+            );
         }
     }
 
@@ -200,6 +309,11 @@ mod tests {
     fn interface_names_are_converted_to_indexes() {
         assert_eq!(interface_index("7").unwrap(), 7);
         assert!(interface_index("lo").is_ok());
-        assert!(interface_index("nosuch0").unwrap_err().to_string().contains("nosuch0"));
+        assert!(
+            interface_index("nosuch0")
+                .unwrap_err()
+                .to_string()
+                .contains("nosuch0")
+        );
     }
 }

@@ -32,7 +32,10 @@ pub struct DialError {
 
 impl DialError {
     fn new(reason: String) -> Self {
-        Self { reason, timed_out: false }
+        Self {
+            reason,
+            timed_out: false,
+        }
     }
 }
 
@@ -40,7 +43,8 @@ impl DialError {
 /// moved has a new address.
 pub async fn dial(address: &str, timeout: Duration) -> Result<TcpStream, DialError> {
     let deadline = Instant::now() + timeout;
-    let address = HostPort::parse(address).map_err(|error| DialError::new(format!("{address:?} {error}")))?;
+    let address =
+        HostPort::parse(address).map_err(|error| DialError::new(format!("{address:?} {error}")))?;
     let targets = resolve(&address, deadline).await?;
     race(targets, deadline, connect).await
 }
@@ -49,16 +53,24 @@ pub async fn dial(address: &str, timeout: Duration) -> Result<TcpStream, DialErr
 pub async fn resolve(address: &HostPort, deadline: Instant) -> Result<Vec<SocketAddr>, DialError> {
     let started = Instant::now();
     let host = address.host.lookup_name();
-    let lookup = timeout_at(deadline, tokio::net::lookup_host((host.as_str(), address.port))).await;
+    let lookup = timeout_at(
+        deadline,
+        tokio::net::lookup_host((host.as_str(), address.port)),
+    )
+    .await;
     match lookup {
         Ok(Ok(found)) => match interleaved(found) {
-            targets if targets.is_empty() => Err(DialError::new("DNS lookup returned no address".into())),
+            targets if targets.is_empty() => {
+                Err(DialError::new("DNS lookup returned no address".into()))
+            }
             targets => Ok(targets),
         },
         Ok(Err(error)) => Err(DialError::new(format!("DNS lookup failed: {error}"))),
         Err(_) => {
             let waited = started.elapsed().as_millis();
-            Err(DialError::new(format!("DNS lookup timed out after {waited} ms")))
+            Err(DialError::new(format!(
+                "DNS lookup timed out after {waited} ms"
+            )))
         }
     }
 }
@@ -131,7 +143,11 @@ where
 }
 
 async fn connect(target: SocketAddr) -> io::Result<TcpStream> {
-    let socket = if target.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    let socket = if target.is_ipv4() {
+        TcpSocket::new_v4()
+    } else {
+        TcpSocket::new_v6()
+    }?;
     Remote::Peer.tune(&SockRef::from(&socket))?;
     socket.connect(target).await
 }

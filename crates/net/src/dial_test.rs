@@ -5,14 +5,22 @@ use super::*;
 use parking_lot::Mutex;
 
 fn of(text: &str) -> Vec<SocketAddr> {
-    text.split_whitespace().map(|address| address.parse().unwrap()).collect()
+    text.split_whitespace()
+        .map(|address| address.parse().unwrap())
+        .collect()
 }
 
 #[test]
 fn address_families_alternate() {
     let table = [
-        ("[fd00::1]:1 [fd00::2]:1 10.0.0.1:1 10.0.0.2:1", "[fd00::1]:1 10.0.0.1:1 [fd00::2]:1 10.0.0.2:1"),
-        ("10.0.0.1:1 10.0.0.2:1 [fd00::1]:1", "10.0.0.1:1 [fd00::1]:1 10.0.0.2:1"),
+        (
+            "[fd00::1]:1 [fd00::2]:1 10.0.0.1:1 10.0.0.2:1",
+            "[fd00::1]:1 10.0.0.1:1 [fd00::2]:1 10.0.0.2:1",
+        ),
+        (
+            "10.0.0.1:1 10.0.0.2:1 [fd00::1]:1",
+            "10.0.0.1:1 [fd00::1]:1 10.0.0.2:1",
+        ),
         ("10.0.0.1:1 10.0.0.1:1 [::ffff:10.0.0.1]:1", "10.0.0.1:1"),
         ("[fd00::1]:1", "[fd00::1]:1"),
         ("", ""),
@@ -36,9 +44,13 @@ enum Outcome {
 async fn run(outcomes: &[Outcome]) -> (Result<usize, DialError>, Vec<(usize, u128)>, u128) {
     let began = Instant::now();
     let log = Mutex::new(Vec::new());
-    let targets = (0..outcomes.len()).map(|n| SocketAddr::from(([10, 0, 0, n as u8], 1))).collect();
+    let targets = (0..outcomes.len())
+        .map(|n| SocketAddr::from(([10, 0, 0, n as u8], 1)))
+        .collect();
     let ended = race(targets, began + Duration::from_secs(2), |target| {
-        let SocketAddr::V4(v4) = target else { unreachable!() };
+        let SocketAddr::V4(v4) = target else {
+            unreachable!()
+        };
         let number = usize::from(v4.ip().octets()[3]);
         log.lock().push((number, began.elapsed().as_millis()));
         let outcome = outcomes[number];
@@ -86,7 +98,10 @@ async fn refusal_starts_the_next_attempt_immediately() {
 async fn timeout_error_names_every_silent_address() {
     let (ended, tried, took) = run(&[Outcome::Silent; 8]).await;
     let error = ended.unwrap_err();
-    assert!(error.timed_out && error.reason.matches("no connection").count() == 8, "{error}");
+    assert!(
+        error.timed_out && error.reason.matches("no connection").count() == 8,
+        "{error}"
+    );
     assert_eq!(tried.len(), 8);
     assert!((2000..2050).contains(&took), "{took} ms");
 }
@@ -95,7 +110,10 @@ async fn timeout_error_names_every_silent_address() {
 async fn refusals_are_distinguished_from_timeouts() {
     let (ended, _, took) = run(&[Outcome::Refused(1), Outcome::Refused(1)]).await;
     let error = ended.unwrap_err();
-    assert!(!error.timed_out && error.reason.matches("refused").count() == 2, "{error}");
+    assert!(
+        !error.timed_out && error.reason.matches("refused").count() == 2,
+        "{error}"
+    );
     assert!(took < 50, "{took} ms");
     let (ended, _, _) = run(&[Outcome::Refused(1), Outcome::Silent]).await;
     assert!(ended.unwrap_err().timed_out);
@@ -104,8 +122,15 @@ async fn refusals_are_distinguished_from_timeouts() {
 
 #[tokio::test]
 async fn invalid_address_error_states_the_reason() {
-    for (text, expected) in [("nowhere", "has no port"), ("fd00::7", "brackets"), ("", "is empty")] {
+    for (text, expected) in [
+        ("nowhere", "has no port"),
+        ("fd00::7", "brackets"),
+        ("", "is empty"),
+    ] {
         let error = dial(text, Duration::from_secs(1)).await.unwrap_err();
-        assert!(error.reason.contains(expected) && !error.timed_out, "{text}: {error}");
+        assert!(
+            error.reason.contains(expected) && !error.timed_out,
+            "{text}: {error}"
+        );
     }
 }

@@ -49,14 +49,21 @@ impl Endpoint {
             Some(address) => (address, true),
             None => (text, false),
         };
-        let Some((host, port)) = address.strip_prefix("tcp://").and_then(|rest| rest.rsplit_once(':')) else {
+        let Some((host, port)) = address
+            .strip_prefix("tcp://")
+            .and_then(|rest| rest.rsplit_once(':'))
+        else {
             return Err(format!(
                 "{text:?} must look like tcp://host:port, bind+tcp://address:port or ipc://path"
             ));
         };
         let port = match port.parse::<u16>() {
             Ok(port) if port > 0 => port,
-            _ => return Err(format!("{text:?}: the port must be a number from 1 to 65535")),
+            _ => {
+                return Err(format!(
+                    "{text:?}: the port must be a number from 1 to 65535"
+                ));
+            }
         };
         check_host(text, host)?;
         let host = host.to_owned();
@@ -107,8 +114,13 @@ impl Endpoint {
 
     /// Returns the address that kvindex binds; `None` if it connects.
     pub fn bound_address(text: &str) -> Option<SocketAddr> {
-        let Ok(Self::Bind { host, port }) = Self::parse(text) else { return None };
-        Some(SocketAddr::new(address_of(&host).unwrap_or(Ipv4Addr::UNSPECIFIED.into()), port))
+        let Ok(Self::Bind { host, port }) = Self::parse(text) else {
+            return None;
+        };
+        Some(SocketAddr::new(
+            address_of(&host).unwrap_or(Ipv4Addr::UNSPECIFIED.into()),
+            port,
+        ))
     }
 
     /// Returns the host and port if the host is a DNS name.
@@ -129,16 +141,23 @@ impl Endpoint {
     pub fn for_rank(&self, rank: u32) -> Result<Self, String> {
         let port_of = |port: u16| {
             let number = u32::from(port) + rank;
-            u16::try_from(number)
-                .map_err(|_| format!("{self}: rank {rank} would need port {number}, the limit is 65535"))
+            u16::try_from(number).map_err(|_| {
+                format!("{self}: rank {rank} would need port {number}, the limit is 65535")
+            })
         };
         match self {
-            Self::Tcp { host, port } => Ok(Self::Tcp { host: host.clone(), port: port_of(*port)? }),
-            Self::Bind { host, port } => Ok(Self::Bind { host: host.clone(), port: port_of(*port)? }),
+            Self::Tcp { host, port } => Ok(Self::Tcp {
+                host: host.clone(),
+                port: port_of(*port)?,
+            }),
+            Self::Bind { host, port } => Ok(Self::Bind {
+                host: host.clone(),
+                port: port_of(*port)?,
+            }),
             Self::Local(_) if rank == 0 => Ok(self.clone()),
-            Self::Local(_) => {
-                Err(format!("{self}: an ipc endpoint has only one rank; list the ranks in streams"))
-            }
+            Self::Local(_) => Err(format!(
+                "{self}: an ipc endpoint has only one rank; list the ranks in streams"
+            )),
         }
     }
 
@@ -151,26 +170,40 @@ impl Endpoint {
 impl fmt::Display for Endpoint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let needs_prefix = matches!(self, Self::Bind { host, .. } if !is_unspecified(host));
-        write!(f, "{}{}", if needs_prefix { BIND } else { "" }, self.address())
+        write!(
+            f,
+            "{}{}",
+            if needs_prefix { BIND } else { "" },
+            self.address()
+        )
     }
 }
 
 fn check_host(text: &str, host: &str) -> Result<(), String> {
     if host.is_empty() {
-        return Err(format!("{text:?} has no host; write * to let the engine connect to kvindex"));
+        return Err(format!(
+            "{text:?} has no host; write * to let the engine connect to kvindex"
+        ));
     }
     if host.contains(':') && !(host.starts_with('[') && host.ends_with(']')) {
         return Err(format!("{text:?}: put an IPv6 address in brackets"));
     }
     // `*` inside a name would be taken as part of the name, and looked up without end.
-    if host != "*" && host.chars().any(|c| c.is_whitespace() || c.is_control() || matches!(c, '/' | '*')) {
+    if host != "*"
+        && host
+            .chars()
+            .any(|c| c.is_whitespace() || c.is_control() || matches!(c, '/' | '*'))
+    {
         return Err(format!("{text:?}: {host:?} is not a host"));
     }
     Ok(())
 }
 
 fn address_of(host: &str) -> Option<IpAddr> {
-    let bare = host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(host);
+    let bare = host
+        .strip_prefix('[')
+        .and_then(|rest| rest.strip_suffix(']'))
+        .unwrap_or(host);
     bare.parse().ok()
 }
 

@@ -5,9 +5,17 @@ use super::*;
 
 #[test]
 fn endpoints_round_trip_through_text() {
-    for text in ["tcp://10.0.0.7:5557", "tcp://engine-0.svc:1", "tcp://[fd00::1]:5557", "ipc:///tmp/kv"] {
+    for text in [
+        "tcp://10.0.0.7:5557",
+        "tcp://engine-0.svc:1",
+        "tcp://[fd00::1]:5557",
+        "ipc:///tmp/kv",
+    ] {
         let endpoint = Endpoint::parse(text).unwrap();
-        assert_eq!((endpoint.to_string().as_str(), endpoint.address().as_str()), (text, text));
+        assert_eq!(
+            (endpoint.to_string().as_str(), endpoint.address().as_str()),
+            (text, text)
+        );
         assert!(!endpoint.binds());
         assert_eq!(Endpoint::parse_replay(text).unwrap(), endpoint);
     }
@@ -15,12 +23,28 @@ fn endpoints_round_trip_through_text() {
 
 #[test]
 fn wildcard_endpoints_are_bound() {
-    for text in ["tcp://*:5557", "tcp://0.0.0.0:5557", "tcp://[::]:5557", "tcp://[0:0::0]:5557"] {
+    for text in [
+        "tcp://*:5557",
+        "tcp://0.0.0.0:5557",
+        "tcp://[::]:5557",
+        "tcp://[0:0::0]:5557",
+    ] {
         let endpoint = Endpoint::parse(text).unwrap();
-        assert_eq!((endpoint.to_string().as_str(), endpoint.address().as_str()), (text, text));
+        assert_eq!(
+            (endpoint.to_string().as_str(), endpoint.address().as_str()),
+            (text, text)
+        );
         assert!(endpoint.binds());
-        assert_eq!(Endpoint::parse(&format!("bind+{text}")).unwrap(), endpoint, "redundant prefix");
-        assert!(Endpoint::parse_replay(text).unwrap_err().contains("always binds its replay socket"));
+        assert_eq!(
+            Endpoint::parse(&format!("bind+{text}")).unwrap(),
+            endpoint,
+            "redundant prefix"
+        );
+        assert!(
+            Endpoint::parse_replay(text)
+                .unwrap_err()
+                .contains("always binds its replay socket")
+        );
     }
 }
 
@@ -31,9 +55,16 @@ fn bind_prefix_binds_one_address() {
         ("bind+tcp://[fd00::1]:5557", "tcp://[fd00::1]:5557"),
     ] {
         let endpoint = Endpoint::parse(text).unwrap();
-        assert_eq!((endpoint.to_string().as_str(), endpoint.address().as_str()), (text, address));
+        assert_eq!(
+            (endpoint.to_string().as_str(), endpoint.address().as_str()),
+            (text, address)
+        );
         assert!(endpoint.binds());
-        assert!(Endpoint::parse_replay(text).unwrap_err().contains("name the engine's host"));
+        assert!(
+            Endpoint::parse_replay(text)
+                .unwrap_err()
+                .contains("name the engine's host")
+        );
     }
 }
 
@@ -59,7 +90,10 @@ fn invalid_endpoint_errors_state_the_reason() {
         ("ipc://", "no path"),
         ("inproc://kv", "must look like"),
     ] {
-        for error in [Endpoint::parse(text).unwrap_err(), Endpoint::parse_replay(text).unwrap_err()] {
+        for error in [
+            Endpoint::parse(text).unwrap_err(),
+            Endpoint::parse_replay(text).unwrap_err(),
+        ] {
             assert!(error.contains(why), "{text}: {error}");
         }
     }
@@ -69,20 +103,39 @@ fn invalid_endpoint_errors_state_the_reason() {
 fn each_rank_uses_the_next_port() {
     let texts = |text: &str, ranks| -> Result<Vec<String>, String> {
         let first = Endpoint::parse(text).unwrap();
-        (0..ranks).map(|rank| first.for_rank(rank).map(|endpoint| endpoint.to_string())).collect()
+        (0..ranks)
+            .map(|rank| first.for_rank(rank).map(|endpoint| endpoint.to_string()))
+            .collect()
     };
-    assert_eq!(texts("tcp://h:65534", 2).unwrap(), ["tcp://h:65534", "tcp://h:65535"]);
-    assert_eq!(texts("tcp://*:5557", 2).unwrap(), ["tcp://*:5557", "tcp://*:5558"]);
+    assert_eq!(
+        texts("tcp://h:65534", 2).unwrap(),
+        ["tcp://h:65534", "tcp://h:65535"]
+    );
+    assert_eq!(
+        texts("tcp://*:5557", 2).unwrap(),
+        ["tcp://*:5557", "tcp://*:5558"]
+    );
     let bound = texts("bind+tcp://127.0.0.1:5557", 2).unwrap();
-    assert_eq!(bound, ["bind+tcp://127.0.0.1:5557", "bind+tcp://127.0.0.1:5558"]);
+    assert_eq!(
+        bound,
+        ["bind+tcp://127.0.0.1:5557", "bind+tcp://127.0.0.1:5558"]
+    );
     assert!(texts("tcp://h:65534", 3).unwrap_err().contains("65536"));
     assert!(texts("ipc:///kv", 2).is_err());
 }
 
 #[test]
 fn only_host_names_are_resolved() {
-    let named = |text: &str| Endpoint::parse(text).unwrap().dns_address().map(|named| named.to_string());
-    assert_eq!(named("tcp://engine-0.engines:5557"), Some("engine-0.engines:5557".into()));
+    let named = |text: &str| {
+        Endpoint::parse(text)
+            .unwrap()
+            .dns_address()
+            .map(|named| named.to_string())
+    };
+    assert_eq!(
+        named("tcp://engine-0.engines:5557"),
+        Some("engine-0.engines:5557".into())
+    );
     for text in [
         "tcp://10.0.0.7:5557",
         "tcp://[fd00::7]:5557",

@@ -21,7 +21,10 @@ impl<T: Clone + PartialEq + Send + 'static> FileWatcher<T> {
     /// Creates a watcher that returns contents different from `initial`. `read` may block.
     #[must_use]
     pub fn new(initial: T, read: impl Fn() -> T + Send + Sync + 'static) -> Self {
-        Self { read: Arc::new(read), last: Some(initial) }
+        Self {
+            read: Arc::new(read),
+            last: Some(initial),
+        }
     }
 
     /// Waits until the contents have changed, and returns them. Cancel safe.
@@ -89,10 +92,15 @@ mod tests {
     async fn settled_waits_until_two_reads_agree() {
         let reads = AtomicU32::new(0);
         // 1, 2, 3, 3, 3, …
-        let mut watcher = FileWatcher::new(0, move || reads.fetch_add(1, Ordering::Relaxed).min(2) + 1);
+        let mut watcher =
+            FileWatcher::new(0, move || reads.fetch_add(1, Ordering::Relaxed).min(2) + 1);
         let start = Instant::now();
         assert_eq!(watcher.changed_and_stable().await, 3);
         assert_eq!(start.elapsed().as_secs(), 4 * INTERVAL.as_secs());
-        assert!(timeout(INTERVAL * 5, watcher.changed_and_stable()).await.is_err());
+        assert!(
+            timeout(INTERVAL * 5, watcher.changed_and_stable())
+                .await
+                .is_err()
+        );
     }
 }

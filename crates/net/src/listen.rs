@@ -27,7 +27,11 @@ pub fn listen(address: SocketAddr) -> io::Result<TcpListener> {
 }
 
 fn bind_listener(address: SocketAddr) -> io::Result<TcpListener> {
-    let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
+    let socket = Socket::new(
+        Domain::for_address(address),
+        Type::STREAM,
+        Some(Protocol::TCP),
+    )?;
     if address.is_ipv6() {
         // The default differs between systems and is a setting on Linux (net.ipv6.bindv6only).
         socket.set_only_v6(false)?;
@@ -43,7 +47,9 @@ fn bind_listener(address: SocketAddr) -> io::Result<TcpListener> {
 /// Returns true if the error means that IPv6 is missing in the kernel, or disabled.
 fn is_ipv6_unavailable(error: &io::Error) -> bool {
     matches!(
-        error.raw_os_error().map(rustix::io::Errno::from_raw_os_error),
+        error
+            .raw_os_error()
+            .map(rustix::io::Errno::from_raw_os_error),
         Some(rustix::io::Errno::AFNOSUPPORT | rustix::io::Errno::ADDRNOTAVAIL)
     )
 }
@@ -65,7 +71,11 @@ mod tests {
         let client = TcpStream::connect(("127.0.0.1", port)).await.unwrap();
         let (_, from) = listener.accept().await.unwrap();
         let from = super::super::address::canonical(from);
-        assert_eq!(from, client.local_addr().unwrap(), "an IPv4 client has its IPv4 address");
+        assert_eq!(
+            from,
+            client.local_addr().unwrap(),
+            "an IPv4 client has its IPv4 address"
+        );
         if !has_v6() {
             eprintln!("SKIPPED: no IPv6 on loopback");
             return;
@@ -92,7 +102,8 @@ mod tests {
     #[test]
     fn only_missing_ipv6_support_causes_a_fallback() {
         use rustix::io::Errno;
-        let of = |errno: Errno| is_ipv6_unavailable(&io::Error::from_raw_os_error(errno.raw_os_error()));
+        let of =
+            |errno: Errno| is_ipv6_unavailable(&io::Error::from_raw_os_error(errno.raw_os_error()));
         assert!(of(Errno::AFNOSUPPORT) && of(Errno::ADDRNOTAVAIL));
         assert!(!of(Errno::ADDRINUSE) && !of(Errno::ACCESS));
     }

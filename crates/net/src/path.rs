@@ -75,8 +75,13 @@ struct PathWord {
 const STREAK_MAX: u64 = 0xff;
 
 impl PathWord {
-    const INITIAL: Self =
-        Self { state: PathState::Normal, streak: 0, good: true, probing: false, since_ms: 0 };
+    const INITIAL: Self = Self {
+        state: PathState::Normal,
+        streak: 0,
+        good: true,
+        probing: false,
+        since_ms: 0,
+    };
 
     fn pack(self) -> u64 {
         let state = self.state as u64;
@@ -94,7 +99,13 @@ impl PathWord {
             _ => PathState::Blocked,
         };
         let (good, probing) = (word & 4 != 0, word & 8 != 0);
-        Self { state, good, probing, streak: word >> 8 & STREAK_MAX, since_ms: word >> 16 }
+        Self {
+            state,
+            good,
+            probing,
+            streak: word >> 8 & STREAK_MAX,
+            since_ms: word >> 16,
+        }
     }
 
     /// Adds a call to the streak, or starts a new one.
@@ -102,13 +113,26 @@ impl PathWord {
         let continues = self.good == good;
         let streak = if continues { self.streak + 1 } else { 1 };
         let since_ms = if continues { self.since_ms } else { now_ms };
-        Self { good, streak: streak.min(STREAK_MAX), since_ms, ..self }
+        Self {
+            good,
+            streak: streak.min(STREAK_MAX),
+            since_ms,
+            ..self
+        }
     }
 
     fn enter(self, state: PathState, now_ms: u64) -> Self {
         // The streak continues: the calls that limited a path also count towards blocking it.
-        let since_ms = if state == PathState::Blocked { now_ms } else { self.since_ms };
-        Self { state, since_ms, ..self }
+        let since_ms = if state == PathState::Blocked {
+            now_ms
+        } else {
+            self.since_ms
+        };
+        Self {
+            state,
+            since_ms,
+            ..self
+        }
     }
 
     fn after(self, outcome: CallOutcome, now_ms: u64) -> Self {
@@ -136,10 +160,23 @@ impl PathWord {
     fn after_while_blocked(self, outcome: CallOutcome, good: bool, now_ms: u64) -> Self {
         match outcome {
             // Counted so that the path is used again after several good calls, although it is still blocked.
-            _ if self.is_held(now_ms) => Self { since_ms: self.since_ms, ..self.count_call(good, now_ms) },
+            _ if self.is_held(now_ms) => Self {
+                since_ms: self.since_ms,
+                ..self.count_call(good, now_ms)
+            },
             // A failed probe restarts the time.
-            CallOutcome::TimedOut => Self { probing: false, since_ms: now_ms, ..self },
-            _ => Self { state: PathState::Limited, streak: 1, good, probing: false, since_ms: now_ms },
+            CallOutcome::TimedOut => Self {
+                probing: false,
+                since_ms: now_ms,
+                ..self
+            },
+            _ => Self {
+                state: PathState::Limited,
+                streak: 1,
+                good,
+                probing: false,
+                since_ms: now_ms,
+            },
         }
     }
 
@@ -172,7 +209,12 @@ impl PathHealth {
         loop {
             let word = PathWord::unpack(before);
             let after = word.after(outcome, now_ms);
-            match self.0.compare_exchange_weak(before, after.pack(), Ordering::AcqRel, Ordering::Acquire) {
+            match self.0.compare_exchange_weak(
+                before,
+                after.pack(),
+                Ordering::AcqRel,
+                Ordering::Acquire,
+            ) {
                 Ok(_) => return (word.state != after.state).then_some((word.state, after.state)),
                 Err(other) => before = other,
             }
@@ -195,8 +237,14 @@ impl PathHealth {
         if word.is_held(now_ms) || probed {
             return false;
         }
-        let probed = PathWord { probing: true, since_ms: now_ms, ..word };
-        self.0.compare_exchange(before, probed.pack(), Ordering::AcqRel, Ordering::Acquire).is_ok()
+        let probed = PathWord {
+            probing: true,
+            since_ms: now_ms,
+            ..word
+        };
+        self.0
+            .compare_exchange(before, probed.pack(), Ordering::AcqRel, Ordering::Acquire)
+            .is_ok()
     }
 }
 

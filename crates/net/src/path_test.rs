@@ -10,7 +10,8 @@ const LATE: CallOutcome = CallOutcome::Answered(Duration::from_millis(900));
 
 /// Records each signal at its time; returns the state changes.
 fn moves(path: &PathHealth, history: &[(u64, CallOutcome)]) -> Vec<(u64, PathState)> {
-    let moved = |(at, signal): &(u64, CallOutcome)| path.record(*signal, *at).map(|(_, to)| (*at, to));
+    let moved =
+        |(at, signal): &(u64, CallOutcome)| path.record(*signal, *at).map(|(_, to)| (*at, to));
     history.iter().filter_map(moved).collect()
 }
 
@@ -25,7 +26,15 @@ fn blocked() -> PathHealth {
 #[test]
 fn isolated_failures_leave_a_path_normal() {
     let path = PathHealth::default();
-    let history = [(0, TimedOut), (1, TimedOut), (2, GOOD), (3, Refused), (4, LATE), (5, GOOD), (6, LATE)];
+    let history = [
+        (0, TimedOut),
+        (1, TimedOut),
+        (2, GOOD),
+        (3, Refused),
+        (4, LATE),
+        (5, GOOD),
+        (6, LATE),
+    ];
     assert_eq!(moves(&path, &history), []);
     assert_eq!(path.state(), Normal);
 }
@@ -34,16 +43,31 @@ fn isolated_failures_leave_a_path_normal() {
 fn three_bad_calls_limit_and_three_good_ones_restore() {
     for bad in [TimedOut, Refused, LATE] {
         let path = PathHealth::default();
-        let history =
-            [(0, bad), (1, bad), (2, bad), (3, GOOD), (4, GOOD), (5, bad), (6, GOOD), (7, GOOD), (8, GOOD)];
-        assert_eq!(moves(&path, &history), [(2, Limited), (8, Normal)], "{bad:?}");
+        let history = [
+            (0, bad),
+            (1, bad),
+            (2, bad),
+            (3, GOOD),
+            (4, GOOD),
+            (5, bad),
+            (6, GOOD),
+            (7, GOOD),
+            (8, GOOD),
+        ];
+        assert_eq!(
+            moves(&path, &history),
+            [(2, Limited), (8, Normal)],
+            "{bad:?}"
+        );
     }
 }
 
 #[test]
 fn refusals_and_slowness_never_block() {
     let path = PathHealth::default();
-    let history: Vec<_> = (0..200).map(|n| (n * 100, if n % 2 == 0 { Refused } else { LATE })).collect();
+    let history: Vec<_> = (0..200)
+        .map(|n| (n * 100, if n % 2 == 0 { Refused } else { LATE }))
+        .collect();
     assert_eq!(moves(&path, &history), [(200, Limited)]);
 }
 
@@ -70,7 +94,10 @@ fn blocked_path_admits_calls_after_three_successes() {
     assert_eq!(path.state(), Blocked);
     assert_eq!(moves(&path, &[(17_000, GOOD)]), [(17_000, Limited)]);
     assert!(path.admits(17_001));
-    assert_eq!(moves(&path, &[(17_002, GOOD), (17_003, GOOD)]), [(17_003, Normal)]);
+    assert_eq!(
+        moves(&path, &[(17_002, GOOD), (17_003, GOOD)]),
+        [(17_003, Normal)]
+    );
 }
 
 #[test]
@@ -117,24 +144,39 @@ fn concurrent_calls_change_each_state_once() {
             });
         }
     });
-    let count = |from: PathState, to: PathState| counts[from as usize][to as usize].load(Ordering::Relaxed);
+    let count =
+        |from: PathState, to: PathState| counts[from as usize][to as usize].load(Ordering::Relaxed);
     let (into, out) = (
         |to| count(Normal, to) + count(Limited, to) + count(Blocked, to),
         |from| count(from, Normal) + count(from, Limited) + count(from, Blocked),
     );
-    assert!(count(Normal, Limited) > 1 && count(Limited, Blocked) > 1, "{counts:?}");
-    assert_eq!(count(Normal, Blocked) + count(Blocked, Normal), 0, "no state is skipped: {counts:?}");
+    assert!(
+        count(Normal, Limited) > 1 && count(Limited, Blocked) > 1,
+        "{counts:?}"
+    );
+    assert_eq!(
+        count(Normal, Blocked) + count(Blocked, Normal),
+        0,
+        "no state is skipped: {counts:?}"
+    );
     // Each state is left as often as it is entered, except for the first and the current one.
     for state in [Normal, Limited, Blocked] {
         let here = usize::from(path.state() == state);
         let began = usize::from(state == Normal);
-        assert_eq!(into(state) + began, out(state) + here, "{state:?}: {counts:?}");
+        assert_eq!(
+            into(state) + began,
+            out(state) + here,
+            "{state:?}: {counts:?}"
+        );
     }
     let path = blocked();
     let probes = AtomicUsize::new(0);
     std::thread::scope(|scope| {
         for _ in 0..8 {
-            scope.spawn(|| path.admits(20_000).then(|| probes.fetch_add(1, Ordering::Relaxed)));
+            scope.spawn(|| {
+                path.admits(20_000)
+                    .then(|| probes.fetch_add(1, Ordering::Relaxed))
+            });
         }
     });
     assert_eq!(probes.load(Ordering::Relaxed), 1);

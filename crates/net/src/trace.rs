@@ -49,7 +49,11 @@ struct Headers<'a>(&'a HeaderMap);
 
 impl Extractor for Headers<'_> {
     fn get(&self, key: &str) -> Option<&str> {
-        self.0.get(key).filter(|value| value.len() <= MAX_HEADER_BYTES)?.to_str().ok()
+        self.0
+            .get(key)
+            .filter(|value| value.len() <= MAX_HEADER_BYTES)?
+            .to_str()
+            .ok()
     }
 
     fn keys(&self) -> Vec<&str> {

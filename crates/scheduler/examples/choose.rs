@@ -1,11 +1,18 @@
 //! Chooses between an empty engine and one that has cached most of a prompt.
 
-use kvindex_scheduler::{Cached, Candidate, Ending, EngineId, NoEngine, Request, RequestId, Scheduler};
+use kvindex_scheduler::{
+    Cached, Candidate, Ending, EngineId, NoEngine, Request, RequestId, Scheduler,
+};
 
 fn main() -> Result<(), NoEngine> {
     let (cold, warm) = (EngineId::new("a", 0), EngineId::new("b", 0));
-    let candidates =
-        vec![Candidate::new(cold), Candidate { cached: Cached::on_device(900), ..Candidate::new(warm) }];
+    let candidates = vec![
+        Candidate::new(cold),
+        Candidate {
+            cached: Cached::on_device(900),
+            ..Candidate::new(warm)
+        },
+    ];
     let mut scheduler = Scheduler::default();
     scheduler.submit(0.0, RequestId(1), Request::matched(1000), candidates)?;
     for (id, assignment) in scheduler.dispatch(0.0) {

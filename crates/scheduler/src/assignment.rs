@@ -48,7 +48,11 @@ impl Assignment {
     #[must_use]
     pub fn placement(&self) -> Placement {
         let decode = self.decode.map(|decode| decode.engine);
-        Placement { prefill: self.prefill.engine, decode, cached: self.prefill.cached }
+        Placement {
+            prefill: self.prefill.engine,
+            decode,
+            cached: self.prefill.cached,
+        }
     }
 }
 

@@ -67,7 +67,9 @@ pub(crate) struct Route {
 impl Route {
     fn compare(&self, other: &Self) -> Ordering {
         let order = |route: &Self| (route.last_chosen, route.prefill);
-        self.cost.total_cmp(&other.cost).then_with(|| order(self).cmp(&order(other)))
+        self.cost
+            .total_cmp(&other.cost)
+            .then_with(|| order(self).cmp(&order(other)))
     }
 }
 
@@ -93,15 +95,27 @@ pub(crate) struct Choice<'a> {
 
 impl<'a> Choice<'a> {
     /// Adds the prompts in flight to the candidates' matches. O(candidates).
-    pub(crate) fn new(fleet: &'a Fleet, request: &'a Request, candidates: &'a mut [Candidate]) -> Self {
+    pub(crate) fn new(
+        fleet: &'a Fleet,
+        request: &'a Request,
+        candidates: &'a mut [Candidate],
+    ) -> Self {
         let offers = Vec::from_iter(candidates.iter_mut().map(|candidate| {
             let engine = fleet.engine(candidate.engine);
             candidate.cached = engine.with_expected(&request.prefix, candidate.cached);
-            Offer { engine, cached: candidate.cached, estimate: None, candidate }
+            Offer {
+                engine,
+                cached: candidate.cached,
+                estimate: None,
+                candidate,
+            }
         }));
-        let computing = offers.iter().filter(|offer| offer.candidate.role != Role::Decode);
-        let (sum, count) =
-            computing.fold((0.0, 0), |(sum, count), offer| (sum + offer.engine.context, count + 1));
+        let computing = offers
+            .iter()
+            .filter(|offer| offer.candidate.role != Role::Decode);
+        let (sum, count) = computing.fold((0.0, 0), |(sum, count), offer| {
+            (sum + offer.engine.context, count + 1)
+        });
         let min_context = MIN_CONTEXT.max(MIN_CONTEXT_SHARE * fleet.cache_tokens as f64);
         let last_turn = fleet.last_turn(request);
         let context_weight = match (request.conversation, last_turn) {
@@ -119,7 +133,10 @@ impl<'a> Choice<'a> {
             own_weight: OWN_WEIGHT,
             context_weight,
         };
-        if let Some(hint) = request.hint.or(last_turn.map(|turn| Hint::Sent(turn.engine, turn.tokens))) {
+        if let Some(hint) = request
+            .hint
+            .or(last_turn.map(|turn| Hint::Sent(turn.engine, turn.tokens)))
+        {
             choice.estimate(hint);
         }
         choice
@@ -127,9 +144,17 @@ impl<'a> Choice<'a> {
 
     /// Estimates the part of the prompt that the index has not answered for. The engine must hold the part before it.
     fn estimate(&mut self, hint: Hint) {
-        let Request { tokens, known_tokens, ref prefix, .. } = *self.request;
+        let Request {
+            tokens,
+            known_tokens,
+            ref prefix,
+            ..
+        } = *self.request;
         let (Hint::Sent(engine, _) | Hint::Agreed(engine)) = hint;
-        let computing = self.offers.iter().filter(|offer| offer.candidate.role != Role::Decode);
+        let computing = self
+            .offers
+            .iter()
+            .filter(|offer| offer.candidate.role != Role::Decode);
         let longest = computing.map(|offer| offer.cached.all).max().unwrap_or(0);
         let unknown = |sent: u32| sent.min(tokens).saturating_sub(known_tokens.max(longest));
         let (extra, reason) = match hint {
@@ -153,7 +178,9 @@ impl<'a> Choice<'a> {
     pub(crate) fn best_routes(&self, count: usize) -> Vec<Route> {
         let groups = self.groups();
         let mut routes = Vec::with_capacity(self.offers.len());
-        routes.extend((0..self.offers.len()).filter_map(|position| self.route_from(position, &groups)));
+        routes.extend(
+            (0..self.offers.len()).filter_map(|position| self.route_from(position, &groups)),
+        );
         if count < routes.len() {
             routes.select_nth_unstable_by(count - 1, Route::compare);
             routes.truncate(count);
@@ -170,11 +197,13 @@ impl<'a> Choice<'a> {
                 Role::Aggregate => {}
                 Role::Prefill => groups.entry(name).or_default().has_prefill = true,
                 Role::Decode => {
-                    let transfer =
-                        TRANSFER_WORK * f64::from(self.request.tokens.saturating_sub(offer.cached.device));
+                    let transfer = TRANSFER_WORK
+                        * f64::from(self.request.tokens.saturating_sub(offer.cached.device));
                     let route = self.route(position, f64::from(SPLIT_TOKENS) + transfer);
                     let best = &mut groups.entry(name).or_default().decode;
-                    *best = best.filter(|best| best.compare(&route).is_le()).or(Some(route));
+                    *best = best
+                        .filter(|best| best.compare(&route).is_le())
+                        .or(Some(route));
                 }
             }
         }
@@ -190,10 +219,15 @@ impl<'a> Choice<'a> {
             Role::Aggregate => Some(alone),
             Role::Prefill => {
                 let decode = group().decode?;
-                Some(Route { decode: Some(decode.prefill), cost: alone.cost + decode.cost, ..alone })
+                Some(Route {
+                    decode: Some(decode.prefill),
+                    cost: alone.cost + decode.cost,
+                    ..alone
+                })
             }
             Role::Decode => {
-                let is_short = self.request.tokens.saturating_sub(offer.cached.device) <= SPLIT_TOKENS;
+                let is_short =
+                    self.request.tokens.saturating_sub(offer.cached.device) <= SPLIT_TOKENS;
                 (!group().has_prefill || is_short && !self.request.always_split).then_some(alone)
             }
         }
@@ -202,13 +236,21 @@ impl<'a> Choice<'a> {
     /// Returns a route to one engine. Adds the cost of its other requests to `cost`.
     fn route(&self, position: usize, cost: f64) -> Route {
         let engine = self.offers[position].engine;
-        let lacks_adapter = self.request.adapter.is_some_and(|adapter| !engine.has_adapter(adapter));
+        let lacks_adapter = self
+            .request
+            .adapter
+            .is_some_and(|adapter| !engine.has_adapter(adapter));
         let cost = cost
             + RUNNING_TOKEN_COST * engine.running_tokens as f64
             + REQUEST_COST * engine.request_count() as f64
             + UNKNOWN_REQUEST_COST * (engine.others.requests + engine.faults)
             + ADAPTER_COST * f64::from(lacks_adapter);
-        Route { prefill: position, decode: None, cost, last_chosen: engine.last_chosen }
+        Route {
+            prefill: position,
+            decode: None,
+            cost,
+            last_chosen: engine.last_chosen,
+        }
     }
 
     fn prefill_cost(&self, offer: &Offer<'_>) -> f64 {
@@ -219,8 +261,10 @@ impl<'a> Choice<'a> {
             None if self.request.conversation.is_none() => f64::from(offer.cached.all),
             _ => 0.0,
         };
-        let context = ((engine.context - own_context) / self.mean_context).clamp(0.0, MAX_RELATIVE_CONTEXT);
-        let weight = self.own_weight + self.context_weight * context + CONTEXT_WEIGHT * engine.faults;
+        let context =
+            ((engine.context - own_context) / self.mean_context).clamp(0.0, MAX_RELATIVE_CONTEXT);
+        let weight =
+            self.own_weight + self.context_weight * context + CONTEXT_WEIGHT * engine.faults;
         let backlog = engine.backlog + engine.planned + engine.others.backlog;
         (backlog + weight * work(self.request.tokens, offer.cached)) * engine.slowness()
     }
@@ -237,20 +281,30 @@ impl<'a> Choice<'a> {
         };
         let chosen = &self.offers[route.prefill];
         let work_at = |offer: &Offer<'_>| work(self.request.tokens, offer.expected());
-        let is_better =
-            |offer: &Offer<'_>| offer.candidate.role != Role::Decode && work_at(offer) < work_at(chosen);
+        let is_better = |offer: &Offer<'_>| {
+            offer.candidate.role != Role::Decode && work_at(offer) < work_at(chosen)
+        };
         let reason = match chosen.estimate {
             _ if self.offers.iter().any(is_better) => Reason::BestMatchBusy,
             Some(reason) => reason,
             None if chosen.cached.all > 0 => Reason::BestMatch,
             None => Reason::LeastLoaded,
         };
-        let fallbacks = others.iter().filter(|other| route.decode.is_none() && other.decode.is_none());
+        let fallbacks = others
+            .iter()
+            .filter(|other| route.decode.is_none() && other.decode.is_none());
         Assignment {
             prefill: target(route.prefill),
             decode: route.decode.map(target),
-            fallbacks: fallbacks.map(|other| self.offers[other.prefill].candidate.engine).collect(),
-            best_match: self.offers.iter().map(|offer| offer.expected().all).max().unwrap_or(0),
+            fallbacks: fallbacks
+                .map(|other| self.offers[other.prefill].candidate.engine)
+                .collect(),
+            best_match: self
+                .offers
+                .iter()
+                .map(|offer| offer.expected().all)
+                .max()
+                .unwrap_or(0),
             reason,
             held: 0.0,
         }
@@ -260,6 +314,10 @@ impl<'a> Choice<'a> {
 impl Offer<'_> {
     /// Returns what the engine probably has. An agreed engine is only preferred.
     fn expected(&self) -> Cached {
-        if self.estimate == Some(Reason::ConversationHash) { self.candidate.cached } else { self.cached }
+        if self.estimate == Some(Reason::ConversationHash) {
+            self.candidate.cached
+        } else {
+            self.cached
+        }
     }
 }

@@ -37,7 +37,10 @@ pub(crate) struct Conversations {
 
 impl Conversations {
     pub(crate) fn get(&self, key: u64) -> Option<Turn> {
-        self.recent.get(&key).or_else(|| self.older.get(&key)).copied()
+        self.recent
+            .get(&key)
+            .or_else(|| self.older.get(&key))
+            .copied()
     }
 
     /// Sets the last turn, and returns the one before.

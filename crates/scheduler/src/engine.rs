@@ -142,21 +142,26 @@ impl Engine {
         if self.expected.is_empty() {
             return cached;
         }
-        let expected = prefix.longest_common(self.expected.iter().map(|it| &it.prefix), cached.device);
+        let expected =
+            prefix.longest_common(self.expected.iter().map(|it| &it.prefix), cached.device);
         cached.map(|tokens| tokens.max(expected))
     }
 
     /// Returns true if a long prompt should wait for the engine. With other clients, it would only lose its place.
     pub(crate) fn is_busy(&self, now: f64) -> bool {
         let has_long_prompt = || {
-            self.prefills.iter().any(|prefill| prefill.is_observed && is_long(prefill.tokens, prefill.cached))
+            self.prefills
+                .iter()
+                .any(|prefill| prefill.is_observed && is_long(prefill.tokens, prefill.cached))
         };
         now >= self.others.until && (self.planned > 0.0 || has_long_prompt())
     }
 
     pub(crate) fn backlog_tokens(&self) -> u64 {
-        let left =
-            self.prefills.iter().map(|prefill| u64::from(prefill.tokens.saturating_sub(prefill.cached.all)));
+        let left = self
+            .prefills
+            .iter()
+            .map(|prefill| u64::from(prefill.tokens.saturating_sub(prefill.cached.all)));
         left.sum::<u64>() + self.others.backlog as u64
     }
 
@@ -175,15 +180,35 @@ impl Engine {
 /// The steps of a request.
 impl Engine {
     pub(crate) fn add_request(&mut self, id: RequestId, request: &Request) {
-        let Request { prefix, known_tokens, .. } = request;
-        let others = self.requests.iter().rev().take(COMPARED_PROMPTS).map(|other| &other.prefix);
-        let own_tokens = request.tokens.saturating_sub(prefix.longest_common(others, 0));
+        let Request {
+            prefix,
+            known_tokens,
+            ..
+        } = request;
+        let others = self
+            .requests
+            .iter()
+            .rev()
+            .take(COMPARED_PROMPTS)
+            .map(|other| &other.prefix);
+        let own_tokens = request
+            .tokens
+            .saturating_sub(prefix.longest_common(others, 0));
         self.running_tokens += u64::from(own_tokens);
-        self.requests.push(Running { id, prefix: prefix.clone(), own_tokens });
+        self.requests.push(Running {
+            id,
+            prefix: prefix.clone(),
+            own_tokens,
+        });
         self.peak_requests = self.peak_requests.max(self.requests.len());
         if !prefix.is_empty() {
             let (prefix, known_tokens) = (prefix.clone(), *known_tokens);
-            self.expected.push_front(ExpectedPrompt { id, prefix, known_tokens, until: f64::INFINITY });
+            self.expected.push_front(ExpectedPrompt {
+                id,
+                prefix,
+                known_tokens,
+                until: f64::INFINITY,
+            });
             self.expected.truncate(COMPARED_PROMPTS);
         }
         if let Some(adapter) = request.adapter {
@@ -193,7 +218,13 @@ impl Engine {
         }
     }
 
-    pub(crate) fn begin_prefill(&mut self, now: f64, id: RequestId, request: &Request, placement: Placement) {
+    pub(crate) fn begin_prefill(
+        &mut self,
+        now: f64,
+        id: RequestId,
+        request: &Request,
+        placement: Placement,
+    ) {
         if self.prefills.len() >= MAX_PREFILLS {
             return;
         }
@@ -203,8 +234,8 @@ impl Engine {
         let (tokens, cached) = (request.tokens, placement.cached);
         let total_work = work(tokens, cached);
         let complete_at = whole_blocks(tokens, &request.prefix);
-        let is_observed =
-            request.is_streamed || !request.prefix.is_empty() && request.known_tokens >= complete_at;
+        let is_observed = request.is_streamed
+            || !request.prefix.is_empty() && request.known_tokens >= complete_at;
         self.prefills.push(Prefill {
             id,
             tokens,
@@ -230,7 +261,10 @@ impl Engine {
         let Some(prefill) = self.prefills.iter_mut().find(|prefill| prefill.id == id) else {
             return wants_more;
         };
-        let (has_advanced, is_complete) = (tokens > prefill.cached.device, tokens >= prefill.complete_at);
+        let (has_advanced, is_complete) = (
+            tokens > prefill.cached.device,
+            tokens >= prefill.complete_at,
+        );
         prefill.cached = prefill.cached.map(|before| before.max(tokens));
         wants_more = tokens < prefill.visible_tokens;
         match (has_advanced, is_complete) {
@@ -264,7 +298,11 @@ impl Engine {
 
     fn forget_prefill(&mut self, now: f64, id: RequestId) {
         self.retain_prefills(|prefill| prefill.id != id);
-        for expected in self.expected.iter_mut().filter(|expected| expected.id == id) {
+        for expected in self
+            .expected
+            .iter_mut()
+            .filter(|expected| expected.id == id)
+        {
             expected.until = expected.until.min(now + UNCONFIRMED_TIME);
         }
     }
@@ -280,7 +318,8 @@ impl Engine {
             (self.began_at, self.advanced_at) = (now, now);
         }
         self.forget_prefill(now, id);
-        self.expected.retain(|expected| is_cached || expected.id != id);
+        self.expected
+            .retain(|expected| is_cached || expected.id != id);
         if let Some(position) = self.requests.iter().position(|request| request.id == id) {
             self.running_tokens -= u64::from(self.requests.remove(position).own_tokens);
         }
@@ -295,8 +334,16 @@ impl Engine {
     }
 
     pub(crate) fn set_other_clients(&mut self, now: f64, requests: f64, backlog: f64) {
-        let until = if requests > 0.0 { now + SHARED_TIME } else { self.others.until };
-        self.others = OtherClients { requests, backlog, until };
+        let until = if requests > 0.0 {
+            now + SHARED_TIME
+        } else {
+            self.others.until
+        };
+        self.others = OtherClients {
+            requests,
+            backlog,
+            until,
+        };
     }
 
     /// Drops the prefills that should have ended. Returns the number of those whose end should have been seen.
@@ -306,7 +353,8 @@ impl Engine {
         while let Some(first) = self.prefills.first() {
             let expected = first.work_left() * self.slowness() * seconds_per_work;
             // A short prompt may share its step with a long one.
-            let limit = STALL_TIME + STALL_FACTOR * self.backlog * self.slowness() * seconds_per_work;
+            let limit =
+                STALL_TIME + STALL_FACTOR * self.backlog * self.slowness() * seconds_per_work;
             if now < self.advanced_at + if first.is_observed { limit } else { expected } {
                 break;
             }
@@ -314,7 +362,11 @@ impl Engine {
                 stalled += 1;
                 self.faults += 1.0;
             }
-            self.advanced_at = if first.is_observed { now } else { self.advanced_at + expected };
+            self.advanced_at = if first.is_observed {
+                now
+            } else {
+                self.advanced_at + expected
+            };
             self.began_at = self.advanced_at;
             self.forget_prefill(now, first.id);
         }
@@ -324,7 +376,11 @@ impl Engine {
     /// Lets `elapsed` seconds pass. Returns false if the engine no longer differs from an unknown one.
     pub(crate) fn age(&mut self, now: f64, elapsed: f64) -> bool {
         self.context *= context_left(elapsed);
-        self.faults = if self.faults < 0.1 { 0.0 } else { self.faults * 0.5_f64.powf(elapsed) };
+        self.faults = if self.faults < 0.1 {
+            0.0
+        } else {
+            self.faults * 0.5_f64.powf(elapsed)
+        };
         self.speed.age(elapsed);
         if now >= self.others.until {
             self.others = OtherClients::default();

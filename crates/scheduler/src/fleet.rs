@@ -70,7 +70,8 @@ impl Fleet {
     }
 
     pub(crate) fn retain_engines(&mut self, keep: impl Fn(EngineId) -> bool) {
-        self.engines.retain(|id, engine| engine.request_count() > 0 || keep(*id));
+        self.engines
+            .retain(|id, engine| engine.request_count() > 0 || keep(*id));
     }
 
     pub(crate) fn last_turn(&self, request: &Request) -> Option<Turn> {
@@ -81,24 +82,45 @@ impl Fleet {
         Some(self.flights.get(&id)?.placement)
     }
 
-    pub(crate) fn reserve(&mut self, now: f64, id: RequestId, request: Request, placement: Placement) {
+    pub(crate) fn reserve(
+        &mut self,
+        now: f64,
+        id: RequestId,
+        request: Request,
+        placement: Placement,
+    ) {
         self.reservations += 1;
         for engine in engines_of(placement) {
             let engine = self.engines.entry(engine).or_default();
             engine.add_request(id, &request);
             engine.last_chosen = self.reservations;
         }
-        self.engine_mut(placement.prefill).begin_prefill(now, id, &request, placement);
+        self.engine_mut(placement.prefill)
+            .begin_prefill(now, id, &request, placement);
         // Without a key, the cached part stands for the previous turn.
-        let counted = if request.conversation.is_some() { 0 } else { placement.cached.all };
+        let counted = if request.conversation.is_some() {
+            0
+        } else {
+            placement.cached.all
+        };
         let turn = Turn {
             engine: placement.prefill,
             tokens: request.tokens.saturating_sub(counted),
             at: self.aged_at,
         };
-        let previous = request.conversation.and_then(|key| self.conversations.replace(key, Some(turn)));
+        let previous = request
+            .conversation
+            .and_then(|key| self.conversations.replace(key, Some(turn)));
         self.move_context(previous, Some(turn));
-        self.flights.insert(id, Flight { request, placement, turn, previous });
+        self.flights.insert(
+            id,
+            Flight {
+                request,
+                placement,
+                turn,
+                previous,
+            },
+        );
     }
 
     fn move_context(&mut self, from: Option<Turn>, to: Option<Turn>) {
@@ -110,16 +132,24 @@ impl Fleet {
     }
 
     pub(crate) fn end_prefill(&mut self, now: f64, id: RequestId) {
-        let Some(placement) = self.placement(id) else { return };
+        let Some(placement) = self.placement(id) else {
+            return;
+        };
         engines_of(placement).for_each(|engine| self.engine_mut(engine).end_prefill(now, id));
         if placement.decode.is_some() {
-            self.engine_mut(placement.prefill).remove_request(now, id, true);
+            self.engine_mut(placement.prefill)
+                .remove_request(now, id, true);
         }
     }
 
     /// Ends a request, and returns it.
     pub(crate) fn release(&mut self, now: f64, id: RequestId, ending: Ending) -> Option<Request> {
-        let Flight { request, placement, turn, previous } = self.flights.remove(&id)?;
+        let Flight {
+            request,
+            placement,
+            turn,
+            previous,
+        } = self.flights.remove(&id)?;
         for engine in engines_of(placement) {
             let engine = self.engine_mut(engine);
             engine.remove_request(now, id, ending == Ending::Served);
@@ -127,8 +157,10 @@ impl Fleet {
         }
         if ending == Ending::Served {
             let tokens = f64::from(request.tokens.saturating_sub(placement.cached.all));
-            self.mean_tokens =
-                Some(self.mean_tokens.map_or(tokens, |mean| mean + (tokens - mean) * MEAN_WEIGHT));
+            self.mean_tokens = Some(
+                self.mean_tokens
+                    .map_or(tokens, |mean| mean + (tokens - mean) * MEAN_WEIGHT),
+            );
         } else if self.last_turn(&request).is_none_or(|last| last == turn) {
             self.move_context(Some(turn), previous);
             if let Some(key) = request.conversation {
@@ -138,13 +170,26 @@ impl Fleet {
         Some(request)
     }
 
-    pub(crate) fn record_metrics(&mut self, now: f64, ranks: &[EngineId], waiting: u64, running: u64) {
+    pub(crate) fn record_metrics(
+        &mut self,
+        now: f64,
+        ranks: &[EngineId],
+        waiting: u64,
+        running: u64,
+    ) {
         // The peak, because the metrics may be older than the end of a request.
-        let own: usize = ranks.iter().map(|rank| self.engine_mut(*rank).take_peak_requests()).sum();
+        let own: usize = ranks
+            .iter()
+            .map(|rank| self.engine_mut(*rank).take_peak_requests())
+            .sum();
         let all = waiting.saturating_add(running);
         let requests = all.saturating_sub(own as u64) as f64 / ranks.len() as f64;
-        let backlog = requests * waiting as f64 / all.max(1) as f64 * self.mean_tokens.unwrap_or(0.0);
-        ranks.iter().for_each(|rank| self.engine_mut(*rank).set_other_clients(now, requests, backlog));
+        let backlog =
+            requests * waiting as f64 / all.max(1) as f64 * self.mean_tokens.unwrap_or(0.0);
+        ranks.iter().for_each(|rank| {
+            self.engine_mut(*rank)
+                .set_other_clients(now, requests, backlog)
+        });
     }
 
     pub(crate) fn tick(&mut self, now: f64) {
@@ -160,7 +205,9 @@ impl Fleet {
         self.engines.retain(|_, engine| engine.age(now, elapsed));
         self.seconds_per_work = usual_speed(self.engines.values().map(|engine| engine.speed));
         for engine in self.engines.values_mut() {
-            engine.slowness = self.seconds_per_work.map(|usual| engine.speed.slowness(usual));
+            engine.slowness = self
+                .seconds_per_work
+                .map(|usual| engine.speed.slowness(usual));
         }
     }
 }

@@ -19,7 +19,10 @@ impl Prefix {
     #[must_use]
     pub fn new(hashes: &[u64], block_size: u32, scope: u64) -> Self {
         let samples = (1..).map_while(|count| Some(hashes.get(blocks_of(count) - 1)? ^ scope));
-        Self { samples: samples.collect(), block_size }
+        Self {
+            samples: samples.collect(),
+            block_size,
+        }
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -28,7 +31,11 @@ impl Prefix {
 
     /// Returns the length of the longest common beginning with any of `others` in tokens, but at least `known`. One
     /// comparison for each prompt that has no more.
-    pub(crate) fn longest_common<'a>(&self, others: impl Iterator<Item = &'a Self>, known: u32) -> u32 {
+    pub(crate) fn longest_common<'a>(
+        &self,
+        others: impl Iterator<Item = &'a Self>,
+        known: u32,
+    ) -> u32 {
         let mut common = samples_within(known.checked_div(self.block_size).unwrap_or(0) as usize);
         for other in others {
             let is_equal = |at: usize| self.samples[at] == other.samples[at];
@@ -38,7 +45,11 @@ impl Prefix {
             }
             while common < end {
                 let middle = common.midpoint(end);
-                if is_equal(middle) { common = middle + 1 } else { end = middle }
+                if is_equal(middle) {
+                    common = middle + 1
+                } else {
+                    end = middle
+                }
             }
         }
         known.max((blocks_of(common) as u32).saturating_mul(self.block_size))
@@ -68,11 +79,22 @@ mod tests {
             let hashes = Vec::from_iter((0..common).chain(5000..5100));
             let tokens = common as u32 * 16;
             for known in [0, tokens / 2, tokens] {
-                let found = prompt.longest_common([&Prefix::new(&hashes, 16, 7)].into_iter(), known);
-                let least = if common <= 128 { tokens } else { tokens - tokens / 64 };
-                assert!((least.max(known)..=tokens).contains(&found), "{common} blocks: {found} tokens");
+                let found =
+                    prompt.longest_common([&Prefix::new(&hashes, 16, 7)].into_iter(), known);
+                let least = if common <= 128 {
+                    tokens
+                } else {
+                    tokens - tokens / 64
+                };
+                assert!(
+                    (least.max(known)..=tokens).contains(&found),
+                    "{common} blocks: {found} tokens"
+                );
             }
-            assert_eq!(prompt.longest_common([&Prefix::new(&hashes, 16, 8)].into_iter(), 0), 0);
+            assert_eq!(
+                prompt.longest_common([&Prefix::new(&hashes, 16, 8)].into_iter(), 0),
+                0
+            );
         }
     }
 }

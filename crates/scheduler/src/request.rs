@@ -54,7 +54,12 @@ impl Request {
     /// Returns a streamed request whose whole prompt the index has answered for. It is not held.
     #[must_use]
     pub fn matched(tokens: u32) -> Self {
-        Self { tokens, known_tokens: tokens, is_streamed: true, ..Self::default() }
+        Self {
+            tokens,
+            known_tokens: tokens,
+            is_streamed: true,
+            ..Self::default()
+        }
     }
 }
 
@@ -118,7 +123,12 @@ impl Candidate {
     /// Returns an aggregate engine that has nothing cached.
     #[must_use]
     pub fn new(engine: EngineId) -> Self {
-        Self { engine, role: Role::Aggregate, group: None, cached: Cached::default() }
+        Self {
+            engine,
+            role: Role::Aggregate,
+            group: None,
+            cached: Cached::default(),
+        }
     }
 }
 
@@ -137,7 +147,11 @@ impl Cached {
     /// Returns a prefix that is on the GPU.
     #[must_use]
     pub fn on_device(tokens: u32) -> Self {
-        Self { device: tokens, host: tokens, all: tokens }
+        Self {
+            device: tokens,
+            host: tokens,
+            all: tokens,
+        }
     }
 
     /// Returns half of each length, for a match that may be too long.
@@ -147,6 +161,10 @@ impl Cached {
     }
 
     pub(crate) fn map(self, change: impl Fn(u32) -> u32) -> Self {
-        Self { device: change(self.device), host: change(self.host), all: change(self.all) }
+        Self {
+            device: change(self.device),
+            host: change(self.host),
+            all: change(self.all),
+        }
     }
 }

@@ -58,40 +58,63 @@ struct Waiting {
 
 impl Waiting {
     fn set_candidates(&mut self, candidates: Vec<Candidate>) {
-        let best = candidates.iter().map(|it| it.cached).max_by_key(|cached| cached.all).unwrap_or_default();
+        let best = candidates
+            .iter()
+            .map(|it| it.cached)
+            .max_by_key(|cached| cached.all)
+            .unwrap_or_default();
         self.place = self.arrived + MAX_DELAY.min(DELAY_PER_WORK * work(self.request.tokens, best));
         self.candidates = candidates;
     }
 
     fn may_wait(&self, now: f64) -> bool {
         let request = &self.request;
-        request.policy == Policy::Cost && request.known_tokens > 0 && now < self.arrived + request.max_hold
+        request.policy == Policy::Cost
+            && request.known_tokens > 0
+            && now < self.arrived + request.max_hold
     }
 
     fn best_assignment(&mut self, fleet: &Fleet) -> Assignment {
         let choice = Choice::new(fleet, &self.request, &mut self.candidates);
         let routes = choice.best_routes(self.request.fallbacks.saturating_add(1));
-        let (best, others) = routes.split_first().expect("an engine that can decode is on a route");
+        let (best, others) = routes
+            .split_first()
+            .expect("an engine that can decode is on a route");
         let assignment = choice.assignment(*best, others);
         match self.request.policy {
             Policy::Cost => assignment,
-            Policy::Random => Assignment { reason: Reason::Random, ..assignment },
-            Policy::LengthBuckets => Assignment { reason: Reason::LengthBucket, ..assignment },
+            Policy::Random => Assignment {
+                reason: Reason::Random,
+                ..assignment
+            },
+            Policy::LengthBuckets => Assignment {
+                reason: Reason::LengthBucket,
+                ..assignment
+            },
         }
     }
 
     fn keep_best_candidates(&mut self, fleet: &Fleet) {
         if self.candidates.len() > 2 * KEPT_ROUTES {
-            let routes = Choice::new(fleet, &self.request, &mut self.candidates).best_routes(KEPT_ROUTES);
-            let kept =
-                BTreeSet::from_iter(routes.iter().flat_map(|it| it.decode.into_iter().chain([it.prefill])));
-            self.candidates = kept.into_iter().map(|position| self.candidates[position].clone()).collect();
+            let routes =
+                Choice::new(fleet, &self.request, &mut self.candidates).best_routes(KEPT_ROUTES);
+            let kept = BTreeSet::from_iter(
+                routes
+                    .iter()
+                    .flat_map(|it| it.decode.into_iter().chain([it.prefill])),
+            );
+            self.candidates = kept
+                .into_iter()
+                .map(|position| self.candidates[position].clone())
+                .collect();
         }
     }
 }
 
 fn can_decode(candidates: &[Candidate]) -> bool {
-    candidates.iter().any(|candidate| candidate.role != Role::Prefill)
+    candidates
+        .iter()
+        .any(|candidate| candidate.role != Role::Prefill)
 }
 
 /// Choosing.
@@ -117,13 +140,22 @@ impl Scheduler {
         match request.policy {
             Policy::Cost => {}
             Policy::Random => keep_random(id, &mut candidates),
-            Policy::LengthBuckets => self.buckets.keep_group(&self.fleet, request.tokens, &mut candidates),
+            Policy::LengthBuckets => {
+                self.buckets
+                    .keep_group(&self.fleet, request.tokens, &mut candidates)
+            }
         }
         if self.queue.len() >= MAX_HELD {
             request.max_hold = 0.0;
         }
-        let mut waiting =
-            Waiting { id, request, candidates: Vec::new(), arrived: now, place: now, planned: None };
+        let mut waiting = Waiting {
+            id,
+            request,
+            candidates: Vec::new(),
+            arrived: now,
+            place: now,
+            planned: None,
+        };
         waiting.set_candidates(candidates);
         self.queue.push(waiting);
         Ok(())
@@ -145,7 +177,8 @@ impl Scheduler {
     /// Reserves engines for the requests that need not wait, and returns them. Call it after all other changes.
     /// O(candidates of new requests + held requests).
     pub fn dispatch(&mut self, now: f64) -> Vec<(RequestId, Assignment)> {
-        self.queue.sort_by(|one, other| one.place.total_cmp(&other.place));
+        self.queue
+            .sort_by(|one, other| one.place.total_cmp(&other.place));
         let mut assigned = Vec::new();
         for mut waiting in std::mem::take(&mut self.queue) {
             let assignment = waiting.best_assignment(&self.fleet);
@@ -157,8 +190,15 @@ impl Scheduler {
                 waiting.keep_best_candidates(&self.fleet);
                 self.queue.push(waiting);
             } else {
-                self.fleet.reserve(now, waiting.id, waiting.request, assignment.placement());
-                assigned.push((waiting.id, Assignment { held: now - waiting.arrived, ..assignment }));
+                self.fleet
+                    .reserve(now, waiting.id, waiting.request, assignment.placement());
+                assigned.push((
+                    waiting.id,
+                    Assignment {
+                        held: now - waiting.arrived,
+                        ..assignment
+                    },
+                ));
             }
         }
         for (engine, _) in self.queue.iter().filter_map(|waiting| waiting.planned) {
@@ -175,14 +215,23 @@ impl Scheduler {
         let engines = |placement: Placement| (placement.prefill, placement.decode);
         if self.fleet.placement(id).map(engines) != Some(engines(placement)) {
             self.queue.retain(|waiting| waiting.id != id);
-            let request = self.fleet.release(now, id, Ending::Cancelled).unwrap_or(request);
+            let request = self
+                .fleet
+                .release(now, id, Ending::Cancelled)
+                .unwrap_or(request);
             self.fleet.reserve(now, id, request, placement);
         }
     }
 
     /// Records how many tokens of a prompt the index shows on its engine's device. The prefill ends with the last block.
     /// Returns false when further calls are of no use.
-    pub fn record_cached(&mut self, now: f64, id: RequestId, engine: EngineId, tokens: u32) -> bool {
+    pub fn record_cached(
+        &mut self,
+        now: f64,
+        id: RequestId,
+        engine: EngineId,
+        tokens: u32,
+    ) -> bool {
         self.fleet.engine_mut(engine).record_cached(now, id, tokens)
     }
 
@@ -231,14 +280,18 @@ impl Scheduler {
 
     /// Returns the held requests, each with the tokens that it has to compute.
     pub fn held(&self) -> impl ExactSizeIterator<Item = (RequestId, u32)> {
-        self.queue.iter().map(|waiting| (waiting.id, waiting.planned.map_or(0, |(_, tokens)| tokens)))
+        self.queue
+            .iter()
+            .map(|waiting| (waiting.id, waiting.planned.map_or(0, |(_, tokens)| tokens)))
     }
 
     /// Returns the load of an engine. O(its prefills + held requests).
     #[must_use]
     pub fn load(&self, engine: EngineId) -> EngineLoad {
         let planned = self.queue.iter().filter_map(|waiting| waiting.planned);
-        self.fleet.engine(engine).load(planned.filter(|(planned, _)| *planned == engine).count())
+        self.fleet
+            .engine(engine)
+            .load(planned.filter(|(planned, _)| *planned == engine).count())
     }
 
     /// Returns the number of engines that have load or recent history.

@@ -30,7 +30,11 @@ impl Speed {
 
     pub(crate) fn age(&mut self, elapsed: f64) {
         let kept = (-elapsed / MEMORY).exp();
-        *self = Self { work: self.work * kept, seconds: self.seconds * kept, ..*self };
+        *self = Self {
+            work: self.work * kept,
+            seconds: self.seconds * kept,
+            ..*self
+        };
     }
 
     pub(crate) fn seconds_per_work(self) -> Option<f64> {
@@ -52,6 +56,8 @@ impl Speed {
 /// Returns the geometric mean of the known seconds per work.
 pub(crate) fn usual_speed(speeds: impl Iterator<Item = Speed>) -> Option<f64> {
     let known = speeds.filter_map(Speed::seconds_per_work);
-    let (sum, count) = known.fold((0.0, 0.0), |(sum, count), own| (sum + own.ln(), count + 1.0));
+    let (sum, count) = known.fold((0.0, 0.0), |(sum, count), own| {
+        (sum + own.ln(), count + 1.0)
+    });
     (count > 0.0).then(|| f64::exp(sum / count))
 }

@@ -2,8 +2,8 @@
 #![allow(clippy::unwrap_used)]
 
 use kvindex_scheduler::{
-    Assignment, Cached, Candidate, Ending, EngineId, Hint, MAX_HELD, NoEngine, Placement, Policy, Prefix,
-    Reason, Request, RequestId, Role, Scheduler,
+    Assignment, Cached, Candidate, Ending, EngineId, Hint, MAX_HELD, NoEngine, Placement, Policy,
+    Prefix, Reason, Request, RequestId, Role, Scheduler,
 };
 use std::collections::BTreeSet;
 
@@ -18,8 +18,13 @@ impl Rig {
     /// Returns `None` if the request is held.
     fn submit(&mut self, request: Request, candidates: &[Candidate]) -> Option<Assignment> {
         self.last += 1;
-        self.scheduler.submit(self.now, RequestId(self.last), request, candidates.to_vec()).unwrap();
-        self.scheduler.dispatch(self.now).pop().map(|(_, assignment)| assignment)
+        self.scheduler
+            .submit(self.now, RequestId(self.last), request, candidates.to_vec())
+            .unwrap();
+        self.scheduler
+            .dispatch(self.now)
+            .pop()
+            .map(|(_, assignment)| assignment)
     }
 
     fn send(&mut self, request: Request, candidates: &[Candidate]) -> u64 {
@@ -34,14 +39,19 @@ impl Rig {
     }
 
     fn finish(&mut self, ending: Ending) {
-        self.scheduler.finish(self.now, RequestId(self.last), ending);
+        self.scheduler
+            .finish(self.now, RequestId(self.last), ending);
     }
 
     /// Returns the requests that are released after this many seconds, with their engines.
     fn after(&mut self, seconds: f64) -> Vec<(u64, u64)> {
         self.now += seconds;
         self.scheduler.tick(self.now);
-        self.scheduler.dispatch(self.now).iter().map(|(id, it)| (id.0, it.prefill.engine.0)).collect()
+        self.scheduler
+            .dispatch(self.now)
+            .iter()
+            .map(|(id, it)| (id.0, it.prefill.engine.0))
+            .collect()
     }
 }
 
@@ -54,20 +64,34 @@ fn engines(cached: &[u32]) -> Vec<Candidate> {
 }
 
 fn in_groups(members: &[(Role, &str, u32)]) -> Vec<Candidate> {
-    let all = engines(&Vec::from_iter(members.iter().map(|member| member.2))).into_iter().zip(members);
-    all.map(|(engine, (role, group, _))| Candidate { role: *role, group: Some((*group).into()), ..engine })
-        .collect()
+    let all = engines(&Vec::from_iter(members.iter().map(|member| member.2)))
+        .into_iter()
+        .zip(members);
+    all.map(|(engine, (role, group, _))| Candidate {
+        role: *role,
+        group: Some((*group).into()),
+        ..engine
+    })
+    .collect()
 }
 
 /// Prompts with the same `text` begin alike.
 fn prompt(text: u64, tokens: u32) -> Request {
     let prefix = Prefix::new(&Vec::from_iter(0..u64::from(tokens / 16)), 16, text << 32);
-    Request { prefix, conversation: Some(text), max_hold: 30.0, ..Request::matched(tokens) }
+    Request {
+        prefix,
+        conversation: Some(text),
+        max_hold: 30.0,
+        ..Request::matched(tokens)
+    }
 }
 
 #[test]
 fn match_is_weighed_against_the_backlog() {
-    for (backlog, expected) in [(500, (1, Reason::BestMatch)), (2000, (0, Reason::BestMatchBusy))] {
+    for (backlog, expected) in [
+        (500, (1, Reason::BestMatch)),
+        (2000, (0, Reason::BestMatchBusy)),
+    ] {
         let mut rig = Rig::default();
         rig.send(prompt(1, backlog), &engines(&[0, 0])[1..]);
         let assignment = rig.submit(prompt(2, 1000), &engines(&[0, 800])).unwrap();
@@ -77,13 +101,35 @@ fn match_is_weighed_against_the_backlog() {
 
 #[test]
 fn hit_counts_by_its_tier() {
-    let (host, disk) =
-        (Cached { device: 0, host: 8000, all: 8000 }, Cached { device: 0, host: 0, all: 8000 });
+    let (host, disk) = (
+        Cached {
+            device: 0,
+            host: 8000,
+            all: 8000,
+        },
+        Cached {
+            device: 0,
+            host: 0,
+            all: 8000,
+        },
+    );
     let best_first = [Cached::on_device(7984), host, disk, Cached::on_device(4000)];
     let all = Vec::from_iter(
-        engines(&[0; 4]).into_iter().zip(best_first).rev().map(|(it, cached)| Candidate { cached, ..it }),
+        engines(&[0; 4])
+            .into_iter()
+            .zip(best_first)
+            .rev()
+            .map(|(it, cached)| Candidate { cached, ..it }),
     );
-    let assignment = Rig::default().submit(Request { fallbacks: 9, ..prompt(1, 8000) }, &all).unwrap();
+    let assignment = Rig::default()
+        .submit(
+            Request {
+                fallbacks: 9,
+                ..prompt(1, 8000)
+            },
+            &all,
+        )
+        .unwrap();
     assert_eq!(
         (assignment.prefill.engine, assignment.fallbacks),
         (EngineId(0), [1, 2, 3].map(EngineId).into())
@@ -98,7 +144,10 @@ fn conversations_with_one_system_prompt_spread_and_stay() {
         (cached[engine], counts[engine]) = (12_000, counts[engine] + 1);
         let mut next_turn = cached;
         next_turn[engine] = 14_000;
-        assert_eq!(rig.serve(prompt(text, 14_100), &engines(&next_turn)) as usize, engine);
+        assert_eq!(
+            rig.serve(prompt(text, 14_100), &engines(&next_turn)) as usize,
+            engine
+        );
     }
     assert!(counts.iter().all(|count| *count <= 6), "{counts:?}");
 }
@@ -124,7 +173,11 @@ fn prompt_in_flight_counts_as_cached_unless_it_is_refused_or_never_appears() {
         ending.into_iter().for_each(|ending| rig.finish(ending));
         rig.after(seconds);
         assert_eq!(
-            rig.submit(prompt(1, 1700), &engines(&[0, 0])).unwrap().prefill.cached.all,
+            rig.submit(prompt(1, 1700), &engines(&[0, 0]))
+                .unwrap()
+                .prefill
+                .cached
+                .all,
             expected,
             "{ending:?}"
         );
@@ -134,7 +187,10 @@ fn prompt_in_flight_counts_as_cached_unless_it_is_refused_or_never_appears() {
 #[test]
 fn long_prompts_wait_for_any_free_engine_shortest_first() {
     let (mut rig, all) = (Rig::default(), engines(&[0, 0]));
-    assert_eq!([1, 2].map(|text| rig.send(prompt(text, 50_000), &all)), [0, 1]);
+    assert_eq!(
+        [1, 2].map(|text| rig.send(prompt(text, 50_000), &all)),
+        [0, 1]
+    );
     assert_eq!(
         [(3, 20_000), (4, 10_000)].map(|(text, tokens)| rig.submit(prompt(text, tokens), &all)),
         [None, None]
@@ -143,9 +199,21 @@ fn long_prompts_wait_for_any_free_engine_shortest_first() {
     rig.scheduler.end_prefill(0.0, RequestId(2));
     assert_eq!(rig.after(0.0), [(4, 1)]);
     // Without a first token, the index shows the end.
-    assert!(rig.scheduler.record_cached(0.0, RequestId(4), EngineId(1), 4000));
-    assert_eq!((rig.after(0.0), rig.scheduler.load(EngineId(1)).backlog_tokens), (vec![], 6000));
-    assert!(!rig.scheduler.record_cached(0.0, RequestId(4), EngineId(1), 10_000));
+    assert!(
+        rig.scheduler
+            .record_cached(0.0, RequestId(4), EngineId(1), 4000)
+    );
+    assert_eq!(
+        (
+            rig.after(0.0),
+            rig.scheduler.load(EngineId(1)).backlog_tokens
+        ),
+        (vec![], 6000)
+    );
+    assert!(
+        !rig.scheduler
+            .record_cached(0.0, RequestId(4), EngineId(1), 10_000)
+    );
     assert_eq!(rig.after(0.0), [(3, 1)]);
 }
 
@@ -159,17 +227,38 @@ fn holding_has_limits() {
         rig
     };
     let (mut rig, released) = (busy(200_000), vec![(2, 0)]);
-    assert_eq!([rig.after(29.0), rig.after(1.0)], [vec![], released.clone()], "the time limit");
+    assert_eq!(
+        [rig.after(29.0), rig.after(1.0)],
+        [vec![], released.clone()],
+        "the time limit"
+    );
     rig = busy(5000);
-    assert_eq!([rig.after(2.0), rig.after(4.0)], [vec![], released.clone()], "a prefill without progress");
+    assert_eq!(
+        [rig.after(2.0), rig.after(4.0)],
+        [vec![], released.clone()],
+        "a prefill without progress"
+    );
     rig = busy(9000);
     for (running, expected) in [(1, vec![]), (2, released)] {
-        rig.scheduler.record_metrics(0.0, &[EngineId(0)], 0, running);
+        rig.scheduler
+            .record_metrics(0.0, &[EngineId(0)], 0, running);
         assert_eq!(rig.after(0.0), expected, "other clients");
     }
     rig = busy(9000);
-    assert!(rig.submit(Request { known_tokens: 0, ..prompt(3, 9000) }, &one).is_some(), "a blind request");
-    let held = (10..1000).take_while(|text| rig.submit(prompt(*text, 9000), &one).is_none()).count();
+    assert!(
+        rig.submit(
+            Request {
+                known_tokens: 0,
+                ..prompt(3, 9000)
+            },
+            &one
+        )
+        .is_some(),
+        "a blind request"
+    );
+    let held = (10..1000)
+        .take_while(|text| rig.submit(prompt(*text, 9000), &one).is_none())
+        .count();
     assert_eq!(held + 1, MAX_HELD);
 }
 
@@ -185,7 +274,10 @@ fn only_a_clear_difference_in_speed_is_learnt() {
             rig.finish(Ending::Served);
         }
         assert!((rig.scheduler.load(EngineId(0)).slowness - expected).abs() < 0.01);
-        assert_eq!(rig.send(prompt(99, 9000), &engines(&[3000, 0])), u64::from(expected > 1.0));
+        assert_eq!(
+            rig.send(prompt(99, 9000), &engines(&[3000, 0])),
+            u64::from(expected > 1.0)
+        );
     }
 }
 
@@ -196,10 +288,14 @@ fn time_of_a_cancelled_or_stalled_prefill_does_not_count_for_the_next() {
         rig.send(prompt(1, 20_000), &engines(&[0]));
         rig.send(prompt(2, 500), &engines(&[0]));
         rig.after(if is_cancelled { 10.0 } else { 30.0 });
-        rig.scheduler.finish(rig.now, RequestId(1), Ending::Cancelled);
+        rig.scheduler
+            .finish(rig.now, RequestId(1), Ending::Cancelled);
         rig.after(1.0);
         assert_eq!(
-            (rig.scheduler.load(EngineId(0)).backlog_tokens, rig.scheduler.stalled_prefills()),
+            (
+                rig.scheduler.load(EngineId(0)).backlog_tokens,
+                rig.scheduler.stalled_prefills()
+            ),
             (500, u64::from(!is_cancelled))
         );
     }
@@ -208,12 +304,22 @@ fn time_of_a_cancelled_or_stalled_prefill_does_not_count_for_the_next() {
 #[test]
 fn engine_with_the_adapter_is_preferred_and_a_failing_one_avoided() {
     let (mut rig, all) = (Rig::default(), engines(&[0, 0]));
-    let chosen = [(1, 7), (2, 7), (3, 8), (4, 7), (5, 8)]
-        .map(|(text, adapter)| rig.serve(Request { adapter: Some(adapter), ..prompt(text, 100) }, &all));
+    let chosen = [(1, 7), (2, 7), (3, 8), (4, 7), (5, 8)].map(|(text, adapter)| {
+        rig.serve(
+            Request {
+                adapter: Some(adapter),
+                ..prompt(text, 100)
+            },
+            &all,
+        )
+    });
     assert_eq!(chosen, [0, 0, 1, 0, 1]);
     rig.send(prompt(6, 100), &all[1..]);
     rig.finish(Ending::Failed);
-    assert_eq!([7, 8].map(|text| rig.serve(prompt(text, 100), &all)), [0, 0]);
+    assert_eq!(
+        [7, 8].map(|text| rig.serve(prompt(text, 100), &all)),
+        [0, 0]
+    );
     rig.after(10.0);
     assert_eq!(rig.serve(prompt(9, 100), &all), 1);
 }
@@ -229,15 +335,36 @@ fn request_is_split_within_a_group_when_that_pays() {
         (Decode, "b", 640),
     ]);
     let route = |request, candidates: &[Candidate]| {
-        let Placement { prefill, decode, .. } =
-            Rig::default().submit(request, candidates).unwrap().placement();
+        let Placement {
+            prefill, decode, ..
+        } = Rig::default()
+            .submit(request, candidates)
+            .unwrap()
+            .placement();
         (prefill.0, decode.map(|decode| decode.0))
     };
     assert_eq!(route(prompt(1, 1000), &all), (2, Some(4)));
     assert_eq!(route(prompt(1, 700), &all), (4, None));
-    assert_eq!(route(Request { always_split: true, ..prompt(1, 700) }, &all), (2, Some(4)));
-    assert_eq!(route(prompt(1, 1000), &all[..3]), (0, Some(1)), "b has no decode engine");
-    assert_eq!(route(prompt(1, 1000), &all[3..]), (4, None), "there is no prefill engine");
+    assert_eq!(
+        route(
+            Request {
+                always_split: true,
+                ..prompt(1, 700)
+            },
+            &all
+        ),
+        (2, Some(4))
+    );
+    assert_eq!(
+        route(prompt(1, 1000), &all[..3]),
+        (0, Some(1)),
+        "b has no decode engine"
+    );
+    assert_eq!(
+        route(prompt(1, 1000), &all[3..]),
+        (4, None),
+        "there is no prefill engine"
+    );
     assert_eq!(
         Scheduler::default().submit(0.0, RequestId(1), prompt(1, 9), all[..1].to_vec()),
         Err(NoEngine)
@@ -246,13 +373,25 @@ fn request_is_split_within_a_group_when_that_pays() {
 
 #[test]
 fn request_that_must_be_split_avoids_a_group_without_a_prefill_engine() {
-    let all = in_groups(&[(Role::Decode, "a", 0), (Role::Prefill, "b", 0), (Role::Decode, "b", 0)]);
-    let request = |text, policy| Request { always_split: true, policy, ..prompt(text, 9000) };
+    let all = in_groups(&[
+        (Role::Decode, "a", 0),
+        (Role::Prefill, "b", 0),
+        (Role::Decode, "b", 0),
+    ]);
+    let request = |text, policy| Request {
+        always_split: true,
+        policy,
+        ..prompt(text, 9000)
+    };
     let mut rig = Rig::default();
     for (text, policy) in (0..30).zip(Policy::ALL.into_iter().cycle()) {
         assert_eq!(rig.serve(request(text, policy), &all), 1, "{policy:?}");
     }
-    assert_eq!(rig.serve(request(30, Policy::Cost), &all[..2]), 0, "there is no pair");
+    assert_eq!(
+        rig.serve(request(30, Policy::Cost), &all[..2]),
+        0,
+        "there is no pair"
+    );
     rig.send(request(31, Policy::Cost), &all);
     assert_eq!(rig.submit(request(32, Policy::Cost), &all), None);
     rig.scheduler.refresh(RequestId(rig.last), all);
@@ -261,16 +400,28 @@ fn request_that_must_be_split_avoids_a_group_without_a_prefill_engine() {
 
 #[test]
 fn index_ends_all_prefills_of_a_long_queue_and_frees_the_prefill_engine() {
-    let (mut rig, pair) = (Rig::default(), in_groups(&[(Role::Prefill, "a", 0), (Role::Decode, "a", 0)]));
+    let (mut rig, pair) = (
+        Rig::default(),
+        in_groups(&[(Role::Prefill, "a", 0), (Role::Decode, "a", 0)]),
+    );
     for text in 1..=200 {
-        rig.send(Request { is_streamed: false, ..prompt(text, 1000) }, &pair);
+        rig.send(
+            Request {
+                is_streamed: false,
+                ..prompt(text, 1000)
+            },
+            &pair,
+        );
     }
     for id in (1..=200).map(RequestId) {
         let wants_more =
             [0, 496, 992].map(|tokens| rig.scheduler.record_cached(0.0, id, EngineId(0), tokens));
         assert_eq!(wants_more, [true, true, false], "{id:?}");
     }
-    assert_eq!([0, 1].map(|engine| rig.scheduler.load(EngineId(engine)).requests), [0, 200]);
+    assert_eq!(
+        [0, 1].map(|engine| rig.scheduler.load(EngineId(engine)).requests),
+        [0, 200]
+    );
 }
 
 #[test]
@@ -279,39 +430,82 @@ fn blind_request_follows_its_conversation_or_its_hint() {
     rig.serve(prompt(1, 8000), &all[1..]);
     for (hint, expected) in [
         (None, (1, 7000, Reason::SameConversation)),
-        (Some(Hint::Agreed(EngineId(2))), (2, 0, Reason::ConversationHash)),
+        (
+            Some(Hint::Agreed(EngineId(2))),
+            (2, 0, Reason::ConversationHash),
+        ),
     ] {
         let it = rig
-            .submit(Request { tokens: 9000, conversation: Some(1), hint, ..Request::default() }, &all)
+            .submit(
+                Request {
+                    tokens: 9000,
+                    conversation: Some(1),
+                    hint,
+                    ..Request::default()
+                },
+                &all,
+            )
             .unwrap();
-        assert_eq!((it.prefill.engine.0, it.prefill.cached.all, it.reason), expected);
+        assert_eq!(
+            (it.prefill.engine.0, it.prefill.cached.all, it.reason),
+            expected
+        );
     }
 }
 
 #[test]
 fn other_policies_ignore_the_best_match() {
-    let (mut rig, all) =
-        (Rig::default(), in_groups(&[(Role::Decode, "b-long", 0), (Role::Decode, "a-short", 9000)]));
-    let second: u64 =
-        (0..200).map(|text| rig.serve(Request { policy: Policy::Random, ..prompt(text, 9000) }, &all)).sum();
+    let (mut rig, all) = (
+        Rig::default(),
+        in_groups(&[(Role::Decode, "b-long", 0), (Role::Decode, "a-short", 9000)]),
+    );
+    let second: u64 = (0..200)
+        .map(|text| {
+            rig.serve(
+                Request {
+                    policy: Policy::Random,
+                    ..prompt(text, 9000)
+                },
+                &all,
+            )
+        })
+        .sum();
     assert!((70..130).contains(&second), "{second}");
-    let by_length = |tokens| Request { policy: Policy::LengthBuckets, ..prompt(1, tokens) };
-    assert_eq!([9000, 100, 9000, 200].map(|tokens| rig.serve(by_length(tokens), &all)), [0, 1, 0, 1]);
-    let burst =
-        [9000; 4].map(|tokens| rig.send(Request { prefix: Prefix::default(), ..by_length(tokens) }, &all));
+    let by_length = |tokens| Request {
+        policy: Policy::LengthBuckets,
+        ..prompt(1, tokens)
+    };
+    assert_eq!(
+        [9000, 100, 9000, 200].map(|tokens| rig.serve(by_length(tokens), &all)),
+        [0, 1, 0, 1]
+    );
+    let burst = [9000; 4].map(|tokens| {
+        rig.send(
+            Request {
+                prefix: Prefix::default(),
+                ..by_length(tokens)
+            },
+            &all,
+        )
+    });
     assert_eq!(burst, [0, 0, 0, 1], "an overloaded group is skipped");
 }
 
 #[test]
 fn random_calls_assign_each_request_once_and_in_time_and_leave_no_load() {
     for seed in 0..60 {
-        let (mut random, mut rig, mut waiting) =
-            (fastrand::Rng::with_seed(seed), Rig::default(), BTreeSet::new());
+        let (mut random, mut rig, mut waiting) = (
+            fastrand::Rng::with_seed(seed),
+            Rig::default(),
+            BTreeSet::new(),
+        );
         let count = [1, 5, 90][seed as usize % 3];
         for id in 0..150 {
             let mut all = engines(&Vec::from_iter((0..count).map(|_| random.u32(..9000))));
             for it in &mut all[1..] {
-                it.role = random.choice([Role::Aggregate, Role::Prefill, Role::Decode]).unwrap();
+                it.role = random
+                    .choice([Role::Aggregate, Role::Prefill, Role::Decode])
+                    .unwrap();
                 it.group = random.bool().then(|| "a".into());
             }
             let request = Request {
@@ -319,9 +513,14 @@ fn random_calls_assign_each_request_once_and_in_time_and_leave_no_load() {
                 is_streamed: random.bool(),
                 ..prompt(random.u64(..50), random.u32(..40_000))
             };
-            let (scheduler, other, engine) =
-                (&mut rig.scheduler, RequestId(random.u64(..=id)), EngineId(random.u64(..count)));
-            scheduler.submit(rig.now, RequestId(id), request.clone(), all.clone()).unwrap();
+            let (scheduler, other, engine) = (
+                &mut rig.scheduler,
+                RequestId(random.u64(..=id)),
+                EngineId(random.u64(..count)),
+            );
+            scheduler
+                .submit(rig.now, RequestId(id), request.clone(), all.clone())
+                .unwrap();
             waiting.insert(id);
             let call = random.u8(..6);
             match call {
@@ -336,7 +535,11 @@ fn random_calls_assign_each_request_once_and_in_time_and_leave_no_load() {
                     rig.now,
                     other,
                     request,
-                    Placement { prefill: engine, decode: None, cached: Cached::default() },
+                    Placement {
+                        prefill: engine,
+                        decode: None,
+                        cached: Cached::default(),
+                    },
                 ),
                 2 => scheduler.refresh(other, all),
                 3 => drop(scheduler.record_cached(rig.now, other, engine, random.u32(..))),
@@ -350,7 +553,10 @@ fn random_calls_assign_each_request_once_and_in_time_and_leave_no_load() {
         assert!(waiting.is_empty(), "seed {seed}: {waiting:?}");
         (0..150).for_each(|id| rig.scheduler.finish(rig.now, RequestId(id), Ending::Served));
         let mut loads = (0..count).map(|engine| rig.scheduler.load(EngineId(engine)));
-        assert!(loads.all(|load| load.requests == 0 && load.backlog_tokens == 0), "seed {seed}");
+        assert!(
+            loads.all(|load| load.requests == 0 && load.backlog_tokens == 0),
+            "seed {seed}"
+        );
         rig.after(3600.0);
         rig.after(3600.0);
         assert_eq!(rig.scheduler.engine_count(), 0, "seed {seed}");

@@ -101,23 +101,35 @@ pub(crate) fn run(args: ClusterArgs, format: Output) -> anyhow::Result<ExitCode>
     match args.command {
         ClusterCommand::Status(args) => status(&args, format),
         ClusterCommand::Remove(args) => {
-            let change = Change::Remove { node: args.node, force: args.force };
+            let change = Change::Remove {
+                node: args.node,
+                force: args.force,
+            };
             plan_and_apply(change, &args.confirmation, &args.server, format)
         }
         ClusterCommand::Promote(args) => plan_and_apply(
-            Change::Vote { node: args.node, voter: true },
+            Change::Vote {
+                node: args.node,
+                voter: true,
+            },
             &args.confirmation,
             &args.server,
             format,
         ),
         ClusterCommand::Demote(args) => plan_and_apply(
-            Change::Vote { node: args.node, voter: false },
+            Change::Vote {
+                node: args.node,
+                voter: false,
+            },
             &args.confirmation,
             &args.server,
             format,
         ),
         ClusterCommand::Transfer(args) => {
-            let change = Change::Transfer { shard: args.shard, to: args.to };
+            let change = Change::Transfer {
+                shard: args.shard,
+                to: args.to,
+            };
             plan_and_apply(change, &args.confirmation, &args.server, format)
         }
     }
@@ -125,7 +137,11 @@ pub(crate) fn run(args: ClusterArgs, format: Output) -> anyhow::Result<ExitCode>
 
 /// Returns the cluster's status if nodes are down. Returns `None` if the token may not see the cluster.
 pub(crate) async fn outage(client: &kvindex_client::Client) -> Option<v1::ClusterStatusResponse> {
-    client.probe_cluster(false).await.ok().filter(|status| !status.warning.is_empty())
+    client
+        .probe_cluster(false)
+        .await
+        .ok()
+        .filter(|status| !status.warning.is_empty())
 }
 
 /// Returns true if half of the voters or more are down.
@@ -143,7 +159,11 @@ fn status(args: &StatusArgs, format: Output) -> anyhow::Result<ExitCode> {
         Output::Json => output::json_line(&response)?,
         Output::Table => output::line(&tables::status(&response))?,
     }
-    Ok(if lacks_quorum(&response) { ExitCode::FAILURE } else { ExitCode::SUCCESS })
+    Ok(if lacks_quorum(&response) {
+        ExitCode::FAILURE
+    } else {
+        ExitCode::SUCCESS
+    })
 }
 
 /// Plans a change, asks for confirmation, and applies it.
@@ -166,7 +186,9 @@ fn plan_and_apply(
         if !confirmation.yes && !confirm(&plan)? {
             return Err(anyhow::anyhow!("cancelled; nothing was changed"));
         }
-        apply(&client, change).await.map_err(|error| failure::from_call(&server.server, error))?;
+        apply(&client, change)
+            .await
+            .map_err(|error| failure::from_call(&server.server, error))?;
         match format {
             Output::Json => output::json_line(&plan)?,
             Output::Table => {
@@ -192,8 +214,7 @@ async fn apply(client: &Client, change: Change) -> Result<(), kvindex_client::Ca
 fn confirm(plan: &Plan) -> anyhow::Result<bool> {
     let stdin = std::io::stdin();
     if !stdin.is_terminal() {
-        let message =
-            "cannot ask for confirmation because standard input is not a terminal: use --yes or --dry-run";
+        let message = "cannot ask for confirmation because standard input is not a terminal: use --yes or --dry-run";
         return Err(failure::usage(message));
     }
     let mut stderr = std::io::stderr().lock();
@@ -201,5 +222,8 @@ fn confirm(plan: &Plan) -> anyhow::Result<bool> {
     stderr.flush()?;
     let mut answer = String::new();
     stdin.lock().read_line(&mut answer)?;
-    Ok(matches!(answer.trim().to_ascii_lowercase().as_str(), "y" | "yes"))
+    Ok(matches!(
+        answer.trim().to_ascii_lowercase().as_str(),
+        "y" | "yes"
+    ))
 }

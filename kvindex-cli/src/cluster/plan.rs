@@ -60,13 +60,19 @@ impl Plan {
         after.remove(&node);
         let mut plan = Self::with_voters(format!("remove node {node} ({address})"), &after, view)?;
         plan.note_led_shards(node, view);
-        plan.notes.push("its ID is never reused; to join again, it needs an empty server.data_dir".into());
+        plan.notes.push(
+            "its ID is never reused; to join again, it needs an empty server.data_dir".into(),
+        );
         if !plan.writable {
             plan.notes.push(match force {
                 true => {
-                    "too few of the other voters respond: the shards accept no writes until they do".into()
+                    "too few of the other voters respond: the shards accept no writes until they do"
+                        .into()
                 }
-                false => "too few of the other voters respond: the removal is refused without --force".into(),
+                false => {
+                    "too few of the other voters respond: the removal is refused without --force"
+                        .into()
+                }
             });
         }
         Ok(plan)
@@ -75,7 +81,11 @@ impl Plan {
     fn vote(node: u64, voter: bool, view: &ClusterView) -> Result<Self, String> {
         let address = node_address(node, view)?;
         let mut after = voters(view);
-        let changed = if voter { after.insert(node) } else { after.remove(&node) };
+        let changed = if voter {
+            after.insert(node)
+        } else {
+            after.remove(&node)
+        };
         let what = match voter {
             true => format!("promote node {node} ({address}) to voter"),
             false => format!("demote node {node} ({address}) to learner"),
@@ -84,7 +94,9 @@ impl Plan {
         match (changed, voter) {
             (false, true) => plan.notes.push("it is already a voter".into()),
             (false, false) => plan.notes.push("it is already a learner".into()),
-            (true, true) => plan.notes.push("it votes in each shard once it has caught up".into()),
+            (true, true) => plan
+                .notes
+                .push("it votes in each shard once it has caught up".into()),
             (true, false) => plan.note_led_shards(node, view),
         }
         Ok(plan)
@@ -98,11 +110,24 @@ impl Plan {
             )
         })?;
         node_address(to, view)?;
-        let target = state.members.iter().find(|member| member.node_id == to && member.voter);
-        let target =
-            target.ok_or_else(|| format!("node {to} is not a voter of shard {shard}; promote it first"))?;
-        let after = state.members.iter().filter(|member| member.voter).map(|member| member.node_id).collect();
-        let mut plan = Self::with_voters(format!("make node {to} leader of shard {shard}"), &after, view)?;
+        let target = state
+            .members
+            .iter()
+            .find(|member| member.node_id == to && member.voter);
+        let target = target.ok_or_else(|| {
+            format!("node {to} is not a voter of shard {shard}; promote it first")
+        })?;
+        let after = state
+            .members
+            .iter()
+            .filter(|member| member.voter)
+            .map(|member| member.node_id)
+            .collect();
+        let mut plan = Self::with_voters(
+            format!("make node {to} leader of shard {shard}"),
+            &after,
+            view,
+        )?;
         plan.shards.retain(|affected| affected.shard == shard);
         if state.leader == to {
             plan.notes.push("it already leads the shard".into());
@@ -125,7 +150,11 @@ impl Plan {
     }
 
     /// Returns the plan for a change after which the nodes in `after` are the voters.
-    fn with_voters(what: String, after: &BTreeSet<u64>, view: &ClusterView) -> Result<Self, String> {
+    fn with_voters(
+        what: String,
+        after: &BTreeSet<u64>,
+        view: &ClusterView,
+    ) -> Result<Self, String> {
         if after.is_empty() {
             return Err("this is the last voter: promote another node first".into());
         }
@@ -145,17 +174,33 @@ impl Plan {
             })
             .collect();
         let mut notes = Vec::new();
-        for node in view.queried.nodes.iter().filter(|node| !view.responding.contains(&node.node_id)) {
-            notes.push(format!("node {} does not respond to this machine at {}", node.node_id, node.address));
+        for node in view
+            .queried
+            .nodes
+            .iter()
+            .filter(|node| !view.responding.contains(&node.node_id))
+        {
+            notes.push(format!(
+                "node {} does not respond to this machine at {}",
+                node.node_id, node.address
+            ));
         }
         let leaderless: Vec<String> = (view.shards.values())
             .filter(|state| state.leader == 0)
             .map(|state| state.shard.to_string())
             .collect();
         if !leaderless.is_empty() {
-            notes.push(format!("no known leader of shard {}", leaderless.join(", ")));
+            notes.push(format!(
+                "no known leader of shard {}",
+                leaderless.join(", ")
+            ));
         }
-        Ok(Self { what, writable: shards.iter().all(|shard| shard.writable), shards, notes })
+        Ok(Self {
+            what,
+            writable: shards.iter().all(|shard| shard.writable),
+            shards,
+            notes,
+        })
     }
 
     fn note_led_shards(&mut self, node: u64, view: &ClusterView) {
@@ -164,23 +209,41 @@ impl Plan {
             .map(|state| state.shard.to_string())
             .collect();
         if !led.is_empty() {
-            self.notes.push(format!("it leads shard {}; another voter takes over", led.join(", ")));
+            self.notes.push(format!(
+                "it leads shard {}; another voter takes over",
+                led.join(", ")
+            ));
         }
     }
 
     /// Returns the plan as a table with notes.
     pub(super) fn text(&self) -> String {
-        let mut rows =
-            tables::table(&[">shard", ">leader", ">voters", ">after", ">answering", ">quorum", ""]);
+        let mut rows = tables::table(&[
+            ">shard",
+            ">leader",
+            ">voters",
+            ">after",
+            ">answering",
+            ">quorum",
+            "",
+        ]);
         for shard in &self.shards {
             rows.add_row(vec![
                 cell(shard.shard),
-                cell(if shard.leader == 0 { "-".into() } else { shard.leader.to_string() }),
+                cell(if shard.leader == 0 {
+                    "-".into()
+                } else {
+                    shard.leader.to_string()
+                }),
                 cell(shard.voters),
                 cell(shard.voters_after),
                 cell(shard.answering_after),
                 cell(shard.quorum_after),
-                cell(if shard.writable { "writable" } else { "not writable" }),
+                cell(if shard.writable {
+                    "writable"
+                } else {
+                    "not writable"
+                }),
             ]);
         }
         let mut text = format!("{}\n{}", self.what, tables::lines(&rows));
@@ -193,15 +256,28 @@ impl Plan {
 
 /// Returns the nodes that are to be voters, according to the cluster's directory.
 fn voters(view: &ClusterView) -> BTreeSet<u64> {
-    view.queried.nodes.iter().filter(|node| node.voter).map(|node| node.node_id).collect()
+    view.queried
+        .nodes
+        .iter()
+        .filter(|node| node.voter)
+        .map(|node| node.node_id)
+        .collect()
 }
 
 /// Returns the address of a node, or an error if the cluster has no such node.
 fn node_address(node: u64, view: &ClusterView) -> Result<&str, String> {
     let entry = view.node(node).map(|entry| entry.address.as_str());
     entry.ok_or_else(|| {
-        let ids: Vec<String> = view.queried.nodes.iter().map(|entry| entry.node_id.to_string()).collect();
-        format!("node {node} is not in the cluster; its nodes are {}", ids.join(", "))
+        let ids: Vec<String> = view
+            .queried
+            .nodes
+            .iter()
+            .map(|entry| entry.node_id.to_string())
+            .collect();
+        format!(
+            "node {node} is not in the cluster; its nodes are {}",
+            ids.join(", ")
+        )
     })
 }
 
@@ -221,7 +297,11 @@ mod tests {
             voter: id <= voters,
             ..v1::ClusterNode::default()
         };
-        let member = |id: u64| v1::ShardMember { node_id: id, voter: id <= voters, matched: Some(7 + id) };
+        let member = |id: u64| v1::ShardMember {
+            node_id: id,
+            voter: id <= voters,
+            matched: Some(7 + id),
+        };
         let shard = v1::ShardState {
             leader: 1,
             last: Some(10),
@@ -236,29 +316,61 @@ mod tests {
             waits_for: String::new(),
             warning: String::new(),
         };
-        ClusterView::new(status(1), answering.iter().filter(|id| **id != 1).map(|id| status(*id)))
+        ClusterView::new(
+            status(1),
+            answering
+                .iter()
+                .filter(|id| **id != 1)
+                .map(|id| status(*id)),
+        )
     }
 
     #[test]
     fn removal_counts_the_remaining_voters_that_respond() {
-        let plan = Plan::new(Change::Remove { node: 3, force: false }, &view(3, 3, &[1, 2, 3])).unwrap();
+        let plan = Plan::new(
+            Change::Remove {
+                node: 3,
+                force: false,
+            },
+            &view(3, 3, &[1, 2, 3]),
+        )
+        .unwrap();
         assert!(plan.writable);
         let shard = &plan.shards[0];
         assert_eq!(
-            (shard.voters, shard.voters_after, shard.answering_after, shard.quorum_after),
+            (
+                shard.voters,
+                shard.voters_after,
+                shard.answering_after,
+                shard.quorum_after
+            ),
             (3, 2, 2, 2)
         );
-        let plan = Plan::new(Change::Remove { node: 3, force: false }, &view(3, 3, &[1, 3])).unwrap();
+        let plan = Plan::new(
+            Change::Remove {
+                node: 3,
+                force: false,
+            },
+            &view(3, 3, &[1, 3]),
+        )
+        .unwrap();
         assert!(!plan.writable);
         let text = plan.text();
-        assert!(text.contains("refused without --force") && text.contains("not writable"), "{text}");
-        assert!(text.contains("node 2 does not respond to this machine at 10.0.0.2:9590"), "{text}");
+        assert!(
+            text.contains("refused without --force") && text.contains("not writable"),
+            "{text}"
+        );
+        assert!(
+            text.contains("node 2 does not respond to this machine at 10.0.0.2:9590"),
+            "{text}"
+        );
     }
 
     #[test]
     fn notes_mention_unchanged_votes_and_demoted_leaders() {
-        let notes =
-            |node, voter, view: &ClusterView| Plan::new(Change::Vote { node, voter }, view).unwrap().notes;
+        let notes = |node, voter, view: &ClusterView| {
+            Plan::new(Change::Vote { node, voter }, view).unwrap().notes
+        };
         let four = view(4, 3, &[1, 2, 3, 4]);
         assert!(notes(4, true, &four)[0].contains("once it has caught up"));
         assert!(notes(3, true, &four)[0].contains("already"));
@@ -270,23 +382,68 @@ mod tests {
     fn impossible_changes_are_rejected_in_advance() {
         let refused = |change, view: &ClusterView| Plan::new(change, view).unwrap_err();
         let (alone, two) = (view(1, 1, &[1]), view(2, 1, &[1, 2]));
-        assert!(refused(Change::Remove { node: 1, force: true }, &alone).contains("last voter"));
-        assert!(refused(Change::Vote { node: 1, voter: false }, &two).contains("last voter"));
-        assert!(refused(Change::Vote { node: 9, voter: true }, &two).contains("its nodes are 1, 2"));
+        assert!(
+            refused(
+                Change::Remove {
+                    node: 1,
+                    force: true
+                },
+                &alone
+            )
+            .contains("last voter")
+        );
+        assert!(
+            refused(
+                Change::Vote {
+                    node: 1,
+                    voter: false
+                },
+                &two
+            )
+            .contains("last voter")
+        );
+        assert!(
+            refused(
+                Change::Vote {
+                    node: 9,
+                    voter: true
+                },
+                &two
+            )
+            .contains("its nodes are 1, 2")
+        );
         assert!(refused(Change::Transfer { shard: 5, to: 1 }, &two).contains("no shard 5"));
         assert!(refused(Change::Transfer { shard: 0, to: 2 }, &two).contains("promote it first"));
     }
 
     #[test]
     fn transfer_plan_shows_how_far_the_new_leader_is_behind() {
-        let plan = Plan::new(Change::Transfer { shard: 0, to: 2 }, &view(3, 3, &[1, 2, 3])).unwrap();
-        assert!(plan.writable && plan.notes[0].contains("1 entries behind"), "{plan:?}");
-        let plan = Plan::new(Change::Transfer { shard: 0, to: 2 }, &view(3, 3, &[1, 3])).unwrap();
+        let plan = Plan::new(
+            Change::Transfer { shard: 0, to: 2 },
+            &view(3, 3, &[1, 2, 3]),
+        )
+        .unwrap();
         assert!(
-            !plan.writable && plan.notes.iter().any(|note| note.contains("does not respond")),
+            plan.writable && plan.notes[0].contains("1 entries behind"),
             "{plan:?}"
         );
-        let plan = Plan::new(Change::Transfer { shard: 0, to: 1 }, &view(3, 3, &[1, 2, 3])).unwrap();
-        assert!(plan.notes.iter().any(|note| note.contains("already")), "{plan:?}");
+        let plan = Plan::new(Change::Transfer { shard: 0, to: 2 }, &view(3, 3, &[1, 3])).unwrap();
+        assert!(
+            !plan.writable
+                && plan
+                    .notes
+                    .iter()
+                    .any(|note| note.contains("does not respond")),
+            "{plan:?}"
+        );
+        let plan = Plan::new(
+            Change::Transfer { shard: 0, to: 1 },
+            &view(3, 3, &[1, 2, 3]),
+        )
+        .unwrap();
+        assert!(
+            plan.notes.iter().any(|note| note.contains("already")),
+            "{plan:?}"
+        );
     }
 }

@@ -7,8 +7,15 @@ use crate::tables::{cell, lines, table};
 /// Formats the response to `cluster status`.
 pub(super) fn status(response: &v1::ClusterStatusResponse) -> String {
     if response.cluster_id.is_empty() {
-        let colon = if response.waits_for.is_empty() { "" } else { ": " };
-        return format!("this node has not joined a cluster yet{colon}{}", response.waits_for);
+        let colon = if response.waits_for.is_empty() {
+            ""
+        } else {
+            ": "
+        };
+        return format!(
+            "this node has not joined a cluster yet{colon}{}",
+            response.waits_for
+        );
     }
     let mut summary = format!(
         "cluster {}, {} shards, as node {} sees it",
@@ -26,9 +33,20 @@ pub(super) fn status(response: &v1::ClusterStatusResponse) -> String {
 }
 
 fn nodes(response: &v1::ClusterStatusResponse) -> String {
-    let mut rows = table(&[">node", "address", "peer address", "vote", ">leads", "state"]);
+    let mut rows = table(&[
+        ">node",
+        "address",
+        "peer address",
+        "vote",
+        ">leads",
+        "state",
+    ]);
     for node in &response.nodes {
-        let led = response.shards.iter().filter(|shard| shard.leader == node.node_id).count();
+        let led = response
+            .shards
+            .iter()
+            .filter(|shard| shard.leader == node.node_id)
+            .count();
         rows.add_row(vec![
             cell(node.node_id),
             cell(&node.address),
@@ -60,7 +78,11 @@ fn shards(response: &v1::ClusterStatusResponse) -> String {
     for shard in &response.shards {
         let mut row = vec![
             cell(shard.shard),
-            cell(if shard.leader == 0 { "-".into() } else { shard.leader.to_string() }),
+            cell(if shard.leader == 0 {
+                "-".into()
+            } else {
+                shard.leader.to_string()
+            }),
             cell(role(shard)),
             cell(shard.term),
             cell(number(shard.applied)),
@@ -69,7 +91,11 @@ fn shards(response: &v1::ClusterStatusResponse) -> String {
             cell(members(shard)),
         ];
         if digests {
-            row.push(cell(shard.digest.map_or_else(|| "-".into(), |digest| format!("{digest:016x}"))));
+            row.push(cell(
+                shard
+                    .digest
+                    .map_or_else(|| "-".into(), |digest| format!("{digest:016x}")),
+            ));
         }
         rows.add_row(row);
     }
@@ -90,7 +116,12 @@ fn members(shard: &v1::ShardState) -> String {
         let vote = if member.voter { "*" } else { "" };
         format!("{}{vote}", member.node_id)
     };
-    let mut text = shard.members.iter().map(member).collect::<Vec<_>>().join(" ");
+    let mut text = shard
+        .members
+        .iter()
+        .map(member)
+        .collect::<Vec<_>>()
+        .join(" ");
     if shard.changing {
         text += " (changing)";
     }
@@ -107,7 +138,11 @@ mod tests {
 
     #[test]
     fn status_shows_nodes_and_shards() {
-        let member = |node_id, voter| v1::ShardMember { node_id, voter, matched: None };
+        let member = |node_id, voter| v1::ShardMember {
+            node_id,
+            voter,
+            matched: None,
+        };
         let node = |node_id, voter| v1::ClusterNode {
             node_id,
             peer_address: format!("10.0.0.{node_id}:9591"),

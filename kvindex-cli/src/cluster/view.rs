@@ -35,13 +35,21 @@ impl ClusterView {
                 queried.waits_for
             );
         }
-        let others = queried.nodes.iter().filter(|node| node.node_id != queried.node_id).cloned();
+        let others = queried
+            .nodes
+            .iter()
+            .filter(|node| node.node_id != queried.node_id)
+            .cloned();
         let config = connect::config(server)?.admin_timeout(PEER_TIMEOUT);
         let status_of = |node: v1::ClusterNode| {
             let at = node.address.clone();
             status_of(node, config.clone().with_server(at))
         };
-        let statuses = others.map(status_of).collect::<JoinSet<_>>().join_all().await;
+        let statuses = others
+            .map(status_of)
+            .collect::<JoinSet<_>>()
+            .join_all()
+            .await;
         Ok(Self::new(queried, statuses.into_iter().flatten()))
     }
 
@@ -52,12 +60,22 @@ impl ClusterView {
     ) -> Self {
         let mut view = Self {
             responding: BTreeSet::from([queried.node_id]),
-            shards: queried.shards.iter().map(|shard| (shard.shard, shard.clone())).collect(),
+            shards: queried
+                .shards
+                .iter()
+                .map(|shard| (shard.shard, shard.clone()))
+                .collect(),
             queried,
         };
-        for other in others.into_iter().filter(|other| other.cluster_id == view.queried.cluster_id) {
+        for other in others
+            .into_iter()
+            .filter(|other| other.cluster_id == view.queried.cluster_id)
+        {
             view.responding.insert(other.node_id);
-            let led = other.shards.into_iter().filter(|shard| shard.leader == other.node_id);
+            let led = other
+                .shards
+                .into_iter()
+                .filter(|shard| shard.leader == other.node_id);
             for shard in led {
                 let entry = view.shards.entry(shard.shard).or_default();
                 if shard.term >= entry.term {
@@ -70,12 +88,18 @@ impl ClusterView {
 
     /// Returns the node's entry in the cluster's directory.
     pub(super) fn node(&self, node: u64) -> Option<&v1::ClusterNode> {
-        self.queried.nodes.iter().find(|entry| entry.node_id == node)
+        self.queried
+            .nodes
+            .iter()
+            .find(|entry| entry.node_id == node)
     }
 }
 
 /// Returns the status reported by another node, or `None` if it is unreachable.
-async fn status_of(node: v1::ClusterNode, config: ClientConfig) -> Option<v1::ClusterStatusResponse> {
+async fn status_of(
+    node: v1::ClusterNode,
+    config: ClientConfig,
+) -> Option<v1::ClusterStatusResponse> {
     let answer = Client::connect(config).ok()?.cluster_status(false).await;
     // Another node may use this address now. It must not count as this one.
     answer.ok().filter(|answer| answer.node_id == node.node_id)

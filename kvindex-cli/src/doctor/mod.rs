@@ -44,8 +44,14 @@ pub(crate) fn run(args: &DoctorArgs, output: Output) -> anyhow::Result<ExitCode>
         Output::Json => output::json_line(&findings)?,
         Output::Table => output::line(&table(&findings, args.all))?,
     }
-    let failed = findings.iter().any(|finding| finding.verdict == CheckStatus::Failed);
-    Ok(if failed { ExitCode::FAILURE } else { ExitCode::SUCCESS })
+    let failed = findings
+        .iter()
+        .any(|finding| finding.verdict == CheckStatus::Failed);
+    Ok(if failed {
+        ExitCode::FAILURE
+    } else {
+        ExitCode::SUCCESS
+    })
 }
 
 async fn run_checks(args: &DoctorArgs) -> Vec<Finding> {
@@ -60,18 +66,37 @@ async fn run_checks(args: &DoctorArgs) -> Vec<Finding> {
 
 /// Formats the results, failures first. Passed checks are included only with `all`.
 fn table(findings: &[Finding], all: bool) -> String {
-    let mut shown: Vec<&Finding> =
-        findings.iter().filter(|finding| all || finding.verdict != CheckStatus::Ok).collect();
+    let mut shown: Vec<&Finding> = findings
+        .iter()
+        .filter(|finding| all || finding.verdict != CheckStatus::Ok)
+        .collect();
     shown.sort_by_key(|finding| finding.verdict);
     let mut rows = tables::table(&["", "check", "found", "next step"]);
     for finding in &shown {
-        rows.add_row([label(finding.verdict), finding.check, &finding.what, &finding.next].map(tables::cell));
+        rows.add_row(
+            [
+                label(finding.verdict),
+                finding.check,
+                &finding.what,
+                &finding.next,
+            ]
+            .map(tables::cell),
+        );
     }
-    let count = |verdict| findings.iter().filter(|finding| finding.verdict == verdict).count();
+    let count = |verdict| {
+        findings
+            .iter()
+            .filter(|finding| finding.verdict == verdict)
+            .count()
+    };
     let (failed, warnings) = (count(CheckStatus::Failed), count(CheckStatus::Warning));
     let (skipped, ok) = (count(CheckStatus::Skipped), count(CheckStatus::Ok));
     let summary = format!("{failed} failed, {warnings} with warnings, {skipped} skipped, {ok} ok");
-    if shown.is_empty() { summary } else { format!("{}\n{summary}", tables::lines(&rows)) }
+    if shown.is_empty() {
+        summary
+    } else {
+        format!("{}\n{summary}", tables::lines(&rows))
+    }
 }
 
 fn label(status: CheckStatus) -> &'static str {

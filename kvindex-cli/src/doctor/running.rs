@@ -20,22 +20,42 @@ const FORM_CLUSTER: &str = "start all `cluster.size` nodes (in Kubernetes, look 
                             reach each other at `cluster.peers`: see docs/operations.md";
 
 pub(super) async fn check(server: &ServerArgs, findings: &mut Vec<Finding>) {
-    let connected = connect::config(server)
-        .and_then(|config| Client::connect(config).map_err(|error| anyhow::anyhow!("--server: {error}")));
+    let connected = connect::config(server).and_then(|config| {
+        Client::connect(config).map_err(|error| anyhow::anyhow!("--server: {error}"))
+    });
     let client = match connected {
         Ok(client) => client,
         Err(error) => {
-            return findings.push(Finding::failed("node", format!("{error:#}"), "correct the server flags"));
+            return findings.push(Finding::failed(
+                "node",
+                format!("{error:#}"),
+                "correct the server flags",
+            ));
         }
     };
     match client.list_workers(v1::ListWorkersRequest::default()).await {
         Ok(listed) => {
             findings.push(Finding::ok("node", format!("{} responds", server.server)));
             engines(&listed.workers, findings);
-            listed.workers.iter().for_each(|worker| streams(worker, findings));
-            for v1::Pool { pool_id, state, reason, tenant, model } in &listed.pools {
-                if !listed.workers.iter().any(|worker| (&worker.tenant, &worker.model) == (tenant, model)) {
-                    let what = format!("pool {pool_id}: tenant {tenant} has no worker of model {model}");
+            listed
+                .workers
+                .iter()
+                .for_each(|worker| streams(worker, findings));
+            for v1::Pool {
+                pool_id,
+                state,
+                reason,
+                tenant,
+                model,
+            } in &listed.pools
+            {
+                if !listed
+                    .workers
+                    .iter()
+                    .any(|worker| (&worker.tenant, &worker.model) == (tenant, model))
+                {
+                    let what =
+                        format!("pool {pool_id}: tenant {tenant} has no worker of model {model}");
                     findings.push(Finding::warning(
                         "pools",
                         what,
@@ -51,11 +71,19 @@ pub(super) async fn check(server: &ServerArgs, findings: &mut Vec<Finding>) {
             }
             if listed.workers.is_empty() {
                 let next = "register workers, list them in the configuration file, or use discovery (`kvindex discover --explain`)";
-                findings.push(Finding::warning("workers", "no workers are registered", next));
+                findings.push(Finding::warning(
+                    "workers",
+                    "no workers are registered",
+                    next,
+                ));
             }
         }
         Err(CallError::Refused { message, .. }) => {
-            findings.push(Finding::failed("node", message, "use a token with the `read` right"));
+            findings.push(Finding::failed(
+                "node",
+                message,
+                "use a token with the `read` right",
+            ));
         }
         Err(error) => {
             let next = "start the node, set --server, or use --offline to skip this check";
@@ -71,14 +99,26 @@ pub(super) async fn check(server: &ServerArgs, findings: &mut Vec<Finding>) {
 async fn cluster(client: &Client, server: &ServerArgs, findings: &mut Vec<Finding>) {
     match client.probe_cluster(false).await {
         Ok(status) if status.cluster_id.is_empty() || !status.waits_for.is_empty() => {
-            let colon = if status.waits_for.is_empty() { "" } else { ": " };
-            let what = format!("the node is not a member of a cluster{colon}{}", status.waits_for);
+            let colon = if status.waits_for.is_empty() {
+                ""
+            } else {
+                ": "
+            };
+            let what = format!(
+                "the node is not a member of a cluster{colon}{}",
+                status.waits_for
+            );
             findings.push(Finding::failed("cluster", what, FORM_CLUSTER));
         }
-        Ok(status) if status.warning.is_empty() => findings.push(Finding::ok("cluster", "all nodes respond")),
+        Ok(status) if status.warning.is_empty() => {
+            findings.push(Finding::ok("cluster", "all nodes respond"))
+        }
         Ok(status) => {
-            let finding =
-                if crate::cluster::lacks_quorum(&status) { Finding::failed } else { Finding::warning };
+            let finding = if crate::cluster::lacks_quorum(&status) {
+                Finding::failed
+            } else {
+                Finding::warning
+            };
             findings.push(finding(
                 "cluster",
                 status.warning,
@@ -101,7 +141,9 @@ async fn http_get(server: &ServerArgs, path: &str) -> Option<Response<String>> {
         return None;
     }
     let request = tokio::task::spawn_blocking(move || {
-        let config = ureq::Agent::config_builder().timeout_global(Some(timeout)).proxy(None);
+        let config = ureq::Agent::config_builder()
+            .timeout_global(Some(timeout))
+            .proxy(None);
         let agent = ureq::Agent::new_with_config(config.http_status_as_error(false).build());
         let (head, mut body) = agent.get(&url).call().ok()?.into_parts();
         Some(Response::from_parts(head, body.read_to_string().ok()?))
@@ -123,8 +165,16 @@ async fn hits(client: &Client, findings: &mut Vec<Finding>) {
             ));
         }
         for found in hits.findings {
-            let finding = if found.alarm { Finding::failed } else { Finding::warning };
-            findings.push(finding("hit rate", format!("{subject}: {}", found.message), found.remedy));
+            let finding = if found.alarm {
+                Finding::failed
+            } else {
+                Finding::warning
+            };
+            findings.push(finding(
+                "hit rate",
+                format!("{subject}: {}", found.message),
+                found.remedy,
+            ));
         }
     }
 }
@@ -133,7 +183,10 @@ async fn hits(client: &Client, findings: &mut Vec<Finding>) {
 fn engines(workers: &[v1::Worker], findings: &mut Vec<Finding>) {
     let mut affected: BTreeMap<_, Vec<&str>> = BTreeMap::new();
     for worker in workers {
-        let problems = worker.problems.iter().map(|found| (found.alarm, &*found.message, &*found.remedy));
+        let problems = worker
+            .problems
+            .iter()
+            .map(|found| (found.alarm, &*found.message, &*found.remedy));
         let drained = worker.drained.then_some((
             false,
             "drained",
@@ -144,10 +197,21 @@ fn engines(workers: &[v1::Worker], findings: &mut Vec<Finding>) {
         }
     }
     for ((alarm, message, remedy), workers) in affected {
-        let others =
-            if workers.len() > 1 { format!(" and {} more", workers.len() - 1) } else { String::new() };
-        let finding = if alarm { Finding::failed } else { Finding::warning };
-        findings.push(finding("engines", format!("worker {}{others}: {message}", workers[0]), remedy));
+        let others = if workers.len() > 1 {
+            format!(" and {} more", workers.len() - 1)
+        } else {
+            String::new()
+        };
+        let finding = if alarm {
+            Finding::failed
+        } else {
+            Finding::warning
+        };
+        findings.push(finding(
+            "engines",
+            format!("worker {}{others}: {message}", workers[0]),
+            remedy,
+        ));
     }
 }
 
@@ -191,11 +255,19 @@ async fn clock(server: &ServerArgs, findings: &mut Vec<Finding>) {
         httpdate::parse_http_date(response.headers().get("date")?.to_str().ok()?).ok()
     };
     let Some(theirs) = http_get(server, "/healthz").await.and_then(date) else {
-        return findings.push(Finding::skipped("clock", "the node's response has no Date header"));
+        return findings.push(Finding::skipped(
+            "clock",
+            "the node's response has no Date header",
+        ));
     };
     let ours = SystemTime::now();
-    let skew = ours.duration_since(theirs).unwrap_or_else(|behind| behind.duration());
-    let what = format!("the node's clock and this machine's differ by {} s", skew.as_secs());
+    let skew = ours
+        .duration_since(theirs)
+        .unwrap_or_else(|behind| behind.duration());
+    let what = format!(
+        "the node's clock and this machine's differ by {} s",
+        skew.as_secs()
+    );
     findings.push(if skew > MAX_CLOCK_SKEW {
         Finding::failed(
             "clock",

@@ -52,14 +52,19 @@ fn cells_until(tokens: u64, whole: u64, cells: usize) -> usize {
         return cells;
     }
     let exact = u128::from(tokens) * cells as u128 / u128::from(whole);
-    usize::try_from(exact).unwrap_or(cells).clamp(1, (cells - 1).max(1))
+    usize::try_from(exact)
+        .unwrap_or(cells)
+        .clamp(1, (cells - 1).max(1))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const PLAIN: OutputStyle = OutputStyle { width: 80, colours: false };
+    const PLAIN: OutputStyle = OutputStyle {
+        width: 80,
+        colours: false,
+    };
 
     fn held(matched_tokens: u64, tiers: &[(&str, u64)]) -> v1::WorkerMatch {
         let tier = |(tier, prefix_tokens): &(&str, u64)| v1::TierMatch {
@@ -76,17 +81,32 @@ mod tests {
 
     #[test]
     fn tiers_are_drawn_in_order_and_the_rest_is_empty() {
-        assert_eq!(bar(&held(60, &[("device", 20), ("host", 60)]), 100, 10, &PLAIN), "DDHHHH....");
+        assert_eq!(
+            bar(&held(60, &[("device", 20), ("host", 60)]), 100, 10, &PLAIN),
+            "DDHHHH...."
+        );
         // A tier that does not extend the prefix has no part in the bar.
-        assert_eq!(bar(&held(60, &[("device", 60), ("disk", 60)]), 100, 10, &PLAIN), "DDDDDD....");
+        assert_eq!(
+            bar(&held(60, &[("device", 60), ("disk", 60)]), 100, 10, &PLAIN),
+            "DDDDDD...."
+        );
         assert_eq!(bar(&held(60, &[]), 100, 10, &PLAIN), "++++++....");
     }
 
     #[test]
     fn partial_match_is_never_drawn_empty_or_full() {
-        assert_eq!(bar(&held(1, &[("device", 1)]), 1_000_000, 4, &PLAIN), "D...");
-        assert_eq!(bar(&held(999_999, &[("device", 999_999)]), 1_000_000, 4, &PLAIN), "DDD.");
+        assert_eq!(
+            bar(&held(1, &[("device", 1)]), 1_000_000, 4, &PLAIN),
+            "D..."
+        );
+        assert_eq!(
+            bar(&held(999_999, &[("device", 999_999)]), 1_000_000, 4, &PLAIN),
+            "DDD."
+        );
         assert_eq!(bar(&held(0, &[]), 0, 4, &PLAIN), "....");
-        assert_eq!(bar(&held(u64::MAX, &[("x", u64::MAX)]), u64::MAX, 4, &PLAIN), "++++");
+        assert_eq!(
+            bar(&held(u64::MAX, &[("x", u64::MAX)]), u64::MAX, 4, &PLAIN),
+            "++++"
+        );
     }
 }

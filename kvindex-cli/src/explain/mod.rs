@@ -39,14 +39,19 @@ pub(crate) struct ExplainArgs {
 
 pub(crate) fn run(args: &ExplainArgs, format: Output) -> anyhow::Result<ExitCode> {
     if let Some(path) = &args.prompts {
-        return with_client(&args.server, async |client| summarize(args, path, &client, format).await);
+        return with_client(&args.server, async |client| {
+            summarize(args, path, &client, format).await
+        });
     }
     let (response, estimate) = with_client(&args.server, async |client| {
         let QueryPrompt { prompt, estimate } = args.prompt.message(&client, &args.server).await?;
         Ok((explain(args, &client, prompt).await?, estimate))
     })?;
     match format {
-        Output::Json => output::json_line(&WithEstimate { response: &response, estimate })?,
+        Output::Json => output::json_line(&WithEstimate {
+            response: &response,
+            estimate,
+        })?,
         // The workers' reasons show whether another adapter has the prompt.
         Output::Table
             if response
@@ -55,7 +60,9 @@ pub(crate) fn run(args: &ExplainArgs, format: Output) -> anyhow::Result<ExitCode
                 .is_some_and(|why| why.reason() != v1::NoMatchReason::UnknownAdapter) => {}
         Output::Table if args.table => output::line(&tables::explanations(&response))?,
         Output::Table => {
-            let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+            let now = SystemTime::now()
+                .duration_since(UNIX_EPOCH)
+                .unwrap_or_default();
             let now_ms = u64::try_from(now.as_millis()).unwrap_or(u64::MAX);
             output::coloured(&tree::draw(&response, &OutputStyle::of_stdout(), now_ms))?;
         }
@@ -77,11 +84,14 @@ async fn summarize(
         let line = line.with_context(place)?;
         if !line.trim().is_empty() {
             let input = PromptInput::from_json(&line).with_context(place)?;
-            let QueryPrompt { prompt, estimate } = converter.message(input).await.with_context(place)?;
+            let QueryPrompt { prompt, estimate } =
+                converter.message(input).await.with_context(place)?;
             if let Some(reason) = estimate {
                 eprintln!("warning: line {number} is an estimate: {reason}");
             }
-            let response = explain(args, client, prompt.clone()).await.with_context(place)?;
+            let response = explain(args, client, prompt.clone())
+                .await
+                .with_context(place)?;
             summary.add(number, &prompt.token_ids_le, &response);
             no_match = response.no_match;
         }
@@ -114,5 +124,8 @@ async fn explain(
         top_k: filter.top,
         consistency: filter.consistency.unwrap_or_default().into(),
     };
-    client.explain(request).await.map_err(|error| failure::from_call(&args.server.server, error))
+    client
+        .explain(request)
+        .await
+        .map_err(|error| failure::from_call(&args.server.server, error))
 }

@@ -38,19 +38,31 @@ impl Summary {
             self.no_match += 1;
             return self.add_missing(no_match.reason().name(), response.prompt_tokens);
         }
-        let workers = response.workers.iter().filter_map(|worker| Some((worker, worker.matched.as_ref()?)));
+        let workers = response
+            .workers
+            .iter()
+            .filter_map(|worker| Some((worker, worker.matched.as_ref()?)));
         // On a tie, prefer the most recent removal.
-        let best = workers
-            .max_by_key(|(worker, matched)| (matched.matched_tokens, worker.at_ms, matched.block_size));
-        let Some((worker, matched)) = best else { return };
+        let best = workers.max_by_key(|(worker, matched)| {
+            (matched.matched_tokens, worker.at_ms, matched.block_size)
+        });
+        let Some((worker, matched)) = best else {
+            return;
+        };
         self.compare_with_earlier(line, token_ids, matched.block_size.max(1));
         self.cached_tokens += matched.matched_tokens;
         let in_blocks = match matched.block_size {
             0 => response.prompt_tokens,
             size => worker.prompt_blocks * u64::from(size),
         };
-        self.add_missing(worker.reason().name(), in_blocks.saturating_sub(matched.matched_tokens));
-        self.add_missing("partial_block", response.prompt_tokens.saturating_sub(in_blocks));
+        self.add_missing(
+            worker.reason().name(),
+            in_blocks.saturating_sub(matched.matched_tokens),
+        );
+        self.add_missing(
+            "partial_block",
+            response.prompt_tokens.saturating_sub(in_blocks),
+        );
     }
 
     fn compare_with_earlier(&mut self, line: u64, token_ids: &[u8], block_size: u32) {
@@ -58,7 +70,11 @@ impl Summary {
         for block in token_ids.chunks_exact(4 * block_size as usize) {
             let hash = SequenceHash::chain(parent, local_hash_of_le_bytes(block));
             parent = Some(hash);
-            let count = if self.seen_blocks.insert(hash) { &mut new } else { &mut repeated };
+            let count = if self.seen_blocks.insert(hash) {
+                &mut new
+            } else {
+                &mut repeated
+            };
             *count += u64::from(block_size);
         }
         self.repeated_tokens += repeated;
@@ -71,8 +87,12 @@ impl Summary {
 
     fn repetition_text(&self) -> String {
         let share = percentage(self.repeated_tokens, self.tokens);
-        let mut text = format!("{share} of the tokens repeat the start of an earlier prompt in the file.");
-        let frequent = self.new_from.iter().filter(|(_, (_, lines))| lines.len() > 1);
+        let mut text =
+            format!("{share} of the tokens repeat the start of an earlier prompt in the file.");
+        let frequent = self
+            .new_from
+            .iter()
+            .filter(|(_, (_, lines))| lines.len() > 1);
         if let Some((position, (_, lines))) = frequent.max_by_key(|(_, (tokens, _))| tokens) {
             let (count, examples) = (lines.len(), &lines[lines.len() - 2..]);
             text += &format!(
@@ -90,7 +110,12 @@ impl Summary {
     }
 
     pub(super) fn text(&self) -> String {
-        let Self { prompts, tokens, cached_tokens, .. } = *self;
+        let Self {
+            prompts,
+            tokens,
+            cached_tokens,
+            ..
+        } = *self;
         let share = percentage(cached_tokens, tokens);
         let head = format!(
             "{prompts} prompts, {tokens} tokens; the best worker of each now holds {cached_tokens} ({share})"
@@ -102,7 +127,11 @@ impl Summary {
         missing.sort_by_key(|(_, count)| Reverse(**count));
         let mut rows = table(&[">missing tokens", ">share", "why the match ends"]);
         for (reason, count) in missing {
-            rows.add_row([cell(count), cell(percentage(*count, tokens)), cell(description(reason))]);
+            rows.add_row([
+                cell(count),
+                cell(percentage(*count, tokens)),
+                cell(description(reason)),
+            ]);
         }
         format!("{head}\n\n{}\n\n{}", lines(&rows), self.repetition_text())
     }

@@ -14,9 +14,16 @@ const NAME_LINES: usize = 4;
 
 /// Draws the tree. `now_ms` is the current time, in milliseconds since the Unix epoch.
 pub(super) fn draw(response: &v1::ExplainResponse, paint: &OutputStyle, now_ms: u64) -> String {
-    let summary =
-        format!("prompt of {} tokens{}", response.prompt_tokens, tables::timing(response.timing.as_ref()));
-    let tree = Tree { prompt: response.prompt_tokens, paint, now_ms };
+    let summary = format!(
+        "prompt of {} tokens{}",
+        response.prompt_tokens,
+        tables::timing(response.timing.as_ref())
+    );
+    let tree = Tree {
+        prompt: response.prompt_tokens,
+        paint,
+        now_ms,
+    };
     let mut lines = vec![
         paint.coloured(Colour::Bold, &summary) + &tables::pool_line(response.pool.as_ref()),
         tree.legend(response),
@@ -29,7 +36,11 @@ pub(super) fn draw(response: &v1::ExplainResponse, paint: &OutputStyle, now_ms: 
     }
     lines.push(tree.trunk_line(""));
     lines.push(tree.marker_line(0, '┴', "start of the prompt"));
-    lines.iter().map(|line| line.trim_end()).collect::<Vec<_>>().join("\n")
+    lines
+        .iter()
+        .map(|line| line.trim_end())
+        .collect::<Vec<_>>()
+        .join("\n")
 }
 
 /// Workers whose match ends at the same token for the same reason.
@@ -46,8 +57,16 @@ fn branches(workers: &[v1::WorkerExplanation]) -> Vec<Branch<'_>> {
         let same = branches
             .iter_mut()
             .rev()
-            .take_while(|branch| branch.first().is_some_and(|first| tokens_of(first) == depth))
-            .find(|branch| branch.first().is_some_and(|first| same_branch(first, worker)));
+            .take_while(|branch| {
+                branch
+                    .first()
+                    .is_some_and(|first| tokens_of(first) == depth)
+            })
+            .find(|branch| {
+                branch
+                    .first()
+                    .is_some_and(|first| same_branch(first, worker))
+            });
         match same {
             Some(branch) => branch.push(worker),
             None => branches.push(vec![worker]),
@@ -57,20 +76,46 @@ fn branches(workers: &[v1::WorkerExplanation]) -> Vec<Branch<'_>> {
 }
 
 fn same_branch(one: &v1::WorkerExplanation, other: &v1::WorkerExplanation) -> bool {
-    let (Some(mine), Some(theirs)) = (&one.matched, &other.matched) else { return false };
+    let (Some(mine), Some(theirs)) = (&one.matched, &other.matched) else {
+        return false;
+    };
     fn trust_key(matched: &v1::WorkerMatch) -> Option<(TrustState, &str)> {
-        matched.trust.as_ref().map(|trust| (trust.state(), trust.reason.as_str()))
+        matched
+            .trust
+            .as_ref()
+            .map(|trust| (trust.state(), trust.reason.as_str()))
     }
-    (one.prompt_blocks, one.broke_at, one.held_beyond, &one.detail, one.at_ms)
-        == (other.prompt_blocks, other.broke_at, other.held_beyond, &other.detail, other.at_ms)
-        && (mine.matched_blocks, mine.block_size, &mine.tiers, &mine.doubts)
-            == (theirs.matched_blocks, theirs.block_size, &theirs.tiers, &theirs.doubts)
-        && mine.with_pool_tokens == theirs.with_pool_tokens
+    (
+        one.prompt_blocks,
+        one.broke_at,
+        one.held_beyond,
+        &one.detail,
+        one.at_ms,
+    ) == (
+        other.prompt_blocks,
+        other.broke_at,
+        other.held_beyond,
+        &other.detail,
+        other.at_ms,
+    ) && (
+        mine.matched_blocks,
+        mine.block_size,
+        &mine.tiers,
+        &mine.doubts,
+    ) == (
+        theirs.matched_blocks,
+        theirs.block_size,
+        &theirs.tiers,
+        &theirs.doubts,
+    ) && mine.with_pool_tokens == theirs.with_pool_tokens
         && trust_key(mine) == trust_key(theirs)
 }
 
 fn tokens_of(worker: &v1::WorkerExplanation) -> u64 {
-    worker.matched.as_ref().map_or(0, |matched| matched.matched_tokens)
+    worker
+        .matched
+        .as_ref()
+        .map_or(0, |matched| matched.matched_tokens)
 }
 
 /// Values that all branches share.
@@ -104,7 +149,12 @@ impl Tree<'_> {
     /// Returns the legend, with the tiers that occur.
     fn legend(&self, response: &v1::ExplainResponse) -> String {
         let mut tiers: Vec<&str> = Vec::new();
-        for tier in response.workers.iter().filter_map(|w| w.matched.as_ref()).flat_map(|m| &m.tiers) {
+        for tier in response
+            .workers
+            .iter()
+            .filter_map(|w| w.matched.as_ref())
+            .flat_map(|m| &m.tiers)
+        {
             if !tiers.contains(&tier.tier.as_str()) {
                 tiers.push(&tier.tier);
             }
@@ -126,29 +176,55 @@ impl Tree<'_> {
         let drawn = bar::bar(&matched, self.prompt, cells, self.paint);
         let share = tables::percentage(matched.matched_tokens, self.prompt);
         lines.push(self.trunk_line(&format!("[{drawn}] {share:>5}")));
-        self.text(None, &(match_summary(first, &matched) + &tables::with_pool(&matched)), lines);
-        self.text(Some(Colour::Bold), &format!("why: {}", self.reason(first)), lines);
-        if let Some(trust) = matched.trust.as_ref().filter(|trust| !trust.reason.is_empty()) {
-            self.text(Some(Colour::Yellow), &format!("trust: {}", trust.reason), lines);
+        self.text(
+            None,
+            &(match_summary(first, &matched) + &tables::with_pool(&matched)),
+            lines,
+        );
+        self.text(
+            Some(Colour::Bold),
+            &format!("why: {}", self.reason(first)),
+            lines,
+        );
+        if let Some(trust) = matched
+            .trust
+            .as_ref()
+            .filter(|trust| !trust.reason.is_empty())
+        {
+            self.text(
+                Some(Colour::Yellow),
+                &format!("trust: {}", trust.reason),
+                lines,
+            );
         }
         if !matched.doubts.is_empty() {
-            self.text(Some(Colour::Yellow), &format!("doubts: {}", matched.doubt_names().join(", ")), lines);
+            self.text(
+                Some(Colour::Yellow),
+                &format!("doubts: {}", matched.doubt_names().join(", ")),
+                lines,
+            );
         }
     }
 
     /// Adds the names of the workers, where their branch leaves the trunk, and their trust state.
     fn names(&self, branch: &Branch<'_>, matched: &v1::WorkerMatch, lines: &mut Vec<String>) {
-        let named = branch.iter().filter_map(|worker| worker.matched.as_ref()).map(|one| {
-            let id = printable::name(&one.worker_id);
-            match one.address.as_deref() {
-                Some(address) if branch.len() == 1 => {
-                    format!("{id} rank {}, {}", one.dp_rank, printable::name(address))
+        let named = branch
+            .iter()
+            .filter_map(|worker| worker.matched.as_ref())
+            .map(|one| {
+                let id = printable::name(&one.worker_id);
+                match one.address.as_deref() {
+                    Some(address) if branch.len() == 1 => {
+                        format!("{id} rank {}, {}", one.dp_rank, printable::name(address))
+                    }
+                    _ => format!("{id} rank {}", one.dp_rank),
                 }
-                _ => format!("{id} rank {}", one.dp_rank),
-            }
-        });
+            });
         let named: Vec<String> = named.collect();
-        let state = matched.trust.as_ref().map_or(TrustState::Unspecified, v1::Trust::state);
+        let state = matched
+            .trust
+            .as_ref()
+            .map_or(TrustState::Unspecified, v1::Trust::state);
         let word = tables::trust_name(matched.trust.as_ref());
         let colour = match state {
             TrustState::Live => Colour::Green,
@@ -158,7 +234,10 @@ impl Tree<'_> {
         };
         let trusted = self.paint.coloured(colour, word);
         let (depth, margin) = (matched.matched_tokens, self.margin());
-        let heads = wrapped(&named.join("; "), self.text_width().saturating_sub(word.width() + 2));
+        let heads = wrapped(
+            &named.join("; "),
+            self.text_width().saturating_sub(word.width() + 2),
+        );
         let last = heads.len().min(NAME_LINES).saturating_sub(1);
         for (index, head) in heads.iter().take(NAME_LINES).enumerate() {
             let mut head = self.paint.coloured(Colour::Bold, head);
@@ -172,16 +251,26 @@ impl Tree<'_> {
         }
         if heads.len() > NAME_LINES {
             let all = branch.len();
-            self.text(None, &format!("… {all} workers and ranks in all; --table lists each"), lines);
+            self.text(
+                None,
+                &format!("… {all} workers and ranks in all; --table lists each"),
+                lines,
+            );
         }
     }
 
     /// Returns the reason, with times relative to now.
     fn reason(&self, worker: &v1::WorkerExplanation) -> String {
-        let Some(at_ms) = worker.at_ms else { return worker.detail.clone() };
-        let Some(past) = self.now_ms.checked_sub(at_ms) else { return worker.detail.clone() };
+        let Some(at_ms) = worker.at_ms else {
+            return worker.detail.clone();
+        };
+        let Some(past) = self.now_ms.checked_sub(at_ms) else {
+            return worker.detail.clone();
+        };
         let (stamp, since) = (format!(" at {at_ms} ms"), format!(" since {at_ms} ms"));
-        let detail = worker.detail.replace(&stamp, &format!(", {} ago", duration(past)));
+        let detail = worker
+            .detail
+            .replace(&stamp, &format!(", {} ago", duration(past)));
         detail.replace(&since, &format!(" in the last {}", duration(past)))
     }
 
@@ -254,7 +343,11 @@ fn fitting_len(text: &str, max_width: usize) -> usize {
     let mut end = 0;
     for (at, c) in text.char_indices() {
         let after = at + c.len_utf8();
-        if end > 0 && text.get(..after).is_some_and(|part| part.width() > max_width) {
+        if end > 0
+            && text
+                .get(..after)
+                .is_some_and(|part| part.width() > max_width)
+        {
             break;
         }
         end = after;

@@ -51,10 +51,17 @@ pub(crate) fn run(args: &ServeArgs) -> anyhow::Result<ExitCode> {
 async fn serve(args: &ServeArgs, loaded: LoadedConfig) -> anyhow::Result<()> {
     let logs = Logs::start("kvindex", &loaded.config.log)?;
     for variable in &loaded.unknown_variables {
-        tracing::warn!(variable, "unknown environment variable ignored; check its spelling");
+        tracing::warn!(
+            variable,
+            "unknown environment variable ignored; check its spelling"
+        );
     }
     let listeners = Listeners::bind(&loaded.config)?;
-    let scheme = if loaded.config.tls.public.is_some() { "https" } else { "http" };
+    let scheme = if loaded.config.tls.public.is_some() {
+        "https"
+    } else {
+        "http"
+    };
     // Set up before the node starts, so that an early signal closes the log too.
     let mut interrupt = signal(SignalKind::interrupt()).context("cannot wait for SIGINT")?;
     let mut terminate = signal(SignalKind::terminate()).context("cannot wait for SIGTERM")?;

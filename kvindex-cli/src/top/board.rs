@@ -124,38 +124,83 @@ fn schedule_rows(now: &Sample) -> Vec<ScheduleRow> {
 
 impl Dashboard {
     pub(super) fn new(server: &str, now: &Sample, before: Option<&Sample>) -> Self {
-        let seconds = before.map_or(0.0, |before| now.at.saturating_duration_since(before.at).as_secs_f64());
+        let seconds = before.map_or(0.0, |before| {
+            now.at.saturating_duration_since(before.at).as_secs_f64()
+        });
         // Two samples of the same moment give no rates.
-        let before = before.filter(|_| seconds > 0.0).map(|before| (before, seconds));
+        let before = before
+            .filter(|_| seconds > 0.0)
+            .map(|before| (before, seconds));
         let workers = worker_rows(now, before);
         let shards = shard_rows(now, before);
         let node = node_line(server, now, before, &workers);
         let missing = [now.cluster.as_ref().err(), now.page.as_ref().err()];
-        let waits =
-            now.cluster.as_ref().ok().map(|cluster| &cluster.waits_for).filter(|text| !text.is_empty());
-        let notes = missing.into_iter().flatten().chain(waits).cloned().collect();
-        let warning =
-            now.cluster.as_ref().ok().map(|cluster| cluster.warning.clone()).filter(|text| !text.is_empty());
-        Self { node, workers, shards, hot: hot_rows(now), schedule: schedule_rows(now), notes, warning }
+        let waits = now
+            .cluster
+            .as_ref()
+            .ok()
+            .map(|cluster| &cluster.waits_for)
+            .filter(|text| !text.is_empty());
+        let notes = missing
+            .into_iter()
+            .flatten()
+            .chain(waits)
+            .cloned()
+            .collect();
+        let warning = now
+            .cluster
+            .as_ref()
+            .ok()
+            .map(|cluster| cluster.warning.clone())
+            .filter(|text| !text.is_empty());
+        Self {
+            node,
+            workers,
+            shards,
+            hot: hot_rows(now),
+            schedule: schedule_rows(now),
+            notes,
+            warning,
+        }
     }
 }
 
-fn node_line(server: &str, now: &Sample, before: Option<(&Sample, f64)>, rows: &[WorkerRow]) -> NodeLine {
+fn node_line(
+    server: &str,
+    now: &Sample,
+    before: Option<(&Sample, f64)>,
+    rows: &[WorkerRow],
+) -> NodeLine {
     let mut line = NodeLine {
         server: server.to_owned(),
         workers: now.workers.len(),
         streams: rows.iter().filter(|row| row.dp_rank.is_some()).count(),
-        live: rows.iter().filter(|row| row.trust == TrustState::Live.name()).count(),
+        live: rows
+            .iter()
+            .filter(|row| row.trust == TrustState::Live.name())
+            .count(),
         blocks: rows.iter().map(|row| row.blocks).sum(),
-        batches_per_s: before
-            .map(|_| rows.iter().filter_map(|row| row.batches_per_s).fold(0.0, |sum, rate| sum + rate)),
+        batches_per_s: before.map(|_| {
+            rows.iter()
+                .filter_map(|row| row.batches_per_s)
+                .fold(0.0, |sum, rate| sum + rate)
+        }),
         ..NodeLine::default()
     };
-    if let Some(cluster) = now.cluster.as_ref().ok().filter(|cluster| !cluster.cluster_id.is_empty()) {
+    if let Some(cluster) = now
+        .cluster
+        .as_ref()
+        .ok()
+        .filter(|cluster| !cluster.cluster_id.is_empty())
+    {
         line.cluster_id = Some(cluster.cluster_id.clone());
         line.node_id = Some(cluster.node_id);
         line.nodes = cluster.nodes.len();
-        line.leads = cluster.shards.iter().filter(|shard| shard.leader == cluster.node_id).count();
+        line.leads = cluster
+            .shards
+            .iter()
+            .filter(|shard| shard.leader == cluster.node_id)
+            .count();
     }
     // The node's own count is of the last minute and includes queries on streams, but not those of tenants that never
     // had a block in the index. The count of calls includes those, but no streams.
@@ -164,14 +209,23 @@ fn node_line(server: &str, now: &Sample, before: Option<(&Sample, f64)>, rows: &
     line.version = page.version.clone();
     line.bytes = page.bytes.map(|bytes| bytes as u64);
     line.max_bytes = page.max_bytes.map(|bytes| bytes as u64);
-    let Some((Ok(earlier), seconds)) = before.map(|(before, seconds)| (&before.page, seconds)) else {
+    let Some((Ok(earlier), seconds)) = before.map(|(before, seconds)| (&before.page, seconds))
+    else {
         return line;
     };
-    let spent = page.cpu_seconds.zip(earlier.cpu_seconds).map(|(now, then)| now - then);
-    line.cpu_percent = spent.filter(|spent| *spent >= 0.0).map(|spent| spent / seconds * 100.0);
+    let spent = page
+        .cpu_seconds
+        .zip(earlier.cpu_seconds)
+        .map(|(now, then)| now - then);
+    line.cpu_percent = spent
+        .filter(|spent| *spent >= 0.0)
+        .map(|spent| spent / seconds * 100.0);
     if let Some(stats) = page.since(earlier) {
         let calls = stats.calls / seconds;
-        line.queries_per_s = Some(line.queries_per_s.map_or(calls, |counted| counted.max(calls)));
+        line.queries_per_s = Some(
+            line.queries_per_s
+                .map_or(calls, |counted| counted.max(calls)),
+        );
         line.p50_ms = stats.p50.map(|seconds| seconds * 1000.0);
         line.p99_ms = stats.p99.map(|seconds| seconds * 1000.0);
     }
@@ -190,21 +244,30 @@ fn hot_rows(now: &Sample) -> Vec<HotRow> {
         share: prefix.share,
         held_by: prefix.held_by,
     };
-    now.hot.iter().flat_map(|hot| &hot.prefixes).map(row).collect()
+    now.hot
+        .iter()
+        .flat_map(|hot| &hot.prefixes)
+        .map(row)
+        .collect()
 }
 
 /// Generation and next sequence number, by worker ID and rank.
 type StreamPositions<'a> = BTreeMap<(&'a str, u32), (u64, u64)>;
 
 fn applied(sample: &Sample) -> StreamPositions<'_> {
-    let streams =
-        sample.workers.iter().flat_map(|worker| worker.streams.iter().map(move |stream| (worker, stream)));
+    let streams = sample
+        .workers
+        .iter()
+        .flat_map(|worker| worker.streams.iter().map(move |stream| (worker, stream)));
     streams
         .filter_map(|(worker, stream)| {
             let trust = stream.trust.as_ref()?;
             // The next sequence number, so that the first batch counts as one.
             let next = trust.applied_seq.map_or(0, |seq| seq.saturating_add(1));
-            Some(((worker.worker_id.as_str(), stream.dp_rank), (trust.generation, next)))
+            Some((
+                (worker.worker_id.as_str(), stream.dp_rank),
+                (trust.generation, next),
+            ))
         })
         .collect()
 }
@@ -227,9 +290,11 @@ fn worker_rows(now: &Sample, before: Option<(&Sample, f64)>) -> Vec<WorkerRow> {
         for stream in &worker.streams {
             let trust = stream.trust.clone().unwrap_or_default();
             let batches_per_s = earlier.as_ref().and_then(|(earlier, seconds)| {
-                let (generation, next) = earlier.get(&(worker.worker_id.as_str(), stream.dp_rank))?;
+                let (generation, next) =
+                    earlier.get(&(worker.worker_id.as_str(), stream.dp_rank))?;
                 let now = trust.applied_seq.map_or(0, |seq| seq.saturating_add(1));
-                (*generation == trust.generation && now >= *next).then(|| (now - next) as f64 / seconds)
+                (*generation == trust.generation && now >= *next)
+                    .then(|| (now - next) as f64 / seconds)
             });
             rows.push(WorkerRow {
                 dp_rank: Some(stream.dp_rank),
@@ -249,9 +314,15 @@ fn worker_rows(now: &Sample, before: Option<(&Sample, f64)>) -> Vec<WorkerRow> {
 }
 
 fn shard_rows(now: &Sample, before: Option<(&Sample, f64)>) -> Vec<ShardRow> {
-    let Ok(cluster) = &now.cluster else { return Vec::new() };
+    let Ok(cluster) = &now.cluster else {
+        return Vec::new();
+    };
     let earlier: BTreeMap<u32, u64> = match before.map(|(before, _)| &before.cluster) {
-        Some(Ok(cluster)) => cluster.shards.iter().filter_map(|s| Some((s.shard, s.applied?))).collect(),
+        Some(Ok(cluster)) => cluster
+            .shards
+            .iter()
+            .filter_map(|s| Some((s.shard, s.applied?)))
+            .collect(),
         _ => BTreeMap::new(),
     };
     let seconds = before.map_or(1.0, |(_, seconds)| seconds);

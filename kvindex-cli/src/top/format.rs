@@ -37,7 +37,11 @@ pub(super) fn bytes(bytes: u64) -> String {
         unit += 1;
     }
     let name = UNITS.get(unit).copied().unwrap_or_default();
-    if unit == 0 { format!("{bytes} {name}") } else { format!("{size:.1} {name}") }
+    if unit == 0 {
+        format!("{bytes} {name}")
+    } else {
+        format!("{size:.1} {name}")
+    }
 }
 
 #[cfg(test)]
@@ -46,17 +50,32 @@ mod tests {
 
     #[test]
     fn numbers_are_formatted_to_fit_their_columns() {
-        for (number, text) in
-            [(0, "0"), (999_999, "999999"), (1_500_000, "1.5 M"), (u64::MAX, "18446744073.7 G")]
-        {
+        for (number, text) in [
+            (0, "0"),
+            (999_999, "999999"),
+            (1_500_000, "1.5 M"),
+            (u64::MAX, "18446744073.7 G"),
+        ] {
             assert_eq!(count(number), text);
         }
-        for (per_s, text) in [(None, "-"), (Some(0.0), "0.0"), (Some(9.94), "9.9"), (Some(1234.4), "1234")] {
+        for (per_s, text) in [
+            (None, "-"),
+            (Some(0.0), "0.0"),
+            (Some(9.94), "9.9"),
+            (Some(1234.4), "1234"),
+        ] {
             assert_eq!(rate(per_s), text);
         }
-        assert_eq!([bytes(512), bytes(1536), bytes(3 << 30)], ["512 B", "1.5 KiB", "3.0 GiB"]);
         assert_eq!(
-            [milliseconds(None), milliseconds(Some(0.5)), milliseconds(Some(12.3))],
+            [bytes(512), bytes(1536), bytes(3 << 30)],
+            ["512 B", "1.5 KiB", "3.0 GiB"]
+        );
+        assert_eq!(
+            [
+                milliseconds(None),
+                milliseconds(Some(0.5)),
+                milliseconds(Some(12.3))
+            ],
             ["-", "0.50 ms", "12 ms"]
         );
     }

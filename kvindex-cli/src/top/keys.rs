@@ -8,10 +8,16 @@ use super::view::View;
 pub(super) const HELP: [(&str, &str); 9] = [
     ("q, Ctrl-C", "quit"),
     ("s / S", "sort by the next column / reverse the order"),
-    ("/", "filter by id, model, tenant or trust; Enter keeps it, Esc clears it"),
+    (
+        "/",
+        "filter by id, model, tenant or trust; Enter keeps it, Esc clears it",
+    ),
     ("p, space", "pause or resume updates"),
     ("1 / 2 / 3", "show or hide workers / shards / hot prefixes"),
-    ("j / k, arrows", "next or previous row; its details are shown below"),
+    (
+        "j / k, arrows",
+        "next or previous row; its details are shown below",
+    ),
     ("PgDn / PgUp", "ten rows"),
     ("g / G", "first or last row"),
     ("? or h", "this help"),
@@ -27,7 +33,11 @@ pub(super) enum KeyOutcome {
 /// Applies a key to the view.
 pub(super) fn handle_key(key: KeyEvent, view: &mut View) -> KeyOutcome {
     if key.modifiers.contains(KeyModifiers::CONTROL) {
-        return if key.code == KeyCode::Char('c') { KeyOutcome::Quit } else { KeyOutcome::Continue };
+        return if key.code == KeyCode::Char('c') {
+            KeyOutcome::Quit
+        } else {
+            KeyOutcome::Continue
+        };
     }
     if view.typing {
         edit_filter(key.code, view);
@@ -69,7 +79,9 @@ fn edit_filter(code: KeyCode, view: &mut View) {
             view.filter.pop();
         }
         // Names of workers, models and tenants are not longer.
-        KeyCode::Char(c) if view.filter.len() < kvindex_core::limits::MAX_NAME_BYTES => view.filter.push(c),
+        KeyCode::Char(c) if view.filter.len() < kvindex_core::limits::MAX_NAME_BYTES => {
+            view.filter.push(c)
+        }
         _ => {}
     }
 }
@@ -97,9 +109,19 @@ mod tests {
     fn keys_change_what_is_shown() {
         let mut view = View::new(Column::Worker, String::new());
         assert_eq!(press(&mut view, "sSp123"), KeyOutcome::Continue);
-        assert_eq!((view.sort, view.reversed, view.paused), (Column::Model, true, true));
-        assert_eq!((view.shows_workers, view.shows_shards, view.shows_hot), (false, false, false));
-        assert_eq!(press(&mut view, "p123?q"), KeyOutcome::Continue, "q closes the help first");
+        assert_eq!(
+            (view.sort, view.reversed, view.paused),
+            (Column::Model, true, true)
+        );
+        assert_eq!(
+            (view.shows_workers, view.shows_shards, view.shows_hot),
+            (false, false, false)
+        );
+        assert_eq!(
+            press(&mut view, "p123?q"),
+            KeyOutcome::Continue,
+            "q closes the help first"
+        );
         assert_eq!(press(&mut view, "q"), KeyOutcome::Quit);
     }
 
@@ -107,10 +129,21 @@ mod tests {
     fn a_filter_takes_every_letter_until_enter() {
         let mut view = View::new(Column::Worker, String::new());
         assert_eq!(press(&mut view, "/qps\u{8}\n"), KeyOutcome::Continue);
-        assert_eq!((view.filter.as_str(), view.typing, view.paused), ("qp", false, false));
+        assert_eq!(
+            (view.filter.as_str(), view.typing, view.paused),
+            ("qp", false, false)
+        );
         press(&mut view, "/x\u{1b}");
         assert_eq!((view.filter.as_str(), view.typing), ("", false));
-        let mut control = |c| handle_key(KeyEvent::new(KeyCode::Char(c), KeyModifiers::CONTROL), &mut view);
-        assert_eq!((control('s'), control('c')), (KeyOutcome::Continue, KeyOutcome::Quit));
+        let mut control = |c| {
+            handle_key(
+                KeyEvent::new(KeyCode::Char(c), KeyModifiers::CONTROL),
+                &mut view,
+            )
+        };
+        assert_eq!(
+            (control('s'), control('c')),
+            (KeyOutcome::Continue, KeyOutcome::Quit)
+        );
     }
 }

@@ -63,7 +63,10 @@ impl State {
                 (self.last, self.outage) = (sample, None);
             }
             Err(error) => {
-                let since = self.outage.take().map_or_else(Instant::now, |(since, _)| since);
+                let since = self
+                    .outage
+                    .take()
+                    .map_or_else(Instant::now, |(since, _)| since);
                 self.outage = Some((since, error.to_string()));
             }
         }
@@ -71,19 +74,32 @@ impl State {
 
     fn draw(&mut self, screen: &mut Screen) -> anyhow::Result<()> {
         let outage = self.outage.as_ref().map(|(since, why)| {
-            format!("no response from the node for {} s, retrying: {why}", since.elapsed().as_secs())
+            format!(
+                "no response from the node for {} s, retrying: {why}",
+                since.elapsed().as_secs()
+            )
         });
-        let drawn =
-            screen.0.draw(|frame| draw::screen(frame, &self.board, &mut self.view, outage.as_deref()));
+        let drawn = screen
+            .0
+            .draw(|frame| draw::screen(frame, &self.board, &mut self.view, outage.as_deref()));
         drawn.context("cannot draw on this terminal").map(|_| ())
     }
 }
 
 /// Shows the screen until a key or a signal ends it. The first request is made before: if it fails, nothing is drawn.
-pub(super) async fn run(sampler: Sampler, view: View, interval: Duration) -> anyhow::Result<ExitCode> {
+pub(super) async fn run(
+    sampler: Sampler,
+    view: View,
+    interval: Duration,
+) -> anyhow::Result<ExitCode> {
     let last = sampler.sample().await?;
     let board = Dashboard::new(sampler.server(), &last, None);
-    let mut state = State { view, board, last, outage: None };
+    let mut state = State {
+        view,
+        board,
+        last,
+        outage: None,
+    };
     let mut terminated = signal(SignalKind::terminate()).context("cannot wait for signals")?;
     // Ctrl-C arrives as a key. SIGINT comes only from other processes.
     let mut interrupted = signal(SignalKind::interrupt()).context("cannot wait for signals")?;
@@ -123,7 +139,9 @@ pub(super) async fn run(sampler: Sampler, view: View, interval: Duration) -> any
 }
 
 /// Waits for the response to a pending request, or forever if there is none.
-async fn join_pending<T>(in_flight: &mut Option<JoinHandle<T>>) -> Result<T, tokio::task::JoinError> {
+async fn join_pending<T>(
+    in_flight: &mut Option<JoinHandle<T>>,
+) -> Result<T, tokio::task::JoinError> {
     match in_flight {
         Some(in_flight) => in_flight.await,
         None => std::future::pending().await,

@@ -41,7 +41,12 @@ pub(crate) struct TopArgs {
     #[arg(long, value_enum, default_value = "worker")]
     sort: view::Column,
     /// Show only workers whose ID, model, tenant or trust state contains this text
-    #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
+    #[arg(
+        long,
+        value_name = "TEXT",
+        default_value = "",
+        hide_default_value = true
+    )]
     filter: String,
     #[command(flatten)]
     server: ServerArgs,
@@ -83,7 +88,11 @@ async fn print_samples(
         let board = Dashboard::new(sampler.server(), &sample, Some(&before));
         match format {
             Output::Json => output::json_line(&board)?,
-            Output::Table => output::line(&draw::as_text(&board, view, OutputStyle::of_stdout().width)?)?,
+            Output::Table => output::line(&draw::as_text(
+                &board,
+                view,
+                OutputStyle::of_stdout().width,
+            )?)?,
         }
         if args.once {
             return Ok(ExitCode::SUCCESS);

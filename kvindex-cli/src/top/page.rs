@@ -21,7 +21,9 @@ impl MetricsPage {
     pub(super) fn parse(text: &str) -> Self {
         let mut page = Self::default();
         for line in text.lines().filter(|line| !line.starts_with('#')) {
-            let Some((name, rest)) = line.split_once(['{', ' ']) else { continue };
+            let Some((name, rest)) = line.split_once(['{', ' ']) else {
+                continue;
+            };
             let value = || rest.rsplit(' ').next()?.parse::<f64>().ok();
             match name {
                 "kvindex_build_info" | "kvindex_build" => {
@@ -49,19 +51,35 @@ impl MetricsPage {
     pub(super) fn since(&self, before: &Self) -> Option<QueryStats> {
         let mut buckets = Vec::new();
         for (bound, calls) in &self.call_buckets {
-            let bound = if bound == "+Inf" { f64::INFINITY } else { bound.parse().ok()? };
-            let earlier = before.call_buckets.get(&self.key_of(bound)?).copied().unwrap_or(0.0);
+            let bound = if bound == "+Inf" {
+                f64::INFINITY
+            } else {
+                bound.parse().ok()?
+            };
+            let earlier = before
+                .call_buckets
+                .get(&self.key_of(bound)?)
+                .copied()
+                .unwrap_or(0.0);
             // A lower count means that the node restarted.
             buckets.push((bound, (*calls >= earlier).then_some(calls - earlier)?));
         }
         buckets.sort_by(|one, other| one.0.total_cmp(&other.0));
         let calls = buckets.last().map_or(0.0, |(_, calls)| *calls);
-        Some(QueryStats { calls, p50: quantile(&buckets, 0.5), p99: quantile(&buckets, 0.99) })
+        Some(QueryStats {
+            calls,
+            p50: quantile(&buckets, 0.5),
+            p99: quantile(&buckets, 0.99),
+        })
     }
 
     fn key_of(&self, bound: f64) -> Option<String> {
         let is = |key: &&String| {
-            if bound.is_infinite() { key.as_str() == "+Inf" } else { key.parse() == Ok(bound) }
+            if bound.is_infinite() {
+                key.as_str() == "+Inf"
+            } else {
+                key.parse() == Ok(bound)
+            }
         };
         self.call_buckets.keys().find(is).cloned()
     }
@@ -77,11 +95,19 @@ pub(super) struct QueryStats {
 
 /// Estimates a quantile as Prometheus does: values are evenly distributed within a bucket.
 fn quantile(buckets: &[(f64, f64)], share: f64) -> Option<f64> {
-    let rank = buckets.last().map(|(_, calls)| *calls).filter(|calls| *calls > 0.0)? * share;
+    let rank = buckets
+        .last()
+        .map(|(_, calls)| *calls)
+        .filter(|calls| *calls > 0.0)?
+        * share;
     let (mut below, mut counted) = (0.0, 0.0);
     for (bound, calls) in buckets {
         if *calls >= rank {
-            let part = if *calls > counted { (rank - counted) / (calls - counted) } else { 1.0 };
+            let part = if *calls > counted {
+                (rank - counted) / (calls - counted)
+            } else {
+                1.0
+            };
             return bound.is_finite().then_some(below + (bound - below) * part);
         }
         (below, counted) = (*bound, *calls);
@@ -107,7 +133,11 @@ mod tests {
                  kvindex_api_call_seconds_bucket{{le=\"{bound}\",method=\"explain\",transport=\"grpc\"}} 1000\n"
             )
         };
-        let buckets = [series("0.001", within_1_ms), series("0.01", within_10_ms), series("+Inf", all)];
+        let buckets = [
+            series("0.001", within_1_ms),
+            series("0.01", within_10_ms),
+            series("+Inf", all),
+        ];
         MetricsPage::parse(&format!(
             "# HELP kvindex_index_bytes x\nkvindex_index_bytes 1048576\nkvindex_index_max_bytes 0\n\
              kvindex_build_info{{version=\"1.2.3\"}} 1\n{}# EOF\n",
@@ -122,7 +152,10 @@ mod tests {
             (page.version.as_deref(), page.bytes, page.max_bytes),
             (Some("1.2.3"), Some(1_048_576.0), None)
         );
-        assert_eq!(page.call_buckets.values().copied().collect::<Vec<_>>(), [3.0, 1.0, 2.0]);
+        assert_eq!(
+            page.call_buckets.values().copied().collect::<Vec<_>>(),
+            [3.0, 1.0, 2.0]
+        );
     }
 
     #[test]
@@ -130,8 +163,14 @@ mod tests {
         let answered = page(150, 200, 200).since(&page(50, 50, 50)).unwrap();
         assert_eq!(answered.calls, 150.0);
         // 100 of 150 within 1 ms, 50 more within 10 ms.
-        assert!((answered.p50.unwrap() - 0.00075).abs() < 1e-9, "{answered:?}");
-        assert!((answered.p99.unwrap() - (0.001 + 0.009 * 48.5 / 50.0)).abs() < 1e-9, "{answered:?}");
+        assert!(
+            (answered.p50.unwrap() - 0.00075).abs() < 1e-9,
+            "{answered:?}"
+        );
+        assert!(
+            (answered.p99.unwrap() - (0.001 + 0.009 * 48.5 / 50.0)).abs() < 1e-9,
+            "{answered:?}"
+        );
         let slow = page(0, 0, 10).since(&page(0, 0, 0)).unwrap();
         assert_eq!((slow.p50, slow.p99), (None, None));
         assert_eq!(page(5, 5, 5).since(&page(5, 5, 5)).unwrap().p50, None);

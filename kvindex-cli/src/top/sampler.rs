@@ -44,7 +44,11 @@ pub(super) struct Sampler {
 }
 
 impl Sampler {
-    pub(super) fn new(client: Client, page: Option<&str>, server: &ServerArgs) -> anyhow::Result<Self> {
+    pub(super) fn new(
+        client: Client,
+        page: Option<&str>,
+        server: &ServerArgs,
+    ) -> anyhow::Result<Self> {
         let url = match page {
             Some(url) => url.to_owned(),
             None => format!("{}/metrics", server.url()),
@@ -52,17 +56,32 @@ impl Sampler {
         let same_host = is_same_host(&url, &server.url());
         let page = if url.starts_with("http://") {
             // Calls to the node do not use a proxy from the environment either, and the token must not reach one.
-            let config = ureq::Agent::config_builder().timeout_global(Some(PAGE_TIMEOUT)).proxy(None).build();
+            let config = ureq::Agent::config_builder()
+                .timeout_global(Some(PAGE_TIMEOUT))
+                .proxy(None)
+                .build();
             Ok((ureq::Agent::new_with_config(config), url))
         } else if page.is_some() {
-            return Err(failure::usage(format!("--metrics: {url} must begin with http://")));
+            return Err(failure::usage(format!(
+                "--metrics: {url} must begin with http://"
+            )));
         } else {
-            Err("no metrics: they are not read over TLS; set --metrics to an http:// address".to_owned())
+            Err(
+                "no metrics: they are not read over TLS; set --metrics to an http:// address"
+                    .to_owned(),
+            )
         };
-        let token = connect::token(server.token_file.as_deref())?.map(|token| token.trim().to_owned());
+        let token =
+            connect::token(server.token_file.as_deref())?.map(|token| token.trim().to_owned());
         let token_withheld = token.is_some() && !same_host;
         let token = token.filter(|_| same_host);
-        Ok(Self { client, server: server.server.clone(), page, token, token_withheld })
+        Ok(Self {
+            client,
+            server: server.server.clone(),
+            page,
+            token,
+            token_withheld,
+        })
     }
 
     pub(super) fn server(&self) -> &str {
@@ -71,18 +90,30 @@ impl Sampler {
 
     /// Takes a sample. Returns an error if the list of workers cannot be read.
     pub(super) async fn sample(&self) -> anyhow::Result<Sample> {
-        self.try_sample().await.map_err(|error| failure::from_call(&self.server, error))
+        self.try_sample()
+            .await
+            .map_err(|error| failure::from_call(&self.server, error))
     }
 
     pub(super) async fn try_sample(&self) -> Result<Sample, CallError> {
-        let hot =
-            v1::HotPrefixesRequest { limit: Some(HOT_PREFIX_LIMIT), ..v1::HotPrefixesRequest::default() };
+        let hot = v1::HotPrefixesRequest {
+            limit: Some(HOT_PREFIX_LIMIT),
+            ..v1::HotPrefixesRequest::default()
+        };
         let ((workers, at), cluster, hot, schedule, page) = tokio::join!(
             // Rates are computed between the times of these responses.
-            async { (self.client.list_workers(v1::ListWorkersRequest::default()).await, Instant::now()) },
+            async {
+                (
+                    self.client
+                        .list_workers(v1::ListWorkersRequest::default())
+                        .await,
+                    Instant::now(),
+                )
+            },
             self.client.probe_cluster(false),
             self.client.hot_prefixes(hot),
-            self.client.schedule_status(v1::ScheduleStatusRequest::default()),
+            self.client
+                .schedule_status(v1::ScheduleStatusRequest::default()),
             self.page(),
         );
         let cluster = cluster.map_err(|error| error.to_string());
@@ -104,9 +135,16 @@ impl Sampler {
             if let Some(token) = token {
                 request = request.header("authorization", format!("Bearer {token}"));
             }
-            let mut answer = request.call().map_err(|error| metrics_error(&error, token_withheld))?;
-            let text = answer.body_mut().with_config().limit(MAX_PAGE_BYTES).read_to_string();
-            text.map(|text| MetricsPage::parse(&text)).map_err(|error| metrics_error(&error, token_withheld))
+            let mut answer = request
+                .call()
+                .map_err(|error| metrics_error(&error, token_withheld))?;
+            let text = answer
+                .body_mut()
+                .with_config()
+                .limit(MAX_PAGE_BYTES)
+                .read_to_string();
+            text.map(|text| MetricsPage::parse(&text))
+                .map_err(|error| metrics_error(&error, token_withheld))
         });
         read.await.unwrap_or_else(|error| Err(error.to_string()))
     }
@@ -125,12 +163,15 @@ fn is_same_host(page: &str, server: &str) -> bool {
 fn metrics_error(error: &ureq::Error, token_withheld: bool) -> String {
     match error {
         ureq::Error::StatusCode(401 | 403) if token_withheld => {
-            "no metrics: the token is sent only to the host of --server, and only if that is http".into()
+            "no metrics: the token is sent only to the host of --server, and only if that is http"
+                .into()
         }
         ureq::Error::StatusCode(401 | 403) => {
             "no metrics: the token needs the `metrics` right for all tenants".into()
         }
-        ureq::Error::StatusCode(404) => "no metrics: not found at this address; set --metrics".into(),
+        ureq::Error::StatusCode(404) => {
+            "no metrics: not found at this address; set --metrics".into()
+        }
         other => format!("no metrics: {other}"),
     }
 }
@@ -142,12 +183,20 @@ mod tests {
     #[test]
     fn token_is_sent_only_to_the_nodes_host() {
         for (page, server, same_host) in [
-            ("http://127.0.0.1:9591/metrics", "http://127.0.0.1:9590", true),
+            (
+                "http://127.0.0.1:9591/metrics",
+                "http://127.0.0.1:9590",
+                true,
+            ),
             ("http://Index:9591/metrics", "http://index:9590/", true),
             ("http://[::1]:9591/metrics", "http://[::1]:9590", true),
             ("http://elsewhere:9591/metrics", "http://index:9590", false),
             ("http://index.evil.test/metrics", "http://index:9590", false),
-            ("http://index:9590@evil.test/metrics", "http://index:9590", false),
+            (
+                "http://index:9590@evil.test/metrics",
+                "http://index:9590",
+                false,
+            ),
             ("http://index:9591/metrics", "https://index:9590", false),
             ("index:9591/metrics", "http://index:9590", false),
         ] {

@@ -104,8 +104,9 @@ impl View {
     pub(super) fn rows<'a>(&self, board: &'a Dashboard) -> Vec<&'a WorkerRow> {
         let filter = self.filter.to_lowercase();
         let has = |text: &str| text.to_lowercase().contains(&filter);
-        let wanted =
-            |row: &&WorkerRow| has(&row.worker_id) || has(&row.model) || has(&row.tenant) || has(row.trust);
+        let wanted = |row: &&WorkerRow| {
+            has(&row.worker_id) || has(&row.model) || has(&row.tenant) || has(row.trust)
+        };
         let mut rows: Vec<&WorkerRow> = board.workers.iter().filter(wanted).collect();
         rows.sort_by(|one, other| self.sort.order(one, other));
         if self.reversed {
@@ -132,12 +133,22 @@ mod tests {
 
     #[test]
     fn rows_are_sorted_by_column_then_by_name() {
-        let workers = vec![row("c", "live", 5, 9), row("a", "live", 0, 7), row("b", "suspect", 0, 9)];
-        let board = Dashboard { workers, ..Dashboard::default() };
+        let workers = vec![
+            row("c", "live", 5, 9),
+            row("a", "live", 0, 7),
+            row("b", "suspect", 0, 9),
+        ];
+        let board = Dashboard {
+            workers,
+            ..Dashboard::default()
+        };
         let mut view = View::new(Column::Worker, String::new());
         let mut names = |sort, reversed, filter: &str| {
             (view.sort, view.reversed, view.filter) = (sort, reversed, filter.into());
-            view.rows(&board).iter().map(|row| row.worker_id.as_str()).collect::<String>()
+            view.rows(&board)
+                .iter()
+                .map(|row| row.worker_id.as_str())
+                .collect::<String>()
         };
         assert_eq!(names(Column::Worker, false, ""), "abc");
         assert_eq!(names(Column::Worker, true, ""), "cba");

@@ -7,35 +7,125 @@ fn usage_errors_name_the_flag_and_the_limit() {
     let cases: [(&[&str], &[&str]); 19] = [
         (&["match"], &["--text", "--tokens"]),
         (&["match", "--model", "m"], &["--tokens", "--engine-hashes"]),
-        (&["match", "--model", "m", "--tokens", "1", "--tokens-file", "-"], &["--tokens", "--tokens-file"]),
-        (&["match", "--model", "m", "--tokens", ""], &["--tokens", "no token IDs"]),
-        (&["match", "--model", "m", "--tokens", "1,x"], &["--tokens", "\"x\"", "4294967295"]),
-        (&["match", "--model", "m", "--tokens", "1,-2"], &["--tokens", "\"-2\"", "4294967295"]),
-        (&["match", "--model", "m", "--tokens", "9223372036854775808"], &["--tokens", "4294967295"]),
-        (&["match", "--model", "m", "--tokens", "1", "--block-size", "0"], &["--block-size", "1..=4096"]),
-        (&["match", "--model", "m", "--tokens", "1", "--block-size", "5000"], &["--block-size", "1..=4096"]),
-        (&["match", "--model", "m", "--tokens", "1", "--top", "0"], &["--top", "1.."]),
-        (&["match", "--model", "m", "--tokens", "1", "--timeout", "0"], &["--timeout", "from 1ms to 10m"]),
-        (&["match", "--model", "m", "--tokens", "1", "--item", "a:1"], &["--item", "ID:OFFSET:LENGTH"]),
-        (&["match", "--model", "m", "--tokens", "1", "--label", "a"], &["--label", "KEY=VALUE"]),
-        (&["match", "--model", "m", "--sequence-hashes", "1"], &["--block-size"]),
         (
-            &["explain", "--model", "m", "--engine-hashes", "0xg", "--block-size", "16"],
+            &[
+                "match",
+                "--model",
+                "m",
+                "--tokens",
+                "1",
+                "--tokens-file",
+                "-",
+            ],
+            &["--tokens", "--tokens-file"],
+        ),
+        (
+            &["match", "--model", "m", "--tokens", ""],
+            &["--tokens", "no token IDs"],
+        ),
+        (
+            &["match", "--model", "m", "--tokens", "1,x"],
+            &["--tokens", "\"x\"", "4294967295"],
+        ),
+        (
+            &["match", "--model", "m", "--tokens", "1,-2"],
+            &["--tokens", "\"-2\"", "4294967295"],
+        ),
+        (
+            &["match", "--model", "m", "--tokens", "9223372036854775808"],
+            &["--tokens", "4294967295"],
+        ),
+        (
+            &[
+                "match",
+                "--model",
+                "m",
+                "--tokens",
+                "1",
+                "--block-size",
+                "0",
+            ],
+            &["--block-size", "1..=4096"],
+        ),
+        (
+            &[
+                "match",
+                "--model",
+                "m",
+                "--tokens",
+                "1",
+                "--block-size",
+                "5000",
+            ],
+            &["--block-size", "1..=4096"],
+        ),
+        (
+            &["match", "--model", "m", "--tokens", "1", "--top", "0"],
+            &["--top", "1.."],
+        ),
+        (
+            &["match", "--model", "m", "--tokens", "1", "--timeout", "0"],
+            &["--timeout", "from 1ms to 10m"],
+        ),
+        (
+            &["match", "--model", "m", "--tokens", "1", "--item", "a:1"],
+            &["--item", "ID:OFFSET:LENGTH"],
+        ),
+        (
+            &["match", "--model", "m", "--tokens", "1", "--label", "a"],
+            &["--label", "KEY=VALUE"],
+        ),
+        (
+            &["match", "--model", "m", "--sequence-hashes", "1"],
+            &["--block-size"],
+        ),
+        (
+            &[
+                "explain",
+                "--model",
+                "m",
+                "--engine-hashes",
+                "0xg",
+                "--block-size",
+                "16",
+            ],
             &["--engine-hashes", "\"0xg\"", "18446744073709551615"],
         ),
         (
-            &["explain", "--model", "m", "--engine-hashes", "1", "--block-size", "16", "--salt", "s"],
+            &[
+                "explain",
+                "--model",
+                "m",
+                "--engine-hashes",
+                "1",
+                "--block-size",
+                "16",
+                "--salt",
+                "s",
+            ],
             &["--salt", "--engine-hashes"],
         ),
-        (&["register", "w", "--model", "m", "--data-parallel-size", "2"], &["--endpoint"]),
-        (&["register", "w", "--model", "m", "--engine", "trt"], &["--engine", "vllm, sglang"]),
-        (&["register", "w", "--model", "m", "--hash-seed", "0"], &["--hash-algorithm"]),
+        (
+            &["register", "w", "--model", "m", "--data-parallel-size", "2"],
+            &["--endpoint"],
+        ),
+        (
+            &["register", "w", "--model", "m", "--engine", "trt"],
+            &["--engine", "vllm, sglang"],
+        ),
+        (
+            &["register", "w", "--model", "m", "--hash-seed", "0"],
+            &["--hash-algorithm"],
+        ),
     ];
     for (arguments, expected) in cases {
         let (code, out, err) = run(arguments);
         assert_eq!((code, out.as_str()), (2, ""), "{arguments:?}: {err}");
         for part in expected {
-            assert!(err.contains(part), "{arguments:?}: {part} is missing in {err}");
+            assert!(
+                err.contains(part),
+                "{arguments:?}: {part} is missing in {err}"
+            );
         }
     }
 }
@@ -46,7 +136,10 @@ fn invalid_token_files_are_rejected() {
     let prompt = |path: &str| run(&["match", "--model", "m", "--tokens-file", path]);
     let (code, _, err) = prompt(&folder.file("absent"));
     assert_eq!(code, 1);
-    assert!(err.contains("--tokens-file") && err.contains("absent"), "{err}");
+    assert!(
+        err.contains("--tokens-file") && err.contains("absent"),
+        "{err}"
+    );
     let path = folder.file("bytes");
     std::fs::write(&path, [0xff, 0xfe]).unwrap();
     let (code, _, err) = prompt(&path);
@@ -56,8 +149,12 @@ fn invalid_token_files_are_rejected() {
     let (code, _, err) = prompt(&path);
     assert!(code == 2 && err.contains("is not a token ID"), "{err}");
     let too_many = "1 ".repeat((4 << 20) + 1);
-    let (code, _, err) = run_with_input(&["match", "--model", "m", "--tokens-file", "-"], &too_many);
-    assert!(code == 2 && err.contains("4194305 token IDs, the limit is 4194304"), "{err}");
+    let (code, _, err) =
+        run_with_input(&["match", "--model", "m", "--tokens-file", "-"], &too_many);
+    assert!(
+        code == 2 && err.contains("4194305 token IDs, the limit is 4194304"),
+        "{err}"
+    );
 }
 
 #[test]
@@ -74,7 +171,10 @@ fn unreachable_server_exits_with_3_and_suggests_a_remedy() {
     for command in commands {
         let (code, out, err) = run(&[command, &["--server", &server]].concat());
         assert_eq!((code, out.as_str()), (3, ""), "{command:?}: {err}");
-        assert!(err.contains(&format!("is `kvindex serve` running at {server}?")), "{err}");
+        assert!(
+            err.contains(&format!("is `kvindex serve` running at {server}?")),
+            "{err}"
+        );
         assert!(err.contains("refused"), "{err}");
     }
 }
@@ -84,7 +184,10 @@ fn malformed_server_address_is_a_usage_error() {
     for server in ["localhost:port", "https://index:9590", ""] {
         let (code, _, err) = run(&["workers", "--server", server]);
         assert_eq!(code, 2, "{err}");
-        assert!(err.contains("--server") && err.contains("http://127.0.0.1:9590"), "{err}");
+        assert!(
+            err.contains("--server") && err.contains("http://127.0.0.1:9590"),
+            "{err}"
+        );
     }
 }
 
@@ -92,15 +195,27 @@ fn malformed_server_address_is_a_usage_error() {
 fn request_error_exits_with_1_and_names_the_field() {
     let node = Node::start(&[]);
     let cases: [(&[&str], &str); 5] = [
-        (&["register", "https://127.0.0.1:1"], "address: https://127.0.0.1:1: cannot connect"),
-        (&["register", "w", "--model", "m", "--hash-algorithm", "md5"], "hash_profile.algorithm"),
-        (&["register", "w", "--model", "m", "--endpoint", "10.0.0.1"], "endpoint"),
+        (
+            &["register", "https://127.0.0.1:1"],
+            "address: https://127.0.0.1:1: cannot connect",
+        ),
+        (
+            &["register", "w", "--model", "m", "--hash-algorithm", "md5"],
+            "hash_profile.algorithm",
+        ),
+        (
+            &["register", "w", "--model", "m", "--endpoint", "10.0.0.1"],
+            "endpoint",
+        ),
         (&["match", "--model", "", "--tokens", "1"], "model"),
         (&["explain", "--model", "", "--tokens", "1"], "model"),
     ];
     for (command, field) in cases {
         let (code, out, err) = node.run(command);
         assert_eq!((code, out.as_str()), (1, ""), "{command:?}: {err}");
-        assert!(err.contains("refused") && err.contains(field), "{command:?}: {err}");
+        assert!(
+            err.contains("refused") && err.contains(field),
+            "{command:?}: {err}"
+        );
     }
 }

@@ -20,14 +20,23 @@ fn calls() -> [Vec<&'static str>; 5] {
 /// Starts a cluster of one node and waits until it is formed.
 fn founded(folder: &Folder) -> Node {
     let data = folder.file("data");
-    let flags = ["--cluster-listen", "127.0.0.1:0", "--cluster-size", "1", "--cluster-shards", "2"];
+    let flags = [
+        "--cluster-listen",
+        "127.0.0.1:0",
+        "--cluster-size",
+        "1",
+        "--cluster-shards",
+        "2",
+    ];
     let node = Node::start(&[&flags[..], &["--data-dir", &data]].concat());
     let deadline = std::time::Instant::now() + std::time::Duration::from_secs(60);
     loop {
         let status = node.json(&["cluster", "status"]);
         let shards = status["shards"].as_array().unwrap();
         // `last` is updated by another task than `nodes` and `applied`.
-        let settled = shards.iter().filter(|shard| shard["last"] == shard["applied"]);
+        let settled = shards
+            .iter()
+            .filter(|shard| shard["last"] == shard["applied"]);
         let led = settled.filter(|shard| shard["role"] == "leader").count();
         if led == 2 && status["nodes"].as_array().map(Vec::len) == Some(1) {
             return node;
@@ -41,14 +50,29 @@ fn founded(folder: &Folder) -> Node {
 fn help_lists_every_verb() {
     let (_, out, _) = run(&["cluster", "--help"]);
     for verb in VERBS {
-        assert!(out.lines().any(|line| line.trim_start().starts_with(&format!("{verb} "))), "{verb}: {out}");
+        assert!(
+            out.lines()
+                .any(|line| line.trim_start().starts_with(&format!("{verb} "))),
+            "{verb}: {out}"
+        );
         let (code, help, err) = run(&["cluster", verb, "--help"]);
         assert_eq!((code, err.as_str()), (0, ""), "{verb}");
-        assert!(help.contains(&format!("Usage: kvindex cluster {verb}")), "{help}");
-        assert_eq!(help.contains("--dry-run") && help.contains("--yes"), verb != "status", "{help}");
+        assert!(
+            help.contains(&format!("Usage: kvindex cluster {verb}")),
+            "{help}"
+        );
+        assert_eq!(
+            help.contains("--dry-run") && help.contains("--yes"),
+            verb != "status",
+            "{help}"
+        );
     }
     let (_, out, _) = run(&["completions", "bash"]);
-    assert!(VERBS.iter().all(|verb| out.contains(&format!("kvindex__subcmd__cluster__subcmd__{verb}"))));
+    assert!(
+        VERBS
+            .iter()
+            .all(|verb| out.contains(&format!("kvindex__subcmd__cluster__subcmd__{verb}")))
+    );
 }
 
 #[test]
@@ -56,13 +80,23 @@ fn status_is_shown_as_table_and_as_json() {
     let folder = Folder::new("cluster-status");
     let node = founded(&folder);
     let table = node.ok(&["cluster", "status"]);
-    for part in ["as node 1 sees it", "peer address", "role here", "leader", "members (* votes)", "1*"] {
+    for part in [
+        "as node 1 sees it",
+        "peer address",
+        "role here",
+        "leader",
+        "members (* votes)",
+        "1*",
+    ] {
         assert!(table.contains(part), "{part}: {table}");
     }
     let status = node.json(&["cluster", "status", "--digests"]);
     assert_eq!(status["nodes"][0]["voter"], true);
     assert!(status["shards"][1]["digest"].is_number(), "{status}");
-    assert!(node.ok(&["cluster", "status", "--digests"]).contains("digest"));
+    assert!(
+        node.ok(&["cluster", "status", "--digests"])
+            .contains("digest")
+    );
 }
 
 #[test]
@@ -76,19 +110,37 @@ fn dry_run_prints_the_plan_and_changes_nothing() {
     let node = founded(&folder);
     let before = node.json(&["cluster", "status"])["shards"][0]["last"].clone();
     let plan = node.ok(&["cluster", "transfer", "1", "--to", "1", "--dry-run"]);
-    for part in ["make node 1 leader of shard 1", "quorum", "  writable", "already leads the shard"] {
+    for part in [
+        "make node 1 leader of shard 1",
+        "quorum",
+        "  writable",
+        "already leads the shard",
+    ] {
         assert!(plan.contains(part), "{part}: {plan}");
     }
     let plan = node.json(&["cluster", "promote", "1", "--dry-run"]);
-    assert_eq!((&plan["writable"], &plan["shards"][0]["quorum_after"]), (&json!(true), &json!(1)));
+    assert_eq!(
+        (&plan["writable"], &plan["shards"][0]["quorum_after"]),
+        (&json!(true), &json!(1))
+    );
     assert_eq!(plan["notes"], json!(["it is already a voter"]));
-    assert_eq!(node.json(&["cluster", "status"])["shards"][0]["last"], before, "nothing was written");
+    assert_eq!(
+        node.json(&["cluster", "status"])["shards"][0]["last"],
+        before,
+        "nothing was written"
+    );
     // Now without --dry-run.
     let done = node.ok(&["cluster", "promote", "1", "--yes"]);
-    assert!(done.contains("accepted") && done.contains("kvindex cluster status"), "{done}");
+    assert!(
+        done.contains("accepted") && done.contains("kvindex cluster status"),
+        "{done}"
+    );
     let deadline = std::time::Instant::now() + std::time::Duration::from_secs(60);
     while node.json(&["cluster", "status"])["shards"][0]["last"] == before {
-        assert!(std::time::Instant::now() < deadline, "the log still ends at {before}");
+        assert!(
+            std::time::Instant::now() < deadline,
+            "the log still ends at {before}"
+        );
         std::thread::sleep(std::time::Duration::from_millis(50));
     }
 }
@@ -100,9 +152,18 @@ fn invalid_changes_are_rejected() {
     let refused: [(&[&str], &str); 5] = [
         (&["remove", "1", "--force", "--yes"], "last voter"),
         (&["demote", "1", "--dry-run"], "last voter"),
-        (&["remove", "7", "--yes"], "node 7 is not in the cluster; its nodes are 1"),
-        (&["transfer", "9", "--to", "1", "--yes"], "there is no shard 9"),
-        (&["transfer", "0", "--to", "3", "--yes"], "node 3 is not in the cluster"),
+        (
+            &["remove", "7", "--yes"],
+            "node 7 is not in the cluster; its nodes are 1",
+        ),
+        (
+            &["transfer", "9", "--to", "1", "--yes"],
+            "there is no shard 9",
+        ),
+        (
+            &["transfer", "0", "--to", "3", "--yes"],
+            "node 3 is not in the cluster",
+        ),
     ];
     for (arguments, part) in refused {
         let (code, out, err) = node.run(&[&["cluster"], arguments].concat());
@@ -111,7 +172,10 @@ fn invalid_changes_are_rejected() {
     }
     // No confirmation is possible: neither a terminal nor --yes.
     let (code, _, err) = node.run(&["cluster", "promote", "1"]);
-    assert!(code == 2 && err.contains("--yes") && err.contains("--dry-run"), "{code} {err}");
+    assert!(
+        code == 2 && err.contains("--yes") && err.contains("--dry-run"),
+        "{code} {err}"
+    );
     let wrong: [&[&str]; 4] = [
         &["remove", "0", "--yes"],
         &["remove", "one", "--yes"],
@@ -119,7 +183,11 @@ fn invalid_changes_are_rejected() {
         &["remove", "1", "--yes", "--dry-run"],
     ];
     for arguments in wrong {
-        assert_eq!(run(&[&["cluster"], arguments].concat()).0, 2, "{arguments:?}");
+        assert_eq!(
+            run(&[&["cluster"], arguments].concat()).0,
+            2,
+            "{arguments:?}"
+        );
     }
 }
 
@@ -129,8 +197,15 @@ fn commands_fail_without_a_formed_cluster() {
     let data = folder.file("data");
     let waits = Node::start(&["--cluster-listen", "127.0.0.1:0", "--data-dir", &data]);
     let deadline = std::time::Instant::now() + std::time::Duration::from_secs(60);
-    while !waits.ok(&["cluster", "status"]).contains("not joined a cluster yet: found 1 of 3 nodes") {
-        assert!(std::time::Instant::now() < deadline, "{}", waits.ok(&["cluster", "status"]));
+    while !waits
+        .ok(&["cluster", "status"])
+        .contains("not joined a cluster yet: found 1 of 3 nodes")
+    {
+        assert!(
+            std::time::Instant::now() < deadline,
+            "{}",
+            waits.ok(&["cluster", "status"])
+        );
         std::thread::sleep(std::time::Duration::from_millis(50));
     }
     let (code, _, err) = waits.run(&["cluster", "remove", "1", "--yes"]);

@@ -11,7 +11,9 @@ use serde_json::Value;
 use crate::node::{Folder, run};
 
 pub(crate) fn case(name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../crates/demo/cases").join(name)
+    Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("../crates/demo/cases")
+        .join(name)
 }
 
 fn demo(case: &Path) -> (i32, String) {
@@ -27,41 +29,102 @@ fn last_line(out: &str) -> &str {
 #[test]
 fn scheduler_hits_more_than_round_robin_and_the_bundled_recording_gives_equal_answers() {
     let (code, out, err) = run(&["demo"]);
-    assert!(code == 0 && err.is_empty() && out.ends_with(": 7408 of 7408 equal\n"), "{out}{err}");
+    assert!(
+        code == 0 && err.is_empty() && out.ends_with(": 7408 of 7408 equal\n"),
+        "{out}{err}"
+    );
     let hits = |routing| {
-        let row = out.lines().find_map(|line| line.trim().strip_prefix(routing)).unwrap();
-        row.split_whitespace().next().unwrap().parse::<u32>().unwrap()
+        let row = out
+            .lines()
+            .find_map(|line| line.trim().strip_prefix(routing))
+            .unwrap();
+        row.split_whitespace()
+            .next()
+            .unwrap()
+            .parse::<u32>()
+            .unwrap()
     };
     assert!(hits("kvindex") > hits("round robin"), "{out}");
     let (_, out) = demo(&case("hot-a"));
-    assert!(out.contains("engine's own answer") && out.contains("live"), "{out}");
+    assert!(
+        out.contains("engine's own answer") && out.contains("live"),
+        "{out}"
+    );
 }
 
 /// Cases whose events leave some answers open, with the expected last line and the doubts that flag the differences. In
 /// all other cases all answers are equal.
 const OPEN: [(&str, &str, &[&str]); 23] = [
-    ("basic", "3878 of 3880 equal, 2 flagged as uncertain", &["hidden_identity, 2 answers"]),
-    ("basic-pyhashseed0", "3878 of 3880 equal, 2 flagged as uncertain", &["hidden_identity, 2 answers"]),
-    ("basic-v0.11.0", "3412 of 3480 equal, 68 flagged as uncertain", &["hidden_identity, 68 answers"]),
-    ("block64", "3639 of 3640 equal, 1 flagged as uncertain", &["hidden_identity, 1 answers"]),
-    ("bytes-cbor", "3878 of 3880 equal, 2 flagged as uncertain", &["hidden_identity, 2 answers"]),
-    ("dynamo-sglang-v0.5.23", "646 of 648 equal, 2 flagged as uncertain", &["hidden_identity, 2 answers"]),
-    ("offload-cpu", "454 of 468 equal, 14 flagged as uncertain", &["silent_clear, 14 answers"]),
-    ("offload-cpu-chunk4", "454 of 468 equal, 14 flagged as uncertain", &["silent_clear, 14 answers"]),
-    ("offload-cpu-legacy", "454 of 468 equal, 14 flagged as uncertain", &["silent_clear, 14 answers"]),
-    ("basic-v0.35.0", "3878 of 3880 equal, 2 flagged as uncertain", &["hidden_identity, 2 answers"]),
+    (
+        "basic",
+        "3878 of 3880 equal, 2 flagged as uncertain",
+        &["hidden_identity, 2 answers"],
+    ),
+    (
+        "basic-pyhashseed0",
+        "3878 of 3880 equal, 2 flagged as uncertain",
+        &["hidden_identity, 2 answers"],
+    ),
+    (
+        "basic-v0.11.0",
+        "3412 of 3480 equal, 68 flagged as uncertain",
+        &["hidden_identity, 68 answers"],
+    ),
+    (
+        "block64",
+        "3639 of 3640 equal, 1 flagged as uncertain",
+        &["hidden_identity, 1 answers"],
+    ),
+    (
+        "bytes-cbor",
+        "3878 of 3880 equal, 2 flagged as uncertain",
+        &["hidden_identity, 2 answers"],
+    ),
+    (
+        "dynamo-sglang-v0.5.23",
+        "646 of 648 equal, 2 flagged as uncertain",
+        &["hidden_identity, 2 answers"],
+    ),
+    (
+        "offload-cpu",
+        "454 of 468 equal, 14 flagged as uncertain",
+        &["silent_clear, 14 answers"],
+    ),
+    (
+        "offload-cpu-chunk4",
+        "454 of 468 equal, 14 flagged as uncertain",
+        &["silent_clear, 14 answers"],
+    ),
+    (
+        "offload-cpu-legacy",
+        "454 of 468 equal, 14 flagged as uncertain",
+        &["silent_clear, 14 answers"],
+    ),
+    (
+        "basic-v0.35.0",
+        "3878 of 3880 equal, 2 flagged as uncertain",
+        &["hidden_identity, 2 answers"],
+    ),
     (
         "hybrid-dflash-small-v0.35.0",
         "2 of 14 equal, 12 flagged as uncertain",
         &["unknown_groups, 12 answers"],
     ),
-    ("hybrid-dflash-v0.35.0", "452 of 522 equal, 70 flagged as uncertain", &["unknown_groups, 70 answers"]),
+    (
+        "hybrid-dflash-v0.35.0",
+        "452 of 522 equal, 70 flagged as uncertain",
+        &["unknown_groups, 70 answers"],
+    ),
     (
         "offload-cpu-legacy-chunk4-v0.35.0",
         "454 of 468 equal, 14 flagged as uncertain",
         &["silent_clear, 14 answers"],
     ),
-    ("offload-cpu-v0.35.0", "454 of 468 equal, 14 flagged as uncertain", &["silent_clear, 14 answers"]),
+    (
+        "offload-cpu-v0.35.0",
+        "454 of 468 equal, 14 flagged as uncertain",
+        &["silent_clear, 14 answers"],
+    ),
     (
         "offload-lookahead1-v0.35.0",
         "454 of 468 equal, 14 flagged as uncertain",
@@ -72,21 +135,41 @@ const OPEN: [(&str, &str, &[&str]); 23] = [
         "466 of 468 equal, 2 flagged as uncertain",
         &["silent_clear, 2 answers"],
     ),
-    ("offload-mamba-v0.35.0", "456 of 468 equal, 12 flagged as uncertain", &["silent_clear, 12 answers"]),
+    (
+        "offload-mamba-v0.35.0",
+        "456 of 468 equal, 12 flagged as uncertain",
+        &["silent_clear, 12 answers"],
+    ),
     (
         "offload-swa-chunk2-v0.35.0",
         "455 of 468 equal, 13 flagged as uncertain",
         &["silent_clear, 13 answers"],
     ),
-    ("offload-swa-v0.35.0", "455 of 468 equal, 13 flagged as uncertain", &["silent_clear, 13 answers"]),
-    ("sglang-v0.5.14", "1987 of 2052 equal, 65 flagged as uncertain", &["hidden_identity, 65 answers"]),
-    ("sglang-v0.5.23", "2337 of 2376 equal, 39 flagged as uncertain", &["hidden_identity, 39 answers"]),
+    (
+        "offload-swa-v0.35.0",
+        "455 of 468 equal, 13 flagged as uncertain",
+        &["silent_clear, 13 answers"],
+    ),
+    (
+        "sglang-v0.5.14",
+        "1987 of 2052 equal, 65 flagged as uncertain",
+        &["hidden_identity, 65 answers"],
+    ),
+    (
+        "sglang-v0.5.23",
+        "2337 of 2376 equal, 39 flagged as uncertain",
+        &["hidden_identity, 39 answers"],
+    ),
     (
         "sglang-v0.5.4",
         "1366 of 2052 equal, 686 flagged as uncertain",
         &["content_hashes, 686 answers", "hidden_identity, 65 answers"],
     ),
-    ("xxhash-cbor", "3876 of 3880 equal, 4 flagged as uncertain", &["hidden_identity, 4 answers"]),
+    (
+        "xxhash-cbor",
+        "3876 of 3880 equal, 4 flagged as uncertain",
+        &["hidden_identity, 4 answers"],
+    ),
 ];
 
 /// Plays a recording and checks its verdict: all answers are equal, or differ as [`OPEN`] says.
@@ -99,13 +182,20 @@ fn check_verdict(name: &str) {
     };
     assert_eq!(last_line(&out), *verdict, "{name}: {out}");
     for doubt in *doubts {
-        assert!(out.lines().any(|line| line.trim_start().starts_with(doubt)), "{name}: {out}");
+        assert!(
+            out.lines().any(|line| line.trim_start().starts_with(doubt)),
+            "{name}: {out}"
+        );
     }
 }
 
 #[test]
 fn each_kind_of_ambiguous_events_is_flagged() {
-    for name in ["dynamo-sglang-v0.5.23", "offload-cpu", "hybrid-dflash-small-v0.35.0"] {
+    for name in [
+        "dynamo-sglang-v0.5.23",
+        "offload-cpu",
+        "hybrid-dflash-small-v0.35.0",
+    ] {
         check_verdict(name);
     }
 }
@@ -113,11 +203,16 @@ fn each_kind_of_ambiguous_events_is_flagged() {
 #[test]
 #[ignore = "plays every recording"]
 fn nightly_recordings_differ_only_where_events_are_ambiguous() {
-    let files = std::fs::read_dir(case("")).unwrap().map(|file| file.unwrap().file_name());
+    let files = std::fs::read_dir(case(""))
+        .unwrap()
+        .map(|file| file.unwrap().file_name());
     let names = files.filter_map(|file| Some(file.to_str()?.strip_suffix(".kvrec.gz")?.to_owned()));
     let names: Vec<String> = names.collect();
     for (open, ..) in OPEN {
-        assert!(names.iter().any(|name| name == open), "{open} is not a recording");
+        assert!(
+            names.iter().any(|name| name == open),
+            "{open} is not a recording"
+        );
     }
     for name in names {
         check_verdict(&name);
@@ -132,15 +227,26 @@ fn tampered(name: &str, folder: &Folder) -> PathBuf {
     std::fs::copy(file(&from, ".kvrec.gz"), file(&to, ".kvrec.gz")).unwrap();
     let mut text = String::new();
     let truth = std::fs::File::open(file(&from, ".truth.jsonl.gz")).unwrap();
-    MultiGzDecoder::new(truth).read_to_string(&mut text).unwrap();
-    let mut lines: Vec<Value> = text.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
-    let queries = lines.iter_mut().flat_map(|line| line["queries"].as_array_mut().unwrap());
+    MultiGzDecoder::new(truth)
+        .read_to_string(&mut text)
+        .unwrap();
+    let mut lines: Vec<Value> = text
+        .lines()
+        .map(|line| serde_json::from_str(line).unwrap())
+        .collect();
+    let queries = lines
+        .iter_mut()
+        .flat_map(|line| line["queries"].as_array_mut().unwrap());
     let mut answers = queries.flat_map(|query| query["engines"].as_array_mut().unwrap());
-    let answer = answers.find(|answer| answer["raw_hit_tokens"].as_u64() > Some(16)).unwrap();
+    let answer = answers
+        .find(|answer| answer["raw_hit_tokens"].as_u64() > Some(16))
+        .unwrap();
     let hit = answer["raw_hit_tokens"].as_u64().unwrap();
     answer["raw_hit_tokens"] = (hit - 16).into();
-    let mut gzip =
-        GzEncoder::new(std::fs::File::create(file(&to, ".truth.jsonl.gz")).unwrap(), Compression::fast());
+    let mut gzip = GzEncoder::new(
+        std::fs::File::create(file(&to, ".truth.jsonl.gz")).unwrap(),
+        Compression::fast(),
+    );
     for line in &lines {
         writeln!(gzip, "{line}").unwrap();
     }
@@ -158,18 +264,26 @@ fn one_wrong_answer_fails_the_demo() {
     assert!(out.contains("tokens cached, the node reports"), "{out}");
     // The reference model has no differences by hashes, and by tokens only the two that the events leave open.
     let (code, out) = demo(&tampered("basic", &folder));
-    let summary = "3876 of 3880 equal, 2 wrong, 2 flagged as uncertain, 2 more than in the reference model";
+    let summary =
+        "3876 of 3880 equal, 2 wrong, 2 flagged as uncertain, 2 more than in the reference model";
     assert_eq!((code, last_line(&out)), (1, summary), "{out}");
 }
 
 #[test]
 fn json_output_contains_counts_and_samples() {
     let path = case("dp.kvrec.gz");
-    let (code, out, err) = run(&["demo", "--recording", path.to_str().unwrap(), "--output", "json"]);
+    let (code, out, err) = run(&[
+        "demo",
+        "--recording",
+        path.to_str().unwrap(),
+        "--output",
+        "json",
+    ]);
     assert_eq!((code, err.as_str()), (0, ""));
     let answer: Value = serde_json::from_str(&out).unwrap();
     assert_eq!(answer["summary"], "468 of 468 equal");
-    let count = serde_json::json!({"answers": 234, "too_high": 0, "too_low": 0, "marked": 0, "wrong": 0});
+    let count =
+        serde_json::json!({"answers": 234, "too_high": 0, "too_low": 0, "marked": 0, "wrong": 0});
     assert_eq!(answer["by_tokens"], count);
     assert_eq!(
         (&answer["equal"], &answer["wrong"], &answer["checkpoints"]),
@@ -182,35 +296,66 @@ fn json_output_contains_counts_and_samples() {
 #[test]
 fn json_output_lists_uncertain_answers() {
     let path = case("offload-cpu");
-    let (code, out, _) = run(&["demo", "--recording", path.to_str().unwrap(), "--output", "json"]);
+    let (code, out, _) = run(&[
+        "demo",
+        "--recording",
+        path.to_str().unwrap(),
+        "--output",
+        "json",
+    ]);
     assert_eq!(code, 0, "{out}");
     let answer: Value = serde_json::from_str(&out).unwrap();
     assert_eq!(answer["host_by_hashes"]["answers"], 156);
     assert_eq!(
-        (&answer["host_by_hashes"]["too_high"], &answer["host_by_hashes"]["wrong"]),
+        (
+            &answer["host_by_hashes"]["too_high"],
+            &answer["host_by_hashes"]["wrong"]
+        ),
         (&14.into(), &0.into())
     );
-    assert_eq!((&answer["by_hashes"]["too_high"], &answer["undecidable"]), (&0.into(), &14.into()));
+    assert_eq!(
+        (&answer["by_hashes"]["too_high"], &answer["undecidable"]),
+        (&0.into(), &14.into())
+    );
     let doubted = &answer["doubted"][0];
-    assert_eq!((&doubted["doubt"], &doubted["answers"]), (&"silent_clear".into(), &14.into()));
-    assert_eq!(doubted["first"][0]["doubts"], serde_json::json!(["silent_clear"]));
+    assert_eq!(
+        (&doubted["doubt"], &doubted["answers"]),
+        (&"silent_clear".into(), &14.into())
+    );
+    assert_eq!(
+        doubted["first"][0]["doubts"],
+        serde_json::json!(["silent_clear"])
+    );
     assert_eq!(doubted["first"].as_array().unwrap().len(), 3);
 }
 
 #[test]
 fn hybrid_models_are_queried_by_hash_block_size() {
     let path = case("hybrid-blocksize");
-    let (code, out, _) = run(&["demo", "--recording", path.to_str().unwrap(), "--output", "json"]);
+    let (code, out, _) = run(&[
+        "demo",
+        "--recording",
+        path.to_str().unwrap(),
+        "--output",
+        "json",
+    ]);
     let answer: Value = serde_json::from_str(&out).unwrap();
     assert_eq!((code, &answer["summary"]), (0, &"688 of 688 equal".into()));
     assert_eq!(
-        (&answer["by_tokens"]["answers"], &answer["by_hashes"]["answers"]),
+        (
+            &answer["by_tokens"]["answers"],
+            &answer["by_hashes"]["answers"]
+        ),
         (&344.into(), &344.into())
     );
     // Blocks have the hash unit's size of 16, not the group's size of 32.
     let held = &answer["samples"][0]["workers"][0];
     let number = |key: &str| held[key].as_u64().unwrap();
-    assert_eq!(number("matched_tokens"), number("matched_blocks") * 16, "{held}");
+    assert_eq!(
+        number("matched_tokens"),
+        number("matched_blocks") * 16,
+        "{held}"
+    );
     assert!(number("matched_tokens") > 0, "{held}");
 }
 

@@ -10,11 +10,26 @@ use crate::node::run;
 fn nightly_answers_stay_equal_after_the_leader_is_killed() {
     let (code, out, err) = run(&["demo", "--nodes", "3", "--output", "json"]);
     assert_eq!(code, 0, "{out}\n{err}");
-    let lines: Vec<Value> = out.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
-    let cluster = lines.iter().find_map(|line| line.get("cluster").filter(|cluster| cluster.is_object()));
+    let lines: Vec<Value> = out
+        .lines()
+        .map(|line| serde_json::from_str(line).unwrap())
+        .collect();
+    let cluster = lines
+        .iter()
+        .find_map(|line| line.get("cluster").filter(|cluster| cluster.is_object()));
     let cluster = cluster.unwrap_or_else(|| panic!("no line describes the cluster: {out}"));
-    assert_eq!((&cluster["nodes"], &cluster["equal_digests"]), (&3.into(), &true.into()), "{cluster}");
-    assert!(cluster["answers_compared"].as_u64().unwrap() > 0, "{cluster}");
+    assert_eq!(
+        (&cluster["nodes"], &cluster["equal_digests"]),
+        (&3.into(), &true.into()),
+        "{cluster}"
+    );
+    assert!(
+        cluster["answers_compared"].as_u64().unwrap() > 0,
+        "{cluster}"
+    );
     let killed = cluster["killed"].as_str().unwrap();
-    assert!(killed.contains("was killed") && killed.contains("restarted"), "{killed}");
+    assert!(
+        killed.contains("was killed") && killed.contains("restarted"),
+        "{killed}"
+    );
 }

@@ -23,21 +23,40 @@ impl Drop for Replay {
 /// Plays a case into a node. Returns after the last batch is published, with the line that reports it.
 fn replay(node: &Node, name: &str, flags: &[&str]) -> (Replay, Value) {
     let path = case(name);
-    let basic = ["replay", path.to_str().unwrap(), "--output", "json", "--linger", "600s"];
+    let basic = [
+        "replay",
+        path.to_str().unwrap(),
+        "--output",
+        "json",
+        "--linger",
+        "600s",
+    ];
     let mut command = kvindex(&basic);
-    command.args(["--register", &node.server, "--model", "llama"]).args(flags);
-    let mut child = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().unwrap();
+    command
+        .args(["--register", &node.server, "--model", "llama"])
+        .args(flags);
+    let mut child = command
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        .spawn()
+        .unwrap();
     let lines = BufReader::new(child.stdout.take().unwrap()).lines();
     let child = Replay(child);
     let events = lines.map(|line| serde_json::from_str::<Value>(&line.unwrap()).unwrap());
-    let played = events.into_iter().find(|event| event["event"] == "played").unwrap();
+    let played = events
+        .into_iter()
+        .find(|event| event["event"] == "played")
+        .unwrap();
     (child, played)
 }
 
 /// Returns the checkpoint after the last batch.
 fn last_checkpoint(name: &str) -> Checkpoint {
     let last = Truth::open(&case(name)).unwrap().last().unwrap().unwrap();
-    assert_eq!(last.pos, Recording::open(&case(name)).unwrap().records.len());
+    assert_eq!(
+        last.pos,
+        Recording::open(&case(name)).unwrap().records.len()
+    );
     last
 }
 
@@ -45,12 +64,24 @@ fn wait_until_settled(node: &Node, checkpoint: &Checkpoint) {
     let deadline = Instant::now() + Duration::from_secs(60);
     loop {
         let workers = node.json(&["workers"]);
-        let applied: Vec<Option<u64>> = workers["workers"].as_array().unwrap().iter().map(applied).collect();
-        let wanted: Vec<Option<u64>> = checkpoint.next_seq.iter().map(|next| next.checked_sub(1)).collect();
+        let applied: Vec<Option<u64>> = workers["workers"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .map(applied)
+            .collect();
+        let wanted: Vec<Option<u64>> = checkpoint
+            .next_seq
+            .iter()
+            .map(|next| next.checked_sub(1))
+            .collect();
         if applied == wanted {
             return;
         }
-        assert!(Instant::now() < deadline, "{applied:?} instead of {wanted:?}: {workers:#}");
+        assert!(
+            Instant::now() < deadline,
+            "{applied:?} instead of {wanted:?}: {workers:#}"
+        );
         std::thread::sleep(Duration::from_millis(50));
     }
 }
@@ -67,18 +98,41 @@ fn number(value: &Value) -> Option<u64> {
 #[test]
 fn matches_are_exact_after_losses_and_a_restart() {
     let node = Node::start(&[]);
-    let flags = ["--drop-fraction", "0.05", "--seed", "7", "--dup", "1:5-20", "--restart", "2:30"];
+    let flags = [
+        "--drop-fraction",
+        "0.05",
+        "--seed",
+        "7",
+        "--dup",
+        "1:5-20",
+        "--restart",
+        "2:30",
+    ];
     let (_engines, played) = replay(&node, "hot-a", &flags);
-    assert!(played["dropped"].as_u64() > Some(10) && played["restarts"] == 1, "{played}");
+    assert!(
+        played["dropped"].as_u64() > Some(10) && played["restarts"] == 1,
+        "{played}"
+    );
     let checkpoint = last_checkpoint("hot-a");
     wait_until_settled(&node, &checkpoint);
     let header = Recording::open_header(&case("hot-a")).unwrap();
     let mut held = 0;
     for query in &checkpoint.queries {
         let tokens = serde_json::to_string(&query.tokens).unwrap();
-        let mut arguments = vec!["match", "--server", &node.server, "--output", "json", "--model", "llama"];
+        let mut arguments = vec![
+            "match",
+            "--server",
+            &node.server,
+            "--output",
+            "json",
+            "--model",
+            "llama",
+        ];
         arguments.extend(["--tokens-file", "-"]);
-        let (lora, salt) = (query.lora.as_ref().map(|lora| &lora.name), query.salt.as_ref());
+        let (lora, salt) = (
+            query.lora.as_ref().map(|lora| &lora.name),
+            query.salt.as_ref(),
+        );
         arguments.extend(lora.iter().flat_map(|lora| ["--lora", lora]));
         arguments.extend(salt.iter().flat_map(|salt| ["--salt", salt]));
         let (code, out, err) = run_with_input(&arguments, &tokens);
@@ -86,9 +140,18 @@ fn matches_are_exact_after_losses_and_a_restart() {
         let answer: Value = serde_json::from_str(&out).unwrap();
         for (engine, own) in header.engines.iter().zip(&query.engines) {
             let workers = answer["workers"].as_array().unwrap();
-            let worker = workers.iter().find(|worker| worker["worker_id"] == engine.name.as_str());
-            let matched = worker.and_then(|worker| number(&worker["matched_tokens"])).unwrap_or(0);
-            assert_eq!(matched, own.expected_tokens(), "{}: {answer:#}", engine.name);
+            let worker = workers
+                .iter()
+                .find(|worker| worker["worker_id"] == engine.name.as_str());
+            let matched = worker
+                .and_then(|worker| number(&worker["matched_tokens"]))
+                .unwrap_or(0);
+            assert_eq!(
+                matched,
+                own.expected_tokens(),
+                "{}: {answer:#}",
+                engine.name
+            );
             held += matched;
         }
     }
@@ -104,23 +167,43 @@ fn dump_lists_all_entries_of_a_stopped_node() {
     wait_until_settled(&node, &last_checkpoint("dp"));
     let workers = node.json(&["workers"]);
     let held = |worker: &Value| number(&worker["streams"][0]["blocks"]).unwrap();
-    let blocks: u64 = workers["workers"].as_array().unwrap().iter().map(held).sum();
+    let blocks: u64 = workers["workers"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(held)
+        .sum();
     drop(engines);
     assert!(node.end("-TERM").success());
     let (code, out, err) = run(&["dump", "--data-dir", &file, "--output", "json"]);
     assert_eq!((code, err.as_str()), (0, ""));
-    let lines: Vec<Value> = out.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
+    let lines: Vec<Value> = out
+        .lines()
+        .map(|line| serde_json::from_str(line).unwrap())
+        .collect();
     let (totals, entries) = lines.split_last().unwrap();
     assert_eq!(entries.len() as u64, blocks);
     assert_eq!(totals["totals"]["entries"], blocks);
     assert_eq!(totals["totals"]["workers"], 3);
     assert_eq!(entries[0]["worker_id"], "dp0");
-    assert_eq!((&entries[0]["tier"], &entries[0]["copies"]), (&"device".into(), &1.into()));
+    assert_eq!(
+        (&entries[0]["tier"], &entries[0]["copies"]),
+        (&"device".into(), &1.into())
+    );
     assert_eq!(entries[0]["namespace"]["model"], "llama");
     let (code, out, _) = run(&["dump", "--data-dir", &file]);
     let digest = totals["totals"]["digest"].as_str().unwrap();
-    assert!(code == 0 && out.lines().count() as u64 == blocks + 2, "{out}");
-    assert!(out.lines().last().unwrap().ends_with(&format!("digest {digest}")), "{out}");
+    assert!(
+        code == 0 && out.lines().count() as u64 == blocks + 2,
+        "{out}"
+    );
+    assert!(
+        out.lines()
+            .last()
+            .unwrap()
+            .ends_with(&format!("digest {digest}")),
+        "{out}"
+    );
 }
 
 #[test]
@@ -128,10 +211,16 @@ fn dump_rejects_a_directory_without_data_or_in_use() {
     let folder = Folder::new("no-dump");
     let data = folder.file("data");
     let (code, _, err) = run(&["dump", "--data-dir", &data]);
-    assert!(code == 1 && err.contains(&data) && err.contains("holds no data"), "{err}");
+    assert!(
+        code == 1 && err.contains(&data) && err.contains("holds no data"),
+        "{err}"
+    );
     let _node = Node::start(&["--data-dir", &data]);
     let (code, out, err) = run(&["dump", "--data-dir", &data]);
-    assert!(code == 1 && out.is_empty() && err.contains("process"), "{err}");
+    assert!(
+        code == 1 && out.is_empty() && err.contains("process"),
+        "{err}"
+    );
 }
 
 #[test]

@@ -47,14 +47,28 @@ pub(crate) struct Kube {
 
 impl Kube {
     pub(crate) fn start(name: &str) -> Self {
-        let runtime =
-            tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
-        let fake = runtime.block_on(Fake::start(crate::node::reserved_address())).unwrap();
-        fake.apply(&Manifest::parse(PODS, "ai-inference").unwrap(), &Manifest::default());
+        let runtime = tokio::runtime::Builder::new_multi_thread()
+            .worker_threads(1)
+            .enable_all()
+            .build()
+            .unwrap();
+        let fake = runtime
+            .block_on(Fake::start(crate::node::reserved_address()))
+            .unwrap();
+        fake.apply(
+            &Manifest::parse(PODS, "ai-inference").unwrap(),
+            &Manifest::default(),
+        );
         let folder = Folder::new(name);
         let kubeconfig = PathBuf::from(folder.file("kubeconfig"));
-        fake.write_kubeconfig(&kubeconfig, "ai-inference", None).unwrap();
-        Self { _runtime: runtime, folder, fake, kubeconfig }
+        fake.write_kubeconfig(&kubeconfig, "ai-inference", None)
+            .unwrap();
+        Self {
+            _runtime: runtime,
+            folder,
+            fake,
+            kubeconfig,
+        }
     }
 
     fn discover(&self, args: &[&str]) -> (i32, String, String) {
@@ -62,7 +76,11 @@ impl Kube {
         command.env("KUBECONFIG", &self.kubeconfig).args(args);
         let output = command.output().unwrap();
         let text = |bytes: Vec<u8>| String::from_utf8(bytes).unwrap();
-        (output.status.code().unwrap(), text(output.stdout), text(output.stderr))
+        (
+            output.status.code().unwrap(),
+            text(output.stdout),
+            text(output.stderr),
+        )
     }
 }
 
@@ -71,22 +89,36 @@ fn engines_are_listed_and_other_pods_explained() {
     let kube = Kube::start("discover-engines");
     let (code, out, err) = kube.discover(&["--discovery-pod-selector", "app=vllm"]);
     assert_eq!((code, err.as_str()), (0, ""), "{out}");
-    assert!(out.contains("tcp://10.0.0.7:5557") && out.contains("prefill"), "{out}");
-    assert!(out.contains("3 pods, 2 selected, 1 engines") && !out.contains("vllm-1"), "{out}");
+    assert!(
+        out.contains("tcp://10.0.0.7:5557") && out.contains("prefill"),
+        "{out}"
+    );
+    assert!(
+        out.contains("3 pods, 2 selected, 1 engines") && !out.contains("vllm-1"),
+        "{out}"
+    );
     let (code, out, _) = kube.discover(&["--discovery-pod-selector", "app=vllm", "--explain"]);
     assert_eq!(code, 0);
-    assert!(out.contains("no label or annotation openfuyao.com/model"), "{out}");
+    assert!(
+        out.contains("no label or annotation openfuyao.com/model"),
+        "{out}"
+    );
     assert!(out.contains("app=vllm: the pod has app=proxy"), "{out}");
 }
 
 #[test]
 fn json_output_contains_all_pods() {
     let kube = Kube::start("discover-json");
-    let (code, out, _) = kube.discover(&["--discovery-pod-selector", "app=vllm", "--output", "json"]);
+    let (code, out, _) =
+        kube.discover(&["--discovery-pod-selector", "app=vllm", "--output", "json"]);
     let survey: Value = serde_json::from_str(&out).unwrap();
     assert_eq!((code, survey["pods"].as_array().unwrap().len()), (0, 3));
-    let verdicts: Vec<&str> =
-        survey["pods"].as_array().unwrap().iter().map(|pod| pod["verdict"].as_str().unwrap()).collect();
+    let verdicts: Vec<&str> = survey["pods"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|pod| pod["verdict"].as_str().unwrap())
+        .collect();
     assert_eq!(verdicts, ["not_selected", "engine", "refused"]);
 }
 
@@ -100,7 +132,10 @@ fn configuration_file_of_a_node_is_accepted() {
     assert_eq!((code, err.as_str()), (0, ""), "{out}");
     std::fs::write(&file, format!("{text}discovery.pod_selektor = \"a\"\n")).unwrap();
     let (code, _, err) = kube.discover(&["--config", &file]);
-    assert!(code == 2 && err.contains("did you mean pod_selector in [discovery]?"), "{err}");
+    assert!(
+        code == 2 && err.contains("did you mean pod_selector in [discovery]?"),
+        "{err}"
+    );
 }
 
 #[test]
@@ -108,7 +143,10 @@ fn empty_result_shows_existing_labels_and_services() {
     let kube = Kube::start("discover-nothing");
     let (code, out, _) = kube.discover(&["--discovery-pod-selector", "app=vlm"]);
     assert_eq!(code, 1, "{out}");
-    assert!(out.contains("no pod matches app=vlm") && out.contains("found app=vllm (2)"), "{out}");
+    assert!(
+        out.contains("no pod matches app=vlm") && out.contains("found app=vllm (2)"),
+        "{out}"
+    );
     for round in 0.. {
         let (code, out, _) = kube.discover(&["--discovery-service-selector", "svc=pd"]);
         if code == 1 && out.contains("Service ai-inference/pd selects 1 pods") {
@@ -131,7 +169,10 @@ fn errors_name_the_cause_and_the_remedy() {
     let both = [&selector[..], &["--discovery-service-selector", "svc=pd"]].concat();
     for resource in [Resource::Pods, Resource::Services, Resource::EndpointSlices] {
         for verb in ["list", "watch"] {
-            kube.fake.allow(Access { forbidden: vec![(verb, resource)], ..Access::default() });
+            kube.fake.allow(Access {
+                forbidden: vec![(verb, resource)],
+                ..Access::default()
+            });
             let (code, _, err) = kube.discover(&both);
             assert_eq!(code, 1, "{verb} {resource:?}");
             assert!(
@@ -148,10 +189,16 @@ fn errors_name_the_cause_and_the_remedy() {
     assert!(code == 3 && err.contains("returned an error"), "{err}");
     kube.fake.stop();
     let (code, _, err) = kube.discover(&selector);
-    assert!(code == 3 && err.contains("refused") && err.contains("start the API server"), "{err}");
+    assert!(
+        code == 3 && err.contains("refused") && err.contains("start the API server"),
+        "{err}"
+    );
     let dropping = Dropping::new();
     let config = std::fs::read_to_string(&kube.kubeconfig).unwrap();
-    let config = config.replace(&kube.fake.address().to_string(), &dropping.address.to_string());
+    let config = config.replace(
+        &kube.fake.address().to_string(),
+        &dropping.address.to_string(),
+    );
     std::fs::write(&kube.kubeconfig, config).unwrap();
     let (code, _, err) = kube.discover(&selector);
     assert!(code == 3 && err.contains("NetworkPolicy"), "{err}");

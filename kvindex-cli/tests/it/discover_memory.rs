@@ -36,24 +36,42 @@ fn until(what: &str, condition: impl Fn() -> bool) {
 
 fn resident_kib(process: u32) -> f64 {
     let status = std::fs::read_to_string(format!("/proc/{process}/status")).unwrap();
-    let line = status.lines().find(|line| line.starts_with("VmRSS:")).unwrap();
+    let line = status
+        .lines()
+        .find(|line| line.starts_with("VmRSS:"))
+        .unwrap();
     line.split_whitespace().nth(1).unwrap().parse().unwrap()
 }
 
 #[test]
 #[ignore = "a measurement"]
 fn memory_does_not_grow_over_100_rounds_of_pods() {
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
-    let fake = runtime.block_on(Fake::start("127.0.0.1:0".parse().unwrap())).unwrap();
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(1)
+        .enable_all()
+        .build()
+        .unwrap();
+    let fake = runtime
+        .block_on(Fake::start("127.0.0.1:0".parse().unwrap()))
+        .unwrap();
     let _inside = runtime.enter();
     let folder = Folder::new("discover-memory");
     let kubeconfig = PathBuf::from(folder.file("kubeconfig"));
     fake.write_kubeconfig(&kubeconfig, NAMESPACE, None).unwrap();
     let node = Node::start_with_env(
-        &["--discovery-source", "kubernetes", "--discovery-pod-selector", "app=vllm"],
+        &[
+            "--discovery-source",
+            "kubernetes",
+            "--discovery-pod-selector",
+            "app=vllm",
+        ],
         &[("KUBECONFIG", kubeconfig.to_str().unwrap())],
     );
-    let workers = || node.json(&["workers"])["workers"].as_array().map_or(0, Vec::len);
+    let workers = || {
+        node.json(&["workers"])["workers"]
+            .as_array()
+            .map_or(0, Vec::len)
+    };
     let mut resident = Vec::new();
     for round in 1..=ROUNDS {
         fake.apply(&fleet(), &Manifest::default());
@@ -66,11 +84,17 @@ fn memory_does_not_grow_over_100_rounds_of_pods() {
         fake.compact();
         resident.push(resident_kib(node.process()));
         if round % 10 == 0 {
-            println!("round {round}: {:.1} MiB resident", resident[round - 1] / 1024.0);
+            println!(
+                "round {round}: {:.1} MiB resident",
+                resident[round - 1] / 1024.0
+            );
         }
     }
     let (first, last) = (resident[WARM - 1], resident[ROUNDS - 1]);
     let growth = (last / first - 1.0) * 100.0;
     println!("0 to {PODS} to 0 pods, {ROUNDS} rounds: {growth:+.1} % since round {WARM}");
-    assert!(growth < 5.0, "{first} KiB after round {WARM}, {last} KiB after round {ROUNDS}");
+    assert!(
+        growth < 5.0,
+        "{first} KiB after round {WARM}, {last} KiB after round {ROUNDS}"
+    );
 }

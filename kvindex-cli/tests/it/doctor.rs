@@ -14,26 +14,46 @@ use crate::tls::certificates::{Authority, Files};
 
 /// Returns the results and the exit code. `prepare` may change the command, such as to set a limit.
 fn examined(arguments: &[&str], prepare: impl FnOnce(Command) -> Command) -> (i32, Vec<Value>) {
-    let command = kvindex(&[&["doctor", "--output", "json", "--listen", "127.0.0.1:0"], arguments].concat());
+    let command = kvindex(
+        &[
+            &["doctor", "--output", "json", "--listen", "127.0.0.1:0"],
+            arguments,
+        ]
+        .concat(),
+    );
     let output = prepare(command).output().unwrap();
     let out = String::from_utf8(output.stdout).unwrap();
-    let found = serde_json::from_str(&out)
-        .unwrap_or_else(|error| panic!("{error}: {out}{}", String::from_utf8_lossy(&output.stderr)));
+    let found = serde_json::from_str(&out).unwrap_or_else(|error| {
+        panic!("{error}: {out}{}", String::from_utf8_lossy(&output.stderr))
+    });
     (output.status.code().unwrap(), found)
 }
 
 /// Returns description and next step of the only failed check, which must be `check`.
 #[track_caller]
 fn wrong((code, found): (i32, Vec<Value>), check: &str) -> String {
-    let wrong: Vec<&Value> = found.iter().filter(|finding| finding["verdict"] == "failed").collect();
-    assert!(code == 1 && wrong.len() == 1 && wrong[0]["check"] == check, "{code} {check}: {wrong:#?}");
+    let wrong: Vec<&Value> = found
+        .iter()
+        .filter(|finding| finding["verdict"] == "failed")
+        .collect();
+    assert!(
+        code == 1 && wrong.len() == 1 && wrong[0]["check"] == check,
+        "{code} {check}: {wrong:#?}"
+    );
     assert!(!wrong[0]["next"].as_str().unwrap().is_empty(), "{wrong:?}");
-    format!("{} / {}", wrong[0]["what"].as_str().unwrap(), wrong[0]["next"].as_str().unwrap())
+    format!(
+        "{} / {}",
+        wrong[0]["what"].as_str().unwrap(),
+        wrong[0]["next"].as_str().unwrap()
+    )
 }
 
 #[track_caller]
 fn assert_contains(text: &str, parts: &[&str]) {
-    assert!(parts.iter().all(|part| text.contains(part)), "{parts:?} not in {text}");
+    assert!(
+        parts.iter().all(|part| text.contains(part)),
+        "{parts:?} not in {text}"
+    );
 }
 
 fn as_is(command: Command) -> Command {
@@ -59,12 +79,19 @@ fn answering(bytes: &'static [u8], at_once: bool) -> std::net::SocketAddr {
 /// A port that does not respond to connection attempts because its queue is full, as behind a firewall.
 pub(crate) struct Dropping {
     pub(crate) address: std::net::SocketAddr,
-    _open: (tokio::runtime::Runtime, tokio::net::TcpListener, std::net::TcpStream),
+    _open: (
+        tokio::runtime::Runtime,
+        tokio::net::TcpListener,
+        std::net::TcpStream,
+    ),
 }
 
 impl Dropping {
     pub(crate) fn new() -> Self {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()
+            .unwrap();
         let listener = {
             let _runtime = runtime.enter();
             let socket = tokio::net::TcpSocket::new_v4().unwrap();
@@ -73,7 +100,10 @@ impl Dropping {
         };
         let address = listener.local_addr().unwrap();
         let first = std::net::TcpStream::connect(address).unwrap();
-        Self { address, _open: (runtime, listener, first) }
+        Self {
+            address,
+            _open: (runtime, listener, first),
+        }
     }
 }
 
@@ -93,17 +123,39 @@ fn correct_setup_has_no_failed_checks() {
     let node = Node::start(&[]);
     node.ok(&["register", "--model", "m", "a"]);
     let folder = Folder::new("doctor-well");
-    let path =
-        file(&folder, &format!("server.data_dir = {:?}\nlimits.max_index = \"100MB\"\n", folder.file("s")));
+    let path = file(
+        &folder,
+        &format!(
+            "server.data_dir = {:?}\nlimits.max_index = \"100MB\"\n",
+            folder.file("s")
+        ),
+    );
     let (code, found) = examined(&["--config", &path, "--server", &node.server], as_is);
-    assert!(found.iter().all(|finding| finding["verdict"] != "failed"), "{found:#?}");
+    assert!(
+        found.iter().all(|finding| finding["verdict"] != "failed"),
+        "{found:#?}"
+    );
     assert_eq!(code, 0);
-    for check in ["configuration", "open files", "memory", "disk", "server.listen", "node", "clock"] {
+    for check in [
+        "configuration",
+        "open files",
+        "memory",
+        "disk",
+        "server.listen",
+        "node",
+        "clock",
+    ] {
         let well = |finding: &&Value| finding["check"] == check && finding["verdict"] == "ok";
-        assert!(found.iter().any(|finding| well(&finding)), "{check}: {found:#?}");
+        assert!(
+            found.iter().any(|finding| well(&finding)),
+            "{check}: {found:#?}"
+        );
     }
     let (code, out, _) = node.run(&["doctor", "--listen", "127.0.0.1:0", "--max-index", "0"]);
-    assert!(code == 0 && out.contains("0 failed") && out.contains("memory"), "{out}");
+    assert!(
+        code == 0 && out.contains("0 failed") && out.contains("memory"),
+        "{out}"
+    );
 }
 
 #[test]
@@ -117,17 +169,31 @@ fn configuration_and_machine_faults_are_reported() {
 
     let path = file(&folder, "");
     let below = format!("{path}/data");
-    let flags = ["--offline", "--cluster-listen", "127.0.0.1:0", "--data-dir", &below];
-    assert_contains(&wrong(examined(&flags, as_is), "disk"), &["data_dir", &below, "cannot be written"]);
+    let flags = [
+        "--offline",
+        "--cluster-listen",
+        "127.0.0.1:0",
+        "--data-dir",
+        &below,
+    ];
+    assert_contains(
+        &wrong(examined(&flags, as_is), "disk"),
+        &["data_dir", &below, "cannot be written"],
+    );
 
     // The program raises the soft limit to the hard one.
     let few = |command: Command| {
         let mut limited = Command::new("sh");
-        limited.args(["-c", "ulimit -n 64 && ulimit -Sn 32 && exec \"$@\"", "sh"]).arg(command.get_program());
+        limited
+            .args(["-c", "ulimit -n 64 && ulimit -Sn 32 && exec \"$@\"", "sh"])
+            .arg(command.get_program());
         limited.args(command.get_args());
         limited
     };
-    assert_contains(&wrong(examined(&["--offline"], few), "open files"), &["the limit is 64", "ulimit -n"]);
+    assert_contains(
+        &wrong(examined(&["--offline"], few), "open files"),
+        &["the limit is 64", "ulimit -n"],
+    );
 
     let much = ["--offline", "--max-index", "9TB"];
     assert_contains(
@@ -138,20 +204,40 @@ fn configuration_and_machine_faults_are_reported() {
 
 #[test]
 fn used_port_is_a_fault_unless_the_node_runs() {
-    let other = answering(b"HTTP/1.1 404 Not Found\r\ncontent-length: 0\r\n\r\n", false).to_string();
+    let other = answering(
+        b"HTTP/1.1 404 Not Found\r\ncontent-length: 0\r\n\r\n",
+        false,
+    )
+    .to_string();
     let folder = Folder::new("doctor-ports");
     let (data, peer) = (folder.file("data"), reserved_address().to_string());
-    let node = Node::start(&["--cluster-listen", &peer, "--cluster-size", "1", "--data-dir", &data]);
+    let node = Node::start(&[
+        "--cluster-listen",
+        &peer,
+        "--cluster-size",
+        "1",
+        "--data-dir",
+        &data,
+    ]);
     let with = |listen: &str, peer: &str| -> (i32, Vec<Value>) {
         let flags = ["--listen", listen, "--cluster-listen", peer];
-        let output = kvindex(&["doctor", "--output", "json", "--offline"]).args(flags).output().unwrap();
-        (output.status.code().unwrap(), serde_json::from_slice(&output.stdout).unwrap())
+        let output = kvindex(&["doctor", "--output", "json", "--offline"])
+            .args(flags)
+            .output()
+            .unwrap();
+        (
+            output.status.code().unwrap(),
+            serde_json::from_slice(&output.stdout).unwrap(),
+        )
     };
 
     let (code, found) = with(node.server.trim_start_matches("http://"), &peer);
     assert_eq!(code, 0, "{found:#?}");
     for check in ["server.listen", "cluster.listen"] {
-        let finding = found.iter().find(|finding| finding["check"] == check).unwrap();
+        let finding = found
+            .iter()
+            .find(|finding| finding["check"] == check)
+            .unwrap();
         assert_eq!(finding["verdict"], "ok", "{finding}");
     }
 
@@ -161,7 +247,10 @@ fn used_port_is_a_fault_unless_the_node_runs() {
 
     let texts = [other.as_str(), "another program", "another port"];
     assert_contains(&wrong(with(&other, "127.0.0.1:0"), "server.listen"), &texts);
-    assert_contains(&wrong(with("127.0.0.1:0", &other), "cluster.listen"), &texts);
+    assert_contains(
+        &wrong(with("127.0.0.1:0", &other), "cluster.listen"),
+        &texts,
+    );
 }
 
 #[test]
@@ -169,9 +258,15 @@ fn network_faults_are_reported() {
     let cluster = ["--offline", "--cluster-listen", "127.0.0.1:0"];
     let with = |more: &[&str]| examined(&[&cluster[..], more].concat(), as_is);
     let peers = with(&["--cluster-peers", "dns:no-such-name.invalid:9591"]);
-    assert_contains(&wrong(peers, "peers"), &["no-such-name.invalid", "DNS lookup failed"]);
+    assert_contains(
+        &wrong(peers, "peers"),
+        &["no-such-name.invalid", "DNS lookup failed"],
+    );
     let advertised = with(&["--cluster-advertise", "no-such-name.invalid:9591"]);
-    assert_contains(&wrong(advertised, "cluster.advertise"), &["no-such-name.invalid", "resolve"]);
+    assert_contains(
+        &wrong(advertised, "cluster.advertise"),
+        &["no-such-name.invalid", "resolve"],
+    );
 }
 
 #[test]
@@ -182,7 +277,11 @@ fn engine_faults_are_reported() {
     let found = examined(&["--config", &path, "--offline"], as_is);
     assert_contains(
         &wrong(found, "engines"),
-        &["worker w, rank 0", "does not speak ZeroMQ", "kv-events port"],
+        &[
+            "worker w, rank 0",
+            "does not speak ZeroMQ",
+            "kv-events port",
+        ],
     );
 
     // An HTTP server sends nothing before it gets a request.
@@ -196,7 +295,10 @@ fn engine_faults_are_reported() {
     ] {
         let path = file(&folder, &worker(&address.to_string()));
         let found = examined(&["--config", &path, "--offline"], as_is);
-        assert_contains(&wrong(found, "engines"), &["worker w, rank 0", reason, next]);
+        assert_contains(
+            &wrong(found, "engines"),
+            &["worker w, rank 0", reason, next],
+        );
     }
 }
 
@@ -226,7 +328,10 @@ fn wrong_clock_is_reported() {
             if caller.peek(&mut head).is_ok_and(|_| &head == b"GET") {
                 let _ = caller.read(&mut [0; 1024]);
                 let date = "date: Sat, 01 Jan 2000 00:00:00 GMT";
-                let _ = write!(caller, "HTTP/1.1 200 OK\r\n{date}\r\ncontent-length: 3\r\n\r\nok\n");
+                let _ = write!(
+                    caller,
+                    "HTTP/1.1 200 OK\r\n{date}\r\ncontent-length: 3\r\n\r\nok\n"
+                );
                 continue;
             }
             let node = std::net::TcpStream::connect(&behind).unwrap();
@@ -236,7 +341,10 @@ fn wrong_clock_is_reported() {
             std::thread::spawn(move || std::io::copy(&mut down, &mut to));
         }
     });
-    assert_contains(&wrong(examined(&["--server", &server], as_is), "clock"), &["clock", "NTP"]);
+    assert_contains(
+        &wrong(examined(&["--server", &server], as_is), "clock"),
+        &["clock", "NTP"],
+    );
 }
 
 #[test]
@@ -244,20 +352,33 @@ fn certificate_and_access_file_faults_are_reported() {
     let ca = Authority::new("ca");
     let files = Files::of(&ca.sign_until(&["127.0.0.1"], (2020, 1, 1)), &ca);
     let (cert, key) = (files.text("cert.pem"), files.text("key.pem"));
-    let found = examined(&["--offline", "--tls-cert", &cert, "--tls-key", &key], as_is);
-    assert_contains(&wrong(found, "certificates"), &["tls.cert", "expired on", "2020"]);
+    let found = examined(
+        &["--offline", "--tls-cert", &cert, "--tls-key", &key],
+        as_is,
+    );
+    assert_contains(
+        &wrong(found, "certificates"),
+        &["tls.cert", "expired on", "2020"],
+    );
     let (code, found) = {
         files.put(&ca.sign(&["127.0.0.1"]));
-        examined(&["--offline", "--tls-cert", &cert, "--tls-key", &key], as_is)
+        examined(
+            &["--offline", "--tls-cert", &cert, "--tls-key", &key],
+            as_is,
+        )
     };
-    let well = |finding: &Value| finding["check"] == "certificates" && finding["verdict"] != "failed";
+    let well =
+        |finding: &Value| finding["check"] == "certificates" && finding["verdict"] != "failed";
     assert!(code == 0 && found.iter().any(well), "{found:#?}");
 
     let folder = Folder::new("doctor-access");
     let path = folder.file("access.toml");
     std::fs::write(&path, "[[tokens]]\nname = \"a\"\nrights = [\"rule\"]\n").unwrap();
     let found = examined(&["--offline", "--access-file", &path], as_is);
-    assert_contains(&wrong(found, "access"), &["access.file", "tokens[0]", "correct it"]);
+    assert_contains(
+        &wrong(found, "access"),
+        &["access.file", "tokens[0]", "correct it"],
+    );
 }
 
 #[test]
@@ -266,10 +387,13 @@ fn discovery_faults_are_reported() {
     let ask = |selector: &str| {
         let kubeconfig = kube.kubeconfig.to_str().unwrap();
         let flags = ["--offline", "--discovery-source", "kubernetes"];
-        examined(&[&flags[..], &["--discovery-pod-selector", selector]].concat(), |mut command| {
-            command.env("KUBECONFIG", kubeconfig);
-            command
-        })
+        examined(
+            &[&flags[..], &["--discovery-pod-selector", selector]].concat(),
+            |mut command| {
+                command.env("KUBECONFIG", kubeconfig);
+                command
+            },
+        )
     };
     let (code, found) = ask("app=vllm");
     assert_eq!(code, 0, "{found:#?}");
@@ -281,10 +405,17 @@ fn discovery_faults_are_reported() {
         &["0 selected", "app=vlm", "vllm", "discover --explain"],
     );
     for verb in ["list", "watch"] {
-        kube.fake.allow(Access { forbidden: vec![(verb, Resource::Pods)], ..Access::default() });
+        kube.fake.allow(Access {
+            forbidden: vec![(verb, Resource::Pods)],
+            ..Access::default()
+        });
         assert_contains(
             &wrong(ask("app=vllm"), "kubernetes"),
-            &["403", &format!("cannot {verb} resource"), "get, list and watch"],
+            &[
+                "403",
+                &format!("cannot {verb} resource"),
+                "get, list and watch",
+            ],
         );
     }
 }
@@ -292,19 +423,36 @@ fn discovery_faults_are_reported() {
 #[test]
 fn cluster_that_has_not_formed_fails() {
     let folder = Folder::new("doctor-cluster");
-    let (admin, admin_entry) =
-        crate::token::made(&["--name", "admin", "--rights", "read,admin", "--tenants", "*"]);
+    let (admin, admin_entry) = crate::token::made(&[
+        "--name",
+        "admin",
+        "--rights",
+        "read,admin",
+        "--tenants",
+        "*",
+    ]);
     let (reader, reader_entry) =
         crate::token::made(&["--name", "reader", "--rights", "read", "--tenants", "*"]);
     let access = folder.file("access.toml");
     std::fs::write(&access, format!("{admin_entry}\n{reader_entry}")).unwrap();
     let (missing, data) = (reserved_address().to_string(), folder.file("data"));
-    let flags = ["--cluster-listen", "127.0.0.1:0", "--cluster-peers", &missing, "--cluster-size", "3"];
-    let node = Node::start(&[&flags[..], &["--data-dir", &data, "--access-file", &access]].concat());
+    let flags = [
+        "--cluster-listen",
+        "127.0.0.1:0",
+        "--cluster-peers",
+        &missing,
+        "--cluster-size",
+        "3",
+    ];
+    let node =
+        Node::start(&[&flags[..], &["--data-dir", &data, "--access-file", &access]].concat());
     // The node names the cause after its first search for peers.
     let deadline = std::time::Instant::now() + std::time::Duration::from_secs(60);
-    let status =
-        || kvindex(&["cluster", "status", "--server", &node.server]).env("KVINDEX_TOKEN", &admin).output();
+    let status = || {
+        kvindex(&["cluster", "status", "--server", &node.server])
+            .env("KVINDEX_TOKEN", &admin)
+            .output()
+    };
     while !String::from_utf8_lossy(&status().unwrap().stdout).contains("of 3 nodes") {
         assert!(std::time::Instant::now() < deadline, "{:?}", status());
     }

@@ -36,13 +36,20 @@ fn help_lists_every_command_and_the_exit_codes() {
     assert_eq!(code, 0);
     for command in COMMANDS {
         assert!(
-            out.lines().any(|line| line.trim_start().starts_with(&format!("{command} "))),
+            out.lines()
+                .any(|line| line.trim_start().starts_with(&format!("{command} "))),
             "{command}: {out}"
         );
         let (code, help, err) = run(&[command, "--help"]);
         assert_eq!((code, err.as_str()), (0, ""), "{command}");
-        assert!(help.contains(&format!("Usage: kvindex {command}")), "{help}");
-        assert!(help.contains(&format!("Examples:\n  kvindex {command}")), "{help}");
+        assert!(
+            help.contains(&format!("Usage: kvindex {command}")),
+            "{help}"
+        );
+        assert!(
+            help.contains(&format!("Examples:\n  kvindex {command}")),
+            "{help}"
+        );
     }
     assert!(out.contains("3 server unreachable"), "{out}");
     assert!(out.contains("--output"), "{out}");
@@ -51,7 +58,10 @@ fn help_lists_every_command_and_the_exit_codes() {
 #[test]
 fn version_matches_the_package() {
     let (code, out, _) = run(&["--version"]);
-    assert_eq!((code, out.trim()), (0, concat!("kvindex ", env!("CARGO_PKG_VERSION"))));
+    assert_eq!(
+        (code, out.trim()),
+        (0, concat!("kvindex ", env!("CARGO_PKG_VERSION")))
+    );
 }
 
 #[test]
@@ -59,7 +69,10 @@ fn completions_contain_commands_and_flags() {
     for shell in ["bash", "zsh", "fish"] {
         let (code, out, err) = run(&["completions", shell]);
         assert_eq!((code, err.as_str()), (0, ""), "{shell}");
-        assert!(out.contains("explain") && out.contains("sequence-hashes"), "{shell}");
+        assert!(
+            out.contains("explain") && out.contains("sequence-hashes"),
+            "{shell}"
+        );
     }
     assert_eq!(run(&["completions", "tcl"]).0, 2);
 }
@@ -67,7 +80,11 @@ fn completions_contain_commands_and_flags() {
 #[test]
 fn closed_output_pipe_is_not_an_error() {
     let mut command = kvindex(&["completions", "bash"]);
-    let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    let mut child = command
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()
+        .unwrap();
     drop(child.stdout.take());
     let ended = child.wait_with_output().unwrap();
     assert!(ended.status.success());
@@ -81,12 +98,19 @@ fn manual_pages_name_every_command() {
     let (code, out, err) = run(&["man", "--dir", &pages]);
     assert_eq!((code, err.as_str()), (0, ""));
     assert!(out.contains(&pages), "{out}");
-    let page = |name: &str| std::fs::read_to_string(format!("{pages}/{name}.1")).unwrap_or_default();
+    let page =
+        |name: &str| std::fs::read_to_string(format!("{pages}/{name}.1")).unwrap_or_default();
     let first = page("kvindex");
     for command in COMMANDS {
-        assert!(first.contains(&format!("kvindex\\-{command}(1)")), "{command}: {first}");
+        assert!(
+            first.contains(&format!("kvindex\\-{command}(1)")),
+            "{command}: {first}"
+        );
         let own = page(&format!("kvindex-{command}"));
-        assert!(own.contains(".SH SYNOPSIS") && own.contains("kvindex "), "{command}: {own}");
+        assert!(
+            own.contains(".SH SYNOPSIS") && own.contains("kvindex "),
+            "{command}: {own}"
+        );
     }
     assert!(page("kvindex-top").contains("\\-\\-interval"));
     assert!(page("kvindex-cluster-transfer").contains("\\-\\-to"));
@@ -95,7 +119,10 @@ fn manual_pages_name_every_command() {
     let file = folder.file("file");
     std::fs::write(&file, "").unwrap();
     let (code, _, err) = run(&["man", "--dir", &file]);
-    assert!(code == 1 && err.contains("--dir") && err.contains(&file), "{err}");
+    assert!(
+        code == 1 && err.contains("--dir") && err.contains(&file),
+        "{err}"
+    );
 }
 
 /// `testing/e2e/test_release.py` runs these files.
@@ -103,12 +130,24 @@ fn manual_pages_name_every_command() {
 fn readme_shows_the_client_examples_unchanged() {
     let readme = include_str!("../../../README.md");
     for (language, file) in [
-        ("python", include_str!("../../../python/examples/quick_start.py")),
-        ("rust", include_str!("../../../kvindex-client/examples/quick_start.rs")),
+        (
+            "python",
+            include_str!("../../../python/examples/quick_start.py"),
+        ),
+        (
+            "rust",
+            include_str!("../../../kvindex-client/examples/quick_start.rs"),
+        ),
     ] {
-        let shown = readme.split("```").find_map(|block| block.strip_prefix(language)).unwrap();
+        let shown = readme
+            .split("```")
+            .find_map(|block| block.strip_prefix(language))
+            .unwrap();
         for line in shown.lines() {
-            assert!(file.lines().any(|original| original.trim() == line.trim()), "{line}");
+            assert!(
+                file.lines().any(|original| original.trim() == line.trim()),
+                "{line}"
+            );
         }
     }
 }

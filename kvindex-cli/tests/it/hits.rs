@@ -24,7 +24,11 @@ const FAULTS: [(&str, &str, &str); 12] = [
     ("round robin", "routed_past", "did not choose"),
     ("short prompts", "short_prompts", "one block of 16 tokens"),
     ("stale stream", "stale_stream", "at stale stream-1)"),
-    ("changing header", "changing_prefix", "within tokens 32 to 47"),
+    (
+        "changing header",
+        "changing_prefix",
+        "within tokens 32 to 47",
+    ),
     ("cleared caches", "cleared", "was cleared"),
     ("no router", "routed_past", "were cached at another worker"),
     ("no events", "no_blocks", "announced a block"),
@@ -39,10 +43,14 @@ struct Engine {
 impl Engine {
     /// Returns the cached tokens and the events.
     fn serve(&mut self, tokens: &[u32], salt: Option<u64>) -> (usize, Vec<v1::PublishEvent>) {
-        let chain = tokens.chunks_exact(BLOCK).scan(salt.unwrap_or(0), |hash, block| {
-            *hash = block.iter().fold(*hash, |hash, token| splitmix64(hash ^ u64::from(*token)));
-            Some(*hash)
-        });
+        let chain = tokens
+            .chunks_exact(BLOCK)
+            .scan(salt.unwrap_or(0), |hash, block| {
+                *hash = block
+                    .iter()
+                    .fold(*hash, |hash, token| splitmix64(hash ^ u64::from(*token)));
+                Some(*hash)
+            });
         let chain: Vec<u64> = chain.collect();
         let held = self.cache.prefix(&chain);
         let evicted = self.cache.touch(&chain);
@@ -54,12 +62,22 @@ impl Engine {
             ..event("stored", chain[held..].into())
         };
         let events = [event("removed", evicted), stored];
-        (held * BLOCK, events.into_iter().filter(|event| !event.block_hashes.is_empty()).collect())
+        (
+            held * BLOCK,
+            events
+                .into_iter()
+                .filter(|event| !event.block_hashes.is_empty())
+                .collect(),
+        )
     }
 }
 
 fn event(kind: &str, block_hashes: Vec<u64>) -> v1::PublishEvent {
-    v1::PublishEvent { r#type: v1::EventType::named(kind).into(), block_hashes, ..Default::default() }
+    v1::PublishEvent {
+        r#type: v1::EventType::named(kind).into(),
+        block_hashes,
+        ..Default::default()
+    }
 }
 
 fn text(seed: u64, tokens: u64) -> impl Iterator<Item = u32> {
@@ -69,7 +87,10 @@ fn text(seed: u64, tokens: u64) -> impl Iterator<Item = u32> {
 /// Sends conversations with a common system prompt. Returns the queried tokens and those that engines reused.
 async fn run_fleet(client: &Client, fault: &str) -> (u64, u64) {
     let empty_cache = || BlockCache::new(if fault == "small cache" { 100 } else { 10_000 });
-    let mut engines = [(); WORKERS].map(|()| Engine { cache: empty_cache(), next_seq: 0 });
+    let mut engines = [(); WORKERS].map(|()| Engine {
+        cache: empty_cache(),
+        next_seq: 0,
+    });
     let (mut queried, mut reused) = (0, 0);
     for worker in 0..WORKERS {
         let worker = v1::RegisterRequest {
@@ -81,17 +102,25 @@ async fn run_fleet(client: &Client, fault: &str) -> (u64, u64) {
     }
     for request in 0..TURNS * CONVERSATIONS {
         let (turn, conversation) = (request / CONVERSATIONS, request % CONVERSATIONS);
-        let mut tokens: Vec<u32> = text(0, 300).chain(text(1 + conversation, 1 + 200 * (1 + turn))).collect();
+        let mut tokens: Vec<u32> = text(0, 300)
+            .chain(text(1 + conversation, 1 + 200 * (1 + turn)))
+            .collect();
         match fault {
-            "changing header" => drop(tokens.splice(40..40, text(100 + request, 2 + request % 3 * 2))),
+            "changing header" => {
+                drop(tokens.splice(40..40, text(100 + request, 2 + request % 3 * 2)))
+            }
             "short prompts" if request > 0 => tokens.truncate(12),
             _ => {}
         }
         let salt = (fault == "changing salt").then_some(request);
-        let number = if matches!(fault, "round robin" | "no router") { request } else { conversation }
-            as usize
+        let number = if matches!(fault, "round robin" | "no router") {
+            request
+        } else {
+            conversation
+        } as usize
             % WORKERS;
-        let (engine, worker_id, mut chosen) = (&mut engines[number], format!("{fault}-{number}"), None);
+        let (engine, worker_id, mut chosen) =
+            (&mut engines[number], format!("{fault}-{number}"), None);
         if fault != "no router" {
             let prompt = v1::Prompt {
                 model: fault.into(),
@@ -107,7 +136,11 @@ async fn run_fleet(client: &Client, fault: &str) -> (u64, u64) {
                     ..Default::default()
                 })
                 .await;
-            chosen = answer.workers().iter().find(|worker| worker.worker_id == worker_id).cloned();
+            chosen = answer
+                .workers()
+                .iter()
+                .find(|worker| worker.worker_id == worker_id)
+                .cloned();
             queried += tokens.len() as u64;
         }
         if fault == "wrong template" {
@@ -151,9 +184,12 @@ async fn nightly_each_planted_fault_is_named() {
 /// Runs a fleet for each of `faults`, which must include the wrong template.
 async fn check_findings(faults: &[(&str, &str, &str)]) {
     let node = Node::start(&[]);
-    let client =
-        Client::connect(ClientConfig::new(&*node.server).routing_timeout(PATIENCE).admin_timeout(PATIENCE))
-            .unwrap();
+    let client = Client::connect(
+        ClientConfig::new(&*node.server)
+            .routing_timeout(PATIENCE)
+            .admin_timeout(PATIENCE),
+    )
+    .unwrap();
     let mut totals = Vec::new();
     for (fault, ..) in faults {
         totals.push(run_fleet(&client, fault).await);
@@ -161,21 +197,41 @@ async fn check_findings(faults: &[(&str, &str, &str)]) {
     for (&(fault, cause, message), (queried, reused)) in faults.iter().zip(totals) {
         // The first query is not checked, because the block size is still unknown.
         let is_checked = matches!(cause, "" | "prompt_mismatch" | "stale_stream");
-        let (checks, deadline) =
-            (if is_checked { TURNS * CONVERSATIONS - 1 } else { 0 }, Instant::now() + PATIENCE);
+        let (checks, deadline) = (
+            if is_checked {
+                TURNS * CONVERSATIONS - 1
+            } else {
+                0
+            },
+            Instant::now() + PATIENCE,
+        );
         let hits = loop {
             let hits: v1::ModelHits =
-                serde_json::from_value(node.json(&["hits", "--model", fault])["models"][0].take()).unwrap();
-            let tokens = |name: &str| hits.bins.iter().find(|bin| bin.name().name() == name).unwrap().tokens;
+                serde_json::from_value(node.json(&["hits", "--model", fault])["models"][0].take())
+                    .unwrap();
+            let tokens = |name: &str| {
+                hits.bins
+                    .iter()
+                    .find(|bin| bin.name().name() == name)
+                    .unwrap()
+                    .tokens
+            };
             if hits.checks >= checks && (tokens("reused"), tokens("unreported")) == (reused, 0) {
                 break hits;
             }
-            assert!(Instant::now() < deadline, "{fault}: reports or checks are missing: {hits:?}");
+            assert!(
+                Instant::now() < deadline,
+                "{fault}: reports or checks are missing: {hits:?}"
+            );
             tokio::time::sleep(Duration::from_millis(200)).await;
         };
         let table = node.ok(&["hits", "--model", fault]);
         println!("{table}");
-        assert_eq!(hits.bins.iter().map(|bin| bin.tokens).sum::<u64>(), queried, "{fault}");
+        assert_eq!(
+            hits.bins.iter().map(|bin| bin.tokens).sum::<u64>(),
+            queried,
+            "{fault}"
+        );
         assert_eq!(
             Vec::from_iter(hits.findings.iter().map(|found| &*found.cause)).join(" "),
             cause,
@@ -184,8 +240,18 @@ async fn check_findings(faults: &[(&str, &str, &str)]) {
         assert!(table.replace('\n', " ").contains(message), "{fault}");
     }
     let (code, out, _) = node.run(&["doctor", "--listen", "127.0.0.1:0"]);
-    assert!(code == 1 && out.contains("model wrong template: The prompt"), "{out}");
-    let metrics =
-        ureq::get(format!("{}/metrics", node.server)).call().unwrap().into_body().read_to_string().unwrap();
-    assert!(metrics.contains(r#"model="wrong template",result="prompt_mismatch"} 79"#), "{metrics}");
+    assert!(
+        code == 1 && out.contains("model wrong template: The prompt"),
+        "{out}"
+    );
+    let metrics = ureq::get(format!("{}/metrics", node.server))
+        .call()
+        .unwrap()
+        .into_body()
+        .read_to_string()
+        .unwrap();
+    assert!(
+        metrics.contains(r#"model="wrong template",result="prompt_mismatch"} 79"#),
+        "{metrics}"
+    );
 }

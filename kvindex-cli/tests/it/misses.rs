@@ -12,38 +12,84 @@ fn query_that_cannot_match_says_why_and_is_counted() {
     let (node, tokens) = (filled(&[]), tokens(2));
     node.ok(&["register", "c", "--model", "secret", "--tenant", "other"]);
     let cases: [(&[&str], &str, &str); 6] = [
-        (&["--tokens", "1,2,3"], "short_prompt", "has 3 tokens, but engines cache only whole blocks of 16"),
-        (&["--tokens", &tokens, "--model", "lama"], "unknown_model", "known models: llama\n"),
-        (&["--tokens", &tokens, "--lora", "sql"], "unknown_adapter", "LoRA adapter"),
-        (&["--tokens", &tokens, "--role", "prefill"], "filtered_out", "filters exclude every worker"),
-        (&["--tokens", &tokens, "--tier", "gpu"], "filtered_out", "filters exclude every worker"),
-        (&["--sequence-hashes", "1", "--block-size", "8"], "other_block_size", "has block size 16"),
+        (
+            &["--tokens", "1,2,3"],
+            "short_prompt",
+            "has 3 tokens, but engines cache only whole blocks of 16",
+        ),
+        (
+            &["--tokens", &tokens, "--model", "lama"],
+            "unknown_model",
+            "known models: llama\n",
+        ),
+        (
+            &["--tokens", &tokens, "--lora", "sql"],
+            "unknown_adapter",
+            "LoRA adapter",
+        ),
+        (
+            &["--tokens", &tokens, "--role", "prefill"],
+            "filtered_out",
+            "filters exclude every worker",
+        ),
+        (
+            &["--tokens", &tokens, "--tier", "gpu"],
+            "filtered_out",
+            "filters exclude every worker",
+        ),
+        (
+            &["--sequence-hashes", "1", "--block-size", "8"],
+            "other_block_size",
+            "has block size 16",
+        ),
     ];
     for (flags, reason, message) in cases {
         for command in ["match", "explain"] {
             let (code, out, err) = node.run(&[&[command, "--output", "json"], flags].concat());
-            assert!(code == 4 && err.contains(message), "{command} {flags:?}: {code} {err}");
-            assert_eq!(serde_json::from_str::<Value>(&out).unwrap()["no_match"]["reason"], reason);
+            assert!(
+                code == 4 && err.contains(message),
+                "{command} {flags:?}: {code} {err}"
+            );
+            assert_eq!(
+                serde_json::from_str::<Value>(&out).unwrap()["no_match"]["reason"],
+                reason
+            );
         }
     }
     // Ordinary misses.
     node.ok(&["match", "--tokens", &tokens, "--tier", "host"]);
     node.ok(&["match", "--tokens", &format!("7,{tokens}")]);
     node.ok(&["match", "--tokens", &tokens, "--min-blocks", "9"]);
-    let metrics =
-        ureq::get(format!("{}/metrics", node.server)).call().unwrap().body_mut().read_to_string().unwrap();
+    let metrics = ureq::get(format!("{}/metrics", node.server))
+        .call()
+        .unwrap()
+        .body_mut()
+        .read_to_string()
+        .unwrap();
     for (_, reason, _) in cases {
         let count = cases.iter().filter(|case| case.1 == reason).count();
         assert!(
-            metrics.contains(&format!("kvindex_query_no_match_total{{reason=\"{reason}\"}} {count}\n")),
+            metrics.contains(&format!(
+                "kvindex_query_no_match_total{{reason=\"{reason}\"}} {count}\n"
+            )),
             "{reason}"
         );
     }
 }
 
 fn summary(server: &str, prompts: &str) -> Value {
-    let (code, out, err) =
-        run_with_input(&["explain", "--prompts", "-", "--output", "json", "--server", server], prompts);
+    let (code, out, err) = run_with_input(
+        &[
+            "explain",
+            "--prompts",
+            "-",
+            "--output",
+            "json",
+            "--server",
+            server,
+        ],
+        prompts,
+    );
     assert_eq!(code, 0, "{err}");
     serde_json::from_str(&out).unwrap()
 }
@@ -52,53 +98,95 @@ fn summary(server: &str, prompts: &str) -> Value {
 fn summary_counts_each_token_once() {
     let node = filled(&[]);
     push(&node, "a", 1, removed(102));
-    let prompts = format!("[{}]\n\n{{\"prompt\": [7,{}]}}\n[1,2,3]\n", tokens(4), tokens(1));
+    let prompts = format!(
+        "[{}]\n\n{{\"prompt\": [7,{}]}}\n[1,2,3]\n",
+        tokens(4),
+        tokens(1)
+    );
     let missing = json!({"removed": 32, "never_stored": 16, "partial_block": 1, "short_prompt": 3});
     let expected = json!({"prompts": 3, "no_match": 1, "tokens": 84, "cached_tokens": 32,
         "repeated_tokens": 0, "missing_tokens": missing});
     assert_eq!(summary(&node.server, &prompts), expected);
-    let (code, _, err) =
-        run_with_input(&["explain", "--prompts", "-", "--server", &node.server], "[1]\n{}\n");
-    assert!(code == 2 && err.contains("line 2: request: has no prompt"), "{err}");
+    let (code, _, err) = run_with_input(
+        &["explain", "--prompts", "-", "--server", &node.server],
+        "[1]\n{}\n",
+    );
+    assert!(
+        code == 2 && err.contains("line 2: request: has no prompt"),
+        "{err}"
+    );
 }
 
 #[test]
 fn summary_finds_a_token_that_changes_with_each_prompt() {
     let node = filled(&[]);
-    let prompts: String = (0..4).map(|time| format!("[{},{time},{}]\n", tokens(2), tokens(4))).collect();
-    let (_, out, _) = run_with_input(&["explain", "--prompts", "-", "--server", &node.server], &prompts);
-    assert!(out.contains("24 % of the tokens repeat") && out.contains("3 prompts differ"), "{out}");
+    let prompts: String = (0..4)
+        .map(|time| format!("[{},{time},{}]\n", tokens(2), tokens(4)))
+        .collect();
+    let (_, out, _) = run_with_input(
+        &["explain", "--prompts", "-", "--server", &node.server],
+        &prompts,
+    );
+    assert!(
+        out.contains("24 % of the tokens repeat") && out.contains("3 prompts differ"),
+        "{out}"
+    );
     assert!(out.contains("at token 32; compare lines 3 and 4"), "{out}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_engine_tokenizes_text_and_chats() {
-    let testbed = Testbed::start(&[("one", None, None)], EngineOptions::default()).await.unwrap();
+    let testbed = Testbed::start(&[("one", None, None)], EngineOptions::default())
+        .await
+        .unwrap();
     let text = "0123456789".repeat(5);
     let chat = testbed.chat(&text, false);
     testbed.post("/v1/chat/completions", &chat).await.unwrap();
-    testbed.wait_cached("one", &testbed.tokens(&chat).await.unwrap(), 64).await.unwrap();
+    testbed
+        .wait_cached("one", &testbed.tokens(&chat).await.unwrap(), 64)
+        .await
+        .unwrap();
     // A second engine that is down does not matter.
     testbed.add("down", "127.0.0.1:9").await.unwrap();
     // The text has no chat template, so it misses.
-    let found = summary(&testbed.index_url().unwrap(), &format!("{chat}\n\"{text}\"\n").repeat(4));
-    assert_eq!((&found["tokens"], &found["cached_tokens"]), (&json!(4 * (72 + 50)), &json!(4 * 64)));
+    let found = summary(
+        &testbed.index_url().unwrap(),
+        &format!("{chat}\n\"{text}\"\n").repeat(4),
+    );
+    assert_eq!(
+        (&found["tokens"], &found["cached_tokens"]),
+        (&json!(4 * (72 + 50)), &json!(4 * 64))
+    );
 }
 
 #[test]
 fn a_request_gives_its_salt_and_its_first_prompt_and_is_no_traffic() {
     let node = filled(&[]);
     let matched = |fields: &str, flags: &[&str]| {
-        let arguments = ["match", "--request", "-", "--output", "json", "--server", &node.server];
+        let arguments = [
+            "match",
+            "--request",
+            "-",
+            "--output",
+            "json",
+            "--server",
+            &node.server,
+        ];
         let request = format!(r#"{{"prompt": [[{}], [7]]{fields}}}"#, tokens(2));
         let (_, out, err) = run_with_input(&[&arguments, flags].concat(), &request);
         let found: Value = serde_json::from_str(&out).unwrap();
-        assert!(err.contains("this is an estimate") && found["estimate"].is_string(), "{err} {out}");
+        assert!(
+            err.contains("this is an estimate") && found["estimate"].is_string(),
+            "{err} {out}"
+        );
         found["workers"][0]["matched_tokens"].clone()
     };
     assert_eq!(matched("", &[]), 32);
     assert_eq!(matched(r#", "cache_salt": "s""#, &[]), 0);
-    assert_eq!(matched(r#", "model": "name-at-a-gateway""#, &["--model", "llama"]), 32);
+    assert_eq!(
+        matched(r#", "model": "name-at-a-gateway""#, &["--model", "llama"]),
+        32
+    );
     node.ok(&["explain", "--tokens", &tokens(2)]);
     assert_eq!(node.json(&["hits"])["models"][0]["prompt_tokens"], 0);
 }
@@ -110,13 +198,25 @@ pub(crate) fn check_clear(node: &Node) {
         push(node, worker, 0, stored(3));
     }
     let state = |worker| {
-        let found = node.json(&["explain", "--tokens", &tokens(3), "--worker", worker])["workers"][0].take();
-        json!([found["matched"]["matched_blocks"], found["reason"], found["matched"]["trust"]["state"]])
+        let found = node.json(&["explain", "--tokens", &tokens(3), "--worker", worker])["workers"]
+            [0]
+        .take();
+        json!([
+            found["matched"]["matched_blocks"],
+            found["reason"],
+            found["matched"]["trust"]["state"]
+        ])
     };
-    assert_eq!(node.ok(&["clear", "a"]), "a: 3 blocks removed from the index\n");
+    assert_eq!(
+        node.ok(&["clear", "a"]),
+        "a: 3 blocks removed from the index\n"
+    );
     assert_eq!(
         [state("a"), state("b")],
-        [json!([0, "cleared", "rebuilding"]), json!([3, "complete", "live"])]
+        [
+            json!([0, "cleared", "rebuilding"]),
+            json!([3, "complete", "live"])
+        ]
     );
     push(
         node,

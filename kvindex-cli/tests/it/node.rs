@@ -27,15 +27,27 @@ pub(crate) fn run(arguments: &[&str]) -> (i32, String, String) {
 
 pub(crate) fn run_with_input(arguments: &[&str], input: &str) -> (i32, String, String) {
     let mut command = kvindex(arguments);
-    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    command
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped());
     let mut child = command.spawn().unwrap();
-    child.stdin.take().unwrap().write_all(input.as_bytes()).unwrap();
+    child
+        .stdin
+        .take()
+        .unwrap()
+        .write_all(input.as_bytes())
+        .unwrap();
     ended(&child.wait_with_output().unwrap())
 }
 
 fn ended(output: &Output) -> (i32, String, String) {
     let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).unwrap();
-    (output.status.code().unwrap(), text(&output.stdout), text(&output.stderr))
+    (
+        output.status.code().unwrap(),
+        text(&output.stdout),
+        text(&output.stderr),
+    )
 }
 
 /// Returns an address at which nothing listens yet, and which no other test gets.
@@ -53,7 +65,12 @@ pub(crate) struct Folder(TempDir);
 
 impl Folder {
     pub(crate) fn new(name: &str) -> Self {
-        Self(tempfile::Builder::new().prefix(name).tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap())
+        Self(
+            tempfile::Builder::new()
+                .prefix(name)
+                .tempdir_in(env!("CARGO_TARGET_TMPDIR"))
+                .unwrap(),
+        )
     }
 
     pub(crate) fn file(&self, name: &str) -> String {
@@ -79,13 +96,23 @@ impl Node {
 
     /// Starts a node at a given address.
     pub(crate) fn start_at(address: &str) -> Self {
-        Self::start_as(&mut kvindex(&["serve", "--listen", address, "--log-filter", "warn"]))
+        Self::start_as(&mut kvindex(&[
+            "serve",
+            "--listen",
+            address,
+            "--log-filter",
+            "warn",
+        ]))
     }
 
     /// Starts a node that writes its log to a file.
     pub(crate) fn start_logging(flags: &[&str], log: &str) -> Self {
         let log = std::fs::File::create(log).unwrap();
-        Self::start_as(kvindex(&["serve", "--listen", "127.0.0.1:0"]).args(flags).stderr(log))
+        Self::start_as(
+            kvindex(&["serve", "--listen", "127.0.0.1:0"])
+                .args(flags)
+                .stderr(log),
+        )
     }
 
     /// Starts a server that prints its URL first.
@@ -93,8 +120,14 @@ impl Node {
         command.stdin(Stdio::null()).stdout(Stdio::piped());
         let mut child = command.spawn().unwrap();
         let mut line = String::new();
-        BufReader::new(child.stdout.take().unwrap()).read_line(&mut line).unwrap();
-        let server = line.split_whitespace().find(|word| word.contains("://")).unwrap_or_default().to_owned();
+        BufReader::new(child.stdout.take().unwrap())
+            .read_line(&mut line)
+            .unwrap();
+        let server = line
+            .split_whitespace()
+            .find(|word| word.contains("://"))
+            .unwrap_or_default()
+            .to_owned();
         assert!(server.contains("://127.0.0.1:"), "{line:?}");
         Self { child, server }
     }
@@ -122,7 +155,13 @@ impl Node {
 
     pub(crate) fn signal(&self, signal: &str) {
         let id = self.child.id().to_string();
-        assert!(Command::new("kill").args([signal, &id]).status().unwrap().success());
+        assert!(
+            Command::new("kill")
+                .args([signal, &id])
+                .status()
+                .unwrap()
+                .success()
+        );
     }
 
     /// Signals the node and waits until it has ended.

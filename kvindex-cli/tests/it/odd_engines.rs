@@ -33,14 +33,62 @@ fn numbered(number: u64, payload: Vec<u8>) -> Message {
 
 /// Name, messages, expected state and reason of the stream, and expected log line.
 const CASES: [(&str, Sends, &str, &str, &str); 10] = [
-    ("payload", |_| vec![batch(REMOVED)], "pending", "messages cannot be read", "topic, 8-byte number"),
-    ("no-number", |_| vec![vec![], batch(REMOVED)], "pending", "cannot be read", "topic, 8-byte number"),
-    ("no-topic", |n| numbered(n, batch(REMOVED))[1..].into(), "pending", "cannot be read", "frames=2"),
-    ("text", |_| vec![vec![], b"12".into(), batch(REMOVED)], "pending", "cannot be read", "8-byte number"),
-    ("json", |n| numbered(n, b"[1, []]".into()), "rebuilding", "could not be read", "event batch skipped"),
-    ("packed", |n| numbered(n, batch(PACKED)), "suspect", "could not be read", "cannot decode event"),
-    ("encoder", |n| numbered(n, batch(ENCODER)), "live", "not about KV blocks", "event=\"ECRemoved\""),
-    ("rank", |n| numbered(n, b"\x93\x00\x90\x07".into()), "live", "another data-parallel rank", "rank=7"),
+    (
+        "payload",
+        |_| vec![batch(REMOVED)],
+        "pending",
+        "messages cannot be read",
+        "topic, 8-byte number",
+    ),
+    (
+        "no-number",
+        |_| vec![vec![], batch(REMOVED)],
+        "pending",
+        "cannot be read",
+        "topic, 8-byte number",
+    ),
+    (
+        "no-topic",
+        |n| numbered(n, batch(REMOVED))[1..].into(),
+        "pending",
+        "cannot be read",
+        "frames=2",
+    ),
+    (
+        "text",
+        |_| vec![vec![], b"12".into(), batch(REMOVED)],
+        "pending",
+        "cannot be read",
+        "8-byte number",
+    ),
+    (
+        "json",
+        |n| numbered(n, b"[1, []]".into()),
+        "rebuilding",
+        "could not be read",
+        "event batch skipped",
+    ),
+    (
+        "packed",
+        |n| numbered(n, batch(PACKED)),
+        "suspect",
+        "could not be read",
+        "cannot decode event",
+    ),
+    (
+        "encoder",
+        |n| numbered(n, batch(ENCODER)),
+        "live",
+        "not about KV blocks",
+        "event=\"ECRemoved\"",
+    ),
+    (
+        "rank",
+        |n| numbered(n, b"\x93\x00\x90\x07".into()),
+        "live",
+        "another data-parallel rank",
+        "rank=7",
+    ),
     (
         "ranks",
         |n| numbered(n / 2, vec![0x93, 0, 0x90, u8::from(n % 2 == 1)]),
@@ -48,7 +96,13 @@ const CASES: [(&str, Sends, &str, &str, &str); 10] = [
         "several data-parallel ranks",
         "several dp ranks",
     ),
-    ("size", |n| numbered(n, batch(STORED)), "live", "", "announced=2 registered=16"),
+    (
+        "size",
+        |n| numbered(n, batch(STORED)),
+        "live",
+        "",
+        "announced=2 registered=16",
+    ),
 ];
 
 #[test]
@@ -65,7 +119,11 @@ fn unexpected_messages_give_a_reason_and_one_log_line() {
         engine.bind("tcp://127.0.0.1:*").unwrap();
         let endpoint = engine.get_last_endpoint().unwrap().unwrap();
         let label = ["--label", "kvindex.io/block-size=16"];
-        node.ok(&[&["register", name, "--model", "m", "--endpoint", &endpoint][..], &label].concat());
+        node.ok(&[
+            &["register", name, "--model", "m", "--endpoint", &endpoint][..],
+            &label,
+        ]
+        .concat());
         assert_eq!(engine.recv_bytes(0).unwrap(), [1], "a subscription");
         engines.push(engine);
     }
@@ -79,10 +137,16 @@ fn unexpected_messages_give_a_reason_and_one_log_line() {
         loop {
             let listed = node.json(&["workers"]);
             let workers = listed["workers"].as_array().unwrap();
-            let worker = workers.iter().find(|worker| worker["worker_id"] == name).unwrap();
+            let worker = workers
+                .iter()
+                .find(|worker| worker["worker_id"] == name)
+                .unwrap();
             let trust = &worker["streams"][0]["trust"];
             let found = trust["reason"].as_str().unwrap_or_default();
-            if trust["state"] == state && found.contains(reason) && found.is_empty() == reason.is_empty() {
+            if trust["state"] == state
+                && found.contains(reason)
+                && found.is_empty() == reason.is_empty()
+            {
                 break;
             }
             assert!(Instant::now() < deadline, "{name}: {trust}");
@@ -90,8 +154,13 @@ fn unexpected_messages_give_a_reason_and_one_log_line() {
         }
         let log = std::fs::read_to_string(&log).unwrap();
         let stream = format!("stream={name}/");
-        let warned: Vec<&str> =
-            log.lines().filter(|line| line.contains(" WARN ") && line.contains(&stream)).collect();
-        assert!(matches!(warned[..], [one] if one.contains(line)), "{name}: {warned:#?}");
+        let warned: Vec<&str> = log
+            .lines()
+            .filter(|line| line.contains(" WARN ") && line.contains(&stream))
+            .collect();
+        assert!(
+            matches!(warned[..], [one] if one.contains(line)),
+            "{name}: {warned:#?}"
+        );
     }
 }

@@ -37,7 +37,9 @@ pub(crate) fn svg(screen: &Screen) -> String {
 fn run(screen: &Screen, row: u16, column: u16) -> u16 {
     let columns = screen.size().1;
     let first = screen.cell(row, column).map(style);
-    (column..columns).take_while(|at| screen.cell(row, *at).map(style) == first).count() as u16
+    (column..columns)
+        .take_while(|at| screen.cell(row, *at).map(style) == first)
+        .count() as u16
 }
 
 fn style(cell: &Cell) -> (Color, bool, bool, bool) {
@@ -45,9 +47,14 @@ fn style(cell: &Cell) -> (Color, bool, bool, bool) {
 }
 
 fn draw(svg: &mut String, screen: &Screen, row: u16, column: u16, run: u16) {
-    let Some(cell) = screen.cell(row, column) else { return };
+    let Some(cell) = screen.cell(row, column) else {
+        return;
+    };
     let text = screen.contents_between(row, column, row, column + run);
-    let (x, y) = (MARGIN + f32::from(column) * CELL_WIDTH, MARGIN + f32::from(row) * CELL_HEIGHT);
+    let (x, y) = (
+        MARGIN + f32::from(column) * CELL_WIDTH,
+        MARGIN + f32::from(row) * CELL_HEIGHT,
+    );
     let length = f32::from(run) * CELL_WIDTH;
     let (mut ink, mut paper) = (colour(cell.fgcolor()), None);
     if cell.inverse() {
@@ -62,7 +69,11 @@ fn draw(svg: &mut String, screen: &Screen, row: u16, column: u16, run: u16) {
     if text.trim().is_empty() {
         return;
     }
-    let weight = if cell.bold() { " font-weight=\"bold\"" } else { "" };
+    let weight = if cell.bold() {
+        " font-weight=\"bold\""
+    } else {
+        ""
+    };
     let dim = if cell.dim() { " opacity=\"0.6\"" } else { "" };
     let text = text.trim_end();
     let length = text.chars().count() as f32 * CELL_WIDTH;

@@ -9,7 +9,12 @@ fn wait_for_metric(node: &Node, line: &str) {
     let deadline = Instant::now() + Duration::from_secs(60);
     let url = format!("{}/metrics", node.server);
     loop {
-        let text = ureq::get(&url).call().unwrap().body_mut().read_to_string().unwrap();
+        let text = ureq::get(&url)
+            .call()
+            .unwrap()
+            .body_mut()
+            .read_to_string()
+            .unwrap();
         if text.lines().any(|found| found == line) {
             return;
         }
@@ -28,11 +33,16 @@ fn replace(path: &str, text: impl AsRef<[u8]>) {
 fn worker_ids(node: &Node) -> Vec<String> {
     let listed = node.json(&["workers"]);
     let workers = listed["workers"].as_array().unwrap();
-    workers.iter().map(|worker| worker["worker_id"].as_str().unwrap().to_owned()).collect()
+    workers
+        .iter()
+        .map(|worker| worker["worker_id"].as_str().unwrap().to_owned())
+        .collect()
 }
 
 fn workers(ids: &[&str]) -> String {
-    ids.iter().map(|id| format!("[[workers]]\nworker_id = \"{id}\"\nmodel = \"m\"\n")).collect()
+    ids.iter()
+        .map(|id| format!("[[workers]]\nworker_id = \"{id}\"\nmodel = \"m\"\n"))
+        .collect()
 }
 
 #[test]
@@ -44,7 +54,13 @@ fn valid_changes_apply_and_invalid_files_are_rejected() {
     assert_eq!(worker_ids(&node), ["a", "b"]);
 
     // The node detects the changed content.
-    replace(&path, format!("server.drain = \"2s\"\nlimits.max_connections = 5\n{}", workers(&["b", "c"])));
+    replace(
+        &path,
+        format!(
+            "server.drain = \"2s\"\nlimits.max_connections = 5\n{}",
+            workers(&["b", "c"])
+        ),
+    );
     wait_for_metric(&node, "kvindex_config_reloads_total{result=\"taken\"} 1");
     wait_for_metric(&node, "kvindex_config_waiting_keys 1");
     wait_for_metric(&node, "kvindex_index_workers 2");

@@ -9,7 +9,10 @@ use crate::node::{Folder, Node, kvindex, run, run_with_input};
 
 /// Returns token IDs 0, 1, 2 and so on, with 16 per block.
 pub(crate) fn tokens(blocks: u32) -> String {
-    (0..blocks * 16).map(|id| id.to_string()).collect::<Vec<_>>().join(",")
+    (0..blocks * 16)
+        .map(|id| id.to_string())
+        .collect::<Vec<_>>()
+        .join(",")
 }
 
 pub(crate) fn stored(blocks: u32) -> v1::PublishEvent {
@@ -32,7 +35,10 @@ pub(crate) fn removed(hash: u64) -> v1::PublishEvent {
 
 /// Publishes a batch of a worker.
 pub(crate) fn push(node: &Node, worker_id: &str, seq: u64, event: v1::PublishEvent) {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .unwrap();
     let published = runtime.block_on(async {
         let client = Client::connect(ClientConfig::new(node.server.as_str())).unwrap();
         let request = v1::PublishRequest {
@@ -50,8 +56,16 @@ pub(crate) fn push(node: &Node, worker_id: &str, seq: u64, event: v1::PublishEve
 /// Starts a node with worker `a` (3 blocks) and worker `b` (1 block).
 pub(crate) fn filled(flags: &[&str]) -> Node {
     let node = Node::start(flags);
-    let out =
-        node.ok(&["register", "a", "--model", "llama", "--address", "10.0.0.1:8000", "--role", "decode"]);
+    let out = node.ok(&[
+        "register",
+        "a",
+        "--model",
+        "llama",
+        "--address",
+        "10.0.0.1:8000",
+        "--role",
+        "decode",
+    ]);
     assert_eq!(out, "a: created\n");
     node.ok(&["register", "b", "--model", "llama", "--label", "zone=z1"]);
     push(&node, "a", 0, stored(3));
@@ -66,7 +80,12 @@ fn held(answer: &serde_json::Value) -> Vec<(&str, u64)> {
     let workers = answer["workers"].as_array().unwrap();
     workers
         .iter()
-        .map(|w| (w["worker_id"].as_str().unwrap(), w["matched_blocks"].as_u64().unwrap()))
+        .map(|w| {
+            (
+                w["worker_id"].as_str().unwrap(),
+                w["matched_blocks"].as_u64().unwrap(),
+            )
+        })
         .collect()
 }
 
@@ -84,13 +103,33 @@ fn match_accepts_tokens_files_and_hashes() {
     std::fs::write(&path, format!("[{}]\n", tokens(2))).unwrap();
     let by_file = node.json(&["match", "--model", "llama", "--tokens-file", &path]);
     assert_eq!(held(&by_file), [("a", 2), ("b", 1)]);
-    let asked =
-        ["match", "--model", "llama", "--tokens-file", "-", "--output", "json", "--server", &node.server];
+    let asked = [
+        "match",
+        "--model",
+        "llama",
+        "--tokens-file",
+        "-",
+        "--output",
+        "json",
+        "--server",
+        &node.server,
+    ];
     let (code, out, err) = run_with_input(&asked, &tokens(2).replace(',', "\n"));
     assert_eq!((code, err.as_str()), (0, ""));
-    assert_eq!(held(&serde_json::from_str(&out).unwrap()), [("a", 2), ("b", 1)]);
+    assert_eq!(
+        held(&serde_json::from_str(&out).unwrap()),
+        [("a", 2), ("b", 1)]
+    );
 
-    let by_hashes = ["match", "--model", "llama", "--engine-hashes", "100,0x65,999", "--block-size", "16"];
+    let by_hashes = [
+        "match",
+        "--model",
+        "llama",
+        "--engine-hashes",
+        "100,0x65,999",
+        "--block-size",
+        "16",
+    ];
     assert_eq!(held(&node.json(&by_hashes)), [("a", 2), ("b", 1)]);
 }
 
@@ -110,9 +149,24 @@ fn match_filters_workers_and_separates_salts_loras_and_items() {
     ];
     let prompt = tokens(3);
     for (flags, expected) in cases {
-        let (code, out, _) = node
-            .run(&[&["match", "--model", "llama", "--tokens", &prompt, "--output", "json"], flags].concat());
-        assert_eq!(code, if ["--lora", "--tenant"].contains(&flags[0]) { 4 } else { 0 }, "{flags:?}");
+        let (code, out, _) = node.run(
+            &[
+                &[
+                    "match", "--model", "llama", "--tokens", &prompt, "--output", "json",
+                ],
+                flags,
+            ]
+            .concat(),
+        );
+        assert_eq!(
+            code,
+            if ["--lora", "--tenant"].contains(&flags[0]) {
+                4
+            } else {
+                0
+            },
+            "{flags:?}"
+        );
         let answer = serde_json::from_str(&out).unwrap();
         assert_eq!(held(&answer), expected, "{flags:?}");
     }
@@ -130,7 +184,10 @@ fn tables_show_the_main_fields() {
         assert!(out.contains(part), "{part}: {out}");
     }
     let before = run(&["--output", "json", "workers", "--server", &node.server]).1;
-    assert_eq!(serde_json::from_str::<serde_json::Value>(&before).unwrap(), node.json(&["workers"]));
+    assert_eq!(
+        serde_json::from_str::<serde_json::Value>(&before).unwrap(),
+        node.json(&["workers"])
+    );
 }
 
 #[test]
@@ -142,13 +199,29 @@ fn explain_distinguishes_removed_from_never_stored() {
     serde_json::from_value::<v1::ExplainResponse>(answer.clone()).unwrap();
     let of = |id: &str| {
         let workers = answer["workers"].as_array().unwrap();
-        workers.iter().find(|w| w["matched"]["worker_id"] == id).unwrap().clone()
+        workers
+            .iter()
+            .find(|w| w["matched"]["worker_id"] == id)
+            .unwrap()
+            .clone()
     };
-    assert_eq!((of("a")["reason"].as_str(), of("a")["broke_at"].as_u64()), (Some("removed"), Some(1)));
-    assert_eq!((of("a")["held_beyond"].as_u64(), of("a")["seq"].as_u64()), (Some(1), Some(1)));
-    assert_eq!((of("b")["reason"].as_str(), of("b")["broke_at"].as_u64()), (Some("never_stored"), Some(1)));
+    assert_eq!(
+        (of("a")["reason"].as_str(), of("a")["broke_at"].as_u64()),
+        (Some("removed"), Some(1))
+    );
+    assert_eq!(
+        (of("a")["held_beyond"].as_u64(), of("a")["seq"].as_u64()),
+        (Some(1), Some(1))
+    );
+    assert_eq!(
+        (of("b")["reason"].as_str(), of("b")["broke_at"].as_u64()),
+        (Some("never_stored"), Some(1))
+    );
     let table = node.ok(&[&asked[..], &["--table"]].concat());
-    assert!(table.contains("missing from token") && table.contains("removed"), "{table}");
+    assert!(
+        table.contains("missing from token") && table.contains("removed"),
+        "{table}"
+    );
 }
 
 /// Output to a pipe is 80 columns wide and has no colours.
@@ -162,7 +235,10 @@ fn explain_draws_a_tree_of_where_each_match_ends() {
     let mut lines: Vec<&str> = picture.lines().collect();
     assert!(lines[0].starts_with("prompt of 64 tokens; "), "{picture}");
     lines.remove(0);
-    let why = lines.iter().position(|line| line.contains("why: removed from device by batch 1, ")).unwrap();
+    let why = lines
+        .iter()
+        .position(|line| line.contains("why: removed from device by batch 1, "))
+        .unwrap();
     assert!(lines[why].ends_with(" ago"), "{picture}");
     lines.remove(why);
     let expected = "\
@@ -182,7 +258,10 @@ left: tokens, D device, . not cached
     let drawn = lines.join("\n");
     assert!(drawn.starts_with(expected), "{drawn}");
     let rest = drawn.strip_prefix(expected).unwrap();
-    assert!(rest.contains("  0 ├─ c rank 0, pending") && rest.contains("no event received"), "{drawn}");
+    assert!(
+        rest.contains("  0 ├─ c rank 0, pending") && rest.contains("no event received"),
+        "{drawn}"
+    );
     assert!(rest.ends_with("  0 ┴ start of the prompt"), "{drawn}");
 }
 
@@ -200,10 +279,16 @@ fn harmful_characters_in_names_are_escaped() {
         &["top", "--once", "--interval", "0.2s"],
     ] {
         let out = node.ok(command);
-        assert!(out.contains("w\\u{202e}evil") && !out.contains('\u{202e}'), "{command:?}: {out}");
+        assert!(
+            out.contains("w\\u{202e}evil") && !out.contains('\u{202e}'),
+            "{command:?}: {out}"
+        );
         let json = [command, &["--output", "json", "--server", &node.server]].concat();
         let out = run(&json).1;
-        assert!(out.contains("w\\u202eevil") && !out.contains('\u{202e}'), "{json:?}: {out}");
+        assert!(
+            out.contains("w\\u202eevil") && !out.contains('\u{202e}'),
+            "{json:?}: {out}"
+        );
     }
 }
 
@@ -211,26 +296,43 @@ fn harmful_characters_in_names_are_escaped() {
 fn workers_are_registered_replaced_and_removed() {
     let node = Node::start(&[]);
     assert!(node.ok(&["workers"]).contains("kvindex register"));
-    assert_eq!(node.json(&["register", "a", "--model", "llama"])["outcome"], "created");
-    assert_eq!(node.json(&["register", "a", "--model", "llama"])["outcome"], "unchanged");
+    assert_eq!(
+        node.json(&["register", "a", "--model", "llama"])["outcome"],
+        "created"
+    );
+    assert_eq!(
+        node.json(&["register", "a", "--model", "llama"])["outcome"],
+        "unchanged"
+    );
     let (code, _, err) = node.run(&["register", "a", "--model", "qwen"]);
     assert!(code == 1 && err.contains("worker_id"), "{err}");
-    assert_eq!(node.ok(&["register", "a", "--model", "qwen", "--replace"]), "a: replaced\n");
+    assert_eq!(
+        node.ok(&["register", "a", "--model", "qwen", "--replace"]),
+        "a: replaced\n"
+    );
     let listed = node.json(&["workers", "--model", "qwen"]);
     assert_eq!(listed["workers"][0]["worker_id"], "a");
     assert_eq!(node.ok(&["unregister", "a"]), "a: removed\n");
     assert_eq!(node.ok(&["unregister", "a"]), "a: was not registered\n");
-    assert_eq!(node.json(&["workers"])["workers"].as_array().map(Vec::len), Some(0));
+    assert_eq!(
+        node.json(&["workers"])["workers"].as_array().map(Vec::len),
+        Some(0)
+    );
 }
 
 #[test]
 fn watch_prints_changes_of_the_selected_worker() {
     let node = Node::start(&[]);
     let mut command = kvindex(&["watch", "--worker", "a", "--output", "json", "--count", "2"]);
-    command.args(["--server", &node.server]).stdout(Stdio::piped()).stderr(Stdio::piped());
+    command
+        .args(["--server", &node.server])
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped());
     let mut watch = command.spawn().unwrap();
     let mut line = String::new();
-    BufReader::new(watch.stderr.take().unwrap()).read_line(&mut line).unwrap();
+    BufReader::new(watch.stderr.take().unwrap())
+        .read_line(&mut line)
+        .unwrap();
     assert!(line.starts_with("watching http://"), "{line}");
     for worker in ["b", "a"] {
         node.ok(&["register", worker, "--model", "llama"]);
@@ -239,8 +341,10 @@ fn watch_prints_changes_of_the_selected_worker() {
     let ended = watch.wait_with_output().unwrap();
     assert!(ended.status.success());
     let lines = String::from_utf8(ended.stdout).unwrap();
-    let events: Vec<v1::WatchResponse> =
-        lines.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
+    let events: Vec<v1::WatchResponse> = lines
+        .lines()
+        .map(|line| serde_json::from_str(line).unwrap())
+        .collect();
     assert_eq!(events.len(), 2, "{lines}");
     assert!(events.iter().all(|event| event.worker_id == "a"), "{lines}");
     assert_eq!(events[0].kind().name(), "registered");

@@ -24,10 +24,21 @@ impl Program {
 
     fn with_index(index: &str, drain: &str) -> Self {
         let mut command = Command::new(env!("CARGO_BIN_EXE_kvindex"));
-        command.args(["router", "serve", "--listen", "127.0.0.1:0", "--index", index, "--drain", drain]);
+        command.args([
+            "router",
+            "serve",
+            "--listen",
+            "127.0.0.1:0",
+            "--index",
+            index,
+            "--drain",
+            drain,
+        ]);
         let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
         let mut line = String::new();
-        BufReader::new(child.stdout.take().unwrap()).read_line(&mut line).unwrap();
+        BufReader::new(child.stdout.take().unwrap())
+            .read_line(&mut line)
+            .unwrap();
         let url = line.split_whitespace().nth(1).unwrap().to_owned();
         Self { child, url }
     }
@@ -42,14 +53,21 @@ impl Program {
     async fn is_up(&self, stage: &Testbed) {
         let began = Instant::now();
         let (url, chat) = self.request(stage, 1);
-        while !post(&url, &[], &chat).await.is_ok_and(|reply| reply.status == 200) {
+        while !post(&url, &[], &chat)
+            .await
+            .is_ok_and(|reply| reply.status == 200)
+        {
             assert!(began.elapsed() < SOON, "the router does not serve");
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }
 
     /// Sends SIGTERM during a response. Returns the response and the exit status.
-    async fn terminate_during(mut self, stage: &Testbed, tokens: u64) -> (anyhow::Result<Reply>, ExitStatus) {
+    async fn terminate_during(
+        mut self,
+        stage: &Testbed,
+        tokens: u64,
+    ) -> (anyhow::Result<Reply>, ExitStatus) {
         let (url, chat) = self.request(stage, tokens);
         let reply = tokio::task::block_in_place(|| -> anyhow::Result<Reply> {
             // Returns when the headers have arrived, so the response is open at the signal.
@@ -63,7 +81,11 @@ impl Program {
                     .success()
             );
             let chunks = vec![(Duration::ZERO, response.body_mut().read_to_string()?)];
-            Ok(Reply { status: response.status().as_u16(), headers: response.headers().clone(), chunks })
+            Ok(Reply {
+                status: response.status().as_u16(),
+                headers: response.headers().clone(),
+                chunks,
+            })
         });
         let began = Instant::now();
         loop {
@@ -84,7 +106,10 @@ impl Drop for Program {
 }
 
 async fn stage() -> Testbed {
-    let options = EngineOptions { step: Duration::from_millis(100), ..EngineOptions::default() };
+    let options = EngineOptions {
+        step: Duration::from_millis(100),
+        ..EngineOptions::default()
+    };
     Testbed::start(&ONE_AND_TWO[..1], options).await.unwrap()
 }
 
@@ -102,7 +127,11 @@ async fn open_responses_finish_after_sigterm() {
     let program = Program::start(&stage, "60s");
     program.is_up(&stage).await;
     let (reply, status) = program.terminate_during(&stage, 30).await;
-    assert_eq!(reply.unwrap().events().unwrap().len(), 31, "30 words and the usage");
+    assert_eq!(
+        reply.unwrap().events().unwrap().len(),
+        31,
+        "30 words and the usage"
+    );
     assert!(status.success(), "{status}");
 }
 
@@ -114,6 +143,9 @@ async fn long_responses_are_cut_after_the_drain_time() {
     let began = Instant::now();
     // About seven minutes.
     let (reply, status) = program.terminate_during(&stage, 4096).await;
-    assert!(reply.is_err() || reply.unwrap().events().is_err(), "the response must be incomplete");
+    assert!(
+        reply.is_err() || reply.unwrap().events().is_err(),
+        "the response must be incomplete"
+    );
     assert!(status.success() && began.elapsed() < SOON, "{status}");
 }

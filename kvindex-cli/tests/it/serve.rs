@@ -13,8 +13,15 @@ fn next_start_has_the_index_after_any_signal() {
         let node = filled(&["--data-dir", &path]);
         assert_eq!(node.end(signal).success(), signal != "-KILL");
         let again = Node::start(&["--data-dir", &path]);
-        let answer =
-            again.json(&["match", "--model", "llama", "--engine-hashes", "100,101", "--block-size", "16"]);
+        let answer = again.json(&[
+            "match",
+            "--model",
+            "llama",
+            "--engine-hashes",
+            "100,101",
+            "--block-size",
+            "16",
+        ]);
         assert_eq!(answer["workers"][0]["worker_id"], "a");
         assert_eq!(answer["workers"][0]["matched_blocks"], 2);
     }
@@ -24,8 +31,19 @@ fn next_start_has_the_index_after_any_signal() {
 fn print_config_shows_each_value_and_its_origin() {
     let folder = Folder::new("print-config");
     let path = folder.file("kvindex.toml");
-    std::fs::write(&path, "[limits]\nmax_connections = 7\n[server]\ndrain = \"3s\"\n").unwrap();
-    let mut command = kvindex(&["serve", "--config", &path, "--drain", "4s", "--print-config"]);
+    std::fs::write(
+        &path,
+        "[limits]\nmax_connections = 7\n[server]\ndrain = \"3s\"\n",
+    )
+    .unwrap();
+    let mut command = kvindex(&[
+        "serve",
+        "--config",
+        &path,
+        "--drain",
+        "4s",
+        "--print-config",
+    ]);
     let output = command.env("KVINDEX_MAX_WORKERS", "9").output().unwrap();
     assert!(output.status.success());
     let out = String::from_utf8(output.stdout).unwrap();
@@ -36,7 +54,10 @@ fn print_config_shows_each_value_and_its_origin() {
         ("ui = true  # ", "default"),
     ] {
         let found = out.lines().find(|found| found.starts_with(line));
-        assert!(found.is_some_and(|found| found.contains(origin)), "{line}{origin}: {out}");
+        assert!(
+            found.is_some_and(|found| found.contains(origin)),
+            "{line}{origin}: {out}"
+        );
     }
 }
 
@@ -47,27 +68,62 @@ fn every_setting_has_a_flag() {
     let (_, short, _) = run(&["serve", "-h"]);
     let mut section = "";
     for line in config.lines() {
-        if let Some(name) = line.strip_prefix('[').and_then(|line| line.strip_suffix(']')) {
+        if let Some(name) = line
+            .strip_prefix('[')
+            .and_then(|line| line.strip_suffix(']'))
+        {
             section = name;
         } else if let Some((key, _)) = line.split_once(" = ") {
-            let prefix = if ["server", "limits"].contains(&section) { "" } else { section };
+            let prefix = if ["server", "limits"].contains(&section) {
+                ""
+            } else {
+                section
+            };
             let flag = format!("{prefix}-{key}").replace('_', "-");
-            assert!(help.contains(&format!("--{} ", flag.trim_start_matches('-'))), "{flag}: {help}");
+            assert!(
+                help.contains(&format!("--{} ", flag.trim_start_matches('-'))),
+                "{flag}: {help}"
+            );
         }
     }
     let essential = help.find("--data-dir").unwrap();
-    assert!(essential < help.find("--max-connections").unwrap(), "essential flags come first: {help}");
-    assert!(short.contains("--data-dir") && !short.contains("--max-connections"), "{short}");
+    assert!(
+        essential < help.find("--max-connections").unwrap(),
+        "essential flags come first: {help}"
+    );
+    assert!(
+        short.contains("--data-dir") && !short.contains("--max-connections"),
+        "{short}"
+    );
 }
 
 #[test]
 fn invalid_settings_exit_with_2_and_name_the_valid_range() {
     let cases: [(&[&str], &[&str]); 5] = [
-        (&["--listen", "nowhere"], &["listen", "nowhere", "--listen", "127.0.0.1:9590"]),
-        (&["--max-connections", "0"], &["max_connections = 0", "--max-connections", "from 1 to 1048576"]),
-        (&["--ingest-gap-policy", "keep"], &["gap_policy", "purge, keep_as_suspect"]),
-        (&["--config", "/nonexistent/kvindex.toml"], &["/nonexistent/kvindex.toml"]),
-        (&["--listen", "127.0.0.1:0", "--log-filter", "kvindex=loud"], &["log_filter", "loud"]),
+        (
+            &["--listen", "nowhere"],
+            &["listen", "nowhere", "--listen", "127.0.0.1:9590"],
+        ),
+        (
+            &["--max-connections", "0"],
+            &[
+                "max_connections = 0",
+                "--max-connections",
+                "from 1 to 1048576",
+            ],
+        ),
+        (
+            &["--ingest-gap-policy", "keep"],
+            &["gap_policy", "purge, keep_as_suspect"],
+        ),
+        (
+            &["--config", "/nonexistent/kvindex.toml"],
+            &["/nonexistent/kvindex.toml"],
+        ),
+        (
+            &["--listen", "127.0.0.1:0", "--log-filter", "kvindex=loud"],
+            &["log_filter", "loud"],
+        ),
     ];
     for (flags, expected) in cases {
         let (code, out, err) = run(&[&["serve"], flags].concat());
@@ -84,7 +140,10 @@ fn used_port_exits_with_1_and_suggests_a_remedy() {
     let address = taken.local_addr().unwrap().to_string();
     let (code, _, err) = run(&["serve", "--listen", &address]);
     assert_eq!(code, 1);
-    assert!(err.contains(&address) && err.contains("is another kvindex running?"), "{err}");
+    assert!(
+        err.contains(&address) && err.contains("is another kvindex running?"),
+        "{err}"
+    );
 }
 
 #[test]
@@ -92,18 +151,33 @@ fn config_show_lists_changes_and_config_check_finds_errors() {
     let folder = Folder::new("config-show");
     let path = folder.file("kvindex.toml");
     std::fs::write(&path, "limits.max_connections = 7\n").unwrap();
-    let (code, out, _) = run(&["config", "show", "--changed", "--config", &path, "--drain", "4s"]);
+    let (code, out, _) = run(&[
+        "config",
+        "show",
+        "--changed",
+        "--config",
+        &path,
+        "--drain",
+        "4s",
+    ]);
     assert_eq!(code, 0);
-    let has_cap = |line: &str| line.contains("limits.max_index") && line.contains("1/4 of the memory");
+    let has_cap =
+        |line: &str| line.contains("limits.max_index") && line.contains("1/4 of the memory");
     assert!(out.lines().any(has_cap), "{out}");
     // Whether the other one follows from the memory depends on the machine.
     let derived = ["limits.max_index", "limits.max_workers"];
-    let mut rows: Vec<Vec<&str>> =
-        out.lines().skip(1).map(|line| line.split_whitespace().collect()).collect();
+    let mut rows: Vec<Vec<&str>> = out
+        .lines()
+        .skip(1)
+        .map(|line| line.split_whitespace().collect())
+        .collect();
     rows.retain(|row| !derived.contains(&row[0]));
     assert_eq!(rows.len(), 2, "{out}");
     assert_eq!(rows[0], ["server.drain", "\"4s\"", "--drain"]);
-    assert!(rows[1][..2] == ["limits.max_connections", "7"] && rows[1][2].ends_with("kvindex.toml"), "{out}");
+    assert!(
+        rows[1][..2] == ["limits.max_connections", "7"] && rows[1][2].ends_with("kvindex.toml"),
+        "{out}"
+    );
 
     let (_, out, _) = run(&[
         "config",
@@ -117,14 +191,20 @@ fn config_show_lists_changes_and_config_check_finds_errors() {
     ]);
     let shown: serde_json::Value = serde_json::from_str(&out).unwrap();
     assert_eq!(shown["limits.max_connections"]["value"], 7);
-    assert_eq!(shown["server.metrics_listen"], serde_json::json!({"value": "", "origin": "default"}));
+    assert_eq!(
+        shown["server.metrics_listen"],
+        serde_json::json!({"value": "", "origin": "default"})
+    );
     assert_eq!(shown.as_object().unwrap().len(), 2);
 
     let (code, out, err) = run(&["config", "check", "--config", &path]);
     assert_eq!((code, out.as_str(), err.as_str()), (0, "", ""));
     std::fs::write(&path, "limits.max_connections = 0\n").unwrap();
     let (code, _, err) = run(&["config", "check", "--config", &path]);
-    assert!(code == 2 && err.contains("max_connections = 0") && err.contains("from 1 to 1048576"), "{err}");
+    assert!(
+        code == 2 && err.contains("max_connections = 0") && err.contains("from 1 to 1048576"),
+        "{err}"
+    );
     let (code, _, err) = run(&["config", "show", "max_bach"]);
     assert!(code == 2 && err.contains("max_bach"), "{err}");
 }
@@ -147,26 +227,62 @@ fn configuration_page_matches_config_keys() {
 fn data_directory_is_created_or_the_node_does_not_start() {
     let folder = Folder::new("data-folder");
     let path = folder.file("new/folder/data");
-    let doctor = |path: &str| run(&["doctor", "--offline", "--listen", "127.0.0.1:0", "--data-dir", path]).1;
+    let doctor = |path: &str| {
+        run(&[
+            "doctor",
+            "--offline",
+            "--listen",
+            "127.0.0.1:0",
+            "--data-dir",
+            path,
+        ])
+        .1
+    };
     assert!(!doctor(&path).contains("cannot be written"));
     assert!(Node::start(&["--data-dir", &path]).end("-TERM").success());
     assert!(std::path::Path::new(&path).join("node.json").is_file());
 
     let below_a_file = format!("{path}/node.json/data");
     assert!(doctor(&below_a_file).contains("cannot be written"));
-    let (code, _, err) = run(&["serve", "--listen", "127.0.0.1:0", "--data-dir", &below_a_file]);
+    let (code, _, err) = run(&[
+        "serve",
+        "--listen",
+        "127.0.0.1:0",
+        "--data-dir",
+        &below_a_file,
+    ]);
     assert!(code == 1 && err.contains("server.data_dir"), "{err}");
-    assert_eq!(err.matches("os error").count(), 1, "the cause is printed once: {err}");
+    assert_eq!(
+        err.matches("os error").count(),
+        1,
+        "the cause is printed once: {err}"
+    );
 }
 
 #[test]
 fn quotes_and_backslashes_in_names_are_escaped_in_metrics() {
     let (node, name) = (Node::start(&[]), r#"odd"\"#);
-    node.ok(&["register", name, "--model", name, "--tenant", name, "--endpoint", "tcp://127.0.0.1:1"]);
-    let metrics =
-        ureq::get(format!("{}/metrics", node.server)).call().unwrap().into_body().read_to_string().unwrap();
+    node.ok(&[
+        "register",
+        name,
+        "--model",
+        name,
+        "--tenant",
+        name,
+        "--endpoint",
+        "tcp://127.0.0.1:1",
+    ]);
+    let metrics = ureq::get(format!("{}/metrics", node.server))
+        .call()
+        .unwrap()
+        .into_body()
+        .read_to_string()
+        .unwrap();
     for label in ["worker", "model", "tenant"] {
-        assert!(metrics.contains(&format!(r#"{label}="odd\"\\""#)), "{label}: {metrics}");
+        assert!(
+            metrics.contains(&format!(r#"{label}="odd\"\\""#)),
+            "{label}: {metrics}"
+        );
     }
     assert!(!metrics.contains(name), "{metrics}");
 }

@@ -12,11 +12,20 @@ fn once_prints_the_workers_and_their_numbers() {
     let node = filled(&[]);
     let out = node.ok(&["top", "--once", "--interval", "0.2s"]);
     let first = out.lines().next().unwrap();
-    assert!(first.contains(concat!("kvindex ", env!("CARGO_PKG_VERSION"))), "{out}");
+    assert!(
+        first.contains(concat!("kvindex ", env!("CARGO_PKG_VERSION"))),
+        "{out}"
+    );
     assert!(first.contains(&node.server), "{out}");
-    assert!(out.contains("2 workers, 2 streams, 2 live") && out.contains("4 blocks"), "{out}");
+    assert!(
+        out.contains("2 workers, 2 streams, 2 live") && out.contains("4 blocks"),
+        "{out}"
+    );
     let row = |id: &str| {
-        let row = out.lines().find(|line| line.starts_with(&format!("{id} "))).unwrap();
+        let row = out
+            .lines()
+            .find(|line| line.starts_with(&format!("{id} ")))
+            .unwrap();
         row.split_whitespace().collect::<Vec<_>>().join(" ")
     };
     // Rank, model, trust, lag, generation, blocks, batches per second.
@@ -26,7 +35,10 @@ fn once_prints_the_workers_and_their_numbers() {
 
 /// Repeats a measurement until `is_complete`. A stall can fill the interval, or exceed the timeout of the metrics page.
 fn measured<T>(mut measure: impl FnMut() -> T, is_complete: impl Fn(&T) -> bool) -> T {
-    (0..4).map(|_| measure()).find(is_complete).unwrap_or_else(measure)
+    (0..4)
+        .map(|_| measure())
+        .find(is_complete)
+        .unwrap_or_else(measure)
 }
 
 #[test]
@@ -39,18 +51,32 @@ fn rates_cover_the_time_between_two_samples() {
             while !top.is_finished() {
                 std::thread::sleep(std::time::Duration::from_millis(100));
                 if !top.is_finished() {
-                    node.ok(&["match", "--model", "llama", "--tokens", &crate::round_trip::tokens(1)]);
+                    node.ok(&[
+                        "match",
+                        "--model",
+                        "llama",
+                        "--tokens",
+                        &crate::round_trip::tokens(1),
+                    ]);
                 }
             }
             top.join().unwrap()
         })
     };
-    let asking = measured(measure, |board| board["node"]["queries_per_s"].as_f64() > Some(0.0));
+    let asking = measured(measure, |board| {
+        board["node"]["queries_per_s"].as_f64() > Some(0.0)
+    });
     let line = &asking["node"];
     assert!(line["queries_per_s"].as_f64().unwrap() > 0.0, "{asking}");
     assert!(line["p50_ms"].as_f64().unwrap() > 0.0, "{asking}");
-    assert!(line["p99_ms"].as_f64().unwrap() >= line["p50_ms"].as_f64().unwrap(), "{asking}");
-    assert!(line["bytes"].as_u64().unwrap() > 0 && line["cpu_percent"].as_f64().is_some(), "{asking}");
+    assert!(
+        line["p99_ms"].as_f64().unwrap() >= line["p50_ms"].as_f64().unwrap(),
+        "{asking}"
+    );
+    assert!(
+        line["bytes"].as_u64().unwrap() > 0 && line["cpu_percent"].as_f64().is_some(),
+        "{asking}"
+    );
 }
 
 #[test]
@@ -62,15 +88,19 @@ fn batch_rates_are_counted_per_worker() {
             let top = scope.spawn(|| node.json(&["top", "--once", "--interval", "3s"]));
             while !top.is_finished() {
                 seq += 1;
-                let event =
-                    v1::PublishEvent { r#type: v1::EventType::Cleared.into(), ..v1::PublishEvent::default() };
+                let event = v1::PublishEvent {
+                    r#type: v1::EventType::Cleared.into(),
+                    ..v1::PublishEvent::default()
+                };
                 crate::round_trip::push(&node, "a", seq, event);
                 std::thread::sleep(std::time::Duration::from_millis(50));
             }
             top.join().unwrap()
         })
     };
-    let board = measured(measure, |board| board["workers"][0]["batches_per_s"].as_f64() > Some(0.5));
+    let board = measured(measure, |board| {
+        board["workers"][0]["batches_per_s"].as_f64() > Some(0.5)
+    });
     let rate = |at: usize| board["workers"][at]["batches_per_s"].as_f64().unwrap();
     assert!(rate(0) > 0.5, "{board}");
     assert_eq!(rate(1), 0.0, "{board}");
@@ -80,9 +110,25 @@ fn batch_rates_are_counted_per_worker() {
 #[test]
 fn filter_and_sort_order_are_applied() {
     let node = filled(&[]);
-    let out = node.ok(&["top", "--once", "--interval", "0.2s", "--sort", "blocks", "--filter", "live"]);
-    let at = |id: &str| out.lines().position(|line| line.starts_with(&format!("{id} "))).unwrap();
-    assert!(at("a") < at("b") && out.contains("by blocks") && out.contains("/live"), "{out}");
+    let out = node.ok(&[
+        "top",
+        "--once",
+        "--interval",
+        "0.2s",
+        "--sort",
+        "blocks",
+        "--filter",
+        "live",
+    ]);
+    let at = |id: &str| {
+        out.lines()
+            .position(|line| line.starts_with(&format!("{id} ")))
+            .unwrap()
+    };
+    assert!(
+        at("a") < at("b") && out.contains("by blocks") && out.contains("/live"),
+        "{out}"
+    );
     let out = node.ok(&["top", "--once", "--interval", "0.2s", "--filter", "nobody"]);
     assert!(out.contains("0 of 2 streams"), "{out}");
 }
@@ -100,8 +146,18 @@ fn errors_suggest_a_remedy() {
     let (code, _, err) = node.run(&["top", "--once", "--metrics", "https://127.0.0.1:1/metrics"]);
     assert!(code == 2 && err.contains("--metrics"), "{err}");
     let elsewhere = format!("{}/metrics", nowhere());
-    let out = node.ok(&["top", "--once", "--interval", "0.2s", "--metrics", &elsewhere]);
-    assert!(out.contains("no metrics: ") && out.contains("p50 -") && out.contains("batches 0.0/s"), "{out}");
+    let out = node.ok(&[
+        "top",
+        "--once",
+        "--interval",
+        "0.2s",
+        "--metrics",
+        &elsewhere,
+    ]);
+    assert!(
+        out.contains("no metrics: ") && out.contains("p50 -") && out.contains("batches 0.0/s"),
+        "{out}"
+    );
 }
 
 /// Rejects two requests for the metrics page, and returns the headers of the second.
@@ -120,10 +176,13 @@ fn refusing(listener: TcpListener) -> std::thread::JoinHandle<String> {
         for _ in 0..2 {
             let mut connection = accepted();
             connection.set_nonblocking(false).unwrap();
-            let lines = BufReader::new(connection.try_clone().unwrap()).lines().map(Result::unwrap);
+            let lines = BufReader::new(connection.try_clone().unwrap())
+                .lines()
+                .map(Result::unwrap);
             let head: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
             asked = head.join("\n");
-            let refused = "HTTP/1.1 401 Unauthorized\r\ncontent-length: 0\r\nconnection: close\r\n\r\n";
+            let refused =
+                "HTTP/1.1 401 Unauthorized\r\ncontent-length: 0\r\nconnection: close\r\n\r\n";
             // The command may have closed the connection after its timeout.
             let _ = connection.write_all(refused.as_bytes());
         }
@@ -143,12 +202,28 @@ fn token_is_sent_only_to_the_nodes_host() {
             let listener = TcpListener::bind((host, 0)).unwrap();
             let page = format!("http://{}/metrics", listener.local_addr().unwrap());
             let asked = refusing(listener);
-            let out =
-                node.ok(&["top", "--once", "--interval", "0.2s", "--token-file", &token, "--metrics", &page]);
+            let out = node.ok(&[
+                "top",
+                "--once",
+                "--interval",
+                "0.2s",
+                "--token-file",
+                &token,
+                "--metrics",
+                &page,
+            ]);
             (asked, out)
         };
         let (asked, out) = measured(measure, |(_, out)| !out.contains("timeout"));
-        assert_eq!(asked.join().unwrap().contains("kvi_secret"), gets_token, "{host}");
-        assert_eq!(out.contains("sent only to the host of --server"), !gets_token, "{out}");
+        assert_eq!(
+            asked.join().unwrap().contains("kvi_secret"),
+            gets_token,
+            "{host}"
+        );
+        assert_eq!(
+            out.contains("sent only to the host of --server"),
+            !gets_token,
+            "{out}"
+        );
     }
 }

@@ -38,7 +38,10 @@ impl Terminal {
         let process_file = folder.file("process");
         let top = kvindex(&["top", "--interval", "0.5s", "--server", server]);
         let program = top.get_program().to_str().unwrap();
-        let arguments: Vec<&str> = top.get_args().map(|argument| argument.to_str().unwrap()).collect();
+        let arguments: Vec<&str> = top
+            .get_args()
+            .map(|argument| argument.to_str().unwrap())
+            .collect();
         let arguments = arguments.join(" ");
         let shell = format!(
             "stty rows {rows} cols {columns}; sh -c 'echo $$ > {process_file}; exec {program} {arguments}'; \
@@ -46,13 +49,20 @@ impl Terminal {
         );
         let mut command = Command::new("script");
         command.args(["--quiet", "--flush", "--command", &shell, "/dev/null"]);
-        command.env("TERM", "xterm-256color").env("SHELL", "/bin/sh").env_remove("NO_COLOR");
+        command
+            .env("TERM", "xterm-256color")
+            .env("SHELL", "/bin/sh")
+            .env_remove("NO_COLOR");
         for (variable, _) in std::env::vars_os() {
             if variable.to_string_lossy().starts_with("KVINDEX_") {
                 command.env_remove(variable);
             }
         }
-        let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        let mut child = command
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .unwrap();
         let seen = Arc::new(Mutex::new(Vec::new()));
         let (mut out, into) = (child.stdout.take().unwrap(), Arc::clone(&seen));
         std::thread::spawn(move || {
@@ -62,7 +72,14 @@ impl Terminal {
             }
         });
         let keys = child.stdin.take().unwrap();
-        Self { child, keys, seen, size, process_file, _folder: folder }
+        Self {
+            child,
+            keys,
+            seen,
+            size,
+            process_file,
+            _folder: folder,
+        }
     }
 
     fn press(&mut self, keys: &str) {
@@ -108,7 +125,10 @@ impl Terminal {
             assert!(words.contains(&word), "{word} is not restored: {text}");
         }
         let parser = self.screen();
-        assert!(!parser.screen().alternate_screen(), "the alternate screen is still active");
+        assert!(
+            !parser.screen().alternate_screen(),
+            "the alternate screen is still active"
+        );
         assert!(!parser.screen().hide_cursor(), "the cursor is still hidden");
     }
 }
@@ -153,7 +173,9 @@ fn top_handles_keys_and_restores_the_terminal() {
 fn picture_of_top() {
     let server = std::env::var("TOP_PICTURE_OF").unwrap();
     let mut terminal = Terminal::sized(PICTURE, "top-picture", &server);
-    terminal.until("rates", |text| text.contains(" live ") && !text.contains("batches -/s"));
+    terminal.until("rates", |text| {
+        text.contains(" live ") && !text.contains("batches -/s")
+    });
     std::thread::sleep(Duration::from_secs(3));
     let parser = terminal.screen();
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/images/top.svg");
@@ -170,7 +192,13 @@ fn terminal_is_restored_after_signals() {
         let terminal = Terminal::start("top-signals", &node.server);
         terminal.until_seen("0 workers");
         let process = std::fs::read_to_string(&terminal.process_file).unwrap();
-        assert!(Command::new("kill").args([signal, process.trim()]).status().unwrap().success());
+        assert!(
+            Command::new("kill")
+                .args([signal, process.trim()])
+                .status()
+                .unwrap()
+                .success()
+        );
         terminal.ended(code);
     }
 }
@@ -187,10 +215,14 @@ fn top_reconnects_after_a_node_restart() {
     terminal.until_seen("2 workers");
     node.end("-KILL");
     let text = terminal.until_seen("no response from the node");
-    assert!(text.contains("retrying") && text.contains("2 workers"), "{text}");
+    assert!(
+        text.contains("retrying") && text.contains("2 workers"),
+        "{text}"
+    );
     let again = Node::start_at(address);
-    terminal
-        .until("the node that came back", |text| text.contains("0 workers") && !text.contains("no response"));
+    terminal.until("the node that came back", |text| {
+        text.contains("0 workers") && !text.contains("no response")
+    });
     terminal.press("q");
     terminal.ended("0");
     drop(again);

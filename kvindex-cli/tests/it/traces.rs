@@ -25,8 +25,13 @@ impl TraceService for Collector {
         request: tonic::Request<ExportTraceServiceRequest>,
     ) -> Result<tonic::Response<ExportTraceServiceResponse>, tonic::Status> {
         let resources = request.into_inner().resource_spans.into_iter();
-        for span in resources.flat_map(|r| r.scope_spans).flat_map(|scope| scope.spans) {
-            self.0.try_send(span).map_err(|_| tonic::Status::resource_exhausted("full"))?;
+        for span in resources
+            .flat_map(|r| r.scope_spans)
+            .flat_map(|scope| scope.spans)
+        {
+            self.0
+                .try_send(span)
+                .map_err(|_| tonic::Status::resource_exhausted("full"))?;
         }
         Ok(tonic::Response::new(ExportTraceServiceResponse::default()))
     }
@@ -39,9 +44,13 @@ fn collector() -> (String, Receiver<Span>) {
     listener.set_nonblocking(true).unwrap();
     let address = format!("http://{}", listener.local_addr().unwrap());
     std::thread::spawn(move || {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()
+            .unwrap();
         runtime.block_on(async {
-            let incoming = TcpListenerStream::new(tokio::net::TcpListener::from_std(listener).unwrap());
+            let incoming =
+                TcpListenerStream::new(tokio::net::TcpListener::from_std(listener).unwrap());
             let service = TraceServiceServer::new(Collector(spans));
             tonic::transport::Server::builder()
                 .add_service(service)
@@ -55,7 +64,10 @@ fn collector() -> (String, Receiver<Span>) {
 
 /// Only a caller starts a trace.
 fn variables(collector: &str) -> [(&str, &str); 2] {
-    [("OTEL_EXPORTER_OTLP_ENDPOINT", collector), ("OTEL_TRACES_SAMPLER", "parentbased_always_off")]
+    [
+        ("OTEL_EXPORTER_OTLP_ENDPOINT", collector),
+        ("OTEL_TRACES_SAMPLER", "parentbased_always_off"),
+    ]
 }
 
 #[test]
@@ -63,13 +75,29 @@ fn trace_runs_from_the_router_to_the_node() {
     let (address, taken) = collector();
     let node = Node::start_with_env(&[], &variables(&address));
     let runtime = tokio::runtime::Runtime::new().unwrap();
-    let engine = runtime.block_on(Engine::start(EngineOptions::default())).unwrap();
+    let engine = runtime
+        .block_on(Engine::start(EngineOptions::default()))
+        .unwrap();
     let worker = json!({"worker_id": "a", "model": "simulated", "address": engine.address()});
-    ureq::post(format!("{}/v1/workers", node.server)).send_json(worker).unwrap();
-    let mut command = kvindex(&["router", "serve", "--listen", "127.0.0.1:0", "--match-timeout", "1m"]);
-    let router = Node::start_as(command.args(["--server", &node.server]).envs(variables(&address)));
+    ureq::post(format!("{}/v1/workers", node.server))
+        .send_json(worker)
+        .unwrap();
+    let mut command = kvindex(&[
+        "router",
+        "serve",
+        "--listen",
+        "127.0.0.1:0",
+        "--match-timeout",
+        "1m",
+    ]);
+    let router = Node::start_as(
+        command
+            .args(["--server", &node.server])
+            .envs(variables(&address)),
+    );
     let parent = format!("00-{}-{}-01", "07".repeat(16), "09".repeat(8));
-    let request = || ureq::post(format!("{}/v1/completions", router.server)).header("traceparent", &parent);
+    let request =
+        || ureq::post(format!("{}/v1/completions", router.server)).header("traceparent", &parent);
     let deadline = Instant::now() + Duration::from_secs(60);
     while let Err(error) = request().send_json(json!({"model": "simulated", "prompt": [1]})) {
         assert!(Instant::now() < deadline, "{error}");
@@ -78,7 +106,10 @@ fn trace_runs_from_the_router_to_the_node() {
     assert!(router.end("-TERM").success() && node.end("-TERM").success());
     let spans: Vec<Span> = taken.try_iter().collect();
     let schedule = spans.iter().find(|span| span.name == "schedule").unwrap();
-    let route = spans.iter().find(|span| span.span_id == schedule.parent_span_id).unwrap();
+    let route = spans
+        .iter()
+        .find(|span| span.span_id == schedule.parent_span_id)
+        .unwrap();
     assert_eq!(
         (&*route.name, &*route.parent_span_id, &*schedule.trace_id),
         ("route", &[9; 8][..], &[7; 16][..])
@@ -89,7 +120,9 @@ fn trace_runs_from_the_router_to_the_node() {
 fn call_is_a_span_of_the_callers_trace() {
     let (address, taken) = collector();
     let node = Node::start_with_env(&[], &variables(&address));
-    let ask = || ureq::post(format!("{}/v1/match", node.server)).header("content-type", "application/json");
+    let ask = || {
+        ureq::post(format!("{}/v1/match", node.server)).header("content-type", "application/json")
+    };
     // A short token id would appear by chance in the span's times.
     let question = r#"{"prompt": {"model": "secret-model", "token_ids": [2047114711, 4712]}}"#;
     // A call starts no trace, but the caller's decision takes precedence.
@@ -102,10 +135,24 @@ fn call_is_a_span_of_the_callers_trace() {
     let spans: Vec<Span> = taken.try_iter().collect();
     assert_eq!(spans.len(), 1, "{spans:?}");
     let span = &spans[0];
-    let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
-    assert_eq!((span.name.as_str(), hex(&span.trace_id).as_str()), ("match", trace));
+    let hex = |bytes: &[u8]| {
+        bytes
+            .iter()
+            .map(|byte| format!("{byte:02x}"))
+            .collect::<String>()
+    };
+    assert_eq!(
+        (span.name.as_str(), hex(&span.trace_id).as_str()),
+        ("match", trace)
+    );
     assert_eq!(hex(&span.parent_span_id), "b7ad6b7169203331");
     let text = format!("{span:?}");
-    assert!(text.contains("code") && text.contains("transport"), "{text}");
-    assert!(!text.contains("secret-model") && !text.contains("2047114711"), "{text}");
+    assert!(
+        text.contains("code") && text.contains("transport"),
+        "{text}"
+    );
+    assert!(
+        !text.contains("secret-model") && !text.contains("2047114711"),
+        "{text}"
+    );
 }

@@ -32,7 +32,9 @@ fn picked(balancer: &Balancer, worst: Health, times: usize) -> Vec<String> {
 fn repeat_if_stalled(test: fn()) {
     for attempt in 1.. {
         let began = Instant::now();
-        let Err(panic) = std::panic::catch_unwind(test) else { return };
+        let Err(panic) = std::panic::catch_unwind(test) else {
+            return;
+        };
         if attempt == 10 || began.elapsed() < 400 * MS {
             std::panic::resume_unwind(panic);
         }
@@ -49,8 +51,14 @@ fn break_it(endpoint: &Endpoint) {
 async fn all_endpoints_are_picked_before_any_answer() {
     let (running, endpoints) = balancer(3);
     assert_eq!(picked(&running.balancer, Health::Good, 200).len(), 3);
-    let others = running.balancer.pick(Health::Good, &endpoints[..2]).unwrap();
-    assert!(Arc::ptr_eq(&others, &endpoints[2]), "endpoints already tried are not picked");
+    let others = running
+        .balancer
+        .pick(Health::Good, &endpoints[..2])
+        .unwrap();
+    assert!(
+        Arc::ptr_eq(&others, &endpoints[2]),
+        "endpoints already tried are not picked"
+    );
     assert!(running.balancer.pick(Health::Open, &endpoints).is_none());
 }
 
@@ -61,7 +69,10 @@ async fn fast_and_idle_endpoints_are_preferred() {
         endpoint.record_call(&Verdict::answered(), 2 * MS, true);
     }
     endpoints[0].record_call(&Verdict::answered(), 30 * MS, true);
-    assert_eq!(picked(&running.balancer, Health::Good, 100), ["http://127.0.0.1:2"]);
+    assert_eq!(
+        picked(&running.balancer, Health::Good, 100),
+        ["http://127.0.0.1:2"]
+    );
     let waiting: Vec<Attempt> = (0..40).map(|_| endpoints[1].begin(true)).collect();
     assert_eq!(
         picked(&running.balancer, Health::Good, 100),
@@ -82,10 +93,17 @@ async fn overloaded_endpoint_is_not_treated_as_fast() {
         penalty: 20 * MS,
     };
     endpoints[1].record_call(&overloaded, MS / 10, true);
-    assert_eq!(picked(&running.balancer, Health::Good, 100), ["http://127.0.0.1:1"]);
+    assert_eq!(
+        picked(&running.balancer, Health::Good, 100),
+        ["http://127.0.0.1:1"]
+    );
     assert_eq!(running.balancer.stats().endpoints[1].overloaded, 1);
     (0..50).for_each(|_| endpoints[1].record_call(&overloaded, MS / 10, true));
-    assert_eq!(endpoints[1].health(Instant::now()), Health::Good, "an overloaded endpoint is not broken");
+    assert_eq!(
+        endpoints[1].health(Instant::now()),
+        Health::Good,
+        "an overloaded endpoint is not broken"
+    );
 }
 
 #[tokio::test]
@@ -94,7 +112,10 @@ async fn excluded_endpoints_are_picked_if_there_is_no_other() {
         let (running, endpoints) = balancer(3);
         endpoints[0].record_probe(Err("reports that it is not ready".into()));
         endpoints[1].record_call(&Verdict::stale(), MS, true);
-        assert_eq!(picked(&running.balancer, Health::NotReady, 100), ["http://127.0.0.1:3"]);
+        assert_eq!(
+            picked(&running.balancer, Health::NotReady, 100),
+            ["http://127.0.0.1:3"]
+        );
         break_it(&endpoints[2]);
         assert_eq!(
             picked(&running.balancer, Health::NotReady, 100),
@@ -102,7 +123,10 @@ async fn excluded_endpoints_are_picked_if_there_is_no_other() {
             "a stale endpoint is preferred to one that is not ready"
         );
         break_it(&endpoints[1]);
-        assert_eq!(picked(&running.balancer, Health::NotReady, 100), ["http://127.0.0.1:1"]);
+        assert_eq!(
+            picked(&running.balancer, Health::NotReady, 100),
+            ["http://127.0.0.1:1"]
+        );
         assert!(
             running.balancer.should_fail_over(&endpoints[2])
                 && !running.balancer.should_fail_over(&endpoints[0])
@@ -113,8 +137,14 @@ async fn excluded_endpoints_are_picked_if_there_is_no_other() {
             "routing calls do not use a broken endpoint"
         );
         let text = running.balancer.no_usable_endpoint().to_string();
-        assert!(text.contains("http://127.0.0.1:2: calls to it fail (no answer in time)"), "{text}");
-        assert!(running.balancer.pick(Health::Open, &[]).is_some(), "admin calls may use a broken endpoint");
+        assert!(
+            text.contains("http://127.0.0.1:2: calls to it fail (no answer in time)"),
+            "{text}"
+        );
+        assert!(
+            running.balancer.pick(Health::Open, &[]).is_some(),
+            "admin calls may use a broken endpoint"
+        );
     });
 }
 
@@ -125,10 +155,17 @@ async fn one_lost_probe_does_not_exclude_an_endpoint() {
     endpoints[0].record_probe_failure("connection refused".into());
     assert_eq!(endpoints[0].health(now), Health::Good);
     endpoints[0].record_probe_failure("connection refused".into());
-    assert_eq!(endpoints[0].exclusion_reason(now).unwrap(), "connection refused");
+    assert_eq!(
+        endpoints[0].exclusion_reason(now).unwrap(),
+        "connection refused"
+    );
     break_it(&endpoints[0]);
     endpoints[0].record_probe(Ok(()));
-    assert_eq!(endpoints[0].health(Instant::now()), Health::HalfOpen, "a successful probe allows a trial");
+    assert_eq!(
+        endpoints[0].health(Instant::now()),
+        Health::HalfOpen,
+        "a successful probe allows a trial"
+    );
     endpoints[0].record_call(&Verdict::answered(), MS, true);
     assert_eq!(endpoints[0].health(Instant::now()), Health::Good);
 }
@@ -144,17 +181,29 @@ async fn only_one_first_call_tries_a_broken_endpoint() {
         break_it(&endpoints[0]);
         // A successful probe ends the pause.
         endpoints[0].record_probe(Ok(()));
-        assert_eq!(picked(balancer, Health::Good, 200), ["http://127.0.0.1:2", "http://127.0.0.1:3"]);
-        assert_eq!(balancer.stats().endpoints[0].state, crate::stats::EndpointState::Broken);
+        assert_eq!(
+            picked(balancer, Health::Good, 200),
+            ["http://127.0.0.1:2", "http://127.0.0.1:3"]
+        );
+        assert_eq!(
+            balancer.stats().endpoints[0].state,
+            crate::stats::EndpointState::Broken
+        );
         for endpoint in &endpoints[1..] {
             endpoint.record_probe(Err("reports that it is not ready".into()));
         }
-        assert!(!balancer.should_fail_over(&endpoints[1]), "it is no better than one that is not ready");
+        assert!(
+            !balancer.should_fail_over(&endpoints[1]),
+            "it is no better than one that is not ready"
+        );
         let first = balancer.first().unwrap();
         assert!(Arc::ptr_eq(&first, &endpoints[0]));
         let trial = first.begin(true);
         for _ in 0..100 {
-            assert!(!Arc::ptr_eq(&balancer.first().unwrap(), &endpoints[0]), "only one call is a trial");
+            assert!(
+                !Arc::ptr_eq(&balancer.first().unwrap(), &endpoints[0]),
+                "only one call is a trial"
+            );
         }
         trial.end(&Verdict::answered());
         assert_eq!(endpoints[0].health(Instant::now()), Health::Good);
@@ -174,7 +223,11 @@ async fn successful_probes_restore_an_untried_broken_endpoint() {
     }
     endpoint.record_probe_failure("no answer".into());
     for _ in 0..4 {
-        assert_eq!(endpoint.health(Instant::now()), Health::HalfOpen, "only consecutive probes count");
+        assert_eq!(
+            endpoint.health(Instant::now()),
+            Health::HalfOpen,
+            "only consecutive probes count"
+        );
         endpoint.record_probe(Ok(()));
     }
     assert_eq!(endpoint.health(Instant::now()), Health::Good);

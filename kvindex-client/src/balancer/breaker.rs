@@ -59,9 +59,9 @@ impl Breaker {
     pub(crate) fn remaining_pause(&self, now: Instant) -> Option<Duration> {
         match self.state {
             BreakerState::Closed => None,
-            BreakerState::Open { until } | BreakerState::Trial { until } => {
-                until.checked_duration_since(now).filter(|left| !left.is_zero())
-            }
+            BreakerState::Open { until } | BreakerState::Trial { until } => until
+                .checked_duration_since(now)
+                .filter(|left| !left.is_zero()),
         }
     }
 
@@ -73,7 +73,9 @@ impl Breaker {
     /// Records the start of a call. The first call after a pause is the trial; no other call is made until it ends.
     pub(crate) fn begin(&mut self, now: Instant) {
         if self.is_due(now) {
-            self.state = BreakerState::Trial { until: now + TRIAL_TIMEOUT };
+            self.state = BreakerState::Trial {
+                until: now + TRIAL_TIMEOUT,
+            };
         }
     }
 
@@ -118,7 +120,9 @@ impl Breaker {
 
     fn open(&mut self, now: Instant) {
         // Jitter, so that not all clients retry at once.
-        self.state = BreakerState::Open { until: now + self.pause.mul_f64(0.8 + 0.4 * fastrand::f64()) };
+        self.state = BreakerState::Open {
+            until: now + self.pause.mul_f64(0.8 + 0.4 * fastrand::f64()),
+        };
     }
 
     fn mostly_fails(&self) -> bool {
@@ -141,7 +145,10 @@ mod tests {
     fn opened(now: Instant) -> Breaker {
         let mut breaker = Breaker::new(now);
         for failure in 1..=MAX_CONSECUTIVE_FAILURES {
-            assert_eq!(breaker.record_failure(now), failure == MAX_CONSECUTIVE_FAILURES);
+            assert_eq!(
+                breaker.record_failure(now),
+                failure == MAX_CONSECUTIVE_FAILURES
+            );
         }
         breaker
     }
@@ -154,7 +161,10 @@ mod tests {
         let later = now + INITIAL_PAUSE.mul_f64(1.3);
         assert!(breaker.is_due(later));
         breaker.begin(later);
-        assert!(breaker.remaining_pause(later).is_some(), "only one trial call is allowed");
+        assert!(
+            breaker.remaining_pause(later).is_some(),
+            "only one trial call is allowed"
+        );
         assert!(breaker.record_success(later));
         assert!(breaker.is_closed() && breaker.remaining_pause(later).is_none());
     }
@@ -170,9 +180,22 @@ mod tests {
             assert!(breaker.record_failure(now));
             pauses.extend(breaker.remaining_pause(now));
         }
-        assert!(pauses.first().is_some_and(|pause| *pause < Duration::from_millis(1_300)), "{pauses:?}");
-        assert!(pauses.iter().all(|pause| *pause <= MAX_PAUSE.mul_f64(1.2)), "{pauses:?}");
-        assert!(pauses.last().is_some_and(|pause| *pause >= MAX_PAUSE.mul_f64(0.8)), "{pauses:?}");
+        assert!(
+            pauses
+                .first()
+                .is_some_and(|pause| *pause < Duration::from_millis(1_300)),
+            "{pauses:?}"
+        );
+        assert!(
+            pauses.iter().all(|pause| *pause <= MAX_PAUSE.mul_f64(1.2)),
+            "{pauses:?}"
+        );
+        assert!(
+            pauses
+                .last()
+                .is_some_and(|pause| *pause >= MAX_PAUSE.mul_f64(0.8)),
+            "{pauses:?}"
+        );
         breaker.allow_trial(now);
         assert!(breaker.is_due(now));
     }
@@ -190,7 +213,11 @@ mod tests {
         for call in 0..200 {
             let at = now + Duration::from_millis(call);
             assert!(
-                !if call % 3 == 0 { breaker.record_failure(at) } else { breaker.record_success(at) },
+                !if call % 3 == 0 {
+                    breaker.record_failure(at)
+                } else {
+                    breaker.record_success(at)
+                },
                 "only a third of the calls failed"
             );
         }

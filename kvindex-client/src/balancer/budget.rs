@@ -35,13 +35,18 @@ impl Budget {
     pub(crate) fn earn(&self) {
         let more = |left: u64| Some((left + self.share).min(RESERVE * CALL_COST));
         // Cannot fail: the closure always returns `Some`.
-        let _ = self.left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, more);
+        let _ = self
+            .left
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, more);
     }
 
     /// Takes the cost of an extra call. Returns false if the budget does not allow one.
     pub(crate) fn spend(&self) -> bool {
         let less = |left: u64| left.checked_sub(CALL_COST);
-        let allowed = self.left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, less).is_ok();
+        let allowed = self
+            .left
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, less)
+            .is_ok();
         let count = if allowed { &self.spent } else { &self.refused };
         count.fetch_add(1, Ordering::Relaxed);
         allowed

@@ -69,9 +69,18 @@ struct EndpointInner {
 }
 
 impl Endpoint {
-    pub(crate) fn new(server: &str, address: Option<SocketAddr>, channel: Channel, bearer: Bearer) -> Self {
+    pub(crate) fn new(
+        server: &str,
+        address: Option<SocketAddr>,
+        channel: Channel,
+        bearer: Bearer,
+    ) -> Self {
         let server = server.to_owned();
-        let counts = EndpointStats { server: server.clone(), address, ..EndpointStats::default() };
+        let counts = EndpointStats {
+            server: server.clone(),
+            address,
+            ..EndpointStats::default()
+        };
         let state = EndpointInner {
             breaker: Breaker::new(Instant::now()),
             mean: PeakEwma::default(),
@@ -82,12 +91,25 @@ impl Endpoint {
             last_failure: String::new(),
             counts,
         };
-        Self { server, address, channel, bearer, outstanding: AtomicU32::new(0), state: Mutex::new(state) }
+        Self {
+            server,
+            address,
+            channel,
+            bearer,
+            outstanding: AtomicU32::new(0),
+            state: Mutex::new(state),
+        }
     }
 
     /// Returns a connection for a call with this `timeout`; `None` for a stream.
     pub(crate) fn call_channel(&self, timeout: Option<Duration>) -> CallChannel {
-        InterceptedService::new(self.channel.clone(), CallHeaders { bearer: self.bearer.clone(), timeout })
+        InterceptedService::new(
+            self.channel.clone(),
+            CallHeaders {
+                bearer: self.bearer.clone(),
+                timeout,
+            },
+        )
     }
 
     pub(crate) fn health(&self, now: Instant) -> Health {
@@ -110,7 +132,12 @@ impl Endpoint {
         let now = Instant::now();
         self.outstanding.fetch_add(1, Ordering::Relaxed);
         self.state().breaker.begin(now);
-        Attempt { endpoint: Arc::clone(self), began: now, routing, ended: false }
+        Attempt {
+            endpoint: Arc::clone(self),
+            began: now,
+            routing,
+            ended: false,
+        }
     }
 
     /// Records the outcome of a call. Only routing calls count towards the latency.
@@ -147,8 +174,11 @@ impl Endpoint {
                     state.mean.reset();
                 }
                 // An overloaded node refuses calls quickly. It must not look like the fastest one.
-                let penalty =
-                    if verdict.outcome == Outcome::Overloaded { verdict.penalty } else { Duration::ZERO };
+                let penalty = if verdict.outcome == Outcome::Overloaded {
+                    verdict.penalty
+                } else {
+                    Duration::ZERO
+                };
                 if routing {
                     state.mean.observe(took.max(penalty), now);
                 }
@@ -168,8 +198,11 @@ impl Endpoint {
             state.breaker.allow_trial(now);
         }
         state.failed_probes = 0;
-        state.good_probes =
-            if readiness.is_ok() && state.breaker.is_due(now) { state.good_probes + 1 } else { 0 };
+        state.good_probes = if readiness.is_ok() && state.breaker.is_due(now) {
+            state.good_probes + 1
+        } else {
+            0
+        };
         if state.good_probes >= PROBES_TO_RECOVER && state.breaker.record_success(now) {
             tracing::info!(server = self.server, "node in use again: it answers probes");
             state.mean.reset();
@@ -244,11 +277,21 @@ impl EndpointInner {
             Health::Behind => "its answers were older than max_age".into(),
             Health::NotReady => self.not_ready.clone().unwrap_or_default(),
             Health::HalfOpen => {
-                format!("calls to it fail ({}); the next call tries it again", self.last_failure)
+                format!(
+                    "calls to it fail ({}); the next call tries it again",
+                    self.last_failure
+                )
             }
             Health::Open => {
-                let left = self.breaker.remaining_pause(now).unwrap_or_default().as_millis();
-                format!("calls to it fail ({}); next attempt in {left} ms", self.last_failure)
+                let left = self
+                    .breaker
+                    .remaining_pause(now)
+                    .unwrap_or_default()
+                    .as_millis();
+                format!(
+                    "calls to it fail ({}); next attempt in {left} ms",
+                    self.last_failure
+                )
             }
         };
         Some(reason)
@@ -278,7 +321,8 @@ impl Drop for Attempt {
     fn drop(&mut self) {
         self.endpoint.outstanding.fetch_sub(1, Ordering::Relaxed);
         if !self.ended {
-            self.endpoint.record_call(&Verdict::cancelled(), self.began.elapsed(), self.routing);
+            self.endpoint
+                .record_call(&Verdict::cancelled(), self.began.elapsed(), self.routing);
         }
     }
 }

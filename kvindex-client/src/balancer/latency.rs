@@ -110,8 +110,14 @@ mod tests {
         mean.observe(2 * MS, now + Duration::from_millis(100));
         assert!(mean.mean() > Some(49 * MS));
         mean.observe_at_least(MS, now);
-        assert!(mean.mean() > Some(49 * MS), "a shorter wait does not lower the mean");
-        assert!(mean.expected(now + 6 * DECAY) < 0.000_3, "it decays below 0.3 ms");
+        assert!(
+            mean.mean() > Some(49 * MS),
+            "a shorter wait does not lower the mean"
+        );
+        assert!(
+            mean.expected(now + 6 * DECAY) < 0.000_3,
+            "it decays below 0.3 ms"
+        );
         mean.observe_at_least(80 * MS, now);
         assert_eq!(mean.mean(), Some(80 * MS));
     }

@@ -69,9 +69,18 @@ impl BalancerHandle {
         }
         let bearer = config.bearer()?;
         let endpoint = |server: &String| {
-            Ok(Arc::new(Endpoint::new(server, None, config.channel(server, None)?, bearer.clone())))
+            Ok(Arc::new(Endpoint::new(
+                server,
+                None,
+                config.channel(server, None)?,
+                bearer.clone(),
+            )))
         };
-        let endpoints = config.servers().iter().map(endpoint).collect::<Result<Vec<_>, _>>()?;
+        let endpoints = config
+            .servers()
+            .iter()
+            .map(endpoint)
+            .collect::<Result<Vec<_>, _>>()?;
         let balancer = Arc::new(Balancer {
             endpoints: ArcSwap::from_pointee(endpoints),
             retries: Budget::percent(RETRY_PERCENT),
@@ -82,7 +91,10 @@ impl BalancerHandle {
             recent: Mutex::default(),
         });
         let mut tasks = BalancerTasks::default();
-        tasks.spawn("readiness probes", probe::run(Arc::clone(&balancer), config.probe_interval));
+        tasks.spawn(
+            "readiness probes",
+            probe::run(Arc::clone(&balancer), config.probe_interval),
+        );
         tasks.spawn("progress reports", reports::run(Arc::clone(&balancer)));
         if config.every_address {
             tasks.spawn(
@@ -126,7 +138,9 @@ impl Balancer {
     pub(crate) fn pick(&self, worst: Health, tried: &[Arc<Endpoint>]) -> Option<Arc<Endpoint>> {
         let now = Instant::now();
         let endpoints = self.endpoints.load();
-        let untried = endpoints.iter().filter(|endpoint| !tried.iter().any(|one| Arc::ptr_eq(one, endpoint)));
+        let untried = endpoints
+            .iter()
+            .filter(|endpoint| !tried.iter().any(|one| Arc::ptr_eq(one, endpoint)));
         let mut ranked: Vec<(Health, &Arc<Endpoint>)> = untried
             .map(|endpoint| (endpoint.health(now), endpoint))
             .filter(|(health, _)| *health <= worst)
@@ -137,29 +151,47 @@ impl Balancer {
         // A different index, if there is more than one.
         let other = (one + 1 + fastrand::usize(..ranked.len().max(2) - 1)) % ranked.len();
         let (one, other) = (ranked.get(one)?.1, ranked.get(other)?.1);
-        Some(Arc::clone(if other.cost(now) < one.cost(now) { other } else { one }))
+        Some(Arc::clone(if other.cost(now) < one.cost(now) {
+            other
+        } else {
+            one
+        }))
     }
 
     /// Returns true if `endpoint` is not usable and another one is healthier.
     pub(crate) fn should_fail_over(&self, endpoint: &Arc<Endpoint>) -> bool {
         let now = Instant::now();
         let here = endpoint.health(now);
-        here >= Health::NotReady && self.endpoints.load().iter().any(|other| other.health(now) < here)
+        here >= Health::NotReady
+            && self
+                .endpoints
+                .load()
+                .iter()
+                .any(|other| other.health(now) < here)
     }
 
     /// Returns the error for a call without a usable endpoint, with the reason for each endpoint.
     pub(crate) fn no_usable_endpoint(&self) -> CallError {
         let now = Instant::now();
         let why = |endpoint: &Arc<Endpoint>| {
-            format!("{}: {}", endpoint.server, endpoint.exclusion_reason(now).unwrap_or_default())
+            format!(
+                "{}: {}",
+                endpoint.server,
+                endpoint.exclusion_reason(now).unwrap_or_default()
+            )
         };
         let reasons: Vec<String> = self.endpoints.load().iter().map(why).collect();
-        CallError::Unreachable { reason: format!("no usable node: {}", reasons.join("; ")) }
+        CallError::Unreachable {
+            reason: format!("no usable node: {}", reasons.join("; ")),
+        }
     }
 
     /// Records the response time of a routing call.
     pub(crate) fn record_latency(&self, took: Duration) {
-        self.recent.lock().unwrap_or_else(PoisonError::into_inner).observe(took);
+        self.recent
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .observe(took);
     }
 
     /// Returns the 95th percentile of recent response times, or `unknown` if there are too few.
@@ -171,7 +203,12 @@ impl Balancer {
     pub(crate) fn stats(&self) -> ClientStats {
         let counted = |count: &AtomicU64| count.load(Ordering::Relaxed);
         ClientStats {
-            endpoints: self.endpoints.load().iter().map(|endpoint| endpoint.stats()).collect(),
+            endpoints: self
+                .endpoints
+                .load()
+                .iter()
+                .map(|endpoint| endpoint.stats())
+                .collect(),
             routing_calls: counted(&self.counts.routing_calls),
             unknown: counted(&self.counts.unknown),
             retries: self.retries.spent(),

@@ -24,7 +24,10 @@ pub(super) async fn run(balancer: Arc<Balancer>, interval: Duration) {
         let endpoints = balancer.endpoints();
         let several = endpoints.len() > 1;
         let mut probes: JoinSet<()> = JoinSet::new();
-        for endpoint in endpoints.iter().filter(|endpoint| several || endpoint.is_failing()) {
+        for endpoint in endpoints
+            .iter()
+            .filter(|endpoint| several || endpoint.is_failing())
+        {
             probes.spawn(probe(Arc::clone(endpoint)));
         }
         // Passes on the panic of a probe.
@@ -49,11 +52,21 @@ async fn probe(endpoint: Arc<Endpoint>) {
 /// Returns whether the node reports that it is ready.
 async fn request_readiness(endpoint: &Endpoint) -> Result<Result<(), String>, String> {
     let mut channel = endpoint.channel.clone();
-    let request = http::Request::get(READY).body(Body::empty()).map_err(|error| error.to_string())?;
+    let request = http::Request::get(READY)
+        .body(Body::empty())
+        .map_err(|error| error.to_string())?;
     let broken = |error: tonic::transport::Error| error::root_cause(&error);
-    poll_fn(|context| GrpcService::<Body>::poll_ready(&mut channel, context)).await.map_err(broken)?;
-    let response = GrpcService::<Body>::call(&mut channel, request).await.map_err(broken)?;
+    poll_fn(|context| GrpcService::<Body>::poll_ready(&mut channel, context))
+        .await
+        .map_err(broken)?;
+    let response = GrpcService::<Body>::call(&mut channel, request)
+        .await
+        .map_err(broken)?;
     // Another status may come from a proxy that does not forward this path. It does not exclude the node.
     let is_not_ready = response.status() == http::StatusCode::SERVICE_UNAVAILABLE;
-    Ok(if is_not_ready { Err("reports that it is not ready".into()) } else { Ok(()) })
+    Ok(if is_not_ready {
+        Err("reports that it is not ready".into())
+    } else {
+        Ok(())
+    })
 }

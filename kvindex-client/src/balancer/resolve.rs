@@ -27,7 +27,10 @@ pub(super) async fn run(balancer: Arc<Balancer>, config: ClientConfig, bearer: B
             all_resolved &= !found.is_empty();
             all.extend(endpoints(&balancer, &config, &bearer, server, &found));
         }
-        let is_healthy = all_resolved && !all.iter().any(|endpoint: &Arc<Endpoint>| endpoint.is_failing());
+        let is_healthy = all_resolved
+            && !all
+                .iter()
+                .any(|endpoint: &Arc<Endpoint>| endpoint.is_failing());
         balancer.replace(all);
         tokio::time::sleep(if is_healthy { INTERVAL } else { RETRY_INTERVAL }).await;
     }
@@ -43,22 +46,36 @@ fn endpoints(
 ) -> Vec<Arc<Endpoint>> {
     let known = balancer.endpoints();
     if found.is_empty() {
-        return known.iter().filter(|endpoint| endpoint.server == server).map(Arc::clone).collect();
+        return known
+            .iter()
+            .filter(|endpoint| endpoint.server == server)
+            .map(Arc::clone)
+            .collect();
     }
     let endpoint = |address: &SocketAddr| {
-        if let Some(one) = known.iter().find(|endpoint| is_same_endpoint(endpoint, server, *address)) {
+        if let Some(one) = known
+            .iter()
+            .find(|endpoint| is_same_endpoint(endpoint, server, *address))
+        {
             return Some(Arc::clone(one));
         }
         // Cannot fail: the configuration was already validated when the client was created.
         let channel = config.channel(server, Some(*address)).ok()?;
         tracing::info!(server, %address, "found a new node address");
-        Some(Arc::new(Endpoint::new(server, Some(*address), channel, bearer.clone())))
+        Some(Arc::new(Endpoint::new(
+            server,
+            Some(*address),
+            channel,
+            bearer.clone(),
+        )))
     };
     found.iter().filter_map(endpoint).collect()
 }
 
 async fn lookup(server: &str) -> Vec<SocketAddr> {
-    let Some((host, port)) = host_and_port(server) else { return Vec::new() };
+    let Some((host, port)) = host_and_port(server) else {
+        return Vec::new();
+    };
     match tokio::net::lookup_host((host, port)).await {
         Ok(addresses) => {
             let mut addresses: Vec<SocketAddr> = addresses.collect();
@@ -75,7 +92,15 @@ async fn lookup(server: &str) -> Vec<SocketAddr> {
 
 fn host_and_port(server: &str) -> Option<(String, u16)> {
     let uri: Uri = server.parse().ok()?;
-    let standard = if uri.scheme_str() == Some("https") { 443 } else { 80 };
-    let host = uri.host()?.trim_start_matches('[').trim_end_matches(']').to_owned();
+    let standard = if uri.scheme_str() == Some("https") {
+        443
+    } else {
+        80
+    };
+    let host = uri
+        .host()?
+        .trim_start_matches('[')
+        .trim_end_matches(']')
+        .to_owned();
     Some((host, uri.port_u16().unwrap_or(standard)))
 }

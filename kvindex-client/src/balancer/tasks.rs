@@ -26,8 +26,15 @@ impl Drop for ExitGuard {
 }
 
 impl BalancerTasks {
-    pub(super) fn spawn(&mut self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
-        let guard = ExitGuard { name, first_exit: Arc::clone(&self.first_exit) };
+    pub(super) fn spawn(
+        &mut self,
+        name: &'static str,
+        task: impl Future<Output = ()> + Send + 'static,
+    ) {
+        let guard = ExitGuard {
+            name,
+            first_exit: Arc::clone(&self.first_exit),
+        };
         self.running.spawn(async move {
             let _guard = guard;
             task.await;

@@ -25,18 +25,26 @@ async fn matches_at(node: &RunningApp) -> u64 {
     .unwrap();
     let mut text = String::new();
     http.read_to_string(&mut text).await.unwrap();
-    let counted = text.lines().filter(|line| line.starts_with("kvindex_api_calls_total{method=\"match\""));
-    counted.filter_map(|line| line.rsplit(' ').next()?.parse::<u64>().ok()).sum()
+    let counted = text
+        .lines()
+        .filter(|line| line.starts_with("kvindex_api_calls_total{method=\"match\""));
+    counted
+        .filter_map(|line| line.rsplit(' ').next()?.parse::<u64>().ok())
+        .sum()
 }
 
 async fn matches_at_all(nodes: &[RunningApp]) -> u64 {
-    join_all(nodes.iter().map(matches_at)).await.into_iter().sum()
+    join_all(nodes.iter().map(matches_at))
+        .await
+        .into_iter()
+        .sum()
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn open_breaker_fails_fast_and_closes_after_recovery() {
     let (nodes, links) = nodes(1).await;
-    let client = Client::connect(config(&links).routing_timeout(Duration::from_millis(500))).unwrap();
+    let client =
+        Client::connect(config(&links).routing_timeout(Duration::from_millis(500))).unwrap();
     let deadline = Instant::now() + SOON;
     while client.match_tokens(&prompt()).await.known().is_none() {
         assert!(Instant::now() < deadline, "{:#?}", client.stats());
@@ -50,13 +58,18 @@ async fn open_breaker_fails_fast_and_closes_after_recovery() {
         // After a stall the pause may be over, and the state is that of the probes.
         let is_broken = stats.endpoints[0].state == EndpointState::Broken;
         match answer {
-            Answer::Unknown { reason: UnknownReason::Unreachable { reason } } if is_broken => {
+            Answer::Unknown {
+                reason: UnknownReason::Unreachable { reason },
+            } if is_broken => {
                 break (reason, stats);
             }
             _ => assert!(Instant::now() < deadline, "{:#?}", client.stats()),
         }
     };
-    assert!(reason.contains("no usable node") && reason.contains("no answer in time"), "{reason}");
+    assert!(
+        reason.contains("no usable node") && reason.contains("no answer in time"),
+        "{reason}"
+    );
     let timed_out = stats.endpoints[0].timed_out;
     assert!(timed_out >= 5, "{stats:#?}");
     let (before, began) = (matches_at(&nodes[0]).await, Instant::now());
@@ -64,8 +77,16 @@ async fn open_breaker_fails_fast_and_closes_after_recovery() {
         client.match_tokens(&prompt()).await;
     }
     // Trial calls may be made meanwhile.
-    assert!(began.elapsed() < SOON && matches_at(&nodes[0]).await - before < 50, "{:?}", began.elapsed());
-    assert!(client.stats().endpoints[0].timed_out < timed_out + 50, "{:#?}", client.stats());
+    assert!(
+        began.elapsed() < SOON && matches_at(&nodes[0]).await - before < 50,
+        "{:?}",
+        began.elapsed()
+    );
+    assert!(
+        client.stats().endpoints[0].timed_out < timed_out + 50,
+        "{:#?}",
+        client.stats()
+    );
     links[0].set(Way::Open);
     let deadline = Instant::now() + SOON;
     while client.match_tokens(&prompt()).await.known().is_none() {
@@ -79,7 +100,12 @@ async fn open_breaker_fails_fast_and_closes_after_recovery() {
 /// Waits for the next probes: on a busy machine the previous ones may have timed out.
 async fn wait_until_all_are_active(client: &Client) {
     let deadline = Instant::now() + SOON;
-    while client.stats().endpoints.iter().any(|endpoint| endpoint.state != EndpointState::Active) {
+    while client
+        .stats()
+        .endpoints
+        .iter()
+        .any(|endpoint| endpoint.state != EndpointState::Active)
+    {
         assert!(Instant::now() < deadline, "{:#?}", client.stats());
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
@@ -91,8 +117,13 @@ async fn hedged_calls_are_bounded() {
     let (nodes, links) = nodes(2).await;
     let hedged = config(&links).hedge(Hedge::After(Duration::from_millis(1)));
     let client = Client::connect(hedged).unwrap();
-    ask_until(&client, "both nodes answered", |stats| stats.endpoints.iter().all(|e| e.answered > 0)).await;
-    links.iter().for_each(|link| link.set(Way::Slow(Duration::from_millis(60))));
+    ask_until(&client, "both nodes answered", |stats| {
+        stats.endpoints.iter().all(|e| e.answered > 0)
+    })
+    .await;
+    links
+        .iter()
+        .for_each(|link| link.set(Way::Slow(Duration::from_millis(60))));
     let before = client.stats();
     for _ in 0..CALLS / 20 {
         let answers = join_all((0..20).map(|_| client.match_prompt((&prompt()).into()))).await;
@@ -101,14 +132,23 @@ async fn hedged_calls_are_bounded() {
     let after = client.stats();
     let hedges = after.hedges - before.hedges;
     // 5% of the calls, plus ten saved up.
-    assert!((5..=25).contains(&hedges), "{hedges} hedged calls for {CALLS}");
+    assert!(
+        (5..=25).contains(&hedges),
+        "{hedges} hedged calls for {CALLS}"
+    );
     assert!(after.hedges_refused > before.hedges_refused);
     // Totals since the start: nodes update the counter some time after the answer.
-    let (deadline, expected) = (Instant::now() + SOON, after.routing_calls + after.hedges + after.retries);
+    let (deadline, expected) = (
+        Instant::now() + SOON,
+        after.routing_calls + after.hedges + after.retries,
+    );
     // A cancelled call may finish at the node a little later, or never start there.
     loop {
         let arrived = matches_at_all(&nodes).await;
-        assert!(arrived <= expected, "{arrived} calls arrived, {expected} were made");
+        assert!(
+            arrived <= expected,
+            "{arrived} calls arrived, {expected} were made"
+        );
         if arrived >= after.routing_calls {
             break;
         }
@@ -146,8 +186,13 @@ async fn retries_are_bounded_when_all_nodes_refuse() {
         // A rate limit refuses calls in the same way as an overloaded node.
         nodes.push(guarded(&folder, "queries_per_s = 1\nburst = 1\n").await);
     }
-    let urls = nodes.iter().map(|node| format!("http://{}", node.local_addr()));
-    let config = ClientConfig::of(urls).token("abc").routing_timeout(PATIENT).hedge(Hedge::Off);
+    let urls = nodes
+        .iter()
+        .map(|node| format!("http://{}", node.local_addr()));
+    let config = ClientConfig::of(urls)
+        .token("abc")
+        .routing_timeout(PATIENT)
+        .hedge(Hedge::Off);
     let client = Client::connect(config).unwrap();
     for _ in 0..CALLS {
         client.match_tokens(&prompt()).await;
@@ -161,9 +206,15 @@ async fn retries_are_bounded_when_all_nodes_refuse() {
     let arrived = matches_at_all(&nodes).await;
     // 10% of the calls, plus ten saved up.
     assert_eq!(arrived, CALLS + stats.retries, "{stats:#?}");
-    assert!((20..=60).contains(&stats.retries) && stats.retries_refused > 0, "{stats:#?}");
+    assert!(
+        (20..=60).contains(&stats.retries) && stats.retries_refused > 0,
+        "{stats:#?}"
+    );
     assert!(stats.unknown > CALLS / 2, "{stats:#?}");
-    let refused_only = stats.endpoints.iter().all(|endpoint| endpoint.state != EndpointState::Broken);
+    let refused_only = stats
+        .endpoints
+        .iter()
+        .all(|endpoint| endpoint.state != EndpointState::Broken);
     assert!(refused_only, "an overloaded node is not broken: {stats:#?}");
     wait_until_all_are_active(&client).await;
 }
@@ -177,13 +228,25 @@ async fn unreachable_nodes_are_not_called_for_every_query() {
     for _ in 0..CALLS {
         let answer = client.match_tokens(&prompt()).await;
         assert!(
-            matches!(answer, Answer::Unknown { reason: UnknownReason::Unreachable { .. } }),
+            matches!(
+                answer,
+                Answer::Unknown {
+                    reason: UnknownReason::Unreachable { .. }
+                }
+            ),
             "{answer:?}"
         );
     }
     let stats = client.stats();
-    let attempts: u64 = stats.endpoints.iter().map(|endpoint| endpoint.unavailable).sum();
-    assert!((15..CALLS / 4).contains(&attempts), "{attempts} attempts: {stats:#?}");
+    let attempts: u64 = stats
+        .endpoints
+        .iter()
+        .map(|endpoint| endpoint.unavailable)
+        .sum();
+    assert!(
+        (15..CALLS / 4).contains(&attempts),
+        "{attempts} attempts: {stats:#?}"
+    );
     assert_eq!((stats.routing_calls, stats.unknown), (CALLS, CALLS));
 }
 
@@ -193,7 +256,9 @@ async fn token_file_is_read_again_after_a_change() {
     let node = guarded(&folder, "").await;
     let file = write(&folder, "token", "wrong\n");
     let url = format!("http://{}", node.local_addr());
-    let config = ClientConfig::new(&url).token_file(&file).routing_timeout(PATIENT);
+    let config = ClientConfig::new(&url)
+        .token_file(&file)
+        .routing_timeout(PATIENT);
     let client = Client::connect(config).unwrap();
     let answer = client.match_tokens(&prompt()).await;
     let refused = matches!(
@@ -207,8 +272,8 @@ async fn token_file_is_read_again_after_a_change() {
         assert!(Instant::now() < deadline, "the new token is not used");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    let missing =
-        Client::connect(ClientConfig::new(&url).token_file(folder.path().join("none"))).unwrap_err();
+    let missing = Client::connect(ClientConfig::new(&url).token_file(folder.path().join("none")))
+        .unwrap_err();
     assert!(missing.to_string().contains("cannot be read"), "{missing}");
     write(&folder, "token", "\n");
     let empty = Client::connect(ClientConfig::new(url).token_file(file)).unwrap_err();

@@ -12,23 +12,39 @@ async fn tokens_and_hashes_find_the_longest_prefix() {
     let prompt = PromptTokens::new("llama", &tokens(64));
     let answer = client.match_tokens(&prompt).await.known().unwrap();
     assert_eq!(blocks(&answer), [("b", 3), ("a", 1)]);
-    assert_eq!((answer.prompt_tokens, answer.workers[0].uncached_tokens), (64, 16));
+    assert_eq!(
+        (answer.prompt_tokens, answer.workers[0].uncached_tokens),
+        (64, 16)
+    );
     let by_engine = PromptHashes::engine("llama", 16, vec![100, 101]);
     let answer = client.match_hashes(&by_engine).await.known().unwrap();
     assert_eq!(blocks(&answer), [("b", 2), ("a", 1)]);
     for (prompt, expected) in [
         (PromptTokens::new("llama", &tokens(64)).cache_salt("s"), 0),
         (PromptTokens::new("llama", &tokens(64)).lora("l"), 0),
-        (PromptTokens::new("llama", &tokens(64)).item("image", 0, 4), 0),
+        (
+            PromptTokens::new("llama", &tokens(64)).item("image", 0, 4),
+            0,
+        ),
         (PromptTokens::new("llama", &tokens(64)).block_size(16), 3),
     ] {
         let answer = client.match_tokens(&prompt).await.known().unwrap();
         assert_eq!(answer.workers[0].matched_blocks, expected, "{prompt:?}");
     }
-    let other_tenant = client.match_tokens(&prompt.clone().tenant("acme")).await.known().unwrap();
+    let other_tenant = client
+        .match_tokens(&prompt.clone().tenant("acme"))
+        .await
+        .known()
+        .unwrap();
     assert!(other_tenant.workers.is_empty());
-    let best = v1::MatchRequest { top_k: Some(1), ..(&prompt).into() };
-    assert_eq!(blocks(&client.match_prompt(best).await.known().unwrap()), [("b", 3)]);
+    let best = v1::MatchRequest {
+        top_k: Some(1),
+        ..(&prompt).into()
+    };
+    assert_eq!(
+        blocks(&client.match_prompt(best).await.known().unwrap()),
+        [("b", 3)]
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -37,10 +53,22 @@ async fn each_query_in_a_batch_gets_its_own_answer() {
     store(&client, "a", 2).await;
     let good = PromptTokens::new("llama", &tokens(32));
     let no_block_size = PromptHashes::engine("llama", 0, vec![100]);
-    let answers = client.match_batch(vec![(&good).into(), (&no_block_size).into(), (&good).into()]).await;
+    let answers = client
+        .match_batch(vec![
+            (&good).into(),
+            (&no_block_size).into(),
+            (&good).into(),
+        ])
+        .await;
     assert_eq!(answers.len(), 3);
-    assert!(matches!(&answers[0], Answer::Known(answer) if blocks(answer) == [("a", 2)]), "{answers:?}");
-    let Answer::Unknown { reason: UnknownReason::Refused { code, message } } = &answers[1] else {
+    assert!(
+        matches!(&answers[0], Answer::Known(answer) if blocks(answer) == [("a", 2)]),
+        "{answers:?}"
+    );
+    let Answer::Unknown {
+        reason: UnknownReason::Refused { code, message },
+    } = &answers[1]
+    else {
         panic!("{answers:?}");
     };
     assert_eq!(code, "invalid_argument");
@@ -51,8 +79,12 @@ async fn each_query_in_a_batch_gets_its_own_answer() {
 #[tokio::test(flavor = "multi_thread")]
 async fn rejected_query_is_unknown_and_names_the_field() {
     let (_running, client) = node::start().await;
-    let answer = client.match_tokens(&PromptTokens::new("", &tokens(32))).await;
-    let Answer::Unknown { reason } = answer else { panic!("{answer:?}") };
+    let answer = client
+        .match_tokens(&PromptTokens::new("", &tokens(32)))
+        .await;
+    let Answer::Unknown { reason } = answer else {
+        panic!("{answer:?}")
+    };
     assert!(
         matches!(&reason, UnknownReason::Refused { code, .. } if code == "invalid_argument"),
         "{reason:?}"
@@ -64,19 +96,49 @@ async fn rejected_query_is_unknown_and_names_the_field() {
 async fn workers_are_registered_listed_explained_and_removed() {
     let (_running, client) = node::start().await;
     store(&client, "a", 2).await;
-    assert_eq!(client.register(worker("a")).await.unwrap().outcome().name(), "unchanged");
-    let differs = v1::RegisterRequest { role: Some("decode".into()), ..worker("a") };
+    assert_eq!(
+        client.register(worker("a")).await.unwrap().outcome().name(),
+        "unchanged"
+    );
+    let differs = v1::RegisterRequest {
+        role: Some("decode".into()),
+        ..worker("a")
+    };
     let error = client.register(differs).await.unwrap_err();
     assert!(!error.is_retryable());
-    assert!(matches!(error, CallError::Refused { code: tonic::Code::AlreadyExists, .. }), "{error:?}");
-    let listed = client.list_workers(v1::ListWorkersRequest::default()).await.unwrap();
-    assert_eq!(listed.workers.iter().map(|w| w.streams[0].blocks).collect::<Vec<_>>(), [2]);
+    assert!(
+        matches!(
+            error,
+            CallError::Refused {
+                code: tonic::Code::AlreadyExists,
+                ..
+            }
+        ),
+        "{error:?}"
+    );
+    let listed = client
+        .list_workers(v1::ListWorkersRequest::default())
+        .await
+        .unwrap();
+    assert_eq!(
+        listed
+            .workers
+            .iter()
+            .map(|w| w.streams[0].blocks)
+            .collect::<Vec<_>>(),
+        [2]
+    );
     let prompt = PromptTokens::new("llama", &tokens(48));
-    let request =
-        v1::ExplainRequest { prompt: Some(prompt.message().clone()), ..v1::ExplainRequest::default() };
+    let request = v1::ExplainRequest {
+        prompt: Some(prompt.message().clone()),
+        ..v1::ExplainRequest::default()
+    };
     let explained = client.explain(request).await.unwrap();
     assert_eq!(
-        (explained.workers[0].broke_at, explained.workers[0].reason().name()),
+        (
+            explained.workers[0].broke_at,
+            explained.workers[0].reason().name()
+        ),
         (Some(2), "never_stored")
     );
     assert!(client.unregister("a").await.unwrap());
@@ -94,7 +156,10 @@ async fn watch_reports_later_changes_and_ends_with_the_node() {
             break event;
         }
     };
-    assert_eq!((stored.worker_id.as_str(), stored.count, stored.seq), ("a", 2, Some(0)));
+    assert_eq!(
+        (stored.worker_id.as_str(), stored.count, stored.seq),
+        ("a", 2, Some(0))
+    );
     running.shutdown().await.unwrap();
     while let Ok(Some(_)) = watcher.next().await {}
 }

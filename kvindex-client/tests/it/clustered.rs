@@ -33,10 +33,14 @@ pub(crate) async fn start(data: &TempDir, peers: &[SocketAddr], number: usize) -
 }
 
 fn config(nodes: &[&RunningApp]) -> ClientConfig {
-    ClientConfig::of(nodes.iter().map(|node| format!("http://{}", node.local_addr())))
-        .routing_timeout(PATIENT)
-        .probe_interval(Duration::from_millis(50))
-        .hedge(Hedge::Off)
+    ClientConfig::of(
+        nodes
+            .iter()
+            .map(|node| format!("http://{}", node.local_addr())),
+    )
+    .routing_timeout(PATIENT)
+    .probe_interval(Duration::from_millis(50))
+    .hedge(Hedge::Off)
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -62,12 +66,19 @@ async fn node_that_is_not_ready_is_excluded() {
         ask(&client).await;
     }
     let stats = client.stats();
-    assert_eq!((stats.endpoints[0].answered, stats.endpoints[1].answered), (0, 100), "{stats:#?}");
+    assert_eq!(
+        (stats.endpoints[0].answered, stats.endpoints[1].answered),
+        (0, 100),
+        "{stats:#?}"
+    );
     // A node that is not ready is still used if there is no other.
     let alone = Client::connect(config(&[&waits])).unwrap();
     alone.match_tokens(&prompt()).await;
     assert_eq!(alone.stats().endpoints[0].outstanding, 0);
-    assert_eq!(alone.stats().endpoints[0].unavailable + alone.stats().endpoints[0].answered, 1);
+    assert_eq!(
+        alone.stats().endpoints[0].unavailable + alone.stats().endpoints[0].answered,
+        1
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -97,26 +108,39 @@ async fn stale_node_is_excluded_with_max_age() {
     let (current, direct) = node::start().await;
     store(&direct, "a", 2).await;
     let any = Client::connect(config(&[&cluster[0], &current])).unwrap();
-    ask_until(&any, "both answered", |stats| stats.endpoints.iter().all(|endpoint| endpoint.answered > 0))
-        .await;
+    ask_until(&any, "both answered", |stats| {
+        stats.endpoints.iter().all(|endpoint| endpoint.answered > 0)
+    })
+    .await;
     let age = Duration::from_millis(800);
     // If all nodes are behind, the stale answer is returned, with its age.
     let only = Client::connect(config(&[&cluster[0]]).max_age(age)).unwrap();
     let deadline = Instant::now() + SOON;
     loop {
         let answer = only.match_tokens(&prompt()).await.known().unwrap();
-        if answer.freshness.is_some_and(|freshness| freshness.age_ms.is_none_or(|ms| ms > 800)) {
+        if answer
+            .freshness
+            .is_some_and(|freshness| freshness.age_ms.is_none_or(|ms| ms > 800))
+        {
             break;
         }
         assert!(Instant::now() < deadline, "the age does not grow");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     let fresh = Client::connect(config(&[&cluster[0], &current]).max_age(age)).unwrap();
-    ask_until(&fresh, "the first node is stale", |stats| stats.endpoints[0].stale > 0).await;
+    ask_until(&fresh, "the first node is stale", |stats| {
+        stats.endpoints[0].stale > 0
+    })
+    .await;
     for _ in 0..50 {
         let answer = fresh.match_tokens(&prompt()).await.known().unwrap();
         let age_ms = answer.freshness.unwrap().age_ms;
-        assert_eq!(age_ms, Some(0), "the answer is not from the current node: {:#?}", fresh.stats());
+        assert_eq!(
+            age_ms,
+            Some(0),
+            "the answer is not from the current node: {:#?}",
+            fresh.stats()
+        );
     }
     assert_eq!(fresh.stats().endpoints[0].answered, 0);
 }
@@ -127,10 +151,18 @@ async fn any_node_takes_reports_and_sums_the_hits_of_all() {
     for number in 0..3 {
         cluster.push(start(&data, &peers, number).await);
     }
-    let clients = Vec::from_iter(cluster.iter().map(|node| client_of(&node.local_addr().to_string())));
+    let clients = Vec::from_iter(
+        cluster
+            .iter()
+            .map(|node| client_of(&node.local_addr().to_string())),
+    );
     let until = async |what: &str, condition: &dyn Fn(&v1::HitsResponse) -> bool, node: usize| {
         let deadline = Instant::now() + Duration::from_secs(60);
-        while !clients[node].hits(v1::HitsRequest::default()).await.is_ok_and(|hits| condition(&hits)) {
+        while !clients[node]
+            .hits(v1::HitsRequest::default())
+            .await
+            .is_ok_and(|hits| condition(&hits))
+        {
             assert!(Instant::now() < deadline, "{what}");
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
@@ -144,17 +176,27 @@ async fn any_node_takes_reports_and_sums_the_hits_of_all() {
     for node in 0..3 {
         until(
             "the blocks count once",
-            &|hits| hits.models.first().is_some_and(|model| model.computed_tokens == 32),
+            &|hits| {
+                hits.models
+                    .first()
+                    .is_some_and(|model| model.computed_tokens == 32)
+            },
             node,
         )
         .await;
     }
     let mut matches = Vec::new();
     for client in &clients {
-        let answer = client.match_prompt(v1::MatchRequest { will_report: true, ..(&prompt()).into() }).await;
+        let answer = client
+            .match_prompt(v1::MatchRequest {
+                will_report: true,
+                ..(&prompt()).into()
+            })
+            .await;
         matches.push(answer.workers()[0].clone());
     }
-    let reused = |hits: &v1::HitsResponse| (hits.models[0].bins[0].tokens, hits.missing_nodes.len());
+    let reused =
+        |hits: &v1::HitsResponse| (hits.models[0].bins[0].tokens, hits.missing_nodes.len());
     // A node does not forward a report again if its peer is slow. A repeated report counts once.
     let report_and_check = |hits: &v1::HitsResponse| {
         for (node, worker) in matches.iter().enumerate() {
@@ -164,5 +206,10 @@ async fn any_node_takes_reports_and_sums_the_hits_of_all() {
     };
     until("all reports count", &report_and_check, 0).await;
     cluster.pop().unwrap().shutdown().await.unwrap();
-    until("the stopped node is missing", &|hits| reused(hits) == (1 + 2, 1), 0).await;
+    until(
+        "the stopped node is missing",
+        &|hits| reused(hits) == (1 + 2, 1),
+        0,
+    )
+    .await;
 }

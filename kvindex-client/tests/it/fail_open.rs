@@ -44,19 +44,38 @@ async fn maximum_durations_are_accepted() {
         .hedge(kvindex_client::Hedge::After(Duration::MAX));
     let client = Client::connect(longest).unwrap();
     let answer = client.match_tokens(&prompt()).await;
-    assert!(matches!(answer, Answer::Unknown { reason: UnknownReason::Unreachable { .. } }), "{answer:?}");
+    assert!(
+        matches!(
+            answer,
+            Answer::Unknown {
+                reason: UnknownReason::Unreachable { .. }
+            }
+        ),
+        "{answer:?}"
+    );
     assert!(client.explain(v1::ExplainRequest::default()).await.is_err());
 }
 
 #[tokio::test]
 async fn unreachable_server_gives_unknown() {
     let client = crate::node::client_of(&reserved_address().to_string());
-    let Answer::Unknown { reason } = client.match_tokens(&prompt()).await else { panic!("known") };
-    assert!(matches!(reason, UnknownReason::Unreachable { .. }), "{reason:?}");
+    let Answer::Unknown { reason } = client.match_tokens(&prompt()).await else {
+        panic!("known")
+    };
+    assert!(
+        matches!(reason, UnknownReason::Unreachable { .. }),
+        "{reason:?}"
+    );
     assert!(reason.to_string().contains("refused"), "{reason}");
-    let answers = client.match_batch(vec![(&prompt()).into(), (&prompt()).into()]).await;
+    let answers = client
+        .match_batch(vec![(&prompt()).into(), (&prompt()).into()])
+        .await;
     assert_eq!(answers.len(), 2);
-    assert!(answers.iter().all(|answer| matches!(answer, Answer::Unknown { .. })));
+    assert!(
+        answers
+            .iter()
+            .all(|answer| matches!(answer, Answer::Unknown { .. }))
+    );
     let mut stream = client.match_stream();
     let id = stream.send((&prompt()).into()).await;
     let answered = stream.next().await.unwrap();
@@ -72,12 +91,22 @@ async fn silent_server_costs_one_deadline() {
         let started = Instant::now();
         let answer = client.match_tokens(&prompt()).await;
         let took = started.elapsed();
-        assert_eq!(answer, Answer::Unknown { reason: UnknownReason::TimedOut { after: SHORT } });
+        assert_eq!(
+            answer,
+            Answer::Unknown {
+                reason: UnknownReason::TimedOut { after: SHORT }
+            }
+        );
         assert!(took >= SHORT && took < SHORT * 2, "took {took:?}");
     }
     let started = Instant::now();
     let answers = client.match_batch(vec![(&prompt()).into(); 3]).await;
-    assert!(answers.iter().all(|answer| answer.clone().known().is_none()) && answers.len() == 3);
+    assert!(
+        answers
+            .iter()
+            .all(|answer| answer.clone().known().is_none())
+            && answers.len() == 3
+    );
     assert!(started.elapsed() < SHORT * 2);
 }
 
@@ -88,7 +117,9 @@ async fn server_without_grpc_gives_unknown() {
     let address = listener.local_addr().unwrap().to_string();
     let garbage = tokio::spawn(async move {
         while let Ok((mut connection, _)) = listener.accept().await {
-            let _ = connection.write_all(b"HTTP/1.1 400 Bad Request\r\n\r\n").await;
+            let _ = connection
+                .write_all(b"HTTP/1.1 400 Bad Request\r\n\r\n")
+                .await;
         }
     });
     let answer = hasty(&address).match_tokens(&prompt()).await;
@@ -98,29 +129,63 @@ async fn server_without_grpc_gives_unknown() {
 
 #[tokio::test(start_paused = true)]
 async fn default_deadline_is_20_ms() {
-    assert_eq!(kvindex_client::DEFAULT_ROUTING_TIMEOUT, Duration::from_millis(20));
+    assert_eq!(
+        kvindex_client::DEFAULT_ROUTING_TIMEOUT,
+        Duration::from_millis(20)
+    );
     let (_held, address) = silent_node().await;
     let client = Client::connect(ClientConfig::new(format!("http://{address}"))).unwrap();
-    let Answer::Unknown { reason } = client.match_tokens(&prompt()).await else { panic!("known") };
-    assert_eq!(reason, UnknownReason::TimedOut { after: Duration::from_millis(20) });
+    let Answer::Unknown { reason } = client.match_tokens(&prompt()).await else {
+        panic!("known")
+    };
+    assert_eq!(
+        reason,
+        UnknownReason::TimedOut {
+            after: Duration::from_millis(20)
+        }
+    );
     assert_eq!(reason.to_string(), "no answer within 20 ms");
 }
 
 #[tokio::test]
 async fn admin_errors_have_a_cause_and_are_retryable() {
-    let error = crate::node::client_of(&reserved_address().to_string()).unregister("a").await.unwrap_err();
-    assert!(matches!(error, CallError::Unreachable { .. }) && error.is_retryable(), "{error:?}");
+    let error = crate::node::client_of(&reserved_address().to_string())
+        .unregister("a")
+        .await
+        .unwrap_err();
+    assert!(
+        matches!(error, CallError::Unreachable { .. }) && error.is_retryable(),
+        "{error:?}"
+    );
     let (_held, address) = silent_node().await;
-    let error = hasty(&address).list_workers(v1::ListWorkersRequest::default()).await.unwrap_err();
-    assert!(matches!(error, CallError::TimedOut { after: SHORT }) && error.is_retryable(), "{error:?}");
+    let error = hasty(&address)
+        .list_workers(v1::ListWorkersRequest::default())
+        .await
+        .unwrap_err();
+    assert!(
+        matches!(error, CallError::TimedOut { after: SHORT }) && error.is_retryable(),
+        "{error:?}"
+    );
 }
 
 #[tokio::test]
 async fn malformed_addresses_are_rejected_by_connect() {
-    for server in ["", "127.0.0.1:0", "https://index:9590", "http://", "not an address"] {
+    for server in [
+        "",
+        "127.0.0.1:0",
+        "https://index:9590",
+        "http://",
+        "not an address",
+    ] {
         let error = Client::connect(ClientConfig::new(server)).unwrap_err();
-        assert!(matches!(&error, ConnectError::Address { server: named, .. } if named == server), "{error}");
-        assert!(error.to_string().contains("http://127.0.0.1:9590"), "{error}");
+        assert!(
+            matches!(&error, ConnectError::Address { server: named, .. } if named == server),
+            "{error}"
+        );
+        assert!(
+            error.to_string().contains("http://127.0.0.1:9590"),
+            "{error}"
+        );
     }
 }
 

@@ -15,7 +15,10 @@ use crate::node::{client_of, worker};
 use crate::several::{SOON, config, nodes, prompt};
 
 async fn next(follower: &mut Follower) -> Followed {
-    tokio::time::timeout(SOON, follower.next()).await.expect("no event").unwrap()
+    tokio::time::timeout(SOON, follower.next())
+        .await
+        .expect("no event")
+        .unwrap()
 }
 
 async fn resync(follower: &mut Follower) -> (String, ResyncReason) {
@@ -28,12 +31,16 @@ async fn resync(follower: &mut Follower) -> (String, ResyncReason) {
 
 /// Registers another worker directly at a node.
 async fn register_at(node: &RunningApp, worker_id: &str) {
-    client_of(&node.local_addr().to_string()).register(worker(worker_id)).await.unwrap();
+    client_of(&node.local_addr().to_string())
+        .register(worker(worker_id))
+        .await
+        .unwrap();
 }
 
 async fn wait_for_change(follower: &mut Follower, worker_id: &str) {
     loop {
-        if matches!(next(follower).await, Followed::Change(change) if change.worker_id == worker_id) {
+        if matches!(next(follower).await, Followed::Change(change) if change.worker_id == worker_id)
+        {
             return;
         }
     }
@@ -57,7 +64,10 @@ async fn watch_continues_at_another_node_and_reports_a_resync() {
         let at = if way == Way::Cut { first } else { 1 - first };
         links[at].set(way);
         let (server, reason) = resync(&mut follower).await;
-        assert!(matches!(&reason, ResyncReason::Interrupted { how } if !how.is_empty()), "{reason:?}");
+        assert!(
+            matches!(&reason, ResyncReason::Interrupted { how } if !how.is_empty()),
+            "{reason:?}"
+        );
         assert_eq!(watched(&links, &server), 1 - at);
         let late = format!("late-{at}");
         register_at(&nodes[1 - at], &late).await;
@@ -65,7 +75,12 @@ async fn watch_continues_at_another_node_and_reports_a_resync() {
         links[at].set(Way::Open);
         // Wait until both nodes are in use again.
         let deadline = Instant::now() + SOON;
-        while client.stats().endpoints.iter().any(|endpoint| endpoint.exclusion_reason.is_some()) {
+        while client
+            .stats()
+            .endpoints
+            .iter()
+            .any(|endpoint| endpoint.exclusion_reason.is_some())
+        {
             assert!(Instant::now() < deadline, "{:#?}", client.stats());
             client.match_tokens(&prompt()).await;
             tokio::time::sleep(Duration::from_millis(20)).await;
@@ -79,7 +94,11 @@ async fn a_watch_waits_for_its_only_node() {
     let client = Client::connect(config(&links)).unwrap();
     links[0].set_and_wait(Way::Cut).await;
     let mut follower = client.follow(v1::WatchRequest::default());
-    assert!(tokio::time::timeout(Duration::from_millis(300), follower.next()).await.is_err());
+    assert!(
+        tokio::time::timeout(Duration::from_millis(300), follower.next())
+            .await
+            .is_err()
+    );
     links[0].set(Way::Open);
     assert_eq!(resync(&mut follower).await.1, ResyncReason::Started);
     register_at(&nodes[0], "b").await;
@@ -105,12 +124,16 @@ async fn watch_that_ends_immediately_is_restarted_with_backoff() {
     while begun.load(Ordering::Relaxed) < 2 || since.elapsed() < Duration::from_millis(1_500) {
         assert!(since.elapsed() < SOON, "the watch was not restarted");
         // Cancelling `next` must not shorten the pause.
-        if let Ok(followed) = tokio::time::timeout(Duration::from_millis(20), follower.next()).await {
+        if let Ok(followed) = tokio::time::timeout(Duration::from_millis(20), follower.next()).await
+        {
             assert!(matches!(followed.unwrap(), Followed::Resync { .. }));
         }
     }
     let begun = begun.load(Ordering::Relaxed);
     // A watch that takes over 20 ms to open is cancelled above, and rightly started again without a pause.
     let cancelled = client.stats().endpoints[0].cancelled;
-    assert!(u64::from(begun) <= 8 + cancelled, "{begun} watches in 1.5 s, {cancelled} cancelled");
+    assert!(
+        u64::from(begun) <= 8 + cancelled,
+        "{begun} watches in 1.5 s, {cancelled} cancelled"
+    );
 }

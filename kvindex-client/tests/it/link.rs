@@ -85,7 +85,9 @@ async fn listen(mut listener: TcpListener, node: SocketAddr, mut way: watch::Rec
 }
 
 async fn carry(mut near: TcpStream, node: SocketAddr, mut way: watch::Receiver<Way>) {
-    let Ok(mut far) = TcpStream::connect(node).await else { return };
+    let Ok(mut far) = TcpStream::connect(node).await else {
+        return;
+    };
     let _ = (near.set_nodelay(true), far.set_nodelay(true));
     let ((mut from_near, mut to_near), (mut from_far, mut to_far)) = (near.split(), far.split());
     let back = async {

@@ -17,13 +17,19 @@ pub(crate) fn reserved_address() -> SocketAddr {
     let socket = tokio::net::TcpSocket::new_v4().unwrap();
     socket.set_reuseaddr(true).unwrap();
     socket.bind("0.0.0.0:0".parse().unwrap()).unwrap();
-    ([127, 0, 0, 1], Box::leak(Box::new(socket)).local_addr().unwrap().port()).into()
+    (
+        [127, 0, 0, 1],
+        Box::leak(Box::new(socket)).local_addr().unwrap().port(),
+    )
+        .into()
 }
 
 pub(crate) async fn start() -> (RunningApp, Client) {
     let mut config = Config::defaults();
     config.drain = Duration::from_millis(500);
-    let listener = tokio::net::TcpListener::bind(reserved_address()).await.unwrap();
+    let listener = tokio::net::TcpListener::bind(reserved_address())
+        .await
+        .unwrap();
     let running = App::start(config, listener).await.unwrap();
     let client = client_of(&running.local_addr().to_string());
     (running, client)
@@ -49,7 +55,15 @@ pub(crate) fn tokens(count: u32) -> Vec<u32> {
 /// Registers `worker_id` and stores the first `blocks` blocks of [`tokens`] on it, with engine block hashes
 /// 100, 101 and so on.
 pub(crate) async fn store(client: &Client, worker_id: &str, blocks: u32) {
-    assert_eq!(client.register(worker(worker_id)).await.unwrap().outcome().name(), "created");
+    assert_eq!(
+        client
+            .register(worker(worker_id))
+            .await
+            .unwrap()
+            .outcome()
+            .name(),
+        "created"
+    );
     let stored = v1::PublishEvent {
         r#type: v1::EventType::Stored.into(),
         block_hashes: (0..u64::from(blocks)).map(|i| 100 + i).collect(),
@@ -68,5 +82,9 @@ pub(crate) async fn store(client: &Client, worker_id: &str, blocks: u32) {
 }
 
 pub(crate) fn blocks(answer: &v1::MatchResponse) -> Vec<(&str, u64)> {
-    answer.workers.iter().map(|w| (w.worker_id.as_str(), w.matched_blocks)).collect()
+    answer
+        .workers
+        .iter()
+        .map(|w| (w.worker_id.as_str(), w.matched_blocks))
+        .collect()
 }

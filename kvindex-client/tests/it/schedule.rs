@@ -28,7 +28,13 @@ async fn until_status(
 ) -> v1::ModelSchedule {
     let deadline = Instant::now() + SOON;
     loop {
-        match client.schedule_status(v1::ScheduleStatusRequest::default()).await.unwrap().models.pop() {
+        match client
+            .schedule_status(v1::ScheduleStatusRequest::default())
+            .await
+            .unwrap()
+            .models
+            .pop()
+        {
             Some(model) if is_expected(&model) => return model,
             other => assert!(Instant::now() < deadline, "{other:#?}"),
         }
@@ -60,10 +66,18 @@ async fn callers_share_matches_prompts_in_flight_and_statistics() {
     store(&one, "b", 4).await;
     let prompt = PromptTokens::new("llama", &tokens(100 * BLOCK));
     let mut open = Vec::new();
-    for (client, scope, expected) in [(&one, 0, ("b", 64)), (&other, 0, ("b", 1600)), (&other, 7, ("a", 16))]
-    {
-        let (choice, reservation) =
-            client.schedule(v1::ScheduleRequest { scope, ..(&prompt).into() }).await.unwrap();
+    for (client, scope, expected) in [
+        (&one, 0, ("b", 64)),
+        (&other, 0, ("b", 1600)),
+        (&other, 7, ("a", 16)),
+    ] {
+        let (choice, reservation) = client
+            .schedule(v1::ScheduleRequest {
+                scope,
+                ..(&prompt).into()
+            })
+            .await
+            .unwrap();
         let engine = choice.engine.unwrap();
         assert_eq!((engine.worker_id.as_str(), engine.cached_tokens), expected);
         open.push(reservation);
@@ -80,7 +94,10 @@ async fn candidates_are_workers_addresses_or_unknown_engines() {
     let (_node, client) = node::start().await;
     store(&client, "drained", 4).await;
     client
-        .register(v1::RegisterRequest { address: Some("127.0.0.1:1".into()), ..worker("b") })
+        .register(v1::RegisterRequest {
+            address: Some("127.0.0.1:1".into()),
+            ..worker("b")
+        })
         .await
         .unwrap();
     client.drain("drained").await.unwrap();
@@ -94,21 +111,61 @@ async fn candidates_are_workers_addresses_or_unknown_engines() {
         (vec![set(&["drained"])], "drained"),
         (vec![set(&["drained"]), set(&["drained", "x"])], "x"),
     ] {
-        let request = v1::ScheduleRequest { candidates, ..(&PromptTokens::new("llama", &tokens(64))).into() };
-        assert_eq!(client.schedule(request).await.unwrap().0.engine.unwrap().worker_id, expected);
+        let request = v1::ScheduleRequest {
+            candidates,
+            ..(&PromptTokens::new("llama", &tokens(64))).into()
+        };
+        assert_eq!(
+            client
+                .schedule(request)
+                .await
+                .unwrap()
+                .0
+                .engine
+                .unwrap()
+                .worker_id,
+            expected
+        );
     }
-    let prefill = v1::CandidateSet { role: Some("prefill".into()), ..set(&["b"]) };
+    let prefill = v1::CandidateSet {
+        role: Some("prefill".into()),
+        ..set(&["b"])
+    };
     for (request, expected, field) in [
-        ((&PromptTokens::new("other", &[1])).into(), Code::NotFound, "prompt.model"),
-        (v1::ScheduleRequest { policy: 99, ..long(1) }, Code::InvalidArgument, "policy"),
-        (v1::ScheduleRequest { fallbacks: 17, ..long(1) }, Code::InvalidArgument, "fallbacks"),
         (
-            v1::ScheduleRequest { candidates: vec![set(&[])], ..long(1) },
+            (&PromptTokens::new("other", &[1])).into(),
+            Code::NotFound,
+            "prompt.model",
+        ),
+        (
+            v1::ScheduleRequest {
+                policy: 99,
+                ..long(1)
+            },
+            Code::InvalidArgument,
+            "policy",
+        ),
+        (
+            v1::ScheduleRequest {
+                fallbacks: 17,
+                ..long(1)
+            },
+            Code::InvalidArgument,
+            "fallbacks",
+        ),
+        (
+            v1::ScheduleRequest {
+                candidates: vec![set(&[])],
+                ..long(1)
+            },
             Code::InvalidArgument,
             "candidates[0]",
         ),
         (
-            v1::ScheduleRequest { candidates: vec![prefill, set(&["b"])], ..long(1) },
+            v1::ScheduleRequest {
+                candidates: vec![prefill, set(&["b"])],
+                ..long(1)
+            },
             Code::FailedPrecondition,
             "candidates",
         ),
@@ -126,27 +183,61 @@ async fn disconnected_engines_get_no_requests_unless_most_are_disconnected() {
     let (_node, client) = node::start().await;
     store(&client, "up", 1).await;
     for (port, expected_fallbacks) in [(1, 0), (2, 2)] {
-        let streams =
-            vec![v1::StreamSource { endpoint: format!("tcp://127.0.0.1:{port}"), ..Default::default() }];
-        client.register(v1::RegisterRequest { streams, ..worker(&format!("down-{port}")) }).await.unwrap();
-        let request = v1::ScheduleRequest { fallbacks: 16, ..(&PromptTokens::new("llama", &[7; 32])).into() };
+        let streams = vec![v1::StreamSource {
+            endpoint: format!("tcp://127.0.0.1:{port}"),
+            ..Default::default()
+        }];
+        client
+            .register(v1::RegisterRequest {
+                streams,
+                ..worker(&format!("down-{port}"))
+            })
+            .await
+            .unwrap();
+        let request = v1::ScheduleRequest {
+            fallbacks: 16,
+            ..(&PromptTokens::new("llama", &[7; 32])).into()
+        };
         let (choice, _reservation) = client.schedule(request).await.unwrap();
         assert_eq!(choice.fallbacks.len(), expected_fallbacks);
-        assert!(choice.engine.iter().chain(&choice.fallbacks).any(|engine| engine.worker_id == "up"));
+        assert!(
+            choice
+                .engine
+                .iter()
+                .chain(&choice.fallbacks)
+                .any(|engine| engine.worker_id == "up")
+        );
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn only_prefill_engine_is_used_although_it_is_disconnected() {
     let (_node, client) = node::start().await;
-    let source = v1::StreamSource { endpoint: "tcp://127.0.0.1:1".into(), ..Default::default() };
+    let source = v1::StreamSource {
+        endpoint: "tcp://127.0.0.1:1".into(),
+        ..Default::default()
+    };
     for (role, streams) in [("prefill", vec![source]), ("decode", vec![])] {
         client
-            .register(v1::RegisterRequest { streams, role: Some(role.into()), ..worker(role) })
+            .register(v1::RegisterRequest {
+                streams,
+                role: Some(role.into()),
+                ..worker(role)
+            })
             .await
             .unwrap();
     }
-    assert_eq!(client.schedule(long(1)).await.unwrap().0.engine.unwrap().worker_id, "prefill");
+    assert_eq!(
+        client
+            .schedule(long(1))
+            .await
+            .unwrap()
+            .0
+            .engine
+            .unwrap()
+            .worker_id,
+        "prefill"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -174,7 +265,10 @@ async fn hold_ends_when_the_caller_leaves_the_engine_is_free_or_the_node_freezes
     );
     // The reports no longer arrive, so the leases end.
     link.set_and_wait(Way::Cut).await;
-    until_status(&direct, |model| model.held_requests == 0 && requests(model) == [0]).await;
+    until_status(&direct, |model| {
+        model.held_requests == 0 && requests(model) == [0]
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -183,10 +277,16 @@ async fn backlog_shrinks_as_the_index_receives_blocks() {
     store(&client, "a", 1).await;
     let prompt = PromptTokens::new("llama", &tokens(64));
     let _open = client
-        .schedule(v1::ScheduleRequest { prompt: Some(prompt.message().clone()), ..long(0) })
+        .schedule(v1::ScheduleRequest {
+            prompt: Some(prompt.message().clone()),
+            ..long(0)
+        })
         .await
         .unwrap();
-    until_status(&client, |model| model.engines[0].backlog_tokens == 500_000 - 16).await;
+    until_status(&client, |model| {
+        model.engines[0].backlog_tokens == 500_000 - 16
+    })
+    .await;
     let stored = v1::PublishEvent {
         r#type: v1::EventType::Stored.into(),
         block_hashes: vec![100, 101, 102],
@@ -204,12 +304,19 @@ async fn backlog_shrinks_as_the_index_receives_blocks() {
         })
         .await
         .unwrap();
-    until_status(&client, |model| model.engines[0].backlog_tokens == 500_000 - 48).await;
+    until_status(&client, |model| {
+        model.engines[0].backlog_tokens == 500_000 - 48
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn next_node_learns_the_open_requests() {
-    let (data, peers, mut nodes) = (tempfile::tempdir().unwrap(), crate::clustered::peers(), Vec::new());
+    let (data, peers, mut nodes) = (
+        tempfile::tempdir().unwrap(),
+        crate::clustered::peers(),
+        Vec::new(),
+    );
     for number in 0..3 {
         nodes.push(crate::clustered::start(&data, &peers, number).await);
     }
@@ -220,17 +327,27 @@ async fn next_node_learns_the_open_requests() {
         assert!(Instant::now() < deadline, "the cluster does not form");
         // Both calls fail until it has.
         let _ = client.register(worker("a")).await;
-        open.extend(client.schedule(&PromptTokens::new("llama", &tokens(64))).await);
+        open.extend(
+            client
+                .schedule(&PromptTokens::new("llama", &tokens(64)))
+                .await,
+        );
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    let before = until_status(&client, |model| requests(model) == [9]).await.node_id;
+    let before = until_status(&client, |model| requests(model) == [9])
+        .await
+        .node_id;
     // Two nodes are a majority, so the third may not have joined yet.
     while nodes.iter().any(|node| node.cluster().replica().is_none()) {
         assert!(Instant::now() < deadline, "a node does not join");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    let position =
-        nodes.iter().position(|node| node.cluster().replica().unwrap().identity().node.0 == before);
+    let position = nodes
+        .iter()
+        .position(|node| node.cluster().replica().unwrap().identity().node.0 == before);
     nodes.remove(position.unwrap()).shutdown().await.unwrap();
-    until_status(&client, |model| model.node_id != before && requests(model) == [9]).await;
+    until_status(&client, |model| {
+        model.node_id != before && requests(model) == [9]
+    })
+    .await;
 }

@@ -2,7 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use kvindex_client::{Answer, Client, ClientConfig, ClientStats, EndpointState, Hedge, PromptTokens};
+use kvindex_client::{
+    Answer, Client, ClientConfig, ClientStats, EndpointState, Hedge, PromptTokens,
+};
 use kvindex_server::RunningApp;
 
 use crate::link::{Link, Way};
@@ -41,7 +43,11 @@ pub(crate) fn prompt() -> PromptTokens {
 
 pub(crate) async fn ask(client: &Client) {
     let answer = client.match_tokens(&prompt()).await;
-    assert!(matches!(answer, Answer::Known(_)), "{answer:?}: {:#?}", client.stats());
+    assert!(
+        matches!(answer, Answer::Known(_)),
+        "{answer:?}: {:#?}",
+        client.stats()
+    );
 }
 
 /// Sends queries until `is_so` is true for the statistics.
@@ -54,14 +60,22 @@ pub(crate) async fn ask_until(client: &Client, what: &str, is_so: impl Fn(&Clien
 }
 
 fn state(stats: &ClientStats, link: &Link) -> EndpointState {
-    stats.endpoints.iter().find(|endpoint| endpoint.server == link.url()).unwrap().state
+    stats
+        .endpoints
+        .iter()
+        .find(|endpoint| endpoint.server == link.url())
+        .unwrap()
+        .state
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn calls_are_balanced_and_succeed_after_a_node_is_killed() {
     let (_nodes, links) = nodes(3).await;
     let client = Client::connect(config(&links)).unwrap();
-    ask_until(&client, "all nodes are used", |stats| stats.endpoints.iter().all(|e| e.answered > 5)).await;
+    ask_until(&client, "all nodes are used", |stats| {
+        stats.endpoints.iter().all(|e| e.answered > 5)
+    })
+    .await;
     links[1].set(Way::Cut);
     for _ in 0..200 {
         ask(&client).await;
@@ -71,7 +85,10 @@ async fn calls_are_balanced_and_succeed_after_a_node_is_killed() {
     let stats = client.stats();
     let failed = stats.endpoints[1].unavailable;
     assert!(stats.retries >= failed && stats.unknown == 0, "{stats:#?}");
-    assert!(failed <= 20, "the node is excluded, not tried with every call: {stats:#?}");
+    assert!(
+        failed <= 20,
+        "the node is excluded, not tried with every call: {stats:#?}"
+    );
     let before = stats.endpoints[1].answered;
     links[1].set(Way::Open);
     let answers = |stats: &ClientStats| stats.endpoints[1].answered > before + 5;
@@ -84,12 +101,19 @@ async fn calls_to_a_stalled_node_are_answered_by_another() {
     let (_nodes, links) = nodes(3).await;
     let hedged = config(&links).hedge(Hedge::After(Duration::from_millis(100)));
     let client = Client::connect(hedged).unwrap();
-    ask_until(&client, "all nodes are used", |stats| stats.endpoints.iter().all(|e| e.answered > 0)).await;
+    ask_until(&client, "all nodes are used", |stats| {
+        stats.endpoints.iter().all(|e| e.answered > 0)
+    })
+    .await;
     links[0].set(Way::Held);
     let began = Instant::now();
     let excluded = |stats: &ClientStats| state(stats, &links[0]) == EndpointState::NotReady;
     while !excluded(&client.stats()) {
-        assert!(began.elapsed() < SOON, "the stalled node is not excluded: {:#?}", client.stats());
+        assert!(
+            began.elapsed() < SOON,
+            "the stalled node is not excluded: {:#?}",
+            client.stats()
+        );
         // On a busy machine the other nodes are slow too, and more calls would use up the ten saved hedges.
         if client.stats().hedges < 10 {
             ask(&client).await;
@@ -101,7 +125,11 @@ async fn calls_to_a_stalled_node_are_answered_by_another() {
         ask(&client).await;
     }
     let stats = client.stats();
-    assert_eq!((stats.unknown, stats.endpoints[0].timed_out), (0, 0), "{stats:#?}");
+    assert_eq!(
+        (stats.unknown, stats.endpoints[0].timed_out),
+        (0, 0),
+        "{stats:#?}"
+    );
     assert!(began.elapsed() < SOON, "no call waits for its deadline");
     links[0].set(Way::Open);
     let back = |stats: &ClientStats| state(stats, &links[0]) == EndpointState::Active;
@@ -113,7 +141,10 @@ async fn slow_node_gets_few_calls() {
     let (_nodes, links) = nodes(2).await;
     let client = Client::connect(config(&links)).unwrap();
     links[0].set(Way::Slow(Duration::from_millis(500)));
-    ask_until(&client, "both nodes answered", |stats| stats.endpoints.iter().all(|e| e.answered > 0)).await;
+    ask_until(&client, "both nodes answered", |stats| {
+        stats.endpoints.iter().all(|e| e.answered > 0)
+    })
+    .await;
     let (deadline, mut asked) = (Instant::now() + LATENCY_DECAY, [0, 0]);
     while asked[0] + asked[1] < 200 {
         let before = client.stats();
@@ -128,7 +159,11 @@ async fn slow_node_gets_few_calls() {
         }
     }
     assert!(asked[0] < 50, "{asked:?}");
-    assert_ne!(state(&client.stats(), &links[0]), EndpointState::Broken, "a slow node is not broken");
+    assert_ne!(
+        state(&client.stats(), &links[0]),
+        EndpointState::Broken,
+        "a slow node is not broken"
+    );
     let active = |stats: &ClientStats| state(stats, &links[0]) == EndpointState::Active;
     ask_until(&client, "the slow node is in use", active).await;
 }
@@ -151,12 +186,16 @@ async fn admin_calls_and_streams_fail_over_to_another_node() {
         tokio::time::sleep(Duration::from_millis(300)).await;
         let mut may_lose_call = true;
         for _ in 0..4 {
-            let listed = client.list_workers(kvindex_client::v1::ListWorkersRequest::default()).await;
+            let listed = client
+                .list_workers(kvindex_client::v1::ListWorkersRequest::default())
+                .await;
             assert_eq!(listed.unwrap().workers.len(), 1);
             match client.unregister("absent").await {
                 // On a busy machine one call may still use the lost connection. A refused connection must fail over.
                 Err(error)
-                    if may_lose_call && error.is_retryable() && !error.to_string().contains("refused") =>
+                    if may_lose_call
+                        && error.is_retryable()
+                        && !error.to_string().contains("refused") =>
                 {
                     may_lose_call = false;
                     assert!(!client.unregister("absent").await.unwrap());
@@ -173,7 +212,8 @@ async fn admin_calls_and_streams_fail_over_to_another_node() {
 #[tokio::test(flavor = "multi_thread")]
 async fn stream_leaves_a_stalled_node() {
     let (_nodes, links) = nodes(2).await;
-    let client = Client::connect(config(&links).routing_timeout(Duration::from_millis(500))).unwrap();
+    let client =
+        Client::connect(config(&links).routing_timeout(Duration::from_millis(500))).unwrap();
     let mut stream = client.match_stream();
     let mut ask = async || {
         stream.send((&prompt()).into()).await;
@@ -183,7 +223,12 @@ async fn stream_leaves_a_stalled_node() {
     while !ask().await {
         assert!(Instant::now() < deadline, "{:#?}", client.stats());
     }
-    let held = client.stats().endpoints.iter().position(|endpoint| endpoint.answered > 0).unwrap();
+    let held = client
+        .stats()
+        .endpoints
+        .iter()
+        .position(|endpoint| endpoint.answered > 0)
+        .unwrap();
     links[held].set(Way::Held);
     while !ask().await {
         assert!(Instant::now() < deadline, "{:#?}", client.stats());
@@ -196,17 +241,26 @@ async fn each_address_of_a_name_is_an_endpoint() {
     let (running, direct) = node::start().await;
     store(&direct, "a", 2).await;
     let url = format!("http://localhost:{}", running.local_addr().port());
-    let config = ClientConfig::new(&url).every_address().routing_timeout(PATIENT).hedge(Hedge::Off);
+    let config = ClientConfig::new(&url)
+        .every_address()
+        .routing_timeout(PATIENT)
+        .hedge(Hedge::Off);
     let client = Client::connect(config.probe_interval(Duration::from_millis(100))).unwrap();
     let deadline = Instant::now() + SOON;
     let at = std::net::SocketAddr::from(([127, 0, 0, 1], running.local_addr().port()));
     loop {
         let answer = client.match_tokens(&prompt()).await;
         let stats = client.stats();
-        let found = stats.endpoints.iter().find(|endpoint| endpoint.address == Some(at));
+        let found = stats
+            .endpoints
+            .iter()
+            .find(|endpoint| endpoint.address == Some(at));
         if found.is_some_and(|endpoint| endpoint.answered > 0) && answer.known().is_some() {
             assert!(
-                stats.endpoints.iter().all(|endpoint| endpoint.server == url && endpoint.address.is_some())
+                stats
+                    .endpoints
+                    .iter()
+                    .all(|endpoint| endpoint.server == url && endpoint.address.is_some())
             );
             break;
         }

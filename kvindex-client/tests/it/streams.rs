@@ -22,13 +22,25 @@ async fn answers_keep_their_order_after_a_rejected_query() {
     let mut stream = client.match_stream();
     assert_eq!(stream.next().await, None);
     for blocks in 1..=3 {
-        let id = stream.send((&PromptTokens::new("llama", &tokens(blocks * 16))).into()).await;
+        let id = stream
+            .send((&PromptTokens::new("llama", &tokens(blocks * 16))).into())
+            .await;
         assert_eq!(id, u64::from(blocks) - 1);
     }
-    stream.send((&PromptHashes::engine("llama", 0, vec![1])).into()).await;
-    stream.send((&PromptTokens::new("llama", &tokens(16))).into()).await;
+    stream
+        .send((&PromptHashes::engine("llama", 0, vec![1])).into())
+        .await;
+    stream
+        .send((&PromptTokens::new("llama", &tokens(16))).into())
+        .await;
     assert_eq!(stream.unanswered(), 5);
-    for (id, expected) in [(0, Some(1)), (1, Some(2)), (2, Some(3)), (3, None), (4, Some(1))] {
+    for (id, expected) in [
+        (0, Some(1)),
+        (1, Some(2)),
+        (2, Some(3)),
+        (3, None),
+        (4, Some(1)),
+    ] {
         let answered = stream.next().await.unwrap();
         assert_eq!(answered.id, id);
         let held = answered.answer.known().map(|answer| blocks(&answer)[0].1);
@@ -65,12 +77,18 @@ async fn stream_continues_after_a_node_restart() {
     stream.send((&prompt).into()).await;
     let answered = stream.next().await.unwrap();
     assert!(
-        matches!(answered.answer, Answer::Unknown { reason: UnknownReason::Unreachable { .. } }),
+        matches!(
+            answered.answer,
+            Answer::Unknown {
+                reason: UnknownReason::Unreachable { .. }
+            }
+        ),
         "{answered:?}"
     );
     let listener = TcpListener::bind(address).await.unwrap();
-    let again =
-        kvindex_server::App::start(kvindex_server::config::Config::defaults(), listener).await.unwrap();
+    let again = kvindex_server::App::start(kvindex_server::config::Config::defaults(), listener)
+        .await
+        .unwrap();
     // The first query may still use the old connection.
     for attempt in 0.. {
         stream.send((&prompt).into()).await;
@@ -87,7 +105,8 @@ async fn late_answer_is_not_assigned_to_a_later_query() {
     let (running, direct) = node::start().await;
     store(&direct, "a", 3).await;
     let (hold, address) = proxy(running.local_addr()).await;
-    let config = ClientConfig::new(format!("http://{address}")).routing_timeout(Duration::from_secs(3));
+    let config =
+        ClientConfig::new(format!("http://{address}")).routing_timeout(Duration::from_secs(3));
     let mut stream = Client::connect(config).unwrap().match_stream();
     let asked = |blocks: u32| PromptTokens::new("llama", &tokens(blocks * 16));
     stream.send((&asked(1)).into()).await;
@@ -95,11 +114,19 @@ async fn late_answer_is_not_assigned_to_a_later_query() {
     hold.send_replace(true);
     stream.send((&asked(2)).into()).await;
     let answered = stream.next().await.unwrap();
-    assert!(matches!(answered.answer, Answer::Unknown { reason: UnknownReason::TimedOut { .. } }));
+    assert!(matches!(
+        answered.answer,
+        Answer::Unknown {
+            reason: UnknownReason::TimedOut { .. }
+        }
+    ));
     hold.send_replace(false);
     let id = stream.send((&asked(3)).into()).await;
     let answered = stream.next().await.unwrap();
-    assert_eq!((answered.id, answered.answer.known().unwrap().prompt_tokens), (id, 48));
+    assert_eq!(
+        (answered.id, answered.answer.known().unwrap().prompt_tokens),
+        (id, 48)
+    );
 }
 
 /// Starts a proxy for `node` that holds back the node's data while the returned value is true.
@@ -110,7 +137,8 @@ async fn proxy(node: SocketAddr) -> (watch::Sender<bool>, SocketAddr) {
     tokio::spawn(async move {
         let (mut near, _) = listener.accept().await.unwrap();
         let mut far = TcpStream::connect(node).await.unwrap();
-        let ((mut from_near, mut to_near), (mut from_far, mut to_far)) = (near.split(), far.split());
+        let ((mut from_near, mut to_near), (mut from_far, mut to_far)) =
+            (near.split(), far.split());
         let back = async {
             let mut bytes = [0; 4096];
             while let Ok(count @ 1..) = from_far.read(&mut bytes).await {
@@ -130,11 +158,22 @@ async fn silent_node_costs_one_deadline_per_query() {
     let (_held, address) = silent_node().await;
     let mut stream = hasty(&address).match_stream();
     let started = tokio::time::Instant::now();
-    let id = stream.send((&PromptTokens::new("llama", &tokens(16))).into()).await;
+    let id = stream
+        .send((&PromptTokens::new("llama", &tokens(16))).into())
+        .await;
     let answered = stream.next().await.unwrap();
     assert_eq!(answered.id, id);
-    assert!(matches!(answered.answer, Answer::Unknown { reason: UnknownReason::TimedOut { .. } }));
-    assert!(started.elapsed() < SHORT * 3, "took {:?}", started.elapsed());
+    assert!(matches!(
+        answered.answer,
+        Answer::Unknown {
+            reason: UnknownReason::TimedOut { .. }
+        }
+    ));
+    assert!(
+        started.elapsed() < SHORT * 3,
+        "took {:?}",
+        started.elapsed()
+    );
     assert_eq!(stream.next().await, None);
 }
 
@@ -153,7 +192,11 @@ async fn late_reads_do_not_count_against_the_node() {
     let deadline = Instant::now() + SOON;
     // On a busy machine either query may miss its deadline at the node.
     let before = loop {
-        assert!(Instant::now() < deadline, "no answer was buffered: {:#?}", client.stats());
+        assert!(
+            Instant::now() < deadline,
+            "no answer was buffered: {:#?}",
+            client.stats()
+        );
         stream.send((&prompt).into()).await;
         if stream.next().await.unwrap().answer.known().is_none() {
             continue;
@@ -166,7 +209,10 @@ async fn late_reads_do_not_count_against_the_node() {
         }
     };
     let read = client.stats().endpoints.remove(0);
-    assert_eq!((read.answered, read.buckets), (before.answered + 1, before.buckets));
+    assert_eq!(
+        (read.answered, read.buckets),
+        (before.answered + 1, before.buckets)
+    );
     assert!(read.latency <= before.latency, "{read:#?}");
     link.set(Way::Held);
     for _ in 0..8 {
@@ -191,16 +237,26 @@ async fn stream_is_closed_if_a_node_repeats_its_answers() {
     let answers = futures_util::stream::repeat(Ok::<_, std::convert::Infallible>(&[0_u8; 500][..]));
     let respond = async move |queries: axum::body::Body| {
         tokio::spawn(axum::body::to_bytes(queries, usize::MAX));
-        ([("content-type", "application/grpc")], axum::body::Body::from_stream(answers))
+        (
+            [("content-type", "application/grpc")],
+            axum::body::Body::from_stream(answers),
+        )
     };
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let config = ClientConfig::new(listener.local_addr().unwrap().to_string());
     tokio::spawn(axum::serve(listener, axum::Router::new().fallback(respond)).into_future());
-    let mut stream = Client::connect(config.routing_timeout(Duration::from_secs(60))).unwrap().match_stream();
+    let mut stream = Client::connect(config.routing_timeout(Duration::from_secs(60)))
+        .unwrap()
+        .match_stream();
     for _ in 0..2 {
         stream.send(v1::MatchRequest::default()).await;
     }
     stream.next().await.unwrap();
-    let Answer::Unknown { reason } = stream.next().await.unwrap().answer else { panic!("answered") };
-    assert!(reason.to_string().contains("the match stream was closed"), "{reason}");
+    let Answer::Unknown { reason } = stream.next().await.unwrap().answer else {
+        panic!("answered")
+    };
+    assert!(
+        reason.to_string().contains("the match stream was closed"),
+        "{reason}"
+    );
 }

@@ -20,8 +20,15 @@ async fn node(folder: Option<&Folder>, clients: bool) -> RunningApp {
     config.tls.public = folder.map(|folder| {
         let named = |key, file| TlsFile::new(key, folder.path(file));
         let ca = clients.then(|| named("tls.client_ca", "ca.pem"));
-        let files = TlsFiles { cert: named("tls.cert", "cert.pem"), key: named("tls.key", "key.pem"), ca };
-        PublicTlsConfig { files, client_auth: ClientAuth::Require }
+        let files = TlsFiles {
+            cert: named("tls.cert", "cert.pem"),
+            key: named("tls.key", "key.pem"),
+            ca,
+        };
+        PublicTlsConfig {
+            files,
+            client_auth: ClientAuth::Require,
+        }
     });
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     App::start(config, listener).await.unwrap()
@@ -29,7 +36,9 @@ async fn node(folder: Option<&Folder>, clients: bool) -> RunningApp {
 
 fn config(scheme: &str, node: &RunningApp) -> ClientConfig {
     let server = format!("{scheme}://{}", node.local_addr());
-    ClientConfig::new(server).routing_timeout(PATIENT).admin_timeout(PATIENT)
+    ClientConfig::new(server)
+        .routing_timeout(PATIENT)
+        .admin_timeout(PATIENT)
 }
 
 /// Returns the error of a call; empty if it succeeds.
@@ -54,11 +63,19 @@ async fn calls_need_the_right_ca_name_and_scheme() {
     let client = Client::connect(https.clone().ca(ca.pem.as_str())).unwrap();
     store(&client, "w-0", 3).await;
     let prompt = PromptTokens::new("llama", &tokens(48));
-    assert!(matches!(client.match_tokens(&prompt).await, Answer::Known(answer) if answer.workers.len() == 1));
+    assert!(
+        matches!(client.match_tokens(&prompt).await, Answer::Known(answer) if answer.workers.len() == 1)
+    );
     let trusting = https.clone().ca(ca.pem.as_str());
-    assert_eq!(error_of(trusting.clone().server_name("index.test")).await, "");
+    assert_eq!(
+        error_of(trusting.clone().server_name("index.test")).await,
+        ""
+    );
     let wrong_name = error_of(trusting.server_name("elsewhere.test")).await;
-    assert!(wrong_name.contains("for another name") && wrong_name.contains("index.test"), "{wrong_name}");
+    assert!(
+        wrong_name.contains("for another name") && wrong_name.contains("index.test"),
+        "{wrong_name}"
+    );
     let wrong_ca = error_of(https.ca(other.pem.as_str())).await;
     assert!(wrong_ca.contains("not signed by this CA"), "{wrong_ca}");
     let plain = error_of(config("http", &node)).await;
@@ -72,12 +89,19 @@ async fn only_client_certificates_of_the_ca_are_accepted() {
     let folder = Folder::of(&ca.sign(&["127.0.0.1"]), &ca);
     let node = node(Some(&folder), true).await;
     let https = config("https", &node).ca(ca.pem.as_str());
-    assert_eq!(error_of(with_certificate(https.clone(), &ca.sign(&["router"]))).await, "");
+    assert_eq!(
+        error_of(with_certificate(https.clone(), &ca.sign(&["router"]))).await,
+        ""
+    );
     let none = error_of(https.clone()).await;
     assert!(none.contains("client certificate"), "{none}");
     let foreign = error_of(with_certificate(https.clone(), &other.sign(&["router"]))).await;
     assert!(foreign.contains("client certificate"), "{foreign}");
-    let old = error_of(with_certificate(https, &ca.sign_until(&["router"], (2021, 1, 1)))).await;
+    let old = error_of(with_certificate(
+        https,
+        &ca.sign_until(&["router"], (2021, 1, 1)),
+    ))
+    .await;
     assert!(old.contains("client certificate"), "{old}");
     node.shutdown().await.unwrap();
 }
@@ -87,7 +111,10 @@ async fn https_to_a_node_without_tls_suggests_http() {
     let ca = Authority::new("ca");
     let node = node(None, false).await;
     let text = error_of(config("https", &node).ca(ca.pem.as_str())).await;
-    assert!(text.contains("does not speak TLS there: use http://"), "{text}");
+    assert!(
+        text.contains("does not speak TLS there: use http://"),
+        "{text}"
+    );
     node.shutdown().await.unwrap();
 }
 
@@ -100,19 +127,34 @@ async fn open_stream_survives_a_certificate_change() {
     store(&client, "w-0", 3).await;
     let mut stream = client.match_stream();
     let mut ask = async || {
-        stream.send((&PromptTokens::new("llama", &tokens(48))).into()).await;
+        stream
+            .send((&PromptTokens::new("llama", &tokens(48))).into())
+            .await;
         stream.next().await.unwrap().answer
     };
     assert!(matches!(ask().await, Answer::Known(_)));
     folder.put(&next.sign(&["127.0.0.1"]));
     let deadline = Instant::now() + Duration::from_secs(60);
-    while !error_of(config("https", &node).ca(next.pem.as_str())).await.is_empty() {
+    while !error_of(config("https", &node).ca(next.pem.as_str()))
+        .await
+        .is_empty()
+    {
         assert!(Instant::now() < deadline, "the new certificate is not used");
-        assert!(matches!(ask().await, Answer::Known(_)), "queries still work");
+        assert!(
+            matches!(ask().await, Answer::Known(_)),
+            "queries still work"
+        );
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    assert!(matches!(ask().await, Answer::Known(_)), "the stream uses the old connection");
-    assert!(error_of(config("https", &node).ca(ca.pem.as_str())).await.contains("not signed by this CA"));
+    assert!(
+        matches!(ask().await, Answer::Known(_)),
+        "the stream uses the old connection"
+    );
+    assert!(
+        error_of(config("https", &node).ca(ca.pem.as_str()))
+            .await
+            .contains("not signed by this CA")
+    );
     node.shutdown().await.unwrap();
 }
 
@@ -125,13 +167,22 @@ async fn invalid_tls_options_are_rejected_by_connect() {
         error
     };
     refused(ClientConfig::new("https://127.0.0.1:1"), "needs the CA");
-    refused(ClientConfig::new("http://127.0.0.1:1").ca(ca.pem.as_str()), "with https:// only");
+    refused(
+        ClientConfig::new("http://127.0.0.1:1").ca(ca.pem.as_str()),
+        "with https:// only",
+    );
     let keyless = ClientConfig::new("https://127.0.0.1:1").ca(ca.pem.as_str());
-    let error = refused(keyless.client_certificate(ca.pem.as_str(), "no key"), "certificates:");
+    let error = refused(
+        keyless.client_certificate(ca.pem.as_str(), "no key"),
+        "certificates:",
+    );
     assert!(matches!(error, ConnectError::Certificates { .. }));
     // `Debug` output must not contain the key.
     let signed = ca.sign(&["router"]);
-    let printed = format!("{:?}", with_certificate(ClientConfig::new("https://x:1"), &signed));
+    let printed = format!(
+        "{:?}",
+        with_certificate(ClientConfig::new("https://x:1"), &signed)
+    );
     assert!(
         !printed.contains("PRIVATE") && !printed.contains(signed.key.lines().nth(1).unwrap()),
         "{printed}"
@@ -141,7 +192,9 @@ async fn invalid_tls_options_are_rejected_by_connect() {
     let answer = client.match_tokens(&PromptTokens::new("llama", &[1])).await;
     let unknown = matches!(
         &answer,
-        Answer::Unknown { reason: UnknownReason::Unreachable { .. } | UnknownReason::TimedOut { .. } }
+        Answer::Unknown {
+            reason: UnknownReason::Unreachable { .. } | UnknownReason::TimedOut { .. }
+        }
     );
     assert!(unknown, "{answer:?}");
 }

@@ -41,7 +41,9 @@ impl<T> ChunkedVec<T> {
 
     /// Returns the items with their numbers, except those of freed chunks.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (u32, &T)> {
-        (0u32..).zip(&self.chunks).flat_map(|(chunk, items)| (chunk << BITS..).zip(items))
+        (0u32..)
+            .zip(&self.chunks)
+            .flat_map(|(chunk, items)| (chunk << BITS..).zip(items))
     }
 
     /// Returns the item with this number. Creates it, and all items before it in its chunk, if it does not exist.
@@ -84,7 +86,9 @@ impl<T> ChunkedVec<T> {
 
     /// Returns one past the highest item number, which is the number of items if no chunk was freed.
     pub(crate) fn len(&self) -> usize {
-        self.chunks.last().map_or(0, |last| (self.chunks.len() - 1) * CHUNK + last.len())
+        self.chunks
+            .last()
+            .map_or(0, |last| (self.chunks.len() - 1) * CHUNK + last.len())
     }
 
     pub(crate) fn push(&mut self, item: T) {
@@ -106,7 +110,10 @@ impl<T> ChunkedVec<T> {
     }
 
     pub(crate) fn heap_bytes(&self) -> usize {
-        let chunks = self.chunks.iter().map(|items| vec_bytes::<T>(items.capacity()));
+        let chunks = self
+            .chunks
+            .iter()
+            .map(|items| vec_bytes::<T>(items.capacity()));
         vec_bytes::<Vec<T>>(self.chunks.capacity()) + chunks.sum::<usize>()
     }
 }
@@ -163,7 +170,11 @@ struct ChunkIds {
 impl IdAllocator {
     /// Returns the number that the next [`allocate`](Self::allocate) will return.
     pub(crate) fn peek(&self) -> u32 {
-        let chunk = self.open.first().copied().unwrap_or(self.chunks.len() as u32);
+        let chunk = self
+            .open
+            .first()
+            .copied()
+            .unwrap_or(self.chunks.len() as u32);
         let ids = self.chunks.get(chunk as usize);
         let at = ids.map_or(0, |ids| ids.free_list.last().copied().unwrap_or(ids.end));
         chunk << BITS | u32::from(at)
@@ -200,7 +211,10 @@ impl IdAllocator {
     }
 
     pub(crate) fn heap_bytes(&self) -> usize {
-        let returned = self.chunks.iter().map(|ids| vec_bytes::<u16>(ids.free_list.capacity()));
+        let returned = self
+            .chunks
+            .iter()
+            .map(|ids| vec_bytes::<u16>(ids.free_list.capacity()));
         vec_bytes::<ChunkIds>(self.chunks.capacity()) + returned.sum::<usize>()
     }
 }
@@ -216,13 +230,18 @@ mod tests {
         let before = at(&items, 5000);
         (0..100_000).for_each(|number| items.push(number));
         *items.get_or_default(1_000_000) = 7;
-        assert_eq!((at(&items, 5000), items.get(1_000_000), items.get(1_000_001)), (before, Some(&7), None));
+        assert_eq!(
+            (at(&items, 5000), items.get(1_000_000), items.get(1_000_001)),
+            (before, Some(&7), None)
+        );
         items.take_chunk(1_000_000);
         while items.len() > 5001 {
             items.pop();
         }
         assert_eq!((at(&items, 5000), items.pop()), (before, Some(5000)));
-        items.iter().for_each(|(number, item)| assert_eq!(number, *item));
+        items
+            .iter()
+            .for_each(|(number, item)| assert_eq!(number, *item));
     }
 
     #[test]

@@ -14,7 +14,10 @@ pub(crate) struct ChunkedMap<K, V> {
 
 impl<K, V> Default for ChunkedMap<K, V> {
     fn default() -> Self {
-        Self { entries: ChunkedVec::default(), table: NumberTable::default() }
+        Self {
+            entries: ChunkedVec::default(),
+            table: NumberTable::default(),
+        }
     }
 }
 
@@ -28,7 +31,9 @@ impl<K: Copy + Eq + Hash, V> ChunkedMap<K, V> {
     }
 
     fn find(&self, key: K) -> Option<u32> {
-        self.table.find(key, |at| self.entries[at as u32].0).map(|at| at as u32)
+        self.table
+            .find(key, |at| self.entries[at as u32].0)
+            .map(|at| at as u32)
     }
 
     pub(crate) fn get(&self, key: K) -> Option<&V> {
@@ -42,7 +47,9 @@ impl<K: Copy + Eq + Hash, V> ChunkedMap<K, V> {
     /// Adds an entry. Returns false and changes nothing if there is one with this key.
     pub(crate) fn insert(&mut self, key: K, value: V) -> bool {
         let at = self.entries.len() as u32;
-        let new = self.table.insert(key, u64::from(at), |at| self.entries[at as u32].0);
+        let new = self
+            .table
+            .insert(key, u64::from(at), |at| self.entries[at as u32].0);
         if new {
             self.entries.push((key, value));
         }
@@ -62,12 +69,14 @@ impl<K: Copy + Eq + Hash, V> ChunkedMap<K, V> {
 
     pub(crate) fn remove(&mut self, key: K) -> Option<V> {
         let at = self.find(key)?;
-        self.table.remove(key, u64::from(at), |at| self.entries[at as u32].0);
+        self.table
+            .remove(key, u64::from(at), |at| self.entries[at as u32].0);
         let last = self.entries.pop()?;
         if at == self.entries.len() as u32 {
             return Some(last.1);
         }
-        self.table.renumber(last.0, self.entries.len() as u64, u64::from(at));
+        self.table
+            .renumber(last.0, self.entries.len() as u64, u64::from(at));
         Some(std::mem::replace(&mut self.entries[at], last).1)
     }
 
@@ -96,7 +105,9 @@ mod tests {
         let mut model = BTreeMap::new();
         let mut x = 3u64;
         for step in 0..200_000u64 {
-            x = x.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+            x = x
+                .wrapping_mul(6_364_136_223_846_793_005)
+                .wrapping_add(1_442_695_040_888_963_407);
             let key = x >> 33 & 0x3fff;
             assert_eq!(map.get(key), model.get(&key));
             if x >> 63 == 1 {

@@ -39,7 +39,9 @@ impl<T> Slab<T> {
 
     /// Removes and returns a value. Panics if the number is unused.
     pub(crate) fn remove(&mut self, number: u32) -> Box<T> {
-        let value = self.0[number as usize].take().unwrap_or_else(|| unused(number));
+        let value = self.0[number as usize]
+            .take()
+            .unwrap_or_else(|| unused(number));
         while self.0.pop_if(|last| last.is_none()).is_some() {}
         if is_oversized(self.0.len(), self.0.capacity()) {
             self.0.shrink_to(2 * self.0.len());
@@ -48,12 +50,16 @@ impl<T> Slab<T> {
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = (u32, &T)> {
-        (0..).zip(&self.0).filter_map(|(number, value)| Some((number, value.as_deref()?)))
+        (0..)
+            .zip(&self.0)
+            .filter_map(|(number, value)| Some((number, value.as_deref()?)))
     }
 
     /// Returns the memory in bytes. `value_bytes` returns the heap memory that a value owns. O(numbers).
     pub(crate) fn heap_bytes(&self, value_bytes: impl Fn(&T) -> usize) -> usize {
-        let values = self.iter().map(|(_, value)| allocated(size_of::<T>()) + value_bytes(value));
+        let values = self
+            .iter()
+            .map(|(_, value)| allocated(size_of::<T>()) + value_bytes(value));
         vec_bytes::<Option<Box<T>>>(self.0.capacity()) + values.sum::<usize>()
     }
 }

@@ -78,7 +78,15 @@ impl Part {
         let (tags, low) = (vec![EMPTY; slots + MAX_WIDTH].into(), vec![0; slots].into());
         let bytes = vec_bytes::<u8>(slots + MAX_WIDTH) + vec_bytes::<u32>(slots);
         let slot_bits = !LOW_BITS >> (64 - 8 * width);
-        Self { buckets, width, slot_bits, tags, low, high: Box::default(), bytes }
+        Self {
+            buckets,
+            width,
+            slot_bits,
+            tags,
+            low,
+            high: Box::default(),
+            bytes,
+        }
     }
 
     /// Creates an empty part for this many numbers. It can take twice as many by widening its buckets.
@@ -129,8 +137,8 @@ impl Part {
     /// Returns the other bucket of a number with this tag. The sum of both depends only on the tag.
     #[inline]
     fn other_bucket(&self, bucket: usize, tag: u8) -> usize {
-        let sum =
-            ((u64::from(u32::from(tag).wrapping_mul(0x9e37_79b1)) * self.buckets as u64) >> 32) as usize;
+        let sum = ((u64::from(u32::from(tag).wrapping_mul(0x9e37_79b1)) * self.buckets as u64)
+            >> 32) as usize;
         sum + std::hint::select_unpredictable(bucket <= sum, 0, self.buckets) - bucket
     }
 
@@ -148,7 +156,8 @@ impl Part {
     fn candidates(&self, hash: u64) -> impl Iterator<Item = (usize, bool)> {
         let buckets = self.buckets_of(hash);
         // One mask for both buckets avoids a branch. Even bits belong to the first bucket, odd bits to the second.
-        let mut mask = self.match_tag(buckets[0], tag(hash)) >> 1 | self.match_tag(buckets[1], tag(hash));
+        let mut mask =
+            self.match_tag(buckets[0], tag(hash)) >> 1 | self.match_tag(buckets[1], tag(hash));
         std::iter::from_fn(move || {
             let bit = (mask != 0).then(|| mask.trailing_zeros() as usize)?;
             mask &= mask - 1;
@@ -159,7 +168,9 @@ impl Part {
     /// Returns a number with this hash for which `is_match` returns true.
     #[inline(always)]
     fn find(&self, hash: u64, is_match: impl Fn(u64) -> bool) -> Option<u64> {
-        self.candidates(hash).map(|(slot, _)| self.number(slot)).find(|number| is_match(*number))
+        self.candidates(hash)
+            .map(|(slot, _)| self.number(slot))
+            .find(|number| is_match(*number))
     }
 
     /// Returns a free slot in the buckets of a hash.
@@ -176,12 +187,17 @@ impl Part {
     #[inline(always)]
     fn try_add(&mut self, hash: u64, number: u64) -> bool {
         let fits = number >> 32 == 0 || !self.high.is_empty();
-        self.vacancy(hash).filter(|_| fits).map(|slot| self.put(slot, tag(hash), number)).is_some()
+        self.vacancy(hash)
+            .filter(|_| fits)
+            .map(|slot| self.put(slot, tag(hash), number))
+            .is_some()
     }
 
     /// Adds a number to one of its buckets. Returns false if the part is full.
     fn add(&mut self, hash: u64, number: u64) -> bool {
-        let slot = self.vacancy(hash).or_else(|| self.free_slot(self.buckets_of(hash)));
+        let slot = self
+            .vacancy(hash)
+            .or_else(|| self.free_slot(self.buckets_of(hash)));
         slot.map(|slot| self.put(slot, tag(hash), number)).is_some()
     }
 
@@ -247,7 +263,11 @@ impl NumberTable {
 
     /// Returns the number with this key.
     #[inline]
-    pub(crate) fn find<K: Copy + Eq + Hash>(&self, key: K, key_of: impl Fn(u64) -> K) -> Option<u64> {
+    pub(crate) fn find<K: Copy + Eq + Hash>(
+        &self,
+        key: K,
+        key_of: impl Fn(u64) -> K,
+    ) -> Option<u64> {
         let hash = self.hasher.hash_one(key);
         let part = self.parts.get(self.part_of(hash))?;
         part.find(hash, |number| key_of(number) == key)
@@ -301,7 +321,9 @@ impl NumberTable {
         for first in (0..old.low.len()).step_by(BATCH) {
             let mut numbers = [0; BATCH];
             let numbers = old.numbers_from(first, &mut numbers);
-            let Some(number) = numbers.first() else { continue };
+            let Some(number) = numbers.first() else {
+                continue;
+            };
             // Keys are far apart in memory. In a loop that only reads them, the CPU waits for many at a time.
             let mut keys = [key_of(*number); BATCH];
             for (key, number) in keys.iter_mut().zip(numbers) {
@@ -320,7 +342,9 @@ impl NumberTable {
     /// Replaces a part by one for `capacity` numbers.
     #[cold]
     fn rebuild<K: Copy + Hash>(&mut self, at: usize, capacity: usize, key_of: &impl Fn(u64) -> K) {
-        let old = self.change_part(at, |part| std::mem::replace(part, Part::with_capacity(capacity)));
+        let old = self.change_part(at, |part| {
+            std::mem::replace(part, Part::with_capacity(capacity))
+        });
         self.add_all(&old, key_of);
     }
 
@@ -333,7 +357,12 @@ impl NumberTable {
             return;
         }
         let source = split_source(self.parts.len());
-        let half = self.parts[source].tags.iter().filter(|tag| **tag != EMPTY).count() / 2;
+        let half = self.parts[source]
+            .tags
+            .iter()
+            .filter(|tag| **tag != EMPTY)
+            .count()
+            / 2;
         let new = Part::with_capacity(half);
         self.bytes += new.bytes;
         self.parts.push(new);
@@ -360,16 +389,24 @@ impl NumberTable {
         let at = self.part_of(hash);
         let part = self.parts.get(at)?;
         // The number is in the table, so the last candidate needs no comparison. That saves a cache miss.
-        let (slot, _) =
-            part.candidates(hash).find(|(slot, is_last)| *is_last || part.number(*slot) == number)?;
+        let (slot, _) = part
+            .candidates(hash)
+            .find(|(slot, is_last)| *is_last || part.number(*slot) == number)?;
         debug_assert_eq!(part.number(slot), number);
         Some((at, slot))
     }
 
     /// Removes a number, which must be in the table with this key.
     #[inline]
-    pub(crate) fn remove<K: Copy + Hash>(&mut self, key: K, number: u64, key_of: impl Fn(u64) -> K) {
-        let Some((at, slot)) = self.slot_of(key, number) else { return };
+    pub(crate) fn remove<K: Copy + Hash>(
+        &mut self,
+        key: K,
+        number: u64,
+        key_of: impl Fn(u64) -> K,
+    ) {
+        let Some((at, slot)) = self.slot_of(key, number) else {
+            return;
+        };
         self.parts[at].tags[slot] = EMPTY;
         self.len -= 1;
         if self.len == 0 {
@@ -417,7 +454,11 @@ mod tests {
 
     /// Returns keys that differ only in their high bits or only in their low bits.
     fn key_of(number: u64) -> u64 {
-        if number.is_multiple_of(2) { number << 20 } else { number }
+        if number.is_multiple_of(2) {
+            number << 20
+        } else {
+            number
+        }
     }
 
     #[test]
@@ -425,7 +466,9 @@ mod tests {
         let (mut table, mut model) = (NumberTable::default(), BTreeMap::new());
         let mut x = 3u64;
         for step in 0..400_000 {
-            x = x.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+            x = x
+                .wrapping_mul(6_364_136_223_846_793_005)
+                .wrapping_add(1_442_695_040_888_963_407);
             // Grows first, then shrinks.
             let number = (x >> 33) % if step < 200_000 { 20_000 } else { 50 } * 3_000_017;
             let key = key_of(number);
@@ -460,7 +503,10 @@ mod tests {
             most = most.max(asked.get());
             all += asked.take();
         }
-        assert!((PART_LEN..5 * PART_LEN).contains(&most), "{most} moved by one of {NUMBERS}");
+        assert!(
+            (PART_LEN..5 * PART_LEN).contains(&most),
+            "{most} moved by one of {NUMBERS}"
+        );
         assert!(all < 3 * NUMBERS as usize, "{all} moved by all");
         for number in 0..NUMBERS {
             table.remove(number, number, counted);
@@ -476,8 +522,14 @@ mod tests {
         for number in 0..5 * PART_LEN as u64 {
             table.insert(number, number, |number| number);
             let (parts, newest) = (table.parts.len(), number.saturating_sub(2)..=number);
-            newest.clone().for_each(|number| table.remove(number, number, |number| number));
-            assert!(number < 3 || table.parts.len() == parts, "merged at {} numbers", table.len());
+            newest
+                .clone()
+                .for_each(|number| table.remove(number, number, |number| number));
+            assert!(
+                number < 3 || table.parts.len() == parts,
+                "merged at {} numbers",
+                table.len()
+            );
             newest.for_each(|number| assert!(table.insert(number, number, |number| number)));
         }
     }
@@ -488,9 +540,15 @@ mod tests {
         for number in 0..300_000 {
             table.insert(key_of(number), number, key_of);
             let (len, bytes) = (table.len(), table.heap_bytes());
-            assert!(len < 100_000 || bytes < 7 * len, "{bytes} bytes for {len} numbers");
+            assert!(
+                len < 100_000 || bytes < 7 * len,
+                "{bytes} bytes for {len} numbers"
+            );
         }
-        assert_eq!(table.bytes, table.parts.iter().map(|part| part.bytes).sum::<usize>());
+        assert_eq!(
+            table.bytes,
+            table.parts.iter().map(|part| part.bytes).sum::<usize>()
+        );
     }
 
     #[test]
@@ -504,7 +562,10 @@ mod tests {
             }
         }
         for key in 0..20_000 {
-            assert_eq!(table.find(key, key_of), Some(if key % 1000 == 499 { LARGE + key } else { key }));
+            assert_eq!(
+                table.find(key, key_of),
+                Some(if key % 1000 == 499 { LARGE + key } else { key })
+            );
         }
     }
 }

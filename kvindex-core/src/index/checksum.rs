@@ -32,7 +32,13 @@ pub(crate) fn of_pair(first: u64, second: u64) -> u64 {
         let product = u128::from(a) * u128::from(b);
         product as u64 ^ (product >> 64) as u64
     };
-    fold(fold(first ^ 0x243f_6a88_85a3_08d3, second ^ 0x1319_8a2e_0370_7344), 0x9e37_79b9_7f4a_7c15)
+    fold(
+        fold(
+            first ^ 0x243f_6a88_85a3_08d3,
+            second ^ 0x1319_8a2e_0370_7344,
+        ),
+        0x9e37_79b9_7f4a_7c15,
+    )
 }
 
 /// Returns a hash of a list of words.

@@ -13,23 +13,68 @@ use crate::ids::WorkerId;
 /// Returns the sum of the digests of some workers. O(their owners).
 pub(crate) fn of_workers(index: &Index, keep: impl Fn(&WorkerId) -> bool) -> u64 {
     let kept = index.workers.iter().filter(|worker| keep(&worker.spec.id));
-    kept.map(|worker| of_worker(index, worker)).collect::<RunningSum>().0
+    kept.map(|worker| of_worker(index, worker))
+        .collect::<RunningSum>()
+        .0
 }
 
 fn of_worker(index: &Index, worker: &Worker) -> u64 {
-    let streams = index.workers.streams_of(worker).map(|stream| of_stream(index, stream));
-    checksum::of_words([worker.spec_digest, worker.registration.0].into_iter().chain(streams))
+    let streams = index
+        .workers
+        .streams_of(worker)
+        .map(|stream| of_stream(index, stream));
+    checksum::of_words(
+        [worker.spec_digest, worker.registration.0]
+            .into_iter()
+            .chain(streams),
+    )
 }
 
 fn of_stream(index: &Index, stream: &Stream) -> u64 {
-    let Stream { id, stamp, groups, other_tiers, silent_clear, missed_events, panics, .. } = stream;
-    let position = (id.dp_rank, stamp.generation, stamp.applied, stamp.coverage, stamp.payload_digest);
-    let state = checksum::of_record(&(position, other_tiers, silent_clear, missed_events, panics, groups));
+    let Stream {
+        id,
+        stamp,
+        groups,
+        other_tiers,
+        silent_clear,
+        missed_events,
+        panics,
+        ..
+    } = stream;
+    let position = (
+        id.dp_rank,
+        stamp.generation,
+        stamp.applied,
+        stamp.coverage,
+        stamp.payload_digest,
+    );
+    let state = checksum::of_record(&(
+        position,
+        other_tiers,
+        silent_clear,
+        missed_events,
+        panics,
+        groups,
+    ));
     let owners = stream.owners.iter().map(|owner| of_owner(index, owner));
-    checksum::of_words([state, stream.report_mode.digest()].into_iter().chain(owners))
+    checksum::of_words(
+        [state, stream.report_mode.digest()]
+            .into_iter()
+            .chain(owners),
+    )
 }
 
-fn of_owner(index: &Index, Owner { slot, tier, group, chunk, by_tokens, .. }: &Owner) -> u64 {
+fn of_owner(
+    index: &Index,
+    Owner {
+        slot,
+        tier,
+        group,
+        chunk,
+        by_tokens,
+        ..
+    }: &Owner,
+) -> u64 {
     let blocks = index.blocks.owner(*slot);
     checksum::of_record(&(tier, group, chunk, by_tokens, blocks.len(), blocks.digest()))
 }
@@ -40,8 +85,15 @@ pub(crate) fn of_layout(index: &Index) -> u64 {
     let (tree, namespaces) = (index.blocks.tree(), index.blocks.namespaces());
     let runs = tree.runs().map(|(number, run)| {
         let (namespace, blocks) = (&namespaces[run.namespace()], run.blocks());
-        let order = (!namespace.scheme.content_only).then(|| (tree.age(number), tree.ancestors(number).0));
-        checksum::of_record(&(namespace, blocks.first(), blocks.last(), blocks.len(), order))
+        let order =
+            (!namespace.scheme.content_only).then(|| (tree.age(number), tree.ancestors(number).0));
+        checksum::of_record(&(
+            namespace,
+            blocks.first(),
+            blocks.last(),
+            blocks.len(),
+            order,
+        ))
     });
     runs.collect::<RunningSum>().0
 }

@@ -55,12 +55,21 @@ impl Removal {
         stream: u32,
         cause: RemovalCause,
     ) -> Self {
-        Self { block, at_ms, batch, stream, tier_and_cause: cause as u32 }
+        Self {
+            block,
+            at_ms,
+            batch,
+            stream,
+            tier_and_cause: cause as u32,
+        }
     }
 
     pub(crate) fn cause(&self) -> RemovalCause {
         let number = self.tier_and_cause & ((1 << CAUSE_BITS) - 1);
-        CAUSES.get(number as usize).copied().unwrap_or(RemovalCause::Removed)
+        CAUSES
+            .get(number as usize)
+            .copied()
+            .unwrap_or(RemovalCause::Removed)
     }
 
     fn tier(&self) -> usize {
@@ -71,8 +80,15 @@ impl Removal {
 /// Lost batches or a new generation of a stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Incident {
-    Gap { first: BatchSeq, last: BatchSeq, at_ms: u64 },
-    Generation { generation: Generation, at_ms: u64 },
+    Gap {
+        first: BatchSeq,
+        last: BatchSeq,
+        at_ms: u64,
+    },
+    Generation {
+        generation: Generation,
+        at_ms: u64,
+    },
 }
 
 /// Maximum number of entries in `Journal::freed_schemes`.
@@ -114,7 +130,11 @@ impl Journal {
             && let Some(oldest) = self.removals.pop_front()
         {
             self.discarded_until_ms = Some(oldest.at_ms);
-            if let Some((_, removals)) = self.tiers.get_mut(oldest.tier()).filter(|_| oldest.tier() != 0) {
+            if let Some((_, removals)) = self
+                .tiers
+                .get_mut(oldest.tier())
+                .filter(|_| oldest.tier() != 0)
+            {
                 *removals -= 1;
             }
         }
@@ -181,7 +201,11 @@ mod tests {
     use super::*;
 
     fn departure(at_ms: u64) -> Removal {
-        Removal::new((SequenceHash(at_ms), BatchSeq(0), at_ms), 0, RemovalCause::Removed)
+        Removal::new(
+            (SequenceHash(at_ms), BatchSeq(0), at_ms),
+            0,
+            RemovalCause::Removed,
+        )
     }
 
     fn medium(number: u64) -> Tier {
@@ -191,25 +215,43 @@ mod tests {
     #[test]
     fn tier_names_are_kept_while_departures_refer_to_them() {
         let max = 2 * MAX_NAMED_TIERS as u64;
-        let mut journal =
-            Journal::new(&IndexLimits { journal_removals: max as usize, ..IndexLimits::default() });
+        let mut journal = Journal::new(&IndexLimits {
+            journal_removals: max as usize,
+            ..IndexLimits::default()
+        });
         for at in 0..max {
             journal.record(departure(at), &medium(at / 4));
         }
         // Numbers of tiers without remaining removals are reused.
         for at in max..5 * max {
             journal.record(departure(at), &medium(at / 4));
-            assert!(journal.newest_first().all(|d| journal.tier(d) == Some(&medium(d.at_ms / 4))));
+            assert!(
+                journal
+                    .newest_first()
+                    .all(|d| journal.tier(d) == Some(&medium(d.at_ms / 4)))
+            );
         }
         for at in 5 * max..6 * max {
             journal.record(departure(at), &medium(at));
         }
-        let named = journal.newest_first().filter_map(|d| Some((journal.tier(d)?, d.at_ms)));
+        let named = journal
+            .newest_first()
+            .filter_map(|d| Some((journal.tier(d)?, d.at_ms)));
         let named: Vec<(&Tier, u64)> = named.collect();
-        assert_eq!(named.len(), MAX_NAMED_TIERS - 4, "all but the ordinary tiers' numbers");
-        assert!(named.iter().all(|(tier, at)| **tier == medium(*at)), "every named tier is right");
+        assert_eq!(
+            named.len(),
+            MAX_NAMED_TIERS - 4,
+            "all but the ordinary tiers' numbers"
+        );
+        assert!(
+            named.iter().all(|(tier, at)| **tier == medium(*at)),
+            "every named tier is right"
+        );
         journal.record(departure(0), &Tier::Host);
-        assert_eq!(journal.newest_first().next().and_then(|d| journal.tier(d)), Some(&Tier::Host));
+        assert_eq!(
+            journal.newest_first().next().and_then(|d| journal.tier(d)),
+            Some(&Tier::Host)
+        );
         assert_eq!(size_of::<Removal>(), 32);
     }
 }

@@ -99,52 +99,93 @@ impl Index {
 
     /// Returns the slot of a stream's owner, and creates the owner if it is new. Returns `None` if the stream has too
     /// many.
-    pub(crate) fn open_owner(&mut self, cache: CacheId, tier: &Tier, group: Group) -> Option<OwnerSlot> {
+    pub(crate) fn open_owner(
+        &mut self,
+        cache: CacheId,
+        tier: &Tier,
+        group: Group,
+    ) -> Option<OwnerSlot> {
         if let Some(owner) = self.workers[cache].find_owner(tier, group) {
             return Some(owner.slot);
         }
         let slot = self.workers.open_owner(cache, tier, group)?;
-        let Stream { spec, worker_serial, .. } = &self.workers[cache];
-        self.blocks.open(slot, *worker_serial, HashDomain::of(&spec.tenant, &spec.model));
+        let Stream {
+            spec,
+            worker_serial,
+            ..
+        } = &self.workers[cache];
+        self.blocks.open(
+            slot,
+            *worker_serial,
+            HashDomain::of(&spec.tenant, &spec.model),
+        );
         Some(slot)
     }
 
     /// Frees the namespaces that went out of use since the last call.
     pub(crate) fn free_namespaces(&mut self) {
-        let on_freed = |freed: &Namespace| self.journal.record_freed_scheme(freed.block_size, freed.scheme);
+        let on_freed = |freed: &Namespace| {
+            self.journal
+                .record_freed_scheme(freed.block_size, freed.scheme)
+        };
         self.blocks.namespaces_mut().free_unused(on_freed);
     }
 
     /// Returns the number of (block, owner) entries of a stream.
     pub(crate) fn entries_of(&self, stream: &Stream) -> usize {
-        stream.owners.iter().map(|owner| self.blocks.owner(owner.slot).len()).sum()
+        stream
+            .owners
+            .iter()
+            .map(|owner| self.blocks.owner(owner.slot).len())
+            .sum()
     }
 
     /// Returns a worker with its streams, or `None` if it is not registered.
     pub(crate) fn worker_streams(&self, id: &WorkerId) -> Option<WorkerStreams> {
         let worker = self.workers.get(id)?;
         let streams = self.workers.streams_of(worker);
-        let streams = streams.map(|stream| (stream.id.dp_rank, stream.stamp, self.entries_of(stream)));
-        Some(WorkerStreams { worker: Arc::clone(&worker.spec), streams: streams.collect() })
+        let streams =
+            streams.map(|stream| (stream.id.dp_rank, stream.stamp, self.entries_of(stream)));
+        Some(WorkerStreams {
+            worker: Arc::clone(&worker.spec),
+            streams: streams.collect(),
+        })
     }
 
     /// Returns all workers, ordered by id. O(workers + owners).
     pub(crate) fn all_worker_streams(&self) -> impl Iterator<Item = WorkerStreams> {
-        self.workers.iter().filter_map(|worker| self.worker_streams(&worker.spec.id))
+        self.workers
+            .iter()
+            .filter_map(|worker| self.worker_streams(&worker.spec.id))
     }
 
     /// Returns a worker's blocks, ordered by stream, tier, group and engine hash.
     pub(crate) fn held_blocks(&self, id: &WorkerId) -> Vec<HeldBlock> {
-        let Self { workers, blocks, .. } = self;
-        let describe =
-            |at: Position| (blocks.namespaces()[blocks.namespace_at(at)].clone(), blocks.tree().hash_at(at));
+        let Self {
+            workers, blocks, ..
+        } = self;
+        let describe = |at: Position| {
+            (
+                blocks.namespaces()[blocks.namespace_at(at)].clone(),
+                blocks.tree().hash_at(at),
+            )
+        };
         let mut all = Vec::new();
-        for stream in workers.get(id).into_iter().flat_map(|worker| workers.streams_of(worker)) {
+        for stream in workers
+            .get(id)
+            .into_iter()
+            .flat_map(|worker| workers.streams_of(worker))
+        {
             for owner in &stream.owners {
                 let hashes = &blocks.owner(owner.slot).hashes;
                 let mut held: Vec<_> = hashes.unplaced().map(|block| (block, None)).collect();
                 for (start, range) in blocks.ranges(owner.slot, |_| true) {
-                    held.extend(range.iter().enumerate().map(|(i, block)| (*block, Some(start.plus(i)))));
+                    held.extend(
+                        range
+                            .iter()
+                            .enumerate()
+                            .map(|(i, block)| (*block, Some(start.plus(i)))),
+                    );
                 }
                 held.sort_unstable();
                 all.extend(held.into_iter().map(|(engine_hash, at)| HeldBlock {
@@ -164,7 +205,11 @@ impl Index {
     pub(crate) fn check(&self) -> Result<(), String> {
         self.blocks.check()?;
         self.workers.check()?;
-        let entries: usize = self.workers.streams().map(|stream| self.entries_of(stream)).sum();
+        let entries: usize = self
+            .workers
+            .streams()
+            .map(|stream| self.entries_of(stream))
+            .sum();
         (entries == self.blocks.entry_count())
             .then_some(())
             .ok_or_else(|| "an owner has no stream".to_owned())

@@ -33,7 +33,11 @@ pub(crate) struct NamespaceKey<'a> {
 
 impl<'a> NamespaceKey<'a> {
     pub(crate) fn of(namespace: &'a Namespace) -> Self {
-        Self { tenant: &namespace.tenant, model: &namespace.model, lora: namespace.lora.as_deref() }
+        Self {
+            tenant: &namespace.tenant,
+            model: &namespace.model,
+            lora: namespace.lora.as_deref(),
+        }
     }
 }
 
@@ -77,12 +81,21 @@ impl Namespaces {
         block_size: u32,
         scheme: HashScheme,
     ) -> Option<NamespaceId> {
-        let used = self.with_key(key).iter().filter(|id| self.owners.contains_key(&(worker, **id)));
-        if let Some(id) = used.clone().find(|id| self.has_hashing(**id, block_size, scheme)) {
+        let used = self
+            .with_key(key)
+            .iter()
+            .filter(|id| self.owners.contains_key(&(worker, **id)));
+        if let Some(id) = used
+            .clone()
+            .find(|id| self.has_hashing(**id, block_size, scheme))
+        {
             return Some(*id);
         }
         let has_capacity = used.count() < MAX_HASHINGS_PER_WORKER
-            && self.per_worker.get(&worker).is_none_or(|count| *count < MAX_NAMESPACES_PER_WORKER);
+            && self
+                .per_worker
+                .get(&worker)
+                .is_none_or(|count| *count < MAX_NAMESPACES_PER_WORKER);
         has_capacity.then(|| self.intern(key, block_size, scheme))
     }
 
@@ -94,26 +107,53 @@ impl Namespaces {
         block_size: u32,
         scheme: HashScheme,
     ) -> NamespaceId {
-        if let Some(id) = self.with_key(key).iter().find(|id| self.has_hashing(**id, block_size, scheme)) {
+        if let Some(id) = self
+            .with_key(key)
+            .iter()
+            .find(|id| self.has_hashing(**id, block_size, scheme))
+        {
             return *id;
         }
-        let (tenant, model, lora) = (key.tenant.into(), key.model.into(), key.lora.map(Into::into));
-        let namespace = Namespace { tenant, model, lora, block_size, scheme };
+        let (tenant, model, lora) = (
+            key.tenant.into(),
+            key.model.into(),
+            key.lora.map(Into::into),
+        );
+        let namespace = Namespace {
+            tenant,
+            model,
+            lora,
+            block_size,
+            scheme,
+        };
         self.name_bytes += name_bytes(&namespace);
         let id = NamespaceId(self.free.pop_first().unwrap_or(self.entries.len() as u32));
         if id.0 as usize == self.entries.len() {
             self.entries.push(None);
         }
         // Ordered by namespace, not by time of creation: of several equally long matches, queries return the first.
-        let at = self.with_key(key).partition_point(|other| self[*other] < namespace);
-        let Self { entries, by_key, hasher, .. } = self;
+        let at = self
+            .with_key(key)
+            .partition_point(|other| self[*other] < namespace);
+        let Self {
+            entries,
+            by_key,
+            hasher,
+            ..
+        } = self;
         let digest = checksum::of_record(&namespace);
-        entries[id.0 as usize] = Some(NamespaceEntry { namespace, digest, workers: 0 });
+        entries[id.0 as usize] = Some(NamespaceEntry {
+            namespace,
+            digest,
+            workers: 0,
+        });
         let hash = hasher.hash_one(key);
         match by_key.find_mut(hash, |ids| key_of(entries, ids) == key) {
             Some(ids) => ids.insert(at, id),
             None => {
-                _ = by_key.insert_unique(hash, smallvec![id], |ids| hasher.hash_one(key_of(entries, ids)));
+                _ = by_key.insert_unique(hash, smallvec![id], |ids| {
+                    hasher.hash_one(key_of(entries, ids))
+                });
             }
         }
         self.maybe_unused.push(id);
@@ -154,7 +194,13 @@ impl Namespaces {
 
     fn free(&mut self, id: NamespaceId) {
         self.name_bytes -= name_bytes(&self[id]);
-        let Self { entries, free, by_key, hasher, .. } = self;
+        let Self {
+            entries,
+            free,
+            by_key,
+            hasher,
+            ..
+        } = self;
         let hash = hasher.hash_one(key_of(entries, &[id]));
         if let Ok(mut ids) = by_key.find_entry(hash, |ids| ids.contains(&id)) {
             ids.get_mut().retain(|other| *other != id);
@@ -171,13 +217,17 @@ impl Namespaces {
             entries.shrink_to(entries.len() * 2);
         }
         if is_oversized(by_key.len(), by_key.capacity()) {
-            by_key.shrink_to(by_key.len() * 2, |ids| hasher.hash_one(key_of(entries, ids)));
+            by_key.shrink_to(by_key.len() * 2, |ids| {
+                hasher.hash_one(key_of(entries, ids))
+            });
         }
     }
 
     /// Returns all namespaces of one tenant, model and adapter.
     pub(crate) fn with_key(&self, key: NamespaceKey<'_>) -> &[NamespaceId] {
-        let ids = self.by_key.find(self.hasher.hash_one(key), |ids| key_of(&self.entries, ids) == key);
+        let ids = self.by_key.find(self.hasher.hash_one(key), |ids| {
+            key_of(&self.entries, ids) == key
+        });
         ids.map_or(&[], SmallVec::as_slice)
     }
 
@@ -186,7 +236,9 @@ impl Namespaces {
     }
 
     fn entry_mut(&mut self, id: NamespaceId) -> &mut NamespaceEntry {
-        self.entries[id.0 as usize].as_mut().unwrap_or_else(|| freed(id))
+        self.entries[id.0 as usize]
+            .as_mut()
+            .unwrap_or_else(|| freed(id))
     }
 
     /// Returns a hash of the namespace that is the same on every replica.
@@ -196,7 +248,9 @@ impl Namespaces {
 
     /// Returns all namespaces, ordered by number.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (NamespaceId, &Namespace)> {
-        (0..).zip(&self.entries).filter_map(|(id, entry)| Some((NamespaceId(id), &entry.as_ref()?.namespace)))
+        (0..)
+            .zip(&self.entries)
+            .filter_map(|(id, entry)| Some((NamespaceId(id), &entry.as_ref()?.namespace)))
     }
 
     pub(crate) fn heap_bytes(&self) -> usize {
@@ -214,15 +268,19 @@ impl Namespaces {
         &self,
         uses: impl Iterator<Item = (WorkerSerial, NamespaceId)>,
     ) -> Result<(), String> {
-        let (mut owners, mut per_worker, mut workers) = (Map::default(), Map::default(), Map::default());
+        let (mut owners, mut per_worker, mut workers) =
+            (Map::default(), Map::default(), Map::default());
         for (worker, id) in uses {
             if increment(&mut owners, (worker, id)) {
                 increment(&mut per_worker, worker);
                 increment(&mut workers, id);
             }
         }
-        let counted = self.iter().filter_map(|(id, _)| Some((id, self.entry(id)?.workers as usize)));
-        let agree = owners == self.owners && per_worker == self.per_worker && workers == counted.collect();
+        let counted = self
+            .iter()
+            .filter_map(|(id, _)| Some((id, self.entry(id)?.workers as usize)));
+        let agree =
+            owners == self.owners && per_worker == self.per_worker && workers == counted.collect();
         agree
             .then_some(())
             .ok_or_else(|| "a namespace is unused, or its users are counted wrongly".to_owned())
@@ -250,8 +308,13 @@ pub(crate) fn increment<K: Eq + std::hash::Hash>(counters: &mut Map<K, usize>, k
 }
 
 /// Subtracts one from such a counter, which must not be 0. Returns true if it is 0 now.
-pub(crate) fn decrement<K: Copy + Eq + std::hash::Hash>(counters: &mut Map<K, usize>, key: K) -> bool {
-    let count = counters.get_mut(&key).expect("a use of a namespace ended twice");
+pub(crate) fn decrement<K: Copy + Eq + std::hash::Hash>(
+    counters: &mut Map<K, usize>,
+    key: K,
+) -> bool {
+    let count = counters
+        .get_mut(&key)
+        .expect("a use of a namespace ended twice");
     *count -= 1;
     if *count > 0 {
         return false;
@@ -264,10 +327,18 @@ pub(crate) fn decrement<K: Copy + Eq + std::hash::Hash>(counters: &mut Map<K, us
 }
 
 fn key_of<'a>(entries: &'a [Option<NamespaceEntry>], ids: &[NamespaceId]) -> NamespaceKey<'a> {
-    NamespaceKey::of(&entries[ids[0].0 as usize].as_ref().unwrap_or_else(|| freed(ids[0])).namespace)
+    NamespaceKey::of(
+        &entries[ids[0].0 as usize]
+            .as_ref()
+            .unwrap_or_else(|| freed(ids[0]))
+            .namespace,
+    )
 }
 
 fn name_bytes(namespace: &Namespace) -> usize {
-    let lora = namespace.lora.as_ref().map_or(0, |lora| allocated(16 + lora.len()));
+    let lora = namespace
+        .lora
+        .as_ref()
+        .map_or(0, |lora| allocated(16 + lora.len()));
     allocated(16 + namespace.tenant.len()) + allocated(16 + namespace.model.len()) + lora
 }

@@ -18,17 +18,28 @@ use crate::command::{Change, Command};
 pub(crate) fn after_panic(damaged: &Index, failed: &Command) -> Index {
     let mut index = Index::new(damaged.limits);
     for worker in damaged.workers.iter() {
-        index.workers.register((*worker.spec).clone(), worker.registration);
+        index
+            .workers
+            .register((*worker.spec).clone(), worker.registration);
         for stream in damaged.workers.streams_of(worker) {
             StreamRecord::of(stream, Vec::new()).restore(&mut index, &worker.spec.id);
         }
     }
     // Applying a command twice has no further effect, so this completes whatever was done of it.
     apply_at_once(&mut index, &without_blocks(failed));
-    for cache in index.workers.streams().map(|stream| stream.cache).collect::<Vec<_>>() {
+    for cache in index
+        .workers
+        .streams()
+        .map(|stream| stream.cache)
+        .collect::<Vec<_>>()
+    {
         let stream = &mut index.workers[cache];
         stream.stamp.coverage = Coverage::Incomplete;
-        (stream.missed_events, stream.other_tiers, stream.silent_clear) = (true, false, false);
+        (
+            stream.missed_events,
+            stream.other_tiers,
+            stream.silent_clear,
+        ) = (true, false, false);
         stream.report_mode = ReportModeDetector::default();
         if failed.stream() == Some(&stream.id) {
             stream.panics = stream.panics.saturating_add(1);
@@ -44,7 +55,9 @@ fn without_blocks(command: &Command) -> Command {
     if let Command::Events(events) = &mut command {
         for batch in &mut events.batches {
             batch.changes.retain(|change| {
-                let Change::Stored(stored) = change else { return false };
+                let Change::Stored(stored) = change else {
+                    return false;
+                };
                 stored.engine_hashes.clear();
                 true
             });

@@ -60,7 +60,9 @@ pub(crate) fn add_stats(index: &Index, stats: &mut IndexStats) {
     stats.entries += index.blocks.entry_count();
     stats.blocks += blocks;
     stats.runs += runs;
-    stats.orphans += owners.map(|owner| index.blocks.owner(owner.slot).orphans.len()).sum::<usize>();
+    stats.orphans += owners
+        .map(|owner| index.blocks.owner(owner.slot).orphans.len())
+        .sum::<usize>();
     stats.bytes += bytes(index);
 }
 
@@ -74,7 +76,9 @@ pub(crate) fn bytes(index: &Index) -> usize {
 
 /// Returns the entries and the bytes of each tenant of a shard.
 pub(crate) fn of_tenants(index: &Index) -> BTreeMap<&str, (usize, usize)> {
-    let Index { workers, blocks, .. } = index;
+    let Index {
+        workers, blocks, ..
+    } = index;
     let (mut tenants, mut domains) = (BTreeMap::<&str, (usize, usize)>::new(), BTreeSet::new());
     for (id, namespace) in blocks.namespaces().iter() {
         let (runs, bytes) = blocks.tree().namespace_size(id);
@@ -82,8 +86,9 @@ pub(crate) fn of_tenants(index: &Index) -> BTreeMap<&str, (usize, usize)> {
         domains.insert((&*namespace.tenant, &*namespace.model));
     }
     for (tenant, model) in domains {
-        tenants.entry(tenant).or_default().1 +=
-            blocks.engine_hashes().domain_bytes(HashDomain::of(tenant, model));
+        tenants.entry(tenant).or_default().1 += blocks
+            .engine_hashes()
+            .domain_bytes(HashDomain::of(tenant, model));
     }
     for worker in workers.iter() {
         let (entries, bytes) = tenants.entry(&worker.spec.tenant).or_default();

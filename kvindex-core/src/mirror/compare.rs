@@ -39,7 +39,12 @@ impl HashProfile {
     /// lacks tokens, is not for device memory, belongs to a group that keeps only some blocks, or uses an adapter of
     /// which the engine hashes more than it announces. Events of SGLang with EAGLE are not compared either.
     #[must_use]
-    pub fn compare(&self, event: &BlockStored, release_known: bool, limit: usize) -> Option<Comparison> {
+    pub fn compare(
+        &self,
+        event: &BlockStored,
+        release_known: bool,
+        limit: usize,
+    ) -> Option<Comparison> {
         let size = event.block_size as usize;
         let dense = size > 0 && event.token_ids.len() == size * event.block_hashes.len();
         let whole = matches!(event.kind, None | Some(GroupKind::Full));
@@ -59,33 +64,54 @@ impl HashProfile {
 }
 
 impl VllmProfile {
-    fn compare(&self, event: &BlockStored, release_known: bool, limit: usize) -> Option<Comparison> {
+    fn compare(
+        &self,
+        event: &BlockStored,
+        release_known: bool,
+        limit: usize,
+    ) -> Option<Comparison> {
         let size = event.block_size as usize;
         let keyed = !event.extra_keys.is_empty() || !event.lookahead.is_empty();
         let announced = event.block_hashes.iter().copied().take(limit);
-        let blocks = event.token_ids.chunks_exact(size).zip(announced).enumerate();
+        let blocks = event
+            .token_ids
+            .chunks_exact(size)
+            .zip(announced)
+            .enumerate();
         let (mut parent, mut bytes) = (self.none_hash, Vec::new());
         let (mut equal, mut difference, mut ambiguous) = (0, None, false);
         for (i, (tokens, announced)) in blocks {
             let keys = self.keys_of(event, i)?;
             ambiguous |= self.algorithm.pickles() && has_repeated_item(&keys);
-            let lookahead = event.lookahead.get(i).map(|tokens| widen(tokens)).unwrap_or_default();
+            let lookahead = event
+                .lookahead
+                .get(i)
+                .map(|tokens| widen(tokens))
+                .unwrap_or_default();
             let before = parent;
             parent = self.block(&before, &widen(tokens), &keys, &lookahead, &mut bytes);
             if mirror_hash(parent).wire != announced {
                 match self.in_smaller_hash_blocks(before, tokens, announced, keyed) {
                     Some(digest) => parent = digest,
                     None => {
-                        let conclusive = event.carries_extra_keys && !ambiguous && (release_known || !keyed);
-                        difference =
-                            Some(Difference { expected: mirror_hash(parent).wire, announced, conclusive });
+                        let conclusive =
+                            event.carries_extra_keys && !ambiguous && (release_known || !keyed);
+                        difference = Some(Difference {
+                            expected: mirror_hash(parent).wire,
+                            announced,
+                            conclusive,
+                        });
                         break;
                     }
                 }
             }
             equal += 1;
         }
-        Some(Comparison { equal, difference, keyed })
+        Some(Comparison {
+            equal,
+            difference,
+            keyed,
+        })
     }
 
     /// Returns the block's digest if the engine's hash blocks are smaller than a block, as in hybrid models. A block
@@ -99,12 +125,15 @@ impl VllmProfile {
         keyed: bool,
     ) -> Option<Digest> {
         let (tokens, mut bytes) = (widen(tokens), Vec::new());
-        let hash_blocks =
-            (1..tokens.len()).rev().filter(|hash_block_size| !keyed && tokens.len() % hash_block_size == 0);
+        let hash_blocks = (1..tokens.len())
+            .rev()
+            .filter(|hash_block_size| !keyed && tokens.len() % hash_block_size == 0);
         hash_blocks
             .map(|hash_block_size| {
                 let mut chunks = tokens.chunks_exact(hash_block_size);
-                chunks.by_ref().fold(parent, |parent, chunk| self.block(&parent, chunk, &[], &[], &mut bytes))
+                chunks.by_ref().fold(parent, |parent, chunk| {
+                    self.block(&parent, chunk, &[], &[], &mut bytes)
+                })
             })
             .find(|digest| mirror_hash(*digest).wire == announced)
     }
@@ -112,7 +141,11 @@ impl VllmProfile {
     /// Returns the extra keys in the hash of block `i`; `None` if the event does not show them.
     fn keys_of<'a>(&self, event: &'a BlockStored, i: usize) -> Option<Vec<Key<'a>>> {
         let lora = event.lora_name.is_some() || event.lora_id.is_some();
-        let shown = event.extra_keys.get(i).map(Vec::as_slice).unwrap_or_default();
+        let shown = event
+            .extra_keys
+            .get(i)
+            .map(Vec::as_slice)
+            .unwrap_or_default();
         if lora && self.keys == KeyForm::Tagged {
             return None; // the path is hashed, but not announced
         }
@@ -127,7 +160,10 @@ impl VllmProfile {
             keys.push(match key {
                 // Without tags, an adapter's name, an item and a salt are encoded alike.
                 ExtraKey::Text(text) => Key::Salt(text),
-                ExtraKey::Item { identifier, offset } => Key::Item { identifier, offset: *offset },
+                ExtraKey::Item { identifier, offset } => Key::Item {
+                    identifier,
+                    offset: *offset,
+                },
                 ExtraKey::Bytes(bytes) => Key::Embeds(bytes),
                 ExtraKey::Lookahead(_) => return None, // sent in a separate field
             });
@@ -153,17 +189,35 @@ impl SglangProfile {
         };
         let hashes = |profile: &Self| profile.block_hashes(&prompt, event.block_size as usize);
         let expected = hashes(self);
-        let pairs = || expected.iter().map(|hash| hash.wire).zip(event.block_hashes.iter().copied());
-        let equal = pairs().take_while(|(expected, announced)| expected == announced).count();
+        let pairs = || {
+            expected
+                .iter()
+                .map(|hash| hash.wire)
+                .zip(event.block_hashes.iter().copied())
+        };
+        let equal = pairs()
+            .take_while(|(expected, announced)| expected == announced)
+            .count();
         let difference = pairs().nth(equal).map(|(expected, announced)| {
             // In the dynamo format, the hash may cover an extra key that is not announced. The difference is still a
             // proof if the hash matches the default format.
-            let plain = hashes(&Self { format: SglangFormat::Default, ..*self });
+            let plain = hashes(&Self {
+                format: SglangFormat::Default,
+                ..*self
+            });
             let conclusive = self.format == SglangFormat::Default
                 || plain.get(equal).is_some_and(|hash| hash.wire == announced);
-            Difference { expected, announced, conclusive }
+            Difference {
+                expected,
+                announced,
+                conclusive,
+            }
         });
-        Some(Comparison { equal, difference, keyed: event.cache_salt.is_some() })
+        Some(Comparison {
+            equal,
+            difference,
+            keyed: event.cache_salt.is_some(),
+        })
     }
 }
 
@@ -178,5 +232,7 @@ fn has_repeated_item(keys: &[Key<'_>]) -> bool {
             _ => None,
         })
     };
-    items().enumerate().any(|(i, identifier)| items().skip(i + 1).any(|other| other == identifier))
+    items()
+        .enumerate()
+        .any(|(i, identifier)| items().skip(i + 1).any(|other| other == identifier))
 }

@@ -26,9 +26,14 @@ impl Digest {
             return Err(MirrorError { field, message });
         }
         let nibble = |digit: u8| (digit as char).to_digit(16).unwrap_or(0) as u8; // all are digits, as checked above
-        let mut digest = Self { bytes: [0; MAX_BYTES], len: digits.len() / 2 };
+        let mut digest = Self {
+            bytes: [0; MAX_BYTES],
+            len: digits.len() / 2,
+        };
         for (byte, pair) in digest.bytes.iter_mut().zip(digits.chunks_exact(2)) {
-            *byte = pair.iter().fold(0, |byte, digit| byte << 4 | nibble(*digit));
+            *byte = pair
+                .iter()
+                .fold(0, |byte, digit| byte << 4 | nibble(*digit));
         }
         Ok(digest)
     }
@@ -57,7 +62,9 @@ impl From<[u8; 16]> for Digest {
 impl fmt::Display for Digest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (halves, _) = self.as_bytes().as_chunks();
-        halves.iter().try_for_each(|half| write!(f, "{:032x}", u128::from_be_bytes(*half)))
+        halves
+            .iter()
+            .try_for_each(|half| write!(f, "{:032x}", u128::from_be_bytes(*half)))
     }
 }
 

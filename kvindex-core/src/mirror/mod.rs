@@ -108,11 +108,19 @@ impl<'a> MirrorPrompt<'a> {
     /// Creates a prompt that has only tokens.
     #[must_use]
     pub fn tokens(tokens: &'a [u64]) -> Self {
-        Self { tokens, ..Self::default() }
+        Self {
+            tokens,
+            ..Self::default()
+        }
     }
 
     fn check(&self) -> Result<(), MirrorError> {
-        let bad = |message| Err(MirrorError { field: "items", message });
+        let bad = |message| {
+            Err(MirrorError {
+                field: "items",
+                message,
+            })
+        };
         let mut end = 0;
         for (i, item) in self.items.iter().enumerate() {
             if item.offset < end {
@@ -146,7 +154,10 @@ impl HashProfile {
         block_size: usize,
     ) -> Result<Vec<MirrorHash>, MirrorError> {
         if block_size == 0 {
-            return Err(MirrorError { field: "block_size", message: "is 0, must be at least 1".into() });
+            return Err(MirrorError {
+                field: "block_size",
+                message: "is 0, must be at least 1".into(),
+            });
         }
         prompt.check()?;
         match self {

@@ -15,7 +15,12 @@ const FRAME_HEADER: usize = 9;
 pub(super) fn write(value: &Value<'_>, out: &mut Vec<u8>) {
     out.clear();
     out.extend_from_slice(b"\x80\x05");
-    let mut writer = Pickler { out, frame: None, memo: Vec::new(), memoized: 0 };
+    let mut writer = Pickler {
+        out,
+        frame: None,
+        memo: Vec::new(),
+        memoized: 0,
+    };
     writer.save(value);
     writer.put(b".");
     writer.close_frame();
@@ -53,7 +58,10 @@ impl<'v> Pickler<'_, 'v> {
     }
 
     fn close_full_frame(&mut self) {
-        if self.frame.is_some_and(|start| self.out.len() - start - FRAME_HEADER >= FRAME_TARGET) {
+        if self
+            .frame
+            .is_some_and(|start| self.out.len() - start - FRAME_HEADER >= FRAME_TARGET)
+        {
             self.close_frame();
         }
     }
@@ -66,7 +74,9 @@ impl<'v> Pickler<'_, 'v> {
             Value::Text(text, object) => self.text(text, *object),
             Value::Bytes(bytes) => self.bytes(bytes),
             Value::Tuple(items) => {
-                self.tuple(items.len(), |writer| items.iter().for_each(|item| writer.save(item)));
+                self.tuple(items.len(), |writer| {
+                    items.iter().for_each(|item| writer.save(item))
+                });
             }
             Value::Tokens(tokens) => self.tuple(tokens.len(), |writer| {
                 for token in *tokens {
@@ -93,7 +103,12 @@ impl<'v> Pickler<'_, 'v> {
 
     /// Writes the shortest two's complement that keeps the sign.
     fn long(&mut self, int: i128) {
-        let bits = 129 - if int < 0 { (!int).leading_zeros() } else { int.leading_zeros() };
+        let bits = 129
+            - if int < 0 {
+                (!int).leading_zeros()
+            } else {
+                int.leading_zeros()
+            };
         let len = bits.div_ceil(8) as usize;
         self.put(&[0x8a, len as u8]); // at most 17 for an i128
         let bytes = int.to_le_bytes();
@@ -102,7 +117,10 @@ impl<'v> Pickler<'_, 'v> {
 
     fn text(&mut self, text: &'v str, object: Object) {
         if object != Object::Own {
-            let seen = self.memo.iter().find(|(known, kind, _)| (*known, *kind) == (text, object));
+            let seen = self
+                .memo
+                .iter()
+                .find(|(known, kind, _)| (*known, *kind) == (text, object));
             if let Some((_, _, index)) = seen {
                 return self.back_reference(*index);
             }

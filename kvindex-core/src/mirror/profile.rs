@@ -3,8 +3,8 @@
 use super::sglang::FIRST_RELEASE as SGLANG_FIRST;
 use super::vllm::{FIXED_SEED, Release};
 use super::{
-    Digest, HashProfile, KeyForm, MirrorError, RepeatedItems, SglangFormat, SglangProfile, VllmAlgorithm,
-    VllmProfile,
+    Digest, HashProfile, KeyForm, MirrorError, RepeatedItems, SglangFormat, SglangProfile,
+    VllmAlgorithm, VllmProfile,
 };
 
 /// First vLLM release whose hashes are digests. Earlier ones are Python integers.
@@ -16,8 +16,14 @@ const VLLM_FIXED_SEED: Release = (0, 29, 0);
 
 impl HashProfile {
     /// Algorithms accepted by [`HashProfile::parse`].
-    pub const ALGORITHMS: [&str; 6] =
-        ["sha256", "sha256_cbor", "xxhash", "xxhash_cbor", "sglang", "sglang_dynamo"];
+    pub const ALGORITHMS: [&str; 6] = [
+        "sha256",
+        "sha256_cbor",
+        "xxhash",
+        "xxhash_cbor",
+        "sglang",
+        "sglang_dynamo",
+    ];
 
     /// Creates a profile from an engine's settings:
     ///
@@ -42,14 +48,22 @@ impl HashProfile {
         none_hash: Option<&str>,
         release: Option<Release>,
     ) -> Result<Self, MirrorError> {
-        let vllm = VllmAlgorithm::ALL.into_iter().find(|known| known.name() == algorithm);
+        let vllm = VllmAlgorithm::ALL
+            .into_iter()
+            .find(|known| known.name() == algorithm);
         let format = match (vllm, algorithm) {
             (Some(algorithm), _) => return vllm_profile(algorithm, hash_seed, none_hash, release),
             (None, "sglang") => SglangFormat::Default,
             (None, "sglang_dynamo") => SglangFormat::Dynamo,
             (None, other) => {
-                let message = format!("is {other:?}, must be one of {}", Self::ALGORITHMS.join(", "));
-                return Err(MirrorError { field: "algorithm", message });
+                let message = format!(
+                    "is {other:?}, must be one of {}",
+                    Self::ALGORITHMS.join(", ")
+                );
+                return Err(MirrorError {
+                    field: "algorithm",
+                    message,
+                });
             }
         };
         let unused = [("hash_seed", hash_seed), ("none_hash", none_hash)];
@@ -60,7 +74,10 @@ impl HashProfile {
             });
         }
         require_release("SGLang's chained hashes", release, SGLANG_FIRST)?;
-        Ok(Self::Sglang(SglangProfile { format, eagle: false }))
+        Ok(Self::Sglang(SglangProfile {
+            format,
+            eagle: false,
+        }))
     }
 }
 
@@ -77,7 +94,10 @@ fn vllm_profile(
     let none_hash = match (hash_seed, none_hash) {
         (Some(_), Some(_)) => {
             let message = "set hash_seed or none_hash, not both".into();
-            return Err(MirrorError { field: "none_hash", message });
+            return Err(MirrorError {
+                field: "none_hash",
+                message,
+            });
         }
         (Some(seed), None) => algorithm.none_hash(check_seed(seed)?),
         (None, Some(hex)) => check_none_hash(algorithm, hex)?,
@@ -92,13 +112,24 @@ fn vllm_profile(
     }))
 }
 
-fn require_release(what: &str, release: Option<Release>, first: Release) -> Result<(), MirrorError> {
+fn require_release(
+    what: &str,
+    release: Option<Release>,
+    first: Release,
+) -> Result<(), MirrorError> {
     let Some(release) = release.filter(|release| *release < first) else {
         return Ok(());
     };
     let print = |(major, minor, patch): Release| format!("{major}.{minor}.{patch}");
-    let message = format!("is {}, must be {} or later for {what}", print(release), print(first));
-    Err(MirrorError { field: "engine_version", message })
+    let message = format!(
+        "is {}, must be {} or later for {what}",
+        print(release),
+        print(first)
+    );
+    Err(MirrorError {
+        field: "engine_version",
+        message,
+    })
 }
 
 /// Checks that Python accepts the seed as `PYTHONHASHSEED`. vLLM hashes it as text, so `7` and `07` differ.
@@ -107,25 +138,42 @@ fn check_seed(seed: &str) -> Result<&str, MirrorError> {
     if seed == "random" || (digits && seed.parse::<u32>().is_ok()) {
         return Ok(seed);
     }
-    let message = format!("is {seed:?}, must be a number from 0 to {} or \"random\"", u32::MAX);
-    Err(MirrorError { field: "hash_seed", message })
+    let message = format!(
+        "is {seed:?}, must be a number from 0 to {} or \"random\"",
+        u32::MAX
+    );
+    Err(MirrorError {
+        field: "hash_seed",
+        message,
+    })
 }
 
 fn check_none_hash(algorithm: VllmAlgorithm, hex: &str) -> Result<Digest, MirrorError> {
     let digest = Digest::from_hex("none_hash", hex)?;
-    let (has, needs) = (digest.as_bytes().len(), if algorithm.is_xxhash() { 16 } else { 32 });
+    let (has, needs) = (
+        digest.as_bytes().len(),
+        if algorithm.is_xxhash() { 16 } else { 32 },
+    );
     // Before 0.29, an engine without a seed used 32 random bytes with every algorithm.
     if has == needs || has == 32 {
         return Ok(digest);
     }
     let message = format!("has {has} bytes, {} needs {needs}", algorithm.name());
-    Err(MirrorError { field: "none_hash", message })
+    Err(MirrorError {
+        field: "none_hash",
+        message,
+    })
 }
 
-fn default_seed(algorithm: VllmAlgorithm, release: Option<Release>) -> Result<&'static str, MirrorError> {
+fn default_seed(
+    algorithm: VllmAlgorithm,
+    release: Option<Release>,
+) -> Result<&'static str, MirrorError> {
     let random = match algorithm.is_xxhash() {
         true => Some(format!("{} has", algorithm.name())),
-        false => release.filter(|release| *release < VLLM_FIXED_SEED).map(|_| "vLLM before 0.29 has".into()),
+        false => release
+            .filter(|release| *release < VLLM_FIXED_SEED)
+            .map(|_| "vLLM before 0.29 has".into()),
     };
     let Some(subject) = random else {
         return Ok(FIXED_SEED);
@@ -134,5 +182,8 @@ fn default_seed(algorithm: VllmAlgorithm, release: Option<Release>) -> Result<&'
         "is missing: without PYTHONHASHSEED, {subject} a random seed in each process, so its hashes are unpredictable; \
          start the engine with PYTHONHASHSEED and set the same value here, or set none_hash"
     );
-    Err(MirrorError { field: "hash_seed", message })
+    Err(MirrorError {
+        field: "hash_seed",
+        message,
+    })
 }

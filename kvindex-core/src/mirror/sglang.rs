@@ -31,7 +31,11 @@ pub struct SglangProfile {
 
 impl SglangProfile {
     /// Returns the hashes of all full pages. With EAGLE, a page also needs the token after its last one.
-    pub(super) fn block_hashes(&self, prompt: &MirrorPrompt<'_>, page_size: usize) -> Vec<MirrorHash> {
+    pub(super) fn block_hashes(
+        &self,
+        prompt: &MirrorPrompt<'_>,
+        page_size: usize,
+    ) -> Vec<MirrorHash> {
         let salt = non_empty(prompt.cache_salt);
         let namespace = self.namespace(non_empty(prompt.extra_key), salt, prompt.lora.is_some());
         let pages = prompt.tokens.len().saturating_sub(usize::from(self.eagle)) / page_size;
@@ -41,9 +45,10 @@ impl SglangProfile {
             let (start, end) = (page * page_size, (page + 1) * page_size);
             let digest = match self.eagle {
                 false => page_digest(parent.as_ref(), prompt.tokens[start..end].iter().copied()),
-                true => {
-                    page_digest(parent.as_ref(), prompt.tokens[start..=end].windows(2).flatten().copied())
-                }
+                true => page_digest(
+                    parent.as_ref(),
+                    prompt.tokens[start..=end].windows(2).flatten().copied(),
+                ),
             };
             parent = Some(digest);
             hashes.push(MirrorHash {
@@ -54,7 +59,12 @@ impl SglangProfile {
         hashes
     }
 
-    fn namespace(&self, extra_key: Option<&str>, salt: Option<&str>, named: bool) -> Option<[u8; 32]> {
+    fn namespace(
+        &self,
+        extra_key: Option<&str>,
+        salt: Option<&str>,
+        named: bool,
+    ) -> Option<[u8; 32]> {
         match self.format {
             SglangFormat::Dynamo => namespace_seed(extra_key, salt),
             // The page hashes already cover the salt.
@@ -70,7 +80,11 @@ fn non_empty(text: Option<&str>) -> Option<&str> {
 
 /// Returns the value that precedes the first page of a chain with a salt (0.5.18 and later).
 fn salt_seed(salt: &str) -> [u8; 32] {
-    Sha256::new().chain_update(b"sglang-cache-salt-v1\0").chain_update(salt).finalize().into()
+    Sha256::new()
+        .chain_update(b"sglang-cache-salt-v1\0")
+        .chain_update(salt)
+        .finalize()
+        .into()
 }
 
 /// Returns the digest of one page after `parent`. Ids are hashed as 32-bit integers. If one of the page's ids is
@@ -116,6 +130,10 @@ fn published_hash(digest: &[u8; 32], namespace: Option<&[u8; 32]>) -> EngineBloc
     let Some(seed) = namespace else {
         return EngineBlockHash(u64::from_be_bytes(first));
     };
-    let wrapped: [u8; 32] = Sha256::new().chain_update(seed).chain_update(first).finalize().into();
+    let wrapped: [u8; 32] = Sha256::new()
+        .chain_update(seed)
+        .chain_update(first)
+        .finalize()
+        .into();
     published_hash(&wrapped, None)
 }

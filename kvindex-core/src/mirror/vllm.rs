@@ -26,7 +26,12 @@ pub enum VllmAlgorithm {
 
 impl VllmAlgorithm {
     /// All algorithms.
-    pub const ALL: [Self; 4] = [Self::Sha256, Self::Sha256Cbor, Self::Xxhash, Self::XxhashCbor];
+    pub const ALL: [Self; 4] = [
+        Self::Sha256,
+        Self::Sha256Cbor,
+        Self::Xxhash,
+        Self::XxhashCbor,
+    ];
 
     /// Returns vLLM's name of the algorithm.
     #[must_use]
@@ -157,8 +162,18 @@ impl VllmProfile {
             keys.clear();
             keys.extend(lora);
             keys.extend(items_between(prompt.items, start, covered));
-            keys.extend(prompt.cache_salt.filter(|salt| block == 0 && !salt.is_empty()).map(Key::Salt));
-            keys.extend(prompt.prompt_embeds.get(block).map(|digest| Key::Embeds(digest)));
+            keys.extend(
+                prompt
+                    .cache_salt
+                    .filter(|salt| block == 0 && !salt.is_empty())
+                    .map(Key::Salt),
+            );
+            keys.extend(
+                prompt
+                    .prompt_embeds
+                    .get(block)
+                    .map(|digest| Key::Embeds(digest)),
+            );
             parent = self.block(
                 &parent,
                 &prompt.tokens[start..end],
@@ -172,7 +187,12 @@ impl VllmProfile {
     }
 
     fn lora_key<'a>(&self, prompt: &MirrorPrompt<'a>) -> Result<Option<Key<'a>>, MirrorError> {
-        let missing = |field, why: &str| Err(MirrorError { field, message: format!("is missing: {why}") });
+        let missing = |field, why: &str| {
+            Err(MirrorError {
+                field,
+                message: format!("is missing: {why}"),
+            })
+        };
         let Some(lora) = prompt.lora else {
             return Ok(None);
         };
@@ -182,7 +202,10 @@ impl VllmProfile {
                 return missing("lora.id", "vLLM before 0.12 hashes the adapter's number");
             }
             (KeyForm::LoraName | KeyForm::ItemOffsets, _, _) => Key::LoraName(lora.name),
-            (KeyForm::Tagged, _, Some(path)) => Key::Lora { name: lora.name, path },
+            (KeyForm::Tagged, _, Some(path)) => Key::Lora {
+                name: lora.name,
+                path,
+            },
             (KeyForm::Tagged, _, None) => {
                 return missing("lora.path", "vLLM from 0.31 on hashes the adapter's path");
             }
@@ -209,7 +232,11 @@ impl VllmProfile {
                 Value::Tuple(std::iter::once(keys).chain(ids).collect())
             }
         };
-        let block = Value::Tuple(vec![Value::Bytes(parent.as_bytes()), Value::Tokens(tokens), extra]);
+        let block = Value::Tuple(vec![
+            Value::Bytes(parent.as_bytes()),
+            Value::Tokens(tokens),
+            extra,
+        ]);
         self.algorithm.digest(&block, bytes)
     }
 
@@ -218,22 +245,27 @@ impl VllmProfile {
         match key {
             Key::LoraId(id) => Value::Int(id.into()),
             Key::LoraName(name) => Value::own(name),
-            Key::Lora { name, path } => {
-                Value::Tuple(vec![Value::literal("lora"), Value::own(name), Value::own(path)])
-            }
+            Key::Lora { name, path } => Value::Tuple(vec![
+                Value::literal("lora"),
+                Value::own(name),
+                Value::own(path),
+            ]),
             Key::Item { identifier, offset } => {
                 let object = match self.repeated_items {
                     RepeatedItems::EqualCopies => Object::Own,
                     RepeatedItems::SameObject => Object::Shared,
                 };
-                let (identifier, offset) = (Value::Text(identifier, object), Value::Int(offset.into()));
+                let (identifier, offset) =
+                    (Value::Text(identifier, object), Value::Int(offset.into()));
                 match self.keys {
                     KeyForm::LoraId | KeyForm::LoraName => identifier,
                     KeyForm::ItemOffsets => Value::Tuple(vec![identifier, offset]),
                     KeyForm::Tagged => Value::Tuple(vec![Value::literal("mm"), identifier, offset]),
                 }
             }
-            Key::Salt(salt) if tagged => Value::Tuple(vec![Value::literal("cache_salt"), Value::own(salt)]),
+            Key::Salt(salt) if tagged => {
+                Value::Tuple(vec![Value::literal("cache_salt"), Value::own(salt)])
+            }
             Key::Salt(salt) => Value::own(salt),
             Key::Embeds(digest) if tagged => {
                 Value::Tuple(vec![Value::literal("prompt_embeds"), Value::Bytes(digest)])
@@ -250,9 +282,15 @@ pub(super) fn mirror_hash(digest: Digest) -> MirrorHash {
 }
 
 /// Returns the items that overlap `start..end`, with their offsets from `start`.
-fn items_between<'a>(items: &'a [MirrorItem<'a>], start: usize, end: usize) -> impl Iterator<Item = Key<'a>> {
+fn items_between<'a>(
+    items: &'a [MirrorItem<'a>],
+    start: usize,
+    end: usize,
+) -> impl Iterator<Item = Key<'a>> {
     let first = items.partition_point(|item| item.offset.saturating_add(item.length) <= start);
-    let overlapping = items[first..].iter().take_while(move |item| item.offset < end);
+    let overlapping = items[first..]
+        .iter()
+        .take_while(move |item| item.offset < end);
     overlapping.map(move |item| Key::Item {
         identifier: item.identifier,
         offset: item.offset as i64 - start as i64, // no overflow: both are indexes into a slice

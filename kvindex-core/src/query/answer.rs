@@ -123,23 +123,36 @@ impl Lengths {
     /// query had [`stamp_lengths`](crate::Query::stamp_lengths).
     #[must_use]
     pub fn stamped(&self) -> Option<impl Iterator<Item = StampedLength<'_>>> {
-        Some(self.iter().zip(self.stamps.as_ref()?).map(|((id, tokens), stamped)| StampedLength {
-            id,
-            tokens,
-            device_tokens: stamped.device_tokens as usize,
-            block_size: stamped.block_size,
-            stamp: stamped.stamp,
-        }))
+        Some(
+            self.iter()
+                .zip(self.stamps.as_ref()?)
+                .map(|((id, tokens), stamped)| StampedLength {
+                    id,
+                    tokens,
+                    device_tokens: stamped.device_tokens as usize,
+                    block_size: stamped.block_size,
+                    stamp: stamped.stamp,
+                }),
+        )
     }
 
     fn of_level(&self, level: u64, min_blocks: usize) -> impl Iterator<Item = (&StreamId, usize)> {
         let mut start = 0;
         self.shards.iter().flat_map(move |(end, ids)| {
             let lengths = self.all[std::mem::replace(&mut start, *end)..*end].iter();
-            lengths.filter(move |length| length.blocks as usize >= min_blocks).flat_map(move |length| {
-                let id = |cache: CacheId| ids[cache.0 as usize].as_ref().expect("a measured cache has no id");
-                length.levels.caches(level).map(move |cache| (id(cache), length.tokens as usize))
-            })
+            lengths
+                .filter(move |length| length.blocks as usize >= min_blocks)
+                .flat_map(move |length| {
+                    let id = |cache: CacheId| {
+                        ids[cache.0 as usize]
+                            .as_ref()
+                            .expect("a measured cache has no id")
+                    };
+                    length
+                        .levels
+                        .caches(level)
+                        .map(move |cache| (id(cache), length.tokens as usize))
+                })
         })
     }
 }
@@ -148,12 +161,17 @@ impl Lengths {
 impl PartialEq for Lengths {
     fn eq(&self, other: &Self) -> bool {
         let sorted = |lengths: &'_ Self, tier| {
-            let mut all: Vec<_> = lengths.up_to(tier).map(|(id, tokens)| (id.clone(), tokens)).collect();
+            let mut all: Vec<_> = lengths
+                .up_to(tier)
+                .map(|(id, tokens)| (id.clone(), tokens))
+                .collect();
             all.sort_unstable();
             all
         };
         self.min_blocks == other.min_blocks
-            && LEVEL_TIERS.iter().all(|tier| sorted(self, tier) == sorted(other, tier))
+            && LEVEL_TIERS
+                .iter()
+                .all(|tier| sorted(self, tier) == sorted(other, tier))
     }
 }
 
@@ -161,17 +179,24 @@ impl WorkerMatch {
     /// Returns the id of the stream.
     #[must_use]
     pub fn stream_id(&self) -> StreamRef<'_> {
-        StreamRef { worker: &self.worker.id, dp_rank: self.dp_rank }
+        StreamRef {
+            worker: &self.worker.id,
+            dp_rank: self.dp_rank,
+        }
     }
 
     /// Returns the length of the prefix that needs no block on [`Tier::External`], in tokens.
     #[must_use]
     pub fn local_tokens(&self) -> usize {
-        match self.tiers.iter().position(|part| part.tier == Tier::External) {
+        match self
+            .tiers
+            .iter()
+            .position(|part| part.tier == Tier::External)
+        {
             None => self.matched_tokens,
-            Some(at) => {
-                self.tiers[..at].last().map_or(0, |part| part.prefix_blocks * self.block_size as usize)
-            }
+            Some(at) => self.tiers[..at]
+                .last()
+                .map_or(0, |part| part.prefix_blocks * self.block_size as usize),
         }
     }
 

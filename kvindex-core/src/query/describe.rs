@@ -55,7 +55,13 @@ impl Survivor {
     ) -> Self {
         let (query, id) = (hashed.query, index.workers.id_of(cache));
         let stream = index.workers.stream(cache);
-        let of_placeholder = || &index.workers.get(&id.worker).expect("a cache has no worker").spec;
+        let of_placeholder = || {
+            &index
+                .workers
+                .get(&id.worker)
+                .expect("a cache has no worker")
+                .spec
+        };
         let mut survivor = Self {
             worker: Arc::clone(stream.map_or_else(of_placeholder, |stream| &stream.spec)),
             dp_rank: id.dp_rank,
@@ -66,25 +72,36 @@ impl Survivor {
             doubts: Doubts::default(),
             doubts_beyond_device: Doubts::default(),
         };
-        let Some(stream) = stream else { return survivor };
+        let Some(stream) = stream else {
+            return survivor;
+        };
         let (masks, bits) = (model.word_of(cache), cache.word().bits);
         let scheme = match (length.search, masks.whole_chunks & bits) {
             (Some(_), _) if length.blocks == 0 => None,
             (Some(search), 0) => {
                 let search = &measured.searches.all[search as usize];
-                let owners =
-                    Word { bits: masks.owners & bits & counted_levels(&query.filter), ..cache.word() };
-                survivor.tiers = count_levels(index.blocks.tree(), &search.path, owners, length.blocks);
+                let owners = Word {
+                    bits: masks.owners & bits & counted_levels(&query.filter),
+                    ..cache.word()
+                };
+                survivor.tiers =
+                    count_levels(index.blocks.tree(), &search.path, owners, length.blocks);
                 survivor.block_size = search.hashing.block_size;
                 Some(search.hashing.scheme)
             }
-            (Some(_), _) => {
-                survivor.set_slow(match_stream(index, hashed, &mut measured.searches.all, stream))
-            }
+            (Some(_), _) => survivor.set_slow(match_stream(
+                index,
+                hashed,
+                &mut measured.searches.all,
+                stream,
+            )),
             (None, _) => {
                 let at = measured.slow.partition_point(|(other, _)| *other < cache);
                 let found = &mut measured.slow[at].1;
-                survivor.set_slow(SlowMatch { hit: std::mem::take(&mut found.hit), ..*found })
+                survivor.set_slow(SlowMatch {
+                    hit: std::mem::take(&mut found.hit),
+                    ..*found
+                })
             }
         };
         survivor.add_doubts(index, query, stream, scheme);
@@ -92,32 +109,61 @@ impl Survivor {
     }
 
     /// Takes over a match, and returns its hash scheme.
-    fn set_slow(&mut self, SlowMatch { hit, block_size, scheme }: SlowMatch) -> Option<HashScheme> {
-        self.doubts.add(Doubt::UnknownGroups, hit.without_drafters > hit.length);
+    fn set_slow(
+        &mut self,
+        SlowMatch {
+            hit,
+            block_size,
+            scheme,
+        }: SlowMatch,
+    ) -> Option<HashScheme> {
         self.doubts
-            .add(Doubt::GuessedChunk, self.worker.offload_chunk.is_none() && hit.by_best_chunks > hit.length);
+            .add(Doubt::UnknownGroups, hit.without_drafters > hit.length);
+        self.doubts.add(
+            Doubt::GuessedChunk,
+            self.worker.offload_chunk.is_none() && hit.by_best_chunks > hit.length,
+        );
         (self.block_size, self.tiers) = (block_size, TierCounts::Listed(hit.tiers));
         scheme
     }
 
     /// `scheme` is that of the matched blocks, if there are any.
-    fn add_doubts(&mut self, index: &Index, query: &Query<'_>, stream: &Stream, scheme: Option<HashScheme>) {
-        let (spec, is_hybrid, query_size) =
-            (&*stream.spec, stream.is_hybrid(), query.block_size.unwrap_or(0));
+    fn add_doubts(
+        &mut self,
+        index: &Index,
+        query: &Query<'_>,
+        stream: &Stream,
+        scheme: Option<HashScheme>,
+    ) {
+        let (spec, is_hybrid, query_size) = (
+            &*stream.spec,
+            stream.is_hybrid(),
+            query.block_size.unwrap_or(0),
+        );
         let other_size = match query.prompt {
             Prompt::Tokens { .. } => false,
             Prompt::SequenceHashes(_) => !stream.groups.has_hash_block_size(query_size),
             Prompt::EngineHashes(_) => ![0, query_size].contains(&self.block_size),
         };
         self.doubts.add(Doubt::OtherBlockSize, other_size);
-        self.doubts.add(Doubt::RepeatedReports, stream.report_mode.suspected());
         self.doubts
-            .add(Doubt::UnknownGroups, is_hybrid && stream.groups.any(&spec.groups, |shape| !shape.known));
+            .add(Doubt::RepeatedReports, stream.report_mode.suspected());
+        self.doubts.add(
+            Doubt::UnknownGroups,
+            is_hybrid && stream.groups.any(&spec.groups, |shape| !shape.known),
+        );
         if spec.cleared == ClearPolicy::AllTiers {
-            let counts_slower_tiers = query.filter.tier.is_none_or(|name| name != Tier::Device.name());
-            self.doubts.add(Doubt::SilentClear, stream.silent_clear && counts_slower_tiers);
+            let counts_slower_tiers = query
+                .filter
+                .tier
+                .is_none_or(|name| name != Tier::Device.name());
+            self.doubts.add(
+                Doubt::SilentClear,
+                stream.silent_clear && counts_slower_tiers,
+            );
         } else {
-            self.doubts_beyond_device.add(Doubt::SilentClear, stream.silent_clear);
+            self.doubts_beyond_device
+                .add(Doubt::SilentClear, stream.silent_clear);
         }
         if matches!(query.prompt, Prompt::EngineHashes(_)) {
             return;
@@ -126,21 +172,42 @@ impl Survivor {
         if let Some(scheme) = scheme {
             let is_possible = spec.hidden_identity == HiddenIdentity::Possible;
             let hides = stream.profile.hides_identity(query.lora.is_some()) || !scheme.salt;
-            self.doubts.add(Doubt::HiddenIdentity, query.hidden_from(scheme) || is_possible && hides);
-            let by_tokens = stream.owners.iter().any(|owner| owner.by_tokens && held(owner).len() > 0);
-            self.doubts_beyond_device.add(Doubt::HiddenIdentity, is_possible && by_tokens);
+            self.doubts.add(
+                Doubt::HiddenIdentity,
+                query.hidden_from(scheme) || is_possible && hides,
+            );
+            let by_tokens = stream
+                .owners
+                .iter()
+                .any(|owner| owner.by_tokens && held(owner).len() > 0);
+            self.doubts_beyond_device
+                .add(Doubt::HiddenIdentity, is_possible && by_tokens);
         }
-        let by_content = scheme.map_or(stream.profile.hashes_content(), |scheme| scheme.content_only);
+        let by_content = scheme.map_or(stream.profile.hashes_content(), |scheme| {
+            scheme.content_only
+        });
         self.doubts.add(Doubt::ContentHashes, by_content);
         // In an ordinary model, a block with an unknown parent cannot extend a match, so it causes no doubt.
         let has_unplaced = |owner: &Owner| {
-            held(owner).hashes.unplaced_count() > if is_hybrid { 0 } else { held(owner).orphans.len() }
+            held(owner).hashes.unplaced_count()
+                > if is_hybrid {
+                    0
+                } else {
+                    held(owner).orphans.len()
+                }
         };
-        self.doubts.add(Doubt::UnplacedBlocks, !by_content && stream.owners.iter().any(has_unplaced));
+        self.doubts.add(
+            Doubt::UnplacedBlocks,
+            !by_content && stream.owners.iter().any(has_unplaced),
+        );
     }
 
     pub(super) fn rank(&self) -> Rank<'_> {
-        (Reverse(self.blocks * self.block_size as usize), &self.worker.id, self.dp_rank)
+        (
+            Reverse(self.blocks * self.block_size as usize),
+            &self.worker.id,
+            self.dp_rank,
+        )
     }
 
     pub(super) fn into_match(self) -> WorkerMatch {
@@ -152,13 +219,17 @@ impl Survivor {
             })
         };
         let tiers = match self.tiers {
-            TierCounts::Levels(levels) => {
-                LEVEL_TIERS.into_iter().zip(levels).filter_map(tier_match).collect()
-            }
+            TierCounts::Levels(levels) => LEVEL_TIERS
+                .into_iter()
+                .zip(levels)
+                .filter_map(tier_match)
+                .collect(),
             TierCounts::Listed(tiers) => tiers,
         };
-        let on_device =
-            tiers.first().filter(|first| first.tier == Tier::Device).map_or(0, |it| it.prefix_blocks);
+        let on_device = tiers
+            .first()
+            .filter(|first| first.tier == Tier::Device)
+            .map_or(0, |it| it.prefix_blocks);
         let mut found = WorkerMatch {
             worker: self.worker,
             dp_rank: self.dp_rank,
@@ -170,8 +241,13 @@ impl Survivor {
             doubts: self.doubts,
         };
         if self.blocks > on_device {
-            self.doubts_beyond_device.iter().for_each(|doubt| found.doubts.add(doubt, true));
-            found.doubts.add(Doubt::ExternalStore, found.local_tokens() < found.matched_tokens);
+            self.doubts_beyond_device
+                .iter()
+                .for_each(|doubt| found.doubts.add(doubt, true));
+            found.doubts.add(
+                Doubt::ExternalStore,
+                found.local_tokens() < found.matched_tokens,
+            );
         }
         found
     }
@@ -186,9 +262,15 @@ pub(super) fn stamp_lengths(
 ) {
     let mut on_device = vec![0; index.workers.ids().len()];
     for length in lengths {
-        length.levels.caches(FIRST_LEVEL).for_each(|cache| on_device[cache.0 as usize] = length.tokens);
+        length
+            .levels
+            .caches(FIRST_LEVEL)
+            .for_each(|cache| on_device[cache.0 as usize] = length.tokens);
     }
-    for length in lengths.iter().filter(|length| length.blocks as usize >= min_blocks) {
+    for length in lengths
+        .iter()
+        .filter(|length| length.blocks as usize >= min_blocks)
+    {
         out.extend(length.levels.caches(LAST_LEVEL).map(|cache| {
             let stream = index.workers.stream(cache);
             let of_stream = || match slow.binary_search_by_key(&cache, |(cache, _)| *cache) {
@@ -197,7 +279,10 @@ pub(super) fn stamp_lengths(
             };
             LengthStamp {
                 stamp: stream.map(|stream| stream.stamp).unwrap_or_default(),
-                block_size: length.tokens.checked_div(length.blocks).unwrap_or_else(of_stream),
+                block_size: length
+                    .tokens
+                    .checked_div(length.blocks)
+                    .unwrap_or_else(of_stream),
                 device_tokens: on_device[cache.0 as usize],
             }
         }));
@@ -209,17 +294,28 @@ fn count_levels(tree: &PrefixTree, path: &Path, owners: Word, blocks: u32) -> Ti
     let mut levels = [None; LEVELS as usize];
     let is_single = owners.bits.is_power_of_two();
     for owner in owners.owners() {
-        levels[(owner.0 % LEVELS) as usize] = Some(if is_single { (blocks, blocks) } else { (0, 0) });
+        levels[(owner.0 % LEVELS) as usize] =
+            Some(if is_single { (blocks, blocks) } else { (0, 0) });
     }
     let (mut start, mut unbroken) = (0, owners.bits);
     for (end, holders) in tree.segments(path).take_while(|_| !is_single) {
-        let (end, held) =
-            (blocks.min(end as u32), holders.map_or(0, |it| it.bits(owners.index)) & owners.bits);
+        let (end, held) = (
+            blocks.min(end as u32),
+            holders.map_or(0, |it| it.bits(owners.index)) & owners.bits,
+        );
         unbroken &= add_up_levels(held);
         for owner in owners.owners() {
             if let Some((count, prefix)) = &mut levels[(owner.0 % LEVELS) as usize] {
-                *count += if held & owner.word().bits != 0 { end - start } else { 0 };
-                *prefix = if unbroken & owner.word().bits != 0 { end } else { *prefix };
+                *count += if held & owner.word().bits != 0 {
+                    end - start
+                } else {
+                    0
+                };
+                *prefix = if unbroken & owner.word().bits != 0 {
+                    end
+                } else {
+                    *prefix
+                };
             }
         }
         start = end;

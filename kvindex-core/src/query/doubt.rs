@@ -94,7 +94,9 @@ impl Doubt {
                 "the number of blocks that a tier moves as one unit is a guess from its events"
             }
             Self::OtherBlockSize => "the query's hashes have another block size than the engine's",
-            Self::ExternalStore => "the blocks were written to a shared store, which may have evicted them",
+            Self::ExternalStore => {
+                "the blocks were written to a shared store, which may have evicted them"
+            }
         }
     }
 
@@ -154,7 +156,11 @@ impl Doubts {
 
 impl FromIterator<Doubt> for Doubts {
     fn from_iter<I: IntoIterator<Item = Doubt>>(doubts: I) -> Self {
-        Self(doubts.into_iter().fold(0, |bits, doubt| bits | Self::bit(doubt)))
+        Self(
+            doubts
+                .into_iter()
+                .fold(0, |bits, doubt| bits | Self::bit(doubt)),
+        )
     }
 }
 
@@ -171,7 +177,10 @@ mod tests {
         let names: Vec<&str> = doubts.iter().map(Doubt::name).collect();
         assert_eq!(names, ["content_hashes", "silent_clear"]);
         assert!(!doubts.contains(Doubt::UnknownGroups) && !doubts.is_empty());
-        assert!(ALL.iter().all(|doubt| Doubt::from_name(doubt.name()) == Some(*doubt)));
+        assert!(
+            ALL.iter()
+                .all(|doubt| Doubt::from_name(doubt.name()) == Some(*doubt))
+        );
         assert_eq!(Doubt::from_name("of another version"), None);
     }
 }

@@ -24,19 +24,37 @@ pub(crate) struct OtherNamespace<'r> {
 /// Returns the other namespaces to search, sorted by adapter name. O(namespaces).
 pub(super) fn other_namespaces<'r>(index: &'r Index, query: &Query<'_>) -> Vec<OtherNamespace<'r>> {
     let namespaces = index.blocks.namespaces();
-    let has_extras =
-        matches!(query.prompt, Prompt::Tokens { salt, items, .. } if salt.is_some() || !items.is_empty());
-    let siblings =
-        namespaces.iter().map(|(_, namespace)| namespace).filter(|namespace| is_sibling(namespace, query));
-    let mut adapters: Vec<Option<&str>> = siblings.map(|namespace| namespace.lora.as_deref()).collect();
+    let has_extras = matches!(query.prompt, Prompt::Tokens { salt, items, .. } if salt.is_some() || !items.is_empty());
+    let siblings = namespaces
+        .iter()
+        .map(|(_, namespace)| namespace)
+        .filter(|namespace| is_sibling(namespace, query));
+    let mut adapters: Vec<Option<&str>> = siblings
+        .map(|namespace| namespace.lora.as_deref())
+        .collect();
     adapters.sort_unstable();
     adapters.dedup();
     let own = has_extras.then_some((query.lora, true)).into_iter();
-    let others =
-        own.chain(adapters.into_iter().map(|lora| (lora, false))).flat_map(|(lora, without_extras)| {
-            namespaces_of(index, &Query { lora, ..query.clone() }).map(move |(namespace_id, hashing)| {
-                let hashing = BlockHashing { without_extras, ..hashing };
-                OtherNamespace { namespace_id, namespace: &namespaces[namespace_id], hashing }
+    let others = own
+        .chain(adapters.into_iter().map(|lora| (lora, false)))
+        .flat_map(|(lora, without_extras)| {
+            namespaces_of(
+                index,
+                &Query {
+                    lora,
+                    ..query.clone()
+                },
+            )
+            .map(move |(namespace_id, hashing)| {
+                let hashing = BlockHashing {
+                    without_extras,
+                    ..hashing
+                };
+                OtherNamespace {
+                    namespace_id,
+                    namespace: &namespaces[namespace_id],
+                    hashing,
+                }
             })
         });
     others.take(MAX_OTHER_NAMESPACES).collect()
@@ -50,17 +68,36 @@ pub(super) fn longer_match_elsewhere(
     others: &[OtherNamespace<'_>],
     streams: &[Option<(&Stream, usize)>],
 ) -> Vec<Option<String>> {
-    let (tree, mut path, mut found) = (index.blocks.tree(), Path::default(), vec![None; streams.len()]);
-    for OtherNamespace { namespace_id, namespace, hashing } in others {
+    let (tree, mut path, mut found) = (
+        index.blocks.tree(),
+        Path::default(),
+        vec![None; streams.len()],
+    );
+    for OtherNamespace {
+        namespace_id,
+        namespace,
+        hashing,
+    } in others
+    {
         path.clear();
         tree.follow(*namespace_id, hashed.hashes(*hashing), false, &mut path);
-        for (found, stream) in found.iter_mut().zip(streams).filter(|(found, _)| found.is_none()) {
-            let Some((stream, tokens)) = stream.filter(|_| path.end() > 0) else { continue };
+        for (found, stream) in found
+            .iter_mut()
+            .zip(streams)
+            .filter(|(found, _)| found.is_none())
+        {
+            let Some((stream, tokens)) = stream.filter(|_| path.end() > 0) else {
+                continue;
+            };
             let owners: OwnerSet = stream.owners.iter().map(|owner| owner.slot).collect();
-            let candidates =
-                owners.words().iter().map(|word| Candidates { caches: *word, owners: word.bits });
+            let candidates = owners.words().iter().map(|word| Candidates {
+                caches: *word,
+                owners: word.bits,
+            });
             let mut longest = 0;
-            tree.lengths(&path, &mut candidates.collect(), |blocks, _| longest = blocks);
+            tree.lengths(&path, &mut candidates.collect(), |blocks, _| {
+                longest = blocks
+            });
             if longest * hashing.block_size as usize > tokens {
                 *found = Some(difference(namespace, hashing.without_extras));
             }

@@ -121,19 +121,33 @@ impl fmt::Display for Reason {
                 )
             }
             Self::Cleared { at_ms, batch } => {
-                write!(f, "removed when the cache was cleared at batch {batch} at {at_ms} ms")
+                write!(
+                    f,
+                    "removed when the cache was cleared at batch {batch} at {at_ms} ms"
+                )
             }
             Self::LostInGap { at_ms, first, last } => {
-                write!(f, "batches {first} to {last} were lost at {at_ms} ms; the block's state is unknown")
+                write!(
+                    f,
+                    "batches {first} to {last} were lost at {at_ms} ms; the block's state is unknown"
+                )
             }
             Self::OtherNamespace { what } => write!(f, "held in another namespace: {what}"),
-            Self::GenerationChanged { at_ms } => write!(f, "removed when the engine restarted at {at_ms} ms"),
+            Self::GenerationChanged { at_ms } => {
+                write!(f, "removed when the engine restarted at {at_ms} ms")
+            }
             Self::GroupLacks { group, need } => {
-                write!(f, "KV-cache group {group} lacks the data for a longer match: {need}")
+                write!(
+                    f,
+                    "KV-cache group {group} lacks the data for a longer match: {need}"
+                )
             }
             Self::NoEvents => write!(f, "no event received from this engine yet"),
             Self::BeforeJournal { since_ms } => {
-                write!(f, "not stored since {since_ms} ms; older journal entries were discarded")
+                write!(
+                    f,
+                    "not stored since {since_ms} ms; older journal entries were discarded"
+                )
             }
         }
     }
@@ -141,17 +155,29 @@ impl fmt::Display for Reason {
 
 /// Selects the hashing of a shard's removed namespaces, to search the journal, and of the other namespaces that may
 /// hold the same tokens. Returns the latter.
-pub(crate) fn select_hashings<'r>(index: &'r Index, hashed: &mut HashedQuery<'_>) -> Vec<OtherNamespace<'r>> {
+pub(crate) fn select_hashings<'r>(
+    index: &'r Index,
+    hashed: &mut HashedQuery<'_>,
+) -> Vec<OtherNamespace<'r>> {
     let query = hashed.query;
     for (block_size, scheme) in index.journal.freed_schemes() {
         if !matches!(query.prompt, Prompt::EngineHashes(_))
             && query.block_size.is_none_or(|it| it == block_size)
         {
-            hashed.add(BlockHashing { block_size, scheme, without_extras: false }, true);
+            hashed.add(
+                BlockHashing {
+                    block_size,
+                    scheme,
+                    without_extras: false,
+                },
+                true,
+            );
         }
     }
     let others = other_namespaces(index, query);
-    others.iter().for_each(|other| hashed.add(other.hashing, false));
+    others
+        .iter()
+        .for_each(|other| hashed.add(other.hashing, false));
     others
 }
 
@@ -164,13 +190,23 @@ pub(super) fn explain_matches(
 ) -> Vec<WorkerExplanation> {
     let others = select_hashings(index, hashed);
     hashed.hash();
-    searches.iter_mut().for_each(|search| search.continue_over_holes(index, hashed));
-    let explainer = Explainer { index, hashed, searches };
-    let mut workers: Vec<WorkerExplanation> = matches.map(|matched| explainer.outline(matched)).collect();
+    searches
+        .iter_mut()
+        .for_each(|search| search.continue_over_holes(index, hashed));
+    let explainer = Explainer {
+        index,
+        hashed,
+        searches,
+    };
+    let mut workers: Vec<WorkerExplanation> =
+        matches.map(|matched| explainer.outline(matched)).collect();
     let removals = newest_removals(index, hashed, &workers);
     let streams = workers.iter().map(|worker| {
         worker.broke_at?;
-        Some((explainer.stream(&worker.matched)?, worker.matched.matched_tokens))
+        Some((
+            explainer.stream(&worker.matched)?,
+            worker.matched.matched_tokens,
+        ))
     });
     let elsewhere = longer_match_elsewhere(index, hashed, &others, &streams.collect::<Vec<_>>());
     for (worker, elsewhere) in workers.iter_mut().zip(elsewhere) {
@@ -191,41 +227,69 @@ impl Explainer<'_, '_> {
         let prompt_blocks = match self.hashed.query.prompt {
             Prompt::EngineHashes(hashes) => hashes.len(),
             _ => self.search(&matched).map_or_else(
-                || self.hashed.query.prompt_tokens().checked_div(matched.block_size as usize).unwrap_or(0),
+                || {
+                    self.hashed
+                        .query
+                        .prompt_tokens()
+                        .checked_div(matched.block_size as usize)
+                        .unwrap_or(0)
+                },
                 |search| self.hashed.hashes(search.hashing).len(),
             ),
         };
         let whole = matched.block_size > 0 && matched.matched_blocks >= prompt_blocks;
         let broke_at = (!whole).then_some(matched.matched_blocks);
         let held_beyond = broke_at.map_or(0, |at| self.held_beyond(&matched, at));
-        WorkerExplanation { matched, prompt_blocks, broke_at, held_beyond, reason: Reason::NeverStored }
+        WorkerExplanation {
+            matched,
+            prompt_blocks,
+            broke_at,
+            held_beyond,
+            reason: Reason::NeverStored,
+        }
     }
 
     fn search(&self, matched: &WorkerMatch) -> Option<&Search> {
         let searches = self.searches.iter();
         searches
-            .filter(|search| search.has_namespace() && search.hashing.block_size == matched.block_size)
+            .filter(|search| {
+                search.has_namespace() && search.hashing.block_size == matched.block_size
+            })
             .max_by_key(|search| search.path.ends().len())
     }
 
     fn stream(&self, matched: &WorkerMatch) -> Option<&Stream> {
-        self.index
-            .workers
-            .find_stream(&StreamId { worker: matched.worker.id.clone(), dp_rank: matched.dp_rank })
+        self.index.workers.find_stream(&StreamId {
+            worker: matched.worker.id.clone(),
+            dp_rank: matched.dp_rank,
+        })
     }
 
     /// Returns the number of blocks that the stream holds after the first missing one.
     fn held_beyond(&self, matched: &WorkerMatch, broke_at: usize) -> usize {
-        let (Some(search), Some(stream)) = (self.search(matched), self.stream(matched)) else { return 0 };
+        let (Some(search), Some(stream)) = (self.search(matched), self.stream(matched)) else {
+            return 0;
+        };
         let mut start = 0;
-        let segments = self.index.blocks.tree().segments(&search.path).map(|(end, holders)| {
-            let blocks = end.saturating_sub(std::mem::replace(&mut start, end).max(broke_at + 1));
-            if holders.is_some_and(|holders| stream.owners.iter().any(|owner| holders.contains(owner.slot))) {
-                blocks
-            } else {
-                0
-            }
-        });
+        let segments = self
+            .index
+            .blocks
+            .tree()
+            .segments(&search.path)
+            .map(|(end, holders)| {
+                let blocks =
+                    end.saturating_sub(std::mem::replace(&mut start, end).max(broke_at + 1));
+                if holders.is_some_and(|holders| {
+                    stream
+                        .owners
+                        .iter()
+                        .any(|owner| holders.contains(owner.slot))
+                }) {
+                    blocks
+                } else {
+                    0
+                }
+            });
         segments.sum()
     }
 
@@ -248,11 +312,16 @@ impl Explainer<'_, '_> {
             return Reason::GroupLacks { group, need };
         }
         let blocks = self.hashed.own_blocks(at);
-        let newest = blocks.filter_map(|hash| removals.get(&(stream.serial, hash))).max_by_key(|d| d.at_ms);
+        let newest = blocks
+            .filter_map(|hash| removals.get(&(stream.serial, hash)))
+            .max_by_key(|d| d.at_ms);
         if let Some(removal) = newest {
             return self.removal_reason(stream, removal);
         }
-        elsewhere.map_or_else(|| self.fallback_reason(stream), |what| Reason::OtherNamespace { what })
+        elsewhere.map_or_else(
+            || self.fallback_reason(stream),
+            |what| Reason::OtherNamespace { what },
+        )
     }
 
     /// Returns the group that ends the match of a hybrid model; `None` if it is a group that needs every block.
@@ -269,8 +338,14 @@ impl Explainer<'_, '_> {
             prompt_tokens: self.hashed.query.prompt_tokens(),
         };
         let source = HolderSource::Paths(&steps);
-        let lacking =
-            first_lacking(&self.index.blocks, source, measure, &shapes, &owners, matched.matched_blocks)?;
+        let lacking = first_lacking(
+            &self.index.blocks,
+            source,
+            measure,
+            &shapes,
+            &owners,
+            matched.matched_blocks,
+        )?;
         let need = match lacking.required {
             Required::All => return None,
             Required::Window(tokens) => {
@@ -295,9 +370,11 @@ impl Explainer<'_, '_> {
             RemovalCause::Evicted => Reason::Evicted { at_ms },
             RemovalCause::Cleared | RemovalCause::Unregistered => Reason::Cleared { at_ms, batch },
             RemovalCause::Restarted => Reason::GenerationChanged { at_ms },
-            RemovalCause::Purged => {
-                last_gap(stream).unwrap_or(Reason::LostInGap { at_ms, first: batch, last: batch })
-            }
+            RemovalCause::Purged => last_gap(stream).unwrap_or(Reason::LostInGap {
+                at_ms,
+                first: batch,
+                last: batch,
+            }),
         }
     }
 
@@ -312,14 +389,21 @@ impl Explainer<'_, '_> {
 
 /// Returns the last gap in the stream's current generation.
 fn last_gap(stream: &Stream) -> Option<Reason> {
-    let current_generation =
-        stream.incidents.iter().rev().take_while(|i| !matches!(i, Incident::Generation { .. }));
-    current_generation.into_iter().find_map(|incident| match incident {
-        Incident::Gap { first, last, at_ms } => {
-            Some(Reason::LostInGap { at_ms: *at_ms, first: *first, last: *last })
-        }
-        Incident::Generation { .. } => None,
-    })
+    let current_generation = stream
+        .incidents
+        .iter()
+        .rev()
+        .take_while(|i| !matches!(i, Incident::Generation { .. }));
+    current_generation
+        .into_iter()
+        .find_map(|incident| match incident {
+            Incident::Gap { first, last, at_ms } => Some(Reason::LostInGap {
+                at_ms: *at_ms,
+                first: *first,
+                last: *last,
+            }),
+            Incident::Generation { .. } => None,
+        })
 }
 
 /// Returns the newest journal entry of each block at which a match ends. O(journal), for all streams together.
@@ -337,7 +421,9 @@ fn newest_removals(
     let mut found = HashMap::new();
     for removal in index.journal.newest_first() {
         if breaks.binary_search(&removal.block).is_ok() {
-            found.entry((removal.stream, removal.block)).or_insert(*removal);
+            found
+                .entry((removal.stream, removal.block))
+                .or_insert(*removal);
         }
     }
     found

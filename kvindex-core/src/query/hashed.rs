@@ -41,7 +41,10 @@ struct HashedPrompt<'q> {
 
 impl<'q> HashedQuery<'q> {
     pub(crate) fn new(query: &'q Query<'q>) -> Self {
-        Self { query, prompts: SmallVec::new() }
+        Self {
+            query,
+            prompts: SmallVec::new(),
+        }
     }
 
     /// Selects the hashing of the namespaces that may hold the prompt in a shard.
@@ -58,12 +61,17 @@ impl<'q> HashedQuery<'q> {
     /// Returns the cost of hashing. O(items).
     pub(crate) fn cost(&self) -> QueryCost {
         let mut cost = QueryCost::default();
-        let Prompt::Tokens { tokens, items, .. } = self.query.prompt else { return cost };
+        let Prompt::Tokens { tokens, items, .. } = self.query.prompt else {
+            return cost;
+        };
         // An item's key is hashed with each block that it overlaps.
         let key_bytes = |item: &PromptItem<'_>| MIN_HASHED_BYTES + item.identifier.len();
         let covered = |item: &PromptItem<'_>| item.length.min(tokens.len() as u64) as usize;
         let keys_once: usize = items.iter().map(key_bytes).sum();
-        let keys_per_token: usize = items.iter().map(|item| covered(item) * key_bytes(item)).sum();
+        let keys_per_token: usize = items
+            .iter()
+            .map(|item| covered(item) * key_bytes(item))
+            .sum();
         for prompt in &self.prompts {
             let size = prompt.hashing.block_size.max(1) as usize;
             let blocks = tokens.len() / size;
@@ -76,15 +84,27 @@ impl<'q> HashedQuery<'q> {
 
     /// Hashes the prompt. O(tokens) per block size and hash scheme.
     pub(crate) fn hash(&mut self) {
-        for prompt in self.prompts.iter_mut().filter(|prompt| prompt.hashes.is_none()) {
+        for prompt in self
+            .prompts
+            .iter_mut()
+            .filter(|prompt| prompt.hashes.is_none())
+        {
             prompt.hashes = Some(self.query.sequence_hashes(prompt.hashing));
         }
     }
 
     pub(super) fn add(&mut self, hashing: BlockHashing, is_own: bool) {
-        match self.prompts.iter_mut().find(|prompt| prompt.hashing == hashing) {
+        match self
+            .prompts
+            .iter_mut()
+            .find(|prompt| prompt.hashing == hashing)
+        {
             Some(known) => known.is_own |= is_own,
-            None => self.prompts.push(HashedPrompt { hashing, is_own, hashes: None }),
+            None => self.prompts.push(HashedPrompt {
+                hashing,
+                is_own,
+                hashes: None,
+            }),
         }
     }
 
@@ -94,7 +114,9 @@ impl<'q> HashedQuery<'q> {
             return hashes;
         }
         let known = self.prompts.iter().find(|prompt| prompt.hashing == hashing);
-        known.and_then(|prompt| prompt.hashes.as_deref()).unwrap_or_default()
+        known
+            .and_then(|prompt| prompt.hashes.as_deref())
+            .unwrap_or_default()
     }
 
     /// See [`PreparedQuery::into_hashes`](crate::sharded::PreparedQuery::into_hashes).
@@ -102,12 +124,23 @@ impl<'q> HashedQuery<'q> {
         let block_size = self.query.block_size.unwrap_or(block_size);
         let assumed = BlockHashing {
             block_size,
-            scheme: HashScheme { salt: true, ..HashScheme::default() },
+            scheme: HashScheme {
+                salt: true,
+                ..HashScheme::default()
+            },
             without_extras: false,
         };
-        let (hashing, hashes) =
-            self.prompts.into_iter().next().map_or((assumed, None), |first| (first.hashing, first.hashes));
-        (hashing.block_size, hashes.unwrap_or_else(|| self.query.sequence_hashes(hashing)).into_owned())
+        let (hashing, hashes) = self
+            .prompts
+            .into_iter()
+            .next()
+            .map_or((assumed, None), |first| (first.hashing, first.hashes));
+        (
+            hashing.block_size,
+            hashes
+                .unwrap_or_else(|| self.query.sequence_hashes(hashing))
+                .into_owned(),
+        )
     }
 
     /// Returns the hashes of block `at` in the prompt's own namespaces, including removed ones.
@@ -124,10 +157,20 @@ pub(super) fn namespaces_of<'a>(
 ) -> impl Iterator<Item = (NamespaceId, BlockHashing)> + use<'a> {
     let (namespaces, wanted) = (index.blocks.namespaces(), query.block_size);
     let by_engine_hash = matches!(query.prompt, Prompt::EngineHashes(_));
-    let ids = if by_engine_hash { &[] } else { namespaces.with_key(query.namespace_key()) };
+    let ids = if by_engine_hash {
+        &[]
+    } else {
+        namespaces.with_key(query.namespace_key())
+    };
     ids.iter().filter_map(move |id| {
         let (block_size, scheme) = (namespaces[*id].block_size, namespaces[*id].scheme);
-        let hashing = BlockHashing { block_size, scheme, without_extras: false };
-        wanted.is_none_or(|wanted| wanted == block_size).then_some((*id, hashing))
+        let hashing = BlockHashing {
+            block_size,
+            scheme,
+            without_extras: false,
+        };
+        wanted
+            .is_none_or(|wanted| wanted == block_size)
+            .then_some((*id, hashing))
     })
 }

@@ -30,29 +30,54 @@ pub(super) struct FoundPrefixes {
 impl FoundPrefixes {
     /// Adds the lengths of one shard.
     pub(super) fn add(&mut self, measured: &Measured) {
-        let searches = || measured.searches.all.iter().filter(|search| search.has_namespace());
+        let searches = || {
+            measured
+                .searches
+                .all
+                .iter()
+                .filter(|search| search.has_namespace())
+        };
         for length in measured.lengths.iter().filter(|length| length.tokens > 0) {
-            let (tokens, streams) = (length.tokens as usize, (length.levels.bits & LAST_LEVEL).count_ones());
+            let (tokens, streams) = (
+                length.tokens as usize,
+                (length.levels.bits & LAST_LEVEL).count_ones(),
+            );
             self.holders.push((tokens, streams));
-            let search = length.search.map(|number| &measured.searches.all[number as usize]);
-            if let Some(search) = search.or_else(|| searches().max_by_key(|search| search.path.end()))
+            let search = length
+                .search
+                .map(|number| &measured.searches.all[number as usize]);
+            if let Some(search) =
+                search.or_else(|| searches().max_by_key(|search| search.path.end()))
                 && self.longest.is_none_or(|(longest, _)| longest < tokens)
             {
                 self.longest = Some((tokens, search.hashing));
             }
         }
         for search in searches() {
-            self.run_ends
-                .extend(search.path.ends().map(|blocks| blocks * search.hashing.block_size as usize));
+            self.run_ends.extend(
+                search
+                    .path
+                    .ends()
+                    .map(|blocks| blocks * search.hashing.block_size as usize),
+            );
         }
     }
 
-    pub(super) fn into_longest<'a>(mut self, hashed: &'a HashedQuery<'_>) -> Option<HeldPrefix<'a>> {
+    pub(super) fn into_longest<'a>(
+        mut self,
+        hashed: &'a HashedQuery<'_>,
+    ) -> Option<HeldPrefix<'a>> {
         let (tokens, hashing) = self.longest?;
-        let hashes = hashed.hashes(hashing).get(..tokens / hashing.block_size as usize)?;
+        let hashes = hashed
+            .hashes(hashing)
+            .get(..tokens / hashing.block_size as usize)?;
         self.run_ends.sort_unstable();
         self.run_ends.dedup();
-        (!hashes.is_empty()).then_some(HeldPrefix { block_size: hashing.block_size, hashes, found: self })
+        (!hashes.is_empty()).then_some(HeldPrefix {
+            block_size: hashing.block_size,
+            hashes,
+            found: self,
+        })
     }
 }
 
@@ -61,15 +86,24 @@ impl HeldPrefix<'_> {
     /// there. The last one is the length of the whole prefix.
     pub fn branch_points(&self) -> impl Iterator<Item = usize> {
         let (whole, size) = (self.hashes.len(), self.block_size as usize);
-        let ends = self.found.run_ends.iter().filter(move |tokens| tokens.is_multiple_of(size));
-        ends.map(move |tokens| tokens / size).take_while(move |end| *end < whole).chain([whole])
+        let ends = self
+            .found
+            .run_ends
+            .iter()
+            .filter(move |tokens| tokens.is_multiple_of(size));
+        ends.map(move |tokens| tokens / size)
+            .take_while(move |end| *end < whole)
+            .chain([whole])
     }
 
     /// Returns the number of streams that hold at least the first `blocks` blocks.
     #[must_use]
     pub fn holder_count(&self, blocks: usize) -> usize {
-        let holders =
-            self.found.holders.iter().filter(|(tokens, _)| *tokens >= blocks * self.block_size as usize);
+        let holders = self
+            .found
+            .holders
+            .iter()
+            .filter(|(tokens, _)| *tokens >= blocks * self.block_size as usize);
         holders.map(|(_, streams)| *streams as usize).sum()
     }
 }

@@ -35,7 +35,10 @@ impl HeldRanges {
     /// Returns the hash blocks and the holders of each range.
     pub(super) fn iter(&self) -> impl DoubleEndedIterator<Item = (Range<usize>, u64)> {
         let start = |i: usize| i.checked_sub(1).map_or(0, |before| self.0[before].end);
-        self.0.iter().enumerate().map(move |(i, range)| (start(i)..range.end, range.held))
+        self.0
+            .iter()
+            .enumerate()
+            .map(move |(i, range)| (start(i)..range.end, range.held))
     }
 
     /// Merges two lists. `combine` computes the holders of each resulting range.
@@ -43,8 +46,16 @@ impl HeldRanges {
         let (mut merged, mut one, mut two) = (Self::default(), self.0.iter(), other.0.iter());
         let (mut a, mut b) = (one.next(), two.next());
         while a.is_some() || b.is_some() {
-            let end = a.into_iter().chain(b).map(|range| range.end).min().unwrap_or(0);
-            merged.push(end, combine(a.map_or(0, |a| a.held), b.map_or(0, |b| b.held)));
+            let end = a
+                .into_iter()
+                .chain(b)
+                .map(|range| range.end)
+                .min()
+                .unwrap_or(0);
+            merged.push(
+                end,
+                combine(a.map_or(0, |a| a.held), b.map_or(0, |b| b.held)),
+            );
             a = a.filter(|a| a.end > end).or_else(|| one.next());
             b = b.filter(|b| b.end > end).or_else(|| two.next());
         }
@@ -54,7 +65,9 @@ impl HeldRanges {
     /// Returns the whole blocks of `size` hash blocks. A block is held by the holders of its last hash block.
     pub(super) fn blocks(&self, size: usize) -> Self {
         let mut blocks = Self::default();
-        self.0.iter().for_each(|range| blocks.push(range.end / size * size, range.held));
+        self.0
+            .iter()
+            .for_each(|range| blocks.push(range.end / size * size, range.held));
         blocks
     }
 
@@ -77,7 +90,8 @@ impl HeldRanges {
     /// `groups` hold.
     pub(super) fn common_length(&self, groups: u64, size: usize) -> usize {
         let held = self.iter().filter(|(_, held)| held & groups != 0);
-        let blocks = held.map(|(hash_blocks, _)| hash_blocks.start / size + 1..=hash_blocks.end / size);
+        let blocks =
+            held.map(|(hash_blocks, _)| hash_blocks.start / size + 1..=hash_blocks.end / size);
         // Two adjacent blocks reduce the divisor to one block, so more need not be checked.
         blocks.fold(0, |common, blocks| blocks.take(2).fold(common, gcd)) * size
     }
@@ -92,7 +106,11 @@ impl HeldRanges {
             if whole > chunks.end() {
                 chunks.push(chunks.end() + size, open);
                 chunks.push(whole, range.held);
-                open = if whole == range.end { u64::MAX } else { range.held };
+                open = if whole == range.end {
+                    u64::MAX
+                } else {
+                    range.held
+                };
             }
         }
         chunks

@@ -81,14 +81,20 @@ pub(crate) fn longest_hit(
     if shapes.is_empty() || shapes.len() > u64::BITS as usize {
         return Hit::default();
     }
-    let members: Vec<GroupMember<'_>> =
-        owners.iter().filter_map(|owner| GroupMember::of(owner, shapes, scale.hash_block_size)).collect();
+    let members: Vec<GroupMember<'_>> = owners
+        .iter()
+        .filter_map(|owner| GroupMember::of(owner, shapes, scale.hash_block_size))
+        .collect();
     let needs = Requirements::of(shapes, scale);
-    let present = members.iter().fold(0, |groups, member| groups | member.group);
+    let present = members
+        .iter()
+        .fold(0, |groups, member| groups | member.group);
     if needs.always_needed() & !(present | drafters) != 0 {
         return Hit::default();
     }
-    source.held(blocks, &needs, &members).to_hit(shapes, &needs, drafters)
+    source
+        .held(blocks, &needs, &members)
+        .to_hit(shapes, &needs, drafters)
 }
 
 /// Returns a group that cannot serve the first boundary after `matched`; preferably one that needs every block.
@@ -104,13 +110,20 @@ pub(crate) fn first_lacking(
         return None;
     }
     let needs = Requirements::of(shapes, scale);
-    let next = (matched / needs.step).checked_add(1)?.checked_mul(needs.step);
+    let next = (matched / needs.step)
+        .checked_add(1)?
+        .checked_mul(needs.step);
     let next = next.filter(|next| *next <= needs.hash_blocks)?;
-    let members: Vec<GroupMember<'_>> =
-        owners.iter().filter_map(|owner| GroupMember::of(owner, shapes, scale.hash_block_size)).collect();
+    let members: Vec<GroupMember<'_>> = owners
+        .iter()
+        .filter_map(|owner| GroupMember::of(owner, shapes, scale.hash_block_size))
+        .collect();
     let held = source.held(blocks, &needs, &members);
     let lacking = needs.lacking(&held.across_tiers(true), next);
-    let lacks = (0..).zip(shapes).filter(|(group, _)| lacking >> group & 1 == 1).map(|(_, shape)| *shape);
+    let lacks = (0..)
+        .zip(shapes)
+        .filter(|(group, _)| lacking >> group & 1 == 1)
+        .map(|(_, shape)| *shape);
     lacks.min_by_key(|shape| (shape.required != Required::All, shape.group))
 }
 
@@ -129,24 +142,29 @@ impl HolderSource<'_> {
                 let tiers: Vec<GroupsOfOwners> = tiers.map(GroupsOfOwners::of).collect();
                 let to_the_end = listed_at_end || paths.len() > 1;
                 let held = paths.iter().map(|(size, path)| {
-                    let parts = in_hash_blocks(blocks.tree().segments(path), *size).map(|(end, owners)| {
-                        let tiers = &tiers;
-                        (end, move |tier: usize, _: &[GroupMember<'_>]| {
-                            owners.map_or(0, |owners| tiers[tier].of_set(owners))
-                        })
-                    });
+                    let parts =
+                        in_hash_blocks(blocks.tree().segments(path), *size).map(|(end, owners)| {
+                            let tiers = &tiers;
+                            (end, move |tier: usize, _: &[GroupMember<'_>]| {
+                                owners.map_or(0, |owners| tiers[tier].of_set(owners))
+                            })
+                        });
                     HeldByTier::of(parts, needs, members, to_the_end)
                 });
-                held.reduce(HeldByTier::add).unwrap_or_else(|| HeldByTier::empty(members))
+                held.reduce(HeldByTier::add)
+                    .unwrap_or_else(|| HeldByTier::empty(members))
             }
             Self::Engine(hashes, path) => {
-                let on_path =
-                    |member: &GroupMember<'_>| !blocks.engine_hashes().off_path().contains(member.slot);
-                let tiers = members.chunk_by(|one, next| one.tier == next.tier).map(|members| {
-                    let (listed, others): (Vec<&GroupMember<'_>>, Vec<_>) =
-                        members.iter().partition(|m| on_path(m));
-                    (GroupsOfOwners::of(listed), others)
-                });
+                let on_path = |member: &GroupMember<'_>| {
+                    !blocks.engine_hashes().off_path().contains(member.slot)
+                };
+                let tiers = members
+                    .chunk_by(|one, next| one.tier == next.tier)
+                    .map(|members| {
+                        let (listed, others): (Vec<&GroupMember<'_>>, Vec<_>) =
+                            members.iter().partition(|m| on_path(m));
+                        (GroupsOfOwners::of(listed), others)
+                    });
                 let tiers: Vec<(GroupsOfOwners, Vec<&GroupMember<'_>>)> = tiers.collect();
                 let mut start = 0;
                 let owners = blocks.tree().segments(path).flat_map(|(end, owners)| {
@@ -158,7 +176,9 @@ impl HolderSource<'_> {
                     (end, move |tier: usize, _: &[GroupMember<'_>]| {
                         let (listed, others) = &tiers[tier];
                         let listed = owners.map_or(0, |owners| listed.of_set(owners));
-                        let others = others.iter().filter(|other| blocks.holds(other.slot, *hash));
+                        let others = others
+                            .iter()
+                            .filter(|other| blocks.holds(other.slot, *hash));
                         others.fold(listed, |groups, other| groups | other.group)
                     })
                 });
@@ -178,8 +198,8 @@ fn in_hash_blocks<'a>(
         let blocks = std::mem::replace(&mut start, end)..end;
         let whole = (size == 1 || owners.is_none()).then_some((end * size, owners));
         let single = if whole.is_some() { 0..0 } else { blocks };
-        let ends =
-            single.flat_map(move |block| [((block + 1) * size - 1, None), ((block + 1) * size, owners)]);
+        let ends = single
+            .flat_map(move |block| [((block + 1) * size - 1, None), ((block + 1) * size, owners)]);
         whole.into_iter().chain(ends)
     })
 }
@@ -199,9 +219,15 @@ impl GroupsOfOwners {
         let mut all: Vec<FourOwners> = Vec::new();
         for member in members {
             let (word, shift) = (member.slot.0 / 64, member.slot.0 % 64 / 4 * 4);
-            let known = all.iter().rposition(|four| (four.word, four.shift) == (word, shift));
+            let known = all
+                .iter()
+                .rposition(|four| (four.word, four.shift) == (word, shift));
             let at = known.unwrap_or_else(|| {
-                all.push(FourOwners { word, shift, groups: [0; 16] });
+                all.push(FourOwners {
+                    word,
+                    shift,
+                    groups: [0; 16],
+                });
                 all.len() - 1
             });
             all[at].groups[1 << (member.slot.0 % 4)] = member.group;
@@ -209,14 +235,16 @@ impl GroupsOfOwners {
         for four in &mut all {
             for set in 1..four.groups.len() {
                 // Combine the subset without its lowest member and that member.
-                four.groups[set] = four.groups[set & (set - 1)] | four.groups[set & set.wrapping_neg()];
+                four.groups[set] =
+                    four.groups[set & (set - 1)] | four.groups[set & set.wrapping_neg()];
             }
         }
         Self(all)
     }
 
     fn of_set(&self, owners: &OwnerSet) -> u64 {
-        let groups = |four: &FourOwners| four.groups[(owners.bits(four.word) >> four.shift & 15) as usize];
+        let groups =
+            |four: &FourOwners| four.groups[(owners.bits(four.word) >> four.shift & 15) as usize];
         self.0.iter().fold(0, |all, four| all | groups(four))
     }
 }
@@ -253,7 +281,9 @@ impl ScaledChunk {
 impl<'a> GroupMember<'a> {
     /// Returns `None` if the owner's group is not in `shapes`.
     fn of(owner: &StreamOwner<'a>, shapes: &[GroupShape], hash_block_size: u32) -> Option<Self> {
-        let at = shapes.binary_search_by_key(&owner.group, |shape| shape.group).ok()?;
+        let at = shapes
+            .binary_search_by_key(&owner.group, |shape| shape.group)
+            .ok()?;
         let hashes_per_block = shapes[at].hashes_per_block(hash_block_size);
         let chunk = match owner.chunk {
             // Mamba states are not stored in chunks.
@@ -270,14 +300,23 @@ impl<'a> GroupMember<'a> {
             Chunk::Unclear => ScaledChunk::Unclear,
             _ => ScaledChunk::Single,
         };
-        Some(Self { slot: owner.slot, tier: owner.tier, group: 1 << at, hashes_per_block, chunk })
+        Some(Self {
+            slot: owner.slot,
+            tier: owner.tier,
+            group: 1 << at,
+            hashes_per_block,
+            chunk,
+        })
     }
 }
 
 impl GroupShape {
     /// Returns the number of hash blocks per block.
     fn hashes_per_block(&self, hash_block_size: u32) -> usize {
-        self.block_size.checked_div(hash_block_size).unwrap_or(1).max(1) as usize
+        self.block_size
+            .checked_div(hash_block_size)
+            .unwrap_or(1)
+            .max(1) as usize
     }
 }
 
@@ -308,40 +347,64 @@ struct BlockSizeRequirements {
 }
 
 fn lcm(a: usize, b: usize) -> usize {
-    if a == b { a } else { (a / gcd(a, b).max(1)).saturating_mul(b) }
+    if a == b {
+        a
+    } else {
+        (a / gcd(a, b).max(1)).saturating_mul(b)
+    }
 }
 
 impl Requirements {
-    fn of(shapes: &[GroupShape], PromptScale { hash_block_size, prompt_tokens }: PromptScale) -> Self {
+    fn of(
+        shapes: &[GroupShape],
+        PromptScale {
+            hash_block_size,
+            prompt_tokens,
+        }: PromptScale,
+    ) -> Self {
         let hash_blocks = prompt_tokens / hash_block_size.max(1) as usize;
-        let mut needs = Self { hash_blocks, step: 1, sizes: Vec::new(), reach: 0 };
+        let mut needs = Self {
+            hash_blocks,
+            step: 1,
+            sizes: Vec::new(),
+            reach: 0,
+        };
         for (group, shape) in shapes.iter().enumerate() {
-            let hash_blocks =
-                if shape.required == Required::State { 1 } else { shape.hashes_per_block(hash_block_size) };
-            let at = needs.sizes.iter().position(|size| size.hashes_per_block == hash_blocks).unwrap_or_else(
-                || {
+            let hash_blocks = if shape.required == Required::State {
+                1
+            } else {
+                shape.hashes_per_block(hash_block_size)
+            };
+            let at = needs
+                .sizes
+                .iter()
+                .position(|size| size.hashes_per_block == hash_blocks)
+                .unwrap_or_else(|| {
                     needs.step = lcm(needs.step, hash_blocks);
                     needs.sizes.push(BlockSizeRequirements {
                         hashes_per_block: hash_blocks,
                         ..BlockSizeRequirements::default()
                     });
                     needs.sizes.len() - 1
-                },
-            );
+                });
             let size = &mut needs.sizes[at];
             let reach = match shape.required {
                 Required::All => usize::MAX,
                 Required::Window(tokens) => tokens.div_ceil(hash_block_size.max(1)) as usize,
                 Required::State => 1,
                 Required::RequestWindow(tokens) => {
-                    let window_start =
-                        prompt_tokens.saturating_sub(tokens as usize) / hash_block_size.max(1) as usize;
+                    let window_start = prompt_tokens.saturating_sub(tokens as usize)
+                        / hash_block_size.max(1) as usize;
                     size.request_windows.push((window_start, 1 << group));
                     needs.reach = usize::MAX;
                     continue;
                 }
             };
-            size.whole |= if shape.required == Required::All { 1 << group } else { 0 };
+            size.whole |= if shape.required == Required::All {
+                1 << group
+            } else {
+                0
+            };
             match size.reach.iter_mut().find(|(known, _)| *known == reach) {
                 Some((_, groups)) => *groups |= 1 << group,
                 None => size.reach.push((reach, 1 << group)),
@@ -364,7 +427,10 @@ impl Requirements {
 
     /// Returns the groups that need at least one block of every match.
     fn always_needed(&self) -> u64 {
-        self.sizes.iter().filter_map(|size| size.reach.last()).fold(0, |all, (_, groups)| all | groups)
+        self.sizes
+            .iter()
+            .filter_map(|size| size.reach.last())
+            .fold(0, |all, (_, groups)| all | groups)
     }
 
     /// Returns the longest match that all groups can serve.
@@ -392,9 +458,15 @@ impl Requirements {
     /// Returns the groups that cannot serve a match of this length.
     fn lacking(&self, held: &HeldRanges, length: usize) -> u64 {
         let mut ends = vec![length; self.sizes.len()];
-        let request_windows =
-            if held.end() < length { self.missing(&(held.end()..length), 0, length, &mut ends) } else { 0 };
-        let before = held.iter().rev().filter(|(hash_blocks, _)| hash_blocks.start < length);
+        let request_windows = if held.end() < length {
+            self.missing(&(held.end()..length), 0, length, &mut ends)
+        } else {
+            0
+        };
+        let before = held
+            .iter()
+            .rev()
+            .filter(|(hash_blocks, _)| hash_blocks.start < length);
         before.fold(request_windows, |all, (hash_blocks, holders)| {
             all | self.missing(&hash_blocks, holders, length, &mut ends)
         })
@@ -402,15 +474,26 @@ impl Requirements {
 
     /// Returns the groups that lack a block which ends in `hash_blocks` and which they need for a match of `length`.
     /// `ends` contains, for each block size, the end of the last block that was not checked yet.
-    fn missing(&self, hash_blocks: &Range<usize>, holders: u64, length: usize, ends: &mut [usize]) -> u64 {
+    fn missing(
+        &self,
+        hash_blocks: &Range<usize>,
+        holders: u64,
+        length: usize,
+        ends: &mut [usize],
+    ) -> u64 {
         let mut missing = 0;
         for (size, end) in self.sizes.iter().zip(ends) {
             if *end > hash_blocks.start {
-                let needing = size.reach.partition_point(|(reach, _)| *reach > length - *end);
+                let needing = size
+                    .reach
+                    .partition_point(|(reach, _)| *reach > length - *end);
                 let needing = needing.checked_sub(1).map_or(0, |last| size.reach[last].1);
-                let request_windows =
-                    size.request_windows.iter().filter(|(window_start, _)| *end > *window_start);
-                missing |= request_windows.fold(needing, |all, (_, groups)| all | groups) & !holders;
+                let request_windows = size
+                    .request_windows
+                    .iter()
+                    .filter(|(window_start, _)| *end > *window_start);
+                missing |=
+                    request_windows.fold(needing, |all, (_, groups)| all | groups) & !holders;
                 *end = hash_blocks.start / size.hashes_per_block * size.hashes_per_block;
             }
         }
@@ -419,8 +502,11 @@ impl Requirements {
 
     /// Returns the number of leading hash blocks that none of these groups needs, wherever the match ends.
     fn unneeded(&self, groups: u64) -> usize {
-        let request_windows =
-            self.sizes.iter().flat_map(|size| &size.request_windows).filter(|(_, group)| groups & group != 0);
+        let request_windows = self
+            .sizes
+            .iter()
+            .flat_map(|size| &size.request_windows)
+            .filter(|(_, group)| groups & group != 0);
         let (found, window_start) = request_windows
             .fold((0, usize::MAX), |(found, least), (window_start, group)| {
                 (found | group, least.min(*window_start))
@@ -432,7 +518,9 @@ impl Requirements {
     fn breaks(&self, hash_blocks: Range<usize>, held: u64) -> bool {
         let lacks = |size: &BlockSizeRequirements| size.whole & !held != 0;
         self.sizes.iter().any(|size| {
-            lacks(size) && hash_blocks.end / size.hashes_per_block * size.hashes_per_block > hash_blocks.start
+            lacks(size)
+                && hash_blocks.end / size.hashes_per_block * size.hashes_per_block
+                    > hash_blocks.start
         })
     }
 }
@@ -469,7 +557,11 @@ impl<'a> HeldByTier<'a> {
         let mut held = Self::empty(members);
         // A chunk is usable only if all of it is held, including blocks after the match.
         let chunk = |member: &GroupMember<'_>| {
-            if let ScaledChunk::AllListed(hash_blocks) = member.chunk { hash_blocks } else { 0 }
+            if let ScaledChunk::AllListed(hash_blocks) = member.chunk {
+                hash_blocks
+            } else {
+                0
+            }
         };
         let chunk = members.iter().map(chunk).max().unwrap_or(0);
         let (mut start, mut last) = (0, usize::MAX);
@@ -489,20 +581,25 @@ impl<'a> HeldByTier<'a> {
             start = end;
         }
         // Include hash blocks that no stream holds: groups with a request window may not need them.
-        held.0.iter_mut().for_each(|tier| tier.hash_blocks.push(needs.hash_blocks, 0));
+        held.0
+            .iter_mut()
+            .for_each(|tier| tier.hash_blocks.push(needs.hash_blocks, 0));
         held
     }
 
     /// Adds the hash blocks that the same owners hold on another path.
     fn add(mut self, other: Self) -> Self {
         for (tier, other) in self.0.iter_mut().zip(other.0) {
-            tier.hash_blocks = tier.hash_blocks.merge(&other.hash_blocks, |one, other| one | other);
+            tier.hash_blocks = tier
+                .hash_blocks
+                .merge(&other.hash_blocks, |one, other| one | other);
         }
         self
     }
 
     fn to_hit(&self, shapes: &[GroupShape], needs: &Requirements, drafters: u64) -> Hit {
-        let usable: Vec<Cow<'_, HeldRanges>> = self.0.iter().map(|tier| tier.usable(false)).collect();
+        let usable: Vec<Cow<'_, HeldRanges>> =
+            self.0.iter().map(|tier| tier.usable(false)).collect();
         let end = usable.iter().map(|here| here.end()).max().unwrap_or(0) / needs.step * needs.step;
         let (mut together, mut length) = (HeldRanges::default(), 0);
         let prefixes = usable.iter().map(|here| {
@@ -515,24 +612,51 @@ impl<'a> HeldByTier<'a> {
         });
         let prefixes: Vec<usize> = prefixes.collect();
         let guesses = |tier: &HeldOnTier<'_>| tier.members.iter().any(|m| m.chunk.is_guessed());
-        let by_best_chunks =
-            if self.0.iter().any(guesses) { needs.longest(&self.across_tiers(true)) } else { length };
+        let by_best_chunks = if self.0.iter().any(guesses) {
+            needs.longest(&self.across_tiers(true))
+        } else {
+            length
+        };
         let without_drafters = if drafters == 0 || length == end {
             length
         } else {
-            needs.longest(&self.across_tiers(false).merge(&HeldRanges::default(), |held, _| held | drafters))
+            needs.longest(
+                &self
+                    .across_tiers(false)
+                    .merge(&HeldRanges::default(), |held, _| held | drafters),
+            )
         };
-        let mut hit = Hit { length, tiers: Vec::new(), by_best_chunks, without_drafters };
+        let mut hit = Hit {
+            length,
+            tiers: Vec::new(),
+            by_best_chunks,
+            without_drafters,
+        };
         if length > 0 {
             // Count the blocks of the group that needs most, because it limits the length of a match.
-            let counted = shapes.iter().position(|shape| shape.required == Required::All).unwrap_or(0);
-            let hashes_per_block =
-                self.0.iter().flat_map(|tier| tier.members).find(|member| member.group == 1 << counted);
+            let counted = shapes
+                .iter()
+                .position(|shape| shape.required == Required::All)
+                .unwrap_or(0);
+            let hashes_per_block = self
+                .0
+                .iter()
+                .flat_map(|tier| tier.members)
+                .find(|member| member.group == 1 << counted);
             let hashes_per_block = hashes_per_block.map_or(1, |member| member.hashes_per_block);
-            let tiers = self.0.iter().zip(&usable).zip(prefixes).map(|((tier, here), prefix_blocks)| {
-                let blocks = here.held(1 << counted, length, hashes_per_block);
-                TierMatch { tier: tier.tier.clone(), blocks, prefix_blocks }
-            });
+            let tiers =
+                self.0
+                    .iter()
+                    .zip(&usable)
+                    .zip(prefixes)
+                    .map(|((tier, here), prefix_blocks)| {
+                        let blocks = here.held(1 << counted, length, hashes_per_block);
+                        TierMatch {
+                            tier: tier.tier.clone(),
+                            blocks,
+                            prefix_blocks,
+                        }
+                    });
             hit.tiers = tiers.collect();
         }
         hit
@@ -561,7 +685,8 @@ impl HeldOnTier<'_> {
             let chunk = match member.chunk {
                 ScaledChunk::AllListed(_) if at_best => ScaledChunk::Single,
                 ScaledChunk::Unclear if at_best => ScaledChunk::LastListed(
-                    self.hash_blocks.common_length(member.group, member.hashes_per_block),
+                    self.hash_blocks
+                        .common_length(member.group, member.hashes_per_block),
                 ),
                 chunk => chunk,
             };
@@ -572,11 +697,17 @@ impl HeldOnTier<'_> {
         let mut usable = Cow::Borrowed(&self.hash_blocks);
         for same_chunking in chunked.chunk_by(|one, next| (one.0, one.1) == (next.0, next.1)) {
             let (hashes_per_block, chunk, _) = same_chunking[0];
-            let groups = same_chunking.iter().fold(0, |groups, (_, _, group)| groups | group);
+            let groups = same_chunking
+                .iter()
+                .fold(0, |groups, (_, _, group)| groups | group);
             match chunk {
                 ScaledChunk::AllListed(hash_blocks) => {
-                    let whole = self.hash_blocks.blocks(hashes_per_block).chunks(hash_blocks);
-                    usable = Cow::Owned(usable.merge(&whole, |held, whole| held & (whole | !groups)));
+                    let whole = self
+                        .hash_blocks
+                        .blocks(hashes_per_block)
+                        .chunks(hash_blocks);
+                    usable =
+                        Cow::Owned(usable.merge(&whole, |held, whole| held & (whole | !groups)));
                 }
                 ScaledChunk::LastListed(hash_blocks) if hash_blocks > hashes_per_block => {
                     let whole = self.hash_blocks.blocks(hash_blocks).ends(hashes_per_block);

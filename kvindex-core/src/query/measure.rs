@@ -37,16 +37,34 @@ impl Measured {
             for word in selected(model, &hashed.query.filter) {
                 let unmeasurable = unmeasurable(index, model, hashed.query, &word);
                 if unmeasurable != 0 {
-                    slow.insert(Word { bits: unmeasurable, ..word.streams });
+                    slow.insert(Word {
+                        bits: unmeasurable,
+                        ..word.streams
+                    });
                 }
                 has_chunks |= word.whole_chunks != 0;
-                let caches = Word { bits: word.streams.bits & !unmeasurable, ..word.streams };
-                self.candidates.push(Candidates { caches, owners: word.owners });
+                let caches = Word {
+                    bits: word.streams.bits & !unmeasurable,
+                    ..word.streams
+                };
+                self.candidates.push(Candidates {
+                    caches,
+                    owners: word.owners,
+                });
             }
-            index.blocks.tree().lengths(&search.path, &mut self.candidates, |blocks, levels| {
-                let (blocks, search, size) = (blocks as u32, Some(number), search.hashing.block_size);
-                self.lengths.push(Length { levels, tokens: blocks * size, blocks, search });
-            });
+            index
+                .blocks
+                .tree()
+                .lengths(&search.path, &mut self.candidates, |blocks, levels| {
+                    let (blocks, search, size) =
+                        (blocks as u32, Some(number), search.hashing.block_size);
+                    self.lengths.push(Length {
+                        levels,
+                        tokens: blocks * size,
+                        blocks,
+                        search,
+                    });
+                });
         }
         if self.searches.all.len() > 1 {
             self.keep_best_search();
@@ -59,20 +77,26 @@ impl Measured {
         }
         if self.searches.all.len() > 1 || !slow.is_empty() {
             self.lengths.retain(|length| length.levels.bits != 0);
-            self.lengths.sort_by_key(|length| (length.tokens, length.levels.index));
+            self.lengths
+                .sort_by_key(|length| (length.tokens, length.levels.index));
         }
     }
 
     /// Keeps the lengths of each stream from the first search in which its match is longest.
     fn keep_best_search(&mut self) {
-        self.lengths.sort_by_key(|length| (Reverse(length.tokens), length.search));
-        let (mut seen, mut best_in) =
-            (OwnerSet::default(), vec![OwnerSet::default(); self.searches.all.len()]);
+        self.lengths
+            .sort_by_key(|length| (Reverse(length.tokens), length.search));
+        let (mut seen, mut best_in) = (
+            OwnerSet::default(),
+            vec![OwnerSet::default(); self.searches.all.len()],
+        );
         let search = |length: &Length| length.search.unwrap_or(0) as usize;
         for length in &self.lengths {
             let index = length.levels.index;
-            let unseen =
-                Word { index, bits: all_levels(length.levels.bits & LAST_LEVEL) & !seen.bits(index) };
+            let unseen = Word {
+                index,
+                bits: all_levels(length.levels.bits & LAST_LEVEL) & !seen.bits(index),
+            };
             seen.insert(unseen);
             best_in[search(length)].insert(unseen);
         }
@@ -86,7 +110,10 @@ impl Measured {
         self.lengths.iter().filter_map(|Length { levels, .. }| {
             let beyond_device = levels.bits & LAST_LEVEL & !(levels.bits << (LEVELS - 1));
             let first = levels.caches(beyond_device).next()?;
-            Some(Word { bits: all_levels(beyond_device) & model.word_of(first).whole_chunks, ..*levels })
+            Some(Word {
+                bits: all_levels(beyond_device) & model.word_of(first).whole_chunks,
+                ..*levels
+            })
         })
     }
 
@@ -95,16 +122,27 @@ impl Measured {
         for Length { levels, .. } in &mut self.lengths {
             levels.bits &= !streams.bits(levels.index);
         }
-        for cache in streams.words().iter().flat_map(|word| word.caches(LAST_LEVEL)) {
+        for cache in streams
+            .words()
+            .iter()
+            .flat_map(|word| word.caches(LAST_LEVEL))
+        {
             let stream = index.workers.stream(cache);
-            let found =
-                stream.map(|it| match_stream(index, hashed, &mut self.searches.all, it)).unwrap_or_default();
+            let found = stream
+                .map(|it| match_stream(index, hashed, &mut self.searches.all, it))
+                .unwrap_or_default();
             for (level, tier) in (0..).zip(&LEVEL_TIERS) {
-                let slowest = found.hit.tiers.iter().rfind(|held| held.tier <= *tier || level == LEVELS - 1);
+                let slowest = found
+                    .hit
+                    .tiers
+                    .iter()
+                    .rfind(|held| held.tier <= *tier || level == LEVELS - 1);
                 let blocks = slowest.map_or(0, |held| held.prefix_blocks as u32);
                 let levels = cache.level(level).word();
                 match self.lengths.last_mut() {
-                    Some(faster) if level > 0 && faster.blocks == blocks => faster.levels.bits |= levels.bits,
+                    Some(faster) if level > 0 && faster.blocks == blocks => {
+                        faster.levels.bits |= levels.bits
+                    }
                     _ => self.lengths.push(Length {
                         levels,
                         tokens: blocks * found.block_size,
@@ -124,8 +162,18 @@ fn unmeasurable(index: &Index, model: &Model, query: &Query<'_>, word: &ModelWor
     if !matches!(query.prompt, Prompt::EngineHashes(_)) {
         return word.hybrid;
     }
-    let off_path = all_levels(index.blocks.engine_hashes().off_path().bits(word.streams.index));
-    let same_size = query.block_size.and_then(|size| model.with_block_size(size));
+    let off_path = all_levels(
+        index
+            .blocks
+            .engine_hashes()
+            .off_path()
+            .bits(word.streams.index),
+    );
+    let same_size = query
+        .block_size
+        .and_then(|size| model.with_block_size(size));
     word.streams.bits
-        & (word.hybrid | off_path | !same_size.map_or(0, |streams| streams.bits(word.streams.index)))
+        & (word.hybrid
+            | off_path
+            | !same_size.map_or(0, |streams| streams.bits(word.streams.index)))
 }

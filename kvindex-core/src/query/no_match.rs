@@ -23,10 +23,14 @@ pub enum NoMatch {
         more: usize,
     },
     /// The filter accepts no worker of the model, or names an unknown tier.
-    #[error("the filters exclude every worker of this model; check candidates, role, group, labels and tier")]
+    #[error(
+        "the filters exclude every worker of this model; check candidates, role, group, labels and tier"
+    )]
     FilteredOut,
     /// The prompt does not fill one block.
-    #[error("the prompt has {tokens} tokens, but engines cache only whole blocks of {block_size} tokens")]
+    #[error(
+        "the prompt has {tokens} tokens, but engines cache only whole blocks of {block_size} tokens"
+    )]
     ShortPrompt {
         /// Tokens of the prompt.
         tokens: usize,
@@ -46,8 +50,13 @@ pub enum NoMatch {
 
 impl NoMatch {
     /// All values of [`Self::name`].
-    pub const NAMES: [&str; 5] =
-        ["unknown_model", "filtered_out", "short_prompt", "unknown_adapter", "other_block_size"];
+    pub const NAMES: [&str; 5] = [
+        "unknown_model",
+        "filtered_out",
+        "short_prompt",
+        "unknown_adapter",
+        "other_block_size",
+    ];
 
     /// Returns the name of the reason, as in the API and in metrics.
     #[must_use]
@@ -88,23 +97,42 @@ impl Preconditions {
     /// Adds what one shard has. O(words of the model), or O(its streams) for a tier with an unknown name.
     pub(crate) fn add(&mut self, index: &Index, query: &Query<'_>) {
         let Some(model) = index.workers.models().get(query.tenant, query.model) else {
-            return self
-                .models
-                .extend(index.workers.models().names(query.tenant).filter(|_| !self.has_model).cloned());
+            return self.models.extend(
+                index
+                    .workers
+                    .models()
+                    .names(query.tenant)
+                    .filter(|_| !self.has_model)
+                    .cloned(),
+            );
         };
         self.has_model = true;
-        let mut streams =
-            selected(model, &query.filter).flat_map(|word| word.streams.caches(LAST_LEVEL)).peekable();
+        let mut streams = selected(model, &query.filter)
+            .flat_map(|word| word.streams.caches(LAST_LEVEL))
+            .peekable();
         self.has_selected |= streams.peek().is_some();
         // A standard tier may just be empty.
-        let named = query.filter.tier.filter(|tier| LEVEL_TIERS.iter().all(|known| known.name() != *tier));
+        let named = query
+            .filter
+            .tier
+            .filter(|tier| LEVEL_TIERS.iter().all(|known| known.name() != *tier));
         self.has_tier |= named.is_none_or(|tier| {
-            let has_tier = |stream: &Stream| stream.owners.iter().any(|owner| owner.tier.name() == tier);
-            streams.filter_map(|cache| index.workers.stream(cache)).any(has_tier)
+            let has_tier =
+                |stream: &Stream| stream.owners.iter().any(|owner| owner.tier.name() == tier);
+            streams
+                .filter_map(|cache| index.workers.stream(cache))
+                .any(has_tier)
         });
         let namespaces = index.blocks.namespaces();
-        for size in namespaces.with_key(query.namespace_key()).iter().map(|id| namespaces[*id].block_size) {
-            self.smallest_block = Some(self.smallest_block.map_or(size, |smallest| smallest.min(size)));
+        for size in namespaces
+            .with_key(query.namespace_key())
+            .iter()
+            .map(|id| namespaces[*id].block_size)
+        {
+            self.smallest_block = Some(
+                self.smallest_block
+                    .map_or(size, |smallest| smallest.min(size)),
+            );
             self.has_block_size |= query.block_size.is_none_or(|wanted| wanted == size);
         }
     }

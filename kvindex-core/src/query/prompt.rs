@@ -50,9 +50,12 @@ impl<'a> Tokens<'a> {
     pub fn to_vec(self) -> Vec<u32> {
         match self {
             Self::Ids(ids) => ids.to_vec(),
-            Self::LeBytes(bytes) => {
-                bytes.as_chunks::<4>().0.iter().map(|word| u32::from_le_bytes(*word)).collect()
-            }
+            Self::LeBytes(bytes) => bytes
+                .as_chunks::<4>()
+                .0
+                .iter()
+                .map(|word| u32::from_le_bytes(*word))
+                .collect(),
         }
     }
 
@@ -164,7 +167,14 @@ impl<'a> Query<'a> {
     /// Like [`new`](Self::new), for a prompt that has only token ids.
     #[must_use]
     pub fn tokens(model: &'a str, tokens: &'a [u32]) -> Self {
-        Self::new(model, Prompt::Tokens { tokens: Tokens::Ids(tokens), salt: None, items: &[] })
+        Self::new(
+            model,
+            Prompt::Tokens {
+                tokens: Tokens::Ids(tokens),
+                salt: None,
+                items: &[],
+            },
+        )
     }
 
     builder_methods! {
@@ -216,7 +226,11 @@ impl<'a> Query<'a> {
     }
 
     pub(crate) fn namespace_key(&self) -> NamespaceKey<'a> {
-        NamespaceKey { tenant: self.tenant, model: self.model, lora: self.lora }
+        NamespaceKey {
+            tenant: self.tenant,
+            model: self.model,
+            lora: self.lora,
+        }
     }
 
     pub(crate) fn check(&self) -> Result<(), QueryError> {
@@ -226,7 +240,10 @@ impl<'a> Query<'a> {
             return Err(QueryError::BlockSize(size));
         }
         match self.prompt {
-            Prompt::Tokens { tokens: Tokens::LeBytes(bytes), .. } if bytes.len() % 4 != 0 => {
+            Prompt::Tokens {
+                tokens: Tokens::LeBytes(bytes),
+                ..
+            } if bytes.len() % 4 != 0 => {
                 return Err(QueryError::MisalignedTokens(bytes.len()));
             }
             Prompt::SequenceHashes(_) | Prompt::EngineHashes(_) if self.block_size.is_none() => {
@@ -235,14 +252,19 @@ impl<'a> Query<'a> {
             _ => {}
         }
         let tokens = self.prompt_tokens();
-        if tokens > MAX_PROMPT_TOKENS { Err(QueryError::TooLong(tokens)) } else { Ok(()) }
+        if tokens > MAX_PROMPT_TOKENS {
+            Err(QueryError::TooLong(tokens))
+        } else {
+            Ok(())
+        }
     }
 
     /// Returns true if events with this scheme do not show the prompt's salt or its items.
     pub(crate) fn hidden_from(&self, scheme: HashScheme) -> bool {
         match self.prompt {
             Prompt::Tokens { salt, items, .. } => {
-                (salt.is_some() && !scheme.salt) || (!items.is_empty() && scheme.items == ItemForm::Hidden)
+                (salt.is_some() && !scheme.salt)
+                    || (!items.is_empty() && scheme.items == ItemForm::Hidden)
             }
             _ => false,
         }
@@ -251,22 +273,42 @@ impl<'a> Query<'a> {
     /// Returns the sequence hashes of the prompt's whole blocks; empty if the query has engine hashes. O(tokens).
     #[must_use]
     pub fn block_hashes(&self, block_size: u32, scheme: HashScheme) -> Cow<'a, [SequenceHash]> {
-        self.sequence_hashes(BlockHashing { block_size, scheme, without_extras: false })
+        self.sequence_hashes(BlockHashing {
+            block_size,
+            scheme,
+            without_extras: false,
+        })
     }
 
     /// Returns the prompt's sequence hashes for `hashing`; empty if the query has engine hashes.
     pub(super) fn sequence_hashes(&self, hashing: BlockHashing) -> Cow<'a, [SequenceHash]> {
-        let BlockHashing { block_size, scheme, without_extras } = hashing;
+        let BlockHashing {
+            block_size,
+            scheme,
+            without_extras,
+        } = hashing;
         let (tokens, salt, items) = match self.prompt {
             Prompt::EngineHashes(_) => return Cow::Borrowed(&[]),
             Prompt::SequenceHashes(hashes) => return Cow::Borrowed(hashes),
             Prompt::Tokens { tokens, .. } if without_extras => (tokens, None, &[][..]),
-            Prompt::Tokens { tokens, salt, items } => (tokens, salt, items),
+            Prompt::Tokens {
+                tokens,
+                salt,
+                items,
+            } => (tokens, salt, items),
         };
         let (size, lookahead) = (block_size as usize, usize::from(scheme.lookahead));
-        let blocks = tokens.len().saturating_sub(lookahead).checked_div(size).unwrap_or(0);
+        let blocks = tokens
+            .len()
+            .saturating_sub(lookahead)
+            .checked_div(size)
+            .unwrap_or(0);
         let salt = salt.filter(|_| scheme.salt);
-        let items = if scheme.items == ItemForm::Hidden { &[] } else { items };
+        let items = if scheme.items == ItemForm::Hidden {
+            &[]
+        } else {
+            items
+        };
         let only_tokens = items.is_empty() && lookahead == 0;
         if let Tokens::LeBytes(bytes) = tokens
             && only_tokens
@@ -290,12 +332,22 @@ impl<'a> Query<'a> {
                 block.local(&mut hasher)
             } else {
                 let items = sweep.advance(start as u64, end as u64);
-                let keys = ExtraKeyInputs { salt, items, scheme, tokens }.of_block(start, end);
+                let keys = ExtraKeyInputs {
+                    salt,
+                    items,
+                    scheme,
+                    tokens,
+                }
+                .of_block(start, end);
                 hasher.local(&block.to_vec(), &keys)
             };
             out.push(SequenceHash::chain(before, local));
             // With content-only hashes, a sequence hash covers the block and the one before it, not the whole prefix.
-            before = if scheme.content_only { Some(SequenceHash(local.0)) } else { out.last().copied() };
+            before = if scheme.content_only {
+                Some(SequenceHash(local.0))
+            } else {
+                out.last().copied()
+            };
         }
         Cow::Owned(out)
     }
@@ -328,7 +380,13 @@ impl<'a> ItemSweep<'a> {
     fn new(items: &'a [PromptItem<'a>]) -> Self {
         let mut order: Vec<usize> = (0..items.len()).collect();
         order.sort_by_key(|position| items.get(*position).map(|item| item.offset));
-        Self { items, order, started: 0, open: Vec::new(), overlapping: Vec::new() }
+        Self {
+            items,
+            order,
+            started: 0,
+            open: Vec::new(),
+            overlapping: Vec::new(),
+        }
     }
 
     /// Returns the items that overlap the tokens `from..to`. Call it with ascending blocks.
@@ -341,7 +399,9 @@ impl<'a> ItemSweep<'a> {
         });
         let any_ended = self.open.len() != before.0;
         while let Some(position) = self.order.get(self.started).copied() {
-            let Some(next) = item(position).filter(|item| item.offset < to) else { break };
+            let Some(next) = item(position).filter(|item| item.offset < to) else {
+                break;
+            };
             self.started += 1;
             if from < next.offset.saturating_add(next.length) {
                 self.open.push(position);
@@ -350,7 +410,8 @@ impl<'a> ItemSweep<'a> {
         if any_ended || self.started != before.1 {
             self.open.sort_unstable();
             self.overlapping.clear();
-            self.overlapping.extend(self.open.iter().filter_map(|position| item(*position)));
+            self.overlapping
+                .extend(self.open.iter().filter_map(|position| item(*position)));
         }
         &self.overlapping
     }
@@ -381,7 +442,9 @@ impl ExtraKeyInputs<'_> {
             keys.push(ExtraKey::Text(salt.to_owned()));
         }
         if self.scheme.lookahead > 0 {
-            let after = self.tokens.slice(end, end + usize::from(self.scheme.lookahead));
+            let after = self
+                .tokens
+                .slice(end, end + usize::from(self.scheme.lookahead));
             keys.push(ExtraKey::Lookahead(after.to_vec()));
         }
         keys

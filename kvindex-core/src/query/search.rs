@@ -30,7 +30,8 @@ pub(super) struct Searches {
 impl Searches {
     /// Looks up the prompt in every namespace that may hold it. There is at least one search afterwards.
     pub(super) fn start(&mut self, index: &Index, hashed: &mut HashedQuery<'_>) {
-        self.spare.extend(self.all.drain(..).map(|search| search.path));
+        self.spare
+            .extend(self.all.drain(..).map(|search| search.path));
         let query = hashed.query;
         for (namespace, hashing) in namespaces_of(index, query) {
             if matches!(query.prompt, Prompt::Tokens { .. }) {
@@ -47,10 +48,20 @@ impl Searches {
         }
         if self.all.is_empty() {
             let block_size = query.block_size.unwrap_or(1);
-            let path = self
-                .add(None, BlockHashing { block_size, scheme: HashScheme::default(), without_extras: false });
+            let path = self.add(
+                None,
+                BlockHashing {
+                    block_size,
+                    scheme: HashScheme::default(),
+                    without_extras: false,
+                },
+            );
             if let Prompt::EngineHashes(hashes) = query.prompt {
-                index.blocks.engine_hashes().follow(HashDomain::of(query.tenant, query.model), hashes, path);
+                index.blocks.engine_hashes().follow(
+                    HashDomain::of(query.tenant, query.model),
+                    hashes,
+                    path,
+                );
             }
         }
     }
@@ -58,7 +69,12 @@ impl Searches {
     fn add(&mut self, namespace: Option<NamespaceId>, hashing: BlockHashing) -> &mut Path {
         let (mut path, at) = (self.spare.pop().unwrap_or_default(), self.all.len());
         path.clear();
-        self.all.push(Search { namespace, hashing, path, over_holes: false });
+        self.all.push(Search {
+            namespace,
+            hashing,
+            path,
+            over_holes: false,
+        });
         &mut self.all[at].path
     }
 }
@@ -71,15 +87,24 @@ impl Search {
     /// Continues after blocks that no engine holds. Done once for all streams that may match there.
     pub(super) fn continue_over_holes(&mut self, index: &Index, hashed: &HashedQuery<'_>) {
         if let Some(namespace) = self.namespace.filter(|_| !self.over_holes) {
-            index.blocks.tree().follow(namespace, hashed.hashes(self.hashing), true, &mut self.path);
+            index.blocks.tree().follow(
+                namespace,
+                hashed.hashes(self.hashing),
+                true,
+                &mut self.path,
+            );
             self.over_holes = true;
         }
     }
 
     /// Returns true if one of `owners` holds blocks in the first `segments` segments of the path.
     pub(super) fn intersects(&self, index: &Index, owners: &OwnerSet, segments: usize) -> bool {
-        let mut holders =
-            index.blocks.tree().segments(&self.path).take(segments).filter_map(|(_, holders)| holders);
+        let mut holders = index
+            .blocks
+            .tree()
+            .segments(&self.path)
+            .take(segments)
+            .filter_map(|(_, holders)| holders);
         holders.any(|holders| owners.words().iter().any(|word| holders.intersects(*word)))
     }
 }

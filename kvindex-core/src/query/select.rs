@@ -18,22 +18,38 @@ pub(crate) fn selected<'a>(
     model: &'a Model,
     filter: &Filter<'_>,
 ) -> impl Iterator<Item = ModelWord> + use<'a> {
-    let labels = filter.labels.iter().map(|(key, value)| Attribute::Label(*key, *value));
-    let single = [filter.role.map(Attribute::Role), filter.pd_group.map(Attribute::PdGroup)];
+    let labels = filter
+        .labels
+        .iter()
+        .map(|(key, value)| Attribute::Label(*key, *value));
+    let single = [
+        filter.role.map(Attribute::Role),
+        filter.pd_group.map(Attribute::PdGroup),
+    ];
     let (mut words, mut required) = (model.words(), SmallVec::<[&OwnerSet; 4]>::new());
-    single.into_iter().flatten().chain(labels).for_each(|attribute| match model.with(attribute) {
-        Some(streams) => required.push(streams),
-        None => words = &[],
-    });
+    single
+        .into_iter()
+        .flatten()
+        .chain(labels)
+        .for_each(|attribute| match model.with(attribute) {
+            Some(streams) => required.push(streams),
+            None => words = &[],
+        });
     let candidates = (!filter.candidates.is_empty()).then(|| {
-        let named = filter.candidates.iter().filter_map(|name| model.with(Attribute::Name(name)));
+        let named = filter
+            .candidates
+            .iter()
+            .filter_map(|name| model.with(Attribute::Name(name)));
         let mut all = OwnerSet::default();
         all.extend(named.flat_map(OwnerSet::words).copied());
         all
     });
     let levels = counted_levels(filter);
     words.iter().filter_map(move |word| {
-        let (index, sets) = (word.streams.index, required.iter().copied().chain(&candidates));
+        let (index, sets) = (
+            word.streams.index,
+            required.iter().copied().chain(&candidates),
+        );
         let bits = sets.fold(word.streams.bits, |bits, set| bits & set.bits(index));
         (bits != 0).then_some(ModelWord {
             streams: Word { index, bits },
@@ -46,8 +62,13 @@ pub(crate) fn selected<'a>(
 
 /// Returns the levels of all caches whose blocks count for a filter.
 pub(super) fn counted_levels(filter: &Filter<'_>) -> u64 {
-    let Some(name) = filter.tier else { return u64::MAX };
-    LEVEL_TIERS.iter().position(|tier| tier.name() == name).map_or(0, |level| FIRST_LEVEL << level)
+    let Some(name) = filter.tier else {
+        return u64::MAX;
+    };
+    LEVEL_TIERS
+        .iter()
+        .position(|tier| tier.name() == name)
+        .map_or(0, |level| FIRST_LEVEL << level)
 }
 
 /// Fills `best` with the best `top_k` streams of a shard, best first, each with its length. `lengths` ascend. Streams
@@ -61,18 +82,29 @@ pub(super) fn best_streams(
 ) {
     best.clear();
     let counts = |length: &&Length| length.blocks as usize >= min_blocks;
-    for tied in lengths.chunk_by(|one, next| one.tokens == next.tokens).rev() {
+    for tied in lengths
+        .chunk_by(|one, next| one.tokens == next.tokens)
+        .rev()
+    {
         let (start, wanted) = (best.len(), top_k - best.len());
         if wanted == 0 || (tied[0].tokens as usize) < min_tokens {
             return;
         }
-        let sizes = tied.iter().filter(counts).map(|length| (length.levels.bits & LAST_LEVEL).count_ones());
+        let sizes = tied
+            .iter()
+            .filter(counts)
+            .map(|length| (length.levels.bits & LAST_LEVEL).count_ones());
         let count = sizes.sum::<u32>() as usize;
         let wanted = wanted.min(count);
         // Ties are ordered by id. Few are sorted. Many, such as all holders of a system prompt, are soon found among
         // the model's sorted streams.
         if count * count * SORT_COST <= wanted * model.ordered().len() {
-            let streams = |length: &Length| length.levels.caches(LAST_LEVEL).zip(std::iter::repeat(*length));
+            let streams = |length: &Length| {
+                length
+                    .levels
+                    .caches(LAST_LEVEL)
+                    .zip(std::iter::repeat(*length))
+            };
             best.extend(tied.iter().filter(counts).flat_map(streams));
             best[start..].sort_unstable_by_key(|(cache, _)| workers.id_of(*cache));
             best.truncate(start + wanted);
@@ -80,9 +112,14 @@ pub(super) fn best_streams(
             let with_length = |cache: &CacheId| {
                 let Word { index, bits } = cache.word();
                 let from = tied.partition_point(|length| length.levels.index < index);
-                let mut same_word =
-                    tied[from..].iter().take_while(|it| it.levels.index == index).filter(counts);
-                Some((*cache, *same_word.find(|length| length.levels.bits & bits & LAST_LEVEL != 0)?))
+                let mut same_word = tied[from..]
+                    .iter()
+                    .take_while(|it| it.levels.index == index)
+                    .filter(counts);
+                Some((
+                    *cache,
+                    *same_word.find(|length| length.levels.bits & bits & LAST_LEVEL != 0)?,
+                ))
             };
             best.extend(model.ordered().iter().filter_map(with_length).take(wanted));
         }

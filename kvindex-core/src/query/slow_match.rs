@@ -30,11 +30,18 @@ pub(super) fn match_stream(
     stream: &Stream,
 ) -> SlowMatch {
     let query = hashed.query;
-    let miss = SlowMatch { block_size: stream.block_size(), ..SlowMatch::default() };
-    if !matches!(query.prompt, Prompt::EngineHashes(_)) && !may_match(index, hashed, searches, stream) {
+    let miss = SlowMatch {
+        block_size: stream.block_size(),
+        ..SlowMatch::default()
+    };
+    if !matches!(query.prompt, Prompt::EngineHashes(_))
+        && !may_match(index, hashed, searches, stream)
+    {
         return miss;
     }
-    let owners = owners_of(stream, |tier| query.filter.tier.is_none_or(|name| tier.name() == name));
+    let owners = owners_of(stream, |tier| {
+        query.filter.tier.is_none_or(|name| tier.name() == name)
+    });
     let shapes = stream.groups.shapes(&stream.spec.groups);
     let by_tokens = matches!(query.prompt, Prompt::Tokens { .. });
     let may_be_drafters = |shape: &GroupShape| match shape.required {
@@ -42,38 +49,68 @@ pub(super) fn match_stream(
         Required::RequestWindow(_) => !by_tokens,
         Required::All | Required::State => false,
     };
-    let drafters = (0..u64::BITS).zip(&shapes).filter(|(_, shape)| may_be_drafters(shape));
-    let groups = (shapes.as_slice(), drafters.fold(0, |all, (group, _)| all | 1 << group));
+    let drafters = (0..u64::BITS)
+        .zip(&shapes)
+        .filter(|(_, shape)| may_be_drafters(shape));
+    let groups = (
+        shapes.as_slice(),
+        drafters.fold(0, |all, (group, _)| all | 1 << group),
+    );
     let Prompt::EngineHashes(hashes) = query.prompt else {
         return match_in_namespaces(index, query, searches, groups, &owners, miss);
     };
     let (block_size, path) = (query.block_size.unwrap_or(0), &searches[0].path);
-    let divides =
-        |shape: &GroupShape| shape.required == Required::State || shape.block_size.is_multiple_of(block_size);
+    let divides = |shape: &GroupShape| {
+        shape.required == Required::State || shape.block_size.is_multiple_of(block_size)
+    };
     if miss.block_size == 0 || !shapes.iter().all(divides) {
         return miss;
     }
-    let scale = PromptScale { hash_block_size: block_size, prompt_tokens: query.prompt_tokens() };
-    let is_on_path = owners.iter().all(|owner| !index.blocks.engine_hashes().off_path().contains(owner.slot));
+    let scale = PromptScale {
+        hash_block_size: block_size,
+        prompt_tokens: query.prompt_tokens(),
+    };
+    let is_on_path = owners
+        .iter()
+        .all(|owner| !index.blocks.engine_hashes().off_path().contains(owner.slot));
     let along_path = [(1, path)];
-    let source =
-        if is_on_path { HolderSource::Paths(&along_path) } else { HolderSource::Engine(hashes, path) };
-    SlowMatch { hit: longest_hit(&index.blocks, source, scale, groups, &owners), block_size, scheme: None }
+    let source = if is_on_path {
+        HolderSource::Paths(&along_path)
+    } else {
+        HolderSource::Engine(hashes, path)
+    };
+    SlowMatch {
+        hit: longest_hit(&index.blocks, source, scale, groups, &owners),
+        block_size,
+        scheme: None,
+    }
 }
 
 /// Returns true if the stream holds a block with which a match can begin or end; for most streams, this is the first
 /// block. If the stream can match without the first block, continues the searches after blocks that no engine holds.
-fn may_match(index: &Index, hashed: &HashedQuery<'_>, searches: &mut [Search], stream: &Stream) -> bool {
+fn may_match(
+    index: &Index,
+    hashed: &HashedQuery<'_>,
+    searches: &mut [Search],
+    stream: &Stream,
+) -> bool {
     let block_size = stream.block_size();
     let needs_every_block =
         |shape: &GroupShape| shape.required == Required::All && shape.block_size == block_size;
     let from_start = stream.groups.any(&stream.spec.groups, needs_every_block)
-        && stream.owners.iter().all(|owner| !stream.chunk_of(owner).is_listed_at_end(block_size));
+        && stream
+            .owners
+            .iter()
+            .all(|owner| !stream.chunk_of(owner).is_listed_at_end(block_size));
     if !from_start && !stream.owners.is_empty() {
-        searches.iter_mut().for_each(|search| search.continue_over_holes(index, hashed));
+        searches
+            .iter_mut()
+            .for_each(|search| search.continue_over_holes(index, hashed));
     }
     let owners = stream.owners.iter().map(|owner| owner.slot).collect();
-    searches.iter().any(|search| search.intersects(index, &owners, if from_start { 1 } else { usize::MAX }))
+    searches
+        .iter()
+        .any(|search| search.intersects(index, &owners, if from_start { 1 } else { usize::MAX }))
 }
 
 /// Returns the longest hit in the namespaces of any one hash scheme, or `best` if there is none.
@@ -86,22 +123,45 @@ fn match_in_namespaces(
     mut best: SlowMatch,
 ) -> SlowMatch {
     let slots: OwnerSet = owners.iter().map(|owner| owner.slot).collect();
-    let is_relevant = |search: &&Search| searches.len() == 1 || search.intersects(index, &slots, usize::MAX);
+    let is_relevant =
+        |search: &&Search| searches.len() == 1 || search.intersects(index, &slots, usize::MAX);
     let mut relevant: Vec<&Search> = searches.iter().filter(is_relevant).collect();
     relevant.sort_by_key(|search| search.hashing.scheme);
     // Lengths are measured in a divisor of every group's block: a window that covers two blocks needs both.
-    let with_blocks = groups.0.iter().filter(|shape| shape.required != Required::State);
+    let with_blocks = groups
+        .0
+        .iter()
+        .filter(|shape| shape.required != Required::State);
     let largest = with_blocks.fold(0, |size, shape| gcd(size, shape.block_size));
     // Blocks with the same hash scheme are combined, even if their sizes differ.
     for searches in relevant.chunk_by(|one, next| one.hashing.scheme == next.hashing.scheme) {
-        let block_size = searches.iter().fold(largest, |size, search| gcd(size, search.hashing.block_size));
-        let paths =
-            searches.iter().map(|search| ((search.hashing.block_size / block_size) as usize, &search.path));
+        let block_size = searches
+            .iter()
+            .fold(largest, |size, search| gcd(size, search.hashing.block_size));
+        let paths = searches.iter().map(|search| {
+            (
+                (search.hashing.block_size / block_size) as usize,
+                &search.path,
+            )
+        });
         let paths: Vec<ScaledPath<'_>> = paths.collect();
-        let scale = PromptScale { hash_block_size: block_size, prompt_tokens: query.prompt_tokens() };
-        let hit = longest_hit(&index.blocks, HolderSource::Paths(&paths), scale, groups, owners);
+        let scale = PromptScale {
+            hash_block_size: block_size,
+            prompt_tokens: query.prompt_tokens(),
+        };
+        let hit = longest_hit(
+            &index.blocks,
+            HolderSource::Paths(&paths),
+            scale,
+            groups,
+            owners,
+        );
         if hit.length * block_size as usize > best.hit.length * best.block_size as usize {
-            best = SlowMatch { hit, block_size, scheme: Some(searches[0].hashing.scheme) };
+            best = SlowMatch {
+                hit,
+                block_size,
+                scheme: Some(searches[0].hashing.scheme),
+            };
         } else if best.hit.length == 0 {
             // An empty hit still carries the lengths from which doubts are derived.
             best.hit = hit;
@@ -114,6 +174,11 @@ fn match_in_namespaces(
 pub(super) fn owners_of(stream: &Stream, on_tier: impl Fn(&Tier) -> bool) -> Vec<StreamOwner<'_>> {
     let owners = stream.owners.iter().filter(|owner| on_tier(&owner.tier));
     owners
-        .map(|it| StreamOwner { slot: it.slot, tier: &it.tier, group: it.group, chunk: stream.chunk_of(it) })
+        .map(|it| StreamOwner {
+            slot: it.slot,
+            tier: &it.tier,
+            group: it.group,
+            chunk: stream.chunk_of(it),
+        })
         .collect()
 }

@@ -36,28 +36,51 @@ impl Scratch {
     /// Takes the three steps in one shard. Returns false if the shard has no worker of the model.
     fn search(&mut self, index: &Index, hashed: &mut HashedQuery<'_>) -> bool {
         let query = hashed.query;
-        let Some(model) = index.workers.models().get(query.tenant, query.model) else { return false };
+        let Some(model) = index.workers.models().get(query.tenant, query.model) else {
+            return false;
+        };
         self.measured.measure(index, model, hashed);
         let top_k = query.top_k.unwrap_or(usize::MAX);
-        let Some(last) = top_k.checked_sub(1) else { return true };
+        let Some(last) = top_k.checked_sub(1) else {
+            return true;
+        };
 
         let to_beat = self.survivors.get(last).map(Survivor::rank);
-        let limits = (top_k, to_beat.map_or(0, |(Reverse(tokens), ..)| tokens), query.min_blocks);
-        best_streams(&index.workers, model, &self.measured.lengths, limits, &mut self.best);
+        let limits = (
+            top_k,
+            to_beat.map_or(0, |(Reverse(tokens), ..)| tokens),
+            query.min_blocks,
+        );
+        best_streams(
+            &index.workers,
+            model,
+            &self.measured.lengths,
+            limits,
+            &mut self.best,
+        );
         let better = self.best.partition_point(|(cache, length)| {
             let id = index.workers.id_of(*cache);
-            to_beat.is_none_or(|to_beat| (Reverse(length.tokens as usize), &id.worker, id.dp_rank) < to_beat)
+            to_beat.is_none_or(|to_beat| {
+                (Reverse(length.tokens as usize), &id.worker, id.dp_rank) < to_beat
+            })
         });
 
         for selected in &self.best[..better] {
-            self.survivors.push(Survivor::read(index, model, hashed, &mut self.measured, *selected));
+            self.survivors.push(Survivor::read(
+                index,
+                model,
+                hashed,
+                &mut self.measured,
+                *selected,
+            ));
         }
         true
     }
 
     /// Sorts the survivors, and keeps the best `top_k`.
     fn merge(&mut self, top_k: usize) {
-        self.survivors.sort_by(|one, other| one.rank().cmp(&other.rank()));
+        self.survivors
+            .sort_by(|one, other| one.rank().cmp(&other.rank()));
         self.survivors.truncate(top_k);
     }
 }
@@ -72,7 +95,11 @@ pub(crate) fn find(
         scratch.lengths.clear();
         scratch.survivors.clear();
         let stamps = query.stamp_lengths.then(Vec::new);
-        let mut lengths = Lengths { min_blocks: query.min_blocks, stamps, ..Lengths::default() };
+        let mut lengths = Lengths {
+            min_blocks: query.min_blocks,
+            stamps,
+            ..Lengths::default()
+        };
         for index in shards {
             if !scratch.search(&index, hashed) {
                 continue;
@@ -92,8 +119,16 @@ pub(crate) fn find(
             scratch.merge(top_k);
         }
         lengths.all.clone_from(&scratch.lengths);
-        let workers = scratch.survivors.drain(..).map(Survivor::into_match).collect();
-        Matches { prompt_tokens: query.prompt_tokens(), workers, lengths }
+        let workers = scratch
+            .survivors
+            .drain(..)
+            .map(Survivor::into_match)
+            .collect();
+        Matches {
+            prompt_tokens: query.prompt_tokens(),
+            workers,
+            lengths,
+        }
     })
 }
 
@@ -108,13 +143,21 @@ pub(crate) fn explain(
         for index in shards {
             if scratch.search(&index, hashed) && !scratch.survivors.is_empty() {
                 let matches = scratch.survivors.drain(..).map(Survivor::into_match);
-                workers.extend(explain_matches(&index, hashed, &mut scratch.measured.searches.all, matches));
+                workers.extend(explain_matches(
+                    &index,
+                    hashed,
+                    &mut scratch.measured.searches.all,
+                    matches,
+                ));
             }
         }
     });
     workers.sort_by(|one, other| one.matched.rank().cmp(&other.matched.rank()));
     workers.truncate(hashed.query.top_k.unwrap_or(usize::MAX));
-    Explanation { prompt_tokens: hashed.query.prompt_tokens(), workers }
+    Explanation {
+        prompt_tokens: hashed.query.prompt_tokens(),
+        workers,
+    }
 }
 
 /// Returns the longest prefix that a selected stream holds.
@@ -125,7 +168,11 @@ pub(crate) fn held_prefix<'a>(
     let mut found = FoundPrefixes::default();
     SCRATCH.with_borrow_mut(|scratch| {
         for index in shards {
-            if let Some(model) = index.workers.models().get(hashed.query.tenant, hashed.query.model) {
+            if let Some(model) = index
+                .workers
+                .models()
+                .get(hashed.query.tenant, hashed.query.model)
+            {
                 scratch.measured.measure(&index, model, hashed);
                 found.add(&scratch.measured);
             }

@@ -25,7 +25,10 @@ fn chain() -> Vec<SequenceHash> {
 /// Adds an engine of the same model that stores the first blocks of the chain in groups of these kinds.
 fn engine(index: &KvIndex, name: &str, kinds: &[GroupKind]) {
     let worker = WorkerId::new(name).unwrap();
-    index.apply(&Command::register(crate::WorkerSpec::new(worker.clone(), "m")));
+    index.apply(&Command::register(crate::WorkerSpec::new(
+        worker.clone(),
+        "m",
+    )));
     let changes = (0..).zip(kinds).map(|(group, kind)| {
         Change::Stored(StoredChain {
             lora: None,
@@ -41,9 +44,16 @@ fn engine(index: &KvIndex, name: &str, kinds: &[GroupKind]) {
             local_hashes: (0..HELD).map(LocalBlockHash).collect::<Vec<_>>().into(),
         })
     });
-    let batches = vec![Batch { seq: BatchSeq(0), changes: changes.collect() }].into();
+    let batches = vec![Batch {
+        seq: BatchSeq(0),
+        changes: changes.collect(),
+    }]
+    .into();
     index.apply(&Command::Events(StreamEvents {
-        stream: StreamId { worker, dp_rank: DpRank(0) },
+        stream: StreamId {
+            worker,
+            dp_rank: DpRank(0),
+        },
         generation: Generation(0),
         at_ms: 1,
         payload_digest: None,
@@ -55,12 +65,32 @@ fn engine(index: &KvIndex, name: &str, kinds: &[GroupKind]) {
 /// Returns true if a query looked up blocks that no engine holds. Checks that every worker matches all its blocks.
 fn looks_for_every_block(index: &KvIndex, candidates: &[&str]) -> bool {
     let chain = chain();
-    let filter = Filter { candidates, ..Filter::default() };
+    let filter = Filter {
+        candidates,
+        ..Filter::default()
+    };
     let prompt = Prompt::SequenceHashes(&chain);
-    let query = Query { prompt, block_size: Some(16), filter, ..Query::tokens("m", &[]) };
+    let query = Query {
+        prompt,
+        block_size: Some(16),
+        filter,
+        ..Query::tokens("m", &[])
+    };
     let found = index.find(&query).unwrap();
-    assert!(found.workers.iter().all(|worker| worker.matched_blocks == HELD as usize));
-    SCRATCH.with_borrow(|scratch| scratch.measured.searches.all.iter().any(|search| search.over_holes))
+    assert!(
+        found
+            .workers
+            .iter()
+            .all(|worker| worker.matched_blocks == HELD as usize)
+    );
+    SCRATCH.with_borrow(|scratch| {
+        scratch
+            .measured
+            .searches
+            .all
+            .iter()
+            .any(|search| search.over_holes)
+    })
 }
 
 #[test]
@@ -71,7 +101,14 @@ fn search_continues_after_gaps_only_without_full_groups() {
     kinds[MAX_OWNERS_PER_STREAM - 1] = GroupKind::Full;
     engine(&index, "hybrid", &kinds);
     assert!(!looks_for_every_block(&index, &[]));
-    engine(&index, "windows", &[GroupKind::SlidingWindow; MAX_OWNERS_PER_STREAM]);
+    engine(
+        &index,
+        "windows",
+        &[GroupKind::SlidingWindow; MAX_OWNERS_PER_STREAM],
+    );
     assert!(!looks_for_every_block(&index, &["ordinary", "hybrid"]));
-    assert!(looks_for_every_block(&index, &[]), "its match may be anywhere");
+    assert!(
+        looks_for_every_block(&index, &[]),
+        "its match may be anywhere"
+    );
 }

@@ -21,7 +21,11 @@ pub(crate) struct AckedEntries(Arc<Mutex<BTreeMap<NodeId, (Vote, LogId)>>>);
 impl AckedEntries {
     /// Returns the last entry that the follower has acknowledged under this vote.
     pub(crate) fn get(&self, follower: NodeId, vote: &Vote) -> Option<LogId> {
-        self.0.lock().get(&follower).filter(|(under, _)| under == vote).map(|(_, last)| *last)
+        self.0
+            .lock()
+            .get(&follower)
+            .filter(|(under, _)| under == vote)
+            .map(|(_, last)| *last)
     }
 
     /// Records that the follower has all entries up to `last`.

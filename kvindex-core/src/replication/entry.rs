@@ -99,7 +99,9 @@ impl EntryEncoder {
     pub fn push(&mut self, command: &ShardCommand) -> Result<(), CodecError> {
         let before = self.commands.len();
         let written = postcard::to_io(command, &mut self.commands).map(drop);
-        written.map_err(invalid).inspect_err(|_| self.commands.truncate(before))
+        written
+            .map_err(invalid)
+            .inspect_err(|_| self.commands.truncate(before))
     }
 
     /// Returns the finished entry.
@@ -108,17 +110,27 @@ impl EntryEncoder {
     /// See [`encode`].
     pub fn finish(self, version: Version) -> Result<Bytes, CodecError> {
         Versions::OWN.check(version)?;
-        let (size, block) = (self.commands.len(), lz4_flex::block::compress(&self.commands));
+        let (size, block) = (
+            self.commands.len(),
+            lz4_flex::block::compress(&self.commands),
+        );
         let body = if block.len() < size && size <= block.len() * MAX_COMPRESSION {
-            Body::Lz4 { size, block: &block }
+            Body::Lz4 {
+                size,
+                block: &block,
+            }
         } else {
             Body::Plain(&self.commands)
         };
         #[cfg(feature = "next-version")]
         if version == Version(2) {
-            return postcard::to_stdvec(&(version, u8::MAX, body)).map(Bytes::from).map_err(invalid);
+            return postcard::to_stdvec(&(version, u8::MAX, body))
+                .map(Bytes::from)
+                .map_err(invalid);
         }
-        postcard::to_stdvec(&(version, body)).map(Bytes::from).map_err(invalid)
+        postcard::to_stdvec(&(version, body))
+            .map(Bytes::from)
+            .map_err(invalid)
     }
 }
 
@@ -152,9 +164,12 @@ fn decompress(body: &[u8]) -> Result<Cow<'_, [u8]>, CodecError> {
     }
     match body {
         Body::Plain(commands) => Ok(commands.into()),
-        Body::Lz4 { size, block } if size > block.len() * MAX_COMPRESSION => {
-            Err(invalid(format!("{} compressed bytes cannot contain {size} bytes", block.len())))
-        }
-        Body::Lz4 { size, block } => lz4_flex::block::decompress(block, size).map(Cow::from).map_err(invalid),
+        Body::Lz4 { size, block } if size > block.len() * MAX_COMPRESSION => Err(invalid(format!(
+            "{} compressed bytes cannot contain {size} bytes",
+            block.len()
+        ))),
+        Body::Lz4 { size, block } => lz4_flex::block::decompress(block, size)
+            .map(Cow::from)
+            .map_err(invalid),
     }
 }

@@ -16,7 +16,9 @@ const VERSION: u8 = 1;
 const HEADER_BYTES: usize = 1 + 16 + 8 + 8 + 2;
 
 /// Id of a cluster, chosen at random when the cluster is created.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Default, Serialize, Deserialize)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Default, Serialize, Deserialize,
+)]
 pub struct ClusterId(pub u128);
 
 impl fmt::Display for ClusterId {
@@ -40,10 +42,14 @@ pub enum Refusal {
     #[error("not a message of a kvindex node")]
     Malformed,
     /// This node has not joined a cluster yet.
-    #[error("this node has not joined a cluster yet; it joins once it reaches a member in its list of peers")]
+    #[error(
+        "this node has not joined a cluster yet; it joins once it reaches a member in its list of peers"
+    )]
     NotJoined,
     /// Sent with another protocol version.
-    #[error("the message has version {theirs}, this node supports version {VERSION}: upgrade this node")]
+    #[error(
+        "the message has version {theirs}, this node supports version {VERSION}: upgrade this node"
+    )]
     Version {
         /// Protocol version of the message.
         theirs: u8,
@@ -94,7 +100,9 @@ pub(crate) enum ReplyError {
     Refused(String),
     #[error("the response cannot be decoded")]
     Unreadable,
-    #[error("the response has version {0}, this node supports version {VERSION}: upgrade this node")]
+    #[error(
+        "the response has version {0}, this node supports version {VERSION}: upgrade this node"
+    )]
     Version(u8),
 }
 
@@ -135,19 +143,32 @@ impl Envelope {
         let (from, to) = (NodeId(head.get_u64_le()), NodeId(head.get_u64_le()));
         let shard = ShardId(head.get_u16_le());
         if other != cluster {
-            return Err(Refusal::OtherCluster { ours: cluster, theirs: other });
+            return Err(Refusal::OtherCluster {
+                ours: cluster,
+                theirs: other,
+            });
         }
         if to != me {
-            return Err(Refusal::OtherNode { ours: me, wanted: to });
+            return Err(Refusal::OtherNode {
+                ours: me,
+                wanted: to,
+            });
         }
         if from == me {
             return Err(Refusal::SameNode(me));
         }
         if shard.0 >= shards {
-            return Err(Refusal::NoShard { shards, asked: shard });
+            return Err(Refusal::NoShard {
+                shards,
+                asked: shard,
+            });
         }
         let request = rmp_serde::from_slice(body).map_err(|_| Refusal::Malformed)?;
-        Ok(DecodedRequest { from, shard, request })
+        Ok(DecodedRequest {
+            from,
+            shard,
+            request,
+        })
     }
 
     pub(crate) fn encode_response(answer: &Result<Response, Refusal>) -> Bytes {
@@ -168,8 +189,12 @@ impl Envelope {
 
     pub(crate) fn decode_response(bytes: &[u8]) -> Result<Response, ReplyError> {
         match bytes {
-            [VERSION, 0, body @ ..] => rmp_serde::from_slice(body).map_err(|_| ReplyError::Unreadable),
-            [VERSION, 1, text @ ..] => Err(ReplyError::Refused(String::from_utf8_lossy(text).into_owned())),
+            [VERSION, 0, body @ ..] => {
+                rmp_serde::from_slice(body).map_err(|_| ReplyError::Unreadable)
+            }
+            [VERSION, 1, text @ ..] => Err(ReplyError::Refused(
+                String::from_utf8_lossy(text).into_owned(),
+            )),
             [version, ..] if *version > VERSION => Err(ReplyError::Version(*version)),
             _ => Err(ReplyError::Unreadable),
         }

@@ -13,15 +13,26 @@ use super::snapshot::format::{Frame, Reader, Writer, verify};
 use super::snapshot::{MemorySnapshotStore, SnapshotStore};
 use super::wire::{Request, Response};
 
-const ENVELOPE: Envelope = Envelope { cluster: ClusterId(0x1234), from: NodeId(1), shard: ShardId(3) };
+const ENVELOPE: Envelope = Envelope {
+    cluster: ClusterId(0x1234),
+    from: NodeId(1),
+    shard: ShardId(3),
+};
 
 fn golden(name: &str, bytes: &[u8]) {
-    let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden").join(name);
+    let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("tests/golden")
+        .join(name);
     if std::env::var_os("KVINDEX_WRITE_GOLDEN").is_some() {
         std::fs::write(&path, bytes).unwrap();
     }
     let kept = std::fs::read(&path).unwrap();
-    assert!(kept == bytes, "{name} changed: {} bytes kept, {} now", kept.len(), bytes.len());
+    assert!(
+        kept == bytes,
+        "{name} changed: {} bytes kept, {} now",
+        kept.len(),
+        bytes.len()
+    );
 }
 
 fn at(term: u64, index: u64) -> LogId {
@@ -29,7 +40,10 @@ fn at(term: u64, index: u64) -> LogId {
 }
 
 fn members() -> Membership<NodeId, NodeAddress> {
-    let address = |n: u64| NodeAddress { peer: format!("node-{n}:9591"), public: format!("node-{n}:9590") };
+    let address = |n: u64| NodeAddress {
+        peer: format!("node-{n}:9591"),
+        public: format!("node-{n}:9590"),
+    };
     let nodes: BTreeMap<NodeId, NodeAddress> = (1..=3).map(|n| (NodeId(n), address(n))).collect();
     let voters = |ids: &[u64]| ids.iter().map(|id| NodeId(*id)).collect::<BTreeSet<_>>();
     Membership::new(vec![voters(&[1, 2]), voters(&[1, 2, 3])], nodes).unwrap()
@@ -42,13 +56,32 @@ fn requests() -> Vec<Request> {
         EntryPayload::Normal(Payload(Bytes::from_static(b"commands"))),
         EntryPayload::Membership(members()),
     ];
-    let entries =
-        (10..).zip(payloads).map(|(index, payload)| LogEntry { log_id: at(7, index), payload }.into());
+    let entries = (10..).zip(payloads).map(|(index, payload)| {
+        LogEntry {
+            log_id: at(7, index),
+            payload,
+        }
+        .into()
+    });
     let last = Some(at(7, 9).into());
     vec![
-        Request::Append { vote: (&vote).into(), previous: last, entries: entries.collect(), commit: None },
-        Request::Vote { vote: (&Vote::new(8, NodeId(3))).into(), last, transfer: false, trial: true },
-        Request::Transfer { vote: (&vote).into(), to: NodeId(3), last },
+        Request::Append {
+            vote: (&vote).into(),
+            previous: last,
+            entries: entries.collect(),
+            commit: None,
+        },
+        Request::Vote {
+            vote: (&Vote::new(8, NodeId(3))).into(),
+            last,
+            transfer: false,
+            trial: true,
+        },
+        Request::Transfer {
+            vote: (&vote).into(),
+            to: NodeId(3),
+            last,
+        },
         Request::Snapshot {
             vote: (&vote).into(),
             transfer: 1,
@@ -58,7 +91,9 @@ fn requests() -> Vec<Request> {
         },
         Request::ReadPosition { lease: true },
         Request::Propose(Bytes::from_static(b"entry")),
-        Request::LogLoss { had: at(7, 9).into() },
+        Request::LogLoss {
+            had: at(7, 9).into(),
+        },
     ]
 }
 
@@ -70,7 +105,11 @@ fn responses() -> Vec<Response> {
         Response::AppendedUpTo(last),
         Response::Conflict,
         Response::HigherVote((&vote).into()),
-        Response::Vote { vote: (&vote).into(), granted: true, last },
+        Response::Vote {
+            vote: (&vote).into(),
+            granted: true,
+            last,
+        },
         Response::Transferring,
         Response::SnapshotTaken(Some((&vote).into())),
         Response::SnapshotLost,
@@ -95,7 +134,10 @@ fn peer_messages_version_1() {
     for request in requests() {
         let bytes = keep(ENVELOPE.encode_request(NodeId(2), &request));
         let opened = Envelope::decode_request(ENVELOPE.cluster, NodeId(2), 8, &bytes).unwrap();
-        assert_eq!((opened.from, opened.shard, opened.request), (NodeId(1), ShardId(3), request));
+        assert_eq!(
+            (opened.from, opened.shard, opened.request),
+            (NodeId(1), ShardId(3), request)
+        );
     }
     for response in responses() {
         let bytes = keep(Envelope::encode_response(&Ok(response.clone())));
@@ -144,22 +186,33 @@ fn frames() -> [Frame; 2] {
 }
 
 async fn snapshot() -> Bytes {
-    let file = MemorySnapshotStore::default().create(ShardId(3)).await.unwrap();
+    let file = MemorySnapshotStore::default()
+        .create(ShardId(3))
+        .await
+        .unwrap();
     let mut writer = Writer::start(ShardId(3), &*file).await.unwrap();
     for frame in frames() {
         writer.write(&frame).await.unwrap();
     }
     let mut reader = Reader::start(ShardId(3), &*file).await.unwrap();
     for frame in frames() {
-        assert_eq!(Frame::decode(&reader.next_block().await.unwrap()).unwrap(), frame);
+        assert_eq!(
+            Frame::decode(&reader.next_block().await.unwrap()).unwrap(),
+            frame
+        );
     }
     file.read(0, file.size() as usize).await.unwrap()
 }
 
 async fn verified(bytes: &[u8], shard: u16) -> Result<SnapshotMeta, String> {
-    let file = MemorySnapshotStore::default().create(ShardId(shard)).await.unwrap();
+    let file = MemorySnapshotStore::default()
+        .create(ShardId(shard))
+        .await
+        .unwrap();
     file.append(Bytes::copy_from_slice(bytes)).await.unwrap();
-    verify(ShardId(shard), &*file).await.map_err(|error| error.to_string())
+    verify(ShardId(shard), &*file)
+        .await
+        .map_err(|error| error.to_string())
 }
 
 #[tokio::test]
@@ -175,13 +228,27 @@ async fn damaged_foreign_and_newer_snapshots_are_refused() {
     for place in 0..bytes.len() {
         let mut flipped = bytes.to_vec();
         flipped[place] ^= 1;
-        assert!(verified(&flipped, 3).await.is_err(), "changed byte {place} was accepted");
-        assert!(verified(&bytes[..place], 3).await.is_err(), "truncation at {place} was accepted");
+        assert!(
+            verified(&flipped, 3).await.is_err(),
+            "changed byte {place} was accepted"
+        );
+        assert!(
+            verified(&bytes[..place], 3).await.is_err(),
+            "truncation at {place} was accepted"
+        );
     }
-    assert_eq!(verified(b"something else", 3).await.unwrap_err(), "not a snapshot of a shard");
-    assert_eq!(verified(&bytes, 4).await.unwrap_err(), "it belongs to shard 3");
+    assert_eq!(
+        verified(b"something else", 3).await.unwrap_err(),
+        "not a snapshot of a shard"
+    );
+    assert_eq!(
+        verified(&bytes, 4).await.unwrap_err(),
+        "it belongs to shard 3"
+    );
     let mut newer = bytes.to_vec();
     newer[8] = 9;
     let error = verified(&newer, 3).await.unwrap_err();
-    assert!(error.contains("has format version 9, this program reads up to 1: upgrade this node first"));
+    assert!(
+        error.contains("has format version 9, this program reads up to 1: upgrade this node first")
+    );
 }

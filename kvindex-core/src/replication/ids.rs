@@ -4,7 +4,9 @@ use serde::{Deserialize, Serialize};
 use std::fmt;
 
 /// Id of a shard (one Raft group), counted from 0. The number of shards is fixed when a cluster is created.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Default, Serialize, Deserialize)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Default, Serialize, Deserialize,
+)]
 pub struct ShardId(pub u16);
 
 impl fmt::Display for ShardId {
@@ -15,7 +17,9 @@ impl fmt::Display for ShardId {
 
 /// Id of a node, valid for as long as the node keeps its data. A node that lost its data must rejoin under a new id:
 /// under the old one it would break its earlier votes and acknowledgements.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Default, Serialize, Deserialize)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Default, Serialize, Deserialize,
+)]
 pub struct NodeId(pub u64);
 
 impl fmt::Display for NodeId {

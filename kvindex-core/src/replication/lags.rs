@@ -31,7 +31,9 @@ impl ShardLags {
     /// Returns the lag in the shard of a worker; `None` if there are no shards.
     #[must_use]
     pub fn of_worker(&self, worker: &WorkerId) -> Option<ShardLag> {
-        let shards = u16::try_from(self.0.len()).ok().filter(|shards| *shards > 0)?;
+        let shards = u16::try_from(self.0.len())
+            .ok()
+            .filter(|shards| *shards > 0)?;
         Some(self.0[usize::from(shard_of(worker, shards).0)].read())
     }
 }
@@ -44,7 +46,8 @@ impl fmt::Debug for ShardLags {
 
 impl LagReader {
     fn read(&self) -> ShardLag {
-        self.progress.lag(since_quorum_ack(&self.metrics.borrow_watched()))
+        self.progress
+            .lag(since_quorum_ack(&self.metrics.borrow_watched()))
     }
 }
 
@@ -57,6 +60,8 @@ pub(super) fn since_quorum_ack(metrics: &openraft::RaftMetrics<Raft>) -> Option<
         return None;
     }
     let alone = metrics.membership_config.voter_ids().count() == 1;
-    let acked = metrics.last_quorum_acked.map(|at| openraft::Instant::elapsed(&*at));
+    let acked = metrics
+        .last_quorum_acked
+        .map(|at| openraft::Instant::elapsed(&*at));
     if alone { Some(Duration::ZERO) } else { acked }
 }

@@ -78,7 +78,13 @@ pub trait StateMachine: Debug + Send + Sync + 'static {
     ///
     /// # Errors
     /// See [`StateMachine::apply`].
-    fn replay(&self, shard: ShardId, at: LogPosition, entry: Entry, last: &WorkerId) -> Result<(), String>;
+    fn replay(
+        &self,
+        shard: ShardId,
+        at: LogPosition,
+        entry: Entry,
+        last: &WorkerId,
+    ) -> Result<(), String>;
 
     /// Reports that a snapshot is imported completely. `at` is the position of its last entry.
     fn imported(&self, shard: ShardId, at: LogPosition);

@@ -2,7 +2,9 @@
 
 use futures_util::FutureExt;
 use futures_util::future::{Either, select};
-use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
+use openraft::errors::{
+    NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable,
+};
 use openraft::network::{RPCOption, RPCTypes, RaftNetworkFactory, v2::RaftNetworkV2};
 use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest,
@@ -42,7 +44,11 @@ fn append_timeout(heartbeat: Duration, bytes: usize) -> Duration {
 }
 
 fn payload_bytes(entry: &LogEntry) -> usize {
-    if let EntryPayload::Normal(Payload(bytes)) = &entry.payload { bytes.len().max(1) } else { 1 }
+    if let EntryPayload::Normal(Payload(bytes)) = &entry.payload {
+        bytes.len().max(1)
+    } else {
+        1
+    }
 }
 
 /// Creates connections from a shard to its replicas on other nodes.
@@ -62,7 +68,9 @@ pub(crate) struct Addresses(Arc<Mutex<BTreeMap<NodeId, String>>>);
 
 impl Addresses {
     pub(crate) fn update(&self, members: &StoredMembership) {
-        let known = members.nodes().map(|(node, address)| (*node, address.peer.clone()));
+        let known = members
+            .nodes()
+            .map(|(node, address)| (*node, address.peer.clone()));
         *self.0.lock() = known.collect();
     }
 
@@ -72,7 +80,11 @@ impl Addresses {
 }
 
 impl Network {
-    pub(crate) fn new(envelope: Envelope, transport: Arc<dyn Transport>, addresses: Addresses) -> Self {
+    pub(crate) fn new(
+        envelope: Envelope,
+        transport: Arc<dyn Transport>,
+        addresses: Addresses,
+    ) -> Self {
         Self {
             envelope,
             transport,
@@ -83,7 +95,12 @@ impl Network {
     }
 
     pub(crate) fn link_to(&self, target: NodeId, address: &NodeAddress) -> PeerLink {
-        PeerLink { network: self.clone(), target, address: address.peer.clone(), verified: None }
+        PeerLink {
+            network: self.clone(),
+            target,
+            address: address.peer.clone(),
+            verified: None,
+        }
     }
 }
 
@@ -98,7 +115,9 @@ pub(crate) enum CallError {
     UnexpectedResponse,
     #[error("{0}")]
     Failed(String),
-    #[error("its log lacks entries that it acknowledged, up to {0}; the node must rejoin with a new id")]
+    #[error(
+        "its log lacks entries that it acknowledged, up to {0}; the node must rejoin with a new id"
+    )]
     LogLoss(LogId),
 }
 
@@ -114,7 +133,11 @@ pub(crate) struct PeerLink {
 }
 
 impl PeerLink {
-    pub(crate) async fn call(&self, request: &Request, timeout: Duration) -> Result<Response, CallError> {
+    pub(crate) async fn call(
+        &self,
+        request: &Request,
+        timeout: Duration,
+    ) -> Result<Response, CallError> {
         let bytes = self.network.envelope.encode_request(self.target, request);
         let current = self.network.addresses.get(self.target);
         let address = current.as_ref().unwrap_or(&self.address);
@@ -136,12 +159,14 @@ impl PeerLink {
         });
         match answer {
             Ok(answer) => Ok(answer),
-            Err(CallError::Transport(TransportError::Timeout { .. })) => Err(RPCError::Timeout(Timeout {
-                action: kind,
-                id: self.network.envelope.from,
-                target: self.target,
-                timeout,
-            })),
+            Err(CallError::Transport(TransportError::Timeout { .. })) => {
+                Err(RPCError::Timeout(Timeout {
+                    action: kind,
+                    id: self.network.envelope.from,
+                    target: self.target,
+                    timeout,
+                }))
+            }
             Err(error) => Err(RPCError::Unreachable(Unreachable::new(&error))),
         }
     }
@@ -149,7 +174,10 @@ impl PeerLink {
     /// Notifies a follower that it has lost entries that it acknowledged. Returns an error that tells openraft that the
     /// node is unreachable, because openraft treats the follower's actual response as impossible.
     async fn report_log_loss(&self, acked: LogId, timeout: Duration) -> RPCError<Raft> {
-        let notified = self.call(&Request::LogLoss { had: acked.into() }, timeout).await.is_ok();
+        let notified = self
+            .call(&Request::LogLoss { had: acked.into() }, timeout)
+            .await
+            .is_ok();
         let error = CallError::LogLoss(acked);
         let shard = self.network.envelope.shard;
         tracing::error!(%shard, node = %self.target, %error, notified, "follower lost acknowledged entries");
@@ -169,7 +197,13 @@ impl PeerLink {
             let end = (offset + SNAPSHOT_PART).min(total);
             let part = file.read(offset, (end - offset) as usize).await;
             let part = part.map_err(|error| CallError::Failed(error.to_string()))?;
-            let request = Request::Snapshot { vote: (&vote).into(), transfer, offset, total, part };
+            let request = Request::Snapshot {
+                vote: (&vote).into(),
+                transfer,
+                offset,
+                total,
+                part,
+            };
             match self.call(&request, timeout).await? {
                 Response::SnapshotTaken(None) if end < total => offset = end,
                 Response::SnapshotTaken(Some(vote)) => return Ok(vote.into()),
@@ -201,10 +235,22 @@ impl RaftNetworkV2<Raft> for PeerLink {
         let end = rpc.entries.last().map(|entry| entry.log_id).or(previous);
         // Read before the request is sent: the follower may handle the request before it acknowledges later entries.
         let acked = self.network.acked_entries.get(self.target, &vote);
-        let timeout = append_timeout(option.hard_ttl(), rpc.entries.iter().map(payload_bytes).sum());
-        let answer = self.rpc(&rpc.into(), RPCTypes::AppendEntries, timeout, Response::into_append).await?;
+        let timeout = append_timeout(
+            option.hard_ttl(),
+            rpc.entries.iter().map(payload_bytes).sum(),
+        );
+        let answer = self
+            .rpc(
+                &rpc.into(),
+                RPCTypes::AppendEntries,
+                timeout,
+                Response::into_append,
+            )
+            .await?;
         match &answer {
-            AppendEntriesResponse::Success => self.network.acked_entries.record(self.target, &vote, end),
+            AppendEntriesResponse::Success => {
+                self.network.acked_entries.record(self.target, &vote, end)
+            }
             AppendEntriesResponse::PartialSuccess(at) => {
                 self.network.acked_entries.record(self.target, &vote, *at);
             }
@@ -223,7 +269,13 @@ impl RaftNetworkV2<Raft> for PeerLink {
         rpc: VoteRequest<Raft>,
         option: RPCOption,
     ) -> Result<VoteResponse<Raft>, RPCError<Raft>> {
-        self.rpc(&Request::vote(&rpc, false), RPCTypes::Vote, option.hard_ttl(), Response::into_vote).await
+        self.rpc(
+            &Request::vote(&rpc, false),
+            RPCTypes::Vote,
+            option.hard_ttl(),
+            Response::into_vote,
+        )
+        .await
     }
 
     async fn pre_vote(
@@ -231,7 +283,13 @@ impl RaftNetworkV2<Raft> for PeerLink {
         rpc: VoteRequest<Raft>,
         option: RPCOption,
     ) -> Result<VoteResponse<Raft>, RPCError<Raft>> {
-        self.rpc(&Request::vote(&rpc, true), RPCTypes::Vote, option.hard_ttl(), Response::into_vote).await
+        self.rpc(
+            &Request::vote(&rpc, true),
+            RPCTypes::Vote,
+            option.hard_ttl(),
+            Response::into_vote,
+        )
+        .await
     }
 
     async fn full_snapshot(
@@ -242,7 +300,9 @@ impl RaftNetworkV2<Raft> for PeerLink {
         option: RPCOption,
     ) -> Result<SnapshotResponse<Raft>, StreamingError<Raft>> {
         let last = snapshot.meta.last_log_id;
-        let sending = self.send_snapshot(vote, &*snapshot.snapshot, option.hard_ttl()).boxed();
+        let sending = self
+            .send_snapshot(vote, &*snapshot.snapshot, option.hard_ttl())
+            .boxed();
         let sent = match select(sending, cancel.boxed()).await {
             Either::Left((sent, _)) => sent,
             Either::Right((closed, _)) => return Err(StreamingError::Closed(closed)),
@@ -262,7 +322,9 @@ impl RaftNetworkV2<Raft> for PeerLink {
                         format::verify(self.network.envelope.shard, &*snapshot.snapshot).await
                     && !matches!(damage, format::SnapshotFileError::Io(_))
                 {
-                    return Err(StorageError::read_snapshot(None, Raft::err_from_error(&damage)).into());
+                    return Err(
+                        StorageError::read_snapshot(None, Raft::err_from_error(&damage)).into(),
+                    );
                 }
                 Err(StreamingError::Network(NetworkError::new(&error)))
             }
@@ -280,6 +342,7 @@ impl RaftNetworkV2<Raft> for PeerLink {
             last: rpc.last_log_id().copied().map(Into::into),
         };
         let read = |response| matches!(response, Response::Transferring).then_some(Ok(()));
-        self.rpc(&request, RPCTypes::TransferLeader, option.hard_ttl(), read).await
+        self.rpc(&request, RPCTypes::TransferLeader, option.hard_ttl(), read)
+            .await
     }
 }

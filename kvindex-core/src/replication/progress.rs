@@ -40,7 +40,11 @@ struct ProgressState {
 
 impl ProgressState {
     fn update_caught_up(&mut self) {
-        while let Some((_, at)) = self.pending.front().filter(|(commit, _)| *commit <= self.applied) {
+        while let Some((_, at)) = self
+            .pending
+            .front()
+            .filter(|(commit, _)| *commit <= self.applied)
+        {
             self.caught_up_at = Some(*at);
             self.pending.pop_front();
         }
@@ -82,7 +86,11 @@ impl LagTracker {
             (None, _) => 0,
         };
         let age = quorum.or_else(|| state.caught_up_at.map(|at| at.elapsed()));
-        ShardLag { applied: state.applied, entries: if quorum.is_some() { 0 } else { behind }, age }
+        ShardLag {
+            applied: state.applied,
+            entries: if quorum.is_some() { 0 } else { behind },
+            age,
+        }
     }
 }
 
@@ -100,15 +108,26 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn steady_lag_is_reported_as_that_lag() {
         // Time between two commits, and the number of entries by which the follower is behind.
-        for (interval, behind) in [(MS, 1), (MS, 25), (MS, 2500), (7 * MS, 3), (100 * MS, 1), (100 * MS, 40)]
-        {
+        for (interval, behind) in [
+            (MS, 1),
+            (MS, 25),
+            (MS, 2500),
+            (7 * MS, 3),
+            (100 * MS, 1),
+            (100 * MS, 40),
+        ] {
             let (tracker, lag) = (LagTracker::default(), interval * behind);
             for commit in 0..6000 {
                 tracker.record_commit(Some(commit));
                 if let Some(applied) = commit.checked_sub(behind.into()) {
                     tracker.record_applied(applied);
-                    let is_close = age(&tracker).is_some_and(|age| (lag..=lag + RESOLUTION).contains(&age));
-                    assert!(is_close, "{:?} at entry {commit}, expected {lag:?}", age(&tracker));
+                    let is_close =
+                        age(&tracker).is_some_and(|age| (lag..=lag + RESOLUTION).contains(&age));
+                    assert!(
+                        is_close,
+                        "{:?} at entry {commit}, expected {lag:?}",
+                        age(&tracker)
+                    );
                 } else {
                     assert_eq!(age(&tracker), None, "nothing is applied yet");
                 }
@@ -123,13 +142,20 @@ mod tests {
         for commit in 0..10_000u32 {
             tracker.record_commit(Some(commit.into()));
             tracker.record_applied((commit / 2).into());
-            assert!(age(&tracker) >= Some(RESOLUTION * (commit - commit / 2)), "at entry {commit}");
+            assert!(
+                age(&tracker) >= Some(RESOLUTION * (commit - commit / 2)),
+                "at entry {commit}"
+            );
             assert!(tracker.state.lock().pending.len() <= MAX_PENDING);
             advance(RESOLUTION).await;
         }
         tracker.record_applied(9_999);
         tracker.record_commit(Some(9_999));
-        assert_eq!(age(&tracker), Some(Duration::ZERO), "the next heartbeat after catching up");
+        assert_eq!(
+            age(&tracker),
+            Some(Duration::ZERO),
+            "the next heartbeat after catching up"
+        );
     }
 
     #[tokio::test(start_paused = true)]
@@ -138,7 +164,11 @@ mod tests {
         tracker.record_commit(Some(5));
         advance(4000 * MS).await;
         tracker.record_applied(5);
-        assert_eq!(age(&tracker), Some(4000 * MS), "applying old entries is no contact with the leader");
+        assert_eq!(
+            age(&tracker),
+            Some(4000 * MS),
+            "applying old entries is no contact with the leader"
+        );
         for _ in 0..10 {
             advance(100 * MS).await;
             tracker.record_commit(Some(6));

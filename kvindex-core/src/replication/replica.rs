@@ -67,7 +67,11 @@ pub enum StartError {
 
 impl From<LogError> for StartError {
     fn from(error: LogError) -> Self {
-        if error.is_damage() { Self::Damaged(error.to_string()) } else { Self::Other(error.to_string()) }
+        if error.is_damage() {
+            Self::Damaged(error.to_string())
+        } else {
+            Self::Other(error.to_string())
+        }
     }
 }
 
@@ -114,8 +118,17 @@ impl Replica {
         }
     }
 
-    async fn start_shards(&mut self, settings: RaftSettings, deps: ReplicaDeps) -> Result<(), StartError> {
-        let ReplicaDeps { logs, snapshots, machine, transport } = deps;
+    async fn start_shards(
+        &mut self,
+        settings: RaftSettings,
+        deps: ReplicaDeps,
+    ) -> Result<(), StartError> {
+        let ReplicaDeps {
+            logs,
+            snapshots,
+            machine,
+            transport,
+        } = deps;
         let build_lock = Arc::default();
         for shard in (0..self.identity.shards).map(ShardId) {
             let shard_deps = ShardDeps {
@@ -130,10 +143,12 @@ impl Replica {
                 transport: Arc::clone(&transport),
             };
             // openraft's error does not state whether the log is damaged.
-            let started = Shard::start(shard_deps).await.map_err(|error| match logs.failure() {
-                Some(failure) => failure.into(),
-                None => error,
-            });
+            let started = Shard::start(shard_deps)
+                .await
+                .map_err(|error| match logs.failure() {
+                    Some(failure) => failure.into(),
+                    None => error,
+                });
             let shard = started?;
             self.lags.0.push(shard.lag_reader());
             self.shards.push(Arc::new(shard));
@@ -154,7 +169,10 @@ impl Replica {
     }
 
     fn shard(&self, shard: ShardId) -> Result<&Arc<Shard>, ProposeError> {
-        let no_such = || ProposeError::Refused { shard, reason: "there is no such shard".into() };
+        let no_such = || ProposeError::Refused {
+            shard,
+            reason: "there is no such shard".into(),
+        };
         self.shards.get(usize::from(shard.0)).ok_or_else(no_such)
     }
 
@@ -163,9 +181,15 @@ impl Replica {
     ///
     /// # Errors
     /// Returns an error if a shard cannot be initialized. Other shards may already be.
-    pub async fn initialize(&self, voters: &BTreeMap<NodeId, NodeAddress>) -> Result<(), StartError> {
+    pub async fn initialize(
+        &self,
+        voters: &BTreeMap<NodeId, NodeAddress>,
+    ) -> Result<(), StartError> {
         for shard in &self.shards {
-            shard.initialize(voters.clone()).await.map_err(StartError::Other)?;
+            shard
+                .initialize(voters.clone())
+                .await
+                .map_err(StartError::Other)?;
         }
         Ok(())
     }
@@ -196,7 +220,10 @@ impl Replica {
         timeout: Duration,
     ) -> Result<(LogPosition, Bytes), ProposeError> {
         let started = Instant::now();
-        let proposed = self.shard(shard)?.propose_as_leader(entry, started + timeout).await;
+        let proposed = self
+            .shard(shard)?
+            .propose_as_leader(entry, started + timeout)
+            .await;
         self.proposals.record(proposed.is_ok(), started.elapsed());
         proposed
     }
@@ -226,8 +253,13 @@ impl Replica {
     ) -> Result<(LogPosition, Bytes), ProposeError> {
         let entry = self
             .encode(commands)
-            .map_err(|error| ProposeError::Refused { shard, reason: error.to_string() })?;
-        self.shard(shard)?.propose(entry, Instant::now() + timeout).await
+            .map_err(|error| ProposeError::Refused {
+                shard,
+                reason: error.to_string(),
+            })?;
+        self.shard(shard)?
+            .propose(entry, Instant::now() + timeout)
+            .await
     }
 
     /// Waits until reads of `shards` on this node satisfy `level`.
@@ -242,17 +274,29 @@ impl Replica {
     ) -> Result<(), ReadError> {
         let deadline = Instant::now() + timeout;
         let requested: BTreeSet<ShardId> = shards.into_iter().collect();
-        let shards = requested.iter().filter_map(|shard| self.shards.get(usize::from(shard.0)));
-        join_all(shards.map(|shard| shard.barrier(level, deadline))).await.into_iter().collect()
+        let shards = requested
+            .iter()
+            .filter_map(|shard| self.shards.get(usize::from(shard.0)));
+        join_all(shards.map(|shard| shard.barrier(level, deadline)))
+            .await
+            .into_iter()
+            .collect()
     }
 
     /// Handles a request from another node and returns the response.
     pub async fn handle(&self, request: &[u8]) -> Bytes {
-        let NodeIdentity { cluster, node, shards } = self.identity;
+        let NodeIdentity {
+            cluster,
+            node,
+            shards,
+        } = self.identity;
         let answer = match Envelope::decode_request(cluster, node, shards, request) {
             Ok(opened) => match self.shards.get(usize::from(opened.shard.0)) {
                 Some(shard) => Ok(shard.handle(opened.from, opened.request).await),
-                None => Err(Refusal::NoShard { shards, asked: opened.shard }),
+                None => Err(Refusal::NoShard {
+                    shards,
+                    asked: opened.shard,
+                }),
             },
             Err(refusal) => {
                 self.log_refusal(&refusal);
@@ -266,7 +310,8 @@ impl Replica {
     /// second.
     fn log_refusal(&self, refusal: &Refusal) {
         let mut last_refusal = self.last_refusal.lock();
-        let known = |(what, when): &(Refusal, Instant)| what == refusal && when.elapsed() < LOG_INTERVAL;
+        let known =
+            |(what, when): &(Refusal, Instant)| what == refusal && when.elapsed() < LOG_INTERVAL;
         if !last_refusal.as_ref().is_some_and(known) {
             tracing::warn!(%refusal, "rejected a request from another node");
             *last_refusal = Some((refusal.clone(), Instant::now()));
@@ -294,7 +339,9 @@ impl Replica {
     /// Returns the status of a shard as seen by this node, or `None` if the shard does not exist.
     #[must_use]
     pub fn shard_status(&self, shard: ShardId) -> Option<ShardStatus> {
-        self.shards.get(usize::from(shard.0)).map(|shard| shard.status())
+        self.shards
+            .get(usize::from(shard.0))
+            .map(|shard| shard.status())
     }
 
     /// Returns why this node cannot continue: its log failed, or a shard stopped because of an error.
@@ -322,11 +369,22 @@ impl Replica {
     ///
     /// # Errors
     /// See [`ProposeError`].
-    pub async fn add(&self, shard: ShardId, node: NodeId, address: NodeAddress) -> Result<(), ProposeError> {
+    pub async fn add(
+        &self,
+        shard: ShardId,
+        node: NodeId,
+        address: NodeAddress,
+    ) -> Result<(), ProposeError> {
         let nodes = BTreeMap::from([(node, address)]);
-        let known = self.shard_status(shard).is_some_and(|status| status.members.contains_key(&node));
+        let known = self
+            .shard_status(shard)
+            .is_some_and(|status| status.members.contains_key(&node));
         // Replacing an address is safe because an id always belongs to the same node with the same data.
-        let change = if known { ChangeMembers::SetNodes(nodes) } else { ChangeMembers::AddNodes(nodes) };
+        let change = if known {
+            ChangeMembers::SetNodes(nodes)
+        } else {
+            ChangeMembers::AddNodes(nodes)
+        };
         self.shard(shard)?.change_membership(change, false).await
     }
 
@@ -335,7 +393,9 @@ impl Replica {
     /// # Errors
     /// See [`ProposeError`].
     pub async fn promote(&self, shard: ShardId, node: NodeId) -> Result<(), ProposeError> {
-        self.shard(shard)?.change_membership(ChangeMembers::AddVoterIds(BTreeSet::from([node])), false).await
+        self.shard(shard)?
+            .change_membership(ChangeMembers::AddVoterIds(BTreeSet::from([node])), false)
+            .await
     }
 
     /// Completes a change of voters that an earlier leader began. Until then, entries need a majority of both the old
@@ -344,7 +404,9 @@ impl Replica {
     /// # Errors
     /// See [`ProposeError`].
     pub async fn finish_change(&self, shard: ShardId) -> Result<(), ProposeError> {
-        self.shard(shard)?.change_membership(ChangeMembers::AddVoterIds(BTreeSet::new()), true).await
+        self.shard(shard)?
+            .change_membership(ChangeMembers::AddVoterIds(BTreeSet::new()), true)
+            .await
     }
 
     /// Demotes a voter to learner. Only the shard's leader can do this.
@@ -352,7 +414,9 @@ impl Replica {
     /// # Errors
     /// See [`ProposeError`].
     pub async fn demote(&self, shard: ShardId, node: NodeId) -> Result<(), ProposeError> {
-        self.shard(shard)?.change_membership(ChangeMembers::RemoveVoters(BTreeSet::from([node])), true).await
+        self.shard(shard)?
+            .change_membership(ChangeMembers::RemoveVoters(BTreeSet::from([node])), true)
+            .await
     }
 
     /// Removes a voter or learner from the shard. Only the shard's leader can do this.
@@ -381,8 +445,15 @@ impl Replica {
     ///
     /// # Errors
     /// Returns an error if `to` is not another voter, or if the shard does not exist or has stopped.
-    pub async fn transfer_leadership(&self, shard: ShardId, to: NodeId) -> Result<(), ProposeError> {
-        let members = self.shard_status(shard).map(|status| status.members).unwrap_or_default();
+    pub async fn transfer_leadership(
+        &self,
+        shard: ShardId,
+        to: NodeId,
+    ) -> Result<(), ProposeError> {
+        let members = self
+            .shard_status(shard)
+            .map(|status| status.members)
+            .unwrap_or_default();
         // A leader rejects writes while it waits for its successor. A single voter would wait forever.
         if to == self.identity.node || !members.get(&to).is_some_and(|member| member.voter) {
             return Err(ProposeError::Refused {
@@ -413,7 +484,9 @@ impl Replica {
             for (id, (shard, baseline)) in (0..).zip(self.shards.iter().zip(&mut baseline)) {
                 let bytes = shard.log_bytes();
                 *baseline = bytes.min(*baseline);
-                if bytes - *baseline > settings.snapshot_threshold(ShardId(id), shard.snapshot_bytes()) {
+                if bytes - *baseline
+                    > settings.snapshot_threshold(ShardId(id), shard.snapshot_bytes())
+                {
                     *baseline = bytes;
                     // Fails only if the shard has stopped, which its status reports too.
                     let _ = shard.snapshot().await;

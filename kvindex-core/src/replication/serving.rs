@@ -14,12 +14,22 @@ use super::wire::{Request, Response, WireVote};
 type RaftGroup = openraft::Raft<Raft, ShardState>;
 
 /// Handles append, vote and leadership transfer requests.
-pub(crate) async fn handle_raft(group: &RaftGroup, progress: &LagTracker, request: Request) -> Response {
+pub(crate) async fn handle_raft(
+    group: &RaftGroup,
+    progress: &LagTracker,
+    request: Request,
+) -> Response {
     match request {
-        Request::Append { vote, previous, entries, commit } => {
+        Request::Append {
+            vote,
+            previous,
+            entries,
+            commit,
+        } => {
             let (vote, commit): (Vote, Option<LogId>) = (vote.into(), commit.map(Into::into));
             // Until a new leader commits an entry of its own term, its commit position may be too low.
-            let commit_is_current = commit.is_some_and(|at| at.leader_id.term == vote.leader_id.term);
+            let commit_is_current =
+                commit.is_some_and(|at| at.leader_id.term == vote.leader_id.term);
             let rpc = AppendEntriesRequest {
                 vote,
                 prev_log_id: previous.map(Into::into),
@@ -37,10 +47,19 @@ pub(crate) async fn handle_raft(group: &RaftGroup, progress: &LagTracker, reques
                 Err(error) => Response::Failed(error.to_string()),
             }
         }
-        Request::Vote { vote, last, transfer, trial } => {
+        Request::Vote {
+            vote,
+            last,
+            transfer,
+            trial,
+        } => {
             let mut rpc = VoteRequest::new(vote.into(), last.map(Into::into));
             rpc.leadership_transfer = transfer;
-            let answer = if trial { group.pre_vote(rpc).await } else { group.vote(rpc).await };
+            let answer = if trial {
+                group.pre_vote(rpc).await
+            } else {
+                group.vote(rpc).await
+            };
             answer.map_or_else(|error| Response::Failed(error.to_string()), Into::into)
         }
         Request::Transfer { vote, to, last } => {
@@ -64,9 +83,20 @@ pub(crate) async fn install_snapshot(
 ) -> Response {
     let meta = match format::verify(shard, &*file).await {
         Ok(meta) => meta,
-        Err(error) => return Response::Failed(format!("cannot use the received snapshot: {error}")),
+        Err(error) => {
+            return Response::Failed(format!("cannot use the received snapshot: {error}"));
+        }
     };
-    match group.install_full_snapshot(vote.into(), Snapshot { meta, snapshot: file }).await {
+    match group
+        .install_full_snapshot(
+            vote.into(),
+            Snapshot {
+                meta,
+                snapshot: file,
+            },
+        )
+        .await
+    {
         Ok(answer) => Response::SnapshotTaken(Some((&answer.vote).into())),
         Err(fatal) => Response::Failed(fatal.to_string()),
     }

@@ -60,7 +60,9 @@ impl RaftSettings {
             enable_leader_restore: Some(false),
             ..Config::default()
         };
-        config.validate().map_err(|error| format!("invalid heartbeat or election timeout: {error}"))
+        config
+            .validate()
+            .map_err(|error| format!("invalid heartbeat or election timeout: {error}"))
     }
 
     /// Returns the growth of the log that triggers a snapshot, in bytes. It is at least the size of the last snapshot,
@@ -84,7 +86,11 @@ mod tests {
     #[test]
     fn snapshot_threshold_follows_the_last_snapshot_and_differs_by_node_and_shard() {
         let threshold = |seed, shard, last| {
-            RaftSettings { seed, ..RaftSettings::default() }.snapshot_threshold(ShardId(shard), last)
+            RaftSettings {
+                seed,
+                ..RaftSettings::default()
+            }
+            .snapshot_threshold(ShardId(shard), last)
         };
         let mut distinct = std::collections::BTreeSet::new();
         for (seed, shard) in (0..3).flat_map(|seed| (0..8).map(move |shard| (seed, shard))) {

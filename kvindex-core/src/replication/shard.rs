@@ -128,8 +128,17 @@ impl Shard {
     }
 
     async fn open(deps: ShardDeps) -> Result<Self, StartError> {
-        let ShardDeps { cluster, node, shard, settings, log, snapshots, build_lock, machine, transport } =
-            deps;
+        let ShardDeps {
+            cluster,
+            node,
+            shard,
+            settings,
+            log,
+            snapshots,
+            build_lock,
+            machine,
+            transport,
+        } = deps;
         let incoming = IncomingSnapshot::new(shard, Arc::clone(&snapshots));
         let snapshots = Arc::new(Snapshots::new(
             shard,
@@ -148,17 +157,35 @@ impl Shard {
             addresses.clone(),
         )
         .await?;
-        let envelope = Envelope { cluster, from: node, shard };
+        let envelope = Envelope {
+            cluster,
+            from: node,
+            shard,
+        };
         let network = Network::new(envelope, transport, addresses);
         let config = Arc::new(settings.raft_config(shard).map_err(StartError::Other)?);
         let raft = openraft::Raft::new(node, config, network.clone(), log.clone(), state);
         let raft = DeterministicRng::<openraft::TokioRuntime>::scope(settings.seed_of(shard), raft);
-        let raft = raft.await.map_err(|error| StartError::Other(format!("{shard}: {error}")))?;
-        Ok(Self { id: shard, node, raft, log, network, progress, incoming, snapshots })
+        let raft = raft
+            .await
+            .map_err(|error| StartError::Other(format!("{shard}: {error}")))?;
+        Ok(Self {
+            id: shard,
+            node,
+            raft,
+            log,
+            network,
+            progress,
+            incoming,
+            snapshots,
+        })
     }
 
     /// Initializes the shard with these voters. Has no effect if it is already initialized.
-    pub(crate) async fn initialize(&self, voters: BTreeMap<NodeId, NodeAddress>) -> Result<(), String> {
+    pub(crate) async fn initialize(
+        &self,
+        voters: BTreeMap<NodeId, NodeAddress>,
+    ) -> Result<(), String> {
         match self.raft.initialize(voters).await {
             Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => Ok(()),
             Err(error) => Err(format!("{}: {error}", self.id)),
@@ -184,14 +211,18 @@ impl Shard {
         match written.map_err(|_| unknown("no quorum responded in time".into()))? {
             Ok(response) => Ok((position(response.log_id), response.data.0)),
             Err(RaftError::APIError(ClientWriteError::ForwardToLeader(forward))) => {
-                Err(ProposeError::NotLeader { shard, leader: self.other_leader(&forward) })
+                Err(ProposeError::NotLeader {
+                    shard,
+                    leader: self.other_leader(&forward),
+                })
             }
             Err(RaftError::APIError(ClientWriteError::LogEntryDiscarded(_))) => {
                 Err(unknown("another node became the leader".into()))
             }
-            Err(error @ RaftError::APIError(_)) => {
-                Err(ProposeError::Refused { shard, reason: error.to_string() })
-            }
+            Err(error @ RaftError::APIError(_)) => Err(ProposeError::Refused {
+                shard,
+                reason: error.to_string(),
+            }),
             Err(RaftError::Fatal(fatal)) => Err(unknown(fatal.to_string())),
         }
     }
@@ -237,15 +268,23 @@ impl Shard {
             Ok(Response::NotLeader(_)) => Err(not_leader),
             Ok(Response::Failed(reason)) => Err(ProposeError::Refused { shard, reason }),
             Ok(Response::Unsure(reason)) => Err(ProposeError::UnknownOutcome { shard, reason }),
-            Ok(_) => {
-                Err(ProposeError::UnknownOutcome { shard, reason: "unexpected kind of response".into() })
-            }
-            Err(error) => Err(ProposeError::UnknownOutcome { shard, reason: error.to_string() }),
+            Ok(_) => Err(ProposeError::UnknownOutcome {
+                shard,
+                reason: "unexpected kind of response".into(),
+            }),
+            Err(error) => Err(ProposeError::UnknownOutcome {
+                shard,
+                reason: error.to_string(),
+            }),
         }
     }
 
     /// Waits until this node has applied everything that `level` requires.
-    pub(crate) async fn barrier(&self, level: ReadLevel, deadline: Instant) -> Result<(), ReadError> {
+    pub(crate) async fn barrier(
+        &self,
+        level: ReadLevel,
+        deadline: Instant,
+    ) -> Result<(), ReadError> {
         if level == ReadLevel::Local {
             return Ok(());
         }
@@ -253,10 +292,18 @@ impl Shard {
             let reason = match timeout_at(deadline, self.try_barrier(level)).await {
                 Ok(Ok(())) => return Ok(()),
                 Ok(Err(reason)) => reason,
-                Err(_) => return Err(ReadError { shard: self.id, reason: "no response in time".into() }),
+                Err(_) => {
+                    return Err(ReadError {
+                        shard: self.id,
+                        reason: "no response in time".into(),
+                    });
+                }
             };
             if Instant::now() + RETRY_DELAY >= deadline {
-                return Err(ReadError { shard: self.id, reason });
+                return Err(ReadError {
+                    shard: self.id,
+                    reason,
+                });
             }
             sleep(RETRY_DELAY).await;
         }
@@ -266,10 +313,17 @@ impl Shard {
         let at = match self.read_position(level).await {
             Ok(at) => at,
             Err(Response::NotLeader(Some(leader))) => {
-                let address = self.address_of(leader).ok_or("the leader's address is unknown")?;
-                let request = Request::ReadPosition { lease: level == ReadLevel::Lease };
-                let answer =
-                    self.network.link_to(leader, &address).call(&request, Duration::from_secs(1)).await;
+                let address = self
+                    .address_of(leader)
+                    .ok_or("the leader's address is unknown")?;
+                let request = Request::ReadPosition {
+                    lease: level == ReadLevel::Lease,
+                };
+                let answer = self
+                    .network
+                    .link_to(leader, &address)
+                    .call(&request, Duration::from_secs(1))
+                    .await;
                 match answer.map_err(|error| error.to_string())? {
                     Response::ReadPosition(at) => at,
                     _ => return Err("the leader has changed".into()),
@@ -280,11 +334,19 @@ impl Shard {
         };
         let log_id = ReadLogId::from_log_id(at.into());
         let linearizer = Linearizer::<Raft>::new(self.node, log_id, None);
-        linearizer.await_ready(&self.raft).await.map(|_| ()).map_err(|error| error.to_string())
+        linearizer
+            .await_ready(&self.raft)
+            .await
+            .map(|_| ())
+            .map_err(|error| error.to_string())
     }
 
     async fn read_position(&self, level: ReadLevel) -> Result<WirePosition, Response> {
-        let policy = if level == ReadLevel::Lease { ReadPolicy::LeaseRead } else { ReadPolicy::ReadIndex };
+        let policy = if level == ReadLevel::Lease {
+            ReadPolicy::LeaseRead
+        } else {
+            ReadPolicy::ReadIndex
+        };
         match self.raft.get_read_linearizer(policy).await {
             Ok(linearizer) => Ok((*linearizer.read_log_id().log_id()).into()),
             Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(forward))) => {
@@ -302,7 +364,11 @@ impl Shard {
     fn address_of(&self, node: NodeId) -> Option<NodeAddress> {
         let metrics = self.raft.server_metrics();
         let metrics = metrics.borrow_watched();
-        metrics.membership_config.membership().get_node(&node).cloned()
+        metrics
+            .membership_config
+            .membership()
+            .get_node(&node)
+            .cloned()
     }
 
     /// Handles a request from another node.
@@ -311,9 +377,29 @@ impl Shard {
             Request::Append { .. } | Request::Vote { .. } | Request::Transfer { .. } => {
                 super::serving::handle_raft(&self.raft, &self.progress, request).await
             }
-            Request::Snapshot { vote, transfer, offset, total, part } => {
-                match self.incoming.add_part(Transfer { from, number: transfer, total }, offset, part).await {
-                    Err(error) => Response::Failed(format!("cannot store the received snapshot: {error}")),
+            Request::Snapshot {
+                vote,
+                transfer,
+                offset,
+                total,
+                part,
+            } => {
+                match self
+                    .incoming
+                    .add_part(
+                        Transfer {
+                            from,
+                            number: transfer,
+                            total,
+                        },
+                        offset,
+                        part,
+                    )
+                    .await
+                {
+                    Err(error) => {
+                        Response::Failed(format!("cannot store the received snapshot: {error}"))
+                    }
                     Ok(Received::OutOfOrder) => Response::SnapshotLost,
                     Ok(Received::Partial) => Response::SnapshotTaken(None),
                     Ok(Received::Complete(file)) => {
@@ -322,15 +408,24 @@ impl Shard {
                 }
             }
             Request::ReadPosition { lease } => {
-                let level = if lease { ReadLevel::Lease } else { ReadLevel::Linearizable };
-                self.read_position(level).await.map_or_else(|failed| failed, Response::ReadPosition)
+                let level = if lease {
+                    ReadLevel::Lease
+                } else {
+                    ReadLevel::Linearizable
+                };
+                self.read_position(level)
+                    .await
+                    .map_or_else(|failed| failed, Response::ReadPosition)
             }
             Request::LogLoss { had } => {
                 self.log.report_loss(from, had.into());
                 Response::Noted
             }
             Request::Propose(entry) => {
-                match self.propose_as_leader(entry, Instant::now() + Duration::from_secs(10)).await {
+                match self
+                    .propose_as_leader(entry, Instant::now() + Duration::from_secs(10))
+                    .await
+                {
                     Ok((at, answer)) => Response::Proposed(wire(at), answer),
                     Err(ProposeError::NotLeader { leader, .. }) => Response::NotLeader(leader),
                     Err(ProposeError::UnknownOutcome { reason, .. }) => Response::Unsure(reason),
@@ -341,7 +436,10 @@ impl Shard {
     }
 
     pub(crate) fn lag_reader(&self) -> LagReader {
-        LagReader { metrics: self.raft.metrics(), progress: Arc::clone(&self.progress) }
+        LagReader {
+            metrics: self.raft.metrics(),
+            progress: Arc::clone(&self.progress),
+        }
     }
 
     /// Returns the status of the shard as seen by this node.
@@ -352,8 +450,11 @@ impl Shard {
         let voters: BTreeSet<NodeId> = membership.voter_ids().collect();
         let matched = |node: &NodeId| metrics.replication.as_ref()?.get(node)?.map(|at| at.index);
         let member = |(id, address): (&NodeId, &NodeAddress)| {
-            let member =
-                MemberStatus { address: address.clone(), voter: voters.contains(id), matched: matched(id) };
+            let member = MemberStatus {
+                address: address.clone(),
+                voter: voters.contains(id),
+                matched: matched(id),
+            };
             (*id, member)
         };
         ShardStatus {
@@ -366,7 +467,11 @@ impl Shard {
             snapshot: metrics.snapshot.map(|at| at.index),
             members: membership.nodes().map(member).collect(),
             changing_voters: membership.get_joint_config().len() > 1,
-            stopped: metrics.running_state.as_ref().err().map(ToString::to_string),
+            stopped: metrics
+                .running_state
+                .as_ref()
+                .err()
+                .map(ToString::to_string),
         }
     }
 
@@ -387,28 +492,47 @@ impl Shard {
         match self.raft.change_membership(change, keep).await {
             Ok(_) => Ok(()),
             Err(RaftError::APIError(ClientWriteError::ForwardToLeader(forward))) => {
-                Err(ProposeError::NotLeader { shard, leader: self.other_leader(&forward) })
+                Err(ProposeError::NotLeader {
+                    shard,
+                    leader: self.other_leader(&forward),
+                })
             }
             Err(error @ RaftError::APIError(ClientWriteError::LogEntryDiscarded(_))) => {
-                Err(ProposeError::UnknownOutcome { shard, reason: error.to_string() })
+                Err(ProposeError::UnknownOutcome {
+                    shard,
+                    reason: error.to_string(),
+                })
             }
-            Err(error) => Err(ProposeError::Refused { shard, reason: error.to_string() }),
+            Err(error) => Err(ProposeError::Refused {
+                shard,
+                reason: error.to_string(),
+            }),
         }
     }
 
     /// Starts a transfer of leadership to another voter, which takes over once its log is complete.
     pub(crate) async fn transfer_leadership(&self, to: NodeId) -> Result<(), String> {
-        self.raft.trigger().transfer_leader(to).await.map_err(|error| error.to_string())
+        self.raft
+            .trigger()
+            .transfer_leader(to)
+            .await
+            .map_err(|error| error.to_string())
     }
 
     /// Starts a snapshot. The log before it is purged afterwards.
     pub(crate) async fn snapshot(&self) -> Result<(), String> {
-        self.raft.trigger().snapshot().await.map_err(|error| error.to_string())
+        self.raft
+            .trigger()
+            .snapshot()
+            .await
+            .map_err(|error| error.to_string())
     }
 
     /// Returns the size of the stored snapshot, in bytes.
     pub(crate) fn snapshot_bytes(&self) -> u64 {
-        self.snapshots.current().map_or(0, |current| current.snapshot.size())
+        self.snapshots
+            .current()
+            .map_or(0, |current| current.snapshot.size())
     }
 
     /// Returns the size of the stored log, in bytes.
@@ -434,7 +558,10 @@ fn role(state: ServerState) -> Role {
 }
 
 fn position(id: LogId) -> LogPosition {
-    LogPosition { term: id.leader_id.term, index: id.index }
+    LogPosition {
+        term: id.leader_id.term,
+        index: id.index,
+    }
 }
 
 fn wire(at: LogPosition) -> WirePosition {

@@ -45,12 +45,18 @@ impl ShardState {
                 SnapshotFileError::NotASnapshot
                 | SnapshotFileError::OtherShard(_)
                 | SnapshotFileError::Damaged(_) => StartError::Damaged(text),
-                SnapshotFileError::Version(_) | SnapshotFileError::Rejected(_) | SnapshotFileError::Io(_) => {
-                    StartError::Other(text)
-                }
+                SnapshotFileError::Version(_)
+                | SnapshotFileError::Rejected(_)
+                | SnapshotFileError::Io(_) => StartError::Other(text),
             }
         })?;
-        let state = Self { shard, machine, snapshots, progress, addresses };
+        let state = Self {
+            shard,
+            machine,
+            snapshots,
+            progress,
+            addresses,
+        };
         state.record_import(&meta);
         Ok(state)
     }
@@ -71,8 +77,8 @@ impl ShardState {
         let answer = match payload {
             EntryPayload::Blank => Answer::default(),
             EntryPayload::Normal(Payload(bytes)) => {
-                let entry =
-                    entry::decode(&bytes).map_err(|error| self.apply_error(at, &error.to_string()))?;
+                let entry = entry::decode(&bytes)
+                    .map_err(|error| self.apply_error(at, &error.to_string()))?;
                 let answer = self.machine.apply(self.shard, position(at), entry);
                 applied.record_entry(at, bytes);
                 Answer(answer.map_err(|reason| self.apply_error(at, &reason))?)
@@ -89,12 +95,18 @@ impl ShardState {
     }
 
     fn apply_error(&self, at: LogId, reason: &str) -> io::Error {
-        io::Error::other(format!("{} cannot apply entry {}: {reason}", self.shard, at.index))
+        io::Error::other(format!(
+            "{} cannot apply entry {}: {reason}",
+            self.shard, at.index
+        ))
     }
 }
 
 pub(super) fn position(id: LogId) -> LogPosition {
-    LogPosition { term: id.leader_id.term, index: id.index }
+    LogPosition {
+        term: id.leader_id.term,
+        index: id.index,
+    }
 }
 
 /// Size of entries that take about 1 ms to apply, in bytes. After this many, the task yields to heartbeats and votes.
@@ -125,8 +137,11 @@ impl RaftStateMachine<Raft> for ShardState {
         let mut applied_bytes = 0;
         while let Some(entry) = entries.next().await {
             let (entry, responder) = entry?;
-            let bytes =
-                if let EntryPayload::Normal(Payload(bytes)) = &entry.payload { bytes.len() } else { 0 };
+            let bytes = if let EntryPayload::Normal(Payload(bytes)) = &entry.payload {
+                bytes.len()
+            } else {
+                0
+            };
             let mut applied = self.snapshots.lock_for_apply().await;
             let answer = if bytes >= YIELD_AFTER_BYTES {
                 run_blocking(|| self.apply_entry(&mut applied, entry.log_id, entry.payload))?
@@ -153,11 +168,21 @@ impl RaftStateMachine<Raft> for ShardState {
 
     /// Replaces the stored snapshot only after the new one is imported. Until then the node can restart from the old
     /// snapshot and the log after it; an unreadable snapshot would prevent any start.
-    async fn install_snapshot(&mut self, meta: &SnapshotMeta, file: Arc<dyn SnapshotFile>) -> io::Result<()> {
+    async fn install_snapshot(
+        &mut self,
+        meta: &SnapshotMeta,
+        file: Arc<dyn SnapshotFile>,
+    ) -> io::Result<()> {
         let imported = self.snapshots.import(meta, &*file).await;
-        imported.map_err(|error| io::Error::other(format!("snapshot of {}: {error}", self.shard)))?;
+        imported
+            .map_err(|error| io::Error::other(format!("snapshot of {}: {error}", self.shard)))?;
         self.record_import(meta);
-        self.snapshots.commit(ShardSnapshot { meta: meta.clone(), snapshot: file }).await
+        self.snapshots
+            .commit(ShardSnapshot {
+                meta: meta.clone(),
+                snapshot: file,
+            })
+            .await
     }
 
     async fn get_current_snapshot(&mut self) -> io::Result<Option<ShardSnapshot>> {

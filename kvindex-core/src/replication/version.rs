@@ -25,8 +25,10 @@ pub struct Versions {
 
 impl Versions {
     /// The versions of this program.
-    pub const OWN: Self =
-        Self { oldest: Version(1), newest: Version(if cfg!(feature = "next-version") { 2 } else { 1 }) };
+    pub const OWN: Self = Self {
+        oldest: Version(1),
+        newest: Version(if cfg!(feature = "next-version") { 2 } else { 1 }),
+    };
 
     /// Checks that a program speaks the version of a cluster.
     ///
@@ -34,8 +36,14 @@ impl Versions {
     /// Returns an error if the program is too old or too new.
     pub fn check(self, cluster: Version) -> Result<(), VersionError> {
         match cluster {
-            _ if cluster > self.newest => Err(VersionError::TooOld { cluster, newest: self.newest }),
-            _ if cluster < self.oldest => Err(VersionError::TooNew { cluster, oldest: self.oldest }),
+            _ if cluster > self.newest => Err(VersionError::TooOld {
+                cluster,
+                newest: self.newest,
+            }),
+            _ if cluster < self.oldest => Err(VersionError::TooNew {
+                cluster,
+                oldest: self.oldest,
+            }),
             _ => Ok(()),
         }
     }

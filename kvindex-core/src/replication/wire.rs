@@ -33,13 +33,21 @@ pub(crate) struct WireVote(u64, NodeId, bool);
 
 impl From<&Vote> for WireVote {
     fn from(vote: &Vote) -> Self {
-        Self(vote.leader_id.term, vote.leader_id.voted_for, vote.committed)
+        Self(
+            vote.leader_id.term,
+            vote.leader_id.voted_for,
+            vote.committed,
+        )
     }
 }
 
 impl From<WireVote> for Vote {
     fn from(WireVote(term, node, committed): WireVote) -> Self {
-        if committed { Self::new_committed(term, node) } else { Self::new(term, node) }
+        if committed {
+            Self::new_committed(term, node)
+        } else {
+            Self::new(term, node)
+        }
     }
 }
 
@@ -55,7 +63,10 @@ type Membership = openraft::Membership<NodeId, NodeAddress>;
 
 impl From<WireMembership> for MembershipParts {
     fn from(WireMembership(membership): WireMembership) -> Self {
-        let nodes = membership.nodes().map(|(id, node)| (*id, node.clone())).collect();
+        let nodes = membership
+            .nodes()
+            .map(|(id, node)| (*id, node.clone()))
+            .collect();
         (membership.get_joint_config().clone(), nodes)
     }
 }
@@ -64,7 +75,9 @@ impl TryFrom<MembershipParts> for WireMembership {
     type Error = String;
 
     fn try_from((voters, nodes): MembershipParts) -> Result<Self, String> {
-        Membership::new(voters, nodes).map(Self).map_err(|error| error.to_string())
+        Membership::new(voters, nodes)
+            .map(Self)
+            .map_err(|error| error.to_string())
     }
 }
 
@@ -74,7 +87,10 @@ pub(crate) struct WireStoredMembership(Option<WirePosition>, WireMembership);
 
 impl From<&StoredMembership> for WireStoredMembership {
     fn from(stored: &StoredMembership) -> Self {
-        Self(stored.log_id().map(Into::into), WireMembership(stored.membership().clone()))
+        Self(
+            stored.log_id().map(Into::into),
+            WireMembership(stored.membership().clone()),
+        )
     }
 }
 
@@ -100,7 +116,9 @@ impl From<LogEntry> for WireEntry {
         let body = match entry.payload {
             EntryPayload::Blank => WireBody::Blank,
             EntryPayload::Normal(Payload(bytes)) => WireBody::Commands(bytes),
-            EntryPayload::Membership(membership) => WireBody::Membership(WireMembership(membership)),
+            EntryPayload::Membership(membership) => {
+                WireBody::Membership(WireMembership(membership))
+            }
         };
         Self(entry.log_id.into(), body)
     }
@@ -113,7 +131,10 @@ impl From<WireEntry> for LogEntry {
             WireBody::Commands(bytes) => EntryPayload::Normal(Payload(bytes)),
             WireBody::Membership(membership) => EntryPayload::Membership(membership.0),
         };
-        Self { log_id: at.into(), payload }
+        Self {
+            log_id: at.into(),
+            payload,
+        }
     }
 }
 
@@ -276,7 +297,11 @@ impl Response {
     /// Converts to a response to a vote request. Returns `None` for a response of another kind.
     pub(crate) fn into_vote(self) -> Option<VoteResponse<Raft>> {
         match self {
-            Self::Vote { vote, granted, last } => {
+            Self::Vote {
+                vote,
+                granted,
+                last,
+            } => {
                 let vote: Vote = vote.into();
                 Some(VoteResponse::new(vote, last.map(Into::into), granted))
             }

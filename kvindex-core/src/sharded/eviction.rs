@@ -13,11 +13,19 @@ impl KvIndex {
     /// the memory per entry varies: check again after the eviction. `filter` selects the workers whose blocks may be
     /// evicted. Costs about as much as [`usage`](Self::usage).
     #[must_use]
-    pub fn eviction_to_bytes(&self, target: usize, filter: impl Fn(&WorkerId) -> bool) -> EvictionBudget {
+    pub fn eviction_to_bytes(
+        &self,
+        target: usize,
+        filter: impl Fn(&WorkerId) -> bool,
+    ) -> EvictionBudget {
         let tenants = self.evictable_usage(filter);
         let above = self.bytes().saturating_sub(target);
         let level = level(&tenants, |level| {
-            tenants.iter().map(|tenant| above_level(tenant, level)).sum::<usize>() >= above
+            tenants
+                .iter()
+                .map(|tenant| above_level(tenant, level))
+                .sum::<usize>()
+                >= above
         });
         budget(&tenants, level)
     }
@@ -25,11 +33,19 @@ impl KvIndex {
     /// Returns how many entries to evict so that the index holds at most `target` entries. `filter` selects the workers
     /// whose blocks may be evicted. Costs about as much as [`usage`](Self::usage).
     #[must_use]
-    pub fn eviction_to_entries(&self, target: usize, filter: impl Fn(&WorkerId) -> bool) -> EvictionBudget {
+    pub fn eviction_to_entries(
+        &self,
+        target: usize,
+        filter: impl Fn(&WorkerId) -> bool,
+    ) -> EvictionBudget {
         let tenants = self.evictable_usage(filter);
         let above = self.entry_count().saturating_sub(target);
         let level = level(&tenants, |level| {
-            tenants.iter().map(|tenant| entries_to_evict(tenant, level)).sum::<usize>() >= above
+            tenants
+                .iter()
+                .map(|tenant| entries_to_evict(tenant, level))
+                .sum::<usize>()
+                >= above
         });
         let mut budget = budget(&tenants, level);
         // The level is in bytes, so it may evict many entries too many. The last tenants keep the surplus.
@@ -67,16 +83,20 @@ impl KvIndex {
         for (shard, entries) in self.shards.iter().zip(by_shard) {
             let mut share = EvictionBudget::new();
             for (tenant, here) in entries {
-                let Some((evicted, held)) = evicted.get_mut(&tenant).zip(held.get_mut(&tenant)) else {
+                let Some((evicted, held)) = evicted.get_mut(&tenant).zip(held.get_mut(&tenant))
+                else {
                     continue;
                 };
-                let evicted_here = ((*evicted as u128 * here as u128 / *held as u128) as usize).min(here);
+                let evicted_here =
+                    ((*evicted as u128 * here as u128 / *held as u128) as usize).min(here);
                 (*evicted, *held) = (*evicted - evicted_here, *held - here);
                 share.extend((evicted_here > 0).then_some((tenant, evicted_here)));
             }
             if !share.is_empty() {
                 commands.extend(
-                    shard.between_commands(|index| eviction::commands(index, &share, at_ms, &filter)),
+                    shard.between_commands(|index| {
+                        eviction::commands(index, &share, at_ms, &filter)
+                    }),
                 );
             }
         }
@@ -87,7 +107,9 @@ impl KvIndex {
     fn evictable_entries(&self, filter: impl Fn(&WorkerId) -> bool) -> Vec<EvictionBudget> {
         let shards = self.shards.iter();
         shards
-            .map(|shard| shard.between_commands(|index| eviction::evictable_entries(index, &filter)))
+            .map(|shard| {
+                shard.between_commands(|index| eviction::evictable_entries(index, &filter))
+            })
             .collect()
     }
 
@@ -95,11 +117,23 @@ impl KvIndex {
     fn evictable_usage(&self, filter: impl Fn(&WorkerId) -> bool) -> Vec<TenantUsage> {
         let chosen = sum(&self.evictable_entries(filter));
         let share_of = |usage: TenantUsage| {
-            let entries = chosen.get(usage.tenant.as_str()).copied().filter(|entries| *entries > 0)?;
-            let bytes = (usage.bytes as u128 * entries as u128 / usage.entries.max(1) as u128) as usize;
-            Some(TenantUsage { entries, bytes, ..usage })
+            let entries = chosen
+                .get(usage.tenant.as_str())
+                .copied()
+                .filter(|entries| *entries > 0)?;
+            let bytes =
+                (usage.bytes as u128 * entries as u128 / usage.entries.max(1) as u128) as usize;
+            Some(TenantUsage {
+                entries,
+                bytes,
+                ..usage
+            })
         };
-        self.usage().tenants.into_iter().filter_map(share_of).collect()
+        self.usage()
+            .tenants
+            .into_iter()
+            .filter_map(share_of)
+            .collect()
     }
 }
 
@@ -124,16 +158,25 @@ fn entries_to_evict(tenant: &TenantUsage, level: usize) -> usize {
 
 /// Returns the highest level for which `enough` returns true; 0 if there is none.
 fn level(tenants: &[TenantUsage], enough: impl Fn(usize) -> bool) -> usize {
-    let (mut low, mut high) = (0, tenants.iter().map(|tenant| tenant.bytes).max().unwrap_or(0));
+    let (mut low, mut high) = (
+        0,
+        tenants.iter().map(|tenant| tenant.bytes).max().unwrap_or(0),
+    );
     while low < high {
         let middle = low + (high - low).div_ceil(2);
-        if enough(middle) { low = middle } else { high = middle - 1 }
+        if enough(middle) {
+            low = middle
+        } else {
+            high = middle - 1
+        }
     }
     low
 }
 
 fn budget(tenants: &[TenantUsage], level: usize) -> EvictionBudget {
-    let all = tenants.iter().map(|tenant| (tenant.tenant.clone(), entries_to_evict(tenant, level)));
+    let all = tenants
+        .iter()
+        .map(|tenant| (tenant.tenant.clone(), entries_to_evict(tenant, level)));
     all.filter(|(_, entries)| *entries > 0).collect()
 }
 
@@ -142,23 +185,49 @@ mod tests {
     use super::*;
 
     fn tenant(name: &str, entries: usize, bytes: usize) -> TenantUsage {
-        TenantUsage { tenant: name.to_owned(), entries, bytes }
+        TenantUsage {
+            tenant: name.to_owned(),
+            entries,
+            bytes,
+        }
     }
 
     fn given(tenants: &[TenantUsage], above: usize) -> Vec<(String, usize)> {
-        let enough = |level| tenants.iter().map(|tenant| above_level(tenant, level)).sum::<usize>() >= above;
-        budget(tenants, level(tenants, enough)).into_iter().collect()
+        let enough = |level| {
+            tenants
+                .iter()
+                .map(|tenant| above_level(tenant, level))
+                .sum::<usize>()
+                >= above
+        };
+        budget(tenants, level(tenants, enough))
+            .into_iter()
+            .collect()
     }
 
     #[test]
     fn tenants_with_most_bytes_are_evicted_first() {
         // `b` has the most entries, but they take little memory: its workers all hold the same blocks.
-        let tenants = [tenant("a", 1_000, 50_000), tenant("b", 9_000, 30_000), tenant("c", 10, 500)];
+        let tenants = [
+            tenant("a", 1_000, 50_000),
+            tenant("b", 9_000, 30_000),
+            tenant("c", 10, 500),
+        ];
         assert_eq!(given(&tenants, 0), []);
         assert_eq!(given(&tenants, 20_000), [("a".to_owned(), 400)]);
-        assert_eq!(given(&tenants, 40_000), [("a".to_owned(), 600), ("b".to_owned(), 3_000)]);
-        assert_eq!(given(&tenants, 79_000), [("a".to_owned(), 990), ("b".to_owned(), 8_850)]);
-        let all = [("a".to_owned(), 1_000), ("b".to_owned(), 9_000), ("c".to_owned(), 10)];
+        assert_eq!(
+            given(&tenants, 40_000),
+            [("a".to_owned(), 600), ("b".to_owned(), 3_000)]
+        );
+        assert_eq!(
+            given(&tenants, 79_000),
+            [("a".to_owned(), 990), ("b".to_owned(), 8_850)]
+        );
+        let all = [
+            ("a".to_owned(), 1_000),
+            ("b".to_owned(), 9_000),
+            ("c".to_owned(), 10),
+        ];
         assert_eq!(given(&tenants, 1_000_000), all);
         assert_eq!(given(&[], 5), []);
     }

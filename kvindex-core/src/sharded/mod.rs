@@ -59,9 +59,15 @@ impl KvIndex {
     #[must_use]
     pub fn with_shards(shards: u16, limits: IndexLimits) -> Self {
         let count = shards.max(1);
-        let limits =
-            IndexLimits { journal_removals: limits.journal_removals.div_ceil(count.into()), ..limits };
-        Self { shards: (0..count).map(|number| IndexShard::new(Index::new(limits), number, count)).collect() }
+        let limits = IndexLimits {
+            journal_removals: limits.journal_removals.div_ceil(count.into()),
+            ..limits
+        };
+        Self {
+            shards: (0..count)
+                .map(|number| IndexShard::new(Index::new(limits), number, count))
+                .collect(),
+        }
     }
 
     /// Returns the number of shards.
@@ -103,8 +109,16 @@ impl KvIndex {
     }
 
     /// Like [`apply`](Self::apply), and calls `on_change` for each change, in order. It must not use the index.
-    pub fn apply_observed(&self, command: &Command, on_change: &mut dyn FnMut(ChangeEvent<'_>)) -> Outcome {
-        apply_or_recover(&mut self.shard(command.worker()).writer(), command, Some(on_change))
+    pub fn apply_observed(
+        &self,
+        command: &Command,
+        on_change: &mut dyn FnMut(ChangeEvent<'_>),
+    ) -> Outcome {
+        apply_or_recover(
+            &mut self.shard(command.worker()).writer(),
+            command,
+            Some(on_change),
+        )
     }
 
     /// Hashes and applies a batch that a registered worker has just published with the number `seq`.
@@ -118,14 +132,21 @@ impl KvIndex {
     /// [`apply`](Self::apply).
     pub fn apply_batch(&self, stream: &StreamId, seq: BatchSeq, batch: &EventBatch) -> Outcome {
         let mut writer = self.shard(&stream.worker).writer();
-        let profile = writer.worker(&stream.worker).map(|(spec, _)| spec.profile()).unwrap_or_default();
+        let profile = writer
+            .worker(&stream.worker)
+            .map(|(spec, _)| spec.profile())
+            .unwrap_or_default();
         let stamp = writer.stream(stream).unwrap_or_default();
         let has_restarted = stamp.applied.is_some_and(|applied| seq <= applied);
         let events = StreamEvents {
             stream: stream.clone(),
             generation: Generation(stamp.generation.0.saturating_add(has_restarted.into())),
             at_ms: batch.engine_time_ms,
-            batches: [Batch { seq, changes: batch.hash_tokens(&profile, &mut BlockHasher::new()) }].into(),
+            batches: [Batch {
+                seq,
+                changes: batch.hash_tokens(&profile, &mut BlockHasher::new()),
+            }]
+            .into(),
             payload_digest: None,
             registration: Registration::default(),
         };
@@ -171,13 +192,21 @@ impl KvIndex {
     /// Returns the description of a registered worker.
     #[must_use]
     pub fn worker(&self, worker: &WorkerId) -> Option<Arc<WorkerSpec>> {
-        self.shard(worker).read().workers.get(worker).map(|known| Arc::clone(&known.spec))
+        self.shard(worker)
+            .read()
+            .workers
+            .get(worker)
+            .map(|known| Arc::clone(&known.spec))
     }
 
     /// Returns the number of a worker's registration, see [`Command::Register`], or `None` if it is not registered.
     #[must_use]
     pub fn registration(&self, worker: &WorkerId) -> Option<Registration> {
-        self.shard(worker).read().workers.get(worker).map(|known| known.registration)
+        self.shard(worker)
+            .read()
+            .workers
+            .get(worker)
+            .map(|known| known.registration)
     }
 
     /// Returns a registered worker with its streams. O(its owners).
@@ -190,7 +219,9 @@ impl KvIndex {
     #[must_use]
     pub fn workers(&self) -> Vec<WorkerStreams> {
         let mut all = Vec::new();
-        self.shards.iter().for_each(|shard| all.extend(shard.read().all_worker_streams()));
+        self.shards
+            .iter()
+            .for_each(|shard| all.extend(shard.read().all_worker_streams()));
         all.sort_by(|one, other| one.worker.id.cmp(&other.worker.id));
         all
     }
@@ -198,14 +229,22 @@ impl KvIndex {
     /// Returns the state of a stream, or `None` if no command was applied to it.
     #[must_use]
     pub fn stream(&self, stream: &StreamId) -> Option<StreamStamp> {
-        self.shard(&stream.worker).read().workers.find_stream(stream).map(|stream| stream.stamp)
+        self.shard(&stream.worker)
+            .read()
+            .workers
+            .find_stream(stream)
+            .map(|stream| stream.stamp)
     }
 
     /// Returns true if the stream has missed events, and can learn their blocks from requests with vLLM's
     /// `kv_cache_report_mode: full`. On other streams such requests make matches too long.
     #[must_use]
     pub fn accepts_reports(&self, stream: &StreamId) -> bool {
-        self.shard(&stream.worker).read().workers.find_stream(stream).is_some_and(Stream::accepts_reports)
+        self.shard(&stream.worker)
+            .read()
+            .workers
+            .find_stream(stream)
+            .is_some_and(Stream::accepts_reports)
     }
 
     /// Returns the namespaces that are in use. O(namespaces × log namespaces).
@@ -213,7 +252,14 @@ impl KvIndex {
     pub fn namespaces(&self) -> BTreeSet<Namespace> {
         let mut all = BTreeSet::new();
         for shard in &self.shards {
-            all.extend(shard.read().blocks.namespaces().iter().map(|(_, namespace)| namespace.clone()));
+            all.extend(
+                shard
+                    .read()
+                    .blocks
+                    .namespaces()
+                    .iter()
+                    .map(|(_, namespace)| namespace.clone()),
+            );
         }
         all
     }
@@ -221,13 +267,16 @@ impl KvIndex {
     /// Returns all held blocks, ordered by stream, tier, group and engine hash. Copies one worker's blocks at a time.
     /// O(index); for dumps and tests.
     pub fn held_blocks(&self) -> impl Iterator<Item = HeldBlock> {
-        self.workers().into_iter().flat_map(|it| self.held_blocks_of(&it.worker.id))
+        self.workers()
+            .into_iter()
+            .flat_map(|it| self.held_blocks_of(&it.worker.id))
     }
 
     /// Returns the blocks of one worker, like [`held_blocks`](Self::held_blocks).
     #[must_use]
     pub fn held_blocks_of(&self, worker: &WorkerId) -> Vec<HeldBlock> {
-        self.shard(worker).between_commands(|index| index.held_blocks(worker))
+        self.shard(worker)
+            .between_commands(|index| index.held_blocks(worker))
     }
 }
 
@@ -236,7 +285,10 @@ impl KvIndex {
     /// Returns the number of (block, owner) entries. O(shards).
     #[must_use]
     pub fn entry_count(&self) -> usize {
-        self.shards.iter().map(|shard| shard.read().blocks.entry_count()).sum()
+        self.shards
+            .iter()
+            .map(|shard| shard.read().blocks.entry_count())
+            .sum()
     }
 
     /// Returns counts and memory use. O(workers + owners + namespaces).
@@ -249,13 +301,19 @@ impl KvIndex {
             let of_shard = index.blocks.namespaces();
             namespaces.extend(of_shard.iter().map(|(id, _)| of_shard.digest(id)));
         }
-        IndexStats { namespaces: namespaces.len(), ..stats }
+        IndexStats {
+            namespaces: namespaces.len(),
+            ..stats
+        }
     }
 
     /// Returns the memory of the whole index, in bytes. O(workers + owners).
     #[must_use]
     pub fn bytes(&self) -> usize {
-        self.shards.iter().map(|shard| shard.between_commands(usage::bytes)).sum()
+        self.shards
+            .iter()
+            .map(|shard| shard.between_commands(usage::bytes))
+            .sum()
     }
 
     /// Returns the memory use by tenant, accurate to a few per cent. O(workers + owners + namespaces).
@@ -272,9 +330,18 @@ impl KvIndex {
             });
         }
         let attributed = tenants.values().map(|(_, bytes)| bytes).sum();
-        let tenants =
-            tenants.into_iter().map(|(tenant, (entries, bytes))| TenantUsage { tenant, entries, bytes });
-        Usage { bytes, overhead: bytes.saturating_sub(attributed), tenants: tenants.collect() }
+        let tenants = tenants
+            .into_iter()
+            .map(|(tenant, (entries, bytes))| TenantUsage {
+                tenant,
+                entries,
+                bytes,
+            });
+        Usage {
+            bytes,
+            overhead: bytes.saturating_sub(attributed),
+            tenants: tenants.collect(),
+        }
     }
 
     /// Returns a digest of the content: workers, streams, and every held block with its copies. Indexes that applied
@@ -282,13 +349,17 @@ impl KvIndex {
     /// of shards differs. O(workers + owners).
     #[must_use]
     pub fn digest(&self) -> u64 {
-        (0..self.shard_count()).map(|shard| self.shard_digest(shard)).collect::<RunningSum>().0
+        (0..self.shard_count())
+            .map(|shard| self.shard_digest(shard))
+            .collect::<RunningSum>()
+            .0
     }
 
     /// Returns the [`digest`](Self::digest) of one shard. Panics if the shard does not exist.
     #[must_use]
     pub fn shard_digest(&self, shard: u16) -> u64 {
-        self.shards[usize::from(shard)].between_commands(|index| digest::of_workers(index, |_| true))
+        self.shards[usize::from(shard)]
+            .between_commands(|index| digest::of_workers(index, |_| true))
     }
 
     /// Returns the [`digest`](Self::digest) of some workers. It does not depend on any other worker.
@@ -306,7 +377,11 @@ impl KvIndex {
     #[doc(hidden)]
     #[must_use]
     pub fn layout_digest(&self) -> u64 {
-        self.shards.iter().map(|shard| shard.between_commands(digest::of_layout)).collect::<RunningSum>().0
+        self.shards
+            .iter()
+            .map(|shard| shard.between_commands(digest::of_layout))
+            .collect::<RunningSum>()
+            .0
     }
 
     /// Checks that all parts of the index agree. O(index); for tests and simulations.
@@ -314,7 +389,9 @@ impl KvIndex {
     /// # Errors
     /// Returns an error if they do not agree, with a description of the first difference.
     pub fn check_invariants(&self) -> Result<(), String> {
-        self.shards.iter().try_for_each(|shard| shard.between_commands(Index::check))
+        self.shards
+            .iter()
+            .try_for_each(|shard| shard.between_commands(Index::check))
     }
 
     /// Returns a snapshot of these workers for [`import`](Self::import): their registrations, their streams with
@@ -324,7 +401,10 @@ impl KvIndex {
     pub fn export(&self, workers: &[WorkerId]) -> Vec<u8> {
         let mut by_shard: BTreeMap<u16, BTreeSet<&WorkerId>> = BTreeMap::new();
         for worker in workers {
-            by_shard.entry(self.shard_of(worker)).or_default().insert(worker);
+            by_shard
+                .entry(self.shard_of(worker))
+                .or_default()
+                .insert(worker);
         }
         let exports = by_shard.into_iter().map(|(shard, workers)| {
             self.shards[usize::from(shard)].between_commands(|index| export(index, workers))
@@ -339,7 +419,13 @@ impl KvIndex {
     /// Returns an [export](Self::export) of all workers. O(entries).
     #[must_use]
     pub fn snapshot(&self) -> Vec<u8> {
-        self.export(&self.workers().iter().map(|it| it.worker.id.clone()).collect::<Vec<_>>())
+        self.export(
+            &self
+                .workers()
+                .iter()
+                .map(|it| it.worker.id.clone())
+                .collect::<Vec<_>>(),
+        )
     }
 
     /// Imports an [export](Self::export) of an index with any number of shards. It replaces everything that this index
@@ -356,10 +442,15 @@ impl KvIndex {
         let snapshots = Snapshot::read_all(bytes)?;
         for snapshot in &snapshots {
             for shard in self.shards_of(snapshot) {
-                self.writer(shard).import(snapshot, |id| self.shard_of(id) == shard)?;
+                self.writer(shard)
+                    .import(snapshot, |id| self.shard_of(id) == shard)?;
             }
         }
-        Ok(snapshots.iter().flat_map(Snapshot::worker_ids).cloned().collect())
+        Ok(snapshots
+            .iter()
+            .flat_map(Snapshot::worker_ids)
+            .cloned()
+            .collect())
     }
 
     /// Announces an [import](Self::import). Call it for all pieces of a large snapshot before importing the first: they

@@ -30,10 +30,14 @@ mod tests {
             let worker = WorkerId::new(format!("vllm-{n}")).unwrap();
             counts[usize::from(shard_of(&worker, 8))] += 1;
         }
-        assert!(counts.iter().all(|count| (850..1150).contains(count)), "{counts:?}");
+        assert!(
+            counts.iter().all(|count| (850..1150).contains(count)),
+            "{counts:?}"
+        );
         // Golden values: stored data depend on this assignment.
-        let golden: Vec<u16> =
-            (0..8).map(|n| shard_of(&WorkerId::new(format!("vllm-{n}")).unwrap(), 8)).collect();
+        let golden: Vec<u16> = (0..8)
+            .map(|n| shard_of(&WorkerId::new(format!("vllm-{n}")).unwrap(), 8))
+            .collect();
         assert_eq!(golden, GOLDEN);
     }
 

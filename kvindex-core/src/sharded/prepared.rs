@@ -7,7 +7,9 @@ use crate::index::Index;
 use crate::query::explain::select_hashings;
 use crate::query::hashed::HashedQuery;
 use crate::query::no_match::Preconditions;
-use crate::query::{Explanation, HeldPrefix, Matches, NoMatch, Prompt, Query, QueryCost, QueryError, steps};
+use crate::query::{
+    Explanation, HeldPrefix, Matches, NoMatch, Prompt, Query, QueryCost, QueryError, steps,
+};
 use crate::tree::owner_set::LEVELS;
 
 /// Number of stamped lengths that cost as much as one described stream.
@@ -38,7 +40,10 @@ impl<'q> PreparedQuery<'q> {
         query.check()?;
         let mut hashed = HashedQuery::new(query);
         if matches!(query.prompt, Prompt::Tokens { .. }) {
-            index.shards.iter().try_for_each(|shard| hashed.select(&shard.read()))?;
+            index
+                .shards
+                .iter()
+                .try_for_each(|shard| hashed.select(&shard.read()))?;
         }
         Ok(Self(hashed))
     }
@@ -49,15 +54,25 @@ impl<'q> PreparedQuery<'q> {
     /// Returns an error if the query is invalid, see [`QueryError`].
     pub fn for_explain(index: &KvIndex, query: &'q Query<'q>) -> Result<Self, QueryError> {
         let Self(mut hashed) = Self::new(index, query)?;
-        index.shards.iter().for_each(|shard| drop(select_hashings(&shard.read(), &mut hashed)));
+        index
+            .shards
+            .iter()
+            .for_each(|shard| drop(select_hashings(&shard.read(), &mut hashed)));
         Ok(Self(hashed))
     }
 
     /// Returns the cost of hashing and matching. O(items + streams of the model ÷ 16).
     #[must_use]
     pub fn cost(&self, index: &KvIndex) -> QueryCost {
-        let streams = index.shards.iter().map(|shard| costly_streams(&shard.read(), self.0.query)).sum();
-        QueryCost { streams, ..self.0.cost() }
+        let streams = index
+            .shards
+            .iter()
+            .map(|shard| costly_streams(&shard.read(), self.0.query))
+            .sum();
+        QueryCost {
+            streams,
+            ..self.0.cost()
+        }
     }
 
     /// Hashes the prompt, without a lock. O(tokens) per block size and hash scheme.
@@ -97,19 +112,35 @@ impl<'q> PreparedQuery<'q> {
     #[must_use]
     pub fn no_match(&self, index: &KvIndex) -> Option<NoMatch> {
         let mut found = Preconditions::default();
-        index.shards.iter().for_each(|shard| found.add(&shard.read(), self.0.query));
+        index
+            .shards
+            .iter()
+            .for_each(|shard| found.add(&shard.read(), self.0.query));
         found.no_match(self.0.query)
     }
 }
 
 /// Returns how many streams of a shard a query may have to match or to describe one by one.
 fn costly_streams(index: &Index, query: &Query<'_>) -> usize {
-    let Some(model) = index.workers.models().get(query.tenant, query.model) else { return 0 };
+    let Some(model) = index.workers.models().get(query.tenant, query.model) else {
+        return 0;
+    };
     let all = model.ordered().len();
-    let Some(top_k) = query.top_k.filter(|_| !matches!(query.prompt, Prompt::EngineHashes(_))) else {
+    let Some(top_k) = query
+        .top_k
+        .filter(|_| !matches!(query.prompt, Prompt::EngineHashes(_)))
+    else {
         return all;
     };
-    let hybrid: u32 = model.words().iter().map(|word| word.hybrid.count_ones() / LEVELS).sum();
-    let stamped = if query.stamp_lengths { all / STAMPS_PER_ROW } else { 0 };
+    let hybrid: u32 = model
+        .words()
+        .iter()
+        .map(|word| word.hybrid.count_ones() / LEVELS)
+        .sum();
+    let stamped = if query.stamp_lengths {
+        all / STAMPS_PER_ROW
+    } else {
+        0
+    };
     all.min(top_k.saturating_add(hybrid as usize + stamped))
 }

@@ -69,7 +69,12 @@ pub struct Recovery {
 
 impl IndexShard {
     pub(super) fn new(index: Index, number: u16, count: u16) -> Self {
-        Self { index: RwLock::new(index), writer: Mutex::default(), number, count }
+        Self {
+            index: RwLock::new(index),
+            writer: Mutex::default(),
+            number,
+            count,
+        }
     }
 
     /// Locks the shard for a short read. It may be in the middle of a command.
@@ -85,11 +90,21 @@ impl IndexShard {
     }
 
     pub(super) fn writer(&self) -> ShardWriter<'_> {
-        ShardWriter { shard: self, locked: None, work_done: 0, prepared: self.writer.lock() }
+        ShardWriter {
+            shard: self,
+            locked: None,
+            work_done: 0,
+            prepared: self.writer.lock(),
+        }
     }
 
     pub(super) fn try_writer(&self) -> Option<ShardWriter<'_>> {
-        Some(ShardWriter { shard: self, locked: None, work_done: 0, prepared: self.writer.try_lock()? })
+        Some(ShardWriter {
+            shard: self,
+            locked: None,
+            work_done: 0,
+            prepared: self.writer.try_lock()?,
+        })
     }
 }
 
@@ -107,12 +122,20 @@ impl ShardWriter<'_> {
     ) -> Outcome {
         if let Command::Register(spec, _) = command {
             let shard = shard_of(&spec.id, self.shard.count);
-            assert!(shard == self.shard.number, "worker {} needs the writer of shard {shard}", spec.id);
+            assert!(
+                shard == self.shard.number,
+                "worker {} needs the writer of shard {shard}",
+                spec.id
+            );
         }
         let mut progress = Progress::new(command);
         loop {
             let (index, work_done) = self.next_step();
-            if progress.step(index, work_done, on_change.as_mut().map(|it| &mut **it as OnChange<'_>)) {
+            if progress.step(
+                index,
+                work_done,
+                on_change.as_mut().map(|it| &mut **it as OnChange<'_>),
+            ) {
                 return progress.outcome();
             }
         }
@@ -130,7 +153,12 @@ impl ShardWriter<'_> {
     /// Returns the description and the registration number of a worker of this shard.
     #[must_use]
     pub fn worker(&self, id: &WorkerId) -> Option<(Arc<WorkerSpec>, Registration)> {
-        self.read(|index| index.workers.get(id).map(|worker| (Arc::clone(&worker.spec), worker.registration)))
+        self.read(|index| {
+            index
+                .workers
+                .get(id)
+                .map(|worker| (Arc::clone(&worker.spec), worker.registration))
+        })
     }
 
     /// Returns the state of a stream of this shard.
@@ -142,7 +170,12 @@ impl ShardWriter<'_> {
     /// Returns the number of (block, owner) entries of a stream of this shard.
     #[must_use]
     pub fn entries_of(&self, id: &StreamId) -> usize {
-        self.read(|index| index.workers.find_stream(id).map_or(0, |stream| index.entries_of(stream)))
+        self.read(|index| {
+            index
+                .workers
+                .find_stream(id)
+                .map_or(0, |stream| index.entries_of(stream))
+        })
     }
 
     /// Replaces the shard's index after `failed` has panicked, so that only the blocks of that command's worker are
@@ -160,9 +193,14 @@ impl ShardWriter<'_> {
         let (replacement, fallback) = (after_panic(index, failed), after_panic(index, failed));
         let damaged = std::mem::replace(&mut **index, replacement);
         self.unlock();
-        let others: Vec<&WorkerStreams> = lost.iter().filter(|it| it.worker.id != *failed.worker()).collect();
+        let others: Vec<&WorkerStreams> = lost
+            .iter()
+            .filter(|it| it.worker.id != *failed.worker())
+            .collect();
         let copied = catch_unwind(AssertUnwindSafe(|| self.copy_blocks(damaged, &others)));
-        let error = copied.unwrap_or_else(|_| Err("copying panicked".to_owned())).err();
+        let error = copied
+            .unwrap_or_else(|_| Err("copying panicked".to_owned()))
+            .err();
         match error {
             None => lost.retain(|it| it.worker.id == *failed.worker()),
             Some(_) => **self.locked.get_or_insert_with(|| self.shard.index.write()) = fallback,
@@ -177,11 +215,16 @@ impl ShardWriter<'_> {
         drop(damaged);
         let snapshots = Snapshot::read_all(&bytes).map_err(|error| error.to_string())?;
         drop(bytes);
-        self.import(&snapshots[0], |_| true).map_err(|error| error.to_string())?;
+        self.import(&snapshots[0], |_| true)
+            .map_err(|error| error.to_string())?;
         // The workers have counted their entries themselves. The export differs if the panic has damaged a shared run.
         let expected: usize = workers.iter().map(|worker| worker.entries()).sum();
         let found = self.read(|index| index.blocks.entry_count());
-        if found == expected { Ok(()) } else { Err(format!("copied {found} entries, expected {expected}")) }
+        if found == expected {
+            Ok(())
+        } else {
+            Err(format!("copied {found} entries, expected {expected}"))
+        }
     }
 
     /// Includes the blocks of a snapshot in the next import's search.
@@ -211,7 +254,12 @@ impl ShardWriter<'_> {
 
     /// Searches the shard, unless an earlier import has done so for this snapshot too. Queries continue meanwhile.
     fn track_first_blocks(&mut self, snapshot: &Snapshot) {
-        let wanted = self.prepared.first_blocks.iter().copied().chain(snapshot.first_blocks());
+        let wanted = self
+            .prepared
+            .first_blocks
+            .iter()
+            .copied()
+            .chain(snapshot.first_blocks());
         let search = self.read(|index| {
             let tree = index.blocks.tree();
             let is_needed = !snapshot.first_blocks().all(|block| tree.is_tracked(block));

@@ -24,7 +24,8 @@ impl Ages {
 
     /// Returns the number of stores since the run was last touched.
     pub(super) fn age(&self, run: u32) -> u32 {
-        self.clock.wrapping_sub(self.touched.get(run).copied().unwrap_or(0))
+        self.clock
+            .wrapping_sub(self.touched.get(run).copied().unwrap_or(0))
     }
 
     /// Frees the memory of all runs in the chunk of this run number. None of them may exist any more.

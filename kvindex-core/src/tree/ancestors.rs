@@ -43,7 +43,11 @@ impl Ancestors {
     /// Returns these ancestors with the last block before the run of a group with large blocks.
     pub(crate) fn with_large_block(self, block: SequenceHash) -> Self {
         let [parent, second, _] = self.0;
-        if second == block { self } else { Self([parent, block, second]) }
+        if second == block {
+            self
+        } else {
+            Self([parent, block, second])
+        }
     }
 }
 

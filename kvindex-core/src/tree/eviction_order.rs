@@ -35,7 +35,9 @@ pub(crate) fn eviction_order(
     tree: &PrefixTree,
     select: impl Fn(NamespaceId) -> Option<EvictedNamespace>,
 ) -> Vec<RunRange> {
-    let runs = tree.runs().filter_map(|(number, run)| Some((number, run, select(run.namespace)?)));
+    let runs = tree
+        .runs()
+        .filter_map(|(number, run)| Some((number, run, select(run.namespace)?)));
     let runs: Vec<NumberedRun<'_>> = runs.collect();
     let parents = find_parents(tree, &runs);
     // By run, the number of leading blocks that are in `order` already.
@@ -44,7 +46,9 @@ pub(crate) fn eviction_order(
     for whole in youngest_first(tree, &runs) {
         let path_start = order.len();
         let mut next = Some(whole);
-        while let Some(RunPrefix { run, len }) = next.filter(|next| listed[next.run as usize] < next.len) {
+        while let Some(RunPrefix { run, len }) =
+            next.filter(|next| listed[next.run as usize] < next.len)
+        {
             let start = std::mem::replace(&mut listed[run as usize], len);
             order.push(RunRange::of(run, start..len));
             next = parents[run as usize];
@@ -59,7 +63,10 @@ pub(crate) fn eviction_order(
 /// Sorts runs by age. Equal ages are ordered by content, because run numbers differ between replicas.
 fn youngest_first(tree: &PrefixTree, runs: &[NumberedRun<'_>]) -> impl Iterator<Item = RunPrefix> {
     let with_key = |(number, run, namespace): &NumberedRun<'_>| {
-        let whole = RunPrefix { run: *number, len: run.blocks.len() as u32 };
+        let whole = RunPrefix {
+            run: *number,
+            len: run.blocks.len() as u32,
+        };
         ((tree.age(*number), run.blocks[0], namespace.rank), whole)
     };
     let mut by_age: Vec<_> = runs.iter().map(with_key).collect();
@@ -79,15 +86,28 @@ fn find_parents(tree: &PrefixTree, runs: &[NumberedRun<'_>]) -> Vec<Option<RunPr
             }
             Some((*number, run.namespace, tree.ancestors(*number).get(level)?))
         };
-        let wanted: Vec<(u32, NamespaceId, SequenceHash)> = runs.iter().filter_map(wanted).collect();
+        let wanted: Vec<(u32, NamespaceId, SequenceHash)> =
+            runs.iter().filter_map(wanted).collect();
         if wanted.is_empty() {
             break;
         }
         let mut search = BlockSearch::new(wanted.iter().map(|(_, _, hash)| *hash));
-        runs.iter().for_each(|(number, run, _)| search.scan(Position { run: *number, offset: 0 }, run));
+        runs.iter().for_each(|(number, run, _)| {
+            search.scan(
+                Position {
+                    run: *number,
+                    offset: 0,
+                },
+                run,
+            )
+        });
         for (number, namespace, hash) in wanted {
             parents[number as usize] = search.position(namespace, hash).map(|at| {
-                let len = if level == 0 { at.offset + 1 } else { tree.run(at.run).blocks.len() as u32 };
+                let len = if level == 0 {
+                    at.offset + 1
+                } else {
+                    tree.run(at.run).blocks.len() as u32
+                };
                 RunPrefix { run: at.run, len }
             });
         }

@@ -26,7 +26,10 @@ enum Segments {
 
 impl Default for Segments {
     fn default() -> Self {
-        Self::One(Segment { end: 0, owners: OwnerSet::default() })
+        Self::One(Segment {
+            end: 0,
+            owners: OwnerSet::default(),
+        })
     }
 }
 
@@ -51,8 +54,14 @@ impl Segments {
         match self {
             Self::One(none) if none.end == 0 => *self = Self::One(segment),
             Self::One(_) => {
-                let Self::One(only) = std::mem::take(self) else { return };
-                *self = Self::Many(if at == 0 { vec![segment, only] } else { vec![only, segment] });
+                let Self::One(only) = std::mem::take(self) else {
+                    return;
+                };
+                *self = Self::Many(if at == 0 {
+                    vec![segment, only]
+                } else {
+                    vec![only, segment]
+                });
             }
             Self::Many(segments) => {
                 if segments.len() == segments.capacity() {
@@ -111,12 +120,16 @@ impl Holders {
     }
 
     pub(super) fn contains(&self, offset: u32, owner: OwnerSlot) -> bool {
-        self.segments().get(find(self.segments(), offset)).is_some_and(|s| s.owners.contains(owner))
+        self.segments()
+            .get(find(self.segments(), offset))
+            .is_some_and(|s| s.owners.contains(owner))
     }
 
     /// Returns true if `owner` holds any block. Checks the neighbours of `near` first, which is usually enough.
     pub(super) fn has_owner(&self, owner: OwnerSlot, near: &Range<u32>) -> bool {
-        near.start.checked_sub(1).is_some_and(|before| self.contains(before, owner))
+        near.start
+            .checked_sub(1)
+            .is_some_and(|before| self.contains(before, owner))
             || self.contains(near.end, owner)
             || self.segments().iter().any(|s| s.owners.contains(owner))
     }
@@ -158,7 +171,12 @@ impl Holders {
             self.grow(range.start, None);
         }
         if range.end > len {
-            self.grow(range.end, (range.start..range.end).contains(&self.len()).then_some(owner));
+            self.grow(
+                range.end,
+                (range.start..range.end)
+                    .contains(&self.len())
+                    .then_some(owner),
+            );
         }
         let end = range.end.min(len);
         let sets = if range.start < end {
@@ -170,10 +188,14 @@ impl Holders {
     }
 
     fn grow(&mut self, end: u32, owner: Option<OwnerSlot>) {
-        let owners = owner.map(|owner| OwnerSet::of(owner.word())).unwrap_or_default();
+        let owners = owner
+            .map(|owner| OwnerSet::of(owner.word()))
+            .unwrap_or_default();
         match self.segments.as_mut_slice().last_mut() {
             Some(last) if last.owners == owners => last.end = end,
-            _ => self.segments.insert(self.segments().len(), Segment { end, owners }),
+            _ => self
+                .segments
+                .insert(self.segments().len(), Segment { end, owners }),
         }
     }
 
@@ -190,8 +212,13 @@ impl Holders {
     pub(super) fn try_move_boundary(&mut self, range: &Range<u32>, owner: OwnerSlot) -> bool {
         let segments = self.segments.as_mut_slice();
         let at = find(segments, range.start);
-        let start = at.checked_sub(1).and_then(|i| segments.get(i)).map_or(0, |s| s.end);
-        let Some([segment, after @ ..]) = segments.get_mut(at..) else { return false };
+        let start = at
+            .checked_sub(1)
+            .and_then(|i| segments.get(i))
+            .map_or(0, |s| s.end);
+        let Some([segment, after @ ..]) = segments.get_mut(at..) else {
+            return false;
+        };
         if segment.end != range.end || start >= range.start {
             return false;
         }
@@ -210,7 +237,10 @@ impl Holders {
     /// changed a set. Returns the change in memory of owner sets, in bytes.
     fn edit(&mut self, range: Range<u32>, change: impl Fn(&mut OwnerSet) -> bool) -> isize {
         let mut delta = 0;
-        let (first, last) = (self.split_at(range.start, &mut delta), self.split_at(range.end, &mut delta));
+        let (first, last) = (
+            self.split_at(range.start, &mut delta),
+            self.split_at(range.end, &mut delta),
+        );
         let segments = self.segments.as_mut_slice();
         let end = (last + 1).min(segments.len());
         let (mut kept, mut previous_changed) = (first.saturating_sub(1), false);
@@ -238,11 +268,22 @@ impl Holders {
     fn split_at(&mut self, offset: u32, delta: &mut isize) -> usize {
         let segments = self.segments();
         let at = find(segments, offset);
-        let start = at.checked_sub(1).and_then(|i| segments.get(i)).map_or(0, |s| s.end);
-        let Some(segment) = segments.get(at).filter(|_| start < offset) else { return at };
+        let start = at
+            .checked_sub(1)
+            .and_then(|i| segments.get(i))
+            .map_or(0, |s| s.end);
+        let Some(segment) = segments.get(at).filter(|_| start < offset) else {
+            return at;
+        };
         let owners = segment.owners.clone();
         *delta += difference(0, owners.heap_bytes());
-        self.segments.insert(at, Segment { end: offset, owners });
+        self.segments.insert(
+            at,
+            Segment {
+                end: offset,
+                owners,
+            },
+        );
         at + 1
     }
 
@@ -252,7 +293,10 @@ impl Holders {
         if segments.last().is_some_and(|s| !s.owners.is_empty()) {
             return (self.len(), 0);
         }
-        let kept = segments.iter().rposition(|s| !s.owners.is_empty()).map_or(0, |last| last + 1);
+        let kept = segments
+            .iter()
+            .rposition(|s| !s.owners.is_empty())
+            .map_or(0, |last| last + 1);
         let before = self.segments.heap_bytes();
         // Empty sets take no heap memory.
         self.segments.drop_range(kept..segments.len());
@@ -266,9 +310,15 @@ impl Holders {
 
     /// Checks that segments ascend, neighbours have different owners, and the last segment ends at `len`.
     pub(super) fn check(&self, len: usize) -> Result<(), String> {
-        let ascending = self.segments().windows(2).all(|w| w[0].end < w[1].end && w[0].owners != w[1].owners);
-        let covered = self.len() as usize == len && self.segments().first().is_none_or(|s| s.end > 0);
-        (ascending && covered).then_some(()).ok_or_else(|| format!("bad segments for {len}: {self:?}"))
+        let ascending = self
+            .segments()
+            .windows(2)
+            .all(|w| w[0].end < w[1].end && w[0].owners != w[1].owners);
+        let covered =
+            self.len() as usize == len && self.segments().first().is_none_or(|s| s.end > 0);
+        (ascending && covered)
+            .then_some(())
+            .ok_or_else(|| format!("bad segments for {len}: {self:?}"))
     }
 }
 

@@ -96,19 +96,30 @@ impl PrefixTree {
     ) {
         let mut length = 0;
         for (end, holders) in self.segments(path) {
-            let Some(holders) = holders.filter(|_| !candidates.is_empty()) else { break };
+            let Some(holders) = holders.filter(|_| !candidates.is_empty()) else {
+                break;
+            };
             let mut holders = holders.words();
             candidates.retain_mut(|Candidates { caches, owners }| {
-                let ended = caches.bits & !add_up_levels(skip_to(&mut holders, caches.index) & *owners);
+                let ended =
+                    caches.bits & !add_up_levels(skip_to(&mut holders, caches.index) & *owners);
                 if ended != 0 {
-                    on_end(length, Word { bits: ended, ..*caches });
+                    on_end(
+                        length,
+                        Word {
+                            bits: ended,
+                            ..*caches
+                        },
+                    );
                     caches.bits &= !ended;
                 }
                 caches.bits != 0
             });
             length = end;
         }
-        candidates.drain(..).for_each(|left| on_end(length, left.caches));
+        candidates
+            .drain(..)
+            .for_each(|left| on_end(length, left.caches));
     }
 
     /// Returns the segments of a path, each as its end in the prompt and its owners; `None` for missing blocks.
@@ -128,10 +139,16 @@ impl PrefixTree {
                 }
                 ranges.next();
                 let (all, offset) = (self.run(range.start.run).segments(), range.start.offset);
-                let first =
-                    if offset == 0 { 0 } else { all.partition_point(|segment| segment.end <= offset) };
-                (segments, end, shift) =
-                    (all[first..].iter(), start + range.len, start as isize - offset as isize);
+                let first = if offset == 0 {
+                    0
+                } else {
+                    all.partition_point(|segment| segment.end <= offset)
+                };
+                (segments, end, shift) = (
+                    all[first..].iter(),
+                    start + range.len,
+                    start as isize - offset as isize,
+                );
             }
             let segment = segments.next()?;
             reached = ((segment.end as isize + shift) as usize).min(end);

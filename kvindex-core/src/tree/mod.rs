@@ -84,12 +84,17 @@ impl PrefixTree {
     /// Adds an owner to existing blocks. Returns true if it held no block of their run before.
     pub(crate) fn store(&mut self, range: RunRange, owner: OwnerSlot) -> bool {
         let run = &mut self.runs[range.start.run];
-        let continues = range.start.offset > 0 && run.holders.contains(range.start.offset - 1, owner);
+        let continues =
+            range.start.offset > 0 && run.holders.contains(range.start.offset - 1, owner);
         let delta = run.holders.insert(range.offsets(), owner);
         if delta != 0 {
             self.sizes.change(run.namespace, 0, 0, delta);
         }
-        !continues && self.runs_of.get_or_insert_with(owner.0, BTreeSet::new).insert(range.start.run)
+        !continues
+            && self
+                .runs_of
+                .get_or_insert_with(owner.0, BTreeSet::new)
+                .insert(range.start.run)
     }
 
     /// Removes an owner from blocks that it holds, and blocks without owner from the end of their run.
@@ -102,7 +107,11 @@ impl PrefixTree {
             self.sizes.change(namespace, 0, 0, delta);
             has_left = !run.holders.has_owner(owner, &offsets);
         }
-        let new_len = if offsets.end as usize == run.blocks.len() { self.trim(number) } else { None };
+        let new_len = if offsets.end as usize == run.blocks.len() {
+            self.trim(number)
+        } else {
+            None
+        };
         if has_left {
             let runs = &mut self.runs_of[owner.0];
             runs.remove(&number);
@@ -110,7 +119,12 @@ impl PrefixTree {
                 self.runs_of.remove(owner.0);
             }
         }
-        RunChange { run: number, namespace, new_len, has_left }
+        RunChange {
+            run: number,
+            namespace,
+            new_len,
+            has_left,
+        }
     }
 
     /// Removes an owner from one of its runs; call it until it returns `None`. Passes the owner's blocks in that run to
@@ -127,13 +141,21 @@ impl PrefixTree {
             on_removed(self.blocks(range));
             self.remove(range, owner)
         });
-        changes.reduce(|before, last| RunChange { new_len: last.new_len.or(before.new_len), ..last })
+        changes.reduce(|before, last| RunChange {
+            new_len: last.new_len.or(before.new_len),
+            ..last
+        })
     }
 
     /// Creates the blocks of a location unless they exist. `hashes` is the located chain. The caller must then
     /// [store](Self::store) the last block, or [trim](Self::trim) the run.
     pub(crate) fn create(&mut self, location: Location, hashes: &[SequenceHash]) {
-        let Location { range, exists, namespace, parent } = location;
+        let Location {
+            range,
+            exists,
+            namespace,
+            parent,
+        } = location;
         let blocks = &hashes[..range.len];
         if exists {
             return;
@@ -143,7 +165,10 @@ impl PrefixTree {
             _ => self.extend_run(range.start.run, blocks),
         }
         if let Some(tracked) = &mut self.tracked {
-            let start = Position { offset: range.start.offset.max(1), ..range.start };
+            let start = Position {
+                offset: range.start.offset.max(1),
+                ..range.start
+            };
             tracked.scan(start, &self.runs[start.run]);
         }
     }
@@ -153,32 +178,58 @@ impl PrefixTree {
         let before = run.block_bytes();
         if run.blocks.capacity() - run.blocks.len() < blocks.len() {
             // Grow by a sixteenth instead of doubling: there are many runs, and most grow little.
-            run.blocks.reserve_exact(blocks.len().max(run.blocks.len() / 16));
+            run.blocks
+                .reserve_exact(blocks.len().max(run.blocks.len() / 16));
         }
         run.blocks.extend_from_slice(blocks);
-        self.sizes.change(run.namespace, 0, blocks.len() as isize, difference(before, run.block_bytes()));
+        self.sizes.change(
+            run.namespace,
+            0,
+            blocks.len() as isize,
+            difference(before, run.block_bytes()),
+        );
     }
 
-    fn create_run(&mut self, namespace: NamespaceId, parent: Option<Position>, blocks: &[SequenceHash]) {
+    fn create_run(
+        &mut self,
+        namespace: NamespaceId,
+        parent: Option<Position>,
+        blocks: &[SequenceHash],
+    ) {
         let below = |parent: Position| {
             let above = self.ancestors.of(parent.run).0[1];
             Ancestors([self.hash_at(parent), self.run(parent.run).blocks[0], above])
         };
         let ancestors = parent.map(below).unwrap_or_default();
-        let run = Run { namespace, blocks: blocks.to_vec(), holders: Holders::default() };
-        self.sizes.change(namespace, 1, blocks.len() as isize, run.heap_bytes() as isize);
+        let run = Run {
+            namespace,
+            blocks: blocks.to_vec(),
+            holders: Holders::default(),
+        };
+        self.sizes.change(
+            namespace,
+            1,
+            blocks.len() as isize,
+            run.heap_bytes() as isize,
+        );
         let number = self.ids.allocate();
         *self.runs.get_or_default(number) = run;
         self.ancestors.set(number, ancestors);
-        let is_new =
-            self.heads.insert((namespace, blocks[0]), u64::from(number), |run| head_of(&self.runs, run));
+        let is_new = self
+            .heads
+            .insert((namespace, blocks[0]), u64::from(number), |run| {
+                head_of(&self.runs, run)
+            });
         assert!(is_new, "two runs start with the same block");
     }
 
     /// Removes blocks without owner from the end of a run. Returns the run's new length if it has changed, 0 if it is
     /// gone.
     pub(crate) fn trim(&mut self, number: u32) -> Option<usize> {
-        let run = self.runs.get_mut(number).filter(|run| !run.blocks.is_empty())?;
+        let run = self
+            .runs
+            .get_mut(number)
+            .filter(|run| !run.blocks.is_empty())?;
         let before = run.blocks.len();
         let (kept, mut delta) = run.holders.trim();
         let kept = kept as usize;
@@ -189,12 +240,19 @@ impl PrefixTree {
                 run.blocks.shrink_to(2 * kept);
                 delta += run.block_bytes() as isize;
             }
-            self.sizes.change(run.namespace, 0, difference(before, kept), delta);
+            self.sizes
+                .change(run.namespace, 0, difference(before, kept), delta);
             return (kept < before).then_some(kept);
         }
-        self.sizes.change(run.namespace, -1, -(before as isize), delta - run.block_bytes() as isize);
+        self.sizes.change(
+            run.namespace,
+            -1,
+            -(before as isize),
+            delta - run.block_bytes() as isize,
+        );
         let head = (run.namespace, run.blocks[0]);
-        self.heads.remove(head, u64::from(number), |run| head_of(&self.runs, run));
+        self.heads
+            .remove(head, u64::from(number), |run| head_of(&self.runs, run));
         if self.ids.release(number) {
             self.runs.take_chunk(number);
             self.ages.free_chunk(number);
@@ -221,29 +279,54 @@ impl PrefixTree {
         hashes: &[SequenceHash],
     ) -> Location {
         let parent = parent.filter(|parent| self.contains(*parent));
-        let location =
-            |start: Position, len, exists| Location { range: start.range(len), exists, namespace, parent };
+        let location = |start: Position, len, exists| Location {
+            range: start.range(len),
+            exists,
+            namespace,
+            parent,
+        };
         let next = parent.map(|parent| (parent.plus(1), self.run(parent.run).blocks()));
-        let continued = next.filter(|(next, blocks)| blocks.get(next.offset as usize) == Some(&hashes[0]));
-        if let Some(start) = continued.map(|(next, _)| next).or_else(|| self.head(namespace, hashes[0])) {
+        let continued =
+            next.filter(|(next, blocks)| blocks.get(next.offset as usize) == Some(&hashes[0]));
+        if let Some(start) = continued
+            .map(|(next, _)| next)
+            .or_else(|| self.head(namespace, hashes[0]))
+        {
             return location(start, self.match_len(start, hashes), true);
         }
         let len = hashes.len().min(MAX_RUN_BLOCKS);
         let is_head = |hash: &SequenceHash| self.head(namespace, *hash).is_some();
-        let len = hashes[1..len].iter().position(is_head).map_or(len, |i| i + 1);
+        let len = hashes[1..len]
+            .iter()
+            .position(is_head)
+            .map_or(len, |i| i + 1);
         match next {
-            Some((next, blocks)) if blocks.len() == next.offset as usize && blocks.len() < MAX_RUN_BLOCKS => {
+            Some((next, blocks))
+                if blocks.len() == next.offset as usize && blocks.len() < MAX_RUN_BLOCKS =>
+            {
                 location(next, len.min(MAX_RUN_BLOCKS - blocks.len()), false)
             }
-            _ => location(Position { run: self.ids.peek(), offset: 0 }, len, false),
+            _ => location(
+                Position {
+                    run: self.ids.peek(),
+                    offset: 0,
+                },
+                len,
+                false,
+            ),
         }
     }
 
     /// Returns the position of a block that starts a run.
     #[inline]
     pub(crate) fn head(&self, namespace: NamespaceId, first: SequenceHash) -> Option<Position> {
-        let run = self.heads.find((namespace, first), |run| head_of(&self.runs, run))?;
-        Some(Position { run: run as u32, offset: 0 })
+        let run = self
+            .heads
+            .find((namespace, first), |run| head_of(&self.runs, run))?;
+        Some(Position {
+            run: run as u32,
+            offset: 0,
+        })
     }
 
     /// Returns how many of `hashes` equal the blocks from `start` on.
@@ -254,7 +337,8 @@ impl PrefixTree {
     /// Returns a run. Panics if it does not exist.
     #[inline]
     pub(crate) fn run(&self, number: u32) -> &Run {
-        self.get(number).unwrap_or_else(|| panic!("run {number} does not exist"))
+        self.get(number)
+            .unwrap_or_else(|| panic!("run {number} does not exist"))
     }
 
     #[inline]
@@ -264,7 +348,10 @@ impl PrefixTree {
     }
 
     pub(crate) fn runs(&self) -> impl Iterator<Item = (u32, &Run)> {
-        self.runs.iter().inspect(|_| visits::count()).filter(|(_, run)| !run.blocks.is_empty())
+        self.runs
+            .iter()
+            .inspect(|_| visits::count())
+            .filter(|(_, run)| !run.blocks.is_empty())
     }
 
     /// Returns the numbers of the runs in which an owner holds blocks.
@@ -282,20 +369,24 @@ impl PrefixTree {
 
     /// Returns true if a block is at this position. It may have been trimmed since the position was found.
     pub(crate) fn contains(&self, at: Position) -> bool {
-        self.get(at.run).is_some_and(|run| (at.offset as usize) < run.blocks.len())
+        self.get(at.run)
+            .is_some_and(|run| (at.offset as usize) < run.blocks.len())
     }
 
     /// Returns true if `owner` holds the block at this position, which need not exist.
     #[inline]
     pub(crate) fn holds(&self, at: Position, owner: OwnerSlot) -> bool {
-        self.get(at.run).is_some_and(|run| run.holders.contains(at.offset, owner))
+        self.get(at.run)
+            .is_some_and(|run| run.holders.contains(at.offset, owner))
     }
 
     /// Returns the longest start of a range of which `owner` holds either all or no blocks, and true if it holds them.
     /// The blocks need not exist.
     pub(crate) fn uniform_start(&self, range: RunRange, owner: OwnerSlot) -> (RunRange, bool) {
         let (number, offsets) = (range.start.run, range.offsets());
-        let Some(run) = self.get(number) else { return (range, false) };
+        let Some(run) = self.get(number) else {
+            return (range, false);
+        };
         let (end, is_held) = run.holders.uniform_until(offsets.start, offsets.end, owner);
         (RunRange::of(number, offsets.start..end), is_held)
     }
@@ -317,7 +408,15 @@ impl PrefixTree {
     /// Searches the middle of all runs for these blocks. O(tree).
     pub(crate) fn search(&self, blocks: impl Iterator<Item = SequenceHash>) -> Box<BlockSearch> {
         let mut search = Box::new(BlockSearch::new(blocks));
-        self.runs().for_each(|(number, run)| search.scan(Position { run: number, offset: 1 }, run));
+        self.runs().for_each(|(number, run)| {
+            search.scan(
+                Position {
+                    run: number,
+                    offset: 1,
+                },
+                run,
+            )
+        });
         search
     }
 
@@ -328,15 +427,22 @@ impl PrefixTree {
     }
 
     pub(crate) fn is_tracked(&self, hash: SequenceHash) -> bool {
-        self.tracked.as_ref().is_some_and(|tracked| tracked.wants(hash))
+        self.tracked
+            .as_ref()
+            .is_some_and(|tracked| tracked.wants(hash))
     }
 
     /// Returns the position of a tracked block if it is in the middle of a run.
-    pub(crate) fn tracked_position(&self, namespace: NamespaceId, hash: SequenceHash) -> Option<Position> {
+    pub(crate) fn tracked_position(
+        &self,
+        namespace: NamespaceId,
+        hash: SequenceHash,
+    ) -> Option<Position> {
         let at = self.tracked.as_ref()?.position(namespace, hash)?;
         // The block may have been removed since, and its position reused.
         let run = self.get(at.run)?;
-        (run.namespace == namespace && run.blocks.get(at.offset as usize) == Some(&hash)).then_some(at)
+        (run.namespace == namespace && run.blocks.get(at.offset as usize) == Some(&hash))
+            .then_some(at)
     }
 }
 
@@ -376,12 +482,18 @@ impl PrefixTree {
     pub(crate) fn namespace_size(&self, namespace: NamespaceId) -> (usize, usize) {
         let Size { runs, bytes, .. } = self.sizes.of(namespace);
         let in_heads = self.heads.heap_bytes() / self.heads.len().max(1);
-        (runs, bytes + runs * (size_of::<Run>() + size_of::<u32>() + size_of::<Ancestors>() + in_heads))
+        (
+            runs,
+            bytes
+                + runs * (size_of::<Run>() + size_of::<u32>() + size_of::<Ancestors>() + in_heads),
+        )
     }
 
     /// Returns the memory of an owner's list of runs, in bytes.
     pub(crate) fn owner_bytes(&self, owner: OwnerSlot) -> usize {
-        self.runs_of.get(owner.0).map_or(0, |runs| btree_bytes::<u32, ()>(runs.len()))
+        self.runs_of
+            .get(owner.0)
+            .map_or(0, |runs| btree_bytes::<u32, ()>(runs.len()))
     }
 
     /// Returns the memory in bytes. O(owners + namespaces).
@@ -391,16 +503,25 @@ impl PrefixTree {
             + self.runs.heap_bytes()
             + self.ids.heap_bytes()
             + self.heads.heap_bytes()
-            + self.runs_of.heap_bytes(|runs| btree_bytes::<u32, ()>(runs.len()))
+            + self
+                .runs_of
+                .heap_bytes(|runs| btree_bytes::<u32, ()>(runs.len()))
             + self.ages.heap_bytes()
             + self.ancestors.heap_bytes()
     }
 
     /// Checks that runs, tables and counters agree. Returns the number of (block, owner) pairs. O(tree).
     pub(crate) fn check(&self) -> Result<usize, String> {
-        let size = |run: &Run| Size { runs: 1, blocks: run.blocks.len(), bytes: run.heap_bytes() };
-        self.sizes.check(self.runs().map(|(_, run)| (run.namespace, size(run))))?;
-        let blocks = self.runs().flat_map(|(_, run)| run.blocks.iter().map(|block| (run.namespace, *block)));
+        let size = |run: &Run| Size {
+            runs: 1,
+            blocks: run.blocks.len(),
+            bytes: run.heap_bytes(),
+        };
+        self.sizes
+            .check(self.runs().map(|(_, run)| (run.namespace, size(run))))?;
+        let blocks = self
+            .runs()
+            .flat_map(|(_, run)| run.blocks.iter().map(|block| (run.namespace, *block)));
         let mut blocks: Vec<(NamespaceId, SequenceHash)> = blocks.collect();
         blocks.sort_unstable();
         if let Some(pair) = blocks.windows(2).find(|pair| pair[0] == pair[1]) {
@@ -409,14 +530,29 @@ impl PrefixTree {
         let mut runs_of: Slab<BTreeSet<u32>> = Slab::default();
         for (number, run) in self.runs() {
             run.holders.check(run.blocks.len())?;
-            if self.head(run.namespace, run.blocks[0]) != Some(Position { run: number, offset: 0 }) {
+            if self.head(run.namespace, run.blocks[0])
+                != Some(Position {
+                    run: number,
+                    offset: 0,
+                })
+            {
                 return Err(format!("run {number} is not found by its first block"));
             }
-            if run.segments().last().is_none_or(|last| last.owners.is_empty()) {
+            if run
+                .segments()
+                .last()
+                .is_none_or(|last| last.owners.is_empty())
+            {
                 return Err(format!("run {number} ends in blocks without holders"));
             }
-            for owner in run.segments().iter().flat_map(|segment| segment.owners.iter()) {
-                runs_of.get_or_insert_with(owner.0, BTreeSet::new).insert(number);
+            for owner in run
+                .segments()
+                .iter()
+                .flat_map(|segment| segment.owners.iter())
+            {
+                runs_of
+                    .get_or_insert_with(owner.0, BTreeSet::new)
+                    .insert(number);
             }
         }
         if !runs_of.iter().eq(self.runs_of.iter()) {

@@ -41,7 +41,10 @@ impl CacheId {
     /// Returns all levels of the cache.
     pub(crate) fn word(self) -> Word {
         let Word { index, bits } = self.level(0).word();
-        Word { index, bits: all_levels(bits) }
+        Word {
+            index,
+            bits: all_levels(bits),
+        }
     }
 }
 
@@ -51,7 +54,10 @@ impl OwnerSlot {
     }
 
     pub(crate) fn word(self) -> Word {
-        Word { index: self.0 / 64, bits: 1 << (self.0 % 64) }
+        Word {
+            index: self.0 / 64,
+            bits: 1 << (self.0 % 64),
+        }
     }
 }
 
@@ -67,7 +73,12 @@ impl Word {
 
     /// Returns the caches that have a bit in `level`, which is [`FIRST_LEVEL`] shifted by the level's number.
     pub(crate) fn caches(self, level: u64) -> impl Iterator<Item = CacheId> {
-        Self { bits: self.bits & level, ..self }.owners().map(OwnerSlot::cache)
+        Self {
+            bits: self.bits & level,
+            ..self
+        }
+        .owners()
+        .map(OwnerSlot::cache)
     }
 }
 
@@ -105,7 +116,10 @@ impl OwnerSet {
     #[inline]
     fn search(&self, index: u32) -> Result<usize, usize> {
         let words = self.words();
-        let Some(dense) = words.first().and_then(|first| index.checked_sub(first.index)) else {
+        let Some(dense) = words
+            .first()
+            .and_then(|first| index.checked_sub(first.index))
+        else {
             return Err(0);
         };
         match words.get(dense as usize) {
@@ -134,7 +148,11 @@ impl OwnerSet {
     pub(crate) fn is_union_of(&self, other: &Self, owner: OwnerSlot) -> bool {
         let added = owner.word();
         let without = self.0.iter().filter_map(|word| {
-            let bits = if word.index == added.index { word.bits & !added.bits } else { word.bits };
+            let bits = if word.index == added.index {
+                word.bits & !added.bits
+            } else {
+                word.bits
+            };
             (bits != 0).then_some(Word { bits, ..*word })
         });
         self.contains(owner) && without.eq(other.0.iter().copied())
@@ -158,7 +176,9 @@ impl OwnerSet {
 
     /// Removes owners. Returns true if one of them was a member.
     pub(crate) fn remove(&mut self, word: Word) -> bool {
-        let Ok(at) = self.search(word.index) else { return false };
+        let Ok(at) = self.search(word.index) else {
+            return false;
+        };
         let before = self.0[at].bits;
         self.0[at].bits &= !word.bits;
         if self.0[at].bits == 0 {
@@ -171,7 +191,11 @@ impl OwnerSet {
     }
 
     pub(crate) fn heap_bytes(&self) -> usize {
-        if self.0.spilled() { vec_bytes::<Word>(self.0.capacity()) } else { 0 }
+        if self.0.spilled() {
+            vec_bytes::<Word>(self.0.capacity())
+        } else {
+            0
+        }
     }
 }
 
@@ -213,7 +237,11 @@ mod tests {
                 assert_eq!(set.insert(owner.word()), model.insert(owner));
             }
             assert!(set.iter().eq(model.iter().copied()));
-            assert_eq!(set, model.iter().copied().collect(), "equal sets have equal representations");
+            assert_eq!(
+                set,
+                model.iter().copied().collect(),
+                "equal sets have equal representations"
+            );
         }
     }
 }

@@ -39,7 +39,10 @@ pub(crate) struct Run {
 impl Position {
     /// Returns the position `blocks` later in the same run.
     pub(crate) fn plus(self, blocks: usize) -> Self {
-        Self { offset: self.offset + blocks as u32, ..self }
+        Self {
+            offset: self.offset + blocks as u32,
+            ..self
+        }
     }
 
     /// Returns the range of `len` blocks that starts here.
@@ -50,7 +53,13 @@ impl Position {
 
 impl RunRange {
     pub(crate) fn of(run: u32, offsets: Range<u32>) -> Self {
-        Self { start: Position { run, offset: offsets.start }, len: offsets.len() }
+        Self {
+            start: Position {
+                run,
+                offset: offsets.start,
+            },
+            len: offsets.len(),
+        }
     }
 
     pub(crate) fn offsets(self) -> Range<u32> {
@@ -124,7 +133,11 @@ impl Run {
         }
         while low < high {
             let middle = (low + high) / 2;
-            if blocks[middle] == hashes[middle] { low = middle + 1 } else { high = middle }
+            if blocks[middle] == hashes[middle] {
+                low = middle + 1
+            } else {
+                high = middle
+            }
         }
         low
     }

@@ -23,7 +23,11 @@ impl BlockSearch {
             let (word, bit) = bit_of(*hash, bits.len());
             bits[word] |= bit;
         }
-        Self { wanted, bits, found: ChunkedMap::default() }
+        Self {
+            wanted,
+            bits,
+            found: ChunkedMap::default(),
+        }
     }
 
     pub(crate) fn wants(&self, hash: SequenceHash) -> bool {

@@ -30,7 +30,13 @@ impl Size {
 impl Sizes {
     /// Adds these differences to the size of a namespace.
     #[inline]
-    pub(super) fn change(&mut self, namespace: NamespaceId, runs: isize, blocks: isize, bytes: isize) {
+    pub(super) fn change(
+        &mut self,
+        namespace: NamespaceId,
+        runs: isize,
+        blocks: isize,
+        bytes: isize,
+    ) {
         let at = namespace.0 as usize;
         if self.by_namespace.len() <= at {
             self.by_namespace.resize(at + 1, Size::default());
@@ -52,15 +58,22 @@ impl Sizes {
     }
 
     pub(super) fn of(&self, namespace: NamespaceId) -> Size {
-        self.by_namespace.get(namespace.0 as usize).copied().unwrap_or_default()
+        self.by_namespace
+            .get(namespace.0 as usize)
+            .copied()
+            .unwrap_or_default()
     }
 
     /// Returns the size of all runs.
     pub(super) fn all(&self) -> Size {
         let mut all = Size::default();
-        self.by_namespace
-            .iter()
-            .for_each(|size| all.change(size.runs as isize, size.blocks as isize, size.bytes as isize));
+        self.by_namespace.iter().for_each(|size| {
+            all.change(
+                size.runs as isize,
+                size.blocks as isize,
+                size.bytes as isize,
+            )
+        });
         all
     }
 
@@ -69,13 +82,27 @@ impl Sizes {
     }
 
     /// Checks the sizes against those of all runs.
-    pub(super) fn check(&self, walked: impl Iterator<Item = (NamespaceId, Size)>) -> Result<(), String> {
+    pub(super) fn check(
+        &self,
+        walked: impl Iterator<Item = (NamespaceId, Size)>,
+    ) -> Result<(), String> {
         let mut found = Self::default();
-        for (namespace, Size { runs, blocks, bytes }) in walked {
+        for (
+            namespace,
+            Size {
+                runs,
+                blocks,
+                bytes,
+            },
+        ) in walked
+        {
             found.change(namespace, runs as isize, blocks as isize, bytes as isize);
         }
         let namespaces = self.by_namespace.len().max(found.by_namespace.len()) as u32;
-        match (0..namespaces).map(NamespaceId).find(|namespace| self.of(*namespace) != found.of(*namespace)) {
+        match (0..namespaces)
+            .map(NamespaceId)
+            .find(|namespace| self.of(*namespace) != found.of(*namespace))
+        {
             Some(namespace) => Err(format!(
                 "{namespace:?} is counted as {:?}, its runs are {:?}",
                 self.of(namespace),

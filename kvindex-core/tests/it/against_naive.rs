@@ -33,9 +33,19 @@ impl<'a> World<'a> {
     fn new(history: &'a History) -> Result<Self, String> {
         let limits = limits(&history.fleet);
         let naive = Naive::new(history.fleet.max_orphans);
-        let (index, followed, sharded) =
-            (KvIndex::new(limits), Followed::new(), KvIndex::with_shards(3, limits));
-        let mut world = Self { history, naive, index, original: None, followed, sharded };
+        let (index, followed, sharded) = (
+            KvIndex::new(limits),
+            Followed::new(),
+            KvIndex::with_shards(3, limits),
+        );
+        let mut world = Self {
+            history,
+            naive,
+            index,
+            original: None,
+            followed,
+            sharded,
+        };
         for spec in &history.fleet.workers {
             world.apply(&Command::register(spec.clone()))?;
         }
@@ -45,13 +55,21 @@ impl<'a> World<'a> {
     fn apply(&mut self, command: &Command) -> Result<(), String> {
         let expected = self.naive.apply(command);
         let followed = &mut self.followed;
-        let outcome = self.index.apply_observed(command, &mut |notice| follow(followed, &notice));
-        hold(outcome == expected, || format!("outcome {outcome:?}, expected {expected:?}"))?;
+        let outcome = self
+            .index
+            .apply_observed(command, &mut |notice| follow(followed, &notice));
+        hold(outcome == expected, || {
+            format!("outcome {outcome:?}, expected {expected:?}")
+        })?;
         let sharded = self.sharded.apply(command);
-        hold(sharded == expected, || format!("outcome with shards {sharded:?}, expected {expected:?}"))?;
+        hold(sharded == expected, || {
+            format!("outcome with shards {sharded:?}, expected {expected:?}")
+        })?;
         if let Some(original) = &self.original {
             let same = original.apply(command);
-            hold(same == outcome, || format!("outcome {outcome:?}, of the original index {same:?}"))?;
+            hold(same == outcome, || {
+                format!("outcome {outcome:?}, of the original index {same:?}")
+            })?;
         }
         Ok(())
     }
@@ -73,26 +91,41 @@ impl<'a> World<'a> {
         let budget = self.index.eviction_to_entries(held - entries, |_| true);
         let plan = |index: &KvIndex| index.plan_eviction(&budget, 8, |_| true);
         let commands = plan(&self.index);
-        let same = self.original.as_ref().is_none_or(|original| named(&plan(original)) == named(&commands));
-        hold(same, || "restored and original index plan different evictions".into())?;
+        let same = self
+            .original
+            .as_ref()
+            .is_none_or(|original| named(&plan(original)) == named(&commands));
+        hold(same, || {
+            "restored and original index plan different evictions".into()
+        })?;
         for command in &commands {
             self.apply(command)?;
         }
         let gone = held - self.naive.entries();
-        hold(gone >= entries, || format!("{gone} entries are gone, expected {entries} at least"))?;
+        hold(gone >= entries, || {
+            format!("{gone} entries are gone, expected {entries} at least")
+        })?;
         let after = self.naive.tenants();
         for (name, (held, at_one_place)) in before {
             let gone = held - after.get(&name).map_or(0, |(held, _)| *held);
             let gives = budget.get(&name).map_or(0, |gives| *gives.min(&held));
             // Blocks at the same position are evicted together.
-            let most = if gives == 0 { 0 } else { gives + at_one_place.saturating_sub(1) };
+            let most = if gives == 0 {
+                0
+            } else {
+                gives + at_one_place.saturating_sub(1)
+            };
             let fair = (gives..=most).contains(&gone);
-            hold(fair, || format!("{gone} entries of {name} are gone, expected {gives} to {most}"))?;
+            hold(fair, || {
+                format!("{gone} entries of {name} are gone, expected {gives} to {most}")
+            })?;
         }
         for id in commands.iter().filter_map(Command::stream) {
             let stamp = self.index.stream(id);
             let sure = stamp.is_some_and(|stamp| stamp.coverage == Coverage::Complete);
-            hold(!sure, || format!("{id} lost blocks, but its coverage is complete"))?;
+            hold(!sure, || {
+                format!("{id} lost blocks, but its coverage is complete")
+            })?;
         }
         self.compare()
     }
@@ -101,10 +134,17 @@ impl<'a> World<'a> {
         let bytes = self.index.snapshot();
         let restored = KvIndex::restore(&bytes, limits(&self.history.fleet));
         let restored = restored.map_err(|error| format!("restore: {error}"))?;
-        hold(state(&restored) == state(&self.index), || "a restored snapshot differs".into())?;
+        hold(state(&restored) == state(&self.index), || {
+            "a restored snapshot differs".into()
+        })?;
         self.original = Some(std::mem::replace(&mut self.index, restored));
-        let resharded = KvIndex::with_shards(self.sharded.shard_count() % 4 + 2, limits(&self.history.fleet));
-        resharded.import(&self.sharded.snapshot()).map_err(|error| format!("import with shards: {error}"))?;
+        let resharded = KvIndex::with_shards(
+            self.sharded.shard_count() % 4 + 2,
+            limits(&self.history.fleet),
+        );
+        resharded
+            .import(&self.sharded.snapshot())
+            .map_err(|error| format!("import with shards: {error}"))?;
         self.sharded = resharded;
         self.compare()
     }
@@ -113,36 +153,58 @@ impl<'a> World<'a> {
     fn compare(&self) -> Result<(), String> {
         self.index.check_invariants()?;
         if let Some(original) = &self.original {
-            original.check_invariants().map_err(|error| format!("original index: {error}"))?;
+            original
+                .check_invariants()
+                .map_err(|error| format!("original index: {error}"))?;
             let (now, same) = (self.index.digest(), original.digest());
-            hold(now == same, || "restored and original index have different digests".into())?;
+            hold(now == same, || {
+                "restored and original index have different digests".into()
+            })?;
             let alike = state(&self.index) == state(original);
-            hold(alike, || "runs or their ages differ between restored and original index".into())?;
+            hold(alike, || {
+                "runs or their ages differ between restored and original index".into()
+            })?;
         }
         let stats = self.index.stats();
         let (entries, orphans) = (self.naive.entries(), self.naive.orphans());
-        hold(stats.entries == entries, || format!("{} entries, expected {entries}", stats.entries))?;
-        hold(stats.orphans == orphans, || format!("{} orphans, expected {orphans}", stats.orphans))?;
+        hold(stats.entries == entries, || {
+            format!("{} entries, expected {entries}", stats.entries)
+        })?;
+        hold(stats.orphans == orphans, || {
+            format!("{} orphans, expected {orphans}", stats.orphans)
+        })?;
         for id in &self.history.fleet.streams {
-            let stamp = self.index.stream(id).map(|stamp| (stamp.generation, stamp.applied));
-            hold(stamp == self.naive.progress(id), || format!("{id} is at {stamp:?}"))?;
+            let stamp = self
+                .index
+                .stream(id)
+                .map(|stamp| (stamp.generation, stamp.applied));
+            hold(stamp == self.naive.progress(id), || {
+                format!("{id} is at {stamp:?}")
+            })?;
         }
         let view = View::of(&self.naive);
         view.followed(&self.followed)?;
         compare(&self.index, &view, self.history)?;
-        self.compare_sharded(&view).map_err(|error| format!("with shards: {error}"))
+        self.compare_sharded(&view)
+            .map_err(|error| format!("with shards: {error}"))
     }
 
     fn compare_sharded(&self, view: &View<'_>) -> Result<(), String> {
         self.sharded.check_invariants()?;
-        hold(self.sharded.digest() == self.index.digest(), || "the digest differs".into())?;
+        hold(self.sharded.digest() == self.index.digest(), || {
+            "the digest differs".into()
+        })?;
         compare(&self.sharded, view, self.history)?;
         for (tenant, model) in self.history.fleet.models.iter().copied() {
             for path in &self.history.paths {
                 let hashes = hashes(path);
-                let query = by_hashes(&hashes, BLOCK).with_tenant(tenant).with_model(model);
+                let query = by_hashes(&hashes, BLOCK)
+                    .with_tenant(tenant)
+                    .with_model(model);
                 let (found, expected) = (self.sharded.find(&query), self.index.find(&query));
-                hold(found == expected, || format!("{found:?}, expected {expected:?}"))?;
+                hold(found == expected, || {
+                    format!("{found:?}, expected {expected:?}")
+                })?;
             }
         }
         Ok(())
@@ -151,11 +213,19 @@ impl<'a> World<'a> {
     fn end(mut self) -> Result<(), String> {
         self.compare()?;
         for spec in &self.history.fleet.workers {
-            self.apply(&Command::Unregister { worker: spec.id.clone() })?;
+            self.apply(&Command::Unregister {
+                worker: spec.id.clone(),
+            })?;
             self.index.check_invariants()?;
         }
         let left = self.index.stats();
-        let all = [left.entries, left.blocks, left.runs, left.orphans, left.namespaces];
+        let all = [
+            left.entries,
+            left.blocks,
+            left.runs,
+            left.orphans,
+            left.namespaces,
+        ];
         let nothing = all == [0; 5];
         hold(nothing, || format!("not empty without workers: {left:?}"))
     }
@@ -164,9 +234,12 @@ impl<'a> World<'a> {
 /// Returns the blocks that an eviction lists.
 fn named(plan: &[Command]) -> BTreeSet<(&StreamId, &Tier, EngineBlockHash)> {
     let blocks = plan.iter().filter_map(|command| match command {
-        Command::Evict(blocks) => {
-            Some(blocks.hashes.iter().map(|hash| (&blocks.stream, &blocks.tier, *hash)))
-        }
+        Command::Evict(blocks) => Some(
+            blocks
+                .hashes
+                .iter()
+                .map(|hash| (&blocks.stream, &blocks.tier, *hash)),
+        ),
         _ => None,
     });
     blocks.flatten().collect()
@@ -175,23 +248,43 @@ fn named(plan: &[Command]) -> BTreeSet<(&StreamId, &Tier, EngineBlockHash)> {
 /// Applies a change event to the consumer's state.
 fn follow(followed: &mut Followed, notice: &ChangeEvent<'_>) {
     match notice {
-        ChangeEvent::Stored { stream, tier, namespace, blocks, .. } => {
-            let held = followed.entry(((*stream).clone(), (*tier).clone())).or_default();
+        ChangeEvent::Stored {
+            stream,
+            tier,
+            namespace,
+            blocks,
+            ..
+        } => {
+            let held = followed
+                .entry(((*stream).clone(), (*tier).clone()))
+                .or_default();
             held.extend(blocks.iter().map(|block| ((*namespace).clone(), *block)));
         }
-        ChangeEvent::Removed { stream, tier, namespace, block, .. } => {
-            let held = followed.entry(((*stream).clone(), (*tier).clone())).or_default();
+        ChangeEvent::Removed {
+            stream,
+            tier,
+            namespace,
+            block,
+            ..
+        } => {
+            let held = followed
+                .entry(((*stream).clone(), (*tier).clone()))
+                .or_default();
             held.remove(&((*namespace).clone(), *block));
         }
         ChangeEvent::Cleared { stream, tier, .. } => {
-            followed.retain(|(other, at), _| other != *stream || tier.is_some_and(|tier| at != tier));
+            followed
+                .retain(|(other, at), _| other != *stream || tier.is_some_and(|tier| at != tier));
         }
         _ => {}
     }
 }
 
 pub(crate) fn limits(fleet: &Fleet) -> IndexLimits {
-    IndexLimits { max_orphans_per_owner: fleet.max_orphans, ..IndexLimits::default() }
+    IndexLimits {
+        max_orphans_per_owner: fleet.max_orphans,
+        ..IndexLimits::default()
+    }
 }
 
 fn run(history: &History) -> Result<(), String> {
@@ -212,15 +305,22 @@ fn run(history: &History) -> Result<(), String> {
 fn shrink(mut history: History) -> History {
     let until = Instant::now() + SHRINKING;
     let fails = |history: &History| Instant::now() < until && run(history).is_err();
-    let at_once = History { every: 1, ..history.clone() };
+    let at_once = History {
+        every: 1,
+        ..history.clone()
+    };
     history = if fails(&at_once) { at_once } else { history };
     loop {
         let before = format!("{history:?}").len();
         shorten(&mut history, &fails, |history| Some(&mut history.steps));
         for step in 0..history.steps.len() {
-            shorten(&mut history, &fails, |history| batches(&mut history.steps[step]));
+            shorten(&mut history, &fails, |history| {
+                batches(&mut history.steps[step])
+            });
             for batch in 0..batches(&mut history.steps[step]).map_or(0, |batches| batches.len()) {
-                shorten(&mut history, &fails, |history| batches(&mut history.steps[step])?.get_mut(batch));
+                shorten(&mut history, &fails, |history| {
+                    batches(&mut history.steps[step])?.get_mut(batch)
+                });
             }
         }
         shorten(&mut history, &fails, |history| Some(&mut history.paths));
@@ -232,7 +332,11 @@ fn shrink(mut history: History) -> History {
 }
 
 fn batches(step: &mut Step) -> Option<&mut Vec<Vec<Change>>> {
-    if let Step::Batches(_, batches) = step { Some(batches) } else { None }
+    if let Step::Batches(_, batches) = step {
+        Some(batches)
+    } else {
+        None
+    }
 }
 
 /// Removes parts of a list, large ones first.
@@ -241,7 +345,9 @@ fn shorten<T: Clone>(
     fails: &impl Fn(&History) -> bool,
     list: impl Fn(&mut History) -> Option<&mut Vec<T>>,
 ) {
-    let Some(mut piece) = list(history).map(|list| list.len()) else { return };
+    let Some(mut piece) = list(history).map(|list| list.len()) else {
+        return;
+    };
     while piece > 0 {
         let mut at = 0;
         while at < list(history).map_or(0, |list| list.len()) {
@@ -266,15 +372,30 @@ fn check(odd: u64) {
         let Err(error) = run(&whole) else { continue };
         let short = shrink(whole);
         let last = run(&short).err();
-        let shown: String = short.steps.iter().map(|step| format!("{step:?}\n")).collect();
-        let History { fleet, paths, names, .. } = &short;
+        let shown: String = short
+            .steps
+            .iter()
+            .map(|step| format!("{step:?}\n"))
+            .collect();
+        let History {
+            fleet,
+            paths,
+            names,
+            ..
+        } = &short;
         panic!(
             "{error}\nrun again with TEST_SEED={seed}; shortened: {last:?}, after\n{shown}\
              workers {:?}\nqueries {paths:?} and {names:?}",
             fleet
                 .workers
                 .iter()
-                .map(|spec| (&spec.id, spec.engine, spec.copies, &spec.tenant, &spec.model))
+                .map(|spec| (
+                    &spec.id,
+                    spec.engine,
+                    spec.copies,
+                    &spec.tenant,
+                    &spec.model
+                ))
                 .collect::<Vec<_>>()
         );
     }

@@ -6,7 +6,12 @@ use kvindex_core::{BatchSeq, Coverage, KvEvent, Outcome};
 use crate::rig::{Rig, publish, stored, stream};
 
 fn store(rig: &Rig, seq: u64, path: &[u8]) -> Outcome {
-    publish(&rig.index, "a", seq, vec![KvEvent::BlockStored(stored("a", path, 0))])
+    publish(
+        &rig.index,
+        "a",
+        seq,
+        vec![KvEvent::BlockStored(stored("a", path, 0))],
+    )
 }
 
 #[test]
@@ -18,7 +23,10 @@ fn jump_drops_the_blocks_and_makes_matches_incomplete() {
     assert_eq!((outcome.jumps, outcome.dropped, outcome.stored), (1, 2, 3));
     assert_eq!((rig.hit("a", "xy"), rig.hit("a", "pqr")), (0, 3));
     let stamp = rig.ask("pqr")[0].stream;
-    assert_eq!((stamp.coverage, stamp.applied), (Coverage::Incomplete, Some(BatchSeq(2))));
+    assert_eq!(
+        (stamp.coverage, stamp.applied),
+        (Coverage::Incomplete, Some(BatchSeq(2)))
+    );
 }
 
 #[test]
@@ -29,5 +37,8 @@ fn restart_at_zero_drops_the_old_blocks() {
     assert_eq!(store(&rig, 0, b"pqr").dropped, 3);
     assert_eq!(["xy", "z", "pqr"].map(|path| rig.hit("a", path)), [0, 0, 3]);
     let stamp = rig.index.stream(&stream("a")).unwrap();
-    assert_eq!((stamp.generation, stamp.coverage), (Generation(1), Coverage::Complete));
+    assert_eq!(
+        (stamp.generation, stamp.coverage),
+        (Generation(1), Coverage::Complete)
+    );
 }

@@ -26,17 +26,28 @@ fn cost_of_a_single_step_is_bounded() {
             let _ = visits::take_most_per_lock();
             index.apply(&command);
             let visited = visits::take_most_per_lock();
-            assert!(visited <= MOST, "{visited} runs and owners in one step of command {at}, seed {seed}");
+            assert!(
+                visited <= MOST,
+                "{visited} runs and owners in one step of command {at}, seed {seed}"
+            );
             worst = worst.max(visited);
         }
     }
     println!("at most {worst} runs and owners in one step");
     assert!(worst > 0 || !cfg!(debug_assertions), "nothing was counted");
     index.check_invariants().unwrap();
-    for command in [Command::Unregister { worker: stream(HOSTILE).worker }, Command::register(spec(HOSTILE))]
-    {
+    for command in [
+        Command::Unregister {
+            worker: stream(HOSTILE).worker,
+        },
+        Command::register(spec(HOSTILE)),
+    ] {
         index.apply(&command);
     }
     index.check_invariants().unwrap();
-    assert_eq!(index.digest(), others, "only the hostile worker's blocks are removed");
+    assert_eq!(
+        index.digest(),
+        others,
+        "only the hostile worker's blocks are removed"
+    );
 }

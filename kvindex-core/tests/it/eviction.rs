@@ -39,7 +39,9 @@ fn held(index: &KvIndex) -> BTreeMap<String, usize> {
 #[test]
 fn tenants_with_most_blocks_are_evicted_first() {
     let mut rig = tenants(&["a", "b", "c"]);
-    [("a", 10), ("b", 100), ("c", 1000)].into_iter().for_each(|(worker, n)| fill(&mut rig, worker, n));
+    [("a", 10), ("b", 100), ("c", 1000)]
+        .into_iter()
+        .for_each(|(worker, n)| fill(&mut rig, worker, n));
     let check = |entries: usize, left: [usize; 3]| {
         let before: usize = held(&rig.index).values().sum();
         let outcome = evict(&rig.index, entries);
@@ -51,7 +53,10 @@ fn tenants_with_most_blocks_are_evicted_first() {
                 "{now:?}, expected {left:?}"
             );
         }
-        assert_eq!(outcome.evicted as usize, before - left.iter().sum::<usize>());
+        assert_eq!(
+            outcome.evicted as usize,
+            before - left.iter().sum::<usize>()
+        );
         rig.index.check_invariants().unwrap();
     };
     check(600, [10, 100, 400]);
@@ -71,18 +76,38 @@ fn least_recently_used_chains_are_evicted_from_their_end() {
     // Storing the chain again and extending it makes it recent.
     rig.store("a", "pq", 0);
     assert_eq!(evict(&rig.index, 2).evicted, 2);
-    assert_eq!((rig.hit("a", "vwxyz"), rig.hit("a", "pqrs"), rig.hit("b", "ijk")), (3, 4, 3));
+    assert_eq!(
+        (
+            rig.hit("a", "vwxyz"),
+            rig.hit("a", "pqrs"),
+            rig.hit("b", "ijk")
+        ),
+        (3, 4, 3)
+    );
     assert_eq!(evict(&rig.index, 4).evicted, 4);
-    assert_eq!((rig.hit("a", "vwxyz"), rig.hit("a", "pqrs"), rig.hit("b", "ijk")), (0, 4, 2));
+    assert_eq!(
+        (
+            rig.hit("a", "vwxyz"),
+            rig.hit("a", "pqrs"),
+            rig.hit("b", "ijk")
+        ),
+        (0, 4, 2)
+    );
     rig.store("b", "ijk", 2);
     assert_eq!(evict(&rig.index, 1).evicted, 1);
-    assert_eq!((rig.hit("a", "pqrs"), rig.hit("b", "ijk")), (3, 3), "a child refreshes its parent");
+    assert_eq!(
+        (rig.hit("a", "pqrs"), rig.hit("b", "ijk")),
+        (3, 3),
+        "a child refreshes its parent"
+    );
 }
 
 #[test]
 fn block_is_evicted_from_all_workers_of_a_tenant() {
     let mut rig = Rig::new(&["a", "b", "c"]);
-    ["a", "b", "c"].into_iter().for_each(|worker| assert_eq!(rig.store(worker, "wxyz", 0).stored, 4));
+    ["a", "b", "c"]
+        .into_iter()
+        .for_each(|worker| assert_eq!(rig.store(worker, "wxyz", 0).stored, 4));
     rig.store("a", "wxyz", 0);
     let mut removals = 0;
     let mut evicted = 0;
@@ -92,14 +117,25 @@ fn block_is_evicted_from_all_workers_of_a_tenant() {
         });
         evicted += outcome.evicted;
     }
-    assert_eq!((evicted, removals), (6, 6), "two blocks of three owners, with all copies");
+    assert_eq!(
+        (evicted, removals),
+        (6, 6),
+        "two blocks of three owners, with all copies"
+    );
     for worker in ["a", "b", "c"] {
         assert_eq!(rig.hit(worker, "wxyz"), 2);
-        assert_eq!(rig.index.stream(&stream(worker)).unwrap().coverage, Coverage::Incomplete);
+        assert_eq!(
+            rig.index.stream(&stream(worker)).unwrap().coverage,
+            Coverage::Incomplete
+        );
         assert_eq!(rig.remove(worker, "wxyz").removed_unknown, 1);
     }
     rig.remove("a", "wx");
-    assert_eq!(rig.hit("a", "wxyz"), 2, "copies of remaining blocks are kept");
+    assert_eq!(
+        rig.hit("a", "wxyz"),
+        2,
+        "copies of remaining blocks are kept"
+    );
 }
 
 #[test]
@@ -125,7 +161,10 @@ fn explain_reports_evicted_blocks() {
     assert_eq!(explained.workers[0].broke_at, Some(2));
     assert_eq!(explained.workers[0].reason, Reason::Evicted { at_ms: 77 });
     rig.send("a", vec![KvEvent::AllBlocksCleared]);
-    assert_eq!(rig.index.stream(&stream("a")).unwrap().coverage, Coverage::Complete);
+    assert_eq!(
+        rig.index.stream(&stream("a")).unwrap().coverage,
+        Coverage::Complete
+    );
 }
 
 #[test]
@@ -143,14 +182,25 @@ fn suspect_coverage_remains_after_an_eviction() {
     };
     rig.index.apply(&gap);
     evict(&rig.index, 1);
-    assert_eq!(rig.index.stream(&stream("a")).unwrap().coverage, Coverage::Suspect);
+    assert_eq!(
+        rig.index.stream(&stream("a")).unwrap().coverage,
+        Coverage::Suspect
+    );
 }
 
 #[test]
 fn restored_index_evicts_the_same_blocks() {
     let mut rig = Rig::new(&["a", "b", "c"]);
     for chain in 0..60u8 {
-        let path: Vec<u8> = (0..20).map(|i| if i < chain % 7 { b'p' } else { b'a' + chain / 3 }).collect();
+        let path: Vec<u8> = (0..20)
+            .map(|i| {
+                if i < chain % 7 {
+                    b'p'
+                } else {
+                    b'a' + chain / 3
+                }
+            })
+            .collect();
         let worker = ["a", "b", "c"][usize::from(chain) % 3];
         rig.send(worker, vec![KvEvent::BlockStored(stored("a", &path, 0))]);
         // Add and remove runs, so that their numbers differ after a restore.
@@ -170,14 +220,28 @@ fn blocks_with_content_hashes_are_evicted() {
     let mut rig = Rig::new(&["a"]);
     let engine_version = Some("0.5.5".to_owned());
     let engine = kvindex_core::EngineKind::Sglang;
-    let worker = spec("s").with_engine(engine).with_engine_version(engine_version);
+    let worker = spec("s")
+        .with_engine(engine)
+        .with_engine_version(engine_version);
     let profile: EngineProfile = worker.profile();
     rig.index.apply(&Command::register(worker));
-    rig.send_as("s", vec![KvEvent::BlockStored(stored("s", b"wxyz", 0))], &profile);
-    rig.send_as("s", vec![KvEvent::BlockStored(stored("s", b"pqr", 0))], &profile);
+    rig.send_as(
+        "s",
+        vec![KvEvent::BlockStored(stored("s", b"wxyz", 0))],
+        &profile,
+    );
+    rig.send_as(
+        "s",
+        vec![KvEvent::BlockStored(stored("s", b"pqr", 0))],
+        &profile,
+    );
     assert_eq!((rig.hit("s", "wxyz"), rig.hit("s", "pqr")), (4, 3));
     assert_eq!(evict(&rig.index, 4).evicted, 4);
-    assert_eq!((rig.hit("s", "wxyz"), rig.hit("s", "pqr")), (0, 3), "the older blocks are evicted");
+    assert_eq!(
+        (rig.hit("s", "wxyz"), rig.hit("s", "pqr")),
+        (0, 3),
+        "the older blocks are evicted"
+    );
     rig.index.check_invariants().unwrap();
     assert_eq!(evict(&rig.index, 9).evicted, 3);
     rig.index.check_invariants().unwrap();
@@ -188,7 +252,9 @@ fn blocks_with_content_hashes_are_evicted() {
 #[test]
 fn overlapping_plans_evict_each_block_once() {
     let mut rig = tenants(&["a", "b"]);
-    [("a", 600), ("b", 200)].into_iter().for_each(|(worker, n)| fill(&mut rig, worker, n));
+    [("a", 600), ("b", 200)]
+        .into_iter()
+        .for_each(|(worker, n)| fill(&mut rig, worker, n));
     let all = |_: &kvindex_core::WorkerId| true;
     let plan = |index: &KvIndex| {
         let reader = index;
@@ -197,7 +263,10 @@ fn overlapping_plans_evict_each_block_once() {
     let (first, second) = (plan(&rig.index), plan(&rig.index));
     let half = first.len().div_ceil(2);
     let apply = |index: &KvIndex, commands: &[Command]| {
-        commands.iter().map(|command| index.apply(command).evicted).sum::<u64>()
+        commands
+            .iter()
+            .map(|command| index.apply(command).evicted)
+            .sum::<u64>()
     };
     let mut evicted = apply(&rig.index, &first[..half]);
     // The next node plans from the applied state. The rest of the first plan arrives late, and a copy of it too.
@@ -215,14 +284,21 @@ fn tenants_are_compared_by_bytes() {
     let mut rig = Rig::new(&[]);
     // Eight workers of one tenant hold the same blocks under the same engine hashes: many entries, few bytes.
     for name in ["a", "b", "c", "d", "e", "f", "g", "h"] {
-        rig.index.apply(&Command::register(spec(name).with_tenant("alike".into())));
+        rig.index
+            .apply(&Command::register(spec(name).with_tenant("alike".into())));
         fill(&mut rig, name, 2000);
     }
-    rig.index.apply(&Command::register(spec("x").with_tenant("alone".into())));
+    rig.index
+        .apply(&Command::register(spec("x").with_tenant("alone".into())));
     fill(&mut rig, "x", 12_000);
     let usage = rig.index.usage();
-    let [alike, alone] = &usage.tenants[..] else { panic!("{usage:?}") };
-    assert!(alike.entries > alone.entries && alike.bytes < alone.bytes, "{usage:?}");
+    let [alike, alone] = &usage.tenants[..] else {
+        panic!("{usage:?}")
+    };
+    assert!(
+        alike.entries > alone.entries && alike.bytes < alone.bytes,
+        "{usage:?}"
+    );
     let target = usage.bytes - (alone.bytes - alike.bytes) / 2;
     let budget = rig.index.eviction_to_bytes(target, |_| true);
     assert_eq!(budget.keys().collect::<Vec<_>>(), ["alone"]);
@@ -233,9 +309,15 @@ fn tenants_are_compared_by_bytes() {
     // Entries are exact.
     let now = rig.index.usage();
     let evicted = budget["alone"];
-    let entries: BTreeMap<&str, usize> =
-        now.tenants.iter().map(|tenant| (tenant.tenant.as_str(), tenant.entries)).collect();
-    assert_eq!(entries, BTreeMap::from([("alike", alike.entries), ("alone", alone.entries - evicted)]));
+    let entries: BTreeMap<&str, usize> = now
+        .tenants
+        .iter()
+        .map(|tenant| (tenant.tenant.as_str(), tenant.entries))
+        .collect();
+    assert_eq!(
+        entries,
+        BTreeMap::from([("alike", alike.entries), ("alone", alone.entries - evicted)])
+    );
     assert!(
         evicted > 0 && now.tenants.iter().all(|tenant| tenant.bytes < alone.bytes),
         "{now:?} after {usage:?}"

@@ -9,7 +9,8 @@ use kvindex_core::ids::{Generation, Group, Registration};
 use kvindex_core::sharded::EvictionBudget;
 use kvindex_core::worker::CopyPolicy;
 use kvindex_core::{
-    BatchSeq, Command, EngineBlockHash, EngineKind, KvEvent, KvIndex, Prompt, Query, SequenceHash, Tier,
+    BatchSeq, Command, EngineBlockHash, EngineKind, KvEvent, KvIndex, Prompt, Query, SequenceHash,
+    Tier,
 };
 
 use crate::history::{Dice, local};
@@ -32,7 +33,12 @@ struct Engines {
     span: usize,
 }
 
-const PLAIN: Engines = Engines { second: None, block: 1, tiers: &[Tier::Device], span: 1 };
+const PLAIN: Engines = Engines {
+    second: None,
+    block: 1,
+    tiers: &[Tier::Device],
+    span: 1,
+};
 const TIERS: &[Tier] = &[Tier::Device, Tier::Host, Tier::Disk];
 
 /// A worker's number, a group and a block.
@@ -61,10 +67,16 @@ fn engine_hash(worker: usize, block: SequenceHash) -> EngineBlockHash {
 
 impl World {
     fn new(engines: Engines, seed: u64) -> Self {
-        let mut world =
-            Self { engines, dice: Dice::new(seed), indexes: Default::default(), prompts: Vec::new() };
+        let mut world = Self {
+            engines,
+            dice: Dice::new(seed),
+            indexes: Default::default(),
+            prompts: Vec::new(),
+        };
         for (name, tenant) in WORKERS {
-            let spec = spec(name).with_tenant(tenant.into()).with_copies(CopyPolicy::Set);
+            let spec = spec(name)
+                .with_tenant(tenant.into())
+                .with_copies(CopyPolicy::Set);
             world.apply(&Command::register(spec));
         }
         world
@@ -77,13 +89,19 @@ impl World {
 
     fn send(&mut self, worker: usize, changes: Vec<Change>) {
         let stream = stream(WORKERS[worker].0);
-        let applied = self.indexes[0].stream(&stream).and_then(|stamp| stamp.applied);
+        let applied = self.indexes[0]
+            .stream(&stream)
+            .and_then(|stamp| stamp.applied);
         let seq = BatchSeq(applied.map_or(0, |seq| seq.0 + 1));
         self.apply(&Command::Events(StreamEvents {
             stream,
             generation: Generation(0),
             at_ms: 1,
-            batches: vec![Batch { seq, changes: changes.into() }].into(),
+            batches: vec![Batch {
+                seq,
+                changes: changes.into(),
+            }]
+            .into(),
             payload_digest: None,
             registration: Registration::default(),
         }));
@@ -93,30 +111,52 @@ impl World {
     fn entries(&self) -> HashMap<Entry, usize> {
         let mut entries = HashMap::new();
         for (stream, _, group, _, block, _) in placed(&self.indexes[0]) {
-            let worker = WORKERS.iter().position(|(name, _)| *name == stream.worker.as_str()).unwrap();
+            let worker = WORKERS
+                .iter()
+                .position(|(name, _)| *name == stream.worker.as_str())
+                .unwrap();
             *entries.entry((worker, group, block)).or_default() += 1;
         }
         entries
     }
 
     /// Returns the number of leading tokens for which a worker holds every block of full attention.
-    fn reachable(&self, entries: &HashMap<Entry, usize>, worker: usize, chain: &[SequenceHash]) -> usize {
-        let ends = chain.chunks_exact(self.engines.block).filter_map(<[_]>::last);
-        ends.take_while(|end| entries.contains_key(&(worker, FULL, **end))).count() * self.engines.block
+    fn reachable(
+        &self,
+        entries: &HashMap<Entry, usize>,
+        worker: usize,
+        chain: &[SequenceHash],
+    ) -> usize {
+        let ends = chain
+            .chunks_exact(self.engines.block)
+            .filter_map(<[_]>::last);
+        ends.take_while(|end| entries.contains_key(&(worker, FULL, **end)))
+            .count()
+            * self.engines.block
     }
 
     fn matched(&self, worker: usize, chain: &[SequenceHash]) -> usize {
         let (name, tenant) = WORKERS[worker];
         let prompt = Prompt::SequenceHashes(chain);
-        let query = Query::new(MODEL, prompt).with_tenant(tenant).with_block_size(Some(1));
+        let query = Query::new(MODEL, prompt)
+            .with_tenant(tenant)
+            .with_block_size(Some(1));
         let found = self.indexes[0].find(&query).unwrap();
-        found.workers.iter().find(|it| it.worker.id.as_str() == name).map_or(0, |it| it.matched_tokens)
+        found
+            .workers
+            .iter()
+            .find(|it| it.worker.id.as_str() == name)
+            .map_or(0, |it| it.matched_tokens)
     }
 
     /// Returns a part of an earlier prompt, followed by spans of two letters.
     fn next_prompt(&mut self) -> Vec<LocalBlockHash> {
         let Engines { block, span, .. } = self.engines;
-        let mut prompt = if self.prompts.is_empty() { Vec::new() } else { self.dice.pick(&self.prompts) };
+        let mut prompt = if self.prompts.is_empty() {
+            Vec::new()
+        } else {
+            self.dice.pick(&self.prompts)
+        };
         prompt.truncate(self.dice.below(prompt.len() / span + 1) * span);
         for _ in 0..1 + self.dice.below(5) {
             prompt.extend(vec![local(&[self.dice.below(2) as u8]); span]);
@@ -139,7 +179,9 @@ impl World {
             group,
             kind: Some(kind),
             sliding_window: (kind == GroupKind::SlidingWindow).then_some(3),
-            parent: chain[..from].last().map(|parent| engine_hash(worker, *parent)),
+            parent: chain[..from]
+                .last()
+                .map(|parent| engine_hash(worker, *parent)),
             engine_hashes: chain[from..]
                 .chunks(hashes_per_block)
                 .map(|it| engine_hash(worker, it[hashes_per_block - 1]))
@@ -164,13 +206,23 @@ impl World {
         let start = self.dice.below(chain.len());
         let blocks = &chain[start..=start + self.dice.below(chain.len() - start)];
         for worker in self.dice.below(2)..WORKERS.len() {
-            let groups = if self.dice.chance(50) { &[FULL, SECOND][..] } else { &[SECOND] };
-            let owners =
-                self.engines.tiers.iter().flat_map(|tier| groups.iter().map(move |group| (tier, group)));
+            let groups = if self.dice.chance(50) {
+                &[FULL, SECOND][..]
+            } else {
+                &[SECOND]
+            };
+            let owners = self
+                .engines
+                .tiers
+                .iter()
+                .flat_map(|tier| groups.iter().map(move |group| (tier, group)));
             let removals = owners.map(|(tier, group)| Change::Removed {
                 tier: tier.clone(),
                 group: *group,
-                hashes: blocks.iter().map(|block| engine_hash(worker, *block)).collect(),
+                hashes: blocks
+                    .iter()
+                    .map(|block| engine_hash(worker, *block))
+                    .collect(),
             });
             self.send(worker, removals.collect());
         }
@@ -180,7 +232,9 @@ impl World {
     fn restore(&mut self) {
         let (restored, first) = (KvIndex::default(), self.dice.below(WORKERS.len()));
         for (name, _) in WORKERS.iter().cycle().skip(first).take(WORKERS.len()) {
-            restored.import(&self.indexes[1].export(&[stream(name).worker])).unwrap();
+            restored
+                .import(&self.indexes[1].export(&[stream(name).worker]))
+                .unwrap();
         }
         self.indexes[1] = restored;
     }
@@ -197,8 +251,9 @@ impl World {
 
     /// Returns a budget of up to all entries that are not part of the newest prompts.
     fn budget(&mut self, newest: &[(usize, Vec<SequenceHash>)]) -> EvictionBudget {
-        let blocks =
-            newest.iter().flat_map(|(worker, chain)| chain.iter().map(|it| (WORKERS[*worker].1, *it)));
+        let blocks = newest
+            .iter()
+            .flat_map(|(worker, chain)| chain.iter().map(|it| (WORKERS[*worker].1, *it)));
         let blocks: HashSet<(&str, SequenceHash)> = blocks.collect();
         let mut budget = EvictionBudget::new();
         for ((worker, _, block), tiers) in self.entries() {
@@ -207,40 +262,64 @@ impl World {
             }
         }
         // Without its parent, a run keeps the whole run of a further ancestor, so some old blocks go last.
-        let percent =
-            self.dice.pick(if self.engines.block == 1 { &[5, 30, 60, 100] } else { &[5, 15, 30, 50] });
-        budget.values_mut().for_each(|entries| *entries = *entries * percent / 100);
+        let percent = self.dice.pick(if self.engines.block == 1 {
+            &[5, 30, 60, 100]
+        } else {
+            &[5, 15, 30, 50]
+        });
+        budget
+            .values_mut()
+            .for_each(|entries| *entries = *entries * percent / 100);
         budget
     }
 
     fn evict(&mut self) {
         let newest = [0, 2, 3].map(|worker| (worker, self.store_newest(worker)));
         let budget = self.budget(&newest);
-        let chains: Vec<Vec<SequenceHash>> = self.prompts.iter().map(|prompt| chain(prompt)).collect();
-        let cases = || (0..WORKERS.len()).flat_map(|worker| chains.iter().map(move |chain| (worker, chain)));
+        let chains: Vec<Vec<SequenceHash>> =
+            self.prompts.iter().map(|prompt| chain(prompt)).collect();
+        let cases = || {
+            (0..WORKERS.len()).flat_map(|worker| chains.iter().map(move |chain| (worker, chain)))
+        };
         let (before, held) = (self.entries(), self.indexes[0].stats().entries);
-        let matched: Vec<usize> = cases().map(|(worker, chain)| self.matched(worker, chain)).collect();
+        let matched: Vec<usize> = cases()
+            .map(|(worker, chain)| self.matched(worker, chain))
+            .collect();
         let plan = self.indexes[self.dice.below(2)].plan_eviction(&budget, 1, |_| true);
         plan.iter().for_each(|command| self.apply(command));
         let after = self.entries();
         assert!(held - self.indexes[0].stats().entries >= budget.values().sum());
         for ((worker, chain), matched) in cases().zip(matched) {
             let holds = |block: &SequenceHash| {
-                [FULL, SECOND].iter().any(|it| after.contains_key(&(worker, *it, *block)))
+                [FULL, SECOND]
+                    .iter()
+                    .any(|it| after.contains_key(&(worker, *it, *block)))
             };
             let [was, is] = [&before, &after].map(|entries| self.reachable(entries, worker, chain));
-            let cut_off =
-                chain[is..was].iter().skip(self.engines.block - 1).filter(|block| holds(block)).count();
-            assert_eq!(cut_off, 0, "entries remain after token {is}, where the prefix now ends");
+            let cut_off = chain[is..was]
+                .iter()
+                .skip(self.engines.block - 1)
+                .filter(|block| holds(block))
+                .count();
+            assert_eq!(
+                cut_off, 0,
+                "entries remain after token {is}, where the prefix now ends"
+            );
             if chain[..matched].last().is_some_and(holds) {
-                assert_eq!(self.matched(worker, chain), matched, "the last block of the match remains");
+                assert_eq!(
+                    self.matched(worker, chain),
+                    matched,
+                    "the last block of the match remains"
+                );
             }
         }
         for (worker, chain) in &newest {
             assert_eq!(self.matched(*worker, chain), chain.len(), "a newest prompt");
         }
         assert_eq!(self.indexes[0].digest(), self.indexes[1].digest());
-        self.indexes.iter().for_each(|index| index.check_invariants().unwrap());
+        self.indexes
+            .iter()
+            .for_each(|index| index.check_invariants().unwrap());
     }
 }
 
@@ -270,28 +349,62 @@ fn prefixes_outlive_their_leaves() {
 
 #[test]
 fn prefixes_outlive_leaves_on_other_tiers() {
-    check(Engines { tiers: TIERS, ..PLAIN }, 200);
+    check(
+        Engines {
+            tiers: TIERS,
+            ..PLAIN
+        },
+        200,
+    );
 }
 
 #[test]
 fn prefixes_of_hybrid_models_outlive_their_leaves() {
     for second in [GroupKind::SlidingWindow, GroupKind::Mamba].map(Some) {
         check(Engines { second, ..PLAIN }, 100);
-        check(Engines { second, tiers: TIERS, ..PLAIN }, 100);
+        check(
+            Engines {
+                second,
+                tiers: TIERS,
+                ..PLAIN
+            },
+            100,
+        );
     }
 }
 
 #[test]
 fn prefixes_outlive_leaves_that_diverge_within_a_large_block() {
     for second in [GroupKind::SlidingWindow, GroupKind::Mamba].map(Some) {
-        check(Engines { second, block: 5, ..PLAIN }, 200);
+        check(
+            Engines {
+                second,
+                block: 5,
+                ..PLAIN
+            },
+            200,
+        );
     }
 }
 
 #[test]
 fn prefixes_outlive_leaves_in_chains_of_several_runs() {
-    check(Engines { span: 1100, ..PLAIN }, 1);
-    check(Engines { second: Some(GroupKind::Mamba), block: 3, span: 1100, ..PLAIN }, 1);
+    check(
+        Engines {
+            span: 1100,
+            ..PLAIN
+        },
+        1,
+    );
+    check(
+        Engines {
+            second: Some(GroupKind::Mamba),
+            block: 3,
+            span: 1100,
+            ..PLAIN
+        },
+        1,
+    );
 }
 
 /// The host holds chunks of four blocks by their last hash. The second chunk of the newest prompt begins in a run that
@@ -299,7 +412,8 @@ fn prefixes_outlive_leaves_in_chains_of_several_runs() {
 #[test]
 fn chunks_outlive_a_leaf_whose_parent_has_left_the_tree() {
     let mut rig = Rig::new(&[]);
-    rig.index.apply(&Command::register(spec("a").with_offload_chunk(Some(4))));
+    rig.index
+        .apply(&Command::register(spec("a").with_offload_chunk(Some(4))));
     let offload = |rig: &mut Rig, path: &str| {
         let mut last = stored("a", path.as_bytes(), path.len() - 1);
         (last.parent, last.token_ids, last.block_size) = (None, Vec::new(), 0);
@@ -315,7 +429,9 @@ fn chunks_outlive_a_leaf_whose_parent_has_left_the_tree() {
     for path in ["abcdefgh", "pqrs", "abcdeijk", "abcdeimn"].map(str::as_bytes) {
         rig.send(
             "a",
-            (1..=path.len()).map(|end| KvEvent::BlockRemoved(removed("a", &path[..end]))).collect(),
+            (1..=path.len())
+                .map(|end| KvEvent::BlockRemoved(removed("a", &path[..end])))
+                .collect(),
         );
     }
     assert_eq!((rig.hit("a", "abcdeimn"), rig.hit("a", "pqrs")), (8, 4));
@@ -325,15 +441,24 @@ fn chunks_outlive_a_leaf_whose_parent_has_left_the_tree() {
 
 #[test]
 fn prefixes_with_content_hashes_outlive_their_leaves() {
-    let worker = spec("s").with_engine(EngineKind::Sglang).with_engine_version(Some("0.5.5".into()));
+    let worker = spec("s")
+        .with_engine(EngineKind::Sglang)
+        .with_engine_version(Some("0.5.5".into()));
     let (profile, mut rig) = (worker.profile(), Rig::new(&[]));
     rig.index.apply(&Command::register(worker));
     for (path, from) in [("abcd", 0), ("pqr", 0), ("abcdefg", 4)] {
-        rig.send_as("s", vec![KvEvent::BlockStored(stored("s", path.as_bytes(), from))], &profile);
+        rig.send_as(
+            "s",
+            vec![KvEvent::BlockStored(stored("s", path.as_bytes(), from))],
+            &profile,
+        );
     }
     for left in (0..10usize).rev() {
         evict(&rig.index, 1);
-        assert_eq!((rig.hit("s", "abcdefg"), rig.hit("s", "pqr")), (left.min(7), left.saturating_sub(7)));
+        assert_eq!(
+            (rig.hit("s", "abcdefg"), rig.hit("s", "pqr")),
+            (left.min(7), left.saturating_sub(7))
+        );
     }
 }
 
@@ -355,9 +480,14 @@ fn plan_lists_each_block_before_its_prefix() {
     rig.remove("a", "xy");
     rig.store("a", "pq", 0);
     rig.store("a", "x", 0);
-    let [Command::Evict(plan)] = &eviction(&rig.index, usize::MAX)[..] else { panic!("one owner") };
-    let at =
-        |end| plan.hashes.iter().position(|it| *it == crate::rig::engine_hash("a", &path.as_bytes()[..end]));
+    let [Command::Evict(plan)] = &eviction(&rig.index, usize::MAX)[..] else {
+        panic!("one owner")
+    };
+    let at = |end| {
+        plan.hashes
+            .iter()
+            .position(|it| *it == crate::rig::engine_hash("a", &path.as_bytes()[..end]))
+    };
     assert!((1..path.len()).all(|end| at(end + 1).unwrap() < at(end).unwrap()));
 }
 

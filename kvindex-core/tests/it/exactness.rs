@@ -10,11 +10,26 @@ const WORKERS: [&str; 3] = ["a", "b", "c"];
 
 #[derive(Debug, Clone)]
 enum Step {
-    Store { worker: usize, host: bool, path: Vec<u8>, from: usize },
-    Remove { worker: usize, host: bool, path: Vec<u8> },
-    Clear { worker: usize },
-    Restart { worker: usize },
-    Leave { worker: usize },
+    Store {
+        worker: usize,
+        host: bool,
+        path: Vec<u8>,
+        from: usize,
+    },
+    Remove {
+        worker: usize,
+        host: bool,
+        path: Vec<u8>,
+    },
+    Clear {
+        worker: usize,
+    },
+    Restart {
+        worker: usize,
+    },
+    Leave {
+        worker: usize,
+    },
     Repeat,
     Snapshot,
 }
@@ -56,10 +71,20 @@ impl World {
 
     fn step(&mut self, step: Step) {
         match step {
-            Step::Store { worker, host, path, from } => {
+            Step::Store {
+                worker,
+                host,
+                path,
+                from,
+            } => {
                 let worker = WORKERS[worker];
-                self.event(worker, host, KvEvent::BlockStored(stored(worker, &path, from)));
-                self.oracle.store(worker, TIERS[usize::from(host)], &path, from);
+                self.event(
+                    worker,
+                    host,
+                    KvEvent::BlockStored(stored(worker, &path, from)),
+                );
+                self.oracle
+                    .store(worker, TIERS[usize::from(host)], &path, from);
             }
             Step::Remove { worker, host, path } => {
                 let worker = WORKERS[worker];
@@ -72,14 +97,22 @@ impl World {
             }
             Step::Restart { worker } => {
                 let worker = WORKERS[worker];
-                let now = self.rig.index.stream(&stream(worker)).unwrap_or_default().generation.0;
+                let now = self
+                    .rig
+                    .index
+                    .stream(&stream(worker))
+                    .unwrap_or_default()
+                    .generation
+                    .0;
                 self.rig.restart(worker, now + 1);
                 self.oracle.clear(worker, None);
             }
             Step::Leave { worker } => {
                 let id = WorkerId::new(WORKERS[worker]).unwrap();
                 self.rig.index.apply(&Command::Unregister { worker: id });
-                self.rig.index.apply(&Command::register(spec(WORKERS[worker])));
+                self.rig
+                    .index
+                    .apply(&Command::register(spec(WORKERS[worker])));
                 self.oracle.clear(WORKERS[worker], None);
                 self.last = None;
             }
@@ -104,13 +137,22 @@ impl World {
         for found in ask(&self.rig.index, path) {
             let worker = found.worker.id.as_str();
             let whole = self.oracle.prefix(worker, 2, path);
-            assert_eq!(found.matched_blocks, whole, "{worker} on {:?}", String::from_utf8_lossy(path));
+            assert_eq!(
+                found.matched_blocks,
+                whole,
+                "{worker} on {:?}",
+                String::from_utf8_lossy(path)
+            );
             assert_eq!(found.matched_tokens, whole * 2);
             for tier in &found.tiers {
-                let at = TIERS.iter().position(|name| *name == tier.tier.name()).unwrap();
+                let at = TIERS
+                    .iter()
+                    .position(|name| *name == tier.tier.name())
+                    .unwrap();
                 let prefix = self.oracle.prefix(worker, at + 1, path);
                 assert_eq!(tier.prefix_blocks, prefix, "{worker} up to {}", tier.tier);
-                let on_tier = (1..=whole).filter(|end| self.oracle.holds(worker, TIERS[at], &path[..*end]));
+                let on_tier =
+                    (1..=whole).filter(|end| self.oracle.holds(worker, TIERS[at], &path[..*end]));
                 assert_eq!(tier.blocks, on_tier.count(), "{worker} on {}", tier.tier);
             }
         }

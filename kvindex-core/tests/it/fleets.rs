@@ -3,16 +3,27 @@
 
 use std::cmp::Reverse;
 
-use kvindex_core::{Command, Filter, IndexLimits, KvEvent, KvIndex, Query, Tier, WorkerMatch, WorkerSpec};
+use kvindex_core::{
+    Command, Filter, IndexLimits, KvEvent, KvIndex, Query, Tier, WorkerMatch, WorkerSpec,
+};
 
-use crate::rig::{BLOCK, MODEL, Rig, compare_lengths, find_checked, on_host, removed, spec, stored, tokens};
+use crate::rig::{
+    BLOCK, MODEL, Rig, compare_lengths, find_checked, on_host, removed, spec, stored, tokens,
+};
 
 /// Chains that branch at the start, in the middle and near the end.
-const CHAINS: [&str; 4] = ["abcdefghijklmnop", "abcdefghABCDEFGH", "abcdefghijklmnOP", "qrstuvwxyz"];
+const CHAINS: [&str; 4] = [
+    "abcdefghijklmnop",
+    "abcdefghABCDEFGH",
+    "abcdefghijklmnOP",
+    "qrstuvwxyz",
+];
 
 /// Returns numbers below `n` from a fixed sequence.
 fn draw(state: &mut u64, n: usize) -> usize {
-    *state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+    *state = state
+        .wrapping_mul(6_364_136_223_846_793_005)
+        .wrapping_add(1_442_695_040_888_963_407);
     (*state >> 33) as usize % n
 }
 
@@ -36,7 +47,11 @@ fn lengths_are_correct_for_fleets_of_all_sizes() {
         for name in &names {
             let chain = CHAINS[draw(&mut state, 4)];
             // Most workers hold the whole chain, so that whole words end together. The others end anywhere.
-            let end = if draw(&mut state, 3) > 0 { chain.len() } else { 1 + draw(&mut state, chain.len()) };
+            let end = if draw(&mut state, 3) > 0 {
+                chain.len()
+            } else {
+                1 + draw(&mut state, chain.len())
+            };
             rig.store(name, &chain[..end], 0);
             held.push((name, chain, end));
         }
@@ -82,18 +97,38 @@ struct Tiered {
 impl Tiered {
     /// Registers a random worker and stores its blocks. Each tier may have a hole.
     fn add(rig: &mut Rig, name: &str, state: &mut u64) -> Self {
-        let (chain, chunk) = (CHAINS[draw(state, 4)].as_bytes(), [1, 1, 1, 2, 4][draw(state, 5)]);
+        let (chain, chunk) = (
+            CHAINS[draw(state, 4)].as_bytes(),
+            [1, 1, 1, 2, 4][draw(state, 5)],
+        );
         let spec = spec(name)
             .with_offload_chunk((chunk == 1 && draw(state, 2) == 0).then_some(1))
             .with_role(Some(["prefill", "decode"][draw(state, 2)].into()))
             .with_labels([("zone".into(), ["x", "y", "z"][draw(state, 3)].into())].into());
         rig.index.apply(&Command::register(spec.clone()));
-        let ends = [1 + draw(state, chain.len()), draw(state, chain.len() / chunk + 1) * chunk];
-        rig.send(name, vec![KvEvent::BlockStored(stored(name, &chain[..ends[0]], 0))]);
+        let ends = [
+            1 + draw(state, chain.len()),
+            draw(state, chain.len() / chunk + 1) * chunk,
+        ];
+        rig.send(
+            name,
+            vec![KvEvent::BlockStored(stored(name, &chain[..ends[0]], 0))],
+        );
         for from in (0..ends[1]).step_by(chunk) {
-            rig.send(name, vec![on_host(KvEvent::BlockStored(stored(name, &chain[..from + chunk], from)))]);
+            rig.send(
+                name,
+                vec![on_host(KvEvent::BlockStored(stored(
+                    name,
+                    &chain[..from + chunk],
+                    from,
+                )))],
+            );
         }
-        let mut held = ends.map(|end| (0..chain.len()).map(|block| block < end).collect::<Vec<_>>());
+        let mut held = ends.map(|end| {
+            (0..chain.len())
+                .map(|block| block < end)
+                .collect::<Vec<_>>()
+        });
         for (tier, held) in held.iter_mut().enumerate() {
             let hole = draw(state, 2 * chain.len());
             if held.get(hole) == Some(&true) {
@@ -102,31 +137,58 @@ impl Tiered {
                 rig.send(name, vec![if tier == 0 { event } else { on_host(event) }]);
             }
         }
-        Self { spec, chain, chunk, held }
+        Self {
+            spec,
+            chain,
+            chunk,
+            held,
+        }
     }
 
     fn is_accepted(&self, filter: &Filter<'_>) -> bool {
-        filter.role.is_none_or(|role| self.spec.role.as_deref() == Some(role))
-            && filter.labels.iter().all(|(key, value)| self.spec.labels[*key] == *value)
+        filter
+            .role
+            .is_none_or(|role| self.spec.role.as_deref() == Some(role))
+            && filter
+                .labels
+                .iter()
+                .all(|(key, value)| self.spec.labels[*key] == *value)
             && (filter.candidates.is_empty() || filter.candidates.contains(&self.spec.id.as_str()))
     }
 
     /// Returns the matched blocks, the prefix on the device, and the matched blocks on the device.
     fn serves(&self, path: &[u8], only: Option<&str>) -> [usize; 3] {
-        let common = self.chain.iter().zip(path).take_while(|(one, other)| one == other).count();
-        let counts = [Tier::Device, Tier::Host].map(|tier| only.is_none_or(|name| name == tier.name()));
-        let holds = |tier: usize, block: usize| counts[tier] && block < common && self.held[tier][block];
-        let in_whole_chunk = |block: usize| (0..self.chunk).all(|i| holds(1, block - block % self.chunk + i));
-        let matched = (0..common).take_while(|block| holds(0, *block) || in_whole_chunk(*block)).count();
+        let common = self
+            .chain
+            .iter()
+            .zip(path)
+            .take_while(|(one, other)| one == other)
+            .count();
+        let counts =
+            [Tier::Device, Tier::Host].map(|tier| only.is_none_or(|name| name == tier.name()));
+        let holds =
+            |tier: usize, block: usize| counts[tier] && block < common && self.held[tier][block];
+        let in_whole_chunk =
+            |block: usize| (0..self.chunk).all(|i| holds(1, block - block % self.chunk + i));
+        let matched = (0..common)
+            .take_while(|block| holds(0, *block) || in_whole_chunk(*block))
+            .count();
         let on_device = (0..matched).map(|block| holds(0, block));
-        [matched, on_device.clone().take_while(|held| *held).count(), on_device.filter(|held| *held).count()]
+        [
+            matched,
+            on_device.clone().take_while(|held| *held).count(),
+            on_device.filter(|held| *held).count(),
+        ]
     }
 }
 
 /// Returns the same numbers as [`Tiered::serves`].
 fn served(found: &WorkerMatch) -> [usize; 3] {
     assert_eq!(found.matched_tokens, found.matched_blocks * BLOCK as usize);
-    assert_eq!(found.tiers.last().map_or(0, |part| part.prefix_blocks), found.matched_blocks);
+    assert_eq!(
+        found.tiers.last().map_or(0, |part| part.prefix_blocks),
+        found.matched_blocks
+    );
     let device = found.tiers.iter().find(|part| part.tier == Tier::Device);
     let (prefix, blocks) = device.map_or((0, 0), |part| (part.prefix_blocks, part.blocks));
     [found.matched_blocks, prefix, blocks]
@@ -136,25 +198,52 @@ fn served(found: &WorkerMatch) -> [usize; 3] {
 fn tiers_and_filters_are_correct_in_a_large_fleet() {
     let filters = [
         Filter::default(),
-        Filter { role: Some("decode"), ..Filter::default() },
-        Filter { role: Some("prefill"), labels: &[("zone", "y")], ..Filter::default() },
-        Filter { candidates: &["w007", "w150", "w299"], ..Filter::default() },
-        Filter { tier: Some(Tier::Device.name()), ..Filter::default() },
-        Filter { tier: Some(Tier::Host.name()), labels: &[("zone", "x")], ..Filter::default() },
+        Filter {
+            role: Some("decode"),
+            ..Filter::default()
+        },
+        Filter {
+            role: Some("prefill"),
+            labels: &[("zone", "y")],
+            ..Filter::default()
+        },
+        Filter {
+            candidates: &["w007", "w150", "w299"],
+            ..Filter::default()
+        },
+        Filter {
+            tier: Some(Tier::Device.name()),
+            ..Filter::default()
+        },
+        Filter {
+            tier: Some(Tier::Host.name()),
+            labels: &[("zone", "x")],
+            ..Filter::default()
+        },
     ];
-    let paths = CHAINS.iter().flat_map(|chain| [1, 7, 9, chain.len()].map(|end| &chain.as_bytes()[..end]));
+    let paths = CHAINS
+        .iter()
+        .flat_map(|chain| [1, 7, 9, chain.len()].map(|end| &chain.as_bytes()[..end]));
     let [one, eight] = [1, 8].map(|shards| {
         let index = KvIndex::with_shards(shards, IndexLimits::default());
         let (mut rig, mut state, mut answers) = (Rig { index, now_ms: 0 }, 5, Vec::new());
-        let fleet: Vec<Tiered> =
-            (0..300).map(|i| Tiered::add(&mut rig, &format!("w{i:03}"), &mut state)).collect();
+        let fleet: Vec<Tiered> = (0..300)
+            .map(|i| Tiered::add(&mut rig, &format!("w{i:03}"), &mut state))
+            .collect();
         rig.index.check_invariants().unwrap();
-        for (path, filter) in paths.clone().flat_map(|path| filters.map(|filter| (path, filter))) {
+        for (path, filter) in paths
+            .clone()
+            .flat_map(|path| filters.map(|filter| (path, filter)))
+        {
             let accepted = fleet.iter().filter(|worker| worker.is_accepted(&filter));
-            let mut expected: Vec<_> =
-                accepted.map(|it| (&it.spec.id, it.serves(path, filter.tier))).collect();
+            let mut expected: Vec<_> = accepted
+                .map(|it| (&it.spec.id, it.serves(path, filter.tier)))
+                .collect();
             expected.sort_by_key(|(id, served)| (Reverse(served[0]), *id));
-            let found = find_checked(&rig.index, &Query::tokens(MODEL, &tokens(path)).with_filter(filter));
+            let found = find_checked(
+                &rig.index,
+                &Query::tokens(MODEL, &tokens(path)).with_filter(filter),
+            );
             assert_eq!(found.workers.len(), expected.len(), "{filter:?}");
             for (found, expected) in found.workers.iter().zip(expected) {
                 assert_eq!(

@@ -29,20 +29,31 @@ fn history() -> (Rig, Vec<Command>) {
 
 /// Compares with the golden file. Set `KVINDEX_WRITE_GOLDEN=1` to write the file of a new version.
 pub(crate) fn golden(name: &str, bytes: &[u8]) {
-    let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden").join(name);
+    let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("tests/golden")
+        .join(name);
     if std::env::var_os("KVINDEX_WRITE_GOLDEN").is_some() {
         std::fs::create_dir_all(path.parent().unwrap()).unwrap();
         std::fs::write(&path, bytes).unwrap();
     }
     let kept = std::fs::read(&path).unwrap();
-    assert!(kept == bytes, "{name} changed: {} bytes kept, {} now", kept.len(), bytes.len());
+    assert!(
+        kept == bytes,
+        "{name} changed: {} bytes kept, {} now",
+        kept.len(),
+        bytes.len()
+    );
 }
 
 #[test]
 fn snapshot_version_1() {
     let (rig, _) = history();
     golden("snapshot-v1.bin", &rig.index.snapshot());
-    let kept = std::fs::read(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden/snapshot-v1.bin")).unwrap();
+    let kept = std::fs::read(concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/tests/golden/snapshot-v1.bin"
+    ))
+    .unwrap();
     let restored = KvIndex::restore(&kept, IndexLimits::default()).unwrap();
     assert_eq!(state(&restored), state(&rig.index));
     assert_eq!(restored.snapshot(), kept);
@@ -95,8 +106,14 @@ fn newer_and_foreign_snapshots_have_different_errors() {
     let mut bytes = rig.index.snapshot();
     bytes[8] = 9;
     let newer = KvIndex::restore(&bytes, IndexLimits::default()).unwrap_err();
-    assert!(newer.to_string().contains("has format version 9"), "{newer}");
-    let foreign =
-        KvIndex::restore(b"PK\x03\x04 something else altogether", IndexLimits::default()).unwrap_err();
+    assert!(
+        newer.to_string().contains("has format version 9"),
+        "{newer}"
+    );
+    let foreign = KvIndex::restore(
+        b"PK\x03\x04 something else altogether",
+        IndexLimits::default(),
+    )
+    .unwrap_err();
     assert_eq!(foreign.to_string(), "not a kvindex snapshot");
 }

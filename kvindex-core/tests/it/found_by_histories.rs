@@ -6,12 +6,14 @@ use std::collections::BTreeSet;
 use kvindex_core::hash::{BlockHasher, ExtraKey};
 use kvindex_core::state::ChangeEvent;
 use kvindex_core::{
-    BlockRemoved, BlockStored, Command, EngineBlockHash, IndexLimits, KvEvent, KvIndex, SequenceHash, Tier,
-    WorkerId,
+    BlockRemoved, BlockStored, Command, EngineBlockHash, IndexLimits, KvEvent, KvIndex,
+    SequenceHash, Tier, WorkerId,
 };
 
 use crate::naive::{Naive, View};
-use crate::rig::{BLOCK, Rig, by_hashes, engine_hash, find_checked, on_host, placed, spec, stored, tokens};
+use crate::rig::{
+    BLOCK, Rig, by_hashes, engine_hash, find_checked, on_host, placed, spec, stored, tokens,
+};
 
 /// A block with known position, as its owner's tier and its sequence hash.
 type Held = BTreeSet<(Tier, SequenceHash)>;
@@ -39,12 +41,17 @@ fn lengths(index: &KvIndex, path: &[u8]) -> Vec<(WorkerId, usize)> {
 
 fn held(index: &KvIndex) -> Held {
     index.check_invariants().unwrap();
-    placed(index).map(|(_, tier, _, _, block, _)| (tier, block)).collect()
+    placed(index)
+        .map(|(_, tier, _, _, block, _)| (tier, block))
+        .collect()
 }
 
 fn on(tier: &Tier, path: &[u8], blocks: &[usize]) -> Held {
     let chain = chain(path);
-    blocks.iter().map(|block| (tier.clone(), chain[*block])).collect()
+    blocks
+        .iter()
+        .map(|block| (tier.clone(), chain[*block]))
+        .collect()
 }
 
 fn restored(index: &KvIndex) -> KvIndex {
@@ -64,7 +71,11 @@ fn changing_a_workers_model_removes_its_blocks() {
     for index in [&rig.index, &restored] {
         assert_eq!(held(index), on(&Tier::Device, b"z", &[0]));
         assert_eq!(lengths(index, b"y"), []);
-        assert_eq!(lengths(index, b"z"), [(spec("b").id, BLOCK as usize)], "the other worker is unchanged");
+        assert_eq!(
+            lengths(index, b"z"),
+            [(spec("b").id, BLOCK as usize)],
+            "the other worker is unchanged"
+        );
     }
 }
 
@@ -72,12 +83,20 @@ fn changing_a_workers_model_removes_its_blocks() {
 fn stored_parent_places_waiting_blocks_on_all_tiers() {
     let mut rig = Rig::new(&["a"]);
     let orphans = KvEvent::BlockStored(stored("a", b"rxy", 1));
-    let name = BlockStored::default().with_block_hashes(vec![engine_hash("a", b"rx")]).with_tier(Tier::Host);
+    let name = BlockStored::default()
+        .with_block_hashes(vec![engine_hash("a", b"rx")])
+        .with_tier(Tier::Host);
     rig.send("a", vec![orphans]);
     rig.send("a", vec![KvEvent::BlockStored(name)]);
     assert_eq!(held(&rig.index), Held::new(), "no position is known yet");
-    let outcome = rig.send("a", vec![on_host(KvEvent::BlockStored(stored("a", b"r", 0)))]);
-    assert_eq!(outcome.joined, 3, "two orphans on the device, and the name on the host");
+    let outcome = rig.send(
+        "a",
+        vec![on_host(KvEvent::BlockStored(stored("a", b"r", 0)))],
+    );
+    assert_eq!(
+        outcome.joined, 3,
+        "two orphans on the device, and the name on the host"
+    );
     let mut expected = on(&Tier::Host, b"rxy", &[0, 1]);
     expected.extend(on(&Tier::Device, b"rxy", &[1, 2]));
     assert_eq!(held(&rig.index), expected);
@@ -88,22 +107,32 @@ fn stored_parent_places_waiting_blocks_on_all_tiers() {
 fn change_events_report_positions_corrected_by_device_events() {
     let mut rig = Rig::new(&["a"]);
     let salt = vec![vec![ExtraKey::Text("s".into())], vec![]];
-    let salted = stored("a", b"xy", 0).with_carries_extra_keys(true).with_extra_keys(salt);
-    let events = [on_host(KvEvent::BlockStored(stored("a", b"xy", 0))), KvEvent::BlockStored(salted)];
+    let salted = stored("a", b"xy", 0)
+        .with_carries_extra_keys(true)
+        .with_extra_keys(salt);
+    let events = [
+        on_host(KvEvent::BlockStored(stored("a", b"xy", 0))),
+        KvEvent::BlockStored(salted),
+    ];
     let (mut followed, mut taken) = (Held::new(), Held::new());
     for event in events {
         let command = rig.next_batch("a", vec![event]);
-        rig.index.apply_observed(&command, &mut |notice| match notice {
-            ChangeEvent::Stored { tier, blocks, .. } => {
-                followed.extend(blocks.iter().map(|block| (tier.clone(), *block)));
-            }
-            ChangeEvent::Removed { tier, block, .. } => {
-                taken.extend([(tier.clone(), block)]);
-                followed.remove(&(tier.clone(), block));
-            }
-            _ => {}
-        });
-        assert_eq!(followed, held(&rig.index), "change events report exactly the held blocks");
+        rig.index
+            .apply_observed(&command, &mut |notice| match notice {
+                ChangeEvent::Stored { tier, blocks, .. } => {
+                    followed.extend(blocks.iter().map(|block| (tier.clone(), *block)));
+                }
+                ChangeEvent::Removed { tier, block, .. } => {
+                    taken.extend([(tier.clone(), block)]);
+                    followed.remove(&(tier.clone(), block));
+                }
+                _ => {}
+            });
+        assert_eq!(
+            followed,
+            held(&rig.index),
+            "change events report exactly the held blocks"
+        );
     }
     assert_eq!(taken, on(&Tier::Host, b"xy", &[0, 1]));
 }
@@ -118,7 +147,10 @@ fn named(names: &[u64], parent: Option<u64>) -> BlockStored {
 
 #[test]
 fn only_positions_from_device_events_replace_others() {
-    let (mut rig, mut naive) = (Rig::new(&["a"]), Naive::new(IndexLimits::default().max_orphans_per_owner));
+    let (mut rig, mut naive) = (
+        Rig::new(&["a"]),
+        Naive::new(IndexLimits::default().max_orphans_per_owner),
+    );
     naive.apply(&Command::register(spec("a")));
     let gone = BlockRemoved::new([0, 13].map(EngineBlockHash).to_vec());
     let events = [
@@ -135,9 +167,18 @@ fn only_positions_from_device_events_replace_others() {
         assert_eq!(rig.index.apply(&command), naive.apply(&command));
         rig.index.check_invariants().unwrap();
         let held: Vec<_> = placed(&rig.index).collect();
-        let entries = held.iter().map(|(stream, tier, _, namespace, block, copies)| {
-            (&stream.worker, stream.dp_rank, tier, namespace, *block, *copies)
-        });
+        let entries = held
+            .iter()
+            .map(|(stream, tier, _, namespace, block, copies)| {
+                (
+                    &stream.worker,
+                    stream.dp_rank,
+                    tier,
+                    namespace,
+                    *block,
+                    *copies,
+                )
+            });
         let mut entries: Vec<_> = entries.collect();
         entries.sort_unstable();
         assert_eq!(entries, View::of(&naive).placed());

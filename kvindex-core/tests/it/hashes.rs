@@ -10,8 +10,16 @@ use kvindex_core::{BlockStored, EngineBlockHash, EventBatch, KvEvent, SequenceHa
 fn hashes_match_the_dynamo_test_vectors() {
     let mut hasher = BlockHasher::new();
     let blocks = [[1u32, 2, 3, 4], [5, 6, 7, 8], [9, 10, 11, 12]];
-    let locals = [14643705804678351452u64, 16777012769546811212, 483935686894639516];
-    let sequence = [14643705804678351452u64, 4945711292740353085, 12583592247330656132];
+    let locals = [
+        14643705804678351452u64,
+        16777012769546811212,
+        483935686894639516,
+    ];
+    let sequence = [
+        14643705804678351452u64,
+        4945711292740353085,
+        12583592247330656132,
+    ];
     let mut before = None;
     for ((tokens, local), expected) in blocks.iter().zip(locals).zip(sequence) {
         assert_eq!(hasher.local(tokens, &[]), LocalBlockHash(local));
@@ -26,7 +34,10 @@ fn hashes_match_the_dynamo_test_vectors() {
 #[test]
 fn different_extra_keys_give_different_hashes() {
     let text = |s: &str| ExtraKey::Text(s.into());
-    let item = |s: &str, offset| ExtraKey::Item { identifier: s.into(), offset };
+    let item = |s: &str, offset| ExtraKey::Item {
+        identifier: s.into(),
+        offset,
+    };
     let lists = [
         vec![],
         vec![text("ab")],
@@ -37,15 +48,20 @@ fn different_extra_keys_give_different_hashes() {
         vec![ExtraKey::Lookahead(vec![1])],
         vec![ExtraKey::Lookahead(vec![1, 2])],
     ];
-    let hashes: std::collections::BTreeSet<_> =
-        lists.iter().map(|keys| BlockHasher::new().local(&[1, 2], keys)).collect();
+    let hashes: std::collections::BTreeSet<_> = lists
+        .iter()
+        .map(|keys| BlockHasher::new().local(&[1, 2], keys))
+        .collect();
     assert_eq!(hashes.len(), lists.len());
 }
 
 #[test]
 fn byte_hashes_convert_to_integer_hashes() {
     let digest: Vec<u8> = (0..32).collect();
-    assert_eq!(EngineBlockHash::from_bytes(&digest), Some(EngineBlockHash(0x1819_1a1b_1c1d_1e1f)));
+    assert_eq!(
+        EngineBlockHash::from_bytes(&digest),
+        Some(EngineBlockHash(0x1819_1a1b_1c1d_1e1f))
+    );
     assert_eq!(EngineBlockHash::from_bytes(&[0; 7]), None);
     assert_eq!(EngineBlockHash::from_bytes(&[0; 65]), None);
 }
@@ -59,7 +75,10 @@ fn adapter_name_is_not_part_of_the_block_hash() {
             .with_carries_extra_keys(true)
             .with_extra_keys(vec![keys]);
         let batch = EventBatch::new(vec![KvEvent::BlockStored(stored)]);
-        match batch.hash_tokens(&EngineProfile::default(), &mut BlockHasher::new()).remove(0) {
+        match batch
+            .hash_tokens(&EngineProfile::default(), &mut BlockHasher::new())
+            .remove(0)
+        {
             Change::Stored(run) => (run.lora, run.local_hashes.to_vec()),
             other => panic!("{other:?}"),
         }
@@ -67,7 +86,13 @@ fn adapter_name_is_not_part_of_the_block_hash() {
     let plain = BlockHasher::new().local(&[1, 2], &[]);
     let salted = BlockHasher::new().local(&[1, 2], &[ExtraKey::Text("x".into())]);
     let text = || ExtraKey::Text("x".into());
-    assert_eq!(hash(Some("x"), vec![text()]), (Some("x".into()), vec![plain]));
+    assert_eq!(
+        hash(Some("x"), vec![text()]),
+        (Some("x".into()), vec![plain])
+    );
     assert_eq!(hash(None, vec![text()]), (None, vec![salted]));
-    assert_eq!(hash(Some("x"), vec![text(), text()]), (Some("x".into()), vec![salted]));
+    assert_eq!(
+        hash(Some("x"), vec![text(), text()]),
+        (Some("x".into()), vec![salted])
+    );
 }

@@ -8,8 +8,8 @@ use kvindex_core::ids::Group;
 use kvindex_core::state::ChangeEvent;
 use kvindex_core::worker::Namespace;
 use kvindex_core::{
-    Command, Doubt, EngineBlockHash, IndexLimits, KvIndex, Outcome, Prompt, Query, SequenceHash, StreamId,
-    Tier, WorkerMatch,
+    Command, Doubt, EngineBlockHash, IndexLimits, KvIndex, Outcome, Prompt, Query, SequenceHash,
+    StreamId, Tier, WorkerMatch,
 };
 
 use crate::history::{ADAPTER, Plan, Step, WORKERS, history, local, registration};
@@ -17,7 +17,10 @@ use crate::rig::{BLOCK, MODEL, engine_hash, find_checked, placed, state, stream}
 
 /// A small number of orphans, so that the limit is reached.
 pub(crate) fn limits() -> IndexLimits {
-    IndexLimits { max_orphans_per_owner: 6, ..IndexLimits::default() }
+    IndexLimits {
+        max_orphans_per_owner: 6,
+        ..IndexLimits::default()
+    }
 }
 
 /// A block as a consumer of change events knows it.
@@ -44,32 +47,70 @@ impl World {
         for worker in WORKERS {
             index.apply(&registration(worker));
         }
-        Self { index, twin: None, followed: BTreeSet::new() }
+        Self {
+            index,
+            twin: None,
+            followed: BTreeSet::new(),
+        }
     }
 
     fn apply(&mut self, command: &Command) -> Outcome {
         let seen = &mut self.followed;
-        self.index.apply_observed(command, &mut |notice| match notice {
-            ChangeEvent::Stored { stream, tier, group, namespace, blocks, .. } => {
-                let block =
-                    |hash: &SequenceHash| (stream.clone(), tier.clone(), group, namespace.clone(), *hash);
-                seen.extend(blocks.iter().map(block));
-            }
-            ChangeEvent::Removed { stream, tier, group, namespace, block, .. } => {
-                seen.remove(&(stream.clone(), tier.clone(), group, namespace.clone(), block));
-            }
-            ChangeEvent::Cleared { stream, tier, .. } => {
-                seen.retain(|block| block.0 != *stream || tier.is_some_and(|tier| block.1 != *tier));
-            }
-            _ => {}
-        })
+        self.index
+            .apply_observed(command, &mut |notice| match notice {
+                ChangeEvent::Stored {
+                    stream,
+                    tier,
+                    group,
+                    namespace,
+                    blocks,
+                    ..
+                } => {
+                    let block = |hash: &SequenceHash| {
+                        (
+                            stream.clone(),
+                            tier.clone(),
+                            group,
+                            namespace.clone(),
+                            *hash,
+                        )
+                    };
+                    seen.extend(blocks.iter().map(block));
+                }
+                ChangeEvent::Removed {
+                    stream,
+                    tier,
+                    group,
+                    namespace,
+                    block,
+                    ..
+                } => {
+                    seen.remove(&(
+                        stream.clone(),
+                        tier.clone(),
+                        group,
+                        namespace.clone(),
+                        block,
+                    ));
+                }
+                ChangeEvent::Cleared { stream, tier, .. } => {
+                    seen.retain(|block| {
+                        block.0 != *stream || tier.is_some_and(|tier| block.1 != *tier)
+                    });
+                }
+                _ => {}
+            })
     }
 
     fn step(&mut self, step: &Step) -> Result<(), String> {
         let Some(command) = step.command(&self.index) else {
             let bytes = self.index.snapshot();
-            let twin = KvIndex::restore(&bytes, limits()).map_err(|error| format!("restore: {error}"))?;
-            hold(state(&twin) == state(&self.index), "a restored snapshot differs")?;
+            let twin =
+                KvIndex::restore(&bytes, limits()).map_err(|error| format!("restore: {error}"))?;
+            hold(
+                state(&twin) == state(&self.index),
+                "a restored snapshot differs",
+            )?;
             self.twin = Some(twin);
             return Ok(());
         };
@@ -77,20 +118,30 @@ impl World {
         self.index.check_invariants()?;
         if let Some(twin) = &mut self.twin {
             let same = twin.apply(&command);
-            twin.check_invariants().map_err(|error| format!("twin: {error}"))?;
-            hold(same == outcome, &format!("outcomes differ: {outcome:?}, of the twin {same:?}"))?;
+            twin.check_invariants()
+                .map_err(|error| format!("twin: {error}"))?;
+            hold(
+                same == outcome,
+                &format!("outcomes differ: {outcome:?}, of the twin {same:?}"),
+            )?;
             hold(twin.digest() == self.index.digest(), "digests differ")?;
-            hold(state(twin) == state(&self.index), "runs or their ages differ")?;
+            hold(
+                state(twin) == state(&self.index),
+                "runs or their ages differ",
+            )?;
         }
         Ok(())
     }
 
     fn check_followed(&self) -> Result<(), String> {
-        let held = placed(&self.index)
-            .map(|(stream, tier, group, namespace, block, _)| (stream, tier, group, namespace, block));
+        let held = placed(&self.index).map(|(stream, tier, group, namespace, block, _)| {
+            (stream, tier, group, namespace, block)
+        });
         let held: BTreeSet<Seen> = held.collect();
         let wrong = held.symmetric_difference(&self.followed).next();
-        wrong.map_or(Ok(()), |block| Err(format!("change events and index differ in {block:?}")))
+        wrong.map_or(Ok(()), |block| {
+            Err(format!("change events and index differ in {block:?}"))
+        })
     }
 
     /// Compares the matches of the restored index, and those by tokens with those by engine hashes.
@@ -102,11 +153,14 @@ impl World {
             let answers = Answers::of(&self.index, path, unit, lora);
             if let Some(twin) = &self.twin {
                 let same = Answers::of(twin, path, unit, lora);
-                let differ = || format!("the twin returns other matches on {shown}: {answers:?}, {same:?}");
+                let differ =
+                    || format!("the twin returns other matches on {shown}: {answers:?}, {same:?}");
                 hold(same == answers, &differ())?;
             }
             if claims.names_are_prefixes && lora.is_none() {
-                answers.agree(unit).map_err(|error| format!("{error} on {shown} by {unit}"))?;
+                answers
+                    .agree(unit)
+                    .map_err(|error| format!("{error} on {shown} by {unit}"))?;
             }
         }
         Ok(())
@@ -114,7 +168,9 @@ impl World {
 
     fn end(&mut self) -> Result<(), String> {
         for worker in WORKERS {
-            self.index.apply(&Command::Unregister { worker: stream(worker).worker });
+            self.index.apply(&Command::Unregister {
+                worker: stream(worker).worker,
+            });
         }
         self.index.check_invariants()?;
         let left = self.index.stats();
@@ -124,7 +180,11 @@ impl World {
 }
 
 fn hold(rule: bool, otherwise: &str) -> Result<(), String> {
-    if rule { Ok(()) } else { Err(otherwise.to_owned()) }
+    if rule {
+        Ok(())
+    } else {
+        Err(otherwise.to_owned())
+    }
 }
 
 /// Returns the matches of one path, by tokens and by each worker's engine hashes.
@@ -138,7 +198,9 @@ impl Answers {
     pub(crate) fn of(index: &KvIndex, path: &[u8], unit: usize, lora: Option<&str>) -> Self {
         let ask = |prompt: Prompt<'_>| {
             let size = BLOCK * unit as u32;
-            let query = Query::new(MODEL, prompt).with_lora(lora).with_block_size(Some(size));
+            let query = Query::new(MODEL, prompt)
+                .with_lora(lora)
+                .with_block_size(Some(size));
             index.explain(&query).unwrap();
             find_checked(index, &query).workers
         };
@@ -155,22 +217,33 @@ impl Answers {
             found.retain(|found| found.worker.id.as_str() == *worker);
             found
         });
-        Self { by_tokens: ask(Prompt::SequenceHashes(&chain)), by_names: by_names.collect() }
+        Self {
+            by_tokens: ask(Prompt::SequenceHashes(&chain)),
+            by_names: by_names.collect(),
+        }
     }
 
     /// Matches by tokens must not be longer than those by engine hashes, and shorter only with a matching doubt.
     fn agree(&self, unit: usize) -> Result<(), String> {
         for by_tokens in &self.by_tokens {
             let same = |found: &&WorkerMatch| found.worker.id == by_tokens.worker.id;
-            let Some(by_names) = self.by_names.iter().find(same) else { continue };
+            let Some(by_names) = self.by_names.iter().find(same) else {
+                continue;
+            };
             if by_names.block_size != BLOCK * unit as u32 {
                 continue;
             }
             let (tokens, names) = (by_tokens.matched_tokens, by_names.matched_tokens);
-            hold(tokens <= names, &format!("by tokens {tokens}, by names only {names}"))?;
+            hold(
+                tokens <= names,
+                &format!("by tokens {tokens}, by names only {names}"),
+            )?;
             let marked = [Doubt::UnplacedBlocks, Doubt::OtherBlockSize];
             let marked = marked.iter().any(|doubt| by_tokens.doubts.contains(*doubt));
-            hold(tokens == names || marked, &format!("by tokens {tokens}, by names {names}, no doubt"))?;
+            hold(
+                tokens == names || marked,
+                &format!("by tokens {tokens}, by names {names}, no doubt"),
+            )?;
         }
         Ok(())
     }
@@ -184,7 +257,9 @@ fn run(steps: &[Step], paths: &[Vec<u8>], plan: Plan, claims: Claims) -> Result<
             if claims.followed {
                 world.check_followed()?;
             }
-            paths.iter().try_for_each(|path| world.answer(path, plan, claims))?;
+            paths
+                .iter()
+                .try_for_each(|path| world.answer(path, plan, claims))?;
         }
         world.end()
     };
@@ -220,7 +295,9 @@ fn shrink(mut steps: Vec<Step>, fails: impl Fn(&[Step]) -> bool) -> Vec<Step> {
 fn check(plan: Plan, claims: Claims) {
     for seed in kvindex_tiers::seeds(15, 4_000) {
         let (steps, paths) = history(plan, seed);
-        let Err(error) = run(&steps, &paths, plan, claims) else { continue };
+        let Err(error) = run(&steps, &paths, plan, claims) else {
+            continue;
+        };
         let steps = shrink(steps, |steps| run(steps, &paths, plan, claims).is_err());
         let last = run(&steps, &paths, plan, claims).unwrap_err();
         let shown: String = steps.iter().map(|step| format!("{step:?}\n")).collect();
@@ -228,50 +305,127 @@ fn check(plan: Plan, claims: Claims) {
     }
 }
 
-const EXACT: Claims = Claims { names_are_prefixes: true, followed: true };
+const EXACT: Claims = Claims {
+    names_are_prefixes: true,
+    followed: true,
+};
 
 #[test]
 fn ordinary_models_agree_with_their_engines() {
-    check(Plan { sparse: true, ..Plan::default() }, EXACT);
+    check(
+        Plan {
+            sparse: true,
+            ..Plan::default()
+        },
+        EXACT,
+    );
 }
 
 #[test]
 fn tiers_agree_with_their_engines() {
-    check(Plan { sparse: true, tiers: true, ..Plan::default() }, EXACT);
+    check(
+        Plan {
+            sparse: true,
+            tiers: true,
+            ..Plan::default()
+        },
+        EXACT,
+    );
 }
 
 #[test]
 fn hybrid_models_agree_with_their_engines() {
-    check(Plan { sparse: true, tiers: true, groups: true, ..Plan::default() }, EXACT);
+    check(
+        Plan {
+            sparse: true,
+            tiers: true,
+            groups: true,
+            ..Plan::default()
+        },
+        EXACT,
+    );
 }
 
 #[test]
 fn blocks_of_several_sizes_agree_with_their_engines() {
-    check(Plan { sparse: true, tiers: true, groups: true, sizes: true, ..Plan::default() }, EXACT);
+    check(
+        Plan {
+            sparse: true,
+            tiers: true,
+            groups: true,
+            sizes: true,
+            ..Plan::default()
+        },
+        EXACT,
+    );
 }
 
 #[test]
 fn repeated_hits_agree_with_their_engines() {
-    check(Plan { sparse: true, tiers: true, repeated: true, ..Plan::default() }, EXACT);
+    check(
+        Plan {
+            sparse: true,
+            tiers: true,
+            repeated: true,
+            ..Plan::default()
+        },
+        EXACT,
+    );
 }
 
 #[test]
 fn reregistered_workers_agree_with_their_engines() {
-    check(Plan { sparse: true, tiers: true, groups: true, reregistered: true, ..Plan::default() }, EXACT);
+    check(
+        Plan {
+            sparse: true,
+            tiers: true,
+            groups: true,
+            reregistered: true,
+            ..Plan::default()
+        },
+        EXACT,
+    );
 }
 
 #[test]
 fn content_hashes_and_adapters_keep_the_invariants() {
-    let plan =
-        Plan { sparse: true, tiers: true, adapters: true, content: true, repeated: true, ..Plan::default() };
+    let plan = Plan {
+        sparse: true,
+        tiers: true,
+        adapters: true,
+        content: true,
+        repeated: true,
+        ..Plan::default()
+    };
     check(plan, Claims::default());
-    check(Plan { groups: true, sizes: true, reregistered: true, ..plan }, Claims::default());
+    check(
+        Plan {
+            groups: true,
+            sizes: true,
+            reregistered: true,
+            ..plan
+        },
+        Claims::default(),
+    );
 }
 
 #[test]
 fn hostile_histories_keep_the_invariants() {
-    let plan =
-        Plan { hostile: true, sparse: true, tiers: true, adapters: true, content: true, ..Plan::default() };
+    let plan = Plan {
+        hostile: true,
+        sparse: true,
+        tiers: true,
+        adapters: true,
+        content: true,
+        ..Plan::default()
+    };
     check(plan, Claims::default());
-    check(Plan { groups: true, reregistered: true, ..plan }, Claims::default());
+    check(
+        Plan {
+            groups: true,
+            reregistered: true,
+            ..plan
+        },
+        Claims::default(),
+    );
 }

@@ -55,14 +55,20 @@ impl Step {
     pub(crate) fn command(&self, index: &KvIndex) -> Option<Command> {
         let next = |worker: usize| {
             let stamp = index.stream(&stream(WORKERS[worker])).unwrap_or_default();
-            (stamp.generation, BatchSeq(stamp.applied.map_or(0, |seq| seq.0 + 1)))
+            (
+                stamp.generation,
+                BatchSeq(stamp.applied.map_or(0, |seq| seq.0 + 1)),
+            )
         };
         Some(match self {
             Step::Fork => return None,
             Step::Command(command) => command.clone(),
             Step::Batch(worker, changes) => {
                 let (generation, seq) = next(*worker);
-                let batches = vec![Batch { seq, changes: changes.clone().into() }];
+                let batches = vec![Batch {
+                    seq,
+                    changes: changes.clone().into(),
+                }];
                 Command::Events(StreamEvents {
                     stream: stream(WORKERS[*worker]),
                     generation,
@@ -74,15 +80,32 @@ impl Step {
             }
             Step::Gap { worker, purge } => {
                 let (generation, first) = next(*worker);
-                let policy = if *purge { GapPolicy::Purge } else { GapPolicy::KeepAsSuspect };
+                let policy = if *purge {
+                    GapPolicy::Purge
+                } else {
+                    GapPolicy::KeepAsSuspect
+                };
                 let stream = stream(WORKERS[*worker]);
                 let registration = Registration::default();
-                Command::Gap { stream, generation, first, last: first, policy, at_ms: 6, registration }
+                Command::Gap {
+                    stream,
+                    generation,
+                    first,
+                    last: first,
+                    policy,
+                    at_ms: 6,
+                    registration,
+                }
             }
             Step::Restart(worker) => {
                 let generation = Generation(next(*worker).0.0 + 1);
                 let (stream, registration) = (stream(WORKERS[*worker]), Registration::default());
-                Command::NewGeneration { stream, generation, at_ms: 7, registration }
+                Command::NewGeneration {
+                    stream,
+                    generation,
+                    at_ms: 7,
+                    registration,
+                }
             }
         })
     }
@@ -118,7 +141,9 @@ impl Dice {
 
     /// Returns a path of two letters, so that paths share prefixes. Each letter is one hash unit.
     pub(crate) fn path(&mut self) -> Vec<u8> {
-        (0..1 + self.below(8)).map(|_| b'x' + self.below(2) as u8).collect()
+        (0..1 + self.below(8))
+            .map(|_| b'x' + self.below(2) as u8)
+            .collect()
     }
 }
 
@@ -139,8 +164,17 @@ pub(crate) struct Generator {
 /// A history, and the paths to query after each step.
 pub(crate) fn history(plan: Plan, seed: u64) -> (Vec<Step>, Vec<Vec<u8>>) {
     let mut dice = Dice::new(seed);
-    let strides = if plan.sizes { dice.pick(&[[2, 1, 1], [1, 2, 2], [1, 1, 2]]) } else { [1; 3] };
-    let mut generator = Generator { plan, dice, strides, coarse: false };
+    let strides = if plan.sizes {
+        dice.pick(&[[2, 1, 1], [1, 2, 2], [1, 1, 2]])
+    } else {
+        [1; 3]
+    };
+    let mut generator = Generator {
+        plan,
+        dice,
+        strides,
+        coarse: false,
+    };
     let length = 1 + generator.dice.below(40);
     let steps = (0..length).map(|_| generator.step()).collect();
     (steps, (0..8).map(|_| generator.dice.path()).collect())
@@ -155,10 +189,15 @@ impl Generator {
     fn step(&mut self) -> Step {
         let worker = self.dice.below(WORKERS.len());
         match self.dice.below(100) {
-            0 => Step::Command(Command::Unregister { worker: spec(WORKERS[worker]).id }),
+            0 => Step::Command(Command::Unregister {
+                worker: spec(WORKERS[worker]).id,
+            }),
             1..=4 => Step::Command(Command::register(self.description(worker))),
             5 => Step::Restart(worker),
-            6 => Step::Gap { worker, purge: self.dice.chance(50) },
+            6 => Step::Gap {
+                worker,
+                purge: self.dice.chance(50),
+            },
             7..=10 => Step::Fork,
             _ => Step::Batch(worker, self.batch(worker)),
         }
@@ -166,10 +205,16 @@ impl Generator {
 
     fn batch(&mut self, worker: usize) -> Vec<Change> {
         self.coarse = self.plan.sizes && self.dice.chance(30);
-        let mut changes: Vec<Change> = (0..1 + self.dice.below(4)).map(|_| self.change(worker)).collect();
+        let mut changes: Vec<Change> = (0..1 + self.dice.below(4))
+            .map(|_| self.change(worker))
+            .collect();
         if self.plan.sizes && !self.coarse {
             // Larger blocks are split into units because the batch contains smaller blocks too.
-            let fine = self.strides.iter().position(|hashes_per_block| *hashes_per_block == 1).unwrap_or(0);
+            let fine = self
+                .strides
+                .iter()
+                .position(|hashes_per_block| *hashes_per_block == 1)
+                .unwrap_or(0);
             changes.push(Change::Stored(self.run(worker, Group(fine as u16))));
         }
         if self.plan.repeated && self.dice.chance(50) {
@@ -186,7 +231,12 @@ impl Generator {
         spec.copies = dice.pick(&[CopyPolicy::Count, CopyPolicy::Set]);
         spec.engine = dice.pick(&[EngineKind::Vllm, EngineKind::Vllm, EngineKind::Sglang]);
         spec.offload_chunk = dice.pick(&[None, Some(0), Some(1), Some(2), Some(u32::MAX)]);
-        let kinds = [GroupKind::Full, GroupKind::SlidingWindow, GroupKind::Mamba, GroupKind::Other];
+        let kinds = [
+            GroupKind::Full,
+            GroupKind::SlidingWindow,
+            GroupKind::Mamba,
+            GroupKind::Other,
+        ];
         for group in 0..dice.below(4) as u16 {
             spec.groups.push(
                 GroupSpec::new(Group(group), dice.pick(&kinds), dice.pick(&[1, 2, 4, 0]))
@@ -198,7 +248,9 @@ impl Generator {
 
     fn change(&mut self, worker: usize) -> Change {
         match self.dice.below(100) {
-            0 => Change::Cleared { tier: Some(Tier::Device) },
+            0 => Change::Cleared {
+                tier: Some(Tier::Device),
+            },
             1 => Change::Cleared { tier: None },
             2 => Change::Unreadable,
             3..=40 => {
@@ -208,12 +260,20 @@ impl Generator {
                     let path = self.dice.path();
                     self.name(worker, &path)
                 });
-                Change::Removed { tier, group, hashes: hashes.collect() }
+                Change::Removed {
+                    tier,
+                    group,
+                    hashes: hashes.collect(),
+                }
             }
             _ => {
                 let group = self.group();
-                let coarse = (0u16..).zip(self.strides).find(|(_, hashes_per_block)| *hashes_per_block > 1);
-                let group = coarse.filter(|_| self.coarse).map_or(group, |(coarse, _)| Group(coarse));
+                let coarse = (0u16..)
+                    .zip(self.strides)
+                    .find(|(_, hashes_per_block)| *hashes_per_block > 1);
+                let group = coarse
+                    .filter(|_| self.coarse)
+                    .map_or(group, |(coarse, _)| Group(coarse));
                 let mut run = self.run(worker, group);
                 if self.plan.hostile {
                     self.spoil(&mut run);
@@ -224,16 +284,34 @@ impl Generator {
     }
 
     fn tier(&mut self) -> Tier {
-        let tiers = [Tier::Host, Tier::Disk, Tier::Device, Tier::Device, Tier::Device];
-        if self.plan.tiers { self.dice.pick(&tiers) } else { Tier::Device }
+        let tiers = [
+            Tier::Host,
+            Tier::Disk,
+            Tier::Device,
+            Tier::Device,
+            Tier::Device,
+        ];
+        if self.plan.tiers {
+            self.dice.pick(&tiers)
+        } else {
+            Tier::Device
+        }
     }
 
     fn group(&mut self) -> Group {
-        Group(if self.plan.groups { self.dice.pick(&[0, 0, 0, 1, 1, 2]) } else { 0 })
+        Group(if self.plan.groups {
+            self.dice.pick(&[0, 0, 0, 1, 1, 2])
+        } else {
+            0
+        })
     }
 
     fn name(&mut self, worker: usize, path: &[u8]) -> EngineBlockHash {
-        if self.plan.hostile { self.any_name() } else { engine_hash(WORKERS[worker], path) }
+        if self.plan.hostile {
+            self.any_name()
+        } else {
+            engine_hash(WORKERS[worker], path)
+        }
     }
 
     /// Few different hashes, so that they are reused for other blocks.
@@ -245,10 +323,17 @@ impl Generator {
         let (path, tier) = (self.dice.path(), self.tier());
         let hashes_per_block = self.strides[usize::from(group.0)];
         let whole = path.len() / hashes_per_block * hashes_per_block;
-        let from = if self.dice.chance(50) { 0 } else { (self.dice.below(4) * hashes_per_block).min(whole) };
-        let mut ends: Vec<usize> = (from + hashes_per_block..=whole).step_by(hashes_per_block).collect();
+        let from = if self.dice.chance(50) {
+            0
+        } else {
+            (self.dice.below(4) * hashes_per_block).min(whole)
+        };
+        let mut ends: Vec<usize> = (from + hashes_per_block..=whole)
+            .step_by(hashes_per_block)
+            .collect();
         let unit = if self.coarse { hashes_per_block } else { 1 };
-        let mut local_hashes: Vec<LocalBlockHash> = path[from..whole].chunks(unit).map(local).collect();
+        let mut local_hashes: Vec<LocalBlockHash> =
+            path[from..whole].chunks(unit).map(local).collect();
         if self.plan.sparse {
             match self.dice.below(8) {
                 0 => local_hashes.clear(),
@@ -268,22 +353,35 @@ impl Generator {
             lora: (self.plan.adapters && self.dice.chance(30)).then(|| Arc::from(ADAPTER)),
             block_size: BLOCK * unit as u32,
             hashes_per_block: (hashes_per_block / unit) as u32,
-            scheme: HashScheme { content_only, ..HashScheme::default() },
+            scheme: HashScheme {
+                content_only,
+                ..HashScheme::default()
+            },
             tier,
             group,
             kind: kind.map(|(kind, _)| kind),
             sliding_window: kind.and_then(|(_, window)| window),
             parent: (from > 0).then(|| self.name(worker, &path[..from])),
-            engine_hashes: ends.iter().map(|end| self.name(worker, &path[..*end])).collect(),
+            engine_hashes: ends
+                .iter()
+                .map(|end| self.name(worker, &path[..*end]))
+                .collect(),
             local_hashes: local_hashes.into(),
         }
     }
 
     /// Makes a run contradict itself and others.
     fn spoil(&mut self, run: &mut StoredChain) {
-        let kinds = [GroupKind::Full, GroupKind::SlidingWindow, GroupKind::Mamba, GroupKind::Other];
+        let kinds = [
+            GroupKind::Full,
+            GroupKind::SlidingWindow,
+            GroupKind::Mamba,
+            GroupKind::Other,
+        ];
         run.kind = self.dice.chance(80).then(|| self.dice.pick(&kinds));
-        run.sliding_window = self.dice.pick(&[None, Some(0), Some(3), Some(5), Some(u32::MAX)]);
+        run.sliding_window = self
+            .dice
+            .pick(&[None, Some(0), Some(3), Some(5), Some(u32::MAX)]);
         run.hashes_per_block = self.dice.pick(&[1, 1, 1, 2, 2, 3, 0, u32::MAX]);
         run.block_size = self.dice.pick(&[2, 2, 2, 2, 2, 4, 4, 0]);
         if self.dice.chance(20) {
@@ -294,7 +392,9 @@ impl Generator {
         }
         match self.dice.below(8) {
             0 => run.local_hashes.truncate(self.dice.below(4)),
-            1 => run.local_hashes.extend(vec![local(b"x"); self.dice.below(5)]),
+            1 => run
+                .local_hashes
+                .extend(vec![local(b"x"); self.dice.below(5)]),
             2 => run.engine_hashes.extend(run.engine_hashes.first().copied()),
             _ => {}
         }

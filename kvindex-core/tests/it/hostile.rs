@@ -20,7 +20,10 @@ pub(crate) fn spec(worker: &str) -> WorkerSpec {
 }
 
 pub(crate) fn stream(worker: &str) -> StreamId {
-    StreamId { worker: WorkerId::new(worker).unwrap(), dp_rank: DpRank(0) }
+    StreamId {
+        worker: WorkerId::new(worker).unwrap(),
+        dp_rank: DpRank(0),
+    }
 }
 
 fn pick<T: Clone>(below: &mut dyn FnMut(usize) -> usize, from: &[T]) -> T {
@@ -45,7 +48,9 @@ fn run(seed: u64, from: usize, to: usize) -> StoredChain {
         sliding_window: None,
         parent: from.checked_sub(1).map(name),
         engine_hashes: (from..to).map(name).collect(),
-        local_hashes: (from..to).map(|i| LocalBlockHash(seed << 24 | i as u64)).collect(),
+        local_hashes: (from..to)
+            .map(|i| LocalBlockHash(seed << 24 | i as u64))
+            .collect(),
     }
 }
 
@@ -58,7 +63,11 @@ fn events(index: &KvIndex, worker: &str, changes: Vec<Change>) -> Command {
         at_ms: 5,
         payload_digest: None,
         registration: Registration::default(),
-        batches: vec![Batch { seq, changes: changes.into() }].into(),
+        batches: vec![Batch {
+            seq,
+            changes: changes.into(),
+        }]
+        .into(),
     })
 }
 
@@ -90,31 +99,65 @@ pub(crate) fn next(index: &KvIndex, below: &mut dyn FnMut(usize) -> usize) -> Co
             registration,
         },
         1 => {
-            let first = BatchSeq(index.stream(&id).and_then(|it| it.applied).map_or(0, |it| it.0 + 1));
+            let first = BatchSeq(
+                index
+                    .stream(&id)
+                    .and_then(|it| it.applied)
+                    .map_or(0, |it| it.0 + 1),
+            );
             let policy = GapPolicy::Purge;
-            Command::Gap { stream: id, generation, first, last: first, policy, at_ms: 6, registration }
+            Command::Gap {
+                stream: id,
+                generation,
+                first,
+                last: first,
+                policy,
+                at_ms: 6,
+                registration,
+            }
         }
         2 => Command::Unregister { worker: id.worker },
         3..=6 => {
             let groups = (0..below(4) as u16).map(|group| {
-                GroupSpec::new(Group(group), GroupKind::SlidingWindow, [1, 2, 4, 0][usize::from(group)])
-                    .with_sliding_window(Some(5))
+                GroupSpec::new(
+                    Group(group),
+                    GroupKind::SlidingWindow,
+                    [1, 2, 4, 0][usize::from(group)],
+                )
+                .with_sliding_window(Some(5))
             });
-            let (copies, model) =
-                (pick(below, &[CopyPolicy::Count, CopyPolicy::Set]), pick(below, &["m", "m", "n"]));
+            let (copies, model) = (
+                pick(below, &[CopyPolicy::Count, CopyPolicy::Set]),
+                pick(below, &["m", "m", "n"]),
+            );
             let groups = groups.collect();
-            Command::register(spec(HOSTILE).with_groups(groups).with_copies(copies).with_model(model.into()))
+            Command::register(
+                spec(HOSTILE)
+                    .with_groups(groups)
+                    .with_copies(copies)
+                    .with_model(model.into()),
+            )
         }
         7 => Command::Evict(EvictedBlocks {
             stream: id,
             generation,
             tier: Tier::Device,
             group: Group(0),
-            hashes: run(seed, 0, 20_000).engine_hashes.into_iter().rev().collect(),
+            hashes: run(seed, 0, 20_000)
+                .engine_hashes
+                .into_iter()
+                .rev()
+                .collect(),
             at_ms: 6,
             registration,
         }),
-        _ => events(index, HOSTILE, (0..1 + below(3)).flat_map(|_| changes(seed, below)).collect()),
+        _ => events(
+            index,
+            HOSTILE,
+            (0..1 + below(3))
+                .flat_map(|_| changes(seed, below))
+                .collect(),
+        ),
     }
 }
 
@@ -128,7 +171,10 @@ fn changes(seed: u64, below: &mut dyn FnMut(usize) -> usize) -> Vec<Change> {
         // Many owners with one block each, then a clear.
         0 => {
             let groups = (0..300).map(|group| {
-                let run = StoredChain { group: Group(group), ..run(seed + u64::from(group), 0, 1) };
+                let run = StoredChain {
+                    group: Group(group),
+                    ..run(seed + u64::from(group), 0, 1)
+                };
                 Change::Stored(run)
             });
             let cleared = (below(100) < 50).then_some(Change::Cleared { tier: None });
@@ -137,7 +183,10 @@ fn changes(seed: u64, below: &mut dyn FnMut(usize) -> usize) -> Vec<Change> {
         // Each block waits for the previous one, and the first one is sent last.
         1 => {
             let ends = run(seed, 1, long.min(5000));
-            let mut late = vec![Change::Stored(StoredChain { parent: Some(hash(seed << 24)), ..ends })];
+            let mut late = vec![Change::Stored(StoredChain {
+                parent: Some(hash(seed << 24)),
+                ..ends
+            })];
             if below(100) < 70 {
                 late.push(Change::Stored(run(seed, 0, 1)));
             }
@@ -147,12 +196,21 @@ fn changes(seed: u64, below: &mut dyn FnMut(usize) -> usize) -> Vec<Change> {
         2 => {
             let wait = (1..long.min(5000)).map(|i| {
                 let one = run(seed, i, i + 1);
-                Change::Stored(StoredChain { parent: Some(hash(seed << 24)), ..one })
+                Change::Stored(StoredChain {
+                    parent: Some(hash(seed << 24)),
+                    ..one
+                })
             });
             wait.chain([Change::Stored(run(seed, 0, 1))]).collect()
         }
-        3 => vec![Change::Removed { tier: whole.tier, group: Group(0), hashes: whole.engine_hashes }],
-        4 => vec![Change::Cleared { tier: Some(Tier::Device) }],
+        3 => vec![Change::Removed {
+            tier: whole.tier,
+            group: Group(0),
+            hashes: whole.engine_hashes,
+        }],
+        4 => vec![Change::Cleared {
+            tier: Some(Tier::Device),
+        }],
         // Engine hashes without tokens, or with a wrong number of tokens.
         5 => {
             whole.local_hashes.truncate(below(3) * 300);
@@ -161,7 +219,10 @@ fn changes(seed: u64, below: &mut dyn FnMut(usize) -> usize) -> Vec<Change> {
         // Other block sizes, for which all chains of the stream are split again.
         6 => {
             whole.group = Group(1);
-            whole.kind = Some(pick(below, &[GroupKind::Full, GroupKind::SlidingWindow, GroupKind::Mamba]));
+            whole.kind = Some(pick(
+                below,
+                &[GroupKind::Full, GroupKind::SlidingWindow, GroupKind::Mamba],
+            ));
             (whole.block_size, whole.hashes_per_block) = pick(below, &[(1, 1), (2, 2), (3, 1)]);
             vec![Change::Stored(whole)]
         }

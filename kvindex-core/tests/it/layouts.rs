@@ -8,12 +8,14 @@ use kvindex_core::engine::{GroupKind, GroupSpec};
 use kvindex_core::ids::Group;
 use kvindex_core::query::Doubts;
 use kvindex_core::{
-    BlockRemoved, BlockStored, Command, EngineBlockHash, IndexLimits, KvEvent, KvIndex, Prompt, Query, Tier,
-    WorkerSpec,
+    BlockRemoved, BlockStored, Command, EngineBlockHash, IndexLimits, KvEvent, KvIndex, Prompt,
+    Query, Tier, WorkerSpec,
 };
 use proptest::prelude::*;
 
-use crate::rig::{BLOCK, MODEL, Rig, by_hashes, engine_hash, find_checked, hashes, spec, state, tokens};
+use crate::rig::{
+    BLOCK, MODEL, Rig, by_hashes, engine_hash, find_checked, hashes, spec, state, tokens,
+};
 
 /// A group of the model. `hashes_per_block` is in units of [`BLOCK`] tokens.
 #[derive(Debug, Clone, Copy)]
@@ -49,14 +51,19 @@ struct Layout {
 impl Layout {
     fn spec(&self) -> WorkerSpec {
         let group = |(number, layout): (u16, &GroupLayout)| {
-            GroupSpec::new(Group(number), layout.kind, BLOCK * layout.hashes_per_block as u32)
-                .with_sliding_window(Some(layout.window).filter(|_| layout.kind != GroupKind::Full))
+            GroupSpec::new(
+                Group(number),
+                layout.kind,
+                BLOCK * layout.hashes_per_block as u32,
+            )
+            .with_sliding_window(Some(layout.window).filter(|_| layout.kind != GroupKind::Full))
         };
         let chunk = match self.host {
             Host::Named(blocks) | Host::Ended(blocks) => Some(blocks as u32),
             Host::Larger(_) => None,
         };
-        let if_registered = |groups: Vec<GroupSpec>| if self.registered { groups } else { Vec::new() };
+        let if_registered =
+            |groups: Vec<GroupSpec>| if self.registered { groups } else { Vec::new() };
         spec("a")
             .with_groups(if_registered((0..).zip(&self.groups).map(group).collect()))
             .with_offload_chunk(chunk.filter(|_| self.registered))
@@ -105,8 +112,16 @@ fn path() -> impl Strategy<Value = Vec<u8>> {
 fn layout() -> impl Strategy<Value = Layout> {
     let hashes_per_block = prop::sample::select(vec![1, 2, 4]);
     let kinds = vec![GroupKind::Full, GroupKind::SlidingWindow, GroupKind::Mamba];
-    let group = (prop::sample::select(kinds), hashes_per_block.clone(), 2u32..9 * BLOCK)
-        .prop_map(|(kind, hashes_per_block, window)| GroupLayout { kind, hashes_per_block, window });
+    let group = (
+        prop::sample::select(kinds),
+        hashes_per_block.clone(),
+        2u32..9 * BLOCK,
+    )
+        .prop_map(|(kind, hashes_per_block, window)| GroupLayout {
+            kind,
+            hashes_per_block,
+            window,
+        });
     let first = hashes_per_block.prop_map(|hashes_per_block| GroupLayout {
         kind: GroupKind::Full,
         hashes_per_block,
@@ -119,16 +134,22 @@ fn layout() -> impl Strategy<Value = Layout> {
         (1usize..4).prop_map(Host::Ended),
         (2usize..4).prop_map(Host::Larger),
     ];
-    (groups, any::<bool>(), any::<bool>(), host).prop_map(|(groups, registered, apart, host)| Layout {
-        groups,
-        registered,
-        apart,
-        host,
+    (groups, any::<bool>(), any::<bool>(), host).prop_map(|(groups, registered, apart, host)| {
+        Layout {
+            groups,
+            registered,
+            apart,
+            host,
+        }
     })
 }
 
 fn kept() -> impl Strategy<Value = Kept> {
-    prop_oneof![Just(Kept::All), (0usize..17).prop_map(Kept::Last), Just(Kept::BeforeBoundaries)]
+    prop_oneof![
+        Just(Kept::All),
+        (0usize..17).prop_map(Kept::Last),
+        Just(Kept::BeforeBoundaries)
+    ]
 }
 
 fn step() -> impl Strategy<Value = Step> {
@@ -166,10 +187,18 @@ fn take(held: &mut Held, prefix: &[u8]) {
 
 impl World {
     fn new(layout: Layout) -> Self {
-        let rig = Rig { index: KvIndex::default(), now_ms: 1000 };
+        let rig = Rig {
+            index: KvIndex::default(),
+            now_ms: 1000,
+        };
         rig.index.apply(&Command::register(layout.spec()));
         let device = vec![Held::new(); layout.groups.len()];
-        Self { layout, rig, device, host: Held::new() }
+        Self {
+            layout,
+            rig,
+            device,
+            host: Held::new(),
+        }
     }
 
     fn send(&mut self, events: Vec<BlockStored>) {
@@ -185,7 +214,13 @@ impl World {
     }
 
     fn store(&mut self, path: &[u8], from: usize, kept: Kept) {
-        let largest = self.layout.groups.iter().map(|group| group.hashes_per_block).max().unwrap_or(1);
+        let largest = self
+            .layout
+            .groups
+            .iter()
+            .map(|group| group.hashes_per_block)
+            .max()
+            .unwrap_or(1);
         let start = (from * largest).min(path.len() / largest * largest);
         let mut events = Vec::new();
         for (number, group) in self.layout.groups.clone().into_iter().enumerate() {
@@ -193,11 +228,14 @@ impl World {
             let all: Vec<usize> = (start / hashes_per_block + 1..=path.len() / hashes_per_block)
                 .map(|block| block * hashes_per_block)
                 .collect();
-            let Some(end) = all.last().copied() else { continue };
+            let Some(end) = all.last().copied() else {
+                continue;
+            };
             let ends: Vec<usize> = match group.kind {
                 GroupKind::Mamba => vec![end],
                 GroupKind::SlidingWindow => {
-                    let reach = ((group.window - 1).div_ceil(BLOCK * hashes_per_block as u32) as usize)
+                    let reach = ((group.window - 1).div_ceil(BLOCK * hashes_per_block as u32)
+                        as usize)
                         .max(1)
                         * hashes_per_block;
                     let is_kept = |end: &usize| match kept {
@@ -213,19 +251,28 @@ impl World {
                 _ => all,
             };
             // The event of a Mamba state covers only its own block.
-            let start = if group.kind == GroupKind::Mamba { end - hashes_per_block } else { start };
+            let start = if group.kind == GroupKind::Mamba {
+                end - hashes_per_block
+            } else {
+                start
+            };
             events.push(
                 BlockStored::new(
-                    ends.iter().map(|end| engine_hash("a", &path[..*end])).collect(),
+                    ends.iter()
+                        .map(|end| engine_hash("a", &path[..*end]))
+                        .collect(),
                     tokens(&path[start..end]),
                     BLOCK * hashes_per_block as u32,
                 )
                 .with_parent((start > 0).then(|| engine_hash("a", &path[..start])))
                 .with_group(Group(number as u16))
                 .with_kind(Some(group.kind))
-                .with_sliding_window(Some(group.window).filter(|_| group.kind == GroupKind::SlidingWindow)),
+                .with_sliding_window(
+                    Some(group.window).filter(|_| group.kind == GroupKind::SlidingWindow),
+                ),
             );
-            ends.iter().for_each(|end| add(&mut self.device[number], &path[..*end]));
+            ends.iter()
+                .for_each(|end| add(&mut self.device[number], &path[..*end]));
         }
         self.send(events);
     }
@@ -245,7 +292,9 @@ impl World {
         // Only blocks in device memory can be offloaded.
         let on_device = |end: &usize| {
             let blocks = (end - size + hashes_per_block..=*end).step_by(hashes_per_block);
-            blocks.into_iter().all(|end| self.device[0].contains_key(&path[..end]))
+            blocks
+                .into_iter()
+                .all(|end| self.device[0].contains_key(&path[..end]))
         };
         ends.retain(on_device);
         let name = |end: usize| engine_hash("a", &path[..end]);
@@ -257,7 +306,10 @@ impl World {
             self.send(vec![match self.layout.host {
                 Host::Named(_) => block
                     .with_block_hashes(
-                        (start + hashes_per_block..=end).step_by(hashes_per_block).map(name).collect(),
+                        (start + hashes_per_block..=end)
+                            .step_by(hashes_per_block)
+                            .map(name)
+                            .collect(),
                     )
                     .with_parent(parent)
                     .with_token_ids(token_ids)
@@ -274,7 +326,9 @@ impl World {
     }
 
     fn remove(&mut self, tier: Tier, group: usize, block_hashes: Vec<EngineBlockHash>) {
-        let removed = BlockRemoved::new(block_hashes).with_group(Group(group as u16)).with_tier(tier);
+        let removed = BlockRemoved::new(block_hashes)
+            .with_group(Group(group as u16))
+            .with_tier(tier);
         self.rig.send("a", vec![KvEvent::BlockRemoved(removed)]);
     }
 
@@ -283,7 +337,11 @@ impl World {
             Step::Store { path, from, kept } => self.store(&path, from, kept),
             Step::Offload { path, backwards } => self.offload(&path, backwards),
             Step::Remove { group, path } => {
-                if self.device.get(group).is_some_and(|held| held.contains_key(&path)) {
+                if self
+                    .device
+                    .get(group)
+                    .is_some_and(|held| held.contains_key(&path))
+                {
                     take(&mut self.device[group], &path);
                     self.remove(Tier::Device, group, vec![engine_hash("a", &path)]);
                 }
@@ -291,8 +349,10 @@ impl World {
             Step::RemoveFromHost { path } => {
                 if self.host.contains_key(&path) {
                     take(&mut self.host, &path);
-                    let (start, hashes_per_block) =
-                        (path.len() - self.chunk(), self.layout.groups[0].hashes_per_block);
+                    let (start, hashes_per_block) = (
+                        path.len() - self.chunk(),
+                        self.layout.groups[0].hashes_per_block,
+                    );
                     let named = if let Host::Named(_) = self.layout.host {
                         start + hashes_per_block
                     } else {
@@ -322,25 +382,32 @@ impl World {
     fn reusable(&self, path: &[u8]) -> usize {
         let chunk = self.chunk();
         let holds = |group: usize, end: usize| {
-            let on_host = || self.host.contains_key(&path[..end.next_multiple_of(chunk).min(path.len())]);
+            let on_host = || {
+                self.host
+                    .contains_key(&path[..end.next_multiple_of(chunk).min(path.len())])
+            };
             let in_chunk = group == 0 && end.next_multiple_of(chunk) <= path.len();
             self.device[group].contains_key(&path[..end]) || in_chunk && on_host()
         };
         let serves = |end: &usize| {
-            self.layout.groups.iter().enumerate().all(|(number, group)| {
-                let blocks = end / group.hashes_per_block;
-                let seen = match group.kind {
-                    GroupKind::Mamba => return holds(number, *end),
-                    GroupKind::SlidingWindow => {
-                        let tokens = (group.window - 1).max(1);
-                        tokens.div_ceil(BLOCK * group.hashes_per_block as u32) as usize
-                    }
-                    _ => blocks,
-                };
-                end.is_multiple_of(group.hashes_per_block)
-                    && (blocks.saturating_sub(seen) + 1..=blocks)
-                        .all(|block| holds(number, block * group.hashes_per_block))
-            })
+            self.layout
+                .groups
+                .iter()
+                .enumerate()
+                .all(|(number, group)| {
+                    let blocks = end / group.hashes_per_block;
+                    let seen = match group.kind {
+                        GroupKind::Mamba => return holds(number, *end),
+                        GroupKind::SlidingWindow => {
+                            let tokens = (group.window - 1).max(1);
+                            tokens.div_ceil(BLOCK * group.hashes_per_block as u32) as usize
+                        }
+                        _ => blocks,
+                    };
+                    end.is_multiple_of(group.hashes_per_block)
+                        && (blocks.saturating_sub(seen) + 1..=blocks)
+                            .all(|block| holds(number, block * group.hashes_per_block))
+                })
         };
         (1..=path.len()).rev().find(serves).unwrap_or(0)
     }
@@ -353,16 +420,26 @@ impl World {
 
     fn compare(&self, path: &[u8]) {
         let (expected, shown) = (self.reusable(path), String::from_utf8_lossy(path));
-        let names: Vec<EngineBlockHash> =
-            (1..=path.len()).map(|end| engine_hash("a", &path[..end])).collect();
+        let names: Vec<EngineBlockHash> = (1..=path.len())
+            .map(|end| engine_hash("a", &path[..end]))
+            .collect();
         let by_name = self.ask(Prompt::EngineHashes(&names), Some(BLOCK));
         let tokens = tokens(path);
-        let Prompt::Tokens { .. } = Query::tokens(MODEL, &tokens).prompt else { unreachable!() };
+        let Prompt::Tokens { .. } = Query::tokens(MODEL, &tokens).prompt else {
+            unreachable!()
+        };
         let by_tokens = self.ask(Query::tokens(MODEL, &tokens).prompt, None);
         for (way, (found, doubts)) in [("by engine hash", by_name), ("by tokens", by_tokens)] {
-            assert!(found <= expected, "{way} {found} instead of {expected} on {shown:?}");
-            let explained = found == expected || doubts.iter().any(|doubt| doubt.may_be_too_short());
-            assert!(explained, "{way} {found} instead of {expected}, without a doubt, on {shown:?}");
+            assert!(
+                found <= expected,
+                "{way} {found} instead of {expected} on {shown:?}"
+            );
+            let explained =
+                found == expected || doubts.iter().any(|doubt| doubt.may_be_too_short());
+            assert!(
+                explained,
+                "{way} {found} instead of {expected}, without a doubt, on {shown:?}"
+            );
         }
         if self.layout.registered || !matches!(self.layout.host, Host::Named(_) | Host::Ended(_)) {
             assert_eq!(by_name.0, expected, "by engine hash on {shown:?}");

@@ -19,12 +19,17 @@ const LENGTH: usize = 1000;
 
 /// Returns the tokens of a prompt with this many blocks. Prompts with the same seed share a prefix.
 fn prompt(seed: u32, blocks: usize) -> Vec<u32> {
-    (0..blocks as u32 * BLOCK).map(|token| token.wrapping_mul(2_654_435_761) ^ seed).collect()
+    (0..blocks as u32 * BLOCK)
+        .map(|token| token.wrapping_mul(2_654_435_761) ^ seed)
+        .collect()
 }
 
 fn locals(tokens: &[u32]) -> Vec<LocalBlockHash> {
     let mut hasher = BlockHasher::new();
-    tokens.chunks_exact(BLOCK as usize).map(|block| hasher.local(block, &[])).collect()
+    tokens
+        .chunks_exact(BLOCK as usize)
+        .map(|block| hasher.local(block, &[]))
+        .collect()
 }
 
 /// Returns the engine hash of a prompt's block.
@@ -50,7 +55,11 @@ fn run(group: u16, seed: u32, blocks: std::ops::Range<usize>) -> StoredChain {
 }
 
 fn send(index: &KvIndex, worker: &str, seq: u64, changes: Vec<Change>) {
-    let batches = vec![Batch { seq: BatchSeq(seq), changes: changes.into() }].into();
+    let batches = vec![Batch {
+        seq: BatchSeq(seq),
+        changes: changes.into(),
+    }]
+    .into();
     index.apply(&Command::Events(StreamEvents {
         stream: stream(worker),
         generation: Generation(0),
@@ -67,9 +76,20 @@ fn fleet() -> KvIndex {
     for engine in 0..ENGINES {
         let worker = format!("ordinary-{engine:02}");
         index.apply(&Command::register(spec(&worker)));
-        let own = StoredChain { kind: None, ..run(0, 100 + engine as u32, 0..LENGTH) };
-        let shared = StoredChain { kind: None, ..run(0, 0, 0..LENGTH - 10 * engine) };
-        send(&index, &worker, 0, vec![Change::Stored(own), Change::Stored(shared)]);
+        let own = StoredChain {
+            kind: None,
+            ..run(0, 100 + engine as u32, 0..LENGTH)
+        };
+        let shared = StoredChain {
+            kind: None,
+            ..run(0, 0, 0..LENGTH - 10 * engine)
+        };
+        send(
+            &index,
+            &worker,
+            0,
+            vec![Change::Stored(own), Change::Stored(shared)],
+        );
     }
     index
 }
@@ -78,52 +98,91 @@ fn fleet() -> KvIndex {
 type Strange = (&'static str, fn() -> Vec<Change>);
 
 fn each(announce: impl Fn(u16) -> StoredChain) -> Vec<Change> {
-    (0..GROUPS).map(|group| Change::Stored(announce(group))).collect()
+    (0..GROUPS)
+        .map(|group| Change::Stored(announce(group)))
+        .collect()
 }
 
 fn window(group: u16, seed: u32, blocks: std::ops::Range<usize>, reach: u32) -> StoredChain {
     let sliding_window = Some(reach * BLOCK + 1);
-    StoredChain { kind: Some(GroupKind::SlidingWindow), sliding_window, ..run(group, seed, blocks) }
+    StoredChain {
+        kind: Some(GroupKind::SlidingWindow),
+        sliding_window,
+        ..run(group, seed, blocks)
+    }
 }
 
 /// Removes blocks of the queried prompt.
 fn without(mut changes: Vec<Change>, gone: impl Fn(u16, usize) -> bool) -> Vec<Change> {
     changes.extend((0..GROUPS).map(|group| {
-        let hashes = (0..LENGTH).filter(|block| gone(group, *block)).map(|block| name(0, block));
-        Change::Removed { tier: Tier::Device, group: Group(group), hashes: hashes.collect() }
+        let hashes = (0..LENGTH)
+            .filter(|block| gone(group, *block))
+            .map(|block| name(0, block));
+        Change::Removed {
+            tier: Tier::Device,
+            group: Group(group),
+            hashes: hashes.collect(),
+        }
     }));
     changes
 }
 
 const STRANGE: [Strange; 13] = [
-    ("every block, of other prompts", || each(|group| run(group, 7, 0..4))),
-    ("windows, of other prompts", || each(|group| window(group, 7, 0..4, 2))),
+    ("every block, of other prompts", || {
+        each(|group| run(group, 7, 0..4))
+    }),
+    ("windows, of other prompts", || {
+        each(|group| window(group, 7, 0..4, 2))
+    }),
     ("states, of other prompts", || {
-        each(|group| StoredChain { kind: Some(GroupKind::Mamba), ..run(group, 7, 0..4) })
-    }),
-    ("every block, all of the prompt", || each(|group| run(group, 0, 0..LENGTH))),
-    ("windows, all of the prompt", || each(|group| window(group, 0, 0..LENGTH, u32::from(group) + 1))),
-    ("windows, every other block", || {
-        without(each(|group| window(group, 0, 0..LENGTH, 2)), |_, block| block % 2 == 0)
-    }),
-    ("windows, blocks here and there at the far end", || {
-        without(each(|group| window(group, 0, 0..LENGTH, u32::from(group % 4) + 1)), |group, block| {
-            block < LENGTH - 200 || !(block * 7 + usize::from(group)).is_multiple_of(5)
+        each(|group| StoredChain {
+            kind: Some(GroupKind::Mamba),
+            ..run(group, 7, 0..4)
         })
     }),
+    ("every block, all of the prompt", || {
+        each(|group| run(group, 0, 0..LENGTH))
+    }),
+    ("windows, all of the prompt", || {
+        each(|group| window(group, 0, 0..LENGTH, u32::from(group) + 1))
+    }),
+    ("windows, every other block", || {
+        without(each(|group| window(group, 0, 0..LENGTH, 2)), |_, block| {
+            block % 2 == 0
+        })
+    }),
+    ("windows, blocks here and there at the far end", || {
+        without(
+            each(|group| window(group, 0, 0..LENGTH, u32::from(group % 4) + 1)),
+            |group, block| {
+                block < LENGTH - 200 || !(block * 7 + usize::from(group)).is_multiple_of(5)
+            },
+        )
+    }),
     ("windows, each group lacks other blocks", || {
-        without(each(|group| window(group, 0, 0..LENGTH, 1)), |group, block| block % 64 == usize::from(group))
+        without(
+            each(|group| window(group, 0, 0..LENGTH, 1)),
+            |group, block| block % 64 == usize::from(group),
+        )
     }),
     ("states, each group has other blocks", || {
-        let states = each(|group| StoredChain { kind: Some(GroupKind::Mamba), ..run(group, 0, 0..LENGTH) });
+        let states = each(|group| StoredChain {
+            kind: Some(GroupKind::Mamba),
+            ..run(group, 0, 0..LENGTH)
+        });
         without(states, |group, block| block % 64 != usize::from(group))
     }),
     ("blocks of many sizes", || {
         each(|group| {
-            let size = [1, 2, 3, 4, 5, 6, 8, 10, 12, 15, 20, 24, 30, 40, 60, 120][usize::from(group) % 16];
+            let size =
+                [1, 2, 3, 4, 5, 6, 8, 10, 12, 15, 20, 24, 30, 40, 60, 120][usize::from(group) % 16];
             let all = run(group, 0, 0..960);
             let ends = (size - 1..960).step_by(size).map(|end| name(0, end));
-            StoredChain { hashes_per_block: size as u32, engine_hashes: ends.collect(), ..all }
+            StoredChain {
+                hashes_per_block: size as u32,
+                engine_hashes: ends.collect(),
+                ..all
+            }
         })
     }),
     ("a tier for each group", || {
@@ -135,13 +194,26 @@ const STRANGE: [Strange; 13] = [
     ("chunks on another tier", || {
         each(|group| {
             let tier = if group < 32 { Tier::Device } else { Tier::Host };
-            let size = if group < 32 { LENGTH } else { LENGTH / usize::from(group) * usize::from(group) };
-            StoredChain { tier, ..window(group % 32, 0, 0..size, 2) }
+            let size = if group < 32 {
+                LENGTH
+            } else {
+                LENGTH / usize::from(group) * usize::from(group)
+            };
+            StoredChain {
+                tier,
+                ..window(group % 32, 0, 0..size, 2)
+            }
         })
     }),
     ("one group that needs every block, and windows", || {
         without(
-            each(|group| if group == 0 { run(group, 0, 0..LENGTH) } else { window(group, 0, 0..LENGTH, 2) }),
+            each(|group| {
+                if group == 0 {
+                    run(group, 0, 0..LENGTH)
+                } else {
+                    window(group, 0, 0..LENGTH, 2)
+                }
+            }),
             |group, block| group == 0 && block == 3,
         )
     }),
@@ -162,8 +234,9 @@ fn time<A>(mut ask: impl FnMut() -> A) -> Duration {
 fn times(index: &KvIndex, (known, blocks): (usize, usize)) -> [Duration; 4] {
     let mut tokens = prompt(0, known);
     tokens.extend(&prompt(1, blocks)[tokens.len()..]);
-    let names: Vec<EngineBlockHash> =
-        (0..blocks).map(|block| name(u32::from(block >= known), block)).collect();
+    let names: Vec<EngineBlockHash> = (0..blocks)
+        .map(|block| name(u32::from(block >= known), block))
+        .collect();
     let mut before = None;
     let chain = locals(&tokens).into_iter().map(|local| {
         before = Some(kvindex_core::SequenceHash::chain(before, local));
@@ -195,11 +268,13 @@ fn measure_queries_next_to_an_engine_with_many_groups() {
             index.apply(&Command::register(spec("strange").with_offload_chunk(None)));
             send(&index, "strange", 0, changes());
             let beside = times(&index, blocks);
-            let times = alone
-                .iter()
-                .zip(&beside)
-                .map(|(alone, beside)| format!("{:.1}", beside.as_secs_f64() / alone.as_secs_f64()));
-            println!("{what:<50} {beside:?} times {}", times.collect::<Vec<_>>().join(" "));
+            let times = alone.iter().zip(&beside).map(|(alone, beside)| {
+                format!("{:.1}", beside.as_secs_f64() / alone.as_secs_f64())
+            });
+            println!(
+                "{what:<50} {beside:?} times {}",
+                times.collect::<Vec<_>>().join(" ")
+            );
         }
     }
 }

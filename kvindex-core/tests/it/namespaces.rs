@@ -39,9 +39,14 @@ fn remove(adapter: usize, at: u64) -> KvEvent {
 /// Returns the number of blocks of `path` that each worker holds for an adapter.
 fn hits(index: &KvIndex, adapter: usize, path: &[u8]) -> Vec<(String, usize)> {
     let (tokens, lora) = (tokens(path), name(adapter));
-    let query = Query::tokens(MODEL, &tokens).with_lora(lora.as_deref()).with_min_blocks(1);
+    let query = Query::tokens(MODEL, &tokens)
+        .with_lora(lora.as_deref())
+        .with_min_blocks(1);
     let found = index.find(&query).unwrap().workers;
-    found.into_iter().map(|found| (found.worker.id.to_string(), found.matched_blocks)).collect()
+    found
+        .into_iter()
+        .map(|found| (found.worker.id.to_string(), found.matched_blocks))
+        .collect()
 }
 
 fn namespaces(rig: &Rig) -> usize {
@@ -54,46 +59,89 @@ fn namespaces(rig: &Rig) -> usize {
 fn full() -> Rig {
     let mut rig = Rig::new(&[]);
     // No journal, which would keep removed blocks.
-    rig.index = KvIndex::new(IndexLimits { journal_removals: 0, ..IndexLimits::default() });
+    rig.index = KvIndex::new(IndexLimits {
+        journal_removals: 0,
+        ..IndexLimits::default()
+    });
     for worker in ["a", "b"] {
         rig.index.apply(&Command::register(spec(worker)));
     }
-    for some in (0..MAX_NAMESPACES_PER_WORKER).collect::<Vec<_>>().chunks(1000) {
-        rig.send("a", some.iter().map(|adapter| store(*adapter, b"x", 0)).collect());
+    for some in (0..MAX_NAMESPACES_PER_WORKER)
+        .collect::<Vec<_>>()
+        .chunks(1000)
+    {
+        rig.send(
+            "a",
+            some.iter()
+                .map(|adapter| store(*adapter, b"x", 0))
+                .collect(),
+        );
     }
-    let refused = rig.send("a", vec![store(MAX_NAMESPACES_PER_WORKER, b"x", 0)]).refused;
+    let refused = rig
+        .send("a", vec![store(MAX_NAMESPACES_PER_WORKER, b"x", 0)])
+        .refused;
     assert_eq!((refused, namespaces(&rig)), (1, MAX_NAMESPACES_PER_WORKER));
-    let again = (0..MAX_NAMESPACES_PER_WORKER).step_by(7).map(|adapter| store(adapter, b"x", 0)).collect();
-    assert_eq!(rig.send("a", again).refused, 0, "existing namespaces are found");
+    let again = (0..MAX_NAMESPACES_PER_WORKER)
+        .step_by(7)
+        .map(|adapter| store(adapter, b"x", 0))
+        .collect();
+    assert_eq!(
+        rig.send("a", again).refused,
+        0,
+        "existing namespaces are found"
+    );
     rig
 }
 
 #[test]
 fn removed_adapters_free_their_namespaces() {
     let other = MAX_NAMESPACES_PER_WORKER;
-    let unregister = |worker: &str| Command::Unregister { worker: spec(worker).id };
+    let unregister = |worker: &str| Command::Unregister {
+        worker: spec(worker).id,
+    };
     let mut rig = full();
     let before = rig.index.stats().bytes;
     // One adapter is removed and another one added in the same batch.
-    assert_eq!(rig.send("a", vec![remove(8, 0), store(other, b"x", 0)]).refused, 0);
+    assert_eq!(
+        rig.send("a", vec![remove(8, 0), store(other, b"x", 0)])
+            .refused,
+        0
+    );
     assert_eq!(rig.send("a", vec![store(other + 1, b"x", 0)]).refused, 1);
-    assert_eq!(rig.send("b", vec![store(other + 1, b"x", 0)]).refused, 0, "the limit is per worker");
+    assert_eq!(
+        rig.send("b", vec![store(other + 1, b"x", 0)]).refused,
+        0,
+        "the limit is per worker"
+    );
     rig.send("b", vec![KvEvent::AllBlocksCleared]);
     assert_eq!(hits(&rig.index, other, b"x"), [("a".to_owned(), 1)]);
     // All adapters are removed and as many others added in one batch.
     let mut all = vec![KvEvent::AllBlocksCleared];
     all.extend((0..other).map(|adapter| store(other + adapter, b"x", 0)));
     assert_eq!(rig.send("a", all).refused, 0);
-    assert_eq!((namespaces(&rig), hits(&rig.index, 2 * other - 1, b"x").len()), (other, 1));
+    assert_eq!(
+        (
+            namespaces(&rig),
+            hits(&rig.index, 2 * other - 1, b"x").len()
+        ),
+        (other, 1)
+    );
     // Namespaces restored from a snapshot are removed too.
-    let limits = IndexLimits { journal_removals: 0, ..IndexLimits::default() };
+    let limits = IndexLimits {
+        journal_removals: 0,
+        ..IndexLimits::default()
+    };
     let restored = KvIndex::restore(&rig.index.snapshot(), limits).unwrap();
     for index in [&rig.index, &restored] {
         index.apply(&unregister("a"));
         index.check_invariants().unwrap();
         let left = index.stats();
         assert_eq!((left.namespaces, left.entries), (0, 0));
-        assert!(left.bytes < before / 50, "{} of {before} bytes are left", left.bytes);
+        assert!(
+            left.bytes < before / 50,
+            "{} of {before} bytes are left",
+            left.bytes
+        );
     }
     rig.index = restored;
     let model = spec("c").with_model("another".into());
@@ -110,7 +158,10 @@ fn adapters_of_two_workers_give_equal_digests_in_any_order() {
         let mut rig = Rig::new(&["a", "b"]);
         let mut adapters = [0..ADAPTERS, ADAPTERS..2 * ADAPTERS];
         for worker in order {
-            let half = adapters[worker].by_ref().take(ADAPTERS / 2).map(|adapter| store(adapter, b"x", 0));
+            let half = adapters[worker]
+                .by_ref()
+                .take(ADAPTERS / 2)
+                .map(|adapter| store(adapter, b"x", 0));
             assert_eq!(rig.send(["a", "b"][worker], half.collect()).refused, 0);
         }
         assert_eq!(namespaces(&rig), 2 * ADAPTERS);
@@ -121,12 +172,22 @@ fn adapters_of_two_workers_give_equal_digests_in_any_order() {
 
 #[test]
 fn refused_blocks_create_no_namespace() {
-    let limits = IndexLimits { max_orphans_per_owner: 1, ..IndexLimits::default() };
+    let limits = IndexLimits {
+        max_orphans_per_owner: 1,
+        ..IndexLimits::default()
+    };
     let mut rig = Rig::new(&[]);
     rig.index = KvIndex::new(limits);
     rig.index.apply(&Command::register(spec("a")));
     rig.send("a", vec![store(0, b"xy", 1)]);
-    assert_eq!(rig.send("a", (1..50).map(|adapter| store(adapter, b"xy", 1)).collect()).unjoinable, 49);
+    assert_eq!(
+        rig.send(
+            "a",
+            (1..50).map(|adapter| store(adapter, b"xy", 1)).collect()
+        )
+        .unjoinable,
+        49
+    );
     assert_eq!(namespaces(&rig), 1, "only the orphan has one");
 }
 
@@ -136,7 +197,14 @@ fn namespace_exists_while_it_has_orphans() {
     let mut rig = Rig::new(&["a"]);
     let wait = |rig: &mut Rig| {
         rig.send("a", vec![store(1, b"xyz", 1)]);
-        assert_eq!((rig.index.stats().orphans, rig.index.stats().runs, namespaces(rig)), (2, 0, 1));
+        assert_eq!(
+            (
+                rig.index.stats().orphans,
+                rig.index.stats().runs,
+                namespaces(rig)
+            ),
+            (2, 0, 1)
+        );
     };
     wait(&mut rig);
     rig.send("a", vec![remove(1, 1)]);
@@ -154,7 +222,10 @@ fn namespace_exists_while_it_has_orphans() {
     assert_eq!(namespaces(&rig), 0);
     wait(&mut rig);
     let restored = KvIndex::restore(&rig.index.snapshot(), IndexLimits::default()).unwrap();
-    assert_eq!((restored.stats().namespaces, restored.digest()), (1, rig.index.digest()));
+    assert_eq!(
+        (restored.stats().namespaces, restored.digest()),
+        (1, rig.index.digest())
+    );
     rig.index = restored;
     evict(&rig.index, 9);
     assert_eq!(namespaces(&rig), 0);
@@ -163,7 +234,9 @@ fn namespace_exists_while_it_has_orphans() {
 #[test]
 fn namespace_exists_while_its_content_is_remembered() {
     let engine_version = Some("0.5.5".to_owned());
-    let worker = spec("s").with_engine(EngineKind::Sglang).with_engine_version(engine_version);
+    let worker = spec("s")
+        .with_engine(EngineKind::Sglang)
+        .with_engine_version(engine_version);
     let profile: EngineProfile = worker.profile();
     let mut rig = Rig::new(&[]);
     rig.index.apply(&Command::register(worker));
@@ -181,15 +254,27 @@ fn namespace_exists_while_its_content_is_remembered() {
 #[test]
 fn content_of_removed_adapters_is_forgotten() {
     let engine_version = Some("0.5.5".to_owned());
-    let worker = spec("s").with_engine(EngineKind::Sglang).with_engine_version(engine_version);
+    let worker = spec("s")
+        .with_engine(EngineKind::Sglang)
+        .with_engine_version(engine_version);
     let profile: EngineProfile = worker.profile();
     let mut rig = Rig::new(&[]);
     rig.index.apply(&Command::register(worker));
     rig.send_as("s", vec![store(0, b"xy", 0)], &profile);
     let mut most = 0;
     for some in (1..6000).collect::<Vec<_>>().chunks(100) {
-        rig.send_as("s", some.iter().map(|adapter| store(*adapter, b"x", 0)).collect(), &profile);
-        rig.send_as("s", some.iter().map(|adapter| remove(*adapter, 0)).collect(), &profile);
+        rig.send_as(
+            "s",
+            some.iter()
+                .map(|adapter| store(*adapter, b"x", 0))
+                .collect(),
+            &profile,
+        );
+        rig.send_as(
+            "s",
+            some.iter().map(|adapter| remove(*adapter, 0)).collect(),
+            &profile,
+        );
         most = most.max(namespaces(&rig));
     }
     assert!(most < 1500, "{most} namespaces for one adapter with blocks");
@@ -202,10 +287,16 @@ fn content_of_removed_adapters_is_forgotten() {
 fn import_removes_namespaces_without_blocks() {
     let (mut source, mut target) = (Rig::new(&["a"]), Rig::new(&["a", "b"]));
     source.send("a", vec![store(1, b"xyz", 0), store(2, b"xyz", 1)]);
-    target.send("a", vec![store(3, b"xy", 0), store(4, b"xy", 1), store(1, b"xy", 0)]);
+    target.send(
+        "a",
+        vec![store(3, b"xy", 0), store(4, b"xy", 1), store(1, b"xy", 0)],
+    );
     target.send("b", vec![store(5, b"x", 0)]);
     let worker = spec("a").id;
-    target.index.import(&source.index.export(&[worker])).unwrap();
+    target
+        .index
+        .import(&source.index.export(&[worker]))
+        .unwrap();
     assert_eq!(namespaces(&target), 3);
     assert_eq!(hits(&target.index, 1, b"xyz"), [("a".to_owned(), 3)]);
     assert_eq!(hits(&target.index, 3, b"xy"), []);
@@ -220,8 +311,9 @@ fn prepared_query_never_matches_another_adapter() {
     let query = Query::tokens(MODEL, &ids).with_lora(lora.as_deref());
     let mut prepared = PreparedQuery::new(&rig.index, &query).unwrap();
     prepared.hash();
-    let found =
-        |prepared: &mut PreparedQuery<'_>, rig: &Rig| prepared.find(&rig.index).workers[0].matched_blocks;
+    let found = |prepared: &mut PreparedQuery<'_>, rig: &Rig| {
+        prepared.find(&rig.index).workers[0].matched_blocks
+    };
     // The namespace of another adapter gets the same number.
     rig.send("a", vec![KvEvent::AllBlocksCleared, store(2, b"xy", 0)]);
     assert_eq!(found(&mut prepared, &rig), 0);
@@ -246,7 +338,11 @@ fn concurrent_query_never_matches_another_adapter() {
                     let last = over.load(Ordering::SeqCst);
                     for adapter in (0..6).map(|adapter| (adapter + reader) % 6) {
                         let found = hits(index, adapter, b"xyz");
-                        assert!(found.iter().all(|(worker, _)| worker == ["a", "b"][adapter % 2]));
+                        assert!(
+                            found
+                                .iter()
+                                .all(|(worker, _)| worker == ["a", "b"][adapter % 2])
+                        );
                         matched += found.len();
                     }
                     if last {

@@ -21,7 +21,11 @@ impl Oracle {
     pub(crate) fn store(&mut self, worker: &str, tier: &'static str, path: &[u8], from: usize) {
         let owner = self.owners.entry((worker.to_owned(), tier)).or_default();
         for end in from + 1..=path.len() {
-            let copies = owner.copies.get(&path[..end].to_vec()).copied().unwrap_or(0);
+            let copies = owner
+                .copies
+                .get(&path[..end].to_vec())
+                .copied()
+                .unwrap_or(0);
             owner.copies.insert(path[..end].to_vec(), copies + 1);
         }
     }
@@ -37,7 +41,8 @@ impl Oracle {
 
     /// Removes the blocks of one tier of a worker, or of all tiers.
     pub(crate) fn clear(&mut self, worker: &str, tier: Option<&'static str>) {
-        self.owners.retain(|(w, t), _| w != worker || tier.is_some_and(|tier| *t != tier));
+        self.owners
+            .retain(|(w, t), _| w != worker || tier.is_some_and(|tier| *t != tier));
     }
 
     pub(crate) fn holds(&self, worker: &str, tier: &'static str, path: &[u8]) -> bool {
@@ -47,11 +52,18 @@ impl Oracle {
 
     /// Returns the longest prefix held on the first `tiers` tiers together, in blocks.
     pub(crate) fn prefix(&self, worker: &str, tiers: usize, path: &[u8]) -> usize {
-        let held = |end: &usize| TIERS[..tiers].iter().any(|tier| self.holds(worker, tier, &path[..*end]));
+        let held = |end: &usize| {
+            TIERS[..tiers]
+                .iter()
+                .any(|tier| self.holds(worker, tier, &path[..*end]))
+        };
         (1..=path.len()).take_while(held).count()
     }
 
     pub(crate) fn entries(&self) -> usize {
-        self.owners.values().map(|owner| owner.copies.iter().count()).sum()
+        self.owners
+            .values()
+            .map(|owner| owner.copies.iter().count())
+            .sum()
     }
 }

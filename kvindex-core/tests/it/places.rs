@@ -14,8 +14,14 @@ fn blocks(path: &[u8], from: usize) -> BlockStored {
 
 fn asked(index: &KvIndex, path: &[u8], lora: Option<&str>, salt: Option<&str>) -> WorkerMatch {
     let tokens = tokens(path);
-    let prompt = Prompt::Tokens { tokens: Tokens::Ids(&tokens), salt, items: &[] };
-    let query = Query::tokens(MODEL, &tokens).with_prompt(prompt).with_lora(lora);
+    let prompt = Prompt::Tokens {
+        tokens: Tokens::Ids(&tokens),
+        salt,
+        items: &[],
+    };
+    let query = Query::tokens(MODEL, &tokens)
+        .with_prompt(prompt)
+        .with_lora(lora);
     index.find(&query).unwrap().workers.remove(0)
 }
 
@@ -26,13 +32,22 @@ fn adapter_blocks_are_not_placed_in_the_base_namespace() {
     let mut spec = WorkerSpec::new(WorkerId::new("a").unwrap(), MODEL);
     (spec.engine, spec.hidden_identity) = (EngineKind::Sglang, HiddenIdentity::Unused);
     rig.index.apply(&Command::register(spec));
-    let profile = EngineProfile::default().with_kind(EngineKind::Sglang).with_version(Some((0, 5, 22)));
+    let profile = EngineProfile::default()
+        .with_kind(EngineKind::Sglang)
+        .with_version(Some((0, 5, 22)));
     rig.send_as("a", vec![KvEvent::BlockStored(blocks(b"x", 0))], &profile);
     let adapted = blocks(b"xy", 0).with_lora_name(Some("ad".into()));
     rig.send_as("a", vec![KvEvent::BlockStored(adapted)], &profile);
-    assert_eq!(asked(&rig.index, b"xy", None, None).matched_blocks, 1, "y was stored for the adapter alone");
+    assert_eq!(
+        asked(&rig.index, b"xy", None, None).matched_blocks,
+        1,
+        "y was stored for the adapter alone"
+    );
     let found = asked(&rig.index, b"xy", Some("ad"), None);
-    assert!(found.matched_blocks == 2 || !found.doubts.is_empty(), "{found:?}");
+    assert!(
+        found.matched_blocks == 2 || !found.doubts.is_empty(),
+        "{found:?}"
+    );
 }
 
 /// Batch 1 has only group 0 (unit 4). Batch 2 has both groups, group 0 first, so unit 2 is learned while the model
@@ -47,11 +62,27 @@ fn smaller_hash_unit_marks_existing_chains_as_unplaced() {
             .with_kind(Some(GroupKind::Full))
     };
     rig.send("a", vec![KvEvent::BlockStored(large(b"xy"))]);
-    let (group, kind, sliding_window) = (Group(1), Some(GroupKind::SlidingWindow), Some(2 * BLOCK + 1));
-    let small = blocks(b"xy", 0).with_group(group).with_kind(kind).with_sliding_window(sliding_window);
-    rig.send("a", vec![KvEvent::BlockStored(large(b"vw")), KvEvent::BlockStored(small)]);
+    let (group, kind, sliding_window) = (
+        Group(1),
+        Some(GroupKind::SlidingWindow),
+        Some(2 * BLOCK + 1),
+    );
+    let small = blocks(b"xy", 0)
+        .with_group(group)
+        .with_kind(kind)
+        .with_sliding_window(sliding_window);
+    rig.send(
+        "a",
+        vec![
+            KvEvent::BlockStored(large(b"vw")),
+            KvEvent::BlockStored(small),
+        ],
+    );
     let found = ask(&rig.index, b"xy").remove(0);
-    assert!(found.matched_blocks == 2 || found.doubts.contains(Doubt::UnplacedBlocks), "{found:?}");
+    assert!(
+        found.matched_blocks == 2 || found.doubts.contains(Doubt::UnplacedBlocks),
+        "{found:?}"
+    );
 }
 
 /// A host copy that arrives first is placed by its tokens. A later device event for the same engine hash must move it.
@@ -60,8 +91,19 @@ fn device_event_corrects_a_position_derived_from_tokens() {
     let mut rig = Rig::new(&["a"]);
     let host = blocks(b"xy", 0).with_tier(Tier::Host);
     let salted = blocks(b"xy", 0).with_extra_keys(vec![vec![ExtraKey::Text("s".into())], vec![]]);
-    rig.send("a", vec![KvEvent::BlockStored(host), KvEvent::BlockStored(salted)]);
-    rig.send("a", (1..=2).map(|end| KvEvent::BlockRemoved(removed("a", &b"xy"[..end]))).collect());
+    rig.send(
+        "a",
+        vec![KvEvent::BlockStored(host), KvEvent::BlockStored(salted)],
+    );
+    rig.send(
+        "a",
+        (1..=2)
+            .map(|end| KvEvent::BlockRemoved(removed("a", &b"xy"[..end])))
+            .collect(),
+    );
     let found = asked(&rig.index, b"xy", None, Some("s"));
-    assert!(found.matched_blocks == 2 || !found.doubts.is_empty(), "{found:?}");
+    assert!(
+        found.matched_blocks == 2 || !found.doubts.is_empty(),
+        "{found:?}"
+    );
 }

@@ -2,7 +2,9 @@
 
 use kvindex_core::limits::MAX_HASHINGS_PER_QUERY;
 use kvindex_core::sharded::PreparedQuery;
-use kvindex_core::{BlockStored, Command, EngineBlockHash, IndexLimits, KvEvent, KvIndex, Query, QueryError};
+use kvindex_core::{
+    BlockStored, Command, EngineBlockHash, IndexLimits, KvEvent, KvIndex, Query, QueryError,
+};
 
 use crate::rig::{MODEL, Rig, spec, stored, tokens};
 
@@ -17,7 +19,14 @@ fn prepared_query_finds_the_same_matches() {
     rig.store("b", "xy", 0);
     let found = prepared.find(&rig.index);
     assert_eq!(found, rig.index.find(&query).unwrap());
-    assert_eq!(found.workers.iter().map(|worker| worker.matched_blocks).collect::<Vec<_>>(), [3, 2]);
+    assert_eq!(
+        found
+            .workers
+            .iter()
+            .map(|worker| worker.matched_blocks)
+            .collect::<Vec<_>>(),
+        [3, 2]
+    );
 }
 
 #[test]
@@ -35,7 +44,10 @@ fn prepared_query_returns_the_same_explanation() {
     let explained = prepared.explain(&rig.index);
     assert_eq!(explained, rig.index.explain(&query).unwrap());
     let reason = explained.workers[0].reason.to_string();
-    assert_eq!(reason, "held in another namespace: with LoRA adapter number 000");
+    assert_eq!(
+        reason,
+        "held in another namespace: with LoRA adapter number 000"
+    );
 }
 
 /// The first blocks of the model, and blocks of another size, are stored after the prompt was hashed.
@@ -47,12 +59,18 @@ fn blocks_stored_after_hashing_are_found() {
     let mut prepared = PreparedQuery::new(&rig.index, &query).unwrap();
     prepared.hash();
     rig.store("a", "wx", 0);
-    let found =
-        |prepared: &mut PreparedQuery<'_>, rig: &Rig| prepared.find(&rig.index).workers[0].matched_tokens;
+    let found = |prepared: &mut PreparedQuery<'_>, rig: &Rig| {
+        prepared.find(&rig.index).workers[0].matched_tokens
+    };
     assert_eq!(found(&mut prepared, &rig), 2 * crate::rig::BLOCK as usize);
     let ids = tokens(b"wxyz");
-    let double = stored("b", b"wy", 0).with_block_size(2 * crate::rig::BLOCK).with_token_ids(ids);
-    rig.send("a", vec![KvEvent::AllBlocksCleared, KvEvent::BlockStored(double)]);
+    let double = stored("b", b"wy", 0)
+        .with_block_size(2 * crate::rig::BLOCK)
+        .with_token_ids(ids);
+    rig.send(
+        "a",
+        vec![KvEvent::AllBlocksCleared, KvEvent::BlockStored(double)],
+    );
     assert_eq!(found(&mut prepared, &rig), 4 * crate::rig::BLOCK as usize);
 }
 
@@ -70,7 +88,11 @@ fn long_candidate_lists_find_the_same_workers() {
         let mut query = Query::tokens(MODEL, &ids);
         query.filter.candidates = candidates;
         let found = rig.index.find(&query).unwrap();
-        found.workers.iter().map(|worker| worker.worker.id.as_str().to_owned()).collect::<Vec<_>>()
+        found
+            .workers
+            .iter()
+            .map(|worker| worker.worker.id.as_str().to_owned())
+            .collect::<Vec<_>>()
     };
     let wanted = ["w03", "10.0.0.4:80", "nobody", "w05", "w05"];
     let many: Vec<&str> = wanted.iter().copied().chain(["x"; 300]).collect();
@@ -88,7 +110,11 @@ fn query_is_refused_if_all_workers_together_have_too_many_block_sizes() {
     let query = Query::tokens(MODEL, &ids);
     for size in 1..=MAX_HASHINGS_PER_QUERY + 1 {
         assert!(rig.index.find(&query).is_ok());
-        let stored = BlockStored::new(vec![EngineBlockHash(size as u64)], ids[..size].to_vec(), size as u32);
+        let stored = BlockStored::new(
+            vec![EngineBlockHash(size as u64)],
+            ids[..size].to_vec(),
+            size as u32,
+        );
         rig.send(names[size % 3], vec![KvEvent::BlockStored(stored)]);
     }
     assert_eq!(rig.index.find(&query), Err(QueryError::TooManyHashings));
@@ -100,5 +126,7 @@ fn query_is_refused_if_all_workers_together_have_too_many_block_sizes() {
 #[should_panic = "needs the writer of shard"]
 fn writer_of_another_shard_refuses_a_worker() {
     let (index, worker) = (KvIndex::with_shards(2, IndexLimits::default()), spec("a"));
-    index.writer(1 - index.shard_of(&worker.id)).apply(&Command::register(worker), None);
+    index
+        .writer(1 - index.shard_of(&worker.id))
+        .apply(&Command::register(worker), None);
 }

@@ -18,7 +18,10 @@ fn held_blocks_are_complete() {
     let mut rig = Rig::new(&["a"]);
     rig.store("a", "xyz", 0);
     let explained = why(&rig, "xyz");
-    assert_eq!((explained.broke_at, explained.reason), (None, Reason::Complete));
+    assert_eq!(
+        (explained.broke_at, explained.reason),
+        (None, Reason::Complete)
+    );
 }
 
 #[test]
@@ -27,21 +30,56 @@ fn removed_block_is_reported_with_the_blocks_after_it() {
     rig.store("a", "wxyz", 0);
     rig.remove("a", "wx");
     let explained = why(&rig, "wxyz");
-    assert_eq!((explained.broke_at, explained.held_beyond, explained.prompt_blocks), (Some(1), 2, 4));
-    assert!(matches!(explained.reason, Reason::Removed { batch: BatchSeq(1), .. }), "{:?}", explained.reason);
-    assert!(explained.reason.to_string().starts_with("removed from device"));
+    assert_eq!(
+        (
+            explained.broke_at,
+            explained.held_beyond,
+            explained.prompt_blocks
+        ),
+        (Some(1), 2, 4)
+    );
+    assert!(
+        matches!(
+            explained.reason,
+            Reason::Removed {
+                batch: BatchSeq(1),
+                ..
+            }
+        ),
+        "{:?}",
+        explained.reason
+    );
+    assert!(
+        explained
+            .reason
+            .to_string()
+            .starts_with("removed from device")
+    );
 }
 
 #[test]
 fn tier_of_a_removed_block_is_known_after_restart() {
     let mut rig = Rig::new(&["a"]);
-    rig.send("a", vec![on_host(KvEvent::BlockStored(stored("a", b"xy", 0)))]);
-    rig.send("a", vec![on_host(KvEvent::BlockRemoved(removed("a", b"xy")))]);
+    rig.send(
+        "a",
+        vec![on_host(KvEvent::BlockStored(stored("a", b"xy", 0)))],
+    );
+    rig.send(
+        "a",
+        vec![on_host(KvEvent::BlockRemoved(removed("a", b"xy")))],
+    );
     rig.restart("a", 1);
     // The first owner of the new generation may reuse the slot of the removed one.
     rig.store("a", "x", 0);
     let explained = why(&rig, "xy");
-    assert!(explained.reason.to_string().starts_with("removed from host"), "{:?}", explained.reason);
+    assert!(
+        explained
+            .reason
+            .to_string()
+            .starts_with("removed from host"),
+        "{:?}",
+        explained.reason
+    );
 }
 
 #[test]
@@ -49,7 +87,10 @@ fn unknown_blocks_are_reported_as_never_stored() {
     let mut rig = Rig::new(&["a"]);
     rig.store("a", "xy", 0);
     let explained = why(&rig, "xyz");
-    assert_eq!((explained.broke_at, explained.reason.to_string().as_str()), (Some(2), "never stored"));
+    assert_eq!(
+        (explained.broke_at, explained.reason.to_string().as_str()),
+        (Some(2), "never stored")
+    );
 }
 
 #[test]
@@ -58,10 +99,17 @@ fn clears_restarts_and_gaps_are_reported() {
     rig.store("a", "xy", 0);
     rig.send("a", vec![KvEvent::AllBlocksCleared]);
     assert!(matches!(why(&rig, "xy").reason, Reason::Cleared { .. }));
-    assert_eq!(why(&rig, "zz").reason, Reason::NeverStored, "the clear did not remove it");
+    assert_eq!(
+        why(&rig, "zz").reason,
+        Reason::NeverStored,
+        "the clear did not remove it"
+    );
     rig.store("a", "xy", 0);
     rig.restart("a", 1);
-    assert!(matches!(why(&rig, "xy").reason, Reason::GenerationChanged { .. }));
+    assert!(matches!(
+        why(&rig, "xy").reason,
+        Reason::GenerationChanged { .. }
+    ));
     rig.store("a", "xy", 0);
     let gap = Command::Gap {
         stream: stream("a"),
@@ -73,9 +121,17 @@ fn clears_restarts_and_gaps_are_reported() {
         registration: Registration::default(),
     };
     rig.index.apply(&gap);
-    let lost = Reason::LostInGap { at_ms: 99, first: BatchSeq(1), last: BatchSeq(3) };
+    let lost = Reason::LostInGap {
+        at_ms: 99,
+        first: BatchSeq(1),
+        last: BatchSeq(3),
+    };
     assert_eq!(why(&rig, "xy").reason, lost);
-    assert_eq!(why(&rig, "zz").reason, lost, "it may have been in the lost batches");
+    assert_eq!(
+        why(&rig, "zz").reason,
+        lost,
+        "it may have been in the lost batches"
+    );
 }
 
 #[test]
@@ -83,7 +139,10 @@ fn blocks_held_for_another_adapter_are_reported() {
     let mut rig = Rig::new(&["a"]);
     let stored = stored("a", b"xy", 0).with_lora_name(Some("sql".into()));
     rig.send("a", vec![KvEvent::BlockStored(stored)]);
-    assert_eq!(why(&rig, "xy").reason.to_string(), "held in another namespace: with LoRA adapter sql");
+    assert_eq!(
+        why(&rig, "xy").reason.to_string(),
+        "held in another namespace: with LoRA adapter sql"
+    );
 }
 
 #[test]
@@ -94,15 +153,27 @@ fn workers_without_events_are_reported() {
 
 #[test]
 fn full_journal_reports_its_start() {
-    let limits = IndexLimits { journal_removals: 1, ..IndexLimits::default() };
-    let mut rig = Rig { index: KvIndex::new(limits), now_ms: 0 };
-    rig.index.apply(&Command::register(WorkerSpec::new(WorkerId::new("a").unwrap(), MODEL)));
+    let limits = IndexLimits {
+        journal_removals: 1,
+        ..IndexLimits::default()
+    };
+    let mut rig = Rig {
+        index: KvIndex::new(limits),
+        now_ms: 0,
+    };
+    rig.index.apply(&Command::register(WorkerSpec::new(
+        WorkerId::new("a").unwrap(),
+        MODEL,
+    )));
     rig.store("a", "xy", 0);
     rig.remove("a", "xy");
     rig.remove("a", "x");
     assert!(matches!(why(&rig, "x").reason, Reason::Removed { .. }));
     rig.store("a", "x", 0);
-    assert!(matches!(why(&rig, "xy").reason, Reason::BeforeJournal { .. }));
+    assert!(matches!(
+        why(&rig, "xy").reason,
+        Reason::BeforeJournal { .. }
+    ));
 }
 
 #[test]
@@ -111,5 +182,10 @@ fn restored_index_reports_no_earlier_removals() {
     rig.store("a", "xy", 0);
     rig.remove("a", "xy");
     rig.index = KvIndex::restore(&rig.index.snapshot(), IndexLimits::default()).unwrap();
-    assert_eq!(why(&rig, "xy").reason, Reason::BeforeJournal { since_ms: rig.now_ms });
+    assert_eq!(
+        why(&rig, "xy").reason,
+        Reason::BeforeJournal {
+            since_ms: rig.now_ms
+        }
+    );
 }

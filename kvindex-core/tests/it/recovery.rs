@@ -23,20 +23,37 @@ fn copy(index: &KvIndex) -> KvIndex {
 
 /// Applies a command, and compares the result with that of a panic at each of its accesses. Returns their number.
 fn check_command(index: &KvIndex, command: &Command) -> usize {
-    let recovered: Vec<KvIndex> = (1..).map_while(|access| recover(copy(index), command, access)).collect();
+    let recovered: Vec<KvIndex> = (1..)
+        .map_while(|access| recover(copy(index), command, access))
+        .collect();
     index.apply(command);
     let (worker, expected) = (command.worker(), index);
     for index in &recovered {
         index.check_invariants().unwrap();
         let found = index;
-        assert_eq!(found.digest(), recovered[0].digest(), "the point of the panic matters in {command:?}");
-        assert_eq!(found.digest_of(|other| other != worker), expected.digest_of(|other| other != worker));
+        assert_eq!(
+            found.digest(),
+            recovered[0].digest(),
+            "the point of the panic matters in {command:?}"
+        );
+        assert_eq!(
+            found.digest_of(|other| other != worker),
+            expected.digest_of(|other| other != worker)
+        );
         assert_eq!(found.worker(worker), expected.worker(worker));
-        assert_eq!(found.worker_streams(worker).map_or(0, |streams| streams.entries()), 0);
+        assert_eq!(
+            found
+                .worker_streams(worker)
+                .map_or(0, |streams| streams.entries()),
+            0
+        );
         let id = stream(worker.as_str());
         let stamp = expected
             .stream(&id)
-            .map(|stamp| kvindex_core::state::StreamStamp { coverage: Coverage::Incomplete, ..stamp });
+            .map(|stamp| kvindex_core::state::StreamStamp {
+                coverage: Coverage::Incomplete,
+                ..stamp
+            });
         assert_eq!(found.stream(&id), stamp, "after {command:?}");
     }
     recovered.len()
@@ -44,8 +61,22 @@ fn check_command(index: &KvIndex, command: &Command) -> usize {
 
 #[test]
 fn panic_at_any_point_costs_only_the_blocks_of_one_worker() {
-    let all = Plan { sparse: true, tiers: true, groups: true, reregistered: true, ..Plan::default() };
-    let plans = [Plan::default(), Plan { sizes: true, ..all }, Plan { hostile: true, content: true, ..all }];
+    let all = Plan {
+        sparse: true,
+        tiers: true,
+        groups: true,
+        reregistered: true,
+        ..Plan::default()
+    };
+    let plans = [
+        Plan::default(),
+        Plan { sizes: true, ..all },
+        Plan {
+            hostile: true,
+            content: true,
+            ..all
+        },
+    ];
     let (histories, min_panics) = kvindex_tiers::count((6, 1000), (24, 5000));
     let mut panics = 0;
     for (seed, plan) in (1..=histories).zip(plans.into_iter().cycle()) {
@@ -54,8 +85,13 @@ fn panic_at_any_point_costs_only_the_blocks_of_one_worker() {
             index.apply(&registration(worker));
         }
         for step in history(plan, seed).0 {
-            let commands = step.command(&index).map_or_else(|| eviction(&index, 5), |command| vec![command]);
-            panics += commands.iter().map(|command| check_command(&index, command)).sum::<usize>();
+            let commands = step
+                .command(&index)
+                .map_or_else(|| eviction(&index, 5), |command| vec![command]);
+            panics += commands
+                .iter()
+                .map(|command| check_command(&index, command))
+                .sum::<usize>();
         }
     }
     assert!(panics > min_panics, "{panics}");
@@ -70,9 +106,15 @@ fn stream_that_keeps_causing_panics_is_ignored_until_its_engine_restarts() {
         rig.index = copy(&recover(rig.index, &command, 1).unwrap());
     }
     let outcome = rig.store("a", "pq", 0);
-    assert_eq!((outcome.batches, outcome.refused, rig.hit("a", "pq")), (1, 2, 0));
+    assert_eq!(
+        (outcome.batches, outcome.refused, rig.hit("a", "pq")),
+        (1, 2, 0)
+    );
     assert_eq!(rig.store("b", "pq", 0).stored, 2);
     rig.restart("a", 1);
     assert_eq!(rig.store("a", "pq", 0).stored, 2);
-    assert_eq!(rig.index.stream(&stream("a")).unwrap().coverage, Coverage::Complete);
+    assert_eq!(
+        rig.index.stream(&stream("a")).unwrap().coverage,
+        Coverage::Complete
+    );
 }

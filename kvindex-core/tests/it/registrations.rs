@@ -5,8 +5,8 @@ use kvindex_core::engine::EngineProfile;
 use kvindex_core::hash::BlockHasher;
 use kvindex_core::ids::{Generation, Group, Registration};
 use kvindex_core::{
-    BatchSeq, Command, Coverage, EngineBlockHash, EventBatch, IndexLimits, KvEvent, KvIndex, Outcome, Tier,
-    WorkerId,
+    BatchSeq, Command, Coverage, EngineBlockHash, EventBatch, IndexLimits, KvEvent, KvIndex,
+    Outcome, Tier, WorkerId,
 };
 
 use crate::rig::{Rig, engine_hash, spec, state, stored, stream};
@@ -32,7 +32,10 @@ const ANOTHER: Outcome = Outcome {
 };
 
 fn register(index: &KvIndex, number: u64) {
-    index.apply(&Command::Register(Box::new(spec("a")), Registration(number)));
+    index.apply(&Command::Register(
+        Box::new(spec("a")),
+        Registration(number),
+    ));
 }
 
 fn worker() -> WorkerId {
@@ -47,7 +50,11 @@ fn batch(seq: u64, registration: u64) -> Command {
         stream: stream("a"),
         generation: Generation(0),
         at_ms: 5,
-        batches: vec![Batch { seq: BatchSeq(seq), changes }].into(),
+        batches: vec![Batch {
+            seq: BatchSeq(seq),
+            changes,
+        }]
+        .into(),
         payload_digest: None,
         registration: Registration(registration),
     })
@@ -65,7 +72,15 @@ fn of_every_kind(registration: u64) -> [Command; 4] {
             at_ms,
             registration: number,
         },
-        Command::Gap { stream: stream("a"), generation, first, last, policy, at_ms, registration: number },
+        Command::Gap {
+            stream: stream("a"),
+            generation,
+            first,
+            last,
+            policy,
+            at_ms,
+            registration: number,
+        },
         Command::Evict(EvictedBlocks {
             stream: stream("a"),
             generation,
@@ -92,7 +107,10 @@ fn late_batch_of_an_earlier_registration_is_ignored() {
     assert_eq!((index.digest(), index.stream(&stream("a"))), (before, None));
     assert_eq!(index.apply(&batch(0, 8)).batches, 1);
     let stamp = index.stream(&stream("a")).unwrap();
-    assert_eq!((stamp.applied, stamp.coverage), (Some(BatchSeq(0)), Coverage::Complete));
+    assert_eq!(
+        (stamp.applied, stamp.coverage),
+        (Some(BatchSeq(0)), Coverage::Complete)
+    );
 }
 
 #[test]
@@ -154,7 +172,11 @@ fn digest_covers_the_registration_number() {
 fn commands_without_registration_number_are_accepted() {
     let index = KvIndex::default();
     register(&index, 3);
-    assert_eq!(index.apply(&batch(0, 0)).batches, 1, "logs of older releases have no numbers");
+    assert_eq!(
+        index.apply(&batch(0, 0)).batches,
+        1,
+        "logs of older releases have no numbers"
+    );
     let mut rig = Rig::new(&["a"]);
     assert_eq!(rig.index.apply(&batch(0, 3)), ANOTHER);
     assert_eq!(rig.store("a", "xy", 0).batches, 1);

@@ -9,8 +9,8 @@ use kvindex_core::ids::{Generation, Group, Registration};
 use kvindex_core::query::{Reason, Tokens};
 use kvindex_core::state::ChangeEvent;
 use kvindex_core::{
-    BatchSeq, BlockStored, Command, Doubt, EngineBlockHash, EngineKind, IndexLimits, KvEvent, KvIndex,
-    Outcome, Prompt, Query, Tier, WorkerId, WorkerMatch, WorkerSpec,
+    BatchSeq, BlockStored, Command, Doubt, EngineBlockHash, EngineKind, IndexLimits, KvEvent,
+    KvIndex, Outcome, Prompt, Query, Tier, WorkerId, WorkerMatch, WorkerSpec,
 };
 
 use crate::rig::{
@@ -64,13 +64,19 @@ fn by_names(index: &KvIndex, names: &[EngineBlockHash], size: u32) -> WorkerMatc
 
 /// Returns the match by the engine's own hashes.
 fn by_engine(index: &KvIndex, path: &[u8]) -> usize {
-    let names: Vec<EngineBlockHash> = (1..=path.len()).map(|end| engine_hash("a", &path[..end])).collect();
+    let names: Vec<EngineBlockHash> = (1..=path.len())
+        .map(|end| engine_hash("a", &path[..end]))
+        .collect();
     by_names(index, &names, BLOCK).matched_blocks
 }
 
 fn with_salt(index: &KvIndex, path: &[u8], salt: &str) -> WorkerMatch {
     let tokens = tokens(path);
-    let prompt = Prompt::Tokens { tokens: Tokens::Ids(&tokens), salt: Some(salt), items: &[] };
+    let prompt = Prompt::Tokens {
+        tokens: Tokens::Ids(&tokens),
+        salt: Some(salt),
+        items: &[],
+    };
     let query = Query::tokens(MODEL, &tokens).with_prompt(prompt);
     index.find(&query).unwrap().workers.remove(0)
 }
@@ -87,11 +93,16 @@ fn offloaded_block_keeps_the_salt_of_its_device_copy() {
     });
     let salted = vec![vec![ExtraKey::Text("s".into())], vec![]];
     // Events of offload connectors have tokens, but never extra keys.
-    let events = [KvEvent::BlockStored(blocks(b"xy", 0).with_extra_keys(salted))];
+    let events = [KvEvent::BlockStored(
+        blocks(b"xy", 0).with_extra_keys(salted),
+    )];
     let offloaded = [store(b"x", 0), store(b"xy", 1)].map(on_host);
     rig.send("a", events.into_iter().chain(offloaded).collect());
     for _ in 0..2 {
-        let (plain, salted) = (by_tokens(&rig.index, b"xy"), with_salt(&rig.index, b"xy", "s"));
+        let (plain, salted) = (
+            by_tokens(&rig.index, b"xy"),
+            with_salt(&rig.index, b"xy", "s"),
+        );
         assert_eq!((plain.matched_blocks, salted.matched_blocks), (0, 2));
         assert!(plain.doubts.is_empty() && salted.doubts.is_empty());
         // Check again after the blocks were removed from device memory.
@@ -104,16 +115,25 @@ fn offloaded_block_placed_by_tokens_alone_adds_doubt() {
     let mut rig = offloading();
     rig.send("a", vec![on_host(store(b"xy", 0))]);
     let found = by_tokens(&rig.index, b"xy");
-    assert_eq!((found.matched_blocks, doubts(&found)), (2, vec![Doubt::HiddenIdentity]));
+    assert_eq!(
+        (found.matched_blocks, doubts(&found)),
+        (2, vec![Doubt::HiddenIdentity])
+    );
 }
 
 #[test]
 fn offloaded_child_of_a_parent_with_extra_keys_is_unplaced() {
     let mut rig = offloading();
     let ahead = blocks(b"x", 0).with_lookahead(vec![vec![9]]);
-    rig.send("a", vec![KvEvent::BlockStored(ahead), on_host(store(b"xy", 1))]);
+    rig.send(
+        "a",
+        vec![KvEvent::BlockStored(ahead), on_host(store(b"xy", 1))],
+    );
     let found = by_tokens(&rig.index, b"xy");
-    assert_eq!((found.matched_blocks, doubts(&found)), (0, vec![Doubt::UnplacedBlocks]));
+    assert_eq!(
+        (found.matched_blocks, doubts(&found)),
+        (0, vec![Doubt::UnplacedBlocks])
+    );
     assert_eq!(by_engine(&rig.index, b"xy"), 2);
 }
 
@@ -123,9 +143,19 @@ fn device_event_of_a_parent_applies_to_offloaded_children() {
     // The disk copy is placed by its tokens. The device event then shows that the hash covers more than them.
     let ahead = blocks(b"x", 0).with_lookahead(vec![vec![9]]);
     let on_disk = blocks(b"x", 0).with_tier(Tier::Disk);
-    rig.send("a", vec![KvEvent::BlockStored(on_disk), KvEvent::BlockStored(ahead), on_host(store(b"xy", 1))]);
+    rig.send(
+        "a",
+        vec![
+            KvEvent::BlockStored(on_disk),
+            KvEvent::BlockStored(ahead),
+            on_host(store(b"xy", 1)),
+        ],
+    );
     let found = by_tokens(&rig.index, b"xy");
-    assert_eq!((found.matched_blocks, doubts(&found)), (0, vec![Doubt::UnplacedBlocks]));
+    assert_eq!(
+        (found.matched_blocks, doubts(&found)),
+        (0, vec![Doubt::UnplacedBlocks])
+    );
     assert_eq!(by_engine(&rig.index, b"xy"), 2);
 }
 
@@ -134,19 +164,35 @@ fn window_needs_at_least_the_last_block() {
     for (window, known) in [(0, false), (1, true)] {
         let mut rig = worker(|_| {});
         let kind = Some(GroupKind::SlidingWindow);
-        let event = blocks(b"z", 0).with_kind(kind).with_sliding_window(Some(window));
+        let event = blocks(b"z", 0)
+            .with_kind(kind)
+            .with_sliding_window(Some(window));
         rig.send("a", vec![KvEvent::BlockStored(event)]);
         let found = by_tokens(&rig.index, b"xyx");
-        assert_eq!((found.matched_blocks, by_engine(&rig.index, b"xyx")), (0, 0), "window {window}");
-        assert_eq!(found.doubts.contains(Doubt::UnknownGroups), !known, "window {window}");
-        assert_eq!(by_tokens(&rig.index, b"z").matched_blocks, 1, "window {window}");
+        assert_eq!(
+            (found.matched_blocks, by_engine(&rig.index, b"xyx")),
+            (0, 0),
+            "window {window}"
+        );
+        assert_eq!(
+            found.doubts.contains(Doubt::UnknownGroups),
+            !known,
+            "window {window}"
+        );
+        assert_eq!(
+            by_tokens(&rig.index, b"z").matched_blocks,
+            1,
+            "window {window}"
+        );
     }
 }
 
 #[test]
 fn wrong_registered_block_size_does_not_hide_blocks() {
     let mut rig = worker(|_| {});
-    let event = blocks(b"xy", 0).with_block_size(2 * BLOCK).with_block_hashes(vec![engine_hash("a", b"xy")]);
+    let event = blocks(b"xy", 0)
+        .with_block_size(2 * BLOCK)
+        .with_block_hashes(vec![engine_hash("a", b"xy")]);
     rig.send("a", vec![KvEvent::BlockStored(event)]);
     assert_eq!(by_tokens(&rig.index, b"xy").matched_tokens, 4);
     let bad = GroupSpec::new(Group(0), GroupKind::Mamba, BLOCK);
@@ -165,16 +211,27 @@ fn group_kind_of_an_empty_event_applies_to_existing_chains() {
     rig.send("a", (1..=4096).map(|end| evict(&path[..end])).collect());
     assert_eq!(by_tokens(&rig.index, &path).matched_blocks, 0);
     let (kind, sliding_window) = (Some(GroupKind::SlidingWindow), Some(5));
-    let empty =
-        blocks(b"x", 0).with_block_hashes(Vec::new()).with_kind(kind).with_sliding_window(sliding_window);
+    let empty = blocks(b"x", 0)
+        .with_block_hashes(Vec::new())
+        .with_kind(kind)
+        .with_sliding_window(sliding_window);
     rig.send("a", vec![KvEvent::BlockStored(empty)]);
-    assert_eq!((by_tokens(&rig.index, &path).matched_blocks, by_engine(&rig.index, &path)), (5000, 5000));
+    assert_eq!(
+        (
+            by_tokens(&rig.index, &path).matched_blocks,
+            by_engine(&rig.index, &path)
+        ),
+        (5000, 5000)
+    );
     assert_eq!(ask(&restored(&rig.index), &path), ask(&rig.index, &path));
 }
 
 #[test]
 fn match_shortened_by_a_guessed_chunk_adds_doubt() {
-    for (registered, expected) in [(None, (0, vec![Doubt::GuessedChunk])), (Some(3), (0, vec![]))] {
+    for (registered, expected) in [
+        (None, (0, vec![Doubt::GuessedChunk])),
+        (Some(3), (0, vec![])),
+    ] {
         let mut rig = worker(|spec| {
             spec.offload_chunk = registered;
             spec.hidden_identity = HiddenIdentity::Unused;
@@ -182,7 +239,10 @@ fn match_shortened_by_a_guessed_chunk_adds_doubt() {
         rig.send("a", vec![on_host(store(b"xyz", 0))]);
         let found = by_tokens(&rig.index, b"xyw");
         assert_eq!((found.matched_blocks, doubts(&found)), expected);
-        assert!(by_tokens(&rig.index, b"xyz").doubts.is_empty(), "the chunk is complete");
+        assert!(
+            by_tokens(&rig.index, b"xyz").doubts.is_empty(),
+            "the chunk is complete"
+        );
     }
 }
 
@@ -191,12 +251,21 @@ fn group_announced_only_by_placeholders_counts() {
     let mut rig = offloading();
     let hold = |path| {
         let block_hashes = vec![engine_hash("a", path)];
-        let event = BlockStored::default().with_block_hashes(block_hashes).with_group(Group(1));
+        let event = BlockStored::default()
+            .with_block_hashes(block_hashes)
+            .with_group(Group(1));
         on_host(KvEvent::BlockStored(event))
     };
-    rig.send("a", vec![store(b"xy", 0), hold(b"xy"), hold(b"x"), evict(b"xy")]);
+    rig.send(
+        "a",
+        vec![store(b"xy", 0), hold(b"xy"), hold(b"x"), evict(b"xy")],
+    );
     let found = by_tokens(&rig.index, b"xy");
-    assert_eq!((found.matched_blocks, by_engine(&rig.index, b"xy")), (1, 1), "group 0 has one block");
+    assert_eq!(
+        (found.matched_blocks, by_engine(&rig.index, b"xy")),
+        (1, 1),
+        "group 0 has one block"
+    );
     assert_eq!(doubts(&found), [Doubt::UnknownGroups]);
 }
 
@@ -204,16 +273,30 @@ fn group_announced_only_by_placeholders_counts() {
 fn tier_with_larger_blocks_does_not_shorten_matches() {
     let mut rig = offloading();
     let block_hashes = vec![engine_hash("a", b"xy"), engine_hash("a", b"xyzw")];
-    let large = blocks(b"xyzw", 0).with_block_size(2 * BLOCK).with_block_hashes(block_hashes);
+    let large = blocks(b"xyzw", 0)
+        .with_block_size(2 * BLOCK)
+        .with_block_hashes(block_hashes);
     rig.send("a", vec![store(b"xyzw", 0)]);
     rig.send("a", vec![on_host(KvEvent::BlockStored(large))]);
-    assert_eq!((by_tokens(&rig.index, b"xyzw").matched_blocks, by_engine(&rig.index, b"xyzw")), (4, 4));
+    assert_eq!(
+        (
+            by_tokens(&rig.index, b"xyzw").matched_blocks,
+            by_engine(&rig.index, b"xyzw")
+        ),
+        (4, 4)
+    );
     let state = blocks(b"xyzw", 0)
         .with_group(Group(1))
         .with_kind(Some(GroupKind::Mamba))
         .with_block_hashes(vec![engine_hash("a", b"xyzw")]);
     rig.send("a", vec![KvEvent::BlockStored(state)]);
-    assert_eq!((by_tokens(&rig.index, b"xyzw").matched_blocks, by_engine(&rig.index, b"xyzw")), (4, 4));
+    assert_eq!(
+        (
+            by_tokens(&rig.index, b"xyzw").matched_blocks,
+            by_engine(&rig.index, b"xyzw")
+        ),
+        (4, 4)
+    );
 }
 
 #[test]
@@ -221,12 +304,17 @@ fn event_with_another_block_size_keeps_existing_matches() {
     let mut rig = worker(|_| {});
     rig.send("a", vec![store(b"xyxy", 0)]);
     let block_hashes = vec![EngineBlockHash(5)];
-    let other = blocks(b"zz", 0).with_block_size(2 * BLOCK).with_block_hashes(block_hashes);
+    let other = blocks(b"zz", 0)
+        .with_block_size(2 * BLOCK)
+        .with_block_hashes(block_hashes);
     rig.send("a", vec![KvEvent::BlockStored(other)]);
     let (old, new) = (by_tokens(&rig.index, b"xyxy"), by_tokens(&rig.index, b"zz"));
     assert_eq!((old.matched_tokens, old.block_size), (8, BLOCK));
     assert_eq!((new.matched_tokens, new.block_size), (4, 2 * BLOCK));
-    assert_eq!(by_names(&rig.index, &[EngineBlockHash(5)], 2 * BLOCK).matched_blocks, 1);
+    assert_eq!(
+        by_names(&rig.index, &[EngineBlockHash(5)], 2 * BLOCK).matched_blocks,
+        1
+    );
 }
 
 #[test]
@@ -241,7 +329,10 @@ fn copies_counted_before_a_removal_are_not_subtracted() {
         rig.send("a", vec![store(b"x", 0), store(tail, 1)]);
     }
     let found = by_tokens(&rig.index, b"xy");
-    assert_eq!((found.matched_blocks, doubts(&found)), (2, vec![Doubt::RepeatedReports]));
+    assert_eq!(
+        (found.matched_blocks, doubts(&found)),
+        (2, vec![Doubt::RepeatedReports])
+    );
     rig.send("a", vec![evict(b"x")]);
     assert_eq!(rig.hit("a", "xy"), 0, "there was one copy");
 }
@@ -249,8 +340,19 @@ fn copies_counted_before_a_removal_are_not_subtracted() {
 #[test]
 fn no_silent_clear_doubt_if_the_device_holds_the_match() {
     let mut rig = offloading();
-    rig.send("a", vec![store(b"x", 0), on_host(store(b"x", 0)), KvEvent::AllBlocksCleared]);
-    assert!(by_tokens(&rig.index, b"x").doubts.contains(Doubt::SilentClear));
+    rig.send(
+        "a",
+        vec![
+            store(b"x", 0),
+            on_host(store(b"x", 0)),
+            KvEvent::AllBlocksCleared,
+        ],
+    );
+    assert!(
+        by_tokens(&rig.index, b"x")
+            .doubts
+            .contains(Doubt::SilentClear)
+    );
     rig.send("a", vec![on_host(evict(b"x")), store(b"xy", 0)]);
     let found = by_tokens(&rig.index, b"xy");
     assert_eq!((found.matched_blocks, doubts(&found)), (2, vec![]));
@@ -273,7 +375,10 @@ fn send_runs(rig: &mut Rig, strides: &[u32]) -> Outcome {
             local_hashes: vec![LocalBlockHash(1)].into(),
         })
     };
-    let batch = Batch { seq: BatchSeq(0), changes: (0..).zip(strides).map(run).collect() };
+    let batch = Batch {
+        seq: BatchSeq(0),
+        changes: (0..).zip(strides).map(run).collect(),
+    };
     let events = StreamEvents {
         stream: stream("a"),
         generation: Generation(0),
@@ -294,8 +399,16 @@ fn groups_without_a_common_boundary_match_nothing() {
     for (strides, refused) in [(&primes[..], 0), (&wrapping[..], 4)] {
         let mut rig = worker(|_| {});
         assert_eq!(send_runs(&mut rig, strides).refused, refused, "{strides:?}");
-        assert_eq!(by_tokens(&rig.index, &[1; 2500]).matched_blocks, 0, "{strides:?}");
-        assert_eq!(by_names(&rig.index, &names, 1).matched_blocks, 0, "{strides:?}");
+        assert_eq!(
+            by_tokens(&rig.index, &[1; 2500]).matched_blocks,
+            0,
+            "{strides:?}"
+        );
+        assert_eq!(
+            by_names(&rig.index, &names, 1).matched_blocks,
+            0,
+            "{strides:?}"
+        );
     }
 }
 
@@ -305,7 +418,10 @@ fn order_of_joined_orphans_survives_a_snapshot() {
     for [first, second] in [[b"xz", b"xy"], [b"xy", b"xz"]] {
         let mut rig = worker(|_| {});
         rig.send("a", vec![store(first, 1), store(second, 1)]);
-        let mut twin = Rig { index: restored(&rig.index), now_ms: rig.now_ms };
+        let mut twin = Rig {
+            index: restored(&rig.index),
+            now_ms: rig.now_ms,
+        };
         for rig in [&mut rig, &mut twin] {
             assert_eq!(rig.send("a", vec![store(b"x", 0)]).joined, 2);
             states.push(state(&rig.index));
@@ -324,23 +440,38 @@ fn content_hash_doubt_remains_after_a_registered_upgrade() {
         }
     };
     let mut rig = worker(sglang("0.5.4"));
-    let profile = EngineProfile::default().with_kind(EngineKind::Sglang).with_version(Some((0, 5, 4)));
+    let profile = EngineProfile::default()
+        .with_kind(EngineKind::Sglang)
+        .with_version(Some((0, 5, 4)));
     rig.send_as("a", vec![store(b"xy", 0)], &profile);
     rig.index.apply(&spec(sglang("0.5.23")));
     let found = by_tokens(&rig.index, b"xy");
-    assert_eq!((found.matched_blocks, doubts(&found)), (2, vec![Doubt::ContentHashes]));
+    assert_eq!(
+        (found.matched_blocks, doubts(&found)),
+        (2, vec![Doubt::ContentHashes])
+    );
 }
 
 #[test]
 fn content_hash_without_tokens_restores_the_block() {
-    let profile = EngineProfile::default().with_kind(EngineKind::Sglang).with_version(Some((0, 5, 4)));
+    let profile = EngineProfile::default()
+        .with_kind(EngineKind::Sglang)
+        .with_version(Some((0, 5, 4)));
     let mut rig = worker(|spec| spec.engine = EngineKind::Sglang);
     let without_tokens = blocks(b"x", 0).with_token_ids(Vec::new());
-    for event in [store(b"xy", 0), evict(b"x"), KvEvent::BlockStored(without_tokens)] {
+    for event in [
+        store(b"xy", 0),
+        evict(b"x"),
+        KvEvent::BlockStored(without_tokens),
+    ] {
         rig.send_as("a", vec![event], &profile);
         rig.index.check_invariants().unwrap();
     }
-    assert_eq!(by_tokens(&rig.index, b"xy").matched_blocks, 2, "x is at its known position again");
+    assert_eq!(
+        by_tokens(&rig.index, b"xy").matched_blocks,
+        2,
+        "x is at its known position again"
+    );
     assert_eq!(restored(&rig.index).digest(), rig.index.digest());
 }
 
@@ -350,17 +481,33 @@ fn explain_names_only_a_group_with_missing_blocks() {
     let event = |group, kind, sliding_window, n| {
         let (group, kind) = (Group(group), Some(kind));
         KvEvent::BlockStored(
-            blocks(&b"xyz"[..n], 0).with_group(group).with_kind(kind).with_sliding_window(sliding_window),
+            blocks(&b"xyz"[..n], 0)
+                .with_group(group)
+                .with_kind(kind)
+                .with_sliding_window(sliding_window),
         )
     };
     let window = event(1, GroupKind::SlidingWindow, Some(5), 3);
-    rig.send("a", vec![event(0, GroupKind::Full, None, 3), window, event(2, GroupKind::Mamba, None, 1)]);
+    rig.send(
+        "a",
+        vec![
+            event(0, GroupKind::Full, None, 3),
+            window,
+            event(2, GroupKind::Mamba, None, 1),
+        ],
+    );
     let tokens = tokens(b"xyz");
     let query = Query::tokens(MODEL, &tokens);
     let explained = rig.index.explain(&query).unwrap().workers.remove(0);
     assert_eq!(explained.broke_at, Some(1));
     let need = "the state at a boundary (mamba)".to_owned();
-    assert_eq!(explained.reason, Reason::GroupLacks { group: Group(2), need });
+    assert_eq!(
+        explained.reason,
+        Reason::GroupLacks {
+            group: Group(2),
+            need
+        }
+    );
 }
 
 #[test]
@@ -369,11 +516,12 @@ fn change_events_report_one_position_per_engine_hash() {
     let twice = blocks(b"xy", 0).with_block_hashes(vec![EngineBlockHash(1); 2]);
     let command = rig.next_batch("a", vec![KvEvent::BlockStored(twice)]);
     let mut seen = BTreeSet::new();
-    rig.index.apply_observed(&command, &mut |notice| match notice {
-        ChangeEvent::Stored { blocks, .. } => seen.extend(blocks.iter().map(|block| block.0)),
-        ChangeEvent::Removed { block, .. } => assert!(seen.remove(&block.0)),
-        _ => {}
-    });
+    rig.index
+        .apply_observed(&command, &mut |notice| match notice {
+            ChangeEvent::Stored { blocks, .. } => seen.extend(blocks.iter().map(|block| block.0)),
+            ChangeEvent::Removed { block, .. } => assert!(seen.remove(&block.0)),
+            _ => {}
+        });
     let held: BTreeSet<u64> = placed(&rig.index).map(|(.., block, _)| block.0).collect();
     assert_eq!((seen.len(), seen), (1, held));
 }
@@ -383,7 +531,9 @@ fn engine_hash_in_two_namespaces_keeps_its_position() {
     // The adapter's chain continues a block of the other namespace, or an unknown one.
     for parent in [engine_hash("a", b"x"), EngineBlockHash(77)] {
         let lora_name = Some("adapter".to_owned());
-        let adapted = blocks(b"xyz", 1).with_lora_name(lora_name).with_parent(Some(parent));
+        let adapted = blocks(b"xyz", 1)
+            .with_lora_name(lora_name)
+            .with_parent(Some(parent));
         for (order, held) in [
             ([store(b"xyz", 0), KvEvent::BlockStored(adapted.clone())], 3),
             ([KvEvent::BlockStored(adapted), store(b"x", 0)], 1),

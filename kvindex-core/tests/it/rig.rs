@@ -8,16 +8,19 @@ use kvindex_core::hash::BlockHasher;
 use kvindex_core::ids::{Generation, Group, Registration};
 use kvindex_core::worker::Namespace;
 use kvindex_core::{
-    BatchSeq, BlockRemoved, BlockStored, Command, DpRank, EngineBlockHash, EventBatch, Filter, KvEvent,
-    KvIndex, Matches, Outcome, Prompt, Query, SequenceHash, StreamId, Tier, WorkerId, WorkerMatch,
-    WorkerSpec,
+    BatchSeq, BlockRemoved, BlockStored, Command, DpRank, EngineBlockHash, EventBatch, Filter,
+    KvEvent, KvIndex, Matches, Outcome, Prompt, Query, SequenceHash, StreamId, Tier, WorkerId,
+    WorkerMatch, WorkerSpec,
 };
 
 pub(crate) const MODEL: &str = "m";
 pub(crate) const BLOCK: u32 = 2;
 
 pub(crate) fn stream(worker: &str) -> StreamId {
-    StreamId { worker: WorkerId::new(worker).unwrap(), dp_rank: DpRank(0) }
+    StreamId {
+        worker: WorkerId::new(worker).unwrap(),
+        dp_rank: DpRank(0),
+    }
 }
 
 /// Returns the engine hash of a prefix. Different for each worker.
@@ -28,13 +31,17 @@ pub(crate) fn engine_hash(worker: &str, path: &[u8]) -> EngineBlockHash {
 
 /// Returns the tokens of a path. Each letter is one block.
 pub(crate) fn tokens(path: &[u8]) -> Vec<u32> {
-    path.iter().flat_map(|letter| [u32::from(*letter), 7]).collect()
+    path.iter()
+        .flat_map(|letter| [u32::from(*letter), 7])
+        .collect()
 }
 
 /// Returns an event that stores the blocks of `path` from block `from` on.
 pub(crate) fn stored(worker: &str, path: &[u8], from: usize) -> BlockStored {
     BlockStored::new(
-        (from..path.len()).map(|i| engine_hash(worker, &path[..=i])).collect(),
+        (from..path.len())
+            .map(|i| engine_hash(worker, &path[..=i]))
+            .collect(),
         tokens(&path[from..]),
         BLOCK,
     )
@@ -68,7 +75,10 @@ impl Rig {
         for worker in workers {
             index.apply(&Command::register(spec(worker)));
         }
-        Self { index, now_ms: 1000 }
+        Self {
+            index,
+            now_ms: 1000,
+        }
     }
 
     /// Applies the next batch of the worker's current generation.
@@ -78,7 +88,12 @@ impl Rig {
     }
 
     /// Like [`Self::send`], for an engine with this profile.
-    pub(crate) fn send_as(&mut self, worker: &str, events: Vec<KvEvent>, profile: &EngineProfile) -> Outcome {
+    pub(crate) fn send_as(
+        &mut self,
+        worker: &str,
+        events: Vec<KvEvent>,
+        profile: &EngineProfile,
+    ) -> Outcome {
         let command = self.batch_as(worker, events, profile);
         self.index.apply(&command)
     }
@@ -104,17 +119,28 @@ impl Rig {
     }
 
     pub(crate) fn store(&mut self, worker: &str, path: &str, from: usize) -> Outcome {
-        self.send(worker, vec![KvEvent::BlockStored(stored(worker, path.as_bytes(), from))])
+        self.send(
+            worker,
+            vec![KvEvent::BlockStored(stored(worker, path.as_bytes(), from))],
+        )
     }
 
     pub(crate) fn remove(&mut self, worker: &str, path: &str) -> Outcome {
-        self.send(worker, vec![KvEvent::BlockRemoved(removed(worker, path.as_bytes()))])
+        self.send(
+            worker,
+            vec![KvEvent::BlockRemoved(removed(worker, path.as_bytes()))],
+        )
     }
 
     pub(crate) fn restart(&mut self, worker: &str, generation: u64) -> Outcome {
         let generation = Generation(generation);
         let (stream, registration) = (stream(worker), Registration::default());
-        self.index.apply(&Command::NewGeneration { stream, generation, at_ms: self.now_ms, registration })
+        self.index.apply(&Command::NewGeneration {
+            stream,
+            generation,
+            at_ms: self.now_ms,
+            registration,
+        })
     }
 
     pub(crate) fn ask(&self, path: &str) -> Vec<WorkerMatch> {
@@ -124,7 +150,10 @@ impl Rig {
     /// Returns the number of blocks that one worker matches.
     pub(crate) fn hit(&self, worker: &str, path: &str) -> usize {
         let found = self.ask(path);
-        found.iter().find(|w| w.worker.id.as_str() == worker).map_or(0, |w| w.matched_blocks)
+        found
+            .iter()
+            .find(|w| w.worker.id.as_str() == worker)
+            .map_or(0, |w| w.matched_blocks)
     }
 }
 
@@ -170,19 +199,37 @@ pub(crate) fn placed(
 ) -> impl Iterator<Item = (StreamId, Tier, Group, Namespace, SequenceHash, u32)> {
     index.held_blocks().filter_map(|held| {
         let (namespace, hash) = held.position?;
-        Some((held.stream, held.tier, held.group, namespace, hash, held.copies))
+        Some((
+            held.stream,
+            held.tier,
+            held.group,
+            namespace,
+            hash,
+            held.copies,
+        ))
     })
 }
 
 /// Checks that an answer without `top_k` is in order, and that its lengths are those of its described streams.
 fn check_lengths(found: &Matches) {
-    let ranks = found.workers.iter().map(|it| (Reverse(it.matched_tokens), &it.worker.id, it.dp_rank));
-    assert!(ranks.is_sorted_by(|one, next| one < next), "out of order: {found:?}");
+    let ranks = found
+        .workers
+        .iter()
+        .map(|it| (Reverse(it.matched_tokens), &it.worker.id, it.dp_rank));
+    assert!(
+        ranks.is_sorted_by(|one, next| one < next),
+        "out of order: {found:?}"
+    );
     let compare = |lengths: Vec<(&StreamId, usize)>, tokens: &dyn Fn(&WorkerMatch) -> usize| {
-        let mut lengths: Vec<_> =
-            lengths.iter().map(|(id, tokens)| (&id.worker, id.dp_rank, *tokens)).collect();
-        let mut described: Vec<_> =
-            found.workers.iter().map(|it| (&it.worker.id, it.dp_rank, tokens(it))).collect();
+        let mut lengths: Vec<_> = lengths
+            .iter()
+            .map(|(id, tokens)| (&id.worker, id.dp_rank, *tokens))
+            .collect();
+        let mut described: Vec<_> = found
+            .workers
+            .iter()
+            .map(|it| (&it.worker.id, it.dp_rank, tokens(it)))
+            .collect();
         lengths.sort_unstable();
         described.sort_unstable();
         assert_eq!(lengths, described, "{found:?}");
@@ -198,16 +245,32 @@ fn check_lengths(found: &Matches) {
 
 /// Checks that the short form of each match agrees with its row.
 fn check_stamped_lengths(index: &KvIndex, query: &Query<'_>, all: &Matches) {
-    let short = index.find(&query.clone().with_top_k(Some(0)).with_stamp_lengths(true)).unwrap();
+    let short = index
+        .find(&query.clone().with_top_k(Some(0)).with_stamp_lengths(true))
+        .unwrap();
     let mut found: Vec<_> = short.lengths.stamped().unwrap().collect();
     found.sort_by_key(|it| (Reverse(it.tokens), it.id));
-    let found = found
-        .iter()
-        .map(|it| (&it.id.worker, it.id.dp_rank, it.tokens, it.device_tokens, it.block_size, it.stamp));
+    let found = found.iter().map(|it| {
+        (
+            &it.id.worker,
+            it.id.dp_rank,
+            it.tokens,
+            it.device_tokens,
+            it.block_size,
+            it.stamp,
+        )
+    });
     let expected = all.workers.iter().map(|it| {
         let device = it.tiers.first().filter(|part| part.tier == Tier::Device);
         let device_tokens = device.map_or(0, |part| part.prefix_blocks * it.block_size as usize);
-        (&it.worker.id, it.dp_rank, it.matched_tokens, device_tokens, it.block_size, it.stream)
+        (
+            &it.worker.id,
+            it.dp_rank,
+            it.matched_tokens,
+            device_tokens,
+            it.block_size,
+            it.stream,
+        )
     });
     assert_eq!(Vec::from_iter(found), Vec::from_iter(expected));
 }
@@ -217,16 +280,30 @@ pub(crate) fn find_checked(index: &KvIndex, query: &Query<'_>) -> Matches {
     let all = index.find(query).unwrap();
     check_lengths(&all);
     check_stamped_lengths(index, query, &all);
-    for top_k in [0, 1, 2, 20].into_iter().filter(|top_k| *top_k <= all.workers.len()) {
+    for top_k in [0, 1, 2, 20]
+        .into_iter()
+        .filter(|top_k| *top_k <= all.workers.len())
+    {
         let few = index.find(&query.clone().with_top_k(Some(top_k))).unwrap();
         assert_eq!(few.workers, all.workers[..top_k]);
         assert_eq!(few.lengths, all.lengths);
     }
-    let candidates: Vec<&str> = all.workers.iter().map(|it| it.worker.id.as_str()).step_by(2).collect();
-    let filter = Filter { candidates: &candidates, ..query.filter };
+    let candidates: Vec<&str> = all
+        .workers
+        .iter()
+        .map(|it| it.worker.id.as_str())
+        .step_by(2)
+        .collect();
+    let filter = Filter {
+        candidates: &candidates,
+        ..query.filter
+    };
     let chosen = index.find(&query.clone().with_filter(filter)).unwrap();
     check_lengths(&chosen);
-    let wanted = all.workers.iter().filter(|it| candidates.contains(&it.worker.id.as_str()));
+    let wanted = all
+        .workers
+        .iter()
+        .filter(|it| candidates.contains(&it.worker.id.as_str()));
     assert_eq!(chosen.workers, wanted.cloned().collect::<Vec<_>>());
     all
 }
@@ -234,7 +311,10 @@ pub(crate) fn find_checked(index: &KvIndex, query: &Query<'_>) -> Matches {
 /// Checks that all forms of the answer for a path agree, and that its hashes match as much as its tokens.
 pub(crate) fn compare_lengths(index: &KvIndex, path: &[u8]) {
     let by_tokens = find_checked(index, &Query::tokens(MODEL, &tokens(path)));
-    assert_eq!(find_checked(index, &by_hashes(&hashes(path), BLOCK)).lengths, by_tokens.lengths);
+    assert_eq!(
+        find_checked(index, &by_hashes(&hashes(path), BLOCK)).lengths,
+        by_tokens.lengths
+    );
 }
 
 /// Evicts at least `entries` entries, as a node above its size limit does.

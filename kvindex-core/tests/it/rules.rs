@@ -17,7 +17,11 @@ fn physical_copies_are_counted() {
     rig.store("a", "xyz", 0);
     rig.store("a", "xyz", 0);
     rig.remove("a", "x");
-    assert_eq!(rig.hit("a", "xyz"), 3, "one of two copies of the first block is left");
+    assert_eq!(
+        rig.hit("a", "xyz"),
+        3,
+        "one of two copies of the first block is left"
+    );
     rig.remove("a", "x");
     assert_eq!(rig.hit("a", "xyz"), 0);
     assert_eq!(rig.remove("a", "x").removed_unknown, 1);
@@ -38,7 +42,10 @@ fn refilled_gap_restores_the_whole_prefix() {
     rig.store("a", "abcdefghij", 0);
     rig.store("b", "abcdefghij", 0);
     rig.remove("a", "abcd");
-    assert_eq!((rig.hit("a", "abcdefghij"), rig.hit("b", "abcdefghij")), (3, 10));
+    assert_eq!(
+        (rig.hit("a", "abcdefghij"), rig.hit("b", "abcdefghij")),
+        (3, 10)
+    );
     rig.send("a", vec![KvEvent::BlockStored(one(b"abcd"))]);
     assert_eq!(rig.hit("a", "abcdefghij"), 10);
 }
@@ -77,7 +84,11 @@ fn block_is_held_until_all_its_hashes_are_removed() {
     other.block_hashes = vec![EngineBlockHash(1), EngineBlockHash(2)];
     rig.send("a", vec![KvEvent::BlockStored(other)]);
     rig.remove("a", "x");
-    assert_eq!(rig.hit("a", "xy"), 2, "the other engine hash still holds it");
+    assert_eq!(
+        rig.hit("a", "xy"),
+        2,
+        "the other engine hash still holds it"
+    );
     let gone = kvindex_core::BlockRemoved::new(vec![EngineBlockHash(1)]);
     rig.send("a", vec![KvEvent::BlockRemoved(gone)]);
     assert_eq!(rig.hit("a", "xy"), 0);
@@ -87,7 +98,9 @@ fn block_is_held_until_all_its_hashes_are_removed() {
 #[test]
 fn blocks_without_tokens_are_known_by_engine_hash_only() {
     let mut rig = Rig::new(&["a"]);
-    let placeholder = stored("a", b"x", 0).with_token_ids(vec![]).with_block_size(0);
+    let placeholder = stored("a", b"x", 0)
+        .with_token_ids(vec![])
+        .with_block_size(0);
     rig.send("a", vec![KvEvent::BlockStored(placeholder)]);
     assert_eq!(rig.hit("a", "x"), 0);
     assert_eq!(rig.index.stats().entries, 1);
@@ -106,14 +119,18 @@ fn a_new_generation_clears_and_an_old_one_is_ignored() {
     assert_eq!(rig.hit("a", "xy"), 0);
     assert_eq!(rig.index.apply(&late).stale, 1);
     let stamp = rig.index.stream(&stream("a")).unwrap();
-    assert_eq!((stamp.generation, stamp.applied, stamp.coverage), (Generation(1), None, Coverage::Complete));
+    assert_eq!(
+        (stamp.generation, stamp.applied, stamp.coverage),
+        (Generation(1), None, Coverage::Complete)
+    );
 }
 
 #[test]
 fn clearing_all_tiers_after_a_gap_restores_complete_coverage() {
-    for (policy, left, coverage) in
-        [(GapPolicy::Purge, 0, Coverage::Incomplete), (GapPolicy::KeepAsSuspect, 2, Coverage::Suspect)]
-    {
+    for (policy, left, coverage) in [
+        (GapPolicy::Purge, 0, Coverage::Incomplete),
+        (GapPolicy::KeepAsSuspect, 2, Coverage::Suspect),
+    ] {
         let mut rig = Rig::new(&["a"]);
         rig.store("a", "xy", 0);
         let gap = Command::Gap {
@@ -128,14 +145,25 @@ fn clearing_all_tiers_after_a_gap_restores_complete_coverage() {
         rig.index.apply(&gap);
         assert_eq!(rig.hit("a", "xy"), left);
         assert_eq!(rig.ask("xy")[0].stream.coverage, coverage);
-        assert_eq!(rig.ask("xy")[0].stream.applied, Some(kvindex_core::BatchSeq(4)));
+        assert_eq!(
+            rig.ask("xy")[0].stream.applied,
+            Some(kvindex_core::BatchSeq(4))
+        );
         rig.send("a", vec![KvEvent::AllBlocksCleared]);
-        assert_eq!(rig.ask("xy")[0].stream.coverage, Coverage::Incomplete, "other tiers may lack blocks");
+        assert_eq!(
+            rig.ask("xy")[0].stream.coverage,
+            Coverage::Incomplete,
+            "other tiers may lack blocks"
+        );
         let profile = EngineProfile::default().with_cleared(ClearPolicy::AllTiers);
         rig.send_as("a", vec![KvEvent::AllBlocksCleared], &profile);
         assert_eq!(rig.ask("xy")[0].stream.coverage, Coverage::Complete);
         rig.send("a", vec![KvEvent::AllBlocksCleared]);
-        assert_eq!(rig.ask("xy")[0].stream.coverage, Coverage::Complete, "nothing was missed since");
+        assert_eq!(
+            rig.ask("xy")[0].stream.coverage,
+            Coverage::Complete,
+            "nothing was missed since"
+        );
     }
 }
 
@@ -156,23 +184,41 @@ fn device_clear_after_a_gap_leaves_coverage_incomplete() {
     });
     // An imported or restored stream must report the same coverage.
     let shared = KvIndex::default();
-    shared.import(&rig.index.export(&[WorkerId::new("a").unwrap()])).unwrap();
+    shared
+        .import(&rig.index.export(&[WorkerId::new("a").unwrap()]))
+        .unwrap();
     let restored = KvIndex::restore(&rig.index.snapshot(), IndexLimits::default()).unwrap();
-    let twins = [shared, restored].map(|index| Rig { index, now_ms: rig.now_ms });
+    let twins = [shared, restored].map(|index| Rig {
+        index,
+        now_ms: rig.now_ms,
+    });
     for mut rig in [rig].into_iter().chain(twins) {
         rig.send("a", vec![KvEvent::AllBlocksCleared]);
         assert_eq!(rig.ask("x")[0].stream.coverage, Coverage::Incomplete);
         rig.restart("a", 1);
         rig.send("a", vec![KvEvent::AllBlocksCleared]);
-        assert_eq!(rig.ask("x")[0].stream.coverage, Coverage::Complete, "the new generation lost nothing");
+        assert_eq!(
+            rig.ask("x")[0].stream.coverage,
+            Coverage::Complete,
+            "the new generation lost nothing"
+        );
     }
 }
 
 #[test]
 fn excess_orphans_are_stored_but_not_joined() {
-    let limits = IndexLimits { max_orphans_per_owner: 2, ..IndexLimits::default() };
-    let mut rig = Rig { index: KvIndex::new(limits), now_ms: 0 };
-    rig.index.apply(&Command::register(WorkerSpec::new(WorkerId::new("a").unwrap(), MODEL)));
+    let limits = IndexLimits {
+        max_orphans_per_owner: 2,
+        ..IndexLimits::default()
+    };
+    let mut rig = Rig {
+        index: KvIndex::new(limits),
+        now_ms: 0,
+    };
+    rig.index.apply(&Command::register(WorkerSpec::new(
+        WorkerId::new("a").unwrap(),
+        MODEL,
+    )));
     let outcome = rig.store("a", "vwxyz", 1);
     assert_eq!((outcome.orphaned, outcome.unjoinable), (2, 2));
     rig.store("a", "v", 0);
@@ -184,7 +230,9 @@ fn excess_orphans_are_stored_but_not_joined() {
 fn unknown_workers_are_ignored_and_counted() {
     let mut rig = Rig::new(&[]);
     assert_eq!(rig.store("nobody", "x", 0).unknown_worker, 1);
-    let gone = Command::Unregister { worker: WorkerId::new("nobody").unwrap() };
+    let gone = Command::Unregister {
+        worker: WorkerId::new("nobody").unwrap(),
+    };
     assert_eq!(rig.index.apply(&gone), kvindex_core::Outcome::default());
 }
 
@@ -222,11 +270,24 @@ fn all_prompt_forms_give_the_same_match() {
         .collect();
     let engine: Vec<_> = (1..=3).map(|n| engine_hash("a", &b"xyw"[..n])).collect();
     let base = Query::tokens(MODEL, &ids).with_block_size(Some(2));
-    let le = Prompt::Tokens { tokens: Tokens::LeBytes(&packed), salt: None, items: &[] };
-    for prompt in [base.prompt, le, Prompt::SequenceHashes(&sequence), Prompt::EngineHashes(&engine)] {
+    let le = Prompt::Tokens {
+        tokens: Tokens::LeBytes(&packed),
+        salt: None,
+        items: &[],
+    };
+    for prompt in [
+        base.prompt,
+        le,
+        Prompt::SequenceHashes(&sequence),
+        Prompt::EngineHashes(&engine),
+    ] {
         let query = base.clone().with_prompt(prompt);
         let found = rig.index.find(&query).unwrap();
-        assert_eq!((found.prompt_tokens, found.workers[0].matched_tokens), (6, 4), "{prompt:?}");
+        assert_eq!(
+            (found.prompt_tokens, found.workers[0].matched_tokens),
+            (6, 4),
+            "{prompt:?}"
+        );
     }
 }
 
@@ -235,21 +296,43 @@ fn invalid_queries_return_specific_errors() {
     let index = KvIndex::default();
     let base = Query::tokens(MODEL, &[]);
     let refused = |query: &Query<'_>| index.find(query).unwrap_err();
-    let hashes = base.clone().with_prompt(Prompt::SequenceHashes(&[SequenceHash(1)]));
+    let hashes = base
+        .clone()
+        .with_prompt(Prompt::SequenceHashes(&[SequenceHash(1)]));
     assert_eq!(refused(&hashes), QueryError::NoBlockSize);
-    assert_eq!(refused(&base.clone().with_block_size(Some(0))), QueryError::BlockSize(0));
-    let torn = Prompt::Tokens { tokens: Tokens::LeBytes(&[1, 2, 3]), salt: None, items: &[] };
-    assert_eq!(refused(&base.clone().with_prompt(torn)), QueryError::MisalignedTokens(3));
+    assert_eq!(
+        refused(&base.clone().with_block_size(Some(0))),
+        QueryError::BlockSize(0)
+    );
+    let torn = Prompt::Tokens {
+        tokens: Tokens::LeBytes(&[1, 2, 3]),
+        salt: None,
+        items: &[],
+    };
+    assert_eq!(
+        refused(&base.clone().with_prompt(torn)),
+        QueryError::MisalignedTokens(3)
+    );
     let long = vec![0u8; (kvindex_core::limits::MAX_PROMPT_TOKENS + 1) * 4];
-    let long = Prompt::Tokens { tokens: Tokens::LeBytes(&long), salt: None, items: &[] };
-    assert!(refused(&base.with_prompt(long)).to_string().contains("the limit is"));
+    let long = Prompt::Tokens {
+        tokens: Tokens::LeBytes(&long),
+        salt: None,
+        items: &[],
+    };
+    assert!(
+        refused(&base.with_prompt(long))
+            .to_string()
+            .contains("the limit is")
+    );
 }
 
 /// Chains longer than a run, with branches in the middle and repeated stores, stay complete.
 #[test]
 fn chains_longer_than_a_run_match_completely() {
     let mut rig = Rig::new(&["a", "b"]);
-    let long: String = (0..10_000).map(|i| if i % 3 == 0 { 'x' } else { 'y' }).collect();
+    let long: String = (0..10_000)
+        .map(|i| if i % 3 == 0 { 'x' } else { 'y' })
+        .collect();
     let branch = format!("{}zz", &long[..5000]);
     rig.store("a", &long, 0);
     rig.store("b", &branch, 0);
@@ -281,7 +364,10 @@ fn number_of_tiers_per_stream_is_limited() {
         let event = stored("a", b"x", 0).with_tier(tier);
         refused += rig.send("a", vec![KvEvent::BlockStored(event)]).refused;
     }
-    assert_eq!(refused, 300 - kvindex_core::limits::MAX_OWNERS_PER_STREAM as u64);
+    assert_eq!(
+        refused,
+        300 - kvindex_core::limits::MAX_OWNERS_PER_STREAM as u64
+    );
     assert_eq!(rig.ask("x")[0].stream.coverage, Coverage::Incomplete);
 }
 
@@ -301,7 +387,9 @@ fn repeated_engine_hash_in_one_event_can_be_removed() {
     rig.send("a", vec![KvEvent::BlockRemoved(gone)]);
     let stats = rig.index.stats();
     assert_eq!((stats.entries, stats.blocks), (0, 0));
-    rig.index.apply(&Command::Unregister { worker: WorkerId::new("a").unwrap() });
+    rig.index.apply(&Command::Unregister {
+        worker: WorkerId::new("a").unwrap(),
+    });
     rig.store("b", "x", 0);
     assert_eq!(rig.hit("b", "xxy"), 1);
 }
@@ -335,19 +423,33 @@ fn an_unreadable_event_makes_the_stream_suspect_until_a_clear() {
     rig.store("a", "x", 0);
     let mut command = rig.next_batch("a", vec![]);
     if let Command::Events(events) = &mut command {
-        events.batches[0].changes.push(kvindex_core::command::Change::Unreadable);
+        events.batches[0]
+            .changes
+            .push(kvindex_core::command::Change::Unreadable);
     }
     rig.index.apply(&command);
-    assert_eq!((rig.hit("a", "x"), rig.ask("x")[0].stream.coverage), (1, Coverage::Suspect));
+    assert_eq!(
+        (rig.hit("a", "x"), rig.ask("x")[0].stream.coverage),
+        (1, Coverage::Suspect)
+    );
     rig.send("a", vec![KvEvent::AllBlocksCleared]);
-    assert_eq!(rig.ask("x")[0].stream.coverage, Coverage::Incomplete, "no block is held in error any more");
+    assert_eq!(
+        rig.ask("x")[0].stream.coverage,
+        Coverage::Incomplete,
+        "no block is held in error any more"
+    );
 }
 
 /// Found in review: a clear of the device does not remove blocks in host memory that an earlier gap hid.
 #[test]
 fn device_clear_keeps_other_tiers_incomplete() {
     let mut rig = Rig::new(&["a"]);
-    rig.send("a", vec![crate::rig::on_host(KvEvent::BlockStored(stored("a", b"x", 0)))]);
+    rig.send(
+        "a",
+        vec![crate::rig::on_host(KvEvent::BlockStored(stored(
+            "a", b"x", 0,
+        )))],
+    );
     let gap = Command::Gap {
         stream: stream("a"),
         generation: Generation(0),
@@ -360,7 +462,10 @@ fn device_clear_keeps_other_tiers_incomplete() {
     rig.index.apply(&gap);
     // A restored index must report the same coverage as the original.
     let restored = KvIndex::restore(&rig.index.snapshot(), IndexLimits::default()).unwrap();
-    let mut restored = Rig { index: restored, now_ms: rig.now_ms };
+    let mut restored = Rig {
+        index: restored,
+        now_ms: rig.now_ms,
+    };
     for rig in [&mut rig, &mut restored] {
         rig.send("a", vec![KvEvent::AllBlocksCleared]);
         assert_eq!(rig.ask("x")[0].stream.coverage, Coverage::Incomplete);
@@ -374,7 +479,9 @@ fn number_of_block_sizes_is_limited_per_worker() {
         let events = sizes.map(|size: u8| {
             let token_ids = vec![1; size.into()];
             KvEvent::BlockStored(
-                stored(name, &[size], 0).with_block_size(size.into()).with_token_ids(token_ids),
+                stored(name, &[size], 0)
+                    .with_block_size(size.into())
+                    .with_token_ids(token_ids),
             )
         });
         assert_eq!(rig.send(name, events.collect()).refused, 100 - 64);

@@ -26,7 +26,11 @@ impl Logs {
     /// Assigns the workers to shards at random.
     fn new(limits: IndexLimits, workers: &[WorkerId], dice: &mut Dice) -> Self {
         let shards = 1 + dice.below(workers.len());
-        let mut logs = Self { limits, workers: vec![Vec::new(); shards], logs: Vec::new() };
+        let mut logs = Self {
+            limits,
+            workers: vec![Vec::new(); shards],
+            logs: Vec::new(),
+        };
         logs.logs.resize_with(shards, Vec::new);
         for worker in workers {
             logs.workers[dice.below(shards)].push(worker.clone());
@@ -45,7 +49,11 @@ impl Logs {
             | Command::Clear { stream, .. } => &stream.worker,
             Command::Evict(blocks) => &blocks.stream.worker,
         };
-        let shard = self.workers.iter().position(|workers| workers.contains(worker)).unwrap();
+        let shard = self
+            .workers
+            .iter()
+            .position(|workers| workers.contains(worker))
+            .unwrap();
         let outcome = index.apply(&command);
         self.logs[shard].push((command, outcome));
     }
@@ -61,7 +69,8 @@ impl Logs {
             0 => reader.plan_eviction(&reader.eviction_to_entries(keep, of), 8, of),
             _ => reader.plan_eviction(&reader.eviction_to_bytes(reader.bytes() / 8 * 7, of), 8, of),
         };
-        plan.iter().for_each(|command| self.write(index, command.clone()));
+        plan.iter()
+            .for_each(|command| self.write(index, command.clone()));
         plan
     }
 
@@ -80,15 +89,23 @@ struct Replica<'a> {
 
 impl<'a> Replica<'a> {
     fn new(logs: &'a Logs) -> Self {
-        Self { logs, index: KvIndex::new(logs.limits), applied: vec![0; logs.logs.len()] }
+        Self {
+            logs,
+            index: KvIndex::new(logs.limits),
+            applied: vec![0; logs.logs.len()],
+        }
     }
 
     /// Applies the shard's next command and checks that its outcome is the recorded one.
     fn advance(&mut self, shard: usize) -> Result<(), String> {
-        let Some((command, expected)) = self.logs.logs[shard].get(self.applied[shard]) else { return Ok(()) };
+        let Some((command, expected)) = self.logs.logs[shard].get(self.applied[shard]) else {
+            return Ok(());
+        };
         self.applied[shard] += 1;
         let outcome = self.index.apply(command);
-        hold(outcome == *expected, || format!("outcome {outcome:?}, expected {expected:?} of {command:?}"))
+        hold(outcome == *expected, || {
+            format!("outcome {outcome:?}, expected {expected:?} of {command:?}")
+        })
     }
 
     /// Applies commands in random order until at least these numbers of commands are applied.
@@ -104,25 +121,43 @@ impl<'a> Replica<'a> {
     }
 
     /// Imports a shard in pieces of a few workers, while the source continues to apply the other logs.
-    fn take_over(&mut self, shard: usize, source: &mut Self, dice: &mut Dice) -> Result<(), String> {
+    fn take_over(
+        &mut self,
+        shard: usize,
+        source: &mut Self,
+        dice: &mut Dice,
+    ) -> Result<(), String> {
         let workers = &self.logs.workers[shard];
-        let others: Vec<usize> = (0..self.applied.len()).filter(|other| *other != shard).collect();
+        let others: Vec<usize> = (0..self.applied.len())
+            .filter(|other| *other != shard)
+            .collect();
         if dice.below(2) == 0 {
             for worker in workers {
                 let share = source.index.export(std::slice::from_ref(worker));
-                self.index.prepare_import(&share).map_err(|error| error.to_string())?;
+                self.index
+                    .prepare_import(&share)
+                    .map_err(|error| error.to_string())?;
             }
         }
         let mut rest = workers.as_slice();
         while !rest.is_empty() {
             let (piece, after) = rest.split_at(1 + dice.below(rest.len()));
             let share = source.index.export(piece);
-            let known = piece.iter().filter(|worker| source.index.worker(worker).is_some());
-            let imported = self.index.import(&share).map_err(|error| error.to_string())?;
-            hold(imported.iter().eq(known), || format!("imported {imported:?}"))?;
+            let known = piece
+                .iter()
+                .filter(|worker| source.index.worker(worker).is_some());
+            let imported = self
+                .index
+                .import(&share)
+                .map_err(|error| error.to_string())?;
+            hold(imported.iter().eq(known), || {
+                format!("imported {imported:?}")
+            })?;
             self.index.check_invariants()?;
             for gone in piece.iter().filter(|worker| !imported.contains(worker)) {
-                self.index.apply(&Command::Unregister { worker: gone.clone() });
+                self.index.apply(&Command::Unregister {
+                    worker: gone.clone(),
+                });
             }
             rest = after;
             for _ in 0..dice.below(4).min(others.len() * 4) {
@@ -130,9 +165,13 @@ impl<'a> Replica<'a> {
             }
         }
         self.applied[shard] = source.applied[shard];
-        let (here, there) =
-            (self.logs.digest_of(&self.index, shard), self.logs.digest_of(&source.index, shard));
-        hold(here == there, || format!("the source has another digest of shard {shard}"))
+        let (here, there) = (
+            self.logs.digest_of(&self.index, shard),
+            self.logs.digest_of(&source.index, shard),
+        );
+        hold(here == there, || {
+            format!("the source has another digest of shard {shard}")
+        })
     }
 }
 
@@ -190,11 +229,20 @@ fn check_replicas(
 /// Ordinary models, checked against the naive model.
 fn ordinary(seed: u64) -> Result<(), String> {
     let (history, mut dice) = (naive::history::history(seed), Dice::new(seed ^ 77));
-    let workers: Vec<WorkerId> = history.fleet.workers.iter().map(|spec| spec.id.clone()).collect();
+    let workers: Vec<WorkerId> = history
+        .fleet
+        .workers
+        .iter()
+        .map(|spec| spec.id.clone())
+        .collect();
     let limits = against_naive::limits(&history.fleet);
     let (mut logs, index) = (Logs::new(limits, &workers, &mut dice), KvIndex::new(limits));
     let mut model = Naive::new(history.fleet.max_orphans);
-    let specs = history.fleet.workers.iter().map(|spec| Command::register(spec.clone()));
+    let specs = history
+        .fleet
+        .workers
+        .iter()
+        .map(|spec| Command::register(spec.clone()));
     for command in specs {
         model.apply(&command);
         logs.write(&index, command);
@@ -223,7 +271,9 @@ fn any_model(seed: u64, plan: Plan) -> Result<(), String> {
     let workers = WORKERS.map(|worker| WorkerId::new(worker).unwrap());
     let limits = histories::limits();
     let (mut logs, index) = (Logs::new(limits, &workers, &mut dice), KvIndex::new(limits));
-    WORKERS.iter().for_each(|worker| logs.write(&index, registration(worker)));
+    WORKERS
+        .iter()
+        .for_each(|worker| logs.write(&index, registration(worker)));
     for step in &steps {
         match step.command(&index) {
             Some(command) => logs.write(&index, command),
@@ -236,12 +286,19 @@ fn any_model(seed: u64, plan: Plan) -> Result<(), String> {
         paths.iter().flat_map(of).collect()
     };
     let expected = answers(&index);
-    check_replicas(&logs, index.digest(), &mut dice, |index| same(&answers(index), &expected))
+    check_replicas(&logs, index.digest(), &mut dice, |index| {
+        same(&answers(index), &expected)
+    })
 }
 
 fn same<T: PartialEq + Debug>(answers: &[T], expected: &[T]) -> Result<(), String> {
-    let differs = answers.iter().zip(expected).find(|(answer, expected)| answer != expected);
-    differs.map_or(Ok(()), |(answer, expected)| Err(format!("answers {answer:?}, expected {expected:?}")))
+    let differs = answers
+        .iter()
+        .zip(expected)
+        .find(|(answer, expected)| answer != expected);
+    differs.map_or(Ok(()), |(answer, expected)| {
+        Err(format!("answers {answer:?}, expected {expected:?}"))
+    })
 }
 
 fn check(run: impl Fn(u64) -> Result<(), String>) {
@@ -261,19 +318,63 @@ fn replicas_of_ordinary_models_agree() {
 
 #[test]
 fn replicas_of_hybrid_models_agree() {
-    let plan = Plan { sparse: true, tiers: true, groups: true, sizes: true, ..Plan::default() };
-    check(|seed| any_model(seed, Plan { reregistered: seed % 2 == 0, ..plan }));
+    let plan = Plan {
+        sparse: true,
+        tiers: true,
+        groups: true,
+        sizes: true,
+        ..Plan::default()
+    };
+    check(|seed| {
+        any_model(
+            seed,
+            Plan {
+                reregistered: seed % 2 == 0,
+                ..plan
+            },
+        )
+    });
 }
 
 #[test]
 fn replicas_with_content_hashes_and_repeated_hits_agree() {
-    let plan = Plan { sparse: true, tiers: true, adapters: true, content: true, ..Plan::default() };
-    check(|seed| any_model(seed, Plan { repeated: seed % 2 == 0, groups: seed % 3 == 0, ..plan }));
+    let plan = Plan {
+        sparse: true,
+        tiers: true,
+        adapters: true,
+        content: true,
+        ..Plan::default()
+    };
+    check(|seed| {
+        any_model(
+            seed,
+            Plan {
+                repeated: seed % 2 == 0,
+                groups: seed % 3 == 0,
+                ..plan
+            },
+        )
+    });
 }
 
 #[test]
 fn replicas_with_hostile_histories_agree() {
-    let plan =
-        Plan { hostile: true, sparse: true, tiers: true, adapters: true, content: true, ..Plan::default() };
-    check(|seed| any_model(seed, Plan { groups: seed % 2 == 0, reregistered: seed % 3 == 0, ..plan }));
+    let plan = Plan {
+        hostile: true,
+        sparse: true,
+        tiers: true,
+        adapters: true,
+        content: true,
+        ..Plan::default()
+    };
+    check(|seed| {
+        any_model(
+            seed,
+            Plan {
+                groups: seed % 2 == 0,
+                reregistered: seed % 3 == 0,
+                ..plan
+            },
+        )
+    });
 }

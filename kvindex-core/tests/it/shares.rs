@@ -6,7 +6,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use kvindex_core::command::GapPolicy;
 use kvindex_core::ids::{Generation, Group, Registration};
 use kvindex_core::sharded::SnapshotError;
-use kvindex_core::{BatchSeq, Command, Coverage, DpRank, KvEvent, KvIndex, StreamId, Tier, WorkerId};
+use kvindex_core::{
+    BatchSeq, Command, Coverage, DpRank, KvEvent, KvIndex, StreamId, Tier, WorkerId,
+};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::history::Dice;
@@ -50,17 +52,28 @@ fn digest_of(index: &KvIndex, worker: &str) -> u64 {
 fn import_works_with_differently_split_runs() {
     let (source, target) = (rig(), other());
     let before = ["c", "d"].map(|worker| digest_of(&target.index, worker));
-    let share = source.index.export(&[id("b"), id("nobody"), id("a"), id("b")]);
+    let share = source
+        .index
+        .export(&[id("b"), id("nobody"), id("a"), id("b")]);
     assert_eq!(target.index.import(&share).unwrap(), [id("a"), id("b")]);
     target.index.check_invariants().unwrap();
     assert_eq!(["a", "b"].map(|worker| target.hit(worker, "abcd")), [3, 4]);
     assert_eq!(["a", "b"].map(|worker| target.hit(worker, "uvwz")), [4, 3]);
     assert_eq!((target.hit("c", "abcdef"), target.hit("d", "uvwx")), (6, 4));
     for worker in ["a", "b"] {
-        assert_eq!(digest_of(&target.index, worker), digest_of(&source.index, worker));
+        assert_eq!(
+            digest_of(&target.index, worker),
+            digest_of(&source.index, worker)
+        );
     }
-    assert_eq!(["c", "d"].map(|worker| digest_of(&target.index, worker)), before);
-    assert_eq!(target.index.stream(&stream("a")), source.index.stream(&stream("a")));
+    assert_eq!(
+        ["c", "d"].map(|worker| digest_of(&target.index, worker)),
+        before
+    );
+    assert_eq!(
+        target.index.stream(&stream("a")),
+        source.index.stream(&stream("a"))
+    );
 }
 
 /// The source has a run that starts at `abx`. The target creates, moves or removes that block after its search.
@@ -71,18 +84,32 @@ fn prepared_imports_see_changes_between_them() {
     source.store("first", "k", 0);
     let pieces = ["first", "a"].map(|worker| source.index.export(&[id(worker)]));
     for before in ["m", "ab", "abxz"] {
-        for (clears, between) in [(false, "abxz"), (true, "abxz"), (true, "mnop"), (true, "ab")] {
+        for (clears, between) in [
+            (false, "abxz"),
+            (true, "abxz"),
+            (true, "mnop"),
+            (true, "ab"),
+        ] {
             let mut target = Rig::new(&["c"]);
             target.store("c", before, 0);
-            pieces.iter().for_each(|piece| target.index.prepare_import(piece).unwrap());
+            pieces
+                .iter()
+                .for_each(|piece| target.index.prepare_import(piece).unwrap());
             target.index.import(&pieces[0]).unwrap();
             if clears {
                 target.send("c", vec![KvEvent::AllBlocksCleared]);
             }
             target.store("c", between, 0);
             target.index.import(&pieces[1]).unwrap();
-            assert_eq!(target.index.check_invariants(), Ok(()), "{before}, {between}");
-            assert_eq!((target.hit("a", "abxy"), target.hit("c", between)), (4, between.len()));
+            assert_eq!(
+                target.index.check_invariants(),
+                Ok(()),
+                "{before}, {between}"
+            );
+            assert_eq!(
+                (target.hit("a", "abxy"), target.hit("c", between)),
+                (4, between.len())
+            );
         }
     }
 }
@@ -93,7 +120,10 @@ fn import_replaces_existing_blocks() {
     target.index.apply(&Command::register(spec("a")));
     target.store("a", "ghij", 0);
     target.store("a", "abcdef", 0);
-    target.index.import(&source.index.export(&[id("a")])).unwrap();
+    target
+        .index
+        .import(&source.index.export(&[id("a")]))
+        .unwrap();
     target.index.check_invariants().unwrap();
     assert_eq!((target.hit("a", "ghij"), target.hit("a", "abcdef")), (0, 3));
     assert_eq!(digest_of(&target.index, "a"), digest_of(&source.index, "a"));
@@ -119,7 +149,10 @@ fn queries_return_correct_matches_during_an_import() {
             while !done.load(Ordering::Relaxed) || asked == 0 {
                 let found = ask();
                 let theirs = found[0] == 6 && found.contains(&2);
-                assert!(theirs && found.len() <= 4 && found[1..].iter().all(|n| *n <= 4), "{found:?}");
+                assert!(
+                    theirs && found.len() <= 4 && found[1..].iter().all(|n| *n <= 4),
+                    "{found:?}"
+                );
                 asked += 1;
             }
             asked
@@ -152,9 +185,17 @@ fn digest_covers_only_the_selected_workers() {
             at_ms: 1,
             registration,
         },
-        Command::NewGeneration { stream: stream("a"), generation: Generation(1), at_ms: 1, registration },
         Command::NewGeneration {
-            stream: StreamId { dp_rank: DpRank(3), ..stream("a") },
+            stream: stream("a"),
+            generation: Generation(1),
+            at_ms: 1,
+            registration,
+        },
+        Command::NewGeneration {
+            stream: StreamId {
+                dp_rank: DpRank(3),
+                ..stream("a")
+            },
             generation: Generation(0),
             at_ms: 1,
             registration,
@@ -181,7 +222,10 @@ fn damaged_exports_are_refused_without_changes() {
         assert!(target.index.import(&share[..at]).is_err(), "cut at {at}");
     }
     assert_eq!(target.index.digest(), before);
-    assert_eq!(target.index.import(b"something else altogether"), Err(SnapshotError::NotASnapshot));
+    assert_eq!(
+        target.index.import(b"something else altogether"),
+        Err(SnapshotError::NotASnapshot)
+    );
     assert_eq!(target.index.stats().workers, 2);
 }
 
@@ -206,11 +250,22 @@ fn forged_exports_keep_the_invariants() {
         let workers = target.index.import(&forged).unwrap_or_default();
         taken += usize::from(!workers.is_empty());
         let checked = target.index.check_invariants();
-        assert!(checked.as_ref().err().is_none_or(|error| error.contains("duplicate block")), "{checked:?}");
-        let theirs = workers.iter().any(|worker| ["c", "d"].contains(&worker.as_str()));
+        assert!(
+            checked
+                .as_ref()
+                .err()
+                .is_none_or(|error| error.contains("duplicate block")),
+            "{checked:?}"
+        );
+        let theirs = workers
+            .iter()
+            .any(|worker| ["c", "d"].contains(&worker.as_str()));
         assert!(theirs || ["c", "d"].map(|worker| digest_of(&target.index, worker)) == before);
     }
-    assert!((100..19_900).contains(&taken), "{taken} of 20000 were imported");
+    assert!(
+        (100..19_900).contains(&taken),
+        "{taken} of 20000 were imported"
+    );
 }
 
 #[test]
@@ -220,19 +275,31 @@ fn eviction_plan_affects_only_its_workers_and_generation() {
     let (reader, of_a) = (&rig.index, |worker: &WorkerId| worker.as_str() == "a");
     let plan = reader.plan_eviction(&reader.eviction_to_entries(0, of_a), 9, of_a);
     for command in &plan {
-        assert!(matches!(command, Command::Evict(blocks) if blocks.stream == stream("a")
-            && blocks.tier == Tier::Device && blocks.group == Group(0)));
+        assert!(
+            matches!(command, Command::Evict(blocks) if blocks.stream == stream("a")
+            && blocks.tier == Tier::Device && blocks.group == Group(0))
+        );
         rig.index.apply(command);
     }
     assert_eq!(digest_of(&rig.index, "b"), b);
     assert_ne!(digest_of(&rig.index, "a"), a);
     assert_eq!((rig.hit("a", "abxy"), rig.hit("b", "abxy")), (0, 4));
-    assert_eq!(rig.index.stream(&stream("a")).unwrap().coverage, Coverage::Incomplete);
+    assert_eq!(
+        rig.index.stream(&stream("a")).unwrap().coverage,
+        Coverage::Incomplete
+    );
     rig.index.check_invariants().unwrap();
     // After a restart, the same engine hashes identify other blocks.
     rig.restart("a", 1);
     rig.store("a", "abxy", 0);
-    let outcomes: Vec<_> = plan.iter().map(|command| rig.index.apply(command)).collect();
-    assert!(outcomes.iter().all(|outcome| outcome.stale == 1 && outcome.evicted == 0));
+    let outcomes: Vec<_> = plan
+        .iter()
+        .map(|command| rig.index.apply(command))
+        .collect();
+    assert!(
+        outcomes
+            .iter()
+            .all(|outcome| outcome.stale == 1 && outcome.evicted == 0)
+    );
     assert_eq!(rig.hit("a", "abxy"), 4);
 }

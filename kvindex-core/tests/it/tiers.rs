@@ -3,8 +3,8 @@
 
 use kvindex_core::engine::{ClearPolicy, EngineProfile, HiddenIdentity};
 use kvindex_core::{
-    BlockStored, Command, Doubt, EngineKind, Filter, IndexLimits, KvEvent, KvIndex, Query, Tier, WorkerId,
-    WorkerMatch, WorkerSpec,
+    BlockStored, Command, Doubt, EngineKind, Filter, IndexLimits, KvEvent, KvIndex, Query, Tier,
+    WorkerId, WorkerMatch, WorkerSpec,
 };
 
 use crate::rig::{MODEL, Rig, ask, engine_hash, on_host, removed, stored, tokens};
@@ -25,13 +25,18 @@ fn store(path: &[u8], from: usize) -> KvEvent {
 /// Returns an event with an engine hash and no tokens, as sent by vLLM's offloading connector by default.
 fn placeholder(path: &[u8]) -> KvEvent {
     KvEvent::BlockStored(
-        BlockStored::default().with_block_hashes(vec![engine_hash("a", path)]).with_tier(Tier::Host),
+        BlockStored::default()
+            .with_block_hashes(vec![engine_hash("a", path)])
+            .with_tier(Tier::Host),
     )
 }
 
 fn on_tier(rig: &Rig, path: &[u8], tier: &str) -> WorkerMatch {
     let tokens = tokens(path);
-    let filter = Filter { tier: Some(tier), ..Filter::default() };
+    let filter = Filter {
+        tier: Some(tier),
+        ..Filter::default()
+    };
     let query = Query::tokens(MODEL, &tokens).with_filter(filter);
     rig.index.find(&query).unwrap().workers.remove(0)
 }
@@ -40,13 +45,20 @@ fn on_tier(rig: &Rig, path: &[u8], tier: &str) -> WorkerMatch {
 fn placeholder_gets_the_position_of_its_device_copy() {
     for placeholders_first in [false, true] {
         let mut rig = worker(|_| {});
-        let mut events = vec![vec![store(b"xyz", 0)], vec![placeholder(b"xy"), placeholder(b"x")]];
+        let mut events = vec![
+            vec![store(b"xyz", 0)],
+            vec![placeholder(b"xy"), placeholder(b"x")],
+        ];
         if placeholders_first {
             events.reverse();
         }
         rig.send("a", events.remove(0));
         if placeholders_first {
-            assert!(ask(&rig.index, b"xyz")[0].doubts.contains(Doubt::UnplacedBlocks));
+            assert!(
+                ask(&rig.index, b"xyz")[0]
+                    .doubts
+                    .contains(Doubt::UnplacedBlocks)
+            );
         }
         rig.send("a", events.remove(0));
         rig.index.check_invariants().unwrap();
@@ -66,7 +78,12 @@ fn offloaded_blocks_are_placed_in_any_order() {
     let mut rig = worker(|_| {});
     rig.send("a", vec![store(b"xyz", 0)]);
     // An offload job announces its blocks one by one in arbitrary order. All of them are on the device already.
-    let outcome = rig.send("a", [3, 1, 2].map(|end| on_host(store(&b"xyz"[..end], end - 1))).to_vec());
+    let outcome = rig.send(
+        "a",
+        [3, 1, 2]
+            .map(|end| on_host(store(&b"xyz"[..end], end - 1)))
+            .to_vec(),
+    );
     assert_eq!(outcome.orphaned, 0);
     assert_eq!(on_tier(&rig, b"xyz", "host").matched_blocks, 3);
 }
@@ -76,19 +93,48 @@ fn only_complete_chunks_match() {
     // The chunk size is learned from events that always list two blocks, or registered.
     for registered in [None, Some(2)] {
         let mut rig = worker(|spec| spec.offload_chunk = registered);
-        rig.send("a", vec![store(b"xyzwv", 0), on_host(store(b"xy", 0)), on_host(store(b"xyzw", 2))]);
+        rig.send(
+            "a",
+            vec![
+                store(b"xyzwv", 0),
+                on_host(store(b"xy", 0)),
+                on_host(store(b"xyzw", 2)),
+            ],
+        );
         assert_eq!(on_tier(&rig, b"xyzwv", "host").matched_blocks, 4);
-        assert_eq!(on_tier(&rig, b"xyz", "host").matched_blocks, 2, "an incomplete chunk does not match");
+        assert_eq!(
+            on_tier(&rig, b"xyz", "host").matched_blocks,
+            2,
+            "an incomplete chunk does not match"
+        );
         assert_eq!(on_tier(&rig, b"xyz", "device").matched_blocks, 3);
         let both = &ask(&rig.index, b"xyz")[0];
-        let tiers: Vec<(usize, usize)> = both.tiers.iter().map(|t| (t.blocks, t.prefix_blocks)).collect();
+        let tiers: Vec<(usize, usize)> = both
+            .tiers
+            .iter()
+            .map(|t| (t.blocks, t.prefix_blocks))
+            .collect();
         assert_eq!(tiers, [(3, 3), (2, 3)]);
-        rig.send("a", vec![on_host(KvEvent::BlockRemoved(removed("a", b"xyz")))]);
+        rig.send(
+            "a",
+            vec![on_host(KvEvent::BlockRemoved(removed("a", b"xyz")))],
+        );
         assert_eq!(on_tier(&rig, b"xyzwv", "host").matched_blocks, 2);
     }
     let mut rig = worker(|_| {});
-    rig.send("a", vec![store(b"xyz", 0), on_host(store(b"xy", 0)), on_host(store(b"xyz", 2))]);
-    assert_eq!(on_tier(&rig, b"xyz", "host").matched_blocks, 3, "single blocks are not a chunk");
+    rig.send(
+        "a",
+        vec![
+            store(b"xyz", 0),
+            on_host(store(b"xy", 0)),
+            on_host(store(b"xyz", 2)),
+        ],
+    );
+    assert_eq!(
+        on_tier(&rig, b"xyz", "host").matched_blocks,
+        3,
+        "single blocks are not a chunk"
+    );
 }
 
 #[test]
@@ -101,17 +147,27 @@ fn clear_event_adds_doubt_about_offload_tiers() {
         rig.send_as("a", vec![KvEvent::AllBlocksCleared], &profile);
         let found = &ask(&rig.index, b"xy")[0];
         assert_eq!(
-            (found.matched_blocks, found.doubts.contains(Doubt::SilentClear)),
+            (
+                found.matched_blocks,
+                found.doubts.contains(Doubt::SilentClear)
+            ),
             (left, true),
             "{policy:?}"
         );
         let device = on_tier(&rig, b"xy", "device");
-        assert_eq!((device.matched_blocks, device.doubts.is_empty()), (0, true), "the device is cleared");
+        assert_eq!(
+            (device.matched_blocks, device.doubts.is_empty()),
+            (0, true),
+            "the device is cleared"
+        );
         let restored = KvIndex::restore(&rig.index.snapshot(), IndexLimits::default()).unwrap();
         assert_eq!(&ask(&restored, b"xy")[0], found);
         rig.restart("a", 1);
         rig.send("a", vec![store(b"x", 0)]);
-        assert!(ask(&rig.index, b"x")[0].doubts.is_empty(), "the new generation has no doubt");
+        assert!(
+            ask(&rig.index, b"x")[0].doubts.is_empty(),
+            "the new generation has no doubt"
+        );
     }
 }
 
@@ -125,11 +181,18 @@ fn repeated_hits_are_not_counted_as_copies() {
     let mut rig = worker(|_| {});
     rig.send("a", vec![store(b"xy", 0)]);
     reported(&mut rig, b"xy", b"xyz");
-    assert!(ask(&rig.index, b"xy")[0].doubts.is_empty(), "one pair may be a coincidence");
+    assert!(
+        ask(&rig.index, b"xy")[0].doubts.is_empty(),
+        "one pair may be a coincidence"
+    );
     reported(&mut rig, b"xy", b"xyw");
     reported(&mut rig, b"xy", b"xyu");
     reported(&mut rig, b"xyw", b"xywv");
-    assert!(ask(&rig.index, b"xy")[0].doubts.contains(Doubt::RepeatedReports));
+    assert!(
+        ask(&rig.index, b"xy")[0]
+            .doubts
+            .contains(Doubt::RepeatedReports)
+    );
     let restored = KvIndex::restore(&rig.index.snapshot(), IndexLimits::default()).unwrap();
     assert_eq!(restored.digest(), rig.index.digest());
     // Each block has one copy, so one removal is enough, also for copies counted before the mode was detected.
@@ -138,7 +201,10 @@ fn repeated_hits_are_not_counted_as_copies() {
     }
     assert_eq!(ask(&rig.index, b"xy")[0].matched_blocks, 1);
     rig.send("a", vec![KvEvent::AllBlocksCleared]);
-    assert!(ask(&rig.index, b"xy")[0].doubts.is_empty(), "a clear removes the doubt");
+    assert!(
+        ask(&rig.index, b"xy")[0].doubts.is_empty(),
+        "a clear removes the doubt"
+    );
 }
 
 #[test]
@@ -173,9 +239,11 @@ fn hidden_identity_adds_doubt_unless_declared_unused() {
                 spec.engine_version = Some(version.into());
                 spec.hidden_identity = hidden;
             });
-            let parsed =
-                WorkerSpec::new(WorkerId::new("a").unwrap(), MODEL).with_engine_version(Some(version.into()));
-            let profile = EngineProfile::default().with_kind(engine).with_version(parsed.version());
+            let parsed = WorkerSpec::new(WorkerId::new("a").unwrap(), MODEL)
+                .with_engine_version(Some(version.into()));
+            let profile = EngineProfile::default()
+                .with_kind(engine)
+                .with_version(parsed.version());
             let mut event = stored("a", b"xy", 0);
             event.carries_extra_keys = version >= "0.17" && engine == EngineKind::Vllm;
             event.lora_name = lora.map(Into::into);
@@ -190,7 +258,10 @@ fn hidden_identity_adds_doubt_unless_declared_unused() {
                 expected,
                 "{engine:?} {version} {lora:?}"
             );
-            assert_eq!(found.doubts.contains(Doubt::ContentHashes), version == "0.5.4");
+            assert_eq!(
+                found.doubts.contains(Doubt::ContentHashes),
+                version == "0.5.4"
+            );
         }
     }
 }

@@ -77,14 +77,18 @@ fn vote(number: u64) -> Bytes {
 
 /// Returns the first index that was not purged.
 fn purged(stored: &StoredShard) -> u64 {
-    stored.purged.as_ref().map_or(0, |bytes| u64::from_le_bytes(bytes.as_ref().try_into().unwrap()))
+    stored.purged.as_ref().map_or(0, |bytes| {
+        u64::from_le_bytes(bytes.as_ref().try_into().unwrap())
+    })
 }
 
 /// Appends until the process is stopped. Not a test: the crash tests start it as a child process.
 #[test]
 #[ignore = "a child process of the crash rounds"]
 fn child() {
-    let Ok(spec) = std::env::var(CHILD) else { return };
+    let Ok(spec) = std::env::var(CHILD) else {
+        return;
+    };
     let (engine, folder) = spec.split_once(' ').unwrap();
     Runtime::new().unwrap().block_on(async {
         let backend = open(engine.parse().unwrap(), Path::new(folder)).unwrap();
@@ -106,13 +110,27 @@ async fn work(store: LogStore, shard: ShardId, log: Range<u64>) {
     let (mut first, mut next) = (log.start, log.end);
     let mut votes = next;
     while shard != IDLE || next == 0 {
-        let append = |index| LogChange::Append { shard, index, record: record(shard, index, size(index)) };
-        store.write((next..next + BATCH).map(append).collect(), WriteMode::Flushed).await.unwrap();
+        let append = |index| LogChange::Append {
+            shard,
+            index,
+            record: record(shard, index, size(index)),
+        };
+        store
+            .write(
+                (next..next + BATCH).map(append).collect(),
+                WriteMode::Flushed,
+            )
+            .await
+            .unwrap();
         next += BATCH;
         print_line(&format!("entries {} {next}", shard.0));
         if next.is_multiple_of(10 * BATCH) {
             votes += 1;
-            let change = LogChange::SetField { shard, field: StateField::Vote, record: vote(votes) };
+            let change = LogChange::SetField {
+                shard,
+                field: StateField::Vote,
+                record: vote(votes),
+            };
             store.write(vec![change], WriteMode::Flushed).await.unwrap();
             print_line(&format!("vote {} {votes}", shard.0));
         }
@@ -120,7 +138,11 @@ async fn work(store: LogStore, shard: ShardId, log: Range<u64>) {
             let last = next - KEPT;
             // Write the field first, as a Raft log does, because the removal may be interrupted.
             let record = Bytes::copy_from_slice(&(last + 1).to_le_bytes());
-            let field = LogChange::SetField { shard, field: StateField::Purged, record };
+            let field = LogChange::SetField {
+                shard,
+                field: StateField::Purged,
+                record,
+            };
             let purge = vec![field, LogChange::Remove { shard, first, last }];
             store.write(purge, WriteMode::Flushed).await.unwrap();
             first = last + 1;
@@ -130,7 +152,10 @@ async fn work(store: LogStore, shard: ShardId, log: Range<u64>) {
 
 /// Prints a whole line that the test harness does not capture.
 fn print_line(line: &str) {
-    std::io::stdout().lock().write_all(format!("{line}\n").as_bytes()).unwrap();
+    std::io::stdout()
+        .lock()
+        .write_all(format!("{line}\n").as_bytes())
+        .unwrap();
 }
 
 /// Runs a child until the fault stops it, and adds its acknowledged writes to `known`. The time until the fault starts
@@ -148,7 +173,10 @@ fn run_child(
     if fault != Fault::Kill {
         // The shim compares canonical paths.
         let folder = folder.canonicalize().unwrap();
-        command.env("LD_PRELOAD", shim).env("PL_DIR", folder).env("PL_SFR", "none");
+        command
+            .env("LD_PRELOAD", shim)
+            .env("PL_DIR", folder)
+            .env("PL_SFR", "none");
         command.env("PL_KEEP", if fault == Fault::Torn { "50" } else { "0" });
         command.env("PL_MS", after.as_millis().to_string());
         if fault == Fault::Control {
@@ -184,13 +212,21 @@ fn run_child(
     let status = child.wait().unwrap();
     let (text, errors) = (reader.join().unwrap(), errors.join().unwrap().unwrap());
     let expected = if fault == Fault::Kill { None } else { Some(77) };
-    assert_eq!(status.code(), expected, "the child stopped by itself: {text}{errors}");
+    assert_eq!(
+        status.code(),
+        expected,
+        "the child stopped by itself: {text}{errors}"
+    );
     // The last line may be incomplete.
-    for line in text.split_inclusive('\n').filter_map(|line| line.strip_suffix('\n')) {
+    for line in text
+        .split_inclusive('\n')
+        .filter_map(|line| line.strip_suffix('\n'))
+    {
         let mut words = line.split(' ');
         let (what, shard, number) = (words.next(), words.next(), words.next());
-        let Some((shard, number)) =
-            shard.and_then(|s| s.parse().ok()).zip(number.and_then(|n| n.parse().ok()))
+        let Some((shard, number)) = shard
+            .and_then(|s| s.parse().ok())
+            .zip(number.and_then(|n| n.parse().ok()))
         else {
             continue;
         };
@@ -201,8 +237,10 @@ fn run_child(
         }
     }
     // If the shim intercepted no writes, nothing could be lost and the round proves nothing.
-    let writes =
-        errors.split("POWERLOSS writes=").nth(1).and_then(|rest| rest.split(' ').next()?.parse::<u64>().ok());
+    let writes = errors
+        .split("POWERLOSS writes=")
+        .nth(1)
+        .and_then(|rest| rest.split(' ').next()?.parse::<u64>().ok());
     fault == Fault::Kill || writes.is_some_and(|writes| writes > 0)
 }
 
@@ -277,7 +315,12 @@ fn rounds(engine: BackendKind, fault: Fault, rounds: u32, shim: &Path) -> Found 
         // Each additional round gives the child one more second.
         let extra_ms = (round + 1).saturating_sub(rounds) * 1000;
         let after = Duration::from_millis(u64::from(100 + round * 173 % 500 + extra_ms));
-        let wrote = run_child(&mut known, folder.path(), (engine, fault), (shim, after, round % 4 == 3));
+        let wrote = run_child(
+            &mut known,
+            folder.path(),
+            (engine, fault),
+            (shim, after, round % 4 == 3),
+        );
         let acknowledged: u64 = known.values().map(|known| known.next).sum();
         found.rounds += u32::from(wrote);
         found.acknowledged += acknowledged.saturating_sub(before);
@@ -310,8 +353,16 @@ fn shim(folder: &TempDir) -> PathBuf {
 }
 
 fn print_row(engine: BackendKind, fault: Fault, found: &Found) {
-    let Found { rounds, acknowledged, lost, lost_votes, refused } = found;
-    println!("| {engine} | {fault} | {rounds} | {acknowledged} | {lost} | {lost_votes} | {refused} |");
+    let Found {
+        rounds,
+        acknowledged,
+        lost,
+        lost_votes,
+        refused,
+    } = found;
+    println!(
+        "| {engine} | {fault} | {rounds} | {acknowledged} | {lost} | {lost_votes} | {refused} |"
+    );
 }
 
 /// Runs all faults on both engines, and the control.
@@ -325,7 +376,9 @@ fn table(count: u32) {
         for fault in [Fault::Kill, Fault::Power, Fault::Torn] {
             let found = rounds(engine, fault, count, &shim);
             print_row(engine, fault, &found);
-            if found.lost + found.lost_votes + u64::from(found.refused) > 0 || found.acknowledged == 0 {
+            if found.lost + found.lost_votes + u64::from(found.refused) > 0
+                || found.acknowledged == 0
+            {
                 failed.push((engine, fault));
             }
         }

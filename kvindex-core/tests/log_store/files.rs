@@ -21,7 +21,9 @@ async fn written(kind: BackendKind, bytes: usize) -> (TempDir, Vec<u64>) {
     let backend = open(kind, folder.path()).unwrap();
     let mut ends = Vec::new();
     for batch in 0..BATCHES {
-        let changes = (batch * 3..batch * 3 + 3).map(|index| append(SHARD, index, bytes)).collect();
+        let changes = (batch * 3..batch * 3 + 3)
+            .map(|index| append(SHARD, index, bytes))
+            .collect();
         backend.commit(changes).await.unwrap();
         ends.push(end_of_data(&log_file(kind, folder.path())));
     }
@@ -38,7 +40,10 @@ fn log_file(kind: BackendKind, folder: &Path) -> PathBuf {
 
 fn end_of_data(file: &Path) -> u64 {
     let bytes = fs::read(file).unwrap();
-    bytes.iter().rposition(|byte| *byte != 0).map_or(0, |at| at as u64 + 1)
+    bytes
+        .iter()
+        .rposition(|byte| *byte != 0)
+        .map_or(0, |at| at as u64 + 1)
 }
 
 /// Returns a copy of a directory, to be corrupted.
@@ -71,10 +76,16 @@ fn zero(file: &Path, from: u64, bytes: usize) {
 async fn entries_of_usable(kind: BackendKind, folder: &Path, bytes: usize) -> u64 {
     let backend = opened_again(kind, folder);
     let length = checked_length(&*backend, SHARD, bytes).await.unwrap();
-    backend.commit(vec![append(SHARD, length, bytes)]).await.unwrap();
+    backend
+        .commit(vec![append(SHARD, length, bytes)])
+        .await
+        .unwrap();
     drop(backend);
     let backend = opened_again(kind, folder);
-    assert_eq!(checked_length(&*backend, SHARD, bytes).await, Ok(length + 1));
+    assert_eq!(
+        checked_length(&*backend, SHARD, bytes).await,
+        Ok(length + 1)
+    );
     length
 }
 
@@ -97,12 +108,22 @@ fn opened_again(kind: BackendKind, folder: &Path) -> Arc<dyn LogBackend> {
 async fn truncated_files_open_or_are_refused() {
     for kind in ON_DISK {
         let (whole, ends) = written(kind, 700).await;
-        let &[.., before, last] = ends.as_slice() else { panic!("{ends:?}") };
+        let &[.., before, last] = ends.as_slice() else {
+            panic!("{ends:?}")
+        };
         let edges = ends.iter().flat_map(|end| [end - 1, *end, end + 1]);
         let (mut refused, mut opened) = (0, 0);
-        for cut in edges.chain((0..last).step_by(1997)).filter(|cut| *cut <= last) {
+        for cut in edges
+            .chain((0..last).step_by(1997))
+            .filter(|cut| *cut <= last)
+        {
             let folder = copy(whole.path());
-            OpenOptions::new().write(true).open(log_file(kind, folder.path())).unwrap().set_len(cut).unwrap();
+            OpenOptions::new()
+                .write(true)
+                .open(log_file(kind, folder.path()))
+                .unwrap()
+                .set_len(cut)
+                .unwrap();
             match open(kind, folder.path()) {
                 Ok(backend) => {
                     drop(backend);
@@ -114,12 +135,21 @@ async fn truncated_files_open_or_are_refused() {
                 }
                 Err(error) => {
                     refused += 1;
-                    assert!(error.to_string().contains("empty data directory"), "{error}");
-                    assert!(kind == BackendKind::Sled || cut < before, "{cut} of {before}, {last}: {error}");
+                    assert!(
+                        error.to_string().contains("empty data directory"),
+                        "{error}"
+                    );
+                    assert!(
+                        kind == BackendKind::Sled || cut < before,
+                        "{cut} of {before}, {last}: {error}"
+                    );
                 }
             }
         }
-        assert!(refused > 10 && opened > 0, "{kind}: {refused} refused, {opened} opened");
+        assert!(
+            refused > 10 && opened > 0,
+            "{kind}: {refused} refused, {opened} opened"
+        );
     }
 }
 
@@ -128,12 +158,18 @@ async fn truncated_files_open_or_are_refused() {
 async fn incomplete_last_batch_is_dropped() {
     for bytes in [300, 16 << 10] {
         let (whole, ends) = written(BackendKind::Segments, bytes).await;
-        let &[.., before, end] = ends.as_slice() else { panic!("{ends:?}") };
+        let &[.., before, end] = ends.as_slice() else {
+            panic!("{ends:?}")
+        };
         let sectors = (before / 512..end.div_ceil(512)).map(|sector| (sector * 512).max(before));
         for from in sectors.step_by(if bytes > 4096 { 7 } else { 1 }) {
             let folder = copy(whole.path());
             let length = (512 - from % 512).min(end - from);
-            zero(&log_file(BackendKind::Segments, folder.path()), from, usize::try_from(length).unwrap());
+            zero(
+                &log_file(BackendKind::Segments, folder.path()),
+                from,
+                usize::try_from(length).unwrap(),
+            );
             let length = entries_of_usable(BackendKind::Segments, folder.path(), bytes).await;
             assert_eq!(length, (BATCHES - 1) * 3, "sector at {from}");
         }
@@ -152,7 +188,11 @@ async fn damage_inside_a_segment_is_refused() {
             Ok(backend) => assert_eq!(checked_length(&*backend, SHARD, 700).await, Ok(BATCHES * 3)),
             Err(error) => {
                 let text = error.to_string();
-                for part in ["1.segment is damaged at byte", "empty data directory", "new id"] {
+                for part in [
+                    "1.segment is damaged at byte",
+                    "empty data directory",
+                    "new id",
+                ] {
                     assert!(text.contains(part), "{text}");
                 }
             }
@@ -179,10 +219,16 @@ async fn corruption_never_returns_wrong_entries() {
             };
             match checked_length(&*backend, SHARD, 700).await {
                 // The last commit may be missing: corruption there looks like an incomplete write.
-                Ok(length) => assert!(length >= (BATCHES - 1) * 3, "{kind}, byte {from}: {length} entries"),
+                Ok(length) => assert!(
+                    length >= (BATCHES - 1) * 3,
+                    "{kind}, byte {from}: {length} entries"
+                ),
                 Err(text) => {
                     found += 1;
-                    assert!(!text.contains("wrong content"), "{kind}, byte {from}: {text}");
+                    assert!(
+                        !text.contains("wrong content"),
+                        "{kind}, byte {from}: {text}"
+                    );
                 }
             }
         }
@@ -201,7 +247,14 @@ async fn wrong_byte_in_a_segment_is_refused_or_harmless() {
     };
     let commits = [
         vec![vote(1), append(SHARD, 0, 1), append(SHARD, 1, 1)],
-        vec![vote(2), LogChange::Remove { shard: SHARD, first: 1, last: 1 }],
+        vec![
+            vote(2),
+            LogChange::Remove {
+                shard: SHARD,
+                first: 1,
+                last: 1,
+            },
+        ],
         // The commit counter checks only the last commit, so the second must not be the last.
         vec![LogChange::SetField {
             shard: SHARD,
@@ -219,7 +272,11 @@ async fn wrong_byte_in_a_segment_is_refused_or_harmless() {
     drop(backend);
     let file = log_file(kind, whole.path());
     let intact = fs::read(&file).unwrap();
-    assert_eq!(entries_of_usable(kind, copy(whole.path()).path(), 1).await, 1, "the undamaged copy");
+    assert_eq!(
+        entries_of_usable(kind, copy(whole.path()).path(), 1).await,
+        1,
+        "the undamaged copy"
+    );
 
     for (offset, wrong) in (0..intact.len()).flat_map(|offset| [(offset, 0), (offset, 0xff)]) {
         if intact[offset] == wrong {

@@ -33,7 +33,11 @@ pub(crate) fn record(shard: ShardId, index: u64, bytes: usize) -> Bytes {
 }
 
 pub(crate) fn append(shard: ShardId, index: u64, bytes: usize) -> LogChange {
-    LogChange::Append { shard, index, record: record(shard, index, bytes) }
+    LogChange::Append {
+        shard,
+        index,
+        record: record(shard, index, bytes),
+    }
 }
 
 /// Returns the number of entries in a shard's log from index 0 on. Returns an error if one is wrong or missing.
@@ -42,14 +46,22 @@ pub(crate) async fn checked_length(
     shard: ShardId,
     bytes: usize,
 ) -> Result<u64, String> {
-    let stored = backend.shard(shard).await.map_err(|error| error.to_string())?;
+    let stored = backend
+        .shard(shard)
+        .await
+        .map_err(|error| error.to_string())?;
     let Some(last) = stored.last else {
         return Ok(0);
     };
-    let found = backend.read(shard, 0, last, usize::MAX).await.map_err(|error| error.to_string())?;
+    let found = backend
+        .read(shard, 0, last, usize::MAX)
+        .await
+        .map_err(|error| error.to_string())?;
     for (expected, (index, found)) in (0..).zip(&found) {
         if expected != *index {
-            return Err(format!("{shard}: entry {expected} is missing before {index}"));
+            return Err(format!(
+                "{shard}: entry {expected} is missing before {index}"
+            ));
         }
         if *found != record(shard, *index, bytes) {
             return Err(format!("{shard}: entry {index} has wrong content"));

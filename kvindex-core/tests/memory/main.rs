@@ -8,8 +8,8 @@ use kvindex_core::command::{Batch, Change, Column, StoredChain, StreamEvents};
 use kvindex_core::hash::{HashScheme, LocalBlockHash};
 use kvindex_core::ids::{Generation, Group, Registration};
 use kvindex_core::{
-    BatchSeq, Command, DpRank, EngineBlockHash, EngineKind, IndexLimits, KvIndex, StreamId, Tier, WorkerId,
-    WorkerSpec,
+    BatchSeq, Command, DpRank, EngineBlockHash, EngineKind, IndexLimits, KvIndex, StreamId, Tier,
+    WorkerId, WorkerSpec,
 };
 
 /// Maximum relative error of the index's own count.
@@ -39,7 +39,12 @@ impl Load {
             let spec = WorkerSpec::new(worker(number), "model").with_tenant(tenant.into());
             index.apply(&Command::register(spec));
         }
-        Self { before, index, batches: Vec::new() }.with(workers)
+        Self {
+            before,
+            index,
+            batches: Vec::new(),
+        }
+        .with(workers)
     }
 
     fn with(mut self, workers: usize) -> Self {
@@ -50,8 +55,15 @@ impl Load {
     fn send(&mut self, number: usize, change: Change) {
         let seq = BatchSeq(self.batches[number]);
         self.batches[number] += 1;
-        let stream = StreamId { worker: worker(number), dp_rank: DpRank(0) };
-        let batches = vec![Batch { seq, changes: vec![change].into() }].into();
+        let stream = StreamId {
+            worker: worker(number),
+            dp_rank: DpRank(0),
+        };
+        let batches = vec![Batch {
+            seq,
+            changes: vec![change].into(),
+        }]
+        .into();
         let events = StreamEvents {
             stream,
             generation: Generation(0),
@@ -76,14 +88,24 @@ impl Load {
             sliding_window: None,
             parent: parent.map(|parent| name(parent, salt)),
             engine_hashes: content.iter().map(|block| name(*block, salt)).collect(),
-            local_hashes: content.iter().map(|block| LocalBlockHash(mix(*block))).collect(),
+            local_hashes: content
+                .iter()
+                .map(|block| LocalBlockHash(mix(*block)))
+                .collect(),
         };
         self.send(number, Change::Stored(run));
     }
 
     fn remove(&mut self, number: usize, block: u64, salt: u64) {
         let hashes: Column<EngineBlockHash> = vec![name(block, salt)].into();
-        self.send(number, Change::Removed { tier: Tier::Device, group: Group(0), hashes });
+        self.send(
+            number,
+            Change::Removed {
+                tier: Tier::Device,
+                group: Group(0),
+                hashes,
+            },
+        );
     }
 
     fn bytes(&self) -> isize {
@@ -100,11 +122,22 @@ impl Load {
             stats.bytes,
             off * 100.0
         );
-        assert!(off.abs() <= TOLERANCE, "{of}: {live} bytes live, {} counted", stats.bytes);
+        assert!(
+            off.abs() <= TOLERANCE,
+            "{of}: {live} bytes live, {} counted",
+            stats.bytes
+        );
         assert_eq!(usage.bytes, stats.bytes);
         let tenants: usize = usage.tenants.iter().map(|tenant| tenant.bytes).sum();
         assert_eq!(tenants + usage.overhead, usage.bytes);
-        assert_eq!(usage.tenants.iter().map(|tenant| tenant.entries).sum::<usize>(), stats.entries);
+        assert_eq!(
+            usage
+                .tenants
+                .iter()
+                .map(|tenant| tenant.entries)
+                .sum::<usize>(),
+            stats.entries
+        );
     }
 }
 
@@ -118,7 +151,9 @@ fn name(block: u64, salt: u64) -> EngineBlockHash {
 }
 
 fn chain(number: u64, blocks: u64) -> Vec<u64> {
-    (0..blocks).map(|block| number * 10_000 + block + 1).collect()
+    (0..blocks)
+        .map(|block| number * 10_000 + block + 1)
+        .collect()
 }
 
 #[test]
@@ -172,7 +207,12 @@ fn private_hashes_and_copies() {
 fn orphans() {
     let mut load = Load::new(2);
     for number in 0..20_000 {
-        load.store(number as usize % 2, Some(u64::MAX - number), &chain(number, 2), 0);
+        load.store(
+            number as usize % 2,
+            Some(u64::MAX - number),
+            &chain(number, 2),
+            0,
+        );
     }
     load.check("orphans");
 }
@@ -184,7 +224,9 @@ fn memory_is_attributed_to_the_right_tenant() {
         load.store(usize::from(number % 10 == 0), None, &chain(number, 8), 0);
     }
     let usage = load.index.usage();
-    let [even, odd] = &usage.tenants[..] else { panic!("{usage:?}") };
+    let [even, odd] = &usage.tenants[..] else {
+        panic!("{usage:?}")
+    };
     assert_eq!((even.tenant.as_str(), odd.tenant.as_str()), ("even", "odd"));
     assert_eq!((even.entries, odd.entries), (27_000 * 8, 3000 * 8));
     let ratio = even.bytes as f64 / odd.bytes as f64;
@@ -218,13 +260,26 @@ fn removing_all_blocks_frees_their_memory() {
             (0..8).for_each(|worker| load.remove(worker, *block, worker as u64 % 3));
         }
     }
-    chain(50_000, 100).iter().for_each(|block| load.remove(0, *block, 0));
-    chain(1, 40).iter().for_each(|block| load.remove(1, *block, 1));
-    assert_eq!((load.index.stats().entries, load.index.stats().runs), (0, 0));
+    chain(50_000, 100)
+        .iter()
+        .for_each(|block| load.remove(0, *block, 0));
+    chain(1, 40)
+        .iter()
+        .for_each(|block| load.remove(1, *block, 1));
+    assert_eq!(
+        (load.index.stats().entries, load.index.stats().runs),
+        (0, 0)
+    );
     load.index.check_invariants().unwrap();
     let left = load.bytes();
-    println!("{full} bytes live, {left} left, {:.1} %", left as f64 / full as f64 * 100.0);
-    assert!(left as f64 <= TOLERANCE * full as f64, "{left} of {full} bytes stay");
+    println!(
+        "{full} bytes live, {left} left, {:.1} %",
+        left as f64 / full as f64 * 100.0
+    );
+    assert!(
+        left as f64 <= TOLERANCE * full as f64,
+        "{left} of {full} bytes stay"
+    );
 }
 
 #[test]
@@ -234,13 +289,18 @@ fn evicting_all_blocks_frees_their_memory() {
     while load.index.stats().entries > 0 {
         let reader = &load.index;
         let keep = reader.entry_count().saturating_sub(800_000);
-        for command in reader.plan_eviction(&reader.eviction_to_entries(keep, |_| true), 1, |_| true) {
+        for command in
+            reader.plan_eviction(&reader.eviction_to_entries(keep, |_| true), 1, |_| true)
+        {
             load.index.apply(&command);
         }
     }
     let left = load.bytes();
     println!("{full} bytes live, {left} left when all is evicted");
-    assert!(left as f64 <= TOLERANCE * full as f64, "{left} of {full} bytes stay");
+    assert!(
+        left as f64 <= TOLERANCE * full as f64,
+        "{left} of {full} bytes stay"
+    );
 }
 
 #[test]
@@ -248,11 +308,16 @@ fn removing_all_workers_frees_their_memory() {
     let load = mixture();
     let full = load.bytes();
     for number in 0..8 {
-        load.index.apply(&Command::Unregister { worker: worker(number) });
+        load.index.apply(&Command::Unregister {
+            worker: worker(number),
+        });
     }
     let left = load.bytes();
     println!("{full} bytes live, {left} left when all workers are gone");
-    assert!(left as f64 <= TOLERANCE / 10.0 * full as f64, "{left} of {full} bytes stay");
+    assert!(
+        left as f64 <= TOLERANCE / 10.0 * full as f64,
+        "{left} of {full} bytes stay"
+    );
 }
 
 /// Stores small events until the index has `runs` runs, then removes everything in the same order. Half of the runs are
@@ -261,7 +326,10 @@ fn removing_all_workers_frees_their_memory() {
 fn greatest_costs<C: PartialOrd + Copy>(runs: u64, mut cost: impl FnMut() -> C) -> (C, C) {
     let mut load = Load::new(4);
     // Exclude memory with a fixed limit: the journal, and vLLM's repeated hits, which are remembered for a while.
-    load.index = KvIndex::new(IndexLimits { journal_removals: 0, ..IndexLimits::default() });
+    load.index = KvIndex::new(IndexLimits {
+        journal_removals: 0,
+        ..IndexLimits::default()
+    });
     for number in 0..4 {
         let spec = WorkerSpec::new(worker(number), "model").with_engine(EngineKind::Sglang);
         load.index.apply(&Command::register(spec));
@@ -314,8 +382,13 @@ fn greatest_costs<C: PartialOrd + Copy>(runs: u64, mut cost: impl FnMut() -> C) 
 #[test]
 fn bytes_moved_by_a_single_event_are_bounded() {
     let (up, down) = greatest_costs(400_000, take_moved);
-    println!("at most {up} bytes moved by an event of three blocks while growing, {down} while shrinking");
-    assert!(up.max(down) < 1 << 20, "{up} and {down} bytes moved by an event of three blocks");
+    println!(
+        "at most {up} bytes moved by an event of three blocks while growing, {down} while shrinking"
+    );
+    assert!(
+        up.max(down) < 1 << 20,
+        "{up} and {down} bytes moved by an event of three blocks"
+    );
 }
 
 /// Measures the longest single event. Run an optimised build with `--ignored --nocapture` on an idle machine.
@@ -323,9 +396,12 @@ fn bytes_moved_by_a_single_event_are_bounded() {
 #[ignore = "a measurement"]
 fn measure_the_longest_event() {
     let mut last = std::time::Instant::now();
-    let (up, down) =
-        greatest_costs(2_000_000, || std::mem::replace(&mut last, std::time::Instant::now()).elapsed());
-    println!("longest event of an index that grows to 2 M runs: {up:?}, and shrinks to none: {down:?}");
+    let (up, down) = greatest_costs(2_000_000, || {
+        std::mem::replace(&mut last, std::time::Instant::now()).elapsed()
+    });
+    println!(
+        "longest event of an index that grows to 2 M runs: {up:?}, and shrinks to none: {down:?}"
+    );
 }
 
 /// Measures what memory accounting costs when storing and saves when querying. Run an optimised build with `--ignored
@@ -333,7 +409,8 @@ fn measure_the_longest_event() {
 #[test]
 #[ignore = "a measurement"]
 fn measure_storing_and_memory_queries() {
-    let least = |work: &mut dyn FnMut() -> std::time::Duration| (0..7).map(|_| work()).min().unwrap();
+    let least =
+        |work: &mut dyn FnMut() -> std::time::Duration| (0..7).map(|_| work()).min().unwrap();
     let timed = |work: &mut dyn FnMut()| {
         let begun = std::time::Instant::now();
         work();
@@ -350,11 +427,18 @@ fn measure_storing_and_memory_queries() {
         long.store(number as usize % 4, None, &chain(number, 1 + number % 5), 0);
     }
     println!("3.2 M entries of 8 workers, stored and dropped: {stored:?}");
-    for (of, load) in [("a thousand hot chains of 200 workers", &load), ("400,000 runs", &long)] {
+    for (of, load) in [
+        ("a thousand hot chains of 200 workers", &load),
+        ("400,000 runs", &long),
+    ] {
         let reader = &load.index;
-        let asked =
-            least(&mut || timed(&mut || drop(std::hint::black_box((reader.usage(), reader.stats())))));
-        println!("{of}, {} entries: usage and stats {asked:?}", reader.entry_count());
+        let asked = least(&mut || {
+            timed(&mut || drop(std::hint::black_box((reader.usage(), reader.stats()))))
+        });
+        println!(
+            "{of}, {} entries: usage and stats {asked:?}",
+            reader.entry_count()
+        );
     }
     let hot = least(&mut || {
         let mut load = Load::new(200);

@@ -18,7 +18,11 @@ pub(crate) struct Counting {
 impl StateMachine for Counting {
     fn apply(&self, shard: ShardId, at: LogPosition, entry: Entry) -> Result<Bytes, String> {
         let before = self.applied.lock().insert(shard, at.index);
-        assert!(before.is_none_or(|before| before < at.index), "{shard}: {before:?} before {}", at.index);
+        assert!(
+            before.is_none_or(|before| before < at.index),
+            "{shard}: {before:?} before {}",
+            at.index
+        );
         let mut answer = String::new();
         for command in entry.commands {
             match command {
@@ -37,11 +41,16 @@ impl StateMachine for Counting {
     }
 
     fn export(&self, shard: ShardId, _: Option<&WorkerId>, _: usize) -> Piece {
-        Piece { last: None, bytes: rmp_serde::to_vec(&self.words(shard.0)).unwrap().into() }
+        Piece {
+            last: None,
+            bytes: rmp_serde::to_vec(&self.words(shard.0)).unwrap().into(),
+        }
     }
 
     fn import(&self, shard: ShardId, _: &WorkerRange, piece: &Bytes) -> Result<(), String> {
-        self.words.lock().insert(shard, rmp_serde::from_slice(piece).unwrap());
+        self.words
+            .lock()
+            .insert(shard, rmp_serde::from_slice(piece).unwrap());
         Ok(())
     }
 
@@ -56,7 +65,11 @@ impl StateMachine for Counting {
 
 impl Counting {
     pub(crate) fn words(&self, shard: u16) -> Vec<String> {
-        self.words.lock().get(&ShardId(shard)).cloned().unwrap_or_default()
+        self.words
+            .lock()
+            .get(&ShardId(shard))
+            .cloned()
+            .unwrap_or_default()
     }
 }
 

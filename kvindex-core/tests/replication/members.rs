@@ -13,27 +13,45 @@ async fn new_node_receives_a_snapshot_and_can_be_promoted() {
     let mut words = Vec::new();
     for n in 0..30 {
         words.push(format!("w{n}"));
-        rig.replica(1).propose(ShardId(0), &word(&words[n]), PATIENCE).await.unwrap();
+        rig.replica(1)
+            .propose(ShardId(0), &word(&words[n]), PATIENCE)
+            .await
+            .unwrap();
     }
     rig.replica(1).snapshot(ShardId(0)).await.unwrap();
     rig.until("there is a snapshot", |rig| {
-        rig.replica(1).shard_status(ShardId(0)).unwrap().snapshot.is_some_and(|at| at >= 30)
+        rig.replica(1)
+            .shard_status(ShardId(0))
+            .unwrap()
+            .snapshot
+            .is_some_and(|at| at >= 30)
     })
     .await;
     rig.start(2).await;
-    rig.replica(1).add(ShardId(0), NodeId(2), address(2)).await.unwrap();
+    rig.replica(1)
+        .add(ShardId(0), NodeId(2), address(2))
+        .await
+        .unwrap();
     let words: Vec<&str> = words.iter().map(String::as_str).collect();
     rig.until_all_have(0, &words).await;
     let role = |rig: &Rig, node| rig.replica(node).shard_status(ShardId(0)).unwrap().role;
     assert_eq!(role(&rig, 2), Role::Learner);
     rig.replica(1).promote(ShardId(0), NodeId(2)).await.unwrap();
-    rig.until("node 2 votes", |rig| role(rig, 2) == Role::Follower).await;
+    rig.until("node 2 votes", |rig| role(rig, 2) == Role::Follower)
+        .await;
 
-    rig.replica(1).transfer_leadership(ShardId(0), NodeId(2)).await.unwrap();
-    rig.until("node 2 leads", |rig| rig.leader(0) == Some(2)).await;
+    rig.replica(1)
+        .transfer_leadership(ShardId(0), NodeId(2))
+        .await
+        .unwrap();
+    rig.until("node 2 leads", |rig| rig.leader(0) == Some(2))
+        .await;
     rig.replica(2).remove(ShardId(0), NodeId(1)).await.unwrap();
     rig.stop(1).await;
-    rig.replica(2).propose(ShardId(0), &word("alone"), PATIENCE).await.unwrap();
+    rig.replica(2)
+        .propose(ShardId(0), &word("alone"), PATIENCE)
+        .await
+        .unwrap();
     assert_eq!(rig.nodes[&2].machine.words(0).last().unwrap(), "alone");
 }
 
@@ -44,9 +62,18 @@ async fn moved_node_is_reached_at_its_new_address() {
     let moved = (1..=3).find(|node| *node != leader).unwrap();
     rig.stop(moved).await;
     rig.start_at(moved, "elsewhere:1").await;
-    let address = NodeAddress { peer: "elsewhere:1".into(), public: "elsewhere:2".into() };
-    rig.replica(leader).add(ShardId(0), NodeId(moved), address).await.unwrap();
-    rig.replica(leader).propose(ShardId(0), &word("after"), PATIENCE).await.unwrap();
+    let address = NodeAddress {
+        peer: "elsewhere:1".into(),
+        public: "elsewhere:2".into(),
+    };
+    rig.replica(leader)
+        .add(ShardId(0), NodeId(moved), address)
+        .await
+        .unwrap();
+    rig.replica(leader)
+        .propose(ShardId(0), &word("after"), PATIENCE)
+        .await
+        .unwrap();
     rig.until_all_have(0, &["after"]).await;
 }
 
@@ -57,18 +84,27 @@ async fn node_with_lost_entries_reports_damage() {
     let mut rig = Rig::found(3, 1).await;
     let leader = rig.leader(0).unwrap();
     let lost = (1..=3).find(|node| *node != leader).unwrap();
-    rig.replica(leader).propose(ShardId(0), &word("before"), PATIENCE).await.unwrap();
+    rig.replica(leader)
+        .propose(ShardId(0), &word("before"), PATIENCE)
+        .await
+        .unwrap();
     rig.until_all_have(0, &["before"]).await;
     rig.stop(lost).await;
     rig.disks.remove(&lost);
     rig.start(lost).await;
-    rig.until("the node reports damage", |rig| rig.replica(lost).damage().is_some()).await;
+    rig.until("the node reports damage", |rig| {
+        rig.replica(lost).damage().is_some()
+    })
+    .await;
     let text = rig.replica(lost).damage().unwrap().to_string();
     assert!(
         text.contains("shard 0: the log") && text.contains("which this node acknowledged to node"),
         "{text}"
     );
-    rig.replica(leader).propose(ShardId(0), &word("after"), PATIENCE).await.unwrap();
+    rig.replica(leader)
+        .propose(ShardId(0), &word("after"), PATIENCE)
+        .await
+        .unwrap();
     rig.stop(lost).await;
     assert_eq!(rig.leader(0), Some(leader));
     rig.until_all_have(0, &["before", "after"]).await;
@@ -78,17 +114,28 @@ async fn node_with_lost_entries_reports_damage() {
 async fn restarted_node_loads_its_snapshot() {
     let mut rig = Rig::found(1, 2).await;
     for text in ["a", "b", "c", "d", "e", "f"] {
-        rig.replica(1).propose(ShardId(1), &word(text), PATIENCE).await.unwrap();
+        rig.replica(1)
+            .propose(ShardId(1), &word(text), PATIENCE)
+            .await
+            .unwrap();
     }
     rig.replica(1).snapshot(ShardId(1)).await.unwrap();
     rig.until("there is a snapshot", |rig| {
-        rig.replica(1).shard_status(ShardId(1)).unwrap().snapshot.is_some_and(|at| at >= 6)
+        rig.replica(1)
+            .shard_status(ShardId(1))
+            .unwrap()
+            .snapshot
+            .is_some_and(|at| at >= 6)
     })
     .await;
-    rig.replica(1).propose(ShardId(1), &word("g"), PATIENCE).await.unwrap();
+    rig.replica(1)
+        .propose(ShardId(1), &word("g"), PATIENCE)
+        .await
+        .unwrap();
     rig.stop(1).await;
     rig.start(1).await;
-    rig.until_all_have(1, &["a", "b", "c", "d", "e", "f", "g"]).await;
+    rig.until_all_have(1, &["a", "b", "c", "d", "e", "f", "g"])
+        .await;
 }
 
 /// Regression test: a new openraft watch reports the changes since the start, so each call of `watch` returned at once.
@@ -97,13 +144,19 @@ async fn watch_reports_only_later_changes() {
     let mut rig = Rig::found(1, 1).await;
     let mut calls = 0;
     // The last changes of the cluster's creation may still arrive.
-    while timeout(Duration::from_millis(300), rig.replica(1).watch()).await.is_ok() {
+    while timeout(Duration::from_millis(300), rig.replica(1).watch())
+        .await
+        .is_ok()
+    {
         calls += 1;
         assert!(calls < 10, "it reports earlier changes");
     }
     let changed = rig.replica(1).watch();
     rig.start(2).await;
-    rig.replica(1).add(ShardId(0), NodeId(2), address(2)).await.unwrap();
+    rig.replica(1)
+        .add(ShardId(0), NodeId(2), address(2))
+        .await
+        .unwrap();
     timeout(PATIENCE, changed).await.unwrap();
 }
 
@@ -116,29 +169,54 @@ async fn next_leader_can_finish_a_voter_change() {
     rig.start(4).await;
     let leader = rig.leader(0).unwrap();
     // Once this is committed, the initial voters are committed too.
-    rig.replica(leader).propose(shard, &word("first"), PATIENCE).await.unwrap();
-    rig.replica(leader).add(shard, NodeId(4), address(4)).await.unwrap();
+    rig.replica(leader)
+        .propose(shard, &word("first"), PATIENCE)
+        .await
+        .unwrap();
+    rig.replica(leader)
+        .add(shard, NodeId(4), address(4))
+        .await
+        .unwrap();
     let others: Vec<u64> = (1..=3).filter(|node| *node != leader).collect();
     let (next, away) = (others[0], others[1]);
     // Without these two nodes, the old set of voters has a quorum, but the new one has not.
     for node in [away, 4] {
         let all = [1, 2, 3, 4].map(|other| address(other).peer);
-        let all: Vec<&str> =
-            all.iter().filter(|other| **other != address(node).peer).map(String::as_str).collect();
+        let all: Vec<&str> = all
+            .iter()
+            .filter(|other| **other != address(node).peer)
+            .map(String::as_str)
+            .collect();
         rig.wires.isolate(&address(node).peer, &all);
     }
     let promoting = std::sync::Arc::clone(rig.replica(leader));
     let promotion = tokio::spawn(async move { promoting.promote(shard, NodeId(4)).await });
-    let changing = |rig: &Rig| rig.replica(next).shard_status(shard).unwrap().changing_voters;
+    let changing = |rig: &Rig| {
+        rig.replica(next)
+            .shard_status(shard)
+            .unwrap()
+            .changing_voters
+    };
     rig.until("the first step is replicated", changing).await;
     rig.stop(leader).await;
     promotion.abort();
     rig.wires.heal();
-    rig.until("another node leads", |rig| rig.leader(0) == Some(next)).await;
-    rig.replica(next).propose(shard, &word("between"), PATIENCE).await.unwrap();
+    rig.until("another node leads", |rig| rig.leader(0) == Some(next))
+        .await;
+    rig.replica(next)
+        .propose(shard, &word("between"), PATIENCE)
+        .await
+        .unwrap();
     assert!(changing(&rig));
     rig.replica(next).finish_change(shard).await.unwrap();
     assert!(!changing(&rig));
     let status = rig.replica(next).shard_status(shard).unwrap();
-    assert_eq!(status.members.values().filter(|member| member.voter).count(), 4);
+    assert_eq!(
+        status
+            .members
+            .values()
+            .filter(|member| member.voter)
+            .count(),
+        4
+    );
 }

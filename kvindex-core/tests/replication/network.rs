@@ -17,7 +17,9 @@ pub(crate) struct Wires {
 
 impl Wires {
     pub(crate) fn join(&self, address: &str, replica: &Arc<Replica>) {
-        self.replicas.lock().insert(address.into(), Arc::downgrade(replica));
+        self.replicas
+            .lock()
+            .insert(address.into(), Arc::downgrade(replica));
     }
 
     pub(crate) fn leave(&self, address: &str) {
@@ -57,14 +59,26 @@ impl Transport for Wire {
         request: Bytes,
         timeout: Duration,
     ) -> BoxFuture<'a, Result<Bytes, TransportError>> {
-        let late = TransportError::Timeout { address: address.into(), after: timeout };
+        let late = TransportError::Timeout {
+            address: address.into(),
+            after: timeout,
+        };
         async move {
-            let unreachable =
-                || TransportError::Unreachable { address: address.into(), reason: "no such node".into() };
-            let replica = self.wires.find(&self.own, address).ok_or_else(unreachable)?;
-            let answer = tokio::time::timeout(timeout, replica.handle(&request)).await.map_err(|_| late)?;
+            let unreachable = || TransportError::Unreachable {
+                address: address.into(),
+                reason: "no such node".into(),
+            };
+            let replica = self
+                .wires
+                .find(&self.own, address)
+                .ok_or_else(unreachable)?;
+            let answer = tokio::time::timeout(timeout, replica.handle(&request))
+                .await
+                .map_err(|_| late)?;
             // The connection may have been cut before the reply.
-            self.wires.find(address, &self.own).ok_or_else(unreachable)?;
+            self.wires
+                .find(address, &self.own)
+                .ok_or_else(unreachable)?;
             Ok(answer)
         }
         .boxed()

@@ -4,8 +4,8 @@ use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use kvindex_core::replication::{
-    ClusterId, MemorySnapshotStore, NodeId, NodeIdentity, RaftSettings, Replica, ReplicaDeps, Transport,
-    TransportError,
+    ClusterId, MemorySnapshotStore, NodeId, NodeIdentity, RaftSettings, Replica, ReplicaDeps,
+    Transport, TransportError,
     log_store::{LogStore, MemoryBackend},
 };
 use std::sync::Arc;
@@ -30,7 +30,9 @@ impl Transport for Misled {
         async move {
             let answer = self.to.handle(&request).await;
             if answer.get(1) == Some(&1) {
-                self.refusals.lock().push(String::from_utf8_lossy(&answer[2..]).into_owned());
+                self.refusals
+                    .lock()
+                    .push(String::from_utf8_lossy(&answer[2..]).into_owned());
             }
             Ok(answer)
         }
@@ -48,7 +50,10 @@ impl Transport for Nowhere {
         _: Bytes,
         _: Duration,
     ) -> BoxFuture<'a, Result<Bytes, TransportError>> {
-        let error = TransportError::Unreachable { address: address.into(), reason: "no network".into() };
+        let error = TransportError::Unreachable {
+            address: address.into(),
+            reason: "no network".into(),
+        };
         futures_util::future::ready(Err(error)).boxed()
     }
 }
@@ -60,16 +65,25 @@ async fn replica(identity: NodeIdentity, transport: Arc<dyn Transport>) -> Arc<R
         machine: Arc::new(Counting::default()),
         transport,
     };
-    Arc::new(Replica::start(identity, RaftSettings::default(), deps).await.unwrap())
+    Arc::new(
+        Replica::start(identity, RaftSettings::default(), deps)
+            .await
+            .unwrap(),
+    )
 }
 
 /// Creates a cluster of `caller` and node 2, whose address leads to `answering`. Returns the error that `caller`
 /// receives.
 async fn refusal(caller: NodeIdentity, answering: NodeIdentity) -> String {
     let to = replica(answering, Arc::new(Nowhere)).await;
-    let misled = Arc::new(Misled { to, refusals: parking_lot::Mutex::default() });
+    let misled = Arc::new(Misled {
+        to,
+        refusals: parking_lot::Mutex::default(),
+    });
     let replica = replica(caller, Arc::clone(&misled) as _).await;
-    let voters = [caller.node, NodeId(2)].map(|node| (node, super::rig::address(node.0))).into();
+    let voters = [caller.node, NodeId(2)]
+        .map(|node| (node, super::rig::address(node.0)))
+        .into();
     replica.initialize(&voters).await.unwrap();
     for _ in 0..500 {
         if let Some(refusal) = misled.refusals.lock().first() {
@@ -82,23 +96,66 @@ async fn refusal(caller: NodeIdentity, answering: NodeIdentity) -> String {
 
 #[tokio::test]
 async fn wrong_cluster_node_or_shard_count_is_refused() {
-    let caller = NodeIdentity { cluster: ClusterId(1), node: NodeId(1), shards: 2 };
-    let other = NodeIdentity { cluster: ClusterId(2), node: NodeId(2), shards: 2 };
+    let caller = NodeIdentity {
+        cluster: ClusterId(1),
+        node: NodeId(1),
+        shards: 2,
+    };
+    let other = NodeIdentity {
+        cluster: ClusterId(2),
+        node: NodeId(2),
+        shards: 2,
+    };
     let text = refusal(caller, other).await;
-    assert!(text.contains("belongs to cluster") && text.contains("empty its data directory"), "{text}");
-    let text = refusal(caller, NodeIdentity { node: NodeId(3), ..caller }).await;
-    assert!(text.contains("this is node 3, but the request is for node 2"), "{text}");
-    let text =
-        refusal(NodeIdentity { shards: 8, ..caller }, NodeIdentity { node: NodeId(2), ..caller }).await;
+    assert!(
+        text.contains("belongs to cluster") && text.contains("empty its data directory"),
+        "{text}"
+    );
+    let text = refusal(
+        caller,
+        NodeIdentity {
+            node: NodeId(3),
+            ..caller
+        },
+    )
+    .await;
+    assert!(
+        text.contains("this is node 3, but the request is for node 2"),
+        "{text}"
+    );
+    let text = refusal(
+        NodeIdentity {
+            shards: 8,
+            ..caller
+        },
+        NodeIdentity {
+            node: NodeId(2),
+            ..caller
+        },
+    )
+    .await;
     assert!(text.contains("this node has 2 shards"), "{text}");
 }
 
 #[tokio::test]
 async fn invalid_and_newer_messages_are_refused() {
-    let identity = NodeIdentity { cluster: ClusterId(1), node: NodeId(1), shards: 1 };
+    let identity = NodeIdentity {
+        cluster: ClusterId(1),
+        node: NodeId(1),
+        shards: 1,
+    };
     let replica = replica(identity, Arc::new(Nowhere)).await;
-    let refused = async |bytes: &[u8]| String::from_utf8_lossy(&replica.handle(bytes).await).into_owned();
-    assert!(refused(b"").await.contains("not a message of a kvindex node"));
-    assert!(refused(&[1; 20]).await.contains("not a message of a kvindex node"));
+    let refused =
+        async |bytes: &[u8]| String::from_utf8_lossy(&replica.handle(bytes).await).into_owned();
+    assert!(
+        refused(b"")
+            .await
+            .contains("not a message of a kvindex node")
+    );
+    assert!(
+        refused(&[1; 20])
+            .await
+            .contains("not a message of a kvindex node")
+    );
     assert!(refused(&[9; 200]).await.contains("has version 9"));
 }

@@ -2,8 +2,8 @@
 
 use kvindex_core::replication::log_store::{LogBackend, LogStore, MemoryBackend};
 use kvindex_core::replication::{
-    ClusterId, MemorySnapshotStore, NodeAddress, NodeId, NodeIdentity, RaftSettings, Replica, ReplicaDeps,
-    Role, ShardId,
+    ClusterId, MemorySnapshotStore, NodeAddress, NodeId, NodeIdentity, RaftSettings, Replica,
+    ReplicaDeps, Role, ShardId,
 };
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -36,11 +36,18 @@ pub(crate) struct Rig {
 }
 
 pub(crate) fn address(node: u64) -> NodeAddress {
-    NodeAddress { peer: format!("node-{node}:1"), public: format!("node-{node}:2") }
+    NodeAddress {
+        peer: format!("node-{node}:1"),
+        public: format!("node-{node}:2"),
+    }
 }
 
 pub(crate) fn settings(node: u64) -> RaftSettings {
-    RaftSettings { seed: node, keep_entries: 3, ..RaftSettings::default() }
+    RaftSettings {
+        seed: node,
+        keep_entries: 3,
+        ..RaftSettings::default()
+    }
 }
 
 /// Pauses tokio's clock, so that a stalled test causes no election and no timeout.
@@ -65,15 +72,23 @@ impl Rig {
     /// Pauses the clock, starts the nodes 1 to `nodes` and creates a cluster of them. Call it once per test.
     pub(crate) async fn found(nodes: u64, shards: u16) -> Self {
         pause_clock();
-        let mut rig = Self { wires: Arc::default(), disks: BTreeMap::new(), nodes: BTreeMap::new(), shards };
+        let mut rig = Self {
+            wires: Arc::default(),
+            disks: BTreeMap::new(),
+            nodes: BTreeMap::new(),
+            shards,
+        };
         for node in 1..=nodes {
             rig.start(node).await;
         }
-        let voters: BTreeMap<NodeId, NodeAddress> =
-            (1..=nodes).map(|node| (NodeId(node), address(node))).collect();
+        let voters: BTreeMap<NodeId, NodeAddress> = (1..=nodes)
+            .map(|node| (NodeId(node), address(node)))
+            .collect();
         rig.nodes[&1].replica.initialize(&voters).await.unwrap();
-        rig.until("every shard has a leader", |rig| (0..shards).all(|shard| rig.leader(shard).is_some()))
-            .await;
+        rig.until("every shard has a leader", |rig| {
+            (0..shards).all(|shard| rig.leader(shard).is_some())
+        })
+        .await;
         rig
     }
 
@@ -91,10 +106,21 @@ impl Rig {
             logs: LogStore::start(Arc::clone(&disk.backend) as Arc<dyn LogBackend>),
             snapshots: Arc::clone(&disk.snapshots) as _,
             machine: Arc::clone(&machine) as _,
-            transport: Arc::new(Wire { wires: Arc::clone(&self.wires), own: own.clone() }),
+            transport: Arc::new(Wire {
+                wires: Arc::clone(&self.wires),
+                own: own.clone(),
+            }),
         };
-        let identity = NodeIdentity { cluster: ClusterId(7), node: NodeId(node), shards: self.shards };
-        let replica = Arc::new(Replica::start(identity, settings(node), deps).await.unwrap());
+        let identity = NodeIdentity {
+            cluster: ClusterId(7),
+            node: NodeId(node),
+            shards: self.shards,
+        };
+        let replica = Arc::new(
+            Replica::start(identity, settings(node), deps)
+                .await
+                .unwrap(),
+        );
         self.wires.join(&own, &replica);
         self.nodes.insert(node, RunningNode { replica, machine });
     }
@@ -108,7 +134,9 @@ impl Rig {
     /// Returns the node that a majority and the node itself regard as leader.
     pub(crate) fn leader(&self, shard: u16) -> Option<u64> {
         let leads = |node: &RunningNode| {
-            node.replica.shard_status(ShardId(shard)).is_some_and(|status| status.role == Role::Leader)
+            node.replica
+                .shard_status(ShardId(shard))
+                .is_some_and(|status| status.role == Role::Leader)
         };
         let mut leaders: Vec<(u64, u64)> = self
             .nodes
@@ -127,7 +155,11 @@ impl Rig {
     pub(crate) async fn until(&self, what: &str, holds: impl Fn(&Self) -> bool) {
         let start = tokio::time::Instant::now();
         while !holds(self) {
-            assert!(start.elapsed() < PATIENCE, "not within {PATIENCE:?}: {what}; {:#?}", self.statuses());
+            assert!(
+                start.elapsed() < PATIENCE,
+                "not within {PATIENCE:?}: {what}; {:#?}",
+                self.statuses()
+            );
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     }
@@ -141,7 +173,11 @@ impl Rig {
     }
 
     pub(crate) async fn until_all_have(&self, shard: u16, words: &[&str]) {
-        let all = |rig: &Self| rig.nodes.values().all(|node| node.machine.words(shard) == words);
+        let all = |rig: &Self| {
+            rig.nodes
+                .values()
+                .all(|node| node.machine.words(shard) == words)
+        };
         self.until("all nodes have the same words", all).await;
     }
 }

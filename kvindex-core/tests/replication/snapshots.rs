@@ -5,9 +5,9 @@ use futures_util::future::BoxFuture;
 use kvindex_core::WorkerId;
 use kvindex_core::replication::log_store::LogStore;
 use kvindex_core::replication::{
-    ClusterId, Entry, FileSnapshotStore, LogPosition, MemorySnapshotStore, NodeId, NodeIdentity, Piece,
-    RaftSettings, Replica, ReplicaDeps, ShardCommand, ShardId, SnapshotFile, SnapshotStore, StateMachine,
-    WorkerRange,
+    ClusterId, Entry, FileSnapshotStore, LogPosition, MemorySnapshotStore, NodeId, NodeIdentity,
+    Piece, RaftSettings, Replica, ReplicaDeps, ShardCommand, ShardId, SnapshotFile, SnapshotStore,
+    StateMachine, WorkerRange,
 };
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -42,14 +42,23 @@ impl Recording {
             if let ShardCommand::Index(command) = command
                 && workers.contains(command.worker())
             {
-                self.histories.lock().entry(command.worker().clone()).or_default().push(at.index);
+                self.histories
+                    .lock()
+                    .entry(command.worker().clone())
+                    .or_default()
+                    .push(at.index);
             }
         }
     }
 }
 
 impl StateMachine for Recording {
-    fn apply(&self, _: ShardId, at: LogPosition, Entry { commands, .. }: Entry) -> Result<Bytes, String> {
+    fn apply(
+        &self,
+        _: ShardId,
+        at: LogPosition,
+        Entry { commands, .. }: Entry,
+    ) -> Result<Bytes, String> {
         self.record(at, &commands, &WorkerRange::default());
         Ok(Bytes::new())
     }
@@ -57,7 +66,10 @@ impl StateMachine for Recording {
     fn export(&self, _: ShardId, after: Option<&WorkerId>, _: usize) -> Piece {
         let histories = self.histories.lock();
         let next = histories.iter().find(|(id, _)| Some(*id) > after);
-        Piece { last: next.map(|(id, _)| id.clone()), bytes: rmp_serde::to_vec(&next).unwrap().into() }
+        Piece {
+            last: next.map(|(id, _)| id.clone()),
+            bytes: rmp_serde::to_vec(&next).unwrap().into(),
+        }
     }
 
     fn prepare_import(&self, piece: &Bytes) {
@@ -79,7 +91,14 @@ impl StateMachine for Recording {
         last: &WorkerId,
     ) -> Result<(), String> {
         *self.replayed.lock() += 1;
-        self.record(at, &commands, &WorkerRange { after: None, last: Some(last.clone()) });
+        self.record(
+            at,
+            &commands,
+            &WorkerRange {
+                after: None,
+                last: Some(last.clone()),
+            },
+        );
         Ok(())
     }
 
@@ -130,20 +149,38 @@ async fn start(disk: &Disk) -> (Replica, Arc<Recording>) {
         logs: LogStore::start(Arc::clone(&disk.backend) as _),
         snapshots: Arc::new(Slow(Arc::clone(&disk.snapshots))),
         machine: Arc::clone(&machine) as _,
-        transport: Arc::new(Wire { wires: Arc::default(), own: address(1).peer }),
+        transport: Arc::new(Wire {
+            wires: Arc::default(),
+            own: address(1).peer,
+        }),
     };
-    let identity = NodeIdentity { cluster: ClusterId(7), node: NodeId(1), shards: 1 };
-    (Replica::start(identity, RaftSettings::default(), deps).await.unwrap(), machine)
+    let identity = NodeIdentity {
+        cluster: ClusterId(7),
+        node: NodeId(1),
+        shards: 1,
+    };
+    (
+        Replica::start(identity, RaftSettings::default(), deps)
+            .await
+            .unwrap(),
+        machine,
+    )
 }
 
 #[tokio::test(start_paused = true)]
 async fn entries_between_pieces_are_restored_exactly_once() {
     let disk = Disk::default();
     let (replica, original) = start(&disk).await;
-    replica.initialize(&BTreeMap::from([(NodeId(1), address(1))])).await.unwrap();
+    replica
+        .initialize(&BTreeMap::from([(NodeId(1), address(1))]))
+        .await
+        .unwrap();
     for n in 0..300 {
         // Scattered ids: known and new workers, on both sides of the last exported one.
-        replica.propose(SHARD, &unregister(&format!("w{}", n * 37 % 120)), PATIENCE).await.unwrap();
+        replica
+            .propose(SHARD, &unregister(&format!("w{}", n * 37 % 120)), PATIENCE)
+            .await
+            .unwrap();
         sleep(STEP).await;
         if n == 100 {
             replica.snapshot(SHARD).await.unwrap();
@@ -153,7 +190,10 @@ async fn entries_between_pieces_are_restored_exactly_once() {
     replica.shutdown().await;
 
     let (_replica, restored) = start(&disk).await;
-    assert!(*restored.replayed.lock() > 1, "the shard applied no entries during the build");
+    assert!(
+        *restored.replayed.lock() > 1,
+        "the shard applied no entries during the build"
+    );
     let (at, imported) = restored.imported.lock().clone().unwrap();
     let mut expected = original.histories.lock().clone();
     expected.retain(|_, history| {
@@ -180,5 +220,9 @@ async fn file_replaces_the_stored_one_only_by_its_commit() {
     for (file, expected) in loaded.iter().zip(["old!", "old!", "new!"]) {
         assert_eq!(file.read(0, file.size() as usize).await.unwrap(), expected);
     }
-    assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 1, "a temporary file is left");
+    assert_eq!(
+        std::fs::read_dir(folder.path()).unwrap().count(),
+        1,
+        "a temporary file is left"
+    );
 }

@@ -15,7 +15,11 @@ use super::rig::{PATIENCE, Rig, address};
 async fn proposals_of_all_nodes_are_applied_in_one_order() {
     let rig = Rig::found(3, 2).await;
     for (node, text) in [(1, "a"), (2, "b"), (3, "c")] {
-        let (at, answer) = rig.replica(node).propose(ShardId(1), &word(text), PATIENCE).await.unwrap();
+        let (at, answer) = rig
+            .replica(node)
+            .propose(ShardId(1), &word(text), PATIENCE)
+            .await
+            .unwrap();
         assert!(at.index > 0);
         assert_eq!(answer, ["1", "2", "3"][usize::try_from(node).unwrap() - 1]);
     }
@@ -29,44 +33,84 @@ async fn follower_error_names_the_leader() {
     let leader = rig.leader(0).unwrap();
     let follower = (1..=3).find(|node| *node != leader).unwrap();
     let entry = encode(Version(1), &unregister("a")).unwrap();
-    let refused =
-        rig.replica(follower).propose_as_leader(ShardId(0), entry.clone(), PATIENCE).await.unwrap_err();
+    let refused = rig
+        .replica(follower)
+        .propose_as_leader(ShardId(0), entry.clone(), PATIENCE)
+        .await
+        .unwrap_err();
     assert!(
         matches!(&refused, ProposeError::NotLeader { leader: Some(node), .. } if node.0 == leader),
         "{refused}"
     );
-    rig.replica(leader).propose_as_leader(ShardId(0), entry, PATIENCE).await.unwrap();
+    rig.replica(leader)
+        .propose_as_leader(ShardId(0), entry, PATIENCE)
+        .await
+        .unwrap();
 }
 
 #[tokio::test]
 async fn only_the_majority_accepts_writes_during_a_partition() {
     let rig = Rig::found(3, 1).await;
     let old = rig.leader(0).unwrap();
-    rig.replica(old).propose(ShardId(0), &word("before"), PATIENCE).await.unwrap();
+    rig.replica(old)
+        .propose(ShardId(0), &word("before"), PATIENCE)
+        .await
+        .unwrap();
     rig.until_all_have(0, &["before"]).await;
     let others: Vec<u64> = (1..=3).filter(|node| *node != old).collect();
     let names: Vec<String> = others.iter().map(|node| address(*node).peer).collect();
-    rig.wires.isolate(&address(old).peer, &names.iter().map(String::as_str).collect::<Vec<_>>());
+    rig.wires.isolate(
+        &address(old).peer,
+        &names.iter().map(String::as_str).collect::<Vec<_>>(),
+    );
 
     let short = Duration::from_millis(1500);
-    let refused = rig.replica(old).propose(ShardId(0), &word("lost"), short).await.unwrap_err();
+    let refused = rig
+        .replica(old)
+        .propose(ShardId(0), &word("lost"), short)
+        .await
+        .unwrap_err();
     assert!(
-        matches!(refused, ProposeError::UnknownOutcome { .. } | ProposeError::NotLeader { .. }),
+        matches!(
+            refused,
+            ProposeError::UnknownOutcome { .. } | ProposeError::NotLeader { .. }
+        ),
         "{refused}"
     );
     for level in [ReadLevel::Lease, ReadLevel::Linearizable] {
-        let late = rig.replica(old).barrier([ShardId(0)], level, short).await.unwrap_err();
+        let late = rig
+            .replica(old)
+            .barrier([ShardId(0)], level, short)
+            .await
+            .unwrap_err();
         assert_eq!(late.shard, ShardId(0));
     }
-    rig.replica(old).barrier([ShardId(0)], ReadLevel::Local, short).await.unwrap();
+    rig.replica(old)
+        .barrier([ShardId(0)], ReadLevel::Local, short)
+        .await
+        .unwrap();
 
-    rig.replica(others[0]).propose(ShardId(0), &word("during"), PATIENCE).await.unwrap();
+    rig.replica(others[0])
+        .propose(ShardId(0), &word("during"), PATIENCE)
+        .await
+        .unwrap();
     rig.wires.heal();
-    rig.replica(old).barrier([ShardId(0)], ReadLevel::Linearizable, PATIENCE).await.unwrap();
+    rig.replica(old)
+        .barrier([ShardId(0)], ReadLevel::Linearizable, PATIENCE)
+        .await
+        .unwrap();
     let words = rig.nodes[&old].machine.words(0);
-    assert_eq!(words.iter().filter(|word| *word == "during").count(), 1, "{words:?}");
+    assert_eq!(
+        words.iter().filter(|word| *word == "during").count(),
+        1,
+        "{words:?}"
+    );
     rig.until("all agree", |rig| {
-        let all: Vec<_> = rig.nodes.values().map(|node| node.machine.words(0)).collect();
+        let all: Vec<_> = rig
+            .nodes
+            .values()
+            .map(|node| node.machine.words(0))
+            .collect();
         all.iter().all(|words| *words == all[0])
     })
     .await;
@@ -78,9 +122,19 @@ async fn reads_see_writes_acknowledged_by_other_nodes() {
     for n in 0..20 {
         let writer = n % 3 + 1;
         let reader = (n + 1) % 3 + 1;
-        rig.replica(writer).propose(ShardId(0), &word("x"), PATIENCE).await.unwrap();
-        let level = if n % 2 == 0 { ReadLevel::Linearizable } else { ReadLevel::Lease };
-        rig.replica(reader).barrier([ShardId(0)], level, PATIENCE).await.unwrap();
+        rig.replica(writer)
+            .propose(ShardId(0), &word("x"), PATIENCE)
+            .await
+            .unwrap();
+        let level = if n % 2 == 0 {
+            ReadLevel::Linearizable
+        } else {
+            ReadLevel::Lease
+        };
+        rig.replica(reader)
+            .barrier([ShardId(0)], level, PATIENCE)
+            .await
+            .unwrap();
         assert_eq!(rig.nodes[&reader].machine.words(0).len() as u64, n + 1);
     }
 }
@@ -90,22 +144,37 @@ async fn disconnected_nodes_report_their_lag() {
     let rig = Rig::found(3, 1).await;
     let leader = rig.leader(0).unwrap();
     let follower = (1..=3).find(|node| *node != leader).unwrap();
-    rig.replica(leader).propose(ShardId(0), &word("x"), PATIENCE).await.unwrap();
+    rig.replica(leader)
+        .propose(ShardId(0), &word("x"), PATIENCE)
+        .await
+        .unwrap();
     rig.until_all_have(0, &["x"]).await;
     let lag = |node: u64| rig.replica(node).shard_status(ShardId(0)).unwrap().lag;
     rig.until("the leader's quorum is fresh", |_| {
-        lag(leader).age.is_some_and(|age| age < Duration::from_millis(500))
+        lag(leader)
+            .age
+            .is_some_and(|age| age < Duration::from_millis(500))
     })
     .await;
     rig.until("the follower is fresh", |_| {
-        lag(follower).age.is_some_and(|age| age < Duration::from_millis(500))
+        lag(follower)
+            .age
+            .is_some_and(|age| age < Duration::from_millis(500))
     })
     .await;
-    rig.wires.isolate(&address(follower).peer, &["node-1:1", "node-2:1", "node-3:1"]);
+    rig.wires.isolate(
+        &address(follower).peer,
+        &["node-1:1", "node-2:1", "node-3:1"],
+    );
     tokio::time::sleep(Duration::from_millis(700)).await;
-    assert!(lag(follower).age.unwrap() > Duration::from_millis(600), "{:?}", lag(follower));
+    assert!(
+        lag(follower).age.unwrap() > Duration::from_millis(600),
+        "{:?}",
+        lag(follower)
+    );
     rig.wires.heal();
-    rig.wires.isolate(&address(leader).peer, &["node-1:1", "node-2:1", "node-3:1"]);
+    rig.wires
+        .isolate(&address(leader).peer, &["node-1:1", "node-2:1", "node-3:1"]);
     tokio::time::sleep(Duration::from_millis(700)).await;
     assert!(
         lag(leader).age.unwrap() > Duration::from_millis(500),
@@ -118,7 +187,10 @@ async fn disconnected_nodes_report_their_lag() {
 async fn restarted_nodes_keep_acknowledged_entries() {
     let mut rig = Rig::found(3, 2).await;
     for text in ["a", "b"] {
-        rig.replica(1).propose(ShardId(0), &word(text), PATIENCE).await.unwrap();
+        rig.replica(1)
+            .propose(ShardId(0), &word(text), PATIENCE)
+            .await
+            .unwrap();
     }
     for node in 1..=3 {
         rig.stop(node).await;
@@ -126,7 +198,10 @@ async fn restarted_nodes_keep_acknowledged_entries() {
     for node in 1..=3 {
         rig.start(node).await;
     }
-    rig.replica(2).propose(ShardId(0), &word("c"), PATIENCE).await.unwrap();
+    rig.replica(2)
+        .propose(ShardId(0), &word("c"), PATIENCE)
+        .await
+        .unwrap();
     rig.until_all_have(0, &["a", "b", "c"]).await;
 }
 
@@ -134,34 +209,63 @@ async fn restarted_nodes_keep_acknowledged_entries() {
 #[tokio::test]
 async fn node_is_not_fresh_before_applying_all_acknowledged_entries() {
     let mut rig = Rig::found(3, 1).await;
-    rig.replica(1).propose(ShardId(0), &word("first"), PATIENCE).await.unwrap();
+    rig.replica(1)
+        .propose(ShardId(0), &word("first"), PATIENCE)
+        .await
+        .unwrap();
     tokio::time::sleep(Duration::from_millis(300)).await;
     // After a crash, a node's recorded commit index is out of date.
     let mut known = BTreeMap::new();
     for node in 1..=3 {
-        known.insert(node, rig.disks[&node].backend.shard(ShardId(0)).await.unwrap().committed.unwrap());
+        known.insert(
+            node,
+            rig.disks[&node]
+                .backend
+                .shard(ShardId(0))
+                .await
+                .unwrap()
+                .committed
+                .unwrap(),
+        );
     }
-    let words: Vec<String> = ["first".into()].into_iter().chain((0..40).map(|n| format!("w{n}"))).collect();
+    let words: Vec<String> = ["first".into()]
+        .into_iter()
+        .chain((0..40).map(|n| format!("w{n}")))
+        .collect();
     for text in &words[1..] {
-        rig.replica(1).propose(ShardId(0), &word(text), PATIENCE).await.unwrap();
+        rig.replica(1)
+            .propose(ShardId(0), &word(text), PATIENCE)
+            .await
+            .unwrap();
     }
     for node in 1..=3 {
         rig.stop(node).await;
     }
     for (node, record) in known {
-        let change = LogChange::SetField { shard: ShardId(0), field: StateField::Committed, record };
+        let change = LogChange::SetField {
+            shard: ShardId(0),
+            field: StateField::Committed,
+            record,
+        };
         rig.disks[&node].backend.commit(vec![change]).await.unwrap();
         rig.start(node).await;
     }
-    let nodes: Vec<_> =
-        rig.nodes.values().map(|node| (Arc::clone(&node.replica), Arc::clone(&node.machine))).collect();
+    let nodes: Vec<_> = rig
+        .nodes
+        .values()
+        .map(|node| (Arc::clone(&node.replica), Arc::clone(&node.machine)))
+        .collect();
     // Runs as a task between those of the nodes, so that it observes every intermediate state.
     let observer = tokio::spawn(async move {
         loop {
-            let fresh =
-                nodes.iter().filter(|(replica, _)| replica.lags().iter().next().unwrap().age.is_some());
+            let fresh = nodes
+                .iter()
+                .filter(|(replica, _)| replica.lags().iter().next().unwrap().age.is_some());
             let seen: Vec<_> = fresh.map(|(_, machine)| machine.words(0)).collect();
-            assert!(seen.iter().all(|seen| *seen == words), "reported as fresh: {seen:?}");
+            assert!(
+                seen.iter().all(|seen| *seen == words),
+                "reported as fresh: {seen:?}"
+            );
             if seen.len() == nodes.len() {
                 return;
             }
@@ -176,5 +280,8 @@ async fn node_is_not_fresh_before_applying_all_acknowledged_entries() {
             poll_fn(yield_once).await;
         }
     });
-    tokio::time::timeout(PATIENCE, observer).await.unwrap().unwrap();
+    tokio::time::timeout(PATIENCE, observer)
+        .await
+        .unwrap()
+        .unwrap();
 }

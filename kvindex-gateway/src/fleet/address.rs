@@ -47,7 +47,13 @@ impl AddressTable {
             let checked = self.check(&address, form).await;
             (address, checked)
         };
-        Self { entries: stream::iter(addresses).map(entry).buffer_unordered(MAX_LOOKUPS).collect().await }
+        Self {
+            entries: stream::iter(addresses)
+                .map(entry)
+                .buffer_unordered(MAX_LOOKUPS)
+                .collect()
+                .await,
+        }
     }
 
     async fn check(&self, address: &str, form: AddressForm) -> CheckedAddress {
@@ -57,10 +63,17 @@ impl AddressTable {
         }
         let usable = usable_address(address, form).await;
         if let (Err(error), None) = (&usable, known) {
-            tracing::warn!(address, error, "a worker's address is not usable; it gets no requests");
+            tracing::warn!(
+                address,
+                error,
+                "a worker's address is not usable; it gets no requests"
+            );
         }
         // The last result stays in use while DNS fails.
-        CheckedAddress { usable: usable.ok().or_else(|| known?.usable.clone()), at: Instant::now() }
+        CheckedAddress {
+            usable: usable.ok().or_else(|| known?.usable.clone()),
+            at: Instant::now(),
+        }
     }
 }
 
@@ -68,7 +81,9 @@ async fn usable_address(text: &str, form: AddressForm) -> Result<HostPort, Strin
     let address = HostPort::parse(text).map_err(|error| format!("the address {error}"))?;
     match (&address.host, form) {
         (Host::Zoned(..), _) => Err("an address with an interface cannot be used in a URL".into()),
-        (Host::Name(name), AddressForm::IpPort) => resolve(name, address.port).await.map(HostPort::from),
+        (Host::Name(name), AddressForm::IpPort) => {
+            resolve(name, address.port).await.map(HostPort::from)
+        }
         _ => Ok(address),
     }
 }
@@ -76,8 +91,12 @@ async fn usable_address(text: &str, form: AddressForm) -> Result<HostPort, Strin
 /// Returns the address of a name. Of several, returns the first that accepts a connection: engines often listen on only
 /// one address family.
 async fn resolve(name: &str, port: u16) -> Result<SocketAddr, String> {
-    let found = timeout(TIMEOUT, lookup_host((name, port))).await.map_err(|_| "DNS lookup timed out")?;
-    let mut found: Vec<_> = found.map_err(|error| format!("DNS lookup failed: {error}"))?.collect();
+    let found = timeout(TIMEOUT, lookup_host((name, port)))
+        .await
+        .map_err(|_| "DNS lookup timed out")?;
+    let mut found: Vec<_> = found
+        .map_err(|error| format!("DNS lookup failed: {error}"))?
+        .collect();
     found.sort();
     if found.len() > 1 {
         for address in &found {
@@ -86,7 +105,10 @@ async fn resolve(name: &str, port: u16) -> Result<SocketAddr, String> {
             }
         }
     }
-    found.first().copied().ok_or_else(|| "DNS lookup returned no address".into())
+    found
+        .first()
+        .copied()
+        .ok_or_else(|| "DNS lookup returned no address".into())
 }
 
 #[cfg(test)]
@@ -99,8 +121,16 @@ mod tests {
         let engine = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let ip = engine.local_addr().unwrap().to_string();
         let name = ip.replace("127.0.0.1", "localhost");
-        let invalid =
-            ["a:1/admin?x=", "a:1#", "user@a:1", "a:1,b:2", "http://a:1", "a", "a :1", "[fe80::1%a?]:1"];
+        let invalid = [
+            "a:1/admin?x=",
+            "a:1#",
+            "user@a:1",
+            "a:1,b:2",
+            "http://a:1",
+            "a",
+            "a :1",
+            "[fe80::1%a?]:1",
+        ];
         let all = Vec::from_iter(invalid.into_iter().chain([&*ip, &*name]).map(str::to_owned));
         for (form, of_name) in [(AddressForm::HostPort, &name), (AddressForm::IpPort, &ip)] {
             let table = AddressTable::default().updated(all.clone(), form).await;

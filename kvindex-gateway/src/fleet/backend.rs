@@ -66,14 +66,19 @@ impl RankRef<'_> {
 
 impl Backend {
     fn new(worker: &v1::Worker, authority: String) -> Self {
-        let kind = EngineKind::ALL.into_iter().find(|kind| kind.name() == worker.engine().name());
+        let kind = EngineKind::ALL
+            .into_iter()
+            .find(|kind| kind.name() == worker.engine().name());
         let names = |served: &v1::Served| ServedModels {
             names: served.names.clone(),
             adapters: served.adapters.clone(),
         };
         Self {
             worker: worker.worker_id.clone(),
-            address: EngineAddress { authority, is_https: worker.https },
+            address: EngineAddress {
+                authority,
+                is_https: worker.https,
+            },
             model: EngineModel {
                 indexed: Some(worker.model.clone()).filter(|model| !model.is_empty()),
                 kind: kind.unwrap_or_default(),
@@ -91,7 +96,10 @@ impl Backend {
 
     /// Returns a copy without load and history.
     pub(super) fn with_new_state(&self) -> Self {
-        Self { state: Arc::default(), ..self.clone() }
+        Self {
+            state: Arc::default(),
+            ..self.clone()
+        }
     }
 
     /// Returns true if the address leads to several data-parallel ranks.
@@ -101,19 +109,34 @@ impl Backend {
 
     /// Returns its ranks. An engine without known ranks counts as one.
     pub(crate) fn rank_refs(self: &Arc<Self>) -> impl Iterator<Item = RankRef<'_>> {
-        let name = if self.worker.is_empty() { &self.address.authority } else { &self.worker };
-        let whole = self.ranks.is_empty().then_some(RankRef { engine: self, name, dp_rank: 0, header: None });
-        whole.into_iter().chain(self.ranks.iter().map(|rank| RankRef {
+        let name = if self.worker.is_empty() {
+            &self.address.authority
+        } else {
+            &self.worker
+        };
+        let whole = self.ranks.is_empty().then_some(RankRef {
             engine: self,
-            name: &rank.worker,
-            dp_rank: rank.dp_rank,
-            header: self.has_ranks().then_some(rank.header),
-        }))
+            name,
+            dp_rank: 0,
+            header: None,
+        });
+        whole
+            .into_iter()
+            .chain(self.ranks.iter().map(|rank| RankRef {
+                engine: self,
+                name: &rank.worker,
+                dp_rank: rank.dp_rank,
+                header: self.has_ranks().then_some(rank.header),
+            }))
     }
 
     /// Returns `drained`, or the name of the engine's condition.
     pub(crate) fn condition_name(&self) -> &'static str {
-        if self.is_drained { "drained" } else { self.state.condition().name() }
+        if self.is_drained {
+            "drained"
+        } else {
+            self.state.condition().name()
+        }
     }
 }
 
@@ -121,7 +144,11 @@ impl Backend {
 pub(super) fn addresses_of(
     worker: &v1::Worker,
 ) -> impl Iterator<Item = (&String, Option<&v1::WorkerStream>)> {
-    let streams = worker.streams.iter().map(Some).chain(worker.streams.is_empty().then_some(None));
+    let streams = worker
+        .streams
+        .iter()
+        .map(Some)
+        .chain(worker.streams.is_empty().then_some(None));
     streams.filter_map(|stream| {
         let own = stream.and_then(|stream| stream.address.as_ref());
         Some((own.or(worker.address.as_ref())?, stream))
@@ -136,16 +163,29 @@ pub(super) fn of_workers<'a>(
     let (mut engines, mut positions) = (Vec::new(), HashMap::new());
     for worker in workers {
         for (registered, stream) in addresses_of(worker) {
-            let Some(address) = table.get(registered) else { continue };
-            let position = *positions.entry((address.to_string(), &worker.model)).or_insert(engines.len());
+            let Some(address) = table.get(registered) else {
+                continue;
+            };
+            let position = *positions
+                .entry((address.to_string(), &worker.model))
+                .or_insert(engines.len());
             if position == engines.len() {
                 engines.push(Backend::new(worker, address.to_string()));
             }
             let engine: &mut Backend = &mut engines[position];
             // The leader of a multi-pod engine has the first rank, and is the pod that a pool selects.
-            if stream.is_some_and(|stream| engine.ranks.iter().all(|rank| stream.dp_rank < rank.dp_rank)) {
+            if stream.is_some_and(|stream| {
+                engine
+                    .ranks
+                    .iter()
+                    .all(|rank| stream.dp_rank < rank.dp_rank)
+            }) {
                 let (ranks, is_drained) = (std::mem::take(&mut engine.ranks), engine.is_drained);
-                *engine = Backend { ranks, is_drained, ..Backend::new(worker, address.to_string()) };
+                *engine = Backend {
+                    ranks,
+                    is_drained,
+                    ..Backend::new(worker, address.to_string())
+                };
             }
             // The engine may give a request to any of its ranks.
             engine.is_drained |= worker.drained;
@@ -170,27 +210,40 @@ pub(super) fn of_pods(pods: &[PoolPod], registered: &[Backend]) -> Vec<Backend> 
     }
     let find = |key: &String| by_address_or_pod.get(key.as_str());
     let mut engines = Vec::new();
-    for pod in pods.iter().filter(|pod| pod.role.as_deref() != Some("encode")) {
-        let addresses =
-            Vec::from_iter(pod.ports.iter().map(|port| SocketAddr::new(pod.ip, *port).to_string()));
+    for pod in pods
+        .iter()
+        .filter(|pod| pod.role.as_deref() != Some("encode"))
+    {
+        let addresses = Vec::from_iter(
+            pod.ports
+                .iter()
+                .map(|port| SocketAddr::new(pod.ip, *port).to_string()),
+        );
         // A sidecar may serve the pool's ports, so the workers' own addresses may be others.
-        let of_pod =
-            find(&pod.uid).or_else(|| addresses.iter().find_map(find)).map_or(&[][..], Vec::as_slice);
+        let of_pod = find(&pod.uid)
+            .or_else(|| addresses.iter().find_map(find))
+            .map_or(&[][..], Vec::as_slice);
         for (i, authority) in addresses.iter().enumerate() {
             let mut engine = match (of_pod, find(authority).and_then(|engines| engines.first())) {
                 // The pool has a port for each rank.
-                ([only], _) if only.ranks.len() == addresses.len() => {
-                    Backend { ranks: vec![only.ranks[i].clone()], ..(*only).clone() }
-                }
+                ([only], _) if only.ranks.len() == addresses.len() => Backend {
+                    ranks: vec![only.ranks[i].clone()],
+                    ..(*only).clone()
+                },
                 (_, Some(engine)) => (*engine).clone(),
                 // A sidecar, with one port or with one for each of the engine's.
                 ([only], None) if addresses.len() == 1 => (*only).clone(),
-                (all, None) if all.len() == addresses.len() && find(&pod.uid).is_some() => all[i].clone(),
+                (all, None) if all.len() == addresses.len() && find(&pod.uid).is_some() => {
+                    all[i].clone()
+                }
                 // The index does not know the pod.
                 _ => Backend::new(&v1::Worker::default(), String::new()),
             };
             engine.address.authority.clone_from(authority);
-            engine.role = pod.role.as_deref().map_or(engine.role, |label| Role::of_label(Some(label)));
+            engine.role = pod
+                .role
+                .as_deref()
+                .map_or(engine.role, |label| Role::of_label(Some(label)));
             engine.group = pod.group.as_deref().map(Arc::from).or(engine.group);
             engines.push(engine);
         }
@@ -210,24 +263,48 @@ mod tests {
             address: port.map(|port| format!("10.0.0.1:{port}")),
             ..Default::default()
         };
-        let mut worker =
-            v1::Worker { worker_id: id.into(), address: Some(address.into()), ..Default::default() };
+        let mut worker = v1::Worker {
+            worker_id: id.into(),
+            address: Some(address.into()),
+            ..Default::default()
+        };
         worker.pod.get_or_insert_default().uid = id.into();
-        v1::Worker { streams: streams.iter().map(stream).collect(), ..worker }
+        v1::Worker {
+            streams: streams.iter().map(stream).collect(),
+            ..worker
+        }
     }
 
     /// Returns `port=worker+rank…` for each engine. With `ports`, the engines are those of the pod `a`.
     async fn engines(workers: &[v1::Worker], ports: &[u16]) -> String {
-        let addresses = workers.iter().flat_map(addresses_of).map(|(address, _)| address.clone());
-        let table = AddressTable::default().updated(addresses.collect(), AddressForm::HostPort).await;
+        let addresses = workers
+            .iter()
+            .flat_map(addresses_of)
+            .map(|(address, _)| address.clone());
+        let table = AddressTable::default()
+            .updated(addresses.collect(), AddressForm::HostPort)
+            .await;
         let mut engines = of_workers(workers.iter(), &table);
         if !ports.is_empty() {
             let (uid, ip) = ("a".into(), [10, 0, 0, 1].into());
-            engines = of_pods(&[PoolPod { uid, ip, ports: ports.into(), role: None, group: None }], &engines);
+            engines = of_pods(
+                &[PoolPod {
+                    uid,
+                    ip,
+                    ports: ports.into(),
+                    role: None,
+                    group: None,
+                }],
+                &engines,
+            );
         }
         let describe = |engine: &Backend| {
-            let ranks =
-                Vec::from_iter(engine.ranks.iter().map(|rank| format!("{}{}", rank.worker, rank.dp_rank)));
+            let ranks = Vec::from_iter(
+                engine
+                    .ranks
+                    .iter()
+                    .map(|rank| format!("{}{}", rank.worker, rank.dp_rank)),
+            );
             engine.address.authority.replace("10.0.0.1:", "") + "=" + &ranks.join("+")
         };
         Vec::from_iter(engines.iter().map(describe)).join(" ")
@@ -241,11 +318,26 @@ mod tests {
         for (workers, ports, expected, case) in [
             (&group[..], &[][..], "1=b2+a0+a1", "a headless follower"),
             (&group, &[7], "7=b2+a0+a1", "the same behind a sidecar"),
-            (&group[1..], &[1, 2], "1=a0 2=a1", "the pool has a port for each rank"),
+            (
+                &group[1..],
+                &[1, 2],
+                "1=a0 2=a1",
+                "the pool has a port for each rank",
+            ),
             (&group[1..], &[1, 2, 3], "1=a0+a1 2= 3=", "other ports"),
-            (&with_ports, &[], "1=a4 2=a5", "the worker has a port for each rank"),
+            (
+                &with_ports,
+                &[],
+                "1=a4 2=a5",
+                "the worker has a port for each rank",
+            ),
             (&with_ports, &[2], "2=a5", "the pod uses one of them"),
-            (&with_ports, &[7, 8], "7=a4 8=a5", "the same behind a sidecar"),
+            (
+                &with_ports,
+                &[7, 8],
+                "7=a4 8=a5",
+                "the same behind a sidecar",
+            ),
         ] {
             assert_eq!(engines(workers, ports).await, expected, "{case}");
         }

@@ -131,7 +131,10 @@ impl Health {
             _ if self.is_unreachable => Condition::Unreachable,
             _ if self.metrics.is_some_and(|(metrics, _)| metrics.is_asleep) => Condition::Asleep,
             (Standing::Ejected { since, reason, .. }, _) => Condition::Failing { since, reason },
-            (_, Some(since)) => Condition::Failing { since, reason: "stale_metrics" },
+            (_, Some(since)) => Condition::Failing {
+                since,
+                reason: "stale_metrics",
+            },
             _ if self.ejections > 0 => Condition::OnTrial,
             _ => Condition::Ready,
         }
@@ -173,7 +176,10 @@ impl Health {
         let is_old = self.metrics.is_some_and(|(_, at)| now >= at + STALE_TIME);
         match scrape {
             Scrape::Answered(metrics) => {
-                if self.metrics.is_some_and(|(last, _)| last.progress != metrics.progress) {
+                if self
+                    .metrics
+                    .is_some_and(|(last, _)| last.progress != metrics.progress)
+                {
                     self.counts_steps = true;
                     self.record_output(now);
                 }
@@ -190,23 +196,35 @@ impl Health {
     pub(super) fn expects_output(&self, is_streamed: bool) -> bool {
         let has_no_requests =
             |metrics: EngineMetrics| metrics.running == Some(0) && metrics.waiting < Some(1);
-        let is_idle = self.metrics.is_some_and(|(metrics, _)| has_no_requests(metrics));
+        let is_idle = self
+            .metrics
+            .is_some_and(|(metrics, _)| has_no_requests(metrics));
         is_streamed || self.counts_steps || is_idle || self.stale_since.is_some()
     }
 
     /// Lets `elapsed` pass. Silence adds up over requests, so that clients that give up early do not hide a stall.
     pub(super) fn tick(&mut self, requests: &[OpenRequest], elapsed: Duration, now: Instant) {
         if self.has_output_within(elapsed, now)
-            || !requests.iter().any(|it| self.expects_output(it.is_streamed))
+            || !requests
+                .iter()
+                .any(|it| self.expects_output(it.is_streamed))
         {
             return;
         }
         // A match may be wrong. Only the counters would then show that the engine computes those tokens too.
-        let per_cached_token = if self.counts_steps { TIME_PER_CACHED_TOKEN } else { TIME_PER_TOKEN };
-        let prefill_time = |request: &OpenRequest| {
-            TIME_PER_TOKEN * request.uncached_tokens as u32 + per_cached_token * request.cached_tokens as u32
+        let per_cached_token = if self.counts_steps {
+            TIME_PER_CACHED_TOKEN
+        } else {
+            TIME_PER_TOKEN
         };
-        self.prefill_time = requests.iter().map(prefill_time).fold(self.prefill_time, Duration::max);
+        let prefill_time = |request: &OpenRequest| {
+            TIME_PER_TOKEN * request.uncached_tokens as u32
+                + per_cached_token * request.cached_tokens as u32
+        };
+        self.prefill_time = requests
+            .iter()
+            .map(prefill_time)
+            .fold(self.prefill_time, Duration::max);
         self.silence += elapsed;
         if self.silence > STALL_TIME + self.prefill_time {
             self.suspect("stalled");
@@ -255,7 +273,11 @@ impl Health {
     fn eject(&mut self, reason: &'static str, now: Instant) {
         if !matches!(self.standing, Standing::Ejected { .. }) {
             let pause = Duration::from_secs((1 << self.ejections.min(8)) - 1).min(MAX_PROBE_PAUSE);
-            self.standing = Standing::Ejected { since: now, reason, first_probe: now + pause };
+            self.standing = Standing::Ejected {
+                since: now,
+                reason,
+                first_probe: now + pause,
+            };
             self.ejections = self.ejections.saturating_add(1);
         }
     }
@@ -268,7 +290,11 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     fn page(running: u64, progress: Option<u64>) -> Scrape {
-        Scrape::Answered(EngineMetrics { running: Some(running), progress, ..EngineMetrics::default() })
+        Scrape::Answered(EngineMetrics {
+            running: Some(running),
+            progress,
+            ..EngineMetrics::default()
+        })
     }
 
     /// Returns the seconds after which an engine with these pages is suspected.
@@ -305,18 +331,47 @@ mod tests {
 
     #[test]
     fn silence_is_suspect_only_if_nothing_explains_it() {
-        let whole = OpenRequest { is_streamed: false, uncached_tokens: 100, cached_tokens: 0 };
-        let streamed = OpenRequest { is_streamed: true, ..whole };
+        let whole = OpenRequest {
+            is_streamed: false,
+            uncached_tokens: 100,
+            cached_tokens: 0,
+        };
+        let streamed = OpenRequest {
+            is_streamed: true,
+            ..whole
+        };
         let (long, turn) = (
-            OpenRequest { uncached_tokens: 150_000, ..streamed },
-            OpenRequest { cached_tokens: 150_000, ..streamed },
+            OpenRequest {
+                uncached_tokens: 150_000,
+                ..streamed
+            },
+            OpenRequest {
+                cached_tokens: 150_000,
+                ..streamed
+            },
         );
         let steps_until_ten = |second: u64| page(1, Some(second.min(10)));
         assert_eq!(suspected_after(streamed, |_| page(1, None)), Some(3));
-        assert_eq!(suspected_after(long, steps_until_ten), Some(88), "a long prefill");
-        assert_eq!(suspected_after(turn, steps_until_ten), Some(20), "a long prompt that is cached");
-        assert_eq!(suspected_after(turn, |_| page(1, None)), Some(78), "the match may be wrong");
-        assert_eq!(suspected_after(streamed, |second| page(1, Some(second))), None, "the prefill of others");
+        assert_eq!(
+            suspected_after(long, steps_until_ten),
+            Some(88),
+            "a long prefill"
+        );
+        assert_eq!(
+            suspected_after(turn, steps_until_ten),
+            Some(20),
+            "a long prompt that is cached"
+        );
+        assert_eq!(
+            suspected_after(turn, |_| page(1, None)),
+            Some(78),
+            "the match may be wrong"
+        );
+        assert_eq!(
+            suspected_after(streamed, |second| page(1, Some(second))),
+            None,
+            "the prefill of others"
+        );
         assert_eq!(
             suspected_after(whole, |_| page(1, Some(7))),
             None,
@@ -344,7 +399,10 @@ mod tests {
         ] {
             let (mut health, now) = (Health::default(), Instant::now());
             (0..100).for_each(|_| health.record_fault(EngineFault::Refusal, now));
-            assert_eq!((health.condition(), health.needs_probe(now)), (Condition::Ready, true));
+            assert_eq!(
+                (health.condition(), health.needs_probe(now)),
+                (Condition::Ready, true)
+            );
             if has_output {
                 health.record_output(now);
             }

@@ -24,7 +24,10 @@ pub(crate) struct LocalReservation {
 
 impl LocalScheduler {
     pub(super) fn new() -> Arc<Self> {
-        Arc::new(Self { scheduler: Mutex::default(), started: Instant::now() })
+        Arc::new(Self {
+            scheduler: Mutex::default(),
+            started: Instant::now(),
+        })
     }
 
     fn lock(&self) -> (MutexGuard<'_, Scheduler>, f64) {
@@ -60,7 +63,11 @@ impl LocalReservation {
     ) -> Result<Assignment, NoEngine> {
         let (mut scheduler, now) = self.local.lock();
         scheduler.submit(now, self.id, request, candidates)?;
-        scheduler.dispatch(now).pop().map(|(_, assignment)| assignment).ok_or(NoEngine)
+        scheduler
+            .dispatch(now)
+            .pop()
+            .map(|(_, assignment)| assignment)
+            .ok_or(NoEngine)
     }
 
     /// Records the engines that a node or a gateway has chosen. `request` is ignored if it had engines before.

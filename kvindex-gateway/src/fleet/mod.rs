@@ -71,7 +71,15 @@ impl Fleet {
             ejections.get_or_create(&[("reason", reason)]).inc_by(0);
         }
         let (http, state, refreshing) = Default::default();
-        Arc::new(Self { client, http, form, state, refreshing, scheduler: LocalScheduler::new(), ejections })
+        Arc::new(Self {
+            client,
+            http,
+            form,
+            state,
+            refreshing,
+            scheduler: LocalScheduler::new(),
+            ejections,
+        })
     }
 
     /// Refreshes the list periodically, without end. Calls `on_refresh` after each success.
@@ -97,17 +105,26 @@ impl Fleet {
     /// If the index does not answer. The last list stays in use.
     pub async fn refresh(&self) -> Result<(), kvindex_client::CallError> {
         let _refreshing = self.refreshing.lock().await;
-        let request = v1::ListWorkersRequest { tenant: Some(String::new()), model: None };
+        let request = v1::ListWorkersRequest {
+            tenant: Some(String::new()),
+            model: None,
+        };
         let mut listed = self.client.list_workers(request).await?;
         let (known, registered) = {
             let state = self.state.read();
             let workers = listed.workers.iter().chain(state.workers.all());
-            let addresses = workers.flat_map(backend::addresses_of).map(|(address, _)| address.clone());
-            (Arc::clone(&state.addresses), Vec::from_iter(addresses.collect::<HashSet<_>>()))
+            let addresses = workers
+                .flat_map(backend::addresses_of)
+                .map(|(address, _)| address.clone());
+            (
+                Arc::clone(&state.addresses),
+                Vec::from_iter(addresses.collect::<HashSet<_>>()),
+            )
         };
         let addresses = known.updated(registered, self.form).await;
         let mut state = self.state.write();
-        (state.addresses, state.hashings) = (Arc::new(addresses), std::mem::take(&mut listed.hashings));
+        (state.addresses, state.hashings) =
+            (Arc::new(addresses), std::mem::take(&mut listed.hashings));
         state.workers.update(listed);
         state.update_backends();
         Ok(())
@@ -115,8 +132,13 @@ impl Fleet {
 
     /// Checks the engines of the workers that the index has lost. Drops those that have stopped.
     async fn check_lost_workers(&self) {
-        let lost: HashSet<_> =
-            self.state.read().workers.lost().map(|worker| worker.worker_id.clone()).collect();
+        let lost: HashSet<_> = self
+            .state
+            .read()
+            .workers
+            .lost()
+            .map(|worker| worker.worker_id.clone())
+            .collect();
         if lost.is_empty() {
             return;
         }
@@ -125,7 +147,11 @@ impl Fleet {
             let status = timeout(CHECK_TIMEOUT, call).await.ok()?.ok()?.status();
             (!status.is_server_error()).then_some(engine)
         };
-        let checks = self.all().into_iter().filter(|engine| lost.contains(&engine.worker)).map(check);
+        let checks = self
+            .all()
+            .into_iter()
+            .filter(|engine| lost.contains(&engine.worker))
+            .map(check);
         let mut answering = HashSet::new();
         for engine in join_all(checks).await.into_iter().flatten() {
             answering.insert(engine.worker.clone());
@@ -155,17 +181,32 @@ impl Fleet {
     /// event, `engine` tells the block size.
     pub(crate) fn hashing(&self, model: &str, engine: &Backend) -> Option<BlockHashing> {
         let state = self.state.read();
-        let hashings = Vec::from_iter(state.hashings.iter().filter(|hashing| hashing.model == model));
-        let told = Some(engine.block_size).filter(|tokens| *tokens > 0).unwrap_or(DEFAULT_BLOCK_SIZE);
-        let shape =
-            |hashing: &&v1::BlockHashing| (hashing.block_size, hashing.lookahead, hashing.content_only);
+        let hashings = Vec::from_iter(
+            state
+                .hashings
+                .iter()
+                .filter(|hashing| hashing.model == model),
+        );
+        let told = Some(engine.block_size)
+            .filter(|tokens| *tokens > 0)
+            .unwrap_or(DEFAULT_BLOCK_SIZE);
+        let shape = |hashing: &&v1::BlockHashing| {
+            (hashing.block_size, hashing.lookahead, hashing.content_only)
+        };
         let first = hashings.first().map_or((told, 0, false), shape);
         let (block_size, lookahead, content_only) = first;
         // A prompt without a salt has the same hashes, whether they would cover a salt or not.
         let salt = hashings.iter().all(|hashing| hashing.salt);
-        let scheme =
-            HashScheme { salt, lookahead: lookahead.try_into().ok()?, content_only, ..HashScheme::default() };
-        hashings.iter().all(|hashing| shape(hashing) == first).then_some(BlockHashing { block_size, scheme })
+        let scheme = HashScheme {
+            salt,
+            lookahead: lookahead.try_into().ok()?,
+            content_only,
+            ..HashScheme::default()
+        };
+        hashings
+            .iter()
+            .all(|hashing| shape(hashing) == first)
+            .then_some(BlockHashing { block_size, scheme })
     }
 }
 

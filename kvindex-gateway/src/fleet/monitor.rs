@@ -1,7 +1,9 @@
 //! Watches the engines: reads their metrics, which include the requests of other replicas, and probes doubtful ones.
 
 use axum::http::StatusCode;
-use kvindex_engines::{EngineCall, EngineError, EngineFault, EngineMetrics, ResponsePiece, ResponseReader};
+use kvindex_engines::{
+    EngineCall, EngineError, EngineFault, EngineMetrics, ResponsePiece, ResponseReader,
+};
 use serde_json::json;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -48,13 +50,19 @@ impl Fleet {
 
     /// Reads the engine's metrics, unless the last call is still open. Without them it keeps its last numbers.
     async fn scrape(&self, engine: &Arc<Backend>) {
-        let Ok(_scraping) = engine.state.scraping.try_lock() else { return };
-        let call =
-            self.http.fetch(&engine.address, EngineCall::get(EngineMetrics::PATH), EngineMetrics::MAX_BYTES);
+        let Ok(_scraping) = engine.state.scraping.try_lock() else {
+            return;
+        };
+        let call = self.http.fetch(
+            &engine.address,
+            EngineCall::get(EngineMetrics::PATH),
+            EngineMetrics::MAX_BYTES,
+        );
         let scrape = match timeout(STALE_TIME, call).await {
             Ok(Ok((status, page))) if !status.is_server_error() => {
                 let metrics = EngineMetrics::parse(std::str::from_utf8(&page).unwrap_or_default());
-                let (waiting, running) = (metrics.waiting.unwrap_or(0), metrics.running.unwrap_or(0));
+                let (waiting, running) =
+                    (metrics.waiting.unwrap_or(0), metrics.running.unwrap_or(0));
                 let ranks = Vec::from_iter(engine.rank_refs().map(|rank| rank.id()));
                 engine.state.set_waiting_requests(waiting);
                 self.scheduler.record_metrics(&ranks, waiting, running);
@@ -64,29 +72,48 @@ impl Fleet {
             Ok(_) => Scrape::Failed,
             Err(_) => Scrape::TimedOut,
         };
-        engine.state.health.lock().record_scrape(scrape, Instant::now());
+        engine
+            .state
+            .health
+            .lock()
+            .record_scrape(scrape, Instant::now());
     }
 
     /// Asks a suspected or ejected engine for two tokens. Its health route would not tell whether it computes.
     async fn probe_if_due(&self, engine: &Backend) {
-        let Ok(_probing) = engine.state.probing.try_lock() else { return };
+        let Ok(_probing) = engine.state.probing.try_lock() else {
+            return;
+        };
         if !engine.state.health.lock().needs_probe(Instant::now()) {
             return;
         }
         let mut body = json!({"prompt": "a", "max_tokens": 2, "stream": true});
-        let served = engine.model.served.as_ref().and_then(|served| served.names.first());
+        let served = engine
+            .model
+            .served
+            .as_ref()
+            .and_then(|served| served.names.first());
         if let Some(name) = served.or(engine.model.indexed.as_ref()) {
             body["model"] = name.as_str().into();
         }
         let call = EngineCall::post("/v1/completions", body.to_string());
         let call = call.with_headers(engine.state.credentials.lock().clone());
-        let probe =
-            match timeout(PROBE_TIMEOUT, self.http.fetch(&engine.address, call, MAX_PROBE_BYTES)).await {
-                Ok(Ok((status, body))) => judge_probe(status, &body),
-                Ok(_) => Probe::Failed,
-                Err(_) => Probe::TimedOut,
-            };
-        if engine.state.health.lock().record_probe(probe, Instant::now()) {
+        let probe = match timeout(
+            PROBE_TIMEOUT,
+            self.http.fetch(&engine.address, call, MAX_PROBE_BYTES),
+        )
+        .await
+        {
+            Ok(Ok((status, body))) => judge_probe(status, &body),
+            Ok(_) => Probe::Failed,
+            Err(_) => Probe::TimedOut,
+        };
+        if engine
+            .state
+            .health
+            .lock()
+            .record_probe(probe, Instant::now())
+        {
             engine.state.hangs.notify_waiters();
         }
     }
@@ -94,16 +121,26 @@ impl Fleet {
     fn log_change(&self, engine: &Backend) {
         let (endpoint, worker) = (&engine.address.authority, &engine.worker);
         let condition = engine.state.condition();
-        let (name, before) =
-            (condition.name(), engine.state.logged_condition.lock().replace(condition.name()));
+        let (name, before) = (
+            condition.name(),
+            engine
+                .state
+                .logged_condition
+                .lock()
+                .replace(condition.name()),
+        );
         match condition {
             _ if name == before.unwrap_or(Condition::Ready.name()) => {}
             Condition::Failing { .. } | Condition::Unreachable => {
                 tracing::warn!(endpoint, worker, reason = name, "engine ejected");
                 self.ejections.get_or_create(&[("reason", name)]).inc();
             }
-            Condition::Asleep => tracing::info!(endpoint, worker, "engine sleeps; it gets no requests"),
-            Condition::OnTrial => tracing::info!(endpoint, worker, "engine answered a probe; it is on trial"),
+            Condition::Asleep => {
+                tracing::info!(endpoint, worker, "engine sleeps; it gets no requests")
+            }
+            Condition::OnTrial => {
+                tracing::info!(endpoint, worker, "engine answered a probe; it is on trial")
+            }
             Condition::Ready => tracing::info!(endpoint, worker, "engine is back"),
         }
     }

@@ -65,10 +65,22 @@ impl LiveState {
     pub(crate) fn add_request(self: &Arc<Self>, request: OpenRequest, computes: bool) -> LoadGuard {
         let is_trial = computes && self.condition() == Condition::OnTrial;
         let mut load = self.load.lock();
-        let id = load.requests.last_key_value().map_or(0, |(last, _)| last + 1);
-        load.requests.insert(id, OwnRequest { watched: computes.then_some(request), is_trial });
+        let id = load
+            .requests
+            .last_key_value()
+            .map_or(0, |(last, _)| last + 1);
+        load.requests.insert(
+            id,
+            OwnRequest {
+                watched: computes.then_some(request),
+                is_trial,
+            },
+        );
         load.last_chosen = Some(Instant::now());
-        LoadGuard { state: Arc::clone(self), id }
+        LoadGuard {
+            state: Arc::clone(self),
+            id,
+        }
     }
 
     /// Returns the number of requests that this process has sent and that have not ended.
@@ -91,7 +103,11 @@ impl LiveState {
 
     /// Returns true while a request that was sent on trial has no answer.
     pub(crate) fn has_open_trial(&self) -> bool {
-        self.load.lock().requests.values().any(|request| request.is_trial)
+        self.load
+            .lock()
+            .requests
+            .values()
+            .any(|request| request.is_trial)
     }
 
     /// Resolves when a probe shows that the engine hangs, and such a request cannot be close to its end.
@@ -129,7 +145,9 @@ impl LiveState {
         health.tick(&watched, elapsed, Instant::now());
         if health.condition() != Condition::OnTrial {
             // A failed trial may never end, and must not block the next one.
-            load.requests.values_mut().for_each(|request| request.is_trial = false);
+            load.requests
+                .values_mut()
+                .for_each(|request| request.is_trial = false);
         }
     }
 }
@@ -139,9 +157,10 @@ impl LoadGuard {
     pub(crate) fn record_output(&self) {
         if let Some(request) = self.state.load.lock().requests.get_mut(&self.id) {
             request.is_trial = false;
-            request.watched = request
-                .watched
-                .map(|it| OpenRequest { is_streamed: it.is_streamed, ..OpenRequest::default() });
+            request.watched = request.watched.map(|it| OpenRequest {
+                is_streamed: it.is_streamed,
+                ..OpenRequest::default()
+            });
         }
         self.state.health.lock().record_output(Instant::now());
     }

@@ -46,41 +46,60 @@ impl WorkerList {
 
     /// Returns the workers whose engines must be checked.
     pub(crate) fn lost(&self) -> impl Iterator<Item = &v1::Worker> {
-        self.workers.iter().filter(|known| known.last_listed < self.lists).map(|known| &known.worker)
+        self.workers
+            .iter()
+            .filter(|known| known.last_listed < self.lists)
+            .map(|known| &known.worker)
     }
 
     /// Takes over a node's list.
     pub(crate) fn update(&mut self, listed: v1::ListWorkersResponse) {
         self.lists += 1;
         let mut process = self.take_process(listed.process_id);
-        let ids: HashSet<_> = listed.workers.iter().map(|worker| worker.worker_id.clone()).collect();
-        let addresses: HashSet<_> = listed.workers.iter().map(|worker| &worker.address).collect();
+        let ids: HashSet<_> = listed
+            .workers
+            .iter()
+            .map(|worker| worker.worker_id.clone())
+            .collect();
+        let addresses: HashSet<_> = listed
+            .workers
+            .iter()
+            .map(|worker| &worker.address)
+            .collect();
         let mut lost = std::mem::take(&mut self.workers);
         lost.retain(|known| {
             let is_replaced =
                 ids.contains(&known.worker.worker_id) || addresses.contains(&known.worker.address);
             let was_listed = known.last_listed + 1 == self.lists;
-            let is_unregistered =
-                process.listed.contains(&known.worker.worker_id) || process.is_replica && was_listed;
+            let is_unregistered = process.listed.contains(&known.worker.worker_id)
+                || process.is_replica && was_listed;
             !is_unregistered && !is_replaced
         });
         process.listed = ids;
         self.put_process(process);
-        let newly_lost = lost.iter().filter(|known| known.last_listed + 1 == self.lists).count();
+        let newly_lost = lost
+            .iter()
+            .filter(|known| known.last_listed + 1 == self.lists)
+            .count();
         if newly_lost > 0 {
             tracing::warn!(
                 workers = newly_lost,
                 "a node of the index does not know some workers; using them while they answer"
             );
         }
-        let known = |worker| KnownWorker { worker, last_listed: self.lists, failed_checks: 0 };
+        let known = |worker| KnownWorker {
+            worker,
+            last_listed: self.lists,
+            failed_checks: 0,
+        };
         self.workers = listed.workers.into_iter().map(known).chain(lost).collect();
     }
 
     /// Records a check of all lost workers. `answering` has the ids of those whose engines answered.
     pub(crate) fn record_check(&mut self, answering: &HashSet<String>) {
         self.workers.retain_mut(|known| {
-            let is_ok = known.last_listed == self.lists || answering.contains(&known.worker.worker_id);
+            let is_ok =
+                known.last_listed == self.lists || answering.contains(&known.worker.worker_id);
             known.failed_checks = if is_ok { 0 } else { known.failed_checks + 1 };
             if known.failed_checks == MAX_FAILED_CHECKS {
                 tracing::info!(
@@ -96,7 +115,10 @@ impl WorkerList {
     fn take_process(&mut self, id: String) -> NodeProcess {
         let position = self.processes.iter().position(|process| process.id == id);
         let known = position.and_then(|position| self.processes.remove(position));
-        known.unwrap_or(NodeProcess { id, ..NodeProcess::default() })
+        known.unwrap_or(NodeProcess {
+            id,
+            ..NodeProcess::default()
+        })
     }
 
     /// Remembers a process that has just answered, and compares its list with that of the other one asked last.
@@ -124,7 +146,11 @@ mod tests {
             ..v1::Worker::default()
         };
         let workers = workers.chars().map(worker).collect();
-        list.update(v1::ListWorkersResponse { workers, process_id: process.into(), ..Default::default() });
+        list.update(v1::ListWorkersResponse {
+            workers,
+            process_id: process.into(),
+            ..Default::default()
+        });
         list.all().map(|worker| worker.worker_id.as_str()).collect()
     }
 
@@ -136,7 +162,12 @@ mod tests {
             ("first", "abc", "abc", "d was unregistered"),
             ("restarted", "", "abc", "the index lost all"),
             ("restarted", "", "abc", "they are still lost"),
-            ("restarted", "aB", "aBc", "two are back, one with another id"),
+            (
+                "restarted",
+                "aB",
+                "aBc",
+                "two are back, one with another id",
+            ),
             ("restarted", "B", "Bc", "a was unregistered"),
             ("peer", "Bc", "Bc", "another node of the cluster"),
             ("peer", "", "", "all were unregistered"),
@@ -160,10 +191,19 @@ mod tests {
     fn workers_outlive_an_index_whose_successor_overlaps_it() {
         let mut list = WorkerList::default();
         update(&mut list, "new", "");
-        for (process, listed) in
-            [("old", "ab"), ("new", ""), ("old", "ab"), ("new", "a"), ("old", "ab"), ("new", "a")]
-        {
-            assert_eq!(update(&mut list, process, listed), "ab", "{process}: {listed}");
+        for (process, listed) in [
+            ("old", "ab"),
+            ("new", ""),
+            ("old", "ab"),
+            ("new", "a"),
+            ("old", "ab"),
+            ("new", "a"),
+        ] {
+            assert_eq!(
+                update(&mut list, process, listed),
+                "ab",
+                "{process}: {listed}"
+            );
         }
     }
 
@@ -171,7 +211,12 @@ mod tests {
     fn unregistration_takes_effect_at_any_node_of_a_cluster() {
         for next in ["first", "second", "third"] {
             let mut list = WorkerList::default();
-            for (process, listed) in [("first", "a"), ("second", "a"), ("third", "a"), ("first", "ab")] {
+            for (process, listed) in [
+                ("first", "a"),
+                ("second", "a"),
+                ("third", "a"),
+                ("first", "ab"),
+            ] {
                 update(&mut list, process, listed);
             }
             assert_eq!(update(&mut list, next, "a"), "a", "{next}");

@@ -112,7 +112,10 @@ pub(super) struct Exchange {
 impl Exchange {
     /// Returns the memory of the request and the output.
     pub(super) fn held_bytes(&self) -> usize {
-        self.request.bytes + self.request.header_bytes + self.request.subset_bytes + self.output_bytes
+        self.request.bytes
+            + self.request.header_bytes
+            + self.request.subset_bytes
+            + self.output_bytes
     }
 
     /// Returns true from new output until [`Exchange::release_output`].
@@ -127,7 +130,14 @@ impl Exchange {
 
     pub(super) fn receive(&mut self, message: ProcessingRequest) -> Option<ExchangeEvent> {
         let metadata = |namespace: &str, key: &str| {
-            message.metadata_context.as_ref()?.filter_metadata.get(namespace)?.fields.get(key).map(strings)
+            message
+                .metadata_context
+                .as_ref()?
+                .filter_metadata
+                .get(namespace)?
+                .fields
+                .get(key)
+                .map(strings)
         };
         if let Some(config) = message.protocol_config {
             self.skips_response_body = config.response_body_mode == NONE;
@@ -140,7 +150,9 @@ impl Exchange {
             }
         }
         if let Some(
-            Incoming::ResponseHeaders(_) | Incoming::ResponseBody(_) | Incoming::ResponseTrailers(_),
+            Incoming::ResponseHeaders(_)
+            | Incoming::ResponseBody(_)
+            | Incoming::ResponseTrailers(_),
         ) = message.request
         {
             // The gateway may answer by itself before the request is complete.
@@ -148,7 +160,10 @@ impl Exchange {
         }
         let request = &mut self.request;
         if !self.request_has_ended
-            && let Some(subset) = metadata("envoy.lb.subset_hint", "x-gateway-destination-endpoint-subset")
+            && let Some(subset) = metadata(
+                "envoy.lb.subset_hint",
+                "x-gateway-destination-endpoint-subset",
+            )
         {
             request.subset_bytes = subset.iter().map(|name| name.len() + PIECE_OVERHEAD).sum();
             request.subset = Some(subset);
@@ -159,7 +174,9 @@ impl Exchange {
                 return None;
             }
             // Envoy 1.35 to 1.37 repeat the last piece of a large body.
-            Incoming::RequestHeaders(_) | Incoming::RequestBody(_) | Incoming::RequestTrailers(_)
+            Incoming::RequestHeaders(_)
+            | Incoming::RequestBody(_)
+            | Incoming::RequestTrailers(_)
                 if self.request_has_ended =>
             {
                 return None;
@@ -178,7 +195,9 @@ impl Exchange {
                 if request.bytes > MAX_BODY {
                     return Some(ExchangeEvent::Invalid(Refusal::body_too_large()));
                 }
-                request.pieces.extend(Some(piece.body).filter(|body| !body.is_empty()));
+                request
+                    .pieces
+                    .extend(Some(piece.body).filter(|body| !body.is_empty()));
                 piece.end_of_stream
             }
             Incoming::RequestTrailers(_) => {
@@ -187,14 +206,20 @@ impl Exchange {
             }
             Incoming::ResponseHeaders(headers) => {
                 self.response_has_ended = headers.end_of_stream || self.skips_response_body;
-                let status = header(&headers, ":status").and_then(|status| status.parse().ok()).unwrap_or(0);
+                let status = header(&headers, ":status")
+                    .and_then(|status| status.parse().ok())
+                    .unwrap_or(0);
                 let served = metadata("envoy.lb", "x-gateway-destination-endpoint-served")
                     .and_then(|mut list| list.pop());
                 return Some(ExchangeEvent::Response { status, served });
             }
             Incoming::ResponseBody(piece) => {
                 self.response_has_ended = piece.end_of_stream;
-                self.send_piece(Outgoing::ResponseBody, piece.body.clone(), piece.end_of_stream);
+                self.send_piece(
+                    Outgoing::ResponseBody,
+                    piece.body.clone(),
+                    piece.end_of_stream,
+                );
                 return Some(ExchangeEvent::ResponsePiece(piece.body));
             }
             Incoming::ResponseTrailers(trailers) => {
@@ -210,24 +235,38 @@ impl Exchange {
     }
 
     /// Sends the request to `destination`, with further headers, and with another body if one is given.
-    pub(super) fn forward(&mut self, destination: &str, mut headers: HeaderList, body: Option<Bytes>) {
+    pub(super) fn forward(
+        &mut self,
+        destination: &str,
+        mut headers: HeaderList,
+        body: Option<Bytes>,
+    ) {
         let mut request = std::mem::take(&mut self.request);
         headers.push((DESTINATION, destination.into()));
-        let is_outdated = |name: &String| is_reserved(name) || body.is_some() && name == "content-length";
+        let is_outdated =
+            |name: &String| is_reserved(name) || body.is_some() && name == "content-length";
         let names = request
             .headers
             .headers
             .into_iter()
             .flat_map(|map| map.headers)
             .map(|header| header.key.to_ascii_lowercase());
-        let removed =
-            names.filter(is_outdated).filter(|name| headers.iter().all(|(set, _)| set != name)).collect();
-        let object =
-            |key: &str, kind| Struct { fields: [(key.to_owned(), Value { kind: Some(kind) })].into() };
-        let metadata =
-            object("envoy.lb", Kind::StructValue(object(DESTINATION, Kind::StringValue(destination.into()))));
+        let removed = names
+            .filter(is_outdated)
+            .filter(|name| headers.iter().all(|(set, _)| set != name))
+            .collect();
+        let object = |key: &str, kind| Struct {
+            fields: [(key.to_owned(), Value { kind: Some(kind) })].into(),
+        };
+        let metadata = object(
+            "envoy.lb",
+            Kind::StructValue(object(DESTINATION, Kind::StringValue(destination.into()))),
+        );
         let response = Outgoing::RequestHeaders(headers_response(headers, removed));
-        self.push(ProcessingResponse { response: Some(response), dynamic_metadata: Some(metadata) });
+        self.push(ProcessingResponse {
+            response: Some(response),
+            dynamic_metadata: Some(metadata),
+        });
         if let Some(body) = body {
             request.pieces = vec![body];
         }
@@ -236,7 +275,11 @@ impl Exchange {
             self.send_piece(Outgoing::RequestBody, piece, false);
         }
         if request.bytes > 0 {
-            self.send_piece(Outgoing::RequestBody, last.unwrap_or_default(), !request.has_trailers);
+            self.send_piece(
+                Outgoing::RequestBody,
+                last.unwrap_or_default(),
+                !request.has_trailers,
+            );
         }
         if request.has_trailers {
             self.send(Outgoing::RequestTrailers(wire::Trailers {}));
@@ -252,29 +295,45 @@ impl Exchange {
         ];
         headers.extend(matches!(refusal.status, 429 | 503).then(|| ("retry-after", "1".into())));
         self.send(Outgoing::ImmediateResponse(wire::ImmediateResponse {
-            status: Some(wire::HttpStatus { code: refusal.status.into() }),
+            status: Some(wire::HttpStatus {
+                code: refusal.status.into(),
+            }),
             headers: Some(mutation(headers, Vec::new())),
             body: refusal.body().to_string().into(),
             details: reason.into(),
         }));
-        (self.request, self.request_has_ended, self.may_close) = (GatewayRequest::default(), true, true);
+        (self.request, self.request_has_ended, self.may_close) =
+            (GatewayRequest::default(), true, true);
     }
 
     /// Lets the response's headers pass, with further ones.
     pub(super) fn respond(&mut self, headers: HeaderList) {
-        self.send(Outgoing::ResponseHeaders(headers_response(headers, Vec::new())));
+        self.send(Outgoing::ResponseHeaders(headers_response(
+            headers,
+            Vec::new(),
+        )));
         self.may_close = self.skips_response_body && !self.is_tunnel;
     }
 
-    fn send_piece(&mut self, kind: fn(wire::PartResponse) -> Outgoing, mut piece: Bytes, is_last: bool) {
+    fn send_piece(
+        &mut self,
+        kind: fn(wire::PartResponse) -> Outgoing,
+        mut piece: Bytes,
+        is_last: bool,
+    ) {
         loop {
             let body = piece.split_to(piece.len().min(MAX_PIECE));
-            let streamed_response = Some(wire::HttpBody { body, end_of_stream: is_last && piece.is_empty() });
+            let streamed_response = Some(wire::HttpBody {
+                body,
+                end_of_stream: is_last && piece.is_empty(),
+            });
             let response = wire::CommonResponse {
                 header_mutation: None,
                 body_mutation: Some(wire::BodyMutation { streamed_response }),
             };
-            self.send(kind(wire::PartResponse { response: Some(response) }));
+            self.send(kind(wire::PartResponse {
+                response: Some(response),
+            }));
             if piece.is_empty() {
                 return;
             }
@@ -282,7 +341,10 @@ impl Exchange {
     }
 
     fn send(&mut self, response: Outgoing) {
-        self.push(ProcessingResponse { response: Some(response), dynamic_metadata: None });
+        self.push(ProcessingResponse {
+            response: Some(response),
+            dynamic_metadata: None,
+        });
     }
 
     fn push(&mut self, message: ProcessingResponse) {
@@ -292,14 +354,24 @@ impl Exchange {
 }
 
 fn wrong_mode(remedy: &str) -> ExchangeEvent {
-    let message = format!("the endpoint picker does not support the gateway's processing_mode; {remedy}");
+    let message =
+        format!("the endpoint picker does not support the gateway's processing_mode; {remedy}");
     ExchangeEvent::Invalid(Refusal::new(500, "gateway_mode", message))
 }
 
-fn header_values<'a>(headers: &'a wire::HttpHeaders, name: &str) -> impl Iterator<Item = &'a Bytes> {
+fn header_values<'a>(
+    headers: &'a wire::HttpHeaders,
+    name: &str,
+) -> impl Iterator<Item = &'a Bytes> {
     let all = headers.headers.iter().flat_map(|map| &map.headers);
     let named = all.filter(move |header| header.key.eq_ignore_ascii_case(name));
-    named.map(|header| if header.raw_value.is_empty() { &header.value } else { &header.raw_value })
+    named.map(|header| {
+        if header.raw_value.is_empty() {
+            &header.value
+        } else {
+            &header.raw_value
+        }
+    })
 }
 
 fn header<'a>(headers: &'a wire::HttpHeaders, name: &str) -> Option<&'a str> {
@@ -310,7 +382,9 @@ fn header<'a>(headers: &'a wire::HttpHeaders, name: &str) -> Option<&'a str> {
 fn strings(value: &Value) -> Vec<String> {
     match &value.kind {
         Some(Kind::ListValue(list)) => list.values.iter().flat_map(strings).collect(),
-        Some(Kind::StringValue(text)) => text.split(',').map(|item| item.trim().to_owned()).collect(),
+        Some(Kind::StringValue(text)) => {
+            text.split(',').map(|item| item.trim().to_owned()).collect()
+        }
         _ => Vec::new(),
     }
 }
@@ -326,10 +400,17 @@ fn headers_response(set: HeaderList, remove: Vec<String>) -> wire::PartResponse 
 
 fn mutation(set: HeaderList, remove_headers: Vec<String>) -> wire::HeaderMutation {
     let option = |(key, value): (&str, String)| wire::HeaderValueOption {
-        header: Some(wire::HeaderValue { key: key.into(), value: Bytes::new(), raw_value: value.into() }),
+        header: Some(wire::HeaderValue {
+            key: key.into(),
+            value: Bytes::new(),
+            raw_value: value.into(),
+        }),
         append_action: OVERWRITE_IF_EXISTS_OR_ADD,
     };
-    wire::HeaderMutation { set_headers: set.into_iter().map(option).collect(), remove_headers }
+    wire::HeaderMutation {
+        set_headers: set.into_iter().map(option).collect(),
+        remove_headers,
+    }
 }
 
 #[cfg(test)]
@@ -338,12 +419,18 @@ mod tests {
     use super::*;
 
     fn message(request: Incoming) -> ProcessingRequest {
-        ProcessingRequest { request: Some(request), ..ProcessingRequest::default() }
+        ProcessingRequest {
+            request: Some(request),
+            ..ProcessingRequest::default()
+        }
     }
 
     fn begin(request_body_mode: i32, response_body_mode: i32) -> (Exchange, Option<ExchangeEvent>) {
         let mut exchange = Exchange::default();
-        let protocol_config = Some(wire::ProtocolConfiguration { request_body_mode, response_body_mode });
+        let protocol_config = Some(wire::ProtocolConfiguration {
+            request_body_mode,
+            response_body_mode,
+        });
         let event = exchange.receive(ProcessingRequest {
             protocol_config,
             ..message(Incoming::RequestHeaders(wire::HttpHeaders::default()))
@@ -352,13 +439,18 @@ mod tests {
     }
 
     fn piece(body: &Bytes, end_of_stream: bool) -> ProcessingRequest {
-        message(Incoming::RequestBody(wire::HttpBody { body: body.clone(), end_of_stream }))
+        message(Incoming::RequestBody(wire::HttpBody {
+            body: body.clone(),
+            end_of_stream,
+        }))
     }
 
     /// Returns address, length and end flag of the request's pieces in the output.
     fn pieces(exchange: &Exchange) -> Vec<(*const u8, usize, bool)> {
         let piece = |message: &ProcessingResponse| {
-            let Outgoing::RequestBody(part) = message.response.clone()? else { return None };
+            let Outgoing::RequestBody(part) = message.response.clone()? else {
+                return None;
+            };
             let piece = part.response?.body_mutation?.streamed_response?;
             Some((piece.body.as_ptr(), piece.body.len(), piece.end_of_stream))
         };
@@ -370,7 +462,10 @@ mod tests {
         let (mut exchange, _) = begin(FULL_DUPLEX_STREAMED, FULL_DUPLEX_STREAMED);
         let (first, last) = (Bytes::from(vec![1; MAX_PIECE + 1]), Bytes::from("last"));
         assert_eq!(exchange.receive(piece(&first, false)), None);
-        assert_eq!(exchange.receive(piece(&last, true)), Some(ExchangeEvent::Request));
+        assert_eq!(
+            exchange.receive(piece(&last, true)),
+            Some(ExchangeEvent::Request)
+        );
         assert_eq!(exchange.receive(piece(&last, true)), None);
         assert!(exchange.output.is_empty());
         exchange.forward("10.0.0.1:8000", Vec::new(), None);
@@ -395,7 +490,10 @@ mod tests {
         );
         exchange.forward("10.0.0.1:8000", Vec::new(), None);
         assert_eq!(pieces(&exchange), [(body.as_ptr(), 2, false)]);
-        assert!(matches!(exchange.output.back().unwrap().response, Some(Outgoing::RequestTrailers(_))));
+        assert!(matches!(
+            exchange.output.back().unwrap().response,
+            Some(Outgoing::RequestTrailers(_))
+        ));
     }
 
     #[test]
@@ -405,7 +503,9 @@ mod tests {
             exchange.receive(piece(&Bytes::new(), true));
             exchange.forward("10.0.0.1:8000", Vec::new(), None);
             assert!(!exchange.may_close);
-            exchange.receive(message(Incoming::ResponseHeaders(wire::HttpHeaders::default())));
+            exchange.receive(message(Incoming::ResponseHeaders(
+                wire::HttpHeaders::default(),
+            )));
             exchange.respond(Vec::new());
             assert_eq!(exchange.may_close, mode == NONE);
         }
@@ -419,14 +519,23 @@ mod tests {
                 raw_value: value.into(),
                 ..Default::default()
             };
-            let headers = [(":method", method), ("upgrade", "websocket")].map(header).into();
-            let headers =
-                wire::HttpHeaders { headers: Some(wire::HeaderMap { headers }), end_of_stream: false };
+            let headers = [(":method", method), ("upgrade", "websocket")]
+                .map(header)
+                .into();
+            let headers = wire::HttpHeaders {
+                headers: Some(wire::HeaderMap { headers }),
+                end_of_stream: false,
+            };
             let (mut exchange, frame) = (Exchange::default(), Bytes::from("frame"));
-            assert_eq!(exchange.receive(message(Incoming::RequestHeaders(headers))), expected);
+            assert_eq!(
+                exchange.receive(message(Incoming::RequestHeaders(headers))),
+                expected
+            );
             if expected.is_some() {
                 exchange.forward("10.0.0.1:8000", Vec::new(), None);
-                exchange.receive(message(Incoming::ResponseHeaders(wire::HttpHeaders::default())));
+                exchange.receive(message(Incoming::ResponseHeaders(
+                    wire::HttpHeaders::default(),
+                )));
                 assert_eq!(exchange.receive(piece(&frame, false)), None);
                 assert_eq!(pieces(&exchange), [(frame.as_ptr(), 5, false)]);
             }
@@ -436,11 +545,25 @@ mod tests {
     #[test]
     fn other_modes_and_endless_bodies_are_refused() {
         let status = |event| {
-            if let Some(ExchangeEvent::Invalid(refusal)) = event { Some(refusal.status) } else { None }
+            if let Some(ExchangeEvent::Invalid(refusal)) = event {
+                Some(refusal.status)
+            } else {
+                None
+            }
         };
         assert_eq!(status(begin(2, NONE).1), Some(500));
-        assert_eq!(status(Exchange::default().receive(piece(&Bytes::new(), true))), Some(500), "no headers");
-        let ((mut exchange, _), body) = (begin(FULL_DUPLEX_STREAMED, NONE), Bytes::from(vec![0; 1 << 20]));
-        assert_eq!((0..64).find_map(|_| status(exchange.receive(piece(&body, false)))), Some(413));
+        assert_eq!(
+            status(Exchange::default().receive(piece(&Bytes::new(), true))),
+            Some(500),
+            "no headers"
+        );
+        let ((mut exchange, _), body) = (
+            begin(FULL_DUPLEX_STREAMED, NONE),
+            Bytes::from(vec![0; 1 << 20]),
+        );
+        assert_eq!(
+            (0..64).find_map(|_| status(exchange.receive(piece(&body, false)))),
+            Some(413)
+        );
     }
 }

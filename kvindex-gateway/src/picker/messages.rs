@@ -50,7 +50,9 @@ impl MessageReader {
 
     /// Waits for more bytes, or for the end. Never returns after the end. Cancel safe.
     pub(super) async fn read(&mut self) {
-        let Some(body) = &mut self.body else { return std::future::pending().await };
+        let Some(body) = &mut self.body else {
+            return std::future::pending().await;
+        };
         // A sender that never pauses must not keep the task from noticing its end.
         tokio::task::coop::consume_budget().await;
         match body.next().await {
@@ -61,7 +63,9 @@ impl MessageReader {
 
     /// Returns the next message, if all of it has been read. The message shares no memory with the buffer.
     pub(super) fn next_message(&mut self) -> Result<Option<ProcessingRequest>, Refusal> {
-        let Some(length) = self.buffer_next_message()? else { return Ok(None) };
+        let Some(length) = self.buffer_next_message()? else {
+            return Ok(None);
+        };
         let message = decode(&self.buffer[self.decoded..][PREFIX_BYTES..length]);
         self.decoded += length;
         if 2 * self.decoded >= self.buffer.len() {
@@ -92,14 +96,22 @@ fn announced_length(&[is_compressed, length @ ..]: &[u8; PREFIX_BYTES]) -> Resul
         return Err(invalid("compression is not supported"));
     }
     let length = u32::from_be_bytes(length) as usize;
-    if length > MAX_BODY + MAX_STRUCTURE_BYTES { Err(Refusal::body_too_large()) } else { Ok(length) }
+    if length > MAX_BODY + MAX_STRUCTURE_BYTES {
+        Err(Refusal::body_too_large())
+    } else {
+        Ok(length)
+    }
 }
 
 fn decode(encoded: &[u8]) -> Result<ProcessingRequest, Refusal> {
     if encoded.len() > MAX_STRUCTURE_BYTES {
-        let BodyFields { request_body, response_body } = BodyFields::decode(encoded).map_err(invalid)?;
+        let BodyFields {
+            request_body,
+            response_body,
+        } = BodyFields::decode(encoded).map_err(invalid)?;
         if encoded.len() - request_body.len() - response_body.len() > MAX_STRUCTURE_BYTES {
-            let message = format!("headers and metadata exceed the limit of {MAX_STRUCTURE_BYTES} bytes");
+            let message =
+                format!("headers and metadata exceed the limit of {MAX_STRUCTURE_BYTES} bytes");
             return Err(Refusal::new(431, "headers_too_large", message));
         }
     }
@@ -107,7 +119,11 @@ fn decode(encoded: &[u8]) -> Result<ProcessingRequest, Refusal> {
 }
 
 fn invalid(cause: impl std::fmt::Display) -> Refusal {
-    Refusal::new(500, "gateway_message", format!("the gateway sent an invalid ext_proc message: {cause}"))
+    Refusal::new(
+        500,
+        "gateway_message",
+        format!("the gateway sent an invalid ext_proc message: {cause}"),
+    )
 }
 
 /// Appends a message for the gateway to `buffer`.

@@ -85,15 +85,25 @@ pub async fn serve(
     admin: TcpListener,
     shutdown: impl Future<Output = ()>,
 ) -> anyhow::Result<()> {
-    Picker::new(client, options).serve(listener, admin, shutdown).await
+    Picker::new(client, options)
+        .serve(listener, admin, shutdown)
+        .await
 }
 
 impl Picker {
     pub(crate) fn new(client: Client, options: PickerOptions) -> Arc<Self> {
         // With a pool, the addresses come from its pods.
-        let form = if options.pool.is_some() { AddressForm::HostPort } else { AddressForm::IpPort };
+        let form = if options.pool.is_some() {
+            AddressForm::HostPort
+        } else {
+            AddressForm::IpPort
+        };
         let pipeline = Pipeline::new("picker", client, &options.gateway, form);
-        Arc::new(Self { options, pipeline, open_streams: Mutex::default() })
+        Arc::new(Self {
+            options,
+            pipeline,
+            open_streams: Mutex::default(),
+        })
     }
 
     /// See [`serve`].
@@ -103,14 +113,24 @@ impl Picker {
         admin: TcpListener,
         shutdown: impl Future<Output = ()>,
     ) -> anyhow::Result<()> {
-        let tls = self.options.tls.as_ref().map(TlsIdentity::acceptor).transpose()?;
+        let tls = self
+            .options
+            .tls
+            .as_ref()
+            .map(TlsIdentity::acceptor)
+            .transpose()?;
         let (health, health_service) = tonic_health::server::health_reporter();
-        health.set_service_status("liveness", ServingStatus::Serving).await;
+        health
+            .set_service_status("liveness", ServingStatus::Serving)
+            .await;
         set_readiness(&health, ServingStatus::NotServing).await;
         let synced = Arc::new(Notify::new());
         let mut supervisor = self.follow_engines(Arc::clone(&synced)).await?;
         let (routes, admin_server) = self.routes(health_service);
-        supervisor.spawn("admin port", admin_server.serve(admin, std::future::pending()));
+        supervisor.spawn(
+            "admin port",
+            admin_server.serve(admin, std::future::pending()),
+        );
         let lifetime = async {
             let become_ready = async {
                 synced.notified().await;
@@ -124,8 +144,14 @@ impl Picker {
             set_readiness(&health, ServingStatus::NotServing).await;
             self.drain().await;
         };
-        let server = Server { routes, tls, budget: Arc::clone(&self.pipeline.budget) };
-        supervisor.run(&self.pipeline.client, server.serve(listener, lifetime)).await
+        let server = Server {
+            routes,
+            tls,
+            budget: Arc::clone(&self.pipeline.budget),
+        };
+        supervisor
+            .run(&self.pipeline.client, server.serve(listener, lifetime))
+            .await
     }
 
     /// Returns the routes for gateways, and the server of the admin port.
@@ -133,7 +159,10 @@ impl Picker {
         let health = health.max_decoding_message_size(MAX_HEALTH_BYTES);
         let health = tonic::service::Routes::new(health).into_axum_router();
         let gateway = health.clone().route(PROCESS_PATH, post(service::process));
-        (gateway.layer(Extension(Arc::clone(self))), admin_server(&self.pipeline, health))
+        (
+            gateway.layer(Extension(Arc::clone(self))),
+            admin_server(&self.pipeline, health),
+        )
     }
 
     /// Starts the tasks that keep the fleet current. Notifies `synced` once the engines are known.

@@ -19,7 +19,10 @@ use kvindex_scheduler::Role;
 /// An engine with this many waiting requests is busy, as in llm-d.
 const BUSY_QUEUE: u64 = 5;
 /// Headers that name a request's `InferenceObjective`.
-const OBJECTIVE: [&str; 2] = ["x-llm-d-inference-objective", "x-gateway-inference-objective"];
+const OBJECTIVE: [&str; 2] = [
+    "x-llm-d-inference-objective",
+    "x-gateway-inference-objective",
+];
 /// Request header that asks for the reasons of the pick, if the options allow it.
 const EXPLAIN: &str = "x-kvindex-explain";
 /// Headers of the Gateway API's conformance tests.
@@ -49,30 +52,57 @@ impl Picker {
         let request = pipeline.read(head, || sent.body()).await?;
         let selection = self.candidates(sent, &request)?;
         if self.is_sheddable(sent) && are_busy(&selection.engines) {
-            return Err(Refusal::new(429, "saturated", "all engines are busy; retry later"));
+            return Err(Refusal::new(
+                429,
+                "saturated",
+                "all engines are busy; retry later",
+            ));
         }
         let mut matched = pipeline.prepare_prompt(&request, &selection).await;
         let candidates = || Ok(self.candidates(sent, &request)?.engines);
-        let options = RouteOptions { has_fallbacks: self.options.fallbacks > 0, is_retry: false };
-        let (route, reservations) = pipeline.route(&request, &mut matched, candidates, options).await?;
+        let options = RouteOptions {
+            has_fallbacks: self.options.fallbacks > 0,
+            is_retry: false,
+        };
+        let (route, reservations) = pipeline
+            .route(&request, &mut matched, candidates, options)
+            .await?;
         let destinations = self.destinations(&route);
         let record = PickRecord::new(&request, &matched, &route);
-        let mut flight = pipeline.dispatch(&request, &matched, &route, reservations, route.decode.is_none());
+        let mut flight = pipeline.dispatch(
+            &request,
+            &matched,
+            &route,
+            reservations,
+            route.decode.is_none(),
+        );
         if head.path.is_none() {
             // NGINX Gateway Fabric sends no path, and no response either.
             flight.confirm();
         }
         let explains = self.options.gateway.explain_headers && sent.header(EXPLAIN).is_some();
-        let explanation = if explains { record.headers() } else { Vec::new() };
+        let explanation = if explains {
+            record.headers()
+        } else {
+            Vec::new()
+        };
         pipeline.status.record_pick(record, &request);
         let body = pipeline.body_for(&request, &matched, &route);
-        let addresses = Vec::from_iter(destinations.iter().map(|engine| engine.address.authority.as_str()));
+        let addresses = Vec::from_iter(
+            destinations
+                .iter()
+                .map(|engine| engine.address.authority.as_str()),
+        );
         exchange.forward(
             &addresses.join(","),
             engine_headers(&route),
             body.and_then(|body| body.changed_text()),
         );
-        Ok(OpenPick { destinations, flight, explanation })
+        Ok(OpenPick {
+            destinations,
+            flight,
+            explanation,
+        })
     }
 
     /// Returns the engines that the gateway allows, and that can serve the request.
@@ -86,18 +116,28 @@ impl Picker {
         if let Some(subset) = &sent.subset {
             retain_named(&mut engines, subset.iter().map(String::as_str));
         }
-        if let Some(list) = sent.header(TEST_SELECTION).filter(|_| self.options.test_headers) {
+        if let Some(list) = sent
+            .header(TEST_SELECTION)
+            .filter(|_| self.options.test_headers)
+        {
             retain_named(&mut engines, list.split(',').map(str::trim));
         }
         if has_engines && engines.is_empty() {
-            return Err(Refusal::new(503, "empty_subset", "no engine of the gateway's subset is ready"));
+            return Err(Refusal::new(
+                503,
+                "empty_subset",
+                "no engine of the gateway's subset is ready",
+            ));
         }
         Pipeline::candidates(request, engines)
     }
 
     fn is_sheddable(&self, sent: &GatewayRequest) -> bool {
         let objective = OBJECTIVE.iter().find_map(|name| sent.header(name));
-        self.options.sheddable.iter().any(|name| Some(name.as_str()) == objective)
+        self.options
+            .sheddable
+            .iter()
+            .any(|name| Some(name.as_str()) == objective)
     }
 
     /// Returns the engine that gets the request, followed by the next best ones. A pair has no fallbacks.
@@ -105,8 +145,9 @@ impl Picker {
         let mut chosen = vec![Arc::clone(&route.responder().engine)];
         // A fallback gets the same headers.
         let accepts_rank = |engine: &Backend| {
-            let has_rank =
-                |header| engine.has_ranks() && engine.ranks.iter().any(|rank| rank.header == header);
+            let has_rank = |header| {
+                engine.has_ranks() && engine.ranks.iter().any(|rank| rank.header == header)
+            };
             route.prefill.rank.is_none_or(has_rank)
         };
         for engine in route.fallbacks.iter().filter(|engine| accepts_rank(engine)) {
@@ -120,23 +161,36 @@ impl Picker {
     }
 
     /// Records the start of a response, which the engine at `served` has sent. Returns the headers to add to it.
-    pub(super) fn on_response(&self, pick: &mut OpenPick, status: u16, served: Option<String>) -> HeaderList {
+    pub(super) fn on_response(
+        &self,
+        pick: &mut OpenPick,
+        status: u16,
+        served: Option<String>,
+    ) -> HeaderList {
         if let Some(served) = &served {
             self.compare_with_pick(pick, served);
         } else {
             self.pipeline.status.count_served("unreported");
         }
-        if !pick.flight.on_status(StatusCode::from_u16(status).unwrap_or(StatusCode::BAD_REQUEST)) {
+        if !pick
+            .flight
+            .on_status(StatusCode::from_u16(status).unwrap_or(StatusCode::BAD_REQUEST))
+        {
             return Vec::new();
         }
         let mut headers = std::mem::take(&mut pick.explanation);
-        headers.extend(served.filter(|_| self.options.test_headers).map(|served| (TEST_SERVED, served)));
+        headers.extend(
+            served
+                .filter(|_| self.options.test_headers)
+                .map(|served| (TEST_SERVED, served)),
+        );
         headers
     }
 
     fn compare_with_pick(&self, pick: &mut OpenPick, served: &str) {
-        let (status, is_served) =
-            (&self.pipeline.status, |engine: &Arc<Backend>| engine.address.authority == served);
+        let (status, is_served) = (&self.pipeline.status, |engine: &Arc<Backend>| {
+            engine.address.authority == served
+        });
         match pick.destinations.iter().position(is_served) {
             Some(0) => {
                 status.count_served("pick");
@@ -155,10 +209,12 @@ impl Picker {
                 pick.flight.move_to(&pick.destinations[position]);
             }
             None => {
-                let (count, picked) = (status.count_served("other"), &pick.destinations[0].address.authority);
+                let (count, picked) = (
+                    status.count_served("other"),
+                    &pick.destinations[0].address.authority,
+                );
                 if count.is_power_of_two() {
-                    let message =
-                        "the gateway ignored the pick; check that its route uses this picker's pool";
+                    let message = "the gateway ignored the pick; check that its route uses this picker's pool";
                     tracing::warn!(picked, served, count, message);
                 }
                 match self.pipeline.fleet.all().into_iter().find(is_served) {
@@ -182,7 +238,10 @@ fn are_busy(engines: &[Arc<Backend>]) -> bool {
 fn headers_to_read(request: &GatewayRequest) -> HeaderMap {
     let mut headers = HeaderMap::new();
     for name in CREDENTIAL_HEADERS.into_iter().chain(RequestHead::HEADERS) {
-        for value in request.header_values(name).filter_map(|value| HeaderValue::from_bytes(value).ok()) {
+        for value in request
+            .header_values(name)
+            .filter_map(|value| HeaderValue::from_bytes(value).ok())
+        {
             headers.append(name, value);
         }
     }
@@ -194,7 +253,9 @@ fn retain_named<'a>(engines: &mut Vec<Arc<Backend>>, names: impl Iterator<Item =
     let names = HashSet::<&str>::from_iter(names);
     engines.retain(|engine| {
         let address = engine.address.authority.as_str();
-        let host = address.rsplit_once(':').map_or(address, |(host, _)| host.trim_matches(['[', ']']));
+        let host = address
+            .rsplit_once(':')
+            .map_or(address, |(host, _)| host.trim_matches(['[', ']']));
         names.contains(address) || names.contains(host)
     });
 }

@@ -58,7 +58,13 @@ pub(super) async fn process(
         stream.picker.pipeline.status.open_streams.dec();
         drop((stream, open));
     });
-    ([(CONTENT_TYPE, "application/grpc")], Body::new(Replies { batches: Some(batches), lease }))
+    (
+        [(CONTENT_TYPE, "application/grpc")],
+        Body::new(Replies {
+            batches: Some(batches),
+            lease,
+        }),
+    )
 }
 
 struct GatewayStream {
@@ -110,11 +116,16 @@ impl GatewayStream {
             Some(ExchangeEvent::Invalid(refusal)) => return Err(refusal),
             Some(ExchangeEvent::Request) => self.pick = Some(Box::pin(self.pick_endpoint()).await?),
             Some(ExchangeEvent::Response { status, served }) => {
-                let headers = self.pick.as_mut().map(|pick| self.picker.on_response(pick, status, served));
+                let headers = self
+                    .pick
+                    .as_mut()
+                    .map(|pick| self.picker.on_response(pick, status, served));
                 self.exchange.respond(headers.unwrap_or_default());
             }
             Some(ExchangeEvent::ResponsePiece(piece)) => {
-                self.pick.iter_mut().for_each(|pick| pick.flight.on_piece(&piece));
+                self.pick
+                    .iter_mut()
+                    .for_each(|pick| pick.flight.on_piece(&piece));
             }
         }
         if let Some(mut pick) = self.pick.take_if(|_| self.exchange.response_has_ended) {
@@ -142,7 +153,8 @@ impl GatewayStream {
     }
 
     fn update_lease(&self) {
-        self.lease.hold(self.input.held_bytes() + self.exchange.held_bytes());
+        self.lease
+            .hold(self.input.held_bytes() + self.exchange.held_bytes());
     }
 }
 
@@ -182,9 +194,13 @@ impl hyper::body::Body for Replies {
             }
         };
         // hyper does not poll a body after its trailers.
-        let status = [(HeaderName::from_static("grpc-status"), HeaderValue::from_static("0"))];
-        Poll::Ready(Some(
-            Ok(batch.map_or_else(|| Frame::trailers(HeaderMap::from_iter(status)), Frame::data)),
-        ))
+        let status = [(
+            HeaderName::from_static("grpc-status"),
+            HeaderValue::from_static("0"),
+        )];
+        Poll::Ready(Some(Ok(batch.map_or_else(
+            || Frame::trailers(HeaderMap::from_iter(status)),
+            Frame::data,
+        ))))
     }
 }

@@ -30,17 +30,21 @@ impl TlsIdentity {
     /// If no key can be generated.
     pub fn self_signed() -> anyhow::Result<Self> {
         let made = rcgen::generate_simple_self_signed(["kvindex-picker".to_owned()])?;
-        Ok(Self { certificate: made.cert.pem().into(), key: made.signing_key.serialize_pem().into() })
+        Ok(Self {
+            certificate: made.cert.pem().into(),
+            key: made.signing_key.serialize_pem().into(),
+        })
     }
 
     pub(super) fn acceptor(&self) -> anyhow::Result<TlsAcceptor> {
         let chain: Result<_, _> = CertificateDer::pem_slice_iter(&self.certificate).collect();
         let key = PrivateKeyDer::from_pem_slice(&self.key).context("invalid key")?;
-        let mut config = ServerConfig::builder_with_provider(Arc::new(crypto::ring::default_provider()))
-            .with_safe_default_protocol_versions()?
-            .with_no_client_auth()
-            .with_single_cert(chain.context("invalid certificate")?, key)
-            .context("invalid certificate or key")?;
+        let mut config =
+            ServerConfig::builder_with_provider(Arc::new(crypto::ring::default_provider()))
+                .with_safe_default_protocol_versions()?
+                .with_no_client_auth()
+                .with_single_cert(chain.context("invalid certificate")?, key)
+                .context("invalid certificate or key")?;
         config.alpn_protocols = vec![b"h2".to_vec()];
         Ok(TlsAcceptor::from(Arc::new(config)))
     }

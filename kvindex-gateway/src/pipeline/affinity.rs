@@ -43,12 +43,24 @@ impl Default for LastRoutes {
 }
 
 impl LastRoutes {
-    pub(super) fn affinity(&self, caller: Caller, request: &PromptRequest, tokens: u64) -> Affinity {
+    pub(super) fn affinity(
+        &self,
+        caller: Caller,
+        request: &PromptRequest,
+        tokens: u64,
+    ) -> Affinity {
         let outline = &request.outline;
         // Shorter keys, such as that of a system prompt, are shared with other conversations.
-        let own_keys = || outline.keys.iter().rev().take_while(|key| key.bytes > outline.conversation.bytes);
+        let own_keys = || {
+            outline
+                .keys
+                .iter()
+                .rev()
+                .take_while(|key| key.bytes > outline.conversation.bytes)
+        };
         let last_keys = |count| own_keys().take(count).chain([&outline.conversation]);
-        let tokens_before = |key: &PrefixKey| tokens * key.bytes as u64 / outline.end.bytes.max(1) as u64;
+        let tokens_before =
+            |key: &PrefixKey| tokens * key.bytes as u64 / outline.end.bytes.max(1) as u64;
         let find = |key: &PrefixKey| Some((self.0.get(&(caller, key.hash))?, tokens_before(key)));
         Affinity {
             caller,
@@ -78,7 +90,8 @@ impl Affinity {
         let ((address, header), tokens) = self.last.as_ref()?;
         // A request without the header may have gone to any rank.
         let is_last = |rank: &&RankRef<'_>| {
-            rank.engine.address.authority == *address && (header.is_none() || *header == rank.header)
+            rank.engine.address.authority == *address
+                && (header.is_none() || *header == rank.header)
         };
         Some((*ranks.iter().find(is_last)?, *tokens))
     }
@@ -90,9 +103,18 @@ impl Affinity {
         }
         let agreed = ranks
             .iter()
-            .max_by_key(|rank| (rank.engine.role != Role::Decode, score(rank, self.conversation)))?
+            .max_by_key(|rank| {
+                (
+                    rank.engine.role != Role::Decode,
+                    score(rank, self.conversation),
+                )
+            })?
             .id();
-        Some(if self.has_history { Hint::Sent(agreed, tokens as u32) } else { Hint::Agreed(agreed) })
+        Some(if self.has_history {
+            Hint::Sent(agreed, tokens as u32)
+        } else {
+            Hint::Agreed(agreed)
+        })
     }
 }
 

@@ -34,7 +34,11 @@ pub(crate) struct Callers {
 
 impl Callers {
     pub(crate) fn new() -> Self {
-        Self { hasher: RandomState::new(), accepted: Cache::new(REMEMBERED), are_checked: false.into() }
+        Self {
+            hasher: RandomState::new(),
+            accepted: Cache::new(REMEMBERED),
+            are_checked: false.into(),
+        }
     }
 
     /// Returns the caller of a request. `credentials` are its [`CREDENTIAL_HEADERS`].
@@ -46,11 +50,23 @@ impl Callers {
             .into_iter()
             .chain(HIDDEN_FIELDS)
             .map(|name| request.raw(name).map_or(&[][..], |json| json));
-        for part in values.iter().flatten().map(|value| value.as_bytes()).chain(fields) {
+        for part in values
+            .iter()
+            .flatten()
+            .map(|value| value.as_bytes())
+            .chain(fields)
+        {
             scope.update(part.len().to_le_bytes());
             scope.update(part);
         }
-        Caller { credential, scope: scope.finalize().first_chunk().copied().map_or(0, u64::from_le_bytes) }
+        Caller {
+            credential,
+            scope: scope
+                .finalize()
+                .first_chunk()
+                .copied()
+                .map_or(0, u64::from_le_bytes),
+        }
     }
 
     /// Returns true if the engines check credentials and have not accepted this one yet. Nothing that is cached may

@@ -31,9 +31,14 @@ impl Pipeline {
             .as_ref()
             .and_then(|body| body.raw("lora_path"))
             .filter(|json| json.len() <= MAX_MODEL_BYTES);
-        if let Some(adapter) = adapter.and_then(|json| serde_json::from_slice::<String>(json).ok()) {
+        if let Some(adapter) = adapter.and_then(|json| serde_json::from_slice::<String>(json).ok())
+        {
             retain_if_any(engines, |engine| {
-                engine.model.served.as_ref().is_some_and(|it| it.adapters.contains(&adapter))
+                engine
+                    .model
+                    .served
+                    .as_ref()
+                    .is_some_and(|it| it.adapters.contains(&adapter))
             });
         }
         // A stored response is nowhere else, so its engine serves it also while it is drained.
@@ -41,16 +46,25 @@ impl Pipeline {
             (has_owner || !engine.is_drained) && engine.state.condition() != Condition::Asleep
         });
         if engines.is_empty() {
-            return Err(Refusal::no_endpoints("all engines for this request are drained or asleep"));
+            return Err(Refusal::no_endpoints(
+                "all engines for this request are drained or asleep",
+            ));
         }
-        let (mut prefill, mut decoding): (Vec<_>, _) =
-            std::mem::take(engines).into_iter().partition(|engine| engine.role == Role::Prefill);
+        let (mut prefill, mut decoding): (Vec<_>, _) = std::mem::take(engines)
+            .into_iter()
+            .partition(|engine| engine.role == Role::Prefill);
         retain_if_any(&mut decoding, is_reachable);
         prefill.retain(|engine| request.api.is_ok() && is_reachable(engine));
         // All prefill engines may go, because a decode engine can compute the prompt.
-        let (max_decoding, max_prefill) =
-            (decoding.len() / 2, usize::midpoint(decoding.len(), prefill.len()));
-        *engines = [without_failing(decoding, max_decoding), without_failing(prefill, max_prefill)].concat();
+        let (max_decoding, max_prefill) = (
+            decoding.len() / 2,
+            usize::midpoint(decoding.len(), prefill.len()),
+        );
+        *engines = [
+            without_failing(decoding, max_decoding),
+            without_failing(prefill, max_prefill),
+        ]
+        .concat();
         Ok(selection)
     }
 }
@@ -61,7 +75,12 @@ fn is_reachable(engine: &Backend) -> bool {
 
 /// Keeps the preferred engines, or all if there is none. Returns true if there is one.
 fn retain_if_any(engines: &mut Vec<Arc<Backend>>, is_preferred: impl Fn(&Backend) -> bool) -> bool {
-    let preferred = Vec::from_iter(engines.iter().filter(|engine| is_preferred(engine)).cloned());
+    let preferred = Vec::from_iter(
+        engines
+            .iter()
+            .filter(|engine| is_preferred(engine))
+            .cloned(),
+    );
     let has_any = !preferred.is_empty();
     if has_any {
         *engines = preferred;

@@ -75,13 +75,24 @@ impl Pipeline {
         let (prefill, is_pair) = (&route.prefill, route.decode.is_some());
         let cached_tokens = prefill.scheduled.cached_tokens.min(matched.tokens);
         let uncached_tokens = matched.tokens - cached_tokens;
-        let prompt = OpenRequest { is_streamed: request.is_streamed(), uncached_tokens, cached_tokens };
+        let prompt = OpenRequest {
+            is_streamed: request.is_streamed(),
+            uncached_tokens,
+            cached_tokens,
+        };
         // The decode engine waits for the prompt, and does not compute it.
-        let loaded = OpenRequest { uncached_tokens: 0, cached_tokens: matched.tokens, ..prompt };
+        let loaded = OpenRequest {
+            uncached_tokens: 0,
+            cached_tokens: matched.tokens,
+            ..prompt
+        };
         let stage = |(target, work): (&RouteTarget, _)| {
             Stage::new(&target.engine, target.rank, work, request.computes)
         };
-        reservations.shared.iter_mut().for_each(|shared| shared.set_arrival(request.arrived));
+        reservations
+            .shared
+            .iter_mut()
+            .for_each(|shared| shared.set_arrival(request.arrived));
         InFlight {
             pipeline: Arc::clone(self),
             stages: route.targets().zip([prompt, loaded]).map(stage).collect(),
@@ -114,7 +125,8 @@ impl Pipeline {
         if self.needs_report(matched, route) {
             body.request_report();
         }
-        if let (Ok(Api::SglangGenerate), Some(rank), None) = (request.api, route.prefill.rank, &route.decode)
+        if let (Ok(Api::SglangGenerate), Some(rank), None) =
+            (request.api, route.prefill.rank, &route.decode)
         {
             body.set_rank(rank);
         }
@@ -124,7 +136,11 @@ impl Pipeline {
 
 impl Stage {
     fn new(engine: &Arc<Backend>, rank: Option<u32>, request: OpenRequest, computes: bool) -> Self {
-        Self { engine: Arc::clone(engine), rank, load: engine.state.add_request(request, computes) }
+        Self {
+            engine: Arc::clone(engine),
+            rank,
+            load: engine.state.add_request(request, computes),
+        }
     }
 
     fn destination(&self) -> Destination {
@@ -150,16 +166,32 @@ impl InFlight {
 
     /// Remembers where the prompt went.
     pub(crate) fn confirm(&mut self) {
-        let Some(unconfirmed) = self.unconfirmed.take() else { return };
-        if let Some(Reservations { shared: shared @ None, unannounced, .. }) = &mut self.reservations {
-            *shared = unannounced.take().map(|record| self.pipeline.client.announce(record));
+        let Some(unconfirmed) = self.unconfirmed.take() else {
+            return;
+        };
+        if let Some(Reservations {
+            shared: shared @ None,
+            unannounced,
+            ..
+        }) = &mut self.reservations
+        {
+            *shared = unannounced
+                .take()
+                .map(|record| self.pipeline.client.announce(record));
         }
         // Engines may serve other routes without a credential.
         for stage in self.stages.iter().filter(|_| self.caller.is_some()) {
-            stage.engine.state.credentials.lock().clone_from(&unconfirmed.credentials);
+            stage
+                .engine
+                .state
+                .credentials
+                .lock()
+                .clone_from(&unconfirmed.credentials);
         }
         if let Some(affinity) = &unconfirmed.affinity {
-            self.pipeline.last_routes.record(affinity, &unconfirmed.prefill);
+            self.pipeline
+                .last_routes
+                .record(affinity, &unconfirmed.prefill);
         }
     }
 
@@ -176,15 +208,19 @@ impl InFlight {
         if self.awaits_id
             && let (Some(id), Some(stage)) = (self.response.id(), self.stages.last())
         {
-            self.pipeline.stored_responses.record(&id, stage.destination());
+            self.pipeline
+                .stored_responses
+                .record(&id, stage.destination());
             self.awaits_id = false;
         }
     }
 
     /// Counts the events of a stream, and reports the first one.
     fn count_events(&mut self, piece: &[u8]) {
-        let Some(Reservations { local, shared, .. }) =
-            self.reservations.as_mut().filter(|_| self.prompt.is_streamed)
+        let Some(Reservations { local, shared, .. }) = self
+            .reservations
+            .as_mut()
+            .filter(|_| self.prompt.is_streamed)
         else {
             return;
         };
@@ -200,7 +236,9 @@ impl InFlight {
         if self.computes {
             self.has_output = true;
             self.release_prefill_stage();
-            self.stages.iter().for_each(|stage| stage.load.record_output());
+            self.stages
+                .iter()
+                .for_each(|stage| stage.load.record_output());
         }
     }
 
@@ -237,10 +275,16 @@ impl InFlight {
         let stage = Stage::new(engine, rank, self.prompt, self.computes);
         self.is_rank_known = !engine.has_ranks();
         let moved = engine.rank_refs().min_by_key(|it| it.header != rank);
-        if let (Some(Reservations { local, shared, .. }), Some(moved)) = (&mut self.reservations, moved) {
+        if let (Some(Reservations { local, shared, .. }), Some(moved)) =
+            (&mut self.reservations, moved)
+        {
             local.place(
                 Request::default(),
-                Placement { prefill: moved.id(), decode: None, cached: Cached::default() },
+                Placement {
+                    prefill: moved.id(),
+                    decode: None,
+                    cached: Cached::default(),
+                },
             );
             if let Some(shared) = shared {
                 shared.update(|record| {
@@ -260,15 +304,26 @@ impl InFlight {
     pub(crate) fn fail(&mut self, fault: Option<EngineFault>) {
         let fault = fault.filter(|_| self.computes);
         if let Some(fault) = fault {
-            self.stages.iter().for_each(|stage| stage.engine.state.record_fault(fault));
+            self.stages
+                .iter()
+                .for_each(|stage| stage.engine.state.record_fault(fault));
         }
-        self.release(if fault.is_some() { Ending::Failed } else { Ending::Cancelled });
+        self.release(if fault.is_some() {
+            Ending::Failed
+        } else {
+            Ending::Cancelled
+        });
         self.stages.clear();
         self.unconfirmed = None;
     }
 
     fn release(&mut self, ending: Ending) {
-        let Some(Reservations { mut local, shared, .. }) = self.reservations.take() else { return };
+        let Some(Reservations {
+            mut local, shared, ..
+        }) = self.reservations.take()
+        else {
+            return;
+        };
         local.ending = ending;
         match (shared, ending) {
             (None, _) => {}
@@ -285,7 +340,9 @@ impl InFlight {
             if usage.is_none() || !self.is_rank_known {
                 record.sample_id = 0;
             }
-            let Some(usage) = usage else { return record.unmatched.clear() };
+            let Some(usage) = usage else {
+                return record.unmatched.clear();
+            };
             record.prompt_tokens = usage.tokens.unwrap_or(record.prompt_tokens);
             if !self.is_pair {
                 cached = cached_tokens(usage, &record.worker_id, &self.pipeline.reporting_workers);
@@ -298,20 +355,31 @@ impl InFlight {
 impl Drop for InFlight {
     fn drop(&mut self) {
         if self.has_output {
-            self.stages.iter().for_each(|stage| stage.engine.state.record_success());
+            self.stages
+                .iter()
+                .for_each(|stage| stage.engine.state.record_success());
         }
-        self.release(if self.unconfirmed.is_none() { Ending::Served } else { Ending::Cancelled });
+        self.release(if self.unconfirmed.is_none() {
+            Ending::Served
+        } else {
+            Ending::Cancelled
+        });
     }
 }
 
 /// Engines omit `cached_tokens` if it is disabled, and many also if it is 0. So a final usage without it means 0 once the
 /// worker has returned the field.
-fn cached_tokens(usage: PromptUsage, worker: &str, reporting_workers: &Cache<String, ()>) -> Option<u64> {
+fn cached_tokens(
+    usage: PromptUsage,
+    worker: &str,
+    reporting_workers: &Cache<String, ()>,
+) -> Option<u64> {
     if usage.cached.is_some() {
         reporting_workers.insert(worker.to_owned(), ());
         return usage.cached;
     }
-    (usage.is_final && usage.tokens.is_some() && reporting_workers.get(worker).is_some()).then_some(0)
+    (usage.is_final && usage.tokens.is_some() && reporting_workers.get(worker).is_some())
+        .then_some(0)
 }
 
 #[cfg(test)]
@@ -320,17 +388,48 @@ mod tests {
 
     #[test]
     fn missing_field_means_zero_only_in_the_final_usage_of_an_engine_that_has_sent_it() {
-        let (known, without) =
-            (Cache::new(100), PromptUsage { tokens: Some(90), cached: None, is_final: true });
+        let (known, without) = (
+            Cache::new(100),
+            PromptUsage {
+                tokens: Some(90),
+                cached: None,
+                is_final: true,
+            },
+        );
         for (worker, usage, expected) in [
             ("a", without, None),
-            ("a", PromptUsage { cached: Some(64), ..without }, Some(64)),
+            (
+                "a",
+                PromptUsage {
+                    cached: Some(64),
+                    ..without
+                },
+                Some(64),
+            ),
             ("a", without, Some(0)),
-            ("a", PromptUsage { is_final: false, ..without }, None),
-            ("a", PromptUsage { tokens: None, ..without }, None),
+            (
+                "a",
+                PromptUsage {
+                    is_final: false,
+                    ..without
+                },
+                None,
+            ),
+            (
+                "a",
+                PromptUsage {
+                    tokens: None,
+                    ..without
+                },
+                None,
+            ),
             ("b", without, None),
         ] {
-            assert_eq!(cached_tokens(usage, worker, &known), expected, "{worker}: {usage:?}");
+            assert_eq!(
+                cached_tokens(usage, worker, &known),
+                expected,
+                "{worker}: {usage:?}"
+            );
         }
     }
 }

@@ -128,7 +128,10 @@ impl Pipeline {
     /// Starts the tasks that keep the fleet current. Calls `on_refresh` after each list of the index's workers.
     pub(crate) fn follow_engines(&self, on_refresh: impl Fn() + Send + 'static) -> Supervisor {
         let mut supervisor = Supervisor::default();
-        supervisor.spawn("worker list", Arc::clone(&self.fleet).refresh_loop(on_refresh));
+        supervisor.spawn(
+            "worker list",
+            Arc::clone(&self.fleet).refresh_loop(on_refresh),
+        );
         supervisor.spawn("engine monitor", Arc::clone(&self.fleet).monitor_loop());
         supervisor
     }

@@ -65,7 +65,9 @@ impl Outcome {
     pub(crate) fn reason(self) -> Option<&'static str> {
         match self {
             Self::Matched => None,
-            Self::Partial(reason) | Self::Blind(reason) | Self::NotUnderstood(reason) => Some(reason),
+            Self::Partial(reason) | Self::Blind(reason) | Self::NotUnderstood(reason) => {
+                Some(reason)
+            }
         }
     }
 
@@ -96,9 +98,9 @@ impl PreparedPrompt {
     }
 
     pub(super) fn has_tokens(&self) -> bool {
-        self.query
-            .as_ref()
-            .is_some_and(|query| !query.token_ids_le.is_empty() || !query.sequence_hashes.is_empty())
+        self.query.as_ref().is_some_and(|query| {
+            !query.token_ids_le.is_empty() || !query.sequence_hashes.is_empty()
+        })
     }
 
     /// Records why the index has not helped, unless there is an earlier reason.
@@ -114,21 +116,33 @@ impl PreparedPrompt {
         match rendered {
             Rendered::Missing(reason) => Outcome::Blind(reason),
             Rendered::Beginning(mut known) => {
-                known.hashes.truncate(MAX_QUERY_TOKENS.div_ceil(known.block_size as usize));
+                known
+                    .hashes
+                    .truncate(MAX_QUERY_TOKENS.div_ceil(known.block_size as usize));
                 let tokens = known.hashes.len() as u64 * u64::from(known.block_size);
-                self.tokens = tokens.max(known.total_tokens + request.other_tokens).min(MAX_PROMPT_TOKENS);
+                self.tokens = tokens
+                    .max(known.total_tokens + request.other_tokens)
+                    .min(MAX_PROMPT_TOKENS);
                 (query.sequence_hashes, query.block_size) = (known.hashes, known.block_size);
                 Outcome::Partial("known_beginning")
             }
             Rendered::Ids(ids) if ids.is_empty() => Outcome::Blind("tokenizer_rejected"),
             Rendered::Ids(ids) => {
-                self.tokens = request.estimated_tokens(Some(ids.len() as u64 / 4)).min(MAX_PROMPT_TOKENS);
+                self.tokens = request
+                    .estimated_tokens(Some(ids.len() as u64 / 4))
+                    .min(MAX_PROMPT_TOKENS);
                 let is_cut = ids.len() > 4 * MAX_QUERY_TOKENS;
                 // A copy, so that the rest can be freed.
-                query.token_ids_le =
-                    if is_cut { Bytes::copy_from_slice(&ids[..4 * MAX_QUERY_TOKENS]) } else { ids };
+                query.token_ids_le = if is_cut {
+                    Bytes::copy_from_slice(&ids[..4 * MAX_QUERY_TOKENS])
+                } else {
+                    ids
+                };
                 query.cache_salt.clone_from(&request.cache_salt);
-                let part = request.partial.map(PartialPrompt::name).or(is_cut.then_some("first_tokens"));
+                let part = request
+                    .partial
+                    .map(PartialPrompt::name)
+                    .or(is_cut.then_some("first_tokens"));
                 part.map_or(Outcome::Matched, Outcome::Partial)
             }
         }
@@ -142,8 +156,11 @@ impl Pipeline {
         request: &ClientRequest,
         selection: &ModelSelection<Arc<Backend>>,
     ) -> PreparedPrompt {
-        let names =
-            |model| v1::Prompt { model, lora_name: selection.adapter.clone(), ..v1::Prompt::default() };
+        let names = |model| v1::Prompt {
+            model,
+            lora_name: selection.adapter.clone(),
+            ..v1::Prompt::default()
+        };
         let mut prepared = PreparedPrompt {
             outcome: Outcome::Blind("new_credential"),
             tokens: MAX_OTHER_TOKENS.min(request.body_bytes as u64 / 4),
@@ -157,34 +174,50 @@ impl Pipeline {
         };
         let (prompt, caller) = match self.read_prompt(request, &selection.engines).await {
             Ok(found) => found,
-            Err(reason) => return PreparedPrompt { outcome: Outcome::NotUnderstood(reason), ..prepared },
+            Err(reason) => {
+                return PreparedPrompt {
+                    outcome: Outcome::NotUnderstood(reason),
+                    ..prepared
+                };
+            }
         };
-        (prepared.tokens, prepared.caller) =
-            (prompt.estimated_tokens(None).min(MAX_QUERY_TOKENS as u64), Some(caller));
+        (prepared.tokens, prepared.caller) = (
+            prompt.estimated_tokens(None).min(MAX_QUERY_TOKENS as u64),
+            Some(caller),
+        );
         if self.callers.is_unverified(caller) {
             return prepared;
         }
         let prompt = Arc::new(prompt);
         // Only the engine that serves the request can put a stored response in front of its input.
-        prepared.outcome =
-            if request.body.as_ref().is_some_and(|body| body.raw("previous_response_id").is_some()) {
-                Outcome::Blind("stored_prompt")
-            } else if prepared.query.is_none() {
-                Outcome::Blind("not_indexed")
-            } else {
-                let credentials = request.credentials.clone();
-                let job = RenderJob {
-                    request: Arc::clone(&prompt),
-                    credentials,
-                    scope: caller.scope,
-                    hashing: prepared.hashing,
-                };
-                prepared.add_rendered(self.rendering.render(job, &selection.engines).await, &prompt)
+        prepared.outcome = if request
+            .body
+            .as_ref()
+            .is_some_and(|body| body.raw("previous_response_id").is_some())
+        {
+            Outcome::Blind("stored_prompt")
+        } else if prepared.query.is_none() {
+            Outcome::Blind("not_indexed")
+        } else {
+            let credentials = request.credentials.clone();
+            let job = RenderJob {
+                request: Arc::clone(&prompt),
+                credentials,
+                scope: caller.scope,
+                hashing: prepared.hashing,
             };
+            prepared.add_rendered(
+                self.rendering.render(job, &selection.engines).await,
+                &prompt,
+            )
+        };
         // The other prompts of a batch do not continue the first one.
         if prompt.partial != Some(PartialPrompt::FirstOfBatch) {
-            let affinity =
-                prepared.affinity.insert(self.last_routes.affinity(caller, &prompt, prepared.tokens));
+            let affinity = prepared.affinity.insert(self.last_routes.affinity(
+                caller,
+                &prompt,
+                prepared.tokens,
+            ));
             if let Some(owner @ (_, Some(_))) = &request.owner {
                 affinity.follow(owner.clone(), prepared.tokens);
             }
@@ -201,7 +234,8 @@ impl Pipeline {
             return Err("no_prompt");
         };
         let read = || {
-            let prompt = PromptRequest::read(api, body, engine.model.kind).map_err(|error| error.name())?;
+            let prompt =
+                PromptRequest::read(api, body, engine.model.kind).map_err(|error| error.name())?;
             Ok((prompt, self.callers.identify(&request.credentials, body)))
         };
         large_work::run(request.body_bytes, read).await

@@ -6,8 +6,8 @@
 use axum::http::HeaderMap;
 use bytes::Bytes;
 use kvindex_engines::{
-    BlockHashing, EngineAddress, EngineClient, KnownBeginning, MAX_RENDERED_BYTES, PromptError, PromptMemory,
-    PromptRequest, Renderer, large_work,
+    BlockHashing, EngineAddress, EngineClient, KnownBeginning, MAX_RENDERED_BYTES, PromptError,
+    PromptMemory, PromptRequest, Renderer, large_work,
 };
 use std::pin::pin;
 use std::sync::Arc;
@@ -77,7 +77,11 @@ struct OpenCall {
 
 impl Rendering {
     pub(super) fn new(client: EngineClient, options: &GatewayOptions) -> Arc<Self> {
-        let service = |address| Tokenizer { address, state: Arc::default(), is_service: true };
+        let service = |address| Tokenizer {
+            address,
+            state: Arc::default(),
+            is_service: true,
+        };
         Arc::new(Self {
             renderer: Renderer::new(client),
             memory: PromptMemory::default(),
@@ -88,14 +92,19 @@ impl Rendering {
     }
 
     /// Returns what is known about a prompt by its deadline. `engines` must not be empty.
-    pub(super) async fn render(self: &Arc<Self>, job: RenderJob, engines: &[Arc<Backend>]) -> Rendered {
+    pub(super) async fn render(
+        self: &Arc<Self>,
+        job: RenderJob,
+        engines: &[Arc<Backend>],
+    ) -> Rendered {
         if let Some(ids) = job.request.ids_without_engine() {
             return ids.map_or_else(|error| Rendered::Missing(error.name()), Rendered::Ids);
         }
         let bytes = job.request.bytes_to_render().unwrap_or(0);
         let is_long = job.request.outline.end.bytes >= LONG_BYTES;
-        let mut known =
-            job.hashing.and_then(|hashing| self.memory.recall(job.scope, &job.request.outline, hashing));
+        let mut known = job
+            .hashing
+            .and_then(|hashing| self.memory.recall(job.scope, &job.request.outline, hashing));
         let tokenizers = self.tokenizers(engines);
         if let Some(known) = known.take_if(|known| is_long && known.is_conclusive) {
             if !known.is_complete {
@@ -119,7 +128,9 @@ impl Rendering {
             }
         };
         // Affinity keeps a conversation together better than a beginning that all conversations share.
-        known.filter(|known| known.is_conclusive).map_or(Rendered::Missing(reason), Rendered::Beginning)
+        known
+            .filter(|known| known.is_conclusive)
+            .map_or(Rendered::Missing(reason), Rendered::Beginning)
     }
 
     /// Returns the tokenizer to call, and the one to call if that fails.
@@ -133,7 +144,11 @@ impl Rendering {
             is_service: false,
         };
         let service = self.service.clone().filter(|service| !service.is_slow());
-        service.into_iter().chain(engines.into_iter().map(tokenizer)).take(2).collect()
+        service
+            .into_iter()
+            .chain(engines.into_iter().map(tokenizer))
+            .take(2)
+            .collect()
     }
 
     /// Renders in a task of its own, which outlives the request.
@@ -144,7 +159,10 @@ impl Rendering {
         bytes: usize,
         is_delayed: bool,
     ) -> tokio::task::JoinHandle<Result<Bytes, &'static str>> {
-        let (rendering, lease) = (Arc::clone(self), self.budget.lease(2 * bytes + CALL_OVERHEAD));
+        let (rendering, lease) = (
+            Arc::clone(self),
+            self.budget.lease(2 * bytes + CALL_OVERHEAD),
+        );
         // Opened at once, so that the next request sees it.
         let first = OpenCall::new(tokenizers[0].clone(), bytes);
         tokio::spawn(async move {
@@ -152,9 +170,14 @@ impl Rendering {
                 if is_delayed {
                     sleep(wait_for_length(&job.request) / 2).await;
                 }
-                rendering.render_and_remember(&job, first, tokenizers.get(1)).await
+                rendering
+                    .render_and_remember(&job, first, tokenizers.get(1))
+                    .await
             };
-            lease.run(work).await.map_or(Err("displaced"), |ids| ids.map_err(|error| error.name()))
+            lease
+                .run(work)
+                .await
+                .map_or(Err("displaced"), |ids| ids.map_err(|error| error.name()))
         })
     }
 
@@ -173,19 +196,27 @@ impl Rendering {
             (result, _) => result?,
         };
         if let Some(hashing) = job.hashing {
-            large_work::run(ids.len(), || self.memory.remember(job.scope, &job.request, &ids, hashing)).await;
+            large_work::run(ids.len(), || {
+                self.memory.remember(job.scope, &job.request, &ids, hashing)
+            })
+            .await;
         }
         Ok(ids)
     }
 
     async fn call(&self, job: &RenderJob, mut call: OpenCall) -> Result<Bytes, PromptError> {
         let address = call.tokenizer.address.clone();
-        let mut ids = pin!(self.renderer.token_ids(&job.request, &address, &job.credentials));
+        let mut ids = pin!(
+            self.renderer
+                .token_ids(&job.request, &address, &job.credentials)
+        );
         if let Ok(ids) = timeout(self.timeout + wait_for_length(&job.request), &mut ids).await {
             return ids;
         }
         call.mark_overdue();
-        timeout(OVERTIME, ids).await.unwrap_or_else(|_| Err(PromptError::Failed("timed out".into())))
+        timeout(OVERTIME, ids)
+            .await
+            .unwrap_or_else(|_| Err(PromptError::Failed("timed out".into())))
     }
 }
 
@@ -203,7 +234,11 @@ impl Tokenizer {
 impl OpenCall {
     fn new(tokenizer: Tokenizer, bytes: usize) -> Self {
         tokenizer.state.renders.lock().bytes += bytes;
-        Self { tokenizer, bytes, overdue: 0 }
+        Self {
+            tokenizer,
+            bytes,
+            overdue: 0,
+        }
     }
 
     fn mark_overdue(&mut self) {
@@ -215,6 +250,7 @@ impl OpenCall {
 impl Drop for OpenCall {
     fn drop(&mut self) {
         let mut renders = self.tokenizer.state.renders.lock();
-        (renders.bytes, renders.overdue) = (renders.bytes - self.bytes, renders.overdue - self.overdue);
+        (renders.bytes, renders.overdue) =
+            (renders.bytes - self.bytes, renders.overdue - self.overdue);
     }
 }

@@ -49,20 +49,29 @@ pub(crate) struct ClientRequest {
 }
 
 impl RequestHead<'_> {
-    pub(crate) const HEADERS: [&'static str; 5] =
-        ["traceparent", "tracestate", "content-type", "content-encoding", "x-request-id"];
+    pub(crate) const HEADERS: [&'static str; 5] = [
+        "traceparent",
+        "tracestate",
+        "content-type",
+        "content-encoding",
+        "x-request-id",
+    ];
 
     fn header(&self, name: &str) -> Option<&str> {
         self.headers.get(name)?.to_str().ok()
     }
 
     fn is_for_tokenizer(&self) -> bool {
-        let path = self.path.and_then(|path| path.split('?').next()).unwrap_or_default();
+        let path = self
+            .path
+            .and_then(|path| path.split('?').next())
+            .unwrap_or_default();
         TOKENIZER_PATHS.iter().any(|end| path.ends_with(end))
     }
 
     fn has_form(&self) -> bool {
-        self.header("content-type").is_some_and(|kind| kind.starts_with("multipart/form-data"))
+        self.header("content-type")
+            .is_some_and(|kind| kind.starts_with("multipart/form-data"))
     }
 
     /// Returns true if an engine would read the body as JSON.
@@ -74,9 +83,10 @@ impl RequestHead<'_> {
     /// Parses a body, so that no path lets reserved fields pass.
     fn parse(&self, text: &Bytes) -> Result<RequestBody, Refusal> {
         let mut encodings = self.headers.get_all(header::CONTENT_ENCODING).iter();
-        if encodings.any(|name| !name.is_empty() && !name.as_bytes().eq_ignore_ascii_case(b"identity")) {
-            let message =
-                "content-encoding: a JSON body must not be compressed, or the gateway must decompress it";
+        if encodings
+            .any(|name| !name.is_empty() && !name.as_bytes().eq_ignore_ascii_case(b"identity"))
+        {
+            let message = "content-encoding: a JSON body must not be compressed, or the gateway must decompress it";
             return Err(Refusal::new(415, "compressed_body", message));
         }
         RequestBody::parse(text).map_err(|error| Refusal::new(400, "invalid_body", error))
@@ -96,12 +106,23 @@ impl Pipeline {
         head: RequestHead<'_>,
         text: impl Fn() -> Bytes,
     ) -> Result<ClientRequest, Refusal> {
-        let (arrived, span) = (Instant::now(), kvindex_net::trace::span_of("route", false, head.headers));
-        let is_post = head.method.map_or(head.body_bytes > 0, |method| method == "POST");
+        let (arrived, span) = (
+            Instant::now(),
+            kvindex_net::trace::span_of("route", false, head.headers),
+        );
+        let is_post = head
+            .method
+            .map_or(head.body_bytes > 0, |method| method == "POST");
         let api_of_path = head.path.filter(|_| is_post).and_then(Api::of_path);
         let parse = || -> Result<_, Refusal> {
-            let body = (api_of_path.is_some() || head.has_json()).then(|| head.parse(&text())).transpose()?;
-            let api = if head.path.is_some() { api_of_path } else { body.as_ref().and_then(Api::of_body) };
+            let body = (api_of_path.is_some() || head.has_json())
+                .then(|| head.parse(&text()))
+                .transpose()?;
+            let api = if head.path.is_some() {
+                api_of_path
+            } else {
+                body.as_ref().and_then(Api::of_body)
+            };
             let model = match &body {
                 None if head.has_form() => model_of_form(&text()),
                 body => body.as_ref().and_then(RequestBody::model),
@@ -109,15 +130,27 @@ impl Pipeline {
             Ok((body, api, model))
         };
         let (body, api, model) = large_work::run(head.body_bytes, parse).await?;
-        let credentials = head.headers.iter().filter(|(name, _)| CREDENTIAL_HEADERS.contains(&name.as_str()));
+        let credentials = head
+            .headers
+            .iter()
+            .filter(|(name, _)| CREDENTIAL_HEADERS.contains(&name.as_str()));
         let mut request = ClientRequest {
-            api: api.ok_or(if head.is_upgrade { "upgrade" } else { "other_route" }),
+            api: api.ok_or(if head.is_upgrade {
+                "upgrade"
+            } else {
+                "other_route"
+            }),
             body_bytes: head.body_bytes,
             computes: is_post && head.body_bytes > 0 && !head.is_for_tokenizer(),
             model,
-            credentials: credentials.map(|(name, value)| (name.clone(), value.clone())).collect(),
+            credentials: credentials
+                .map(|(name, value)| (name.clone(), value.clone()))
+                .collect(),
             owner: None,
-            id: head.header("x-request-id").filter(|id| id.len() <= MAX_REQUEST_ID_BYTES).map(str::to_owned),
+            id: head
+                .header("x-request-id")
+                .filter(|id| id.len() <= MAX_REQUEST_ID_BYTES)
+                .map(str::to_owned),
             arrived,
             span,
             body,
@@ -131,10 +164,20 @@ impl Pipeline {
 
 /// Returns the field `model` of a form, such as that of a transcription (RFC 7578).
 fn model_of_form(form: &[u8]) -> Option<String> {
-    let mut lines = form.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii_end);
-    lines.find(|line| line.eq_ignore_ascii_case(br#"content-disposition: form-data; name="model""#))?;
+    let mut lines = form
+        .split(|byte| *byte == b'\n')
+        .map(<[u8]>::trim_ascii_end);
+    lines.find(|line| {
+        line.eq_ignore_ascii_case(br#"content-disposition: form-data; name="model""#)
+    })?;
     lines.find(|line| line.is_empty())?;
-    String::from_utf8(lines.next().filter(|name| name.len() <= MAX_MODEL_BYTES)?.into()).ok()
+    String::from_utf8(
+        lines
+            .next()
+            .filter(|name| name.len() <= MAX_MODEL_BYTES)?
+            .into(),
+    )
+    .ok()
 }
 
 #[cfg(test)]
@@ -148,6 +191,9 @@ mod tests {
         };
         let file = part("file", "\r\n\r\nmodel");
         assert_eq!(model_of_form(file.as_bytes()), None);
-        assert_eq!(model_of_form((file + &part("model", "whisper")).as_bytes()).as_deref(), Some("whisper"));
+        assert_eq!(
+            model_of_form((file + &part("model", "whisper")).as_bytes()).as_deref(),
+            Some("whisper")
+        );
     }
 }

@@ -79,9 +79,15 @@ impl Route {
     }
 
     fn placement(&self) -> Placement {
-        let id = |target: &RouteTarget| EngineId::new(&target.scheduled.worker_id, target.scheduled.dp_rank);
+        let id = |target: &RouteTarget| {
+            EngineId::new(&target.scheduled.worker_id, target.scheduled.dp_rank)
+        };
         let cached = Cached::on_device(self.prefill.scheduled.cached_tokens as u32);
-        Placement { prefill: id(&self.prefill), decode: self.decode.as_ref().map(id), cached }
+        Placement {
+            prefill: id(&self.prefill),
+            decode: self.decode.as_ref().map(id),
+            cached,
+        }
     }
 }
 
@@ -104,17 +110,32 @@ impl Pipeline {
         candidates: impl Fn() -> Result<Vec<Arc<Backend>>, Refusal>,
         options: RouteOptions,
     ) -> Result<(Route, Reservations), Refusal> {
-        let (mut route, reservations) = self.route_among(request, prompt, &candidates()?, options).await?;
+        let (mut route, reservations) = self
+            .route_among(request, prompt, &candidates()?, options)
+            .await?;
         // An engine may have left while the request was held.
         let engines = candidates();
-        let is_candidate =
-            |engine: &Arc<Backend>| engines.iter().flatten().any(|it| it.address == engine.address);
+        let is_candidate = |engine: &Arc<Backend>| {
+            engines
+                .iter()
+                .flatten()
+                .any(|it| it.address == engine.address)
+        };
         if route.targets().all(|target| is_candidate(&target.engine)) {
             route.fallbacks.retain(is_candidate);
             return Ok((route, reservations));
         }
         reservations.cancel();
-        self.route_among(request, prompt, &engines?, RouteOptions { is_retry: true, ..options }).await
+        self.route_among(
+            request,
+            prompt,
+            &engines?,
+            RouteOptions {
+                is_retry: true,
+                ..options
+            },
+        )
+        .await
     }
 
     async fn route_among(
@@ -125,13 +146,28 @@ impl Pipeline {
         options: RouteOptions,
     ) -> Result<(Route, Reservations), Refusal> {
         let ranks = engines.iter().flat_map(Backend::rank_refs).collect();
-        let (mut routing, local) =
-            (Routing { pipeline: self, request, prompt, ranks, options }, self.fleet.scheduler.open());
+        let (mut routing, local) = (
+            Routing {
+                pipeline: self,
+                request,
+                prompt,
+                ranks,
+                options,
+            },
+            self.fleet.scheduler.open(),
+        );
         if let Some(message) = routing.message() {
             match routing.choose_at_node(message).await {
                 Ok((route, shared)) => {
                     local.place(routing.local_request(), route.placement());
-                    return Ok((route, Reservations { local, shared: Some(shared), unannounced: None }));
+                    return Ok((
+                        route,
+                        Reservations {
+                            local,
+                            shared: Some(shared),
+                            unannounced: None,
+                        },
+                    ));
                 }
                 Err(reason) => routing.prompt.set_blind(reason),
             }
@@ -142,9 +178,17 @@ impl Pipeline {
             routing.prompt.affinity = None;
         }
         let mut unannounced = routing.record(&route);
-        let shared =
-            unannounced.take_if(|_| !routing.is_unverified()).map(|record| self.client.announce(record));
-        Ok((route, Reservations { local, shared, unannounced }))
+        let shared = unannounced
+            .take_if(|_| !routing.is_unverified())
+            .map(|record| self.client.announce(record));
+        Ok((
+            route,
+            Reservations {
+                local,
+                shared,
+                unannounced,
+            },
+        ))
     }
 }
 
@@ -154,17 +198,26 @@ impl Routing<'_> {
     }
 
     fn has_alternatives(&self) -> bool {
-        self.ranks.windows(2).any(|pair| !Arc::ptr_eq(pair[0].engine, pair[1].engine))
+        self.ranks
+            .windows(2)
+            .any(|pair| !Arc::ptr_eq(pair[0].engine, pair[1].engine))
     }
 
     fn local_request(&self) -> Request {
-        let has_sglang = self.ranks.iter().any(|rank| rank.engine.model.kind == EngineKind::Sglang);
+        let has_sglang = self
+            .ranks
+            .iter()
+            .any(|rank| rank.engine.model.kind == EngineKind::Sglang);
         Request {
             tokens: self.prompt.tokens as u32,
             is_streamed: self.request.is_streamed(),
             // SGLang's decode engines cannot compute a prompt.
             always_split: self.pipeline.options.always_split || has_sglang,
-            fallbacks: if self.options.has_fallbacks { MAX_FALLBACKS } else { 0 },
+            fallbacks: if self.options.has_fallbacks {
+                MAX_FALLBACKS
+            } else {
+                0
+            },
             policy: self.pipeline.options.policy,
             ..Request::default()
         }
@@ -173,21 +226,43 @@ impl Routing<'_> {
     /// Returns the call for a node; `None` if the request must not cost a node anything, or has no chance there.
     fn message(&self) -> Option<v1::ScheduleRequest> {
         let (prompt, pipeline, local) = (&*self.prompt, self.pipeline, self.local_request());
-        let can_decode = self.ranks.iter().any(|rank| rank.engine.role != Role::Prefill);
-        let query =
-            prompt.query.as_ref().filter(|_| self.request.computes && can_decode && !self.is_unverified())?;
+        let can_decode = self
+            .ranks
+            .iter()
+            .any(|rank| rank.engine.role != Role::Prefill);
+        let query = prompt
+            .query
+            .as_ref()
+            .filter(|_| self.request.computes && can_decode && !self.is_unverified())?;
         // A held request keeps its body and its token ids in memory.
         let budgets = [&pipeline.budget, &pipeline.rendering.budget];
-        let may_hold =
-            !self.options.is_retry && budgets.iter().all(|it| it.held_bytes() <= it.max_bytes() / 4);
-        let previous = prompt.affinity.as_ref().and_then(|affinity| affinity.last_rank(&self.ranks));
+        let may_hold = !self.options.is_retry
+            && budgets
+                .iter()
+                .all(|it| it.held_bytes() <= it.max_bytes() / 4);
+        let previous = prompt
+            .affinity
+            .as_ref()
+            .and_then(|affinity| affinity.last_rank(&self.ranks));
         Some(v1::ScheduleRequest {
             prompt: Some(query.clone()),
             candidates: self.candidate_sets(),
-            total_tokens: if prompt.outcome == Outcome::Matched { 0 } else { prompt.tokens },
-            conversation: prompt.affinity.as_ref().map(|it| it.conversation.to_string()).unwrap_or_default(),
+            total_tokens: if prompt.outcome == Outcome::Matched {
+                0
+            } else {
+                prompt.tokens
+            },
+            conversation: prompt
+                .affinity
+                .as_ref()
+                .map(|it| it.conversation.to_string())
+                .unwrap_or_default(),
             streamed: local.is_streamed,
-            max_hold_ms: Some(if may_hold { pipeline.options.max_hold.as_millis() as u32 } else { 0 }),
+            max_hold_ms: Some(if may_hold {
+                pipeline.options.max_hold.as_millis() as u32
+            } else {
+                0
+            }),
             policy: v1::SchedulePolicy::named(local.policy.name()).into(),
             fallbacks: local.fallbacks as u32,
             always_split: local.always_split,
@@ -197,7 +272,12 @@ impl Routing<'_> {
                 dp_rank: rank.dp_rank,
                 tokens,
             }),
-            unmatched: prompt.outcome.reason().filter(|_| !prompt.has_tokens()).unwrap_or_default().into(),
+            unmatched: prompt
+                .outcome
+                .reason()
+                .filter(|_| !prompt.has_tokens())
+                .unwrap_or_default()
+                .into(),
             skip_hits: self.options.is_retry,
             ..v1::ScheduleRequest::default()
         })
@@ -205,17 +285,26 @@ impl Routing<'_> {
 
     fn candidate_sets(&self) -> Vec<v1::CandidateSet> {
         let mut sets = BTreeMap::<_, Vec<_>>::new();
-        for RankRef { engine, name, dp_rank, .. } in &self.ranks {
+        for RankRef {
+            engine,
+            name,
+            dp_rank,
+            ..
+        } in &self.ranks
+        {
             sets.entry((*dp_rank, engine.role.name(), engine.group.as_deref()))
                 .or_default()
                 .push((*name).to_owned());
         }
-        Vec::from_iter(sets.into_iter().map(|((dp_rank, role, group), names)| v1::CandidateSet {
-            names,
-            dp_rank: Some(dp_rank),
-            role: Some(role.into()),
-            pd_group: group.map(str::to_owned),
-        }))
+        Vec::from_iter(
+            sets.into_iter()
+                .map(|((dp_rank, role, group), names)| v1::CandidateSet {
+                    names,
+                    dp_rank: Some(dp_rank),
+                    role: Some(role.into()),
+                    pd_group: group.map(str::to_owned),
+                }),
+        )
     }
 
     /// An error is the reason for [`Outcome::Blind`].
@@ -223,14 +312,21 @@ impl Routing<'_> {
         &mut self,
         message: v1::ScheduleRequest,
     ) -> Result<(Route, Reservation), &'static str> {
-        let lease = self.pipeline.rendering.budget.lease(2 * message.encoded_len());
+        let lease = self
+            .pipeline
+            .rendering
+            .budget
+            .lease(2 * message.encoded_len());
         let call = self
             .pipeline
             .client
             .schedule_with_headers(message, kvindex_net::trace::headers_of(&self.request.span));
         let (response, reservation) = match lease.run(call).await.map_err(|_| "displaced")? {
             Ok(scheduled) => scheduled,
-            Err(CallError::Refused { code: tonic::Code::NotFound, .. }) => return Err("not_indexed"),
+            Err(CallError::Refused {
+                code: tonic::Code::NotFound,
+                ..
+            }) => return Err("not_indexed"),
             Err(error @ CallError::Refused { .. }) if self.pipeline.refused_calls.is_due() => {
                 tracing::warn!(%error, "a node refused to schedule the request; choosing locally");
                 return Err("index_unavailable");
@@ -240,8 +336,9 @@ impl Routing<'_> {
                 return Err("index_unavailable");
             }
         };
-        if let Some(reason) =
-            Outcome::BLIND_REASONS.into_iter().find(|reason| *reason == response.blind().name())
+        if let Some(reason) = Outcome::BLIND_REASONS
+            .into_iter()
+            .find(|reason| *reason == response.blind().name())
         {
             self.prompt.set_blind(reason);
         }
@@ -258,15 +355,32 @@ impl Routing<'_> {
             group: rank.engine.group.clone(),
             ..Candidate::new(rank.id())
         };
-        let hint =
-            self.prompt.affinity.as_ref().and_then(|affinity| affinity.hint(&self.ranks, self.prompt.tokens));
-        let assignment = local
-            .choose(Request { hint, ..self.local_request() }, self.ranks.iter().map(candidate).collect());
-        let assignment = assignment
-            .map_err(|_| Refusal::no_endpoints("none of the engines for this request can decode"))?;
-        let rank_of =
-            |id| self.ranks.iter().find(|rank| rank.id() == id).expect("the scheduler chooses a candidate");
-        let target = |Target { engine, cached, backlog_tokens }| {
+        let hint = self
+            .prompt
+            .affinity
+            .as_ref()
+            .and_then(|affinity| affinity.hint(&self.ranks, self.prompt.tokens));
+        let assignment = local.choose(
+            Request {
+                hint,
+                ..self.local_request()
+            },
+            self.ranks.iter().map(candidate).collect(),
+        );
+        let assignment = assignment.map_err(|_| {
+            Refusal::no_endpoints("none of the engines for this request can decode")
+        })?;
+        let rank_of = |id| {
+            self.ranks
+                .iter()
+                .find(|rank| rank.id() == id)
+                .expect("the scheduler chooses a candidate")
+        };
+        let target = |Target {
+                          engine,
+                          cached,
+                          backlog_tokens,
+                      }| {
             let (rank, cached_tokens) = (rank_of(engine), cached.all.into());
             self.target(
                 rank,
@@ -282,7 +396,11 @@ impl Routing<'_> {
         Ok(Route {
             prefill: target(assignment.prefill),
             decode: assignment.decode.map(target),
-            fallbacks: assignment.fallbacks.iter().map(|id| Arc::clone(rank_of(*id).engine)).collect(),
+            fallbacks: assignment
+                .fallbacks
+                .iter()
+                .map(|id| Arc::clone(rank_of(*id).engine))
+                .collect(),
             best_match: assignment.best_match.into(),
             reason: assignment.reason,
             held: Duration::ZERO,
@@ -295,9 +413,13 @@ impl Routing<'_> {
         let rank_of = |chosen: &v1::ScheduledEngine| {
             // The node may know the worker at an address before this replica does.
             let has_name = |name| name == chosen.worker_id || name == chosen.address();
-            self.ranks.iter().find(|rank| rank.dp_rank == chosen.dp_rank && has_name(rank.name))
+            self.ranks
+                .iter()
+                .find(|rank| rank.dp_rank == chosen.dp_rank && has_name(rank.name))
         };
-        let reason = Reason::ALL.into_iter().find(|it| it.name() == response.reason().name());
+        let reason = Reason::ALL
+            .into_iter()
+            .find(|it| it.name() == response.reason().name());
         let target = |chosen| Some(self.target(rank_of(&chosen)?, chosen));
         Some(Route {
             prefill: target(response.engine?)?,
@@ -328,14 +450,22 @@ impl Routing<'_> {
 
     /// Returns what a node must know about a local choice.
     fn record(&self, route: &Route) -> Option<v1::Reservation> {
-        let query = self.prompt.query.as_ref().filter(|_| self.request.computes)?;
-        let (prefill, decode) =
-            (&route.prefill.scheduled, route.decode.as_ref().map(|decode| &decode.scheduled));
+        let query = self
+            .prompt
+            .query
+            .as_ref()
+            .filter(|_| self.request.computes)?;
+        let (prefill, decode) = (
+            &route.prefill.scheduled,
+            route.decode.as_ref().map(|decode| &decode.scheduled),
+        );
         Some(v1::Reservation {
             model: query.model.clone(),
             worker_id: prefill.worker_id.clone(),
             dp_rank: prefill.dp_rank,
-            decode_worker_id: decode.map(|decode| decode.worker_id.clone()).unwrap_or_default(),
+            decode_worker_id: decode
+                .map(|decode| decode.worker_id.clone())
+                .unwrap_or_default(),
             decode_dp_rank: decode.map_or(0, |decode| decode.dp_rank),
             prompt_tokens: self.prompt.tokens,
             cached_tokens: prefill.cached_tokens,

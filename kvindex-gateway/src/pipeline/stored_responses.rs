@@ -35,17 +35,32 @@ pub(super) struct StoredResponses {
 
 impl Default for StoredResponses {
     fn default() -> Self {
-        Self { owners: Cache::new(REMEMBERED), searches: Semaphore::new(MAX_SEARCHES) }
+        Self {
+            owners: Cache::new(REMEMBERED),
+            searches: Semaphore::new(MAX_SEARCHES),
+        }
     }
 }
 
 /// Returns the id in `previous_response_id`, or in a path such as `/v1/responses/ID/cancel`.
 pub(super) fn named_response(path: Option<&str>, body: Option<&RequestBody>) -> Option<String> {
-    let in_path =
-        path.and_then(|path| path.split('?').next()?.split_once("/responses/")?.1.split('/').next());
-    let in_body =
-        || std::str::from_utf8(body?.raw("previous_response_id")?).ok().map(|json| json.trim_matches('"'));
-    in_body().or(in_path).filter(|id| is_valid(id)).map(str::to_owned)
+    let in_path = path.and_then(|path| {
+        path.split('?')
+            .next()?
+            .split_once("/responses/")?
+            .1
+            .split('/')
+            .next()
+    });
+    let in_body = || {
+        std::str::from_utf8(body?.raw("previous_response_id")?)
+            .ok()
+            .map(|json| json.trim_matches('"'))
+    };
+    in_body()
+        .or(in_path)
+        .filter(|id| is_valid(id))
+        .map(str::to_owned)
 }
 
 /// Returns true for an id that is safe in a path.
@@ -62,20 +77,34 @@ impl StoredResponses {
     }
 
     /// Returns the engine that has a response. The engines get the request's credential.
-    pub(super) async fn find(&self, id: &str, request: &ClientRequest, fleet: &Fleet) -> Option<Destination> {
+    pub(super) async fn find(
+        &self,
+        id: &str,
+        request: &ClientRequest,
+        fleet: &Fleet,
+    ) -> Option<Destination> {
         if let Some(owner) = self.owners.get(id) {
             return Some(owner);
         }
-        let mut engines =
-            select_model(fleet.all(), request.model.as_deref(), |engine| &engine.model).ok()?.engines;
+        let mut engines = select_model(fleet.all(), request.model.as_deref(), |engine| {
+            &engine.model
+        })
+        .ok()?
+        .engines;
         engines.retain(|engine| {
             engine.role != Role::Prefill && engine.state.condition() != Condition::Unreachable
         });
         let ask = async |engine: Arc<Backend>| {
-            let call =
-                EngineCall::get(format!("/v1/responses/{id}")).with_headers(request.credentials.clone());
+            let call = EngineCall::get(format!("/v1/responses/{id}"))
+                .with_headers(request.credentials.clone());
             let response = timeout(CALL_TIMEOUT, fleet.http.send(&engine.address, call)).await;
-            (engine, response.ok().and_then(Result::ok).map(|response| response.status()))
+            (
+                engine,
+                response
+                    .ok()
+                    .and_then(Result::ok)
+                    .map(|response| response.status()),
+            )
         };
         let calls = Vec::from_iter(engines.into_iter().map(ask));
         let search = async {
@@ -90,7 +119,15 @@ impl StoredResponses {
                 }
             }
         };
-        let owner = (timeout(SEARCH_TIMEOUT, search).await.ok()??.address.authority.clone(), None);
+        let owner = (
+            timeout(SEARCH_TIMEOUT, search)
+                .await
+                .ok()??
+                .address
+                .authority
+                .clone(),
+            None,
+        );
         self.record(id, owner.clone());
         Some(owner)
     }
@@ -106,13 +143,28 @@ mod tests {
         let named = |path, body: &'static str| {
             named_response(Some(path), Some(&RequestBody::parse(&body.into()).unwrap()))
         };
-        assert_eq!(named("/a/v1/responses/resp_1/cancel", "{}").as_deref(), Some("resp_1"));
-        assert_eq!(named("/v1/responses/resp_1?stream=true", "{}").as_deref(), Some("resp_1"));
+        assert_eq!(
+            named("/a/v1/responses/resp_1/cancel", "{}").as_deref(),
+            Some("resp_1")
+        );
+        assert_eq!(
+            named("/v1/responses/resp_1?stream=true", "{}").as_deref(),
+            Some("resp_1")
+        );
         assert_eq!(
             named("/v1/responses", r#"{"previous_response_id": "resp_2"}"#).as_deref(),
             Some("resp_2")
         );
-        assert_eq!(named("/v1/responses", r#"{"previous_response_id": "../../sleep"}"#), None);
-        assert_eq!(named("/v1/responses/%2e%2e", r#"{"previous_response_id": null}"#), None);
+        assert_eq!(
+            named(
+                "/v1/responses",
+                r#"{"previous_response_id": "../../sleep"}"#
+            ),
+            None
+        );
+        assert_eq!(
+            named("/v1/responses/%2e%2e", r#"{"previous_response_id": null}"#),
+            None
+        );
     }
 }

@@ -38,11 +38,16 @@ impl Pipeline {
             let is_rebuilding = target.scheduled.state() == TrustState::Rebuilding;
             is_rebuilding && !ranks.is_empty() && ranks.iter().all(|rank| rank.accepts_reports)
         };
-        let Some(caller) = matched.caller.filter(|_| route.targets().all(accepts)) else { return false };
-        let Some(block) = first_unknown_block(matched, &route.prefill.scheduled) else { return false };
+        let Some(caller) = matched.caller.filter(|_| route.targets().all(accepts)) else {
+            return false;
+        };
+        let Some(block) = first_unknown_block(matched, &route.prefill.scheduled) else {
+            return false;
+        };
         let (prefixes, key, now) = (&self.unknown_prefixes.0, (caller, block), Instant::now());
         let seen = prefixes.get(&key);
-        let is_due = seen.is_some_and(|reported| reported.is_none_or(|at| now > at + REPORT_INTERVAL));
+        let is_due =
+            seen.is_some_and(|reported| reported.is_none_or(|at| now > at + REPORT_INTERVAL));
         if seen.is_none() || is_due {
             prefixes.insert(key, is_due.then_some(now));
         }
@@ -63,9 +68,14 @@ fn first_unknown_block(prompt: &PreparedPrompt, engine: &v1::ScheduledEngine) ->
         // As a hash, because the next turn may have only hashes.
         (None, Some(hashing)) => {
             let hashes = hashing.hashes(&query.token_ids_le, query.cache_salt.as_deref());
-            hashes.get(known.checked_div(hashing.block_size as usize)?)?.hash(&mut hasher);
+            hashes
+                .get(known.checked_div(hashing.block_size as usize)?)?
+                .hash(&mut hasher);
         }
-        (None, None) => query.token_ids_le.get(..4 * (known + engine.block_size as usize))?.hash(&mut hasher),
+        (None, None) => query
+            .token_ids_le
+            .get(..4 * (known + engine.block_size as usize))?
+            .hash(&mut hasher),
     }
     Some(hasher.finish())
 }

@@ -8,8 +8,8 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, header};
 use axum::response::{IntoResponse, Response};
 use futures_util::{StreamExt, stream};
 use kvindex_engines::{
-    Api, EngineAddress, EngineCall, EngineError, EngineFault, RequestBody, ResponsePiece, ResponseReader,
-    TRANSFER,
+    Api, EngineAddress, EngineCall, EngineError, EngineFault, RequestBody, ResponsePiece,
+    ResponseReader, TRANSFER,
 };
 use serde_json::Value;
 use std::fmt;
@@ -127,31 +127,60 @@ impl Attempt<'_> {
     pub(super) async fn run(mut self, writing: oneshot::Sender<()>) -> Result<Response, Failure> {
         let (router, route) = (self.router, self.route);
         if let Some(decode) = &route.decode {
-            insert(&mut self.call.headers, PREFILL, &route.prefill.engine.address.authority);
-            insert(&mut self.call.headers, DECODE, &decode.engine.address.authority);
+            insert(
+                &mut self.call.headers,
+                PREFILL,
+                &route.prefill.engine.address.authority,
+            );
+            insert(
+                &mut self.call.headers,
+                DECODE,
+                &decode.engine.address.authority,
+            );
             if router.options.proxy.is_none()
-                && let Some(refused) = self.prefill().await.inspect_err(|_| self.flight.cancel_decode())?
+                && let Some(refused) = self
+                    .prefill()
+                    .await
+                    .inspect_err(|_| self.flight.cancel_decode())?
             {
                 return Ok(refused);
             }
         }
         let mut call = std::mem::take(&mut self.call);
-        call.body = Bytes::from_owner(OutgoingBody { text: call.body, _writing: writing });
+        call.body = Bytes::from_owner(OutgoingBody {
+            text: call.body,
+            _writing: writing,
+        });
         // The fields share the memory of the body.
         self.prompt = None;
-        let Some(proxy) = router.options.proxy.as_ref().filter(|_| route.decode.is_some()) else {
+        let Some(proxy) = router
+            .options
+            .proxy
+            .as_ref()
+            .filter(|_| route.decode.is_some())
+        else {
             return self.send(route.responder(), call).await;
         };
         // No retry: another pair would use the same proxy, and the error does not tell which engine failed.
-        let proxy = EngineAddress { authority: proxy.to_string(), is_https: false };
-        self.exchange(&proxy, call).await.map_err(|failure| Failure::Final(failure.into_response()))
+        let proxy = EngineAddress {
+            authority: proxy.to_string(),
+            is_https: false,
+        };
+        self.exchange(&proxy, call)
+            .await
+            .map_err(|failure| Failure::Final(failure.into_response()))
     }
 
     /// Has the prefill engine compute the prompt, and adds where its blocks can be read to the request: vLLM's protocol.
     /// Returns the engine's response if it refuses the request, for example for a prompt that is too long.
     async fn prefill(&mut self) -> Result<Option<Response>, Failure> {
-        let Some((api, mut body)) = self.prompt.take() else { return Ok(None) };
-        let call = EngineCall { body: prefill_request(api, body.clone()), ..self.call.clone() };
+        let Some((api, mut body)) = self.prompt.take() else {
+            return Ok(None);
+        };
+        let call = EngineCall {
+            body: prefill_request(api, body.clone()),
+            ..self.call.clone()
+        };
         let computed = self.send(&self.route.prefill, call).await?;
         if !computed.status().is_success() {
             return Ok(Some(computed));
@@ -163,7 +192,11 @@ impl Attempt<'_> {
     }
 
     async fn send(&self, target: &RouteTarget, mut call: EngineCall) -> Result<Response, Failure> {
-        call.headers.extend(target.rank.map(|rank| (HeaderName::from_static(RANK), HeaderValue::from(rank))));
+        call.headers.extend(
+            target
+                .rank
+                .map(|rank| (HeaderName::from_static(RANK), HeaderValue::from(rank))),
+        );
         let engine = &target.engine;
         let sent = tokio::select! {
             sent = self.exchange(&engine.address, call) => sent,
@@ -175,14 +208,23 @@ impl Attempt<'_> {
         sent
     }
 
-    async fn exchange(&self, address: &EngineAddress, call: EngineCall) -> Result<Response, Failure> {
-        let (http, limit) = (&self.router.pipeline.fleet.http, self.router.options.answer_timeout);
+    async fn exchange(
+        &self,
+        address: &EngineAddress,
+        call: EngineCall,
+    ) -> Result<Response, Failure> {
+        let (http, limit) = (
+            &self.router.pipeline.fleet.http,
+            self.router.options.answer_timeout,
+        );
         let first_output = async {
             let (mut head, body) = http.send(address, call).await?.into_parts();
             head.headers = without_hop_by_hop(&head.headers);
             let mut rest = Body::new(body).into_data_stream();
             let (start, fault) = if head.status.is_success() {
-                read_until_output(&mut rest).await.map_err(|error| EngineError::Broken(error.to_string()))?
+                read_until_output(&mut rest)
+                    .await
+                    .map_err(|error| EngineError::Broken(error.to_string()))?
             } else {
                 (Bytes::new(), EngineFault::of_status(head.status))
             };
@@ -192,24 +234,31 @@ impl Attempt<'_> {
         match timeout(limit, first_output).await {
             Ok(Ok((response, None))) => Ok(response),
             Ok(Ok((response, Some(fault)))) => Err(Failure::Fault(fault, response)),
-            Ok(Err(error @ EngineError::Unreachable(_))) => Err(Failure::Unreachable(error.to_string())),
-            Ok(Err(error)) => Err(Failure::NoAnswer(error.to_string())),
-            Err(_) => {
-                Err(Failure::NoAnswer(format!("the engine gave no answer within {} s", limit.as_secs_f64())))
+            Ok(Err(error @ EngineError::Unreachable(_))) => {
+                Err(Failure::Unreachable(error.to_string()))
             }
+            Ok(Err(error)) => Err(Failure::NoAnswer(error.to_string())),
+            Err(_) => Err(Failure::NoAnswer(format!(
+                "the engine gave no answer within {} s",
+                limit.as_secs_f64()
+            ))),
         }
     }
 }
 
 /// Returns the start of a body, and the fault if it ends in an error.
-async fn read_until_output(body: &mut BodyDataStream) -> Result<(Bytes, Option<EngineFault>), axum::Error> {
+async fn read_until_output(
+    body: &mut BodyDataStream,
+) -> Result<(Bytes, Option<EngineFault>), axum::Error> {
     let (mut reader, mut start, mut deadline) = (ResponseReader::default(), Vec::new(), None);
     while start.len() < MAX_HELD_BYTES {
         let next = match deadline {
             Some(deadline) => timeout_at(deadline, body.next()).await.ok().flatten(),
             None => body.next().await,
         };
-        let Some(piece) = next.transpose()? else { break };
+        let Some(piece) = next.transpose()? else {
+            break;
+        };
         start.extend_from_slice(&piece);
         match reader.read(&piece) {
             ResponsePiece::Filler => deadline = deadline.or(Some(Instant::now() + MAX_HELD_TIME)),
@@ -231,8 +280,16 @@ fn prefill_request(api: Api, mut request: RequestBody) -> Bytes {
         _ => request.set("max_tokens", "1"),
     }
     request.set("stream", "false");
-    request.set(TRANSFER, r#"{"do_remote_decode": true, "do_remote_prefill": false}"#);
-    for field in ["stream_options", "min_tokens", "max_completion_tokens", "background"] {
+    request.set(
+        TRANSFER,
+        r#"{"do_remote_decode": true, "do_remote_prefill": false}"#,
+    );
+    for field in [
+        "stream_options",
+        "min_tokens",
+        "max_completion_tokens",
+        "background",
+    ] {
         request.remove(field);
     }
     request.to_bytes()
@@ -242,12 +299,18 @@ fn prefill_request(api: Api, mut request: RequestBody) -> Bytes {
 async fn transfer_of(computed: Response) -> Result<Value, Failure> {
     let broken = |reason: String| {
         Failure::Final(
-            Refusal::new(503, "engine_failed", format!("the prefill engine: {reason}")).into_response(),
+            Refusal::new(
+                503,
+                "engine_failed",
+                format!("the prefill engine: {reason}"),
+            )
+            .into_response(),
         )
     };
     let bytes = axum::body::to_bytes(computed.into_body(), MAX_BODY).await;
     let bytes = bytes.map_err(|error| broken(error.to_string()))?;
-    let mut answer: Value = serde_json::from_slice(&bytes).map_err(|error| broken(error.to_string()))?;
+    let mut answer: Value =
+        serde_json::from_slice(&bytes).map_err(|error| broken(error.to_string()))?;
     match answer.get_mut(TRANSFER).map(Value::take) {
         Some(params) if params.is_object() => Ok(params),
         _ => Err(broken(
@@ -268,7 +331,10 @@ pub(super) fn headers_for_engine(headers: &HeaderMap) -> HeaderMap {
 
 fn without_hop_by_hop(headers: &HeaderMap) -> HeaderMap {
     let mut passed = headers.clone();
-    let named = headers.get_all(header::CONNECTION).iter().filter_map(|value| value.to_str().ok());
+    let named = headers
+        .get_all(header::CONNECTION)
+        .iter()
+        .filter_map(|value| value.to_str().ok());
     for name in named.flat_map(|names| names.split(',')) {
         passed.remove(name.trim());
     }

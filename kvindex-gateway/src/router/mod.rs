@@ -27,8 +27,8 @@ use crate::budget::{Lease, Wait};
 use crate::fleet::{AddressForm, Backend, Fleet};
 use crate::headers::{DECODE, HeaderList, PREFILL};
 use crate::pipeline::{
-    ClientRequest, GatewayOptions, InFlight, Pipeline, PreparedPrompt, RequestHead, Reservations, Route,
-    RouteOptions,
+    ClientRequest, GatewayOptions, InFlight, Pipeline, PreparedPrompt, RequestHead, Reservations,
+    Route, RouteOptions,
 };
 use crate::refusal::{MAX_BODY, Refusal};
 use crate::server::Server;
@@ -38,7 +38,11 @@ use forward::{Attempt, Failure, headers_for_engine, insert};
 /// Maximum number of engines tried for a request.
 const MAX_ATTEMPTS: usize = 3;
 /// Routes without a prompt to match that are forwarded too. An engine's other routes may control it.
-const OTHER_PATHS: [&str; 3] = ["/v1/messages/count_tokens", "/v1/embeddings", "/v1/responses/{id}/cancel"];
+const OTHER_PATHS: [&str; 3] = [
+    "/v1/messages/count_tokens",
+    "/v1/embeddings",
+    "/v1/responses/{id}/cancel",
+];
 
 /// Options of the router.
 #[derive(Debug, Clone)]
@@ -55,7 +59,11 @@ pub struct RouterOptions {
 
 impl Default for RouterOptions {
     fn default() -> Self {
-        Self { gateway: GatewayOptions::default(), proxy: None, answer_timeout: Duration::from_secs(600) }
+        Self {
+            gateway: GatewayOptions::default(),
+            proxy: None,
+            answer_timeout: Duration::from_secs(600),
+        }
     }
 }
 
@@ -110,20 +118,34 @@ impl Router {
         }
         let paths = Api::ALL.map(Api::path).into_iter().chain(OTHER_PATHS);
         let routes = paths
-            .fold(Routes::new(), |routes, path| routes.route(path, post(forward_request)))
-            .route("/v1/responses/{id}", get(forward_request).delete(forward_request))
+            .fold(Routes::new(), |routes, path| {
+                routes.route(path, post(forward_request))
+            })
+            .route(
+                "/v1/responses/{id}",
+                get(forward_request).delete(forward_request),
+            )
             .route("/v1/models", get(models))
             .route("/healthz", get(async || "ok\n"))
             .fallback(unknown_route)
             .method_not_allowed_fallback(unknown_route)
             .with_state(Arc::clone(&self));
-        let server = Server { routes, tls: None, budget: Arc::clone(&self.pipeline.budget) };
-        supervisor.run(&self.pipeline.client, server.serve(listener, shutdown)).await
+        let server = Server {
+            routes,
+            tls: None,
+            budget: Arc::clone(&self.pipeline.budget),
+        };
+        supervisor
+            .run(&self.pipeline.client, server.serve(listener, shutdown))
+            .await
     }
 
     async fn handle(&self, request: Request, lease: &Lease) -> Result<Response, Refusal> {
         let (parts, body) = request.into_parts();
-        let (body, mut headers) = (read_body(body, lease).await?, headers_for_engine(&parts.headers));
+        let (body, mut headers) = (
+            read_body(body, lease).await?,
+            headers_for_engine(&parts.headers),
+        );
         // Every body is JSON for the engine, so it must be read as JSON here.
         headers.remove(header::CONTENT_TYPE);
         let head = RequestHead {
@@ -136,26 +158,55 @@ impl Router {
         let request = self.pipeline.read(head, || body.clone()).await?;
         let matched = self
             .pipeline
-            .prepare_prompt(&request, &Pipeline::candidates(&request, self.fleet().all())?)
+            .prepare_prompt(
+                &request,
+                &Pipeline::candidates(&request, self.fleet().all())?,
+            )
             .await;
-        let path = parts.uri.path_and_query().map_or("/", |path| path.as_str()).to_owned();
-        let call = EngineCall { method: parts.method, path, headers, body };
-        self.forward_with_retries(KeptRequest { request, matched, call }, lease).await
+        let path = parts
+            .uri
+            .path_and_query()
+            .map_or("/", |path| path.as_str())
+            .to_owned();
+        let call = EngineCall {
+            method: parts.method,
+            path,
+            headers,
+            body,
+        };
+        self.forward_with_retries(
+            KeptRequest {
+                request,
+                matched,
+                call,
+            },
+            lease,
+        )
+        .await
     }
 
     /// Sends a request to the best engine, and to others while that fails.
-    async fn forward_with_retries(&self, mut kept: KeptRequest, lease: &Lease) -> Result<Response, Refusal> {
+    async fn forward_with_retries(
+        &self,
+        mut kept: KeptRequest,
+        lease: &Lease,
+    ) -> Result<Response, Refusal> {
         lease.wait_for(Wait::Engine);
         let mut routed = self.route(&mut kept, &[]).await?;
-        self.pipeline
-            .status
-            .record_pick(PickRecord::new(&kept.request, &kept.matched, &routed.0), &kept.request);
+        self.pipeline.status.record_pick(
+            PickRecord::new(&kept.request, &kept.matched, &routed.0),
+            &kept.request,
+        );
         let (mut kept, mut left, mut failed) = (Some(kept), MAX_ATTEMPTS - 1, Vec::new());
         loop {
             let may_leave = left > 0 && routed.0.has_alternatives;
             let (failure, engine) = match self.attempt(&mut kept, routed, may_leave, lease).await {
                 Ok(response) => {
-                    self.pipeline.status.count_served(if failed.is_empty() { "pick" } else { "fallback" });
+                    self.pipeline.status.count_served(if failed.is_empty() {
+                        "pick"
+                    } else {
+                        "fallback"
+                    });
                     return Ok(response);
                 }
                 Err(failure) => failure,
@@ -187,8 +238,13 @@ impl Router {
             engines.retain(|engine| !failed.contains(&engine.address));
             Ok(engines)
         };
-        let options = RouteOptions { is_retry: !failed.is_empty(), ..RouteOptions::default() };
-        self.pipeline.route(&kept.request, &mut kept.matched, candidates, options).await
+        let options = RouteOptions {
+            is_retry: !failed.is_empty(),
+            ..RouteOptions::default()
+        };
+        self.pipeline
+            .route(&kept.request, &mut kept.matched, candidates, options)
+            .await
     }
 
     /// Sends the request along one route. An error has the engine that failed. Drops the request if memory is scarce.
@@ -199,11 +255,18 @@ impl Router {
         may_leave: bool,
         lease: &Lease,
     ) -> Result<Response, (Failure, Arc<Backend>)> {
-        let KeptRequest { request, matched, call } =
-            kept.as_mut().expect("a request is retried only if it is kept");
+        let KeptRequest {
+            request,
+            matched,
+            call,
+        } = kept
+            .as_mut()
+            .expect("a request is retried only if it is kept");
         let route = &route;
         let sends_rank = route.decode.is_none() || self.options.proxy.is_none();
-        let mut flight = self.pipeline.dispatch(request, matched, route, reservations, sends_rank);
+        let mut flight = self
+            .pipeline
+            .dispatch(request, matched, route, reservations, sends_rank);
         let explanation = self.explanation(request, matched, route);
         let body = self.pipeline.body_for(request, matched, route);
         let changed = body.as_ref().and_then(RequestBody::changed_text);
@@ -211,7 +274,10 @@ impl Router {
         let overhead = 2 * body.as_ref().map_or(0, RequestBody::overhead_bytes);
         lease.hold(copies * call.body.len() + overhead + matched.held_bytes());
         lease.wait_for(Wait::Engine);
-        let call = EngineCall { body: changed.unwrap_or_else(|| call.body.clone()), ..call.clone() };
+        let call = EngineCall {
+            body: changed.unwrap_or_else(|| call.body.clone()),
+            ..call.clone()
+        };
         let prompt = request.api.ok().zip(body);
         let attempt = Attempt {
             router: self,
@@ -232,7 +298,10 @@ impl Router {
         match run_attempt(attempt, release_unless_cheap).await {
             Ok(response) => Ok(pass_on(response, flight, explanation)),
             Err(failure) => {
-                let engine = flight.first_engine().unwrap_or(&route.prefill.engine).clone();
+                let engine = flight
+                    .first_engine()
+                    .unwrap_or(&route.prefill.engine)
+                    .clone();
                 flight.fail(failure.fault());
                 Err((failure, engine))
             }
@@ -240,7 +309,12 @@ impl Router {
     }
 
     /// Returns the headers that explain the choice, if the options allow them.
-    fn explanation(&self, request: &ClientRequest, matched: &PreparedPrompt, route: &Route) -> HeaderList {
+    fn explanation(
+        &self,
+        request: &ClientRequest,
+        matched: &PreparedPrompt,
+        route: &Route,
+    ) -> HeaderList {
         if !self.options.gateway.explain_headers {
             return Vec::new();
         }
@@ -291,8 +365,13 @@ async fn read_body(body: Body, lease: &Lease) -> Result<Bytes, Refusal> {
     }
     let (mut pieces, mut text) = (body.into_data_stream(), BlockBuffer::default());
     while let Some(piece) = pieces.next().await {
-        let incomplete =
-            |error| Refusal::new(400, "invalid_body", format!("the body is incomplete: {error}"));
+        let incomplete = |error| {
+            Refusal::new(
+                400,
+                "invalid_body",
+                format!("the body is incomplete: {error}"),
+            )
+        };
         let piece = piece.map_err(incomplete)?;
         if text.len() + piece.len() > MAX_BODY {
             return Err(Refusal::body_too_large());
@@ -336,10 +415,15 @@ async fn unknown_route(State(router): State<Arc<Router>>, request: Request) -> R
 /// Lists all names of models and adapters.
 async fn models(State(router): State<Arc<Router>>) -> Json<Value> {
     let engines = router.fleet().all();
-    let served = engines.iter().filter_map(|engine| engine.model.served.as_ref());
+    let served = engines
+        .iter()
+        .filter_map(|engine| engine.model.served.as_ref());
     let told = served.flat_map(|served| served.names.iter().chain(&served.adapters));
-    let names: BTreeSet<_> =
-        engines.iter().filter_map(|engine| engine.model.indexed.as_ref()).chain(told).collect();
+    let names: BTreeSet<_> = engines
+        .iter()
+        .filter_map(|engine| engine.model.indexed.as_ref())
+        .chain(told)
+        .collect();
     let card = |id| json!({"id": id, "object": "model", "owned_by": "kvindex-router"});
     Json(json!({"object": "list", "data": Vec::from_iter(names.into_iter().map(card))}))
 }

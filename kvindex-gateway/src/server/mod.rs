@@ -110,7 +110,9 @@ impl Server {
         if socket.set_nodelay(true).is_err() {
             return; // already closed
         }
-        let Some(tls) = &self.tls else { return self.serve_http(socket, stopping).await };
+        let Some(tls) = &self.tls else {
+            return self.serve_http(socket, stopping).await;
+        };
         let accepted = tokio::select! {
             accepted = tls.accept(socket) => accepted,
             _ = stopping.changed() => return,
@@ -126,9 +128,15 @@ impl Server {
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
         // The empty streams of one connection get a quarter of the budget. A gateway opens further connections.
-        let table = StreamTable::new(LEASE.with(Arc::clone), self.budget.max_bytes() / 4 / STREAM_BYTES);
+        let table = StreamTable::new(
+            LEASE.with(Arc::clone),
+            self.budget.max_bytes() / 4 / STREAM_BYTES,
+        );
         let (http, routes) = (http_settings(&table), self.routes.clone());
-        let socket = WatchedSocket { socket, table: Arc::clone(&table) };
+        let socket = WatchedSocket {
+            socket,
+            table: Arc::clone(&table),
+        };
         let service = service_fn(move |request| respond(routes.clone(), request));
         let mut connection = pin!(http.serve_connection(TokioIo::new(socket), service));
         let (mut stop, mut is_stopping) = (pin!(stopping.changed()), false);
@@ -150,8 +158,13 @@ impl Server {
 
 fn http_settings(table: &Arc<StreamTable>) -> auto::Builder<StreamSpawner> {
     let max_streams = u32::try_from(table.max_streams).unwrap_or(u32::MAX);
-    let mut http = auto::Builder::new(StreamSpawner { table: Arc::clone(table) });
-    http.http1().timer(TokioTimer::new()).header_read_timeout(CLIENT_TIMEOUT).max_buf_size(BUFFER_BYTES);
+    let mut http = auto::Builder::new(StreamSpawner {
+        table: Arc::clone(table),
+    });
+    http.http1()
+        .timer(TokioTimer::new())
+        .header_read_timeout(CLIENT_TIMEOUT)
+        .max_buf_size(BUFFER_BYTES);
     http.http2()
         .timer(TokioTimer::new())
         .keep_alive_interval(PING_INTERVAL)
@@ -172,7 +185,10 @@ struct StreamSpawner {
 
 impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for StreamSpawner {
     fn execute(&self, stream: F) {
-        let (lease, slot) = (self.table.connection.stream(STREAM_BYTES), self.table.open());
+        let (lease, slot) = (
+            self.table.connection.stream(STREAM_BYTES),
+            self.table.open(),
+        );
         spawn_leased(lease, stream.map(move |()| drop(slot)));
     }
 }
@@ -189,7 +205,10 @@ fn spawn_leased(lease: Lease, work: impl Future<Output = ()> + Send + 'static) {
 }
 
 /// Calls the handler. If the lease is ended first, the client gets the reason.
-async fn respond(routes: Routes, mut request: Request<Incoming>) -> Result<Response<LeasedBody>, Infallible> {
+async fn respond(
+    routes: Routes,
+    mut request: Request<Incoming>,
+) -> Result<Response<LeasedBody>, Infallible> {
     let lease = LEASE.with(Arc::clone);
     lease.wait_for(Wait::Client);
     lease.set_overhead(header_bytes(request.headers()).saturating_sub(INCLUDED_HEADER_BYTES));
@@ -204,7 +223,10 @@ async fn respond(routes: Routes, mut request: Request<Incoming>) -> Result<Respo
 }
 
 fn header_bytes(headers: &HeaderMap) -> usize {
-    headers.iter().map(|(name, value)| name.as_str().len() + value.len() + HEADER_OVERHEAD).sum()
+    headers
+        .iter()
+        .map(|(name, value)| name.as_str().len() + value.len() + HEADER_OVERHEAD)
+        .sum()
 }
 
 #[cfg(test)]
@@ -221,19 +243,32 @@ mod tests {
     /// Starts an HTTP/2 connection whose socket holds 1 KiB.
     async fn connect(routes: Routes) -> (Arc<Budget>, DuplexStream) {
         let (budget, (mut client, socket)) = (Budget::new(MAX_HELD_BYTES), duplex(1024));
-        let server = Server { routes, tls: None, budget: Arc::clone(&budget) };
+        let server = Server {
+            routes,
+            tls: None,
+            budget: Arc::clone(&budget),
+        };
         spawn_leased(budget.lease(0), async move {
             let stopping = watch::Sender::new(());
             server.serve_http(socket, stopping.subscribe()).await;
         });
-        client.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").await.unwrap();
+        client
+            .write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0")
+            .await
+            .unwrap();
         (budget, client)
     }
 
     /// Sends a request without a body, and waits until the server is idle. The clock must be paused.
     async fn send_request(client: &mut (impl AsyncWrite + Unpin), number: u32, headers: &[u8]) {
-        let (length, id) = ((headers.len() as u32).to_be_bytes(), (2 * number + 1).to_be_bytes());
-        client.write_all(&[&length[1..], &[1, 5], &id, headers].concat()).await.unwrap();
+        let (length, id) = (
+            (headers.len() as u32).to_be_bytes(),
+            (2 * number + 1).to_be_bytes(),
+        );
+        client
+            .write_all(&[&length[1..], &[1, 5], &id, headers].concat())
+            .await
+            .unwrap();
         sleep(Duration::from_millis(1)).await;
     }
 
@@ -243,21 +278,36 @@ mod tests {
             let (budget, client) = connect(Routes::new()).await;
             let (mut input, mut output) = tokio::io::split(client);
             if is_read {
-                tokio::spawn(async move { tokio::io::copy(&mut input, &mut tokio::io::sink()).await });
+                tokio::spawn(
+                    async move { tokio::io::copy(&mut input, &mut tokio::io::sink()).await },
+                );
             }
             for number in 0..3000 {
                 send_request(&mut output, number, &POST).await;
             }
             let slots = budget.held_bytes() / stream_table::SLOT_BYTES;
-            assert!(if is_read { slots == 0 } else { slots > 2800 }, "{is_read}: {slots}");
+            assert!(
+                if is_read { slots == 0 } else { slots > 2800 },
+                "{is_read}: {slots}"
+            );
         }
     }
 
     #[tokio::test(start_paused = true)]
     async fn headers_count_by_number() {
-        let (budget, mut client) = connect(Routes::new().route("/", post(std::future::pending::<()>))).await;
+        let (budget, mut client) =
+            connect(Routes::new().route("/", post(std::future::pending::<()>))).await;
         // An empty header `a`, and 400 references to it.
-        send_request(&mut client, 0, &[&POST[..], b"\x40\x01a\0", &[0xbe; 400]].concat()).await;
-        assert!(budget.held_bytes() > 400 * HEADER_OVERHEAD, "{}", budget.held_bytes());
+        send_request(
+            &mut client,
+            0,
+            &[&POST[..], b"\x40\x01a\0", &[0xbe; 400]].concat(),
+        )
+        .await;
+        assert!(
+            budget.held_bytes() > 400 * HEADER_OVERHEAD,
+            "{}",
+            budget.held_bytes()
+        );
     }
 }

@@ -44,7 +44,10 @@ impl UnreadPiece {
         let bytes = data.len() + PIECE_OVERHEAD;
         unread.lease.add_unread(bytes);
         unread.bytes.fetch_add(bytes, Ordering::AcqRel);
-        Bytes::from_owner(Self { data, unread: Arc::clone(unread) })
+        Bytes::from_owner(Self {
+            data,
+            unread: Arc::clone(unread),
+        })
     }
 }
 
@@ -65,8 +68,16 @@ impl Drop for UnreadPiece {
 
 impl LeasedBody {
     pub(super) fn new(body: Body, lease: Arc<Lease>) -> Self {
-        let unread = UnreadBytes { lease, bytes: AtomicUsize::new(0), waker: AtomicWaker::new() };
-        Self { body, unread: Arc::new(unread), last: None }
+        let unread = UnreadBytes {
+            lease,
+            bytes: AtomicUsize::new(0),
+            waker: AtomicWaker::new(),
+        };
+        Self {
+            body,
+            unread: Arc::new(unread),
+            last: None,
+        }
     }
 
     /// Waits until at most `max_bytes` are unread.
@@ -75,7 +86,11 @@ impl LeasedBody {
         if !is_read() {
             self.unread.waker.register(context.waker());
         }
-        if is_read() { Poll::Ready(()) } else { Poll::Pending }
+        if is_read() {
+            Poll::Ready(())
+        } else {
+            Poll::Pending
+        }
     }
 }
 
@@ -103,7 +118,9 @@ impl HttpBody for LeasedBody {
     }
 
     fn is_end_stream(&self) -> bool {
-        self.last.is_none() && self.body.is_end_stream() && self.unread.bytes.load(Ordering::Acquire) == 0
+        self.last.is_none()
+            && self.body.is_end_stream()
+            && self.unread.bytes.load(Ordering::Acquire) == 0
     }
 
     fn size_hint(&self) -> SizeHint {

@@ -40,7 +40,11 @@ pub(super) struct StreamSlot(Arc<StreamTable>);
 
 impl StreamTable {
     pub(super) fn new(connection: Arc<Lease>, max_streams: usize) -> Arc<Self> {
-        Arc::new(Self { connection, max_streams, counts: Mutex::default() })
+        Arc::new(Self {
+            connection,
+            max_streams,
+            counts: Mutex::default(),
+        })
     }
 
     pub(super) fn open(self: &Arc<Self>) -> StreamSlot {
@@ -49,7 +53,8 @@ impl StreamTable {
         let used = self.max_streams.min(counts.open + counts.ended);
         if used > counts.peak {
             counts.peak = used;
-            self.connection.set_overhead(used.saturating_sub(INCLUDED_SLOTS) * SLOT_BYTES);
+            self.connection
+                .set_overhead(used.saturating_sub(INCLUDED_SLOTS) * SLOT_BYTES);
         }
         StreamSlot(Arc::clone(self))
     }
@@ -93,7 +98,11 @@ impl<S: AsyncRead + Unpin> AsyncRead for WatchedSocket<S> {
 }
 
 impl<S: AsyncWrite + Unpin> AsyncWrite for WatchedSocket<S> {
-    fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, data: &[u8]) -> Poll<Result<usize>> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        data: &[u8],
+    ) -> Poll<Result<usize>> {
         let Self { socket, table } = self.get_mut();
         table.record_write(Pin::new(socket).poll_write(context, data))
     }

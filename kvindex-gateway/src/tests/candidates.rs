@@ -25,7 +25,10 @@ async fn rig_with_cached_prompt(front: Front) -> Rig {
 #[tokio::test(flavor = "multi_thread")]
 async fn engine_that_fails_in_any_way_is_ejected_and_returns_after_a_probe() {
     let run = async |(front, failure)| {
-        let (rig, case) = (rig_with_cached_prompt(front).await, format!("{front:?}, {failure:?}"));
+        let (rig, case) = (
+            rig_with_cached_prompt(front).await,
+            format!("{front:?}, {failure:?}"),
+        );
         let (failing, other) = (&rig.engines[0], &rig.engines[1]);
         *failing.script.failure.lock() = Some(failure);
         // Another caller each time, so that the routed prompt does not count at the other engine.
@@ -33,7 +36,11 @@ async fn engine_that_fails_in_any_way_is_ejected_and_returns_after_a_probe() {
             let reply = rig.post(caller, &prompt(&"c".repeat(4800))).await;
             // A gateway retries only by the status.
             if front == Front::Router || failure.0 >= 500 {
-                assert_eq!((reply.status, reply.header(ENGINE)), (200, &*other.address), "{case}");
+                assert_eq!(
+                    (reply.status, reply.header(ENGINE)),
+                    (200, &*other.address),
+                    "{case}"
+                );
             }
         }
         // A probe with status 404 proves nothing, so such an engine is soon on trial.
@@ -44,10 +51,25 @@ async fn engine_that_fails_in_any_way_is_ejected_and_returns_after_a_probe() {
         assert_eq!(served_by(&rig).await, failing.address, "{case}");
         until(&case, || rig.condition(failing) == "ready").await;
     };
-    let events =
-        ["data: {\"error\": {\"code\": 500}}\n\n", "event: message_start\n\nevent: error\ndata: {}\n\n"];
-    let failures = [SERVER_ERROR, (503, ""), (429, ""), (404, ""), (200, events[0]), (200, events[1])];
-    join_all(FRONTS.into_iter().flat_map(|front| failures.map(|failure| (front, failure))).map(run)).await;
+    let events = [
+        "data: {\"error\": {\"code\": 500}}\n\n",
+        "event: message_start\n\nevent: error\ndata: {}\n\n",
+    ];
+    let failures = [
+        SERVER_ERROR,
+        (503, ""),
+        (429, ""),
+        (404, ""),
+        (200, events[0]),
+        (200, events[1]),
+    ];
+    join_all(
+        FRONTS
+            .into_iter()
+            .flat_map(|front| failures.map(|failure| (front, failure)))
+            .map(run),
+    )
+    .await;
 }
 
 /// Without a credential, the probe would be refused, and the failing engine would return.
@@ -61,7 +83,10 @@ async fn probe_has_the_credential_that_the_engine_has_accepted() {
         for caller in ["a", "b", "c"] {
             rig.post(caller, &prompt(&"c".repeat(4800))).await;
         }
-        until("a probe has the credential", || *script.last_credential.lock() == KEY).await;
+        until("a probe has the credential", || {
+            *script.last_credential.lock() == KEY
+        })
+        .await;
     };
     join_all(FRONTS.map(run)).await;
 }
@@ -71,14 +96,32 @@ async fn errors_of_clients_eject_nothing_and_those_of_all_engines_leave_one() {
     for front in FRONTS {
         let rig = Rig::start(front, gateway_options()).await;
         for _ in 0..10 {
-            assert_eq!(rig.post(KEY, &with(prompt("a"), "answer", "invalid")).await.status, 400);
+            assert_eq!(
+                rig.post(KEY, &with(prompt("a"), "answer", "invalid"))
+                    .await
+                    .status,
+                400
+            );
         }
-        assert!(rig.engines.iter().all(|engine| rig.condition(engine) == "ready"), "{front:?}");
-        rig.engines.iter().for_each(|engine| *engine.script.failure.lock() = Some(SERVER_ERROR));
+        assert!(
+            rig.engines
+                .iter()
+                .all(|engine| rig.condition(engine) == "ready"),
+            "{front:?}"
+        );
+        rig.engines
+            .iter()
+            .for_each(|engine| *engine.script.failure.lock() = Some(SERVER_ERROR));
         for _ in 0..10 {
-            assert_eq!(rig.post(KEY, &prompt("a")).await.status, 500, "{front:?}: the engine's own error");
+            assert_eq!(
+                rig.post(KEY, &prompt("a")).await.status,
+                500,
+                "{front:?}: the engine's own error"
+            );
         }
-        rig.engines.iter().for_each(|engine| *engine.script.failure.lock() = None);
+        rig.engines
+            .iter()
+            .for_each(|engine| *engine.script.failure.lock() = None);
         assert_eq!(rig.post(KEY, &prompt("a")).await.status, 200, "{front:?}");
     }
 }
@@ -105,13 +148,17 @@ async fn sleeping_and_drained_engines_get_no_requests() {
 async fn stored_response_is_found_by_every_replica() {
     for front in FRONTS {
         let mut rig = Rig::start(front, gateway_options()).await;
-        let first = rig.post_to("/v1/responses", &[], &json!({"input": "a"})).await;
+        let first = rig
+            .post_to("/v1/responses", &[], &json!({"input": "a"}))
+            .await;
         let id = serde_json::from_str::<Value>(&first.text()).unwrap()["id"].take();
         for _ in 0..2 {
             for input in 0..8 {
                 let next = json!({"input": input.to_string(), "previous_response_id": id});
                 assert_eq!(
-                    rig.post_to("/v1/responses", &[], &next).await.header(ENGINE),
+                    rig.post_to("/v1/responses", &[], &next)
+                        .await
+                        .header(ENGINE),
                     first.header(ENGINE)
                 );
             }
@@ -124,7 +171,10 @@ async fn stored_response_is_found_by_every_replica() {
 #[tokio::test(flavor = "multi_thread")]
 async fn engine_that_serves_probes_is_not_ejected_for_a_silent_request() {
     let rig = rig_with_cached_prompt(Front::Router).await;
-    let (engine, silent) = (&rig.engines[0], with(prompt(&"c".repeat(320)), "answer", "never"));
+    let (engine, silent) = (
+        &rig.engines[0],
+        with(prompt(&"c".repeat(320)), "answer", "never"),
+    );
     *engine.script.metrics.lock() = "vllm:num_requests_running 0";
     let is_probed = || {
         assert_eq!(rig.condition(engine), "ready");

@@ -4,8 +4,12 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::Instant;
 
-use super::ext_proc::{GatewayConnection, request_headers, request_piece, response_headers, response_piece};
-use super::rig::{Front, PATH, Rig, WRONG_KEY, gateway_options, prompt, until, wait_until_idle, with};
+use super::ext_proc::{
+    GatewayConnection, request_headers, request_piece, response_headers, response_piece,
+};
+use super::rig::{
+    Front, PATH, Rig, WRONG_KEY, gateway_options, prompt, until, wait_until_idle, with,
+};
 use crate::budget::IDLE_TIMEOUT;
 use crate::server::CONNECTION_BYTES;
 
@@ -36,15 +40,37 @@ enum Verdict {
 }
 
 fn all_cases() -> impl Iterator<Item = (Point, Ending, Verdict)> {
-    let points = [Point::InHeaders, Point::BeforeBody, Point::InBody, Point::BeforeAnswer, Point::InAnswer];
-    let endings = [Ending::Reset, Ending::CloseSending, Ending::CloseConnection, Ending::Silence];
-    let verdicts = [Verdict::Accepted, Verdict::RefusedByEngine, Verdict::InvalidBody, Verdict::TooLarge];
-    let pairs = points.into_iter().flat_map(move |point| endings.map(|ending| (point, ending)));
+    let points = [
+        Point::InHeaders,
+        Point::BeforeBody,
+        Point::InBody,
+        Point::BeforeAnswer,
+        Point::InAnswer,
+    ];
+    let endings = [
+        Ending::Reset,
+        Ending::CloseSending,
+        Ending::CloseConnection,
+        Ending::Silence,
+    ];
+    let verdicts = [
+        Verdict::Accepted,
+        Verdict::RefusedByEngine,
+        Verdict::InvalidBody,
+        Verdict::TooLarge,
+    ];
+    let pairs = points
+        .into_iter()
+        .flat_map(move |point| endings.map(|ending| (point, ending)));
     pairs.flat_map(move |(point, ending)| verdicts.map(|verdict| (point, ending, verdict)))
 }
 
 fn body(point: Point, verdict: Verdict) -> String {
-    let answer = if point == Point::InAnswer { "endless" } else { "never" };
+    let answer = if point == Point::InAnswer {
+        "endless"
+    } else {
+        "never"
+    };
     if verdict == Verdict::InvalidBody {
         "[not json".into()
     } else {
@@ -72,9 +98,20 @@ async fn expect_idle(rig: &Rig) {
 async fn router_is_idle_after_calls_that_end_anywhere() {
     let rig = Rig::start(Front::Router, gateway_options()).await;
     for (point, ending, verdict) in all_cases() {
-        let (case, body) = (format!("{point:?}, {ending:?}, {verdict:?}"), body(point, verdict));
-        let key = if verdict == Verdict::RefusedByEngine { WRONG_KEY } else { "Bearer key" };
-        let length = if verdict == Verdict::TooLarge { 1 << 30 } else { body.len() };
+        let (case, body) = (
+            format!("{point:?}, {ending:?}, {verdict:?}"),
+            body(point, verdict),
+        );
+        let key = if verdict == Verdict::RefusedByEngine {
+            WRONG_KEY
+        } else {
+            "Bearer key"
+        };
+        let length = if verdict == Verdict::TooLarge {
+            1 << 30
+        } else {
+            body.len()
+        };
         let head = format!(
             "POST {PATH} HTTP/1.1\r\nhost: a\r\nauthorization: {key}\r\ncontent-length: {length}\r\n\r\n"
         );
@@ -86,7 +123,10 @@ async fn router_is_idle_after_calls_that_end_anywhere() {
         };
         let mut socket = TcpStream::connect(rig.address).await.unwrap();
         until(&case, || rig.budget.held_bytes() > 0).await;
-        socket.write_all(&(head + &body).as_bytes()[..sent]).await.unwrap();
+        socket
+            .write_all(&(head + &body).as_bytes()[..sent])
+            .await
+            .unwrap();
         if point == Point::InAnswer {
             socket.read_u8().await.unwrap();
         }
@@ -113,9 +153,15 @@ async fn picker_is_idle_after_calls_that_end_anywhere() {
         let case = format!("{point:?}, {ending:?}, {verdict:?}");
         let gateway = GatewayConnection::open(rig.address).await;
         let mut call = gateway.call().await;
-        let padding = if verdict == Verdict::TooLarge { "x".repeat(300 << 10) } else { String::new() };
-        let (head, body) =
-            (request_headers(&[("padding", &padding)]), request_piece(body(point, verdict), true));
+        let padding = if verdict == Verdict::TooLarge {
+            "x".repeat(300 << 10)
+        } else {
+            String::new()
+        };
+        let (head, body) = (
+            request_headers(&[("padding", &padding)]),
+            request_piece(body(point, verdict), true),
+        );
         match point {
             Point::InHeaders => call.send(head.slice(..head.len() / 2)),
             Point::BeforeBody => call.send(head),
@@ -126,13 +172,23 @@ async fn picker_is_idle_after_calls_that_end_anywhere() {
             }
         }
         if point == Point::InAnswer {
-            call.send(response_headers(if verdict == Verdict::Accepted { 200 } else { 401 }, false));
+            call.send(response_headers(
+                if verdict == Verdict::Accepted {
+                    200
+                } else {
+                    401
+                },
+                false,
+            ));
             call.send(response_piece(1000));
         }
         match ending {
             Ending::Reset => call.output.send_reset(h2::Reason::CANCEL),
             // Fails if the picker has closed the stream.
-            Ending::CloseSending => call.output.send_data(Default::default(), true).unwrap_or(()),
+            Ending::CloseSending => call
+                .output
+                .send_data(Default::default(), true)
+                .unwrap_or(()),
             Ending::CloseConnection | Ending::Silence => {}
         }
         let open = (ending != Ending::CloseConnection).then_some(gateway);

@@ -35,16 +35,27 @@ impl GatewayConnection {
         let socket = TcpStream::connect(picker).await.unwrap();
         socket.set_nodelay(true).unwrap();
         // As in Envoy, streams that are not read do not block the others.
-        let handshake = h2::client::Builder::new().initial_connection_window_size(1 << 30).handshake(socket);
+        let handshake = h2::client::Builder::new()
+            .initial_connection_window_size(1 << 30)
+            .handshake(socket);
         let (requests, connection) = handshake.await.unwrap();
-        Self { requests, driver: tokio::spawn(connection) }
+        Self {
+            requests,
+            driver: tokio::spawn(connection),
+        }
     }
 
     pub(super) async fn call(&self) -> ProcessCall {
-        let request = Request::post(format!("http://picker{PROCESS_PATH}")).body(()).unwrap();
+        let request = Request::post(format!("http://picker{PROCESS_PATH}"))
+            .body(())
+            .unwrap();
         let mut requests = self.requests.clone().ready().await.unwrap();
         let (response, output) = requests.send_request(request, false).unwrap();
-        ProcessCall { output, input: response.await.unwrap().into_body(), buffer: BytesMut::new() }
+        ProcessCall {
+            output,
+            input: response.await.unwrap().into_body(),
+            buffer: BytesMut::new(),
+        }
     }
 
     /// Does what Envoy does: asks the picker, calls the engines until one does not fail, and passes the response through
@@ -60,14 +71,20 @@ impl GatewayConnection {
             Some(FromPicker::RequestHeaders(picked)) => destination(picked),
             Some(FromPicker::ImmediateResponse(refusal)) => {
                 let status = refusal.status.unwrap().code.try_into().unwrap();
-                return Reply { status, headers: Default::default(), chunks: Vec::new() };
+                return Reply {
+                    status,
+                    headers: Default::default(),
+                    chunks: Vec::new(),
+                };
             }
             other => panic!("{other:?}"),
         };
         let mut engines = picked.split(',').peekable();
         let (engine, mut reply) = loop {
             let engine = engines.next().unwrap();
-            let reply = testbed::post(&format!("http://{engine}{path}"), headers, body).await.unwrap();
+            let reply = testbed::post(&format!("http://{engine}{path}"), headers, body)
+                .await
+                .unwrap();
             if reply.status < 500 || engines.peek().is_none() {
                 break (engine, reply);
             }
@@ -83,7 +100,9 @@ impl GatewayConnection {
                     let header = |(name, value): (String, String)| {
                         (HeaderName::try_from(name).unwrap(), value.parse().unwrap())
                     };
-                    reply.headers.extend(set_headers(added).into_iter().map(header));
+                    reply
+                        .headers
+                        .extend(set_headers(added).into_iter().map(header));
                 }
                 FromPicker::ResponseBody(_) => return reply,
                 _ => {}
@@ -107,13 +126,21 @@ impl ProcessCall {
     /// Returns the next message; `None` at the end of the stream.
     pub(super) async fn next(&mut self) -> Option<FromPicker> {
         loop {
-            if let Some(length) = self.buffer.get(1..5).map(|mut length| length.get_u32() as usize)
+            if let Some(length) = self
+                .buffer
+                .get(1..5)
+                .map(|mut length| length.get_u32() as usize)
                 && self.buffer.len() >= 5 + length
             {
-                return ProcessingResponse::decode(&self.buffer.split_to(5 + length)[5..]).unwrap().response;
+                return ProcessingResponse::decode(&self.buffer.split_to(5 + length)[5..])
+                    .unwrap()
+                    .response;
             }
             let data = self.input.data().await?.ok()?;
-            self.input.flow_control().release_capacity(data.len()).unwrap();
+            self.input
+                .flow_control()
+                .release_capacity(data.len())
+                .unwrap();
             self.buffer.extend_from_slice(&data);
         }
     }
@@ -129,20 +156,36 @@ impl ProcessCall {
 
 fn set_headers(part: wire::PartResponse) -> Vec<(String, String)> {
     let set = part.response.unwrap().header_mutation.unwrap().set_headers;
-    let pair = |header: wire::HeaderValue| (header.key, String::from_utf8(header.raw_value.into()).unwrap());
-    set.into_iter().map(|option| pair(option.header.unwrap())).collect()
+    let pair = |header: wire::HeaderValue| {
+        (
+            header.key,
+            String::from_utf8(header.raw_value.into()).unwrap(),
+        )
+    };
+    set.into_iter()
+        .map(|option| pair(option.header.unwrap()))
+        .collect()
 }
 
 fn destination(picked: wire::PartResponse) -> String {
-    set_headers(picked).into_iter().find(|(name, _)| name == DESTINATION).unwrap().1
+    set_headers(picked)
+        .into_iter()
+        .find(|(name, _)| name == DESTINATION)
+        .unwrap()
+        .1
 }
 
 /// Returns the headers of a response, with the engine that sent it.
 fn served_headers(status: u16, engine: &str) -> Bytes {
-    let served = prost_types::Value { kind: Some(prost_types::value::Kind::StringValue(engine.into())) };
+    let served = prost_types::Value {
+        kind: Some(prost_types::value::Kind::StringValue(engine.into())),
+    };
     let fields = [(format!("{DESTINATION}-served"), served)].into();
     let message = ProcessingRequest {
-        request: Some(ToPicker::ResponseHeaders(http_headers(&[(":status", &status.to_string())], false))),
+        request: Some(ToPicker::ResponseHeaders(http_headers(
+            &[(":status", &status.to_string())],
+            false,
+        ))),
         metadata_context: Some(wire::Metadata {
             filter_metadata: [("envoy.lb".into(), prost_types::Struct { fields })].into(),
         }),
@@ -152,11 +195,19 @@ fn served_headers(status: u16, engine: &str) -> Bytes {
 }
 
 fn framed(message: &[u8]) -> Bytes {
-    [&[0][..], &(message.len() as u32).to_be_bytes(), message].concat().into()
+    [&[0][..], &(message.len() as u32).to_be_bytes(), message]
+        .concat()
+        .into()
 }
 
 fn encode(request: ToPicker) -> Bytes {
-    framed(&ProcessingRequest { request: Some(request), ..Default::default() }.encode_to_vec())
+    framed(
+        &ProcessingRequest {
+            request: Some(request),
+            ..Default::default()
+        }
+        .encode_to_vec(),
+    )
 }
 
 fn http_headers(headers: &[(&str, &str)], end_of_stream: bool) -> wire::HttpHeaders {
@@ -166,7 +217,9 @@ fn http_headers(headers: &[(&str, &str)], end_of_stream: bool) -> wire::HttpHead
         ..Default::default()
     };
     wire::HttpHeaders {
-        headers: Some(wire::HeaderMap { headers: headers.iter().map(header).collect() }),
+        headers: Some(wire::HeaderMap {
+            headers: headers.iter().map(header).collect(),
+        }),
         end_of_stream,
     }
 }
@@ -179,15 +232,24 @@ pub(super) fn request_headers(headers: &[(&str, &str)]) -> Bytes {
 }
 
 pub(super) fn request_piece(body: impl Into<Bytes>, end_of_stream: bool) -> Bytes {
-    encode(ToPicker::RequestBody(wire::HttpBody { body: body.into(), end_of_stream }))
+    encode(ToPicker::RequestBody(wire::HttpBody {
+        body: body.into(),
+        end_of_stream,
+    }))
 }
 
 pub(super) fn response_headers(status: u16, end_of_stream: bool) -> Bytes {
-    encode(ToPicker::ResponseHeaders(http_headers(&[(":status", &status.to_string())], end_of_stream)))
+    encode(ToPicker::ResponseHeaders(http_headers(
+        &[(":status", &status.to_string())],
+        end_of_stream,
+    )))
 }
 
 pub(super) fn response_piece(bytes: usize) -> Bytes {
-    encode(ToPicker::ResponseBody(wire::HttpBody { body: vec![b'.'; bytes].into(), end_of_stream: false }))
+    encode(ToPicker::ResponseBody(wire::HttpBody {
+        body: vec![b'.'; bytes].into(),
+        end_of_stream: false,
+    }))
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -198,10 +260,26 @@ async fn messages_may_be_split_anywhere() {
     let request = Bytes::from([request_headers(&[]), request_piece(body.clone(), true)].concat());
     for size in 1..=request.len() {
         let mut call = gateway.call().await;
-        request.chunks(size).for_each(|piece| call.send(request.slice_ref(piece)));
-        assert!(matches!(call.next().await, Some(FromPicker::RequestHeaders(_))), "{size}");
-        let Some(FromPicker::RequestBody(part)) = call.next().await else { panic!("{size}") };
-        assert_eq!(part.response.unwrap().body_mutation.unwrap().streamed_response.unwrap().body, body);
+        request
+            .chunks(size)
+            .for_each(|piece| call.send(request.slice_ref(piece)));
+        assert!(
+            matches!(call.next().await, Some(FromPicker::RequestHeaders(_))),
+            "{size}"
+        );
+        let Some(FromPicker::RequestBody(part)) = call.next().await else {
+            panic!("{size}")
+        };
+        assert_eq!(
+            part.response
+                .unwrap()
+                .body_mutation
+                .unwrap()
+                .streamed_response
+                .unwrap()
+                .body,
+            body
+        );
     }
 }
 
@@ -210,12 +288,18 @@ async fn messages_may_be_split_anywhere() {
 async fn only_bodies_may_make_a_message_large() {
     let rig = Rig::start(Front::Picker, gateway_options()).await;
     let gateway = GatewayConnection::open(rig.address).await;
-    let filter_metadata = (0..50_000).map(|key| (key.to_string(), Default::default())).collect();
+    let filter_metadata = (0..50_000)
+        .map(|key| (key.to_string(), Default::default()))
+        .collect();
     let metadata = ProcessingRequest {
         metadata_context: Some(wire::Metadata { filter_metadata }),
         ..Default::default()
     };
-    let with_body = [&metadata.encode_to_vec(), &request_piece(vec![b' '; 1 << 20], true)[5..]].concat();
+    let with_body = [
+        &metadata.encode_to_vec(),
+        &request_piece(vec![b' '; 1 << 20], true)[5..],
+    ]
+    .concat();
     for (message, status) in [
         (request_headers(&vec![("", ""); 200_000]), 431),
         (request_headers(&[("a", &"b".repeat(1 << 20))]), 431),
@@ -242,7 +326,12 @@ async fn request_without_path_and_response_is_matched() {
         let mut call = gateway.call().await;
         call.send(encode(ToPicker::RequestHeaders(http_headers(&[], false))));
         call.send(request_piece(prompt(&cached).to_string(), true));
-        let Some(FromPicker::RequestHeaders(picked)) = call.next().await else { panic!() };
-        assert_eq!(destination(picked).split(',').next().unwrap(), rig.engines[1].address);
+        let Some(FromPicker::RequestHeaders(picked)) = call.next().await else {
+            panic!()
+        };
+        assert_eq!(
+            destination(picked).split(',').next().unwrap(),
+            rig.engines[1].address
+        );
     }
 }

@@ -4,7 +4,9 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use super::ext_proc::{GatewayConnection, request_headers, request_piece, response_headers, response_piece};
+use super::ext_proc::{
+    GatewayConnection, request_headers, request_piece, response_headers, response_piece,
+};
 use super::rig::{FRONTS, Front, PATH, Rig, gateway_options, prompt, until, wait_until_idle, with};
 use crate::GatewayOptions;
 use crate::budget::CLIENT_TIMEOUT;
@@ -13,7 +15,14 @@ use crate::pipeline::MAX_QUERY_TOKENS;
 const BUDGET: usize = 4 << 20;
 
 async fn small_rig(front: Front) -> Rig {
-    Rig::start(front, GatewayOptions { max_held_bytes: BUDGET, ..gateway_options() }).await
+    Rig::start(
+        front,
+        GatewayOptions {
+            max_held_bytes: BUDGET,
+            ..gateway_options()
+        },
+    )
+    .await
 }
 
 /// Makes the open calls older than any request of this test can get, without reaching their deadline.
@@ -22,7 +31,9 @@ async fn expect_others_served(rig: &Rig, case: &str) {
     for bytes in [0, 300_000] {
         wait_until_idle();
         rig.budget.age(CLIENT_TIMEOUT / 4);
-        let reply = rig.post_beside_others(PATH, &[], &with(prompt("a"), "user", &"x".repeat(bytes))).await;
+        let reply = rig
+            .post_beside_others(PATH, &[], &with(prompt("a"), "user", &"x".repeat(bytes)))
+            .await;
         assert_eq!(reply.status, 200, "{case}, {bytes} bytes");
         assert!(rig.budget.held_bytes() <= BUDGET, "{case}");
     }
@@ -55,7 +66,10 @@ async fn open_uploads_at_the_router_give_way() {
 #[tokio::test(flavor = "multi_thread")]
 async fn unread_responses_at_the_router_give_way() {
     let rig = small_rig(Front::Router).await;
-    let (request, mut unread) = (with(prompt("a"), "answer", "endless").to_string(), Vec::new());
+    let (request, mut unread) = (
+        with(prompt("a"), "answer", "endless").to_string(),
+        Vec::new(),
+    );
     for _ in 0..70 {
         unread.push(send_to_router(&rig, request.len(), request.as_bytes()).await);
     }
@@ -67,7 +81,10 @@ async fn unread_responses_at_the_router_give_way() {
 async fn router_tells_an_ended_upload_why() {
     let rig = small_rig(Front::Router).await;
     let mut upload = send_to_router(&rig, 100_001, &[b' '; 100_000]).await;
-    until("the body is read", || rig.budget.held_bytes() >= crate::server::CONNECTION_BYTES + 100_000).await;
+    until("the body is read", || {
+        rig.budget.held_bytes() >= crate::server::CONNECTION_BYTES + 100_000
+    })
+    .await;
     rig.budget.age(CLIENT_TIMEOUT / 2);
     let _other = rig.budget.lease(BUDGET);
     let mut status = [0; 12];
@@ -79,15 +96,35 @@ async fn router_tells_an_ended_upload_why() {
 async fn open_streams_at_the_picker_give_way() {
     let head = request_headers(&[]);
     let piece = request_piece(vec![b' '; 200_000], false);
-    let answered =
-        [head.clone(), request_piece(prompt("a").to_string(), true), response_headers(200, false)].concat();
+    let answered = [
+        head.clone(),
+        request_piece(prompt("a").to_string(), true),
+        response_headers(200, false),
+    ]
+    .concat();
     for (case, count, bytes) in [
         ("silent streams", 300, Vec::new()),
         ("large uploads", 40, [head.clone(), piece.clone()].concat()),
-        ("small uploads", 300, [head.clone(), request_piece("{", false)].concat()),
-        ("unfinished messages", 40, [head.clone(), piece.slice(..190_000)].concat()),
-        ("many headers", 40, request_headers(&[("", ""); 1000]).into()),
-        ("unread responses", 20, [&answered, &*response_piece(400_000)].concat()),
+        (
+            "small uploads",
+            300,
+            [head.clone(), request_piece("{", false)].concat(),
+        ),
+        (
+            "unfinished messages",
+            40,
+            [head.clone(), piece.slice(..190_000)].concat(),
+        ),
+        (
+            "many headers",
+            40,
+            request_headers(&[("", ""); 1000]).into(),
+        ),
+        (
+            "unread responses",
+            20,
+            [&answered, &*response_piece(400_000)].concat(),
+        ),
     ] {
         let rig = small_rig(Front::Picker).await;
         let (mut gateways, mut calls) = (Vec::new(), Vec::new());
@@ -98,7 +135,9 @@ async fn open_streams_at_the_picker_give_way() {
             }
             gateways.push(gateway);
         }
-        calls.iter_mut().for_each(|call| call.send(bytes.clone().into()));
+        calls
+            .iter_mut()
+            .for_each(|call| call.send(bytes.clone().into()));
         expect_others_served(&rig, case).await;
     }
 }
@@ -122,20 +161,45 @@ async fn long_prompt_that_is_not_tokenized_in_time_affects_no_other() {
     for front in FRONTS {
         let rig = Rig::start(
             front,
-            GatewayOptions { tokenize_timeout: Duration::from_secs(2), ..gateway_options() },
+            GatewayOptions {
+                tokenize_timeout: Duration::from_secs(2),
+                ..gateway_options()
+            },
         )
         .await;
-        let long = rig.post("Bearer other", &prompt(&"slow".repeat(10_000))).await;
-        assert_eq!(long.header("x-kvindex-unknown"), "tokenizer_late", "{front:?}");
-        assert!(rig.engines.iter().all(|engine| rig.condition(engine) == "ready"), "{front:?}");
-        assert_eq!(rig.post("Bearer key", &prompt("a")).await.header("x-kvindex-unknown"), "", "{front:?}");
+        let long = rig
+            .post("Bearer other", &prompt(&"slow".repeat(10_000)))
+            .await;
+        assert_eq!(
+            long.header("x-kvindex-unknown"),
+            "tokenizer_late",
+            "{front:?}"
+        );
+        assert!(
+            rig.engines
+                .iter()
+                .all(|engine| rig.condition(engine) == "ready"),
+            "{front:?}"
+        );
+        assert_eq!(
+            rig.post("Bearer key", &prompt("a"))
+                .await
+                .header("x-kvindex-unknown"),
+            "",
+            "{front:?}"
+        );
     }
 }
 
 /// Regression test: the router kept each body until the response began, and ended requests that engines were computing.
 #[tokio::test(flavor = "multi_thread")]
 async fn bodies_at_engines_may_exceed_the_budget() {
-    let request = with(with(prompt("a"), "answer", "never"), "user", &"x".repeat(BUDGET / 8)).to_string();
+    let request = with(
+        with(prompt("a"), "answer", "never"),
+        "user",
+        &"x".repeat(BUDGET / 8),
+    )
+    .to_string();
     for front in FRONTS {
         let rig = small_rig(front).await;
         let (mut sockets, mut calls) = (Vec::new(), Vec::new());
@@ -145,8 +209,15 @@ async fn bodies_at_engines_may_exceed_the_budget() {
             } else {
                 let gateway = GatewayConnection::open(rig.address).await;
                 let mut call = gateway.call().await;
-                call.send([request_headers(&[]), request_piece(request.clone(), true)].concat().into());
-                calls.push((gateway, tokio::spawn(async move { while call.next().await.is_some() {} })));
+                call.send(
+                    [request_headers(&[]), request_piece(request.clone(), true)]
+                        .concat()
+                        .into(),
+                );
+                calls.push((
+                    gateway,
+                    tokio::spawn(async move { while call.next().await.is_some() {} }),
+                ));
             }
             let is_released = || rig.load() == count && rig.budget.held_bytes() < BUDGET / 2;
             until(&format!("{front:?} releases body {count}"), is_released).await;
@@ -158,8 +229,15 @@ async fn bodies_at_engines_may_exceed_the_budget() {
 async fn huge_prompt_is_matched_by_its_beginning() {
     let rig = Rig::start(Front::Router, gateway_options()).await;
     let request = serde_json::json!({"model": "m", "prompt": vec![1; MAX_QUERY_TOKENS + 1000]});
-    rig.announce(&rig.engines[1], 1, &"\u{1}".repeat(MAX_QUERY_TOKENS)).await;
+    rig.announce(&rig.engines[1], 1, &"\u{1}".repeat(MAX_QUERY_TOKENS))
+        .await;
     let reply = rig.post("Bearer key", &request).await;
     assert_eq!(reply.header("x-kvindex-outcome-reason"), "first_tokens");
-    assert!(reply.header("x-kvindex-matched-tokens").parse::<usize>().unwrap() >= MAX_QUERY_TOKENS);
+    assert!(
+        reply
+            .header("x-kvindex-matched-tokens")
+            .parse::<usize>()
+            .unwrap()
+            >= MAX_QUERY_TOKENS
+    );
 }

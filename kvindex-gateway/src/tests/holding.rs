@@ -14,19 +14,27 @@ async fn drain_only(rig: &Rig, position: usize) {
     rig.client.undrain(&other.address).await.unwrap();
     rig.client.drain(&drained.address).await.unwrap();
     rig.fleet.refresh().await.unwrap();
-    until("the front knows it", || rig.condition(drained) == "drained" && rig.condition(other) != "drained")
-        .await;
+    until("the front knows it", || {
+        rig.condition(drained) == "drained" && rig.condition(other) != "drained"
+    })
+    .await;
 }
 
 async fn until_held(rig: &Rig) {
-    let status = || rig.client.schedule_status(v1::ScheduleStatusRequest::default());
+    let status = || {
+        rig.client
+            .schedule_status(v1::ScheduleStatusRequest::default())
+    };
     while status().await.unwrap().models[0].held_requests == 0 {
         sleep(Duration::from_millis(5)).await;
     }
 }
 
 async fn run(front: Front, loses_node: bool) {
-    let options = GatewayOptions { max_hold: Duration::from_secs(300), ..gateway_options() };
+    let options = GatewayOptions {
+        max_hold: Duration::from_secs(300),
+        ..gateway_options()
+    };
     let mut rig = Rig::start(front, options).await;
     let index = rig.index.take().unwrap();
     drain_only(&rig, 1).await;
@@ -50,7 +58,11 @@ async fn run(front: Front, loses_node: bool) {
     };
     let request = prompt(&"a".repeat(5000));
     let (reply, _index) = tokio::join!(rig.post("Bearer key", &request), meanwhile);
-    assert_eq!((reply.status, reply.header(ENGINE)), (200, &*rig.engines[1].address), "{front:?}");
+    assert_eq!(
+        (reply.status, reply.header(ENGINE)),
+        (200, &*rig.engines[1].address),
+        "{front:?}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -9,7 +9,12 @@ use super::rig::{FRONTS, Front, Rig, gateway_options, prompt, until};
 async fn run(front: Front) {
     let mut rig = Rig::start(front, gateway_options()).await;
     rig.index.take().unwrap().shutdown().await.unwrap();
-    let _empty = App::start(Config::defaults(), listen(rig.index_port.address()).unwrap()).await.unwrap();
+    let _empty = App::start(
+        Config::defaults(),
+        listen(rig.index_port.address()).unwrap(),
+    )
+    .await
+    .unwrap();
     while rig.fleet.refresh().await.is_err() {}
     assert_eq!(rig.fleet.all().len(), 2, "{front:?}");
     assert_eq!(rig.post("Bearer key", &prompt("a")).await.status, 200);
@@ -20,8 +25,14 @@ async fn run(front: Front) {
 
     rig.register(&rig.engines[0]).await;
     rig.fleet.refresh().await.unwrap();
-    rig.client.unregister(rig.engines[0].address.clone()).await.unwrap();
-    until("the unregistered engine goes", || rig.fleet.all().is_empty()).await;
+    rig.client
+        .unregister(rig.engines[0].address.clone())
+        .await
+        .unwrap();
+    until("the unregistered engine goes", || {
+        rig.fleet.all().is_empty()
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

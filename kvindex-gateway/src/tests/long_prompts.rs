@@ -11,7 +11,10 @@ use kvindex_demo::testbed::Reply;
 const KEY: &str = "Bearer key";
 
 fn outcome(reply: &Reply) -> (&str, &str) {
-    (reply.header("x-kvindex-outcome"), reply.header("x-kvindex-outcome-reason"))
+    (
+        reply.header("x-kvindex-outcome"),
+        reply.header("x-kvindex-outcome-reason"),
+    )
 }
 
 fn document() -> String {
@@ -19,9 +22,15 @@ fn document() -> String {
 }
 
 fn conversation(name: usize, turns: usize) -> Value {
-    let message = |(role, text)| json!({"role": role, "content": format!("{name} {text} ").repeat(300)});
-    let messages =
-        Vec::from_iter(["user", "assistant"].into_iter().cycle().zip(0..2 * turns - 1).map(message));
+    let message =
+        |(role, text)| json!({"role": role, "content": format!("{name} {text} ").repeat(300)});
+    let messages = Vec::from_iter(
+        ["user", "assistant"]
+            .into_iter()
+            .cycle()
+            .zip(0..2 * turns - 1)
+            .map(message),
+    );
     json!({"model": "m", "system": "Help.", "messages": messages})
 }
 
@@ -30,12 +39,21 @@ async fn known_beginning_is_matched_while_all_tokenizers_hang() {
     for front in FRONTS {
         let rig = Rig::start(front, gateway_options()).await;
         rig.announce(&rig.engines[1], 1, &document()).await;
-        assert_eq!(outcome(&rig.post(KEY, &prompt(&(document() + "Why?"))).await), ("matched", ""));
-        let _held =
-            (rig.engines[0].script.tokenizer.lock().await, rig.engines[1].script.tokenizer.lock().await);
+        assert_eq!(
+            outcome(&rig.post(KEY, &prompt(&(document() + "Why?"))).await),
+            ("matched", "")
+        );
+        let _held = (
+            rig.engines[0].script.tokenizer.lock().await,
+            rig.engines[1].script.tokenizer.lock().await,
+        );
         for question in ["Who?", "When?", "Where?"] {
             let reply = rig.post(KEY, &prompt(&(document() + question))).await;
-            assert_eq!(outcome(&reply), ("estimated", "known_beginning"), "{front:?}");
+            assert_eq!(
+                outcome(&reply),
+                ("estimated", "known_beginning"),
+                "{front:?}"
+            );
             assert_eq!(
                 (reply.header(ENGINE), reply.header("x-kvindex-unknown")),
                 (&*rig.engines[1].address, "")
@@ -43,7 +61,10 @@ async fn known_beginning_is_matched_while_all_tokenizers_hang() {
             let matched: usize = reply.header("x-kvindex-matched-tokens").parse().unwrap();
             assert!((60_000..=64_000).contains(&matched), "{front:?}: {matched}");
         }
-        until("each request is rendered once", || rig.tokenize_calls() == 4).await;
+        until("each request is rendered once", || {
+            rig.tokenize_calls() == 4
+        })
+        .await;
     }
 }
 
@@ -51,13 +72,29 @@ async fn known_beginning_is_matched_while_all_tokenizers_hang() {
 #[tokio::test(flavor = "multi_thread")]
 async fn late_result_serves_the_next_request() {
     for front in FRONTS {
-        let rig =
-            Rig::start(front, GatewayOptions { tokenize_timeout: Duration::ZERO, ..gateway_options() }).await;
-        let held =
-            (rig.engines[0].script.tokenizer.lock().await, rig.engines[1].script.tokenizer.lock().await);
-        assert_eq!(outcome(&rig.post(KEY, &prompt(&document())).await), ("estimated", "tokenizer_late"));
+        let rig = Rig::start(
+            front,
+            GatewayOptions {
+                tokenize_timeout: Duration::ZERO,
+                ..gateway_options()
+            },
+        )
+        .await;
+        let held = (
+            rig.engines[0].script.tokenizer.lock().await,
+            rig.engines[1].script.tokenizer.lock().await,
+        );
+        assert_eq!(
+            outcome(&rig.post(KEY, &prompt(&document())).await),
+            ("estimated", "tokenizer_late")
+        );
         drop(held);
-        let is_rendered = || rig.fleet.all().iter().all(|engine| engine.state.renders.lock().bytes == 0);
+        let is_rendered = || {
+            rig.fleet
+                .all()
+                .iter()
+                .all(|engine| engine.state.renders.lock().bytes == 0)
+        };
         until("the call ends", is_rendered).await;
         // The call's task still has to remember the result.
         wait_until_idle();
@@ -79,12 +116,22 @@ async fn replicas_agree_on_conversations_that_cannot_be_rendered() {
             rig.use_new_front().await;
             // In another order for each turn, so that round robin cannot pass.
             for name in (0..40).map(|position| position * [1, 7, 21][turn - 1] % 40) {
-                let reply = rig.post_to("/v1/messages", &[], &conversation(name, turn)).await;
-                assert_eq!(outcome(&reply), ("estimated", "no_render_route"), "{front:?}");
+                let reply = rig
+                    .post_to("/v1/messages", &[], &conversation(name, turn))
+                    .await;
+                assert_eq!(
+                    outcome(&reply),
+                    ("estimated", "no_render_route"),
+                    "{front:?}"
+                );
                 if turn == 1 {
                     first_turns.push(reply.header(ENGINE).to_owned());
                 }
-                assert_eq!(reply.header(ENGINE), first_turns[name], "{front:?}, {name}, turn {turn}");
+                assert_eq!(
+                    reply.header(ENGINE),
+                    first_turns[name],
+                    "{front:?}, {name}, turn {turn}"
+                );
             }
         }
         assert_eq!(BTreeSet::from_iter(first_turns).len(), 2, "{front:?}");
@@ -95,12 +142,32 @@ async fn replicas_agree_on_conversations_that_cannot_be_rendered() {
 async fn other_requests_are_counted_or_get_a_clear_error() {
     for front in FRONTS {
         let rig = Rig::start(front, gateway_options()).await;
-        let reply = rig.post_to("/v1/embeddings", &[], &json!({"input": "a".repeat(4000)})).await;
-        assert_eq!(outcome(&reply), ("not_understood", "other_route"), "{front:?}");
-        assert!(reply.header("x-kvindex-prompt-tokens").parse::<u64>().unwrap() >= 1000);
-        assert_eq!(outcome(&rig.post(KEY, &json!({"prompt": 7})).await), ("not_understood", "no_prompt"));
-        let compressed =
-            rig.post_to("/v1/messages", &[("content-encoding", "gzip")], &conversation(0, 1)).await;
+        let reply = rig
+            .post_to("/v1/embeddings", &[], &json!({"input": "a".repeat(4000)}))
+            .await;
+        assert_eq!(
+            outcome(&reply),
+            ("not_understood", "other_route"),
+            "{front:?}"
+        );
+        assert!(
+            reply
+                .header("x-kvindex-prompt-tokens")
+                .parse::<u64>()
+                .unwrap()
+                >= 1000
+        );
+        assert_eq!(
+            outcome(&rig.post(KEY, &json!({"prompt": 7})).await),
+            ("not_understood", "no_prompt")
+        );
+        let compressed = rig
+            .post_to(
+                "/v1/messages",
+                &[("content-encoding", "gzip")],
+                &conversation(0, 1),
+            )
+            .await;
         assert_eq!(compressed.status, 415, "{front:?}");
     }
 }

@@ -17,7 +17,10 @@ fn matched(reply: &Reply) -> u64 {
 }
 
 fn has_explanation(reply: &Reply) -> bool {
-    reply.headers.keys().any(|name| name.as_str().starts_with("x-kvindex-"))
+    reply
+        .headers
+        .keys()
+        .any(|name| name.as_str().starts_with("x-kvindex-"))
 }
 
 /// Returns a request that is routed by its conversation, because the engines cannot render it.
@@ -27,7 +30,11 @@ fn conversation() -> Value {
 
 /// Sends a request to the API that it is written for.
 async fn post(rig: &Rig, key: &str, request: &Value) -> Reply {
-    let path = if request.get("messages").is_some() { "/v1/messages" } else { PATH };
+    let path = if request.get("messages").is_some() {
+        "/v1/messages"
+    } else {
+        PATH
+    };
     rig.post_to(path, &[("authorization", key)], request).await
 }
 
@@ -44,10 +51,17 @@ async fn remembered_prompts_are_separate_for_each_salt_adapter_and_credential() 
             assert_eq!(rig.tokenize_calls(), calls, "{front:?}");
             let others = ["cache_salt", "extra_key", "lora_path"]
                 .map(|name| (KEY, with(request.clone(), name, "other")));
-            for (key, guess) in others.into_iter().chain([("Bearer other", request.clone())]) {
+            for (key, guess) in others
+                .into_iter()
+                .chain([("Bearer other", request.clone())])
+            {
                 let calls = rig.tokenize_calls();
                 let is_hidden = HIDDEN_FIELDS.iter().any(|name| guess.get(name).is_some());
-                assert_eq!(matched(&post(&rig, key, &guess).await), 0, "{front:?}, {key}, {guess}");
+                assert_eq!(
+                    matched(&post(&rig, key, &guess).await),
+                    0,
+                    "{front:?}, {key}, {guess}"
+                );
                 assert_eq!(
                     rig.tokenize_calls() - calls,
                     if is_hidden { 0 } else { tokenize_calls },
@@ -60,12 +74,24 @@ async fn remembered_prompts_are_separate_for_each_salt_adapter_and_credential() 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn only_accepted_requests_are_explained_and_only_with_the_option() {
-    for (front, explain_headers) in FRONTS.into_iter().flat_map(|front| [(front, false), (front, true)]) {
-        let rig = Rig::start(front, GatewayOptions { explain_headers, ..gateway_options() }).await;
+    for (front, explain_headers) in FRONTS
+        .into_iter()
+        .flat_map(|front| [(front, false), (front, true)])
+    {
+        let rig = Rig::start(
+            front,
+            GatewayOptions {
+                explain_headers,
+                ..gateway_options()
+            },
+        )
+        .await;
         let invalid = with(prompt(SECRET), "answer", "invalid");
-        for (key, request, status) in
-            [(KEY, prompt(SECRET), 200), (KEY, invalid, 400), (WRONG_KEY, prompt(SECRET), 401)]
-        {
+        for (key, request, status) in [
+            (KEY, prompt(SECRET), 200),
+            (KEY, invalid, 400),
+            (WRONG_KEY, prompt(SECRET), 401),
+        ] {
             let reply = post(&rig, key, &request).await;
             assert_eq!(
                 (reply.status, has_explanation(&reply)),
@@ -81,8 +107,17 @@ async fn refused_request_is_not_remembered() {
     for front in FRONTS {
         let rig = Rig::start(front, gateway_options()).await;
         for request in [prompt(SECRET), conversation()] {
-            assert_eq!(post(&rig, KEY, &with(request.clone(), "answer", "invalid")).await.status, 400);
-            assert_eq!(matched(&post(&rig, KEY, &request).await), 0, "{front:?}, {request}");
+            assert_eq!(
+                post(&rig, KEY, &with(request.clone(), "answer", "invalid"))
+                    .await
+                    .status,
+                400
+            );
+            assert_eq!(
+                matched(&post(&rig, KEY, &request).await),
+                0,
+                "{front:?}, {request}"
+            );
         }
     }
 }
@@ -93,17 +128,35 @@ async fn cache_does_not_steer_a_refused_credential() {
         let rig = Rig::start(front, gateway_options()).await;
         rig.announce(&rig.engines[1], 1, SECRET).await;
         assert_eq!(post(&rig, WRONG_KEY, &prompt("a")).await.status, 401);
-        assert_eq!(post(&rig, KEY, &prompt("a")).await.header("x-kvindex-unknown"), "new_credential");
+        assert_eq!(
+            post(&rig, KEY, &prompt("a"))
+                .await
+                .header("x-kvindex-unknown"),
+            "new_credential"
+        );
         let engines_for = async |key| {
             let mut engines = BTreeSet::new();
             for _ in 0..4 {
-                engines.insert(post(&rig, key, &prompt(SECRET)).await.header(ENGINE).to_owned());
+                engines.insert(
+                    post(&rig, key, &prompt(SECRET))
+                        .await
+                        .header(ENGINE)
+                        .to_owned(),
+                );
             }
             Vec::from_iter(engines)
         };
         let calls = rig.tokenize_calls();
-        assert_eq!((engines_for(WRONG_KEY).await.len(), rig.tokenize_calls()), (2, calls), "{front:?}");
-        assert_eq!(engines_for(KEY).await, [rig.engines[1].address.clone()], "{front:?}");
+        assert_eq!(
+            (engines_for(WRONG_KEY).await.len(), rig.tokenize_calls()),
+            (2, calls),
+            "{front:?}"
+        );
+        assert_eq!(
+            engines_for(KEY).await,
+            [rig.engines[1].address.clone()],
+            "{front:?}"
+        );
     }
 }
 
@@ -112,10 +165,15 @@ async fn request_whose_identity_no_query_can_name_is_not_matched() {
     for front in FRONTS {
         let rig = Rig::start(front, gateway_options()).await;
         rig.announce(&rig.engines[1], 1, SECRET).await;
-        assert!(matched(&post(&rig, KEY, &prompt(SECRET)).await) > 0, "{front:?}");
-        for (name, value) in
-            [("extra_key", json!("a")), ("lora_path", json!("a")), ("cache_salt", json!(["a"]))]
-        {
+        assert!(
+            matched(&post(&rig, KEY, &prompt(SECRET)).await) > 0,
+            "{front:?}"
+        );
+        for (name, value) in [
+            ("extra_key", json!("a")),
+            ("lora_path", json!("a")),
+            ("cache_salt", json!(["a"])),
+        ] {
             let mut request = prompt(SECRET);
             request[name] = value;
             let reply = post(&rig, KEY, &request).await;

@@ -57,13 +57,28 @@ impl Rig {
     /// Starts a front with two engines, whose ids are their addresses.
     pub(super) async fn start(front: Front, options: GatewayOptions) -> Self {
         let index_port = ReservedPort::new().unwrap();
-        let index = App::start(Config::defaults(), listen(index_port.address()).unwrap()).await.unwrap();
+        let index = App::start(Config::defaults(), listen(index_port.address()).unwrap())
+            .await
+            .unwrap();
         let config = ClientConfig::new(index.local_addr().to_string());
-        let client =
-            Client::connect(config.routing_timeout(STEP_TIMEOUT).admin_timeout(STEP_TIMEOUT)).unwrap();
+        let client = Client::connect(
+            config
+                .routing_timeout(STEP_TIMEOUT)
+                .admin_timeout(STEP_TIMEOUT),
+        )
+        .unwrap();
         let (address, budget, fleet) = start_front(front, &client, options).await;
         let engines = vec![ScriptedEngine::start().await, ScriptedEngine::start().await];
-        let rig = Self { front, address, budget, fleet, index: Some(index), index_port, client, engines };
+        let rig = Self {
+            front,
+            address,
+            budget,
+            fleet,
+            index: Some(index),
+            index_port,
+            client,
+            engines,
+        };
         for engine in &rig.engines {
             rig.register(engine).await;
             rig.announce(engine, 0, &"-".repeat(16)).await;
@@ -81,7 +96,12 @@ impl Rig {
 
     pub(super) async fn register(&self, engine: &ScriptedEngine) {
         let (worker_id, address) = (engine.address.clone(), Some(engine.address.clone()));
-        let worker = v1::RegisterRequest { worker_id, address, model: "m".into(), ..Default::default() };
+        let worker = v1::RegisterRequest {
+            worker_id,
+            address,
+            model: "m".into(),
+            ..Default::default()
+        };
         self.client.register(worker).await.unwrap();
     }
 
@@ -89,13 +109,21 @@ impl Rig {
     pub(super) async fn announce(&self, engine: &ScriptedEngine, seq: u64, text: &str) {
         let event = v1::PublishEvent {
             r#type: v1::EventType::Stored.into(),
-            block_hashes: (0..text.len() as u64 / 16).map(|block| 1000 * seq + block + 1).collect(),
+            block_hashes: (0..text.len() as u64 / 16)
+                .map(|block| 1000 * seq + block + 1)
+                .collect(),
             token_ids: text.bytes().map(u32::from).collect(),
             block_size: 16,
             ..Default::default()
         };
         let (worker_id, events) = (engine.address.clone(), vec![event]);
-        let batch = v1::PublishRequest { worker_id, generation: 1, seq, events, ..Default::default() };
+        let batch = v1::PublishRequest {
+            worker_id,
+            generation: 1,
+            seq,
+            events,
+            ..Default::default()
+        };
         self.client.publish(batch).await.unwrap();
     }
 
@@ -106,11 +134,19 @@ impl Rig {
 
     /// Like [`Rig::post`], with any path and headers. A front reports the end of a request in the background. This waits
     /// until the node knows it, so that the next choice does not race with the report.
-    pub(super) async fn post_to(&self, path: &str, headers: &[(&str, &str)], body: &Value) -> Reply {
+    pub(super) async fn post_to(
+        &self,
+        path: &str,
+        headers: &[(&str, &str)],
+        body: &Value,
+    ) -> Reply {
         let reply = self.post_beside_others(path, headers, body).await;
         let began = Instant::now();
         while self.index.is_some() && self.load_at_node().await > 0 {
-            assert!(began.elapsed() < STEP_TIMEOUT, "the node does not learn that the request has ended");
+            assert!(
+                began.elapsed() < STEP_TIMEOUT,
+                "the node does not learn that the request has ended"
+            );
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
         reply
@@ -125,31 +161,58 @@ impl Rig {
     ) -> Reply {
         let headers = [headers, &[("x-kvindex-explain", "1")]].concat();
         match self.front {
-            Front::Picker => GatewayConnection::open(self.address).await.post(path, &headers, body).await,
+            Front::Picker => {
+                GatewayConnection::open(self.address)
+                    .await
+                    .post(path, &headers, body)
+                    .await
+            }
             Front::Router => {
-                testbed::post(&format!("http://{}{path}", self.address), &headers, body).await.unwrap()
+                testbed::post(&format!("http://{}{path}", self.address), &headers, body)
+                    .await
+                    .unwrap()
             }
         }
     }
 
     async fn load_at_node(&self) -> u64 {
-        let status = self.client.schedule_status(v1::ScheduleStatusRequest::default()).await.unwrap();
-        status.models.iter().flat_map(|model| &model.engines).map(|engine| engine.requests).sum()
+        let status = self
+            .client
+            .schedule_status(v1::ScheduleStatusRequest::default())
+            .await
+            .unwrap();
+        status
+            .models
+            .iter()
+            .flat_map(|model| &model.engines)
+            .map(|engine| engine.requests)
+            .sum()
     }
 
     /// Returns the condition of an engine, as the front sees it.
     pub(super) fn condition(&self, engine: &ScriptedEngine) -> &'static str {
-        let known = self.fleet.all().into_iter().find(|known| known.address.authority == engine.address);
+        let known = self
+            .fleet
+            .all()
+            .into_iter()
+            .find(|known| known.address.authority == engine.address);
         known.unwrap().condition_name()
     }
 
     /// Returns the number of requests that count as load.
     pub(super) fn load(&self) -> u64 {
-        self.fleet.all().iter().map(|engine| engine.state.own_requests()).sum()
+        self.fleet
+            .all()
+            .iter()
+            .map(|engine| engine.state.own_requests())
+            .sum()
     }
 
     pub(super) fn tokenize_calls(&self) -> usize {
-        self.engines.iter().map(|engine| engine.script.tokenize_calls.load(Ordering::Relaxed)).sum()
+        self.engines
+            .iter()
+            .map(|engine| engine.script.tokenize_calls.load(Ordering::Relaxed))
+            .sum()
     }
 }
 
@@ -161,21 +224,41 @@ async fn start_front(
     let listener = bind().await;
     let address = listener.local_addr().unwrap();
     let pipeline = if front == Front::Picker {
-        let picker =
-            Picker::new(client.clone(), PickerOptions { gateway, fallbacks: 1, ..Default::default() });
+        let picker = Picker::new(
+            client.clone(),
+            PickerOptions {
+                gateway,
+                fallbacks: 1,
+                ..Default::default()
+            },
+        );
         tokio::spawn(Arc::clone(&picker).serve(listener, bind().await, pending()));
         Arc::clone(&picker.pipeline)
     } else {
-        let router = Router::new(client.clone(), RouterOptions { gateway, ..Default::default() });
+        let router = Router::new(
+            client.clone(),
+            RouterOptions {
+                gateway,
+                ..Default::default()
+            },
+        );
         tokio::spawn(Arc::clone(&router).serve(listener, None, pending()));
         Arc::clone(&router.pipeline)
     };
-    (address, Arc::clone(&pipeline.budget), Arc::clone(&pipeline.fleet))
+    (
+        address,
+        Arc::clone(&pipeline.budget),
+        Arc::clone(&pipeline.fleet),
+    )
 }
 
 /// Returns options with which a busy machine does not change the routing, and responses explain it.
 pub(super) fn gateway_options() -> GatewayOptions {
-    GatewayOptions { tokenize_timeout: STEP_TIMEOUT, explain_headers: true, ..GatewayOptions::default() }
+    GatewayOptions {
+        tokenize_timeout: STEP_TIMEOUT,
+        explain_headers: true,
+        ..GatewayOptions::default()
+    }
 }
 
 /// Returns a request for a text.
@@ -246,19 +329,35 @@ impl ScriptedEngine {
     async fn start() -> Self {
         let listener = bind().await;
         let address = listener.local_addr().unwrap().to_string();
-        let script = Arc::new(Script { address: address.clone(), ..Script::default() });
+        let script = Arc::new(Script {
+            address: address.clone(),
+            ..Script::default()
+        });
         let routes = [PATH, "/v1/responses", "/v1/messages", "/v1/embeddings"]
             .into_iter()
-            .fold(Routes::new(), |routes, path| routes.route(path, post(complete)))
+            .fold(Routes::new(), |routes, path| {
+                routes.route(path, post(complete))
+            })
             .route("/tokenize", post(tokenize))
-            .route(&format!("/v1/responses/{}", script.response_id()), get(async || "{}"))
-            .route("/metrics", get(async |State(script): State<Arc<Script>>| *script.metrics.lock()))
+            .route(
+                &format!("/v1/responses/{}", script.response_id()),
+                get(async || "{}"),
+            )
+            .route(
+                "/metrics",
+                get(async |State(script): State<Arc<Script>>| *script.metrics.lock()),
+            )
             .layer(DefaultBodyLimit::disable())
             .with_state(Arc::clone(&script));
         let (stop, stopped) = tokio::sync::oneshot::channel();
-        let serving =
-            axum::serve(listener, routes).with_graceful_shutdown(async { stopped.await.unwrap_or(()) });
-        Self { address, script, stop, serving: tokio::spawn(serving.into_future()) }
+        let serving = axum::serve(listener, routes)
+            .with_graceful_shutdown(async { stopped.await.unwrap_or(()) });
+        Self {
+            address,
+            script,
+            stop,
+            serving: tokio::spawn(serving.into_future()),
+        }
     }
 
     /// Closes the port and all connections.
@@ -284,10 +383,16 @@ async fn complete(
     Json(request): Json<Value>,
 ) -> Response {
     script.prompts.fetch_add(1, Ordering::Relaxed);
-    let credential = headers.get("authorization").map_or("", |key| key.to_str().unwrap());
+    let credential = headers
+        .get("authorization")
+        .map_or("", |key| key.to_str().unwrap());
     *script.last_credential.lock() = credential.into();
     if let Some((status, body)) = *script.failure.lock() {
-        return (StatusCode::from_u16(status).unwrap(), [(ENGINE, script.address.clone())], body)
+        return (
+            StatusCode::from_u16(status).unwrap(),
+            [(ENGINE, script.address.clone())],
+            body,
+        )
             .into_response();
     }
     let endless = stream::repeat(Ok::<_, Infallible>(Bytes::from(vec![b'.'; 16 << 10])));

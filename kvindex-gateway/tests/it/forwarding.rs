@@ -21,7 +21,10 @@ use crate::{GROUPS, ONE_AND_TWO, story};
 /// Time limit for anything on a busy machine.
 const SOON: Duration = Duration::from_secs(60);
 
-const PAIR: [&str; 2] = ["x-openfuyao-prefill-pod-address-port", "x-openfuyao-decode-pod-address-port"];
+const PAIR: [&str; 2] = [
+    "x-openfuyao-prefill-pod-address-port",
+    "x-openfuyao-decode-pod-address-port",
+];
 
 /// Client headers that would select an engine, or that are hop-by-hop.
 const FORGED: [(&str, &str); 8] = [
@@ -29,7 +32,10 @@ const FORGED: [(&str, &str); 8] = [
     ("x-openfuyao-decode-pod-address-port", "10.0.0.2:2"),
     ("x-openfuyao-aggregate-pod-address-port", "10.0.0.3:3"),
     ("x-data-parallel-rank", "7"),
-    ("connection", "x-of-this-hop, x-openfuyao-decode-pod-address-port"),
+    (
+        "connection",
+        "x-of-this-hop, x-openfuyao-decode-pod-address-port",
+    ),
     ("x-of-this-hop", "1"),
     ("te", "trailers"),
     ("authorization", "Bearer of-the-engine"),
@@ -40,12 +46,18 @@ type Requests = Arc<Mutex<Vec<(HeaderMap, Value)>>>;
 /// Starts a server that accepts every request and records it.
 async fn recording_server() -> (String, Requests) {
     let requests = Requests::default();
-    let keep = async |State(requests): State<Requests>, head: HeaderMap, Json(body): Json<Value>| {
-        requests.lock().unwrap().push((head, body));
-        Json(json!({"choices": []}))
-    };
-    let routes = Router::new().route("/v1/completions", post(keep)).route("/v1/chat/completions", post(keep));
-    (serve(routes.with_state(Arc::clone(&requests))).await, requests)
+    let keep =
+        async |State(requests): State<Requests>, head: HeaderMap, Json(body): Json<Value>| {
+            requests.lock().unwrap().push((head, body));
+            Json(json!({"choices": []}))
+        };
+    let routes = Router::new()
+        .route("/v1/completions", post(keep))
+        .route("/v1/chat/completions", post(keep));
+    (
+        serve(routes.with_state(Arc::clone(&requests))).await,
+        requests,
+    )
 }
 
 fn ids(stage: &Testbed) -> Value {
@@ -64,15 +76,29 @@ async fn client_cannot_select_engines_or_ranks() {
     stage.add("listens", &address).await.unwrap();
     let mut request = ids(&stage);
     request["kv_transfer_params"] = json!({"do_remote_prefill": true, "remote_host": "10.0.0.4"});
-    request["ec_transfer_params"] = json!({"picture": {"remote_host": "10.0.0.4", "remote_port": 1}});
+    request["ec_transfer_params"] =
+        json!({"picture": {"remote_host": "10.0.0.4", "remote_port": 1}});
     request["bootstrap_host"] = json!("10.0.0.4");
-    for field in ["bootstrap_port", "bootstrap_room", "bootstrap_pair_key", "data_parallel_rank"] {
+    for field in [
+        "bootstrap_port",
+        "bootstrap_room",
+        "bootstrap_pair_key",
+        "data_parallel_rank",
+    ] {
         request[field] = json!(1);
     }
-    let reply = stage.post_with("/v1/completions", &FORGED, &request).await.unwrap();
-    assert_eq!((reply.status, reply.header("x-kvindex-worker")), (200, "listens"));
+    let reply = stage
+        .post_with("/v1/completions", &FORGED, &request)
+        .await
+        .unwrap();
+    assert_eq!(
+        (reply.status, reply.header("x-kvindex-worker")),
+        (200, "listens")
+    );
     let requests = requests.lock().unwrap();
-    let [(head, body)] = requests.as_slice() else { panic!("{requests:?}") };
+    let [(head, body)] = requests.as_slice() else {
+        panic!("{requests:?}")
+    };
     assert_eq!(*body, ids(&stage), "only these fields are removed");
     for (name, value) in FORGED {
         let passed = head.get(name).map(|value| value.to_str().unwrap());
@@ -88,16 +114,42 @@ async fn proxy_receives_the_pair_chosen_by_the_router() {
         gateway: gateway_options(),
         ..RouterOptions::default()
     };
-    let stage = Testbed::with_router(&GROUPS, EngineOptions::default(), how).await.unwrap();
-    let reply =
-        stage.post_with("/v1/chat/completions", &FORGED, &stage.chat(&story("Hans"), false)).await.unwrap();
+    let stage = Testbed::with_router(&GROUPS, EngineOptions::default(), how)
+        .await
+        .unwrap();
+    let reply = stage
+        .post_with(
+            "/v1/chat/completions",
+            &FORGED,
+            &stage.chat(&story("Hans"), false),
+        )
+        .await
+        .unwrap();
     assert_eq!(reply.status, 200, "{}", reply.text());
-    let address = |id: &str| stage.engines.iter().find(|(name, _)| *name == id).unwrap().1.address();
-    let group = if reply.header("x-kvindex-worker") == "p0" { ["p0", "d0"] } else { ["p1", "d1"] };
+    let address = |id: &str| {
+        stage
+            .engines
+            .iter()
+            .find(|(name, _)| *name == id)
+            .unwrap()
+            .1
+            .address()
+    };
+    let group = if reply.header("x-kvindex-worker") == "p0" {
+        ["p0", "d0"]
+    } else {
+        ["p1", "d1"]
+    };
     let requests = requests.lock().unwrap();
-    let [(head, _)] = requests.as_slice() else { panic!("{requests:?}") };
+    let [(head, _)] = requests.as_slice() else {
+        panic!("{requests:?}")
+    };
     for (name, id) in PAIR.into_iter().zip(group) {
-        let values: Vec<&str> = head.get_all(name).iter().map(|value| value.to_str().unwrap()).collect();
+        let values: Vec<&str> = head
+            .get_all(name)
+            .iter()
+            .map(|value| value.to_str().unwrap())
+            .collect();
         assert_eq!(values, [address(id)], "{name}");
         assert_eq!(reply.header(name), address(id));
     }
@@ -110,7 +162,12 @@ async fn hanging_engine(called: &Arc<AtomicUsize>) -> String {
         called.fetch_add(1, Ordering::Relaxed);
         std::future::pending::<()>().await;
     };
-    serve(Router::new().route("/v1/completions", post(hang)).with_state(Arc::clone(called))).await
+    serve(
+        Router::new()
+            .route("/v1/completions", post(hang))
+            .with_state(Arc::clone(called)),
+    )
+    .await
 }
 
 async fn serve(routes: Router) -> String {
@@ -124,35 +181,62 @@ async fn serve(routes: Router) -> String {
 #[tokio::test(flavor = "multi_thread")]
 async fn request_is_retried_at_one_engine_after_a_timeout() {
     const TIMEOUT: Duration = Duration::from_secs(1);
-    let how = RouterOptions { answer_timeout: TIMEOUT, ..RouterOptions::default() };
-    let stage = Testbed::with_router(&[], EngineOptions::default(), how).await.unwrap();
+    let how = RouterOptions {
+        answer_timeout: TIMEOUT,
+        ..RouterOptions::default()
+    };
+    let stage = Testbed::with_router(&[], EngineOptions::default(), how)
+        .await
+        .unwrap();
     let called = Arc::<AtomicUsize>::default();
     for id in ["a", "b", "c"] {
         stage.add(id, &hanging_engine(&called).await).await.unwrap();
     }
     let request = ids(&stage);
-    let reply = tokio::time::timeout(SOON, stage.post("/v1/completions", &request)).await.unwrap().unwrap();
+    let reply = tokio::time::timeout(SOON, stage.post("/v1/completions", &request))
+        .await
+        .unwrap()
+        .unwrap();
     assert_eq!(reply.status, 503, "{}", reply.text());
-    assert!(reply.text().contains("gave no answer within 1 s"), "{}", reply.text());
+    assert!(
+        reply.text().contains("gave no answer within 1 s"),
+        "{}",
+        reply.text()
+    );
     assert!(called.load(Ordering::Relaxed) <= 2);
 }
 
 /// Regression test: a request stayed at an engine that had sent the headers of a stream, and nothing else.
 #[tokio::test(flavor = "multi_thread")]
 async fn request_leaves_an_engine_that_hangs_after_its_headers() {
-    let silent = async || Body::from_stream(futures_util::stream::pending::<Result<String, Infallible>>());
+    let silent =
+        async || Body::from_stream(futures_util::stream::pending::<Result<String, Infallible>>());
     let address = serve(Router::new().route("/v1/completions", post(silent))).await;
-    let stage = Testbed::start(&ONE_AND_TWO[..1], EngineOptions::default()).await.unwrap();
+    let stage = Testbed::start(&ONE_AND_TWO[..1], EngineOptions::default())
+        .await
+        .unwrap();
     stage.add("hangs", &address).await.unwrap();
     // One of two equal requests at the same time goes to each engine.
     let mut request = ids(&stage);
     (request["stream"], request["max_tokens"]) = (true.into(), 200.into());
-    let send =
-        async || tokio::time::timeout(SOON, stage.post("/v1/completions", &request)).await.unwrap().unwrap();
+    let send = async || {
+        tokio::time::timeout(SOON, stage.post("/v1/completions", &request))
+            .await
+            .unwrap()
+            .unwrap()
+    };
     let replies = futures_util::future::join_all([send(), send()]).await;
     for reply in &replies {
-        assert_eq!((reply.status, reply.header("x-kvindex-worker")), (200, "one"), "{}", reply.text());
+        assert_eq!(
+            (reply.status, reply.header("x-kvindex-worker")),
+            (200, "one"),
+            "{}",
+            reply.text()
+        );
     }
     let slowest = replies.iter().map(|reply| reply.chunks[0].0).max().unwrap();
-    assert!(slowest >= Duration::from_secs(3), "the hanging engine was not tried");
+    assert!(
+        slowest >= Duration::from_secs(3),
+        "the hanging engine was not tried"
+    );
 }

@@ -28,15 +28,26 @@ fn whole_blocks(tokens: &[u32]) -> u64 {
 }
 
 fn cached(usage: &Value) -> u64 {
-    usage["prompt_tokens_details"]["cached_tokens"].as_u64().unwrap()
+    usage["prompt_tokens_details"]["cached_tokens"]
+        .as_u64()
+        .unwrap()
 }
 
 /// Waits until the node knows that all requests have ended. The router reports that in the background.
 async fn until_no_load(stage: &Testbed) {
     let began = Instant::now();
     loop {
-        let status = stage.client.schedule_status(Default::default()).await.unwrap();
-        if status.models.iter().flat_map(|model| &model.engines).all(|engine| engine.requests == 0) {
+        let status = stage
+            .client
+            .schedule_status(Default::default())
+            .await
+            .unwrap();
+        if status
+            .models
+            .iter()
+            .flat_map(|model| &model.engines)
+            .all(|engine| engine.requests == 0)
+        {
             return;
         }
         assert!(began.elapsed() < STEP_TIMEOUT, "{status:?}");
@@ -46,7 +57,9 @@ async fn until_no_load(stage: &Testbed) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn repeated_prompt_returns_to_its_engine_and_match_is_exact() {
-    let stage = Testbed::start(&ONE_AND_TWO, EngineOptions::default()).await.unwrap();
+    let stage = Testbed::start(&ONE_AND_TWO, EngineOptions::default())
+        .await
+        .unwrap();
     let mut workers = Vec::new();
     for name in ["Hans", "Grete", "Else"] {
         let chat = stage.chat(&story(name), false);
@@ -54,7 +67,10 @@ async fn repeated_prompt_returns_to_its_engine_and_match_is_exact() {
         let first = stage.post("/v1/chat/completions", &chat).await.unwrap();
         assert_eq!(first.status, 200, "{}", first.text());
         let worker = first.header("x-kvindex-worker").to_owned();
-        let held = stage.wait_cached(&worker, &tokens, whole_blocks(&tokens)).await.unwrap();
+        let held = stage
+            .wait_cached(&worker, &tokens, whole_blocks(&tokens))
+            .await
+            .unwrap();
         // Three times, so that the choice cannot be round robin.
         for _ in 0..3 {
             until_no_load(&stage).await;
@@ -62,66 +78,142 @@ async fn repeated_prompt_returns_to_its_engine_and_match_is_exact() {
             let body: Value = serde_json::from_str(&again.text()).unwrap();
             assert_eq!(again.header("x-kvindex-worker"), worker, "{name}");
             assert_eq!(again.header("x-kvindex-matched-tokens"), held.to_string());
-            assert_eq!(cached(&body["usage"]), held, "the engine reports the same number");
+            assert_eq!(
+                cached(&body["usage"]),
+                held,
+                "the engine reports the same number"
+            );
         }
         workers.push(worker);
     }
-    assert!(workers.iter().any(|worker| *worker != workers[0]), "cold prompts are spread: {workers:?}");
+    assert!(
+        workers.iter().any(|worker| *worker != workers[0]),
+        "cold prompts are spread: {workers:?}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn cached_tokens_of_whole_and_streamed_responses_are_reported() {
-    let stage = Testbed::start(&ONE_AND_TWO[..1], EngineOptions::default()).await.unwrap();
+    let stage = Testbed::start(&ONE_AND_TWO[..1], EngineOptions::default())
+        .await
+        .unwrap();
     for stream in [false, false, true] {
-        stage.post("/v1/chat/completions", &stage.chat(&story("Hans"), stream)).await.unwrap();
+        stage
+            .post("/v1/chat/completions", &stage.chat(&story("Hans"), stream))
+            .await
+            .unwrap();
     }
-    let expected = 2 * whole_blocks(&stage.tokens(&stage.chat(&story("Hans"), false)).await.unwrap());
+    let expected = 2 * whole_blocks(
+        &stage
+            .tokens(&stage.chat(&story("Hans"), false))
+            .await
+            .unwrap(),
+    );
     let reported = async {
-        while stage.client.hits(Default::default()).await.unwrap().models[0].bins[0].tokens != expected {
+        while stage.client.hits(Default::default()).await.unwrap().models[0].bins[0].tokens
+            != expected
+        {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(60), reported).await.unwrap();
+    tokio::time::timeout(Duration::from_secs(60), reported)
+        .await
+        .unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn streamed_chat_uses_a_pair_of_the_same_group() {
-    let stage = Testbed::start(&GROUPS, EngineOptions::default()).await.unwrap();
+    let stage = Testbed::start(&GROUPS, EngineOptions::default())
+        .await
+        .unwrap();
     let chat = stage.chat(&story("Hans"), true);
     let tokens = stage.tokens(&chat).await.unwrap();
     let first = stage.post("/v1/chat/completions", &chat).await.unwrap();
     assert_eq!(first.status, 200, "{}", first.text());
     let events = first.events().unwrap();
-    let words: String =
-        events.iter().filter_map(|event| event["choices"][0]["delta"]["content"].as_str()).collect();
-    assert_eq!(words, (0..8).map(|word| format!("word{word} ")).collect::<String>());
-    assert!(first.chunks.len() > 4, "the response was not streamed: {:?}", first.chunks);
-    let address = |id: &str| stage.engines.iter().find(|(name, _)| *name == id).unwrap().1.address();
-    let prefill = first.header("x-openfuyao-prefill-pod-address-port").to_owned();
-    let decode = first.header("x-openfuyao-decode-pod-address-port").to_owned();
+    let words: String = events
+        .iter()
+        .filter_map(|event| event["choices"][0]["delta"]["content"].as_str())
+        .collect();
+    assert_eq!(
+        words,
+        (0..8)
+            .map(|word| format!("word{word} "))
+            .collect::<String>()
+    );
+    assert!(
+        first.chunks.len() > 4,
+        "the response was not streamed: {:?}",
+        first.chunks
+    );
+    let address = |id: &str| {
+        stage
+            .engines
+            .iter()
+            .find(|(name, _)| *name == id)
+            .unwrap()
+            .1
+            .address()
+    };
+    let prefill = first
+        .header("x-openfuyao-prefill-pod-address-port")
+        .to_owned();
+    let decode = first
+        .header("x-openfuyao-decode-pod-address-port")
+        .to_owned();
     let worker = first.header("x-kvindex-worker").to_owned();
     let other = if worker == "p0" { "d0" } else { "d1" };
-    assert_eq!((prefill, decode), (address(&worker), address(other)), "the engines are of different groups");
+    assert_eq!(
+        (prefill, decode),
+        (address(&worker), address(other)),
+        "the engines are of different groups"
+    );
     // Both engines have the prompt now and report it to the index.
-    let held = stage.wait_cached(&worker, &tokens, whole_blocks(&tokens)).await.unwrap();
-    stage.wait_cached(other, &tokens, whole_blocks(&tokens)).await.unwrap();
+    let held = stage
+        .wait_cached(&worker, &tokens, whole_blocks(&tokens))
+        .await
+        .unwrap();
+    stage
+        .wait_cached(other, &tokens, whole_blocks(&tokens))
+        .await
+        .unwrap();
     let again = stage.post("/v1/chat/completions", &chat).await.unwrap();
-    assert_eq!(again.header("x-kvindex-worker"), other, "a split does not pay for a cached prompt");
+    assert_eq!(
+        again.header("x-kvindex-worker"),
+        other,
+        "a split does not pay for a cached prompt"
+    );
     assert_eq!(again.header("x-kvindex-matched-tokens"), held.to_string());
-    assert_eq!(cached(&again.events().unwrap().last().unwrap()["usage"]), held);
+    assert_eq!(
+        cached(&again.events().unwrap().last().unwrap()["usage"]),
+        held
+    );
 }
 
 /// Regression test: a prompt without a match was counted at rank 0, whichever rank the engine chose, and was sent there
 /// the next time.
 #[tokio::test(flavor = "multi_thread")]
 async fn repeated_prompt_returns_to_its_data_parallel_rank() {
-    let options = EngineOptions { ranks: 3, ..EngineOptions::default() };
+    let options = EngineOptions {
+        ranks: 3,
+        ..EngineOptions::default()
+    };
     let stage = Testbed::start(&ONE_AND_TWO[..1], options).await.unwrap();
     for name in ["Hans", "Grete"] {
         let chat = stage.chat(&story(name), false);
         let tokens = stage.tokens(&chat).await.unwrap();
-        assert_eq!(stage.post("/v1/chat/completions", &chat).await.unwrap().status, 200);
-        let held = stage.wait_cached("one", &tokens, whole_blocks(&tokens)).await.unwrap();
+        assert_eq!(
+            stage
+                .post("/v1/chat/completions", &chat)
+                .await
+                .unwrap()
+                .status,
+            200
+        );
+        let held = stage
+            .wait_cached("one", &tokens, whole_blocks(&tokens))
+            .await
+            .unwrap();
         // Without a rank, the engine would use its ranks in turn.
         for _ in 0..3 {
             until_no_load(&stage).await;
@@ -135,13 +227,20 @@ async fn repeated_prompt_returns_to_its_data_parallel_rank() {
 #[tokio::test(flavor = "multi_thread")]
 async fn equal_prompts_share_an_engine_before_its_first_event() {
     // The prompt takes about two seconds, so both requests are routed before any event.
-    let options = EngineOptions { slowness: 60.0, ..EngineOptions::default() };
+    let options = EngineOptions {
+        slowness: 60.0,
+        ..EngineOptions::default()
+    };
     let stage = Testbed::start(&ONE_AND_TWO, options).await.unwrap();
     let chat = stage.chat(&story("Hans"), false);
     let tokens = stage.tokens(&chat).await.unwrap();
     let prompt = PromptTokens::new(chat["model"].as_str().unwrap(), &tokens);
     let holders = async |client: &Client| match client.match_tokens(&prompt).await {
-        Answer::Known(answer) => answer.workers.iter().filter(|row| row.matched_tokens > 0).count(),
+        Answer::Known(answer) => answer
+            .workers
+            .iter()
+            .filter(|row| row.matched_tokens > 0)
+            .count(),
         unknown => panic!("{unknown:?}"),
     };
     // Sends the request once the router has this many in flight.
@@ -149,23 +248,37 @@ async fn equal_prompts_share_an_engine_before_its_first_event() {
         while stage.router_client.stats().open_reservations < requests {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
-        assert_eq!(holders(&stage.client).await, 0, "no engine has announced the prompt yet");
+        assert_eq!(
+            holders(&stage.client).await,
+            0,
+            "no engine has announced the prompt yet"
+        );
         stage.post("/v1/chat/completions", &chat).await.unwrap()
     };
     let all = async { tokio::join!(after(0), after(1)) };
-    let (first, second) =
-        tokio::time::timeout(Duration::from_secs(60), all).await.expect("both are answered");
+    let (first, second) = tokio::time::timeout(Duration::from_secs(60), all)
+        .await
+        .expect("both are answered");
     let routed = |reply: &Reply| {
-        (reply.header("x-kvindex-worker").to_owned(), reply.header("x-kvindex-matched-tokens") != "0")
+        (
+            reply.header("x-kvindex-worker").to_owned(),
+            reply.header("x-kvindex-matched-tokens") != "0",
+        )
     };
     let (engine, was_cached) = routed(&first);
     assert!(!was_cached);
-    assert_eq!(routed(&second), (engine, true), "a prompt in flight counts as cached");
+    assert_eq!(
+        routed(&second),
+        (engine, true),
+        "a prompt in flight counts as cached"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn requests_are_served_without_the_index() {
-    let mut stage = Testbed::start(&ONE_AND_TWO, EngineOptions::default()).await.unwrap();
+    let mut stage = Testbed::start(&ONE_AND_TWO, EngineOptions::default())
+        .await
+        .unwrap();
     stage.stop_index().await.unwrap();
     let mut workers = Vec::new();
     // Until a hash of the conversation has selected each engine.
@@ -173,28 +286,52 @@ async fn requests_are_served_without_the_index() {
         if workers.iter().any(|worker| *worker != workers[0]) {
             break;
         }
-        let reply = stage.post("/v1/chat/completions", &stage.chat(&story(&name), true)).await.unwrap();
+        let reply = stage
+            .post("/v1/chat/completions", &stage.chat(&story(&name), true))
+            .await
+            .unwrap();
         assert_eq!(reply.status, 200, "{}", reply.text());
-        assert!(!reply.header("x-kvindex-unknown").is_empty(), "{:?}", reply.headers);
+        assert!(
+            !reply.header("x-kvindex-unknown").is_empty(),
+            "{:?}",
+            reply.headers
+        );
         assert_eq!(reply.events().unwrap().len(), 9);
         workers.push(reply.header("x-kvindex-worker").to_owned());
     }
-    assert!(workers.contains(&"one".to_owned()) && workers.contains(&"two".to_owned()), "{workers:?}");
+    assert!(
+        workers.contains(&"one".to_owned()) && workers.contains(&"two".to_owned()),
+        "{workers:?}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn requests_succeed_after_an_engine_stops() {
-    let mut stage = Testbed::start(&ONE_AND_TWO, EngineOptions::default()).await.unwrap();
+    let mut stage = Testbed::start(&ONE_AND_TWO, EngineOptions::default())
+        .await
+        .unwrap();
     let chat = stage.chat(&story("Hans"), false);
     let tokens = stage.tokens(&chat).await.unwrap();
     let first = stage.post("/v1/chat/completions", &chat).await.unwrap();
     let worker = first.header("x-kvindex-worker").to_owned();
-    stage.wait_cached(&worker, &tokens, whole_blocks(&tokens)).await.unwrap();
-    let address = stage.engines.iter().find(|(name, _)| *name == worker).unwrap().1.address();
+    stage
+        .wait_cached(&worker, &tokens, whole_blocks(&tokens))
+        .await
+        .unwrap();
+    let address = stage
+        .engines
+        .iter()
+        .find(|(name, _)| *name == worker)
+        .unwrap()
+        .1
+        .address();
     stage.engines.retain(|(name, _)| *name != worker);
     // A dropped engine stops in the background.
     let began = Instant::now();
-    while tokio::net::TcpStream::connect(address.as_str()).await.is_ok() {
+    while tokio::net::TcpStream::connect(address.as_str())
+        .await
+        .is_ok()
+    {
         assert!(began.elapsed() < STEP_TIMEOUT, "the engine does not stop");
         tokio::time::sleep(Duration::from_millis(2)).await;
     }
@@ -205,26 +342,46 @@ async fn requests_succeed_after_an_engine_stops() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn token_ids_are_accepted_and_invalid_requests_rejected() {
-    let stage = Testbed::start(&ONE_AND_TWO, EngineOptions::default()).await.unwrap();
+    let stage = Testbed::start(&ONE_AND_TWO, EngineOptions::default())
+        .await
+        .unwrap();
     let ids: Vec<u32> = (100..164).collect();
     let request = json!({"model": "simulated", "prompt": ids, "max_tokens": 2});
     let reply = stage.post("/v1/completions", &request).await.unwrap();
     let body: Value = serde_json::from_str(&reply.text()).unwrap();
-    assert_eq!((reply.status, body["usage"]["prompt_tokens"].as_u64()), (200, Some(64)), "{body}");
-    stage.wait_cached(reply.header("x-kvindex-worker"), &ids, 64).await.unwrap();
+    assert_eq!(
+        (reply.status, body["usage"]["prompt_tokens"].as_u64()),
+        (200, Some(64)),
+        "{body}"
+    );
+    stage
+        .wait_cached(reply.header("x-kvindex-worker"), &ids, 64)
+        .await
+        .unwrap();
     for (request, status, word) in [
         (json!(["x"]), 400, "not a valid JSON object"),
-        (json!({"model": "other", "prompt": "x"}), 404, "no such model"),
+        (
+            json!({"model": "other", "prompt": "x"}),
+            404,
+            "no such model",
+        ),
         (json!({"model": "simulated"}), 400, "prompt or messages"),
     ] {
         let reply = stage.post("/v1/completions", &request).await.unwrap();
-        assert!(reply.status == status && reply.text().contains(word), "{request}: {}", reply.text());
+        assert!(
+            reply.status == status && reply.text().contains(word),
+            "{request}: {}",
+            reply.text()
+        );
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn index_that_starts_late_learns_a_hot_prefix_and_its_eviction() {
-    let options = EngineOptions { blocks: 256, ..EngineOptions::default() };
+    let options = EngineOptions {
+        blocks: 256,
+        ..EngineOptions::default()
+    };
     let engine = Engine::start(options.clone()).await.unwrap();
     let request = |ids: &[u32]| json!({"model": "simulated", "prompt": ids, "max_tokens": 1});
     let url = format!("http://{}/v1/completions", engine.address());
@@ -240,9 +397,12 @@ async fn index_that_starts_late_learns_a_hot_prefix_and_its_eviction() {
         next_id += 1;
         assert!(next_id < 10_200, "the index receives no events");
         post(&url, &[], &request(&[next_id; 16])).await.unwrap();
-        if tokio::time::timeout(Duration::from_millis(500), stage.wait_cached("late", &[next_id; 16], 16))
-            .await
-            .is_ok()
+        if tokio::time::timeout(
+            Duration::from_millis(500),
+            stage.wait_cached("late", &[next_id; 16], 16),
+        )
+        .await
+        .is_ok()
         {
             break stage.wait_cached("late", ids, 0).await.unwrap();
         }
@@ -252,10 +412,21 @@ async fn index_that_starts_late_learns_a_hot_prefix_and_its_eviction() {
     // The first request leaves blocks without a known parent. The report repeats them.
     let conversation: Vec<u32> = (0..192).collect();
     for expected in [0, 192] {
-        assert_eq!(stage.post("/v1/completions", &request(&conversation)).await.unwrap().status, 200);
+        assert_eq!(
+            stage
+                .post("/v1/completions", &request(&conversation))
+                .await
+                .unwrap()
+                .status,
+            200
+        );
         assert_eq!(synced_match(&conversation).await, expected);
     }
     post(&url, &[], &request(&[7; 256 * 16])).await.unwrap();
     post(&url, &[], &request(&hot)).await.unwrap();
-    assert_eq!(synced_match(&conversation).await, 160, "the report was counted as a second copy");
+    assert_eq!(
+        synced_match(&conversation).await,
+        160,
+        "the report was counted as a second copy"
+    );
 }

@@ -13,8 +13,15 @@ fn token(fields: &str) -> String {
         ("rights", "[\"read\"]"),
         ("tenants", "[\"*\"]"),
     ];
-    let given = |key: &str| fields.lines().any(|line| line.starts_with(&format!("{key} =")));
-    let rest = base.iter().filter(|(key, _)| !given(key)).map(|(key, value)| format!("{key} = {value}\n"));
+    let given = |key: &str| {
+        fields
+            .lines()
+            .any(|line| line.starts_with(&format!("{key} =")))
+    };
+    let rest = base
+        .iter()
+        .filter(|(key, _)| !given(key))
+        .map(|(key, value)| format!("{key} = {value}\n"));
     format!("[[tokens]]\n{}{fields}\n", rest.collect::<String>())
 }
 
@@ -35,23 +42,48 @@ fn valid_access_files_are_accepted() {
 #[test]
 fn errors_name_the_invalid_field() {
     let twice = |name: &str, digest: &str| {
-        format!("{}{}", token(""), token(&format!("name = {name:?}\nsha256 = {digest:?}")))
+        format!(
+            "{}{}",
+            token(""),
+            token(&format!("name = {name:?}\nsha256 = {digest:?}"))
+        )
     };
     let other = DIGEST.replace('b', "c");
     let cases = [
-        (token("sha256 = \"abc\""), "tokens[0].sha256: must be the 64 hex digits"),
+        (
+            token("sha256 = \"abc\""),
+            "tokens[0].sha256: must be the 64 hex digits",
+        ),
         (token("rights = []"), "tokens[0].rights: is required"),
-        (token("rights = [\"write\"]"), "tokens[0].rights: \"write\" is not one of read, publish, admin"),
+        (
+            token("rights = [\"write\"]"),
+            "tokens[0].rights: \"write\" is not one of read, publish, admin",
+        ),
         (token("tenants = []"), "tokens[0].tenants: is required"),
-        (token("tenants = [\"a\", \"*\"]"), "tokens[0].tenants: \"*\" must be the only entry"),
+        (
+            token("tenants = [\"a\", \"*\"]"),
+            "tokens[0].tenants: \"*\" must be the only entry",
+        ),
         (token("tenants = [\"a/b\"]"), "contains a slash"),
         (token("name = \"\""), "tokens[0].name: name is empty"),
         (token("burst = 3"), "tokens[0].burst: needs queries_per_s"),
-        (token("queries_per_s = 0"), "tokens[0].queries_per_s: is 0, must be from 1"),
-        (token("expires = \"tomorrow\""), "tokens[0].expires: \"tomorrow\" must be a timestamp"),
+        (
+            token("queries_per_s = 0"),
+            "tokens[0].queries_per_s: is 0, must be from 1",
+        ),
+        (
+            token("expires = \"tomorrow\""),
+            "tokens[0].expires: \"tomorrow\" must be a timestamp",
+        ),
         (token("colour = 1"), "colour"),
-        (twice("t", &other), "tokens[1].name: is already used by token \"t\""),
-        (twice("u", DIGEST), "tokens[1].sha256: is already used by token \"t\""),
+        (
+            twice("t", &other),
+            "tokens[1].name: is already used by token \"t\"",
+        ),
+        (
+            twice("u", DIGEST),
+            "tokens[1].sha256: is already used by token \"t\"",
+        ),
         (
             "[[tenants]]\nname = \"a\"\n[[tenants]]\nname = \"a\"\n".into(),
             "tenants[1].name: \"a\" is defined twice",
@@ -76,7 +108,9 @@ fn errors_name_the_invalid_field() {
 #[test]
 fn secret_given_as_digest_is_not_in_the_error() {
     let new = NewToken::generate().unwrap();
-    let error = check_access(&token(&format!("sha256 = {:?}", new.secret()))).unwrap_err().to_string();
+    let error = check_access(&token(&format!("sha256 = {:?}", new.secret())))
+        .unwrap_err()
+        .to_string();
     assert!(!error.contains(new.secret()), "{error}");
 }
 
@@ -99,7 +133,10 @@ fn unchanged_limits_keep_their_usage_after_a_reload() {
     let other_rate = text.replace("burst = 2", "burst = 3");
     let changed = AccessTable::parse(&other_rate, Some(&after)).unwrap();
     assert!(
-        Caller::unrestricted().with_token(changed.find(&digest).unwrap()).charge(3).is_ok(),
+        Caller::unrestricted()
+            .with_token(changed.find(&digest).unwrap())
+            .charge(3)
+            .is_ok(),
         "a changed rate starts with a full bucket"
     );
 }
@@ -107,12 +144,25 @@ fn unchanged_limits_keep_their_usage_after_a_reload() {
 #[test]
 fn worker_ids_must_start_with_their_tenant() {
     let table = AccessTable::parse(&token("tenants = [\"a\", \"a.b\"]"), None).unwrap();
-    let caller = Caller::unrestricted().with_token(table.find(&Digest::parse(DIGEST).unwrap()).unwrap());
-    assert!(caller.check_worker_id("a/w", "a").is_ok() && caller.check_worker_id("a.b/w/0", "a.b").is_ok());
-    for (worker, tenant) in
-        [("w", "a"), ("a", "a"), ("a/", "a"), ("a.b/w", "a"), ("ab/w", "a"), ("A/w", "a"), ("/w", "a")]
-    {
-        assert!(caller.check_worker_id(worker, tenant).is_err(), "{worker} of {tenant}");
+    let caller =
+        Caller::unrestricted().with_token(table.find(&Digest::parse(DIGEST).unwrap()).unwrap());
+    assert!(
+        caller.check_worker_id("a/w", "a").is_ok()
+            && caller.check_worker_id("a.b/w/0", "a.b").is_ok()
+    );
+    for (worker, tenant) in [
+        ("w", "a"),
+        ("a", "a"),
+        ("a/", "a"),
+        ("a.b/w", "a"),
+        ("ab/w", "a"),
+        ("A/w", "a"),
+        ("/w", "a"),
+    ] {
+        assert!(
+            caller.check_worker_id(worker, tenant).is_err(),
+            "{worker} of {tenant}"
+        );
     }
     assert!(Caller::unrestricted().check_worker_id("w", "a").is_ok());
 }
@@ -120,7 +170,10 @@ fn worker_ids_must_start_with_their_tenant() {
 /// Regression test: the count of open streams was reset when a tenant got or lost its limits.
 #[test]
 fn open_streams_stay_counted_when_tenant_limits_change() {
-    let limited = format!("[[tenants]]\nname = \"a\"\nmax_streams = 1\n{}", token("tenants = [\"a\"]"));
+    let limited = format!(
+        "[[tenants]]\nname = \"a\"\nmax_streams = 1\n{}",
+        token("tenants = [\"a\"]")
+    );
     let unlimited = token("tenants = [\"a\"]");
     let caller = |table: &AccessTable| {
         Caller::unrestricted().with_token(table.find(&Digest::parse(DIGEST).unwrap()).unwrap())
@@ -128,10 +181,16 @@ fn open_streams_stay_counted_when_tenant_limits_change() {
     let first = AccessTable::parse(&unlimited, None).unwrap();
     let open = caller(&first).open_stream().unwrap();
     let second = AccessTable::parse(&limited, Some(&first)).unwrap();
-    assert!(caller(&second).open_stream().is_err(), "the open stream is counted");
+    assert!(
+        caller(&second).open_stream().is_err(),
+        "the open stream is counted"
+    );
     let third = AccessTable::parse(&unlimited, Some(&second)).unwrap();
     let fourth = AccessTable::parse(&limited, Some(&third)).unwrap();
-    assert!(caller(&fourth).open_stream().is_err(), "it is still counted");
+    assert!(
+        caller(&fourth).open_stream().is_err(),
+        "it is still counted"
+    );
     drop(open);
     caller(&fourth).open_stream().unwrap();
 }
@@ -140,7 +199,8 @@ fn open_streams_stay_counted_when_tenant_limits_change() {
 #[tokio::test]
 async fn expired_token_is_reported_on_the_first_poll() {
     let table = AccessTable::parse(&token("expires = \"2020-01-31T00:00:00Z\""), None).unwrap();
-    let caller = Caller::unrestricted().with_token(table.find(&Digest::parse(DIGEST).unwrap()).unwrap());
+    let caller =
+        Caller::unrestricted().with_token(table.find(&Digest::parse(DIGEST).unwrap()).unwrap());
     let access = Access::open(&Config::defaults(), AccessMetrics::default()).unwrap();
     let mut seen = access.changes();
     assert_eq!(access.changed(&caller, &mut seen).now_or_never(), Some(()));

@@ -72,7 +72,9 @@ pub(crate) enum NotAdmitted {
     )]
     Overloaded,
     /// The caller's timeout has passed.
-    #[error("the deadline passed before the query could be answered; allow more time (grpc-timeout)")]
+    #[error(
+        "the deadline passed before the query could be answered; allow more time (grpc-timeout)"
+    )]
     DeadlinePassed,
 }
 
@@ -89,16 +91,20 @@ impl WaitLimit {
     pub(crate) fn new(arrived: Instant, timeout: Option<Duration>) -> Self {
         let deadline = timeout.and_then(|timeout| Some((arrived.checked_add(timeout)?, timeout)));
         match deadline {
-            Some((deadline, timeout)) => {
-                Self { latest_start: deadline - timeout / ANSWER_SHARE, deadline: Some(deadline) }
-            }
+            Some((deadline, timeout)) => Self {
+                latest_start: deadline - timeout / ANSWER_SHARE,
+                deadline: Some(deadline),
+            },
             None => Self::from_now(DEFAULT_WAIT),
         }
     }
 
     /// Returns the limit of a query that may wait for `wait`, and has no deadline.
     pub(crate) fn from_now(wait: Duration) -> Self {
-        Self { latest_start: Instant::now() + wait, deadline: None }
+        Self {
+            latest_start: Instant::now() + wait,
+            deadline: None,
+        }
     }
 
     fn check_deadline(&self, now: Instant) -> Result<(), NotAdmitted> {
@@ -150,19 +156,32 @@ impl AdmissionQueue {
     ) -> Result<QuerySlot<'_>, NotAdmitted> {
         let now = Instant::now();
         limit.check_deadline(now)?;
-        let entry = self.0.lock().change(account, |queue| queue.enter(now, limit.latest_start, units));
+        let entry = self
+            .0
+            .lock()
+            .change(account, |queue| queue.enter(now, limit.latest_start, units));
         let since = match entry {
             EnterOutcome::Runs => now,
             EnterOutcome::Late => return Err(NotAdmitted::Overloaded),
             EnterOutcome::Waits(key, slot) => {
-                let mut waiting = QueuedQuery { queues: &self.0, account, key, slot };
+                let mut waiting = QueuedQuery {
+                    queues: &self.0,
+                    account,
+                    key,
+                    slot,
+                };
                 match timeout_at(limit.latest_start, &mut waiting.slot).await {
                     Ok(Ok(since)) => since,
                     Ok(Err(_)) | Err(_) => return Err(NotAdmitted::Overloaded),
                 }
             }
         };
-        let slot = QuerySlot { queues: &self.0, account: account.clone(), units, since };
+        let slot = QuerySlot {
+            queues: &self.0,
+            account: account.clone(),
+            units,
+            since,
+        };
         if self.0.lock().must_yield(since) {
             detach().await;
             yield_now().await;
@@ -186,7 +205,9 @@ pub(crate) struct QuerySlot<'a> {
 impl Drop for QuerySlot<'_> {
     fn drop(&mut self) {
         let now = Instant::now();
-        self.queues.lock().change(&self.account, |queue| queue.finish(now, now - self.since, self.units));
+        self.queues.lock().change(&self.account, |queue| {
+            queue.finish(now, now - self.since, self.units)
+        });
     }
 }
 
@@ -225,13 +246,21 @@ struct AccountQueues {
 
 impl AccountQueues {
     fn new(slots: usize) -> Self {
-        Self { slots: slots.max(1), running: 0, queues: HashMap::default(), last_yield: None }
+        Self {
+            slots: slots.max(1),
+            running: 0,
+            queues: HashMap::default(),
+            last_yield: None,
+        }
     }
 
     /// Changes an account's queue, after setting the number of slots that it may use now.
     fn change<T>(&mut self, account: &Account, change: impl FnOnce(&mut QueueState) -> T) -> T {
         let other_accounts = self.queues.len() - usize::from(self.queues.contains_key(account));
-        let queue = self.queues.entry(account.clone()).or_insert_with(|| QueueState::new(1));
+        let queue = self
+            .queues
+            .entry(account.clone())
+            .or_insert_with(|| QueueState::new(1));
         let of_others = self.running - queue.running;
         let equal_part = self.slots.div_ceil(other_accounts + 1);
         queue.slots = equal_part.max(self.slots.saturating_sub(of_others));
@@ -244,12 +273,16 @@ impl AccountQueues {
     }
 
     fn is_late(&self, account: &Account, now: Instant, latest_start: Instant) -> bool {
-        self.queues.get(account).is_some_and(|queue| queue.is_late(now, latest_start))
+        self.queues
+            .get(account)
+            .is_some_and(|queue| queue.is_late(now, latest_start))
     }
 
     /// Returns whether a query that starts now must first let other tasks run. Assumes that it then does.
     fn must_yield(&mut self, now: Instant) -> bool {
-        let is_due = self.last_yield.is_none_or(|last| now.saturating_duration_since(last) >= YIELD_INTERVAL);
+        let is_due = self
+            .last_yield
+            .is_none_or(|last| now.saturating_duration_since(last) >= YIELD_INTERVAL);
         if is_due {
             self.last_yield = Some(now);
         }
@@ -302,12 +335,18 @@ impl QueueState {
     /// Returns whether a query that arrives now would start too late. O(waiting queries with a later latest start).
     fn is_late(&self, now: Instant, latest_start: Instant) -> bool {
         let limit = latest_start.saturating_duration_since(now);
-        let queued_for = self.waiting_since.map_or(Duration::ZERO, |since| now - since);
+        let queued_for = self
+            .waiting_since
+            .map_or(Duration::ZERO, |since| now - since);
         // The first queries of a burst take longer than the others, because the burst is still being received.
         if self.running < self.slots || queued_for < limit.min(MAX_GRACE_PERIOD) {
             return false;
         }
-        let behind: u64 = self.waiting.range((latest_start, u64::MAX)..).map(|(_, (units, _))| units).sum();
+        let behind: u64 = self
+            .waiting
+            .range((latest_start, u64::MAX)..)
+            .map(|(_, (units, _))| units)
+            .sum();
         let wait = (self.units - behind) as f64 * self.unit_s / self.slots as f64;
         wait > limit.as_secs_f64()
     }
@@ -342,8 +381,9 @@ impl QueueState {
             (self.unit_s, self.waiting_since) = (INITIAL_UNIT_S, None);
         } else {
             let measured = took.as_secs_f64() / units.max(1) as f64;
-            self.unit_s +=
-                (measured.min(self.unit_s.max(INITIAL_UNIT_S) * OUTLIER_FACTOR) - self.unit_s) / MEAN_WINDOW;
+            self.unit_s += (measured.min(self.unit_s.max(INITIAL_UNIT_S) * OUTLIER_FACTOR)
+                - self.unit_s)
+                / MEAN_WINDOW;
         }
         self.release_slot(now);
     }

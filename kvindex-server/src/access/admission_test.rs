@@ -37,13 +37,21 @@ enum Event {
 /// Simulates a load. Returns the outcomes in the order of the queries.
 fn simulate(queue: &mut QueueState, load: &[Question]) -> Vec<Outcome> {
     let began = Instant::now();
-    let mut events: BTreeSet<(Instant, Event, usize)> =
-        load.iter().enumerate().map(|(n, question)| (began + question.at, Event::Comes, n)).collect();
+    let mut events: BTreeSet<(Instant, Event, usize)> = load
+        .iter()
+        .enumerate()
+        .map(|(n, question)| (began + question.at, Event::Comes, n))
+        .collect();
     let mut waiting = BTreeMap::new();
     let mut places = vec![None; load.len()];
     let mut outcomes = vec![None; load.len()];
     while let Some((now, event, n)) = events.pop_first() {
-        let Question { at, limit, takes, units } = load[n];
+        let Question {
+            at,
+            limit,
+            takes,
+            units,
+        } = load[n];
         let mut starts = None;
         match event {
             Event::Ends => {
@@ -78,17 +86,37 @@ fn simulate(queue: &mut QueueState, load: &[Question]) -> Vec<Outcome> {
             events.insert((now + load[n].takes, Event::Ends, n));
         }
     }
-    assert_eq!((queue.running, queue.units, queue.waiting.len()), (0, 0, 0), "nothing is left behind");
+    assert_eq!(
+        (queue.running, queue.units, queue.waiting.len()),
+        (0, 0, 0),
+        "nothing is left behind"
+    );
     outcomes.into_iter().map(Option::unwrap).collect()
 }
 
 /// Returns `count` queries that arrive at intervals of `every`.
-fn load(count: u32, every: Duration, limit: Duration, takes: Duration, units: u64) -> Vec<Question> {
-    (0..count).map(|n| Question { at: every * n, limit, takes, units }).collect()
+fn load(
+    count: u32,
+    every: Duration,
+    limit: Duration,
+    takes: Duration,
+    units: u64,
+) -> Vec<Question> {
+    (0..count)
+        .map(|n| Question {
+            at: every * n,
+            limit,
+            takes,
+            units,
+        })
+        .collect()
 }
 
 fn refused(outcomes: &[Outcome]) -> usize {
-    outcomes.iter().filter(|outcome| matches!(outcome, Refused(_))).count()
+    outcomes
+        .iter()
+        .filter(|outcome| matches!(outcome, Refused(_)))
+        .count()
 }
 
 #[test]
@@ -104,16 +132,28 @@ fn burst_that_fits_the_maximum_wait_is_not_refused() {
     for (count, limit, takes, units) in bursts {
         let mut queue = QueueState::new(2);
         let burst = load(count, Duration::ZERO, limit, takes, units);
-        assert_eq!(refused(&simulate(&mut queue, &burst)), 0, "{count} on a new node");
+        assert_eq!(
+            refused(&simulate(&mut queue, &burst)),
+            0,
+            "{count} on a new node"
+        );
         // Queries of one second each, behind which others wait, do not affect the next burst.
         let slow = load(8, Duration::ZERO, 60_000 * MS, 1000 * MS, 1);
         assert_eq!(refused(&simulate(&mut queue, &slow)), 0);
-        assert_eq!(refused(&simulate(&mut queue, &burst)), 0, "{count} after slow ones");
+        assert_eq!(
+            refused(&simulate(&mut queue, &burst)),
+            0,
+            "{count} after slow ones"
+        );
         // Nor does one slow query in a burst whose others can still be answered in time.
         let mut stalled = burst.clone();
         stalled[0].takes = limit / 2;
         stalled.truncate(stalled.len() / 2);
-        assert_eq!(refused(&simulate(&mut queue, &stalled)), 0, "{count} with a slow one");
+        assert_eq!(
+            refused(&simulate(&mut queue, &stalled)),
+            0,
+            "{count} with a slow one"
+        );
     }
 }
 
@@ -121,20 +161,28 @@ fn burst_that_fits_the_maximum_wait_is_not_refused() {
 fn slow_first_queries_do_not_cause_refusals() {
     // The first queries hold their slots for longer, while the others are being received.
     let mut burst = load(1536, 100 * US, 750 * MS, 100 * US, 3);
-    burst[..100].iter_mut().for_each(|first| first.takes = 4 * MS);
+    burst[..100]
+        .iter_mut()
+        .for_each(|first| first.takes = 4 * MS);
     assert_eq!(refused(&simulate(&mut QueueState::new(1), &burst)), 0);
 }
 
 #[test]
 fn overload_keeps_slots_busy_and_refuses_immediately() {
-    for (limit, takes, units) in [(20 * MS, 100 * US, 3), (100 * MS, 100 * US, 3), (20 * MS, MS, 1)] {
+    for (limit, takes, units) in [
+        (20 * MS, 100 * US, 3),
+        (100 * MS, 100 * US, 3),
+        (20 * MS, MS, 1),
+    ] {
         for slots in [1, 4] {
             let slot_count = u32::try_from(slots).unwrap();
             // Twice as many queries as can be answered, for 20 times the maximum wait. The first half fills the queue.
             let every = takes / slot_count / 2;
             let count = u32::try_from((limit * 10).as_nanos() / every.as_nanos()).unwrap();
-            let mut outcomes =
-                simulate(&mut QueueState::new(slots), &load(2 * count, every, limit, takes, units));
+            let mut outcomes = simulate(
+                &mut QueueState::new(slots),
+                &load(2 * count, every, limit, takes, units),
+            );
             outcomes.drain(..count as usize);
             let case = format!("{limit:?} {takes:?} {slots}");
             for outcome in &outcomes {
@@ -144,8 +192,14 @@ fn overload_keeps_slots_busy_and_refuses_immediately() {
             let refused = refused(&outcomes);
             let share = refused as f64 / f64::from(count);
             assert!((0.4..0.51).contains(&share), "{case}: {share} refused");
-            let at_once = outcomes.iter().filter(|outcome| **outcome == Refused(Duration::ZERO)).count();
-            assert!(at_once * 10 >= refused * 8, "{case}: {at_once} of {refused} at once");
+            let at_once = outcomes
+                .iter()
+                .filter(|outcome| **outcome == Refused(Duration::ZERO))
+                .count();
+            assert!(
+                at_once * 10 >= refused * 8,
+                "{case}: {at_once} of {refused} at once"
+            );
         }
     }
 }
@@ -158,7 +212,10 @@ fn long_deadlines_do_not_delay_short_ones() {
     let outcomes = simulate(&mut QueueState::new(1), &mixed);
     assert_eq!(refused(&outcomes), 0);
     for outcome in &outcomes[patient..] {
-        assert!(matches!(outcome, Started(after) if *after <= MS), "{outcome:?}");
+        assert!(
+            matches!(outcome, Started(after) if *after <= MS),
+            "{outcome:?}"
+        );
     }
 }
 
@@ -169,7 +226,10 @@ fn short_queries_behind_long_prompts_are_not_refused() {
     let mut mixed = load(2000, Duration::ZERO, 750 * MS, 250 * US, 25);
     mixed.extend(load(10, 400 * MS, 750 * MS, 10 * US, 1));
     let outcomes = simulate(&mut queue, &mixed);
-    assert!(outcomes.iter().all(|outcome| matches!(outcome, Started(_))), "{outcomes:?}");
+    assert!(
+        outcomes.iter().all(|outcome| matches!(outcome, Started(_))),
+        "{outcomes:?}"
+    );
 }
 
 const A: Account = Account::Anonymous;
@@ -185,8 +245,15 @@ async fn query_waits_for_a_slot_until_its_deadline() {
     for (timeout, waited) in [(Some(40 * MS), 30 * MS), (None, DEFAULT_WAIT)] {
         let began = Instant::now();
         let limit = WaitLimit::new(began, timeout);
-        assert_eq!(queue.enter(&A, 1, limit).await.unwrap_err(), NotAdmitted::Overloaded);
-        assert!((waited..waited + 2 * MS).contains(&began.elapsed()), "{:?}", began.elapsed());
+        assert_eq!(
+            queue.enter(&A, 1, limit).await.unwrap_err(),
+            NotAdmitted::Overloaded
+        );
+        assert!(
+            (waited..waited + 2 * MS).contains(&began.elapsed()),
+            "{:?}",
+            began.elapsed()
+        );
         assert_eq!(queue.0.lock().queues[&A].units, 0);
     }
     let (next, ()) = tokio::join!(queue.enter(&A, 1, within(40 * MS)), async {
@@ -201,10 +268,21 @@ async fn query_past_its_deadline_is_rejected() {
     let queue = AdmissionQueue::new(1);
     let limit = within(10 * MS);
     tokio::time::sleep(9 * MS).await;
-    drop(queue.enter(&A, 1, limit).await.expect("late, but no query is before it"));
+    drop(
+        queue
+            .enter(&A, 1, limit)
+            .await
+            .expect("late, but no query is before it"),
+    );
     tokio::time::sleep(MS).await;
-    assert_eq!(queue.check(&A, limit).unwrap_err(), NotAdmitted::DeadlinePassed);
-    assert_eq!(queue.enter(&A, 1, limit).await.unwrap_err(), NotAdmitted::DeadlinePassed);
+    assert_eq!(
+        queue.check(&A, limit).unwrap_err(),
+        NotAdmitted::DeadlinePassed
+    );
+    assert_eq!(
+        queue.enter(&A, 1, limit).await.unwrap_err(),
+        NotAdmitted::DeadlinePassed
+    );
     assert_eq!(queue.0.lock().running, 0);
 }
 
@@ -212,7 +290,11 @@ async fn query_past_its_deadline_is_rejected() {
 async fn cancelled_query_frees_its_queue_entry_and_slot() {
     let queue = AdmissionQueue::new(1);
     let running = queue.enter(&A, 1, within(MS)).await.unwrap();
-    assert!(tokio::time::timeout(MS, queue.enter(&A, 7, within(40 * MS))).await.is_err());
+    assert!(
+        tokio::time::timeout(MS, queue.enter(&A, 7, within(40 * MS)))
+            .await
+            .is_err()
+    );
     assert_eq!(queue.0.lock().queues[&A].units, 0);
     // This query gets the slot, but is dropped before it is polled again.
     let mut gone = Box::pin(queue.enter(&A, 7, within(40 * MS)));
@@ -254,12 +336,20 @@ async fn each_account_gets_its_part_of_the_slots_at_once() {
         running
     };
     let mut of_a = fill(&A).await;
-    assert_eq!(of_a.len(), 4, "an account without competition gets all slots");
+    assert_eq!(
+        of_a.len(),
+        4,
+        "an account without competition gets all slots"
+    );
     let of_b = fill(&b).await;
     assert_eq!(of_b.len(), 2);
     of_a.truncate(1);
     of_a.extend(fill(&A).await);
-    assert_eq!(of_a.len(), 2, "ended queries are replaced only up to an equal part");
+    assert_eq!(
+        of_a.len(),
+        2,
+        "ended queries are replaced only up to an equal part"
+    );
     drop(of_b);
     of_a.extend(fill(&A).await);
     assert_eq!(of_a.len(), 4);

@@ -45,7 +45,9 @@ impl Right {
 pub(crate) enum AuthError {
     #[error("this node requires a token; send `authorization: Bearer <token>`")]
     NoToken,
-    #[error("the authorization header contains no bearer token; send `authorization: Bearer <token>`")]
+    #[error(
+        "the authorization header contains no bearer token; send `authorization: Bearer <token>`"
+    )]
     NoBearer,
     #[error("the token is unknown; create one with `kvindex token new`")]
     NoSuchToken,
@@ -65,17 +67,32 @@ pub(crate) enum Denied {
     #[error(
         "{what} requires the right {right} on every tenant (tenants = [\"*\"]), which token {token:?} does not have"
     )]
-    AllTenants { token: String, right: &'static str, what: &'static str },
-    #[error("token {token:?} may not register {host:?} as an engine of tenant {tenant:?}: it {reason}")]
-    Engine { token: String, tenant: String, host: String, reason: &'static str },
-    #[error("ids of workers that token {token:?} registers for tenant {tenant:?} must begin with {tenant}/")]
+    AllTenants {
+        token: String,
+        right: &'static str,
+        what: &'static str,
+    },
+    #[error(
+        "token {token:?} may not register {host:?} as an engine of tenant {tenant:?}: it {reason}"
+    )]
+    Engine {
+        token: String,
+        tenant: String,
+        host: String,
+        reason: &'static str,
+    },
+    #[error(
+        "ids of workers that token {token:?} registers for tenant {tenant:?} must begin with {tenant}/"
+    )]
     WorkerIdPrefix { token: String, tenant: String },
     #[error(
         "this node has no access file, so it accepts changes from loopback only; run the command on the node, use \
          tokens (access.file), or set access.remote_changes if every client of the port may make changes"
     )]
     RemoteChange,
-    #[error("a web page of another origin may not call this node (Origin); use the node's own page at /ui")]
+    #[error(
+        "a web page of another origin may not call this node (Origin); use the node's own page at /ui"
+    )]
     ForeignOrigin,
     #[error(
         "{host:?} is not a known name of this node (Host); use its IP address, or add the name to access.hosts"
@@ -94,11 +111,17 @@ pub(crate) struct Caller {
 impl Caller {
     pub(super) fn new(token: Arc<Token>, capacity: &Arc<Capacity>) -> Self {
         let budget = Arc::new(CallBudget::new(capacity, token.account.clone()));
-        Self { token: Some(token), budget }
+        Self {
+            token: Some(token),
+            budget,
+        }
     }
 
     pub(super) fn anonymous(account: Account, capacity: &Arc<Capacity>) -> Self {
-        Self { token: None, budget: Arc::new(CallBudget::new(capacity, account)) }
+        Self {
+            token: None,
+            budget: Arc::new(CallBudget::new(capacity, account)),
+        }
     }
 
     /// Returns a caller with all rights that belongs to no node, for tests and fuzzing.
@@ -110,7 +133,10 @@ impl Caller {
 
     /// Returns the caller of the same call with a newer version of its token.
     pub(super) fn with_token(&self, token: Arc<Token>) -> Self {
-        Self { token: Some(token), budget: Arc::clone(&self.budget) }
+        Self {
+            token: Some(token),
+            budget: Arc::clone(&self.budget),
+        }
     }
 
     /// Returns the part of the node's capacity that this call holds.
@@ -140,7 +166,8 @@ impl Caller {
 
     /// Returns whether the caller may see this tenant.
     pub(crate) fn can_access(&self, tenant: &str) -> bool {
-        self.tenants().is_none_or(|mut tenants| tenants.any(|known| known == tenant))
+        self.tenants()
+            .is_none_or(|mut tenants| tenants.any(|known| known == tenant))
     }
 
     /// Checks that the caller has a right on at least one tenant.
@@ -149,9 +176,10 @@ impl Caller {
     /// Returns an error if the caller lacks the right.
     pub(crate) fn require(&self, right: Right) -> Result<(), Denied> {
         match self.token() {
-            Some(token) if !token.rights.contains(&right) => {
-                Err(Denied::Right { token: token.name.clone(), right: right.name() })
-            }
+            Some(token) if !token.rights.contains(&right) => Err(Denied::Right {
+                token: token.name.clone(),
+                right: right.name(),
+            }),
             _ => Ok(()),
         }
     }
@@ -163,9 +191,11 @@ impl Caller {
     pub(crate) fn require_global(&self, right: Right, what: &'static str) -> Result<(), Denied> {
         self.require(right)?;
         match self.token() {
-            Some(token) if token.tenants.is_some() => {
-                Err(Denied::AllTenants { token: token.name.clone(), right: right.name(), what })
-            }
+            Some(token) if token.tenants.is_some() => Err(Denied::AllTenants {
+                token: token.name.clone(),
+                right: right.name(),
+                what,
+            }),
             _ => Ok(()),
         }
     }
@@ -174,16 +204,31 @@ impl Caller {
     ///
     /// # Errors
     /// Returns an error if the caller lacks the right on that tenant, or has several tenants and names none.
-    pub(crate) fn tenant<'a>(&'a self, right: Right, requested: &'a str) -> Result<&'a str, Denied> {
+    pub(crate) fn tenant<'a>(
+        &'a self,
+        right: Right,
+        requested: &'a str,
+    ) -> Result<&'a str, Denied> {
         self.require(right)?;
-        let or_default = if requested.is_empty() { DEFAULT_TENANT } else { requested };
-        let Some(token) = self.token() else { return Ok(or_default) };
+        let or_default = if requested.is_empty() {
+            DEFAULT_TENANT
+        } else {
+            requested
+        };
+        let Some(token) = self.token() else {
+            return Ok(or_default);
+        };
         match (token.tenants.as_deref(), requested) {
             (None, _) => Ok(or_default),
             (Some([only]), "") => Ok(&only.name),
             _ if self.can_access(or_default) => Ok(or_default),
-            (Some(_), "") => Err(Denied::NoTenant { token: token.name.clone() }),
-            (Some(_), tenant) => Err(Denied::Tenant { token: token.name.clone(), tenant: tenant.to_owned() }),
+            (Some(_), "") => Err(Denied::NoTenant {
+                token: token.name.clone(),
+            }),
+            (Some(_), tenant) => Err(Denied::Tenant {
+                token: token.name.clone(),
+                tenant: tenant.to_owned(),
+            }),
         }
     }
 
@@ -194,12 +239,19 @@ impl Caller {
     /// # Errors
     /// Returns an error if the id does not start with the tenant and a slash.
     pub(crate) fn check_worker_id(&self, worker: &str, tenant: &str) -> Result<(), Denied> {
-        let Some(token) = self.token().filter(|token| token.tenants.is_some()) else { return Ok(()) };
-        let rest = worker.strip_prefix(tenant).and_then(|rest| rest.strip_prefix('/'));
+        let Some(token) = self.token().filter(|token| token.tenants.is_some()) else {
+            return Ok(());
+        };
+        let rest = worker
+            .strip_prefix(tenant)
+            .and_then(|rest| rest.strip_prefix('/'));
         if rest.is_some_and(|rest| !rest.is_empty()) {
             return Ok(());
         }
-        Err(Denied::WorkerIdPrefix { token: token.name.clone(), tenant: tenant.to_owned() })
+        Err(Denied::WorkerIdPrefix {
+            token: token.name.clone(),
+            tenant: tenant.to_owned(),
+        })
     }
 
     /// Checks that the caller may register a worker of `tenant` with an endpoint or address on this host, see
@@ -208,8 +260,12 @@ impl Caller {
     /// # Errors
     /// Returns an error if the host is not allowed.
     pub(crate) fn check_engine_host(&self, tenant: &str, host: &Host) -> Result<(), Denied> {
-        let Some(token) = self.token().filter(|token| token.tenants.is_some()) else { return Ok(()) };
-        let listed = self.limits_of(tenant).map(|tenant| tenant.engines.as_slice());
+        let Some(token) = self.token().filter(|token| token.tenants.is_some()) else {
+            return Ok(());
+        };
+        let listed = self
+            .limits_of(tenant)
+            .map(|tenant| tenant.engines.as_slice());
         engines::check_host(listed.unwrap_or_default(), host).map_err(|reason| Denied::Engine {
             token: token.name.clone(),
             tenant: tenant.to_owned(),
@@ -223,8 +279,12 @@ impl Caller {
     /// # Errors
     /// Returns an error if they exceed the limit.
     pub(crate) fn charge(&self, queries: usize) -> Result<(), RateLimited> {
-        let Some(token) = self.token() else { return Ok(()) };
-        let Some(bucket) = &token.bucket else { return Ok(()) };
+        let Some(token) = self.token() else {
+            return Ok(());
+        };
+        let Some(bucket) = &token.bucket else {
+            return Ok(());
+        };
         let asked = u32::try_from(queries).unwrap_or(u32::MAX);
         let limited = |retry_after| RateLimited {
             whose: format!("token {:?}", token.name),
@@ -241,8 +301,12 @@ impl Caller {
     /// # Errors
     /// Returns an error if they exceed the limit.
     pub(crate) fn charge_tenant(&self, tenant: &str, queries: usize) -> Result<(), RateLimited> {
-        let Some(tenant) = self.limits_of(tenant) else { return Ok(()) };
-        let Some(bucket) = &tenant.bucket else { return Ok(()) };
+        let Some(tenant) = self.limits_of(tenant) else {
+            return Ok(());
+        };
+        let Some(bucket) = &tenant.bucket else {
+            return Ok(());
+        };
         let asked = u32::try_from(queries).unwrap_or(u32::MAX);
         let limited = |retry_after| RateLimited {
             whose: format!("tenant {:?}", tenant.name),
@@ -265,7 +329,10 @@ impl Caller {
         };
         let of_token = capped(self.token().and_then(|token| token.bucket.as_deref()));
         self.charge(of_token).map_err(RateLimited::with_one_more)?;
-        let of_tenant = capped(self.limits_of(tenant).and_then(|tenant| tenant.bucket.as_deref()));
+        let of_tenant = capped(
+            self.limits_of(tenant)
+                .and_then(|tenant| tenant.bucket.as_deref()),
+        );
         self.charge_tenant(tenant, 1 + of_tenant)
     }
 
@@ -277,7 +344,9 @@ impl Caller {
     /// Waits for the lock that serializes registrations of a tenant's workers. Returns `None` if their number is not
     /// limited.
     pub(crate) async fn lock_registration(&self, tenant: &str) -> Option<OwnedMutexGuard<()>> {
-        let tenant = self.limits_of(tenant).filter(|tenant| tenant.max_workers.is_some())?;
+        let tenant = self
+            .limits_of(tenant)
+            .filter(|tenant| tenant.max_workers.is_some())?;
         Some(Arc::clone(&tenant.registration_lock).lock_owned().await)
     }
 
@@ -287,7 +356,11 @@ impl Caller {
     /// Returns the tenant whose limit is reached, and the limit.
     pub(crate) fn open_stream(&self) -> Result<TenantStreamGuard, (String, usize)> {
         let mut open = TenantStreamGuard { counts: Vec::new() };
-        for tenant in self.token().and_then(|token| token.tenants.as_deref()).unwrap_or_default() {
+        for tenant in self
+            .token()
+            .and_then(|token| token.tenants.as_deref())
+            .unwrap_or_default()
+        {
             let limit = tenant.max_streams.unwrap_or(usize::MAX);
             let count = Arc::clone(&tenant.streams);
             if count.fetch_add(1, Ordering::Relaxed) >= limit {

@@ -92,7 +92,10 @@ impl Resource {
         match self {
             Self::Calls => ("open calls", "retry later"),
             Self::Streams => ("open streams", "close a stream first"),
-            Self::TokenizeCalls => ("concurrent tokenize calls", "retry later, or send token ids"),
+            Self::TokenizeCalls => (
+                "concurrent tokenize calls",
+                "retry later, or send token ids",
+            ),
             Self::RequestBytes => (
                 "bytes of request bodies (set by limits.max_body)",
                 "send smaller requests or fewer at a time, or raise the limit",
@@ -154,10 +157,20 @@ impl Capacity {
             Resource::TokenizeCalls => MAX_TOKENIZE_CALLS,
             Resource::RequestBytes | Resource::AnswerBytes => config.access.held_bytes,
         });
-        Arc::new(Self { limits, threads: config.access.running_queries, in_flight, usage: Mutex::default() })
+        Arc::new(Self {
+            limits,
+            threads: config.access.running_queries,
+            in_flight,
+            usage: Mutex::default(),
+        })
     }
 
-    fn take(&self, call: &CallBudget, resource: Resource, needed: usize) -> Result<(), ShareExceeded> {
+    fn take(
+        &self,
+        call: &CallBudget,
+        resource: Resource,
+        needed: usize,
+    ) -> Result<(), ShareExceeded> {
         let (at, account, mut usage) = (resource as usize, &call.account, self.usage.lock());
         let limit = self.limits[at];
         let fits = |held: usize, total: usize| {
@@ -165,7 +178,10 @@ impl Capacity {
                 .checked_sub(total.saturating_add(needed))
                 .is_some_and(|left| resource.is_fair(held + needed, left))
         };
-        let held = usage.accounts.get(account).map_or(0, |account| account.held[at]);
+        let held = usage
+            .accounts
+            .get(account)
+            .map_or(0, |account| account.held[at]);
         if !fits(held, usage.total[at]) {
             let is_permanent = !fits(call.held(resource), call.held(resource));
             return Err(ShareExceeded {
@@ -185,7 +201,9 @@ impl Capacity {
 
     fn release(&self, account: &Account, amounts: Amounts) {
         let usage = &mut *self.usage.lock();
-        let Some(AccountUsage { held, .. }) = usage.accounts.get_mut(account) else { return };
+        let Some(AccountUsage { held, .. }) = usage.accounts.get_mut(account) else {
+            return;
+        };
         for (at, amount) in amounts.into_iter().enumerate() {
             held[at] -= amount;
             usage.total[at] -= amount;
@@ -197,7 +215,8 @@ impl Capacity {
     }
 
     fn publish(&self, usage: &CapacityUsage) {
-        self.in_flight.set(usage.total[Resource::Calls as usize] as i64);
+        self.in_flight
+            .set(usage.total[Resource::Calls as usize] as i64);
     }
 }
 
@@ -214,7 +233,12 @@ impl CallBudget {
     /// Creates the budget of a call that holds nothing yet.
     pub(crate) fn new(capacity: &Arc<Capacity>, account: Account) -> Self {
         let (held, is_long) = Default::default();
-        Self { capacity: Arc::clone(capacity), account, held, is_long }
+        Self {
+            capacity: Arc::clone(capacity),
+            account,
+            held,
+            is_long,
+        }
     }
 
     /// Returns the account that is charged for the call.
@@ -319,7 +343,10 @@ mod tests {
         assert!(call.take(Resource::AnswerBytes, usize::MAX).is_err());
         call.take(Resource::AnswerBytes, LIMIT / 2).unwrap();
         let refused = call.take(Resource::AnswerBytes, 1).unwrap_err().to_string();
-        assert!(refused.starts_with("tenant \"0\" holds 500 and needs 1 more"), "{refused}");
+        assert!(
+            refused.starts_with("tenant \"0\" holds 500 and needs 1 more"),
+            "{refused}"
+        );
     }
 
     proptest! {

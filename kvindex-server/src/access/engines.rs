@@ -38,10 +38,17 @@ impl HostPattern {
             None => (text, false),
         };
         match Host::parse(name) {
-            Ok(Host::Ip(start)) if !is_suffix => Ok(Self::Network { start, bits: width(start) }),
+            Ok(Host::Ip(start)) if !is_suffix => Ok(Self::Network {
+                start,
+                bits: width(start),
+            }),
             Ok(Host::Name(name)) if !is_number(&name) => {
                 let name = normalize(&name);
-                Ok(if is_suffix { Self::Suffix(format!(".{name}")) } else { Self::Name(name) })
+                Ok(if is_suffix {
+                    Self::Suffix(format!(".{name}"))
+                } else {
+                    Self::Name(name)
+                })
             }
             _ => Err(format!(
                 "{text:?} must be an address, a network such as 10.1.0.0/16, a name, *.suffix, or * for any host"
@@ -56,7 +63,9 @@ impl HostPattern {
                 width(*start) == width(*ip) && prefix_bits(*start, *bits) == prefix_bits(*ip, *bits)
             }
             (Self::Name(name), Host::Name(host_name)) => *name == normalize(host_name),
-            (Self::Suffix(suffix), Host::Name(host_name)) => normalize(host_name).ends_with(suffix.as_str()),
+            (Self::Suffix(suffix), Host::Name(host_name)) => {
+                normalize(host_name).ends_with(suffix.as_str())
+            }
             _ => false,
         }
     }
@@ -68,7 +77,9 @@ impl HostPattern {
 /// Returns the reason if they do not.
 pub(super) fn check_host(engines: &[HostPattern], host: &Host) -> Result<(), &'static str> {
     if is_local(host) {
-        return Err("is a loopback, link-local or multicast address, which tenants may not register");
+        return Err(
+            "is a loopback, link-local or multicast address, which tenants may not register",
+        );
     }
     if engines.iter().any(|entry| entry.matches(host)) {
         return Ok(());
@@ -101,7 +112,11 @@ fn is_local(host: &Host) -> bool {
 /// Returns whether the last part of a name is a number. Some resolvers read such names as addresses: `127.1`,
 /// `0x7f000001`.
 fn is_number(name: &str) -> bool {
-    let last = name.trim_end_matches('.').rsplit('.').next().unwrap_or_default();
+    let last = name
+        .trim_end_matches('.')
+        .rsplit('.')
+        .next()
+        .unwrap_or_default();
     let hex = last.strip_prefix("0x").or_else(|| last.strip_prefix("0X"));
     let digits = |text: &str, digit: fn(&u8) -> bool| text.bytes().all(|byte| digit(&byte));
     digits(last, u8::is_ascii_digit) || hex.is_some_and(|hex| digits(hex, u8::is_ascii_hexdigit))
@@ -116,9 +131,15 @@ fn parse_network(text: &str, start: &str, bits: &str) -> Result<HostPattern, Str
     let invalid = || format!("{text:?} must be a network such as 10.1.0.0/16 or fd00:1::/32");
     let start: IpAddr = start.parse().map_err(|_| invalid())?;
     if matches!(start, IpAddr::V6(address) if address.to_ipv4_mapped().is_some()) {
-        return Err(format!("{text:?} is IPv4 written as IPv6; write it as IPv4, such as 10.1.0.0/16"));
+        return Err(format!(
+            "{text:?} is IPv4 written as IPv6; write it as IPv4, such as 10.1.0.0/16"
+        ));
     }
-    let bits = bits.parse().ok().filter(|bits| *bits <= width(start)).ok_or_else(invalid)?;
+    let bits = bits
+        .parse()
+        .ok()
+        .filter(|bits| *bits <= width(start))
+        .ok_or_else(invalid)?;
     if prefix_bits(start, bits) != prefix_bits(start, width(start)) {
         return Err(format!(
             "{text:?} has bits set after the first {bits}; write the network's first address"
@@ -147,15 +168,23 @@ mod tests {
     use super::*;
 
     fn admits(entries: &[&str], host: &str) -> bool {
-        let entries: Vec<HostPattern> =
-            entries.iter().map(|entry| HostPattern::parse(entry).unwrap()).collect();
+        let entries: Vec<HostPattern> = entries
+            .iter()
+            .map(|entry| HostPattern::parse(entry).unwrap())
+            .collect();
         // An invalid host is refused as part of its endpoint.
         Host::parse(host).is_ok_and(|host| check_host(&entries, &host).is_ok())
     }
 
     #[test]
     fn only_hosts_that_match_an_entry_are_admitted() {
-        let entries = ["10.1.0.0/16", "fd00:1::/32", "192.0.2.7", "*.team-a.svc", "engine-1.example"];
+        let entries = [
+            "10.1.0.0/16",
+            "fd00:1::/32",
+            "192.0.2.7",
+            "*.team-a.svc",
+            "engine-1.example",
+        ];
         for host in [
             "10.1.255.3",
             "[fd00:1:2::7]",
@@ -167,9 +196,14 @@ mod tests {
         ] {
             assert!(admits(&entries, host), "{host}");
         }
-        for host in
-            ["10.2.0.1", "fd00:2::7", "192.0.2.8", "team-a.svc", "evilteam-a.svc", "x.engine-1.example"]
-        {
+        for host in [
+            "10.2.0.1",
+            "fd00:2::7",
+            "192.0.2.8",
+            "team-a.svc",
+            "evilteam-a.svc",
+            "x.engine-1.example",
+        ] {
             assert!(!admits(&entries, host), "{host}");
             assert!(!admits(&[], host), "{host}");
             assert!(admits(&["*"], host), "{host}");
@@ -180,7 +214,14 @@ mod tests {
 
     #[test]
     fn local_and_special_addresses_are_never_admitted() {
-        let entries = ["*", "0.0.0.0/0", "::/0", "127.0.0.0/8", "localhost", "*.localhost"];
+        let entries = [
+            "*",
+            "0.0.0.0/0",
+            "::/0",
+            "127.0.0.0/8",
+            "localhost",
+            "*.localhost",
+        ];
         for host in [
             "127.0.0.1",
             "127.9.9.9",

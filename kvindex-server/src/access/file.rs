@@ -155,38 +155,60 @@ impl Token {
 
     /// Returns the time until the token expires; `None` if it does not expire.
     pub(super) fn expires_in(&self) -> Option<Duration> {
-        Some(self.expires?.duration_since(SystemTime::now()).unwrap_or_default())
+        Some(
+            self.expires?
+                .duration_since(SystemTime::now())
+                .unwrap_or_default(),
+        )
     }
 }
 
 impl AccessTable {
     /// Parses an access file. Limits that are also in `before` keep their current usage.
     pub(super) fn parse(text: &str, before: Option<&Self>) -> Result<Self, AccessError> {
-        let raw: RawFile = Figment::from(Toml::string(text)).extract().map_err(malformed)?;
+        let raw: RawFile = Figment::from(Toml::string(text))
+            .extract()
+            .map_err(malformed)?;
         check_count("tokens", raw.tokens.len(), MAX_TOKENS)?;
         check_count("tenants", raw.tenants.len(), MAX_TENANTS)?;
         let mut tenants = BTreeMap::new();
         for (i, raw) in raw.tenants.iter().enumerate() {
             let before = before.and_then(|table| table.tenants.get(&raw.name));
-            let tenant = raw.check(before).map_err(|invalid| invalid.at(&format!("tenants[{i}]")))?;
+            let tenant = raw
+                .check(before)
+                .map_err(|invalid| invalid.at(&format!("tenants[{i}]")))?;
             if tenants.insert(raw.name.clone(), Arc::new(tenant)).is_some() {
-                return Err(InvalidField::new("name", format!("{:?} is defined twice", raw.name))
-                    .at(&format!("tenants[{i}]")));
+                return Err(
+                    InvalidField::new("name", format!("{:?} is defined twice", raw.name))
+                        .at(&format!("tenants[{i}]")),
+                );
             }
         }
         let limits = Arc::new(tenants);
         // Tokens also share tenants without limits, which are added below.
         let tenants = (*limits).clone();
-        let mut table = Self { tokens: Vec::new(), tenants, source: text.to_owned() };
+        let mut table = Self {
+            tokens: Vec::new(),
+            tenants,
+            source: text.to_owned(),
+        };
         for (i, raw) in raw.tokens.iter().enumerate() {
             let token = raw
                 .check(&mut table.tenants, &limits, before)
                 .map_err(|invalid| invalid.at(&format!("tokens[{i}]")))?;
-            let is_duplicate = |known: &&Arc<Token>| known.name == token.name || known.digest == token.digest;
+            let is_duplicate =
+                |known: &&Arc<Token>| known.name == token.name || known.digest == token.digest;
             if let Some(known) = table.tokens.iter().find(is_duplicate) {
-                let field = if known.name == token.name { "name" } else { "sha256" };
-                return Err(InvalidField::new(field, format!("is already used by token {:?}", known.name))
-                    .at(&format!("tokens[{i}]")));
+                let field = if known.name == token.name {
+                    "name"
+                } else {
+                    "sha256"
+                };
+                return Err(InvalidField::new(
+                    field,
+                    format!("is already used by token {:?}", known.name),
+                )
+                .at(&format!("tokens[{i}]")));
             }
             table.tokens.push(Arc::new(token));
         }
@@ -210,7 +232,10 @@ impl AccessTable {
 
     /// Returns the names of all tokens.
     pub(super) fn names(&self) -> BTreeSet<&str> {
-        self.tokens.iter().map(|token| token.name.as_str()).collect()
+        self.tokens
+            .iter()
+            .map(|token| token.name.as_str())
+            .collect()
     }
 
     /// Returns the file's content.
@@ -228,11 +253,17 @@ struct InvalidField {
 
 impl InvalidField {
     fn new(field: &'static str, reason: impl Into<String>) -> Self {
-        Self { field, reason: reason.into() }
+        Self {
+            field,
+            reason: reason.into(),
+        }
     }
 
     fn at(self, entry: &str) -> AccessError {
-        AccessError::InvalidField { at: format!("{entry}.{}", self.field), reason: self.reason }
+        AccessError::InvalidField {
+            at: format!("{entry}.{}", self.field),
+            reason: self.reason,
+        }
     }
 }
 
@@ -240,14 +271,21 @@ impl InvalidField {
 fn malformed(error: figment::Error) -> AccessError {
     let at = error.path.join(".");
     let kind = error.kind.to_string();
-    AccessError::Malformed(if at.is_empty() { kind } else { format!("{at}: {kind}") })
+    AccessError::Malformed(if at.is_empty() {
+        kind
+    } else {
+        format!("{at}: {kind}")
+    })
 }
 
 fn check_count(at: &str, found: usize, limit: usize) -> Result<(), AccessError> {
     if found <= limit {
         return Ok(());
     }
-    Err(AccessError::InvalidField { at: at.into(), reason: format!("{found} entries, the limit is {limit}") })
+    Err(AccessError::InvalidField {
+        at: at.into(),
+        reason: format!("{found} entries, the limit is {limit}"),
+    })
 }
 
 impl RawTenant {
@@ -260,8 +298,12 @@ impl RawTenant {
             max_streams: count("max_streams", self.max_streams)?,
             bucket: bucket(rate, before.and_then(|tenant| tenant.bucket.as_ref())),
             engines: engines(&self.engines)?,
-            streams: before.map(|tenant| Arc::clone(&tenant.streams)).unwrap_or_default(),
-            registration_lock: before.map(|tenant| Arc::clone(&tenant.registration_lock)).unwrap_or_default(),
+            streams: before
+                .map(|tenant| Arc::clone(&tenant.streams))
+                .unwrap_or_default(),
+            registration_lock: before
+                .map(|tenant| Arc::clone(&tenant.registration_lock))
+                .unwrap_or_default(),
         })
     }
 }
@@ -273,12 +315,17 @@ impl RawToken {
         limits: &Arc<BTreeMap<String, Arc<Tenant>>>,
         before: Option<&AccessTable>,
     ) -> Result<Token, InvalidField> {
-        check_name("name", &self.name).map_err(|error| InvalidField::new("name", error.to_string()))?;
+        check_name("name", &self.name)
+            .map_err(|error| InvalidField::new("name", error.to_string()))?;
         let digest = Digest::parse(&self.sha256).ok_or_else(|| {
-            InvalidField::new("sha256", "must be the 64 hex digits that `kvindex token new` prints")
+            InvalidField::new(
+                "sha256",
+                "must be the 64 hex digits that `kvindex token new` prints",
+            )
         })?;
         let table_before = before;
-        let before = before.and_then(|table| table.tokens.iter().find(|token| token.name == self.name));
+        let before =
+            before.and_then(|table| table.tokens.iter().find(|token| token.name == self.name));
         let rate = rate(self.queries_per_s, self.burst)?;
         let (rights, tenants) = (rights(&self.rights)?, self.tenants(tenants, table_before)?);
         let account = match tenants.as_deref() {
@@ -302,8 +349,12 @@ impl RawToken {
         known: &mut BTreeMap<String, Arc<Tenant>>,
         before: Option<&AccessTable>,
     ) -> Result<Option<Vec<Arc<Tenant>>>, InvalidField> {
-        let none =
-            || InvalidField::new("tenants", "is required: names of tenants, or [\"*\"] for every tenant");
+        let none = || {
+            InvalidField::new(
+                "tenants",
+                "is required: names of tenants, or [\"*\"] for every tenant",
+            )
+        };
         match self.tenants.as_slice() {
             [] => return Err(none()),
             [every] if every == WILDCARD => return Ok(None),
@@ -325,7 +376,13 @@ impl RawToken {
             }
             check_tenant_name("tenants", name)?;
             let before = before.and_then(|table| table.tenants.get(name));
-            let unlimited = || RawTenant { name: name.clone(), ..RawTenant::default() }.check(before);
+            let unlimited = || {
+                RawTenant {
+                    name: name.clone(),
+                    ..RawTenant::default()
+                }
+                .check(before)
+            };
             let tenant = match known.entry(name.clone()) {
                 Entry::Occupied(known) => known.into_mut(),
                 Entry::Vacant(vacant) => vacant.insert(Arc::new(unlimited()?)),
@@ -356,8 +413,9 @@ fn engines(entries: &[String]) -> Result<Vec<HostPattern>, InvalidField> {
             format!("{} entries, the limit is {MAX_ENGINES}", entries.len()),
         ));
     }
-    let entry =
-        |text: &String| HostPattern::parse(text).map_err(|reason| InvalidField::new("engines", reason));
+    let entry = |text: &String| {
+        HostPattern::parse(text).map_err(|reason| InvalidField::new("engines", reason))
+    };
     entries.iter().map(entry).collect()
 }
 
@@ -365,12 +423,18 @@ fn rights(words: &[String]) -> Result<Vec<Right>, InvalidField> {
     let right = |word: &String| {
         let found = Right::ALL.into_iter().find(|right| right.name() == word);
         found.ok_or_else(|| {
-            InvalidField::new("rights", format!("{word:?} is not one of read, publish, admin, metrics"))
+            InvalidField::new(
+                "rights",
+                format!("{word:?} is not one of read, publish, admin, metrics"),
+            )
         })
     };
     let rights: Vec<Right> = words.iter().map(right).collect::<Result<_, _>>()?;
     if rights.is_empty() {
-        return Err(InvalidField::new("rights", "is required: one or more of read, publish, admin, metrics"));
+        return Err(InvalidField::new(
+            "rights",
+            "is required: one or more of read, publish, admin, metrics",
+        ));
     }
     Ok(rights)
 }
@@ -378,7 +442,9 @@ fn rights(words: &[String]) -> Result<Vec<Right>, InvalidField> {
 fn rate(per_second: Option<u64>, burst: Option<u64>) -> Result<Option<Rate>, InvalidField> {
     let number = |field, value: u64| {
         let number = u32::try_from(value).ok().and_then(NonZeroU32::new);
-        number.ok_or_else(|| InvalidField::new(field, format!("is {value}, must be from 1 to {}", u32::MAX)))
+        number.ok_or_else(|| {
+            InvalidField::new(field, format!("is {value}, must be from 1 to {}", u32::MAX))
+        })
     };
     match (per_second, burst) {
         (None, None) => Ok(None),
@@ -398,8 +464,12 @@ fn bucket(rate: Option<Rate>, before: Option<&Arc<Bucket>>) -> Option<Arc<Bucket
 
 fn count(field: &'static str, value: Option<u64>) -> Result<Option<usize>, InvalidField> {
     let number = |value: u64| {
-        let in_range = (1..=65_536).contains(&value).then(|| usize::try_from(value).ok()).flatten();
-        in_range.ok_or_else(|| InvalidField::new(field, format!("is {value}, must be from 1 to 65536")))
+        let in_range = (1..=65_536)
+            .contains(&value)
+            .then(|| usize::try_from(value).ok())
+            .flatten();
+        in_range
+            .ok_or_else(|| InvalidField::new(field, format!("is {value}, must be from 1 to 65536")))
     };
     value.map(number).transpose()
 }
@@ -407,7 +477,10 @@ fn count(field: &'static str, value: Option<u64>) -> Result<Option<usize>, Inval
 fn expiry(text: &str) -> Result<SystemTime, InvalidField> {
     let timestamp: Result<jiff::Timestamp, _> = text.parse();
     let invalid = |_| {
-        InvalidField::new("expires", format!("{text:?} must be a timestamp such as \"2027-01-31T00:00:00Z\""))
+        InvalidField::new(
+            "expires",
+            format!("{text:?} must be a timestamp such as \"2027-01-31T00:00:00Z\""),
+        )
     };
     Ok(SystemTime::from(timestamp.map_err(invalid)?))
 }

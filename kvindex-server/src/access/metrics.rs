@@ -49,7 +49,12 @@ impl AccessMetrics {
         if !names.contains(token) {
             return;
         }
-        self.calls.get_or_create(&TokenLabels { token: token.to_owned(), outcome }).inc();
+        self.calls
+            .get_or_create(&TokenLabels {
+                token: token.to_owned(),
+                outcome,
+            })
+            .inc();
     }
 
     /// Counts a refused call, or a refused query of a stream.
@@ -59,7 +64,9 @@ impl AccessMetrics {
 
     pub(super) fn record_reload(&self, accepted: bool) {
         let result = if accepted { "taken" } else { "refused" };
-        self.reloads.get_or_create(&AccessReloadLabels { result }).inc();
+        self.reloads
+            .get_or_create(&AccessReloadLabels { result })
+            .inc();
     }
 
     /// Returns the gauge of calls in progress, without streams.
@@ -72,7 +79,10 @@ impl AccessMetrics {
         let mut names = self.names.lock();
         for token in names.iter().filter(|name| !tokens.contains(name.as_str())) {
             for outcome in OUTCOMES {
-                self.calls.remove(&TokenLabels { token: token.clone(), outcome });
+                self.calls.remove(&TokenLabels {
+                    token: token.clone(),
+                    outcome,
+                });
             }
         }
         *names = tokens.iter().map(|&token| token.to_owned()).collect();
@@ -80,7 +90,11 @@ impl AccessMetrics {
 
     /// Registers the metrics.
     pub(crate) fn register(&self, registry: &mut Registry) {
-        registry.register("access_calls", "Calls by token and outcome", self.calls.clone());
+        registry.register(
+            "access_calls",
+            "Calls by token and outcome",
+            self.calls.clone(),
+        );
         registry.register(
             "api_refused",
             "Refused calls and queries by reason, such as overload, a rate limit, or a missing token or right",
@@ -91,7 +105,11 @@ impl AccessMetrics {
             "Reloads of a changed access file by result",
             self.reloads.clone(),
         );
-        registry.register("api_in_flight", "Calls in progress, without streams", self.in_flight.clone());
+        registry.register(
+            "api_in_flight",
+            "Calls in progress, without streams",
+            self.in_flight.clone(),
+        );
     }
 }
 

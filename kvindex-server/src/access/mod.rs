@@ -58,7 +58,10 @@ impl Access {
     /// # Errors
     /// Returns an error if the file cannot be read or is invalid.
     pub(crate) fn open(config: &Config, metrics: AccessMetrics) -> Result<Self, AccessError> {
-        let (capacity, config) = (Capacity::new(config, metrics.in_flight().clone()), &config.access);
+        let (capacity, config) = (
+            Capacity::new(config, metrics.in_flight().clone()),
+            &config.access,
+        );
         let table = match &config.file {
             None => None,
             Some(path) => {
@@ -91,7 +94,11 @@ impl Access {
     /// Returns a caller without a token, which has all rights. `client` is its address.
     pub(crate) fn anonymous(&self, client: IpAddr) -> Caller {
         // Where there are tokens, clients without one must not gain shares by using more addresses.
-        let account = if self.is_open() { Account::Address(client) } else { Account::Anonymous };
+        let account = if self.is_open() {
+            Account::Address(client)
+        } else {
+            Account::Anonymous
+        };
         Caller::anonymous(account, &self.capacity)
     }
 
@@ -124,10 +131,15 @@ impl Access {
         authorization: Option<&[u8]>,
         client: IpAddr,
     ) -> Result<Caller, AuthError> {
-        let Some(table) = &self.table else { return Ok(self.anonymous(client)) };
+        let Some(table) = &self.table else {
+            return Ok(self.anonymous(client));
+        };
         let header = authorization.ok_or(AuthError::NoToken)?;
         let token = token::parse_bearer(header).ok_or(AuthError::NoBearer)?;
-        let token = table.load().find(&Digest::of(token)).ok_or(AuthError::NoSuchToken)?;
+        let token = table
+            .load()
+            .find(&Digest::of(token))
+            .ok_or(AuthError::NoSuchToken)?;
         if token.has_expired() {
             return Err(AuthError::Expired);
         }
@@ -139,9 +151,18 @@ impl Access {
     /// # Errors
     /// Returns an error if the caller's token was removed or has expired.
     pub(crate) fn reauthenticate(&self, caller: &Caller) -> Result<Caller, AuthError> {
-        let (Some(table), Some(token)) = (&self.table, caller.token()) else { return Ok(caller.clone()) };
-        let token = table.load().find(&token.digest).ok_or(AuthError::NoSuchToken)?;
-        if token.has_expired() { Err(AuthError::Expired) } else { Ok(caller.with_token(token)) }
+        let (Some(table), Some(token)) = (&self.table, caller.token()) else {
+            return Ok(caller.clone());
+        };
+        let token = table
+            .load()
+            .find(&token.digest)
+            .ok_or(AuthError::NoSuchToken)?;
+        if token.has_expired() {
+            Err(AuthError::Expired)
+        } else {
+            Ok(caller.with_token(token))
+        }
     }
 
     /// Waits until the caller's rights may have changed: the access file was changed, or the token expires.
@@ -168,8 +189,9 @@ impl Access {
 
     /// Applies a changed access file. If it is invalid, the previous one stays in effect.
     fn reload(&self, table: &ArcSwap<AccessTable>, text: Result<String, String>) {
-        let parse =
-            |text: String| AccessTable::parse(&text, Some(&table.load())).map_err(|error| error.to_string());
+        let parse = |text: String| {
+            AccessTable::parse(&text, Some(&table.load())).map_err(|error| error.to_string())
+        };
         let parsed = text.and_then(parse);
         self.metrics.record_reload(parsed.is_ok());
         match parsed {
@@ -197,8 +219,9 @@ impl Access {
         let Some(table) = &self.table else { return };
         let (in_effect, path) = (table.load().source().to_owned(), self.path.clone());
         // Errors are texts, so that the same one is reported only once.
-        let mut file =
-            FileWatcher::new(Ok(in_effect), move || read(&path).map_err(|error| error.to_string()));
+        let mut file = FileWatcher::new(Ok(in_effect), move || {
+            read(&path).map_err(|error| error.to_string())
+        });
         loop {
             self.reload(table, file.changed().await);
         }
@@ -207,10 +230,16 @@ impl Access {
 
 /// Reads the access file, unless it is larger than [`file::MAX_FILE_BYTES`].
 fn read(path: &Path) -> Result<String, AccessError> {
-    let unreadable = |source| AccessError::Unreadable { path: path.into(), source };
+    let unreadable = |source| AccessError::Unreadable {
+        path: path.into(),
+        source,
+    };
     let bytes = std::fs::metadata(path).map_err(unreadable)?.len();
     if bytes > file::MAX_FILE_BYTES {
-        return Err(AccessError::TooLarge { path: path.into(), bytes });
+        return Err(AccessError::TooLarge {
+            path: path.into(),
+            bytes,
+        });
     }
     std::fs::read_to_string(path).map_err(unreadable)
 }

@@ -25,7 +25,11 @@ pub(super) fn check_origin<B>(request: &Request<B>) -> Result<(), Denied> {
         }
         (None, None) => true,
     };
-    if is_own { Ok(()) } else { Err(Denied::ForeignOrigin) }
+    if is_own {
+        Ok(())
+    } else {
+        Err(Denied::ForeignOrigin)
+    }
 }
 
 /// Refuses a request that may come from a web page whose own name now resolves to this node (DNS rebinding). The
@@ -40,16 +44,28 @@ pub(super) fn check_host<B>(
     // Other clients on other machines use names that the node cannot know.
     let is_from_page =
         text(request.headers(), "origin").is_some_and(|origin| !origin.starts_with("https://"));
-    match authority(request).filter(|_| may_be_rebound && (connection.is_loopback || is_from_page)) {
-        Some(host) if !is_known(host, known_hosts) => Err(Denied::UnknownHost { host: host.to_owned() }),
+    match authority(request).filter(|_| may_be_rebound && (connection.is_loopback || is_from_page))
+    {
+        Some(host) if !is_known(host, known_hosts) => Err(Denied::UnknownHost {
+            host: host.to_owned(),
+        }),
         _ => Ok(()),
     }
 }
 
 /// Refuses a request from another machine.
-pub(super) fn check_local<B>(request: &Request<B>, connection: ConnectionInfo) -> Result<(), Denied> {
-    let is_forwarded = FORWARDING_HEADERS.iter().any(|name| request.headers().contains_key(*name));
-    if connection.is_loopback && !is_forwarded { Ok(()) } else { Err(Denied::RemoteChange) }
+pub(super) fn check_local<B>(
+    request: &Request<B>,
+    connection: ConnectionInfo,
+) -> Result<(), Denied> {
+    let is_forwarded = FORWARDING_HEADERS
+        .iter()
+        .any(|name| request.headers().contains_key(*name));
+    if connection.is_loopback && !is_forwarded {
+        Ok(())
+    } else {
+        Err(Denied::RemoteChange)
+    }
 }
 
 /// Returns whether a host is listed, or is one that the author of a web page cannot control.
@@ -68,13 +84,18 @@ fn is_known(authority: &str, known_hosts: &[String]) -> bool {
 
 /// Returns the host and port to which the request is addressed.
 fn authority<B>(request: &Request<B>) -> Option<&str> {
-    let of_uri = request.uri().authority().map(|authority| authority.as_str());
+    let of_uri = request
+        .uri()
+        .authority()
+        .map(|authority| authority.as_str());
     of_uri.or_else(|| text(request.headers(), header::HOST.as_str()))
 }
 
 /// Returns a header's value; empty if it is not text.
 fn text<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
-    headers.get(name).map(|value| value.to_str().unwrap_or_default())
+    headers
+        .get(name)
+        .map(|value| value.to_str().unwrap_or_default())
 }
 
 #[cfg(test)]
@@ -85,15 +106,28 @@ mod tests {
     /// Tests over sockets have only loopback connections.
     #[test]
     fn remote_clients_may_use_any_name_but_remote_pages_may_not() {
-        let remote =
-            ConnectionInfo::new("192.0.2.1:1".parse().unwrap(), "192.0.2.2:9590".parse().unwrap(), false);
+        let remote = ConnectionInfo::new(
+            "192.0.2.1:1".parse().unwrap(),
+            "192.0.2.2:9590".parse().unwrap(),
+            false,
+        );
         let to = |host| Request::post("/v1/match").header("host", host);
         let router = to("index.example").body(()).unwrap();
         assert_eq!(check_host(&router, remote, &[]), Ok(()));
         assert_eq!(check_local(&router, remote), Err(Denied::RemoteChange));
-        let page = |host| to(host).header("origin", format!("http://{host}")).body(()).unwrap();
+        let page = |host| {
+            to(host)
+                .header("origin", format!("http://{host}"))
+                .body(())
+                .unwrap()
+        };
         assert!(check_host(&page("evil.example"), remote, &[]).is_err());
-        for host in ["192.0.2.2:9590", "kvindex", "kvindex.ns.svc", "kvindex.ns.svc.cluster.local."] {
+        for host in [
+            "192.0.2.2:9590",
+            "kvindex",
+            "kvindex.ns.svc",
+            "kvindex.ns.svc.cluster.local.",
+        ] {
             assert_eq!(check_host(&page(host), remote, &[]), Ok(()), "{host}");
         }
     }
@@ -101,9 +135,16 @@ mod tests {
     #[test]
     fn sidecar_that_connects_from_loopback_to_the_pod_address_is_remote() {
         let request = Request::post("/v1/workers").body(()).unwrap();
-        let connection =
-            |from: &str, to: &str| ConnectionInfo::new(from.parse().unwrap(), to.parse().unwrap(), false);
+        let connection = |from: &str, to: &str| {
+            ConnectionInfo::new(from.parse().unwrap(), to.parse().unwrap(), false)
+        };
         assert!(check_local(&request, connection("127.0.0.6:1", "192.0.2.2:9590")).is_err());
-        assert!(check_local(&request, connection("[::ffff:127.0.0.1]:1", "[::ffff:127.0.0.1]:9590")).is_ok());
+        assert!(
+            check_local(
+                &request,
+                connection("[::ffff:127.0.0.1]:1", "[::ffff:127.0.0.1]:9590")
+            )
+            .is_ok()
+        );
     }
 }

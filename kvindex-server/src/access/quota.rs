@@ -37,12 +37,19 @@ impl RateLimited {
     /// Adds the time for a query that was charged before, and is charged again at a retry.
     pub(super) fn with_one_more(self) -> Self {
         let interval = Duration::from_secs(1) / self.rate.per_second.get();
-        Self { retry_after: self.retry_after.map(|after| after + interval), ..self }
+        Self {
+            retry_after: self.retry_after.map(|after| after + interval),
+            ..self
+        }
     }
 
     /// Returns the reason's name in metrics.
     pub(crate) fn metric_label(&self) -> &'static str {
-        if self.is_tenant { "rate_tenant" } else { "rate_token" }
+        if self.is_tenant {
+            "rate_tenant"
+        } else {
+            "rate_token"
+        }
     }
 }
 
@@ -56,7 +63,10 @@ fn hint(retry_after: Option<&Duration>, asked: u32) -> String {
 impl Bucket {
     pub(super) fn new(rate: Rate) -> Self {
         let quota = governor::Quota::per_second(rate.per_second).allow_burst(rate.burst);
-        Self { rate, limiter: DefaultDirectRateLimiter::direct(quota) }
+        Self {
+            rate,
+            limiter: DefaultDirectRateLimiter::direct(quota),
+        }
     }
 
     /// Takes queries from the bucket.
@@ -64,7 +74,9 @@ impl Bucket {
     /// # Errors
     /// Returns how long to wait until they are allowed, or `None` if they exceed `burst`. Takes nothing then.
     pub(super) fn take(&self, queries: u32) -> Result<(), Option<Duration>> {
-        let Some(queries) = NonZeroU32::new(queries) else { return Ok(()) };
+        let Some(queries) = NonZeroU32::new(queries) else {
+            return Ok(());
+        };
         match self.limiter.check_n(queries) {
             Ok(Ok(())) => Ok(()),
             Ok(Err(early)) => Err(Some(early.wait_time_from(DefaultClock::default().now()))),
@@ -80,14 +92,27 @@ mod tests {
 
     #[test]
     fn burst_is_allowed_then_the_rate_is_limited() {
-        let rate = Rate { per_second: 10.try_into().unwrap(), burst: 3.try_into().unwrap() };
+        let rate = Rate {
+            per_second: 10.try_into().unwrap(),
+            burst: 3.try_into().unwrap(),
+        };
         let bucket = Bucket::new(rate);
-        assert_eq!(bucket.take(4), Err(None), "more than the burst is never allowed");
+        assert_eq!(
+            bucket.take(4),
+            Err(None),
+            "more than the burst is never allowed"
+        );
         assert_eq!(bucket.take(3), Ok(()));
         let wait = bucket.take(1).unwrap_err().unwrap();
-        assert!(wait > Duration::ZERO && wait <= Duration::from_millis(100), "{wait:?}");
+        assert!(
+            wait > Duration::ZERO && wait <= Duration::from_millis(100),
+            "{wait:?}"
+        );
         assert_eq!(bucket.take(0), Ok(()));
         let wait = bucket.take(3).unwrap_err().unwrap();
-        assert!(wait > Duration::from_millis(200) && wait <= Duration::from_millis(300), "{wait:?}");
+        assert!(
+            wait > Duration::from_millis(200) && wait <= Duration::from_millis(300),
+            "{wait:?}"
+        );
     }
 }

@@ -82,7 +82,9 @@ impl NewToken {
     pub fn generate() -> Result<Self, RandomError> {
         let mut bytes = [0; RANDOM_BYTES];
         getrandom::fill(&mut bytes).map_err(|error| RandomError(error.to_string()))?;
-        Ok(Self { secret: format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(bytes)) })
+        Ok(Self {
+            secret: format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(bytes)),
+        })
     }
 
     /// Returns the token that callers send. kvindex does not store it.
@@ -114,8 +116,18 @@ mod tests {
         let abc = "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad";
         assert_eq!(Digest::of(b"abc").to_string(), abc);
         let read = Digest::parse(&abc.to_uppercase()).unwrap();
-        assert!(read.constant_time_eq(&Digest::of(b"abc")) && !read.constant_time_eq(&Digest::of(b"abd")));
-        for wrong in ["", "ba78", &abc[1..], &format!("{abc}0"), &abc.replace('b', "g"), &"é".repeat(32)] {
+        assert!(
+            read.constant_time_eq(&Digest::of(b"abc"))
+                && !read.constant_time_eq(&Digest::of(b"abd"))
+        );
+        for wrong in [
+            "",
+            "ba78",
+            &abc[1..],
+            &format!("{abc}0"),
+            &abc.replace('b', "g"),
+            &"é".repeat(32),
+        ] {
             assert_eq!(Digest::parse(wrong), None, "{wrong}");
         }
     }
@@ -125,7 +137,15 @@ mod tests {
         assert_eq!(parse_bearer(b"Bearer abc"), Some(&b"abc"[..]));
         assert_eq!(parse_bearer(b"bEARER  abc "), Some(&b"abc"[..]));
         let long = format!("Bearer {}", "a".repeat(MAX_TOKEN_BYTES + 1));
-        for wrong in [&b""[..], b"Bearer", b"Bearer ", b"Bearer   ", b"Basic abc", b"abc", long.as_bytes()] {
+        for wrong in [
+            &b""[..],
+            b"Bearer",
+            b"Bearer ",
+            b"Bearer   ",
+            b"Basic abc",
+            b"abc",
+            long.as_bytes(),
+        ] {
             assert_eq!(parse_bearer(wrong), None, "{wrong:?}");
         }
     }
@@ -134,8 +154,16 @@ mod tests {
     fn new_tokens_are_unique_and_hidden_in_debug_output() {
         let (one, other) = (NewToken::generate().unwrap(), NewToken::generate().unwrap());
         assert_ne!(one.secret(), other.secret());
-        assert!(one.secret().len() >= 46 && one.secret().starts_with(PREFIX), "{}", one.secret());
-        assert!(Digest::parse(&one.sha256()).unwrap().constant_time_eq(&Digest::of(one.secret().as_bytes())));
+        assert!(
+            one.secret().len() >= 46 && one.secret().starts_with(PREFIX),
+            "{}",
+            one.secret()
+        );
+        assert!(
+            Digest::parse(&one.sha256())
+                .unwrap()
+                .constant_time_eq(&Digest::of(one.secret().as_bytes()))
+        );
         assert!(!format!("{one:?}").contains(one.secret()));
     }
 }

@@ -16,19 +16,31 @@ pub(crate) struct Arrived {
 impl Arrived {
     /// Returns the arrival recorded by the middleware, or else the current time.
     pub(super) fn of<T>(request: &axum::http::Request<T>) -> Self {
-        request.extensions().get().copied().unwrap_or_else(|| Self::now(request.headers()))
+        request
+            .extensions()
+            .get()
+            .copied()
+            .unwrap_or_else(|| Self::now(request.headers()))
     }
 
     /// Returns an arrival at the current time. An invalid `grpc-timeout` is ignored.
     pub(super) fn now(headers: &HeaderMap) -> Self {
-        let timeout = headers.get("grpc-timeout").and_then(|value| parse_timeout(value.to_str().ok()?));
-        Self { at: Instant::now(), timeout }
+        let timeout = headers
+            .get("grpc-timeout")
+            .and_then(|value| parse_timeout(value.to_str().ok()?));
+        Self {
+            at: Instant::now(),
+            timeout,
+        }
     }
 
     /// Returns an arrival at the current time, for a query of a match stream; 0 means no timeout.
     pub(super) fn streamed(timeout_ms: u32) -> Self {
         let timeout = (timeout_ms > 0).then(|| Duration::from_millis(timeout_ms.into()));
-        Self { at: Instant::now(), timeout }
+        Self {
+            at: Instant::now(),
+            timeout,
+        }
     }
 
     /// Returns the time since the arrival.
@@ -78,8 +90,17 @@ mod tests {
 
     #[test]
     fn grpc_timeouts_are_parsed() {
-        for (text, nanos) in [("1H", 3_600_000_000_000), ("100m", 100_000_000), ("7u", 7_000), ("0n", 0)] {
-            assert_eq!(parse_timeout(text), Some(Duration::from_nanos(nanos)), "{text}");
+        for (text, nanos) in [
+            ("1H", 3_600_000_000_000),
+            ("100m", 100_000_000),
+            ("7u", 7_000),
+            ("0n", 0),
+        ] {
+            assert_eq!(
+                parse_timeout(text),
+                Some(Duration::from_nanos(nanos)),
+                "{text}"
+            );
         }
         for text in ["", "m", "1", "1x", "123456789S", "-1S", "é"] {
             assert_eq!(parse_timeout(text), None, "{text}");

@@ -31,7 +31,9 @@ pub(super) async fn read_message<T: DeserializeOwned + Send + 'static>(
     let parse = |bytes: &Bytes| parse_bounded(bytes, &api.limits);
     match *request.method() {
         Method::POST if !spec.is_large => parse(&read_small_body(api, request.into_body()).await?),
-        Method::POST if spec.kind.is_query() => read_query_body(api, request, usize::MAX, parse).await,
+        Method::POST if spec.kind.is_query() => {
+            read_query_body(api, request, usize::MAX, parse).await
+        }
         Method::POST => parse(&read_events(api, request).await?),
         Method::DELETE => match request.extract_parts().await {
             Ok(Path(message)) => Ok(message),
@@ -50,7 +52,10 @@ pub(super) fn parse_parameters<T: DeserializeOwned>(uri: &Uri) -> Result<T, ApiE
 async fn read_events(api: &Api, request: Request) -> Result<Bytes, ApiError> {
     let caller = caller_of(&request)?;
     let bytes = read(request.into_body(), api.limits.body_bytes, MAX_BODY_KEY).await?;
-    caller.budget().expect_work(bytes.len() * SLOW_BYTE_WORK).await;
+    caller
+        .budget()
+        .expect_work(bytes.len() * SLOW_BYTE_WORK)
+        .await;
     Ok(bytes)
 }
 
@@ -63,18 +68,31 @@ pub(crate) async fn read_query_body<T, E: From<ApiError>>(
     parse: impl FnOnce(&Bytes) -> Result<T, E>,
 ) -> Result<T, E> {
     let max_body = api.limits.body_bytes;
-    let reason = if call_limit < max_body { "for this call" } else { MAX_BODY_KEY };
+    let reason = if call_limit < max_body {
+        "for this call"
+    } else {
+        MAX_BODY_KEY
+    };
     let (caller, arrived) = (caller_of(&request)?, Arrived::of(&request));
     let bytes = read(request.into_body(), call_limit.min(max_body), reason).await?;
     let work = bytes.len() * SLOW_BYTE_WORK;
-    let _slot = if work > LONG_WORK { Some(api.query_slot(&caller, 1, work, arrived).await?) } else { None };
+    let _slot = if work > LONG_WORK {
+        Some(api.query_slot(&caller, 1, work, arrived).await?)
+    } else {
+        None
+    };
     parse(&bytes)
 }
 
 /// Returns the caller, which the guard adds to every request.
 fn caller_of(request: &Request) -> Result<Caller, ApiError> {
     let caller = request.extensions().get().cloned();
-    caller.ok_or_else(|| ApiError::new(ApiErrorKind::Unauthenticated, "request was not authenticated"))
+    caller.ok_or_else(|| {
+        ApiError::new(
+            ApiErrorKind::Unauthenticated,
+            "request was not authenticated",
+        )
+    })
 }
 
 /// Reads the body of a call without prompts or events.
@@ -115,7 +133,10 @@ fn parse_bounded<T: DeserializeOwned>(bytes: &[u8], limits: &ApiLimits) -> Resul
 pub(crate) fn parse<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, ApiError> {
     // serde accepts an array as the values of a struct's fields.
     if bytes.trim_ascii_start().first() != Some(&b'{') {
-        return Err(ApiError::new(ApiErrorKind::Invalid, "the body must be a JSON object"));
+        return Err(ApiError::new(
+            ApiErrorKind::Invalid,
+            "the body must be a JSON object",
+        ));
     }
     if bytes.len() > MAX_STRING_BYTES {
         decode::<ShortStrings>(bytes)?;
@@ -138,7 +159,8 @@ fn parse_with_path<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, ApiError> {
             _ => ApiError::invalid(path, error.inner().to_string()),
         }
     })?;
-    json.end().map_err(|error| ApiError::new(ApiErrorKind::Invalid, error.to_string()))?;
+    json.end()
+        .map_err(|error| ApiError::new(ApiErrorKind::Invalid, error.to_string()))?;
     Ok(value)
 }
 
@@ -149,23 +171,39 @@ mod tests {
     use kvindex_proto::v1::MatchRequest;
 
     fn field_of(json: &str) -> String {
-        parse::<MatchRequest>(json.as_bytes()).unwrap_err().to_message().field
+        parse::<MatchRequest>(json.as_bytes())
+            .unwrap_err()
+            .to_message()
+            .field
     }
 
     #[test]
     fn errors_name_the_field() {
-        assert_eq!(field_of(r#"{"prompt":{"model":"m","token_ids":[1,-1]}}"#), "prompt.token_ids[1]");
-        assert_eq!(field_of(r#"{"prompt":{"model":"m","token_ids":[4294967296]}}"#), "prompt.token_ids[0]");
-        assert_eq!(field_of(r#"{"prompt":{"model":"m","tokens":[1]}}"#), "prompt.tokens");
-        assert_eq!(field_of(r#"{"prompt":{"token_ids_le":"%%"}}"#), "prompt.token_ids_le");
+        assert_eq!(
+            field_of(r#"{"prompt":{"model":"m","token_ids":[1,-1]}}"#),
+            "prompt.token_ids[1]"
+        );
+        assert_eq!(
+            field_of(r#"{"prompt":{"model":"m","token_ids":[4294967296]}}"#),
+            "prompt.token_ids[0]"
+        );
+        assert_eq!(
+            field_of(r#"{"prompt":{"model":"m","tokens":[1]}}"#),
+            "prompt.tokens"
+        );
+        assert_eq!(
+            field_of(r#"{"prompt":{"token_ids_le":"%%"}}"#),
+            "prompt.token_ids_le"
+        );
         assert_eq!(field_of(r#"{"promt":{}}"#), "promt");
     }
 
     #[test]
     fn only_prompts_may_be_long_strings() {
         let long = "A".repeat(MAX_STRING_BYTES + 4);
-        let with =
-            |field| parse::<MatchRequest>(format!(r#"{{"prompt":{{"{field}":"{long}"}}}}"#).as_bytes());
+        let with = |field| {
+            parse::<MatchRequest>(format!(r#"{{"prompt":{{"{field}":"{long}"}}}}"#).as_bytes())
+        };
         with("token_ids_le").unwrap();
         for field in ["token_ids", "block_size", "items"] {
             let error = with(field).unwrap_err().to_message();

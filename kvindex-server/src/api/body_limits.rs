@@ -74,28 +74,47 @@ impl BodyLimiter {
     }
 
     pub(super) fn wrap(self, body: Body) -> Body {
-        Body::new(LimitedRequestBody { body, deadline: None, limits: self })
+        Body::new(LimitedRequestBody {
+            body,
+            deadline: None,
+            limits: self,
+        })
     }
 
     /// Counts received bytes. Returns whether the timeout restarts, because a message began or ended.
     fn received(&mut self, chunk: &Bytes) -> Result<DeadlineUpdate, Status> {
-        let buffered = chunk.len() + self.frames.as_ref().map_or(self.peak_bytes, FrameTracker::unfinished);
-        let taken = self.budget.take(Resource::RequestBytes, buffered.saturating_sub(self.peak_bytes));
+        let buffered = chunk.len()
+            + self
+                .frames
+                .as_ref()
+                .map_or(self.peak_bytes, FrameTracker::unfinished);
+        let taken = self.budget.take(
+            Resource::RequestBytes,
+            buffered.saturating_sub(self.peak_bytes),
+        );
         taken.map_err(|exceeded| Status::resource_exhausted(exceeded.to_string()))?;
         self.peak_bytes = self.peak_bytes.max(buffered);
         if buffered > LONG_WORK {
             // Set here, because tonic decodes the message before any handler runs.
             self.budget.set_long(true);
         }
-        let Some(frames) = &mut self.frames else { return Ok(DeadlineUpdate::Keep) };
+        let Some(frames) = &mut self.frames else {
+            return Ok(DeadlineUpdate::Keep);
+        };
         let was_mid_message = frames.is_mid_message();
         let done = frames.read(chunk);
-        Ok(if done > 0 || !was_mid_message { DeadlineUpdate::Reset } else { DeadlineUpdate::Keep })
+        Ok(if done > 0 || !was_mid_message {
+            DeadlineUpdate::Reset
+        } else {
+            DeadlineUpdate::Keep
+        })
     }
 
     /// Returns whether no timeout applies now, which is the case between two messages of a stream.
     fn is_between_messages(&self) -> bool {
-        self.frames.as_ref().is_some_and(|frames| !frames.is_mid_message())
+        self.frames
+            .as_ref()
+            .is_some_and(|frames| !frames.is_mid_message())
     }
 }
 
@@ -126,12 +145,22 @@ impl HttpBody for LimitedRequestBody {
                 return Poll::Pending;
             }
             ready!(
-                this.deadline.get_or_insert_with(|| Box::pin(sleep(this.limits.timeout))).as_mut().poll(cx)
+                this.deadline
+                    .get_or_insert_with(|| Box::pin(sleep(this.limits.timeout)))
+                    .as_mut()
+                    .poll(cx)
             );
-            let message = format!("the request did not arrive within {} ms", this.limits.timeout.as_millis());
-            return Poll::Ready(Some(Err(axum::Error::new(Status::deadline_exceeded(message)))));
+            let message = format!(
+                "the request did not arrive within {} ms",
+                this.limits.timeout.as_millis()
+            );
+            return Poll::Ready(Some(Err(axum::Error::new(Status::deadline_exceeded(
+                message,
+            )))));
         };
-        let Some(Ok(frame)) = frame else { return Poll::Ready(frame) };
+        let Some(Ok(frame)) = frame else {
+            return Poll::Ready(frame);
+        };
         if let Some(chunk) = frame.data_ref() {
             match this.limits.received(chunk) {
                 Err(refused) => return Poll::Ready(Some(Err(axum::Error::new(refused)))),
@@ -175,7 +204,12 @@ impl CountedResponseBody {
                 Poll::Pending => None,
             }
         };
-        Self { body, first, ended: false, _budget: budget }
+        Self {
+            body,
+            first,
+            ended: false,
+            _budget: budget,
+        }
     }
 
     fn first_bytes(&self) -> usize {

@@ -36,7 +36,9 @@ impl CallKind {
         match self {
             Self::Probe | Self::Page | Self::Description => None,
             Self::Metrics => Some(Right::Metrics),
-            Self::Query | Self::Batch | Self::QueryStream | Self::Watch | Self::Report => Some(Right::Read),
+            Self::Query | Self::Batch | Self::QueryStream | Self::Watch | Self::Report => {
+                Some(Right::Read)
+            }
             Self::Publish => Some(Right::Publish),
             Self::Change | Self::Inspect => Some(Right::Admin),
         }
@@ -69,7 +71,12 @@ pub(crate) struct CallSpec {
 impl CallSpec {
     /// Creates a call with a small request without repeated fields.
     pub(crate) const fn new(name: &'static str, kind: CallKind) -> Self {
-        Self { name, kind, is_large: false, shape: &LEAF }
+        Self {
+            name,
+            kind,
+            is_large: false,
+            shape: &LEAF,
+        }
     }
 }
 

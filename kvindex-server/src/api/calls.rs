@@ -17,7 +17,8 @@ use super::cost::{Cost, SLOW_BYTE_WORK, expect_encoding};
 use super::error::{ApiError, ApiErrorKind};
 use crate::access::{Caller, Right};
 use crate::node::{
-    ChangeAnswer, FindOptions, PublishError, Registered, WorkerChange, WorkerOrigin, effective_query, unix_ms,
+    ChangeAnswer, FindOptions, PublishError, Registered, WorkerChange, WorkerOrigin,
+    effective_query, unix_ms,
 };
 use crate::pool::PoolLookup;
 use kvindex_engines::workers::{RawWorker, WorkerDefinition};
@@ -57,7 +58,10 @@ impl Api {
         request: &v1::MatchRequest,
         arrived: Arrived,
     ) -> Result<Encoded, ApiError> {
-        Ok(self.answer(caller, request, arrived).await?.encode(&self.descriptions))
+        Ok(self
+            .answer(caller, request, arrived)
+            .await?
+            .encode(&self.descriptions))
     }
 
     async fn answer(
@@ -120,11 +124,21 @@ impl Api {
             let answer = match answered {
                 Ok((answer, None)) => answer,
                 Ok((answer, Some(lookup))) => Box::pin(with_pool(answer, lookup, arrived)).await,
-                Err(error) => return v1::MatchResult { response: None, error: Some(error.to_message()) },
+                Err(error) => {
+                    return v1::MatchResult {
+                        response: None,
+                        error: Some(error.to_message()),
+                    };
+                }
             };
-            v1::MatchResult { response: Some(answer.message()), error: None }
+            v1::MatchResult {
+                response: Some(answer.message()),
+                error: None,
+            }
         };
-        Ok(v1::MatchBatchResponse { results: join_all(answers.into_iter().map(result)).await })
+        Ok(v1::MatchBatchResponse {
+            results: join_all(answers.into_iter().map(result)).await,
+        })
     }
 
     /// Answers a query of a match stream. It is charged here, because the guard charges only a stream's call.
@@ -144,8 +158,16 @@ impl Api {
         };
         let id = request.id;
         match answer.await {
-            Ok(response) => v1::MatchStreamResponse { id, response: Some(response), error: None },
-            Err(error) => v1::MatchStreamResponse { id, response: None, error: Some(error.to_message()) },
+            Ok(response) => v1::MatchStreamResponse {
+                id,
+                response: Some(response),
+                error: None,
+            },
+            Err(error) => v1::MatchStreamResponse {
+                id,
+                response: None,
+                error: Some(error.to_message()),
+            },
         }
     }
 
@@ -156,15 +178,25 @@ impl Api {
     ) -> Result<ChargedQuery<'a>, ApiError> {
         let validated =
             ValidatedQuery::from_match(request, &self.limits, caller)?.with_first_name(&self.node);
-        let in_index = self
-            .node
-            .cost(&effective_query(&validated.query(), validated.group_rollup), PreparedQuery::new)?;
-        let cost = Cost::of(request.prompt.as_ref(), &request.candidates, request.pool, in_index);
+        let in_index = self.node.cost(
+            &effective_query(&validated.query(), validated.group_rollup),
+            PreparedQuery::new,
+        )?;
+        let cost = Cost::of(
+            request.prompt.as_ref(),
+            &request.candidates,
+            request.pool,
+            in_index,
+        );
         self.charge_cost(caller, validated.tenant, cost)?;
         if request.report_applied {
             caller.require_global(Right::Read, "report_applied")?;
         }
-        Ok(ChargedQuery { request, validated, cost })
+        Ok(ChargedQuery {
+            request,
+            validated,
+            cost,
+        })
     }
 
     /// Queries the index, and prepares the lookup in the pool if the request has one. The caller must hold a query
@@ -172,7 +204,11 @@ impl Api {
     fn find_now(
         &self,
         caller: &Caller,
-        ChargedQuery { request, validated, cost }: &ChargedQuery<'_>,
+        ChargedQuery {
+            request,
+            validated,
+            cost,
+        }: &ChargedQuery<'_>,
         decode_us: u64,
     ) -> Result<(MatchAnswer, Option<PoolLookup>), ApiError> {
         // Read before the index is queried, so the answer is at least as fresh.
@@ -181,13 +217,31 @@ impl Api {
             group_rollup: validated.group_rollup,
             counted: super::hits::query_context(request),
         };
-        let mut found = self.with_memory(caller, *cost, || self.node.find(&validated.query(), options))??;
+        let mut found = self.with_memory(caller, *cost, || {
+            self.node.find(&validated.query(), options)
+        })??;
         self.reserve_rows(caller, found.rows().map(|row| &*row.worker))?;
         self.reserve_lengths(caller, &found.lengths)?;
         let sample_id = found.sample.map_or(0, |sample| self.sample_id(sample));
-        found.lengths.iter_mut().for_each(|length| length.sample_id = sample_id);
-        let lookup = if request.pool { self.pools.prepare(&validated.query()) } else { None };
-        Ok((MatchAnswer { found, pool: None, freshness, decode_us, sample_id }, lookup))
+        found
+            .lengths
+            .iter_mut()
+            .for_each(|length| length.sample_id = sample_id);
+        let lookup = if request.pool {
+            self.pools.prepare(&validated.query())
+        } else {
+            None
+        };
+        Ok((
+            MatchAnswer {
+                found,
+                pool: None,
+                freshness,
+                decode_us,
+                sample_id,
+            },
+            lookup,
+        ))
     }
 
     pub(super) async fn explain(
@@ -200,22 +254,39 @@ impl Api {
         self.wait_fresh(request.consistency).await?;
         // Explaining searches the journal and all namespaces.
         caller.budget().continue_long().await;
-        let validated =
-            ValidatedQuery::from_explain(request, &self.limits, caller)?.with_first_name(&self.node);
-        let in_index = self.node.cost(&validated.query(), PreparedQuery::for_explain)?;
+        let validated = ValidatedQuery::from_explain(request, &self.limits, caller)?
+            .with_first_name(&self.node);
+        let in_index = self
+            .node
+            .cost(&validated.query(), PreparedQuery::for_explain)?;
         let cost = Cost::of(request.prompt.as_ref(), &request.candidates, true, in_index);
         self.charge_cost(caller, validated.tenant, cost)?;
         let slot = self.query_slot(caller, 1, cost.work, arrived).await?;
-        let explained = self.with_memory(caller, cost, || self.node.explain(&validated.query()))??;
-        self.reserve_rows(caller, explained.workers.iter().map(|(row, _)| &*row.matched.worker))?;
+        let explained =
+            self.with_memory(caller, cost, || self.node.explain(&validated.query()))??;
+        self.reserve_rows(
+            caller,
+            explained
+                .workers
+                .iter()
+                .map(|(row, _)| &*row.matched.worker),
+        )?;
         let lookup = self.pools.prepare(&validated.query());
         drop(slot);
         let mut pool = None;
         if let Some(lookup) = lookup {
-            let workers = explained.workers.iter().map(|(worker, _)| &worker.matched).collect();
+            let workers = explained
+                .workers
+                .iter()
+                .map(|(worker, _)| &worker.matched)
+                .collect();
             pool = Some(Box::pin(lookup.run(workers, arrived.remote_wait_limit())).await);
         }
-        Ok(convert::explain_response(explained, pool.as_ref(), decode_us))
+        Ok(convert::explain_response(
+            explained,
+            pool.as_ref(),
+            decode_us,
+        ))
     }
 
     pub(crate) async fn list_workers(
@@ -225,22 +296,38 @@ impl Api {
         arrived: Arrived,
     ) -> Result<v1::ListWorkersResponse, ApiError> {
         caller.require(Right::Read)?;
-        let tenant =
-            request.tenant.as_deref().map(|tenant| caller.tenant(Right::Read, tenant)).transpose()?;
+        let tenant = request
+            .tenant
+            .as_deref()
+            .map(|tenant| caller.tenant(Right::Read, tenant))
+            .transpose()?;
         let _slot = self.report_slot(caller, arrived).await?;
         let is_listed = |its_tenant: &str, its_model: &str| {
-            request.model.as_ref().is_none_or(|model| model == its_model)
+            request
+                .model
+                .as_ref()
+                .is_none_or(|model| model == its_model)
                 && tenant.is_none_or(|tenant| tenant == its_tenant)
                 && caller.can_access(its_tenant)
         };
         let workers = self.node.list_workers().into_iter();
-        let workers =
-            workers.filter(|listed| is_listed(&listed.definition.spec.tenant, &listed.definition.spec.model));
-        let pools = self.pools.states().filter(|(pool, _)| is_listed(&pool.tenant, &pool.model));
+        let workers = workers.filter(|listed| {
+            is_listed(
+                &listed.definition.spec.tenant,
+                &listed.definition.spec.model,
+            )
+        });
+        let pools = self
+            .pools
+            .states()
+            .filter(|(pool, _)| is_listed(&pool.tenant, &pool.model));
         let namespaces = self.node.base_namespaces().into_iter();
-        let namespaces = namespaces.filter(|namespace| is_listed(&namespace.tenant, &namespace.model));
+        let namespaces =
+            namespaces.filter(|namespace| is_listed(&namespace.tenant, &namespace.model));
         Ok(v1::ListWorkersResponse {
-            hashings: namespaces.map(|namespace| convert::block_hashing(&namespace)).collect(),
+            hashings: namespaces
+                .map(|namespace| convert::block_hashing(&namespace))
+                .collect(),
             workers: workers.map(convert::worker).collect(),
             pools: pools.map(convert::pool).collect(),
             process_id: self.process_id.clone(),
@@ -254,19 +341,27 @@ impl Api {
         arrived: Arrived,
     ) -> Result<v1::HotPrefixesResponse, ApiError> {
         caller.require(Right::Read)?;
-        let named = request.tenant.as_deref().map(|tenant| caller.tenant(Right::Read, tenant)).transpose()?;
+        let named = request
+            .tenant
+            .as_deref()
+            .map(|tenant| caller.tenant(Right::Read, tenant))
+            .transpose()?;
         let limit = match request.limit {
             None | Some(0) => DEFAULT_HOT_PREFIXES,
             Some(limit) if limit as usize <= MAX_HOT_PREFIXES => limit as usize,
             Some(limit) => {
-                return Err(ApiError::over_limit("limit", "prefixes", limit as usize, MAX_HOT_PREFIXES));
+                return Err(ApiError::over_limit(
+                    "limit",
+                    "prefixes",
+                    limit as usize,
+                    MAX_HOT_PREFIXES,
+                ));
             }
         };
         let _slot = self.report_slot(caller, arrived).await?;
-        let tenants = self
-            .node
-            .hits()
-            .hot_prefixes(|tenant| named.is_none_or(|named| named == tenant) && caller.can_access(tenant));
+        let tenants = self.node.hits().hot_prefixes(|tenant| {
+            named.is_none_or(|named| named == tenant) && caller.can_access(tenant)
+        });
         Ok(convert::hot_response(&tenants, request, limit))
     }
 
@@ -278,17 +373,24 @@ impl Api {
     ) -> Result<v1::RegisterResponse, ApiError> {
         let replace = request.replace;
         request.tenant = caller.tenant(Right::Admin, &request.tenant)?.to_owned();
-        let written = RawWorker { by_tenant: !caller.has_all_tenants(), ..convert::raw_worker(request) };
+        let written = RawWorker {
+            by_tenant: !caller.has_all_tenants(),
+            ..convert::raw_worker(request)
+        };
         let mut definition = written.check(self.gap_policy)?;
         let worker_id = definition.spec.id.to_string();
         caller.check_worker_id(&worker_id, &definition.spec.tenant)?;
         if !definition.from_engine.is_empty() {
             // First, so that the node calls no host that the caller may not register.
             self.check_registration(caller, &definition)?;
-            let registered = self.node.registered_worker(&definition.spec.id).map(|known| known.definition);
+            let registered = self
+                .node
+                .registered_worker(&definition.spec.id)
+                .map(|known| known.definition);
             // Not `Unavailable`, which would make clients avoid this node.
-            definition =
-                Box::pin(self.engines.complete(&definition, registered.as_ref())).await.map_err(|error| {
+            definition = Box::pin(self.engines.complete(&definition, registered.as_ref()))
+                .await
+                .map_err(|error| {
                     ApiError::for_field(ApiErrorKind::Precondition, error.field, error.message)
                 })?;
         }
@@ -299,7 +401,9 @@ impl Api {
         // In a task, because the tenant's lock must be held until the worker is counted, even if the caller leaves.
         let registered = tokio::spawn(async move {
             let _guard = guard;
-            cluster.register(definition, WorkerOrigin::Registered, replace).await
+            cluster
+                .register(definition, WorkerOrigin::Registered, replace)
+                .await
         });
         let registered = registered.await.map_err(|error| unfinished(&error))??;
         let outcome = match registered {
@@ -307,36 +411,62 @@ impl Api {
             Registered::Unchanged => v1::RegisterOutcome::Unchanged,
             Registered::Replaced => v1::RegisterOutcome::Replaced,
         };
-        Ok(v1::RegisterResponse { outcome: outcome.into(), worker_id })
+        Ok(v1::RegisterResponse {
+            outcome: outcome.into(),
+            worker_id,
+        })
     }
 
     /// Checks that the caller may register this worker and that its tenant has fewer than `max_workers`.
-    fn check_registration(&self, caller: &Caller, definition: &WorkerDefinition) -> Result<(), ApiError> {
+    fn check_registration(
+        &self,
+        caller: &Caller,
+        definition: &WorkerDefinition,
+    ) -> Result<(), ApiError> {
         let spec = &definition.spec;
         let known = self.node.tenant_of(&spec.id);
-        if known.as_ref().is_some_and(|tenant| !caller.can_access(tenant)) {
+        if known
+            .as_ref()
+            .is_some_and(|tenant| !caller.can_access(tenant))
+        {
             // Only possible if an operator registered the worker under an id reserved for another tenant.
-            return Err(ApiError::for_field(ApiErrorKind::Exists, "worker_id", "is in use"));
+            return Err(ApiError::for_field(
+                ApiErrorKind::Exists,
+                "worker_id",
+                "is in use",
+            ));
         }
-        let endpoints =
-            definition.streams.iter().flat_map(|s| [Some(&s.endpoint), s.replay_endpoint.as_ref()]);
+        let endpoints = definition
+            .streams
+            .iter()
+            .flat_map(|s| [Some(&s.endpoint), s.replay_endpoint.as_ref()]);
         for endpoint in endpoints.flatten().filter(|_| !caller.has_all_tenants()) {
             match Endpoint::host_of(endpoint) {
                 Some(host) => caller.check_engine_host(&spec.tenant, &host)?,
                 // A port or path of this machine. Binding it would reveal whether it is in use, or take it from another
                 // worker.
-                None => caller.require_global(Right::Admin, "an endpoint on the node's own machine")?,
+                None => {
+                    caller.require_global(Right::Admin, "an endpoint on the node's own machine")?
+                }
             }
         }
         if let Some(address) = definition.address() {
             caller.check_engine_host(&spec.tenant, &address.host)?;
         }
-        let Some(limit) = caller.max_workers(&spec.tenant).filter(|_| known.is_none()) else { return Ok(()) };
+        let Some(limit) = caller.max_workers(&spec.tenant).filter(|_| known.is_none()) else {
+            return Ok(());
+        };
         let found = self.node.tenant_worker_count(&spec.tenant);
         if found >= limit {
-            let message =
-                format!("tenant {:?} has {found} workers, the limit is {limit} (max_workers)", spec.tenant);
-            return Err(ApiError::for_field(ApiErrorKind::Exhausted, "worker_id", message));
+            let message = format!(
+                "tenant {:?} has {found} workers, the limit is {limit} (max_workers)",
+                spec.tenant
+            );
+            return Err(ApiError::for_field(
+                ApiErrorKind::Exhausted,
+                "worker_id",
+                message,
+            ));
         }
         Ok(())
     }
@@ -345,11 +475,15 @@ impl Api {
     fn check_bound_endpoints(&self, definition: &WorkerDefinition) -> Result<(), ApiError> {
         let known = self.node.registered_worker(&definition.spec.id);
         let held = known.iter().flat_map(|known| &known.definition.streams);
-        let held: Vec<u16> =
-            held.filter_map(|it| Some(Endpoint::bound_address(&it.endpoint)?.port())).collect();
+        let held: Vec<u16> = held
+            .filter_map(|it| Some(Endpoint::bound_address(&it.endpoint)?.port()))
+            .collect();
         for endpoint in definition.streams.iter().map(|stream| &stream.endpoint) {
-            let address = Endpoint::bound_address(endpoint).filter(|address| !held.contains(&address.port()));
-            let Some(Err(error)) = address.map(kvindex_net::listen) else { continue };
+            let address =
+                Endpoint::bound_address(endpoint).filter(|address| !held.contains(&address.port()));
+            let Some(Err(error)) = address.map(kvindex_net::listen) else {
+                continue;
+            };
             let cause = match error.kind() {
                 ErrorKind::AddrInUse => {
                     "the address is in use, by another stream's endpoint or another program on this machine"
@@ -358,7 +492,10 @@ impl Api {
                 ErrorKind::AddrNotAvailable => "this machine has no such address".into(),
                 _ => error.to_string(),
             };
-            return Err(ApiError::invalid("endpoint", format!("cannot bind {endpoint:?}: {cause}")));
+            return Err(ApiError::invalid(
+                "endpoint",
+                format!("cannot bind {endpoint:?}: {cause}"),
+            ));
         }
         Ok(())
     }
@@ -375,7 +512,9 @@ impl Api {
             // The same answer as for an unknown worker.
             return Ok(v1::UnregisterResponse { removed: false });
         }
-        Ok(v1::UnregisterResponse { removed: self.cluster.unregister(worker).await? })
+        Ok(v1::UnregisterResponse {
+            removed: self.cluster.unregister(worker).await?,
+        })
     }
 
     pub(super) async fn clear(
@@ -389,7 +528,10 @@ impl Api {
         if !self.is_visible_worker(caller, &worker).await? {
             return Err(PublishError::UnknownWorker(worker).into());
         }
-        let change = WorkerChange::Clear { worker: worker.clone(), at_ms: unix_ms() };
+        let change = WorkerChange::Clear {
+            worker: worker.clone(),
+            at_ms: unix_ms(),
+        };
         let answer = self.cluster.change(change).await?;
         let ChangeAnswer::Cleared(blocks) = answer else {
             return Err(PublishError::UnknownWorker(worker).into());
@@ -410,7 +552,13 @@ impl Api {
             return Err(PublishError::UnknownWorker(worker).into());
         }
         let (id, drained) = (worker.clone(), !request.undrain);
-        let answer = self.cluster.change(WorkerChange::Drain { worker: id, drained }).await?;
+        let answer = self
+            .cluster
+            .change(WorkerChange::Drain {
+                worker: id,
+                drained,
+            })
+            .await?;
         let ChangeAnswer::Drained(changed) = answer else {
             return Err(PublishError::UnknownWorker(worker).into());
         };
@@ -422,8 +570,16 @@ impl Api {
 
     /// Returns whether the worker is registered and visible to the caller. Takes the same time for another tenant's
     /// worker as for an unknown one.
-    async fn is_visible_worker(&self, caller: &Caller, worker: &WorkerId) -> Result<bool, ApiError> {
-        let is_visible = || self.node.tenant_of(worker).is_some_and(|tenant| caller.can_access(&tenant));
+    async fn is_visible_worker(
+        &self,
+        caller: &Caller,
+        worker: &WorkerId,
+    ) -> Result<bool, ApiError> {
+        let is_visible = || {
+            self.node
+                .tenant_of(worker)
+                .is_some_and(|tenant| caller.can_access(&tenant))
+        };
         if caller.has_all_tenants() || is_visible() {
             return Ok(true);
         }
@@ -438,7 +594,10 @@ impl Api {
         request: v1::PublishRequest,
     ) -> Result<v1::PublishResponse, ApiError> {
         caller.require(Right::Publish)?;
-        caller.budget().expect_work(events_bytes(&request) * SLOW_BYTE_WORK).await;
+        caller
+            .budget()
+            .expect_work(events_bytes(&request) * SLOW_BYTE_WORK)
+            .await;
         let publication = convert::publication(request)?;
         let worker = &publication.stream.worker;
         if !self.is_visible_worker(caller, worker).await? {
@@ -449,7 +608,10 @@ impl Api {
             self.catch_up_on(worker).await?;
         }
         let published = self.cluster.publish(publication.hash(&self.node)?).await?;
-        Ok(v1::PublishResponse { applied_seq: published.applied.0, duplicate: published.duplicate })
+        Ok(v1::PublishResponse {
+            applied_seq: published.applied.0,
+            duplicate: published.duplicate,
+        })
     }
 }
 
@@ -457,16 +619,27 @@ impl Api {
 async fn with_pool(answer: MatchAnswer, lookup: PoolLookup, arrived: Arrived) -> MatchAnswer {
     let workers = answer.found.rows().collect();
     let pool = lookup.run(workers, arrived.remote_wait_limit()).await;
-    MatchAnswer { pool: Some(Box::new(pool)), ..answer }
+    MatchAnswer {
+        pool: Some(Box::new(pool)),
+        ..answer
+    }
 }
 
 /// Returns the size of a publish request's input to decode and hash, in bytes.
 fn events_bytes(request: &v1::PublishRequest) -> usize {
     let tokens = |event: &v1::PublishEvent| event.token_ids_le.len() + event.token_ids.len() * 4;
     let rest = |event: &v1::PublishEvent| (event.block_hashes.len() + event.extra_keys.len()) * 8;
-    request.payload.len() + request.events.iter().map(|event| tokens(event) + rest(event)).sum::<usize>()
+    request.payload.len()
+        + request
+            .events
+            .iter()
+            .map(|event| tokens(event) + rest(event))
+            .sum::<usize>()
 }
 
 fn unfinished(error: &JoinError) -> ApiError {
-    ApiError::new(ApiErrorKind::Internal, format!("the call did not finish: {error}"))
+    ApiError::new(
+        ApiErrorKind::Internal,
+        format!("the call did not finish: {error}"),
+    )
 }

@@ -21,7 +21,9 @@ const CLUSTER_RESOURCE: &str = "the cluster";
 /// Parses a request's `consistency`.
 pub(super) fn parse_consistency(consistency: i32) -> Result<ReadLevel, ApiError> {
     Ok(
-        match v1::Consistency::checked(consistency).map_err(|rule| ApiError::invalid("consistency", rule))? {
+        match v1::Consistency::checked(consistency)
+            .map_err(|rule| ApiError::invalid("consistency", rule))?
+        {
             v1::Consistency::Unspecified | v1::Consistency::Local => ReadLevel::Local,
             v1::Consistency::Lease => ReadLevel::Lease,
             v1::Consistency::Linearizable => ReadLevel::Linearizable,
@@ -33,7 +35,10 @@ pub(super) fn parse_consistency(consistency: i32) -> Result<ReadLevel, ApiError>
 pub(super) fn require_local(consistency: i32) -> Result<(), ApiError> {
     match parse_consistency(consistency)? {
         ReadLevel::Local => Ok(()),
-        _ => Err(ApiError::invalid("consistency", "must be local on a match stream; use a separate call")),
+        _ => Err(ApiError::invalid(
+            "consistency",
+            "must be local on a match stream; use a separate call",
+        )),
     }
 }
 
@@ -59,9 +64,16 @@ impl Api {
     }
 
     /// Waits for the strictest consistency requested by a query of the batch.
-    pub(super) async fn wait_fresh_batch(&self, request: &v1::MatchBatchRequest) -> Result<(), ApiError> {
+    pub(super) async fn wait_fresh_batch(
+        &self,
+        request: &v1::MatchBatchRequest,
+    ) -> Result<(), ApiError> {
         for wanted in [v1::Consistency::Linearizable, v1::Consistency::Lease] {
-            if request.requests.iter().any(|query| query.consistency() == wanted) {
+            if request
+                .requests
+                .iter()
+                .any(|query| query.consistency() == wanted)
+            {
                 return self.wait_fresh(wanted.into()).await;
             }
         }
@@ -70,19 +82,31 @@ impl Api {
 
     /// Returns how fresh an answer given now is. Must be called before the index is queried.
     pub(super) fn freshness(&self, caller: &Caller, report_applied: bool) -> v1::Freshness {
-        let mut freshness = v1::Freshness { age_ms: Some(0), ..v1::Freshness::default() };
+        let mut freshness = v1::Freshness {
+            age_ms: Some(0),
+            ..v1::Freshness::default()
+        };
         let Some(replica) = self.cluster.replica() else {
-            return v1::Freshness { age_ms: None, ..freshness };
+            return v1::Freshness {
+                age_ms: None,
+                ..freshness
+            };
         };
         for lag in replica.lags().iter() {
-            freshness.age_ms = freshness.age_ms.zip(lag.age.map(millis)).map(|(worst, age)| worst.max(age));
+            freshness.age_ms = freshness
+                .age_ms
+                .zip(lag.age.map(millis))
+                .map(|(worst, age)| worst.max(age));
             if caller.has_all_tenants() {
                 // The log contains the changes of all tenants, so its length is shown only to callers that may see them
                 // all.
                 freshness.entries_behind += lag.entries;
             }
             if report_applied {
-                freshness.applied.push(lag.applied.map_or(-1, |at| i64::try_from(at).unwrap_or(i64::MAX)));
+                freshness.applied.push(
+                    lag.applied
+                        .map_or(-1, |at| i64::try_from(at).unwrap_or(i64::MAX)),
+                );
             }
         }
         freshness
@@ -112,7 +136,9 @@ impl Api {
         }
         let digest = |shard: ShardId| request.digests.then(|| self.node.shard_digest(shard.0));
         Ok(v1::ClusterStatusResponse {
-            cluster_id: identity.map(|identity| identity.cluster.to_string()).unwrap_or_default(),
+            cluster_id: identity
+                .map(|identity| identity.cluster.to_string())
+                .unwrap_or_default(),
             node_id: identity.map_or(0, |identity| identity.node.0),
             warning: outage_warning(&nodes),
             nodes,
@@ -141,7 +167,10 @@ impl Api {
         let cluster = &self.cluster;
         let node = NodeId(request.node_id);
         let directory = cluster.directory();
-        let left = directory.nodes().filter(|(id, known)| known.voter && *id != node).count();
+        let left = directory
+            .nodes()
+            .filter(|(id, known)| known.voter && *id != node)
+            .count();
         if left == 0 && directory.get(node).is_some() {
             return Err(ApiError::for_field(
                 ApiErrorKind::Precondition,
@@ -153,10 +182,13 @@ impl Api {
         if !request.force && directory.get(node).is_some() {
             let refused = |reason| format!("{reason}; set force to remove it anyway");
             let quorum_check = cluster.check_quorum_without(node).await.map_err(refused);
-            quorum_check
-                .map_err(|reason| ApiError::for_field(ApiErrorKind::Precondition, "node_id", reason))?;
+            quorum_check.map_err(|reason| {
+                ApiError::for_field(ApiErrorKind::Precondition, "node_id", reason)
+            })?;
         }
-        self.change_directory(DirectoryChange::Remove(node)).await.map(|()| v1::RemoveNodeResponse {})
+        self.change_directory(DirectoryChange::Remove(node))
+            .await
+            .map(|()| v1::RemoveNodeResponse {})
     }
 
     pub(super) async fn set_voter(
@@ -168,7 +200,10 @@ impl Api {
         let (node, voter) = (NodeId(request.node_id), request.voter);
         let cluster = &self.cluster;
         let directory = cluster.directory();
-        let voters = directory.nodes().filter(|(id, known)| known.voter && *id != node).count();
+        let voters = directory
+            .nodes()
+            .filter(|(id, known)| known.voter && *id != node)
+            .count();
         if !voter && voters == 0 && directory.get(node).is_some() {
             return Err(ApiError::for_field(
                 ApiErrorKind::Precondition,
@@ -179,10 +214,13 @@ impl Api {
         if !voter && directory.get(node).is_some_and(|known| known.voter) {
             let refused = |reason| format!("{reason}; first remove the nodes that do not respond");
             let quorum_check = cluster.check_quorum_without(node).await.map_err(refused);
-            quorum_check
-                .map_err(|reason| ApiError::for_field(ApiErrorKind::Precondition, "node_id", reason))?;
+            quorum_check.map_err(|reason| {
+                ApiError::for_field(ApiErrorKind::Precondition, "node_id", reason)
+            })?;
         }
-        self.change_directory(DirectoryChange::Vote { node, voter }).await.map(|()| v1::SetVoterResponse {})
+        self.change_directory(DirectoryChange::Vote { node, voter })
+            .await
+            .map(|()| v1::SetVoterResponse {})
     }
 
     async fn change_directory(&self, change: DirectoryChange) -> Result<(), ApiError> {
@@ -195,9 +233,11 @@ impl Api {
             DirectoryAnswer::Incompatible(error) => {
                 Err(ApiError::new(ApiErrorKind::Precondition, error.to_string()))
             }
-            DirectoryAnswer::Unknown => {
-                Err(ApiError::for_field(ApiErrorKind::NotFound, "node_id", "is not a node of this cluster"))
-            }
+            DirectoryAnswer::Unknown => Err(ApiError::for_field(
+                ApiErrorKind::NotFound,
+                "node_id",
+                "is not a node of this cluster",
+            )),
         }
     }
 
@@ -209,22 +249,30 @@ impl Api {
         caller.require_global(Right::Admin, CLUSTER_RESOURCE)?;
         let shard = u16::try_from(request.shard)
             .map_err(|_| ApiError::invalid("shard", "must be from 0 to 65535"))?;
-        self.cluster.transfer_leadership(ShardId(shard), NodeId(request.node_id)).await?;
+        self.cluster
+            .transfer_leadership(ShardId(shard), NodeId(request.node_id))
+            .await?;
         Ok(v1::HandOverResponse {})
     }
 }
 
 /// Returns which nodes are down and what one more loss would mean; empty if none is down.
 fn outage_warning(nodes: &[v1::ClusterNode]) -> String {
-    let down: Vec<String> =
-        nodes.iter().filter(|node| node.down).map(|node| node.node_id.to_string()).collect();
+    let down: Vec<String> = nodes
+        .iter()
+        .filter(|node| node.down)
+        .map(|node| node.node_id.to_string())
+        .collect();
     let subject = match down.as_slice() {
         [] => return String::new(),
         [node] => format!("node {node} is down"),
         _ => format!("nodes {} are down", down.join(", ")),
     };
     let voters = || nodes.iter().filter(|node| node.voter);
-    let (up, quorum) = (voters().filter(|node| !node.down).count(), voters().count() / 2 + 1);
+    let (up, quorum) = (
+        voters().filter(|node| !node.down).count(),
+        voters().count() / 2 + 1,
+    );
     let effect = match up.checked_sub(quorum) {
         None => "without a quorum, this node's index is not updated",
         Some(0) => "if one more voter fails, the index is no longer updated",
@@ -241,11 +289,12 @@ fn shard_state(shard: ShardStatus, digest: Option<u64>) -> v1::ShardState {
         Role::Learner => v1::ShardRole::Learner,
         Role::Stopped => v1::ShardRole::Stopped,
     };
-    let member = |(node, member): (NodeId, kvindex_core::replication::MemberStatus)| v1::ShardMember {
-        node_id: node.0,
-        voter: member.voter,
-        matched: member.matched,
-    };
+    let member =
+        |(node, member): (NodeId, kvindex_core::replication::MemberStatus)| v1::ShardMember {
+            node_id: node.0,
+            voter: member.voter,
+            matched: member.matched,
+        };
     v1::ShardState {
         shard: shard.shard.0.into(),
         role: role.into(),
@@ -266,9 +315,9 @@ fn shard_state(shard: ShardStatus, digest: Option<u64>) -> v1::ShardState {
 impl From<ClusterError> for ApiError {
     fn from(error: ClusterError) -> Self {
         let kind = match &error {
-            ClusterError::NotJoined | ClusterError::NoLeader { .. } | ClusterError::UnknownOutcome { .. } => {
-                ApiErrorKind::Unavailable
-            }
+            ClusterError::NotJoined
+            | ClusterError::NoLeader { .. }
+            | ClusterError::UnknownOutcome { .. } => ApiErrorKind::Unavailable,
             ClusterError::Refused(_) => ApiErrorKind::Precondition,
         };
         Self::new(kind, error.to_string())
@@ -299,7 +348,11 @@ mod tests {
             ("vvvvV", "node 5 is down; the cluster survives"),
             ("vVVl", "nodes 2, 3 are down; without a quorum"),
         ] {
-            assert!(warning(nodes).starts_with(start), "{nodes}: {}", warning(nodes));
+            assert!(
+                warning(nodes).starts_with(start),
+                "{nodes}: {}",
+                warning(nodes)
+            );
         }
     }
 }

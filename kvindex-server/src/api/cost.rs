@@ -51,7 +51,11 @@ impl Cost {
         with_pool: bool,
         in_index: QueryCost,
     ) -> Self {
-        let QueryCost { hashed_bytes, blocks, streams } = in_index;
+        let QueryCost {
+            hashed_bytes,
+            blocks,
+            streams,
+        } = in_index;
         let of_prompt = |prompt: &v1::Prompt| {
             let tokens = prompt.token_ids_le.len() + 4 * prompt.token_ids.len();
             let slow = 8 * prompt.engine_block_hashes.len() + if with_pool { tokens } else { 0 };
@@ -69,8 +73,15 @@ impl Cost {
 
 impl Api {
     /// Charges a query to the rate limits. The guard has charged its token for one query already.
-    pub(super) fn charge_cost(&self, caller: &Caller, tenant: &str, cost: Cost) -> Result<(), ApiError> {
-        caller.charge_costly(tenant, cost.work / WORK_PER_QUERY).map_err(|limited| self.rate_limited(limited))
+    pub(super) fn charge_cost(
+        &self,
+        caller: &Caller,
+        tenant: &str,
+        cost: Cost,
+    ) -> Result<(), ApiError> {
+        caller
+            .charge_costly(tenant, cost.work / WORK_PER_QUERY)
+            .map_err(|limited| self.rate_limited(limited))
     }
 
     /// Waits for a query slot, at most as long as the caller waits for the answer.
@@ -81,9 +92,14 @@ impl Api {
         work: usize,
         arrived: Arrived,
     ) -> Result<QuerySlot<'_>, ApiError> {
-        let entered =
-            self.admission.enter(caller.budget().account(), units(queries, work), arrived.wait_limit());
-        let slot = entered.await.map_err(|refused| self.not_admitted(refused))?;
+        let entered = self.admission.enter(
+            caller.budget().account(),
+            units(queries, work),
+            arrived.wait_limit(),
+        );
+        let slot = entered
+            .await
+            .map_err(|refused| self.not_admitted(refused))?;
         caller.budget().expect_work(work).await;
         Ok(slot)
     }
@@ -118,7 +134,9 @@ impl Api {
         caller: &Caller,
         workers: impl Iterator<Item = &'a WorkerSpec>,
     ) -> Result<(), ApiError> {
-        let bytes = workers.map(|worker| ROW_BYTES + DESCRIPTION_COPIES * description_bytes(worker)).sum();
+        let bytes = workers
+            .map(|worker| ROW_BYTES + DESCRIPTION_COPIES * description_bytes(worker))
+            .sum();
         self.take(caller, Resource::AnswerBytes, bytes)
     }
 
@@ -129,27 +147,56 @@ impl Api {
         lengths: &[v1::MatchLength],
     ) -> Result<(), ApiError> {
         let ids = lengths.iter().flat_map(|length| &length.worker_ids);
-        let bytes = ids.map(|id| LENGTH_BYTES + DESCRIPTION_COPIES * id.len()).sum::<usize>();
-        self.take(caller, Resource::AnswerBytes, bytes + lengths.len() * ROW_BYTES)
+        let bytes = ids
+            .map(|id| LENGTH_BYTES + DESCRIPTION_COPIES * id.len())
+            .sum::<usize>();
+        self.take(
+            caller,
+            Resource::AnswerBytes,
+            bytes + lengths.len() * ROW_BYTES,
+        )
     }
 
     /// Takes a resource from the caller's share, and counts a refusal.
-    pub(super) fn take(&self, caller: &Caller, resource: Resource, amount: usize) -> Result<(), ApiError> {
-        Ok(caller.budget().take(resource, amount).inspect_err(|_| self.record_overload())?)
+    pub(super) fn take(
+        &self,
+        caller: &Caller,
+        resource: Resource,
+        amount: usize,
+    ) -> Result<(), ApiError> {
+        Ok(caller
+            .budget()
+            .take(resource, amount)
+            .inspect_err(|_| self.record_overload())?)
     }
 }
 
 /// Continues a call as a long one if the answer that it has reserved is large.
 pub(super) async fn expect_encoding(caller: &Caller) {
-    caller.budget().expect_work(caller.budget().held(Resource::AnswerBytes)).await;
+    caller
+        .budget()
+        .expect_work(caller.budget().held(Resource::AnswerBytes))
+        .await;
 }
 
 /// Returns the size of the texts that each row of a worker repeats.
 fn description_bytes(worker: &WorkerSpec) -> usize {
-    let optional = [&worker.address, &worker.service, &worker.role, &worker.pd_group];
+    let optional = [
+        &worker.address,
+        &worker.service,
+        &worker.role,
+        &worker.pd_group,
+    ];
     let names = worker.id.as_str().len() + worker.model.len();
-    let names = names + optional.into_iter().flatten().map(String::len).sum::<usize>();
-    let pod = worker.pod.as_ref().map_or(0, |pod| pod.namespace.len() + pod.name.len() + pod.uid.len());
+    let names = names
+        + optional
+            .into_iter()
+            .flatten()
+            .map(String::len)
+            .sum::<usize>();
+    let pod = worker.pod.as_ref().map_or(0, |pod| {
+        pod.namespace.len() + pod.name.len() + pod.uid.len()
+    });
     let label = |(key, value): (&String, &String)| size_of::<String>() + key.len() + value.len();
     names + pod + worker.labels.iter().map(label).sum::<usize>()
 }

@@ -26,7 +26,8 @@ use super::observe::CallName;
 use super::openapi::{self, Describe};
 use crate::access::Caller;
 
-pub(super) type Handler = Box<dyn Fn(Arc<Api>, Request) -> BoxFuture<'static, Response> + Send + Sync>;
+pub(super) type Handler =
+    Box<dyn Fn(Arc<Api>, Request) -> BoxFuture<'static, Response> + Send + Sync>;
 
 /// The caller of a request, and the time of its arrival.
 #[derive(Clone)]
@@ -39,10 +40,18 @@ pub(crate) struct RequestContext {
 impl RequestContext {
     /// Reads what the middleware has stored with a request. Fails if the request did not pass the guard.
     pub(crate) fn of(api: &Arc<Api>, extensions: &Extensions) -> Result<Self, ApiError> {
-        let Some((caller, arrived)) = extensions.get().cloned().zip(extensions.get().copied()) else {
-            return Err(ApiError::new(ApiErrorKind::Unauthenticated, "request was not authenticated"));
+        let Some((caller, arrived)) = extensions.get().cloned().zip(extensions.get().copied())
+        else {
+            return Err(ApiError::new(
+                ApiErrorKind::Unauthenticated,
+                "request was not authenticated",
+            ));
         };
-        Ok(Self { api: Arc::clone(api), caller, arrived })
+        Ok(Self {
+            api: Arc::clone(api),
+            caller,
+            arrived,
+        })
     }
 }
 
@@ -74,7 +83,10 @@ pub(super) trait ApiMessage:
 impl<T: Message + Default + Serialize + DeserializeOwned + ToSchema + 'static> ApiMessage for T {}
 
 /// The future of a call's function.
-pub(super) trait Answering<R>: Future<Output = Result<R, ApiError>> + Send + 'static {}
+pub(super) trait Answering<R>:
+    Future<Output = Result<R, ApiError>> + Send + 'static
+{
+}
 
 impl<R, F: Future<Output = Result<R, ApiError>> + Send + 'static> Answering<R> for F {}
 
@@ -83,26 +95,48 @@ type Rename<R> = Option<fn(&R) -> CallName>;
 
 /// Begins a row. Set its limits before its handlers.
 pub(super) fn call(name: &'static str, kind: CallKind) -> NativeCall {
-    NativeCall { spec: CallSpec::new(name, kind), rpc: None, route: None, grpc: None, http: None }
+    NativeCall {
+        spec: CallSpec::new(name, kind),
+        rpc: None,
+        route: None,
+        grpc: None,
+        http: None,
+    }
 }
 
 impl NativeCall {
     pub(super) fn rpc(self, path: &'static str) -> Self {
-        Self { rpc: Some(path), ..self }
+        Self {
+            rpc: Some(path),
+            ..self
+        }
     }
 
     pub(super) fn route(self, method: &'static str, path: &'static str) -> Self {
-        Self { route: Some((method, path)), ..self }
+        Self {
+            route: Some((method, path)),
+            ..self
+        }
     }
 
     /// Sets the repeated fields of a request without prompts or events.
     pub(super) fn small(self, shape: &'static MessageShape) -> Self {
-        Self { spec: CallSpec { shape, ..self.spec }, ..self }
+        Self {
+            spec: CallSpec { shape, ..self.spec },
+            ..self
+        }
     }
 
     /// Sets the repeated fields of a request with prompts or events.
     pub(super) fn large(self, shape: &'static MessageShape) -> Self {
-        Self { spec: CallSpec { shape, is_large: true, ..self.spec }, ..self }
+        Self {
+            spec: CallSpec {
+                shape,
+                is_large: true,
+                ..self.spec
+            },
+            ..self
+        }
     }
 
     /// Serves a function over gRPC and HTTP.
@@ -132,7 +166,8 @@ impl NativeCall {
             let service = service_fn(move |request: tonic::Request<Q>| {
                 let context = RequestContext::of(&api, request.extensions());
                 async move {
-                    let mut response = tonic::Response::new(answer(context?, request.into_inner()).await?);
+                    let mut response =
+                        tonic::Response::new(answer(context?, request.into_inner()).await?);
                     if let Some(name) = rename.map(|name| name(response.get_ref())) {
                         response.extensions_mut().insert(name);
                     }
@@ -153,16 +188,25 @@ impl NativeCall {
             let context = RequestContext::of(&api, request.extensions())?;
             let message = read_message(&api, spec, request).await?;
             let response = answer(context, message).await?;
-            Ok::<_, ApiError>((rename.map(|name| Extension(name(&response))), Json(response)))
+            Ok::<_, ApiError>((
+                rename.map(|name| Extension(name(&response))),
+                Json(response),
+            ))
         };
         self.raw_http(handle, openapi::messages::<Q, R>)
     }
 
-    pub(super) fn raw_grpc<F>(self, handle: impl Fn(Arc<Api>, Request) -> F + Send + Sync + 'static) -> Self
+    pub(super) fn raw_grpc<F>(
+        self,
+        handle: impl Fn(Arc<Api>, Request) -> F + Send + Sync + 'static,
+    ) -> Self
     where
         F: Future<Output: IntoResponse> + Send + 'static,
     {
-        Self { grpc: Some(boxed(handle)), ..self }
+        Self {
+            grpc: Some(boxed(handle)),
+            ..self
+        }
     }
 
     pub(super) fn raw_http<F>(
@@ -173,12 +217,19 @@ impl NativeCall {
     where
         F: Future<Output: IntoResponse> + Send + 'static,
     {
-        Self { http: Some((boxed(handle), describe)), ..self }
+        Self {
+            http: Some((boxed(handle), describe)),
+            ..self
+        }
     }
 
     pub(super) fn has_route(&self, method: &str, path: &str) -> bool {
-        let fits = |own: &str| own.split_once('{').map_or(own == path, |(start, _)| path.starts_with(start));
-        self.route.is_some_and(|(own_method, own)| own_method == method && fits(own))
+        let fits = |own: &str| {
+            own.split_once('{')
+                .map_or(own == path, |(start, _)| path.starts_with(start))
+        };
+        self.route
+            .is_some_and(|(own_method, own)| own_method == method && fits(own))
     }
 }
 
@@ -186,7 +237,11 @@ fn boxed<F>(handle: impl Fn(Arc<Api>, Request) -> F + Send + Sync + 'static) -> 
 where
     F: Future<Output: IntoResponse> + Send + 'static,
 {
-    Box::new(move |api, request| handle(api, request).map(IntoResponse::into_response).boxed())
+    Box::new(move |api, request| {
+        handle(api, request)
+            .map(IntoResponse::into_response)
+            .boxed()
+    })
 }
 
 pub(super) fn grpc_server<R: Message + 'static, Q: Message + Default + 'static>(

@@ -39,20 +39,58 @@ impl ApiErrorKind {
     /// Returns the gRPC code, HTTP status and name. The names are those of the gRPC codes.
     fn codes(self) -> (Grpc, StatusCode, &'static str) {
         match self {
-            Self::Invalid => (Grpc::InvalidArgument, StatusCode::BAD_REQUEST, "invalid_argument"),
+            Self::Invalid => (
+                Grpc::InvalidArgument,
+                StatusCode::BAD_REQUEST,
+                "invalid_argument",
+            ),
             Self::NotFound => (Grpc::NotFound, StatusCode::NOT_FOUND, "not_found"),
             Self::Exists => (Grpc::AlreadyExists, StatusCode::CONFLICT, "already_exists"),
-            Self::Precondition => {
-                (Grpc::FailedPrecondition, StatusCode::PRECONDITION_FAILED, "failed_precondition")
-            }
-            Self::TooLarge => (Grpc::ResourceExhausted, StatusCode::PAYLOAD_TOO_LARGE, "resource_exhausted"),
-            Self::Exhausted => (Grpc::ResourceExhausted, StatusCode::TOO_MANY_REQUESTS, "resource_exhausted"),
-            Self::Unauthenticated => (Grpc::Unauthenticated, StatusCode::UNAUTHORIZED, "unauthenticated"),
-            Self::Denied => (Grpc::PermissionDenied, StatusCode::FORBIDDEN, "permission_denied"),
-            Self::TimedOut => (Grpc::DeadlineExceeded, StatusCode::REQUEST_TIMEOUT, "deadline_exceeded"),
-            Self::MethodNotAllowed => (Grpc::Unimplemented, StatusCode::METHOD_NOT_ALLOWED, "unimplemented"),
-            Self::Unavailable => (Grpc::Unavailable, StatusCode::SERVICE_UNAVAILABLE, "unavailable"),
-            Self::Internal => (Grpc::Internal, StatusCode::INTERNAL_SERVER_ERROR, "internal"),
+            Self::Precondition => (
+                Grpc::FailedPrecondition,
+                StatusCode::PRECONDITION_FAILED,
+                "failed_precondition",
+            ),
+            Self::TooLarge => (
+                Grpc::ResourceExhausted,
+                StatusCode::PAYLOAD_TOO_LARGE,
+                "resource_exhausted",
+            ),
+            Self::Exhausted => (
+                Grpc::ResourceExhausted,
+                StatusCode::TOO_MANY_REQUESTS,
+                "resource_exhausted",
+            ),
+            Self::Unauthenticated => (
+                Grpc::Unauthenticated,
+                StatusCode::UNAUTHORIZED,
+                "unauthenticated",
+            ),
+            Self::Denied => (
+                Grpc::PermissionDenied,
+                StatusCode::FORBIDDEN,
+                "permission_denied",
+            ),
+            Self::TimedOut => (
+                Grpc::DeadlineExceeded,
+                StatusCode::REQUEST_TIMEOUT,
+                "deadline_exceeded",
+            ),
+            Self::MethodNotAllowed => (
+                Grpc::Unimplemented,
+                StatusCode::METHOD_NOT_ALLOWED,
+                "unimplemented",
+            ),
+            Self::Unavailable => (
+                Grpc::Unavailable,
+                StatusCode::SERVICE_UNAVAILABLE,
+                "unavailable",
+            ),
+            Self::Internal => (
+                Grpc::Internal,
+                StatusCode::INTERNAL_SERVER_ERROR,
+                "internal",
+            ),
         }
     }
 }
@@ -69,7 +107,12 @@ pub(crate) struct ApiError {
 
 impl ApiError {
     pub(crate) fn new(kind: ApiErrorKind, message: impl Into<String>) -> Self {
-        Self { kind, message: shortened(message.into()), field: String::new(), retry_after: None }
+        Self {
+            kind,
+            message: shortened(message.into()),
+            field: String::new(),
+            retry_after: None,
+        }
     }
 
     /// Sets how long the caller should wait before a retry.
@@ -80,10 +123,17 @@ impl ApiError {
 
     /// Creates an error about one field. The message contains the field's name too, because a gRPC status has no field
     /// for it.
-    pub(crate) fn for_field(kind: ApiErrorKind, field: impl Into<String>, message: impl AsRef<str>) -> Self {
+    pub(crate) fn for_field(
+        kind: ApiErrorKind,
+        field: impl Into<String>,
+        message: impl AsRef<str>,
+    ) -> Self {
         let field = shortened(field.into());
         let message = format!("{field}: {}", message.as_ref());
-        Self { field, ..Self::new(kind, message) }
+        Self {
+            field,
+            ..Self::new(kind, message)
+        }
     }
 
     pub(crate) fn invalid(field: impl Into<String>, message: impl AsRef<str>) -> Self {
@@ -91,8 +141,17 @@ impl ApiError {
     }
 
     /// Creates an error about a count above its limit. `what` is the unit, in plural.
-    pub(crate) fn over_limit(field: impl Into<String>, what: &str, found: usize, limit: usize) -> Self {
-        Self::for_field(ApiErrorKind::TooLarge, field, format!("{found} {what}, the limit is {limit}"))
+    pub(crate) fn over_limit(
+        field: impl Into<String>,
+        what: &str,
+        found: usize,
+        limit: usize,
+    ) -> Self {
+        Self::for_field(
+            ApiErrorKind::TooLarge,
+            field,
+            format!("{found} {what}, the limit is {limit}"),
+        )
     }
 
     /// Returns whether an authenticated caller lacks a right.
@@ -120,7 +179,11 @@ impl ApiError {
     /// Converts the error to a protocol message.
     pub(crate) fn to_message(&self) -> v1::Error {
         let (_, _, name) = self.kind.codes();
-        v1::Error { code: name.into(), message: self.message.clone(), field: self.field.clone() }
+        v1::Error {
+            code: name.into(),
+            message: self.message.clone(),
+            field: self.field.clone(),
+        }
     }
 }
 
@@ -139,9 +202,13 @@ impl From<ApiError> for tonic::Status {
         let mut status = Self::new(error.kind.codes().0, error.message);
         if let Some(after) = error.retry_after {
             // gRPC libraries that retry automatically use the second one.
-            status.metadata_mut().insert("retry-after", whole_seconds(after).into());
+            status
+                .metadata_mut()
+                .insert("retry-after", whole_seconds(after).into());
             let millis = u64::try_from(after.as_millis()).unwrap_or(u64::MAX).max(1);
-            status.metadata_mut().insert("grpc-retry-pushback-ms", millis.into());
+            status
+                .metadata_mut()
+                .insert("grpc-retry-pushback-ms", millis.into());
         }
         status
     }
@@ -161,13 +228,23 @@ pub(crate) struct ErrorBody {
 impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
         let (_, status, _) = self.kind.codes();
-        let mut response = (status, Json(ErrorBody { error: self.to_message() })).into_response();
+        let mut response = (
+            status,
+            Json(ErrorBody {
+                error: self.to_message(),
+            }),
+        )
+            .into_response();
         if let Some(after) = self.retry_after {
-            response.headers_mut().insert(header::RETRY_AFTER, whole_seconds(after).into());
+            response
+                .headers_mut()
+                .insert(header::RETRY_AFTER, whole_seconds(after).into());
         }
         if self.kind == ApiErrorKind::Unauthenticated {
             let scheme = HeaderValue::from_static("Bearer realm=\"kvindex\"");
-            response.headers_mut().insert(header::WWW_AUTHENTICATE, scheme);
+            response
+                .headers_mut()
+                .insert(header::WWW_AUTHENTICATE, scheme);
         }
         response
     }
@@ -270,7 +347,10 @@ impl From<axum::Error> for ApiError {
             }
             cause = this.source();
         }
-        Self::new(ApiErrorKind::Invalid, format!("the body could not be read: {error}"))
+        Self::new(
+            ApiErrorKind::Invalid,
+            format!("the body could not be read: {error}"),
+        )
     }
 }
 

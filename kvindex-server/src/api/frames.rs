@@ -32,7 +32,11 @@ impl FrameTracker {
         let mut done = 0;
         while !bytes.is_empty() {
             let missing = HEADER_BYTES - self.head_len;
-            let taken = if missing > 0 { missing.min(bytes.len()) } else { self.left.min(bytes.len()) };
+            let taken = if missing > 0 {
+                missing.min(bytes.len())
+            } else {
+                self.left.min(bytes.len())
+            };
             let (now, rest) = bytes.split_at(taken);
             if missing > 0 {
                 for (to, from) in self.head.iter_mut().skip(self.head_len).zip(now) {

@@ -27,10 +27,14 @@ pub(super) async fn match_stream(api: Arc<Api>, request: Request) -> Response {
     let mut server = grpc_server(&api);
     let answer = move |request: tonic::Request<Streaming<v1::MatchStreamRequest>>| {
         let context = RequestContext::of(&api, request.extensions());
-        let answers = context.and_then(|context| api.match_stream(context.caller, request.into_inner()));
+        let answers =
+            context.and_then(|context| api.match_stream(context.caller, request.into_inner()));
         ready(answers.map(tonic::Response::new).map_err(Status::from))
     };
-    server.streaming(service_fn(answer), request).await.into_response()
+    server
+        .streaming(service_fn(answer), request)
+        .await
+        .into_response()
 }
 
 pub(super) async fn watch(api: Arc<Api>, request: Request) -> Response {
@@ -38,23 +42,39 @@ pub(super) async fn watch(api: Arc<Api>, request: Request) -> Response {
     let answer = move |request: tonic::Request<v1::WatchRequest>| {
         let context = RequestContext::of(&api, request.extensions());
         let changes = context.and_then(|context| api.watch(&context.caller, request.into_inner()));
-        ready(changes.map(|changes| tonic::Response::new(changes.err_into::<Status>())).map_err(Status::from))
+        ready(
+            changes
+                .map(|changes| tonic::Response::new(changes.err_into::<Status>()))
+                .map_err(Status::from),
+        )
     };
-    server.server_streaming(service_fn(answer), request).await.into_response()
+    server
+        .server_streaming(service_fn(answer), request)
+        .await
+        .into_response()
 }
 
 /// `grpc.health.v1.Health/Check`. The node and each of its services are serving while `/readyz` succeeds.
 pub(super) async fn health(api: Arc<Api>, request: Request) -> Response {
     let mut server = grpc_server(&api).max_decoding_message_size(MAX_HEALTH_BYTES);
-    let status =
-        if api.why_not_ready().is_none() { ServingStatus::Serving } else { ServingStatus::NotServing };
+    let status = if api.why_not_ready().is_none() {
+        ServingStatus::Serving
+    } else {
+        ServingStatus::NotServing
+    };
     let answer = move |request: tonic::Request<HealthCheckRequest>| {
         let service = &request.get_ref().service;
         let mut services = CALLS.iter().filter_map(|call| call.rpc?.split('/').nth(1));
-        ready(match service.is_empty() || services.any(|known| known == service) {
-            true => Ok(tonic::Response::new(HealthCheckResponse { status: status.into() })),
-            false => Err(Status::not_found("unknown service; leave it empty for the whole node")),
-        })
+        ready(
+            match service.is_empty() || services.any(|known| known == service) {
+                true => Ok(tonic::Response::new(HealthCheckResponse {
+                    status: status.into(),
+                })),
+                false => Err(Status::not_found(
+                    "unknown service; leave it empty for the whole node",
+                )),
+            },
+        )
     };
     let request = request.map(|body| Body::new(Limited::new(body, MAX_HEALTH_BYTES)));
     match tokio::time::timeout(HEALTH_TIMEOUT, server.unary(service_fn(answer), request)).await {
@@ -72,7 +92,8 @@ pub(super) async fn reflection(_: Arc<Api>, request: Request) -> Response {
                 .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
         };
         let valid = "the descriptors are generated";
-        Routes::new(builder().build_v1().expect(valid)).add_service(builder().build_v1alpha().expect(valid))
+        Routes::new(builder().build_v1().expect(valid))
+            .add_service(builder().build_v1alpha().expect(valid))
     });
     SERVICES.clone().oneshot(request).await.into_response()
 }

@@ -25,14 +25,18 @@ pub(super) async fn guard<F: Future<Output = Response>>(
 ) -> Response {
     // tonic accepts any method, but only POST calls are recognized as queries and charged.
     if method.is_grpc && request.method() != axum::http::Method::POST {
-        return ApiError::new(ApiErrorKind::MethodNotAllowed, "gRPC calls must use POST").into_response();
+        return ApiError::new(ApiErrorKind::MethodNotAllowed, "gRPC calls must use POST")
+            .into_response();
     }
     // Health checks are answered without a token and under any load.
     if method.spec.kind == CallKind::Probe {
         return next(request).await;
     }
     let Some(connection) = request.extensions().get::<ConnectionInfo>().copied() else {
-        return refusal(method, ApiError::new(ApiErrorKind::Internal, "the request has no connection"));
+        return refusal(
+            method,
+            ApiError::new(ApiErrorKind::Internal, "the request has no connection"),
+        );
     };
     let caller = match api.identify(method, &request, connection) {
         Ok(caller) => caller,
@@ -52,8 +56,11 @@ pub(super) async fn guard<F: Future<Output = Response>>(
         return refusal(method, error);
     }
     request.extensions_mut().insert(caller.clone());
-    let limiter =
-        BodyLimiter::new(caller.budget(), method.spec.kind == CallKind::QueryStream, api.body_timeout);
+    let limiter = BodyLimiter::new(
+        caller.budget(),
+        method.spec.kind == CallKind::QueryStream,
+        api.body_timeout,
+    );
     let request = request.map(|body| limiter.wrap(body));
     let call = pin!(async { api.count_answer(&caller, method, next(request).await) });
     let response = run_call(caller.budget(), call).await;
@@ -62,7 +69,11 @@ pub(super) async fn guard<F: Future<Output = Response>>(
 }
 
 fn refusal(method: Method, error: ApiError) -> Response {
-    if method.is_grpc { Status::from(error).into_http::<Body>() } else { error.into_response() }
+    if method.is_grpc {
+        Status::from(error).into_http::<Body>()
+    } else {
+        error.into_response()
+    }
 }
 
 impl Api {
@@ -75,7 +86,10 @@ impl Api {
         if method.spec.kind == CallKind::Page {
             return Ok(self.access.anonymous(connection.client));
         }
-        let authorization = request.headers().get(header::AUTHORIZATION).map(|value| value.as_bytes());
+        let authorization = request
+            .headers()
+            .get(header::AUTHORIZATION)
+            .map(|value| value.as_bytes());
         self.access.authenticate(authorization, connection.client)
     }
 
@@ -89,7 +103,8 @@ impl Api {
     ) -> Result<(), ApiError> {
         // Other pages may link to the status page, whose files contain no data.
         if method.spec.kind != CallKind::Page {
-            self.access.check_origin(request, connection, method.spec.kind.is_change())?;
+            self.access
+                .check_origin(request, connection, method.spec.kind.is_change())?;
         }
         if let Some(right) = method.spec.kind.right() {
             caller.require(right)?;
@@ -98,7 +113,9 @@ impl Api {
             if method.spec.kind != CallKind::Batch {
                 self.charge(caller, 1)?;
             }
-            let checked = self.admission.check(caller.budget().account(), Arrived::of(request).wait_limit());
+            let checked = self
+                .admission
+                .check(caller.budget().account(), Arrived::of(request).wait_limit());
             checked.map_err(|refused| self.not_admitted(refused))?;
         }
         self.take(caller, Resource::Calls, 1)
@@ -119,7 +136,9 @@ impl Api {
 
     /// Charges queries to the rate limit of the caller's token.
     pub(super) fn charge(&self, caller: &Caller, queries: usize) -> Result<(), ApiError> {
-        caller.charge(queries).map_err(|limited| self.rate_limited(limited))
+        caller
+            .charge(queries)
+            .map_err(|limited| self.rate_limited(limited))
     }
 
     /// Charges queries to the tenant's rate limit.
@@ -129,7 +148,9 @@ impl Api {
         tenant: &str,
         queries: usize,
     ) -> Result<(), ApiError> {
-        caller.charge_tenant(tenant, queries).map_err(|limited| self.rate_limited(limited))
+        caller
+            .charge_tenant(tenant, queries)
+            .map_err(|limited| self.rate_limited(limited))
     }
 
     /// Counts a call that was refused because of overload.
@@ -158,14 +179,24 @@ impl Api {
             self.access.metrics().record_refusal("denied");
         }
         if let Some(name) = caller.name() {
-            self.access.metrics().record_call(name, if error.is_denied() { "denied" } else { "limited" });
+            self.access.metrics().record_call(
+                name,
+                if error.is_denied() {
+                    "denied"
+                } else {
+                    "limited"
+                },
+            );
         }
     }
 
     fn record_outcome(&self, caller: &Caller, response: &Response) {
-        let code =
-            response.headers().get("grpc-status").map(|value| tonic::Code::from_bytes(value.as_bytes()));
-        let is = |grpc: tonic::Code, http: u16| code == Some(grpc) || response.status().as_u16() == http;
+        let code = response
+            .headers()
+            .get("grpc-status")
+            .map(|value| tonic::Code::from_bytes(value.as_bytes()));
+        let is =
+            |grpc: tonic::Code, http: u16| code == Some(grpc) || response.status().as_u16() == http;
         let outcome = if is(tonic::Code::PermissionDenied, 403) {
             self.access.metrics().record_refusal("denied");
             "denied"

@@ -11,8 +11,8 @@ use super::error::ApiError;
 use crate::access::{Caller, Right};
 use crate::cluster::hits::{forward_report, hits_of_peers};
 use crate::hits::{
-    self, Bin, HitCounts, ModelTimeline, QueryContext, QueryScope, RETENTION_MS, RouteReport, Timeline,
-    UnmatchedRequest,
+    self, Bin, HitCounts, ModelTimeline, QueryContext, QueryScope, RETENTION_MS, RouteReport,
+    Timeline, UnmatchedRequest,
 };
 
 const DEFAULT_MINUTES: u32 = 15;
@@ -23,8 +23,10 @@ const MAX_REASON_BYTES: usize = 32;
 
 /// Returns what the statistics need to know about a query; `None` if they leave it out.
 pub(super) fn query_context(request: &v1::MatchRequest) -> Option<QueryContext> {
-    let context =
-        QueryContext { will_report: request.will_report, total_tokens: capped(request.total_tokens) };
+    let context = QueryContext {
+        will_report: request.will_report,
+        total_tokens: capped(request.total_tokens),
+    };
     (!request.skip_hits).then_some(context)
 }
 
@@ -46,26 +48,40 @@ pub(super) fn check_reason(reason: &str) -> Result<(), ApiError> {
 }
 
 /// Checks a report. Returns its request if that had no query, and `None` if it has a sample.
-fn unmatched_request(report: &v1::ReportRouteRequest) -> Result<Option<UnmatchedRequest>, ApiError> {
+fn unmatched_request(
+    report: &v1::ReportRouteRequest,
+) -> Result<Option<UnmatchedRequest>, ApiError> {
     let reason = &report.unmatched;
     match (report.sample_id, reason.is_empty()) {
         (1.., true) => return Ok(None),
         (0, false) => {}
         _ => {
-            return Err(ApiError::invalid("sample_id", "give either the sample_id of a match, or unmatched"));
+            return Err(ApiError::invalid(
+                "sample_id",
+                "give either the sample_id of a match, or unmatched",
+            ));
         }
     }
     check_reason(reason)?;
     let Some(prompt_tokens) = report.prompt_tokens.map(capped) else {
-        return Err(ApiError::invalid("prompt_tokens", "is required with unmatched; an estimate is enough"));
+        return Err(ApiError::invalid(
+            "prompt_tokens",
+            "is required with unmatched; an estimate is enough",
+        ));
     };
-    Ok(Some(UnmatchedRequest { reason: reason.clone(), prompt_tokens, cached_tokens: report.cached_tokens }))
+    Ok(Some(UnmatchedRequest {
+        reason: reason.clone(),
+        prompt_tokens,
+        cached_tokens: report.cached_tokens,
+    }))
 }
 
 impl Api {
     /// Returns this node's id; 0 before it is a member.
     pub(super) fn node_id(&self) -> u64 {
-        self.cluster.replica().map_or(0, |replica| replica.identity().node.0)
+        self.cluster
+            .replica()
+            .map_or(0, |replica| replica.identity().node.0)
     }
 
     /// Returns the public id of a sample. Its upper half names this node, so that any node can take the report.
@@ -89,10 +105,14 @@ impl Api {
             prompt_tokens,
             ..
         } = request;
-        let worker =
-            WorkerId::new(worker_id).map_err(|error| ApiError::invalid("worker_id", error.to_string()))?;
+        let worker = WorkerId::new(worker_id)
+            .map_err(|error| ApiError::invalid("worker_id", error.to_string()))?;
         // Another tenant's worker is ignored like an unknown one.
-        if !self.node.tenant_of(&worker).is_some_and(|tenant| caller.can_access(&tenant)) {
+        if !self
+            .node
+            .tenant_of(&worker)
+            .is_some_and(|tenant| caller.can_access(&tenant))
+        {
             return Ok(v1::ReportRouteResponse {});
         }
         if let Some(unmatched) = unmatched {
@@ -121,13 +141,24 @@ impl Api {
         arrived: Arrived,
     ) -> Result<v1::HitsResponse, ApiError> {
         caller.require(Right::Read)?;
-        let named = request.tenant.as_deref().map(|tenant| caller.tenant(Right::Read, tenant)).transpose()?;
-        let minutes = if request.minutes == 0 { DEFAULT_MINUTES } else { request.minutes };
+        let named = request
+            .tenant
+            .as_deref()
+            .map(|tenant| caller.tenant(Right::Read, tenant))
+            .transpose()?;
+        let minutes = if request.minutes == 0 {
+            DEFAULT_MINUTES
+        } else {
+            request.minutes
+        };
         let window_ms = u64::from(minutes) * 60_000;
         if window_ms > RETENTION_MS {
             return Err(ApiError::invalid(
                 "minutes",
-                format!("is {minutes}, but nodes keep only {}", RETENTION_MS / 60_000),
+                format!(
+                    "is {minutes}, but nodes keep only {}",
+                    RETENTION_MS / 60_000
+                ),
             ));
         }
         let slot = self.report_slot(caller, arrived).await?;
@@ -138,13 +169,15 @@ impl Api {
                 && request.model.as_ref().is_none_or(|named| named == model)
         });
         names.sort_unstable();
-        let (mut models, mut missing_nodes) = (self.node.hits().timelines(&names, window_ms), Vec::new());
+        let (mut models, mut missing_nodes) =
+            (self.node.hits().timelines(&names, window_ms), Vec::new());
         drop(slot);
         for answer in hits_of_peers(&self.cluster, names, window_ms).await {
             missing_nodes.extend(answer.as_ref().err().map(|node| node.0));
             for other in answer.unwrap_or_default() {
-                if let Some(own) =
-                    models.iter_mut().find(|own| (&own.tenant, &own.model) == (&other.tenant, &other.model))
+                if let Some(own) = models
+                    .iter_mut()
+                    .find(|own| (&own.tenant, &own.model) == (&other.tenant, &other.model))
                 {
                     own.timeline.add_node(other.timeline);
                 }
@@ -153,7 +186,12 @@ impl Api {
         Ok(v1::HitsResponse {
             models: models
                 .into_iter()
-                .map(|model| model_hits(&self.node.hits().cached_blocks(&model.tenant, &model.model), model))
+                .map(|model| {
+                    model_hits(
+                        &self.node.hits().cached_blocks(&model.tenant, &model.model),
+                        model,
+                    )
+                })
                 .collect(),
             minutes,
             period_ms: Timeline::period_ms(window_ms),
@@ -164,7 +202,11 @@ impl Api {
 
 fn model_hits(
     cached_blocks: &[usize],
-    ModelTimeline { tenant, model, timeline }: ModelTimeline,
+    ModelTimeline {
+        tenant,
+        model,
+        timeline,
+    }: ModelTimeline,
 ) -> v1::ModelHits {
     let total = timeline.total();
     let bin = |bin: Bin| v1::TokenBin {
@@ -203,7 +245,11 @@ fn model_hits(
         hit_rate: total.hit_rate(),
         prompt_tokens: total.prompt_tokens(),
         bins: Bin::ALL.map(bin).into(),
-        periods: timeline.periods().filter(|(_, counts)| counts.prompt_tokens() > 0).map(period).collect(),
+        periods: timeline
+            .periods()
+            .filter(|(_, counts)| counts.prompt_tokens() > 0)
+            .map(period)
+            .collect(),
         curve: total.curve().into_iter().map(point).collect(),
         breaks: total
             .breaks

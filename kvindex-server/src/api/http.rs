@@ -34,10 +34,18 @@ pub(super) async fn watch(
     request: Request,
 ) -> Result<Sse<impl Stream<Item = Result<Event, Infallible>>>, ApiError> {
     let params: WatchParams = parse_parameters(request.uri())?;
-    let worker_ids = params.worker_ids.split(',').filter(|id| !id.is_empty()).map(str::to_owned).collect();
+    let worker_ids = params
+        .worker_ids
+        .split(',')
+        .filter(|id| !id.is_empty())
+        .map(str::to_owned)
+        .collect();
     let changes = api.watch(
         &RequestContext::of(&api, request.extensions())?.caller,
-        v1::WatchRequest { worker_ids, model: params.model },
+        v1::WatchRequest {
+            worker_ids,
+            model: params.model,
+        },
     )?;
     let events = changes.map(|change| {
         // Serializing plain structs cannot fail.
@@ -56,9 +64,15 @@ pub(super) async fn watch(
 }
 
 pub(super) async fn metrics(api: Arc<Api>, request: Request) -> Result<Response, ApiError> {
-    RequestContext::of(&api, request.extensions())?.caller.require_global(Right::Metrics, "/metrics")?;
+    RequestContext::of(&api, request.extensions())?
+        .caller
+        .require_global(Right::Metrics, "/metrics")?;
     let content_type = "application/openmetrics-text; version=1.0.0; charset=utf-8";
-    Ok(([(header::CONTENT_TYPE, content_type)], api.render_metrics().await).into_response())
+    Ok((
+        [(header::CONTENT_TYPE, content_type)],
+        api.render_metrics().await,
+    )
+        .into_response())
 }
 
 pub(super) async fn healthz(api: Arc<Api>, _: Request) -> Response {
@@ -68,7 +82,11 @@ pub(super) async fn healthz(api: Arc<Api>, _: Request) -> Response {
 pub(super) async fn readyz(api: Arc<Api>, _: Request) -> Response {
     match api.why_not_ready() {
         None => healthy(&api, "ready\n"),
-        Some(reason) => (StatusCode::SERVICE_UNAVAILABLE, format!("not ready: {reason}\n")).into_response(),
+        Some(reason) => (
+            StatusCode::SERVICE_UNAVAILABLE,
+            format!("not ready: {reason}\n"),
+        )
+            .into_response(),
     }
 }
 

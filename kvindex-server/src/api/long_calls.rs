@@ -31,7 +31,14 @@ pub(super) async fn run_call<F: Future>(budget: &CallBudget, mut call: Pin<&mut 
 /// Resolves when the task is polled again. The call has registered the task's waker.
 async fn until_woken() {
     let mut has_waited = false;
-    poll_fn(|_| if std::mem::replace(&mut has_waited, true) { Poll::Ready(()) } else { Poll::Pending }).await;
+    poll_fn(|_| {
+        if std::mem::replace(&mut has_waited, true) {
+            Poll::Ready(())
+        } else {
+            Poll::Pending
+        }
+    })
+    .await;
 }
 
 #[cfg(test)]
@@ -44,11 +51,14 @@ mod tests {
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
     async fn other_tasks_run_while_a_long_call_works() {
         let call = tokio::spawn(async {
-            let (caller, (done, is_done)) = (Caller::unrestricted(), std::sync::mpsc::sync_channel(1));
+            let (caller, (done, is_done)) =
+                (Caller::unrestricted(), std::sync::mpsc::sync_channel(1));
             let work = async {
                 caller.budget().continue_long().await;
                 tokio::spawn(async move { done.send(()) });
-                std::future::ready(is_done).await.recv_timeout(Duration::from_secs(60))
+                std::future::ready(is_done)
+                    .await
+                    .recv_timeout(Duration::from_secs(60))
             };
             run_call(caller.budget(), std::pin::pin!(work)).await
         });

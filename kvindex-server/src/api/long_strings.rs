@@ -46,7 +46,9 @@ impl<'de> Visitor<'de> for ShortStrings {
                 text.len()
             )));
         }
-        Ok(Self { names_long_field: LONG_FIELDS.contains(&text) })
+        Ok(Self {
+            names_long_field: LONG_FIELDS.contains(&text),
+        })
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<Self, A::Error> {

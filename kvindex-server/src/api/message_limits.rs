@@ -81,7 +81,9 @@ pub(super) static MATCH: MessageShape = MessageShape {
     ],
 };
 
-static CANDIDATE_SET: MessageShape = MessageShape { fields: &[strings(1, "names", Limit::Candidates)] };
+static CANDIDATE_SET: MessageShape = MessageShape {
+    fields: &[strings(1, "names", Limit::Candidates)],
+};
 
 pub(super) static SCHEDULE: MessageShape = MessageShape {
     fields: &[
@@ -90,19 +92,36 @@ pub(super) static SCHEDULE: MessageShape = MessageShape {
     ],
 };
 
-pub(super) static PROGRESS: MessageShape =
-    MessageShape { fields: &[repeated::<v1::Progress>(1, "requests", Limit::Fixed(MAX_REPORTS), &LEAF)] };
+pub(super) static PROGRESS: MessageShape = MessageShape {
+    fields: &[repeated::<v1::Progress>(
+        1,
+        "requests",
+        Limit::Fixed(MAX_REPORTS),
+        &LEAF,
+    )],
+};
 
-pub(super) static BATCH: MessageShape =
-    MessageShape { fields: &[repeated::<v1::MatchRequest>(1, "requests", Limit::Batch, &MATCH)] };
+pub(super) static BATCH: MessageShape = MessageShape {
+    fields: &[repeated::<v1::MatchRequest>(
+        1,
+        "requests",
+        Limit::Batch,
+        &MATCH,
+    )],
+};
 
-pub(super) static STREAMED: MessageShape = MessageShape { fields: &[singular(2, "request", &MATCH)] };
+pub(super) static STREAMED: MessageShape = MessageShape {
+    fields: &[singular(2, "request", &MATCH)],
+};
 
 /// The checked fields have the same numbers as in `MatchRequest`.
-pub(super) static EXPLAIN: MessageShape = MessageShape { fields: MATCH.fields };
+pub(super) static EXPLAIN: MessageShape = MessageShape {
+    fields: MATCH.fields,
+};
 
-pub(super) static WATCH: MessageShape =
-    MessageShape { fields: &[strings(1, "worker_ids", Limit::Candidates)] };
+pub(super) static WATCH: MessageShape = MessageShape {
+    fields: &[strings(1, "worker_ids", Limit::Candidates)],
+};
 
 pub(super) static REGISTER: MessageShape = MessageShape {
     fields: &[
@@ -112,37 +131,84 @@ pub(super) static REGISTER: MessageShape = MessageShape {
     ],
 };
 
-static EXTRA_KEYS: MessageShape =
-    MessageShape { fields: &[repeated::<v1::ExtraKey>(1, "keys", Limit::TotalSize, &LEAF)] };
+static EXTRA_KEYS: MessageShape = MessageShape {
+    fields: &[repeated::<v1::ExtraKey>(1, "keys", Limit::TotalSize, &LEAF)],
+};
 
 static EVENT: MessageShape = MessageShape {
     fields: &[
         packed(4, "token_ids"),
-        repeated::<v1::BlockExtraKeys>(10, "extra_keys", Limit::Fixed(MAX_BLOCKS_PER_EVENT), &EXTRA_KEYS),
+        repeated::<v1::BlockExtraKeys>(
+            10,
+            "extra_keys",
+            Limit::Fixed(MAX_BLOCKS_PER_EVENT),
+            &EXTRA_KEYS,
+        ),
     ],
 };
 
-pub(super) static PUBLISH: MessageShape =
-    MessageShape { fields: &[repeated::<v1::PublishEvent>(6, "events", Limit::TotalSize, &EVENT)] };
+pub(super) static PUBLISH: MessageShape = MessageShape {
+    fields: &[repeated::<v1::PublishEvent>(
+        6,
+        "events",
+        Limit::TotalSize,
+        &EVENT,
+    )],
+};
 
 const fn singular(number: u32, name: &'static str, inner: &'static MessageShape) -> Field {
-    Field { number, name, limit: Limit::Singular, bytes: 0, inner }
+    Field {
+        number,
+        name,
+        limit: Limit::Singular,
+        bytes: 0,
+        inner,
+    }
 }
 
-const fn repeated<T>(number: u32, name: &'static str, limit: Limit, inner: &'static MessageShape) -> Field {
-    Field { number, name, limit, bytes: size_of::<T>(), inner }
+const fn repeated<T>(
+    number: u32,
+    name: &'static str,
+    limit: Limit,
+    inner: &'static MessageShape,
+) -> Field {
+    Field {
+        number,
+        name,
+        limit,
+        bytes: size_of::<T>(),
+        inner,
+    }
 }
 
 const fn packed(number: u32, name: &'static str) -> Field {
-    Field { number, name, limit: Limit::Packed, bytes: size_of::<u32>(), inner: &LEAF }
+    Field {
+        number,
+        name,
+        limit: Limit::Packed,
+        bytes: size_of::<u32>(),
+        inner: &LEAF,
+    }
 }
 
 const fn strings(number: u32, name: &'static str, limit: Limit) -> Field {
-    Field { number, name, limit, bytes: STRING_BYTES, inner: &LEAF }
+    Field {
+        number,
+        name,
+        limit,
+        bytes: STRING_BYTES,
+        inner: &LEAF,
+    }
 }
 
 const fn entries(number: u32, name: &'static str, limit: Limit) -> Field {
-    Field { number, name, limit, bytes: ENTRY_BYTES, inner: &LEAF }
+    Field {
+        number,
+        name,
+        limit,
+        bytes: ENTRY_BYTES,
+        inner: &LEAF,
+    }
 }
 
 /// Limits on the messages of one call.
@@ -160,8 +226,20 @@ pub(super) struct MessageLimits {
 }
 
 impl MessageLimits {
-    pub(super) fn of(CallSpec { kind, is_large, shape, .. }: CallSpec, limits: &ApiLimits) -> Self {
-        let max_message_bytes = if is_large { limits.body_bytes } else { small_body_limit(limits) };
+    pub(super) fn of(
+        CallSpec {
+            kind,
+            is_large,
+            shape,
+            ..
+        }: CallSpec,
+        limits: &ApiLimits,
+    ) -> Self {
+        let max_message_bytes = if is_large {
+            limits.body_bytes
+        } else {
+            small_body_limit(limits)
+        };
         let max_counted_depth = match kind {
             CallKind::QueryStream => 0,
             CallKind::Batch => 1,
@@ -169,7 +247,14 @@ impl MessageLimits {
         };
         let (batch, candidates, max_decoded_bytes) =
             (limits.batch, limits.candidates, max_decoded_bytes(limits));
-        Self { shape, max_message_bytes, max_counted_depth, batch, candidates, max_decoded_bytes }
+        Self {
+            shape,
+            max_message_bytes,
+            max_counted_depth,
+            batch,
+            candidates,
+            max_decoded_bytes,
+        }
     }
 
     /// Checks the number of elements found in a field.
@@ -184,7 +269,11 @@ impl MessageLimits {
             return Ok(());
         }
         let message = format!("more than {max} entries, the limit is {max}");
-        Err(ApiError::for_field(ApiErrorKind::TooLarge, field.name, message))
+        Err(ApiError::for_field(
+            ApiErrorKind::TooLarge,
+            field.name,
+            message,
+        ))
     }
 
     /// Adds one element of a field to `decoded_bytes`, the message's decoded size. Fails above the limit.
@@ -193,7 +282,11 @@ impl MessageLimits {
     }
 
     /// Adds the memory that packed numbers need in addition to their encoded bytes.
-    pub(super) fn add_packed(&self, bytes: &[u8], decoded_bytes: &mut usize) -> Result<(), ApiError> {
+    pub(super) fn add_packed(
+        &self,
+        bytes: &[u8],
+        decoded_bytes: &mut usize,
+    ) -> Result<(), ApiError> {
         // Only the last byte of a varint has no high bit.
         let numbers = count(bytes, |byte| byte < 0x80).saturating_mul(size_of::<u32>());
         self.grow(numbers.saturating_sub(bytes.len()), decoded_bytes)
@@ -210,7 +303,11 @@ impl MessageLimits {
 
     /// Checks the size of one message.
     pub(super) fn check_length(&self, bytes: usize) -> Result<(), ApiError> {
-        if bytes <= self.max_message_bytes { Ok(()) } else { Err(too_long(bytes, self.max_message_bytes)) }
+        if bytes <= self.max_message_bytes {
+            Ok(())
+        } else {
+            Err(too_long(bytes, self.max_message_bytes))
+        }
     }
 }
 
@@ -228,13 +325,20 @@ fn decoded_too_large(limit: usize) -> ApiError {
 }
 
 fn too_long(bytes: usize, limit: usize) -> ApiError {
-    let message = format!("the message has {bytes} bytes, the limit is {limit} ({})", limit_name(limit));
+    let message = format!(
+        "the message has {bytes} bytes, the limit is {limit} ({})",
+        limit_name(limit)
+    );
     ApiError::new(ApiErrorKind::TooLarge, message)
 }
 
 /// Returns the name of a size limit, for error messages.
 pub(super) fn limit_name(limit: usize) -> &'static str {
-    if limit == SMALL_BODY_BYTES { "for calls without prompts or events" } else { "limits.max_body" }
+    if limit == SMALL_BODY_BYTES {
+        "for calls without prompts or events"
+    } else {
+        "limits.max_body"
+    }
 }
 
 /// Returns the maximum size of a JSON body without prompts or events, in bytes.
@@ -258,8 +362,9 @@ pub(crate) fn check_json(body: &[u8], limits: &ApiLimits) -> Result<(), ApiError
     let texts = (count(body, |byte| byte == b'"') / 2).saturating_mul(STRING_BYTES);
     // Numbers are separated by commas and take at most eight bytes each. Their text is already part of the body's
     // length.
-    let numbers =
-        count(body, |byte| byte == b',').saturating_mul(size_of::<u64>()).saturating_sub(body.len());
+    let numbers = count(body, |byte| byte == b',')
+        .saturating_mul(size_of::<u64>())
+        .saturating_sub(body.len());
     if parts.saturating_add(texts).saturating_add(numbers) <= limit {
         Ok(())
     } else {
@@ -270,7 +375,9 @@ pub(crate) fn check_json(body: &[u8], limits: &ApiLimits) -> Result<(), ApiError
 /// Counts matching bytes. The compiler vectorizes this, because each chunk's count fits a byte.
 fn count(body: &[u8], wanted: impl Fn(u8) -> bool) -> usize {
     let count_chunk = |bytes: &[u8]| bytes.iter().map(|byte| u8::from(wanted(*byte))).sum::<u8>();
-    body.chunks(255).map(|bytes| usize::from(count_chunk(bytes))).sum()
+    body.chunks(255)
+        .map(|bytes| usize::from(count_chunk(bytes)))
+        .sum()
 }
 
 #[cfg(test)]
@@ -290,7 +397,10 @@ mod tests {
             let list = |count: usize| format!("{{\"requests\":[{}", part.repeat(count));
             check_json(list(100).as_bytes(), &limits).unwrap();
             let refused = check_json(list(scaled(4 << 20)).as_bytes(), &limits).unwrap_err();
-            assert!(refused.to_message().message.contains("when decoded"), "{part}");
+            assert!(
+                refused.to_message().message.contains("when decoded"),
+                "{part}"
+            );
         }
         check_json("1234,".repeat(scaled(4 << 20)).as_bytes(), &limits).unwrap();
         check_json("0,".repeat(scaled(32 << 20)).as_bytes(), &limits).unwrap_err();
@@ -306,8 +416,18 @@ mod tests {
                 "{call}"
             );
         }
-        for call in ["register", "unregister", "list_workers", "watch", "hand_over"] {
-            assert_eq!(MessageLimits::of(named(call).spec, &limits).max_message_bytes, 1 << 20, "{call}");
+        for call in [
+            "register",
+            "unregister",
+            "list_workers",
+            "watch",
+            "hand_over",
+        ] {
+            assert_eq!(
+                MessageLimits::of(named(call).spec, &limits).max_message_bytes,
+                1 << 20,
+                "{call}"
+            );
         }
     }
 }

@@ -132,7 +132,11 @@ impl Api {
     }
 
     /// Calls `visit` for each registered worker that the caller may see. Takes no query slot.
-    pub(crate) fn for_each_worker(&self, caller: &Caller, mut visit: impl FnMut(&WorkerDefinition)) {
+    pub(crate) fn for_each_worker(
+        &self,
+        caller: &Caller,
+        mut visit: impl FnMut(&WorkerDefinition),
+    ) {
         self.node.for_each_worker(|worker| {
             if caller.can_access(&worker.spec.tenant) {
                 visit(worker);
@@ -143,7 +147,9 @@ impl Api {
     /// Returns a registered worker of any tenant. Answers must not depend on workers that the caller may not see.
     pub(crate) fn definition(&self, worker_id: &str) -> Option<WorkerDefinition> {
         let id = WorkerId::new(worker_id).ok()?;
-        self.node.registered_worker(&id).map(|known| known.definition)
+        self.node
+            .registered_worker(&id)
+            .map(|known| known.definition)
     }
 
     /// Returns the distinct block sizes with which a tenant's workers of a model were registered. `None` stands for
@@ -165,7 +171,10 @@ impl Api {
             self.pools.registry(),
             self.node.hits().metrics(),
             crate::cluster::metrics::registry(&self.cluster),
-            crate::schedule::registry(&self.cluster.schedulers.all(), &scheduled_here(&self.cluster)),
+            crate::schedule::registry(
+                &self.cluster.schedulers.all(),
+                &scheduled_here(&self.cluster),
+            ),
         ];
         self.node.render_metrics(&others)
     }
@@ -173,8 +182,9 @@ impl Api {
     /// Returns `None` while the node accepts calls.
     fn why_not_ready(&self) -> Option<String> {
         let waits_for = Some(self.waits_for()).filter(|reason| !reason.is_empty());
-        waits_for
-            .or_else(|| (!self.is_ready()).then(|| "the node is starting, catching up or stopping".into()))
+        waits_for.or_else(|| {
+            (!self.is_ready()).then(|| "the node is starting, catching up or stopping".into())
+        })
     }
 
     fn is_ready(&self) -> bool {

@@ -24,8 +24,11 @@ pub(super) async fn observe<F: Future<Output = Response>>(
     request.extensions_mut().insert(arrived);
     let span = trace::span_of(method.spec.name, is_grpc, request.headers());
     let response = next(request).instrument(span.clone()).await;
-    let (transport, code) =
-        if is_grpc { ("grpc", grpc_code(&response)) } else { ("http", http_code_name(response.status())) };
+    let (transport, code) = if is_grpc {
+        ("grpc", grpc_code(&response))
+    } else {
+        ("http", http_code_name(response.status()))
+    };
     span.record("code", code);
     let method = match response.extensions().get() {
         Some(CallName(name)) => {
@@ -34,7 +37,14 @@ pub(super) async fn observe<F: Future<Output = Response>>(
         }
         None => method.spec.name,
     };
-    api.node.metrics().record_call(CallLabels { method, transport, code }, arrived.elapsed());
+    api.node.metrics().record_call(
+        CallLabels {
+            method,
+            transport,
+            code,
+        },
+        arrived.elapsed(),
+    );
     response
 }
 
@@ -44,6 +54,9 @@ pub(crate) struct CallName(pub(crate) &'static str);
 
 /// Returns the name of the answer's gRPC code. Answers with a body count as `ok`.
 fn grpc_code(response: &Response) -> &'static str {
-    let code = response.headers().get("grpc-status").map(|value| tonic::Code::from_bytes(value.as_bytes()));
+    let code = response
+        .headers()
+        .get("grpc-status")
+        .map(|value| tonic::Code::from_bytes(value.as_bytes()));
     grpc_code_name(code.unwrap_or(tonic::Code::Ok))
 }

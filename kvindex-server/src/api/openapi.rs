@@ -29,12 +29,16 @@ const ERRORS: [(&str, &str); 10] = [
     ("409", "The id is in use"),
     ("412", "The current state does not allow the call"),
     ("413", "The request exceeds a limit"),
-    ("429", "Over a rate limit or overloaded; see the retry-after header"),
+    (
+        "429",
+        "Over a rate limit or overloaded; see the retry-after header",
+    ),
     ("503", "The node or its cluster cannot answer now"),
 ];
 
-pub(super) static PROTOCOL: LazyLock<FileDescriptorSet> =
-    LazyLock::new(|| FileDescriptorSet::decode(kvindex_proto::FILE_DESCRIPTOR_SET).expect("it is generated"));
+pub(super) static PROTOCOL: LazyLock<FileDescriptorSet> = LazyLock::new(|| {
+    FileDescriptorSet::decode(kvindex_proto::FILE_DESCRIPTOR_SET).expect("it is generated")
+});
 
 /// The document's schemas by name.
 type Schemas = Map<String, Value>;
@@ -52,7 +56,8 @@ fn document() -> Value {
     for call in CALLS.iter() {
         if let (Some((method, path)), Some((_, describe))) = (call.route, &call.http) {
             let operation = describe(method, &mut schemas);
-            paths[path.replace('*', "")][method.to_lowercase()] = complete(operation, call, &mut schemas);
+            paths[path.replace('*', "")][method.to_lowercase()] =
+                complete(operation, call, &mut schemas);
         }
     }
     json!({
@@ -93,9 +98,13 @@ fn comment_of(path: &str) -> Option<String> {
     let (service, method) = path.strip_prefix("/kvindex.v1.")?.split_once('/')?;
     PROTOCOL.file.iter().find_map(|file| {
         let service = file.service.iter().position(|it| it.name() == service)?;
-        let method = file.service[service].method.iter().position(|it| it.name() == method)?;
+        let method = file.service[service]
+            .method
+            .iter()
+            .position(|it| it.name() == method)?;
         let mut locations = file.source_code_info.as_ref()?.location.iter();
-        let location = locations.find(|it| it.path == [SERVICE, service as i32, METHOD, method as i32])?;
+        let location =
+            locations.find(|it| it.path == [SERVICE, service as i32, METHOD, method as i32])?;
         Some(Vec::from_iter(location.leading_comments().split_whitespace()).join(" "))
     })
 }
@@ -114,18 +123,27 @@ fn parameters<T: ToSchema>(place: &str) -> Value {
     let parameter = |(name, field): (&String, &Value)| {
         // An optional field may be null, but a parameter can only be absent.
         let mut schema = json!({"type": field["type"].get(0).unwrap_or(&field["type"])});
-        for key in ["format", "minimum", "maximum"].into_iter().filter(|key| field.get(key).is_some()) {
+        for key in ["format", "minimum", "maximum"]
+            .into_iter()
+            .filter(|key| field.get(key).is_some())
+        {
             schema[key] = field[key].clone();
         }
         let description = field["description"].as_str().unwrap_or_default();
         json!({"name": name, "in": place, "required": place == "path", "description": description, "schema": schema})
     };
-    message["properties"].as_object().into_iter().flatten().map(parameter).collect()
+    message["properties"]
+        .as_object()
+        .into_iter()
+        .flatten()
+        .map(parameter)
+        .collect()
 }
 
 pub(super) fn messages<Q: ToSchema, R: ToSchema>(method: &str, schemas: &mut Schemas) -> Value {
     let content = json!({JSON: {"schema": reference::<R>(schemas)}});
-    let mut operation = json!({"responses": {"200": {"description": "Success", "content": content}}});
+    let mut operation =
+        json!({"responses": {"200": {"description": "Success", "content": content}}});
     match method {
         "GET" => operation["parameters"] = parameters::<Q>("query"),
         "DELETE" => operation["parameters"] = parameters::<Q>("path"),
@@ -152,7 +170,10 @@ fn plain(summary: &str, content_type: &str) -> Value {
 }
 
 pub(super) fn metrics(_: &str, _: &mut Schemas) -> Value {
-    plain("Returns the metrics in OpenMetrics text format.", "application/openmetrics-text")
+    plain(
+        "Returns the metrics in OpenMetrics text format.",
+        "application/openmetrics-text",
+    )
 }
 
 pub(super) fn itself(_: &str, _: &mut Schemas) -> Value {
@@ -164,8 +185,7 @@ pub(super) fn healthz(_: &str, _: &mut Schemas) -> Value {
 }
 
 pub(super) fn readyz(_: &str, _: &mut Schemas) -> Value {
-    let summary =
-        "Returns 200 from when the node has applied its stored state until it stops. Engines have no effect.";
+    let summary = "Returns 200 from when the node has applied its stored state until it stops. Engines have no effect.";
     let mut operation = plain(summary, "text/plain");
     operation["responses"]["503"] =
         json!({"description": "Why the node is not ready", "content": {"text/plain": {}}});

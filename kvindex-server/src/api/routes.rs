@@ -32,27 +32,48 @@ impl Routes {
     /// Returns the routes of the public port: the native ones and those of `dialects`. `with_metrics` is false if
     /// metrics have a port of their own.
     pub(crate) fn public(api: &Arc<Api>, dialects: Router, with_metrics: bool) -> Self {
-        let page = if api.serves_ui { crate::ui::router() } else { Router::new() };
-        Self::new(api, dialects.merge(page), |kind| with_metrics || kind != CallKind::Metrics)
+        let page = if api.serves_ui {
+            crate::ui::router()
+        } else {
+            Router::new()
+        };
+        Self::new(api, dialects.merge(page), |kind| {
+            with_metrics || kind != CallKind::Metrics
+        })
     }
 
     /// Returns the routes of the metrics port: metrics, health and readiness.
     pub(crate) fn metrics(api: &Arc<Api>) -> Self {
-        Self::new(api, Router::new(), |kind| matches!(kind, CallKind::Metrics | CallKind::Probe))
+        Self::new(api, Router::new(), |kind| {
+            matches!(kind, CallKind::Metrics | CallKind::Probe)
+        })
     }
 
     fn new(api: &Arc<Api>, mut http: Router, serves: impl Fn(CallKind) -> bool) -> Self {
         let calls = Vec::from_iter(CALLS.iter().filter(|call| serves(call.spec.kind)));
         for &call in &calls {
-            let (Some((method, path)), Some((handle, _))) = (call.route, &call.http) else { continue };
-            let filter =
-                method.parse::<http::Method>().ok().and_then(|method| MethodFilter::try_from(method).ok());
+            let (Some((method, path)), Some((handle, _))) = (call.route, &call.http) else {
+                continue;
+            };
+            let filter = method
+                .parse::<http::Method>()
+                .ok()
+                .and_then(|method| MethodFilter::try_from(method).ok());
             let api = Arc::clone(api);
             let handle = move |request: Request| handle(api, request);
-            http = http.route(path, on(filter.expect("a row has a standard method"), handle));
+            http = http.route(
+                path,
+                on(filter.expect("a row has a standard method"), handle),
+            );
         }
-        let http = http.method_not_allowed_fallback(method_not_allowed).fallback(no_route);
-        Self { api: Arc::clone(api), calls, http }
+        let http = http
+            .method_not_allowed_fallback(method_not_allowed)
+            .fallback(no_route);
+        Self {
+            api: Arc::clone(api),
+            calls,
+            http,
+        }
     }
 
     /// Returns the call of a request, and its handler if it is a native gRPC call.
@@ -60,22 +81,36 @@ impl Routes {
         let path = request.uri().path();
         // For gRPC, the guard rejects all methods but POST.
         if let Some(&call) = self.calls.iter().find(|call| call.rpc == Some(path)) {
-            return (Method { spec: call.spec, is_grpc: true }, call.grpc.as_ref());
+            return (
+                Method {
+                    spec: call.spec,
+                    is_grpc: true,
+                },
+                call.grpc.as_ref(),
+            );
         }
         // HEAD has the routes of GET.
-        let verb = if request.method() == http::Method::HEAD { "GET" } else { request.method().as_str() };
-        let mut dialects = self.api.dialect_calls.iter();
-        let (spec, is_grpc) = if let Some(call) = self.calls.iter().find(|call| call.has_route(verb, path)) {
-            (call.spec, false)
-        } else if let Some((method, _, spec)) =
-            dialects.find(|(method, own, _)| *own == path && [verb, GRPC].contains(method))
-        {
-            (*spec, *method == GRPC)
-        } else if verb == "GET" && (matches!(path, "/" | "/ui") || path.starts_with("/ui/")) {
-            (CallSpec::new("ui", CallKind::Page), false)
+        let verb = if request.method() == http::Method::HEAD {
+            "GET"
         } else {
-            (CallSpec::new("other", CallKind::Description), has_grpc_body(request.headers()))
+            request.method().as_str()
         };
+        let mut dialects = self.api.dialect_calls.iter();
+        let (spec, is_grpc) =
+            if let Some(call) = self.calls.iter().find(|call| call.has_route(verb, path)) {
+                (call.spec, false)
+            } else if let Some((method, _, spec)) =
+                dialects.find(|(method, own, _)| *own == path && [verb, GRPC].contains(method))
+            {
+                (*spec, *method == GRPC)
+            } else if verb == "GET" && (matches!(path, "/" | "/ui") || path.starts_with("/ui/")) {
+                (CallSpec::new("ui", CallKind::Page), false)
+            } else {
+                (
+                    CallSpec::new("other", CallKind::Description),
+                    has_grpc_body(request.headers()),
+                )
+            };
         (Method { spec, is_grpc }, None)
     }
 
@@ -85,7 +120,11 @@ impl Routes {
             detach().await;
         }
         if let Some(handle) = grpc {
-            return handle(Arc::clone(&self.api), with_message_limits(request, spec, &self.api.limits)).await;
+            return handle(
+                Arc::clone(&self.api),
+                with_message_limits(request, spec, &self.api.limits),
+            )
+            .await;
         }
         // Boxed, so that its size does not add to the future of every call.
         let Ok(response) = Box::pin(self.http.clone().call(request)).await;
@@ -97,23 +136,33 @@ impl RequestHandler for Routes {
     fn handle(&self, request: Request) -> impl Future<Output = Response> + Send {
         let (api, (method, grpc)) = (&*self.api, self.identify(&request));
         observe(api, method, request, move |request| {
-            guard(api, method, request, move |request| self.route(method.spec, grpc, request))
+            guard(api, method, request, move |request| {
+                self.route(method.spec, grpc, request)
+            })
         })
     }
 }
 
 fn has_grpc_body(headers: &HeaderMap) -> bool {
-    headers.get("content-type").is_some_and(|value| value.as_bytes().starts_with(b"application/grpc"))
+    headers
+        .get("content-type")
+        .is_some_and(|value| value.as_bytes().starts_with(b"application/grpc"))
 }
 
 async fn no_route(headers: HeaderMap, uri: Uri) -> Response {
     if has_grpc_body(&headers) {
         return Status::unimplemented(format!("no method {}", uri.path())).into_http();
     }
-    ApiError::new(ApiErrorKind::NotFound, format!("no route {}; see /openapi.json", uri.path()))
-        .into_response()
+    ApiError::new(
+        ApiErrorKind::NotFound,
+        format!("no route {}; see /openapi.json", uri.path()),
+    )
+    .into_response()
 }
 
 async fn method_not_allowed(method: http::Method, uri: Uri) -> ApiError {
-    ApiError::new(ApiErrorKind::MethodNotAllowed, format!("{} does not support {method}", uri.path()))
+    ApiError::new(
+        ApiErrorKind::MethodNotAllowed,
+        format!("{} does not support {method}", uri.path()),
+    )
 }

@@ -44,7 +44,10 @@ impl Api {
     fn model_key(&self, caller: &Caller, tenant: &str, name: &str) -> Result<ModelKey, ApiError> {
         let tenant = caller.tenant(Right::Read, tenant)?;
         let first_name = self.node.model_of_second_name(tenant, name);
-        Ok(ModelKey { tenant: tenant.into(), model: first_name.as_deref().unwrap_or(name).into() })
+        Ok(ModelKey {
+            tenant: tenant.into(),
+            model: first_name.as_deref().unwrap_or(name).into(),
+        })
     }
 
     pub(super) async fn schedule(
@@ -53,21 +56,30 @@ impl Api {
         message: &v1::ScheduleRequest,
         arrived: Arrived,
     ) -> Result<v1::ScheduleResponse, ApiError> {
-        let prompt = message.prompt.as_ref().ok_or_else(|| ApiError::invalid("prompt", "is required"))?;
+        let prompt = message
+            .prompt
+            .as_ref()
+            .ok_or_else(|| ApiError::invalid("prompt", "is required"))?;
         check_reason(&message.unmatched)?;
-        let query =
-            message.unmatched.is_empty().then(|| ValidatedQuery::from_prompt(prompt, &self.limits, caller));
+        let query = message
+            .unmatched
+            .is_empty()
+            .then(|| ValidatedQuery::from_prompt(prompt, &self.limits, caller));
         let call = ScheduleCall {
             api: self,
             caller,
             message,
             key: self.model_key(caller, &prompt.tenant, &prompt.model)?,
             validated: ValidatedSchedule::new(message, prompt, &self.limits)?,
-            query: query.transpose()?.map(|query| query.with_first_name(&self.node)),
+            query: query
+                .transpose()?
+                .map(|query| query.with_first_name(&self.node)),
         };
         let mut response = call.round(arrived, None).await?;
         while response.engine.is_none() && message.wait_ms.is_none() {
-            response = call.round(Arrived::streamed(0), Some(arrived.elapsed())).await?;
+            response = call
+                .round(Arrived::streamed(0), Some(arrived.elapsed()))
+                .await?;
         }
         Ok(response)
     }
@@ -79,9 +91,17 @@ impl Api {
     ) -> Result<v1::ReportProgressResponse, ApiError> {
         caller.require(Right::Read)?;
         if message.requests.len() > MAX_REPORTS {
-            return Err(ApiError::over_limit("requests", "reports", message.requests.len(), MAX_REPORTS));
+            return Err(ApiError::over_limit(
+                "requests",
+                "reports",
+                message.requests.len(),
+                MAX_REPORTS,
+            ));
         }
-        caller.budget().expect_work(message.requests.len() * REPORT_WORK).await;
+        caller
+            .budget()
+            .expect_work(message.requests.len() * REPORT_WORK)
+            .await;
         let (mut by_name, mut routes) = (BTreeMap::<_, Vec<_>>::new(), Vec::new());
         for (position, progress) in message.requests.iter().enumerate() {
             let within = |error: ApiError| error.within(&format!("requests[{position}]"));
@@ -90,7 +110,10 @@ impl Api {
                 .as_ref()
                 .ok_or_else(|| within(ApiError::invalid("reservation", "is required")))?;
             let report = convert::report(progress, reservation).map_err(within)?;
-            by_name.entry((&reservation.tenant, &reservation.model)).or_default().push(report);
+            by_name
+                .entry((&reservation.tenant, &reservation.model))
+                .or_default()
+                .push(report);
             if progress.state() == v1::ProgressState::Ended
                 && (reservation.sample_id != 0 || !reservation.unmatched.is_empty())
             {
@@ -101,18 +124,25 @@ impl Api {
                 });
             }
         }
-        let deliveries = by_name.into_iter().map(|((tenant, model), reports)| async move {
-            let key = self.model_key(caller, tenant, model)?;
-            if self.cluster.schedulers.of(&key).is_some() {
-                call_scheduler(&self.cluster, &key, SchedulerCall::Report(reports), None).await;
-            }
-            Ok(())
-        });
-        let delivered: Result<(), ApiError> =
-            join_all(Vec::from_iter(deliveries)).await.into_iter().collect();
+        let deliveries = by_name
+            .into_iter()
+            .map(|((tenant, model), reports)| async move {
+                let key = self.model_key(caller, tenant, model)?;
+                if self.cluster.schedulers.of(&key).is_some() {
+                    call_scheduler(&self.cluster, &key, SchedulerCall::Report(reports), None).await;
+                }
+                Ok(())
+            });
+        let delivered: Result<(), ApiError> = join_all(Vec::from_iter(deliveries))
+            .await
+            .into_iter()
+            .collect();
         // An error means an engine that is no worker, which has no statistics.
-        let counted =
-            join_all(Vec::from_iter(routes.into_iter().map(|route| self.report_route(caller, route))));
+        let counted = join_all(Vec::from_iter(
+            routes
+                .into_iter()
+                .map(|route| self.report_route(caller, route)),
+        ));
         let _ = tokio::time::timeout(STATISTICS_TIMEOUT, counted).await;
         delivered.map(|()| v1::ReportProgressResponse {})
     }
@@ -124,27 +154,41 @@ impl Api {
         arrived: Arrived,
     ) -> Result<v1::ScheduleStatusResponse, ApiError> {
         caller.require(Right::Read)?;
-        let tenant =
-            message.tenant.as_deref().map(|tenant| caller.tenant(Right::Read, tenant)).transpose()?;
+        let tenant = message
+            .tenant
+            .as_deref()
+            .map(|tenant| caller.tenant(Right::Read, tenant))
+            .transpose()?;
         let (slot, mut keys) = (self.report_slot(caller, arrived).await?, BTreeSet::new());
         self.for_each_worker(caller, |worker| {
             let spec = &worker.spec;
             if tenant.is_none_or(|tenant| tenant == spec.tenant)
                 && message.model.as_ref().is_none_or(|it| *it == spec.model)
             {
-                keys.insert(ModelKey { tenant: spec.tenant.clone(), model: spec.model.clone() });
+                keys.insert(ModelKey {
+                    tenant: spec.tenant.clone(),
+                    model: spec.model.clone(),
+                });
             }
         });
         drop(slot);
-        let replies = join_all(Vec::from_iter(
-            keys.iter().map(|key| call_scheduler(&self.cluster, key, SchedulerCall::Status, None)),
-        ))
-        .await;
+        let replies =
+            join_all(Vec::from_iter(keys.iter().map(|key| {
+                call_scheduler(&self.cluster, key, SchedulerCall::Status, None)
+            })))
+            .await;
         let models = replies.into_iter().filter_map(|(reply, node)| {
-            let SchedulerReply::Status(status) = reply else { return None };
-            Some(v1::ModelSchedule { node_id: node.map_or_else(|| self.node_id(), |node| node.0), ..status? })
+            let SchedulerReply::Status(status) = reply else {
+                return None;
+            };
+            Some(v1::ModelSchedule {
+                node_id: node.map_or_else(|| self.node_id(), |node| node.0),
+                ..status?
+            })
         });
-        Ok(v1::ScheduleStatusResponse { models: models.collect() })
+        Ok(v1::ScheduleStatusResponse {
+            models: models.collect(),
+        })
     }
 }
 
@@ -165,29 +209,51 @@ impl ScheduleCall<'_> {
         };
         let fleet = api.cluster.schedulers.of(key).ok_or_else(unknown)?.fleet();
         let freshness = Some(api.freshness(self.caller, false));
-        let mut known = self.match_engines(&fleet, arrived, held_for.is_none()).await?;
+        let mut known = self
+            .match_engines(&fleet, arrived, held_for.is_none())
+            .await?;
         let candidates = validated.candidates(&known);
-        let blind = validated.blind_reason(&known.matches, &candidates).unwrap_or_default().into();
-        let sample_id = known.matches.sample.map_or(0, |sample| api.sample_id(sample));
+        let blind = validated
+            .blind_reason(&known.matches, &candidates)
+            .unwrap_or_default()
+            .into();
+        let sample_id = known
+            .matches
+            .sample
+            .map_or(0, |sample| api.sample_id(sample));
         let submission = Submission {
             sample_id,
             ..validated.submission(&mut known, candidates, held_for.unwrap_or_default())
         };
         let call = SchedulerCall::Submit(Box::new(submission));
-        let assigned = match call_scheduler(&api.cluster, key, call, arrived.remote_wait_limit()).await.0 {
+        let assigned = match call_scheduler(&api.cluster, key, call, arrived.remote_wait_limit())
+            .await
+            .0
+        {
             SchedulerReply::Assigned(assignment, sample_id) => Some((assignment, sample_id)),
             SchedulerReply::Held => None,
             refusal => return Err(refused(&refusal)),
         };
-        let response = v1::ScheduleResponse { blind, freshness, ..validated.response(key, &known, assigned) };
-        if response.engine.iter().chain(&response.decode).any(|engine| engine.worker_id.is_empty()) {
+        let response = v1::ScheduleResponse {
+            blind,
+            freshness,
+            ..validated.response(key, &known, assigned)
+        };
+        if response
+            .engine
+            .iter()
+            .chain(&response.decode)
+            .any(|engine| engine.worker_id.is_empty())
+        {
             return Err(ApiError::new(
                 ApiErrorKind::Precondition,
                 "the chosen worker has just left; call again with a new request_id",
             ));
         }
-        if let Some(reservation) =
-            response.reservation.as_ref().filter(|it| sample_id != 0 && it.sample_id == sample_id)
+        if let Some(reservation) = response
+            .reservation
+            .as_ref()
+            .filter(|it| sample_id != 0 && it.sample_id == sample_id)
         {
             // The sample is on this node, so this does not wait.
             let _ = Box::pin(api.report_route(self.caller, route_of(reservation))).await;
@@ -202,39 +268,74 @@ impl ScheduleCall<'_> {
         is_first: bool,
     ) -> Result<MatchedFleet<'f>, ApiError> {
         let (api, caller, message) = (self.api, self.caller, self.message);
-        let query = self.query.as_ref().map(|validated| validated.query().with_stamp_lengths(true));
-        let has_tokens = query.as_ref().is_some_and(|query| matches!(query.prompt, Prompt::Tokens { .. }));
+        let query = self
+            .query
+            .as_ref()
+            .map(|validated| validated.query().with_stamp_lengths(true));
+        let has_tokens = query
+            .as_ref()
+            .is_some_and(|query| matches!(query.prompt, Prompt::Tokens { .. }));
         let uses_pool = has_tokens && api.pools.has_pool(&self.key.tenant, &self.key.model);
-        let query = query.map(|query| query.with_top_k(Some(if uses_pool { POOL_ROWS } else { 0 })));
-        let in_index = query.as_ref().map(|query| api.node.cost(query, PreparedQuery::new)).transpose()?;
-        let mut cost = Cost::of(message.prompt.as_ref(), &[], uses_pool, in_index.unwrap_or_default());
+        let query =
+            query.map(|query| query.with_top_k(Some(if uses_pool { POOL_ROWS } else { 0 })));
+        let in_index = query
+            .as_ref()
+            .map(|query| api.node.cost(query, PreparedQuery::new))
+            .transpose()?;
+        let mut cost = Cost::of(
+            message.prompt.as_ref(),
+            &[],
+            uses_pool,
+            in_index.unwrap_or_default(),
+        );
         cost.work += CANDIDATE_WORK * self.validated.name_count.max(fleet.engines.len());
         if is_first {
             api.charge_cost(caller, &self.key.tenant, cost)?;
         }
         let slot = api.query_slot(caller, 1, cost.work, arrived).await?;
         let Some(query) = query else {
-            return Ok(MatchedFleet { fleet, matches: EngineMatches::default(), pool: None });
+            return Ok(MatchedFleet {
+                fleet,
+                matches: EngineMatches::default(),
+                pool: None,
+            });
         };
-        let context = QueryContext { will_report: true, total_tokens: capped(message.total_tokens) };
+        let context = QueryContext {
+            will_report: true,
+            total_tokens: capped(message.total_tokens),
+        };
         let counted = (is_first && !message.skip_hits).then_some(context);
-        let matches =
-            api.with_memory(caller, cost, || api.node.match_engines(&query, fleet.block_size, counted))??;
-        let lookup = if uses_pool { api.pools.prepare(&query) } else { None };
+        let matches = api.with_memory(caller, cost, || {
+            api.node.match_engines(&query, fleet.block_size, counted)
+        })??;
+        let lookup = if uses_pool {
+            api.pools.prepare(&query)
+        } else {
+            None
+        };
         drop(slot);
         let pool = match lookup {
-            Some(lookup) => {
-                Some(Box::pin(lookup.run(matches.best.iter().collect(), arrived.remote_wait_limit())).await)
-            }
+            Some(lookup) => Some(
+                Box::pin(lookup.run(matches.best.iter().collect(), arrived.remote_wait_limit()))
+                    .await,
+            ),
             None => None,
         };
-        Ok(MatchedFleet { fleet, matches, pool })
+        Ok(MatchedFleet {
+            fleet,
+            matches,
+            pool,
+        })
     }
 }
 
 /// Returns the call's name in metrics. A held call has its own, because its time says nothing about the node.
 pub(super) fn call_name(response: &v1::ScheduleResponse) -> CallName {
-    CallName(if response.engine.is_none() || response.held_ms > 0 { "schedule_held" } else { "schedule" })
+    CallName(if response.engine.is_none() || response.held_ms > 0 {
+        "schedule_held"
+    } else {
+        "schedule"
+    })
 }
 
 fn refused(reply: &SchedulerReply) -> ApiError {
@@ -255,9 +356,10 @@ fn refused(reply: &SchedulerReply) -> ApiError {
             );
             ApiError::new(ApiErrorKind::Exhausted, message)
         }
-        other => {
-            ApiError::new(ApiErrorKind::Internal, format!("unexpected reply of the scheduler: {other:?}"))
-        }
+        other => ApiError::new(
+            ApiErrorKind::Internal,
+            format!("unexpected reply of the scheduler: {other:?}"),
+        ),
     }
 }
 

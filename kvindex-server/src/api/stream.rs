@@ -60,14 +60,21 @@ impl StreamCaller {
         let mut changes = api.access.changes();
         // The file may have changed since the guard authenticated the caller.
         changes.mark_changed();
-        Self { api: Arc::clone(api), caller, changes }
+        Self {
+            api: Arc::clone(api),
+            caller,
+            changes,
+        }
     }
 
     /// Waits until the caller loses access to the stream: its token, the right, or a tenant. Returns the error for the
     /// caller.
     async fn access_revoked(&mut self) -> ApiError {
         loop {
-            self.api.access.changed(&self.caller, &mut self.changes).await;
+            self.api
+                .access
+                .changed(&self.caller, &mut self.changes)
+                .await;
             let current = match self.api.access.reauthenticate(&self.caller) {
                 Ok(current) => current,
                 Err(auth_error) => return auth_error.into(),
@@ -75,9 +82,13 @@ impl StreamCaller {
             if let Err(denied) = current.require(Right::Read) {
                 return denied.into();
             }
-            let (mut before, sees_all) =
-                (self.caller.tenants().into_iter().flatten(), self.caller.has_all_tenants());
-            if (sees_all && !current.has_all_tenants()) || before.any(|tenant| !current.can_access(tenant)) {
+            let (mut before, sees_all) = (
+                self.caller.tenants().into_iter().flatten(),
+                self.caller.has_all_tenants(),
+            );
+            if (sees_all && !current.has_all_tenants())
+                || before.any(|tenant| !current.can_access(tenant))
+            {
                 return ApiError::new(
                     ApiErrorKind::Denied,
                     "the token's tenants have changed; open the stream again",
@@ -119,15 +130,20 @@ impl StreamCaller {
 impl Api {
     fn open_stream(&self, caller: &Caller) -> Result<StreamPermit, ApiError> {
         let tenant_guard = caller.open_stream().map_err(|(tenant, limit)| {
-            let message =
-                format!("tenant {tenant:?} has {limit} streams open, which is the limit (max_streams)");
+            let message = format!(
+                "tenant {tenant:?} has {limit} streams open, which is the limit (max_streams)"
+            );
             ApiError::new(ApiErrorKind::Exhausted, message)
         })?;
         self.take(caller, Resource::Streams, 1)?;
         let budget = caller.budget().split_off(Resource::Streams, 1);
         let metrics = self.node.metrics().clone();
         metrics.stream_opened();
-        Ok(StreamPermit { _budget: budget, _tenant_guard: tenant_guard, metrics })
+        Ok(StreamPermit {
+            _budget: budget,
+            _tenant_guard: tenant_guard,
+            metrics,
+        })
     }
 
     /// Answers queries in the order received, until the client disconnects or the server stops.
@@ -232,12 +248,17 @@ impl Api {
 
 /// Returns the answers of a queue. The largest one so far stays counted, because the encoder keeps its buffer.
 fn dequeue<T>(queue: mpsc::Receiver<Queued<T>>) -> impl Stream<Item = T> {
-    futures_util::stream::unfold((queue, None), |(mut queue, largest): (_, Option<CallBudget>)| async move {
-        let (answer, memory) = queue.recv().await?;
-        let largest =
-            largest.into_iter().chain([memory]).max_by_key(|memory| memory.held(Resource::AnswerBytes));
-        Some((answer, (queue, largest)))
-    })
+    futures_util::stream::unfold(
+        (queue, None),
+        |(mut queue, largest): (_, Option<CallBudget>)| async move {
+            let (answer, memory) = queue.recv().await?;
+            let largest = largest
+                .into_iter()
+                .chain([memory])
+                .max_by_key(|memory| memory.held(Resource::AnswerBytes));
+            Some((answer, (queue, largest)))
+        },
+    )
 }
 
 /// Selects the changes that a watcher gets.
@@ -249,16 +270,26 @@ struct WatchFilter {
 
 impl WatchFilter {
     fn new(request: v1::WatchRequest) -> Self {
-        Self { workers: request.worker_ids.into_iter().collect(), model: request.model }
+        Self {
+            workers: request.worker_ids.into_iter().collect(),
+            model: request.model,
+        }
     }
 
     fn bytes(&self) -> usize {
-        self.workers.iter().chain(&self.model).map(|name| 2 * size_of::<String>() + name.len()).sum()
+        self.workers
+            .iter()
+            .chain(&self.model)
+            .map(|name| 2 * size_of::<String>() + name.len())
+            .sum()
     }
 
     fn accepts(&self, event: &FeedEvent) -> bool {
         (self.workers.is_empty() || self.workers.contains(event.worker.as_str()))
-            && self.model.as_deref().is_none_or(|model| event.model.as_deref() == Some(model))
+            && self
+                .model
+                .as_deref()
+                .is_none_or(|model| event.model.as_deref() == Some(model))
     }
 }
 

@@ -13,7 +13,10 @@ use super::{grpc, http, openapi};
 
 /// Requests are looked up in this order.
 pub(super) static CALLS: LazyLock<Vec<NativeCall>> = LazyLock::new(|| {
-    [queries(), schedule(), ingest(), cluster(), operations()].into_iter().flatten().collect()
+    [queries(), schedule(), ingest(), cluster(), operations()]
+        .into_iter()
+        .flatten()
+        .collect()
 });
 
 /// Returns the call with this name in metrics.
@@ -21,7 +24,10 @@ pub(super) static CALLS: LazyLock<Vec<NativeCall>> = LazyLock::new(|| {
 /// # Panics
 /// Panics if there is none.
 pub(super) fn named(name: &str) -> &'static NativeCall {
-    CALLS.iter().find(|call| call.spec.name == name).expect("the name of a call")
+    CALLS
+        .iter()
+        .find(|call| call.spec.name == name)
+        .expect("the name of a call")
 }
 
 fn queries() -> Vec<NativeCall> {
@@ -96,9 +102,11 @@ fn schedule() -> Vec<NativeCall> {
         call("schedule_status", Query)
             .rpc("/kvindex.v1.ScheduleService/ScheduleStatus")
             .route("GET", "/v1/schedule")
-            .both(
-                |cx, request| async move { cx.api.schedule_status(&cx.caller, &request, cx.arrived).await },
-            ),
+            .both(|cx, request| async move {
+                cx.api
+                    .schedule_status(&cx.caller, &request, cx.arrived)
+                    .await
+            }),
     ]
 }
 
@@ -153,14 +161,20 @@ fn cluster() -> Vec<NativeCall> {
 
 fn operations() -> Vec<NativeCall> {
     vec![
-        call("metrics", Metrics).route("GET", "/metrics").raw_http(http::metrics, openapi::metrics),
-        call("healthz", Probe).route("GET", "/healthz").raw_http(http::healthz, openapi::healthz),
+        call("metrics", Metrics)
+            .route("GET", "/metrics")
+            .raw_http(http::metrics, openapi::metrics),
+        call("healthz", Probe)
+            .route("GET", "/healthz")
+            .raw_http(http::healthz, openapi::healthz),
         call("readyz", Probe)
             .rpc("/grpc.health.v1.Health/Check")
             .route("GET", "/readyz")
             .raw_grpc(grpc::health)
             .raw_http(http::readyz, openapi::readyz),
-        call("openapi", Description).route("GET", "/openapi.json").raw_http(openapi::serve, openapi::itself),
+        call("openapi", Description)
+            .route("GET", "/openapi.json")
+            .raw_http(openapi::serve, openapi::itself),
         call("reflection", Description)
             .rpc("/grpc.reflection.v1.ServerReflection/ServerReflectionInfo")
             .raw_grpc(grpc::reflection),

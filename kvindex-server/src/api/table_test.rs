@@ -10,12 +10,25 @@ use crate::api::openapi::PROTOCOL;
 fn assert_limited(type_name: &str, shape: &shapes::MessageShape) {
     let mut messages = PROTOCOL.file.iter().flat_map(|file| &file.message_type);
     // The entries of a map are no message of the file.
-    let Some(message) = messages.find(|it| type_name == format!(".kvindex.v1.{}", it.name())) else { return };
+    let Some(message) = messages.find(|it| type_name == format!(".kvindex.v1.{}", it.name()))
+    else {
+        return;
+    };
     for field in &message.field {
-        let limited = shape.fields.iter().find(|it| it.number == field.number() as u32);
+        let limited = shape
+            .fields
+            .iter()
+            .find(|it| it.number == field.number() as u32);
         let grows = field.label() == Label::Repeated && field.r#type() != Type::Fixed64;
-        assert!(limited.map_or(!grows, |it| it.name == field.name()), "{type_name}.{}", field.name());
-        assert_limited(field.type_name(), limited.map_or(&shapes::LEAF, |it| it.inner));
+        assert!(
+            limited.map_or(!grows, |it| it.name == field.name()),
+            "{type_name}.{}",
+            field.name()
+        );
+        assert_limited(
+            field.type_name(),
+            limited.map_or(&shapes::LEAF, |it| it.inner),
+        );
     }
 }
 
@@ -26,9 +39,19 @@ fn every_rpc_has_a_row_with_a_right_and_limits() {
     for service in services {
         for method in &service.method {
             let path = format!("/kvindex.v1.{}/{}", service.name(), method.name());
-            let row = CALLS.iter().find(|call| call.rpc == Some(&path)).expect(&path);
-            assert!(row.grpc.is_some() && row.spec.kind.right().is_some(), "{path}");
-            assert_eq!(row.spec.kind.is_stream(), method.server_streaming(), "{path}");
+            let row = CALLS
+                .iter()
+                .find(|call| call.rpc == Some(&path))
+                .expect(&path);
+            assert!(
+                row.grpc.is_some() && row.spec.kind.right().is_some(),
+                "{path}"
+            );
+            assert_eq!(
+                row.spec.kind.is_stream(),
+                method.server_streaming(),
+                "{path}"
+            );
             assert_limited(method.input_type(), row.spec.shape);
         }
     }

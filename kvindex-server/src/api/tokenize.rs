@@ -6,8 +6,8 @@ use bytes::Bytes;
 use kvindex_core::WorkerId;
 use kvindex_core::query::Tokens;
 use kvindex_engines::{
-    Api as EngineApi, EngineAddress, EngineModel, MAX_RENDERED_BYTES, ModelSelection, PartialPrompt,
-    PromptError, PromptRequest, RequestBody, select_model,
+    Api as EngineApi, EngineAddress, EngineModel, MAX_RENDERED_BYTES, ModelSelection,
+    PartialPrompt, PromptError, PromptRequest, RequestBody, select_model,
 };
 use kvindex_proto::v1;
 use serde_json::json;
@@ -29,9 +29,15 @@ const MAX_LISTED_MODELS: usize = 10;
 
 /// Fields that an engine must not get with the node's API key, each with the reason.
 const REFUSED_FIELDS: [(&str, &str); 3] = [
-    ("chat_template", "the engine would run it with the node's API key"),
+    (
+        "chat_template",
+        "the engine would run it with the node's API key",
+    ),
     ("prompt_embeds", "embeddings have no token ids"),
-    ("previous_response_id", "the earlier turns must be part of the input"),
+    (
+        "previous_response_id",
+        "the earlier turns must be part of the input",
+    ),
 ];
 
 /// A worker that may render a request.
@@ -57,11 +63,16 @@ impl Api {
 
         let (api, mut body) = read_body(request)?;
         let name = body.model();
-        let ModelSelection { engines, model, adapter } = self.select_engines(tenant, name.as_deref())?;
+        let ModelSelection {
+            engines,
+            model,
+            adapter,
+        } = self.select_engines(tenant, name.as_deref())?;
         if let (None, Some(name), [_, ..]) = (&model, &name, engines.as_slice())
             && engines.iter().all(|engine| engine.model.served.is_some())
         {
-            let message = format!("{name:?} belongs to several models of the index; name one of them");
+            let message =
+                format!("{name:?} belongs to several models of the index; name one of them");
             return Err(ApiError::invalid("model", message));
         }
         let (Some(model), Some(first)) = (model, engines.first()) else {
@@ -74,11 +85,14 @@ impl Api {
                 json!(served_name(&first.model, name.as_deref().unwrap_or(&model))).to_string(),
             );
         }
-        let prompt =
-            PromptRequest::read(api, &body, first.model.kind).map_err(|error| invalid_prompt(&error))?;
+        let prompt = PromptRequest::read(api, &body, first.model.kind)
+            .map_err(|error| invalid_prompt(&error))?;
         let ids = match prompt.ids_without_engine() {
             Some(ids) => ids.map_err(|error| invalid_prompt(&error))?,
-            None => self.render(tenant, name.as_deref(), &model, &prompt, &engines).await?,
+            None => {
+                self.render(tenant, name.as_deref(), &model, &prompt, &engines)
+                    .await?
+            }
         };
         self.take(caller, Resource::AnswerBytes, ids.len())?;
         Ok(v1::TokenizeResponse {
@@ -108,8 +122,9 @@ impl Api {
                     kind: worker.spec.engine,
                     served: None,
                 };
-                let target =
-                    worker.engine_address().map(|address| (address, self.engines.headers_for(worker)));
+                let target = worker
+                    .engine_address()
+                    .map(|address| (address, self.engines.headers_for(worker)));
                 engines.push(RenderingEngine {
                     worker: worker.spec.id.clone(),
                     model,
@@ -119,13 +134,17 @@ impl Api {
             }
         });
         for engine in &mut engines {
-            engine.model.served =
-                self.node.reports().get(&engine.worker).and_then(|report| report.models.clone());
+            engine.model.served = self
+                .node
+                .reports()
+                .get(&engine.worker)
+                .and_then(|report| report.models.clone());
         }
         fastrand::shuffle(&mut engines);
         // Engines that have answered the node come first.
         engines.sort_by_key(|engine| engine.model.served.is_none());
-        select_model(engines, name, |engine| &engine.model).map_err(|_| self.model_error(tenant, name))
+        select_model(engines, name, |engine| &engine.model)
+            .map_err(|_| self.model_error(tenant, name))
     }
 
     /// Returns the error for a name that selects no model, or several.
@@ -138,13 +157,18 @@ impl Api {
         });
         let known = Vec::from_iter(models.into_iter().take(MAX_LISTED_MODELS)).join(", ");
         let (kind, message) = match name {
-            _ if known.is_empty() => {
-                (ApiErrorKind::NotFound, "no workers are registered for this tenant".into())
-            }
-            Some(name) => {
-                (ApiErrorKind::NotFound, format!("no worker serves {name:?}; known models: {known}"))
-            }
-            None => (ApiErrorKind::Invalid, format!("is required; known models: {known}")),
+            _ if known.is_empty() => (
+                ApiErrorKind::NotFound,
+                "no workers are registered for this tenant".into(),
+            ),
+            Some(name) => (
+                ApiErrorKind::NotFound,
+                format!("no worker serves {name:?}; known models: {known}"),
+            ),
+            None => (
+                ApiErrorKind::Invalid,
+                format!("is required; known models: {known}"),
+            ),
         };
         ApiError::for_field(kind, "model", message)
     }
@@ -161,20 +185,33 @@ impl Api {
         let bytes = prompt.bytes_to_render().unwrap_or(0);
         let timeout = ENGINE_TIMEOUT + Duration::from_micros(MICROS_PER_BYTE * bytes as u64);
         // A tenant's own model may have the name of the operator's.
-        let service =
-            self.render_services.get(model).filter(|_| engines.iter().any(|engine| !engine.by_tenant));
+        let service = self
+            .render_services
+            .get(model)
+            .filter(|_| engines.iter().any(|engine| !engine.by_tenant));
         let targets: Vec<_> = match service {
             Some(service) => vec![(service.clone(), self.engines.operator_headers())],
-            None => engines.iter().filter_map(|engine| engine.target.clone()).take(MAX_ATTEMPTS).collect(),
+            None => engines
+                .iter()
+                .filter_map(|engine| engine.target.clone())
+                .take(MAX_ATTEMPTS)
+                .collect(),
         };
         let mut failure =
-            "no worker of this model has an HTTP address; register one, or use token ids".to_owned();
+            "no worker of this model has an HTTP address; register one, or use token ids"
+                .to_owned();
         for (address, headers) in targets {
-            let ids =
-                tokio::time::timeout(timeout, self.engines.renderer.token_ids(prompt, &address, &headers))
-                    .await;
-            let timed_out =
-                |_| Err(PromptError::Failed(format!("no response within {} s", timeout.as_secs())));
+            let ids = tokio::time::timeout(
+                timeout,
+                self.engines.renderer.token_ids(prompt, &address, &headers),
+            )
+            .await;
+            let timed_out = |_| {
+                Err(PromptError::Failed(format!(
+                    "no response within {} s",
+                    timeout.as_secs()
+                )))
+            };
             let error = match ids.unwrap_or_else(timed_out) {
                 Ok(ids) => return Ok(ids),
                 Err(PromptError::Rejected(404)) if name.is_some_and(|name| name != model) => {
@@ -197,9 +234,15 @@ fn read_body(request: &v1::TokenizeRequest) -> Result<(EngineApi, RequestBody), 
     let json = match (request.text.as_str(), request.request.as_str()) {
         (text, "") if !text.is_empty() => json!({"prompt": text}).to_string(),
         ("", json) if !json.is_empty() => json.to_owned(),
-        _ => return Err(ApiError::new(ApiErrorKind::Invalid, "give either text or request")),
+        _ => {
+            return Err(ApiError::new(
+                ApiErrorKind::Invalid,
+                "give either text or request",
+            ));
+        }
     };
-    let mut body = RequestBody::parse(&json.into()).map_err(|error| ApiError::invalid("request", error))?;
+    let mut body =
+        RequestBody::parse(&json.into()).map_err(|error| ApiError::invalid("request", error))?;
     check_fields(&body)?;
     if let Some(arguments) = body.raw("chat_template_kwargs") {
         // Engines take a template from here too.
@@ -210,31 +253,56 @@ fn read_body(request: &v1::TokenizeRequest) -> Result<(EngineApi, RequestBody), 
         body.set("model", json!(request.model).to_string());
     }
     let api = if request.api == v1::RequestApi::Unspecified as i32 {
-        let fields = "has no prompt; expected messages, prompt, input, text, token_ids or input_ids";
+        let fields =
+            "has no prompt; expected messages, prompt, input, text, token_ids or input_ids";
         EngineApi::of_body(&body).ok_or_else(|| ApiError::invalid("request", fields))?
     } else {
-        let names = || format!("must be one of {}", EngineApi::ALL.map(EngineApi::name).join(", "));
-        let named = EngineApi::ALL.into_iter().find(|api| api.name() == request.api().name());
+        let names = || {
+            format!(
+                "must be one of {}",
+                EngineApi::ALL.map(EngineApi::name).join(", ")
+            )
+        };
+        let named = EngineApi::ALL
+            .into_iter()
+            .find(|api| api.name() == request.api().name());
         named.ok_or_else(|| ApiError::invalid("api", names()))?
     };
     Ok((api, body))
 }
 
 fn check_fields(body: &RequestBody) -> Result<(), ApiError> {
-    match REFUSED_FIELDS.iter().find(|(field, _)| body.raw(field).is_some()) {
-        Some((field, reason)) => Err(ApiError::invalid("request", format!("remove {field}: {reason}"))),
+    match REFUSED_FIELDS
+        .iter()
+        .find(|(field, _)| body.raw(field).is_some())
+    {
+        Some((field, reason)) => Err(ApiError::invalid(
+            "request",
+            format!("remove {field}: {reason}"),
+        )),
         None => Ok(()),
     }
 }
 
 /// Returns a name of the base model that the engine accepts. The name in the index may be none of them.
 fn served_name<'a>(model: &'a EngineModel, name: &'a str) -> &'a str {
-    let names = model.served.as_ref().map_or(&[][..], |served| &served.names);
-    names.iter().find(|served| *served == name).or(names.first()).map_or(name, String::as_str)
+    let names = model
+        .served
+        .as_ref()
+        .map_or(&[][..], |served| &served.names);
+    names
+        .iter()
+        .find(|served| *served == name)
+        .or(names.first())
+        .map_or(name, String::as_str)
 }
 
 fn invalid_prompt(error: &PromptError) -> ApiError {
-    let kind = if *error == PromptError::TooLarge { ApiErrorKind::TooLarge } else { ApiErrorKind::Invalid };
+    let kind = if *error == PromptError::TooLarge {
+        ApiErrorKind::TooLarge
+    } else {
+        ApiErrorKind::Invalid
+    };
     ApiError::for_field(kind, "request", error.to_string())
 }
 
@@ -244,7 +312,9 @@ fn remedy(error: &PromptError) -> &'static str {
         PromptError::NoRenderRoute | PromptError::Truncated => {
             ", or name a render service in server.render_services"
         }
-        PromptError::Rejected(401 | 403) => "; the node needs the engine's API key in server.engine_key_file",
+        PromptError::Rejected(401 | 403) => {
+            "; the node needs the engine's API key in server.engine_key_file"
+        }
         PromptError::Rejected(_) => "; send the request to the engine to see its error",
         _ => "; check the worker's address, or use token ids",
     }

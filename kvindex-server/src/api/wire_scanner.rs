@@ -52,7 +52,11 @@ struct Level {
 
 impl Level {
     fn new(shape: &'static MessageShape, left: usize) -> Self {
-        Self { shape, left, counts: [0; MAX_FIELDS] }
+        Self {
+            shape,
+            left,
+            counts: [0; MAX_FIELDS],
+        }
     }
 }
 
@@ -168,7 +172,10 @@ impl WireScanner {
         match self.state {
             ScanState::Key => self.key(number),
             ScanState::Length(field) => self.field(field, number),
-            ScanState::Varint | ScanState::Header(_) | ScanState::Skip(_) | ScanState::Packed(_) => {
+            ScanState::Varint
+            | ScanState::Header(_)
+            | ScanState::Skip(_)
+            | ScanState::Packed(_) => {
                 self.end_field();
                 Ok(())
             }
@@ -251,7 +258,11 @@ impl WireScanner {
         while self.levels.last().is_some_and(|level| level.left == 0) {
             self.levels.pop();
         }
-        self.state = if self.levels.is_empty() { ScanState::Header(0) } else { ScanState::Key };
+        self.state = if self.levels.is_empty() {
+            ScanState::Header(0)
+        } else {
+            ScanState::Key
+        };
     }
 }
 
@@ -262,7 +273,9 @@ fn malformed() -> ApiError {
 /// Returns whether a message of the named call is within the limits.
 pub(crate) fn walk(call: &str, message: &[u8], limits: &ApiLimits) -> bool {
     let mut scanner = WireScanner::new(MessageLimits::of(named(call).spec, limits));
-    let length = u32::try_from(message.len()).unwrap_or(u32::MAX).to_be_bytes();
+    let length = u32::try_from(message.len())
+        .unwrap_or(u32::MAX)
+        .to_be_bytes();
     let head = scanner.read(&[0]).and_then(|()| scanner.read(&length));
     head.and_then(|()| scanner.read(message)).is_ok()
 }
@@ -282,7 +295,11 @@ pub(super) struct ScannedBody {
 
 impl ScannedBody {
     pub(super) fn wrap(body: Body, bounds: MessageLimits) -> Body {
-        Body::new(Self { body, scanner: WireScanner::new(bounds), next: None })
+        Body::new(Self {
+            body,
+            scanner: WireScanner::new(bounds),
+            next: None,
+        })
     }
 }
 
@@ -299,7 +316,10 @@ impl HttpBody for ScannedBody {
             return Poll::Ready(Some(next.map(Frame::data).map_err(axum::Error::new)));
         }
         let frame = ready!(Pin::new(&mut this.body).poll_frame(cx));
-        let Some(chunk) = frame.as_ref().and_then(|frame| frame.as_ref().ok()?.data_ref()) else {
+        let Some(chunk) = frame
+            .as_ref()
+            .and_then(|frame| frame.as_ref().ok()?.data_ref())
+        else {
             return Poll::Ready(frame);
         };
         let starts_message = matches!(this.scanner.state, ScanState::Header(0));
@@ -323,7 +343,11 @@ impl HttpBody for ScannedBody {
     }
 
     fn size_hint(&self) -> SizeHint {
-        let held = self.next.as_ref().and_then(|next| next.as_ref().ok()).map_or(0, Bytes::len);
+        let held = self
+            .next
+            .as_ref()
+            .and_then(|next| next.as_ref().ok())
+            .map_or(0, Bytes::len);
         size_hint_with(&self.body.size_hint(), held)
     }
 }

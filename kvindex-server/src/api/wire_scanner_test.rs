@@ -9,7 +9,11 @@ use prost::Message;
 use tokio_stream::StreamExt;
 
 fn limits() -> ApiLimits {
-    ApiLimits { batch: 4, candidates: 3, ..Config::defaults().limits }
+    ApiLimits {
+        batch: 4,
+        candidates: 3,
+        ..Config::defaults().limits
+    }
 }
 
 /// Scales a size. Only the full tier uses the default `limits.max_body`, and messages that exceed it.
@@ -18,7 +22,12 @@ fn scaled(size: usize) -> usize {
 }
 
 fn framed(message: &[u8]) -> Vec<u8> {
-    [&[0][..], &u32::try_from(message.len()).unwrap().to_be_bytes(), message].concat()
+    [
+        &[0][..],
+        &u32::try_from(message.len()).unwrap().to_be_bytes(),
+        message,
+    ]
+    .concat()
 }
 
 /// Scans a body in pieces of `cut` bytes. Returns the error's message if the body is refused.
@@ -28,13 +37,23 @@ fn scan_in_pieces(call: &str, bytes: &[u8], cut: usize) -> Result<(), String> {
 
 /// Like [`scan_in_pieces`], with a [`scaled`] `limits.max_body`.
 fn scan_scaled(call: &str, bytes: &[u8], cut: usize) -> Result<(), String> {
-    scan_with(&ApiLimits { body_bytes: scaled(limits().body_bytes), ..limits() }, call, bytes, cut)
+    scan_with(
+        &ApiLimits {
+            body_bytes: scaled(limits().body_bytes),
+            ..limits()
+        },
+        call,
+        bytes,
+        cut,
+    )
 }
 
 fn scan_with(limits: &ApiLimits, call: &str, bytes: &[u8], cut: usize) -> Result<(), String> {
     let mut scanner = WireScanner::new(MessageLimits::of(named(call).spec, limits));
     let mut pieces = bytes.chunks(cut);
-    pieces.try_for_each(|piece| scanner.read(piece)).map_err(|error| error.to_message().message)?;
+    pieces
+        .try_for_each(|piece| scanner.read(piece))
+        .map_err(|error| error.to_message().message)?;
     assert!(
         matches!(scanner.state, ScanState::Header(0)),
         "the input ends between two messages: {scanner:?}"
@@ -43,7 +62,11 @@ fn scan_with(limits: &ApiLimits, call: &str, bytes: &[u8], cut: usize) -> Result
 }
 
 fn question(items: usize, candidates: usize, labels: usize) -> v1::MatchRequest {
-    let item = v1::PromptItem { identifier: "i".repeat(200), offset: 1 << 40, length: 300 };
+    let item = v1::PromptItem {
+        identifier: "i".repeat(200),
+        offset: 1 << 40,
+        length: 300,
+    };
     let prompt = v1::Prompt {
         model: "m".into(),
         token_ids: vec![7, 300, 70_000],
@@ -55,7 +78,9 @@ fn question(items: usize, candidates: usize, labels: usize) -> v1::MatchRequest 
     v1::MatchRequest {
         prompt: Some(prompt),
         candidates: vec!["10.0.0.1:80".into(); candidates],
-        labels: (0..labels).map(|i| (i.to_string(), String::new())).collect(),
+        labels: (0..labels)
+            .map(|i| (i.to_string(), String::new()))
+            .collect(),
         top_k: Some(3),
         ..v1::MatchRequest::default()
     }
@@ -65,11 +90,23 @@ fn question(items: usize, candidates: usize, labels: usize) -> v1::MatchRequest 
 #[test]
 fn numbers_are_limited_by_their_decoded_size() {
     let request = |token: u32, count: usize| {
-        let prompt = v1::Prompt { token_ids: vec![token; count], ..v1::Prompt::default() };
-        framed(&v1::MatchRequest { prompt: Some(prompt), ..v1::MatchRequest::default() }.encode_to_vec())
+        let prompt = v1::Prompt {
+            token_ids: vec![token; count],
+            ..v1::Prompt::default()
+        };
+        framed(
+            &v1::MatchRequest {
+                prompt: Some(prompt),
+                ..v1::MatchRequest::default()
+            }
+            .encode_to_vec(),
+        )
     };
-    let (wide, narrow, too_many) =
-        (request(70_000, scaled(4 << 20)), request(1, scaled(4 << 20)), request(1, scaled(30 << 20)));
+    let (wide, narrow, too_many) = (
+        request(70_000, scaled(4 << 20)),
+        request(1, scaled(4 << 20)),
+        request(1, scaled(30 << 20)),
+    );
     for cut in [1000, usize::MAX] {
         scan_scaled("match", &wide, cut).unwrap();
         scan_scaled("match", &narrow, cut).unwrap();
@@ -85,30 +122,59 @@ fn error_names_the_field_over_its_limit() {
         scan_in_pieces("match", &fits, cut).unwrap();
         scan_in_pieces("match", &[&fits[..], &fits].concat(), cut).unwrap();
         for (message, reason) in [
-            (question(5, 4, 3), "candidates: more than 3 entries, the limit is 3"),
-            (question(5, 3, 4), "labels: more than 3 entries, the limit is 3"),
-            (question(4097, 0, 0), "items: more than 4096 entries, the limit is 4096"),
+            (
+                question(5, 4, 3),
+                "candidates: more than 3 entries, the limit is 3",
+            ),
+            (
+                question(5, 3, 4),
+                "labels: more than 3 entries, the limit is 3",
+            ),
+            (
+                question(4097, 0, 0),
+                "items: more than 4096 entries, the limit is 4096",
+            ),
         ] {
-            assert_eq!(scan_in_pieces("match", &framed(&message.encode_to_vec()), cut).unwrap_err(), reason);
+            assert_eq!(
+                scan_in_pieces("match", &framed(&message.encode_to_vec()), cut).unwrap_err(),
+                reason
+            );
         }
     }
 }
 
 #[test]
 fn oversized_query_does_not_fail_its_batch() {
-    let batch = |count| v1::MatchBatchRequest { requests: vec![question(5000, 4, 4); count] };
+    let batch = |count| v1::MatchBatchRequest {
+        requests: vec![question(5000, 4, 4); count],
+    };
     scan_in_pieces("match_batch", &framed(&batch(4).encode_to_vec()), 4096).unwrap();
-    let refused = scan_in_pieces("match_batch", &framed(&batch(5).encode_to_vec()), 4096).unwrap_err();
+    let refused =
+        scan_in_pieces("match_batch", &framed(&batch(5).encode_to_vec()), 4096).unwrap_err();
     assert_eq!(refused, "requests: more than 4 entries, the limit is 4");
-    let streamed = v1::MatchStreamRequest { id: 1, request: Some(question(5000, 4, 4)), timeout_ms: 0 };
-    scan_in_pieces("match_stream", &framed(&streamed.encode_to_vec()).repeat(3), 4096).unwrap();
+    let streamed = v1::MatchStreamRequest {
+        id: 1,
+        request: Some(question(5000, 4, 4)),
+        timeout_ms: 0,
+    };
+    scan_in_pieces(
+        "match_stream",
+        &framed(&streamed.encode_to_vec()).repeat(3),
+        4096,
+    )
+    .unwrap();
 }
 
 /// Regression test: an invalid message also failed the valid queries before it in the same frame.
 #[tokio::test]
 async fn queries_before_an_invalid_message_are_delivered() {
     let good = framed(
-        &v1::MatchStreamRequest { id: 1, request: Some(question(1, 1, 1)), timeout_ms: 0 }.encode_to_vec(),
+        &v1::MatchStreamRequest {
+            id: 1,
+            request: Some(question(1, 1, 1)),
+            timeout_ms: 0,
+        }
+        .encode_to_vec(),
     );
     let wrong = framed(&[0x0b, 0]);
     for (bytes, whole) in [
@@ -138,7 +204,8 @@ async fn header_of_an_unfinished_message_is_delivered_alone() {
     let bytes = framed(&question(1, 1, 1).encode_to_vec());
     let (whole, rest) = (bytes.len(), bytes.len() - 100);
     for (cut, lengths) in [(whole, vec![whole]), (rest, vec![5, rest - 5, 100])] {
-        let frames: Vec<std::io::Result<_>> = bytes.chunks(cut).map(|frame| Ok(frame.to_vec())).collect();
+        let frames: Vec<std::io::Result<_>> =
+            bytes.chunks(cut).map(|frame| Ok(frame.to_vec())).collect();
         let body = Body::from_stream(tokio_stream::iter(frames));
         let body = ScannedBody::wrap(body, MessageLimits::of(named("match").spec, &limits()));
         let pieces: Vec<Bytes> = body.into_data_stream().map(Result::unwrap).collect().await;
@@ -150,10 +217,15 @@ async fn header_of_an_unfinished_message_is_delivered_alone() {
 #[test]
 fn empty_elements_are_limited_by_their_decoded_size() {
     let event = |keys: usize| v1::PublishEvent {
-        extra_keys: vec![v1::BlockExtraKeys { keys: vec![v1::ExtraKey::default(); keys] }],
+        extra_keys: vec![v1::BlockExtraKeys {
+            keys: vec![v1::ExtraKey::default(); keys],
+        }],
         ..v1::PublishEvent::default()
     };
-    let batch = |events| v1::PublishRequest { events, ..v1::PublishRequest::default() };
+    let batch = |events| v1::PublishRequest {
+        events,
+        ..v1::PublishRequest::default()
+    };
     let usual = batch(vec![event(2); 1000]);
     scan_scaled("publish", &framed(&usual.encode_to_vec()), 4096).unwrap();
     // Two bytes each on the wire.
@@ -162,7 +234,10 @@ fn empty_elements_are_limited_by_their_decoded_size() {
     assert!(keys.len() < scaled(5 << 20));
     for bytes in [events, keys] {
         let refused = scan_scaled("publish", &framed(&bytes), 16 << 10).unwrap_err();
-        assert!(refused.contains("when decoded") && refused.contains("limits.max_body"), "{refused}");
+        assert!(
+            refused.contains("when decoded") && refused.contains("limits.max_body"),
+            "{refused}"
+        );
     }
 }
 
@@ -176,10 +251,13 @@ fn invalid_protobuf_is_refused() {
         &[0x09, 1],
         &[0xff; 11],
         &[0x0a, 2, 0x52, 1],
-        &[0x08, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 2],
+        &[
+            0x08, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 2,
+        ],
     ] {
         // Followed by another message, because only the decoder detects a body that ends early.
-        let refused = scan_in_pieces("match", &[framed(bytes), framed(&[])].concat(), 1).unwrap_err();
+        let refused =
+            scan_in_pieces("match", &[framed(bytes), framed(&[])].concat(), 1).unwrap_err();
         assert!(refused.contains("protobuf"), "{bytes:?}: {refused}");
     }
     let refused = scan_in_pieces("list_workers", &framed(&vec![0; (1 << 20) + 1]), 99).unwrap_err();

@@ -15,8 +15,8 @@ use kvindex_ingest::{Ingest, IngestError};
 
 use super::{StartError, StopError, listeners};
 use crate::cluster::{
-    Cluster, ClusterDeps, ClusterSettings, DataDirectory, GrpcTransport, InMemory, LinkSettings, NoPeers,
-    NodeStorage, PeerHandler, PeerListener, serve_peers,
+    Cluster, ClusterDeps, ClusterSettings, DataDirectory, GrpcTransport, InMemory, LinkSettings,
+    NoPeers, NodeStorage, PeerHandler, PeerListener, serve_peers,
 };
 use crate::config::{ClusterConfig, Config};
 use crate::node::{Metrics, Node};
@@ -50,10 +50,17 @@ struct IngestRuntime(Option<Runtime>);
 impl IngestRuntime {
     fn start(config: &Config, node: &Node) -> Result<(Self, Arc<Ingest>), IngestError> {
         let mut builder = tokio::runtime::Builder::new_multi_thread();
-        let runtime =
-            builder.worker_threads(config.ingest.threads).thread_name("ingest").enable_all().build()?;
+        let runtime = builder
+            .worker_threads(config.ingest.threads)
+            .thread_name("ingest")
+            .enable_all()
+            .build()?;
         let (handle, runtime) = (runtime.handle().clone(), Self(Some(runtime)));
-        let ingest = Ingest::on_runtime(config.ingest.into(), handle, Arc::clone(node.stream_statuses()))?;
+        let ingest = Ingest::on_runtime(
+            config.ingest.into(),
+            handle,
+            Arc::clone(node.stream_statuses()),
+        )?;
         Ok((runtime, Arc::new(ingest)))
     }
 }
@@ -61,7 +68,10 @@ impl IngestRuntime {
 impl Drop for IngestRuntime {
     /// Does not wait, because it is dropped in a task and a DNS lookup may still run.
     fn drop(&mut self) {
-        self.0.take().into_iter().for_each(Runtime::shutdown_background);
+        self.0
+            .take()
+            .into_iter()
+            .for_each(Runtime::shutdown_background);
     }
 }
 
@@ -84,11 +94,21 @@ pub(crate) async fn start(
     let (mut tasks, mut peer_tasks) = (Tasks::default(), Tasks::default());
     let (ingest_runtime, ingest) = IngestRuntime::start(config, node)?;
     let cluster = match config.cluster.listen {
-        Some(listen) => start_with_peers(config, (listen, public), node, &ingest, &mut peer_tasks).await?,
+        Some(listen) => {
+            start_with_peers(config, (listen, public), node, &ingest, &mut peer_tasks).await?
+        }
         None => {
-            let address = NodeAddress { peer: String::new(), public: public.to_string() };
-            let cluster =
-                Cluster::new(cluster_deps(&config.cluster, address, node, &ingest, Arc::new(NoPeers))?);
+            let address = NodeAddress {
+                peer: String::new(),
+                public: public.to_string(),
+            };
+            let cluster = Cluster::new(cluster_deps(
+                &config.cluster,
+                address,
+                node,
+                &ingest,
+                Arc::new(NoPeers),
+            )?);
             cluster.rejoin().await?;
             cluster
         }
@@ -96,7 +116,13 @@ pub(crate) async fn start(
     for (name, task) in cluster.tasks() {
         tasks.spawn(name, task);
     }
-    Ok(ClusterRuntime { cluster, ingest, _ingest_runtime: ingest_runtime, tasks, peer_tasks })
+    Ok(ClusterRuntime {
+        cluster,
+        ingest,
+        _ingest_runtime: ingest_runtime,
+        tasks,
+        peer_tasks,
+    })
 }
 
 async fn start_with_peers(
@@ -111,18 +137,37 @@ async fn start_with_peers(
     let tls = peer_tls(config, node, tasks)?;
     let metrics = node.metrics().net().clone();
     let address = addresses(&config.cluster, (local, public), config.discovery.family)?;
-    tracing::info!(peer = address.peer, public = address.public, "advertised addresses");
+    tracing::info!(
+        peer = address.peer,
+        public = address.public,
+        "advertised addresses"
+    );
     if config.cluster.data_dir.is_none() {
         tracing::warn!(
             "the log is in memory, and each restart joins as a new node; set server.data_dir to keep it"
         );
     }
-    let transport = Arc::new(GrpcTransport::with(LinkSettings::default(), tls.clone(), metrics.clone()));
+    let transport = Arc::new(GrpcTransport::with(
+        LinkSettings::default(),
+        tls.clone(),
+        metrics.clone(),
+    ));
     tasks.spawn("idle peer links", Arc::clone(&transport).drop_idle_links());
-    let cluster = Cluster::new(cluster_deps(&config.cluster, address, node, ingest, transport)?);
+    let cluster = Cluster::new(cluster_deps(
+        &config.cluster,
+        address,
+        node,
+        ingest,
+        transport,
+    )?);
     cluster.rejoin().await?;
     let handler = Arc::new(PeerAcceptor(Arc::clone(&cluster)));
-    let serving = serve_peers(listener, PeerListener { tls, metrics }, handler, tasks.stopping());
+    let serving = serve_peers(
+        listener,
+        PeerListener { tls, metrics },
+        handler,
+        tasks.stopping(),
+    );
     tasks.spawn_graceful("peer listener", serving);
     tracing::info!(peer_address = %local, "listening for peers");
     Ok(cluster)
@@ -135,13 +180,25 @@ async fn start_with_peers(
 pub async fn read_data_dir(config: &Config) -> Result<Arc<KvIndex>, StartError> {
     let node = Arc::new(Node::new(config, Metrics::new()));
     let idle = Arc::new(Ingest::new(config.ingest.into())?);
-    let deps = cluster_deps(&config.cluster, NodeAddress::default(), &node, &idle, Arc::new(NoPeers))?;
+    let deps = cluster_deps(
+        &config.cluster,
+        NodeAddress::default(),
+        &node,
+        &idle,
+        Arc::new(NoPeers),
+    )?;
     Cluster::new(deps).read_stored().await?;
     Ok(node.index())
 }
 
-fn peer_tls(config: &Config, node: &Node, tasks: &mut Tasks) -> Result<Option<PeerTls>, StartError> {
-    let Some(tls) = &config.tls.peer else { return Ok(None) };
+fn peer_tls(
+    config: &Config,
+    node: &Node,
+    tasks: &mut Tasks,
+) -> Result<Option<PeerTls>, StartError> {
+    let Some(tls) = &config.tls.peer else {
+        return Ok(None);
+    };
     let metrics = node.metrics().net();
     let (tls, reload) = PeerTls::load(&tls.files, tls.name.as_deref(), metrics)?;
     tasks.spawn("certificate reload", reload);
@@ -159,11 +216,17 @@ fn addresses(
         .map_err(no_address("cluster.advertise"))?;
     let public = match &config.client_address {
         // Clients can use the host at which peers reach this node.
-        None if public.ip().is_unspecified() => HostPort { host: peer.host.clone(), port: public.port() },
+        None if public.ip().is_unspecified() => HostPort {
+            host: peer.host.clone(),
+            port: public.port(),
+        },
         advertised => advertised_address(advertised.as_deref(), public, family)
             .map_err(no_address("server.advertise"))?,
     };
-    Ok(NodeAddress { peer: peer.to_string(), public: public.to_string() })
+    Ok(NodeAddress {
+        peer: peer.to_string(),
+        public: public.to_string(),
+    })
 }
 
 fn cluster_deps(
@@ -190,13 +253,21 @@ fn cluster_deps(
     }
     let storage: Arc<dyn NodeStorage> = match config.data_dir.clone() {
         None => Arc::new(InMemory),
-        Some(path) => Arc::new(DataDirectory { path, backend: config.log_store, shards: config.shards }),
+        Some(path) => Arc::new(DataDirectory {
+            path,
+            backend: config.log_store,
+            shards: config.shards,
+        }),
     };
     Ok(ClusterDeps {
         settings: ClusterSettings {
             address,
             peers: config.peers.clone(),
-            size: if config.listen.is_some() { config.size } else { 1 },
+            size: if config.listen.is_some() {
+                config.size
+            } else {
+                1
+            },
             shards: config.shards,
             raft,
             keeps_snapshots,

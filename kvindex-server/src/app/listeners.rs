@@ -39,7 +39,11 @@ pub struct ListenError {
 
 /// Binds the address configured by `key`.
 pub(crate) fn bind(key: &'static str, address: SocketAddr) -> Result<TcpListener, ListenError> {
-    kvindex_net::listen(address).map_err(|source| ListenError { key, address, source })
+    kvindex_net::listen(address).map_err(|source| ListenError {
+        key,
+        address,
+        source,
+    })
 }
 
 impl Listeners {
@@ -49,15 +53,21 @@ impl Listeners {
     /// Returns an error if an address cannot be bound.
     pub fn bind(config: &Config) -> Result<Self, ListenError> {
         let public = bind("server.listen", config.listen)?;
-        let metrics =
-            config.net.metrics_listen.map(|address| bind("server.metrics_listen", address)).transpose()?;
+        let metrics = config
+            .net
+            .metrics_listen
+            .map(|address| bind("server.metrics_listen", address))
+            .transpose()?;
         Ok(Self { public, metrics })
     }
 }
 
 impl From<TcpListener> for Listeners {
     fn from(public: TcpListener) -> Self {
-        Self { public, metrics: None }
+        Self {
+            public,
+            metrics: None,
+        }
     }
 }
 
@@ -86,7 +96,10 @@ pub(crate) fn serve(
     tasks: &mut Tasks,
 ) {
     let config = live.get();
-    let timeouts = Timeouts { write: config.access.body_timeout, ..Timeouts::default() };
+    let timeouts = Timeouts {
+        write: config.access.body_timeout,
+        ..Timeouts::default()
+    };
     let tls_mode = |of: fn(PublicTls) -> TlsMode| tls.cloned().map_or(TlsMode::Plaintext, of);
     let limiter = |server, limit| ConnectionLimiter::new(server, limit, metrics.net().clone());
     let separate_metrics = listeners.metrics.is_some();
@@ -98,7 +111,10 @@ pub(crate) fn serve(
         timeouts,
     };
     let routes = api::Routes::public(api, dialects, !separate_metrics);
-    tasks.spawn_graceful("public listener", serve_and_drain(public, routes, live.clone(), tasks.stopping()));
+    tasks.spawn_graceful(
+        "public listener",
+        serve_and_drain(public, routes, live.clone(), tasks.stopping()),
+    );
     if let Some(listener) = listeners.metrics {
         let limiter = limiter("metrics", METRICS_CONNECTIONS);
         let server = Server {
@@ -108,7 +124,12 @@ pub(crate) fn serve(
             tls_mode: tls_mode(TlsMode::Metrics),
             timeouts,
         };
-        let served = serve_and_drain(server, api::Routes::metrics(api), live.clone(), tasks.stopping());
+        let served = serve_and_drain(
+            server,
+            api::Routes::metrics(api),
+            live.clone(),
+            tasks.stopping(),
+        );
         tasks.spawn_graceful("metrics listener", served);
     }
 }

@@ -95,7 +95,10 @@ impl App {
         listeners: impl Into<Listeners>,
         shutdown: impl Future<Output = ()>,
     ) -> Result<(), AppError> {
-        Ok(Self::start(config, listeners).await?.run_until(shutdown).await?)
+        Ok(Self::start(config, listeners)
+            .await?
+            .run_until(shutdown)
+            .await?)
     }
 
     /// Starts a node on bound listeners; it is serving when this returns. A node without a peer port is also ready
@@ -103,25 +106,39 @@ impl App {
     ///
     /// # Errors
     /// Returns an error if the stored data cannot be read, an address cannot be bound, or another part cannot start.
-    pub async fn start(config: Config, listeners: impl Into<Listeners>) -> Result<RunningApp, StartError> {
+    pub async fn start(
+        config: Config,
+        listeners: impl Into<Listeners>,
+    ) -> Result<RunningApp, StartError> {
         let mut listeners = listeners.into();
-        let local_addr = listeners.public.local_addr().map_err(StartError::Listener)?;
+        let local_addr = listeners
+            .public
+            .local_addr()
+            .map_err(StartError::Listener)?;
         let mut tasks = Tasks::default();
         let node = Arc::new(Node::new(&config, Metrics::new()));
         let counters = AccessMetrics::default();
-        node.metrics().register_module(|registry| counters.register(registry));
+        node.metrics()
+            .register_module(|registry| counters.register(registry));
         let access = Arc::new(Access::open(&config, counters)?);
         let engines = Arc::new(Engines::open(config.engine_key_file.as_deref())?);
         if let (None, Some(wanted)) = (&listeners.metrics, config.net.metrics_listen) {
             listeners.metrics = Some(listeners::bind("server.metrics_listen", wanted)?);
         }
-        let metrics_addr = listeners.metrics.as_ref().and_then(|listener| listener.local_addr().ok());
+        let metrics_addr = listeners
+            .metrics
+            .as_ref()
+            .and_then(|listener| listener.local_addr().ok());
         let tls = listeners::load_tls(&config, node.metrics(), &mut tasks)?;
         let mut member = cluster::start(&config, local_addr, &node).await?;
         let cluster = Arc::clone(&member.cluster);
         let live = LiveConfig::new(config.clone());
-        let mut listed =
-            StaticWorkers::new(&node, Arc::clone(&cluster), Arc::clone(&engines), live.subscribe());
+        let mut listed = StaticWorkers::new(
+            &node,
+            Arc::clone(&cluster),
+            Arc::clone(&engines),
+            live.subscribe(),
+        );
         let is_alone = cluster.settings().is_alone();
         if is_alone {
             // It waits for no other node, so its first answer can have all stored and listed workers.
@@ -133,12 +150,26 @@ impl App {
         engines.watch_key_file(&mut tasks);
         tasks.spawn(
             "engine poller",
-            Poller::new(Arc::clone(&engines), Arc::clone(&node), Arc::clone(&cluster)).run(),
+            Poller::new(
+                Arc::clone(&engines),
+                Arc::clone(&node),
+                Arc::clone(&cluster),
+            )
+            .run(),
         );
-        tasks
-            .spawn("engine loads", read_loads(Arc::clone(&engines), Arc::clone(&node), Arc::clone(&cluster)));
+        tasks.spawn(
+            "engine loads",
+            read_loads(
+                Arc::clone(&engines),
+                Arc::clone(&node),
+                Arc::clone(&cluster),
+            ),
+        );
         let scheduling = Arc::clone(&cluster);
-        tasks.spawn("schedulers", async move { scheduling.schedulers.run().await });
+        tasks.spawn(
+            "schedulers",
+            async move { scheduling.schedulers.run().await },
+        );
         let calls = compat::calls(&config.dialects);
         let api = Arc::new(Api::new(
             &config,
@@ -150,7 +181,15 @@ impl App {
             &mut tasks,
         ));
         let dialects = compat::router(&api);
-        listeners::serve(&live, listeners, tls.as_ref(), &api, dialects, node.metrics(), &mut tasks);
+        listeners::serve(
+            &live,
+            listeners,
+            tls.as_ref(),
+            &api,
+            dialects,
+            node.metrics(),
+            &mut tasks,
+        );
         discovery::start(&node, cluster, live.subscribe(), &mut tasks);
         tasks.spawn("static workers", listed.run());
         api.set_ready(is_alone);
@@ -161,7 +200,15 @@ impl App {
             std::future::pending::<()>().await;
         });
         tracing::info!(%local_addr, workers = node.stats().workers, "serving");
-        Ok(RunningApp { local_addr, metrics_addr, live, node, api, tasks, member })
+        Ok(RunningApp {
+            local_addr,
+            metrics_addr,
+            live,
+            node,
+            api,
+            tasks,
+            member,
+        })
     }
 }
 
@@ -229,7 +276,10 @@ impl RunningApp {
             failure = self.failed() => failure,
         };
         let timeout = self.live.get().drain + STOP_TIMEOUT;
-        if tokio::time::timeout(timeout, self.shutdown()).await.is_err() {
+        if tokio::time::timeout(timeout, self.shutdown())
+            .await
+            .is_err()
+        {
             tracing::error!(?timeout, "graceful stop timed out; stopping at once");
         }
         Err(failure)
@@ -271,8 +321,15 @@ mod tests {
             let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
             let mut running = App::start(Config::defaults(), listener).await.unwrap();
             running.tasks.spawn("example", task);
-            let error = running.run_until(std::future::pending()).await.unwrap_err().to_string();
-            assert!(error.starts_with(&format!("the task \"example\" {cause}")), "{error}");
+            let error = running
+                .run_until(std::future::pending())
+                .await
+                .unwrap_err()
+                .to_string();
+            assert!(
+                error.starts_with(&format!("the task \"example\" {cause}")),
+                "{error}"
+            );
         }
     }
 }

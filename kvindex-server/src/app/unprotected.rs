@@ -32,7 +32,13 @@ pub fn unprotected(
     let mut open = Vec::new();
     let mut report = |listener, address, unencrypted, risk, remedy| {
         if !is_loopback(address) {
-            open.push(UnprotectedListener { listener, address, unencrypted, risk, remedy });
+            open.push(UnprotectedListener {
+                listener,
+                address,
+                unencrypted,
+                risk,
+                remedy,
+            });
         }
     };
     if no_auth {
@@ -41,15 +47,33 @@ pub fn unprotected(
         } else {
             "every client that can connect can list workers and find out which prompts are cached"
         };
-        report("public", public, false, risk, "create tokens with `kvindex token new` and set access.file");
+        report(
+            "public",
+            public,
+            false,
+            risk,
+            "create tokens with `kvindex token new` and set access.file",
+        );
     }
     if config.tls.public.is_none() {
         let risk = "tokens, queries and answers are sent unencrypted";
-        report("public", public, true, risk, "set tls.cert and tls.key (docs/security.md)");
+        report(
+            "public",
+            public,
+            true,
+            risk,
+            "set tls.cert and tls.key (docs/security.md)",
+        );
     }
     if let Some(metrics) = metrics.filter(|_| no_auth) {
         let risk = "every client that can connect can read the names of workers and tenants";
-        report("metrics", metrics, false, risk, "let only the scraper connect, or require a token");
+        report(
+            "metrics",
+            metrics,
+            false,
+            risk,
+            "let only the scraper connect, or require a token",
+        );
     }
     if let Some(listen) = config.cluster.listen.filter(|_| config.tls.peer.is_none()) {
         let risk = "every client that can connect can act as a node and write the log";
@@ -61,7 +85,14 @@ pub fn unprotected(
 
 /// Logs a warning for every unprotected listener.
 pub(crate) fn warn(config: &Config, public: SocketAddr, metrics: Option<SocketAddr>) {
-    for UnprotectedListener { listener, address, risk, remedy, .. } in unprotected(config, public, metrics) {
+    for UnprotectedListener {
+        listener,
+        address,
+        risk,
+        remedy,
+        ..
+    } in unprotected(config, public, metrics)
+    {
         tracing::warn!(listener, %address, "{risk}; {remedy}");
     }
 }
@@ -78,7 +109,9 @@ mod tests {
         let config = Config::from_toml(&lines.join("\n")).unwrap();
         let metrics = metrics.map(|address| address.parse().unwrap());
         let open = unprotected(&config, public.parse().unwrap(), metrics);
-        open.into_iter().map(|open| (open.listener, open.unencrypted)).collect()
+        open.into_iter()
+            .map(|open| (open.listener, open.unencrypted))
+            .collect()
     }
 
     const TOKENS: &str = "access.file = \"a\"";
@@ -98,7 +131,13 @@ mod tests {
         assert_eq!(listeners(&[TOKENS, TLS], FAR, None), []);
         assert_eq!(listeners(&[], NEAR, Some(FAR)), [("metrics", false)]);
         assert_eq!(listeners(&[TOKENS, TLS], FAR, Some(FAR)), []);
-        assert_eq!(listeners(&[TOKENS, TLS, CLUSTER], FAR, None), [("peer", true)]);
-        assert_eq!(listeners(&[TOKENS, CLUSTER, PEER_TLS], FAR, None), open[1..]);
+        assert_eq!(
+            listeners(&[TOKENS, TLS, CLUSTER], FAR, None),
+            [("peer", true)]
+        );
+        assert_eq!(
+            listeners(&[TOKENS, CLUSTER, PEER_TLS], FAR, None),
+            open[1..]
+        );
     }
 }

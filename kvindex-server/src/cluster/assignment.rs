@@ -84,10 +84,14 @@ impl Assignments {
         terms: &BTreeMap<ShardId, u64>,
         shard_of: impl Fn(&StreamId) -> ShardId,
     ) -> Vec<StreamId> {
-        let outdated = self.subscribed.iter_mut().filter_map(|(stream, subscribed)| {
-            let over = Some(&subscribed.leader_term?) != terms.get(&shard_of(stream));
-            over.then(|| subscribed.leader_term = None).map(|()| stream.clone())
-        });
+        let outdated = self
+            .subscribed
+            .iter_mut()
+            .filter_map(|(stream, subscribed)| {
+                let over = Some(&subscribed.leader_term?) != terms.get(&shard_of(stream));
+                over.then(|| subscribed.leader_term = None)
+                    .map(|()| stream.clone())
+            });
         outdated.collect()
     }
 }
@@ -155,7 +159,9 @@ impl Drop for StandbyGuard<'_> {
 /// Assigns streams for as long as the node runs.
 pub(super) async fn run(cluster: Arc<Cluster>) {
     cluster.until_joined().await;
-    let Some(member) = cluster.member.get() else { return };
+    let Some(member) = cluster.member.get() else {
+        return;
+    };
     let mut workers = member.machine.changes();
     loop {
         // Registered before the round, so that no change during the round is missed.
@@ -187,7 +193,11 @@ impl StreamAssignment {
     }
 
     pub(super) fn failed_subscriptions(&self) -> BTreeMap<WorkerId, String> {
-        self.failed.lock().iter().map(|(stream, error)| (stream.worker.clone(), error.clone())).collect()
+        self.failed
+            .lock()
+            .iter()
+            .map(|(stream, error)| (stream.worker.clone(), error.clone()))
+            .collect()
     }
 
     /// Returns true if this node has been subscribed to every stream of the shard for long enough; see
@@ -195,22 +205,35 @@ impl StreamAssignment {
     pub(super) fn is_warm(&self, node: &Node, replica: &Replica, shard: ShardId) -> bool {
         let subscribed_at = self.subscribed_at.lock();
         let warm = |stream: &StreamId| {
-            subscribed_at.get(stream).is_some_and(|since| since.elapsed() >= MIN_SUBSCRIPTION_AGE)
+            subscribed_at
+                .get(stream)
+                .is_some_and(|since| since.elapsed() >= MIN_SUBSCRIPTION_AGE)
         };
-        wanted(node).keys().filter(|stream| replica.shard_of(&stream.worker) == shard).all(warm)
+        wanted(node)
+            .keys()
+            .filter(|stream| replica.shard_of(&stream.worker) == shard)
+            .all(warm)
     }
 
     /// Stops proposing the worker's events until the returned guard is dropped.
     pub(super) async fn pause(&self, worker: &WorkerId) -> PauseGuard<'_> {
         let mut assignments = self.assignments.lock().await;
         *self.paused.lock().entry(worker.clone()).or_default() += 1;
-        let paused = PauseGuard { assignment: self, worker: worker.clone() };
-        for (stream, subscribed) in
-            assignments.subscribed.iter_mut().filter(|(stream, _)| stream.worker == *worker)
+        let paused = PauseGuard {
+            assignment: self,
+            worker: worker.clone(),
+        };
+        for (stream, subscribed) in assignments
+            .subscribed
+            .iter_mut()
+            .filter(|(stream, _)| stream.worker == *worker)
         {
             if subscribed.leader_term.take().is_some() {
                 // The caller may be cancelled during this await.
-                let guard = StandbyGuard { assignment: self, stream: Some(stream.clone()) };
+                let guard = StandbyGuard {
+                    assignment: self,
+                    stream: Some(stream.clone()),
+                };
                 self.streams.stand_by(stream).await;
                 guard.disarm();
             }
@@ -222,18 +245,35 @@ impl StreamAssignment {
     async fn reconcile(&self, cluster: &Cluster, member: &MemberState) -> bool {
         let (node, replica) = (&*cluster.node, &*member.replica);
         let mut assignments = self.assignments.lock().await;
-        self.stand_by_fallen_back(&mut assignments, |stream| replica.shard_of(&stream.worker)).await;
-        let all_ready = self.commit_first_entries(&mut assignments, cluster, member).await;
+        self.stand_by_fallen_back(&mut assignments, |stream| replica.shard_of(&stream.worker))
+            .await;
+        let all_ready = self
+            .commit_first_entries(&mut assignments, cluster, member)
+            .await;
         let wanted = wanted(node);
-        self.failed.lock().retain(|stream, _| wanted.contains_key(stream));
-        let Assignments { to_reread, ready, .. } = &mut *assignments;
+        self.failed
+            .lock()
+            .retain(|stream, _| wanted.contains_key(stream));
+        let Assignments {
+            to_reread, ready, ..
+        } = &mut *assignments;
         to_reread.retain(|stream| {
             wanted.contains_key(stream) && ready.contains_key(&replica.shard_of(&stream.worker))
         });
-        self.unsubscribe_unwanted(&mut assignments, &wanted, replica).await;
+        self.unsubscribe_unwanted(&mut assignments, &wanted, replica)
+            .await;
         for (stream, wanted) in wanted {
-            let leader_term = assignments.ready.get(&replica.shard_of(&wanted.worker)).copied();
-            self.assign(&mut assignments, &member.proposer, (stream, wanted), leader_term).await;
+            let leader_term = assignments
+                .ready
+                .get(&replica.shard_of(&wanted.worker))
+                .copied();
+            self.assign(
+                &mut assignments,
+                &member.proposer,
+                (stream, wanted),
+                leader_term,
+            )
+            .await;
         }
         all_ready
     }
@@ -249,7 +289,10 @@ impl StreamAssignment {
             assignments.ready.remove(&shard_of(&stream));
             let subscribed = assignments.subscribed.get_mut(&stream);
             // The report may be older than the last order to lead.
-            if subscribed.and_then(|subscribed| subscribed.leader_term.take()).is_some() {
+            if subscribed
+                .and_then(|subscribed| subscribed.leader_term.take())
+                .is_some()
+            {
                 self.streams.stand_by(&stream).await;
             }
         }
@@ -260,20 +303,31 @@ impl StreamAssignment {
         &self,
         assignments: &mut Assignments,
         cluster: &Cluster,
-        MemberState { replica, proposer, .. }: &MemberState,
+        MemberState {
+            replica, proposer, ..
+        }: &MemberState,
     ) -> bool {
-        let Ok(empty_entry) = replica.encode(&[]) else { return true };
+        let Ok(empty_entry) = replica.encode(&[]) else {
+            return true;
+        };
         let led: BTreeMap<ShardId, u64> = (replica.status().into_iter())
             .filter(|status| status.role == Role::Leader)
             .map(|status| (status.shard, status.term))
             .collect();
-        assignments.ready.retain(|shard, term| led.get(shard) == Some(term));
+        assignments
+            .ready
+            .retain(|shard, term| led.get(shard) == Some(term));
         // First, so that the empty entry comes after everything that these streams proposed.
         for stream in assignments.take_outdated(&led, |stream| replica.shard_of(&stream.worker)) {
             self.streams.stand_by(&stream).await;
         }
-        let (began, time_limit) = (Instant::now(), FIRST_ENTRY_TIMEOUT * (1 << assignments.doublings));
-        let new = led.iter().filter(|(shard, _)| !assignments.ready.contains_key(shard));
+        let (began, time_limit) = (
+            Instant::now(),
+            FIRST_ENTRY_TIMEOUT * (1 << assignments.doublings),
+        );
+        let new = led
+            .iter()
+            .filter(|(shard, _)| !assignments.ready.contains_key(shard));
         let committed = new.map(async |(shard, term)| {
             if transfer_if_cold(cluster, *shard).await {
                 return None;
@@ -281,17 +335,25 @@ impl StreamAssignment {
             // A stream whose stand-by was cancelled may still propose.
             let _turn = timeout(time_limit, proposer.turn(*shard)).await.ok()?;
             let remaining = time_limit.saturating_sub(began.elapsed());
-            let done = replica.propose_as_leader(*shard, Bytes::clone(&empty_entry), remaining).await;
-            done.is_ok_and(|(at, _)| at.term == *term).then_some((*shard, *term))
+            let done = replica
+                .propose_as_leader(*shard, Bytes::clone(&empty_entry), remaining)
+                .await;
+            done.is_ok_and(|(at, _)| at.term == *term)
+                .then_some((*shard, *term))
         });
         let committed = futures_util::future::join_all(committed).await;
         assignments.ready.extend(committed.into_iter().flatten());
-        let all_ready = led.keys().all(|shard| assignments.ready.contains_key(shard));
+        let all_ready = led
+            .keys()
+            .all(|shard| assignments.ready.contains_key(shard));
         if all_ready {
             assignments.doublings = 0;
         } else if began.elapsed() >= time_limit {
             if assignments.doublings == MAX_DOUBLINGS {
-                tracing::warn!(?time_limit, "the log commits too slowly; streams stay on standby");
+                tracing::warn!(
+                    ?time_limit,
+                    "the log commits too slowly; streams stay on standby"
+                );
             }
             assignments.doublings = MAX_DOUBLINGS.min(assignments.doublings + 1);
         }
@@ -313,7 +375,9 @@ impl StreamAssignment {
             self.streams.unsubscribe(&stream).await;
             assignments.subscribed.remove(&stream);
             self.subscribed_at.lock().remove(&stream);
-            let has_profile = wanted.get(&stream).is_some_and(|wanted| wanted.source.hash_profile.is_some());
+            let has_profile = wanted
+                .get(&stream)
+                .is_some_and(|wanted| wanted.source.hash_profile.is_some());
             if has_profile && ready.contains_key(&replica.shard_of(&stream.worker)) {
                 assignments.to_reread.insert(stream);
             }
@@ -328,20 +392,37 @@ impl StreamAssignment {
         leader_term: Option<u64>,
     ) {
         if !assignments.subscribed.contains_key(&stream) {
-            if let Err(error) = self.streams.subscribe(wanted.source.clone(), Arc::clone(proposer) as _) {
+            if let Err(error) = self
+                .streams
+                .subscribe(wanted.source.clone(), Arc::clone(proposer) as _)
+            {
                 let error = error.to_string();
-                if self.failed.lock().insert(stream.clone(), error.clone()).as_ref() != Some(&error) {
+                if self
+                    .failed
+                    .lock()
+                    .insert(stream.clone(), error.clone())
+                    .as_ref()
+                    != Some(&error)
+                {
                     tracing::warn!(%stream, error, "subscription failed; retrying");
                 }
                 return;
             }
             self.failed.lock().remove(&stream);
-            self.subscribed_at.lock().insert(stream.clone(), Instant::now());
-            assignments
-                .subscribed
-                .insert(stream.clone(), SubscribedStream { desired: wanted, leader_term: None });
+            self.subscribed_at
+                .lock()
+                .insert(stream.clone(), Instant::now());
+            assignments.subscribed.insert(
+                stream.clone(),
+                SubscribedStream {
+                    desired: wanted,
+                    leader_term: None,
+                },
+            );
         }
-        let Some(subscribed) = assignments.subscribed.get_mut(&stream) else { return };
+        let Some(subscribed) = assignments.subscribed.get_mut(&stream) else {
+            return;
+        };
         let leader_term = leader_term.filter(|_| !self.paused.lock().contains_key(&stream.worker));
         if leader_term != subscribed.leader_term {
             subscribed.leader_term = leader_term;
@@ -349,9 +430,10 @@ impl StreamAssignment {
                 Some(_) => {
                     // Without the digest there is no evidence of the engine's generation, so the stream starts again.
                     let rereads = assignments.to_reread.remove(&stream);
-                    let resume = proposer
-                        .position(&stream)
-                        .map(|at| Resume { payload_digest: at.payload_digest.filter(|_| !rereads), ..at });
+                    let resume = proposer.position(&stream).map(|at| Resume {
+                        payload_digest: at.payload_digest.filter(|_| !rereads),
+                        ..at
+                    });
                     self.streams.lead(&stream, resume);
                 }
                 None => self.streams.stand_by(&stream).await,
@@ -363,7 +445,14 @@ impl StreamAssignment {
 /// Returns every stream of every registered worker.
 fn wanted(node: &Node) -> BTreeMap<StreamId, DesiredStream> {
     let streams = node.subscriptions().into_iter().map(|(source, since)| {
-        (source.stream.clone(), DesiredStream { worker: source.stream.worker.clone(), since, source })
+        (
+            source.stream.clone(),
+            DesiredStream {
+                worker: source.stream.worker.clone(),
+                since,
+                source,
+            },
+        )
     });
     streams.collect()
 }
@@ -381,7 +470,10 @@ mod tests {
     use kvindex_ingest::{IngestError, Subscription};
 
     fn stream(shard: u16) -> StreamId {
-        StreamId { worker: WorkerId::new(format!("w{shard}")).unwrap(), dp_rank: DpRank(0) }
+        StreamId {
+            worker: WorkerId::new(format!("w{shard}")).unwrap(),
+            dp_rank: DpRank(0),
+        }
     }
 
     fn followed(stream: &StreamId, led: Option<u64>) -> SubscribedStream {
@@ -397,7 +489,11 @@ mod tests {
             block_size: None,
         };
         SubscribedStream {
-            desired: DesiredStream { worker: stream.worker.clone(), since: 0, source },
+            desired: DesiredStream {
+                worker: stream.worker.clone(),
+                since: 0,
+                source,
+            },
             leader_term: led,
         }
     }
@@ -422,8 +518,14 @@ mod tests {
     #[tokio::test]
     async fn cancelled_hold_reports_its_streams_as_fallen_back() {
         let (assignment, one) = (StreamAssignment::new(Arc::new(Stuck)), stream(0));
-        assignment.assignments.lock().await.subscribed.insert(one.clone(), followed(&one, Some(3)));
-        let gone = tokio::time::timeout(Duration::from_millis(20), assignment.pause(&one.worker)).await;
+        assignment
+            .assignments
+            .lock()
+            .await
+            .subscribed
+            .insert(one.clone(), followed(&one, Some(3)));
+        let gone =
+            tokio::time::timeout(Duration::from_millis(20), assignment.pause(&one.worker)).await;
         assert!(gone.is_err() && assignment.paused.lock().is_empty());
         assert!(assignment.wakeups.fallen_back.lock().contains(&one));
     }
@@ -432,23 +534,40 @@ mod tests {
     async fn round_waits_until_a_reported_stream_is_on_standby() {
         let (assignment, one) = (StreamAssignment::new(Arc::new(Stuck)), stream(0));
         let mut assignments = Assignments::default();
-        assignments.subscribed.insert(one.clone(), followed(&one, Some(3)));
+        assignments
+            .subscribed
+            .insert(one.clone(), followed(&one, Some(3)));
         assignment.wakeups.fell_back(one);
-        assert!(assignment.stand_by_fallen_back(&mut assignments, |_| ShardId(0)).now_or_never().is_none());
+        assert!(
+            assignment
+                .stand_by_fallen_back(&mut assignments, |_| ShardId(0))
+                .now_or_never()
+                .is_none()
+        );
     }
 
     /// A round may take seconds, so a node may lose a shard and lead it again between two rounds.
     #[test]
     fn streams_led_in_an_earlier_term_are_overtaken() {
-        let (mut assignments, terms) =
-            (Assignments::default(), BTreeMap::from([(ShardId(0), 3), (ShardId(1), 5)]));
+        let (mut assignments, terms) = (
+            Assignments::default(),
+            BTreeMap::from([(ShardId(0), 3), (ShardId(1), 5)]),
+        );
         for (shard, led) in [(0, Some(3)), (1, Some(3)), (2, Some(3)), (3, None)] {
-            assignments.subscribed.insert(stream(shard), followed(&stream(shard), led));
+            assignments
+                .subscribed
+                .insert(stream(shard), followed(&stream(shard), led));
         }
         let shard_of = |of: &StreamId| ShardId(of.worker.as_str()[1..].parse().unwrap());
-        assert_eq!(assignments.take_outdated(&terms, shard_of), [stream(1), stream(2)]);
-        let led: Vec<Option<u64>> =
-            assignments.subscribed.values().map(|subscribed| subscribed.leader_term).collect();
+        assert_eq!(
+            assignments.take_outdated(&terms, shard_of),
+            [stream(1), stream(2)]
+        );
+        let led: Vec<Option<u64>> = assignments
+            .subscribed
+            .values()
+            .map(|subscribed| subscribed.leader_term)
+            .collect();
         assert_eq!(led, [Some(3), None, None, None]);
         assert_eq!(assignments.take_outdated(&terms, shard_of), []);
     }

@@ -10,7 +10,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kvindex_core::replication::{
-    ClusterId, NodeAddress, NodeId, NodeIdentity, ReadLevel, Replica, ShardId, VersionError, Versions,
+    ClusterId, NodeAddress, NodeId, NodeIdentity, ReadLevel, Replica, ShardId, VersionError,
+    Versions,
 };
 
 use super::changes::ClusterError;
@@ -64,8 +65,11 @@ impl GreetingReplies {
     /// Checks that this node speaks the latest version that a member of `cluster` reports.
     pub(super) fn check_version_of(&self, cluster: ClusterId) -> Result<(), VersionError> {
         let greetings = self.greetings.values().map(|(_, greeting)| greeting);
-        let members = greetings.filter(|greeting| greeting.member.is_some_and(|(id, _)| id == cluster));
-        let version = members.filter_map(|greeting| greeting.cluster_version).max();
+        let members =
+            greetings.filter(|greeting| greeting.member.is_some_and(|(id, _)| id == cluster));
+        let version = members
+            .filter_map(|greeting| greeting.cluster_version)
+            .max();
         version.map_or(Ok(()), |version| Versions::OWN.check(version))
     }
 }
@@ -87,8 +91,9 @@ impl Cluster {
             member: identity.map(|identity| (identity.cluster, identity.node)),
             address: self.settings.address.clone(),
             run: self.process_nonce,
-            shards: identity
-                .map_or(self.settings.shards.unwrap_or(DEFAULT_SHARDS), |identity| identity.shards),
+            shards: identity.map_or(self.settings.shards.unwrap_or(DEFAULT_SHARDS), |identity| {
+                identity.shards
+            }),
             size: self.settings.size,
             led: self.is_up_to_date(),
             versions: Versions::OWN,
@@ -98,25 +103,33 @@ impl Cluster {
 
     /// Returns true if this node is a member, and is not cut off from any shard.
     pub(crate) fn is_up_to_date(&self) -> bool {
-        self.replica().is_some_and(|replica| !replica.lags().iter().any(is_cut_off))
+        self.replica()
+            .is_some_and(|replica| !replica.lags().iter().any(is_cut_off))
     }
 
     /// Greets all configured peers, and ignores this process itself.
     pub(super) async fn greet(&self, own: Greeting) -> GreetingReplies {
         let addresses = discovery::addresses(&self.settings.peers).await;
         let request = NodeRequest::Hello(own);
-        let calls = addresses
-            .iter()
-            .map(async |address| (address, self.call_peer(address, &request, GREETING_TIMEOUT).await));
+        let calls = addresses.iter().map(async |address| {
+            (
+                address,
+                self.call_peer(address, &request, GREETING_TIMEOUT).await,
+            )
+        });
         let mut replies = GreetingReplies::default();
         for (address, answer) in futures_util::future::join_all(calls).await {
             match answer {
                 Ok(NodeResponse::Hello(greeting)) if greeting.run != self.process_nonce => {
-                    replies.greetings.insert(greeting.run, (address.clone(), greeting));
+                    replies
+                        .greetings
+                        .insert(greeting.run, (address.clone(), greeting));
                 }
                 Ok(NodeResponse::Hello(_)) => {}
                 Ok(NodeResponse::Removed) => replies.removed_by = Some(address.clone()),
-                Ok(other) => replies.errors.push(format!("{address}: {}", other.into_reason())),
+                Ok(other) => replies
+                    .errors
+                    .push(format!("{address}: {}", other.into_reason())),
                 Err(reason) => replies.errors.push(reason),
             }
         }
@@ -125,12 +138,15 @@ impl Cluster {
 
     /// Runs one round of a node without data. The error is the reason why it has to wait.
     pub(super) async fn join_or_bootstrap(&self) -> Result<(), String> {
-        let GreetingReplies { greetings, errors, .. } = self.greet(self.greeting()).await;
+        let GreetingReplies {
+            greetings, errors, ..
+        } = self.greet(self.greeting()).await;
         let members: Vec<_> = (greetings.values())
             .filter_map(|(at, greeting)| Some((at, greeting.member?.0, greeting.shards)))
             .collect();
         if let Some((first, cluster, shards)) = members.first() {
-            if let Some((second, other, _)) = members.iter().find(|(_, other, _)| other != cluster) {
+            if let Some((second, other, _)) = members.iter().find(|(_, other, _)| other != cluster)
+            {
                 return Err(format!(
                     "{first} belongs to cluster {cluster} and {second} to {other}: remove one of them from cluster.peers"
                 ));
@@ -148,17 +164,39 @@ impl Cluster {
             nonce: self.process_nonce,
             versions: Versions::OWN,
         };
-        let answer = self.call_peer(address, &request, self.settings.change_timeout).await?;
-        let NodeResponse::Joined { cluster, node, shards } = answer else {
-            return Err(format!("{address} did not admit this node: {}", answer.into_reason()));
+        let answer = self
+            .call_peer(address, &request, self.settings.change_timeout)
+            .await?;
+        let NodeResponse::Joined {
+            cluster,
+            node,
+            shards,
+        } = answer
+        else {
+            return Err(format!(
+                "{address} did not admit this node: {}",
+                answer.into_reason()
+            ));
         };
         self.check_shards(shards)?;
-        let identity = NodeIdentity { cluster, node, shards };
-        self.become_member(NodeRecord { identity, founders: BTreeMap::new() }).await
+        let identity = NodeIdentity {
+            cluster,
+            node,
+            shards,
+        };
+        self.become_member(NodeRecord {
+            identity,
+            founders: BTreeMap::new(),
+        })
+        .await
     }
 
     fn check_shards(&self, shards: u16) -> Result<(), String> {
-        match self.settings.shards.filter(|configured| *configured != shards) {
+        match self
+            .settings
+            .shards
+            .filter(|configured| *configured != shards)
+        {
             None => Ok(()),
             Some(configured) => Err(format!(
                 "the cluster has {shards} shards, but cluster.shards is {configured}: set it to {shards}, because a \
@@ -173,8 +211,12 @@ impl Cluster {
         if self.replica().is_some() {
             return Ok(());
         }
-        self.storage.store(&record).map_err(|error| error.to_string())?;
-        self.start_shards(&record).await.map_err(|error| error.to_string())
+        self.storage
+            .store(&record)
+            .map_err(|error| error.to_string())?;
+        self.start_shards(&record)
+            .await
+            .map_err(|error| error.to_string())
     }
 
     async fn bootstrap(
@@ -183,7 +225,10 @@ impl Cluster {
         errors: &[String],
     ) -> Result<(), String> {
         let own = self.greeting();
-        let mut greetings: Vec<Greeting> = replies.into_values().map(|(_, greeting)| greeting).collect();
+        let mut greetings: Vec<Greeting> = replies
+            .into_values()
+            .map(|(_, greeting)| greeting)
+            .collect();
         for other in &greetings {
             if (other.shards, other.size) != (own.shards, own.size) {
                 return Err(format!(
@@ -204,50 +249,89 @@ impl Cluster {
         greetings.dedup_by(|a, b| a.address.peer == b.address.peer);
         let size = usize::from(own.size);
         if greetings.len() < size {
-            let errors = if errors.is_empty() { String::new() } else { format!(" ({})", errors.join("; ")) };
+            let errors = if errors.is_empty() {
+                String::new()
+            } else {
+                format!(" ({})", errors.join("; "))
+            };
             return Err(format!("found {} of {size} nodes{errors}", greetings.len()));
         }
         if greetings[0].run != self.process_nonce {
-            return Err(format!("waiting for {} to create the cluster", greetings[0].address));
+            return Err(format!(
+                "waiting for {} to create the cluster",
+                greetings[0].address
+            ));
         }
         let founder = |(id, greeting): (u64, &Greeting)| {
-            let known = KnownNode { address: greeting.address.clone(), nonce: greeting.run, voter: true };
+            let known = KnownNode {
+                address: greeting.address.clone(),
+                nonce: greeting.run,
+                voter: true,
+            };
             (NodeId(id), known)
         };
-        let founders = (1..).zip(greetings.iter().take(size)).map(founder).collect();
-        let cluster = ClusterId(u128::from(self.process_nonce) << 64 | u128::from(fingerprint(&founders)));
-        let identity = NodeIdentity { cluster, node: NodeId(1), shards: own.shards };
+        let founders = (1..)
+            .zip(greetings.iter().take(size))
+            .map(founder)
+            .collect();
+        let cluster =
+            ClusterId(u128::from(self.process_nonce) << 64 | u128::from(fingerprint(&founders)));
+        let identity = NodeIdentity {
+            cluster,
+            node: NodeId(1),
+            shards: own.shards,
+        };
         self.become_member(NodeRecord { identity, founders }).await
     }
 
     /// Finishes the bootstrap on the founding node: sends the plan to the other founders, starts the shards' first
     /// election, and writes the directory.
     async fn finish_bootstrap(&self) {
-        let Some(member) = self.member.get().filter(|member| !member.founders.is_empty()) else { return };
+        let Some(member) = self
+            .member
+            .get()
+            .filter(|member| !member.founders.is_empty())
+        else {
+            return;
+        };
         let identity = member.replica.identity();
         let nodes = member.founders.clone();
-        let plan = BootstrapPlan { cluster: identity.cluster, shards: identity.shards, nodes: nodes.clone() };
+        let plan = BootstrapPlan {
+            cluster: identity.cluster,
+            shards: identity.shards,
+            nodes: nodes.clone(),
+        };
         for (_, founder) in nodes.iter().filter(|(id, _)| **id != identity.node) {
             let address = &founder.address.peer;
             while !matches!(
-                self.call_peer(address, &NodeRequest::Found(plan.clone()), GREETING_TIMEOUT).await,
+                self.call_peer(address, &NodeRequest::Found(plan.clone()), GREETING_TIMEOUT)
+                    .await,
                 Ok(NodeResponse::Founding)
             ) {
                 tracing::debug!(address, "founder does not respond; retrying");
                 tokio::time::sleep(RETRY_DELAY).await;
             }
         }
-        let voters = nodes.iter().map(|(id, known)| (*id, known.address.clone())).collect();
+        let voters = nodes
+            .iter()
+            .map(|(id, known)| (*id, known.address.clone()))
+            .collect();
         while let Err(error) = member.replica.initialize(&voters).await {
             tracing::warn!(%error, "first election failed; retrying");
             tokio::time::sleep(RETRY_DELAY).await;
         }
-        let change = DirectoryChange::Found { nodes, version: Versions::OWN.oldest };
+        let change = DirectoryChange::Found {
+            nodes,
+            version: Versions::OWN.oldest,
+        };
         while let Err(error) = self.change_directory(change.clone()).await {
             tracing::debug!(%error, "writing the directory failed; retrying");
             tokio::time::sleep(RETRY_DELAY).await;
         }
-        let record = NodeRecord { identity, founders: BTreeMap::new() };
+        let record = NodeRecord {
+            identity,
+            founders: BTreeMap::new(),
+        };
         if let Err(error) = self.storage.store(&record) {
             tracing::warn!(%error, "saving the finished bootstrap failed; the next start repeats it");
         }
@@ -256,16 +340,29 @@ impl Cluster {
 
     /// Announces this node's address until the directory contains it.
     async fn announce_address(&self) {
-        let Some(member) = self.member.get() else { return };
+        let Some(member) = self.member.get() else {
+            return;
+        };
         let node = member.replica.identity().node;
         let address = self.settings.address.clone();
         loop {
-            let known = member.machine.directory().get(node).map(|known| known.address.clone());
+            let known = member
+                .machine
+                .directory()
+                .get(node)
+                .map(|known| known.address.clone());
             match known {
                 // An outdated directory may contain this address from before an earlier move.
-                Some(known) if known == address && self.directory_is_fresh(&member.replica).await => return,
+                Some(known)
+                    if known == address && self.directory_is_fresh(&member.replica).await =>
+                {
+                    return;
+                }
                 Some(_) => {
-                    let change = DirectoryChange::Move { node, address: address.clone() };
+                    let change = DirectoryChange::Move {
+                        node,
+                        address: address.clone(),
+                    };
                     // Failures are retried without limit.
                     if self.change_directory(change).await.is_ok() {
                         return;
@@ -279,14 +376,19 @@ impl Cluster {
     }
 
     pub(super) async fn directory_is_fresh(&self, replica: &Replica) -> bool {
-        replica.barrier([ShardId(0)], ReadLevel::Linearizable, DIRECTORY_TIMEOUT).await.is_ok()
+        replica
+            .barrier([ShardId(0)], ReadLevel::Linearizable, DIRECTORY_TIMEOUT)
+            .await
+            .is_ok()
     }
 
     /// Returns once this node is removed from the cluster. The process must keep running: a service manager would
     /// restart it, and it would join as a new node at once. Only a node that was removed before it started needs that
     /// restart.
     async fn watch_membership(&self) {
-        let Some(member) = self.member.get() else { return };
+        let Some(member) = self.member.get() else {
+            return;
+        };
         let node = member.replica.identity().node;
         let mut was_member = false;
         loop {
@@ -299,19 +401,22 @@ impl Cluster {
             } else if greeting.led {
                 continue;
             } else {
-                let Some(address) = self.greet(greeting).await.removed_by else { continue };
+                let Some(address) = self.greet(greeting).await.removed_by else {
+                    continue;
+                };
                 address
             };
             let removed = format!("{node} was removed from its cluster (reported by {by})");
             if was_member {
                 tracing::warn!(%removed, "node is no longer ready");
-                *self.wait_reason.lock() =
-                    format!("{removed}: stop this process; when it is started again it joins as a new node");
+                *self.wait_reason.lock() = format!(
+                    "{removed}: stop this process; when it is started again it joins as a new node"
+                );
             } else {
                 // Set only here, and once.
-                let _ = self
-                    .removed
-                    .set(format!("{removed} before it started: start it again to let it join as a new node"));
+                let _ = self.removed.set(format!(
+                    "{removed} before it started: start it again to let it join as a new node"
+                ));
             }
             return;
         }
@@ -337,11 +442,25 @@ impl Cluster {
             };
         }
         let own = &self.settings.address.peer;
-        let Some((node, _)) = plan.nodes.iter().find(|(_, known)| known.address.peer == *own) else {
+        let Some((node, _)) = plan
+            .nodes
+            .iter()
+            .find(|(_, known)| known.address.peer == *own)
+        else {
             return NodeResponse::Refused(format!("the bootstrap plan does not contain {own}"));
         };
-        let identity = NodeIdentity { cluster: plan.cluster, node: *node, shards: plan.shards };
-        match self.become_member(NodeRecord { identity, founders: BTreeMap::new() }).await {
+        let identity = NodeIdentity {
+            cluster: plan.cluster,
+            node: *node,
+            shards: plan.shards,
+        };
+        match self
+            .become_member(NodeRecord {
+                identity,
+                founders: BTreeMap::new(),
+            })
+            .await
+        {
             Ok(()) => NodeResponse::Founding,
             Err(reason) => NodeResponse::Refused(reason),
         }
@@ -355,32 +474,54 @@ impl Cluster {
             return Err("the cluster is still being created; retry later".into());
         }
         let peer = &address.peer;
-        match self.call_peer(peer, &NodeRequest::Hello(self.greeting()), GREETING_TIMEOUT).await {
+        match self
+            .call_peer(peer, &NodeRequest::Hello(self.greeting()), GREETING_TIMEOUT)
+            .await
+        {
             Ok(NodeResponse::Hello(other)) if other.run != nonce => {
                 Err(format!("another process runs at {peer}"))
             }
-            Ok(NodeResponse::Hello(Greeting { member: Some((cluster, node)), .. })) => {
-                Err(format!("{peer} is already {node} of cluster {cluster}"))
-            }
+            Ok(NodeResponse::Hello(Greeting {
+                member: Some((cluster, node)),
+                ..
+            })) => Err(format!("{peer} is already {node} of cluster {cluster}")),
             // Other nodes may reach a peer that this node cannot reach.
             Ok(_) | Err(_) => Ok(()),
         }
     }
 
-    pub(super) async fn admit(&self, address: NodeAddress, nonce: u64, versions: Versions) -> NodeResponse {
+    pub(super) async fn admit(
+        &self,
+        address: NodeAddress,
+        nonce: u64,
+        versions: Versions,
+    ) -> NodeResponse {
         let Some(replica) = self.replica() else {
             return NodeResponse::Refused("this node has not joined a cluster yet".into());
         };
-        let NodeIdentity { cluster, shards, .. } = replica.identity();
+        let NodeIdentity {
+            cluster, shards, ..
+        } = replica.identity();
         if let Err(reason) = self.check_still_joining(&address, nonce).await {
             return NodeResponse::Refused(reason);
         }
-        let change = DirectoryChange::Admit { address, nonce, size: self.settings.size, versions };
+        let change = DirectoryChange::Admit {
+            address,
+            nonce,
+            size: self.settings.size,
+            versions,
+        };
         match self.change_directory(change).await {
-            Ok(DirectoryAnswer::Admitted(node)) => NodeResponse::Joined { cluster, node, shards },
+            Ok(DirectoryAnswer::Admitted(node)) => NodeResponse::Joined {
+                cluster,
+                node,
+                shards,
+            },
             Ok(DirectoryAnswer::Incompatible(error)) => NodeResponse::Refused(error.to_string()),
             Ok(other) => NodeResponse::Refused(format!("{other:?}")),
-            Err(error @ ClusterError::UnknownOutcome { .. }) => NodeResponse::Unsure(error.to_string()),
+            Err(error @ ClusterError::UnknownOutcome { .. }) => {
+                NodeResponse::Unsure(error.to_string())
+            }
             Err(error) => NodeResponse::Refused(error.to_string()),
         }
     }
@@ -388,6 +529,9 @@ impl Cluster {
 
 /// Distinguishes this bootstrap from others that the same process may start.
 fn fingerprint(founders: &BTreeMap<NodeId, KnownNode>) -> u64 {
-    let nonces: Vec<u8> = founders.values().flat_map(|known| known.nonce.to_le_bytes()).collect();
+    let nonces: Vec<u8> = founders
+        .values()
+        .flat_map(|known| known.nonce.to_le_bytes())
+        .collect();
     xxhash_rust::xxh3::xxh3_64(&nonces)
 }

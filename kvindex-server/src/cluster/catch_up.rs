@@ -19,31 +19,49 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Returns true if this node can continue the shard's streams.
 pub(super) fn is_warm(cluster: &Cluster, shard: ShardId) -> bool {
-    cluster.replica().is_some_and(|replica| cluster.assignment.is_warm(&cluster.node, replica, shard))
+    cluster
+        .replica()
+        .is_some_and(|replica| cluster.assignment.is_warm(&cluster.node, replica, shard))
 }
 
 /// Returns true if the node at `address` can continue the shard's streams.
 pub(super) async fn is_warm_at(cluster: &Cluster, address: &str, shard: ShardId) -> bool {
-    let answer = cluster.call_member(address, MemberRequest::Warm { shard }, PROBE_TIMEOUT).await;
+    let answer = cluster
+        .call_member(address, MemberRequest::Warm { shard }, PROBE_TIMEOUT)
+        .await;
     matches!(answer, Ok(NodeResponse::Done))
 }
 
 /// Returns the warm voter with the most log entries, except this node.
 pub(super) async fn warm_successor(cluster: &Cluster, status: &ShardStatus) -> Option<NodeId> {
     let me = cluster.replica()?.identity().node;
-    let others = status.members.iter().filter(|(node, member)| member.voter && **node != me);
+    let others = status
+        .members
+        .iter()
+        .filter(|(node, member)| member.voter && **node != me);
     let probes = others.map(async |(node, member)| {
         let warm = is_warm_at(cluster, &member.address.peer, status.shard).await;
         warm.then_some((member.matched, *node))
     });
-    join_all(probes).await.into_iter().flatten().max().map(|(_, node)| node)
+    join_all(probes)
+        .await
+        .into_iter()
+        .flatten()
+        .max()
+        .map(|(_, node)| node)
 }
 
 /// Transfers a shard that this node newly leads but is not warm for. Returns false if no warm node can take it.
 pub(super) async fn transfer_if_cold(cluster: &Cluster, shard: ShardId) -> bool {
-    let Some(replica) = cluster.replica().filter(|_| !is_warm(cluster, shard)) else { return false };
-    let Some(status) = replica.shard_status(shard) else { return false };
-    let Some(successor) = warm_successor(cluster, &status).await else { return false };
+    let Some(replica) = cluster.replica().filter(|_| !is_warm(cluster, shard)) else {
+        return false;
+    };
+    let Some(status) = replica.shard_status(shard) else {
+        return false;
+    };
+    let Some(successor) = warm_successor(cluster, &status).await else {
+        return false;
+    };
     tracing::info!(%shard, to = %successor, "transferring leadership to a node with longer engine subscriptions");
     replica.transfer_leadership(shard, successor).await.is_ok()
 }

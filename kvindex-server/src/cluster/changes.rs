@@ -73,7 +73,10 @@ pub enum PushError {
 impl From<ProposeError> for ClusterError {
     fn from(error: ProposeError) -> Self {
         match error {
-            ProposeError::NotLeader { shard, .. } => Self::NoLeader { shard, reason: error.to_string() },
+            ProposeError::NotLeader { shard, .. } => Self::NoLeader {
+                shard,
+                reason: error.to_string(),
+            },
             ProposeError::UnknownOutcome { reason, .. } => Self::UnknownOutcome { reason },
             ProposeError::Refused { .. } => Self::Refused(error.to_string()),
         }
@@ -88,7 +91,9 @@ impl Cluster {
     pub async fn change(&self, change: WorkerChange) -> Result<ChangeAnswer, ClusterError> {
         let replica = self.replica().ok_or(ClusterError::NotJoined)?;
         let shard = replica.shard_of(change.worker());
-        let answer = self.change_shard(shard, HostCommand::Worker(change)).await?;
+        let answer = self
+            .change_shard(shard, HostCommand::Worker(change))
+            .await?;
         decode_answer(&answer)
     }
 
@@ -105,14 +110,24 @@ impl Cluster {
         self.node.check_worker_limit(&definition.spec.id, 0)?;
         let (worker, streams) = (definition.spec.id.clone(), definition.streams.len());
         let definition = Box::new(definition);
-        let answer = self.change(WorkerChange::Register { definition, origin, replace }).await?;
+        let answer = self
+            .change(WorkerChange::Register {
+                definition,
+                origin,
+                replace,
+            })
+            .await?;
         match answer {
             ChangeAnswer::Registered(Registered::Unchanged) => Ok(Registered::Unchanged),
             ChangeAnswer::Registered(registered) => {
                 tracing::info!(%worker, streams, replaced = registered == Registered::Replaced, "registered");
                 Ok(registered)
             }
-            ChangeAnswer::Differs(differences) => Err(RegisterError::Differs { worker, differences }.into()),
+            ChangeAnswer::Differs(differences) => Err(RegisterError::Differs {
+                worker,
+                differences,
+            }
+            .into()),
             other => Err(ClusterError::Refused(format!("unexpected response: {other:?}")).into()),
         }
     }
@@ -122,7 +137,11 @@ impl Cluster {
     /// # Errors
     /// See [`ClusterError`].
     pub async fn unregister(&self, worker: WorkerId) -> Result<bool, ClusterError> {
-        let answer = self.change(WorkerChange::Unregister { worker: worker.clone() }).await?;
+        let answer = self
+            .change(WorkerChange::Unregister {
+                worker: worker.clone(),
+            })
+            .await?;
         let was_registered = answer == ChangeAnswer::Unregistered(true);
         if was_registered {
             tracing::info!(%worker, "unregistered");
@@ -135,7 +154,11 @@ impl Cluster {
     /// # Errors
     /// See [`PublishError`] and [`ClusterError`].
     pub async fn publish(&self, events: StreamEvents) -> Result<Published, PushError> {
-        let answer = self.change(WorkerChange::Publish { events: Box::new(events.clone()) }).await?;
+        let answer = self
+            .change(WorkerChange::Publish {
+                events: Box::new(events.clone()),
+            })
+            .await?;
         Ok(answer.published(&events)?)
     }
 
@@ -143,12 +166,21 @@ impl Cluster {
     ///
     /// # Errors
     /// See [`ClusterError`].
-    pub async fn change_directory(&self, change: DirectoryChange) -> Result<DirectoryAnswer, ClusterError> {
-        let answer = self.change_shard(DIRECTORY_SHARD, HostCommand::Directory(change)).await?;
+    pub async fn change_directory(
+        &self,
+        change: DirectoryChange,
+    ) -> Result<DirectoryAnswer, ClusterError> {
+        let answer = self
+            .change_shard(DIRECTORY_SHARD, HostCommand::Directory(change))
+            .await?;
         decode_answer(&answer)
     }
 
-    async fn change_shard(&self, shard: ShardId, command: HostCommand) -> Result<Bytes, ClusterError> {
+    async fn change_shard(
+        &self,
+        shard: ShardId,
+        command: HostCommand,
+    ) -> Result<Bytes, ClusterError> {
         let replica = self.replica().ok_or(ClusterError::NotJoined)?;
         let deadline = Instant::now() + self.settings.change_timeout;
         loop {
@@ -170,25 +202,40 @@ impl Cluster {
         command: &HostCommand,
         deadline: Instant,
     ) -> Result<Bytes, ClusterError> {
-        let no_leader = |reason: &str| ClusterError::NoLeader { shard, reason: reason.into() };
-        let status = replica.shard_status(shard).ok_or_else(|| no_leader("there is no such shard"))?;
+        let no_leader = |reason: &str| ClusterError::NoLeader {
+            shard,
+            reason: reason.into(),
+        };
+        let status = replica
+            .shard_status(shard)
+            .ok_or_else(|| no_leader("there is no such shard"))?;
         if status.role == Role::Leader {
-            return self.change_as_leader(replica, shard, command, deadline).await;
+            return self
+                .change_as_leader(replica, shard, command, deadline)
+                .await;
         }
         let leader = status.leader.and_then(|leader| status.members.get(&leader));
-        let address = &leader.ok_or_else(|| no_leader("no leader is known to this node"))?.address.peer;
+        let address = &leader
+            .ok_or_else(|| no_leader("no leader is known to this node"))?
+            .address
+            .peer;
         // The caller retries until its deadline, and it is then certain that nothing was changed. A call that times out
         // would leave that open.
         if !self.transport.admits(address) {
             return Err(no_leader("the leader does not respond"));
         }
-        let request = MemberRequest::Change { shard, command: command.clone() };
+        let request = MemberRequest::Change {
+            shard,
+            command: command.clone(),
+        };
         let remaining = deadline.saturating_duration_since(Instant::now());
         match self.call_member(address, request, remaining).await {
             Ok(NodeResponse::Changed(answer)) => Ok(answer),
             Ok(NodeResponse::NotLeader(_)) => Err(no_leader("leadership is changing")),
             Ok(NodeResponse::Refused(reason)) => Err(ClusterError::Refused(reason)),
-            Ok(other) => Err(ClusterError::UnknownOutcome { reason: other.into_reason() }),
+            Ok(other) => Err(ClusterError::UnknownOutcome {
+                reason: other.into_reason(),
+            }),
             Err(reason) => Err(ClusterError::UnknownOutcome { reason }),
         }
     }
@@ -224,16 +271,25 @@ impl Cluster {
     /// Returns the worker if the change adds, replaces or removes streams of it.
     fn worker_with_changing_streams<'a>(&self, change: &'a WorkerChange) -> Option<&'a WorkerId> {
         let after = match change {
-            WorkerChange::Register { definition, .. } | WorkerChange::Update { after: definition, .. } => {
-                Some(&**definition)
-            }
+            WorkerChange::Register { definition, .. }
+            | WorkerChange::Update {
+                after: definition, ..
+            } => Some(&**definition),
             WorkerChange::Unregister { .. } => None,
-            WorkerChange::Publish { .. } | WorkerChange::Clear { .. } | WorkerChange::Drain { .. } => {
+            WorkerChange::Publish { .. }
+            | WorkerChange::Clear { .. }
+            | WorkerChange::Drain { .. } => {
                 return None;
             }
         };
-        let before = self.node.registered_worker(change.worker()).map(|known| known.definition);
-        let has_streams = before.iter().chain(after).any(|definition| !definition.streams.is_empty());
+        let before = self
+            .node
+            .registered_worker(change.worker())
+            .map(|known| known.definition);
+        let has_streams = before
+            .iter()
+            .chain(after)
+            .any(|definition| !definition.streams.is_empty());
         (has_streams && before.as_ref() != after).then(|| change.worker())
     }
 
@@ -244,11 +300,19 @@ impl Cluster {
         shard: ShardId,
         command: HostCommand,
     ) -> NodeResponse {
-        if replica.shard_status(shard).is_none_or(|status| status.role != Role::Leader) {
-            return NodeResponse::NotLeader(replica.shard_status(shard).and_then(|status| status.leader));
+        if replica
+            .shard_status(shard)
+            .is_none_or(|status| status.role != Role::Leader)
+        {
+            return NodeResponse::NotLeader(
+                replica.shard_status(shard).and_then(|status| status.leader),
+            );
         }
         let deadline = Instant::now() + self.settings.change_timeout;
-        match self.change_as_leader(replica, shard, &command, deadline).await {
+        match self
+            .change_as_leader(replica, shard, &command, deadline)
+            .await
+        {
             Ok(answer) => NodeResponse::Changed(answer),
             Err(ClusterError::NoLeader { .. }) => NodeResponse::NotLeader(None),
             Err(ClusterError::UnknownOutcome { reason }) => NodeResponse::Unsure(reason),
@@ -262,11 +326,23 @@ impl Cluster {
     /// Returns the reason if too few of the other voters respond or have caught up.
     pub async fn check_quorum_without(&self, node: NodeId) -> Result<(), String> {
         let directory = self.directory();
-        let others: Vec<_> = directory.nodes().filter(|(id, known)| known.voter && *id != node).collect();
-        let probes = others.iter().map(async |(id, known)| self.responds(*id, &known.address.peer).await);
-        let answering = join_all(probes).await.into_iter().filter(|responds| *responds).count();
+        let others: Vec<_> = directory
+            .nodes()
+            .filter(|(id, known)| known.voter && *id != node)
+            .collect();
+        let probes = others
+            .iter()
+            .map(async |(id, known)| self.responds(*id, &known.address.peer).await);
+        let answering = join_all(probes)
+            .await
+            .into_iter()
+            .filter(|responds| *responds)
+            .count();
         if answering <= others.len() / 2 {
-            return Err(format!("only {answering} of the {} other voters respond", others.len()));
+            return Err(format!(
+                "only {answering} of the {} other voters respond",
+                others.len()
+            ));
         }
         self.check_caught_up_without(node)
     }
@@ -282,8 +358,13 @@ impl Cluster {
         if me.node == node {
             return Some(self.greeting());
         }
-        match self.call_peer(address, &NodeRequest::Hello(self.greeting()), PROBE_TIMEOUT).await {
-            Ok(NodeResponse::Hello(other)) if other.member == Some((me.cluster, node)) => Some(other),
+        match self
+            .call_peer(address, &NodeRequest::Hello(self.greeting()), PROBE_TIMEOUT)
+            .await
+        {
+            Ok(NodeResponse::Hello(other)) if other.member == Some((me.cluster, node)) => {
+                Some(other)
+            }
             _ => None,
         }
     }
@@ -291,13 +372,19 @@ impl Cluster {
     /// Checks that a quorum of each shard led by this node has caught up, without counting `node`.
     fn check_caught_up_without(&self, node: NodeId) -> Result<(), String> {
         for status in self.status() {
-            let Some(last) = status.last.filter(|_| status.role == Role::Leader) else { continue };
-            let others: Vec<_> =
-                status.members.iter().filter(|(id, member)| member.voter && **id != node).collect();
-            let me = self.replica().map(|replica| replica.identity().node);
-            let caught_up = |(id, member): &&(&NodeId, &kvindex_core::replication::MemberStatus)| {
-                Some(**id) == me || member.matched.is_some_and(|matched| matched + 1000 >= last)
+            let Some(last) = status.last.filter(|_| status.role == Role::Leader) else {
+                continue;
             };
+            let others: Vec<_> = status
+                .members
+                .iter()
+                .filter(|(id, member)| member.voter && **id != node)
+                .collect();
+            let me = self.replica().map(|replica| replica.identity().node);
+            let caught_up =
+                |(id, member): &&(&NodeId, &kvindex_core::replication::MemberStatus)| {
+                    Some(**id) == me || member.matched.is_some_and(|matched| matched + 1000 >= last)
+                };
             let answering = others.iter().filter(caught_up).count();
             if answering <= others.len() / 2 {
                 return Err(format!(
@@ -314,14 +401,23 @@ impl Cluster {
     ///
     /// # Errors
     /// Returns an error if the shard has no leader, or if `to` cannot lead it.
-    pub async fn transfer_leadership(&self, shard: ShardId, to: NodeId) -> Result<(), ClusterError> {
+    pub async fn transfer_leadership(
+        &self,
+        shard: ShardId,
+        to: NodeId,
+    ) -> Result<(), ClusterError> {
         let replica = self.replica().ok_or(ClusterError::NotJoined)?;
         let refused = |text: String| ClusterError::Refused(text);
-        let status = replica.shard_status(shard).ok_or_else(|| refused(format!("there is no {shard}")))?;
+        let status = replica
+            .shard_status(shard)
+            .ok_or_else(|| refused(format!("there is no {shard}")))?;
         if status.members.get(&to).is_none_or(|member| !member.voter) {
             return Err(refused(format!("{to} is not a voter of {shard}")));
         }
-        let no_leader = || ClusterError::NoLeader { shard, reason: "no leader is known to this node".into() };
+        let no_leader = || ClusterError::NoLeader {
+            shard,
+            reason: "no leader is known to this node".into(),
+        };
         let leader = status.leader.ok_or_else(no_leader)?;
         if leader == to {
             return Ok(());
@@ -329,9 +425,17 @@ impl Cluster {
         if status.role == Role::Leader {
             return Ok(replica.transfer_leadership(shard, to).await?);
         }
-        let address = &status.members.get(&leader).ok_or_else(no_leader)?.address.peer;
+        let address = &status
+            .members
+            .get(&leader)
+            .ok_or_else(no_leader)?
+            .address
+            .peer;
         let request = MemberRequest::HandOver { shard, to };
-        match self.call_member(address, request, self.settings.change_timeout).await {
+        match self
+            .call_member(address, request, self.settings.change_timeout)
+            .await
+        {
             Ok(NodeResponse::Done) => Ok(()),
             Ok(other) => Err(refused(other.into_reason())),
             Err(reason) => Err(ClusterError::UnknownOutcome { reason }),

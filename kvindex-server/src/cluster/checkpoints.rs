@@ -43,7 +43,9 @@ impl Checkpoints {
     pub(super) fn apply(&mut self, shard: ShardId, leader: Option<Checkpoint>, now: Checkpoint) {
         self.needed = self.needed.saturating_sub(1);
         let pair = self.last.replace(now).zip(leader);
-        let Some((own, leader)) = pair.filter(|(own, leader)| own.index == leader.index) else { return };
+        let Some((own, leader)) = pair.filter(|(own, leader)| own.index == leader.index) else {
+            return;
+        };
         let differs = own.digest != leader.digest;
         if differs && !self.diverged {
             tracing::error!(%shard, entry = own.index, "digest differs from the leader's; answers may differ");
@@ -58,15 +60,31 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 /// Proposes checkpoints for the shards that this node leads, for as long as the node runs.
 pub(super) async fn run(cluster: Arc<Cluster>) {
     cluster.until_joined().await;
-    let Some(member) = cluster.member.get() else { return };
+    let Some(member) = cluster.member.get() else {
+        return;
+    };
     loop {
         tokio::time::sleep(cluster.settings.checkpoint_interval).await;
-        for status in member.replica.status().into_iter().filter(|status| status.role == Role::Leader) {
-            let Some(command) = member.machine.checkpoints(status.shard).next_command() else { continue };
-            let Ok(entry) = member.replica.encode(&[ShardCommand::Host(command.to_bytes())]) else {
+        for status in member
+            .replica
+            .status()
+            .into_iter()
+            .filter(|status| status.role == Role::Leader)
+        {
+            let Some(command) = member.machine.checkpoints(status.shard).next_command() else {
                 continue;
             };
-            if let Err(error) = member.replica.propose_as_leader(status.shard, entry, TIMEOUT).await {
+            let Ok(entry) = member
+                .replica
+                .encode(&[ShardCommand::Host(command.to_bytes())])
+            else {
+                continue;
+            };
+            if let Err(error) = member
+                .replica
+                .propose_as_leader(status.shard, entry, TIMEOUT)
+                .await
+            {
                 tracing::debug!(%error, "checkpoint failed; retrying at the next interval");
             }
         }

@@ -6,8 +6,12 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use kvindex_core::StreamId;
 use kvindex_core::command::GapPolicy;
-use kvindex_core::replication::log_store::{LogBackend, LogChange, LogError, MemoryBackend, StoredShard};
-use kvindex_core::replication::{NodeAddress, RaftSettings, Role, SnapshotStore, TransportError, Versions};
+use kvindex_core::replication::log_store::{
+    LogBackend, LogChange, LogError, MemoryBackend, StoredShard,
+};
+use kvindex_core::replication::{
+    NodeAddress, RaftSettings, Role, SnapshotStore, TransportError, Versions,
+};
 use kvindex_ingest::{CommandSink, IngestError, Resume, Subscription};
 use parking_lot::Mutex;
 use tokio::time::sleep;
@@ -30,7 +34,9 @@ struct SlowDisk {
 
 impl LogBackend for SlowDisk {
     fn commit(&self, changes: Vec<LogChange>) -> BoxFuture<'_, Result<(), LogError>> {
-        sleep(*self.delay.lock()).then(|()| self.log.commit(changes)).boxed()
+        sleep(*self.delay.lock())
+            .then(|()| self.log.commit(changes))
+            .boxed()
     }
     fn read(
         &self,
@@ -91,7 +97,10 @@ impl Transport for Rig {
         let node = self.nodes.lock().get(address).filter(|_| !is_lost).cloned();
         Box::pin(async move {
             sleep(SECOND / 1000).await;
-            let unreachable = TransportError::Unreachable { address: address.into(), reason: "lost".into() };
+            let unreachable = TransportError::Unreachable {
+                address: address.into(),
+                reason: "lost".into(),
+            };
             Ok(node.ok_or(unreachable)?.handle(request).await)
         })
     }
@@ -113,7 +122,10 @@ impl Streams for Rig {
 }
 
 fn address(number: u16) -> NodeAddress {
-    NodeAddress { peer: format!("node-{number}:9591"), public: format!("node-{number}:9590") }
+    NodeAddress {
+        peer: format!("node-{number}:9591"),
+        public: format!("node-{number}:9590"),
+    }
 }
 
 impl Rig {
@@ -125,7 +137,10 @@ impl Rig {
                 peers: (1..=size).map(|number| address(number).peer).collect(),
                 size,
                 shards: Some(3),
-                raft: RaftSettings { seed: number.into(), ..RaftSettings::default() },
+                raft: RaftSettings {
+                    seed: number.into(),
+                    ..RaftSettings::default()
+                },
                 keeps_snapshots: true,
                 change_timeout: 10 * SECOND,
                 checkpoint_interval: 60 * SECOND,
@@ -138,7 +153,9 @@ impl Rig {
             process_nonce: number.into(),
             clock: || 0,
         });
-        self.nodes.lock().insert(address(number).peer, Arc::clone(&cluster));
+        self.nodes
+            .lock()
+            .insert(address(number).peer, Arc::clone(&cluster));
         for (_, task) in cluster.tasks() {
             tokio::spawn(task);
         }
@@ -152,12 +169,27 @@ async fn stream_is_led_again_although_commits_are_slow() {
     let cluster = rig.start(1, 1, disk.clone());
     sleep(20 * SECOND).await;
     let endpoint = "tcp://127.0.0.1:1".into();
-    let worker = RawWorker { worker_id: "w".into(), model: "m".into(), endpoint, ..RawWorker::default() };
-    cluster.register(worker.check(GapPolicy::Purge).unwrap(), WorkerOrigin::Registered, false).await.unwrap();
+    let worker = RawWorker {
+        worker_id: "w".into(),
+        model: "m".into(),
+        endpoint,
+        ..RawWorker::default()
+    };
+    cluster
+        .register(
+            worker.check(GapPolicy::Purge).unwrap(),
+            WorkerOrigin::Registered,
+            false,
+        )
+        .await
+        .unwrap();
     for delay in [Duration::ZERO, SECOND / 2, 2 * SECOND] {
         *disk.delay.lock() = delay;
         rig.is_led.store(false, Relaxed);
-        cluster.assignment.wakeups.fell_back(cluster.node.subscriptions().remove(0).0.stream);
+        cluster
+            .assignment
+            .wakeups
+            .fell_back(cluster.node.subscriptions().remove(0).0.stream);
         sleep(30 * SECOND).await;
         assert!(rig.is_led.load(Relaxed), "commits take {delay:?}");
     }
@@ -167,14 +199,28 @@ async fn stream_is_led_again_although_commits_are_slow() {
 async fn leader_with_an_outdated_directory_undoes_no_change_of_members() {
     let (node, shard) = (NodeId(1), ShardId(1));
     for change in [
-        DirectoryChange::Admit { address: address(4), nonce: 4, size: 3, versions: Versions::OWN },
-        DirectoryChange::Move { node, address: NodeAddress { public: "new:9590".into(), ..address(1) } },
+        DirectoryChange::Admit {
+            address: address(4),
+            nonce: 4,
+            size: 3,
+            versions: Versions::OWN,
+        },
+        DirectoryChange::Move {
+            node,
+            address: NodeAddress {
+                public: "new:9590".into(),
+                ..address(1)
+            },
+        },
     ] {
         let rig = Arc::<Rig>::default();
-        let [first, second, third] = [1, 2, 3].map(|number| rig.start(number, 3, SlowDisk::default()));
+        let [first, second, third] =
+            [1, 2, 3].map(|number| rig.start(number, 3, SlowDisk::default()));
         let members = |cluster: &Cluster| {
             let members = cluster.status().remove(1).members.into_iter();
-            members.map(|(id, member)| (id, member.address, member.voter)).collect::<Vec<_>>()
+            members
+                .map(|(id, member)| (id, member.address, member.voter))
+                .collect::<Vec<_>>()
         };
         sleep(30 * SECOND).await;
         let before = members(&second);
@@ -182,11 +228,17 @@ async fn leader_with_an_outdated_directory_undoes_no_change_of_members() {
         first.change_directory(change.clone()).await.unwrap();
         sleep(5 * SECOND).await;
         let changed = members(&second);
-        assert!(changed != before && third.directory() != first.directory(), "{change:?}");
+        assert!(
+            changed != before && third.directory() != first.directory(),
+            "{change:?}"
+        );
 
         first.transfer_leadership(shard, NodeId(3)).await.unwrap();
         sleep(3 * SECOND).await;
-        assert_eq!((third.status()[1].role, members(&third)), (Role::Leader, changed));
+        assert_eq!(
+            (third.status()[1].role, members(&third)),
+            (Role::Leader, changed)
+        );
     }
 }
 
@@ -197,11 +249,22 @@ async fn removed_node_leaves_the_shard_that_it_leads() {
         let nodes = [1, 2, 3].map(|number| rig.start(number, 3, SlowDisk::default()));
         sleep(20 * SECOND).await;
         let other = &nodes[removed.0 as usize % 3];
-        assert!(other.status().iter().any(|shard| shard.leader == Some(removed)));
-        other.change_directory(DirectoryChange::Remove(removed)).await.unwrap();
+        assert!(
+            other
+                .status()
+                .iter()
+                .any(|shard| shard.leader == Some(removed))
+        );
+        other
+            .change_directory(DirectoryChange::Remove(removed))
+            .await
+            .unwrap();
         sleep(10 * SECOND).await;
         for shard in other.status() {
-            assert!(shard.members.len() == 2 && !shard.members.contains_key(&removed), "{shard:?}");
+            assert!(
+                shard.members.len() == 2 && !shard.members.contains_key(&removed),
+                "{shard:?}"
+            );
         }
     }
 }

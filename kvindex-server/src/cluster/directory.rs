@@ -127,7 +127,12 @@ impl Directory {
                 }
                 DirectoryAnswer::Done
             }
-            DirectoryChange::Admit { address, nonce, size, versions } => {
+            DirectoryChange::Admit {
+                address,
+                nonce,
+                size,
+                versions,
+            } => {
                 match self.version.map(|version| versions.check(version)) {
                     // The founding nodes must be listed first: an earlier node would get one of their ids.
                     None => DirectoryAnswer::NotFounded,
@@ -143,7 +148,9 @@ impl Directory {
                 DirectoryAnswer::Done
             }
             DirectoryChange::Vote { node, voter } => self.update(node, |known| known.voter = voter),
-            DirectoryChange::Move { node, address } => self.update(node, |known| known.address = address),
+            DirectoryChange::Move { node, address } => {
+                self.update(node, |known| known.address = address)
+            }
             DirectoryChange::Remove(node) => match self.nodes.remove(&node) {
                 None => DirectoryAnswer::Unknown,
                 Some(_) => DirectoryAnswer::Done,
@@ -166,12 +173,20 @@ impl Directory {
         if let Some((id, _)) = self.nodes.iter().find(|(_, known)| same(known)) {
             return *id;
         }
-        self.nodes.retain(|_, known| known.address.peer != address.peer);
+        self.nodes
+            .retain(|_, known| known.address.peer != address.peer);
         self.last_id += 1;
         let id = NodeId(self.last_id);
         let voters = self.nodes.values().filter(|known| known.voter).count();
         let voter = voters < usize::from(size);
-        self.nodes.insert(id, KnownNode { address, nonce, voter });
+        self.nodes.insert(
+            id,
+            KnownNode {
+                address,
+                nonce,
+                voter,
+            },
+        );
         id
     }
 }
@@ -181,14 +196,24 @@ mod tests {
     use super::*;
 
     fn address(port: u16) -> NodeAddress {
-        NodeAddress { peer: format!("a:{port}"), public: format!("a:{}", port + 1) }
+        NodeAddress {
+            peer: format!("a:{port}"),
+            public: format!("a:{}", port + 1),
+        }
     }
 
     fn founded() -> Directory {
         let mut directory = Directory::default();
-        let founder = |n: u16| KnownNode { address: address(n), nonce: n.into(), voter: true };
+        let founder = |n: u16| KnownNode {
+            address: address(n),
+            nonce: n.into(),
+            voter: true,
+        };
         let nodes = BTreeMap::from([(NodeId(1), founder(1)), (NodeId(2), founder(2))]);
-        directory.apply(DirectoryChange::Found { nodes, version: Version(1) });
+        directory.apply(DirectoryChange::Found {
+            nodes,
+            version: Version(1),
+        });
         directory
     }
 
@@ -204,14 +229,32 @@ mod tests {
     #[test]
     fn node_ids_are_assigned_once() {
         let mut directory = founded();
-        assert_eq!(admit(&mut directory, 3, 7), DirectoryAnswer::Admitted(NodeId(3)));
-        assert_eq!(admit(&mut directory, 3, 7), DirectoryAnswer::Admitted(NodeId(3)));
-        assert_eq!(directory.apply(DirectoryChange::Remove(NodeId(3))), DirectoryAnswer::Done);
-        assert_eq!(directory.apply(DirectoryChange::Remove(NodeId(3))), DirectoryAnswer::Unknown);
-        assert_eq!(admit(&mut directory, 3, 8), DirectoryAnswer::Admitted(NodeId(4)));
+        assert_eq!(
+            admit(&mut directory, 3, 7),
+            DirectoryAnswer::Admitted(NodeId(3))
+        );
+        assert_eq!(
+            admit(&mut directory, 3, 7),
+            DirectoryAnswer::Admitted(NodeId(3))
+        );
+        assert_eq!(
+            directory.apply(DirectoryChange::Remove(NodeId(3))),
+            DirectoryAnswer::Done
+        );
+        assert_eq!(
+            directory.apply(DirectoryChange::Remove(NodeId(3))),
+            DirectoryAnswer::Unknown
+        );
+        assert_eq!(
+            admit(&mut directory, 3, 8),
+            DirectoryAnswer::Admitted(NodeId(4))
+        );
         assert!(directory.was_removed(NodeId(3)) && !directory.was_removed(NodeId(5)));
         // A second founding has no effect.
-        directory.apply(DirectoryChange::Found { nodes: BTreeMap::new(), version: Version(1) });
+        directory.apply(DirectoryChange::Found {
+            nodes: BTreeMap::new(),
+            version: Version(1),
+        });
         assert!(directory.get(NodeId(4)).is_some());
     }
 
@@ -222,14 +265,23 @@ mod tests {
         assert!(directory.is_empty());
         let mut directory = founded();
         // A founding node that asked to join before it received the plan keeps its id.
-        assert_eq!(admit(&mut directory, 2, 2), DirectoryAnswer::Admitted(NodeId(2)));
+        assert_eq!(
+            admit(&mut directory, 2, 2),
+            DirectoryAnswer::Admitted(NodeId(2))
+        );
     }
 
     #[test]
     fn node_without_state_replaces_its_old_id_and_vote() {
         let mut directory = founded();
-        assert_eq!(admit(&mut directory, 2, 9), DirectoryAnswer::Admitted(NodeId(3)));
-        let nodes: Vec<_> = directory.nodes().map(|(id, known)| (id.0, known.voter)).collect();
+        assert_eq!(
+            admit(&mut directory, 2, 9),
+            DirectoryAnswer::Admitted(NodeId(3))
+        );
+        let nodes: Vec<_> = directory
+            .nodes()
+            .map(|(id, known)| (id.0, known.voter))
+            .collect();
         assert_eq!(nodes, [(1, true), (3, true)]);
     }
 
@@ -238,7 +290,10 @@ mod tests {
         let mut directory = founded();
         admit(&mut directory, 5, 1);
         assert!(directory.get(NodeId(3)).is_some_and(|known| !known.voter));
-        directory.apply(DirectoryChange::Vote { node: NodeId(3), voter: true });
+        directory.apply(DirectoryChange::Vote {
+            node: NodeId(3),
+            voter: true,
+        });
         assert!(directory.get(NodeId(3)).is_some_and(|known| known.voter));
     }
 
@@ -248,21 +303,37 @@ mod tests {
         admit(&mut directory, 3, 7);
         let mut upgrade = |version, nodes: u64| {
             let nodes = (1..=nodes).map(NodeId).collect();
-            directory.apply(DirectoryChange::Upgrade { version: Version(version), nodes });
+            directory.apply(DirectoryChange::Upgrade {
+                version: Version(version),
+                nodes,
+            });
             directory.version().map(|version| version.0)
         };
-        assert_eq!([upgrade(3, 2), upgrade(3, 3), upgrade(2, 3)], [Some(1), Some(3), Some(3)]);
+        assert_eq!(
+            [upgrade(3, 2), upgrade(3, 3), upgrade(2, 3)],
+            [Some(1), Some(3), Some(3)]
+        );
     }
 
     #[test]
     fn node_that_is_too_old_or_too_new_is_not_admitted_and_replaces_none() {
         let mut directory = founded();
-        directory.apply(DirectoryChange::Upgrade { version: Version(3), nodes: vec![NodeId(1), NodeId(2)] });
+        directory.apply(DirectoryChange::Upgrade {
+            version: Version(3),
+            nodes: vec![NodeId(1), NodeId(2)],
+        });
         let before = directory.clone();
         for (oldest, newest, expected) in [(1, 2, "too old"), (4, 5, "too new")] {
-            let versions = Versions { oldest: Version(oldest), newest: Version(newest) };
-            let answer =
-                directory.apply(DirectoryChange::Admit { address: address(2), nonce: 9, size: 2, versions });
+            let versions = Versions {
+                oldest: Version(oldest),
+                newest: Version(newest),
+            };
+            let answer = directory.apply(DirectoryChange::Admit {
+                address: address(2),
+                nonce: 9,
+                size: 2,
+                versions,
+            });
             assert!(
                 matches!(answer, DirectoryAnswer::Incompatible(error) if error.to_string().contains(expected))
             );
@@ -273,10 +344,19 @@ mod tests {
     #[test]
     fn node_address_can_change() {
         let mut directory = founded();
-        let change = DirectoryChange::Move { node: NodeId(1), address: address(9) };
+        let change = DirectoryChange::Move {
+            node: NodeId(1),
+            address: address(9),
+        };
         assert_eq!(directory.apply(change), DirectoryAnswer::Done);
-        assert_eq!(directory.get(NodeId(1)).map(|known| &known.address), Some(&address(9)));
-        let unknown = DirectoryChange::Move { node: NodeId(7), address: address(8) };
+        assert_eq!(
+            directory.get(NodeId(1)).map(|known| &known.address),
+            Some(&address(9))
+        );
+        let unknown = DirectoryChange::Move {
+            node: NodeId(7),
+            address: address(8),
+        };
         assert_eq!(directory.apply(unknown), DirectoryAnswer::Unknown);
     }
 }

@@ -42,7 +42,9 @@ pub(super) async fn run(cluster: Arc<Cluster>) {
     }
     loop {
         sleep(PERIOD).await;
-        let Some(keep) = in_place(|| entries_to_keep(&cluster.node.index(), cap)) else { continue };
+        let Some(keep) = in_place(|| entries_to_keep(&cluster.node.index(), cap)) else {
+            continue;
+        };
         if let Err(reason) = request_eviction(&cluster, keep).await {
             tracing::debug!(%reason, "eviction failed; retrying");
         }
@@ -55,88 +57,158 @@ fn entries_to_keep(index: &KvIndex, cap: usize) -> Option<u64> {
         return None;
     }
     // 5 % below the cap, so that evictions are not needed constantly.
-    let evicted = index.eviction_to_bytes(cap / 20 * 19, |_| true).values().sum::<usize>();
+    let evicted = index
+        .eviction_to_bytes(cap / 20 * 19, |_| true)
+        .values()
+        .sum::<usize>();
     (evicted > 0).then(|| index.entry_count().saturating_sub(evicted) as u64)
 }
 
 /// Returns one round of commands that evict blocks of the workers that `filter` accepts, down to `keep` entries.
-fn plan(index: &KvIndex, keep: u64, now_ms: u64, filter: impl Fn(&WorkerId) -> bool) -> Vec<Command> {
+fn plan(
+    index: &KvIndex,
+    keep: u64,
+    now_ms: u64,
+    filter: impl Fn(&WorkerId) -> bool,
+) -> Vec<Command> {
     let at_least = index.entry_count().saturating_sub(MAX_BLOCKS_PER_ROUND);
-    let budget =
-        index.eviction_to_entries(usize::try_from(keep).unwrap_or(usize::MAX).max(at_least), &filter);
-    if budget.is_empty() { Vec::new() } else { index.plan_eviction(&budget, now_ms, filter) }
+    let budget = index.eviction_to_entries(
+        usize::try_from(keep).unwrap_or(usize::MAX).max(at_least),
+        &filter,
+    );
+    if budget.is_empty() {
+        Vec::new()
+    } else {
+        index.plan_eviction(&budget, now_ms, filter)
+    }
 }
 
 /// Asks the leader of shard 0 to evict blocks until `keep` entries are left.
 async fn request_eviction(cluster: &Cluster, keep: u64) -> Result<(), String> {
-    let replica = cluster.replica().ok_or("this node has not joined a cluster yet")?;
+    let replica = cluster
+        .replica()
+        .ok_or("this node has not joined a cluster yet")?;
     let me = replica.identity();
-    let status = replica.shard_status(DIRECTORY_SHARD).ok_or("there is no shard 0")?;
+    let status = replica
+        .shard_status(DIRECTORY_SHARD)
+        .ok_or("there is no shard 0")?;
     if status.role == Role::Leader {
         return evict(cluster, replica, me.node, keep).await;
     }
     let leader = status.leader.and_then(|leader| status.members.get(&leader));
     let address = &leader.ok_or("shard 0 has no leader")?.address.peer;
-    match cluster.call_member(address, MemberRequest::Evict { node: me.node, keep }, TIMEOUT).await? {
+    match cluster
+        .call_member(
+            address,
+            MemberRequest::Evict {
+                node: me.node,
+                keep,
+            },
+            TIMEOUT,
+        )
+        .await?
+    {
         NodeResponse::Done => Ok(()),
         other => Err(format!("{address}: {other:?}")),
     }
 }
 
 /// Handles the request of another node to keep no more than `keep` entries.
-pub(super) async fn handle(cluster: &Cluster, replica: &Replica, node: NodeId, keep: u64) -> NodeResponse {
+pub(super) async fn handle(
+    cluster: &Cluster,
+    replica: &Replica,
+    node: NodeId,
+    keep: u64,
+) -> NodeResponse {
     if !leads_shard_0(replica) {
         return NodeResponse::NotLeader(None);
     }
-    evict(cluster, replica, node, keep).await.map_or_else(NodeResponse::Unsure, |()| NodeResponse::Done)
+    evict(cluster, replica, node, keep)
+        .await
+        .map_or_else(NodeResponse::Unsure, |()| NodeResponse::Done)
 }
 
 /// Runs one eviction round: waits until all committed entries are applied, selects blocks and proposes their
 /// removal. A node that needs more asks again.
-async fn evict(cluster: &Cluster, replica: &Replica, node: NodeId, keep: u64) -> Result<(), String> {
+async fn evict(
+    cluster: &Cluster,
+    replica: &Replica,
+    node: NodeId,
+    keep: u64,
+) -> Result<(), String> {
     // A round is running already; the requesting node measures again afterwards.
-    let Ok(mut last_logged) = cluster.evicting.try_lock() else { return Ok(()) };
+    let Ok(mut last_logged) = cluster.evicting.try_lock() else {
+        return Ok(());
+    };
     // Shards without a leader cannot evict blocks, and do not grow either. The others evict in their place.
-    let led: Vec<ShardId> = replica.status().iter().filter(|s| s.leader.is_some()).map(|s| s.shard).collect();
-    let barrier = replica.barrier(led.iter().copied(), ReadLevel::Linearizable, TIMEOUT).await;
+    let led: Vec<ShardId> = replica
+        .status()
+        .iter()
+        .filter(|s| s.leader.is_some())
+        .map(|s| s.shard)
+        .collect();
+    let barrier = replica
+        .barrier(led.iter().copied(), ReadLevel::Linearizable, TIMEOUT)
+        .await;
     barrier.map_err(|error| error.to_string())?;
     let has_leader = |worker: &WorkerId| led.contains(&replica.shard_of(worker));
     let commands = in_place(|| plan(&cluster.node.index(), keep, (cluster.clock)(), has_leader));
     if commands.is_empty() {
         return Ok(());
     }
-    let (blocks, now) = (commands.iter().map(blocks_in).sum::<usize>(), cluster.node.entry_count());
+    let (blocks, now) = (
+        commands.iter().map(blocks_in).sum::<usize>(),
+        cluster.node.entry_count(),
+    );
     if last_logged.is_none_or(|(last, when)| last != node || when.elapsed() > LOG_INTERVAL) {
         *last_logged = Some((node, Instant::now()));
         tracing::info!(%node, keep, now, blocks, "evicting blocks to keep the node below its memory cap");
     }
-    let proposed = entries(replica, commands).into_iter().map(async |(shard, entries)| {
-        for entry in entries {
-            if !leads_shard_0(replica) {
-                return Err("this node no longer leads shard 0".to_owned());
+    let proposed = entries(replica, commands)
+        .into_iter()
+        .map(async |(shard, entries)| {
+            for entry in entries {
+                if !leads_shard_0(replica) {
+                    return Err("this node no longer leads shard 0".to_owned());
+                }
+                replica
+                    .propose(shard, &entry, TIMEOUT)
+                    .await
+                    .map_err(|error| error.to_string())?;
             }
-            replica.propose(shard, &entry, TIMEOUT).await.map_err(|error| error.to_string())?;
-        }
-        Ok(())
-    });
-    futures_util::future::join_all(proposed).await.into_iter().collect()
+            Ok(())
+        });
+    futures_util::future::join_all(proposed)
+        .await
+        .into_iter()
+        .collect()
 }
 
 /// Returns true if this node selects the blocks to evict.
 fn leads_shard_0(replica: &Replica) -> bool {
-    replica.shard_status(DIRECTORY_SHARD).is_some_and(|status| status.role == Role::Leader)
+    replica
+        .shard_status(DIRECTORY_SHARD)
+        .is_some_and(|status| status.role == Role::Leader)
 }
 
 fn blocks_in(command: &Command) -> usize {
-    if let Command::Evict(blocks) = command { blocks.hashes.len() } else { 0 }
+    if let Command::Evict(blocks) = command {
+        blocks.hashes.len()
+    } else {
+        0
+    }
 }
 
 /// Groups commands by shard, into entries of about [`BLOCKS_PER_ENTRY`] blocks.
 fn entries(replica: &Replica, commands: Vec<Command>) -> BTreeMap<ShardId, Vec<Vec<ShardCommand>>> {
     let mut shards: BTreeMap<ShardId, (usize, Vec<Vec<ShardCommand>>)> = BTreeMap::new();
     for command in commands {
-        let Command::Evict(evict) = &command else { continue };
-        let (remaining, entries) = shards.entry(replica.shard_of(&evict.stream.worker)).or_default();
+        let Command::Evict(evict) = &command else {
+            continue;
+        };
+        let (remaining, entries) = shards
+            .entry(replica.shard_of(&evict.stream.worker))
+            .or_default();
         let blocks = blocks_in(&command);
         if blocks > *remaining {
             *remaining = BLOCKS_PER_ENTRY;
@@ -147,5 +219,8 @@ fn entries(replica: &Replica, commands: Vec<Command>) -> BTreeMap<ShardId, Vec<V
             entry.push(ShardCommand::Index(command));
         }
     }
-    shards.into_iter().map(|(shard, (_, entries))| (shard, entries)).collect()
+    shards
+        .into_iter()
+        .map(|(shard, (_, entries))| (shard, entries))
+        .collect()
 }

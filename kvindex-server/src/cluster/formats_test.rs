@@ -33,7 +33,10 @@ fn definition() -> WorkerDefinition {
         from_engine: [EngineField::Role].into(),
         by_tenant: true,
         rank_routing: RankRouting::PortPerRank,
-        ..serde_json::from_value::<RawWorker>(raw).unwrap().check(GapPolicy::KeepAsSuspect).unwrap()
+        ..serde_json::from_value::<RawWorker>(raw)
+            .unwrap()
+            .check(GapPolicy::KeepAsSuspect)
+            .unwrap()
     }
 }
 
@@ -41,32 +44,63 @@ fn definition() -> WorkerDefinition {
 fn worker_changes() -> Vec<WorkerChange> {
     let (definition, worker) = (Box::new(definition()), definition().spec.id);
     let stored = KvEvent::BlockStored(BlockStored::new(vec![EngineBlockHash(9)], vec![7; 16], 16));
-    let changes =
-        EventBatch::new(vec![stored]).hash_tokens(&definition.spec.profile(), &mut BlockHasher::new());
+    let changes = EventBatch::new(vec![stored])
+        .hash_tokens(&definition.spec.profile(), &mut BlockHasher::new());
     let events = Box::new(StreamEvents {
-        stream: StreamId { worker: worker.clone(), dp_rank: DpRank(1) },
+        stream: StreamId {
+            worker: worker.clone(),
+            dp_rank: DpRank(1),
+        },
         generation: Generation(1),
         at_ms: 5,
-        batches: [Batch { seq: BatchSeq(0), changes }].into(),
+        batches: [Batch {
+            seq: BatchSeq(0),
+            changes,
+        }]
+        .into(),
         payload_digest: Some(6),
         registration: Registration(1),
     });
     vec![
-        WorkerChange::Unregister { worker: worker.clone() },
-        WorkerChange::Update { before: definition.clone(), after: definition.clone() },
-        WorkerChange::Clear { worker: worker.clone(), at_ms: 5 },
-        WorkerChange::Register { definition, origin: WorkerOrigin::Registered, replace: true },
+        WorkerChange::Unregister {
+            worker: worker.clone(),
+        },
+        WorkerChange::Update {
+            before: definition.clone(),
+            after: definition.clone(),
+        },
+        WorkerChange::Clear {
+            worker: worker.clone(),
+            at_ms: 5,
+        },
+        WorkerChange::Register {
+            definition,
+            origin: WorkerOrigin::Registered,
+            replace: true,
+        },
         WorkerChange::Publish { events },
-        WorkerChange::Drain { worker, drained: true },
+        WorkerChange::Drain {
+            worker,
+            drained: true,
+        },
     ]
 }
 
 fn address() -> NodeAddress {
-    NodeAddress { peer: "a:9591".into(), public: "a:9590".into() }
+    NodeAddress {
+        peer: "a:9591".into(),
+        public: "a:9590".into(),
+    }
 }
 
 fn requests() -> Vec<NodeRequest> {
-    let (cluster, versions) = (ClusterId(0x1234), Versions { oldest: Version(1), newest: Version(2) });
+    let (cluster, versions) = (
+        ClusterId(0x1234),
+        Versions {
+            oldest: Version(1),
+            newest: Version(2),
+        },
+    );
     let greeting = Greeting {
         member: Some((cluster, NodeId(2))),
         address: address(),
@@ -77,34 +111,74 @@ fn requests() -> Vec<NodeRequest> {
         versions,
         cluster_version: Some(Version(1)),
     };
-    let known = KnownNode { address: address(), nonce: 5, voter: true };
+    let known = KnownNode {
+        address: address(),
+        nonce: 5,
+        voter: true,
+    };
     let nodes = BTreeMap::from([(NodeId(1), known)]);
     let member = |request| NodeRequest::Member(cluster, request);
-    let change = |command| member(MemberRequest::Change { shard: ShardId(1), command });
+    let change = |command| {
+        member(MemberRequest::Change {
+            shard: ShardId(1),
+            command,
+        })
+    };
     let mut requests = vec![
         NodeRequest::Hello(greeting),
-        NodeRequest::Found(BootstrapPlan { cluster, shards: 8, nodes: nodes.clone() }),
-        NodeRequest::Join { address: address(), nonce: 7, versions },
-        change(HostCommand::Checkpoint(Some(Checkpoint { index: 3, digest: u64::MAX }))),
+        NodeRequest::Found(BootstrapPlan {
+            cluster,
+            shards: 8,
+            nodes: nodes.clone(),
+        }),
+        NodeRequest::Join {
+            address: address(),
+            nonce: 7,
+            versions,
+        },
+        change(HostCommand::Checkpoint(Some(Checkpoint {
+            index: 3,
+            digest: u64::MAX,
+        }))),
         change(HostCommand::Directory(DirectoryChange::Admit {
             address: address(),
             nonce: 7,
             size: 3,
             versions,
         })),
-        change(HostCommand::Directory(DirectoryChange::Vote { node: NodeId(2), voter: true })),
-        change(HostCommand::Directory(DirectoryChange::Move { node: NodeId(2), address: address() })),
-        change(HostCommand::Directory(DirectoryChange::Found { nodes, version: Version(1) })),
+        change(HostCommand::Directory(DirectoryChange::Vote {
+            node: NodeId(2),
+            voter: true,
+        })),
+        change(HostCommand::Directory(DirectoryChange::Move {
+            node: NodeId(2),
+            address: address(),
+        })),
+        change(HostCommand::Directory(DirectoryChange::Found {
+            nodes,
+            version: Version(1),
+        })),
         change(HostCommand::Directory(DirectoryChange::Upgrade {
             version: Version(2),
             nodes: vec![NodeId(1)],
         })),
         change(HostCommand::Directory(DirectoryChange::Remove(NodeId(2)))),
-        member(MemberRequest::HandOver { shard: ShardId(1), to: NodeId(2) }),
+        member(MemberRequest::HandOver {
+            shard: ShardId(1),
+            to: NodeId(2),
+        }),
         member(MemberRequest::Warm { shard: ShardId(1) }),
-        member(MemberRequest::Evict { node: NodeId(2), keep: 1 << 40 }),
+        member(MemberRequest::Evict {
+            node: NodeId(2),
+            keep: 1 << 40,
+        }),
     ];
-    requests.extend(worker_changes().into_iter().map(HostCommand::Worker).map(change));
+    requests.extend(
+        worker_changes()
+            .into_iter()
+            .map(HostCommand::Worker)
+            .map(change),
+    );
     requests
 }
 
@@ -114,7 +188,10 @@ fn assert_golden(name: &str, bytes: &[u8]) {
     if std::env::var_os("KVINDEX_WRITE_GOLDEN").is_some() {
         std::fs::write(&path, bytes).unwrap();
     }
-    assert!(std::fs::read(path).unwrap() == bytes, "the format of {name} has changed");
+    assert!(
+        std::fs::read(path).unwrap() == bytes,
+        "the format of {name} has changed"
+    );
 }
 
 /// Log entries contain host commands in the same form.
@@ -135,17 +212,46 @@ fn node_messages_version_1() {
 #[test]
 fn snapshot_header_version_1() {
     let nodes = [(); 2].map(|()| Arc::new(Node::new(&Config::defaults(), Metrics::new())));
-    let [written, restored] = nodes.clone().map(|node| NodeStateMachine::new(node, 1, true));
+    let [written, restored] = nodes
+        .clone()
+        .map(|node| NodeStateMachine::new(node, 1, true));
     let (shard, version) = (ShardId(0), Version(1));
-    let founders = [(NodeId(1), KnownNode { address: address(), nonce: 5, voter: true })].into();
-    let found = HostCommand::Directory(DirectoryChange::Found { nodes: founders, version });
-    let commands = worker_changes().into_iter().map(HostCommand::Worker).chain([found]);
-    let commands = commands.map(|command| ShardCommand::Host(command.to_bytes())).collect();
-    written.apply(shard, LogPosition { term: 1, index: 1 }, Entry { version, commands }).unwrap();
+    let founders = [(
+        NodeId(1),
+        KnownNode {
+            address: address(),
+            nonce: 5,
+            voter: true,
+        },
+    )]
+    .into();
+    let found = HostCommand::Directory(DirectoryChange::Found {
+        nodes: founders,
+        version,
+    });
+    let commands = worker_changes()
+        .into_iter()
+        .map(HostCommand::Worker)
+        .chain([found]);
+    let commands = commands
+        .map(|command| ShardCommand::Host(command.to_bytes()))
+        .collect();
+    written
+        .apply(
+            shard,
+            LogPosition { term: 1, index: 1 },
+            Entry { version, commands },
+        )
+        .unwrap();
 
     let piece = written.export(shard, None, usize::MAX).bytes;
-    assert_golden("snapshot-header-v1.json", piece.split_inclusive(|byte| *byte == b'\n').next().unwrap());
-    restored.import(shard, &WorkerRange::default(), &piece).unwrap();
+    assert_golden(
+        "snapshot-header-v1.json",
+        piece.split_inclusive(|byte| *byte == b'\n').next().unwrap(),
+    );
+    restored
+        .import(shard, &WorkerRange::default(), &piece)
+        .unwrap();
     assert_eq!(restored.directory(), written.directory());
     assert_eq!(nodes[1].registered_workers(), nodes[0].registered_workers());
     assert_eq!(nodes[1].digest(), nodes[0].digest());

@@ -13,7 +13,9 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 /// Sends a report to another node. A report that does not arrive is not sent again.
 pub(crate) async fn forward_report(cluster: &Cluster, node: NodeId, report: RouteReport) {
     if let Some(known) = cluster.directory().get(node) {
-        let _ = cluster.call_member(&known.address.peer, MemberRequest::Report(report), TIMEOUT).await;
+        let _ = cluster
+            .call_member(&known.address.peer, MemberRequest::Report(report), TIMEOUT)
+            .await;
     }
 }
 
@@ -23,13 +25,24 @@ pub(crate) async fn hits_of_peers(
     models: Vec<(String, String)>,
     window_ms: u64,
 ) -> Vec<Result<Vec<ModelTimeline>, NodeId>> {
-    let Some(me) = cluster.replica().map(|replica| replica.identity()) else { return Vec::new() };
-    let (directory, request) = (cluster.directory(), &MemberRequest::Hits { models, window_ms });
-    let calls = directory.nodes().filter(|(id, _)| *id != me.node).map(|(id, known)| async move {
-        match cluster.call_member(&known.address.peer, request.clone(), TIMEOUT).await {
-            Ok(NodeResponse::Hits(timelines)) => Ok(timelines),
-            _ => Err(id),
-        }
-    });
+    let Some(me) = cluster.replica().map(|replica| replica.identity()) else {
+        return Vec::new();
+    };
+    let (directory, request) = (
+        cluster.directory(),
+        &MemberRequest::Hits { models, window_ms },
+    );
+    let calls = directory
+        .nodes()
+        .filter(|(id, _)| *id != me.node)
+        .map(|(id, known)| async move {
+            match cluster
+                .call_member(&known.address.peer, request.clone(), TIMEOUT)
+                .await
+            {
+                Ok(NodeResponse::Hits(timelines)) => Ok(timelines),
+                _ => Err(id),
+            }
+        });
     join_all(calls).await
 }

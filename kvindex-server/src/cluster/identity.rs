@@ -92,47 +92,87 @@ pub struct NodeRecord {
 }
 
 /// Reads the identity; returns `None` for a new directory. `shards` is the configured number of shards, if any.
-pub(crate) fn load(directory: &Path, shards: Option<u16>) -> Result<Option<NodeRecord>, IdentityError> {
+pub(crate) fn load(
+    directory: &Path,
+    shards: Option<u16>,
+) -> Result<Option<NodeRecord>, IdentityError> {
     let path = directory.join(FILE);
     let text = match fs::read(&path) {
         Ok(text) => text,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(source) => return Err(IdentityError::Unusable { path, source }),
     };
-    let malformed = |reason: String| IdentityError::Malformed { path: path.clone(), reason };
+    let malformed = |reason: String| IdentityError::Malformed {
+        path: path.clone(),
+        reason,
+    };
     let found: serde_json::Value =
         serde_json::from_slice(&text).map_err(|error| malformed(error.to_string()))?;
-    let version = found.get("version").and_then(serde_json::Value::as_u64).unwrap_or(0) as u32;
+    let version = found
+        .get("version")
+        .and_then(serde_json::Value::as_u64)
+        .unwrap_or(0) as u32;
     if version > VERSION {
-        return Err(IdentityError::Newer { path, found: version });
+        return Err(IdentityError::Newer {
+            path,
+            found: version,
+        });
     }
-    let stored: IdentityFile = serde_json::from_value(found).map_err(|error| malformed(error.to_string()))?;
-    let cluster =
-        u128::from_str_radix(&stored.cluster, 16).map_err(|error| malformed(format!("cluster: {error}")))?;
+    let stored: IdentityFile =
+        serde_json::from_value(found).map_err(|error| malformed(error.to_string()))?;
+    let cluster = u128::from_str_radix(&stored.cluster, 16)
+        .map_err(|error| malformed(format!("cluster: {error}")))?;
     if stored.shards == 0 || stored.node == 0 {
         return Err(malformed("node and shards must not be 0".into()));
     }
     if let Some(configured) = shards.filter(|shards| *shards != stored.shards) {
-        return Err(IdentityError::Shards { path, stored: stored.shards, configured });
+        return Err(IdentityError::Shards {
+            path,
+            stored: stored.shards,
+            configured,
+        });
     }
-    let identity =
-        NodeIdentity { cluster: ClusterId(cluster), node: NodeId(stored.node), shards: stored.shards };
-    let founders = stored.founders.into_iter().map(|(id, node)| (NodeId(id), node)).collect();
+    let identity = NodeIdentity {
+        cluster: ClusterId(cluster),
+        node: NodeId(stored.node),
+        shards: stored.shards,
+    };
+    let founders = stored
+        .founders
+        .into_iter()
+        .map(|(id, node)| (NodeId(id), node))
+        .collect();
     Ok(Some(NodeRecord { identity, founders }))
 }
 
 /// Writes the identity. It is durable when this returns.
 pub(crate) fn store(directory: &Path, record: &NodeRecord) -> Result<(), IdentityError> {
     let path = directory.join(FILE);
-    let NodeIdentity { cluster, node, shards } = record.identity;
-    let founders = record.founders.iter().map(|(id, node)| (id.0, node.clone())).collect();
-    let stored =
-        IdentityFile { version: VERSION, cluster: cluster.to_string(), node: node.0, shards, founders };
+    let NodeIdentity {
+        cluster,
+        node,
+        shards,
+    } = record.identity;
+    let founders = record
+        .founders
+        .iter()
+        .map(|(id, node)| (id.0, node.clone()))
+        .collect();
+    let stored = IdentityFile {
+        version: VERSION,
+        cluster: cluster.to_string(),
+        node: node.0,
+        shards,
+        founders,
+    };
     let write = || {
         fs::create_dir_all(directory)?;
         let mut text = serde_json::to_vec_pretty(&stored)?;
         text.push(b'\n');
         replace_file(&path, |file| file.write_all(&text))
     };
-    write().map_err(|source| IdentityError::Unusable { path: path.clone(), source })
+    write().map_err(|source| IdentityError::Unusable {
+        path: path.clone(),
+        source,
+    })
 }

@@ -51,7 +51,11 @@ impl Default for LinkSettings {
 }
 
 /// Returns a client that is not connected yet. Dropping its last clone closes the connection.
-pub(super) fn open(address: &str, settings: LinkSettings, tls: Option<PeerTls>) -> PeerClient<Channel> {
+pub(super) fn open(
+    address: &str,
+    settings: LinkSettings,
+    tls: Option<PeerTls>,
+) -> PeerClient<Channel> {
     let http2 = Remote::Peer.http2();
     let endpoint = endpoint(address)
         .initial_stream_window_size(http2.stream_window)
@@ -61,10 +65,17 @@ pub(super) fn open(address: &str, settings: LinkSettings, tls: Option<PeerTls>) 
         .keep_alive_timeout(settings.keep_alive_timeout)
         .keep_alive_while_idle(true);
     let (address, timeout) = (address.to_owned(), settings.connect_timeout);
-    let connector = Arc::new(Connector { address, timeout, tls, last: Mutex::default() });
-    let channel =
-        endpoint.connect_with_connector_lazy(tower::service_fn(move |_| Arc::clone(&connector).connect()));
-    PeerClient::new(channel).max_decoding_message_size(MAX_MESSAGE).max_encoding_message_size(MAX_MESSAGE)
+    let connector = Arc::new(Connector {
+        address,
+        timeout,
+        tls,
+        last: Mutex::default(),
+    });
+    let channel = endpoint
+        .connect_with_connector_lazy(tower::service_fn(move |_| Arc::clone(&connector).connect()));
+    PeerClient::new(channel)
+        .max_decoding_message_size(MAX_MESSAGE)
+        .max_encoding_message_size(MAX_MESSAGE)
 }
 
 /// Only sets the `:authority` header, which must not have the interface name of an IPv6 address. The connector
@@ -75,7 +86,8 @@ fn endpoint(address: &str) -> Endpoint {
         None => address,
     };
     let authority = HostPort::parse(address).ok().map(without_interface);
-    let endpoint = authority.and_then(|authority| Endpoint::from_shared(format!("http://{authority}")).ok());
+    let endpoint =
+        authority.and_then(|authority| Endpoint::from_shared(format!("http://{authority}")).ok());
     endpoint.unwrap_or_else(|| Endpoint::from_static("http://peer"))
 }
 
@@ -99,8 +111,16 @@ struct Attempt {
 
 impl Connector {
     async fn connect(self: Arc<Self>) -> io::Result<TokioIo<Box<dyn PeerIo>>> {
-        if let Some(recent) = self.last.lock().as_ref().filter(|last| last.ended.elapsed() < RETRY_AFTER) {
-            let closed = (io::ErrorKind::ConnectionReset, "connection closed by the peer".into());
+        if let Some(recent) = self
+            .last
+            .lock()
+            .as_ref()
+            .filter(|last| last.ended.elapsed() < RETRY_AFTER)
+        {
+            let closed = (
+                io::ErrorKind::ConnectionReset,
+                "connection closed by the peer".into(),
+            );
             let (kind, reason) = recent.failure.clone().unwrap_or(closed);
             return Err(io::Error::new(kind, reason));
         }
@@ -117,11 +137,19 @@ impl Connector {
 
     async fn dial(&self) -> io::Result<Box<dyn PeerIo>> {
         let deadline = Instant::now() + self.timeout;
-        let stream = kvindex_net::dial(&self.address, self.timeout).await.map_err(|error| {
-            let kind = if error.timed_out { io::ErrorKind::TimedOut } else { io::ErrorKind::Other };
-            io::Error::new(kind, error)
-        })?;
-        let Some(tls) = &self.tls else { return Ok(Box::new(stream)) };
+        let stream = kvindex_net::dial(&self.address, self.timeout)
+            .await
+            .map_err(|error| {
+                let kind = if error.timed_out {
+                    io::ErrorKind::TimedOut
+                } else {
+                    io::ErrorKind::Other
+                };
+                io::Error::new(kind, error)
+            })?;
+        let Some(tls) = &self.tls else {
+            return Ok(Box::new(stream));
+        };
         let Ok(secured) = timeout_at(deadline, tls.connect(&self.address, stream)).await else {
             let reason = format!("no handshake within {} ms", self.timeout.as_millis());
             return Err(io::Error::new(io::ErrorKind::TimedOut, reason));
@@ -139,9 +167,14 @@ impl Connector {
         match &failure {
             _ if is_repeated => {}
             None => tracing::info!(peer = %self.address, "peer link up"),
-            Some((_, reason)) => tracing::info!(peer = %self.address, reason, "peer cannot be reached"),
+            Some((_, reason)) => {
+                tracing::info!(peer = %self.address, reason, "peer cannot be reached")
+            }
         }
-        *last = Some(Attempt { ended: Instant::now(), failure });
+        *last = Some(Attempt {
+            ended: Instant::now(),
+            failure,
+        });
     }
 }
 

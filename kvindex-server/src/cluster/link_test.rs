@@ -18,11 +18,18 @@ const SOON: Duration = Duration::from_secs(60);
 
 /// Returns settings whose timeouts do not expire when the test is stalled.
 fn long_timeouts() -> LinkSettings {
-    LinkSettings { connect_timeout: 2 * SOON, keep_alive_timeout: 2 * SOON, ..LinkSettings::default() }
+    LinkSettings {
+        connect_timeout: 2 * SOON,
+        keep_alive_timeout: 2 * SOON,
+        ..LinkSettings::default()
+    }
 }
 
 async fn call_error(transport: &GrpcTransport, address: &str, within: Duration) -> TransportError {
-    transport.call(address, Bytes::from_static(b"x"), within).await.unwrap_err()
+    transport
+        .call(address, Bytes::from_static(b"x"), within)
+        .await
+        .unwrap_err()
 }
 
 /// Accepts and counts connections without sending anything. Keeps them open or closes them at once.
@@ -47,13 +54,27 @@ async fn mute(keep: bool) -> (String, Arc<AtomicUsize>) {
 async fn full_listener() -> (String, impl Sized) {
     // The kernel drops connections that do not fit into the backlog, which resembles packet loss.
     let socket = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None).unwrap();
-    socket.bind(&"127.0.0.1:0".parse::<std::net::SocketAddr>().unwrap().into()).unwrap();
+    socket
+        .bind(
+            &"127.0.0.1:0"
+                .parse::<std::net::SocketAddr>()
+                .unwrap()
+                .into(),
+        )
+        .unwrap();
     socket.listen(0).unwrap();
     let address = socket.local_addr().unwrap().as_socket().unwrap();
-    let connect =
-        || tokio::time::timeout(Duration::from_millis(200), tokio::net::TcpStream::connect(address));
+    let connect = || {
+        tokio::time::timeout(
+            Duration::from_millis(200),
+            tokio::net::TcpStream::connect(address),
+        )
+    };
     let fill: Vec<_> = join_all((0..4).map(|_| connect())).await;
-    assert!(fill.iter().any(Result::is_err), "the backlog accepted all connections");
+    assert!(
+        fill.iter().any(Result::is_err),
+        "the backlog accepted all connections"
+    );
     (address.to_string(), (socket, fill))
 }
 
@@ -74,9 +95,19 @@ async fn refused_connections_fail_calls_before_their_timeout() {
 #[tokio::test]
 async fn invalid_addresses_fail_calls_immediately() {
     let transport = GrpcTransport::new(long_timeouts());
-    for address in ["", "nonsense", "127.0.0.1", "127.0.0.1:99999", "no such name:1", "[::1:7"] {
+    for address in [
+        "",
+        "nonsense",
+        "127.0.0.1",
+        "127.0.0.1:99999",
+        "no such name:1",
+        "[::1:7",
+    ] {
         let error = call_error(&transport, address, SOON).await;
-        assert!(matches!(error, TransportError::Unreachable { .. }), "{address}: {error}");
+        assert!(
+            matches!(error, TransportError::Unreachable { .. }),
+            "{address}: {error}"
+        );
     }
 }
 
@@ -102,12 +133,18 @@ async fn only_silent_peers_are_blocked() {
     let (mute, _) = mute(true).await;
     let port = ReservedPort::new().unwrap();
     let free = port.address().to_string();
-    assert!(transport.admits(&mute), "an address that was never called is admitted");
+    assert!(
+        transport.admits(&mute),
+        "an address that was never called is admitted"
+    );
     let began = Instant::now();
     while began.elapsed() < Duration::from_millis(2400) || transport.admits(&mute) {
         assert!(began.elapsed() < SOON, "the silent peer is still admitted");
         let short = Duration::from_millis(100);
-        tokio::join!(call_error(&transport, &mute, short), call_error(&transport, &free, SOON));
+        tokio::join!(
+            call_error(&transport, &mute, short),
+            call_error(&transport, &free, SOON)
+        );
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     assert!(!transport.admits(&mute) && transport.admits(&free));
@@ -119,7 +156,10 @@ async fn only_silent_peers_are_blocked() {
     let mut text = String::new();
     prometheus_client::encoding::text::encode(&mut text, &registry).unwrap();
     for (peer, state) in [(&mute, 2), (&free, 1)] {
-        assert!(text.contains(&format!("degrade_state_current{{peer=\"{peer}\"}} {state}")), "{text}");
+        assert!(
+            text.contains(&format!("degrade_state_current{{peer=\"{peer}\"}} {state}")),
+            "{text}"
+        );
     }
     let moved = format!("transitions_total{{peer=\"{mute}\",from=\"limited\",to=\"blocked\"}} 1");
     assert!(text.contains(&moved), "{text}");
@@ -129,7 +169,10 @@ async fn only_silent_peers_are_blocked() {
 async fn full_accept_queue_fails_calls_within_their_timeout() {
     ignore_stalls();
     let (address, _sockets) = full_listener().await;
-    let settings = LinkSettings { connect_timeout: Duration::from_millis(500), ..LinkSettings::default() };
+    let settings = LinkSettings {
+        connect_timeout: Duration::from_millis(500),
+        ..LinkSettings::default()
+    };
     let transport = GrpcTransport::new(settings);
     let error = call_error(&transport, &address, Duration::from_millis(100)).await;
     assert!(matches!(error, TransportError::Timeout { .. }), "{error}");
@@ -144,7 +187,10 @@ async fn full_accept_queue_fails_calls_within_their_timeout() {
 async fn call_does_not_get_the_result_of_an_abandoned_attempt() {
     ignore_stalls();
     let (address, _sockets) = full_listener().await;
-    let settings = LinkSettings { connect_timeout: Duration::from_millis(300), ..LinkSettings::default() };
+    let settings = LinkSettings {
+        connect_timeout: Duration::from_millis(300),
+        ..LinkSettings::default()
+    };
     let transport = GrpcTransport::new(settings);
     for _ in 0..2 {
         // The first call leaves before its attempt fails. The second one must wait for a new attempt.
@@ -166,7 +212,10 @@ async fn silent_connection_is_closed_and_reopened() {
     for round in 1..=2 {
         // Shorter than the default keep-alive takes.
         let error = call_error(&transport, &address, Duration::from_millis(3500)).await;
-        assert!(matches!(&error, TransportError::Unreachable { .. }), "{error}");
+        assert!(
+            matches!(&error, TransportError::Unreachable { .. }),
+            "{error}"
+        );
         assert_eq!(seen.load(Ordering::Relaxed), round);
     }
 }
@@ -182,7 +231,11 @@ async fn reconnects_to_a_closing_listener_are_rate_limited() {
         calls += 1;
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
-    assert!(began.elapsed() >= Duration::from_millis(350), "{calls} calls in {:?}", began.elapsed());
+    assert!(
+        began.elapsed() >= Duration::from_millis(350),
+        "{calls} calls in {:?}",
+        began.elapsed()
+    );
 }
 
 #[tokio::test]
@@ -190,7 +243,10 @@ async fn only_idle_links_are_dropped() {
     let (address, _) = mute(true).await;
     let (quiet, _) = mute(true).await;
     let idle = Duration::from_millis(200);
-    let transport = Arc::new(GrpcTransport::new(LinkSettings { idle, ..long_timeouts() }));
+    let transport = Arc::new(GrpcTransport::new(LinkSettings {
+        idle,
+        ..long_timeouts()
+    }));
     tokio::spawn(Arc::clone(&transport).drop_idle_links());
     call_error(&transport, &quiet, Duration::from_millis(20)).await;
     // One call that lasts longer than the idle time.
@@ -232,6 +288,9 @@ async fn a_dropped_transport_closes_its_connections() {
     };
     drop(transport);
     let mut sent = Vec::new();
-    tokio::time::timeout(SOON, stream.read_to_end(&mut sent)).await.unwrap().unwrap();
+    tokio::time::timeout(SOON, stream.read_to_end(&mut sent))
+        .await
+        .unwrap()
+        .unwrap();
     assert!(sent.starts_with(b"PRI * HTTP/2.0"));
 }

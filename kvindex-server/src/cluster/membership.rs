@@ -6,7 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-use kvindex_core::replication::{NodeAddress, NodeId, ProposeError, Replica, Role, ShardId, ShardStatus};
+use kvindex_core::replication::{
+    NodeAddress, NodeId, ProposeError, Replica, Role, ShardId, ShardStatus,
+};
 
 use super::catch_up::{is_warm_at, warm_successor};
 use super::{Cluster, Directory};
@@ -23,7 +25,9 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Updates the memberships for as long as the node runs.
 pub(super) async fn run(cluster: Arc<Cluster>) {
     cluster.until_joined().await;
-    let Some(member) = cluster.member.get() else { return };
+    let Some(member) = cluster.member.get() else {
+        return;
+    };
     let mut since: BTreeMap<ShardId, Instant> = BTreeMap::new();
     loop {
         sleep(PERIOD).await;
@@ -55,12 +59,17 @@ async fn due_changes(
 ) -> BTreeMap<ShardId, MemberChange> {
     let me = replica.identity().node;
     let changes = |directory: &Directory| -> BTreeMap<_, _> {
-        let led = shards.iter().filter(|status| status.role == Role::Leader && !directory.is_empty());
-        led.filter_map(|status| Some((status.shard, next_change(directory, status, me)?))).collect()
+        let led = shards
+            .iter()
+            .filter(|status| status.role == Role::Leader && !directory.is_empty());
+        led.filter_map(|status| Some((status.shard, next_change(directory, status, me)?)))
+            .collect()
     };
     let known = cluster.directory();
     // A removed node gets no fresher directory, and must still leave its shards.
-    if !changes(&known).is_empty() && (known.was_removed(me) || cluster.directory_is_fresh(replica).await) {
+    if !changes(&known).is_empty()
+        && (known.was_removed(me) || cluster.directory_is_fresh(replica).await)
+    {
         return changes(&cluster.directory());
     }
     BTreeMap::new()
@@ -129,9 +138,17 @@ impl MemberChange {
     }
 }
 
-fn next_change(directory: &Directory, status: &ShardStatus, leader: NodeId) -> Option<MemberChange> {
+fn next_change(
+    directory: &Directory,
+    status: &ShardStatus,
+    leader: NodeId,
+) -> Option<MemberChange> {
     for (node, known) in directory.nodes() {
-        if status.members.get(&node).is_none_or(|member| member.address != known.address) {
+        if status
+            .members
+            .get(&node)
+            .is_none_or(|member| member.address != known.address)
+        {
             return Some(MemberChange::Add(node, known.address.clone()));
         }
     }
@@ -154,8 +171,12 @@ fn is_caught_up(status: &ShardStatus, node: NodeId) -> bool {
 
 /// Returns the preferred leader: the voters in order of their ids, round-robin over the shards.
 fn preferred_leader(status: &ShardStatus) -> Option<NodeId> {
-    let voters: Vec<NodeId> =
-        status.members.iter().filter(|(_, member)| member.voter).map(|(node, _)| *node).collect();
+    let voters: Vec<NodeId> = status
+        .members
+        .iter()
+        .filter(|(_, member)| member.voter)
+        .map(|(node, _)| *node)
+        .collect();
     let count = voters.len().max(1);
     voters.get(usize::from(status.shard.0) % count).copied()
 }
@@ -168,9 +189,16 @@ pub(super) async fn transfer_all_leadership(cluster: &Cluster, replica: &Replica
     loop {
         let mut left = 0;
         for status in replica.status() {
-            let others = status.members.iter().filter(|(node, member)| member.voter && **node != me);
-            let furthest = others.max_by_key(|(_, member)| member.matched).map(|(node, _)| *node);
-            let (Role::Leader, Some(furthest)) = (status.role, furthest) else { continue };
+            let others = status
+                .members
+                .iter()
+                .filter(|(node, member)| member.voter && **node != me);
+            let furthest = others
+                .max_by_key(|(_, member)| member.matched)
+                .map(|(node, _)| *node);
+            let (Role::Leader, Some(furthest)) = (status.role, furthest) else {
+                continue;
+            };
             left += 1;
             let successor = warm_successor(cluster, &status).await.unwrap_or(furthest);
             // During a change of voters, the shard may still need the vote of this node.

@@ -65,7 +65,11 @@ pub(crate) enum NodeRequest {
     /// Asks the receiver to found the cluster according to the plan.
     Found(BootstrapPlan),
     /// Asks for an id in the receiver's cluster.
-    Join { address: NodeAddress, nonce: u64, versions: Versions },
+    Join {
+        address: NodeAddress,
+        nonce: u64,
+        versions: Versions,
+    },
     /// A request that the receiver refuses unless it is a member of this cluster.
     Member(ClusterId, MemberRequest),
 }
@@ -74,7 +78,10 @@ pub(crate) enum NodeRequest {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) enum MemberRequest {
     /// Asks the shard's leader to propose a change.
-    Change { shard: ShardId, command: HostCommand },
+    Change {
+        shard: ShardId,
+        command: HostCommand,
+    },
     /// Asks the shard's leader to transfer leadership to `to`.
     HandOver { shard: ShardId, to: NodeId },
     /// Asks whether the receiver can continue the shard's streams.
@@ -84,7 +91,10 @@ pub(crate) enum MemberRequest {
     /// Passes on a router's report about a query that the receiver has sampled.
     Report(RouteReport),
     /// Asks for the receiver's hit statistics of some tenants' models.
-    Hits { models: Vec<(String, String)>, window_ms: u64 },
+    Hits {
+        models: Vec<(String, String)>,
+        window_ms: u64,
+    },
     /// Passes on a call for a model that the receiver schedules.
     Schedule(ModelKey, SchedulerCall),
 }
@@ -141,9 +151,8 @@ pub(crate) fn write(message: &impl Serialize) -> Bytes {
 
 pub(crate) fn read<T: for<'de> Deserialize<'de>>(bytes: &[u8]) -> Result<T, String> {
     match bytes {
-        [NODE_MESSAGE_TAG, VERSION, body @ ..] => {
-            rmp_serde::from_slice(body).map_err(|error| format!("the message cannot be read: {error}"))
-        }
+        [NODE_MESSAGE_TAG, VERSION, body @ ..] => rmp_serde::from_slice(body)
+            .map_err(|error| format!("the message cannot be read: {error}")),
         [NODE_MESSAGE_TAG, version, ..] if *version > VERSION => Err(format!(
             "the message has version {version}, this node supports up to {VERSION}: upgrade this node"
         )),
@@ -177,7 +186,8 @@ mod tests {
         let error = |bytes: &[u8]| read::<NodeRequest>(bytes).unwrap_err();
         assert!(error(b"GET / HTTP/1.1").contains("check the address"));
         assert!(
-            error(&[0, 9, 1, 2]).contains("has version 9, this node supports up to 1: upgrade this node")
+            error(&[0, 9, 1, 2])
+                .contains("has version 9, this node supports up to 1: upgrade this node")
         );
         assert!(error(&[0, 1, 0xc1]).contains("cannot be read"));
     }

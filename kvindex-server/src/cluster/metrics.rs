@@ -32,7 +32,11 @@ pub(crate) fn registry(cluster: &Cluster) -> Registry {
     if let Some(replica) = cluster.replica() {
         let (proposals, log) = (replica.proposals(), replica.log_counters());
         let help = "Time from proposing a log entry on this node until it is applied here";
-        registry.register("proposal_seconds", help, HistogramSnapshot(proposals.applied.counts()));
+        registry.register(
+            "proposal_seconds",
+            help,
+            HistogramSnapshot(proposals.applied.counts()),
+        );
         let failed = Counter::<u64>::default();
         failed.inc_by(proposals.failed());
         registry.register(
@@ -41,7 +45,11 @@ pub(crate) fn registry(cluster: &Cluster) -> Registry {
             failed,
         );
         let help = "Time of a commit to this node's log, including the flush if there was one";
-        registry.register("log_commit_seconds", help, HistogramSnapshot(log.commits.counts()));
+        registry.register(
+            "log_commit_seconds",
+            help,
+            HistogramSnapshot(log.commits.counts()),
+        );
         let bytes = Counter::<u64>::default();
         bytes.inc_by(log.bytes());
         registry.register(
@@ -56,16 +64,32 @@ pub(crate) fn registry(cluster: &Cluster) -> Registry {
 fn nodes(registry: &mut Registry, cluster: &Cluster) {
     let nodes = Family::<VoteLabels, Gauge>::default();
     for (label, vote) in [("yes", true), ("no", false)] {
-        let count = cluster.directory().nodes().filter(|(_, node)| node.voter == vote).count();
-        nodes.get_or_create(&VoteLabels { vote: label }).set(gauge_value(count as u64));
+        let count = cluster
+            .directory()
+            .nodes()
+            .filter(|(_, node)| node.voter == vote)
+            .count();
+        nodes
+            .get_or_create(&VoteLabels { vote: label })
+            .set(gauge_value(count as u64));
     }
-    registry.register("cluster_nodes", "Nodes of the cluster by whether they vote", nodes);
+    registry.register(
+        "cluster_nodes",
+        "Nodes of the cluster by whether they vote",
+        nodes,
+    );
     let wanted = Gauge::<i64>::default();
     wanted.set(gauge_value(cluster.settings().size.into()));
     registry.register("cluster_size", "Configured number of voting nodes", wanted);
-    let gauge = |version: Option<Version>| ConstGauge::new(version.map_or(0, |version| i64::from(version.0)));
+    let gauge = |version: Option<Version>| {
+        ConstGauge::new(version.map_or(0, |version| i64::from(version.0)))
+    };
     let help = "Version of formats and rules that the cluster uses; 0 until this node knows it";
-    registry.register("cluster_version", help, gauge(cluster.directory().version()));
+    registry.register(
+        "cluster_version",
+        help,
+        gauge(cluster.directory().version()),
+    );
     registry.register(
         "newest_version",
         "Newest cluster version that this node speaks",
@@ -79,33 +103,58 @@ fn shards(registry: &mut Registry, cluster: &Cluster) {
         let family = ByShard::default();
         for shard in status {
             if let Some(value) = value(shard) {
-                family.get_or_create(&ShardLabels { shard: shard.shard.0 }).set(gauge_value(value));
+                family
+                    .get_or_create(&ShardLabels {
+                        shard: shard.shard.0,
+                    })
+                    .set(gauge_value(value));
             }
         }
         registry.register(name, help, family);
     };
-    put("shard_led", "1 for shards that this node leads", &|shard| Some((shard.role == Role::Leader).into()));
-    put("shard_has_leader", "1 for shards whose leader this node knows", &|shard| {
-        Some(shard.leader.is_some().into())
+    put("shard_led", "1 for shards that this node leads", &|shard| {
+        Some((shard.role == Role::Leader).into())
     });
-    put("shard_term", "Raft term of the shard, which increases with each election", &|shard| {
-        Some(shard.term)
-    });
+    put(
+        "shard_has_leader",
+        "1 for shards whose leader this node knows",
+        &|shard| Some(shard.leader.is_some().into()),
+    );
+    put(
+        "shard_term",
+        "Raft term of the shard, which increases with each election",
+        &|shard| Some(shard.term),
+    );
     put(
         "shard_diverged",
         "1 for shards whose digest differed from the leader's at the last comparison",
         &|shard| Some(cluster.has_diverged(shard.shard).into()),
     );
-    put("shard_applied", "Index of the last log entry applied on this node", &|shard| shard.lag.applied);
-    put("shard_behind_entries", "Committed log entries not yet applied on this node", &|shard| {
-        Some(shard.lag.entries)
-    });
-    put("shard_age_ms", "Time since all committed log entries were last applied on this node", &|shard| {
-        shard.lag.age.map(|age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX))
-    });
-    put("shard_log_entries", "Entries in this node's log after its snapshot", &|shard| {
-        Some(shard.last?.saturating_sub(shard.snapshot.unwrap_or(0)))
-    });
+    put(
+        "shard_applied",
+        "Index of the last log entry applied on this node",
+        &|shard| shard.lag.applied,
+    );
+    put(
+        "shard_behind_entries",
+        "Committed log entries not yet applied on this node",
+        &|shard| Some(shard.lag.entries),
+    );
+    put(
+        "shard_age_ms",
+        "Time since all committed log entries were last applied on this node",
+        &|shard| {
+            shard
+                .lag
+                .age
+                .map(|age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX))
+        },
+    );
+    put(
+        "shard_log_entries",
+        "Entries in this node's log after its snapshot",
+        &|shard| Some(shard.last?.saturating_sub(shard.snapshot.unwrap_or(0))),
+    );
 }
 
 fn gauge_value(value: u64) -> i64 {

@@ -61,8 +61,8 @@ use tokio::sync::watch;
 use kvindex_core::WorkerId;
 use kvindex_core::replication::log_store::LogStore;
 use kvindex_core::replication::{
-    ClusterId, NodeId, ReadError, ReadLevel, Replica, ReplicaDeps, ShardId, ShardStatus, StartError,
-    Transport, VersionError,
+    ClusterId, NodeId, ReadError, ReadLevel, Replica, ReplicaDeps, ShardId, ShardStatus,
+    StartError, Transport, VersionError,
 };
 
 use crate::node::Node;
@@ -188,8 +188,16 @@ impl Cluster {
     /// Creates a node that is not a member yet.
     #[must_use]
     pub fn new(deps: ClusterDeps) -> Arc<Self> {
-        let ClusterDeps { settings, node, storage, transport, streams, observer, process_nonce, clock } =
-            deps;
+        let ClusterDeps {
+            settings,
+            node,
+            storage,
+            transport,
+            streams,
+            observer,
+            process_nonce,
+            clock,
+        } = deps;
         let (joined, _) = watch::channel(false);
         Arc::new(Self {
             assignment: StreamAssignment::new(streams),
@@ -218,7 +226,9 @@ impl Cluster {
     pub async fn rejoin(&self) -> Result<(), JoinError> {
         rejoin::rejoin_if_known(self).await?;
         if self.settings.is_alone() && self.replica().is_none() {
-            self.join_or_bootstrap().await.map_err(JoinError::NotCreated)?;
+            self.join_or_bootstrap()
+                .await
+                .map_err(JoinError::NotCreated)?;
         }
         Ok(())
     }
@@ -227,7 +237,12 @@ impl Cluster {
     /// place.
     pub(crate) async fn read_stored(&self) -> Result<(), JoinError> {
         let record = self.storage.load().map_err(StorageError::from)?;
-        self.start_shards(&record.filter(|_| self.storage.has_log()).ok_or(JoinError::NoData)?).await?;
+        self.start_shards(
+            &record
+                .filter(|_| self.storage.has_log())
+                .ok_or(JoinError::NoData)?,
+        )
+        .await?;
         if let Some(replica) = self.replica() {
             replica.shutdown().await;
         }
@@ -239,11 +254,23 @@ impl Cluster {
     #[must_use]
     pub fn tasks(self: &Arc<Self>) -> [(&'static str, BoxFuture<'static, ()>); 7] {
         [
-            ("cluster bootstrap", bootstrap::run(Arc::clone(self)).boxed()),
-            ("cluster membership", membership::run(Arc::clone(self)).boxed()),
-            ("stream assignment", assignment::run(Arc::clone(self)).boxed()),
+            (
+                "cluster bootstrap",
+                bootstrap::run(Arc::clone(self)).boxed(),
+            ),
+            (
+                "cluster membership",
+                membership::run(Arc::clone(self)).boxed(),
+            ),
+            (
+                "stream assignment",
+                assignment::run(Arc::clone(self)).boxed(),
+            ),
             ("eviction", eviction::run(Arc::clone(self)).boxed()),
-            ("digest comparison", checkpoints::run(Arc::clone(self)).boxed()),
+            (
+                "digest comparison",
+                checkpoints::run(Arc::clone(self)).boxed(),
+            ),
             ("cluster version", upgrade::run(Arc::clone(self)).boxed()),
             ("log compaction", Arc::clone(self).compact_logs().boxed()),
         ]
@@ -274,11 +301,19 @@ impl Cluster {
         let replica = Arc::new(Replica::start(identity, self.settings.raft, deps).await?);
         self.node.set_lags(replica.lags().clone());
         let wakeups = Arc::clone(&self.assignment.wakeups);
-        let proposer =
-            Arc::new(proposer::Proposer::new(Arc::clone(&replica), Arc::clone(&self.node), wakeups));
+        let proposer = Arc::new(proposer::Proposer::new(
+            Arc::clone(&replica),
+            Arc::clone(&self.node),
+            wakeups,
+        ));
         if self
             .member
-            .set(MemberState { replica, machine, proposer, founders: record.founders.clone() })
+            .set(MemberState {
+                replica,
+                machine,
+                proposer,
+                founders: record.founders.clone(),
+            })
             .is_ok()
         {
             tracing::info!(cluster = %identity.cluster, node = identity.node.0, shards = identity.shards, "joined");
@@ -297,7 +332,10 @@ impl Cluster {
     /// Returns the directory of nodes as applied on this node.
     #[must_use]
     pub fn directory(&self) -> Directory {
-        self.member.get().map(|member| member.machine.directory()).unwrap_or_default()
+        self.member
+            .get()
+            .map(|member| member.machine.directory())
+            .unwrap_or_default()
     }
 
     /// Returns the cluster settings of this node.
@@ -322,7 +360,9 @@ impl Cluster {
     /// Returns the status of every shard as seen by this node; empty before it is a member.
     #[must_use]
     pub fn status(&self) -> Vec<ShardStatus> {
-        self.replica().map(|replica| replica.status()).unwrap_or_default()
+        self.replica()
+            .map(|replica| replica.status())
+            .unwrap_or_default()
     }
 
     /// Returns the reason if a shard has stopped, or has other members that cannot reach this node.
@@ -356,7 +396,9 @@ impl Cluster {
     /// See [`Cluster::barrier`].
     pub async fn barrier_of(&self, worker: &WorkerId, timeout: Duration) -> Result<(), ReadError> {
         let replica = self.replica().ok_or_else(not_joined_error)?;
-        replica.barrier([replica.shard_of(worker)], ReadLevel::Linearizable, timeout).await
+        replica
+            .barrier([replica.shard_of(worker)], ReadLevel::Linearizable, timeout)
+            .await
     }
 
     /// Handles a message from another node and returns the reply.
@@ -379,7 +421,10 @@ impl Cluster {
         request: &NodeRequest,
         timeout: Duration,
     ) -> Result<NodeResponse, String> {
-        let answer = self.transport.call(address, messages::write(request), timeout).await;
+        let answer = self
+            .transport
+            .call(address, messages::write(request), timeout)
+            .await;
         messages::read(&answer.map_err(|error| error.to_string())?)
     }
 
@@ -390,14 +435,21 @@ impl Cluster {
         request: MemberRequest,
         timeout: Duration,
     ) -> Result<NodeResponse, String> {
-        let cluster = self.replica().ok_or("this node has not joined a cluster yet")?.identity().cluster;
-        self.call_peer(address, &NodeRequest::Member(cluster, request), timeout).await
+        let cluster = self
+            .replica()
+            .ok_or("this node has not joined a cluster yet")?
+            .identity()
+            .cluster;
+        self.call_peer(address, &NodeRequest::Member(cluster, request), timeout)
+            .await
     }
 
     /// Returns true if this node's digest of a shard differed from the leader's at the last comparison.
     #[must_use]
     pub fn has_diverged(&self, shard: ShardId) -> bool {
-        self.member.get().is_some_and(|member| member.machine.checkpoints(shard).diverged)
+        self.member
+            .get()
+            .is_some_and(|member| member.machine.checkpoints(shard).diverged)
     }
 
     async fn compact_logs(self: Arc<Self>) {
@@ -417,7 +469,9 @@ impl Cluster {
     pub async fn until_failed(&self) -> String {
         loop {
             let log = self.replica().and_then(|replica| replica.failure());
-            if let Some(failure) = log.or_else(|| self.stop_reason()).or_else(|| self.removed.get().cloned())
+            if let Some(failure) = log
+                .or_else(|| self.stop_reason())
+                .or_else(|| self.removed.get().cloned())
             {
                 return failure;
             }
@@ -434,9 +488,13 @@ impl Cluster {
 
     /// Stops the shards. If the log is damaged, moves the node's data aside so that the next start joins as a new node.
     pub async fn shutdown(&self) {
-        let Some(replica) = self.replica() else { return };
+        let Some(replica) = self.replica() else {
+            return;
+        };
         replica.shutdown().await;
-        let Some(damage) = replica.damage() else { return };
+        let Some(damage) = replica.damage() else {
+            return;
+        };
         match self.storage.move_aside() {
             Ok(aside) => {
                 tracing::error!(%damage, aside, "moved damaged data aside; the next start joins as a new node");
@@ -449,5 +507,8 @@ impl Cluster {
 }
 
 fn not_joined_error() -> ReadError {
-    ReadError { shard: ShardId(0), reason: "this node has not joined a cluster yet".into() }
+    ReadError {
+        shard: ShardId(0),
+        reason: "this node has not joined a cluster yet".into(),
+    }
 }

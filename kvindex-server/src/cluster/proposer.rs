@@ -51,8 +51,8 @@ impl Iterator for Entries {
         let (mut entry, mut blocks) = (EntryEncoder::new(), 0);
         while let Some(command) = self.commands.next_if(|next| {
             let (more_blocks, more_bytes) = command_size(next);
-            let fits =
-                blocks + more_blocks <= MAX_ENTRY_BLOCKS && entry.size() + more_bytes <= MAX_ENTRY_BYTES;
+            let fits = blocks + more_blocks <= MAX_ENTRY_BLOCKS
+                && entry.size() + more_bytes <= MAX_ENTRY_BYTES;
             entry.is_empty() || fits
         }) {
             blocks += command_size(&command).0;
@@ -68,7 +68,10 @@ impl Iterator for Entries {
 fn command_size(command: &Command) -> (usize, usize) {
     match command {
         Command::Events(events) => (events.blocks(), events.entry_bytes()),
-        Command::Evict(blocks) => (blocks.hashes.len(), SMALL_COMMAND_BYTES + 8 * blocks.hashes.len()),
+        Command::Evict(blocks) => (
+            blocks.hashes.len(),
+            SMALL_COMMAND_BYTES + 8 * blocks.hashes.len(),
+        ),
         _ => (0, SMALL_COMMAND_BYTES),
     }
 }
@@ -81,7 +84,10 @@ async fn propose_in_order<F: Future<Output = Result<(), String>>>(
     mut propose: impl FnMut(Bytes) -> F,
 ) -> Result<(), String> {
     let empty = commands.is_empty().then(|| encode(version, &[]));
-    let entries = Entries { version, commands: commands.into_iter().peekable() };
+    let entries = Entries {
+        version,
+        commands: commands.into_iter().peekable(),
+    };
     for entry in entries.chain(empty) {
         propose(entry.map_err(|error| error.to_string())?).await?;
     }
@@ -90,19 +96,32 @@ async fn propose_in_order<F: Future<Output = Result<(), String>>>(
 
 /// Returns the term in which this node leads a shard; `None` if it does not.
 fn leader_term(replica: &Replica, shard: ShardId) -> Option<u64> {
-    replica.shard_status(shard).filter(|status| status.role == Role::Leader).map(|status| status.term)
+    replica
+        .shard_status(shard)
+        .filter(|status| status.role == Role::Leader)
+        .map(|status| status.term)
 }
 
 /// Proposes one entry. Retries while this node leads in the same term but has no recent contact with a quorum, as when
 /// disks are busy.
-async fn propose(replica: &Replica, shard: ShardId, entry: Bytes, deadline: Instant) -> Result<(), String> {
+async fn propose(
+    replica: &Replica,
+    shard: ShardId,
+    entry: Bytes,
+    deadline: Instant,
+) -> Result<(), String> {
     let term = leader_term(replica, shard);
     loop {
         let remaining = deadline.saturating_duration_since(Instant::now());
-        match replica.propose_as_leader(shard, entry.clone(), remaining).await {
+        match replica
+            .propose_as_leader(shard, entry.clone(), remaining)
+            .await
+        {
             Ok(_) => return Ok(()),
             Err(ProposeError::NotLeader { leader: None, .. })
-                if remaining > RETRY_DELAY && term.is_some() && leader_term(replica, shard) == term =>
+                if remaining > RETRY_DELAY
+                    && term.is_some()
+                    && leader_term(replica, shard) == term =>
             {
                 sleep(RETRY_DELAY).await;
             }
@@ -138,14 +157,21 @@ struct Turn {
 impl ShardQueue {
     /// Takes the first proposals, until they fill an entry. Skips those whose stream has gone.
     fn take_turn(&self) -> Turn {
-        let mut turn =
-            Turn { commands: Vec::new(), deadline: Instant::now() + PROPOSE_TIMEOUT, senders: Vec::new() };
+        let mut turn = Turn {
+            commands: Vec::new(),
+            deadline: Instant::now() + PROPOSE_TIMEOUT,
+            senders: Vec::new(),
+        };
         let (mut waiting, mut bytes) = (self.waiting.lock(), 0);
         while bytes < MAX_ENTRY_BYTES
             && let Some(proposal) = waiting.pop_front()
         {
             if !proposal.committed.is_closed() {
-                bytes += proposal.commands.iter().map(|command| command_size(command).1).sum::<usize>();
+                bytes += proposal
+                    .commands
+                    .iter()
+                    .map(|command| command_size(command).1)
+                    .sum::<usize>();
                 turn.commands.extend(proposal.commands);
                 turn.deadline = turn.deadline.min(proposal.deadline);
                 turn.senders.push(proposal.committed);
@@ -166,8 +192,15 @@ pub(super) struct Proposer {
 
 impl Proposer {
     pub(super) fn new(replica: Arc<Replica>, node: Arc<Node>, assignment: Arc<Wakeups>) -> Self {
-        let queues = (0..replica.identity().shards).map(|_| ShardQueue::default()).collect();
-        Self { replica, node, queues, assignment }
+        let queues = (0..replica.identity().shards)
+            .map(|_| ShardQueue::default())
+            .collect();
+        Self {
+            replica,
+            node,
+            queues,
+            assignment,
+        }
     }
 
     /// Waits for the proposals that have begun in a shard. Later ones wait for the returned guard.
@@ -177,7 +210,8 @@ impl Proposer {
 
     async fn commit(&self, stream: &StreamId, commands: Vec<Command>) -> Result<(), Rejected> {
         let shard = self.replica.shard_of(&stream.worker);
-        let (queue, (committed, mut result)) = (&self.queues[usize::from(shard.0)], oneshot::channel());
+        let (queue, (committed, mut result)) =
+            (&self.queues[usize::from(shard.0)], oneshot::channel());
         queue.waiting.lock().push_back(Proposal {
             commands,
             deadline: Instant::now() + PROPOSE_TIMEOUT,
@@ -187,7 +221,9 @@ impl Proposer {
         loop {
             match result.try_recv() {
                 Ok(()) => return Ok(()),
-                Err(oneshot::error::TryRecvError::Empty) => self.propose_waiting(shard, queue).await,
+                Err(oneshot::error::TryRecvError::Empty) => {
+                    self.propose_waiting(shard, queue).await
+                }
                 Err(oneshot::error::TryRecvError::Closed) => {
                     self.assignment.fell_back(stream.clone());
                     return Err(Rejected);
@@ -197,7 +233,11 @@ impl Proposer {
     }
 
     async fn propose_waiting(&self, shard: ShardId, queue: &ShardQueue) {
-        let Turn { commands, deadline, senders } = queue.take_turn();
+        let Turn {
+            commands,
+            deadline,
+            senders,
+        } = queue.take_turn();
         match propose_in_order(self.replica.version(), commands, |entry| {
             propose(&self.replica, shard, entry, deadline)
         })
@@ -227,7 +267,10 @@ impl CommandSink for Proposer {
     }
 
     fn is_fresh(&self, stream: &StreamId) -> bool {
-        self.replica.lags().of_worker(&stream.worker).is_some_and(|lag| !is_cut_off(lag))
+        self.replica
+            .lags()
+            .of_worker(&stream.worker)
+            .is_some_and(|lag| !is_cut_off(lag))
     }
 }
 
@@ -247,13 +290,21 @@ mod tests {
     /// Returns one batch of a stream with `removals` removals of `blocks` blocks each, every one on a tier with its own
     /// name.
     fn events(seq: u64, stream: u32, removals: usize, blocks: usize) -> Command {
-        let stream = StreamId { worker: WorkerId::new("w").unwrap(), dp_rank: DpRank(stream) };
+        let stream = StreamId {
+            worker: WorkerId::new("w").unwrap(),
+            dp_rank: DpRank(stream),
+        };
         let removed = |number: usize| Change::Removed {
             tier: Tier::Other(format!("{number}").repeat(20)),
             group: Group(0),
-            hashes: (0..blocks).map(|block| EngineBlockHash((number * blocks + block) as u64)).collect(),
+            hashes: (0..blocks)
+                .map(|block| EngineBlockHash((number * blocks + block) as u64))
+                .collect(),
         };
-        let batch = Batch { seq: BatchSeq(seq), changes: (0..removals).map(removed).collect() };
+        let batch = Batch {
+            seq: BatchSeq(seq),
+            changes: (0..removals).map(removed).collect(),
+        };
         Command::Events(StreamEvents {
             stream,
             generation: Generation(1),

@@ -7,17 +7,36 @@ use super::{Cluster, JoinError, StorageError};
 
 /// Rejoins under the stored identity, unless another process uses it or the cluster has removed the node.
 pub(super) async fn rejoin_if_known(cluster: &Cluster) -> Result<(), JoinError> {
-    let Some(record) = cluster.storage.load().map_err(StorageError::from)? else { return Ok(()) };
-    let NodeIdentity { cluster: ours, node, shards } = record.identity;
+    let Some(record) = cluster.storage.load().map_err(StorageError::from)? else {
+        return Ok(());
+    };
+    let NodeIdentity {
+        cluster: ours,
+        node,
+        shards,
+    } = record.identity;
     if !cluster.storage.has_log() {
         let aside = cluster.storage.move_aside()?;
         tracing::warn!(%node, aside, "log is missing; moved the remaining data aside, joining as a new node");
         return Ok(());
     }
     let me = Some((ours, node));
-    let replies = cluster.greet(Greeting { member: me, shards, ..cluster.greeting() }).await;
-    if let Some((address, _)) = replies.greetings.values().find(|(_, greeting)| greeting.member == me) {
-        return Err(JoinError::DuplicateNode { node, address: address.clone() });
+    let replies = cluster
+        .greet(Greeting {
+            member: me,
+            shards,
+            ..cluster.greeting()
+        })
+        .await;
+    if let Some((address, _)) = replies
+        .greetings
+        .values()
+        .find(|(_, greeting)| greeting.member == me)
+    {
+        return Err(JoinError::DuplicateNode {
+            node,
+            address: address.clone(),
+        });
     }
     replies.check_version_of(ours)?;
     if let Some(reported_by) = replies.removed_by {
@@ -25,10 +44,17 @@ pub(super) async fn rejoin_if_known(cluster: &Cluster) -> Result<(), JoinError> 
         tracing::warn!(%node, reported_by, aside, "removed from cluster; moved data aside, joining as a new node");
         return Ok(());
     }
-    let clusters = replies.greetings.values().filter_map(|(at, greeting)| Some((at, greeting.member?.0)));
+    let clusters = replies
+        .greetings
+        .values()
+        .filter_map(|(at, greeting)| Some((at, greeting.member?.0)));
     let (own, others): (Vec<_>, Vec<_>) = clusters.partition(|(_, id)| *id == ours);
     if let (true, Some((address, theirs))) = (own.is_empty(), others.first()) {
-        return Err(JoinError::OtherCluster { ours, theirs: *theirs, address: (*address).clone() });
+        return Err(JoinError::OtherCluster {
+            ours,
+            theirs: *theirs,
+            address: (*address).clone(),
+        });
     }
     let _guard = cluster.join_lock.lock().await;
     match cluster.start_shards(&record).await {

@@ -9,9 +9,15 @@ pub(super) async fn handle(cluster: &Cluster, request: NodeRequest) -> NodeRespo
     match request {
         NodeRequest::Hello(other) => cluster.handle_hello(&other),
         NodeRequest::Found(plan) => cluster.accept_plan(&plan).await,
-        NodeRequest::Join { address, nonce, versions } => cluster.admit(address, nonce, versions).await,
+        NodeRequest::Join {
+            address,
+            nonce,
+            versions,
+        } => cluster.admit(address, nonce, versions).await,
         NodeRequest::Member(id, request) => match cluster.replica() {
-            Some(replica) if replica.identity().cluster == id => of_member(cluster, replica, request).await,
+            Some(replica) if replica.identity().cluster == id => {
+                of_member(cluster, replica, request).await
+            }
             _ => NodeResponse::Refused("this node belongs to another cluster, or to none".into()),
         },
     }
@@ -19,8 +25,11 @@ pub(super) async fn handle(cluster: &Cluster, request: NodeRequest) -> NodeRespo
 
 async fn of_member(cluster: &Cluster, replica: &Replica, request: MemberRequest) -> NodeResponse {
     match request {
-        MemberRequest::Change { shard, command } => cluster.handle_change(replica, shard, command).await,
-        MemberRequest::HandOver { shard, to } => match replica.transfer_leadership(shard, to).await {
+        MemberRequest::Change { shard, command } => {
+            cluster.handle_change(replica, shard, command).await
+        }
+        MemberRequest::HandOver { shard, to } => match replica.transfer_leadership(shard, to).await
+        {
             Ok(()) => NodeResponse::Done,
             Err(error) => NodeResponse::Refused(error.to_string()),
         },

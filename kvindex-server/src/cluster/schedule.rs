@@ -29,9 +29,14 @@ fn scheduling_node(cluster: &Cluster, key: &ModelKey) -> SchedulingNode {
     let Some(replica) = cluster.replica().filter(|_| !cluster.settings.is_alone()) else {
         return SchedulingNode::This;
     };
-    let (me, hash) =
-        (replica.identity(), xxh3_64_with_seed(key.model.as_bytes(), xxh3_64(key.tenant.as_bytes())));
-    match replica.shard_status(ShardId((hash % u64::from(me.shards)) as u16)).and_then(|shard| shard.leader) {
+    let (me, hash) = (
+        replica.identity(),
+        xxh3_64_with_seed(key.model.as_bytes(), xxh3_64(key.tenant.as_bytes())),
+    );
+    match replica
+        .shard_status(ShardId((hash % u64::from(me.shards)) as u16))
+        .and_then(|shard| shard.leader)
+    {
         Some(leader) if leader == me.node => SchedulingNode::This,
         Some(leader) => SchedulingNode::Other(leader),
         None => SchedulingNode::Unknown,
@@ -41,7 +46,12 @@ fn scheduling_node(cluster: &Cluster, key: &ModelKey) -> SchedulingNode {
 /// Returns the schedulers of the models that no other node is known to schedule.
 pub(crate) fn scheduled_here(cluster: &Cluster) -> Vec<Arc<ModelScheduler>> {
     let mut models = cluster.schedulers.all();
-    models.retain(|model| !matches!(scheduling_node(cluster, &model.key), SchedulingNode::Other(_)));
+    models.retain(|model| {
+        !matches!(
+            scheduling_node(cluster, &model.key),
+            SchedulingNode::Other(_)
+        )
+    });
     models
 }
 
@@ -58,7 +68,9 @@ pub(crate) async fn call_scheduler(
         SchedulingNode::Other(node) => {
             match Box::pin(forward(cluster, node, key, call.clone(), wait_limit)).await {
                 Ok(reply) => return (reply, Some(node)),
-                Err(error) => tracing::debug!(%node, error, "scheduler not reached; scheduling on this node"),
+                Err(error) => {
+                    tracing::debug!(%node, error, "scheduler not reached; scheduling on this node")
+                }
             }
         }
         SchedulingNode::Unknown => {}
@@ -71,14 +83,23 @@ async fn stand_in(cluster: &Cluster, key: &ModelKey, mut call: SchedulerCall) ->
     match &mut call {
         SchedulerCall::Submit(submission) => {
             submission.request.max_hold = 0.0;
-            cluster.schedulers.of(key).inspect(|model| model.count_unforwarded());
+            cluster
+                .schedulers
+                .of(key)
+                .inspect(|model| model.count_unforwarded());
         }
         // Any node may have made the reservation. If it missed the end, it would hold requests until the lease ends.
         SchedulerCall::Report(_) => {
-            let (me, directory) =
-                (cluster.replica().map(|replica| replica.identity().node), cluster.directory());
-            let others =
-                Vec::from_iter(directory.nodes().map(|(node, _)| node).filter(|node| Some(*node) != me));
+            let (me, directory) = (
+                cluster.replica().map(|replica| replica.identity().node),
+                cluster.directory(),
+            );
+            let others = Vec::from_iter(
+                directory
+                    .nodes()
+                    .map(|(node, _)| node)
+                    .filter(|node| Some(*node) != me),
+            );
             join_all(
                 others
                     .into_iter()
@@ -98,10 +119,27 @@ async fn forward(
     call: SchedulerCall,
     wait_limit: Option<Duration>,
 ) -> Result<SchedulerReply, String> {
-    let address = cluster.directory().get(node).ok_or("its address is unknown")?.address.peer.clone();
-    let wait = if let SchedulerCall::Submit(submission) = &call { submission.wait } else { Duration::ZERO };
+    let address = cluster
+        .directory()
+        .get(node)
+        .ok_or("its address is unknown")?
+        .address
+        .peer
+        .clone();
+    let wait = if let SchedulerCall::Submit(submission) = &call {
+        submission.wait
+    } else {
+        Duration::ZERO
+    };
     let timeout = wait + FORWARD_TIMEOUT.min(wait_limit.unwrap_or(Duration::MAX));
-    match cluster.call_member(&address, MemberRequest::Schedule(key.clone(), call), timeout).await? {
+    match cluster
+        .call_member(
+            &address,
+            MemberRequest::Schedule(key.clone(), call),
+            timeout,
+        )
+        .await?
+    {
         NodeResponse::Schedule(reply) => Ok(reply),
         other => Err(other.into_reason()),
     }

@@ -60,10 +60,13 @@ pub async fn serve_peers(
         timeouts: Timeouts::default(),
     };
     let (_serving, ended) = watch::channel(());
-    let service =
-        PeerServer::new(PeerService { handler, ended, permits: Arc::new(Semaphore::new(MAX_CALLS)) })
-            .max_decoding_message_size(MAX_MESSAGE)
-            .max_encoding_message_size(MAX_MESSAGE);
+    let service = PeerServer::new(PeerService {
+        handler,
+        ended,
+        permits: Arc::new(Semaphore::new(MAX_CALLS)),
+    })
+    .max_decoding_message_size(MAX_MESSAGE)
+    .max_encoding_message_size(MAX_MESSAGE);
     let served = kvindex_net::serve(server, PeerRoutes(service), stopping.clone());
     let grace = async {
         let _ = stopping.wait_for(|stop| *stop).await;

@@ -8,7 +8,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering::Relaxed};
 
 use kvindex_core::replication::{
-    Entry, LogPosition, Piece, ShardCommand, ShardId, StateMachine, Version, Versions, WorkerRange, shard_of,
+    Entry, LogPosition, Piece, ShardCommand, ShardId, StateMachine, Version, Versions, WorkerRange,
+    shard_of,
 };
 use kvindex_core::{KvIndex, WorkerId};
 
@@ -83,15 +84,29 @@ impl NodeStateMachine {
     }
 
     pub(super) fn checkpoints(&self, shard: ShardId) -> Checkpoints {
-        self.checkpoints.lock().get(&shard).copied().unwrap_or_default()
+        self.checkpoints
+            .lock()
+            .get(&shard)
+            .copied()
+            .unwrap_or_default()
     }
 
     fn record_change(&self, shard: ShardId) {
-        self.checkpoints.lock().entry(shard).or_default().record_change();
+        self.checkpoints
+            .lock()
+            .entry(shard)
+            .or_default()
+            .record_change();
     }
 
-    fn apply_host(&self, shard: ShardId, command: HostCommand, at: LogPosition) -> Result<Bytes, String> {
-        let affects_streams = matches!(&command, HostCommand::Worker(change) if change.affects_streams());
+    fn apply_host(
+        &self,
+        shard: ShardId,
+        command: HostCommand,
+        at: LogPosition,
+    ) -> Result<Bytes, String> {
+        let affects_streams =
+            matches!(&command, HostCommand::Worker(change) if change.affects_streams());
         let answer = match command {
             HostCommand::Worker(change) => {
                 self.record_change(shard);
@@ -99,8 +114,15 @@ impl NodeStateMachine {
             }
             HostCommand::Checkpoint(leader) => {
                 let digest = self.node.shard_digest(shard.0);
-                let now = Checkpoint { index: at.index, digest };
-                self.checkpoints.lock().entry(shard).or_default().apply(shard, leader, now);
+                let now = Checkpoint {
+                    index: at.index,
+                    digest,
+                };
+                self.checkpoints
+                    .lock()
+                    .entry(shard)
+                    .or_default()
+                    .apply(shard, leader, now);
                 return Ok(Bytes::new());
             }
             HostCommand::Directory(change) => {
@@ -118,7 +140,9 @@ impl NodeStateMachine {
 
     /// Notes a version that the cluster has reached. Fails if this node does not speak it.
     fn follow_version(&self, version: Version) -> Result<(), String> {
-        Versions::OWN.check(version).map_err(|error| error.to_string())?;
+        Versions::OWN
+            .check(version)
+            .map_err(|error| error.to_string())?;
         if version > self.version() && self.version.fetch_max(version.0, Relaxed) < version.0 {
             tracing::info!(%version, "cluster version raised");
         }
@@ -126,7 +150,10 @@ impl NodeStateMachine {
     }
 
     fn set_directory(&self, directory: Directory) -> Result<(), String> {
-        directory.version().map(|version| self.follow_version(version)).transpose()?;
+        directory
+            .version()
+            .map(|version| self.follow_version(version))
+            .transpose()?;
         *self.directory.write() = directory;
         Ok(())
     }
@@ -146,14 +173,24 @@ impl NodeStateMachine {
 
 /// Exports the first of `workers`, up to `max_entries` but at least one, and returns them too. Meanwhile changes of their
 /// shard wait, queries do not.
-fn export_first(index: &KvIndex, mut workers: Vec<WorkerId>, max_entries: usize) -> (Vec<WorkerId>, Vec<u8>) {
+fn export_first(
+    index: &KvIndex,
+    mut workers: Vec<WorkerId>,
+    max_entries: usize,
+) -> (Vec<WorkerId>, Vec<u8>) {
     let mut entries = 0;
     let fitting = workers.iter().take_while(|worker| {
-        entries += 1 + index.worker_streams(worker).map_or(0, |known| known.entries());
+        entries += 1 + index
+            .worker_streams(worker)
+            .map_or(0, |known| known.entries());
         entries <= max_entries
     });
     workers.truncate(fitting.count().max(1));
-    let export = if workers.is_empty() { Vec::new() } else { index.export(&workers) };
+    let export = if workers.is_empty() {
+        Vec::new()
+    } else {
+        index.export(&workers)
+    };
     (workers, export)
 }
 
@@ -173,7 +210,10 @@ impl StateMachine for NodeStateMachine {
         let entry = super::upgrade::apply_next_rules(entry);
         let Entry { version, commands } = entry;
         self.follow_version(version)?;
-        if commands.iter().any(|command| matches!(command, ShardCommand::Index(_))) {
+        if commands
+            .iter()
+            .any(|command| matches!(command, ShardCommand::Index(_)))
+        {
             self.record_change(shard);
         }
         let mut answer = Bytes::new();
@@ -197,17 +237,36 @@ impl StateMachine for NodeStateMachine {
 
     fn export(&self, shard: ShardId, after: Option<&WorkerId>, max_entries: usize) -> Piece {
         if !self.keeps_snapshots {
-            return Piece { last: None, bytes: Bytes::new() };
+            return Piece {
+                last: None,
+                bytes: Bytes::new(),
+            };
         }
-        let remaining = self.workers_in(shard, &WorkerRange { after: after.cloned(), last: None });
+        let remaining = self.workers_in(
+            shard,
+            &WorkerRange {
+                after: after.cloned(),
+                last: None,
+            },
+        );
         let count = remaining.len();
         let (ids, index) = in_place(|| export_first(&self.node.index(), remaining, max_entries));
         let last = ids.last().filter(|_| ids.len() < count).cloned();
-        let workers = ids.iter().filter_map(|id| self.node.registered_worker(id)).collect();
+        let workers = ids
+            .iter()
+            .filter_map(|id| self.node.registered_worker(id))
+            .collect();
         let directory = (shard == DIRECTORY_SHARD && last.is_none()).then(|| self.directory());
-        let header = serde_json::to_vec(&SnapshotHeader { version: self.version(), workers, directory })
-            .unwrap_or_default();
-        Piece { last, bytes: [&header[..], b"\n", &index].concat().into() }
+        let header = serde_json::to_vec(&SnapshotHeader {
+            version: self.version(),
+            workers,
+            directory,
+        })
+        .unwrap_or_default();
+        Piece {
+            last,
+            bytes: [&header[..], b"\n", &index].concat().into(),
+        }
     }
 
     fn prepare_import(&self, piece: &Bytes) {
@@ -220,9 +279,14 @@ impl StateMachine for NodeStateMachine {
     fn import(&self, shard: ShardId, workers: &WorkerRange, piece: &Bytes) -> Result<(), String> {
         let (first, index) = split_piece(piece).ok_or("the list of workers is missing")?;
         let invalid = |error| format!("invalid list of workers: {error}");
-        self.follow_version(serde_json::from_slice::<HeaderVersion>(first).map_err(invalid)?.version)?;
+        self.follow_version(
+            serde_json::from_slice::<HeaderVersion>(first)
+                .map_err(invalid)?
+                .version,
+        )?;
         let header: SnapshotHeader = serde_json::from_slice(first).map_err(invalid)?;
-        self.node.import(&self.workers_in(shard, workers), header.workers, index)?;
+        self.node
+            .import(&self.workers_in(shard, workers), header.workers, index)?;
         if let Some(directory) = header.directory {
             self.set_directory(directory)?;
         }
@@ -246,7 +310,15 @@ impl StateMachine for NodeStateMachine {
             };
             covered.extend(is_covered.then_some(command));
         }
-        self.apply(shard, at, Entry { version, commands: covered }).map(drop)
+        self.apply(
+            shard,
+            at,
+            Entry {
+                version,
+                commands: covered,
+            },
+        )
+        .map(drop)
     }
 
     fn imported(&self, shard: ShardId, _: LogPosition) {

@@ -12,7 +12,8 @@ use kvindex_core::{
 use super::*;
 use crate::config::Config;
 use crate::node::{
-    FeedKind, FindOptions, Metrics, PushedBatch, PushedContent, TrustState, WorkerChange, WorkerOrigin,
+    FeedKind, FindOptions, Metrics, PushedBatch, PushedContent, TrustState, WorkerChange,
+    WorkerOrigin,
 };
 use kvindex_engines::workers::RawWorker;
 
@@ -21,15 +22,24 @@ const SHARD: ShardId = ShardId(0);
 const PROMPT: [u32; 3] = [1, 2, 3];
 
 fn entry(commands: Vec<ShardCommand>) -> Entry {
-    Entry { version: Versions::OWN.oldest, commands }
+    Entry {
+        version: Versions::OWN.oldest,
+        commands,
+    }
 }
 
 /// Returns a batch that stores one block per token.
 fn batch(worker: &str, seq: u64, tokens: &[u32]) -> PushedBatch {
-    let block_hashes = tokens.iter().map(|token| EngineBlockHash((*token).into())).collect();
+    let block_hashes = tokens
+        .iter()
+        .map(|token| EngineBlockHash((*token).into()))
+        .collect();
     let stored = BlockStored::new(block_hashes, tokens.to_vec(), 1);
     PushedBatch {
-        stream: StreamId { worker: WorkerId::new(worker).unwrap(), dp_rank: DpRank(0) },
+        stream: StreamId {
+            worker: WorkerId::new(worker).unwrap(),
+            dp_rank: DpRank(0),
+        },
         generation: Generation(0),
         seq: BatchSeq(seq),
         content: PushedContent::Events(EventBatch::new(vec![KvEvent::BlockStored(stored)])),
@@ -44,10 +54,18 @@ fn replica() -> NodeStateMachine {
 fn replica_with<'a>(workers: impl IntoIterator<Item = &'a str>) -> NodeStateMachine {
     let node = Arc::new(Node::new(&Config::defaults(), Metrics::new()));
     for (at, worker) in (1..).zip(workers) {
-        let raw = RawWorker { worker_id: worker.into(), model: "m".into(), ..RawWorker::default() };
+        let raw = RawWorker {
+            worker_id: worker.into(),
+            model: "m".into(),
+            ..RawWorker::default()
+        };
         let definition = Box::new(raw.check(GapPolicy::Purge).unwrap());
         node.apply_change(
-            WorkerChange::Register { definition, origin: WorkerOrigin::Registered, replace: false },
+            WorkerChange::Register {
+                definition,
+                origin: WorkerOrigin::Registered,
+                replace: false,
+            },
             at,
         );
         node.publish(batch(worker, 0, &PROMPT)).unwrap();
@@ -57,9 +75,15 @@ fn replica_with<'a>(workers: impl IntoIterator<Item = &'a str>) -> NodeStateMach
 
 /// Returns the matched tokens and the trust state of each worker, ordered by id.
 fn matches(node: &Node, tokens: &[u32]) -> Vec<(usize, TrustState)> {
-    let mut found = node.find(&Query::tokens("m", tokens), FindOptions::default()).unwrap().workers;
+    let mut found = node
+        .find(&Query::tokens("m", tokens), FindOptions::default())
+        .unwrap()
+        .workers;
     found.sort_by_key(|it| it.matched.worker.id.clone());
-    found.iter().map(|it| (it.matched.matched_tokens, it.trust.state)).collect()
+    found
+        .iter()
+        .map(|it| (it.matched.matched_tokens, it.trust.state))
+        .collect()
 }
 
 fn metrics(node: &Node) -> String {
@@ -70,14 +94,30 @@ fn metrics(node: &Node) -> String {
 /// index. Returns `None` if there are fewer accesses.
 fn replica_after_panic(access: u64) -> Option<NodeStateMachine> {
     let replica = replica();
-    let command =
-        |batch| ShardCommand::Index(Command::Events(PushedBatch::hash(batch, &replica.node).unwrap()));
-    let (failing, next) = (command(batch("a", 1, &[1, 2, 3, 4, 5])), command(batch("a", 2, &[7, 8])));
+    let command = |batch| {
+        ShardCommand::Index(Command::Events(
+            PushedBatch::hash(batch, &replica.node).unwrap(),
+        ))
+    };
+    let (failing, next) = (
+        command(batch("a", 1, &[1, 2, 3, 4, 5])),
+        command(batch("a", 2, &[7, 8])),
+    );
     inject_panics(access, 0);
-    replica.apply(SHARD, LogPosition { term: 1, index: 3 }, entry(vec![failing])).unwrap();
+    replica
+        .apply(
+            SHARD,
+            LogPosition { term: 1, index: 3 },
+            entry(vec![failing]),
+        )
+        .unwrap();
     inject_panics(0, 0);
-    replica.apply(SHARD, LogPosition { term: 1, index: 4 }, entry(vec![next])).unwrap();
-    metrics(&replica.node).contains("kvindex_index_panics_total 1").then_some(replica)
+    replica
+        .apply(SHARD, LogPosition { term: 1, index: 4 }, entry(vec![next]))
+        .unwrap();
+    metrics(&replica.node)
+        .contains("kvindex_index_panics_total 1")
+        .then_some(replica)
 }
 
 /// A replica that replays its log after a restart makes the same calls as a running one.
@@ -87,11 +127,22 @@ fn replicas_are_equal_after_a_panic_at_any_point_of_an_entry() {
     assert!(replicas.len() > 10, "{}", replicas.len());
     let restored = replica();
     restored
-        .import(SHARD, &WorkerRange::default(), &replicas[0].export(SHARD, None, usize::MAX).bytes)
+        .import(
+            SHARD,
+            &WorkerRange::default(),
+            &replicas[0].export(SHARD, None, usize::MAX).bytes,
+        )
         .unwrap();
     for replica in &replicas {
-        assert_eq!(matches(&replica.node, &PROMPT), [(0, TrustState::Rebuilding), (3, TrustState::Live)]);
-        assert_eq!(matches(&replica.node, &[7, 8])[0], (2, TrustState::Rebuilding), "later batches count");
+        assert_eq!(
+            matches(&replica.node, &PROMPT),
+            [(0, TrustState::Rebuilding), (3, TrustState::Live)]
+        );
+        assert_eq!(
+            matches(&replica.node, &[7, 8])[0],
+            (2, TrustState::Rebuilding),
+            "later batches count"
+        );
         assert_eq!(replica.node.digest(), restored.node.digest());
         replica.node.index().check_invariants().unwrap();
     }
@@ -102,12 +153,21 @@ fn node_reports_the_lost_blocks_and_accepts_the_next_batch() {
     let node = replica().node;
     let mut watcher = node.watch();
     inject_panics(1, 0);
-    assert_eq!(node.publish(batch("a", 1, &[4])).unwrap().applied, BatchSeq(1));
+    assert_eq!(
+        node.publish(batch("a", 1, &[4])).unwrap().applied,
+        BatchSeq(1)
+    );
     let event = watcher.next().now_or_never().unwrap().unwrap().unwrap();
-    assert_eq!((event.kind, event.worker.as_str(), event.count), (FeedKind::Cleared, "a", 3));
+    assert_eq!(
+        (event.kind, event.worker.as_str(), event.count),
+        (FeedKind::Cleared, "a", 3)
+    );
     assert!(metrics(&node).contains("kvindex_index_effects_total{effect=\"dropped\"} 3"));
     node.publish(batch("a", 2, &[1])).unwrap();
-    assert_eq!(matches(&node, &PROMPT), [(1, TrustState::Rebuilding), (3, TrustState::Live)]);
+    assert_eq!(
+        matches(&node, &PROMPT),
+        [(1, TrustState::Rebuilding), (3, TrustState::Live)]
+    );
 }
 
 #[test]
@@ -136,13 +196,24 @@ fn only_a_diverged_replica_reports_a_difference_and_checkpoints_then_stop() {
     diverged.node.publish(batch("a", 1, &[9])).unwrap();
     leader.record_change(SHARD);
     for index in [3, 4] {
-        let command = ShardCommand::Host(leader.checkpoints(SHARD).next_command().unwrap().to_bytes());
+        let command =
+            ShardCommand::Host(leader.checkpoints(SHARD).next_command().unwrap().to_bytes());
         // The restored replica has missed the first checkpoint.
-        for replica in [&leader, &equal, &diverged].into_iter().chain((index == 4).then_some(&restored)) {
-            replica.apply(SHARD, LogPosition { term: 1, index }, entry(vec![command.clone()])).unwrap();
+        for replica in [&leader, &equal, &diverged]
+            .into_iter()
+            .chain((index == 4).then_some(&restored))
+        {
+            replica
+                .apply(
+                    SHARD,
+                    LogPosition { term: 1, index },
+                    entry(vec![command.clone()]),
+                )
+                .unwrap();
         }
     }
-    let reports = [&leader, &equal, &diverged, &restored].map(|replica| replica.checkpoints(SHARD).diverged);
+    let reports =
+        [&leader, &equal, &diverged, &restored].map(|replica| replica.checkpoints(SHARD).diverged);
     assert_eq!(reports, [false, false, true, false]);
     assert_eq!(leader.checkpoints(SHARD).next_command(), None);
 }
@@ -150,23 +221,37 @@ fn only_a_diverged_replica_reports_a_difference_and_checkpoints_then_stop() {
 #[test]
 fn snapshot_of_a_newer_version_is_refused_with_the_remedy() {
     let piece = Bytes::from_static(b"{\"version\": 9, \"workers\": \"another format\"}\n");
-    let error = replica().import(SHARD, &WorkerRange::default(), &piece).unwrap_err();
-    assert!(error.starts_with("this node is too old: its cluster has version 9"), "{error}");
+    let error = replica()
+        .import(SHARD, &WorkerRange::default(), &piece)
+        .unwrap_err();
+    assert!(
+        error.starts_with("this node is too old: its cluster has version 9"),
+        "{error}"
+    );
 }
 
 /// Returns the number of accesses to runs and owners for importing a snapshot with one piece for each worker.
 fn import_work(workers: u32) -> u64 {
     let names: Vec<String> = (0..workers).map(|number| format!("w{number}")).collect();
-    let (source, target) = (replica_with(names.iter().map(String::as_str)), replica_with([]));
+    let (source, target) = (
+        replica_with(names.iter().map(String::as_str)),
+        replica_with([]),
+    );
     for (token, name) in (100..).zip(&names) {
         source.node.publish(batch(name, 1, &[token])).unwrap();
     }
     let next = |piece: &Piece| Some(source.export(SHARD, Some(piece.last.as_ref()?), 1));
-    let pieces: Vec<Piece> = std::iter::successors(Some(source.export(SHARD, None, 1)), next).collect();
-    pieces.iter().for_each(|piece| target.prepare_import(&piece.bytes));
+    let pieces: Vec<Piece> =
+        std::iter::successors(Some(source.export(SHARD, None, 1)), next).collect();
+    pieces
+        .iter()
+        .for_each(|piece| target.prepare_import(&piece.bytes));
     let (before, mut range) = (visits::total(), WorkerRange::default());
     for piece in pieces {
-        range = WorkerRange { after: range.last, last: piece.last };
+        range = WorkerRange {
+            after: range.last,
+            last: piece.last,
+        };
         target.import(SHARD, &range, &piece.bytes).unwrap();
     }
     let work = visits::total() - before;

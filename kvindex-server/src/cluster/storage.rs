@@ -106,7 +106,9 @@ impl NodeStorage for DataDirectory {
     fn load(&self) -> Result<Option<NodeRecord>, IdentityError> {
         let record = identity::load(&self.path, self.shards)?;
         if record.is_none() && self.has_log() {
-            return Err(IdentityError::Missing { path: self.path.clone() });
+            return Err(IdentityError::Missing {
+                path: self.path.clone(),
+            });
         }
         Ok(record)
     }
@@ -129,7 +131,9 @@ impl NodeStorage for DataDirectory {
     }
 
     fn snapshots(&self) -> Result<Arc<dyn SnapshotStore>, StorageError> {
-        Ok(Arc::new(FileSnapshotStore::open(&self.path.join("snapshots"))?))
+        Ok(Arc::new(FileSnapshotStore::open(
+            &self.path.join("snapshots"),
+        )?))
     }
 
     fn move_aside(&self) -> Result<String, StorageError> {

@@ -16,7 +16,11 @@ pub trait Streams: Debug + Send + Sync + 'static {
     ///
     /// # Errors
     /// See [`Ingest::subscribe`].
-    fn subscribe(&self, source: Subscription, sink: Arc<dyn CommandSink>) -> Result<(), IngestError>;
+    fn subscribe(
+        &self,
+        source: Subscription,
+        sink: Arc<dyn CommandSink>,
+    ) -> Result<(), IngestError>;
 
     /// Unsubscribes. Once this resolves, no further events of the stream are proposed.
     fn unsubscribe<'a>(&'a self, stream: &'a StreamId) -> BoxFuture<'a, ()>;
@@ -29,7 +33,11 @@ pub trait Streams: Debug + Send + Sync + 'static {
 }
 
 impl Streams for Ingest {
-    fn subscribe(&self, source: Subscription, sink: Arc<dyn CommandSink>) -> Result<(), IngestError> {
+    fn subscribe(
+        &self,
+        source: Subscription,
+        sink: Arc<dyn CommandSink>,
+    ) -> Result<(), IngestError> {
         self.subscribe(source, StartMode::OnStandby, sink)
     }
 

@@ -50,7 +50,13 @@ impl GrpcTransport {
     /// Creates a transport with metrics, and with TLS if `tls` is given.
     #[must_use]
     pub fn with(settings: LinkSettings, tls: Option<PeerTls>, metrics: NetMetrics) -> Self {
-        Self { settings, tls, metrics, links: Mutex::default(), origin: Instant::now() }
+        Self {
+            settings,
+            tls,
+            metrics,
+            links: Mutex::default(),
+            origin: Instant::now(),
+        }
     }
 
     /// Returns the number of addresses that have a link, connected or not.
@@ -67,7 +73,10 @@ impl GrpcTransport {
             let is_idle = |_: &String, (link, used): &mut (Arc<PeerLink>, Instant)| {
                 Arc::strong_count(link) == 1 && used.elapsed() >= self.settings.idle
             };
-            self.links.lock().extract_if(is_idle).for_each(|(address, _)| self.metrics.remove_path(&address));
+            self.links
+                .lock()
+                .extract_if(is_idle)
+                .for_each(|(address, _)| self.metrics.remove_path(&address));
         }
     }
 
@@ -76,7 +85,13 @@ impl GrpcTransport {
         let (link, used) = links.entry(address.to_owned()).or_insert_with(|| {
             self.metrics.add_path(address);
             let client = link::open(address, self.settings, self.tls.clone());
-            (Arc::new(PeerLink { client, path: PathHealth::default() }), self.origin)
+            (
+                Arc::new(PeerLink {
+                    client,
+                    path: PathHealth::default(),
+                }),
+                self.origin,
+            )
         });
         *used = Instant::now();
         Arc::clone(link)
@@ -88,25 +103,44 @@ impl GrpcTransport {
         body: Bytes,
         timeout: Duration,
     ) -> Result<Bytes, TransportError> {
-        let unreachable = |reason| TransportError::Unreachable { address: address.to_owned(), reason };
+        let unreachable = |reason| TransportError::Unreachable {
+            address: address.to_owned(),
+            reason,
+        };
         if body.len() > MAX_BODY {
-            return Err(unreachable(format!("the message has {} bytes, more than {MAX_BODY}", body.len())));
+            return Err(unreachable(format!(
+                "the message has {} bytes, more than {MAX_BODY}",
+                body.len()
+            )));
         }
         let (link, started) = (self.link_to(address), Instant::now());
-        let answer = tokio::time::timeout(timeout, link.client.clone().call(PeerRequest { body })).await;
+        let answer =
+            tokio::time::timeout(timeout, link.client.clone().call(PeerRequest { body })).await;
         // Errors of the connection are the source of the status; errors from the other node have no source.
-        let outcome = match answer.as_ref().map(|answer| answer.as_ref().err().and_then(Error::source)) {
+        let outcome = match answer
+            .as_ref()
+            .map(|answer| answer.as_ref().err().and_then(Error::source))
+        {
             Ok(None) => CallOutcome::Answered(started.elapsed()),
             Ok(Some(error)) if !link::is_timeout(error) => CallOutcome::Refused,
             _ => CallOutcome::TimedOut,
         };
         if let Some((from, to)) = link.path.record(outcome, self.now_ms()) {
             self.metrics.record_path_transition(address, (from, to));
-            tracing::info!(peer = address, from = from.name(), to = to.name(), "peer path changed");
+            tracing::info!(
+                peer = address,
+                from = from.name(),
+                to = to.name(),
+                "peer path changed"
+            );
         }
-        let answer =
-            answer.map_err(|_| TransportError::Timeout { address: address.to_owned(), after: timeout })?;
-        answer.map(|reply| reply.into_inner().body).map_err(|status| unreachable(describe_status(&status)))
+        let answer = answer.map_err(|_| TransportError::Timeout {
+            address: address.to_owned(),
+            after: timeout,
+        })?;
+        answer
+            .map(|reply| reply.into_inner().body)
+            .map_err(|status| unreachable(describe_status(&status)))
     }
 
     fn now_ms(&self) -> u64 {
@@ -126,13 +160,18 @@ impl Transport for GrpcTransport {
 
     fn admits(&self, address: &str) -> bool {
         // An address that was not called recently has no state, and is admitted.
-        self.links.lock().get(address).is_none_or(|(link, _)| link.path.admits(self.now_ms()))
+        self.links
+            .lock()
+            .get(address)
+            .is_none_or(|(link, _)| link.path.admits(self.now_ms()))
     }
 }
 
 fn describe_status(status: &Status) -> String {
     match (status.code(), status.source()) {
-        (Code::Unimplemented, _) => "this is not the peer port of a kvindex node; check the address".into(),
+        (Code::Unimplemented, _) => {
+            "this is not the peer port of a kvindex node; check the address".into()
+        }
         (_, Some(error)) => link::describe(error),
         (_, None) => status.message().to_owned(),
     }
@@ -150,6 +189,9 @@ impl Transport for NoPeers {
         _: Duration,
     ) -> BoxFuture<'a, Result<Bytes, TransportError>> {
         let reason = "cluster.listen is not set".into();
-        Box::pin(std::future::ready(Err(TransportError::Unreachable { address: address.into(), reason })))
+        Box::pin(std::future::ready(Err(TransportError::Unreachable {
+            address: address.into(),
+            reason,
+        })))
     }
 }

@@ -103,8 +103,19 @@ impl Server {
         let (stop, stopping) = watch::channel(false);
         let script = Arc::new(Script::default());
         let handler = Arc::clone(&script) as Arc<dyn PeerHandler>;
-        let served = runtime.spawn(serve_peers(listener, PeerListener::default(), handler, stopping));
-        Self { address, script, stop, served, runtime }
+        let served = runtime.spawn(serve_peers(
+            listener,
+            PeerListener::default(),
+            handler,
+            stopping,
+        ));
+        Self {
+            address,
+            script,
+            stop,
+            served,
+            runtime,
+        }
     }
 
     /// Closes every connection and drops the running calls.
@@ -123,8 +134,13 @@ fn new_transport() -> GrpcTransport {
     })
 }
 
-async fn call(to: &GrpcTransport, address: &str, body: &'static str) -> Result<Bytes, TransportError> {
-    to.call(address, Bytes::from_static(body.as_bytes()), SOON).await
+async fn call(
+    to: &GrpcTransport,
+    address: &str,
+    body: &'static str,
+) -> Result<Bytes, TransportError> {
+    to.call(address, Bytes::from_static(body.as_bytes()), SOON)
+        .await
 }
 
 fn reason(result: Result<Bytes, TransportError>) -> String {
@@ -138,7 +154,10 @@ fn reason(result: Result<Bytes, TransportError>) -> String {
 async fn call_returns_its_response() {
     let server = Server::start().await;
     let transport = new_transport();
-    assert_eq!(call(&transport, &server.address, "append").await.unwrap(), "append");
+    assert_eq!(
+        call(&transport, &server.address, "append").await.unwrap(),
+        "append"
+    );
     assert_eq!(call(&transport, &server.address, "").await.unwrap(), "");
     assert_eq!(transport.links(), 1);
     server.kill();
@@ -177,8 +196,13 @@ async fn large_messages_pass_up_to_the_limit() {
         let mut body = vec![b'='; size];
         body[size - 1] = 7;
         let body = Bytes::from(body);
-        let answer = transport.call(&server.address, body.clone(), 2 * SOON).await;
-        assert!(answer.unwrap() == body, "{size} bytes did not come back unchanged");
+        let answer = transport
+            .call(&server.address, body.clone(), 2 * SOON)
+            .await;
+        assert!(
+            answer.unwrap() == body,
+            "{size} bytes did not come back unchanged"
+        );
     }
     let over = Bytes::from(vec![b'='; MAX_BODY + 1]);
     let refused = reason(transport.call(&server.address, over, SOON).await);
@@ -195,8 +219,13 @@ async fn timed_out_call_still_runs_to_its_end() {
     let within = Duration::from_millis(100);
     let began = Instant::now();
     while server.script.begun.load(Ordering::SeqCst) == 0 && began.elapsed() < SOON {
-        let given_up = transport.call(&server.address, Bytes::from("held"), within).await;
-        let expected = TransportError::Timeout { address: server.address.clone(), after: within };
+        let given_up = transport
+            .call(&server.address, Bytes::from("held"), within)
+            .await;
+        let expected = TransportError::Timeout {
+            address: server.address.clone(),
+            after: within,
+        };
         assert_eq!(given_up, Err(expected));
     }
     // Other calls are not delayed, and the slow call runs to its end.
@@ -221,7 +250,10 @@ async fn stalled_node_keeps_its_connection() {
         let brief = Duration::from_millis(50);
         let calls = (0..300).map(|_| transport.call(address, Bytes::from_static(b"x"), brief));
         for given_up in join_all(calls).await {
-            assert!(matches!(given_up, Err(TransportError::Timeout { .. })), "{given_up:?}");
+            assert!(
+                matches!(given_up, Err(TransportError::Timeout { .. })),
+                "{given_up:?}"
+            );
         }
         server.script.released.store(true, Ordering::SeqCst);
     });
@@ -235,8 +267,10 @@ async fn stalled_node_keeps_its_connection() {
 async fn panic_fails_only_its_own_call() {
     let server = Server::start().await;
     let transport = new_transport();
-    let (failed, other) =
-        tokio::join!(call(&transport, &server.address, "panic"), call(&transport, &server.address, "slow"));
+    let (failed, other) = tokio::join!(
+        call(&transport, &server.address, "panic"),
+        call(&transport, &server.address, "slow")
+    );
     assert!(reason(failed).contains("see the log of that node"));
     assert_eq!(other.unwrap(), "slow");
     assert_eq!(call(&transport, &server.address, "x").await.unwrap(), "x");
@@ -277,7 +311,12 @@ async fn shutdown_finishes_open_calls() {
     let (stop, stopping) = watch::channel(false);
     let script = Arc::new(Script::default());
     let handler = Arc::clone(&script) as Arc<dyn PeerHandler>;
-    let served = tokio::spawn(serve_peers(listener, PeerListener::default(), handler, stopping));
+    let served = tokio::spawn(serve_peers(
+        listener,
+        PeerListener::default(),
+        handler,
+        stopping,
+    ));
     let transport = new_transport();
     let (open, ()) = tokio::join!(call(&transport, &address, "slow"), async {
         script.wait_begun(1).await;
@@ -303,6 +342,8 @@ async fn shutdown_cancels_calls_that_never_end() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(60), released).await.expect("no call keeps the handler");
+    tokio::time::timeout(Duration::from_secs(60), released)
+        .await
+        .expect("no call keeps the handler");
     server.runtime.shutdown_background();
 }

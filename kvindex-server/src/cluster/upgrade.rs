@@ -18,10 +18,14 @@ const PERIOD: Duration = Duration::from_secs(1);
 /// Raises the version for as long as the node runs. Sends nothing while the cluster has this node's newest version.
 pub(super) async fn run(cluster: Arc<Cluster>) {
     cluster.until_joined().await;
-    let Some(replica) = cluster.replica() else { return };
+    let Some(replica) = cluster.replica() else {
+        return;
+    };
     loop {
         tokio::time::sleep(PERIOD).await;
-        let leads = replica.shard_status(DIRECTORY_SHARD).is_some_and(|status| status.role == Role::Leader);
+        let leads = replica
+            .shard_status(DIRECTORY_SHARD)
+            .is_some_and(|status| status.role == Role::Leader);
         if leads
             && replica.version() < Versions::OWN.newest
             && let Some(change) = possible_upgrade(&cluster).await
@@ -35,9 +39,15 @@ pub(super) async fn run(cluster: Arc<Cluster>) {
 /// Returns the change to the newest version of all members, if they all respond and that version is not the current one.
 async fn possible_upgrade(cluster: &Cluster) -> Option<DirectoryChange> {
     let directory = cluster.directory();
-    let greetings =
-        join_all(directory.nodes().map(|(node, known)| cluster.greeting_of(node, &known.address.peer))).await;
-    let newest = greetings.into_iter().map(|greeting| Some(greeting?.versions.newest));
+    let greetings = join_all(
+        directory
+            .nodes()
+            .map(|(node, known)| cluster.greeting_of(node, &known.address.peer)),
+    )
+    .await;
+    let newest = greetings
+        .into_iter()
+        .map(|greeting| Some(greeting?.versions.newest));
     // `None` is less than any version.
     let version = newest.min().flatten()?;
     let nodes = directory.nodes().map(|(node, _)| node).collect();
@@ -55,11 +65,15 @@ pub(super) fn apply_next_rules(
 
     if entry.version >= Version(2)
         && let [ShardCommand::Host(command)] = &entry.commands[..]
-        && let Ok(HostCommand::Worker(WorkerChange::Drain { worker, drained: true })) =
-            HostCommand::from_bytes(command)
+        && let Ok(HostCommand::Worker(WorkerChange::Drain {
+            worker,
+            drained: true,
+        })) = HostCommand::from_bytes(command)
     {
         let clear = HostCommand::Worker(WorkerChange::Clear { worker, at_ms: 0 });
-        entry.commands.insert(0, ShardCommand::Host(clear.to_bytes()));
+        entry
+            .commands
+            .insert(0, ShardCommand::Host(clear.to_bytes()));
     }
     entry
 }

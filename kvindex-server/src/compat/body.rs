@@ -35,7 +35,11 @@ impl<'de, T: Deserialize<'de>> Deserialize<'de> for WithUnknown<T> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let mut unknown = None;
         let body = serde_ignored::deserialize(deserializer, |path| {
-            if let serde_ignored::Path::Map { parent: serde_ignored::Path::Root, key } = path {
+            if let serde_ignored::Path::Map {
+                parent: serde_ignored::Path::Root,
+                key,
+            } = path
+            {
                 unknown.get_or_insert(key);
             }
         })?;
@@ -50,7 +54,8 @@ impl DialectBody<'_> {
             check_json(self.bytes, self.limits)?;
         }
         if self.bytes.len() > MAX_STRING_BYTES {
-            self.decode::<ShortStrings>(None).map_err(|message| self.explain::<ShortStrings>(&message))?;
+            self.decode::<ShortStrings>(None)
+                .map_err(|message| self.explain::<ShortStrings>(&message))?;
         }
         let parsed = if self.wire.is_conductor() {
             self.decode(None)
@@ -73,12 +78,19 @@ impl DialectBody<'_> {
         let (body, has_ended) = if self.wire == WireFormat::MsgPack {
             let mut msgpack = rmp_serde::Deserializer::new(Cursor::new(self.bytes));
             msgpack.set_max_depth(MAX_DEPTH);
-            (deserialize(&mut msgpack, track)?, msgpack.position() == self.bytes.len() as u64)
+            (
+                deserialize(&mut msgpack, track)?,
+                msgpack.position() == self.bytes.len() as u64,
+            )
         } else {
             let mut json = serde_json::Deserializer::from_slice(self.bytes);
             (deserialize(&mut json, track)?, json.end().is_ok())
         };
-        if has_ended { Ok(body) } else { Err("more bytes follow the object".into()) }
+        if has_ended {
+            Ok(body)
+        } else {
+            Err("more bytes follow the object".into())
+        }
     }
 
     fn is_object(self) -> bool {
@@ -86,16 +98,26 @@ impl DialectBody<'_> {
             return self.bytes.trim_ascii_start().starts_with(b"{");
         }
         let marker = self.bytes.first().copied().map(Marker::from_u8);
-        matches!(marker, Some(Marker::FixMap(_) | Marker::Map16 | Marker::Map32))
+        matches!(
+            marker,
+            Some(Marker::FixMap(_) | Marker::Map16 | Marker::Map32)
+        )
     }
 
     /// Returns the refusal for a body that is no `T`.
     fn explain<T: DeserializeOwned>(self, message: &str) -> Refusal {
         let malformed = |message: &str| {
             let is_msgpack = self.wire == WireFormat::MsgPack;
-            let (reason, name) =
-                if is_msgpack { ("invalid_msgpack", "MessagePack") } else { ("invalid_json", "JSON") };
-            Refusal::new(StatusCode::BAD_REQUEST, reason, format!("Invalid {name}: {message}"))
+            let (reason, name) = if is_msgpack {
+                ("invalid_msgpack", "MessagePack")
+            } else {
+                ("invalid_json", "JSON")
+            };
+            Refusal::new(
+                StatusCode::BAD_REQUEST,
+                reason,
+                format!("Invalid {name}: {message}"),
+            )
         };
         if let Err(message) = self.decode::<IgnoredAny>(None) {
             return malformed(&message);
@@ -120,7 +142,10 @@ fn deserialize<'de, T: Deserialize<'de>>(
 
 /// Returns `None` if the error is about no field. serde tells the kind of an error only in its text.
 fn field_refusal(path: &Path, message: &str) -> Option<Refusal> {
-    if let Some((field, _)) = message.strip_prefix("missing field `").and_then(|rest| rest.split_once('`')) {
+    if let Some((field, _)) = message
+        .strip_prefix("missing field `")
+        .and_then(|rest| rest.split_once('`'))
+    {
         return Some(Refusal::missing(field));
     }
     let reason = match message {
@@ -130,9 +155,10 @@ fn field_refusal(path: &Path, message: &str) -> Option<Refusal> {
     };
     match Vec::from_iter(path)[..] {
         [] => None,
-        [Segment::Map { key }, Segment::Seq { index }] => {
-            Some(Refusal::of_field(key, reason, format!("value {index} is refused: {message}")).at(*index))
-        }
+        [Segment::Map { key }, Segment::Seq { index }] => Some(
+            Refusal::of_field(key, reason, format!("value {index} is refused: {message}"))
+                .at(*index),
+        ),
         _ => Some(Refusal::of_field(&path.to_string(), reason, message)),
     }
 }
@@ -167,11 +193,20 @@ impl Numbers<u32> {
     pub(super) fn into_prompt(self, limits: &ApiLimits) -> Result<v1::Prompt, Refusal> {
         match self {
             Self::Packed(bytes) if bytes.len() % 4 != 0 => {
-                let message = format!("{} bytes is not a multiple of 4, the size of a token id", bytes.len());
+                let message = format!(
+                    "{} bytes is not a multiple of 4, the size of a token id",
+                    bytes.len()
+                );
                 Err(Refusal::of_field("token_ids", "invalid_value", message))
             }
-            Self::Packed(bytes) => Ok(v1::Prompt { token_ids_le: bytes.into(), ..v1::Prompt::default() }),
-            list => Ok(v1::Prompt { token_ids: list.list("token_ids", limits)?, ..v1::Prompt::default() }),
+            Self::Packed(bytes) => Ok(v1::Prompt {
+                token_ids_le: bytes.into(),
+                ..v1::Prompt::default()
+            }),
+            list => Ok(v1::Prompt {
+                token_ids: list.list("token_ids", limits)?,
+                ..v1::Prompt::default()
+            }),
         }
     }
 }
@@ -209,20 +244,32 @@ impl<'de, T: Deserialize<'de>> Visitor<'de> for NumbersVisitor<T> {
 
 pub(super) fn non_empty<'a>(name: &str, text: &'a str) -> Result<&'a str, Refusal> {
     if text.is_empty() {
-        Err(Refusal::of_field(name, "invalid_value", "must not be empty"))
+        Err(Refusal::of_field(
+            name,
+            "invalid_value",
+            "must not be empty",
+        ))
     } else {
         Ok(text)
     }
 }
 
-pub(super) fn in_range(name: &str, number: u32, range: RangeInclusive<u32>) -> Result<u32, Refusal> {
+pub(super) fn in_range(
+    name: &str,
+    number: u32,
+    range: RangeInclusive<u32>,
+) -> Result<u32, Refusal> {
     if range.contains(&number) {
         return Ok(number);
     }
     Err(Refusal::of_field(
         name,
         "out_of_range",
-        format!("is {number}, must be from {} to {}", range.start(), range.end()),
+        format!(
+            "is {number}, must be from {} to {}",
+            range.start(),
+            range.end()
+        ),
     ))
 }
 
@@ -237,34 +284,72 @@ mod tests {
     }
 
     fn parse(wire: WireFormat, bytes: &[u8]) -> Result<OneNumber, Refusal> {
-        DialectBody { wire, bytes, limits: &ApiLimits::default() }.parse()
+        DialectBody {
+            wire,
+            bytes,
+            limits: &ApiLimits::default(),
+        }
+        .parse()
     }
 
     #[test]
     fn bytes_after_a_msgpack_map_are_refused() {
         assert_eq!(parse(WireFormat::MsgPack, b"\x81\xa1a\x07").unwrap().a, 7);
         // A complete value, the beginning of one, and an invalid byte.
-        for behind in [&b"\x80"[..], b"\x01", b"\xcd", b"\x91", b"\x81\xa1", b"\xc1"] {
-            let refusal = parse(WireFormat::MsgPack, &[b"\x81\xa1a\x07", behind].concat()).unwrap_err();
+        for behind in [
+            &b"\x80"[..],
+            b"\x01",
+            b"\xcd",
+            b"\x91",
+            b"\x81\xa1",
+            b"\xc1",
+        ] {
+            let refusal =
+                parse(WireFormat::MsgPack, &[b"\x81\xa1a\x07", behind].concat()).unwrap_err();
             assert_eq!(refusal.reason, "invalid_msgpack", "{behind:?}");
         }
-        assert!(parse(WireFormat::MsgPack, b"\x82\xa1a\x07").is_err(), "an entry is missing");
+        assert!(
+            parse(WireFormat::MsgPack, b"\x82\xa1a\x07").is_err(),
+            "an entry is missing"
+        );
     }
 
     #[test]
     fn long_strings_are_refused_before_serde_quotes_them() {
         let body = serde_json::json!({"a": "x".repeat(MAX_STRING_BYTES + 1)});
-        let (json, msgpack) = (body.to_string().into_bytes(), rmp_serde::to_vec(&body).unwrap());
-        for (wire, bytes) in [(WireFormat::Conductor, json), (WireFormat::MsgPack, msgpack)] {
-            assert!(parse(wire, &bytes).unwrap_err().message.contains("the limit"), "{wire:?}");
+        let (json, msgpack) = (
+            body.to_string().into_bytes(),
+            rmp_serde::to_vec(&body).unwrap(),
+        );
+        for (wire, bytes) in [
+            (WireFormat::Conductor, json),
+            (WireFormat::MsgPack, msgpack),
+        ] {
+            assert!(
+                parse(wire, &bytes)
+                    .unwrap_err()
+                    .message
+                    .contains("the limit"),
+                "{wire:?}"
+            );
         }
     }
 
     #[test]
     fn refusals_do_not_repeat_long_texts() {
         let long = "x".repeat(100_000);
-        for body in [format!(r#"{{"a": "{long}"}}"#), format!(r#"{{"a": 1, "{long}": 1}}"#)] {
-            assert!(format!("{:?}", parse(WireFormat::Conductor, body.as_bytes()).unwrap_err()).len() < 5000);
+        for body in [
+            format!(r#"{{"a": "{long}"}}"#),
+            format!(r#"{{"a": 1, "{long}": 1}}"#),
+        ] {
+            assert!(
+                format!(
+                    "{:?}",
+                    parse(WireFormat::Conductor, body.as_bytes()).unwrap_err()
+                )
+                .len()
+                    < 5000
+            );
         }
     }
 }

@@ -23,11 +23,31 @@ use kvindex_engines::workers::BLOCK_SIZE_LABEL;
 /// served.
 pub(super) const ROUTES: [DialectCall; 6] = [
     ("POST", "/query", CallSpec::new(QUERY, CallKind::Query)),
-    ("POST", "/query_by_hash", CallSpec::new(QUERY_BY_HASH, CallKind::Query)),
-    ("POST", "/register", CallSpec::new(REGISTER, CallKind::Change)),
-    ("POST", "/unregister", CallSpec::new(UNREGISTER, CallKind::Change)),
-    ("GET", "/workers", CallSpec::new("dynamo_workers", CallKind::Query)),
-    ("GET", "/health", CallSpec::new("dynamo_health", CallKind::Probe)),
+    (
+        "POST",
+        "/query_by_hash",
+        CallSpec::new(QUERY_BY_HASH, CallKind::Query),
+    ),
+    (
+        "POST",
+        "/register",
+        CallSpec::new(REGISTER, CallKind::Change),
+    ),
+    (
+        "POST",
+        "/unregister",
+        CallSpec::new(UNREGISTER, CallKind::Change),
+    ),
+    (
+        "GET",
+        "/workers",
+        CallSpec::new("dynamo_workers", CallKind::Query),
+    ),
+    (
+        "GET",
+        "/health",
+        CallSpec::new("dynamo_health", CallKind::Probe),
+    ),
 ];
 
 pub(super) const QUERY: &str = "dynamo_query";
@@ -97,9 +117,13 @@ impl DynamoAnswer {
         instances.retain(|_, ranks| !ranks.is_empty());
         let on_device = |ranks: &RankMatches| {
             let cached = ranks.iter().filter(|(_, rank)| rank.device > 0);
-            cached.map(|(number, rank)| (*number, rank.device)).collect::<BTreeMap<_, _>>()
+            cached
+                .map(|(number, rank)| (*number, rank.device))
+                .collect::<BTreeMap<_, _>>()
         };
-        let scores = instances.iter().map(|(name, ranks)| (name.clone(), on_device(ranks)));
+        let scores = instances
+            .iter()
+            .map(|(name, ranks)| (name.clone(), on_device(ranks)));
         Self {
             scores: scores.filter(|(_, ranks)| !ranks.is_empty()).collect(),
             frequencies: [],
@@ -113,12 +137,16 @@ impl DynamoAnswer {
 
 impl DynamoInstanceMatch {
     fn of(ranks: &RankMatches) -> Self {
-        let max_of =
-            |tokens: fn(&super::fold::RankMatch) -> u64| ranks.values().map(tokens).max().unwrap_or(0);
+        let max_of = |tokens: fn(&super::fold::RankMatch) -> u64| {
+            ranks.values().map(tokens).max().unwrap_or(0)
+        };
         Self {
             longest_matched: max_of(|rank| rank.matched),
             gpu: max_of(|rank| rank.device),
-            dp: ranks.iter().map(|(number, rank)| (*number, rank.device)).collect(),
+            dp: ranks
+                .iter()
+                .map(|(number, rank)| (*number, rank.device))
+                .collect(),
             cpu: max_of(|rank| rank.host),
             disk: max_of(|rank| rank.matched),
         }
@@ -146,33 +174,62 @@ impl DynamoQuery {
         } = body.parse()?;
         let tenant = routing_group.unwrap_or_default();
         // Error messages repeat these names.
-        for (field, name) in [("model_name", non_empty("model_name", &model)?), ("routing_group", &tenant)] {
+        for (field, name) in [
+            ("model_name", non_empty("model_name", &model)?),
+            ("routing_group", &tenant),
+        ] {
             if name.len() > MAX_NAME_BYTES {
-                return Err(ApiError::over_limit(field, "bytes", name.len(), MAX_NAME_BYTES).into());
+                return Err(
+                    ApiError::over_limit(field, "bytes", name.len(), MAX_NAME_BYTES).into(),
+                );
             }
         }
         if !by_hash {
-            let tokens = token_ids.ok_or_else(|| Refusal::missing("token_ids"))?.into_prompt(body.limits)?;
+            let tokens = token_ids
+                .ok_or_else(|| Refusal::missing("token_ids"))?
+                .into_prompt(body.limits)?;
             return Ok(Self {
-                prompt: v1::Prompt { model, tenant, lora_name, cache_salt, ..tokens },
+                prompt: v1::Prompt {
+                    model,
+                    tenant,
+                    lora_name,
+                    cache_salt,
+                    ..tokens
+                },
                 by_hash,
             });
         }
         if cache_salt.is_some() {
             let message = "cache_salt is not accepted by /query_by_hash; block_hashes must already include the \
                            intended cache salt";
-            return Err(Refusal::new(StatusCode::BAD_REQUEST, "unsupported", message));
+            return Err(Refusal::new(
+                StatusCode::BAD_REQUEST,
+                "unsupported",
+                message,
+            ));
         }
         let locals = block_hashes
             .ok_or_else(|| Refusal::missing("block_hashes"))?
             .list("block_hashes", body.limits)?;
-        let sequence_hashes = chain(&locals)
-            .ok_or_else(|| Refusal::of_field("block_hashes", "invalid_type", "must be 64-bit integers"))?;
-        Ok(Self { prompt: v1::Prompt { model, tenant, sequence_hashes, ..v1::Prompt::default() }, by_hash })
+        let sequence_hashes = chain(&locals).ok_or_else(|| {
+            Refusal::of_field("block_hashes", "invalid_type", "must be 64-bit integers")
+        })?;
+        Ok(Self {
+            prompt: v1::Prompt {
+                model,
+                tenant,
+                sequence_hashes,
+                ..v1::Prompt::default()
+            },
+            by_hash,
+        })
     }
 
     /// Runs the query. Returns the workers on which the answer is based, and the answer.
-    pub(super) async fn run(self, ctx: &RequestContext) -> Result<(QueryResult, DynamoAnswer), Refusal> {
+    pub(super) async fn run(
+        self,
+        ctx: &RequestContext,
+    ) -> Result<(QueryResult, DynamoAnswer), Refusal> {
         let model = self.prompt.model.clone();
         let mut found = match self.by_hash {
             true => query_by_hash(ctx, self.prompt).await?,
@@ -203,7 +260,9 @@ fn chain(locals: &[Number]) -> Option<Vec<u64>> {
 }
 
 fn no_indexer(model: &str, group: &str) -> Refusal {
-    Refusal::not_found(format!("no indexer for model={model} routing_group={group}"))
+    Refusal::not_found(format!(
+        "no indexer for model={model} routing_group={group}"
+    ))
 }
 
 /// Maximum block sizes that are tried for one query by hashes.
@@ -213,17 +272,28 @@ const MAX_SIZES: usize = 4;
 /// first and, while nothing is found, those in the engines' events.
 async fn query_by_hash(ctx: &RequestContext, prompt: v1::Prompt) -> Result<QueryResult, Refusal> {
     let tenant = ctx.tenant(Right::Read, &prompt.tenant)?;
-    let registered: Vec<u32> = ctx.api.block_sizes(&tenant, &prompt.model).into_iter().flatten().collect();
+    let registered: Vec<u32> = ctx
+        .api
+        .block_sizes(&tenant, &prompt.model)
+        .into_iter()
+        .flatten()
+        .collect();
     let longest = ctx.limits().prompt_tokens / prompt.sequence_hashes.len().max(1);
     let (mut size, mut tried) = (registered.first().copied().unwrap_or(1), Vec::new());
     loop {
-        let found = ctx.query(v1::Prompt { block_size: size, ..prompt.clone() }).await?;
+        let found = ctx
+            .query(v1::Prompt {
+                block_size: size,
+                ..prompt.clone()
+            })
+            .await?;
         tried.push(size);
         let announced = found.workers.iter().map(|worker| worker.block_size);
         let mut sizes = registered.iter().copied().chain(announced);
-        let other = sizes.find(|size| *size > 0 && *size as usize <= longest && !tried.contains(size));
-        let is_found =
-            prompt.sequence_hashes.is_empty() || found.workers.iter().any(|worker| worker.matched_tokens > 0);
+        let other =
+            sizes.find(|size| *size > 0 && *size as usize <= longest && !tried.contains(size));
+        let is_found = prompt.sequence_hashes.is_empty()
+            || found.workers.iter().any(|worker| worker.matched_tokens > 0);
         match other.filter(|_| !is_found) {
             None => return Ok(found),
             Some(other) if tried.len() == MAX_SIZES => {
@@ -240,8 +310,14 @@ async fn query_by_hash(ctx: &RequestContext, prompt: v1::Prompt) -> Result<Query
 }
 
 /// Handles `/register`. As in Dynamo, registering a rank twice is a conflict.
-pub(super) async fn register(ctx: &RequestContext, body: DynamoRegisterBody) -> Result<(), Refusal> {
-    let (instance, group) = (body.instance_id.to_string(), body.routing_group.as_deref().unwrap_or_default());
+pub(super) async fn register(
+    ctx: &RequestContext,
+    body: DynamoRegisterBody,
+) -> Result<(), Refusal> {
+    let (instance, group) = (
+        body.instance_id.to_string(),
+        body.routing_group.as_deref().unwrap_or_default(),
+    );
     let block_size = in_range("block_size", body.block_size, 1..=MAX_BLOCK_SIZE)?;
     let rank = RankRegistration {
         instance: &instance,
@@ -256,7 +332,10 @@ pub(super) async fn register(ctx: &RequestContext, body: DynamoRegisterBody) -> 
     };
     let tenant = ctx.tenant(Right::Admin, group)?;
     check_consistent(ctx, &rank, &tenant, block_size)?;
-    let duplicate = conflict(format!("instance {instance} dp_rank {} already registered", rank.rank));
+    let duplicate = conflict(format!(
+        "instance {instance} dp_rank {} already registered",
+        rank.rank
+    ));
     match ctx.register(rank).await {
         Ok(true) => Ok(()),
         Ok(false) => Err(duplicate),
@@ -282,11 +361,13 @@ fn check_consistent(
         let is_same_group = spec.model == rank.model && spec.tenant == tenant;
         if instance.is_some_and(|name| name == rank.instance) && !is_same_group {
             let (id, model, group) = (rank.instance, &spec.model, &spec.tenant);
-            refusal =
-                Some(format!("instance {id} is already registered for model={model} routing_group={group}"));
+            refusal = Some(format!(
+                "instance {id} is already registered for model={model} routing_group={group}"
+            ));
         }
-        if let Some(existing) =
-            worker.labelled_block_size().filter(|size| is_same_group && *size != block_size)
+        if let Some(existing) = worker
+            .labelled_block_size()
+            .filter(|size| is_same_group && *size != block_size)
         {
             let (model, group) = (&spec.model, &spec.tenant);
             refusal.get_or_insert(format!(
@@ -299,15 +380,26 @@ fn check_consistent(
 }
 
 /// Handles `/unregister`. Removes one rank, or all ranks of an instance if the request names no rank or no group.
-pub(super) async fn unregister(ctx: &RequestContext, body: DynamoUnregisterBody) -> Result<(), Refusal> {
-    let (instance, model) = (body.instance_id.to_string(), non_empty("model_name", &body.model_name)?);
+pub(super) async fn unregister(
+    ctx: &RequestContext,
+    body: DynamoUnregisterBody,
+) -> Result<(), Refusal> {
+    let (instance, model) = (
+        body.instance_id.to_string(),
+        non_empty("model_name", &body.model_name)?,
+    );
     let group = body.routing_group.as_deref();
     let rank = body.dp_rank.filter(|_| group.is_some());
-    let tenant = group.map(|group| ctx.tenant(Right::Admin, group)).transpose()?;
+    let tenant = group
+        .map(|group| ctx.tenant(Right::Admin, group))
+        .transpose()?;
     let mut targets = Vec::new();
     ctx.api.for_each_worker(&ctx.caller, |worker| {
         let spec = &worker.spec;
-        let is_selected = spec.labels.get(INSTANCE_LABEL).is_some_and(|name| *name == instance)
+        let is_selected = spec
+            .labels
+            .get(INSTANCE_LABEL)
+            .is_some_and(|name| *name == instance)
             && spec.model == model
             && tenant.as_ref().is_none_or(|tenant| *tenant == spec.tenant);
         let streams = worker.streams.iter().map(|stream| stream.dp_rank.0);
@@ -323,9 +415,9 @@ pub(super) async fn unregister(ctx: &RequestContext, body: DynamoUnregisterBody)
     match (removed, rank) {
         (true, _) => Ok(()),
         (false, None) => Err(Refusal::not_found(format!("instance {instance} not found"))),
-        (false, Some(rank)) => {
-            Err(Refusal::not_found(format!("instance {instance} dp_rank {rank} not found")))
-        }
+        (false, Some(rank)) => Err(Refusal::not_found(format!(
+            "instance {instance} dp_rank {rank} not found"
+        ))),
     }
 }
 
@@ -365,12 +457,23 @@ pub(super) async fn workers(
     ctx: &RequestContext,
     params: WorkersParams,
 ) -> Result<Vec<ListedInstance>, Refusal> {
-    let request = v1::ListWorkersRequest { model: params.model_name, tenant: params.routing_group };
+    let request = v1::ListWorkersRequest {
+        model: params.model_name,
+        tenant: params.routing_group,
+    };
     let mut listed: BTreeMap<(u64, String, String), ListedInstance> = BTreeMap::new();
     for worker in ctx.workers(request).await? {
-        let name = worker.labels.get(INSTANCE_LABEL).unwrap_or(&worker.worker_id);
-        let Ok(instance_id) = name.parse() else { continue };
-        let size = worker.labels.get(BLOCK_SIZE_LABEL).and_then(|size| size.parse().ok());
+        let name = worker
+            .labels
+            .get(INSTANCE_LABEL)
+            .unwrap_or(&worker.worker_id);
+        let Ok(instance_id) = name.parse() else {
+            continue;
+        };
+        let size = worker
+            .labels
+            .get(BLOCK_SIZE_LABEL)
+            .and_then(|size| size.parse().ok());
         let key = (instance_id, worker.model.clone(), worker.tenant.clone());
         let entry = listed.entry(key).or_insert_with(|| ListedInstance {
             instance_id,
@@ -384,14 +487,24 @@ pub(super) async fn workers(
         });
         for stream in worker.streams {
             let listener = listener(&stream);
-            entry.endpoints.insert(stream.dp_rank, listener.endpoint.clone());
+            entry
+                .endpoints
+                .insert(stream.dp_rank, listener.endpoint.clone());
             entry.listeners.insert(stream.dp_rank, listener);
         }
     }
     for instance in listed.values_mut() {
         // An instance has the worst status of its ranks.
-        let has = |status: &str| instance.listeners.values().any(|listener| listener.status == status);
-        instance.status = ["failed", "pending"].into_iter().find(|status| has(status)).unwrap_or("active");
+        let has = |status: &str| {
+            instance
+                .listeners
+                .values()
+                .any(|listener| listener.status == status)
+        };
+        instance.status = ["failed", "pending"]
+            .into_iter()
+            .find(|status| has(status))
+            .unwrap_or("active");
     }
     Ok(listed.into_values().collect())
 }

@@ -59,27 +59,39 @@ pub(super) fn fold(workers: &[v1::WorkerMatch]) -> Instances {
 
 /// Returns the name of a worker's instance: its label, or else the worker's id.
 pub(super) fn instance(worker: &v1::WorkerMatch) -> &str {
-    worker.labels.get(INSTANCE_LABEL).unwrap_or(&worker.worker_id)
+    worker
+        .labels
+        .get(INSTANCE_LABEL)
+        .unwrap_or(&worker.worker_id)
 }
 
 /// Returns whether a worker's block size differs from `requested`. The size in its events takes precedence over the
 /// registered one.
 pub(super) fn has_other_block_size(worker: &v1::WorkerMatch, requested: u32) -> bool {
     let registered = || worker.labels.get(BLOCK_SIZE_LABEL)?.parse().ok();
-    let size = if worker.block_size == 0 { registered().unwrap_or(0) } else { worker.block_size };
+    let size = if worker.block_size == 0 {
+        registered().unwrap_or(0)
+    } else {
+        worker.block_size
+    };
     size != 0 && size != requested
 }
 
 /// Returns a worker's rank. Workers without events are listed as rank 0, so their rank is read from the id.
 fn rank_of(worker: &v1::WorkerMatch) -> u32 {
     let has_rank_in_id = worker.block_size == 0 && worker.labels.contains_key(INSTANCE_LABEL);
-    let rank_from_id = has_rank_in_id.then(|| parse_rank(&worker.worker_id)).flatten();
+    let rank_from_id = has_rank_in_id
+        .then(|| parse_rank(&worker.worker_id))
+        .flatten();
     rank_from_id.unwrap_or(worker.dp_rank)
 }
 
 fn rank(worker: &v1::WorkerMatch) -> RankMatch {
     let size = u64::from(worker.block_size);
-    let mut rank = RankMatch { matched: worker.matched_tokens, ..RankMatch::default() };
+    let mut rank = RankMatch {
+        matched: worker.matched_tokens,
+        ..RankMatch::default()
+    };
     for tier in &worker.tiers {
         let prefix = tier.prefix_tokens.min(worker.matched_tokens);
         match tier.tier.as_str() {
@@ -119,7 +131,10 @@ mod tests {
     fn workers_of_one_rank_are_merged_by_maximum() {
         // The longest prefix and the longest device prefix may come from different workers.
         for disk in [12, 8] {
-            let workers = [held(0, 8, &[("device", 2)]), held(0, disk, &[("device", 1), ("disk", disk / 4)])];
+            let workers = [
+                held(0, 8, &[("device", 2)]),
+                held(0, disk, &[("device", 1), ("disk", disk / 4)]),
+            ];
             let expected = RankMatch {
                 matched: disk,
                 on_device: 8,

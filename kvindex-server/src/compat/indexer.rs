@@ -22,7 +22,10 @@ use crate::api::{Api, RequestContext, read_query_body, read_small_body};
 
 pub(super) fn router(api: &Arc<Api>) -> Router {
     let mut routes = Router::new()
-        .route("/query", post(|ctx: RequestContext, request: Request| handle_query(ctx, request, false)))
+        .route(
+            "/query",
+            post(|ctx: RequestContext, request: Request| handle_query(ctx, request, false)),
+        )
         .route(
             "/query_by_hash",
             post(|ctx: RequestContext, request: Request| handle_query(ctx, request, true)),
@@ -36,10 +39,14 @@ pub(super) fn router(api: &Arc<Api>) -> Router {
             post(|ctx: RequestContext, request: Request| handle_registration(ctx, request, false)),
         );
     if api.dialects().served.mooncake.is_some() {
-        routes = routes.route("/services", get(services)).route("/global_view", get(global_view));
+        routes = routes
+            .route("/services", get(services))
+            .route("/global_view", get(global_view));
     }
     if api.dialects().served.dynamo {
-        routes = routes.route("/workers", get(workers)).route("/health", get(health));
+        routes = routes
+            .route("/workers", get(workers))
+            .route("/health", get(health));
     }
     routes.with_state(Arc::clone(api))
 }
@@ -60,7 +67,11 @@ async fn workers(
 ) -> Response {
     let workers = match params {
         Ok(Query(params)) => dynamo::workers(&ctx, params).await,
-        Err(error) => Err(Refusal::new(StatusCode::BAD_REQUEST, "invalid_value", error.body_text())),
+        Err(error) => Err(Refusal::new(
+            StatusCode::BAD_REQUEST,
+            "invalid_value",
+            error.body_text(),
+        )),
     };
     list_response(WireFormat::Dynamo, workers)
 }
@@ -124,7 +135,14 @@ async fn handle_query(ctx: RequestContext, request: Request, by_hash: bool) -> R
         let wire = header_format.refined_by_body(bytes, ctx.api.dialects().served);
         Ok::<_, Refusal>((
             wire,
-            DialectQuery::read(DialectBody { wire, bytes, limits: ctx.limits() }, by_hash),
+            DialectQuery::read(
+                DialectBody {
+                    wire,
+                    bytes,
+                    limits: ctx.limits(),
+                },
+                by_hash,
+            ),
         ))
     };
     let parsed = match header_format.check_content_type(request.headers()) {
@@ -140,7 +158,14 @@ async fn handle_query(ctx: RequestContext, request: Request, by_hash: bool) -> R
         Err(refusal) => Err(refusal),
     };
     let answer = answer.unwrap_or_else(|refusal| wire.error_response(refusal));
-    wire.with_call_name(answer, if by_hash { dynamo::QUERY_BY_HASH } else { dynamo::QUERY })
+    wire.with_call_name(
+        answer,
+        if by_hash {
+            dynamo::QUERY_BY_HASH
+        } else {
+            dynamo::QUERY
+        },
+    )
 }
 
 /// Handles `/register` and `/unregister`.
@@ -155,10 +180,25 @@ async fn handle_registration(ctx: RequestContext, request: Request, is_register:
         Err(refusal) => return header_format.error_response(refusal),
     };
     let wire = header_format.refined_by_body(&bytes, ctx.api.dialects().served);
-    let answer =
-        change_rank(&ctx, DialectBody { wire, bytes: &bytes, limits: ctx.limits() }, is_register).await;
+    let answer = change_rank(
+        &ctx,
+        DialectBody {
+            wire,
+            bytes: &bytes,
+            limits: ctx.limits(),
+        },
+        is_register,
+    )
+    .await;
     let answer = answer.unwrap_or_else(|refusal| wire.error_response(refusal));
-    wire.with_call_name(answer, if is_register { dynamo::REGISTER } else { dynamo::UNREGISTER })
+    wire.with_call_name(
+        answer,
+        if is_register {
+            dynamo::REGISTER
+        } else {
+            dynamo::UNREGISTER
+        },
+    )
 }
 
 async fn change_rank(
@@ -176,9 +216,15 @@ async fn change_rank(
             dynamo::unregister(ctx, body.parse()?).await?;
             wire.answer(StatusCode::OK, headers, &json!({"status": "ok"}))
         }
-        (_, true) => wire.answer(StatusCode::OK, headers, &rank::register(ctx, body.parse()?, wire).await?),
-        (_, false) => {
-            wire.answer(StatusCode::OK, headers, &rank::unregister(ctx, body.parse()?, wire).await?)
-        }
+        (_, true) => wire.answer(
+            StatusCode::OK,
+            headers,
+            &rank::register(ctx, body.parse()?, wire).await?,
+        ),
+        (_, false) => wire.answer(
+            StatusCode::OK,
+            headers,
+            &rank::unregister(ctx, body.parse()?, wire).await?,
+        ),
     })
 }

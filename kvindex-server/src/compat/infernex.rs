@@ -20,7 +20,8 @@ use super::named;
 use super::refusal::Refusal;
 use crate::access::Right;
 use crate::api::{
-    Api, ApiError, CallKind, CallSpec, DialectCall, RequestContext, check_json, parse_json, read_query_body,
+    Api, ApiError, CallKind, CallSpec, DialectCall, RequestContext, check_json, parse_json,
+    read_query_body,
 };
 use crate::config::{ApiLimits, L3Source};
 use kvindex_engines::workers::WorkerDefinition;
@@ -28,8 +29,11 @@ use kvindex_net::{Endpoint, Host};
 
 const PATH: &str = "/kv-cache/hit-rate";
 
-pub(super) const ROUTES: [DialectCall; 1] =
-    [("POST", PATH, CallSpec::new("infernex_hit_rate", CallKind::Query))];
+pub(super) const ROUTES: [DialectCall; 1] = [(
+    "POST",
+    PATH,
+    CallSpec::new("infernex_hit_rate", CallKind::Query),
+)];
 
 /// Maximum size of a request, as in InferNex.
 const MAX_BYTES: usize = 4 << 20;
@@ -38,7 +42,9 @@ const CONCURRENT_MODELS: usize = 4;
 
 pub(super) fn router(api: &Arc<Api>) -> Router {
     let not_allowed = async || error(StatusCode::METHOD_NOT_ALLOWED, "method not allowed");
-    Router::new().route(PATH, post(handle).fallback(not_allowed)).with_state(Arc::clone(api))
+    Router::new()
+        .route(PATH, post(handle).fallback(not_allowed))
+        .with_state(Arc::clone(api))
 }
 
 /// All fields are optional, because Go writes empty lists as `null` and reads `null` as a missing field.
@@ -80,19 +86,35 @@ struct PodMatch {
 
 async fn handle(context: RequestContext, request: Request) -> Response {
     match scores(&context, request).await {
-        Ok(server_score_list) => {
-            Json(HitRateResponse { server_score_list, message: "", status: 0 }).into_response()
-        }
+        Ok(server_score_list) => Json(HitRateResponse {
+            server_score_list,
+            message: "",
+            status: 0,
+        })
+        .into_response(),
         Err(refusal) => {
-            let is_large_body = refusal.status == StatusCode::PAYLOAD_TOO_LARGE && refusal.field.is_none();
-            let message = if is_large_body { "request body too large" } else { &refusal.message };
-            (refusal.headers.map(|headers| *headers), error(refusal.status, message)).into_response()
+            let is_large_body =
+                refusal.status == StatusCode::PAYLOAD_TOO_LARGE && refusal.field.is_none();
+            let message = if is_large_body {
+                "request body too large"
+            } else {
+                &refusal.message
+            };
+            (
+                refusal.headers.map(|headers| *headers),
+                error(refusal.status, message),
+            )
+                .into_response()
         }
     }
 }
 
 fn error(status: StatusCode, message: &str) -> Response {
-    (status, Json(json!({"message": message, "status": status.as_u16()}))).into_response()
+    (
+        status,
+        Json(json!({"message": message, "status": status.as_u16()})),
+    )
+        .into_response()
 }
 
 async fn scores(context: &RequestContext, request: Request) -> Result<Vec<ServerScore>, Refusal> {
@@ -101,23 +123,48 @@ async fn scores(context: &RequestContext, request: Request) -> Result<Vec<Server
     let tenant = context.tenant(Right::Read, &api.dialects().tenant)?;
     let (addresses, prompt, block_size) =
         read_query_body(api, request, MAX_BYTES, |body| parse(body, api.limits())).await?;
-    let hosts: Vec<Option<Host>> = addresses.iter().map(|address| Host::parse(address).ok()).collect();
-    let mut pods = hosts.iter().flatten().map(|host| (host.clone(), PodMatch::default())).collect();
+    let hosts: Vec<Option<Host>> = addresses
+        .iter()
+        .map(|address| Host::parse(address).ok())
+        .collect();
+    let mut pods = hosts
+        .iter()
+        .flatten()
+        .map(|host| (host.clone(), PodMatch::default()))
+        .collect();
     let blocks = prompt.token_ids.len() as u64 / block_size;
     if blocks > 0 {
-        find(context, v1::Prompt { model, tenant, ..prompt }, &mut pods).await?;
+        find(
+            context,
+            v1::Prompt {
+                model,
+                tenant,
+                ..prompt
+            },
+            &mut pods,
+        )
+        .await?;
     }
     #[allow(clippy::cast_precision_loss)] // no prompt has as many blocks
     let ratio = |tokens: u64| (tokens / block_size) as f64 / blocks.max(1) as f64;
     let score = |(server_ip, host): (String, Option<Host>)| {
-        let found = host.and_then(|host| pods.get(&host).copied()).unwrap_or_default();
-        ServerScore { server_ip, l1_hit_ratio: ratio(found.device), l3_hit_ratio: ratio(found.pool) }
+        let found = host
+            .and_then(|host| pods.get(&host).copied())
+            .unwrap_or_default();
+        ServerScore {
+            server_ip,
+            l1_hit_ratio: ratio(found.device),
+            l3_hit_ratio: ratio(found.pool),
+        }
     };
     Ok(addresses.into_iter().zip(hosts).map(score).collect())
 }
 
 /// Returns the pods' addresses, the prompt and the router's block size.
-fn parse(body: &Bytes, limits: &ApiLimits) -> Result<(Vec<String>, v1::Prompt, NonZeroU64), Refusal> {
+fn parse(
+    body: &Bytes,
+    limits: &ApiLimits,
+) -> Result<(Vec<String>, v1::Prompt, NonZeroU64), Refusal> {
     let invalid = |message: &str| Refusal::new(StatusCode::BAD_REQUEST, "invalid_value", message);
     if body.trim_ascii().is_empty() {
         return Err(invalid("empty request body"));
@@ -125,19 +172,33 @@ fn parse(body: &Bytes, limits: &ApiLimits) -> Result<(Vec<String>, v1::Prompt, N
     check_json(body, limits)?;
     let request: HitRateRequest = parse_json(body)
         .map_err(|error| invalid(&format!("invalid JSON: {}", error.to_message().message)))?;
-    let addresses =
-        request.server_ip.filter(|list| !list.is_empty()).ok_or_else(|| invalid("server_ip is required"))?;
+    let addresses = request
+        .server_ip
+        .filter(|list| !list.is_empty())
+        .ok_or_else(|| invalid("server_ip is required"))?;
     if addresses.len() > limits.candidates {
-        return Err(
-            ApiError::over_limit("server_ip", "candidates", addresses.len(), limits.candidates).into()
-        );
+        return Err(ApiError::over_limit(
+            "server_ip",
+            "candidates",
+            addresses.len(),
+            limits.candidates,
+        )
+        .into());
     }
-    let HitRatePrompt { token_ids, cache_salt, block_size } = request.body.unwrap_or_default();
+    let HitRatePrompt {
+        token_ids,
+        cache_salt,
+        block_size,
+    } = request.body.unwrap_or_default();
     let block_size = block_size.and_then(|size| NonZeroU64::new(size.try_into().ok()?));
     let block_size = block_size.ok_or_else(|| invalid("body.block_size must be > 0"))?;
     Ok((
         addresses,
-        v1::Prompt { token_ids: token_ids.unwrap_or_default(), cache_salt, ..v1::Prompt::default() },
+        v1::Prompt {
+            token_ids: token_ids.unwrap_or_default(),
+            cache_salt,
+            ..v1::Prompt::default()
+        },
         block_size,
     ))
 }
@@ -148,7 +209,11 @@ async fn find(
     prompt: v1::Prompt,
     pods: &mut HashMap<Host, PodMatch>,
 ) -> Result<(), ApiError> {
-    let RequestContext { api, caller, arrived } = context;
+    let RequestContext {
+        api,
+        caller,
+        arrived,
+    } = context;
     let mut models: BTreeMap<String, HashMap<String, Host>> = BTreeMap::new();
     api.for_each_worker(caller, |worker| {
         let spec = &worker.spec;
@@ -156,14 +221,26 @@ async fn find(
             && (prompt.model.is_empty() || spec.model == prompt.model)
             && let Some(host) = host_of(worker).filter(|host| pods.contains_key(host))
         {
-            models.entry(spec.model.clone()).or_default().insert(spec.id.to_string(), host);
+            models
+                .entry(spec.model.clone())
+                .or_default()
+                .insert(spec.id.to_string(), host);
         }
     });
     let query = |model: &String| {
-        let (prompt, tier) =
-            (v1::Prompt { model: model.clone(), ..prompt.clone() }, Tier::Device.name().into());
-        let request =
-            v1::MatchRequest { prompt: Some(prompt), tier: Some(tier), pool: true, ..Default::default() };
+        let (prompt, tier) = (
+            v1::Prompt {
+                model: model.clone(),
+                ..prompt.clone()
+            },
+            Tier::Device.name().into(),
+        );
+        let request = v1::MatchRequest {
+            prompt: Some(prompt),
+            tier: Some(tier),
+            pool: true,
+            ..Default::default()
+        };
         async move { api.find(caller, &request, *arrived).await }
     };
     let mut answers = Vec::new();
@@ -173,11 +250,15 @@ async fn find(
     for (answer, hosts) in answers.into_iter().zip(models.into_values()) {
         let pool = answer.pool.unwrap_or_default();
         for worker in &answer.workers {
-            let Some(host) = hosts.get(&worker.worker_id) else { continue };
-            let in_pool = worker.with_pool_tokens.and_then(|_| match api.dialects().infernex_l3 {
-                L3Source::Pool => pool.matched_tokens,
-                L3Source::Segment => pool.hosts.get(&host.lookup_name()).copied(),
-            });
+            let Some(host) = hosts.get(&worker.worker_id) else {
+                continue;
+            };
+            let in_pool = worker
+                .with_pool_tokens
+                .and_then(|_| match api.dialects().infernex_l3 {
+                    L3Source::Pool => pool.matched_tokens,
+                    L3Source::Segment => pool.hosts.get(&host.lookup_name()).copied(),
+                });
             let best = pods.entry(host.clone()).or_default();
             best.device = best.device.max(worker.matched_tokens);
             best.pool = best.pool.max(in_pool.unwrap_or(0));

@@ -48,7 +48,11 @@ pub(super) fn engine_of(kind: &str) -> Result<&'static str, Refusal> {
     match kind.to_ascii_lowercase().as_str() {
         "vllm" => Ok("vllm"),
         "sglang" => Ok("sglang"),
-        _ => Err(Refusal::of_field("type", "unsupported", format!("is {kind:?}, must be vLLM or SGLang"))),
+        _ => Err(Refusal::of_field(
+            "type",
+            "unsupported",
+            format!("is {kind:?}, must be vLLM or SGLang"),
+        )),
     }
 }
 
@@ -86,7 +90,11 @@ impl RankRegistration<'_> {
 impl RequestContext {
     /// Returns the tenant named in the request, or else the caller's, after checking the caller's right.
     pub(super) fn tenant(&self, right: Right, named: &str) -> Result<String, Refusal> {
-        Ok(self.caller.tenant(right, named).map(str::to_owned).map_err(ApiError::from)?)
+        Ok(self
+            .caller
+            .tenant(right, named)
+            .map(str::to_owned)
+            .map_err(ApiError::from)?)
     }
 
     /// Registers a rank. Returns true if it is new.
@@ -99,22 +107,38 @@ impl RequestContext {
         let tenant = self.tenant(Right::Admin, rank.tenant)?;
         let request = rank.request(&tenant);
         let answer = self.api.register(&self.caller, request).await;
-        Ok(answer.map_err(|error| Refusal::from(error).with_dialect_field())?.outcome()
+        Ok(answer
+            .map_err(|error| Refusal::from(error).with_dialect_field())?
+            .outcome()
             == v1::RegisterOutcome::Created)
     }
 
     /// Unregisters a rank. Returns whether it was registered. A worker with the same id but without the instance's
     /// label was registered in another way and is not removed.
-    pub(super) async fn unregister(&self, tenant: &str, instance: &str, rank: u32) -> Result<bool, Refusal> {
+    pub(super) async fn unregister(
+        &self,
+        tenant: &str,
+        instance: &str,
+        rank: u32,
+    ) -> Result<bool, Refusal> {
         let worker_id = worker_id(tenant, instance, rank);
         let known = self.api.definition(&worker_id);
-        if known
-            .is_some_and(|known| known.spec.labels.get(INSTANCE_LABEL).is_none_or(|name| name != instance))
-        {
+        if known.is_some_and(|known| {
+            known
+                .spec
+                .labels
+                .get(INSTANCE_LABEL)
+                .is_none_or(|name| name != instance)
+        }) {
             return Ok(false);
         }
-        let answer = self.api.unregister(&self.caller, v1::UnregisterRequest { worker_id }).await;
-        Ok(answer.map_err(|error| Refusal::from(error).with_dialect_field())?.removed)
+        let answer = self
+            .api
+            .unregister(&self.caller, v1::UnregisterRequest { worker_id })
+            .await;
+        Ok(answer
+            .map_err(|error| Refusal::from(error).with_dialect_field())?
+            .removed)
     }
 
     /// Returns a worker other than `worker` that is registered with this endpoint.
@@ -122,10 +146,16 @@ impl RequestContext {
         let wanted = Endpoint::parse(endpoint).ok()?.dedup_key();
         let mut holder = None;
         self.api.for_each_worker(&self.caller, |definition| {
-            let is_same_endpoint =
-                |text: &str| Endpoint::parse(text).is_ok_and(|endpoint| endpoint.dedup_key() == wanted);
+            let is_same_endpoint = |text: &str| {
+                Endpoint::parse(text).is_ok_and(|endpoint| endpoint.dedup_key() == wanted)
+            };
             let id = definition.spec.id.as_str();
-            if id != worker && definition.streams.iter().any(|stream| is_same_endpoint(&stream.endpoint)) {
+            if id != worker
+                && definition
+                    .streams
+                    .iter()
+                    .any(|stream| is_same_endpoint(&stream.endpoint))
+            {
                 holder = Some(id.to_owned());
             }
         });
@@ -133,15 +163,24 @@ impl RequestContext {
     }
 
     /// Returns all workers that the caller may see. Counts as a query.
-    pub(super) async fn workers(&self, request: v1::ListWorkersRequest) -> Result<Vec<v1::Worker>, Refusal> {
-        Ok(self.api.list_workers(&self.caller, &request, self.arrived).await?.workers)
+    pub(super) async fn workers(
+        &self,
+        request: v1::ListWorkersRequest,
+    ) -> Result<Vec<v1::Worker>, Refusal> {
+        Ok(self
+            .api
+            .list_workers(&self.caller, &request, self.arrived)
+            .await?
+            .workers)
     }
 }
 
 impl Refusal {
     /// Replaces native field names by those of these APIs.
     fn with_dialect_field(mut self) -> Self {
-        let Some(field) = self.field.take() else { return self };
+        let Some(field) = self.field.take() else {
+            return self;
+        };
         let name = match field.as_str() {
             "worker_id" => "instance_id",
             other => other.strip_prefix("streams[0].").unwrap_or(other),

@@ -36,7 +36,10 @@ pub(crate) fn calls(config: &DialectsConfig) -> Vec<DialectCall> {
         (config.served.dynamo, &dynamo::ROUTES),
         (config.served.sglang, &sglang::ROUTES),
     ];
-    let routes = served.iter().filter(|(is_served, _)| *is_served).flat_map(|(_, routes)| *routes);
+    let routes = served
+        .iter()
+        .filter(|(is_served, _)| *is_served)
+        .flat_map(|(_, routes)| *routes);
     routes.copied().collect()
 }
 
@@ -66,6 +69,15 @@ pub(crate) fn prompt_of(
     body: &[u8],
     limits: &ApiLimits,
 ) -> Result<v1::Prompt, StatusCode> {
-    let query = DialectQuery::read(body::DialectBody { wire, bytes: body, limits }, by_hash);
-    query.map(DialectQuery::into_prompt).map_err(|refusal| refusal.status)
+    let query = DialectQuery::read(
+        body::DialectBody {
+            wire,
+            bytes: body,
+            limits,
+        },
+        by_hash,
+    );
+    query
+        .map(DialectQuery::into_prompt)
+        .map_err(|refusal| refusal.status)
 }

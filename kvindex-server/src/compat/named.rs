@@ -12,8 +12,12 @@ pub(super) const MODEL_HEADER: &str = "x-kvindex-model";
 /// Returns the model from the header, or else the configured one. An unreadable header is an error, because the answer
 /// would be about another model than intended.
 pub(super) fn model(headers: &HeaderMap, config: &DialectsConfig) -> Result<String, ApiError> {
-    let Some(header) = headers.get(MODEL_HEADER) else { return Ok(config.model.clone()) };
-    let name = header.to_str().map_err(|_| ApiError::invalid(MODEL_HEADER, "must be printable ASCII"))?;
+    let Some(header) = headers.get(MODEL_HEADER) else {
+        return Ok(config.model.clone());
+    };
+    let name = header
+        .to_str()
+        .map_err(|_| ApiError::invalid(MODEL_HEADER, "must be printable ASCII"))?;
     if name.len() > MAX_NAME_BYTES {
         let message = format!("has {} bytes, the limit is {MAX_NAME_BYTES}", name.len());
         return Err(ApiError::invalid(MODEL_HEADER, message));
@@ -29,13 +33,22 @@ mod tests {
 
     #[test]
     fn invalid_model_header_is_refused() {
-        let config = DialectsConfig { model: "usual".into(), ..DialectsConfig::default() };
+        let config = DialectsConfig {
+            model: "usual".into(),
+            ..DialectsConfig::default()
+        };
         let named = |value: &[u8]| {
             let value = HeaderValue::from_bytes(value).unwrap();
-            model(&HeaderMap::from_iter([(MODEL_HEADER.parse().unwrap(), value)]), &config)
+            model(
+                &HeaderMap::from_iter([(MODEL_HEADER.parse().unwrap(), value)]),
+                &config,
+            )
         };
         assert_eq!(model(&HeaderMap::new(), &config).unwrap(), "usual");
-        assert_eq!((named(b"").unwrap(), named(b"org/m").unwrap()), ("usual".into(), "org/m".into()));
+        assert_eq!(
+            (named(b"").unwrap(), named(b"org/m").unwrap()),
+            ("usual".into(), "org/m".into())
+        );
         let refused = named("modèle".as_bytes()).unwrap_err().to_message();
         assert_eq!(
             (refused.field.as_str(), refused.message.as_str()),
@@ -44,7 +57,10 @@ mod tests {
         let long = named(&[b'm'; MAX_NAME_BYTES + 1]).unwrap_err().to_message();
         assert_eq!(
             (long.code.as_str(), long.message.as_str()),
-            ("invalid_argument", "x-kvindex-model: has 257 bytes, the limit is 256")
+            (
+                "invalid_argument",
+                "x-kvindex-model: has 257 bytes, the limit is 256"
+            )
         );
     }
 }

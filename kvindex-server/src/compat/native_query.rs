@@ -35,8 +35,15 @@ impl RequestContext {
         if is_empty {
             prompt.token_ids = vec![0];
         }
-        let request = v1::MatchRequest { prompt: Some(prompt), ..v1::MatchRequest::default() };
-        let mut workers = self.api.find(&self.caller, &request, self.arrived).await?.workers;
+        let request = v1::MatchRequest {
+            prompt: Some(prompt),
+            ..v1::MatchRequest::default()
+        };
+        let mut workers = self
+            .api
+            .find(&self.caller, &request, self.arrived)
+            .await?
+            .workers;
         if is_empty {
             for worker in &mut workers {
                 (worker.matched_blocks, worker.matched_tokens) = (0, 0);
@@ -51,7 +58,10 @@ impl QueryResult {
     /// Returns the headers of the response.
     pub(super) fn headers(&self) -> HeaderMap {
         let mut headers = HeaderMap::new();
-        let states = self.workers.iter().filter_map(|worker| Some(worker.trust.as_ref()?.state()));
+        let states = self
+            .workers
+            .iter()
+            .filter_map(|worker| Some(worker.trust.as_ref()?.state()));
         let worst = states.max_by_key(|state| match state {
             v1::TrustState::Unspecified | v1::TrustState::Live => 0,
             v1::TrustState::Pending => 1,

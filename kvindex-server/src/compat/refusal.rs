@@ -20,15 +20,29 @@ pub(super) struct Refusal {
 }
 
 impl Refusal {
-    pub(super) fn new(status: StatusCode, reason: &'static str, message: impl Into<String>) -> Self {
+    pub(super) fn new(
+        status: StatusCode,
+        reason: &'static str,
+        message: impl Into<String>,
+    ) -> Self {
         let message = shortened(message.into());
-        Self { status, message, reason, field: None, index: None, headers: None }
+        Self {
+            status,
+            message,
+            reason,
+            field: None,
+            index: None,
+            headers: None,
+        }
     }
 
     /// Creates an error about a field. The message starts with the field's name.
     pub(super) fn of_field(field: &str, reason: &'static str, message: impl AsRef<str>) -> Self {
         let message = format!("{field}: {}", message.as_ref());
-        Self { field: Some(shortened(field.into())), ..Self::new(StatusCode::BAD_REQUEST, reason, message) }
+        Self {
+            field: Some(shortened(field.into())),
+            ..Self::new(StatusCode::BAD_REQUEST, reason, message)
+        }
     }
 
     pub(super) fn missing(field: &str) -> Self {

@@ -12,15 +12,29 @@ use std::sync::Arc;
 use tonic::{Request, Response, Status};
 
 use super::named;
-use crate::api::{Api, ApiError, CallKind, CallSpec, DialectCall, GRPC, RequestContext, with_message_limits};
+use crate::api::{
+    Api, ApiError, CallKind, CallSpec, DialectCall, GRPC, RequestContext, with_message_limits,
+};
 use crate::config::{ApiLimits, DialectsConfig};
 
 /// Routes.
 pub(super) const ROUTES: [DialectCall; 4] = [
-    (GRPC, MATCH, CallSpec::new("sglang_match_prefix", CallKind::Query)),
+    (
+        GRPC,
+        MATCH,
+        CallSpec::new("sglang_match_prefix", CallKind::Query),
+    ),
     (GRPC, "/kv_indexer.v1.KVIndexer/MatchExternalKv", NOT_SERVED),
-    (GRPC, "/kv_indexer.v1.KVIndexer/GetExternalKvHitCounts", NOT_SERVED),
-    (GRPC, "/kv_indexer.v1.KVIndexer/ApplyExternalKvBatch", NOT_SERVED),
+    (
+        GRPC,
+        "/kv_indexer.v1.KVIndexer/GetExternalKvHitCounts",
+        NOT_SERVED,
+    ),
+    (
+        GRPC,
+        "/kv_indexer.v1.KVIndexer/ApplyExternalKvBatch",
+        NOT_SERVED,
+    ),
 ];
 
 const MATCH: &str = "/kv_indexer.v1.KVIndexer/MatchExternalKvPrefix";
@@ -36,18 +50,27 @@ const TIERS: [&str; 3] = ["device", "host", "disk"];
 /// Returns the routes of the service. The transport rejects messages above the limit as out of range, which SGLang's
 /// router expects for a prompt that is too long.
 pub(super) fn router(api: &Arc<Api>) -> Router {
-    let service = KvIndexerServer::new(SglangIndexer { api: Arc::clone(api) })
-        .max_decoding_message_size(api.limits().body_bytes)
-        .max_encoding_message_size(usize::MAX);
+    let service = KvIndexerServer::new(SglangIndexer {
+        api: Arc::clone(api),
+    })
+    .max_decoding_message_size(api.limits().body_bytes)
+    .max_encoding_message_size(usize::MAX);
     Router::new()
         .route_service("/kv_indexer.v1.KVIndexer/{*call}", service)
-        .layer(axum::middleware::map_request_with_state(*api.limits(), limit_message))
+        .layer(axum::middleware::map_request_with_state(
+            *api.limits(),
+            limit_message,
+        ))
 }
 
 /// Bounds the messages of calls that are not served, like those of other calls without a prompt.
 async fn limit_message(State(limits): State<ApiLimits>, request: HttpRequest) -> HttpRequest {
     let is_served = request.uri().path() == MATCH;
-    if is_served { request } else { with_message_limits(request, NOT_SERVED, &limits) }
+    if is_served {
+        request
+    } else {
+        with_message_limits(request, NOT_SERVED, &limits)
+    }
 }
 
 #[derive(Debug)]
@@ -61,12 +84,21 @@ impl KvIndexer for SglangIndexer {
         &self,
         request: Request<wire::MatchExternalKvPrefixRequest>,
     ) -> Result<Response<wire::MatchExternalKvPrefixResponse>, Status> {
-        let RequestContext { caller, arrived, .. } = RequestContext::of(&self.api, request.extensions())?;
+        let RequestContext {
+            caller, arrived, ..
+        } = RequestContext::of(&self.api, request.extensions())?;
         let config = self.api.dialects();
         let model = named::model(request.metadata().as_ref(), config)?;
         let query = to_match_request(request.into_inner(), model, config)?;
-        let hashes = query.prompt.as_ref().map_or(0, |prompt| prompt.engine_block_hashes.len());
-        let found = self.api.find(&caller, &query, arrived).await.map_err(status)?;
+        let hashes = query
+            .prompt
+            .as_ref()
+            .map_or(0, |prompt| prompt.engine_block_hashes.len());
+        let found = self
+            .api
+            .find(&caller, &query, arrived)
+            .await
+            .map_err(status)?;
         Ok(Response::new(answer(&found.workers, hashes)))
     }
 
@@ -83,7 +115,9 @@ impl KvIndexer for SglangIndexer {
         &self,
         _: Request<wire::NotServed>,
     ) -> Result<Response<wire::NotServed>, Status> {
-        Err(Status::unimplemented("GetExternalKvHitCounts is not supported: kvindex does not count hits"))
+        Err(Status::unimplemented(
+            "GetExternalKvHitCounts is not supported: kvindex does not count hits",
+        ))
     }
 
     async fn apply_external_kv_batch(
@@ -118,7 +152,11 @@ fn to_match_request(
         engine_block_hashes: hashes.into_iter().map(i64::cast_unsigned).collect(),
         ..v1::Prompt::default()
     };
-    Ok(v1::MatchRequest { prompt: Some(prompt), min_matched_blocks: 1, ..v1::MatchRequest::default() })
+    Ok(v1::MatchRequest {
+        prompt: Some(prompt),
+        min_matched_blocks: 1,
+        ..v1::MatchRequest::default()
+    })
 }
 
 /// Converts the result into an answer, with one entry for each URL: its rank with the longest prefix.
@@ -134,15 +172,21 @@ fn answer(workers: &[v1::WorkerMatch], hashes: usize) -> wire::MatchExternalKvPr
     let matches: Vec<_> = matched
         .into_iter()
         .filter(|(url, _)| seen.insert(url.clone()))
-        .map(|(worker_address, (matched_prefix_blocks, worker_id))| wire::ExternalKvPrefixMatch {
-            worker_address,
-            matched_prefix_blocks,
-            worker_id,
-        })
+        .map(
+            |(worker_address, (matched_prefix_blocks, worker_id))| wire::ExternalKvPrefixMatch {
+                worker_address,
+                matched_prefix_blocks,
+                worker_id,
+            },
+        )
         .collect();
     wire::MatchExternalKvPrefixResponse {
         best_prefix_blocks: matches.first().map_or(0, |best| best.matched_prefix_blocks),
-        blocks_read: if matches.is_empty() { 1 } else { u32::try_from(hashes).unwrap_or(u32::MAX) },
+        blocks_read: if matches.is_empty() {
+            1
+        } else {
+            u32::try_from(hashes).unwrap_or(u32::MAX)
+        },
         matches,
     }
 }
@@ -154,7 +198,10 @@ fn url(worker: &v1::WorkerMatch) -> Option<String> {
 }
 
 fn blocks(worker: &v1::WorkerMatch) -> u32 {
-    let known = worker.tiers.iter().filter(|tier| TIERS.contains(&tier.tier.as_str()));
+    let known = worker
+        .tiers
+        .iter()
+        .filter(|tier| TIERS.contains(&tier.tier.as_str()));
     let longest = known.map(|tier| tier.prefix_blocks).max().unwrap_or(0);
     u32::try_from(longest).unwrap_or(u32::MAX)
 }
@@ -164,7 +211,11 @@ fn blocks(worker: &v1::WorkerMatch) -> u32 {
 fn status(error: ApiError) -> Status {
     let is_too_large = error.is_too_large();
     let status = Status::from(error);
-    if is_too_large { Status::out_of_range(status.message()) } else { status }
+    if is_too_large {
+        Status::out_of_range(status.message())
+    } else {
+        status
+    }
 }
 
 #[cfg(test)]
@@ -189,9 +240,15 @@ mod tests {
     #[test]
     fn matches_exclude_the_external_pool_and_merge_by_url() {
         let mut elsewhere = held(None, 4, &[("device", 1)]);
-        elsewhere.labels.insert(URL_LABEL.into(), "https://far/".into());
+        elsewhere
+            .labels
+            .insert(URL_LABEL.into(), "https://far/".into());
         let workers = [
-            held(Some("a:1"), 0, &[("device", 1), ("host", 2), ("external", 9)]),
+            held(
+                Some("a:1"),
+                0,
+                &[("device", 1), ("host", 2), ("external", 9)],
+            ),
             held(Some("b:1"), 1, &[("device", 3)]),
             held(Some("a:1"), 2, &[("device", 1), ("disk", 4)]),
             held(Some("c:1"), 3, &[("external", 9)]),
@@ -199,11 +256,21 @@ mod tests {
             held(None, 5, &[("device", 9)]),
         ];
         let response = answer(&workers, 9);
-        let matches: Vec<_> =
-            response.matches.iter().map(|m| (&*m.worker_address, m.matched_prefix_blocks)).collect();
-        assert_eq!(matches, [("http://a:1", 4), ("http://b:1", 3), ("https://far/", 1)]);
+        let matches: Vec<_> = response
+            .matches
+            .iter()
+            .map(|m| (&*m.worker_address, m.matched_prefix_blocks))
+            .collect();
         assert_eq!(
-            (response.best_prefix_blocks, response.blocks_read, &*response.matches[0].worker_id),
+            matches,
+            [("http://a:1", 4), ("http://b:1", 3), ("https://far/", 1)]
+        );
+        assert_eq!(
+            (
+                response.best_prefix_blocks,
+                response.blocks_read,
+                &*response.matches[0].worker_id
+            ),
             (4, 9, "w2")
         );
         let empty = answer(&[], 9);

@@ -40,7 +40,9 @@ struct DialectErrorBody {
 
 fn is_msgpack(headers: &HeaderMap) -> bool {
     // Requests without a body have no content type, but may state the wanted one.
-    let media_type = headers.get(header::CONTENT_TYPE).or_else(|| headers.get(header::ACCEPT));
+    let media_type = headers
+        .get(header::CONTENT_TYPE)
+        .or_else(|| headers.get(header::ACCEPT));
     media_type.is_some_and(|value| value.as_bytes().starts_with(MSGPACK.as_bytes()))
 }
 
@@ -66,7 +68,11 @@ impl WireFormat {
             || serde_json::from_slice(body).is_ok_and(|it: DynamoMarker| it.model_name.is_some());
         // serde would copy a body that is one string into its error.
         let is_object = body.trim_ascii_start().starts_with(b"{");
-        if is_ambiguous && is_object && has_marker() { Self::Dynamo } else { self }
+        if is_ambiguous && is_object && has_marker() {
+            Self::Dynamo
+        } else {
+            self
+        }
     }
 
     pub(super) fn is_conductor(self) -> bool {
@@ -75,29 +81,53 @@ impl WireFormat {
 
     /// Returns Mooncake's JSON format for lists.
     pub(super) fn mooncake_json(self) -> MooncakeJson {
-        if self == Self::Rfc { MooncakeJson::Rfc } else { MooncakeJson::Conductor }
+        if self == Self::Rfc {
+            MooncakeJson::Rfc
+        } else {
+            MooncakeJson::Conductor
+        }
     }
 
     /// Checks the content type. Only the conductor's format restricts it, and accepts that of forms as well, which
     /// `curl -d` sends.
     pub(super) fn check_content_type(self, headers: &HeaderMap) -> Result<(), Refusal> {
-        let value = headers.get(header::CONTENT_TYPE).map(HeaderValue::as_bytes).unwrap_or_default();
-        let known: [&[u8]; 3] =
-            [b"application/json", MSGPACK.as_bytes(), b"application/x-www-form-urlencoded"];
-        if self != Self::Conductor || value.is_empty() || known.iter().any(|known| value.starts_with(known)) {
+        let value = headers
+            .get(header::CONTENT_TYPE)
+            .map(HeaderValue::as_bytes)
+            .unwrap_or_default();
+        let known: [&[u8]; 3] = [
+            b"application/json",
+            MSGPACK.as_bytes(),
+            b"application/x-www-form-urlencoded",
+        ];
+        if self != Self::Conductor
+            || value.is_empty()
+            || known.iter().any(|known| value.starts_with(known))
+        {
             return Ok(());
         }
         let message = "the content type must be application/msgpack or application/json";
-        Err(Refusal::new(StatusCode::BAD_REQUEST, "unsupported_content_type", message))
+        Err(Refusal::new(
+            StatusCode::BAD_REQUEST,
+            "unsupported_content_type",
+            message,
+        ))
     }
 
     /// Creates a response in this format.
-    pub(super) fn answer(self, status: StatusCode, headers: HeaderMap, body: &impl Serialize) -> Response {
+    pub(super) fn answer(
+        self,
+        status: StatusCode,
+        headers: HeaderMap,
+        body: &impl Serialize,
+    ) -> Response {
         if self != Self::MsgPack {
             return (status, headers, Json(body)).into_response();
         }
         match rmp_serde::to_vec_named(body) {
-            Ok(bytes) => (status, headers, [(header::CONTENT_TYPE, MSGPACK)], bytes).into_response(),
+            Ok(bytes) => {
+                (status, headers, [(header::CONTENT_TYPE, MSGPACK)], bytes).into_response()
+            }
             // Plain structs cannot fail.
             Err(error) => (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()).into_response(),
         }
@@ -105,12 +135,24 @@ impl WireFormat {
 
     /// Creates an error response in this format.
     pub(super) fn error_response(self, refusal: Refusal) -> Response {
-        let Refusal { status, message, reason, field, index, headers } = refusal;
+        let Refusal {
+            status,
+            message,
+            reason,
+            field,
+            index,
+            headers,
+        } = refusal;
         let is_conductor = self.is_conductor();
         // Dynamo's web framework returns 422 for invalid fields and 400 for malformed bodies.
-        let is_field = matches!(reason, "missing" | "invalid_type" | "not_array" | "out_of_range");
+        let is_field = matches!(
+            reason,
+            "missing" | "invalid_type" | "not_array" | "out_of_range"
+        );
         let status = match status {
-            StatusCode::BAD_REQUEST if self == Self::Dynamo && is_field => StatusCode::UNPROCESSABLE_ENTITY,
+            StatusCode::BAD_REQUEST if self == Self::Dynamo && is_field => {
+                StatusCode::UNPROCESSABLE_ENTITY
+            }
             status => status,
         };
         let body = DialectErrorBody {
@@ -119,7 +161,11 @@ impl WireFormat {
             field: field.filter(|_| is_conductor),
             index: index.filter(|_| is_conductor),
         };
-        self.answer(status, headers.map_or_else(HeaderMap::new, |headers| *headers), &body)
+        self.answer(
+            status,
+            headers.map_or_else(HeaderMap::new, |headers| *headers),
+            &body,
+        )
     }
 
     /// Marks the response of a Dynamo call with the call's name for metrics, because its path is ambiguous.

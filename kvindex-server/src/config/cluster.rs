@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use kvindex_core::replication::log_store::BackendKind;
 
-use super::forms::{ByteSize, Count, FilePath, LIST, Listen, OneOf, Optional, TIMEOUT, Text, ValueSyntax};
+use super::forms::{
+    ByteSize, Count, FilePath, LIST, Listen, OneOf, Optional, TIMEOUT, Text, ValueSyntax,
+};
 use super::keys::{Key, Section, Shown, section};
 use super::load::Reader;
 use super::{Config, ConfigError};
@@ -15,8 +17,10 @@ use kvindex_net::{AddressScope, HostPort};
 /// Number of shards of a new cluster if none is configured.
 pub const DEFAULT_SHARDS: u16 = 8;
 
-const LOG_STORES: [(&str, BackendKind); 2] =
-    [("segments", BackendKind::Segments), ("sled", BackendKind::Sled)];
+const LOG_STORES: [(&str, BackendKind); 2] = [
+    ("segments", BackendKind::Segments),
+    ("sled", BackendKind::Sled),
+];
 
 section! {
     /// Configuration of a node's cluster and storage.
@@ -54,9 +58,14 @@ impl ValueSyntax<Vec<String>> for PeerList {
     const PLACEHOLDER: &'static str = LIST;
 
     fn parse(&self, text: &str) -> Result<Vec<String>, String> {
-        let peers = text.split(',').map(str::trim).filter(|peer| !peer.is_empty());
+        let peers = text
+            .split(',')
+            .map(str::trim)
+            .filter(|peer| !peer.is_empty());
         let peer = |peer: &str| {
-            let (prefix, name) = peer.strip_prefix("dns:").map_or(("", peer), |name| ("dns:", name));
+            let (prefix, name) = peer
+                .strip_prefix("dns:")
+                .map_or(("", peer), |name| ("dns:", name));
             let reason = match HostPort::parse(name) {
                 Ok(HostPort { port: 0, .. }) => "has port 0".into(),
                 Ok(address) => return Ok(format!("{prefix}{address}")),
@@ -82,15 +91,21 @@ impl ClusterConfig {
             return Err(from.invalid("cluster.peers", &PeerList.print(&self.peers), reason));
         }
         let addresses = [
-            ("cluster.advertise", &self.peer_address, self.listen.unwrap_or(all.listen)),
+            (
+                "cluster.advertise",
+                &self.peer_address,
+                self.listen.unwrap_or(all.listen),
+            ),
             ("server.advertise", &self.client_address, all.listen),
         ];
         for (key, text, bound) in addresses {
-            if let Some((text, reason)) =
-                text.as_ref().and_then(|text| Some((text, why_unreachable(text, bound)?)))
+            if let Some((text, reason)) = text
+                .as_ref()
+                .and_then(|text| Some((text, why_unreachable(text, bound)?)))
             {
-                let reason =
-                    format!("must be a host or host:port that other machines can reach; it {reason}");
+                let reason = format!(
+                    "must be a host or host:port that other machines can reach; it {reason}"
+                );
                 return Err(from.invalid(key, text, &reason));
             }
         }
@@ -110,5 +125,9 @@ fn why_unreachable(text: &str, bound: SocketAddr) -> Option<String> {
         return Some("has port 0".into());
     }
     let on_loopback = AddressScope::of(bound.ip()) == AddressScope::Loopback;
-    address.host.ip().and_then(|ip| AddressScope::of(ip).why_not_advertisable(on_loopback)).map(Into::into)
+    address
+        .host
+        .ip()
+        .and_then(|ip| AddressScope::of(ip).why_not_advertisable(on_loopback))
+        .map(Into::into)
 }

@@ -66,13 +66,19 @@ impl ValueSyntax<Dialects> for DialectList {
 
     fn parse(&self, text: &str) -> Result<Dialects, String> {
         let mut served = Dialects::default();
-        for name in text.split(',').map(str::trim).filter(|name| !name.is_empty()) {
+        for name in text
+            .split(',')
+            .map(str::trim)
+            .filter(|name| !name.is_empty())
+        {
             match name {
                 "dynamo" => served.dynamo = true,
                 "infernex" => served.infernex = true,
                 "sglang" => served.sglang = true,
                 "mooncake" | "mooncake_conductor" if served.mooncake.is_some() => {
-                    return Err("mooncake and mooncake_conductor have the same paths; keep one".into());
+                    return Err(
+                        "mooncake and mooncake_conductor have the same paths; keep one".into(),
+                    );
                 }
                 "mooncake" => served.mooncake = Some(MooncakeJson::Rfc),
                 "mooncake_conductor" => served.mooncake = Some(MooncakeJson::Conductor),
@@ -91,9 +97,13 @@ impl ValueSyntax<Dialects> for DialectList {
             served.dynamo.then_some("dynamo"),
             served.infernex.then_some("infernex"),
             served.sglang.then_some("sglang"),
-            served
-                .mooncake
-                .map(|json| if json == MooncakeJson::Rfc { "mooncake" } else { "mooncake_conductor" }),
+            served.mooncake.map(|json| {
+                if json == MooncakeJson::Rfc {
+                    "mooncake"
+                } else {
+                    "mooncake_conductor"
+                }
+            }),
         ];
         Vec::from_iter(names.into_iter().flatten()).join(",")
     }
@@ -103,8 +113,7 @@ impl DialectsConfig {
     /// Rejects a dialect whose requests would all fail because another key is missing.
     pub(super) fn check(&self, from: &Reader) -> Result<(), ConfigError> {
         if self.served.sglang && (self.model.is_empty() || self.block_size == 0) {
-            let reason =
-                "sglang needs compat.model and compat.block_size, because its requests contain neither";
+            let reason = "sglang needs compat.model and compat.block_size, because its requests contain neither";
             return Err(from.invalid("compat.dialects", &DialectList.print(&self.served), reason));
         }
         Ok(())
@@ -123,11 +132,16 @@ mod tests {
                 "dialects = 'sglang'\nblock_size = 4",
                 "compat.dialects = sglang (text): sglang needs compat.model",
             ),
-            ("dialects = ['dynamo', 'sglang']\nmodel = 'm'", "compat.block_size"),
+            (
+                "dialects = ['dynamo', 'sglang']\nmodel = 'm'",
+                "compat.block_size",
+            ),
             ("dialects = 'mooncake, mooncake_conductor'", "keep one"),
             ("dialects = 'llmd'", "llmd must be one of dynamo, "),
         ] {
-            let refused = Config::from_toml(&format!("[compat]\n{text}")).unwrap_err().to_string();
+            let refused = Config::from_toml(&format!("[compat]\n{text}"))
+                .unwrap_err()
+                .to_string();
             assert!(refused.contains(expected), "{text}: {refused}");
         }
     }

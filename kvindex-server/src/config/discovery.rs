@@ -54,7 +54,11 @@ impl FromKeys for DiscoveryConfig {
             pod_selector: keys.pod_selector,
             service_selector: keys.service_selector,
             resync: keys.resync,
-            ports: PortSettings { publish: keys.port, replay: keys.replay_port, http: keys.http_port },
+            ports: PortSettings {
+                publish: keys.port,
+                replay: keys.replay_port,
+                http: keys.http_port,
+            },
             labels: keys.labels,
             tenant: keys.tenant,
             family: keys.family,

@@ -48,7 +48,11 @@ pub(super) trait ValueSyntax<T> {
 /// Returns a value in TOML syntax. JSON's escapes are valid in TOML.
 pub(super) fn toml<T, F: ValueSyntax<T>>(form: &F, value: &T) -> String {
     let text = form.print(value);
-    if F::IS_UNQUOTED || text == "0" { text } else { Value::from(text).to_string() }
+    if F::IS_UNQUOTED || text == "0" {
+        text
+    } else {
+        Value::from(text).to_string()
+    }
 }
 
 /// Any text.
@@ -124,13 +128,27 @@ impl<T: Copy + PartialEq> ValueSyntax<T> for OneOf<T> {
     const PLACEHOLDER: &'static str = "WORD";
 
     fn parse(&self, text: &str) -> Result<T, String> {
-        let found = self.0.iter().find(|(word, _)| *word == text).map(|(_, value)| *value);
-        let words = || self.0.iter().map(|(word, _)| *word).collect::<Vec<_>>().join(", ");
+        let found = self
+            .0
+            .iter()
+            .find(|(word, _)| *word == text)
+            .map(|(_, value)| *value);
+        let words = || {
+            self.0
+                .iter()
+                .map(|(word, _)| *word)
+                .collect::<Vec<_>>()
+                .join(", ")
+        };
         found.ok_or_else(|| format!("must be one of {}", words()))
     }
 
     fn print(&self, value: &T) -> String {
-        self.0.iter().find(|(_, known)| known == value).map_or("", |(word, _)| word).into()
+        self.0
+            .iter()
+            .find(|(_, known)| known == value)
+            .map_or("", |(word, _)| word)
+            .into()
     }
 
     fn schema(&self) -> Value {
@@ -178,15 +196,22 @@ const UNITS: [(&str, u64); 9] = [
 
 /// Returns a number of bytes with a unit.
 pub(super) fn size(bytes: u64) -> String {
-    let unit = UNITS.iter().find(|(_, unit)| bytes > 0 && bytes.is_multiple_of(*unit));
-    unit.map_or_else(|| "0".into(), |(name, unit)| format!("{}{name}", bytes / unit))
+    let unit = UNITS
+        .iter()
+        .find(|(_, unit)| bytes > 0 && bytes.is_multiple_of(*unit));
+    unit.map_or_else(
+        || "0".into(),
+        |(name, unit)| format!("{}{name}", bytes / unit),
+    )
 }
 
 fn bytes(text: &str) -> Option<u64> {
     if text == "0" {
         return Some(0);
     }
-    let (number, unit) = UNITS.iter().find_map(|(name, unit)| Some((text.strip_suffix(name)?, unit)))?;
+    let (number, unit) = UNITS
+        .iter()
+        .find_map(|(name, unit)| Some((text.strip_suffix(name)?, unit)))?;
     number.trim_end().parse::<u64>().ok()?.checked_mul(*unit)
 }
 
@@ -194,8 +219,9 @@ impl<T: TryFrom<u64> + TryInto<u64> + Copy> ValueSyntax<T> for ByteSize {
     const PLACEHOLDER: &'static str = "SIZE";
 
     fn parse(&self, text: &str) -> Result<T, String> {
-        let bytes =
-            bytes(text).filter(|bytes| self.0.contains(bytes)).and_then(|bytes| T::try_from(bytes).ok());
+        let bytes = bytes(text)
+            .filter(|bytes| self.0.contains(bytes))
+            .and_then(|bytes| T::try_from(bytes).ok());
         bytes.ok_or_else(|| {
             let (from, to) = (size(*self.0.start()), size(*self.0.end()));
             format!("must be from {from} to {to}, written with a unit as in 64MiB or 12GiB")
@@ -221,18 +247,29 @@ impl ValueSyntax<Duration> for Time {
     const PLACEHOLDER: &'static str = "DURATION";
 
     fn parse(&self, text: &str) -> Result<Duration, String> {
-        let (from, to) = (Duration::from_millis(*self.0.start()), Duration::from_millis(*self.0.end()));
+        let (from, to) = (
+            Duration::from_millis(*self.0.start()),
+            Duration::from_millis(*self.0.end()),
+        );
         let text = if text == "0" { "0s" } else { text };
-        let read = text.parse::<SignedDuration>().ok().and_then(|read| Duration::try_from(read).ok());
-        read.filter(|read| (from..=to).contains(read)).ok_or_else(|| {
-            let (from, to) = (self.print(&from), self.print(&to));
-            format!("must be from {from} to {to}, written with a unit as in 500ms, 10s or 5m")
-        })
+        let read = text
+            .parse::<SignedDuration>()
+            .ok()
+            .and_then(|read| Duration::try_from(read).ok());
+        read.filter(|read| (from..=to).contains(read))
+            .ok_or_else(|| {
+                let (from, to) = (self.print(&from), self.print(&to));
+                format!("must be from {from} to {to}, written with a unit as in 500ms, 10s or 5m")
+            })
     }
 
     fn print(&self, value: &Duration) -> String {
         let value = SignedDuration::try_from(*value).unwrap_or(SignedDuration::MAX);
-        if value.is_zero() { "0".into() } else { format!("{value:#}") }
+        if value.is_zero() {
+            "0".into()
+        } else {
+            format!("{value:#}")
+        }
     }
 
     fn schema(&self) -> Value {
@@ -284,12 +321,19 @@ impl ValueSyntax<BTreeMap<String, EngineAddress>> for ModelAddresses {
 
     fn parse(&self, text: &str) -> Result<BTreeMap<String, EngineAddress>, String> {
         let mut addresses = BTreeMap::new();
-        for entry in text.split(',').map(str::trim).filter(|entry| !entry.is_empty()) {
-            let Some((model, address)) = entry.rsplit_once('=').filter(|(model, _)| !model.is_empty()) else {
+        for entry in text
+            .split(',')
+            .map(str::trim)
+            .filter(|entry| !entry.is_empty())
+        {
+            let Some((model, address)) = entry
+                .rsplit_once('=')
+                .filter(|(model, _)| !model.is_empty())
+            else {
                 return Err(format!("{entry} must be MODEL=HOST:PORT"));
             };
-            let address =
-                EngineAddress::parse(address).map_err(|rule| format!("the address of {model} {rule}"))?;
+            let address = EngineAddress::parse(address)
+                .map_err(|rule| format!("the address of {model} {rule}"))?;
             if addresses.insert(model.to_owned(), address).is_some() {
                 return Err(format!("{model} has two addresses"));
             }
@@ -298,7 +342,12 @@ impl ValueSyntax<BTreeMap<String, EngineAddress>> for ModelAddresses {
     }
 
     fn print(&self, addresses: &BTreeMap<String, EngineAddress>) -> String {
-        Vec::from_iter(addresses.iter().map(|(model, address)| format!("{model}={address}"))).join(",")
+        Vec::from_iter(
+            addresses
+                .iter()
+                .map(|(model, address)| format!("{model}={address}")),
+        )
+        .join(",")
     }
 }
 
@@ -329,11 +378,17 @@ impl<T, F: ValueSyntax<T>> ValueSyntax<Option<T>> for Optional<F> {
     const IS_UNQUOTED: bool = F::IS_UNQUOTED;
 
     fn parse(&self, text: &str) -> Result<Option<T>, String> {
-        if text == self.0 { Ok(None) } else { self.1.parse(text).map(Some) }
+        if text == self.0 {
+            Ok(None)
+        } else {
+            self.1.parse(text).map(Some)
+        }
     }
 
     fn print(&self, value: &Option<T>) -> String {
-        value.as_ref().map_or_else(|| self.0.into(), |value| self.1.print(value))
+        value
+            .as_ref()
+            .map_or_else(|| self.0.into(), |value| self.1.print(value))
     }
 
     fn schema(&self) -> Value {
@@ -351,7 +406,11 @@ impl<T: Default, F: ValueSyntax<T>> ValueSyntax<T> for OrZero<F> {
     const PLACEHOLDER: &'static str = F::PLACEHOLDER;
 
     fn parse(&self, text: &str) -> Result<T, String> {
-        if text == "0" { Ok(T::default()) } else { self.0.parse(text) }
+        if text == "0" {
+            Ok(T::default())
+        } else {
+            self.0.parse(text)
+        }
     }
 
     fn print(&self, value: &T) -> String {
@@ -382,7 +441,18 @@ mod tests {
             assert_eq!(read(text), Ok(bytes), "{text}");
             assert_eq!(form.print(&bytes), printed);
         }
-        for text in ["4096", "1.5GiB", "12Gi", "12gib", "GiB", "-1GiB", "1B", "17TiB", "99999999TiB", ""] {
+        for text in [
+            "4096",
+            "1.5GiB",
+            "12Gi",
+            "12gib",
+            "GiB",
+            "-1GiB",
+            "1B",
+            "17TiB",
+            "99999999TiB",
+            "",
+        ] {
             let error = read(text).unwrap_err();
             assert_eq!(
                 error, "must be from 1KiB to 16TiB, written with a unit as in 64MiB or 12GiB",
@@ -399,9 +469,17 @@ mod tests {
             ("90s", 90_000, "1m 30s"),
             ("5m", 300_000, "5m"),
         ] {
-            assert_eq!(TIMEOUT.parse(text), Ok(Duration::from_millis(millis)), "{text}");
+            assert_eq!(
+                TIMEOUT.parse(text),
+                Ok(Duration::from_millis(millis)),
+                "{text}"
+            );
             assert_eq!(TIMEOUT.print(&Duration::from_millis(millis)), printed);
-            assert_eq!(TIMEOUT.parse(printed), Ok(Duration::from_millis(millis)), "{printed}");
+            assert_eq!(
+                TIMEOUT.parse(printed),
+                Ok(Duration::from_millis(millis)),
+                "{printed}"
+            );
         }
         assert_eq!(Time(0..=1).parse("0"), Ok(Duration::ZERO));
         for text in ["10", "0", "1ms", "11m", "-5s", "soon", "s", ""] {

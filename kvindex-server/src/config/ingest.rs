@@ -13,8 +13,10 @@ use super::load::Reader;
 /// Minimum size of the backlog, so that a single large batch fits.
 const MIN_BACKLOG_BYTES: u64 = 16 << 20;
 
-const GAP_POLICIES: [(&str, GapPolicy); 2] =
-    [("purge", GapPolicy::Purge), ("keep_as_suspect", GapPolicy::KeepAsSuspect)];
+const GAP_POLICIES: [(&str, GapPolicy); 2] = [
+    ("purge", GapPolicy::Purge),
+    ("keep_as_suspect", GapPolicy::KeepAsSuspect),
+];
 
 section! {
     /// Configuration of receiving events.

@@ -12,7 +12,16 @@ use super::load::Reader;
 use super::{Config, ConfigError};
 
 /// Sections of the file, in the order of the reference page.
-const SECTIONS: [&str; 8] = ["server", "limits", "access", "tls", "cluster", "ingest", "compat", "discovery"];
+const SECTIONS: [&str; 8] = [
+    "server",
+    "limits",
+    "access",
+    "tls",
+    "cluster",
+    "ingest",
+    "compat",
+    "discovery",
+];
 
 /// Sections whose names are not part of flags and variables.
 const WITHOUT_PREFIX: [&str; 2] = ["server", "limits"];
@@ -53,7 +62,11 @@ impl Key {
         marks: &[&str],
     ) -> Self {
         let (section, key) = name.split_once('.').unwrap_or_default();
-        let flag = if WITHOUT_PREFIX.contains(&section) { key.into() } else { format!("{section}-{key}") };
+        let flag = if WITHOUT_PREFIX.contains(&section) {
+            key.into()
+        } else {
+            format!("{section}-{key}")
+        };
         let is_essential = marks.contains(&"essential");
         Self {
             name,
@@ -64,7 +77,11 @@ impl Key {
             default,
             placeholder: F::PLACEHOLDER,
             flag: flag.replace('_', "-"),
-            heading: if is_essential { "Essential".into() } else { format!("Advanced: [{section}]") },
+            heading: if is_essential {
+                "Essential".into()
+            } else {
+                format!("Advanced: [{section}]")
+            },
         }
     }
 
@@ -74,7 +91,11 @@ impl Key {
         static KEYS: LazyLock<Vec<Key>> = LazyLock::new(|| {
             let mut keys = Vec::new();
             Config::keys(&mut keys);
-            keys.sort_by_key(|key| SECTIONS.iter().position(|section| *section == key.section()));
+            keys.sort_by_key(|key| {
+                SECTIONS
+                    .iter()
+                    .position(|section| *section == key.section())
+            });
             keys
         });
         &KEYS
@@ -113,7 +134,10 @@ impl Key {
     /// Returns the environment variable, such as `KVINDEX_MAX_WORKERS`.
     #[must_use]
     pub fn variable(&self) -> String {
-        format!("KVINDEX_{}", self.flag.replace('-', "_").to_ascii_uppercase())
+        format!(
+            "KVINDEX_{}",
+            self.flag.replace('-', "_").to_ascii_uppercase()
+        )
     }
 
     /// Returns the key that was probably meant by an unknown one: the one with the most similar words.
@@ -124,16 +148,34 @@ impl Key {
             .unwrap_or(("", written));
         let written: Vec<&str> = name.split(['.', '_']).collect();
         let best = |word: &str, words: &[&str]| {
-            let similarity = words.iter().map(|other| strsim::jaro_winkler(word, other)).fold(0.0, f64::max);
-            if similarity < MIN_WORD_SIMILARITY { 0.0 } else { similarity }
+            let similarity = words
+                .iter()
+                .map(|other| strsim::jaro_winkler(word, other))
+                .fold(0.0, f64::max);
+            if similarity < MIN_WORD_SIMILARITY {
+                0.0
+            } else {
+                similarity
+            }
         };
         let score = |key: &Self| {
-            let (all, own): (Vec<&str>, Vec<&str>) =
-                (key.name.split(['.', '_']).collect(), key.key().split('_').collect());
+            let (all, own): (Vec<&str>, Vec<&str>) = (
+                key.name.split(['.', '_']).collect(),
+                key.key().split('_').collect(),
+            );
             let help = key.help.to_lowercase();
             // A word of the help text is a weaker hint than one of the name.
-            let hint = |word: &str| if word.len() > 2 && help.contains(word) { 0.5 } else { 0.0 };
-            let found: f64 = written.iter().map(|word| best(word, &all).max(hint(word))).sum();
+            let hint = |word: &str| {
+                if word.len() > 2 && help.contains(word) {
+                    0.5
+                } else {
+                    0.0
+                }
+            };
+            let found: f64 = written
+                .iter()
+                .map(|word| best(word, &all).max(hint(word)))
+                .sum();
             let covered: f64 = own.iter().map(|word| best(word, &written)).sum();
             let same_section = if key.section() == section { 0.05 } else { 0.0 };
             (found / written.len() as f64 + covered / own.len() as f64) / 2.0 + same_section
@@ -152,8 +194,11 @@ impl Key {
     }
 
     fn argument(&'static self) -> Arg {
-        let default =
-            if self.default.is_empty() { String::new() } else { format!(" [default: {}]", self.default) };
+        let default = if self.default.is_empty() {
+            String::new()
+        } else {
+            format!(" [default: {}]", self.default)
+        };
         Arg::new(self.name)
             .long(self.flag.as_str())
             .value_name(self.placeholder)
@@ -183,7 +228,8 @@ pub trait Section: Sized {
     /// Never: a test reads the defaults of all keys.
     #[must_use]
     fn defaults() -> Self {
-        Self::read(&Reader::default()).unwrap_or_else(|error| unreachable!("defaults are valid: {error}"))
+        Self::read(&Reader::default())
+            .unwrap_or_else(|error| unreachable!("defaults are valid: {error}"))
     }
 }
 
@@ -279,7 +325,10 @@ pub struct Flags<S = Config> {
 
 impl<S> Default for Flags<S> {
     fn default() -> Self {
-        Self { values: BTreeMap::new(), section: PhantomData }
+        Self {
+            values: BTreeMap::new(),
+            section: PhantomData,
+        }
     }
 }
 

@@ -85,9 +85,15 @@ impl ValueSyntax<Vec<String>> for HostNames {
     fn parse(&self, text: &str) -> Result<Vec<String>, String> {
         let name = |name: &str| match Host::parse(name) {
             Ok(_) => Ok(name.trim_end_matches('.').to_ascii_lowercase()),
-            Err(_) => Err(format!("{name} must be a host name without a port, such as kvindex.example.com")),
+            Err(_) => Err(format!(
+                "{name} must be a host name without a port, such as kvindex.example.com"
+            )),
         };
-        text.split(',').map(str::trim).filter(|name| !name.is_empty()).map(name).collect()
+        text.split(',')
+            .map(str::trim)
+            .filter(|name| !name.is_empty())
+            .map(name)
+            .collect()
     }
 
     fn print(&self, names: &Vec<String>) -> String {

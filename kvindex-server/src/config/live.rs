@@ -36,7 +36,9 @@ impl LiveConfig {
     /// Creates a live configuration with the values at startup.
     #[must_use]
     pub fn new(config: Config) -> Self {
-        Self { current: watch::Sender::new(config) }
+        Self {
+            current: watch::Sender::new(config),
+        }
     }
 
     /// Returns the current configuration.
@@ -67,25 +69,44 @@ impl Config {
     fn compare(&self, new: &Self, settings: &[Setting]) -> ConfigChanges {
         let before = self.settings();
         let differs = |setting: &&Setting| {
-            before.iter().any(|old| old.key == setting.key && old.value != setting.value)
+            before
+                .iter()
+                .any(|old| old.key == setting.key && old.value != setting.value)
         };
         let is_live = |setting: &Setting| Key::find(setting.key).is_some_and(|key| key.is_live);
         let (applied, mut needs_restart): (Vec<_>, _) =
             settings.iter().filter(differs).cloned().partition(is_live);
         if self.pools != new.pools {
-            let value = format!("{:?}", new.pools.iter().map(|pool| &pool.id).collect::<Vec<_>>());
-            needs_restart.push(Setting { key: "pools", value, origin: "file".into() });
+            let value = format!(
+                "{:?}",
+                new.pools.iter().map(|pool| &pool.id).collect::<Vec<_>>()
+            );
+            needs_restart.push(Setting {
+                key: "pools",
+                value,
+                origin: "file".into(),
+            });
         }
         let missing = |these: &[WorkerDefinition], those: &[WorkerDefinition]| {
-            these.iter().filter(|worker| !those.contains(worker)).count()
+            these
+                .iter()
+                .filter(|worker| !those.contains(worker))
+                .count()
         };
-        let is_listed =
-            |worker: &&WorkerDefinition| new.workers.iter().any(|other| other.spec.id == worker.spec.id);
+        let is_listed = |worker: &&WorkerDefinition| {
+            new.workers
+                .iter()
+                .any(|other| other.spec.id == worker.spec.id)
+        };
         ConfigChanges {
             applied,
             needs_restart,
             workers_changed: missing(&new.workers, &self.workers),
-            workers_removed: self.workers.iter().filter(|worker| !is_listed(worker)).count(),
+            workers_removed: self
+                .workers
+                .iter()
+                .filter(|worker| !is_listed(worker))
+                .count(),
         }
     }
 
@@ -96,7 +117,10 @@ impl Config {
         self.drain = new.drain;
         self.workers.clone_from(&new.workers);
         let family = self.discovery.family; // also used by sockets, which are opened at the start
-        self.discovery = DiscoveryConfig { family, ..new.discovery.clone() };
+        self.discovery = DiscoveryConfig {
+            family,
+            ..new.discovery.clone()
+        };
     }
 }
 
@@ -114,7 +138,8 @@ mod tests {
         let mut loaded = None;
         Jail::expect_with(|jail| {
             jail.create_file("kvindex.toml", lines)?;
-            loaded = Some(Config::load(Some(Path::new("kvindex.toml")), &Flags::default()).unwrap());
+            loaded =
+                Some(Config::load(Some(Path::new("kvindex.toml")), &Flags::default()).unwrap());
             Ok(())
         });
         loaded.unwrap()
@@ -129,7 +154,9 @@ mod tests {
         );
         let changes = live.apply(&new.config, &new.settings);
         let keys = |settings: &[Setting]| settings.iter().map(|s| s.key).collect::<Vec<_>>();
-        let marked = Key::all().iter().filter(|key| key.is_live && key.section() == "server");
+        let marked = Key::all()
+            .iter()
+            .filter(|key| key.is_live && key.section() == "server");
         assert_eq!(keys(&changes.applied).len(), marked.count());
         assert_eq!(keys(&changes.needs_restart), ["limits.max_workers"]);
         for (old, new) in live.get().settings().iter().zip(new.config.settings()) {
@@ -141,13 +168,17 @@ mod tests {
             );
         }
         // Keys that need a restart are reported at every reload.
-        assert_eq!(keys(&live.apply(&new.config, &new.settings).needs_restart), ["limits.max_workers"]);
+        assert_eq!(
+            keys(&live.apply(&new.config, &new.settings).needs_restart),
+            ["limits.max_workers"]
+        );
     }
 
     #[test]
     fn discovery_keys_apply_on_reload() {
         let live = LiveConfig::new(load("").config);
-        let new = load("[discovery]\nsource = \"kubernetes\"\npod_selector = \"a=b\"\nresync = \"5s\"\n");
+        let new =
+            load("[discovery]\nsource = \"kubernetes\"\npod_selector = \"a=b\"\nresync = \"5s\"\n");
         let changes = live.apply(&new.config, &new.settings);
         assert_eq!((changes.applied.len(), changes.needs_restart.len()), (3, 0));
         assert_eq!(live.get().discovery, new.config.discovery);
@@ -158,9 +189,12 @@ mod tests {
     #[test]
     fn changed_static_workers_are_counted() {
         let worker = |id: &str, port: u16| {
-            format!("[[workers]]\nworker_id = \"{id}\"\nmodel = \"m\"\nendpoint = \"tcp://h:{port}\"\n")
+            format!(
+                "[[workers]]\nworker_id = \"{id}\"\nmodel = \"m\"\nendpoint = \"tcp://h:{port}\"\n"
+            )
         };
-        let live = LiveConfig::new(load(&(worker("a", 1) + &worker("b", 2) + &worker("c", 3))).config);
+        let live =
+            LiveConfig::new(load(&(worker("a", 1) + &worker("b", 2) + &worker("c", 3))).config);
         let new = load(&(worker("a", 1) + &worker("b", 9) + &worker("d", 4)));
         let changes = live.apply(&new.config, &new.settings);
         assert_eq!((changes.workers_changed, changes.workers_removed), (2, 1));

@@ -57,16 +57,26 @@ impl Reader {
     fn gather<S>(file: Option<&Path>, flags: &Flags<S>) -> Result<Self, ConfigError> {
         let mut reader = Self::default();
         if let Some(path) = file {
-            let text = std::fs::read_to_string(path)
-                .map_err(|source| ConfigError::Unreadable { path: path.into(), source })?;
+            let text = std::fs::read_to_string(path).map_err(|source| ConfigError::Unreadable {
+                path: path.into(),
+                source,
+            })?;
             reader = Self::from_toml(&text, path.display().to_string())?;
         }
         for key in Key::all() {
             let variable = key.variable();
-            let value = std::env::var(&variable).ok().filter(|text| !text.is_empty());
-            let value = value.map(|text| RawSetting { text, origin: variable });
+            let value = std::env::var(&variable)
+                .ok()
+                .filter(|text| !text.is_empty());
+            let value = value.map(|text| RawSetting {
+                text,
+                origin: variable,
+            });
             let flag = flags.values.get(key.name);
-            let flag = flag.map(|text| RawSetting { text: text.clone(), origin: key.flag() });
+            let flag = flag.map(|text| RawSetting {
+                text: text.clone(),
+                origin: key.flag(),
+            });
             if let Some(written) = flag.or(value) {
                 reader.written.insert(key.name, written);
             }
@@ -82,13 +92,22 @@ impl Reader {
             #[serde(default)]
             pools: Vec<RawPool>,
         }
-        let malformed =
-            |error: figment::Error| ConfigError::Malformed { file: file.clone(), error: error.into() };
+        let malformed = |error: figment::Error| ConfigError::Malformed {
+            file: file.clone(),
+            error: error.into(),
+        };
         let figment = Figment::from(Toml::string(text));
         let FileOnly { workers, pools } = figment.extract().map_err(malformed)?;
         let sections: Map<String, Value> = figment.extract().map_err(malformed)?;
-        let mut reader = Self { written: BTreeMap::new(), workers, pools, file };
-        for (section, value) in sections.into_iter().filter(|(section, _)| !LISTS.contains(&section.as_str()))
+        let mut reader = Self {
+            written: BTreeMap::new(),
+            workers,
+            pools,
+            file,
+        };
+        for (section, value) in sections
+            .into_iter()
+            .filter(|(section, _)| !LISTS.contains(&section.as_str()))
         {
             match value {
                 Value::Object(keys) => {
@@ -106,7 +125,11 @@ impl Reader {
     fn write(&mut self, name: &str, value: Value) -> Result<(), ConfigError> {
         let origin = self.file.clone();
         let Some(key) = Key::find(name) else {
-            return Err(ConfigError::Unknown { key: name.into(), origin, nearest: Key::nearest(name) });
+            return Err(ConfigError::Unknown {
+                key: name.into(),
+                origin,
+                nearest: Key::nearest(name),
+            });
         };
         let text = match value {
             Value::String(text) => text,
@@ -115,8 +138,17 @@ impl Reader {
                 Vec::from_iter(items.iter().filter_map(Value::as_str)).join(",")
             }
             value => {
-                let (key, value, reason) = (name.into(), value.to_string(), "must be a single value".into());
-                return Err(ConfigError::Invalid { key, value, origin, reason });
+                let (key, value, reason) = (
+                    name.into(),
+                    value.to_string(),
+                    "must be a single value".into(),
+                );
+                return Err(ConfigError::Invalid {
+                    key,
+                    value,
+                    origin,
+                    reason,
+                });
             }
         };
         self.written.insert(key.name, RawSetting { text, origin });
@@ -131,23 +163,38 @@ impl Reader {
         form: &F,
     ) -> Result<T, ConfigError> {
         let written = self.written.get(key).map(|written| written.text.trim());
-        let text = written.filter(|text| F::ALLOWS_EMPTY || !text.is_empty()).unwrap_or(default);
-        form.parse(text).map_err(|reason| self.invalid(key, text, &reason))
+        let text = written
+            .filter(|text| F::ALLOWS_EMPTY || !text.is_empty())
+            .unwrap_or(default);
+        form.parse(text)
+            .map_err(|reason| self.invalid(key, text, &reason))
     }
 
     /// Returns whether the key has a value.
     pub(super) fn is_set(&self, key: &str) -> bool {
-        self.written.get(key).is_some_and(|written| !written.text.trim().is_empty())
+        self.written
+            .get(key)
+            .is_some_and(|written| !written.text.trim().is_empty())
     }
 
     pub(super) fn invalid(&self, key: &str, value: &str, reason: &str) -> ConfigError {
-        let origin =
-            if LISTS.iter().any(|list| key.starts_with(list)) { self.file.clone() } else { self.origin(key) };
-        ConfigError::Invalid { key: key.into(), value: value.into(), origin, reason: reason.into() }
+        let origin = if LISTS.iter().any(|list| key.starts_with(list)) {
+            self.file.clone()
+        } else {
+            self.origin(key)
+        };
+        ConfigError::Invalid {
+            key: key.into(),
+            value: value.into(),
+            origin,
+            reason: reason.into(),
+        }
     }
 
     fn origin(&self, key: &str) -> String {
-        self.written.get(key).map_or_else(|| "default".into(), |written| written.origin.clone())
+        self.written
+            .get(key)
+            .map_or_else(|| "default".into(), |written| written.origin.clone())
     }
 }
 
@@ -182,7 +229,11 @@ impl Config {
             WORKER_LIMIT if derives_workers => format!("follows from {INDEX_CAP}"),
             _ => reader.origin(key),
         });
-        Ok(LoadedConfig { config, unknown_variables: unknown_variables(), settings })
+        Ok(LoadedConfig {
+            config,
+            unknown_variables: unknown_variables(),
+            settings,
+        })
     }
 
     /// Returns every value in effect, with `default` as the origin.
@@ -196,7 +247,11 @@ impl Config {
         self.show(&mut shown);
         let setting = |key: &Key| {
             let value = shown.get(key.name)?.clone();
-            Some(Setting { key: key.name, value, origin: origin(key.name) })
+            Some(Setting {
+                key: key.name,
+                value,
+                origin: origin(key.name),
+            })
         };
         Key::all().iter().filter_map(setting).collect()
     }
@@ -223,8 +278,12 @@ impl<S: Section> Flags<S> {
 /// Returns the variables with kvindex's prefix that set no key.
 fn unknown_variables() -> Vec<String> {
     let known = |name: &str| {
-        name.strip_prefix(PREFIX).is_none_or(|rest| OTHER_VARIABLES.contains(&rest))
+        name.strip_prefix(PREFIX)
+            .is_none_or(|rest| OTHER_VARIABLES.contains(&rest))
             || Key::all().iter().any(|key| key.variable() == name)
     };
-    std::env::vars_os().filter_map(|(name, _)| name.into_string().ok()).filter(|name| !known(name)).collect()
+    std::env::vars_os()
+        .filter_map(|(name, _)| name.into_string().ok())
+        .filter(|name| !known(name))
+        .collect()
 }

@@ -37,11 +37,19 @@ impl MemoryLimit {
     /// Returns the name of the limit's source, for messages.
     #[must_use]
     pub fn source(&self) -> String {
-        self.file.as_ref().map_or_else(|| "the physical memory".into(), |file| file.display().to_string())
+        self.file.as_ref().map_or_else(
+            || "the physical memory".into(),
+            |file| file.display().to_string(),
+        )
     }
 
     fn lowest(physical: u64, control_group: Option<Self>) -> Self {
-        control_group.filter(|limit| limit.bytes <= physical).unwrap_or(Self { bytes: physical, file: None })
+        control_group
+            .filter(|limit| limit.bytes <= physical)
+            .unwrap_or(Self {
+                bytes: physical,
+                file: None,
+            })
     }
 
     fn of_control_group(root: &Path) -> Option<Self> {
@@ -49,7 +57,10 @@ impl MemoryLimit {
         let files = groups.lines().flat_map(|line| limit_files(root, line));
         let limit = |file: PathBuf| {
             let bytes = fs::read_to_string(&file).ok()?.trim().parse().ok()?;
-            (bytes < NO_LIMIT).then_some(Self { bytes, file: Some(file) })
+            (bytes < NO_LIMIT).then_some(Self {
+                bytes,
+                file: Some(file),
+            })
         };
         files.filter_map(limit).min_by_key(|limit| limit.bytes)
     }
@@ -67,7 +78,11 @@ impl MemoryLimit {
     /// Returns the origin of the index's maximum size, as shown in printed configurations.
     pub(super) fn index_origin(&self) -> String {
         let base = size(BASE_BYTES);
-        format!("1/{PEAK_FACTOR} of the memory above {base}; {} is {}", self.source(), size(self.bytes))
+        format!(
+            "1/{PEAK_FACTOR} of the memory above {base}; {} is {}",
+            self.source(),
+            size(self.bytes)
+        )
     }
 }
 
@@ -83,12 +98,15 @@ fn physical_memory() -> u64 {
 /// for v1. In a container the path may be the host's and not exist there; the limit is then found in the mounted group.
 fn limit_files(root: &Path, line: &str) -> Vec<PathBuf> {
     let mut parts = line.splitn(3, ':').skip(1);
-    let (Some(controllers), Some(path)) = (parts.next(), parts.next()) else { return Vec::new() };
+    let (Some(controllers), Some(path)) = (parts.next(), parts.next()) else {
+        return Vec::new();
+    };
     let (mount, names): (_, &[&str]) = match controllers {
         "" => (root.join("sys/fs/cgroup"), &["memory.max", "memory.high"]),
-        some if some.split(',').any(|name| name == "memory") => {
-            (root.join("sys/fs/cgroup/memory"), &["memory.limit_in_bytes"])
-        }
+        some if some.split(',').any(|name| name == "memory") => (
+            root.join("sys/fs/cgroup/memory"),
+            &["memory.limit_in_bytes"],
+        ),
         _ => return Vec::new(),
     };
     let mut folder = mount;
@@ -99,7 +117,10 @@ fn limit_files(root: &Path, line: &str) -> Vec<PathBuf> {
             folders.push(folder.clone());
         }
     }
-    folders.iter().flat_map(|folder| names.iter().map(|name| folder.join(name))).collect()
+    folders
+        .iter()
+        .flat_map(|folder| names.iter().map(|name| folder.join(name)))
+        .collect()
 }
 
 #[cfg(test)]
@@ -119,7 +140,12 @@ mod tests {
             }
             let limit = MemoryLimit::of_control_group(jail.directory());
             found = limit.map(|limit| {
-                let file = limit.file.as_ref().unwrap().strip_prefix(jail.directory()).unwrap();
+                let file = limit
+                    .file
+                    .as_ref()
+                    .unwrap()
+                    .strip_prefix(jail.directory())
+                    .unwrap();
                 (limit.bytes, file.display().to_string())
             });
             Ok(())
@@ -130,7 +156,10 @@ mod tests {
     #[test]
     fn index_share_reserves_memory_for_the_process() {
         let index_mib = |mib: u64| {
-            let limit = MemoryLimit { bytes: mib << 20, file: None };
+            let limit = MemoryLimit {
+                bytes: mib << 20,
+                file: None,
+            };
             limit.index_bytes() >> 20
         };
         assert_eq!([256, 512, 2048, 16_384].map(index_mib), [0, 48, 432, 4016]);
@@ -138,8 +167,14 @@ mod tests {
 
     #[test]
     fn physical_memory_applies_unless_the_control_group_has_less() {
-        let group = |bytes| MemoryLimit { bytes, file: Some("memory.max".into()) };
-        let physical = MemoryLimit { bytes: 8, file: None };
+        let group = |bytes| MemoryLimit {
+            bytes,
+            file: Some("memory.max".into()),
+        };
+        let physical = MemoryLimit {
+            bytes: 8,
+            file: None,
+        };
         assert_eq!(MemoryLimit::lowest(8, None), physical);
         assert_eq!(MemoryLimit::lowest(8, Some(group(9))), physical);
         assert_eq!(MemoryLimit::lowest(8, Some(group(7))), group(7));
@@ -150,11 +185,20 @@ mod tests {
         let pod = "sys/fs/cgroup/kubepods/pod1/memory.max";
         let own = ("proc/self/cgroup", "0::/kubepods/pod1/c1\n");
         let c1 = "sys/fs/cgroup/kubepods/pod1/c1/memory.max";
-        assert_eq!(limit(&[own, (pod, "2000\n"), (c1, "3000\n")]), Some((2000, pod.into())));
-        assert_eq!(limit(&[own, (pod, "max\n"), (c1, "3000\n")]), Some((3000, c1.into())));
+        assert_eq!(
+            limit(&[own, (pod, "2000\n"), (c1, "3000\n")]),
+            Some((2000, pod.into()))
+        );
+        assert_eq!(
+            limit(&[own, (pod, "max\n"), (c1, "3000\n")]),
+            Some((3000, c1.into()))
+        );
         assert_eq!(limit(&[own, (pod, "max\n"), (c1, "max\n")]), None);
         let high = "sys/fs/cgroup/kubepods/pod1/c1/memory.high";
-        assert_eq!(limit(&[own, (c1, "3000\n"), (high, "2500\n")]), Some((2500, high.into())));
+        assert_eq!(
+            limit(&[own, (c1, "3000\n"), (high, "2500\n")]),
+            Some((2500, high.into()))
+        );
     }
 
     #[test]
@@ -164,17 +208,29 @@ mod tests {
             limit(&[("proc/self/cgroup", "0::/\n"), (max, "536870912\n")]),
             Some((536_870_912, max.into()))
         );
-        assert_eq!(limit(&[("proc/self/cgroup", "0::/../..\n"), (max, "7\n")]), Some((7, max.into())));
+        assert_eq!(
+            limit(&[("proc/self/cgroup", "0::/../..\n"), (max, "7\n")]),
+            Some((7, max.into()))
+        );
     }
 
     #[test]
     fn v1_reads_the_mounted_and_the_host_path() {
-        let groups = ("proc/self/cgroup", "5:cpu,cpuacct:/a\n4:memory:/docker/abc\n0::/\n");
+        let groups = (
+            "proc/self/cgroup",
+            "5:cpu,cpuacct:/a\n4:memory:/docker/abc\n0::/\n",
+        );
         let mounted = "sys/fs/cgroup/memory/memory.limit_in_bytes";
         let own = "sys/fs/cgroup/memory/docker/abc/memory.limit_in_bytes";
-        assert_eq!(limit(&[groups, (mounted, "4096\n")]), Some((4096, mounted.into())));
+        assert_eq!(
+            limit(&[groups, (mounted, "4096\n")]),
+            Some((4096, mounted.into()))
+        );
         let none = "9223372036854771712\n";
-        assert_eq!(limit(&[groups, (mounted, none), (own, "8192\n")]), Some((8192, own.into())));
+        assert_eq!(
+            limit(&[groups, (mounted, none), (own, "8192\n")]),
+            Some((8192, own.into()))
+        );
         assert_eq!(limit(&[groups, (mounted, none)]), None);
     }
 
@@ -182,6 +238,9 @@ mod tests {
     fn missing_or_invalid_groups_mean_no_limit() {
         assert_eq!(limit(&[]), None);
         let max = ("sys/fs/cgroup/memory.max", "12x");
-        assert_eq!(limit(&[("proc/self/cgroup", "0\nnonsense\n0::/\n"), max]), None);
+        assert_eq!(
+            limit(&[("proc/self/cgroup", "0\nnonsense\n0::/\n"), max]),
+            None
+        );
     }
 }

@@ -96,7 +96,11 @@ impl Config {
         config.cluster.check(&config, from)?;
         if config.workers.len() > config.limits.workers {
             let reason = format!("limits.max_workers is {}", config.limits.workers);
-            return Err(from.invalid("workers", &format!("{} workers", config.workers.len()), &reason));
+            return Err(from.invalid(
+                "workers",
+                &format!("{} workers", config.workers.len()),
+                &reason,
+            ));
         }
         Ok(config)
     }
@@ -119,7 +123,11 @@ impl Section for Vec<WorkerDefinition> {
         let define = |(i, worker): (usize, &RawWorker)| {
             let definition = worker.clone().check(gap_policy).map_err(|error| {
                 let key = format!("workers[{i}].{}", error.field);
-                from.invalid(&key, &format!("worker {:?}", worker.worker_id), &error.message)
+                from.invalid(
+                    &key,
+                    &format!("worker {:?}", worker.worker_id),
+                    &error.message,
+                )
             })?;
             let id = &definition.spec.id;
             if !seen.insert(id.clone()) {
@@ -215,7 +223,11 @@ impl LoadedConfig {
         for Setting { key, value, origin } in &self.settings {
             let (section, key) = key.split_once('.').unwrap_or_default();
             if section != current {
-                let _ = writeln!(text, "{}[{section}]", if current.is_empty() { "" } else { "\n" });
+                let _ = writeln!(
+                    text,
+                    "{}[{section}]",
+                    if current.is_empty() { "" } else { "\n" }
+                );
                 current = section;
             }
             let _ = writeln!(text, "{key} = {value}  # {origin}");

@@ -72,7 +72,13 @@ pub(crate) struct PoolKeys {
 
 impl Default for PoolKeys {
     fn default() -> Self {
-        Self { form: None, model: String::new(), tp: 1, pp: 1, templates: Vec::new() }
+        Self {
+            form: None,
+            model: String::new(),
+            tp: 1,
+            pp: 1,
+            templates: Vec::new(),
+        }
     }
 }
 
@@ -93,29 +99,41 @@ pub(crate) enum PoolKeyForm {
 impl PoolKeys {
     /// Returns the keys of a block, with [`HASH_PLACEHOLDER`] for its hash.
     pub(crate) fn expand(&self) -> Vec<String> {
-        let Some(form) = self.form else { return self.templates.clone() };
+        let Some(form) = self.form else {
+            return self.templates.clone();
+        };
         let (model, hash) = (&self.model, HASH_PLACEHOLDER);
         let of_rank = |tp: u8, pp: u8| match (form, self.pp) {
             (PoolKeyForm::Vllm, _) => {
-                vec![format!("{model}@tp_rank:{tp}@pcp0@dcp0@pp_rank:{pp}@group:0@{hash}")]
+                vec![format!(
+                    "{model}@tp_rank:{tp}@pcp0@dcp0@pp_rank:{pp}@group:0@{hash}"
+                )]
             }
             (PoolKeyForm::VllmAscend, _) => vec![format!(
                 "{model}@pcp0@dcp0@head_or_tp_rank:{tp}@pp_rank:{pp}@group:0@cache_role:kv@cache_family:default@{hash}"
             )],
-            (PoolKeyForm::Sglang, 1) => ["k", "v"].map(|part| format!("{model}_{hash}_{tp}_{part}")).into(),
-            (PoolKeyForm::Sglang, _) => {
-                ["k", "v"].map(|part| format!("{model}_{hash}_{tp}_{pp}_{part}")).into()
-            }
+            (PoolKeyForm::Sglang, 1) => ["k", "v"]
+                .map(|part| format!("{model}_{hash}_{tp}_{part}"))
+                .into(),
+            (PoolKeyForm::Sglang, _) => ["k", "v"]
+                .map(|part| format!("{model}_{hash}_{tp}_{pp}_{part}"))
+                .into(),
             (PoolKeyForm::SglangMla, _) if tp > 0 => Vec::new(),
             (PoolKeyForm::SglangMla, 1) => vec![format!("{model}_{hash}__k")],
             (PoolKeyForm::SglangMla, _) => vec![format!("{model}_{hash}_{pp}_k")],
         };
-        (0..self.pp).flat_map(|pp| (0..self.tp).flat_map(move |tp| of_rank(tp, pp))).collect()
+        (0..self.pp)
+            .flat_map(|pp| (0..self.tp).flat_map(move |tp| of_rank(tp, pp)))
+            .collect()
     }
 
     fn check(&self) -> Result<(), String> {
         let has_form = self.form.is_some() && !self.model.is_empty() && self.templates.is_empty();
-        let has_only_templates = *self == Self { templates: self.templates.clone(), ..Self::default() };
+        let has_only_templates = *self
+            == Self {
+                templates: self.templates.clone(),
+                ..Self::default()
+            };
         if !has_form && !has_only_templates {
             return Err("must have either form and model, or only templates".into());
         }
@@ -128,7 +146,9 @@ impl PoolKeys {
         }
         // The master splits its parameter at commas, even at escaped ones.
         let is_invalid = |key: &&String| {
-            key.matches(HASH_PLACEHOLDER).count() != 1 || key.contains(',') || key.len() > MAX_TEMPLATE_BYTES
+            key.matches(HASH_PLACEHOLDER).count() != 1
+                || key.contains(',')
+                || key.len() > MAX_TEMPLATE_BYTES
         };
         templates.iter().find(is_invalid).map_or(Ok(()), |key| {
             Err(format!(
@@ -141,28 +161,71 @@ impl PoolKeys {
 impl RawPool {
     fn check(self, others: &[PoolConfig]) -> Result<PoolConfig, FieldError> {
         let require = |holds: bool, field, message: &str| {
-            if holds { Ok(()) } else { Err(FieldError::new(field, message)) }
+            if holds {
+                Ok(())
+            } else {
+                Err(FieldError::new(field, message))
+            }
         };
-        let Self { id, model, roles, keys, hash_profile: hash_settings, .. } = self;
-        let tenant = self.tenant.filter(|tenant| !tenant.is_empty()).unwrap_or_else(|| DEFAULT_TENANT.into());
-        let is_plain =
-            !id.is_empty() && id.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
-        require(is_plain, "id", "must consist of letters, digits, '-', '_' and '.'")?;
-        require(others.iter().all(|other| other.id != id), "id", "is defined twice")?;
-        let is_first = others.iter().all(|other| other.tenant != tenant || other.model != model);
-        require(is_first, "model", "already has a pool; the limit is one per tenant and model")?;
+        let Self {
+            id,
+            model,
+            roles,
+            keys,
+            hash_profile: hash_settings,
+            ..
+        } = self;
+        let tenant = self
+            .tenant
+            .filter(|tenant| !tenant.is_empty())
+            .unwrap_or_else(|| DEFAULT_TENANT.into());
+        let is_plain = !id.is_empty()
+            && id
+                .bytes()
+                .all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
+        require(
+            is_plain,
+            "id",
+            "must consist of letters, digits, '-', '_' and '.'",
+        )?;
+        require(
+            others.iter().all(|other| other.id != id),
+            "id",
+            "is defined twice",
+        )?;
+        let is_first = others
+            .iter()
+            .all(|other| other.tenant != tenant || other.model != model);
+        require(
+            is_first,
+            "model",
+            "already has a pool; the limit is one per tenant and model",
+        )?;
         let is_role = |role: &String| ["prefill", "decode", "aggregate"].contains(&role.as_str());
-        require(roles.iter().all(is_role), "roles", "must be prefill, decode or aggregate")?;
+        require(
+            roles.iter().all(is_role),
+            "roles",
+            "must be prefill, decode or aggregate",
+        )?;
         require(
             (1..=MAX_BLOCK_SIZE).contains(&self.block_size),
             "block_size",
             &format!("must be from 1 to {MAX_BLOCK_SIZE}"),
         )?;
-        keys.check().map_err(|message| FieldError::new("keys", message))?;
+        keys.check()
+            .map_err(|message| FieldError::new("keys", message))?;
         let address = |url: &String| HostPort::from_http_url(url, MASTER_PORT).ok();
-        let masters: Vec<HostPort> =
-            self.masters.iter().map(address).collect::<Option<_>>().unwrap_or_default();
-        require(!masters.is_empty(), "masters", "must list addresses such as http://mooncake-master:9003")?;
+        let masters: Vec<HostPort> = self
+            .masters
+            .iter()
+            .map(address)
+            .collect::<Option<_>>()
+            .unwrap_or_default();
+        require(
+            !masters.is_empty(),
+            "masters",
+            "must list addresses such as http://mooncake-master:9003",
+        )?;
         let release = self.engine_version.as_deref().and_then(parse_version);
         require(
             release.is_some() == self.engine_version.is_some(),
@@ -217,15 +280,27 @@ mod tests {
     fn errors_name_the_field_of_the_pool() {
         let pool = "[[pools]]\nid = 'a'\nmodel = 'm'\nmasters = ['http://h']\nblock_size = 16\n\
                     keys = { form = 'vllm', model = 'M' }\nhash_profile = { algorithm = 'sha256' }\n";
-        assert_eq!(Config::from_toml(pool).unwrap().pools[0].masters[0].to_string(), "h:9003");
+        assert_eq!(
+            Config::from_toml(pool).unwrap().pools[0].masters[0].to_string(),
+            "h:9003"
+        );
         for (text, field) in [
             (pool.replace("http:", "https:"), "pools[0].masters"),
             (pool.replace("16", "0"), "pools[0].block_size"),
             (pool.replace("'M'", "'M', tp = 0"), "pools[0].keys"),
             (pool.replace("'M'", "'M,N'"), "pools[0].keys"),
-            (pool.replace("'M'", "'M', templates = ['{hash}']"), "pools[0].keys"),
-            (pool.replace("form = 'vllm', model = 'M'", "templates = ['M']"), "pools[0].keys"),
-            (format!("{pool}engine_version = '0.18.0'"), "pools[0].hash_profile.hash_seed"),
+            (
+                pool.replace("'M'", "'M', templates = ['{hash}']"),
+                "pools[0].keys",
+            ),
+            (
+                pool.replace("form = 'vllm', model = 'M'", "templates = ['M']"),
+                "pools[0].keys",
+            ),
+            (
+                format!("{pool}engine_version = '0.18.0'"),
+                "pools[0].hash_profile.hash_seed",
+            ),
             (format!("{pool}roles = ['prefil']"), "pools[0].roles"),
             (format!("{pool}timeout = '20'"), "pools[0].timeout"),
             (pool.repeat(2), "pools[1].id"),

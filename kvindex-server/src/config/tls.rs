@@ -63,7 +63,11 @@ impl FromKeys for TlsConfig {
     fn from_keys(keys: TlsKeys, from: &Reader) -> Result<Self, ConfigError> {
         let named = |key, path: Option<PathBuf>| path.map(|path| TlsFile { key, path });
         let needs = |named: &TlsFile, needed: &str| {
-            Err(from.invalid(named.key, &named.path.display().to_string(), &format!("needs {needed}")))
+            Err(from.invalid(
+                named.key,
+                &named.path.display().to_string(),
+                &format!("needs {needed}"),
+            ))
         };
         let ca = named("tls.client_ca", keys.client_ca);
         if let (None, Some(auth)) = (&ca, keys.client_auth) {
@@ -72,9 +76,10 @@ impl FromKeys for TlsConfig {
         }
         let client_auth = keys.client_auth.unwrap_or_default();
         let public = match (named("tls.cert", keys.cert), named("tls.key", keys.key), ca) {
-            (Some(cert), Some(key), ca) => {
-                Some(PublicTlsConfig { files: TlsFiles { cert, key, ca }, client_auth })
-            }
+            (Some(cert), Some(key), ca) => Some(PublicTlsConfig {
+                files: TlsFiles { cert, key, ca },
+                client_auth,
+            }),
             (None, None, None) => None,
             (None, None, Some(ca)) => return needs(&ca, "tls.cert and tls.key"),
             (Some(cert), None, _) => return needs(&cert, "tls.key"),
@@ -87,9 +92,10 @@ impl FromKeys for TlsConfig {
         ];
         let name = keys.peer_name;
         let peer = match files {
-            [Some(cert), Some(key), ca @ Some(_)] => {
-                Some(PeerTlsConfig { files: TlsFiles { cert, key, ca }, name })
-            }
+            [Some(cert), Some(key), ca @ Some(_)] => Some(PeerTlsConfig {
+                files: TlsFiles { cert, key, ca },
+                name,
+            }),
             files => {
                 let name = named("tls.peer_name", name.map(Into::into));
                 match files.into_iter().flatten().next().or(name) {
@@ -104,7 +110,11 @@ impl FromKeys for TlsConfig {
         };
         match peer.as_ref().and_then(|peer| peer.name.as_ref()) {
             Some(name) if !matches!(Host::parse(name), Ok(Host::Name(_) | Host::Ip(_))) => {
-                Err(from.invalid("tls.peer_name", name, "must be a host name or an IP address"))
+                Err(from.invalid(
+                    "tls.peer_name",
+                    name,
+                    "must be a host name or an IP address",
+                ))
             }
             _ => Ok(Self { public, peer }),
         }
@@ -112,14 +122,33 @@ impl FromKeys for TlsConfig {
 
     fn to_keys(&self) -> TlsKeys {
         let files = |files: Option<&TlsFiles>| {
-            let ca = files.and_then(|files| files.ca.as_ref()).map(|ca| ca.path.clone());
-            (files.map(|files| files.cert.path.clone()), files.map(|files| files.key.path.clone()), ca)
+            let ca = files
+                .and_then(|files| files.ca.as_ref())
+                .map(|ca| ca.path.clone());
+            (
+                files.map(|files| files.cert.path.clone()),
+                files.map(|files| files.key.path.clone()),
+                ca,
+            )
         };
         let (cert, key, client_ca) = files(self.public.as_ref().map(|tls| &tls.files));
         let (peer_cert, peer_key, peer_ca) = files(self.peer.as_ref().map(|tls| &tls.files));
         // Without a CA, clients are not asked for a certificate.
-        let client_auth = self.public.as_ref().filter(|_| client_ca.is_some()).map(|tls| tls.client_auth);
+        let client_auth = self
+            .public
+            .as_ref()
+            .filter(|_| client_ca.is_some())
+            .map(|tls| tls.client_auth);
         let peer_name = self.peer.as_ref().and_then(|tls| tls.name.clone());
-        TlsKeys { cert, key, client_ca, client_auth, peer_cert, peer_key, peer_ca, peer_name }
+        TlsKeys {
+            cert,
+            key,
+            client_ca,
+            client_auth,
+            peer_cert,
+            peer_key,
+            peer_ca,
+            peer_name,
+        }
     }
 }

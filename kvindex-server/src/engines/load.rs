@@ -32,14 +32,20 @@ struct LoadSource {
 pub(crate) async fn read_loads(engines: Arc<Engines>, node: Arc<Node>, cluster: Arc<Cluster>) {
     loop {
         let sources = Vec::from_iter(
-            scheduled_here(&cluster).iter().filter(|model| model.is_active()).flat_map(sources_of),
+            scheduled_here(&cluster)
+                .iter()
+                .filter(|model| model.is_active())
+                .flat_map(sources_of),
         );
         let (began, engines, node) = (Instant::now(), &*engines, &*node);
-        let readings = sources.into_iter().zip(0..).map(|(source, position)| async move {
-            sleep_until(began + MIN_PAUSE * position).await;
-            // Without metrics, the engine counts as having no other clients.
-            let _ = timeout(INTERVAL, source.read(engines, node)).await;
-        });
+        let readings = sources
+            .into_iter()
+            .zip(0..)
+            .map(|(source, position)| async move {
+                sleep_until(began + MIN_PAUSE * position).await;
+                // Without metrics, the engine counts as having no other clients.
+                let _ = timeout(INTERVAL, source.read(engines, node)).await;
+            });
         join_all(readings).await;
         sleep_until(began + INTERVAL).await;
     }
@@ -48,10 +54,21 @@ pub(crate) async fn read_loads(engines: Arc<Engines>, node: Arc<Node>, cluster: 
 fn sources_of(model: &Arc<ModelScheduler>) -> Vec<LoadSource> {
     let (fleet, mut sources) = (model.fleet(), BTreeMap::new());
     for engine in &fleet.engines {
-        let Some(authority) = &engine.address else { continue };
+        let Some(authority) = &engine.address else {
+            continue;
+        };
         let (model, worker) = (Arc::clone(model), engine.stream.worker.clone());
-        let first = LoadSource { model, worker, authority: authority.clone(), ranks: Vec::new() };
-        sources.entry(authority).or_insert(first).ranks.push(engine.candidate.engine);
+        let first = LoadSource {
+            model,
+            worker,
+            authority: authority.clone(),
+            ranks: Vec::new(),
+        };
+        sources
+            .entry(authority)
+            .or_insert(first)
+            .ranks
+            .push(engine.candidate.engine);
     }
     sources.into_values().collect()
 }
@@ -59,11 +76,22 @@ fn sources_of(model: &Arc<ModelScheduler>) -> Vec<LoadSource> {
 impl LoadSource {
     async fn read(self, engines: &Engines, node: &Node) -> Option<()> {
         let worker = node.registered_worker(&self.worker)?.definition;
-        let address = EngineAddress { authority: self.authority, ..worker.engine_address()? };
+        let address = EngineAddress {
+            authority: self.authority,
+            ..worker.engine_address()?
+        };
         let call = EngineCall::get(EngineMetrics::PATH).with_headers(engines.headers_for(&worker));
-        let (_, page) = engines.client.fetch(&address, call, EngineMetrics::MAX_BYTES).await.ok()?;
+        let (_, page) = engines
+            .client
+            .fetch(&address, call, EngineMetrics::MAX_BYTES)
+            .await
+            .ok()?;
         let metrics = EngineMetrics::parse(std::str::from_utf8(&page).ok()?);
-        self.model.record_metrics(&self.ranks, metrics.waiting.unwrap_or(0), metrics.running.unwrap_or(0));
+        self.model.record_metrics(
+            &self.ranks,
+            metrics.waiting.unwrap_or(0),
+            metrics.running.unwrap_or(0),
+        );
         Some(())
     }
 }

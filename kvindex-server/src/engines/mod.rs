@@ -53,15 +53,21 @@ impl Engines {
 
     /// Reloads the API key whenever its file changes.
     pub(crate) fn watch_key_file(self: &Arc<Self>, tasks: &mut Tasks) {
-        let Some(path) = self.key_file.clone() else { return };
+        let Some(path) = self.key_file.clone() else {
+            return;
+        };
         let mut watcher =
-            FileWatcher::new(Ok(HeaderMap::clone(&self.credentials.load())), move || read_key(&path));
+            FileWatcher::new(Ok(HeaderMap::clone(&self.credentials.load())), move || {
+                read_key(&path)
+            });
         let engines = Arc::clone(self);
         tasks.spawn("engine key watcher", async move {
             loop {
                 match watcher.changed().await {
                     Ok(credentials) => engines.credentials.store(Arc::new(credentials)),
-                    Err(error) => tracing::warn!(%error, "engine key not reloaded; keeping the previous one"),
+                    Err(error) => {
+                        tracing::warn!(%error, "engine key not reloaded; keeping the previous one")
+                    }
                 }
             }
         });
@@ -69,7 +75,11 @@ impl Engines {
 
     /// Returns the headers for a call to a worker's engine. An address that a tenant has chosen gets no key.
     pub(crate) fn headers_for(&self, worker: &WorkerDefinition) -> HeaderMap {
-        if worker.by_tenant { HeaderMap::new() } else { self.operator_headers() }
+        if worker.by_tenant {
+            HeaderMap::new()
+        } else {
+            self.operator_headers()
+        }
     }
 
     /// Returns the headers for a call to an address that the operator has chosen.
@@ -88,7 +98,10 @@ impl Engines {
         worker: &WorkerDefinition,
         registered: Option<&WorkerDefinition>,
     ) -> Result<WorkerDefinition, FieldError> {
-        let Some(address) = worker.engine_address().filter(|_| !worker.from_engine.is_empty()) else {
+        let Some(address) = worker
+            .engine_address()
+            .filter(|_| !worker.from_engine.is_empty())
+        else {
             return Ok(worker.clone());
         };
         match describe(&self.client, &address, &self.headers_for(worker)).await {
@@ -96,7 +109,8 @@ impl Engines {
             Err(_) if !worker.needs_engine() => Ok(worker.with_told_fields_of(registered)),
             Err(error) => {
                 let remedy = remedy(&error, worker);
-                let message = format!("{address}: {error}; {remedy}, or give --model and --endpoint");
+                let message =
+                    format!("{address}: {error}; {remedy}, or give --model and --endpoint");
                 Err(FieldError::new("address", message))
             }
         }
@@ -104,11 +118,15 @@ impl Engines {
 }
 
 fn read_key(path: &Path) -> Result<HeaderMap, EngineKeyError> {
-    let unusable = |reason: String| EngineKeyError { path: path.into(), reason };
+    let unusable = |reason: String| EngineKeyError {
+        path: path.into(),
+        reason,
+    };
     let text = std::fs::read_to_string(path).map_err(|error| unusable(error.to_string()))?;
     let key = Some(text.trim()).filter(|key| !key.is_empty());
     let value = key.and_then(|key| HeaderValue::try_from(format!("Bearer {key}")).ok());
-    let mut value = value.ok_or_else(|| unusable("it must contain the API key, in one line".into()))?;
+    let mut value =
+        value.ok_or_else(|| unusable("it must contain the API key, in one line".into()))?;
     value.set_sensitive(true);
     Ok(HeaderMap::from_iter([(header::AUTHORIZATION, value)]))
 }
@@ -126,7 +144,9 @@ fn remedy(error: &DescribeError, worker: &WorkerDefinition) -> &'static str {
             "check that the engine is ready, that the node can reach it, and that the address starts with https:// if \
              it serves HTTPS"
         }
-        DescribeError::Status(..) | DescribeError::NoModels => "check that this is the engine's HTTP port",
+        DescribeError::Status(..) | DescribeError::NoModels => {
+            "check that this is the engine's HTTP port"
+        }
         DescribeError::TooManyNames => "load fewer adapters",
     }
 }
@@ -140,7 +160,8 @@ mod tests {
     #[test]
     fn key_is_not_sent_to_an_address_that_a_tenant_has_chosen() {
         let engines = Engines::open(None).unwrap();
-        let key = HeaderMap::from_iter([(header::AUTHORIZATION, HeaderValue::from_static("Bearer k"))]);
+        let key =
+            HeaderMap::from_iter([(header::AUTHORIZATION, HeaderValue::from_static("Bearer k"))]);
         engines.credentials.store(Arc::new(key));
         let id_and_headers = |by_tenant| {
             let written = RawWorker {
@@ -149,9 +170,17 @@ mod tests {
                 by_tenant,
                 ..RawWorker::default()
             };
-            let worker = written.check(kvindex_core::command::GapPolicy::Purge).unwrap();
-            (worker.spec.id.to_string(), engines.headers_for(&worker).len())
+            let worker = written
+                .check(kvindex_core::command::GapPolicy::Purge)
+                .unwrap();
+            (
+                worker.spec.id.to_string(),
+                engines.headers_for(&worker).len(),
+            )
         };
-        assert_eq!([false, true].map(id_and_headers), [("h:1".into(), 1), ("t/h:1".into(), 0)]);
+        assert_eq!(
+            [false, true].map(id_and_headers),
+            [("h:1".into(), 1), ("t/h:1".into(), 0)]
+        );
     }
 }

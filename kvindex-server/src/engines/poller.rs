@@ -11,8 +11,8 @@ use futures_util::stream::FuturesUnordered;
 use kvindex_core::WorkerId;
 use kvindex_core::replication::Role;
 use kvindex_engines::{
-    DESCRIBE_TIMEOUT, DescribeError, EngineAddress, EngineCall, EngineMetrics, ServedModels, describe,
-    list_models,
+    DESCRIBE_TIMEOUT, DescribeError, EngineAddress, EngineCall, EngineMetrics, ServedModels,
+    describe, list_models,
 };
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -55,7 +55,13 @@ type Polled = HashMap<WorkerId, (WorkerDefinition, AbortHandle)>;
 impl Poller {
     pub(crate) fn new(engines: Arc<Engines>, node: Arc<Node>, cluster: Arc<Cluster>) -> Self {
         let [slots, slots_after_failure] = [MAX_CONCURRENT_POLLS; 2].map(Semaphore::new);
-        Self { engines, node, cluster, slots, slots_after_failure }
+        Self {
+            engines,
+            node,
+            cluster,
+            slots,
+            slots_after_failure,
+        }
     }
 
     /// Never returns.
@@ -65,8 +71,9 @@ impl Poller {
             self.stop_outdated(&mut polled);
             {
                 let mut start = |worker: &WorkerDefinition| {
-                    if let Some(address) =
-                        worker.engine_address().filter(|_| !polled.contains_key(&worker.spec.id))
+                    if let Some(address) = worker
+                        .engine_address()
+                        .filter(|_| !polled.contains_key(&worker.spec.id))
                     {
                         let (poll, handle) = abortable(self.poll_forever(worker.clone(), address));
                         polled.insert(worker.spec.id.clone(), (worker.clone(), handle));
@@ -94,13 +101,17 @@ impl Poller {
     /// Ends the polls of workers that were removed or changed. A report is kept while it describes the same engine.
     fn stop_outdated(&self, polled: &mut Polled) {
         polled.retain(|id, (before, handle)| {
-            let now = self.node.registered_worker(id).map(|known| known.definition);
+            let now = self
+                .node
+                .registered_worker(id)
+                .map(|known| known.definition);
             let now = now.or_else(|| self.node.reports().candidates().get(id).cloned());
             if now.as_ref() == Some(before) {
                 return true;
             }
             handle.abort();
-            let engine = |worker: &WorkerDefinition| (worker.engine_address(), worker.spec.tenant.clone());
+            let engine =
+                |worker: &WorkerDefinition| (worker.engine_address(), worker.spec.tenant.clone());
             if now.as_ref().map(engine) != Some(engine(before)) {
                 self.node.reports().remove(id);
             }
@@ -109,7 +120,13 @@ impl Poller {
     }
 
     async fn poll_forever(&self, worker: WorkerDefinition, address: EngineAddress) {
-        let report = self.node.reports().get(&worker.spec.id).as_deref().cloned().unwrap_or_default();
+        let report = self
+            .node
+            .reports()
+            .get(&worker.spec.id)
+            .as_deref()
+            .cloned()
+            .unwrap_or_default();
         if report.description.is_some() && !worker.from_engine.is_empty() {
             // The worker was just updated. An engine that keeps changing its answer must not flood the log.
             sleep(NAMES_INTERVAL).await;
@@ -125,7 +142,11 @@ impl Poller {
         };
         let mut has_failed = false;
         loop {
-            let slots = if has_failed { &self.slots_after_failure } else { &self.slots };
+            let slots = if has_failed {
+                &self.slots_after_failure
+            } else {
+                &self.slots
+            };
             let slot = slots.acquire().await;
             let began = Instant::now();
             has_failed = !poll.run().await || began.elapsed() >= DESCRIBE_TIMEOUT;
@@ -137,11 +158,16 @@ impl Poller {
 
     /// Replaces a definition, unless it has been changed or removed meanwhile. Only the leader of the
     /// worker's shard does so.
-    async fn update(&self, before: &WorkerDefinition, after: WorkerDefinition) -> Result<(), String> {
+    async fn update(
+        &self,
+        before: &WorkerDefinition,
+        after: WorkerDefinition,
+    ) -> Result<(), String> {
         let (before, after) = (Box::new(before.clone()), Box::new(after));
         let cluster = &self.cluster;
-        let shard =
-            cluster.replica().and_then(|replica| replica.shard_status(replica.shard_of(&before.spec.id)));
+        let shard = cluster
+            .replica()
+            .and_then(|replica| replica.shard_status(replica.shard_of(&before.spec.id)));
         if shard.is_some_and(|shard| shard.role == Role::Leader) {
             cluster
                 .change(WorkerChange::Update { before, after })
@@ -170,8 +196,12 @@ impl WorkerPoll<'_> {
     /// Asks for the names, and for a full description if one is due. Returns false if the engine lists no names.
     async fn run(&mut self) -> bool {
         let Poller { engines, .. } = self.poller;
-        let models = match list_models(&engines.client, &self.address, &engines.headers_for(&self.worker))
-            .await
+        let models = match list_models(
+            &engines.client,
+            &self.address,
+            &engines.headers_for(&self.worker),
+        )
+        .await
         {
             Ok(models) => models.served(&self.worker.base_names),
             Err(error) => {
@@ -189,7 +219,10 @@ impl WorkerPoll<'_> {
             }
         };
         // Before the names are published, so that all requests which routers then send are after the first reading.
-        if self.counted_at.is_none_or(|at| at.elapsed() >= COUNTERS_INTERVAL) {
+        if self
+            .counted_at
+            .is_none_or(|at| at.elapsed() >= COUNTERS_INTERVAL)
+        {
             self.read_counters().await;
         }
         let is_due = self.needs_description(&models);
@@ -207,17 +240,27 @@ impl WorkerPoll<'_> {
         let (Poller { engines, node, .. }, worker) = (self.poller, &self.worker);
         self.counted_at = Some(Instant::now());
         // A rank with a port of its own also has its own counters.
-        let of_ranks = worker.streams.iter().filter_map(|stream| worker.rank_address(stream.dp_rank));
-        let of_ranks = of_ranks.map(|authority| EngineAddress { authority, is_https: worker.https });
+        let of_ranks = worker
+            .streams
+            .iter()
+            .filter_map(|stream| worker.rank_address(stream.dp_rank));
+        let of_ranks = of_ranks.map(|authority| EngineAddress {
+            authority,
+            is_https: worker.https,
+        });
         let addresses = Vec::from_iter(of_ranks.chain([self.address.clone()]));
         let call = EngineCall::get(EngineMetrics::PATH).with_headers(engines.headers_for(worker));
         let read_all = async {
             for address in &addresses {
-                if let Ok((_, page)) =
-                    engines.client.fetch(address, call.clone(), EngineMetrics::MAX_BYTES).await
-                    && let Some(counters) = EngineMetrics::parse(&String::from_utf8_lossy(&page)).prompts
+                if let Ok((_, page)) = engines
+                    .client
+                    .fetch(address, call.clone(), EngineMetrics::MAX_BYTES)
+                    .await
+                    && let Some(counters) =
+                        EngineMetrics::parse(&String::from_utf8_lossy(&page)).prompts
                 {
-                    node.hits().record_prompt_counters(&worker.spec.id, address, counters);
+                    node.hits()
+                        .record_prompt_counters(&worker.spec.id, address, counters);
                 }
             }
         };
@@ -226,22 +269,31 @@ impl WorkerPoll<'_> {
 
     fn needs_description(&self, models: &ServedModels) -> bool {
         let is_settled = !self.is_unsettled && self.poller.node.is_connected(&self.worker);
-        let interval = if is_settled { DESCRIBE_INTERVAL } else { DESCRIBE_RETRY_INTERVAL };
+        let interval = if is_settled {
+            DESCRIBE_INTERVAL
+        } else {
+            DESCRIBE_RETRY_INTERVAL
+        };
         self.described_at.is_none_or(|at| at.elapsed() >= interval)
-            || self.report.models.as_ref().is_none_or(|before| before.names != models.names)
+            || self
+                .report
+                .models
+                .as_ref()
+                .is_none_or(|before| before.names != models.names)
     }
 
     async fn describe(&mut self) {
         let (Poller { engines, node, .. }, worker) = (self.poller, &self.worker);
         self.described_at = Some(Instant::now());
         self.is_unsettled = true;
-        let told = match describe(&engines.client, &self.address, &engines.headers_for(worker)).await {
-            Ok(told) => told,
-            Err(error) => {
-                self.report.problems = vec![self.failure(&error)];
-                return;
-            }
-        };
+        let told =
+            match describe(&engines.client, &self.address, &engines.headers_for(worker)).await {
+                Ok(told) => told,
+                Err(error) => {
+                    self.report.problems = vec![self.failure(&error)];
+                    return;
+                }
+            };
         self.report.problems = problems::find(worker, &told, node.is_connected(worker));
         self.report.description = Some(Arc::new(told.clone()));
         let updated = match worker.completed(&told) {
@@ -253,8 +305,11 @@ impl WorkerPoll<'_> {
             Err(error) => Err(error.to_string()),
         };
         if let Err(reason) = updated {
-            let message = "the engine's settings have changed, and the worker still has the previous ones";
-            self.report.problems.push(EngineProblem::error(message, reason));
+            let message =
+                "the engine's settings have changed, and the worker still has the previous ones";
+            self.report
+                .problems
+                .push(EngineProblem::error(message, reason));
         }
     }
 
@@ -264,6 +319,9 @@ impl WorkerPoll<'_> {
     }
 
     fn publish(&self) {
-        self.poller.node.reports().store(&self.worker.spec, &self.report);
+        self.poller
+            .node
+            .reports()
+            .store(&self.worker.spec, &self.report);
     }
 }

@@ -26,8 +26,14 @@ pub(super) fn find(
         None => {}
         Some([]) if is_decode => {}
         Some([]) => {
-            let remedy = format!("start the engine with {}", events_flag(told.kind.unwrap_or_default()));
-            problems.push(EngineProblem::error("the engine publishes no KV events", remedy));
+            let remedy = format!(
+                "start the engine with {}",
+                events_flag(told.kind.unwrap_or_default())
+            );
+            problems.push(EngineProblem::error(
+                "the engine publishes no KV events",
+                remedy,
+            ));
         }
         Some(sources) => {
             problems.extend(replay_problem(worker, sources));
@@ -41,14 +47,25 @@ fn missing_flags(told: &EngineDescription, is_decode: bool) -> Vec<EngineProblem
     let is_sglang = told.kind == Some(EngineKind::Sglang);
     let mut problems = Vec::new();
     if told.caches_prefixes == Some(false) && !is_decode {
-        let flag = if is_sglang { "without --disable-radix-cache" } else { "with --enable-prefix-caching" };
-        problems.push(EngineProblem::error("prefix caching is off", format!("start the engine {flag}")));
+        let flag = if is_sglang {
+            "without --disable-radix-cache"
+        } else {
+            "with --enable-prefix-caching"
+        };
+        problems.push(EngineProblem::error(
+            "prefix caching is off",
+            format!("start the engine {flag}"),
+        ));
     }
     let warnings = [
         (
             told.has_metrics,
             "the engine reports no load, so picker and router see only their own requests",
-            if is_sglang { "with --enable-metrics" } else { "without --disable-log-stats" },
+            if is_sglang {
+                "with --enable-metrics"
+            } else {
+                "without --disable-log-stats"
+            },
         ),
         (
             told.reports_cached_tokens,
@@ -61,8 +78,14 @@ fn missing_flags(told: &EngineDescription, is_decode: bool) -> Vec<EngineProblem
             "with --enable-scale-out",
         ),
     ];
-    for (_, message, flag) in warnings.into_iter().filter(|(is_on, ..)| *is_on == Some(false)) {
-        problems.push(EngineProblem::warning(message, format!("start the engine {flag}")));
+    for (_, message, flag) in warnings
+        .into_iter()
+        .filter(|(is_on, ..)| *is_on == Some(false))
+    {
+        problems.push(EngineProblem::warning(
+            message,
+            format!("start the engine {flag}"),
+        ));
     }
     problems
 }
@@ -71,14 +94,18 @@ fn differences(worker: &WorkerDefinition, told: &EngineDescription) -> Vec<Engin
     let spec = &worker.spec;
     let mut problems = Vec::new();
     if let Some(kind) = told.kind.filter(|kind| *kind != spec.engine) {
-        let message =
-            format!("the worker is defined as {}, but the engine is {}", spec.engine.name(), kind.name());
+        let message = format!(
+            "the worker is defined as {}, but the engine is {}",
+            spec.engine.name(),
+            kind.name()
+        );
         problems.push(EngineProblem::error(message, REGISTER_AGAIN));
     }
     if let Some((defined, version)) = spec.engine_version.as_deref().zip(told.version.as_deref())
         && parse_version(defined) != parse_version(version)
     {
-        let message = format!("the worker is defined with version {defined}, but the engine has {version}");
+        let message =
+            format!("the worker is defined with version {defined}, but the engine has {version}");
         problems.push(EngineProblem::warning(message, REGISTER_AGAIN));
     }
     if let Some(role) = told.role.filter(|role| spec.role.as_deref() != Some(role)) {
@@ -87,14 +114,21 @@ fn differences(worker: &WorkerDefinition, told: &EngineDescription) -> Vec<Engin
     }
     if !told.models.served(&[]).names.contains(&spec.model) {
         let name = told.models.first_name().unwrap_or_default();
-        let message = format!("the worker's model is {:?}, but the engine serves {name:?}", spec.model);
+        let message = format!(
+            "the worker's model is {:?}, but the engine serves {name:?}",
+            spec.model
+        );
         problems.push(EngineProblem::warning(message, REGISTER_AGAIN));
     }
     problems
 }
 
 fn replay_problem(worker: &WorkerDefinition, sources: &[EventSource]) -> Option<EngineProblem> {
-    let remedy = if worker.streams.iter().all(|stream| stream.replay_endpoint.is_some()) {
+    let remedy = if worker
+        .streams
+        .iter()
+        .all(|stream| stream.replay_endpoint.is_some())
+    {
         return None;
     } else if sources.iter().all(|source| source.replay.is_some())
         && !worker.from_engine.contains(&EngineField::Streams)
@@ -114,18 +148,32 @@ fn stream_problem(
     sources: &[EventSource],
     is_connected: bool,
 ) -> Option<EngineProblem> {
-    let stream_of =
-        |source: &EventSource| worker.streams.iter().find(|stream| stream.dp_rank.0 == source.rank);
+    let stream_of = |source: &EventSource| {
+        worker
+            .streams
+            .iter()
+            .find(|stream| stream.dp_rank.0 == source.rank)
+    };
     // In Kubernetes, the other ranks belong to the workers of other pods.
     if worker.spec.pod.is_none() && sources.len() > worker.streams.len() {
-        let message =
-            format!("the engine has {} ranks, but the worker has {}", sources.len(), worker.streams.len());
+        let message = format!(
+            "the engine has {} ranks, but the worker has {}",
+            sources.len(),
+            worker.streams.len()
+        );
         return Some(EngineProblem::warning(message, REGISTER_AGAIN));
     }
     // A connected stream may use another port: that of a relay, or one that a container maps.
     sources.iter().filter(|_| !is_connected).find_map(|source| {
-        let (port, endpoint) = (source.publisher.as_ref()?.port, &stream_of(source)?.endpoint);
-        let message = format!("rank {} publishes on port {port}, but the worker has {endpoint}", source.rank);
-        (!endpoint.ends_with(&format!(":{port}"))).then(|| EngineProblem::error(message, REGISTER_AGAIN))
+        let (port, endpoint) = (
+            source.publisher.as_ref()?.port,
+            &stream_of(source)?.endpoint,
+        );
+        let message = format!(
+            "rank {} publishes on port {port}, but the worker has {endpoint}",
+            source.rank
+        );
+        (!endpoint.ends_with(&format!(":{port}")))
+            .then(|| EngineProblem::error(message, REGISTER_AGAIN))
     })
 }

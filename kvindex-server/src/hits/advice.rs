@@ -67,7 +67,9 @@ pub fn summary(counts: &HitCounts) -> String {
             if counts.hit_rate().map(percent).as_ref() != Some(&today) {
                 text += &format!(" With full caches it is {today}.");
             }
-            text += &format!(" Twice the cache memory would give {doubled}, and perfect routing {perfect}.");
+            text += &format!(
+                " Twice the cache memory would give {doubled}, and perfect routing {perfect}."
+            );
         } else {
             let doubled = percent(doubled.perfect);
             text += &format!(
@@ -96,13 +98,25 @@ pub fn findings(counts: &HitCounts) -> Vec<HitFinding> {
     let mut all = alarms(counts);
     all.extend(difference_from_engines(counts));
     all.extend(unmatched_requests(counts));
-    let mut add = |cause, message, remedy| all.push(HitFinding { cause, is_alarm: false, message, remedy });
+    let mut add = |cause, message, remedy| {
+        all.push(HitFinding {
+            cause,
+            is_alarm: false,
+            message,
+            remedy,
+        })
+    };
     let has_samples = counts.samples >= MIN_SAMPLES;
     let of_prompts = |prompts| {
-        ratio(prompts, counts.prompts).filter(|share| has_samples && *share >= MIN_PROMPT_SHARE).map(percent)
+        ratio(prompts, counts.prompts)
+            .filter(|share| has_samples && *share >= MIN_PROMPT_SHARE)
+            .map(percent)
     };
-    let of_tokens =
-        |bin| Some(counts.share(bin)).filter(|share| has_samples && *share >= MIN_TOKEN_SHARE).map(percent);
+    let of_tokens = |bin| {
+        Some(counts.share(bin))
+            .filter(|share| has_samples && *share >= MIN_TOKEN_SHARE)
+            .map(percent)
+    };
 
     if let Some(share) = of_prompts(counts.resalted_prompts) {
         add(
@@ -126,7 +140,10 @@ pub fn findings(counts: &HitCounts) -> Vec<HitFinding> {
     if let Some(share) = of_prompts(counts.short_prompts) {
         add(
             "short_prompts",
-            format!("{share} of the prompts are no longer than one block of {} tokens.", counts.block_size),
+            format!(
+                "{share} of the prompts are no longer than one block of {} tokens.",
+                counts.block_size
+            ),
             "Engines reuse only whole blocks. If these prompts matter, lower the engines' block size.",
         );
     }
@@ -134,13 +151,18 @@ pub fn findings(counts: &HitCounts) -> Vec<HitFinding> {
     if let Some(share) = of_tokens(Bin::Elsewhere) {
         add(
             "routed_past",
-            format!("{share} of the prompt tokens were cached at a worker that the router did not choose."),
+            format!(
+                "{share} of the prompt tokens were cached at a worker that the router did not choose."
+            ),
             "Give matches more weight in the router, unless those workers were overloaded.",
         );
     } else if let Some(share) = recomputed.filter(|_| !has_samples || counts.hit_rate().is_none()) {
         add(
             "routed_past",
-            format!("{} of the computed tokens were cached at another worker.", percent(share)),
+            format!(
+                "{} of the computed tokens were cached at another worker.",
+                percent(share)
+            ),
             "Route by the matches of kvindex, for example with `kvindex picker`.",
         );
     }
@@ -162,24 +184,36 @@ pub fn findings(counts: &HitCounts) -> Vec<HitFinding> {
         ),
     ] {
         if let Some(share) = of_tokens(bin) {
-            add(bin.name(), format!("{share} of the prompt tokens {what}."), remedy);
+            add(
+                bin.name(),
+                format!("{share} of the prompt tokens {what}."),
+                remedy,
+            );
         }
     }
     all
 }
 
 /// Replaces the advice to add cache memory if existing caches are hardly used. `cached_blocks` has an entry for each.
-pub(crate) fn with_uneven_caches(mut findings: Vec<HitFinding>, cached_blocks: &[usize]) -> Vec<HitFinding> {
+pub(crate) fn with_uneven_caches(
+    mut findings: Vec<HitFinding>,
+    cached_blocks: &[usize],
+) -> Vec<HitFinding> {
     let fullest = cached_blocks.iter().copied().max().unwrap_or(0);
-    let unused = cached_blocks.iter().filter(|blocks| 4 * **blocks < fullest).count();
-    if let Some(finding) = findings.iter_mut().find(|it| it.cause == Bin::Evicted.name() && unused > 0) {
+    let unused = cached_blocks
+        .iter()
+        .filter(|blocks| 4 * **blocks < fullest)
+        .count();
+    if let Some(finding) = findings
+        .iter_mut()
+        .find(|it| it.cause == Bin::Evicted.name() && unused > 0)
+    {
         finding.cause = "uneven_caches";
         finding.message += &format!(
             " {unused} of {} caches hold less than a quarter of the fullest one.",
             cached_blocks.len()
         );
-        finding.remedy =
-            "Unless those workers are new, spread conversations over all of them, as the call Schedule does.";
+        finding.remedy = "Unless those workers are new, spread conversations over all of them, as the call Schedule does.";
     }
     findings
 }
@@ -196,7 +230,10 @@ fn difference_from_engines(counts: &HitCounts) -> Option<HitFinding> {
     let bypassed = ratio(served - routed, served)?;
     let (cause, remedy) = if bypassed >= MAX_DIFFERENCE {
         (
-            format!("No router has reported {} of the engines' prompt tokens.", percent(bypassed)),
+            format!(
+                "No router has reported {} of the engines' prompt tokens.",
+                percent(bypassed)
+            ),
             "Look for clients that call the engines directly, and for routers that do not report their routes.",
         )
     } else if counts.share(Bin::AtChosen) + counts.share(Bin::Unknown) >= MAX_DIFFERENCE {
@@ -210,16 +247,28 @@ fn difference_from_engines(counts: &HitCounts) -> Option<HitFinding> {
             "Trust the engines, and compare a longer time: kvindex samples requests, and counts one with n > 1 once.",
         )
     };
-    let message =
-        format!("kvindex counts a hit rate of {}, the engines {}. {cause}", percent(own), percent(theirs));
-    Some(HitFinding { cause: "engines_differ", is_alarm: false, message, remedy })
+    let message = format!(
+        "kvindex counts a hit rate of {}, the engines {}. {cause}",
+        percent(own),
+        percent(theirs)
+    );
+    Some(HitFinding {
+        cause: "engines_differ",
+        is_alarm: false,
+        message,
+        remedy,
+    })
 }
 
 /// Names the requests that were routed without a match, if they have many tokens.
 fn unmatched_requests(counts: &HitCounts) -> Option<HitFinding> {
     let tokens = counts.requests.unmatched().map(|(_, sum)| sum.tokens).sum();
-    let share = ratio(tokens, counts.prompt_tokens() as f64).filter(|share| *share >= MIN_TOKEN_SHARE)?;
-    let (reason, _) = counts.requests.unmatched().max_by(|a, b| a.1.tokens.total_cmp(&b.1.tokens))?;
+    let share =
+        ratio(tokens, counts.prompt_tokens() as f64).filter(|share| *share >= MIN_TOKEN_SHARE)?;
+    let (reason, _) = counts
+        .requests
+        .unmatched()
+        .max_by(|a, b| a.1.tokens.total_cmp(&b.1.tokens))?;
     Some(HitFinding {
         cause: "unmatched",
         is_alarm: false,
@@ -233,9 +282,21 @@ fn unmatched_requests(counts: &HitCounts) -> Option<HitFinding> {
 
 fn alarms(counts: &HitCounts) -> Vec<HitFinding> {
     let mut all = Vec::new();
-    let mut add = |cause, message, remedy| all.push(HitFinding { cause, is_alarm: true, message, remedy });
+    let mut add = |cause, message, remedy| {
+        all.push(HitFinding {
+            cause,
+            is_alarm: true,
+            message,
+            remedy,
+        })
+    };
     let evidence = |failed: &FailedChecks, min_share: f64| {
-        let mut workers: Vec<&str> = failed.workers.sorted().iter().map(|(id, _)| id.as_str()).collect();
+        let mut workers: Vec<&str> = failed
+            .workers
+            .sorted()
+            .iter()
+            .map(|(id, _)| id.as_str())
+            .collect();
         let more = if workers.len() > 3 { " and others" } else { "" };
         workers.truncate(3);
         (failed.requests >= MIN_FAILED_CHECKS.max(min_share * counts.checks)).then(|| {
@@ -247,8 +308,8 @@ fn alarms(counts: &HitCounts) -> Vec<HitFinding> {
             )
         })
     };
-    if let Some((evidence, (token, _))) =
-        evidence(&counts.mismatched, MIN_MISMATCHED_SHARE).zip(counts.mismatched.positions.sorted().first())
+    if let Some((evidence, (token, _))) = evidence(&counts.mismatched, MIN_MISMATCHED_SHARE)
+        .zip(counts.mismatched.positions.sorted().first())
     {
         add(
             "prompt_mismatch",
@@ -285,10 +346,19 @@ mod tests {
 
     #[test]
     fn evictions_beside_empty_caches_are_blamed_on_the_router() {
-        let mut counts = HitCounts { samples: 100.0, block_size: 16, ..HitCounts::default() };
+        let mut counts = HitCounts {
+            samples: 100.0,
+            block_size: 16,
+            ..HitCounts::default()
+        };
         counts.bins[Bin::Evicted as usize] = 1000.0;
-        let causes =
-            |blocks| Vec::from_iter(with_uneven_caches(findings(&counts), blocks).iter().map(|it| it.cause));
+        let causes = |blocks| {
+            Vec::from_iter(
+                with_uneven_caches(findings(&counts), blocks)
+                    .iter()
+                    .map(|it| it.cause),
+            )
+        };
         assert_eq!(causes(&[900, 1000, 400]), ["evicted"]);
         assert_eq!(causes(&[900, 1000, 0]), ["uneven_caches"]);
     }

@@ -102,7 +102,10 @@ impl<K: PartialEq + Clone> TopSums<K> {
     }
 
     pub(crate) fn get(&self, key: &K) -> f64 {
-        self.0.iter().find(|(known, _)| known == key).map_or(0.0, |(_, sum)| *sum)
+        self.0
+            .iter()
+            .find(|(known, _)| known == key)
+            .map_or(0.0, |(_, sum)| *sum)
     }
 
     /// Returns the sums, largest first.
@@ -142,7 +145,11 @@ pub struct ComputedTokens {
 impl ComputedTokens {
     /// Adds a tracked block that stands for `tokens`.
     pub(super) fn add_block(&mut self, tokens: f64, is_recomputed: bool) {
-        self.merge(Self { all: tokens, recomputed: if is_recomputed { tokens } else { 0.0 }, blocks: 1 });
+        self.merge(Self {
+            all: tokens,
+            recomputed: if is_recomputed { tokens } else { 0.0 },
+            blocks: 1,
+        });
     }
 
     pub(super) fn merge(&mut self, other: Self) {
@@ -189,7 +196,10 @@ pub(super) fn ratio(part: f64, whole: f64) -> Option<f64> {
 
 impl HitCounts {
     pub(super) fn merge(&mut self, other: &Self) {
-        self.bins.iter_mut().zip(other.bins).for_each(|(sum, tokens)| *sum += tokens);
+        self.bins
+            .iter_mut()
+            .zip(other.bins)
+            .for_each(|(sum, tokens)| *sum += tokens);
         self.routed_tokens += other.routed_tokens;
         self.requests.merge(&other.requests);
         self.curve.merge(&other.curve);
@@ -211,11 +221,16 @@ impl HitCounts {
     pub(super) fn add_unmatched(&mut self, request: &UnmatchedRequest) {
         let tokens = request.prompt_tokens as f64;
         let reused = tokens.min(request.cached_tokens.unwrap_or(0) as f64);
-        let rest = if request.cached_tokens.is_some() { Bin::NotQueried } else { Bin::Unknown };
+        let rest = if request.cached_tokens.is_some() {
+            Bin::NotQueried
+        } else {
+            Bin::Unknown
+        };
         self.bins[Bin::Reused as usize] += reused;
         self.bins[rest as usize] += tokens - reused;
         self.routed_tokens += tokens;
-        self.requests.add(QueryScope::Unmatched(request.reason.clone()), 1.0, tokens);
+        self.requests
+            .add(QueryScope::Unmatched(request.reason.clone()), 1.0, tokens);
     }
 
     /// Returns the tokens in a bin.
@@ -238,7 +253,11 @@ impl HitCounts {
 
     /// Returns the share of the prompt tokens that any worker had cached.
     pub(super) fn cached_share(&self) -> f64 {
-        Bin::ALL.into_iter().take_while(|bin| *bin != Bin::Evicted).map(|bin| self.share(bin)).sum()
+        Bin::ALL
+            .into_iter()
+            .take_while(|bin| *bin != Bin::Evicted)
+            .map(|bin| self.share(bin))
+            .sum()
     }
 
     /// Returns the share of the prompt tokens that were not computed again; `None` if most routes were not reported.
@@ -248,7 +267,8 @@ impl HitCounts {
         // answer came too late.
         let hits = self.bins[Bin::Reused as usize] + self.bins[Bin::AtChosen as usize];
         let is_reported = self.routed_tokens.round() >= self.tokens(Bin::Unreported) as f64;
-        (self.prompt_tokens() > 0 && is_reported).then(|| ratio(hits, self.routed_tokens).unwrap_or(0.0))
+        (self.prompt_tokens() > 0 && is_reported)
+            .then(|| ratio(hits, self.routed_tokens).unwrap_or(0.0))
     }
 
     /// Returns the hit rate by cache size; empty while the caches are not full, because their size is unknown.
@@ -283,7 +303,11 @@ impl Timeline {
 
     /// Returns the length of the periods in a window.
     pub(crate) fn period_ms(window_ms: u64) -> u64 {
-        if window_ms <= HOUR_MS { MINUTE_MS } else { HOUR_MS }
+        if window_ms <= HOUR_MS {
+            MINUTE_MS
+        } else {
+            HOUR_MS
+        }
     }
 
     /// Returns the periods that overlap the last `window_ms`, all of the same length.
@@ -299,8 +323,11 @@ impl Timeline {
     /// Adds the queries of another node. Its events and engines are the same as this node's, so they are left out.
     pub fn add_node(&mut self, other: Self) {
         for (at_ms, counts) in other.0 {
-            let queries =
-                HitCounts { computed: ComputedTokens::default(), engines: EngineTokens::default(), ..counts };
+            let queries = HitCounts {
+                computed: ComputedTokens::default(),
+                engines: EngineTokens::default(),
+                ..counts
+            };
             self.0.entry(at_ms).or_default().merge(&queries);
         }
     }

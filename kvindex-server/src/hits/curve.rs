@@ -145,7 +145,11 @@ impl CurveSums {
         let point = |size: f64| {
             let range = self.range_at(size, output);
             let routed = (self.reported >= 1.0).then(|| self.routed(range));
-            CurvePoint { size, routed, perfect: range.best.clamp(routed.unwrap_or(0.0), 1.0) }
+            CurvePoint {
+                size,
+                routed,
+                perfect: range.best.clamp(routed.unwrap_or(0.0), 1.0),
+            }
         };
         CACHE_SIZES.map(point).into()
     }
@@ -157,21 +161,29 @@ impl CurveSums {
     /// Returns the hit rates if the tokens that `change` selects are added to today's.
     fn changed(&self, change: impl Fn(&AgeHistogram) -> f64) -> HitRange {
         let rate = |matched: &MatchedTokens| (matched.today + change(&matched.by_age)) / self.asked;
-        HitRange { best: rate(&self.best), mean: rate(&self.mean) }
+        HitRange {
+            best: rate(&self.best),
+            mean: rate(&self.mean),
+        }
     }
 
     /// Returns the hit rates for a cache of `size` times today's.
     fn range_at(&self, size: f64, output: f64) -> HitRange {
         if size >= 1.0 {
             let kept = |buckets| self.changed(|ages| ages.evicted[..buckets].iter().sum());
-            return self.grow(size - 1.0, BUCKETS, output, kept).unwrap_or_else(|| kept(BUCKETS));
+            return self
+                .grow(size - 1.0, BUCKETS, output, kept)
+                .unwrap_or_else(|| kept(BUCKETS));
         }
         let grow = |size, oldest| {
-            let kept = |buckets| self.changed(|ages| -ages.cached[buckets..oldest].iter().sum::<f64>());
+            let kept =
+                |buckets| self.changed(|ages| -ages.cached[buckets..oldest].iter().sum::<f64>());
             self.grow(size, oldest, output, kept)
         };
         // Blocks that seem too old for today's cache had uses that the history missed. They count as young.
-        let oldest = (1..BUCKETS).find(|oldest| grow(MAX_SIZE_TODAY, *oldest).is_some()).unwrap_or(BUCKETS);
+        let oldest = (1..BUCKETS)
+            .find(|oldest| grow(MAX_SIZE_TODAY, *oldest).is_some())
+            .unwrap_or(BUCKETS);
         grow(size, oldest).unwrap_or_else(|| self.today())
     }
 
@@ -189,7 +201,8 @@ impl CurveSums {
         for bucket in 0..buckets {
             let (from, to) = (kept(bucket), kept(bucket + 1));
             // At today's miss rate, keeping blocks for one more turnover takes one more cache.
-            let needed = (bucket_end(bucket) - age) * stored(from.towards(to, 0.5)) / stored(self.today());
+            let needed =
+                (bucket_end(bucket) - age) * stored(from.towards(to, 0.5)) / stored(self.today());
             if needed >= space {
                 return Some(from.towards(to, space / needed));
             }
@@ -201,10 +214,17 @@ impl CurveSums {
 
     /// Returns the hit rate of today's routing within `range`; that of perfect routing if no route was reported.
     fn routed(&self, range: HitRange) -> f64 {
-        let affinity =
-            if self.best_gain >= 1.0 { (self.chosen_gain / self.best_gain).clamp(0.0, 1.0) } else { 1.0 };
+        let affinity = if self.best_gain >= 1.0 {
+            (self.chosen_gain / self.best_gain).clamp(0.0, 1.0)
+        } else {
+            1.0
+        };
         let expected = self.today().at(affinity);
-        let today = if self.reported >= 1.0 { self.hits / self.reported } else { expected };
+        let today = if self.reported >= 1.0 {
+            self.hits / self.reported
+        } else {
+            expected
+        };
         let hit_rate = |affinity| (today + range.at(affinity) - expected).clamp(0.0, 1.0);
         // Routers skip the longest match to balance the load. Assume that the odds of this grow with the miss rate. They
         // fall with its square, because an engine is then busy less often, and for a shorter time.
@@ -226,18 +246,33 @@ mod tests {
     fn uniform_requests_hit_in_proportion_to_the_cache_size() {
         // Times between uses are exponential. The cache stores 3/4 of the requests, so a turnover has 4/3 caches of them.
         let (mean_age, eviction_age) = (3.0, 3.0 * (4.0_f64 / 3.0).ln());
-        let mut matched = MatchedTokens { today: 250.0, ..MatchedTokens::default() };
+        let mut matched = MatchedTokens {
+            today: 250.0,
+            ..MatchedTokens::default()
+        };
         for i in 0..1000 {
             let age = -mean_age * (1.0 - (f64::from(i) + 0.5) / 1000.0).ln();
             let is_cached = age < eviction_age;
             matched.by_age.add(
-                if is_cached { BlockAge::Cached(age) } else { BlockAge::Evicted(age - eviction_age) },
+                if is_cached {
+                    BlockAge::Cached(age)
+                } else {
+                    BlockAge::Evicted(age - eviction_age)
+                },
                 1.0,
             );
         }
-        let sums = CurveSums { asked: 1000.0, best: matched.clone(), mean: matched, ..CurveSums::default() };
+        let sums = CurveSums {
+            asked: 1000.0,
+            best: matched.clone(),
+            mean: matched,
+            ..CurveSums::default()
+        };
         for point in sums.points(0.0) {
-            assert!((point.perfect - point.size / 4.0).abs() < 0.015 && point.routed.is_none(), "{point:?}");
+            assert!(
+                (point.perfect - point.size / 4.0).abs() < 0.015 && point.routed.is_none(),
+                "{point:?}"
+            );
         }
     }
 }

@@ -60,7 +60,9 @@ impl KnownEngines {
 
     /// Returns true if an event of this time is from before the worker was added.
     pub(super) fn is_history(&self, worker: &WorkerId, at_ms: u64) -> bool {
-        self.since_ms.get(worker).is_some_and(|since_ms| at_ms < *since_ms)
+        self.since_ms
+            .get(worker)
+            .is_some_and(|since_ms| at_ms < *since_ms)
     }
 
     /// Records a reading. Returns the increase since the last one; `None` if there is no recent one.
@@ -71,9 +73,18 @@ impl KnownEngines {
         new: PromptCounters,
         now_ms: u64,
     ) -> Option<EngineTokens> {
-        let is_recent = |reading: &CounterReading| now_ms.abs_diff(reading.at_ms) <= MAX_READING_GAP_MS;
-        let reading = CounterReading { worker: worker.clone(), counters: new, at_ms: now_ms };
-        let Some(last) = self.readings.get_mut(address).filter(|last| is_recent(last)) else {
+        let is_recent =
+            |reading: &CounterReading| now_ms.abs_diff(reading.at_ms) <= MAX_READING_GAP_MS;
+        let reading = CounterReading {
+            worker: worker.clone(),
+            counters: new,
+            at_ms: now_ms,
+        };
+        let Some(last) = self
+            .readings
+            .get_mut(address)
+            .filter(|last| is_recent(last))
+        else {
             self.readings.retain(|_, reading| is_recent(reading));
             self.readings.insert(address.clone(), reading);
             return None;
@@ -83,7 +94,14 @@ impl KnownEngines {
         }
         let old = std::mem::replace(last, reading).counters;
         let has_restarted = new.tokens < old.tokens || new.cached < old.cached;
-        let old = if has_restarted { PromptCounters::default() } else { old };
-        Some(EngineTokens { all: (new.tokens - old.tokens) as f64, cached: (new.cached - old.cached) as f64 })
+        let old = if has_restarted {
+            PromptCounters::default()
+        } else {
+            old
+        };
+        Some(EngineTokens {
+            all: (new.tokens - old.tokens) as f64,
+            cached: (new.cached - old.cached) as f64,
+        })
     }
 }

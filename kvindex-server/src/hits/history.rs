@@ -111,7 +111,15 @@ impl BlockChanges {
     pub fn record(&mut self, change: ChangeEvent<'_>) {
         let is_tracked = |block: &&SequenceHash| block.0 <= self.threshold;
         match change {
-            ChangeEvent::Stored { stream, tier, group, namespace, blocks, before, .. } => {
+            ChangeEvent::Stored {
+                stream,
+                tier,
+                group,
+                namespace,
+                blocks,
+                before,
+                ..
+            } => {
                 let (tier, lora) = (tier_number(tier), name_hash(namespace.lora.as_deref()));
                 self.dp_rank = Some(stream.dp_rank);
                 self.stored += if tier == DEVICE { blocks.len() } else { 0 };
@@ -121,28 +129,47 @@ impl BlockChanges {
                 }
                 if tier == DEVICE {
                     self.hashing = Some((namespace.block_size, namespace.scheme));
-                    let used = before.iter().rev().take(blocks.len() * MAX_SEARCH_PER_BLOCK).find(is_tracked);
-                    self.tracked.extend(used.map(|block| BlockChange::Used((block.0, lora))));
+                    let used = before
+                        .iter()
+                        .rev()
+                        .take(blocks.len() * MAX_SEARCH_PER_BLOCK)
+                        .find(is_tracked);
+                    self.tracked
+                        .extend(used.map(|block| BlockChange::Used((block.0, lora))));
                 }
                 self.tracked.extend(
-                    blocks.iter().filter(is_tracked).map(|block| BlockChange::Stored((block.0, lora), tier)),
+                    blocks
+                        .iter()
+                        .filter(is_tracked)
+                        .map(|block| BlockChange::Stored((block.0, lora), tier)),
                 );
             }
-            ChangeEvent::Removed { stream, tier, group, namespace, block, .. } => {
+            ChangeEvent::Removed {
+                stream,
+                tier,
+                group,
+                namespace,
+                block,
+                ..
+            } => {
                 self.dp_rank = Some(stream.dp_rank);
                 self.removed += 1;
                 self.removed_from_device += usize::from(matches!(tier, Tier::Device));
                 if is_tracked(&&block) && group == Group(0) {
                     let key = (block.0, name_hash(namespace.lora.as_deref()));
-                    self.tracked.push(BlockChange::Removed(key, tier_number(tier)));
+                    self.tracked
+                        .push(BlockChange::Removed(key, tier_number(tier)));
                 }
             }
             ChangeEvent::Cleared { stream, tier, .. } => {
                 self.dp_rank = Some(stream.dp_rank);
-                self.tracked.push(BlockChange::Cleared(tier.map(tier_number)));
+                self.tracked
+                    .push(BlockChange::Cleared(tier.map(tier_number)));
             }
             ChangeEvent::Unregistered { .. } => self.is_unregistered = true,
-            ChangeEvent::Gap { .. } | ChangeEvent::Generation { .. } | ChangeEvent::Registered { .. } => {}
+            ChangeEvent::Gap { .. }
+            | ChangeEvent::Generation { .. }
+            | ChangeEvent::Registered { .. } => {}
         }
     }
 
@@ -212,10 +239,15 @@ impl BlockCopy {
         matched: usize,
         last_use: &mut u64,
     ) -> Option<BlockAge> {
-        let turnovers = |blocks: u64| stream.capacity.map_or(0.0, |size| blocks as f64 / size.max(1) as f64);
+        let turnovers = |blocks: u64| {
+            stream
+                .capacity
+                .map_or(0.0, |size| blocks as f64 / size.max(1) as f64)
+        };
         if position >= matched {
             let is_evicted = self.tiers == 0 && self.epoch >= stream.epochs[DEVICE];
-            return is_evicted.then(|| BlockAge::Evicted(turnovers(stream.clock.saturating_sub(self.clock))));
+            return is_evicted
+                .then(|| BlockAge::Evicted(turnovers(stream.clock.saturating_sub(self.clock))));
         }
         if !self.is_held(Some(stream)) {
             return None;
@@ -223,7 +255,9 @@ impl BlockCopy {
         *last_use = self.clock.max(*last_use);
         // Engines evict a prompt from its end, and must also keep the space of running requests.
         let ahead = (position + stream.reserved) as u64;
-        Some(BlockAge::Cached(turnovers(stream.clock.saturating_sub(*last_use) + ahead)))
+        Some(BlockAge::Cached(turnovers(
+            stream.clock.saturating_sub(*last_use) + ahead,
+        )))
     }
 }
 
@@ -288,8 +322,13 @@ impl BlockHistory {
             self.remove_worker(&changes.worker.id);
             return computed;
         }
-        let Some(dp_rank) = changes.dp_rank else { return computed };
-        let key = stream_key(StreamRef { worker: &changes.worker.id, dp_rank });
+        let Some(dp_rank) = changes.dp_rank else {
+            return computed;
+        };
+        let key = stream_key(StreamRef {
+            worker: &changes.worker.id,
+            dp_rank,
+        });
         self.update_stream(key, changes, now_ms);
         let block_size = changes.hashing.map_or(0.0, |(size, _)| f64::from(size));
         let mut visits = 0;
@@ -297,12 +336,18 @@ impl BlockHistory {
             match *change {
                 BlockChange::Cleared(tier) => self.clear(key, tier, now_ms),
                 // The threshold may have fallen since the changes were collected.
-                BlockChange::Stored(block, _) | BlockChange::Removed(block, _) | BlockChange::Used(block)
+                BlockChange::Stored(block, _)
+                | BlockChange::Removed(block, _)
+                | BlockChange::Used(block)
                     if block.0 > self.threshold || visits > MAX_VISITS => {}
                 BlockChange::Stored(block, tier) => {
                     let source = (tier == DEVICE).then(|| self.source(key, block));
-                    if let Some(source @ (BlockSource::Computed | BlockSource::Recomputed)) = source {
-                        computed.add_block(block_size * self.weight(), source == BlockSource::Recomputed);
+                    if let Some(source @ (BlockSource::Computed | BlockSource::Recomputed)) = source
+                    {
+                        computed.add_block(
+                            block_size * self.weight(),
+                            source == BlockSource::Recomputed,
+                        );
                     }
                     visits += self.update_copy(key, block, now_ms, |tiers| tiers | (1 << tier));
                 }
@@ -325,12 +370,16 @@ impl BlockHistory {
     fn update_stream(&mut self, key: StreamKey, changes: &BlockChanges, now_ms: u64) {
         let stream = self.streams.entry(key).or_insert_with(|| {
             self.epoch = self.epoch.wrapping_add(1);
-            StreamHistory { epochs: [self.epoch; TIERS], ..StreamHistory::default() }
+            StreamHistory {
+                epochs: [self.epoch; TIERS],
+                ..StreamHistory::default()
+            }
         });
         stream.clock += changes.stored as u64;
         stream.capacity = changes.capacity.or(stream.capacity);
         // Limited, because engines also evict for partial blocks, which they never store.
-        let reserved = (stream.reserved + changes.removed_from_device).saturating_sub(changes.stored);
+        let reserved =
+            (stream.reserved + changes.removed_from_device).saturating_sub(changes.stored);
         stream.reserved = reserved.min(stream.capacity.unwrap_or(0) / 4);
         stream.is_hybrid |= changes.is_hybrid;
         stream.is_decoder = is_decoder(&changes.worker);
@@ -343,12 +392,18 @@ impl BlockHistory {
 
     /// Returns where a stream got a block that it is about to store on the device.
     fn source(&self, key: StreamKey, block: BlockKey) -> BlockSource {
-        if self.streams.get(&key).is_some_and(|stream| stream.is_decoder) {
+        if self
+            .streams
+            .get(&key)
+            .is_some_and(|stream| stream.is_decoder)
+        {
             return BlockSource::Transferred;
         }
         let mut source = BlockSource::Computed;
         for copy in self.blocks.get(&block).into_iter().flatten() {
-            let Some(holder) = self.streams.get(&copy.stream) else { continue };
+            let Some(holder) = self.streams.get(&copy.stream) else {
+                continue;
+            };
             match copy.held_tiers(holder) {
                 0 => {}
                 tiers if copy.stream == key || tiers & (1 << EXTERNAL) != 0 => {
@@ -369,7 +424,9 @@ impl BlockHistory {
         now_ms: u64,
         change: impl Fn(u8) -> u8,
     ) -> usize {
-        let Some(stream) = self.streams.get(&key) else { return 0 };
+        let Some(stream) = self.streams.get(&key) else {
+            return 0;
+        };
         let copies = self.blocks.entry(block).or_default();
         let mut new = BlockCopy {
             stream: key,
@@ -415,7 +472,10 @@ impl BlockHistory {
         let Some((copies, stream)) = self.blocks.get_mut(&block).zip(self.streams.get(&key)) else {
             return 0;
         };
-        if let Some(copy) = copies.iter_mut().find(|copy| copy.stream == key && copy.tiers != 0) {
+        if let Some(copy) = copies
+            .iter_mut()
+            .find(|copy| copy.stream == key && copy.tiers != 0)
+        {
             copy.clock = stream.clock;
             copy.seen_ms = now_ms;
         }
@@ -423,7 +483,9 @@ impl BlockHistory {
     }
 
     fn clear(&mut self, key: StreamKey, tier: Option<usize>, now_ms: u64) {
-        let Some(stream) = self.streams.get_mut(&key) else { return };
+        let Some(stream) = self.streams.get_mut(&key) else {
+            return;
+        };
         self.epoch = self.epoch.wrapping_add(1);
         stream.epochs[tier.map_or(0..TIERS, |tier| tier..tier + 1)].fill(self.epoch);
         stream.cleared_ms = now_ms;
@@ -442,8 +504,16 @@ impl BlockHistory {
         let best = matched.values().copied().max().unwrap_or(0);
         // From the end, because a request that used a block has also used all blocks before it.
         let mut last_uses = HashMap::<StreamKey, u64>::default();
-        for (i, hash) in hashes.iter().enumerate().rev().filter(|(_, hash)| hash.0 <= self.threshold) {
-            let copies = self.blocks.get(&(hash.0, lora)).map_or(&[][..], SmallVec::as_slice);
+        for (i, hash) in hashes
+            .iter()
+            .enumerate()
+            .rev()
+            .filter(|(_, hash)| hash.0 <= self.threshold)
+        {
+            let copies = self
+                .blocks
+                .get(&(hash.0, lora))
+                .map_or(&[][..], SmallVec::as_slice);
             found.visits += 1 + copies.len();
             if found.visits > MAX_VISITS {
                 break;
@@ -457,7 +527,9 @@ impl BlockHistory {
                 }
                 was_evicted |= copy.tiers == 0;
                 was_cleared |= copy.tiers != 0 && !copy.is_held(stream);
-                let Some((stream, &matched)) = stream.zip(matched.get(&copy.stream)) else { continue };
+                let Some((stream, &matched)) = stream.zip(matched.get(&copy.stream)) else {
+                    continue;
+                };
                 let last_use = last_uses.entry(copy.stream).or_default();
                 if let Some(age) = copy.age(stream, i, matched, last_use) {
                     found.all.add(age, weight);
@@ -465,7 +537,9 @@ impl BlockHistory {
                 }
             }
             // A matched block has no cached copy here if it came from a snapshot.
-            if let Some(age) = youngest.filter(|age| i >= best || matches!(age, BlockAge::Cached(_))) {
+            if let Some(age) =
+                youngest.filter(|age| i >= best || matches!(age, BlockAge::Cached(_)))
+            {
                 found.youngest.add(age, weight);
             }
             if i >= best && was_evicted {

@@ -5,14 +5,18 @@ use kvindex_core::hash::HashScheme;
 use kvindex_core::ids::Group;
 use kvindex_core::state::ChangeEvent;
 use kvindex_core::worker::Namespace;
-use kvindex_core::{BatchSeq, DpRank, Prompt, Query, SequenceHash, StreamId, Tier, WorkerId, WorkerSpec};
+use kvindex_core::{
+    BatchSeq, DpRank, Prompt, Query, SequenceHash, StreamId, Tier, WorkerId, WorkerSpec,
+};
 use kvindex_engines::{EngineAddress, PromptCounters};
 use std::ops::Range;
 
 use super::*;
 
 fn hashes(blocks: Range<u64>) -> Vec<SequenceHash> {
-    blocks.map(|block| SequenceHash(xxhash_rust::xxh3::xxh3_64(&block.to_le_bytes()))).collect()
+    blocks
+        .map(|block| SequenceHash(xxhash_rust::xxh3::xxh3_64(&block.to_le_bytes())))
+        .collect()
 }
 
 /// Returns a worker whose role is its name.
@@ -30,8 +34,14 @@ fn apply(hits: &ModelHits, steps: &str, blocks: Range<u64>, now_ms: u64) {
         scheme: HashScheme::default(),
     };
     let (blocks, batch, group) = (&hashes(blocks), BatchSeq(0), Group(0));
-    for words in steps.split(", ").map(|step| Vec::from_iter(step.split(' '))) {
-        let stream = &StreamId { worker: worker(words[0]).id, dp_rank: DpRank(0) };
+    for words in steps
+        .split(", ")
+        .map(|step| Vec::from_iter(step.split(' ')))
+    {
+        let stream = &StreamId {
+            worker: worker(words[0]).id,
+            dp_rank: DpRank(0),
+        };
         let tier = &match words.get(2) {
             None => Tier::Device,
             Some(&"host") => Tier::Host,
@@ -49,10 +59,23 @@ fn apply(hits: &ModelHits, steps: &str, blocks: Range<u64>, now_ms: u64) {
                 before: &[],
             }),
             "removes" => blocks.iter().for_each(|&block| {
-                changes.record(ChangeEvent::Removed { stream, batch, tier, group, namespace, block });
+                changes.record(ChangeEvent::Removed {
+                    stream,
+                    batch,
+                    tier,
+                    group,
+                    namespace,
+                    block,
+                });
             }),
-            "clears" => changes.record(ChangeEvent::Cleared { stream, tier: Some(tier), blocks: 1 }),
-            _ => changes.record(ChangeEvent::Unregistered { worker: &stream.worker }),
+            "clears" => changes.record(ChangeEvent::Cleared {
+                stream,
+                tier: Some(tier),
+                blocks: 1,
+            }),
+            _ => changes.record(ChangeEvent::Unregistered {
+                worker: &stream.worker,
+            }),
         }
         hits.apply(&changes, now_ms);
     }
@@ -65,10 +88,22 @@ fn miss(hits: &ModelHits, blocks: Range<u64>, now_ms: u64) -> u32 {
 
 /// Like [`miss`], for the beginning of a request with about `total_tokens`.
 fn miss_of_beginning(hits: &ModelHits, blocks: Range<u64>, total_tokens: u64, now_ms: u64) -> u32 {
-    let (hashes, context) = (hashes(blocks), QueryContext { will_report: true, total_tokens });
+    let (hashes, context) = (
+        hashes(blocks),
+        QueryContext {
+            will_report: true,
+            total_tokens,
+        },
+    );
     let query = Query::new("m", Prompt::SequenceHashes(&hashes)).with_block_size(Some(1));
-    hits.record(total_tokens.max(hashes.len() as u64), &query, &FleetMatches::default(), context, now_ms)
-        .unwrap()
+    hits.record(
+        total_tokens.max(hashes.len() as u64),
+        &query,
+        &FleetMatches::default(),
+        context,
+        now_ms,
+    )
+    .unwrap()
 }
 
 /// Returns a report that worker `a` has served a sample.
@@ -129,7 +164,11 @@ fn a_block_in_use_for_days_counts_as_cleared_after_a_restart() {
         hits.report(served(sample), &worker("a"), later_ms);
         apply(&hits, restart, 0..10, later_ms);
         miss(&hits, 0..10, later_ms);
-        assert_eq!(hits.timeline(1, later_ms).total().tokens(Bin::Cleared), 10, "{restart}");
+        assert_eq!(
+            hits.timeline(1, later_ms).total().tokens(Bin::Cleared),
+            10,
+            "{restart}"
+        );
     }
 }
 
@@ -157,7 +196,10 @@ fn old_minutes_become_hours_and_then_expire() {
         assert!(timeline.periods().count() <= 61 + 25);
     }
     for minutes in [15, 60, 1440] {
-        assert_eq!(timeline.window(minutes * 60_000, end_ms).total().samples, minutes as f64 + 1.0);
+        assert_eq!(
+            timeline.window(minutes * 60_000, end_ms).total().samples,
+            minutes as f64 + 1.0
+        );
     }
 }
 
@@ -184,7 +226,11 @@ fn the_served_prefill_worker_counts_in_any_order_of_reports() {
         }
         hits.run_checks(10_000, |_, _| None);
         for counts in [hits.total(), hits.timeline(1, now_ms).total()] {
-            assert_eq!((counts.tokens(Bin::Reused), counts.prompt_tokens()), (4, 10), "{reports:?}");
+            assert_eq!(
+                (counts.tokens(Bin::Reused), counts.prompt_tokens()),
+                (4, 10),
+                "{reports:?}"
+            );
         }
     }
 }
@@ -192,7 +238,10 @@ fn the_served_prefill_worker_counts_in_any_order_of_reports() {
 #[test]
 fn a_check_fails_only_if_the_prompt_is_still_missing_later() {
     // The match at the first and at the second check, and the numbers of checks, mismatches and stale streams.
-    let (live, suspect) = (|tokens| Some((tokens, true)), |tokens| Some((tokens, false)));
+    let (live, suspect) = (
+        |tokens| Some((tokens, true)),
+        |tokens| Some((tokens, false)),
+    );
     for (first, second, expected) in [
         (live(9), live(0), [1.0, 0.0, 0.0]),
         (live(3), live(9), [1.0, 0.0, 0.0]),
@@ -206,10 +255,16 @@ fn a_check_fails_only_if_the_prompt_is_still_missing_later() {
         let sample = miss(&hits, 0..10, 1);
         hits.report(served(sample), &worker("a"), 1);
         for (found, now_ms) in [(first, 3_000), (first, 4_000), (second, 12_000)] {
-            hits.run_checks(now_ms, |_, _| found.map(|(tokens, is_live)| StoredPrefix { tokens, is_live }));
+            hits.run_checks(now_ms, |_, _| {
+                found.map(|(tokens, is_live)| StoredPrefix { tokens, is_live })
+            });
         }
         let total = hits.total();
-        let counted = [total.checks, total.mismatched.requests, total.stale.requests];
+        let counted = [
+            total.checks,
+            total.mismatched.requests,
+            total.stale.requests,
+        ];
         assert_eq!(counted, expected, "{first:?} {second:?}");
     }
 }
@@ -221,7 +276,11 @@ fn queries_do_bounded_work_and_do_not_thin_out_the_history() {
         apply(&hits, &format!("w{stream} stores"), 0..1, 0);
     }
     let repeated = hashes(0..1).repeat(100_000);
-    let found = hits.state.lock().history.look_up(&repeated, 0, &HashMap::default(), 0);
+    let found = hits
+        .state
+        .lock()
+        .history
+        .look_up(&repeated, 0, &HashMap::default(), 0);
     assert!(found.visits < 5 * MAX_HISTORY, "{found:?}");
     miss(&hits, 0..100_000, 0);
     assert_eq!(hits.state.lock().history.threshold, u64::MAX);
@@ -232,7 +291,9 @@ fn a_burst_of_misses_on_one_evicted_block_does_not_change_many_later_prompts() {
     let hits = ModelHits::new("t", "m", 0);
     hits.limit_history(100, 0);
     apply(&hits, "a stores, a removes", 0..1000, 0);
-    let tracked = (0..1000).min_by_key(|block| hashes(*block..block + 1)).unwrap();
+    let tracked = (0..1000)
+        .min_by_key(|block| hashes(*block..block + 1))
+        .unwrap();
     for _ in 0..1000 {
         miss(&hits, tracked..tracked + 1, 0);
     }
@@ -246,21 +307,50 @@ fn a_model_without_workers_is_kept_for_a_day_or_until_its_place_is_needed() {
     let tracker = HitTracker::default();
     tracker.add("a", "old", 0);
     tracker.mark_unused("a", "old", 0);
-    assert_eq!((tracker.all(RETENTION_MS).len(), tracker.all(RETENTION_MS + 1).len()), (1, 0));
+    assert_eq!(
+        (
+            tracker.all(RETENTION_MS).len(),
+            tracker.all(RETENTION_MS + 1).len()
+        ),
+        (1, 0)
+    );
     tracker.add("a", "old", 0);
-    assert_eq!(tracker.all(RETENTION_MS + 1).len(), 1, "a worker has returned");
+    assert_eq!(
+        tracker.all(RETENTION_MS + 1).len(),
+        1,
+        "a worker has returned"
+    );
     tracker.mark_unused("a", "old", 0);
     tracker.add("b", "old", 0);
     tracker.mark_unused("b", "old", 0);
     (0..MAX_MODELS).for_each(|model| tracker.add("a", &model.to_string(), 0));
     assert!(tracker.get("a", "old").is_none() && tracker.all(0).len() < MAX_MODELS);
     tracker.add("b", "m", 0);
-    assert!(tracker.get("b", "old").is_some(), "another tenant's models do not replace it");
-    assert_eq!(tracker.get("b", "m").unwrap().state.lock().history.max_copies, MAX_HISTORY);
+    assert!(
+        tracker.get("b", "old").is_some(),
+        "another tenant's models do not replace it"
+    );
+    assert_eq!(
+        tracker
+            .get("b", "m")
+            .unwrap()
+            .state
+            .lock()
+            .history
+            .max_copies,
+        MAX_HISTORY
+    );
 }
 
 fn unmatched(hits: &ModelHits, reason: &str, prompt_tokens: u64, cached_tokens: Option<u64>) {
-    hits.record_unmatched(&UnmatchedRequest { reason: reason.into(), prompt_tokens, cached_tokens }, 0);
+    hits.record_unmatched(
+        &UnmatchedRequest {
+            reason: reason.into(),
+            prompt_tokens,
+            cached_tokens,
+        },
+        0,
+    );
 }
 
 fn all_counts(hits: &ModelHits) -> HitCounts {
@@ -279,16 +369,38 @@ fn a_query_of_a_beginning_counts_the_whole_request_and_is_not_checked() {
         let hits = ModelHits::new("t", "m", 0);
         apply(&hits, "a stores", 20..21, 1);
         let sample = miss_of_beginning(&hits, 0..10, 100, 1);
-        hits.report(RouteReport { prompt_tokens, cached_tokens, ..served(sample) }, &worker("a"), 1);
+        hits.report(
+            RouteReport {
+                prompt_tokens,
+                cached_tokens,
+                ..served(sample)
+            },
+            &worker("a"),
+            1,
+        );
         for now_ms in [3_000, 12_000] {
-            hits.run_checks(now_ms, |_, _| Some(StoredPrefix { tokens: 3, is_live: true }));
+            hits.run_checks(now_ms, |_, _| {
+                Some(StoredPrefix {
+                    tokens: 3,
+                    is_live: true,
+                })
+            });
         }
         for counts in [hits.total(), all_counts(&hits)] {
             let bins = [Bin::Reused, Bin::NeverSeen, Bin::NotQueried, Bin::Unknown];
-            assert_eq!((bins.map(|bin| counts.tokens(bin)), counts.checks), (expected, 0.0));
-            let groups = counts.requests.iter().map(|(scope, sum)| (scope.names(), sum.requests, sum.tokens));
+            assert_eq!(
+                (bins.map(|bin| counts.tokens(bin)), counts.checks),
+                (expected, 0.0)
+            );
+            let groups = counts
+                .requests
+                .iter()
+                .map(|(scope, sum)| (scope.names(), sum.requests, sum.tokens));
             let tokens = prompt_tokens.unwrap_or(100) as f64;
-            assert_eq!(Vec::from_iter(groups), [(("estimated", "known_beginning"), 1.0, tokens)]);
+            assert_eq!(
+                Vec::from_iter(groups),
+                [(("estimated", "known_beginning"), 1.0, tokens)]
+            );
         }
     }
 }
@@ -301,25 +413,37 @@ fn sampled_and_unmatched_requests_add_up_to_the_true_hit_rate() {
     let (mut tokens, mut cached) = (0, 0);
     for now_ms in 0..30_000 {
         // The estimate in the query, the true length, and the cached tokens.
-        let (total_tokens, prompt, hit) = [(0, 100, 80), (300, 400, 360), (0, 200, 20)][now_ms as usize % 3];
+        let (total_tokens, prompt, hit) =
+            [(0, 100, 80), (300, 400, 360), (0, 200, 20)][now_ms as usize % 3];
         (tokens, cached) = (tokens + prompt, cached + hit);
-        let context = QueryContext { will_report: true, total_tokens };
-        let sample = hits
-            .sample(&query, context)
-            .and_then(|weight| hits.record(weight, &query, &FleetMatches::default(), context, now_ms));
+        let context = QueryContext {
+            will_report: true,
+            total_tokens,
+        };
+        let sample = hits.sample(&query, context).and_then(|weight| {
+            hits.record(weight, &query, &FleetMatches::default(), context, now_ms)
+        });
         if now_ms % 3 == 2 {
             // The node has answered, but too late for the router.
             unmatched(&hits, "index_unavailable", prompt, Some(hit));
         } else if let Some(sample) = sample {
-            let report =
-                RouteReport { prompt_tokens: Some(prompt), cached_tokens: Some(hit), ..served(sample) };
+            let report = RouteReport {
+                prompt_tokens: Some(prompt),
+                cached_tokens: Some(hit),
+                ..served(sample)
+            };
             hits.report(report, &worker("a"), now_ms);
         }
     }
     let counts = all_counts(&hits);
-    assert!(counts.samples < 3000.0, "most queries are not sampled: {}", counts.samples);
     assert!(
-        (counts.hit_rate().unwrap() - f64::from(cached as u32) / f64::from(tokens as u32)).abs() < 0.02,
+        counts.samples < 3000.0,
+        "most queries are not sampled: {}",
+        counts.samples
+    );
+    assert!(
+        (counts.hit_rate().unwrap() - f64::from(cached as u32) / f64::from(tokens as u32)).abs()
+            < 0.02,
         "{counts:?}"
     );
 }
@@ -331,10 +455,22 @@ fn reasons_are_bounded_and_no_request_is_lost() {
     (0..1000).for_each(|number| unmatched(&hits, &format!("reason_{number}"), 1, Some(5)));
     let counts = all_counts(&hits);
     assert!(counts.requests.iter().count() < 30);
-    assert_eq!(counts.requests.iter().map(|(_, sum)| sum.requests).sum::<f64>(), 1001.0);
+    assert_eq!(
+        counts
+            .requests
+            .iter()
+            .map(|(_, sum)| sum.requests)
+            .sum::<f64>(),
+        1001.0
+    );
     assert!(summary(&counts).starts_with("The hit rate is at least 10 %; for 90 % of the tokens"));
-    let [finding] = &findings(&counts)[..] else { panic!("{counts:?}") };
-    assert!(finding.message.ends_with("because of tokenizer_failed."), "{finding:?}");
+    let [finding] = &findings(&counts)[..] else {
+        panic!("{counts:?}")
+    };
+    assert!(
+        finding.message.ends_with("because of tokenizer_failed."),
+        "{finding:?}"
+    );
 }
 
 /// Returns statistics with readings of one engine's counters: time, tokens and cached tokens.
@@ -344,7 +480,12 @@ fn with_readings(name: &str, readings: &[(u64, u64, u64)]) -> ModelHits {
     for &(now_ms, tokens, cached) in readings {
         // Two pods of the engine have the same address.
         for pod in [name, "follower"] {
-            hits.read_counters(&worker(pod), &address, PromptCounters { tokens, cached }, now_ms);
+            hits.read_counters(
+                &worker(pod),
+                &address,
+                PromptCounters { tokens, cached },
+                now_ms,
+            );
         }
     }
     hits
@@ -353,11 +494,36 @@ fn with_readings(name: &str, readings: &[(u64, u64, u64)]) -> ModelHits {
 #[test]
 fn only_increases_of_the_engines_counters_count() {
     for (case, name, readings, expected) in [
-        ("earlier traffic", "a", [(0, 900, 800), (1, 950, 810), (2, 1000, 830)], (100.0, 30.0)),
-        ("restart", "a", [(0, 900, 800), (1, 950, 810), (2, 50, 20)], (100.0, 30.0)),
-        ("restart, then more tokens", "a", [(0, 40, 30), (1, 40, 30), (2, 100, 20)], (100.0, 20.0)),
-        ("long pause", "a", [(0, 0, 0), (3_600_000, 900, 800), (3_600_001, 1000, 830)], (100.0, 30.0)),
-        ("decode worker", "decode", [(0, 0, 0), (1, 50, 50), (2, 100, 100)], (0.0, 0.0)),
+        (
+            "earlier traffic",
+            "a",
+            [(0, 900, 800), (1, 950, 810), (2, 1000, 830)],
+            (100.0, 30.0),
+        ),
+        (
+            "restart",
+            "a",
+            [(0, 900, 800), (1, 950, 810), (2, 50, 20)],
+            (100.0, 30.0),
+        ),
+        (
+            "restart, then more tokens",
+            "a",
+            [(0, 40, 30), (1, 40, 30), (2, 100, 20)],
+            (100.0, 20.0),
+        ),
+        (
+            "long pause",
+            "a",
+            [(0, 0, 0), (3_600_000, 900, 800), (3_600_001, 1000, 830)],
+            (100.0, 30.0),
+        ),
+        (
+            "decode worker",
+            "decode",
+            [(0, 0, 0), (1, 50, 50), (2, 100, 100)],
+            (0.0, 0.0),
+        ),
     ] {
         let hits = with_readings(name, &readings);
         let mut timeline = hits.timeline(RETENTION_MS, 0);
@@ -376,15 +542,27 @@ fn a_difference_from_the_engines_is_named_with_its_cause() {
         (Some(800), 2000, 1600, None),
         // The latest requests are not in the counters yet.
         (Some(800), 500, 300, None),
-        (Some(800), 2000, 1000, Some("80 %, the engines 50 %. No router has reported 50 %")),
+        (
+            Some(800),
+            2000,
+            1000,
+            Some("80 %, the engines 50 %. No router has reported 50 %"),
+        ),
         (Some(800), 1000, 760, Some("the same amount")),
         (None, 1000, 500, Some("lack cached_tokens")),
     ] {
         let hits = with_readings("a", &[(0, 0, 0), (1, tokens, cached)]);
         unmatched(&hits, "reason", 1000, own_cached);
-        let found = findings(&all_counts(&hits)).into_iter().find(|found| found.cause == "engines_differ");
-        let is_expected =
-            found.as_ref().map(|found| expected.is_some_and(|part| found.message.contains(part)));
-        assert_eq!(is_expected, expected.map(|_| true), "{tokens} {cached}: {found:?}");
+        let found = findings(&all_counts(&hits))
+            .into_iter()
+            .find(|found| found.cause == "engines_differ");
+        let is_expected = found
+            .as_ref()
+            .map(|found| expected.is_some_and(|part| found.message.contains(part)));
+        assert_eq!(
+            is_expected,
+            expected.map(|_| true),
+            "{tokens} {cached}: {found:?}"
+        );
     }
 }

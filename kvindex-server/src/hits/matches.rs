@@ -28,14 +28,29 @@ impl FleetMatches {
     /// # Errors
     /// Returns an error if the query is invalid.
     pub fn find(index: &KvIndex, query: &Query<'_>) -> Result<Self, QueryError> {
-        let key = |id: &StreamId| stream_key(StreamRef { worker: &id.worker, dp_rank: id.dp_rank });
-        let only_decoders = Filter { role: Some(DECODE_ROLE), ..Filter::default() };
-        let no_prompt = Query::tokens(query.model, &[]).with_tenant(query.tenant).with_top_k(Some(0));
+        let key = |id: &StreamId| {
+            stream_key(StreamRef {
+                worker: &id.worker,
+                dp_rank: id.dp_rank,
+            })
+        };
+        let only_decoders = Filter {
+            role: Some(DECODE_ROLE),
+            ..Filter::default()
+        };
+        let no_prompt = Query::tokens(query.model, &[])
+            .with_tenant(query.tenant)
+            .with_top_k(Some(0));
         let decoders = index.find(&no_prompt.with_filter(only_decoders))?.lengths;
         let decoders: HashSet<StreamKey> = decoders.iter().map(|(id, _)| key(id)).collect();
 
-        let unfiltered = query.clone().with_filter(Filter::default()).with_min_blocks(0);
-        let lengths = index.find(&unfiltered.with_top_k(Some(0)).with_stamp_lengths(true))?.lengths;
+        let unfiltered = query
+            .clone()
+            .with_filter(Filter::default())
+            .with_min_blocks(0);
+        let lengths = index
+            .find(&unfiltered.with_top_k(Some(0)).with_stamp_lengths(true))?
+            .lengths;
         let mut matches = Self::default();
         for length in lengths.stamped().into_iter().flatten() {
             let key = key(length.id);

@@ -65,7 +65,8 @@ struct TrackedModel {
 
 impl TrackedModel {
     fn is_expired(&self, now_ms: u64) -> bool {
-        self.unused_since_ms.is_some_and(|since| since + RETENTION_MS < now_ms)
+        self.unused_since_ms
+            .is_some_and(|since| since + RETENTION_MS < now_ms)
     }
 }
 
@@ -85,15 +86,32 @@ impl HitTracker {
     pub(crate) fn all(&self, now_ms: u64) -> Vec<Arc<ModelHits>> {
         let tenants = self.0.read();
         let models = tenants.values().flat_map(HashMap::values);
-        models.filter(|model| !model.is_expired(now_ms)).map(|model| Arc::clone(&model.hits)).collect()
+        models
+            .filter(|model| !model.is_expired(now_ms))
+            .map(|model| Arc::clone(&model.hits))
+            .collect()
     }
 
     /// Returns the most frequent prefixes of each tenant that `is_visible` accepts, for its models that have workers.
-    pub(crate) fn hot_prefixes(&self, is_visible: impl Fn(&str) -> bool, now_ms: u64) -> Vec<HotTenant> {
+    pub(crate) fn hot_prefixes(
+        &self,
+        is_visible: impl Fn(&str) -> bool,
+        now_ms: u64,
+    ) -> Vec<HotTenant> {
         let mut used = BTreeMap::<String, Vec<Arc<ModelHits>>>::new();
-        for (tenant, models) in self.0.read().iter().filter(|(tenant, _)| is_visible(tenant)) {
-            for model in models.values().filter(|model| model.unused_since_ms.is_none()) {
-                used.entry(tenant.clone()).or_default().push(Arc::clone(&model.hits));
+        for (tenant, models) in self
+            .0
+            .read()
+            .iter()
+            .filter(|(tenant, _)| is_visible(tenant))
+        {
+            for model in models
+                .values()
+                .filter(|model| model.unused_since_ms.is_none())
+            {
+                used.entry(tenant.clone())
+                    .or_default()
+                    .push(Arc::clone(&model.hits));
             }
         }
         let list = |hits: &Arc<ModelHits>| hits.hot_prefixes(now_ms);
@@ -105,11 +123,15 @@ impl HitTracker {
     /// Starts to count for a model that has a worker. Do not call it with the index locked.
     pub(crate) fn add(&self, tenant: &str, model: &str, now_ms: u64) {
         let mut tenants = self.0.write();
-        if let Some(known) = tenants.get_mut(tenant).and_then(|models| models.get_mut(model)) {
+        if let Some(known) = tenants
+            .get_mut(tenant)
+            .and_then(|models| models.get_mut(model))
+        {
             known.unused_since_ms = None;
             return;
         }
-        let free = |tenants: &Tenants| MAX_MODELS - tenants.values().map(HashMap::len).sum::<usize>();
+        let free =
+            |tenants: &Tenants| MAX_MODELS - tenants.values().map(HashMap::len).sum::<usize>();
         let has_space = |tenants: &Tenants| {
             is_within_fair_share(tenants.get(tenant).map_or(0, HashMap::len), free(tenants))
         };
@@ -124,14 +146,24 @@ impl HitTracker {
         tenants.retain(|_, models| !models.is_empty());
         if has_space(&tenants) {
             let hits = Arc::new(ModelHits::new(tenant, model, now_ms));
-            let tracked = TrackedModel { hits, unused_since_ms: None };
-            tenants.entry(tenant.into()).or_default().insert(model.into(), tracked);
+            let tracked = TrackedModel {
+                hits,
+                unused_since_ms: None,
+            };
+            tenants
+                .entry(tenant.into())
+                .or_default()
+                .insert(model.into(), tracked);
         }
         // Tenants get equal shares, so that one with many models cannot take the history of the others.
         let mut limits = Vec::new();
         for models in tenants.values() {
             let copies = MAX_HISTORY.min(MAX_HISTORIES / tenants.len() / models.len());
-            limits.extend(models.values().map(|model| (Arc::clone(&model.hits), copies)));
+            limits.extend(
+                models
+                    .values()
+                    .map(|model| (Arc::clone(&model.hits), copies)),
+            );
         }
         // Queries must not wait while histories shrink or are freed.
         drop(tenants);
@@ -143,7 +175,12 @@ impl HitTracker {
 
     /// Records that a model's last worker has left.
     pub(crate) fn mark_unused(&self, tenant: &str, model: &str, now_ms: u64) {
-        if let Some(known) = self.0.write().get_mut(tenant).and_then(|models| models.get_mut(model)) {
+        if let Some(known) = self
+            .0
+            .write()
+            .get_mut(tenant)
+            .and_then(|models| models.get_mut(model))
+        {
             known.unused_since_ms.get_or_insert(now_ms);
         }
     }

@@ -294,14 +294,22 @@ impl ModelHits {
         now_ms: u64,
     ) {
         let queries = weight as f64 / context.request_tokens(query) as f64;
-        let sampled = held.map(|held| SampledQuery { lora: query.lora, held });
-        self.prefixes.lock().record(Duration::from_millis(now_ms), queries, sampled.as_ref());
+        let sampled = held.map(|held| SampledQuery {
+            lora: query.lora,
+            held,
+        });
+        self.prefixes
+            .lock()
+            .record(Duration::from_millis(now_ms), queries, sampled.as_ref());
     }
 
     /// Returns the hot prefixes, and the number of queries per second.
     pub(super) fn hot_prefixes(&self, now_ms: u64) -> (Vec<HotPrefix>, f64) {
-        self.sampler.reset_if_idle(&self.state.lock().window, now_ms);
-        self.prefixes.lock().list(&self.model, Duration::from_millis(now_ms))
+        self.sampler
+            .reset_if_idle(&self.state.lock().window, now_ms);
+        self.prefixes
+            .lock()
+            .list(&self.model, Duration::from_millis(now_ms))
     }
 
     /// Records a sampled query with the matches of all its streams. Returns the sample's id if a report will
@@ -315,13 +323,20 @@ impl ModelHits {
         now_ms: u64,
     ) -> Option<u32> {
         let hashing = self.state.lock().history.hashing;
-        let hashing = hashing.filter(|(size, _)| query.block_size.is_none_or(|asked| asked == *size));
+        let hashing =
+            hashing.filter(|(size, _)| query.block_size.is_none_or(|asked| asked == *size));
         let hashes = hashing.map(|(size, scheme)| query.block_hashes(size, scheme).into_owned());
         let state = &mut *self.state.lock();
         let (mut sample, visits) =
             state.analyse(weight, query, context, matches, hashing.zip(hashes), now_ms);
         let work = visits + sample.hashes.len() + WORK_PER_STREAM * matches.streams.len();
-        self.sampler.adapt(&mut state.window, weight, context.request_tokens(query), work, now_ms);
+        self.sampler.adapt(
+            &mut state.window,
+            weight,
+            context.request_tokens(query),
+            work,
+            now_ms,
+        );
         sample.count(state.timeline.at(now_ms), 1.0);
         if !context.will_report {
             sample.count(&mut state.total, 1.0);
@@ -345,43 +360,75 @@ impl ModelHits {
         // An id is the lower half of the sample's number.
         let age = (state.next_number as u32).wrapping_sub(report.sample);
         let number = state.next_number.wrapping_sub(age.into());
-        let Some(sample) = state.open.get_mut(&number) else { return };
+        let Some(sample) = state.open.get_mut(&number) else {
+            return;
+        };
         let is_decoder = is_decoder(worker);
-        if sample.route.as_ref().is_some_and(|route| !route.is_replaced_by(is_decoder)) {
+        if sample
+            .route
+            .as_ref()
+            .is_some_and(|route| !route.is_replaced_by(is_decoder))
+        {
             return;
         }
-        let key = stream_key(StreamRef { worker: &report.worker, dp_rank: report.dp_rank });
+        let key = stream_key(StreamRef {
+            worker: &report.worker,
+            dp_rank: report.dp_rank,
+        });
         let earlier = sample.route.as_ref().filter(|route| route.key == key);
         if earlier.is_none() {
-            state.history.mark_prompt_used(key, &sample.hashes, name_hash(sample.lora.as_deref()), now_ms);
+            state.history.mark_prompt_used(
+                key,
+                &sample.hashes,
+                name_hash(sample.lora.as_deref()),
+                now_ms,
+            );
         }
         // A prefill worker releases the blocks long before the response ends.
         let clock = match earlier.filter(|_| worker.role.as_deref() == Some("prefill")) {
             Some(route) => route.clock,
-            None => state.history.streams.get(&key).map_or(0, |stream| stream.clock),
+            None => state
+                .history
+                .streams
+                .get(&key)
+                .map_or(0, |stream| stream.clock),
         };
         if report.served {
             state.checks.insert((now_ms + EVENT_DELAY_MS, number));
         }
         let counts = state.timeline.at(sample.at_ms);
         sample.count(counts, -1.0);
-        sample.route = Some(ChosenStream { report, key, is_decoder, clock, has_failed_check: false });
+        sample.route = Some(ChosenStream {
+            report,
+            key,
+            is_decoder,
+            clock,
+            has_failed_check: false,
+        });
         sample.count(counts, 1.0);
     }
 
     /// Checks whether the engines have stored the prompts that they served. `find` answers a query for one rank, or
     /// returns `None` if the index may lack older blocks of that stream.
-    pub fn run_checks(&self, now_ms: u64, mut find: impl FnMut(&Query<'_>, DpRank) -> Option<StoredPrefix>) {
+    pub fn run_checks(
+        &self,
+        now_ms: u64,
+        mut find: impl FnMut(&Query<'_>, DpRank) -> Option<StoredPrefix>,
+    ) {
         let state = &mut *self.state.lock();
         while let Some(&(due_ms, number)) = state.checks.first()
             && due_ms <= now_ms
         {
             state.checks.pop_first();
-            let Some(sample) = state.open.get_mut(&number) else { continue };
+            let Some(sample) = state.open.get_mut(&number) else {
+                continue;
+            };
             if let Some(result) = self.check(sample, &state.history, &mut find) {
                 let has_failed = result.mismatched.requests + result.stale.requests > 0.0;
-                if let Some(route) =
-                    sample.route.as_mut().filter(|route| has_failed && !route.has_failed_check)
+                if let Some(route) = sample
+                    .route
+                    .as_mut()
+                    .filter(|route| has_failed && !route.has_failed_check)
                 {
                     route.has_failed_check = true;
                     state.checks.insert((now_ms + RECHECK_DELAY_MS, number));
@@ -409,13 +456,19 @@ impl ModelHits {
         }
         let (route, (block_size, scheme)) = sample.route.as_ref().zip(sample.hashing)?;
         // With speculative decoding, engines may leave out the last block.
-        let (_, hashes) = sample.hashes.split_last().filter(|(_, hashes)| !hashes.is_empty())?;
+        let (_, hashes) = sample
+            .hashes
+            .split_last()
+            .filter(|(_, hashes)| !hashes.is_empty())?;
         let stream = history.streams.get(&route.key);
         if let Some(stream) = stream {
             // Half of the cache, because evictions are only roughly in LRU order.
             let stored_since = stream.clock.saturating_sub(route.clock) as usize;
-            let may_have_evicted = stream.capacity.is_some_and(|size| stored_since + hashes.len() > size / 2);
-            let is_comparable = stream.hashing == sample.hashing && !stream.is_hybrid && !scheme.content_only;
+            let may_have_evicted = stream
+                .capacity
+                .is_some_and(|size| stored_since + hashes.len() > size / 2);
+            let is_comparable =
+                stream.hashing == sample.hashing && !stream.is_hybrid && !scheme.content_only;
             if (may_have_evicted && !route.has_failed_check)
                 || stream.cleared_ms >= sample.at_ms
                 || !is_comparable
@@ -428,13 +481,21 @@ impl ModelHits {
             .with_tenant(&self.tenant)
             .with_lora(sample.lora.as_deref())
             .with_block_size(Some(block_size))
-            .with_filter(Filter { candidates: &worker, ..Filter::default() });
+            .with_filter(Filter {
+                candidates: &worker,
+                ..Filter::default()
+            });
         let stored = find(&query, route.report.dp_rank)?;
-        let mut result = HitCounts { checks: 1.0, ..HitCounts::default() };
+        let mut result = HitCounts {
+            checks: 1.0,
+            ..HitCounts::default()
+        };
         if stored.tokens < query.prompt_tokens() {
             let has_events = stream.is_some_and(|stream| stream.stored_ms >= sample.at_ms);
-            let had_nothing_to_store =
-                route.report.cached_tokens.is_some_and(|cached| cached >= query.prompt_tokens() as u64);
+            let had_nothing_to_store = route
+                .report
+                .cached_tokens
+                .is_some_and(|cached| cached >= query.prompt_tokens() as u64);
             let failed = match (stored.is_live, has_events) {
                 (true, true) => &mut result.mismatched,
                 (true, false) if had_nothing_to_store => return None,
@@ -472,7 +533,10 @@ impl ModelState {
         now_ms: u64,
     ) -> (QuerySample, usize) {
         let (hashing, hashes) = hashed.unzip();
-        let (block_size, matches) = (hashing.map_or(matches.block_size, |(size, _)| size), &matches.streams);
+        let (block_size, matches) = (
+            hashing.map_or(matches.block_size, |(size, _)| size),
+            &matches.streams,
+        );
         let size = block_size.max(1) as usize;
         let in_tokens = |blocks: usize| (blocks * size) as f64;
         let (scope, tokens) = (context.scope(query), context.request_tokens(query));
@@ -485,28 +549,46 @@ impl ModelState {
 
         let matched_blocks = |found: &FleetMatch| (found.key, blocks.min(found.tokens / size));
         let only_decoders = matches.iter().all(|found| found.is_decoder);
-        let candidates = matches.iter().filter(|found| only_decoders || !found.is_decoder);
+        let candidates = matches
+            .iter()
+            .filter(|found| only_decoders || !found.is_decoder);
         let candidates: HashMap<StreamKey, usize> = candidates.map(matched_blocks).collect();
         let best = candidates.values().copied().max().unwrap_or(0);
         let streams = candidates.len().max(1) as f64;
-        let full_caches = candidates.keys().filter_map(|key| self.history.streams.get(key)?.capacity).count();
-        let found = self.history.look_up(&hashes, name_hash(query.lora), &candidates, now_ms);
+        let full_caches = candidates
+            .keys()
+            .filter_map(|key| self.history.streams.get(key)?.capacity)
+            .count();
+        let found = self
+            .history
+            .look_up(&hashes, name_hash(query.lora), &candidates, now_ms);
 
         let queries = weight as f64 / tokens as f64;
         // Tokens of all traffic that one block of this prompt stands for.
         let scale = queries * size as f64;
         let missing = scale * (blocks - best) as f64;
         let limit = scale * MAX_SURPLUS_BLOCKS * self.history.weight();
-        let evicted = self.evicted_surplus.exchange(scale * found.evicted, missing, limit);
-        let cleared = self.cleared_surplus.exchange(scale * found.cleared, missing - evicted, limit);
+        let evicted = self
+            .evicted_surplus
+            .exchange(scale * found.evicted, missing, limit);
+        let cleared =
+            self.cleared_surplus
+                .exchange(scale * found.cleared, missing - evicted, limit);
 
-        let matches = matches.iter().filter(|found| found.tokens > 0).map(matched_blocks);
+        let matches = matches
+            .iter()
+            .filter(|found| found.tokens > 0)
+            .map(matched_blocks);
         let sample = QuerySample {
             at_ms: now_ms,
             queries,
             scope,
             tokens: tokens as f64,
-            queried: if is_whole { tokens as f64 } else { in_tokens(blocks) },
+            queried: if is_whole {
+                tokens as f64
+            } else {
+                in_tokens(blocks)
+            },
             reusable: in_tokens(blocks),
             best: in_tokens(best),
             mean: in_tokens(candidates.values().sum()) / streams,
@@ -514,7 +596,9 @@ impl ModelState {
             cleared: cleared / queries,
             is_in_curve: full_caches as f64 >= streams / 2.0
                 && !matches!(query.prompt, Prompt::EngineHashes(_)),
-            matches: matches.map(|(key, blocks)| (key, in_tokens(blocks))).collect(),
+            matches: matches
+                .map(|(key, blocks)| (key, in_tokens(blocks)))
+                .collect(),
             lora: query.lora.map(str::to_owned),
             hashing,
             hashes,
@@ -525,7 +609,11 @@ impl ModelState {
         counts.samples += 1.0;
         counts.prompts += queries;
         counts.block_size = counts.block_size.max(block_size);
-        counts.short_prompts += if is_whole && blocks == 0 { queries } else { 0.0 };
+        counts.short_prompts += if is_whole && blocks == 0 {
+            queries
+        } else {
+            0.0
+        };
         if sample.is_in_curve {
             sample.count_curve(&mut counts.curve, &found, size as f64, streams);
         }
@@ -539,13 +627,18 @@ impl ModelState {
     fn count_break(&mut self, query: &Query<'_>, sample: &QuerySample, block_size: usize) {
         let (counts, start) = (self.timeline.at(sample.at_ms), sample.best as usize);
         counts.breaks.add(&(start as u32), sample.queries);
-        let Prompt::Tokens { tokens, salt, .. } = query.prompt else { return };
+        let Prompt::Tokens { tokens, salt, .. } = query.prompt else {
+            return;
+        };
         // The text differs somewhere in the first block, so the search begins after it.
-        let searched =
-            start + block_size..(start + block_size + SEARCHED_TOKENS).min(sample.hashes.len() * block_size);
+        let searched = start + block_size
+            ..(start + block_size + SEARCHED_TOKENS).min(sample.hashes.len() * block_size);
         let text = tokens.slice(searched.start, searched.end).to_vec();
         let blocks = searched.map(|at| sample.hashes[at / block_size]);
-        match self.repeats.record(text.into_iter().zip(blocks), name_hash(salt) as u32) {
+        match self
+            .repeats
+            .record(text.into_iter().zip(blocks), name_hash(salt) as u32)
+        {
             Some(RepeatCause::Salt) if start == 0 => counts.resalted_prompts += sample.queries,
             Some(_) => counts.repeats.add(&(start as u32), sample.queries),
             None => {}
@@ -558,7 +651,8 @@ impl ModelState {
 
     fn close_old(&mut self, now_ms: u64) {
         while let Some((number, oldest)) = self.open.first_key_value()
-            && (oldest.at_ms + REPORT_TIMEOUT_MS < now_ms || self.open_bytes > self.max_open_bytes())
+            && (oldest.at_ms + REPORT_TIMEOUT_MS < now_ms
+                || self.open_bytes > self.max_open_bytes())
         {
             self.close(*number);
         }
@@ -579,22 +673,39 @@ impl QuerySample {
     }
 
     /// Adds the longest and the mean match, with the ages of their blocks.
-    fn count_curve(&self, curve: &mut CurveSums, found: &PromptHistory, block_size: f64, streams: f64) {
+    fn count_curve(
+        &self,
+        curve: &mut CurveSums,
+        found: &PromptHistory,
+        block_size: f64,
+        streams: f64,
+    ) {
         curve.asked += self.queries * self.tokens;
         curve.best.today += self.queries * self.best;
-        curve.best.by_age.add_scaled(&found.youngest, self.queries * block_size);
+        curve
+            .best
+            .by_age
+            .add_scaled(&found.youngest, self.queries * block_size);
         curve.mean.today += self.queries * self.mean;
-        curve.mean.by_age.add_scaled(&found.all, self.queries * block_size / streams);
+        curve
+            .mean
+            .by_age
+            .add_scaled(&found.all, self.queries * block_size / streams);
     }
 
     /// Adds everything that depends on the route to `counts`. With a `sign` of -1, takes it back.
     fn count(&self, counts: &mut HitCounts, sign: f64) {
         let weight = sign * self.queries;
         let report = self.route.as_ref().map(|route| &route.report);
-        let tokens =
-            report.and_then(|report| report.prompt_tokens).map_or(self.tokens, |tokens| tokens as f64);
-        let reused = report.and_then(|report| report.cached_tokens).map(|cached| tokens.min(cached as f64));
-        counts.requests.add(self.scope.clone(), weight, weight * tokens);
+        let tokens = report
+            .and_then(|report| report.prompt_tokens)
+            .map_or(self.tokens, |tokens| tokens as f64);
+        let reused = report
+            .and_then(|report| report.cached_tokens)
+            .map(|cached| tokens.min(cached as f64));
+        counts
+            .requests
+            .add(self.scope.clone(), weight, weight * tokens);
         // The bins are consecutive parts of the prompt: each starts where the previous one ended.
         let mut start = 0.0;
         let mut extend_to = |bin: Bin, end: f64| {
@@ -603,11 +714,21 @@ impl QuerySample {
             start = end;
         };
         if let Some(route) = &self.route {
-            let chosen =
-                self.matches.iter().find(|(key, _)| *key == route.key).map_or(0.0, |(_, tokens)| *tokens);
+            let chosen = self
+                .matches
+                .iter()
+                .find(|(key, _)| *key == route.key)
+                .map_or(0.0, |(_, tokens)| *tokens);
             counts.routed_tokens += weight * tokens;
             extend_to(Bin::Reused, reused.unwrap_or(0.0));
-            extend_to(if reused.is_some() { Bin::Unused } else { Bin::AtChosen }, chosen);
+            extend_to(
+                if reused.is_some() {
+                    Bin::Unused
+                } else {
+                    Bin::AtChosen
+                },
+                chosen,
+            );
             extend_to(Bin::Elsewhere, self.best);
             if self.is_in_curve {
                 counts.curve.reported += weight * tokens;
@@ -621,6 +742,13 @@ impl QuerySample {
         extend_to(Bin::Cleared, self.best + self.evicted + self.cleared);
         extend_to(Bin::NeverSeen, self.reusable);
         extend_to(Bin::PartialBlock, self.queried);
-        extend_to(if reused.is_some() { Bin::NotQueried } else { Bin::Unknown }, tokens);
+        extend_to(
+            if reused.is_some() {
+                Bin::NotQueried
+            } else {
+                Bin::Unknown
+            },
+            tokens,
+        );
     }
 }

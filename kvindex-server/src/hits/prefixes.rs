@@ -91,9 +91,20 @@ impl HotTenant {
     /// Combines the results of [`Sketch::list`] for a tenant's models.
     pub(super) fn new(tenant: String, models: Vec<(Vec<HotPrefix>, f64)>) -> Self {
         let per_s: f64 = models.iter().map(|(_, per_s)| per_s).sum();
-        let of_tenant = |prefix: HotPrefix| HotPrefix { share: (prefix.per_s / per_s).min(1.0), ..prefix };
-        let prefixes = models.into_iter().flat_map(|(prefixes, _)| prefixes).map(of_tenant).collect();
-        Self { tenant, per_s, prefixes }
+        let of_tenant = |prefix: HotPrefix| HotPrefix {
+            share: (prefix.per_s / per_s).min(1.0),
+            ..prefix
+        };
+        let prefixes = models
+            .into_iter()
+            .flat_map(|(prefixes, _)| prefixes)
+            .map(of_tenant)
+            .collect();
+        Self {
+            tenant,
+            per_s,
+            prefixes,
+        }
     }
 }
 
@@ -108,7 +119,12 @@ pub(super) struct Sketch {
 
 impl Sketch {
     pub(super) fn new(now: Duration) -> Self {
-        Self { counters: Vec::new(), total: 0.0, started: now, origin: now }
+        Self {
+            counters: Vec::new(),
+            total: 0.0,
+            started: now,
+            origin: now,
+        }
     }
 
     /// Counts a sampled query that stands for `weight` queries. `query` is `None` if no worker holds a prefix of its
@@ -119,7 +135,10 @@ impl Sketch {
         self.total += weight;
         let Some(query) = query else { return };
         let mut known = self.count_known(query, weight);
-        let new = query.held.branch_points().filter(|blocks| !known.iter().any(|(known, _)| known == blocks));
+        let new = query
+            .held
+            .branch_points()
+            .filter(|blocks| !known.iter().any(|(known, _)| known == blocks));
         let mut new: Vec<usize> = new.collect();
         // Always count the whole prefix: its length shows how much of the prompt is cached.
         let last = new.pop();
@@ -138,7 +157,8 @@ impl Sketch {
     /// Keeps the block hashes of the most frequent prefixes, as far as they fit into [`MAX_KEPT_HASHES`].
     fn keep_hashes(&mut self, query: &SampledQuery<'_>) {
         // Fast, because the order changes little from one query to the next.
-        self.counters.sort_by(|a, b| b.lower_bound().total_cmp(&a.lower_bound()));
+        self.counters
+            .sort_by(|a, b| b.lower_bound().total_cmp(&a.lower_bound()));
         let mut free = MAX_KEPT_HASHES;
         for counter in &mut self.counters {
             let Some(left) = free.checked_sub(counter.blocks) else {
@@ -148,7 +168,9 @@ impl Sketch {
             free = left;
             if counter.hashes.is_none() {
                 let prefix = query.held.hashes.get(..counter.blocks);
-                counter.hashes = prefix.filter(|prefix| prefix.last() == Some(&counter.hash)).map(Arc::from);
+                counter.hashes = prefix
+                    .filter(|prefix| prefix.last() == Some(&counter.hash))
+                    .map(Arc::from);
             }
         }
     }
@@ -159,23 +181,32 @@ impl Sketch {
         let age = now.saturating_sub(self.started).max(Duration::from_secs(1));
         let half_lives = age.as_secs_f64() / HALF_LIFE.as_secs_f64();
         // Total weight that one query per second would have reached by now.
-        let steady = HALF_LIFE.as_secs_f64() / std::f64::consts::LN_2 * (1.0 - (-half_lives).exp2());
+        let steady =
+            HALF_LIFE.as_secs_f64() / std::f64::consts::LN_2 * (1.0 - (-half_lives).exp2());
         let per_s = |weight: f64| weight / unit / steady;
-        let listed = self.counters.iter().filter(|counter| counter.lower_bound() / unit >= MIN_LISTED_COUNT);
-        let listed = listed.filter(|counter| !self.is_continued(counter)).map(|counter| HotPrefix {
-            model: model.into(),
-            lora: counter.lora.clone(),
-            block_size: counter.block_size,
-            blocks: counter.blocks,
-            hash: counter.hash,
-            hashes: counter.hashes.clone(),
-            share: (counter.lower_bound() / self.total).min(1.0),
-            per_s: per_s(counter.lower_bound()),
-            held_by: counter.held_by,
-        });
+        let listed = self
+            .counters
+            .iter()
+            .filter(|counter| counter.lower_bound() / unit >= MIN_LISTED_COUNT);
+        let listed = listed
+            .filter(|counter| !self.is_continued(counter))
+            .map(|counter| HotPrefix {
+                model: model.into(),
+                lora: counter.lora.clone(),
+                block_size: counter.block_size,
+                blocks: counter.blocks,
+                hash: counter.hash,
+                hashes: counter.hashes.clone(),
+                share: (counter.lower_bound() / self.total).min(1.0),
+                per_s: per_s(counter.lower_bound()),
+                held_by: counter.held_by,
+            });
         let mut listed: Vec<HotPrefix> = listed.collect();
         listed.sort_by(|a, b| {
-            b.share.total_cmp(&a.share).then(b.blocks.cmp(&a.blocks)).then(a.hash.cmp(&b.hash))
+            b.share
+                .total_cmp(&a.share)
+                .then(b.blocks.cmp(&a.blocks))
+                .then(a.hash.cmp(&b.hash))
         });
         (listed, per_s(self.total))
     }
@@ -233,7 +264,10 @@ impl Sketch {
             self.counters.push(counter);
             return;
         }
-        let least = self.counters.iter_mut().min_by(|a, b| a.count.total_cmp(&b.count));
+        let least = self
+            .counters
+            .iter_mut()
+            .min_by(|a, b| a.count.total_cmp(&b.count));
         if let Some(least) = least {
             counter.error += least.count;
             counter.count += least.count;
@@ -245,9 +279,12 @@ impl Sketch {
     fn link(&mut self, query: &SampledQuery<'_>, known: &mut [(usize, SequenceHash)]) {
         known.sort_unstable();
         for pair in known.windows(2) {
-            let [(_, before), (blocks, hash)] = pair else { continue };
-            let is_match =
-                |c: &&mut PrefixCounter| c.hash == *hash && c.blocks == *blocks && c.same_namespace(query);
+            let [(_, before), (blocks, hash)] = pair else {
+                continue;
+            };
+            let is_match = |c: &&mut PrefixCounter| {
+                c.hash == *hash && c.blocks == *blocks && c.same_namespace(query)
+            };
             if let Some(counter) = self.counters.iter_mut().find(is_match) {
                 counter.parent = Some(*before);
             }

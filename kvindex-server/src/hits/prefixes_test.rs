@@ -10,8 +10,8 @@ use kvindex_core::hash::BlockHasher;
 use kvindex_core::ids::{Generation, Registration};
 use kvindex_core::sharded::PreparedQuery;
 use kvindex_core::{
-    BatchSeq, BlockStored, Command, DpRank, EngineBlockHash, EventBatch, KvEvent, KvIndex, Query, StreamId,
-    WorkerId, WorkerSpec,
+    BatchSeq, BlockStored, Command, DpRank, EngineBlockHash, EventBatch, KvEvent, KvIndex, Query,
+    StreamId, WorkerId, WorkerSpec,
 };
 
 use super::{COUNTERS, HotPrefix, HotTenant, SampledQuery, Sketch};
@@ -32,7 +32,9 @@ fn at(seconds: u64) -> Duration {
 /// Returns a prompt of eight blocks that all prompts share and `own` blocks that no other prompt has.
 fn prompt(number: u32, own: usize) -> Vec<u32> {
     let shared = 0..(8 * BLOCK) as u32;
-    shared.chain((0..(own * BLOCK) as u32).map(|i| 1_000_000 + number * 1000 + i)).collect()
+    shared
+        .chain((0..(own * BLOCK) as u32).map(|i| 1_000_000 + number * 1000 + i))
+        .collect()
 }
 
 impl Rig {
@@ -41,22 +43,34 @@ impl Rig {
         for number in 0..workers {
             index.apply(&Command::register(WorkerSpec::new(worker(number), "llama")));
         }
-        Self { index, seqs: vec![0; workers], sketch: Sketch::new(at(0)) }
+        Self {
+            index,
+            seqs: vec![0; workers],
+            sketch: Sketch::new(at(0)),
+        }
     }
 
     fn store(&mut self, number: usize, tokens: &[u32]) {
         // Equal chains have equal engine hashes.
         let name = |i: usize| {
             let chain = tokens[..(i + 1) * BLOCK].iter();
-            EngineBlockHash(chain.fold(7, |hash, token| hash * 31 % 0xffff_ffff_ffff + u64::from(*token)))
+            EngineBlockHash(chain.fold(7, |hash, token| {
+                hash * 31 % 0xffff_ffff_ffff + u64::from(*token)
+            }))
         };
-        let stored =
-            BlockStored::new((0..tokens.len() / BLOCK).map(name).collect(), tokens.to_vec(), BLOCK as u32);
+        let stored = BlockStored::new(
+            (0..tokens.len() / BLOCK).map(name).collect(),
+            tokens.to_vec(),
+            BLOCK as u32,
+        );
         let batch = EventBatch::new(vec![KvEvent::BlockStored(stored)]);
         let seq = BatchSeq(self.seqs[number]);
         self.seqs[number] += 1;
         self.index.apply(&Command::Events(StreamEvents {
-            stream: StreamId { worker: worker(number), dp_rank: DpRank(0) },
+            stream: StreamId {
+                worker: worker(number),
+                dp_rank: DpRank(0),
+            },
             generation: Generation(0),
             at_ms: 0,
             payload_digest: None,
@@ -105,8 +119,10 @@ fn shared_prefix_is_listed_with_its_share_and_holders() {
         rig.query(0, &[9; 3 * BLOCK]);
     }
     let listed = rig.list(0);
-    let shapes: Vec<(usize, usize, f64)> =
-        listed.iter().map(|hot| (hot.blocks, hot.held_by, hot.share)).collect();
+    let shapes: Vec<(usize, usize, f64)> = listed
+        .iter()
+        .map(|hot| (hot.blocks, hot.held_by, hot.share))
+        .collect();
     assert_eq!(shapes, [(8, 3, 5.0 / 8.0), (10, 1, 1.0 / 8.0)]);
     assert!((listed[0].per_s - 5.0).abs() < 0.2, "{listed:?}");
 }
@@ -121,7 +137,11 @@ fn prefix_with_one_continuation_is_listed_at_full_length() {
         rig.query(0, &prompt(0, 4));
     }
     let listed = rig.list(0);
-    assert_eq!(listed.iter().map(|hot| hot.blocks).collect::<Vec<_>>(), [12], "{listed:?}");
+    assert_eq!(
+        listed.iter().map(|hot| hot.blocks).collect::<Vec<_>>(),
+        [12],
+        "{listed:?}"
+    );
     assert_eq!(listed[0].held_by, 1);
 }
 
@@ -139,7 +159,11 @@ fn old_hot_prefixes_are_replaced_by_current_ones() {
             rig.query(later, &[5; 2 * BLOCK]);
         }
         let listed = rig.list(later);
-        assert_eq!(listed.iter().map(|hot| hot.blocks).collect::<Vec<_>>(), [2], "{listed:?}");
+        assert_eq!(
+            listed.iter().map(|hot| hot.blocks).collect::<Vec<_>>(),
+            [2],
+            "{listed:?}"
+        );
         assert!(listed[0].share > 0.99, "{listed:?}");
     }
 }
@@ -169,9 +193,14 @@ fn shares_are_those_of_all_queries_of_the_tenant() {
     rig.query(0, &prompt(0, 0));
     let mut other = Sketch::new(at(0));
     other.record(at(0), 3.0, None);
-    let tenant =
-        HotTenant::new("t".into(), vec![rig.sketch.list("llama", at(0)), other.list("other", at(0))]);
-    assert!((tenant.prefixes[0].share - 0.25).abs() < 1e-9 && (tenant.per_s - 4.0).abs() < 0.1, "{tenant:?}");
+    let tenant = HotTenant::new(
+        "t".into(),
+        vec![rig.sketch.list("llama", at(0)), other.list("other", at(0))],
+    );
+    assert!(
+        (tenant.prefixes[0].share - 0.25).abs() < 1e-9 && (tenant.per_s - 4.0).abs() < 0.1,
+        "{tenant:?}"
+    );
 }
 
 #[test]

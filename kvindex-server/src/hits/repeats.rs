@@ -45,7 +45,11 @@ impl RepeatDetector {
             rolling = (rolling << 4).wrapping_add((u64::from(token) + 1).wrapping_mul(MULTIPLIER));
             let text = ((rolling ^ (rolling >> 32)).wrapping_mul(MULTIPLIER) >> 32) as u32;
             if text >> 29 == 1 {
-                anchors.push(Anchor { text, block: block.0 as u32, salt });
+                anchors.push(Anchor {
+                    text,
+                    block: block.0 as u32,
+                    salt,
+                });
             }
         }
         // A text that repeats within one prompt counts once.
@@ -53,13 +57,18 @@ impl RepeatDetector {
         anchors.dedup_by_key(|anchor| anchor.text);
         let (mut repeated, mut with_other_salt) = (0, 0);
         for anchor in &anchors {
-            let before = std::mem::replace(&mut self.0[anchor.text as usize % TABLE_SLOTS], *anchor);
+            let before =
+                std::mem::replace(&mut self.0[anchor.text as usize % TABLE_SLOTS], *anchor);
             if before.text == anchor.text && before.block != anchor.block {
                 repeated += 1;
                 with_other_salt += usize::from(before.salt != salt);
             }
         }
-        let cause = if with_other_salt > repeated / 2 { RepeatCause::Salt } else { RepeatCause::Prefix };
+        let cause = if with_other_salt > repeated / 2 {
+            RepeatCause::Salt
+        } else {
+            RepeatCause::Prefix
+        };
         (repeated >= MIN_REPEATED_ANCHORS.max(anchors.len() / 2)).then_some(cause)
     }
 }

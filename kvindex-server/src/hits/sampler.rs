@@ -71,8 +71,18 @@ impl QuerySampler {
         let elapsed = now_ms.abs_diff(window.start_ms);
         if elapsed >= WINDOW_MS {
             let is_busy = window.queries * WINDOW_MS / elapsed > limit;
-            self.step.store(if is_busy { window.tokens / limit * WINDOW_MS / elapsed } else { 0 }, Relaxed);
-            *window = SamplingWindow { start_ms: now_ms, ..SamplingWindow::default() };
+            self.step.store(
+                if is_busy {
+                    window.tokens / limit * WINDOW_MS / elapsed
+                } else {
+                    0
+                },
+                Relaxed,
+            );
+            *window = SamplingWindow {
+                start_ms: now_ms,
+                ..SamplingWindow::default()
+            };
         }
         window.samples += 1;
         window.tokens += weight;
@@ -99,7 +109,10 @@ mod tests {
         sampler.reset_if_idle(&window, 20_000);
         assert!(sampler.step.load(Relaxed) > 100_000);
         sampler.reset_if_idle(&window, 20_000 + 2 * WINDOW_MS);
-        assert_eq!([sampler.sample(10), sampler.sample(20)], [Some(10), Some(20)]);
+        assert_eq!(
+            [sampler.sample(10), sampler.sample(20)],
+            [Some(10), Some(20)]
+        );
     }
 
     #[test]
@@ -119,10 +132,16 @@ mod tests {
                 }
             }
             let total = asked[0] + asked[1];
-            assert_eq!(counted[0] + counted[1], total + sampler.remaining.load(Relaxed));
+            assert_eq!(
+                counted[0] + counted[1],
+                total + sampler.remaining.load(Relaxed)
+            );
             assert!(samples <= 2200, "{per_s} per second: {samples} samples");
             let allowed = if per_s == 2 { 0 } else { total / 25 };
-            assert!(asked[0].abs_diff(counted[0]) <= allowed, "{asked:?} {counted:?}");
+            assert!(
+                asked[0].abs_diff(counted[0]) <= allowed,
+                "{asked:?} {counted:?}"
+            );
         }
     }
 }

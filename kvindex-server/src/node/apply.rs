@@ -29,8 +29,15 @@ pub(super) struct NodeWriter<'a> {
 impl<'a> NodeWriter<'a> {
     /// Waits until the shard has no other writer.
     pub(super) fn new(node: &'a Node, index: &'a KvIndex, shard: u16) -> Self {
-        let shard = index.try_writer(shard).unwrap_or_else(|| in_place(|| index.writer(shard)));
-        Self { node, shard, watched: Vec::new(), counted: Vec::new() }
+        let shard = index
+            .try_writer(shard)
+            .unwrap_or_else(|| in_place(|| index.writer(shard)));
+        Self {
+            node,
+            shard,
+            watched: Vec::new(),
+            counted: Vec::new(),
+        }
     }
 
     /// Applies a command for a worker of the shard.
@@ -38,16 +45,25 @@ impl<'a> NodeWriter<'a> {
         if self.watched.len().max(self.counted.len()) >= MAX_PENDING {
             self.pass_on();
         }
-        let Node { feed, hits, metrics, .. } = self.node;
+        let Node {
+            feed,
+            hits,
+            metrics,
+            ..
+        } = self.node;
         let worker = self.shard.worker(command.worker()).map(|(spec, _)| spec);
-        let mut watched = feed.is_watched().then(|| feed.collector(&self.shard, command));
+        let mut watched = feed
+            .is_watched()
+            .then(|| feed.collector(&self.shard, command));
         let mut counted = worker.clone().and_then(|worker| {
             let hits = hits.get(&worker.tenant, &worker.model)?;
             Some((hits.collector(worker), hits))
         });
         let mut on_change = |event: ChangeEvent<'_>| {
             watched.iter_mut().for_each(|changes| changes.record(event));
-            counted.iter_mut().for_each(|(changes, _)| changes.record(event));
+            counted
+                .iter_mut()
+                .for_each(|(changes, _)| changes.record(event));
         };
         let applied = catch_panic(|| self.shard.apply(command, Some(&mut on_change)));
         self.watched.extend(watched);
@@ -78,11 +94,17 @@ impl<'a> NodeWriter<'a> {
     /// Unlocks the shard and passes on the changes so far. No other writer can overtake them.
     fn pass_on(&mut self) {
         self.shard.unlock();
-        self.watched.drain(..).for_each(|changes| self.node.feed.send(changes));
+        self.watched
+            .drain(..)
+            .for_each(|changes| self.node.feed.send(changes));
         for (changes, hits) in self.counted.drain(..) {
             if let Err(panic) = catch_panic(|| hits.apply(&changes, unix_ms())) {
                 self.node.metrics.record_panic();
-                tracing::error!(model = hits.model, panic, "hit statistics panicked; they may be wrong");
+                tracing::error!(
+                    model = hits.model,
+                    panic,
+                    "hit statistics panicked; they may be wrong"
+                );
             }
         }
     }
@@ -106,7 +128,10 @@ impl<'a> NodeWriter<'a> {
         self.pass_on();
         lost.iter().for_each(|lost| self.report_lost_blocks(lost));
         let dropped = lost.iter().map(WorkerStreams::entries).sum::<usize>() as u64;
-        let outcome = Outcome { dropped, ..Outcome::default() };
+        let outcome = Outcome {
+            dropped,
+            ..Outcome::default()
+        };
         self.node.metrics.record_outcome(&outcome);
         outcome
     }
@@ -118,10 +143,20 @@ impl<'a> NodeWriter<'a> {
             hits.reset_worker(&spec.id);
         }
         for (dp_rank, _, blocks) in &lost.streams {
-            let stream = StreamId { worker: spec.id.clone(), dp_rank: *dp_rank };
-            let clear = Command::Clear { stream: stream.clone(), at_ms: unix_ms() };
+            let stream = StreamId {
+                worker: spec.id.clone(),
+                dp_rank: *dp_rank,
+            };
+            let clear = Command::Clear {
+                stream: stream.clone(),
+                at_ms: unix_ms(),
+            };
             let mut changes = self.node.feed.collector(&self.shard, &clear);
-            changes.record(ChangeEvent::Cleared { stream: &stream, tier: None, blocks: *blocks as u64 });
+            changes.record(ChangeEvent::Cleared {
+                stream: &stream,
+                tier: None,
+                blocks: *blocks as u64,
+            });
             self.node.feed.send(changes);
         }
     }

@@ -15,15 +15,28 @@ impl BlockSizes {
     /// Adds a registered worker.
     pub(super) fn add(&mut self, worker: &WorkerDefinition) {
         let (tenant, model) = (worker.spec.tenant.clone(), worker.spec.model.clone());
-        let sizes = self.tenants.entry(tenant).or_default().entry(model).or_default();
+        let sizes = self
+            .tenants
+            .entry(tenant)
+            .or_default()
+            .entry(model)
+            .or_default();
         *sizes.entry(worker.labelled_block_size()).or_default() += 1;
     }
 
     /// Removes a worker, and its tenant and model if it was their last one.
     pub(super) fn remove(&mut self, worker: &WorkerDefinition) {
-        let (tenant, model, size) = (&worker.spec.tenant, &worker.spec.model, worker.labelled_block_size());
-        let Some(models) = self.tenants.get_mut(tenant) else { return };
-        let Some(sizes) = models.get_mut(model) else { return };
+        let (tenant, model, size) = (
+            &worker.spec.tenant,
+            &worker.spec.model,
+            worker.labelled_block_size(),
+        );
+        let Some(models) = self.tenants.get_mut(tenant) else {
+            return;
+        };
+        let Some(sizes) = models.get_mut(model) else {
+            return;
+        };
         if let Some(count) = sizes.get_mut(&size) {
             *count -= 1;
             if *count == 0 {
@@ -45,8 +58,13 @@ impl BlockSizes {
 
     /// Returns the distinct block sizes of a tenant's model; empty if it has no worker.
     pub(super) fn of(&self, tenant: &str, model: &str) -> Vec<Option<u32>> {
-        let sizes = self.tenants.get(tenant).and_then(|models| models.get(model));
-        sizes.map(|sizes| sizes.keys().copied().collect()).unwrap_or_default()
+        let sizes = self
+            .tenants
+            .get(tenant)
+            .and_then(|models| models.get(model));
+        sizes
+            .map(|sizes| sizes.keys().copied().collect())
+            .unwrap_or_default()
     }
 }
 
@@ -64,7 +82,8 @@ mod tests {
             labels: labels.into_iter().filter(|_| !size.is_empty()).collect(),
             ..RawWorker::default()
         };
-        raw.check(kvindex_core::command::GapPolicy::default()).unwrap()
+        raw.check(kvindex_core::command::GapPolicy::default())
+            .unwrap()
     }
 
     #[test]
@@ -72,16 +91,27 @@ mod tests {
         let mut sizes = BlockSizes::default();
         let of = |sizes: &BlockSizes| sizes.of("default", "m");
         assert_eq!(of(&sizes), []);
-        for worker in [worker("a", "16"), worker("b", "16"), worker("c", "32"), worker("d", "")] {
+        for worker in [
+            worker("a", "16"),
+            worker("b", "16"),
+            worker("c", "32"),
+            worker("d", ""),
+        ] {
             sizes.add(&worker);
         }
         assert_eq!(of(&sizes), [None, Some(16), Some(32)]);
-        assert_eq!((sizes.of("default", "n"), sizes.of("other", "m")), (vec![], vec![]));
+        assert_eq!(
+            (sizes.of("default", "n"), sizes.of("other", "m")),
+            (vec![], vec![])
+        );
         sizes.remove(&worker("a", "16"));
         sizes.remove(&worker("c", "32"));
         assert_eq!(of(&sizes), [None, Some(16)]);
         sizes.remove(&worker("b", "16"));
         sizes.remove(&worker("d", ""));
-        assert!(of(&sizes).is_empty() && !sizes.has_tenant("default"), "{sizes:?}");
+        assert!(
+            of(&sizes).is_empty() && !sizes.has_tenant("default"),
+            "{sizes:?}"
+        );
     }
 }

@@ -101,15 +101,23 @@ impl WorkerChange {
     #[must_use]
     pub fn worker(&self) -> &WorkerId {
         match self {
-            Self::Register { definition, .. } | Self::Update { after: definition, .. } => &definition.spec.id,
-            Self::Unregister { worker } | Self::Clear { worker, .. } | Self::Drain { worker, .. } => worker,
+            Self::Register { definition, .. }
+            | Self::Update {
+                after: definition, ..
+            } => &definition.spec.id,
+            Self::Unregister { worker }
+            | Self::Clear { worker, .. }
+            | Self::Drain { worker, .. } => worker,
             Self::Publish { events } => &events.stream.worker,
         }
     }
 
     /// Returns true if the change can add, replace or remove streams to subscribe to.
     pub(crate) fn affects_streams(&self) -> bool {
-        matches!(self, Self::Register { .. } | Self::Update { .. } | Self::Unregister { .. })
+        matches!(
+            self,
+            Self::Register { .. } | Self::Update { .. } | Self::Unregister { .. }
+        )
     }
 }
 
@@ -120,13 +128,24 @@ impl ChangeAnswer {
 
     /// Converts the result of a pushed batch.
     pub(crate) fn published(self, events: &StreamEvents) -> Result<Published, PublishError> {
-        let (generation, seq) =
-            (events.generation, events.batches.last().map_or(BatchSeq(0), |b: &Batch| b.seq));
+        let (generation, seq) = (
+            events.generation,
+            events.batches.last().map_or(BatchSeq(0), |b: &Batch| b.seq),
+        );
         match self {
             Self::Published { applied, duplicate } => Ok(Published { applied, duplicate }),
-            Self::PublishGap { expected } => Err(PublishError::Gap { seq, expected, generation }),
-            Self::OldGeneration { current } => Err(PublishError::OldGeneration { generation, current }),
-            Self::OtherRegistration => Err(PublishError::OtherRegistration(events.stream.worker.clone())),
+            Self::PublishGap { expected } => Err(PublishError::Gap {
+                seq,
+                expected,
+                generation,
+            }),
+            Self::OldGeneration { current } => Err(PublishError::OldGeneration {
+                generation,
+                current,
+            }),
+            Self::OtherRegistration => Err(PublishError::OtherRegistration(
+                events.stream.worker.clone(),
+            )),
             _ => Err(PublishError::UnknownWorker(events.stream.worker.clone())),
         }
     }
@@ -136,10 +155,14 @@ impl Node {
     /// Applies the change in entry `at` of its shard's log. Nodes with equal state return equal results.
     pub(crate) fn apply_change(&self, change: WorkerChange, at: u64) -> ChangeAnswer {
         match change {
-            WorkerChange::Register { definition, origin, replace } => {
-                self.apply_register(*definition, origin, replace, at)
+            WorkerChange::Register {
+                definition,
+                origin,
+                replace,
+            } => self.apply_register(*definition, origin, replace, at),
+            WorkerChange::Unregister { worker } => {
+                ChangeAnswer::Unregistered(self.remove_worker(&worker))
             }
-            WorkerChange::Unregister { worker } => ChangeAnswer::Unregistered(self.remove_worker(&worker)),
             WorkerChange::Publish { events } => self.apply_published(*events),
             WorkerChange::Clear { worker, at_ms } => self.apply_clear(&worker, at_ms),
             WorkerChange::Update { before, after } => match self.origin_if_defined_as(&before) {
@@ -151,18 +174,28 @@ impl Node {
     }
 
     fn apply_drain(&self, worker: &WorkerId, drained: bool) -> ChangeAnswer {
-        let Some(known) = self.registered_worker(worker) else { return ChangeAnswer::UnknownWorker };
+        let Some(known) = self.registered_worker(worker) else {
+            return ChangeAnswer::UnknownWorker;
+        };
         let has_changed = known.drained != drained;
-        self.registry.write().insert(RegisteredWorker { drained, ..known });
+        self.registry
+            .write()
+            .insert(RegisteredWorker { drained, ..known });
         ChangeAnswer::Drained(has_changed)
     }
 
     fn apply_clear(&self, worker: &WorkerId, at_ms: u64) -> ChangeAnswer {
         let known = self.index.load().worker_streams(worker);
-        let Some(known) = known else { return ChangeAnswer::UnknownWorker };
-        let streams =
-            known.streams.iter().map(|(dp_rank, ..)| StreamId { worker: worker.clone(), dp_rank: *dp_rank });
-        let commands: Vec<Command> = streams.map(|stream| Command::Clear { stream, at_ms }).collect();
+        let Some(known) = known else {
+            return ChangeAnswer::UnknownWorker;
+        };
+        let streams = known.streams.iter().map(|(dp_rank, ..)| StreamId {
+            worker: worker.clone(),
+            dp_rank: *dp_rank,
+        });
+        let commands: Vec<Command> = streams
+            .map(|stream| Command::Clear { stream, at_ms })
+            .collect();
         ChangeAnswer::Cleared(self.apply(&commands).dropped)
     }
 
@@ -191,15 +224,28 @@ impl Node {
         }
         let registration = self.register_in_index(&definition, Registration(at));
         let drained = known.as_ref().is_some_and(|known| known.drained);
-        self.store_worker(RegisteredWorker { definition, origin, since, registration, drained });
-        ChangeAnswer::Registered(if known.is_some() { Registered::Replaced } else { Registered::Created })
+        self.store_worker(RegisteredWorker {
+            definition,
+            origin,
+            since,
+            registration,
+            drained,
+        });
+        ChangeAnswer::Registered(if known.is_some() {
+            Registered::Replaced
+        } else {
+            Registered::Created
+        })
     }
 
     /// Applies a pushed batch if it is the next one of its stream.
     fn apply_published(&self, events: StreamEvents) -> ChangeAnswer {
         let index = self.index.load();
         let mut writer = NodeWriter::new(self, &index, index.shard_of(&events.stream.worker));
-        let registration = writer.shard.worker(&events.stream.worker).map(|(_, registration)| registration);
+        let registration = writer
+            .shard
+            .worker(&events.stream.worker)
+            .map(|(_, registration)| registration);
         let stamp = writer.shard.stream(&events.stream).unwrap_or_default();
         match registration {
             None => return ChangeAnswer::UnknownWorker,
@@ -209,21 +255,36 @@ impl Node {
             Some(_) => {}
         }
         if events.generation < stamp.generation {
-            return ChangeAnswer::OldGeneration { current: stamp.generation };
+            return ChangeAnswer::OldGeneration {
+                current: stamp.generation,
+            };
         }
-        let applied = stamp.applied.filter(|_| events.generation == stamp.generation);
+        let applied = stamp
+            .applied
+            .filter(|_| events.generation == stamp.generation);
         let expected = applied.map_or(BatchSeq(0), |last| BatchSeq(last.0.saturating_add(1)));
         let Some(seq) = events.batches.first().map(|batch| batch.seq) else {
-            return ChangeAnswer::Published { applied: applied.unwrap_or_default(), duplicate: true };
+            return ChangeAnswer::Published {
+                applied: applied.unwrap_or_default(),
+                duplicate: true,
+            };
         };
         match applied {
-            Some(applied) if seq <= applied => return ChangeAnswer::Published { applied, duplicate: true },
+            Some(applied) if seq <= applied => {
+                return ChangeAnswer::Published {
+                    applied,
+                    duplicate: true,
+                };
+            }
             _ if seq != expected => return ChangeAnswer::PublishGap { expected },
             _ => {}
         }
         writer.apply(&Command::Events(events));
         writer.finish();
-        ChangeAnswer::Published { applied: seq, duplicate: false }
+        ChangeAnswer::Published {
+            applied: seq,
+            duplicate: false,
+        }
     }
 
     /// Applies a pushed batch as its log entry would.
@@ -240,12 +301,18 @@ impl Node {
         workers: Vec<RegisteredWorker>,
         export: &[u8],
     ) -> Result<(), String> {
-        let kept: BTreeSet<&WorkerId> = workers.iter().map(|known| &known.definition.spec.id).collect();
+        let kept: BTreeSet<&WorkerId> = workers
+            .iter()
+            .map(|known| &known.definition.spec.id)
+            .collect();
         for worker in before.iter().filter(|id| !kept.contains(id)) {
             self.remove_worker(worker);
         }
         if !export.is_empty() {
-            self.index.load().import(export).map_err(|error| error.to_string())?;
+            self.index
+                .load()
+                .import(export)
+                .map_err(|error| error.to_string())?;
         }
         for worker in &workers {
             self.hits().add_worker(worker);
@@ -256,10 +323,15 @@ impl Node {
         }
         let replaced: Vec<RegisteredWorker> = {
             let mut registry = self.registry.write();
-            workers.into_iter().filter_map(|worker| registry.insert(worker)).collect()
+            workers
+                .into_iter()
+                .filter_map(|worker| registry.insert(worker))
+                .collect()
         };
         self.registry_changed.notify_one();
-        replaced.iter().for_each(|known| self.drop_unused_stats(known));
+        replaced
+            .iter()
+            .for_each(|known| self.drop_unused_stats(known));
         Ok(())
     }
 
@@ -281,14 +353,23 @@ impl Node {
 
     /// Registers a worker in the index with `number`, or updates its definition if it is registered. Returns its
     /// registration number.
-    fn register_in_index(&self, definition: &WorkerDefinition, number: Registration) -> Registration {
+    fn register_in_index(
+        &self,
+        definition: &WorkerDefinition,
+        number: Registration,
+    ) -> Registration {
         self.apply(&[Command::Register(Box::new(definition.spec.clone()), number)]);
-        self.index.load().registration(&definition.spec.id).unwrap_or(number)
+        self.index
+            .load()
+            .registration(&definition.spec.id)
+            .unwrap_or(number)
     }
 
     /// Removes a worker and its blocks. Returns false if it was not registered.
     fn remove_worker(&self, worker: &WorkerId) -> bool {
-        self.apply(&[Command::Unregister { worker: worker.clone() }]);
+        self.apply(&[Command::Unregister {
+            worker: worker.clone(),
+        }]);
         let known = self.registry.write().remove(worker);
         self.registry_changed.notify_one();
         known.iter().for_each(|known| self.drop_unused_stats(known));
@@ -300,17 +381,25 @@ impl Node {
         self.hits().add_worker(&worker);
         let before = self.registry.write().insert(worker);
         self.registry_changed.notify_one();
-        before.iter().for_each(|before| self.drop_unused_stats(before));
+        before
+            .iter()
+            .for_each(|before| self.drop_unused_stats(before));
     }
 
     /// Drops the statistics of a removed worker's tenant and model if it was their last worker. Call it after the
     /// worker's blocks are removed from the index.
     fn drop_unused_stats(&self, former: &RegisteredWorker) {
         self.hits().remove_worker(&former.definition.spec);
-        let (tenant, model) = (&former.definition.spec.tenant, &former.definition.spec.model);
+        let (tenant, model) = (
+            &former.definition.spec.tenant,
+            &former.definition.spec.model,
+        );
         let (has_tenant, has_model) = {
             let sizes = &self.registry.read().block_sizes;
-            (sizes.has_tenant(tenant), !sizes.of(tenant, model).is_empty())
+            (
+                sizes.has_tenant(tenant),
+                !sizes.of(tenant, model).is_empty(),
+            )
         };
         if !has_model {
             self.hits.mark_unused(tenant, model, super::unix_ms());
@@ -329,7 +418,9 @@ mod tests {
     use crate::node::Metrics;
     use crate::node::{FindOptions, PushedBatch, PushedContent};
     use kvindex_core::command::GapPolicy;
-    use kvindex_core::{BlockStored, DpRank, EngineBlockHash, EventBatch, KvEvent, Query, StreamId};
+    use kvindex_core::{
+        BlockStored, DpRank, EngineBlockHash, EventBatch, KvEvent, Query, StreamId,
+    };
     use kvindex_engines::workers::RawWorker;
 
     fn worker() -> WorkerId {
@@ -348,8 +439,15 @@ mod tests {
 
     fn register(node: &Node, definition: WorkerDefinition, at: u64) -> Registration {
         let definition = Box::new(definition);
-        let change = WorkerChange::Register { definition, origin: WorkerOrigin::Registered, replace: true };
-        assert!(matches!(node.apply_change(change, at), ChangeAnswer::Registered(_)));
+        let change = WorkerChange::Register {
+            definition,
+            origin: WorkerOrigin::Registered,
+            replace: true,
+        };
+        assert!(matches!(
+            node.apply_change(change, at),
+            ChangeAnswer::Registered(_)
+        ));
         let known = node.registered_worker(&worker()).unwrap().registration;
         assert_eq!(node.index().registration(&worker()), Some(known));
         known
@@ -357,31 +455,62 @@ mod tests {
 
     fn pushed(node: &Node, seq: u64) -> WorkerChange {
         let (worker, dp_rank, generation) = (worker(), DpRank(0), Generation(0));
-        let (stream, content) =
-            (StreamId { worker, dp_rank }, PushedContent::Events(EventBatch::new(Vec::new())));
-        let events = PushedBatch { stream, generation, seq: BatchSeq(seq), content }.hash(node).unwrap();
-        WorkerChange::Publish { events: Box::new(events) }
+        let (stream, content) = (
+            StreamId { worker, dp_rank },
+            PushedContent::Events(EventBatch::new(Vec::new())),
+        );
+        let events = PushedBatch {
+            stream,
+            generation,
+            seq: BatchSeq(seq),
+            content,
+        }
+        .hash(node)
+        .unwrap();
+        WorkerChange::Publish {
+            events: Box::new(events),
+        }
     }
 
     #[test]
     fn registration_number_survives_compatible_updates() {
         let node = Node::new(&Config::defaults(), Metrics::new());
-        assert_eq!(register(&node, definition("m", "prefill"), 10), Registration(10));
-        assert_eq!(register(&node, definition("m", "prefill"), 11), Registration(10), "nothing changed");
-        assert_eq!(register(&node, definition("m", "decode"), 12), Registration(10), "it keeps its blocks");
-        assert_eq!(register(&node, definition("n", "decode"), 13), Registration(13));
+        assert_eq!(
+            register(&node, definition("m", "prefill"), 10),
+            Registration(10)
+        );
+        assert_eq!(
+            register(&node, definition("m", "prefill"), 11),
+            Registration(10),
+            "nothing changed"
+        );
+        assert_eq!(
+            register(&node, definition("m", "decode"), 12),
+            Registration(10),
+            "it keeps its blocks"
+        );
+        assert_eq!(
+            register(&node, definition("n", "decode"), 13),
+            Registration(13)
+        );
         node.apply_change(WorkerChange::Unregister { worker: worker() }, 14);
-        assert_eq!(register(&node, definition("n", "decode"), 15), Registration(15));
+        assert_eq!(
+            register(&node, definition("n", "decode"), 15),
+            Registration(15)
+        );
     }
 
     #[test]
     fn update_neither_restores_a_removed_worker_nor_overwrites_a_newer_definition() {
         let node = Node::new(&Config::defaults(), Metrics::new());
         let model_after_update = |at| {
-            let (before, after) =
-                (Box::new(definition("m", "prefill")), Box::new(definition("n", "prefill")));
+            let (before, after) = (
+                Box::new(definition("m", "prefill")),
+                Box::new(definition("n", "prefill")),
+            );
             node.apply_change(WorkerChange::Update { before, after }, at);
-            node.registered_worker(&worker()).map(|known| known.definition.spec.model)
+            node.registered_worker(&worker())
+                .map(|known| known.definition.spec.model)
         };
         assert_eq!(model_after_update(1), None);
         register(&node, definition("m", "decode"), 2);
@@ -395,16 +524,27 @@ mod tests {
         let node = Node::new(&Config::defaults(), Metrics::new());
         register(&node, definition("m", "prefill"), 10);
         let (late, again) = (pushed(&node, 0), pushed(&node, 0));
-        let first = ChangeAnswer::Published { applied: BatchSeq(0), duplicate: false };
+        let first = ChangeAnswer::Published {
+            applied: BatchSeq(0),
+            duplicate: false,
+        };
         assert_eq!(node.apply_change(late.clone(), 11), first);
         node.apply_change(WorkerChange::Unregister { worker: worker() }, 12);
-        assert_eq!(node.apply_change(again.clone(), 13), ChangeAnswer::UnknownWorker);
+        assert_eq!(
+            node.apply_change(again.clone(), 13),
+            ChangeAnswer::UnknownWorker
+        );
         register(&node, definition("m", "prefill"), 14);
         let refused = node.apply_change(again, 15);
         assert_eq!(refused, ChangeAnswer::OtherRegistration);
-        let WorkerChange::Publish { events } = late else { unreachable!() };
+        let WorkerChange::Publish { events } = late else {
+            unreachable!()
+        };
         let error = refused.published(&events).unwrap_err().to_string();
-        assert!(error.starts_with("worker a was registered again after"), "{error}");
+        assert!(
+            error.starts_with("worker a was registered again after"),
+            "{error}"
+        );
         assert_eq!(node.apply_change(pushed(&node, 0), 16), first);
     }
 
@@ -414,13 +554,25 @@ mod tests {
         let hot_models = |model: &str, at: u64| {
             register(&node, definition(model, "prefill"), at);
             let stored = BlockStored::new(vec![EngineBlockHash(1)], vec![1], 1);
-            let content = PushedContent::Events(EventBatch::new(vec![KvEvent::BlockStored(stored)]));
-            let stream = StreamId { worker: worker(), dp_rank: DpRank(0) };
-            node.publish(PushedBatch { stream, generation: Generation(0), seq: BatchSeq(0), content })
-                .unwrap();
+            let content =
+                PushedContent::Events(EventBatch::new(vec![KvEvent::BlockStored(stored)]));
+            let stream = StreamId {
+                worker: worker(),
+                dp_rank: DpRank(0),
+            };
+            node.publish(PushedBatch {
+                stream,
+                generation: Generation(0),
+                seq: BatchSeq(0),
+                content,
+            })
+            .unwrap();
             node.find(
                 &Query::tokens(model, &[1]),
-                FindOptions { counted: Some(Default::default()), group_rollup: false },
+                FindOptions {
+                    counted: Some(Default::default()),
+                    group_rollup: false,
+                },
             )
             .unwrap();
             node.metrics.record_eviction("default", 1);
@@ -437,7 +589,11 @@ mod tests {
                 .contains("evicted_total{tenant=\"default\"}")
         };
         let models: [Vec<String>; 2] = [hot_models("m", 1), hot_models("n", 2)];
-        assert_eq!(models, [["m"], ["n"]], "the worker has left the first model");
+        assert_eq!(
+            models,
+            [["m"], ["n"]],
+            "the worker has left the first model"
+        );
         assert!(has_series());
         node.apply_change(WorkerChange::Unregister { worker: worker() }, 3);
         assert!(node.hits().hot_prefixes(|_| true).is_empty() && !has_series());

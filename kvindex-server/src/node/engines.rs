@@ -36,7 +36,10 @@ pub(super) fn health_of(status: StreamStatus) -> StreamHealth {
 pub(super) fn subscriptions(known: &RegisteredWorker) -> impl Iterator<Item = Subscription> + '_ {
     let definition = &known.definition;
     definition.streams.iter().map(|source| Subscription {
-        stream: StreamId { worker: definition.spec.id.clone(), dp_rank: source.dp_rank },
+        stream: StreamId {
+            worker: definition.spec.id.clone(),
+            dp_rank: source.dp_rank,
+        },
         registration: known.registration,
         profile: definition.spec.profile(),
         endpoint: source.endpoint.clone(),

@@ -115,7 +115,11 @@ pub(super) struct Feed {
 
 impl Feed {
     pub(super) fn new(buffer: usize) -> Self {
-        Self { all: FeedSender::new(buffer), tenants: RwLock::default(), buffer }
+        Self {
+            all: FeedSender::new(buffer),
+            tenants: RwLock::default(),
+            buffer,
+        }
     }
 
     pub(super) fn is_watched(&self) -> bool {
@@ -124,7 +128,9 @@ impl Feed {
     }
 
     pub(super) fn watch(&self) -> Watcher {
-        Watcher { events: StreamMap::from_iter([(0, self.all.subscribe().into())]) }
+        Watcher {
+            events: StreamMap::from_iter([(0, self.all.subscribe().into())]),
+        }
     }
 
     /// Subscribes to the changes of some tenants.
@@ -133,10 +139,14 @@ impl Feed {
         // Drop the queues without watchers.
         queues.retain(|_, queue| queue.receiver_count() > 0);
         let subscribe = |tenant: &str| {
-            let queue = queues.entry(tenant.into()).or_insert_with(|| FeedSender::new(self.buffer));
+            let queue = queues
+                .entry(tenant.into())
+                .or_insert_with(|| FeedSender::new(self.buffer));
             queue.subscribe().into()
         };
-        Watcher { events: tenants.map(subscribe).enumerate().collect() }
+        Watcher {
+            events: tenants.map(subscribe).enumerate().collect(),
+        }
     }
 
     /// Prepares the collection of the events of `command`. Call it before the command is applied.
@@ -144,22 +154,41 @@ impl Feed {
         let (worker, generation, at_ms) = match command {
             Command::Register(spec, _) => (&spec.id, Generation::default(), unix_ms()),
             Command::Unregister { worker } => (worker, Generation::default(), unix_ms()),
-            Command::Clear { stream, at_ms } => {
-                (&stream.worker, shard.stream(stream).unwrap_or_default().generation, *at_ms)
-            }
+            Command::Clear { stream, at_ms } => (
+                &stream.worker,
+                shard.stream(stream).unwrap_or_default().generation,
+                *at_ms,
+            ),
             Command::Evict(blocks) => (&blocks.stream.worker, blocks.generation, blocks.at_ms),
             Command::Events(events) => (&events.stream.worker, events.generation, events.at_ms),
-            Command::NewGeneration { stream, generation, at_ms, .. }
-            | Command::Gap { stream, generation, at_ms, .. } => (&stream.worker, *generation, *at_ms),
+            Command::NewGeneration {
+                stream,
+                generation,
+                at_ms,
+                ..
+            }
+            | Command::Gap {
+                stream,
+                generation,
+                at_ms,
+                ..
+            } => (&stream.worker, *generation, *at_ms),
         };
         let known = shard.worker(worker).map(|(spec, _)| spec);
         let spec = match command {
             Command::Register(spec, _) => Some(&**spec),
             _ => known.as_deref(),
         };
-        let (model, tenant) =
-            spec.map(|spec| (spec.model.as_str().into(), spec.tenant.as_str().into())).unzip();
-        FeedCollector { model, tenant, generation, at_ms, events: Vec::new() }
+        let (model, tenant) = spec
+            .map(|spec| (spec.model.as_str().into(), spec.tenant.as_str().into()))
+            .unzip();
+        FeedCollector {
+            model,
+            tenant,
+            generation,
+            at_ms,
+            events: Vec::new(),
+        }
     }
 
     pub(super) fn send(&self, collected: FeedCollector) {
@@ -186,7 +215,15 @@ pub(super) struct FeedCollector {
 impl FeedCollector {
     pub(super) fn record(&mut self, change: ChangeEvent<'_>) {
         let event = match change {
-            ChangeEvent::Stored { stream, batch, tier, group, namespace, blocks, .. } => {
+            ChangeEvent::Stored {
+                stream,
+                batch,
+                tier,
+                group,
+                namespace,
+                blocks,
+                ..
+            } => {
                 for blocks in blocks.chunks(MAX_EVENT_BLOCKS) {
                     self.events.push(FeedEvent {
                         seq: Some(batch),
@@ -201,10 +238,23 @@ impl FeedCollector {
                 }
                 return;
             }
-            ChangeEvent::Removed { stream, batch, tier, group, namespace, block } => {
+            ChangeEvent::Removed {
+                stream,
+                batch,
+                tier,
+                group,
+                namespace,
+                block,
+            } => {
                 let event = FeedEvent {
-                    tenant: self.tenant.clone().or_else(|| Some(Arc::clone(&namespace.tenant))),
-                    model: self.model.clone().or_else(|| Some(Arc::clone(&namespace.model))),
+                    tenant: self
+                        .tenant
+                        .clone()
+                        .or_else(|| Some(Arc::clone(&namespace.tenant))),
+                    model: self
+                        .model
+                        .clone()
+                        .or_else(|| Some(Arc::clone(&namespace.model))),
                     seq: Some(batch),
                     tier: Some(tier.clone()),
                     group,
@@ -216,19 +266,31 @@ impl FeedCollector {
                 };
                 return self.record_removal(event);
             }
-            ChangeEvent::Cleared { stream, tier, blocks } => FeedEvent {
+            ChangeEvent::Cleared {
+                stream,
+                tier,
+                blocks,
+            } => FeedEvent {
                 tier: tier.cloned(),
                 count: blocks,
                 ..self.stream_event(stream, FeedKind::Cleared)
             },
-            ChangeEvent::Gap { stream, first, last } => FeedEvent {
+            ChangeEvent::Gap {
+                stream,
+                first,
+                last,
+            } => FeedEvent {
                 seq: Some(last),
                 count: (last.0 - first.0).saturating_add(1),
                 ..self.stream_event(stream, FeedKind::Gap)
             },
-            ChangeEvent::Generation { stream, .. } => self.stream_event(stream, FeedKind::Generation),
+            ChangeEvent::Generation { stream, .. } => {
+                self.stream_event(stream, FeedKind::Generation)
+            }
             ChangeEvent::Registered { worker } => self.worker_event(worker, FeedKind::Registered),
-            ChangeEvent::Unregistered { worker } => self.worker_event(worker, FeedKind::Unregistered),
+            ChangeEvent::Unregistered { worker } => {
+                self.worker_event(worker, FeedKind::Unregistered)
+            }
         };
         self.events.push(event);
     }
@@ -252,7 +314,10 @@ impl FeedCollector {
     }
 
     fn stream_event(&self, stream: &StreamId, kind: FeedKind) -> FeedEvent {
-        FeedEvent { dp_rank: stream.dp_rank, ..self.worker_event(&stream.worker, kind) }
+        FeedEvent {
+            dp_rank: stream.dp_rank,
+            ..self.worker_event(&stream.worker, kind)
+        }
     }
 
     fn worker_event(&self, worker: &WorkerId, kind: FeedKind) -> FeedEvent {

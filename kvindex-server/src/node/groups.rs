@@ -24,7 +24,11 @@ pub(super) fn best_of_groups(workers: &[TrustedMatch]) -> Vec<GroupBest> {
         let Some(name) = spec.pd_group.as_deref() else {
             continue;
         };
-        let empty = || GroupBest { pd_group: name.into(), prefill: None, decode: None };
+        let empty = || GroupBest {
+            pd_group: name.into(),
+            prefill: None,
+            decode: None,
+        };
         let group = groups.entry(name).or_insert_with(empty);
         let role = spec.role.as_deref().unwrap_or("aggregate");
         // Old Helm charts have this typo in the labels of the workers.

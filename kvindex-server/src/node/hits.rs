@@ -11,8 +11,8 @@ use std::sync::Arc;
 use super::metrics::escape_label;
 use super::{Node, RegisteredWorker, Trust, TrustState, unix_ms};
 use crate::hits::{
-    Bin, FleetMatches, HotTenant, ModelHits, ModelTimeline, QueryContext, RouteReport, StoredPrefix,
-    UnmatchedRequest,
+    Bin, FleetMatches, HotTenant, ModelHits, ModelTimeline, QueryContext, RouteReport,
+    StoredPrefix, UnmatchedRequest,
 };
 
 /// The hit statistics of a node; see [`Node::hits`].
@@ -27,7 +27,11 @@ impl NodeHits<'_> {
         let (spec, now_ms) = (&worker.definition.spec, unix_ms());
         self.node.hits.add(&spec.tenant, &spec.model, now_ms);
         // Only this node's own log replays pushed events. New ones may reach another node before the worker is here.
-        let since_ms = if worker.definition.streams.is_empty() { self.node.started_ms } else { now_ms };
+        let since_ms = if worker.definition.streams.is_empty() {
+            self.node.started_ms
+        } else {
+            now_ms
+        };
         if let Some(hits) = self.node.hits.get(&spec.tenant, &spec.model) {
             hits.add_engine(&spec.id, since_ms);
         }
@@ -36,10 +40,21 @@ impl NodeHits<'_> {
     /// Stops counting for a worker that was removed or replaced, unless it still has the same model.
     pub(super) fn remove_worker(self, former: &WorkerSpec) {
         let has_same_model = |known: &RegisteredWorker| {
-            known.definition.spec.tenant == former.tenant && known.definition.spec.model == former.model
+            known.definition.spec.tenant == former.tenant
+                && known.definition.spec.model == former.model
         };
-        let is_kept = self.node.registry.read().get(&former.id).is_some_and(has_same_model);
-        if let Some(hits) = self.node.hits.get(&former.tenant, &former.model).filter(|_| !is_kept) {
+        let is_kept = self
+            .node
+            .registry
+            .read()
+            .get(&former.id)
+            .is_some_and(has_same_model);
+        if let Some(hits) = self
+            .node
+            .hits
+            .get(&former.tenant, &former.model)
+            .filter(|_| !is_kept)
+        {
             hits.remove_engine(&former.id);
         }
     }
@@ -81,7 +96,13 @@ impl NodeHits<'_> {
         let weight = hits.sample(query, context)?;
         let (index, now_ms) = (self.node.index.load(), unix_ms());
         hits.record_prefix(weight, query, prepared.held_prefix(&index), context, now_ms);
-        hits.record(weight, query, &FleetMatches::find(&index, query).ok()?, context, now_ms)
+        hits.record(
+            weight,
+            query,
+            &FleetMatches::find(&index, query).ok()?,
+            context,
+            now_ms,
+        )
     }
 
     /// Returns the prefixes that this node's queries contain most often, for each tenant that `is_visible` accepts.
@@ -99,11 +120,20 @@ impl NodeHits<'_> {
 
     /// Returns the tenant and the name of each counted model.
     pub(crate) fn counted_models(self) -> Vec<(String, String)> {
-        self.node.hits.all(unix_ms()).iter().map(|hits| (hits.tenant.clone(), hits.model.clone())).collect()
+        self.node
+            .hits
+            .all(unix_ms())
+            .iter()
+            .map(|hits| (hits.tenant.clone(), hits.model.clone()))
+            .collect()
     }
 
     /// Returns this node's counts for some tenants' models.
-    pub(crate) fn timelines(self, models: &[(String, String)], window_ms: u64) -> Vec<ModelTimeline> {
+    pub(crate) fn timelines(
+        self,
+        models: &[(String, String)],
+        window_ms: u64,
+    ) -> Vec<ModelTimeline> {
         let timeline = |hits: Arc<ModelHits>| {
             self.run_checks(&hits);
             ModelTimeline {
@@ -112,18 +142,33 @@ impl NodeHits<'_> {
                 timeline: hits.timeline(window_ms, unix_ms()),
             }
         };
-        models.iter().filter_map(|(tenant, model)| self.node.hits.get(tenant, model)).map(timeline).collect()
+        models
+            .iter()
+            .filter_map(|(tenant, model)| self.node.hits.get(tenant, model))
+            .map(timeline)
+            .collect()
     }
 
     /// Returns the number of blocks in each cache of a model. Leaves out drained workers and decode workers.
     pub(crate) fn cached_blocks(self, tenant: &str, model: &str) -> Vec<usize> {
         let (index, mut blocks) = (self.node.index(), Vec::new());
-        for RegisteredWorker { definition, drained, .. } in self.node.workers_of_model(tenant, model) {
+        for RegisteredWorker {
+            definition,
+            drained,
+            ..
+        } in self.node.workers_of_model(tenant, model)
+        {
             if !drained && definition.spec.role.as_deref() != Some("decode") {
-                let streams =
-                    index.worker_streams(&definition.spec.id).map(|it| it.streams).unwrap_or_default();
-                blocks
-                    .extend(streams.iter().map(|(_, _, held)| *held).chain(streams.is_empty().then_some(0)));
+                let streams = index
+                    .worker_streams(&definition.spec.id)
+                    .map(|it| it.streams)
+                    .unwrap_or_default();
+                blocks.extend(
+                    streams
+                        .iter()
+                        .map(|(_, _, held)| *held)
+                        .chain(streams.is_empty().then_some(0)),
+                );
             }
         }
         blocks
@@ -131,31 +176,61 @@ impl NodeHits<'_> {
 
     /// Returns the counters of all models.
     pub(crate) fn metrics(self) -> Registry {
-        let [bins, checks, computed, recomputed] = <[Family<Vec<(&str, String)>, Counter>; 4]>::default();
+        let [bins, checks, computed, recomputed] =
+            <[Family<Vec<(&str, String)>, Counter>; 4]>::default();
         for hits in self.node.hits.all(unix_ms()) {
             self.run_checks(&hits);
             let total = hits.total();
-            let model = vec![("tenant", escape_label(&hits.tenant)), ("model", escape_label(&hits.model))];
+            let model = vec![
+                ("tenant", escape_label(&hits.tenant)),
+                ("model", escape_label(&hits.model)),
+            ];
             let with = |label, value: &str| [&model[..], &[(label, value.into())]].concat();
             for bin in Bin::ALL {
-                bins.get_or_create(&with("bin", bin.name())).inc_by(total.tokens(bin));
+                bins.get_or_create(&with("bin", bin.name()))
+                    .inc_by(total.tokens(bin));
             }
             for (result, count) in [
-                ("ok", total.checks - total.mismatched.requests - total.stale.requests),
+                (
+                    "ok",
+                    total.checks - total.mismatched.requests - total.stale.requests,
+                ),
                 ("prompt_mismatch", total.mismatched.requests),
                 ("stale_stream", total.stale.requests),
             ] {
-                checks.get_or_create(&with("result", result)).inc_by(count as u64);
+                checks
+                    .get_or_create(&with("result", result))
+                    .inc_by(count as u64);
             }
-            computed.get_or_create(&model).inc_by(total.computed.all as u64);
-            recomputed.get_or_create(&model).inc_by(total.computed.recomputed as u64);
+            computed
+                .get_or_create(&model)
+                .inc_by(total.computed.all as u64);
+            recomputed
+                .get_or_create(&model)
+                .inc_by(total.computed.recomputed as u64);
         }
         let mut registry = Registry::with_prefix("kvindex");
         for (name, help, family) in [
-            ("prompt_tokens", "Tokens of this node's requests, by what became of them", bins),
-            ("prompt_checks", "Sampled requests, by whether their engine stored the queried prompt", checks),
-            ("computed_tokens", "Tokens that engines computed; every node counts all engines", computed),
-            ("recomputed_tokens", "Computed tokens that another engine had cached", recomputed),
+            (
+                "prompt_tokens",
+                "Tokens of this node's requests, by what became of them",
+                bins,
+            ),
+            (
+                "prompt_checks",
+                "Sampled requests, by whether their engine stored the queried prompt",
+                checks,
+            ),
+            (
+                "computed_tokens",
+                "Tokens that engines computed; every node counts all engines",
+                computed,
+            ),
+            (
+                "recomputed_tokens",
+                "Computed tokens that another engine had cached",
+                recomputed,
+            ),
         ] {
             registry.register(name, help, family);
         }
@@ -165,10 +240,16 @@ impl NodeHits<'_> {
     fn run_checks(self, hits: &ModelHits) {
         hits.run_checks(unix_ms(), |query, dp_rank| {
             let found = self.node.index.load().find(query).ok()?;
-            let found = found.workers.into_iter().find(|found| found.dp_rank == dp_rank)?;
-            let state = Trust::evaluate(&found.stream, self.node.health_lookup()(found.stream_id())).state;
-            (state != TrustState::Rebuilding)
-                .then_some(StoredPrefix { tokens: found.matched_tokens, is_live: state == TrustState::Live })
+            let found = found
+                .workers
+                .into_iter()
+                .find(|found| found.dp_rank == dp_rank)?;
+            let state =
+                Trust::evaluate(&found.stream, self.node.health_lookup()(found.stream_id())).state;
+            (state != TrustState::Rebuilding).then_some(StoredPrefix {
+                tokens: found.matched_tokens,
+                is_live: state == TrustState::Live,
+            })
         });
     }
 }

@@ -15,10 +15,26 @@ pub(super) fn group_lengths<'a>(
     health: impl Fn(StreamRef<'_>) -> StreamHealth,
 ) -> (Vec<v1::MatchLength>, Vec<TrustState>) {
     let (mut entries, mut states) = (BTreeMap::new(), Vec::new());
-    for StampedLength { id, tokens, device_tokens, block_size, stamp, .. } in streams {
-        let health = health(StreamRef { worker: &id.worker, dp_rank: id.dp_rank });
+    for StampedLength {
+        id,
+        tokens,
+        device_tokens,
+        block_size,
+        stamp,
+        ..
+    } in streams
+    {
+        let health = health(StreamRef {
+            worker: &id.worker,
+            dp_rank: id.dp_rank,
+        });
         let Trust { state, drained, .. } = Trust::evaluate(&stamp, health);
-        let key = (Reverse((tokens, device_tokens)), block_size, state as u8, drained);
+        let key = (
+            Reverse((tokens, device_tokens)),
+            block_size,
+            state as u8,
+            drained,
+        );
         let entry = entries.entry(key).or_insert_with(|| v1::MatchLength {
             matched_tokens: tokens as u64,
             device_tokens: device_tokens as u64,

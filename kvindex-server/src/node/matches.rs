@@ -52,35 +52,74 @@ impl Node {
         let found = prepared.find(&index);
         let mut engines = HashMap::with_capacity(found.lengths.iter().count());
         let health = self.health_lookup();
-        for StampedLength { id, tokens, device_tokens, block_size, stamp, .. } in
-            found.lengths.stamped().into_iter().flatten()
+        for StampedLength {
+            id,
+            tokens,
+            device_tokens,
+            block_size,
+            stamp,
+            ..
+        } in found.lengths.stamped().into_iter().flatten()
         {
-            let Trust { state, .. } =
-                Trust::evaluate(&stamp, health(StreamRef { worker: &id.worker, dp_rank: id.dp_rank }));
-            let cached = Cached { all: tokens as u32, ..Cached::on_device(device_tokens as u32) };
-            engines.insert(engine_id(id), EngineMatch { cached, local: cached.device, block_size, state });
+            let Trust { state, .. } = Trust::evaluate(
+                &stamp,
+                health(StreamRef {
+                    worker: &id.worker,
+                    dp_rank: id.dp_rank,
+                }),
+            );
+            let cached = Cached {
+                all: tokens as u32,
+                ..Cached::on_device(device_tokens as u32)
+            };
+            engines.insert(
+                engine_id(id),
+                EngineMatch {
+                    cached,
+                    local: cached.device,
+                    block_size,
+                    state,
+                },
+            );
         }
         drop(health);
         // Only longer matches than this can have blocks on a slower tier.
-        let tiered = engines.values().filter(|it| it.cached.all > it.cached.device);
+        let tiered = engines
+            .values()
+            .filter(|it| it.cached.all > it.cached.device);
         if let Some(shortest) = tiered.map(|it| it.cached.device as usize).min() {
-            let longer = |tier| found.lengths.up_to(tier).filter(move |(_, tokens)| *tokens > shortest);
+            let longer = |tier| {
+                found
+                    .lengths
+                    .up_to(tier)
+                    .filter(move |(_, tokens)| *tokens > shortest)
+            };
             for (id, tokens) in longer(&Tier::Host) {
-                engines.entry(engine_id(id)).and_modify(|it| it.cached.host = tokens as u32);
+                engines
+                    .entry(engine_id(id))
+                    .and_modify(|it| it.cached.host = tokens as u32);
             }
             for (id, tokens) in longer(&Tier::Disk) {
-                engines.entry(engine_id(id)).and_modify(|it| it.local = tokens as u32);
+                engines
+                    .entry(engine_id(id))
+                    .and_modify(|it| it.local = tokens as u32);
             }
         }
         let longest = engines.values().map(|it| it.cached.all).max().unwrap_or(0);
-        let no_match = if longest == 0 { prepared.no_match(&index) } else { None };
+        let no_match = if longest == 0 {
+            prepared.no_match(&index)
+        } else {
+            None
+        };
         let sample = counted.and_then(|context| {
             self.metrics.record_answer(
                 found.prompt_tokens as u64,
                 longest.into(),
                 engines.values().map(|it| it.state),
             );
-            no_match.iter().for_each(|reason| self.metrics.record_no_match(reason));
+            no_match
+                .iter()
+                .for_each(|reason| self.metrics.record_no_match(reason));
             self.hits().count_query(query, &mut prepared, context)
         });
         let (block_size, hashes) = prepared.into_hashes(block_size);

@@ -101,12 +101,16 @@ impl Node {
     /// blocks or so.
     pub(crate) fn apply(&self, commands: &[Command]) -> Outcome {
         let (index, mut total) = (self.index.load(), Outcome::default());
-        let mut by_shard: Vec<_> =
-            commands.iter().map(|command| (index.shard_of(command.worker()), command)).collect();
+        let mut by_shard: Vec<_> = commands
+            .iter()
+            .map(|command| (index.shard_of(command.worker()), command))
+            .collect();
         by_shard.sort_by_key(|(shard, _)| *shard);
         for commands in by_shard.chunk_by(|one, next| one.0 == next.0) {
             let mut writer = NodeWriter::new(self, &index, commands[0].0);
-            commands.iter().for_each(|(_, command)| total += writer.apply(command));
+            commands
+                .iter()
+                .for_each(|(_, command)| total += writer.apply(command));
             writer.finish();
         }
         total
@@ -123,7 +127,9 @@ impl Node {
         let before = self.index.load();
         if before.shard_count() != shards {
             let index = KvIndex::with_shards(shards, self.index_limits);
-            index.import(&before.snapshot()).expect("an index cannot import its own snapshot");
+            index
+                .import(&before.snapshot())
+                .expect("an index cannot import its own snapshot");
             self.index.store(Arc::new(index));
         }
     }
@@ -178,7 +184,10 @@ impl Node {
     }
 
     /// Subscribes to the changes of some tenants; `None` for all.
-    pub(crate) fn watch_tenants<'a>(&self, tenants: Option<impl Iterator<Item = &'a str>>) -> Watcher {
+    pub(crate) fn watch_tenants<'a>(
+        &self,
+        tenants: Option<impl Iterator<Item = &'a str>>,
+    ) -> Watcher {
         match tenants {
             None => self.feed.watch(),
             Some(tenants) => self.feed.watch_tenants(tenants),
@@ -219,7 +228,9 @@ impl Node {
     /// Returns the model whose engines also serve `name`. Returns `None` if `name` is a worker's model itself, or a
     /// second name of several models.
     pub(crate) fn model_of_second_name(&self, tenant: &str, name: &str) -> Option<Arc<str>> {
-        self.reports.model_that_serves(tenant, name).filter(|_| self.block_sizes(tenant, name).is_empty())
+        self.reports
+            .model_that_serves(tenant, name)
+            .filter(|_| self.block_sizes(tenant, name).is_empty())
     }
 
     /// Returns the table to which ingest must report, for the trust stamps.
@@ -256,9 +267,15 @@ impl Node {
 
     /// Returns the workers of a model, by id. O(workers).
     pub(crate) fn workers_of_model(&self, tenant: &str, model: &str) -> Vec<RegisteredWorker> {
-        let has_model =
-            |it: &&RegisteredWorker| it.definition.spec.model == model && it.definition.spec.tenant == tenant;
-        self.registry.read().all().filter(has_model).cloned().collect()
+        let has_model = |it: &&RegisteredWorker| {
+            it.definition.spec.model == model && it.definition.spec.tenant == tenant
+        };
+        self.registry
+            .read()
+            .all()
+            .filter(has_model)
+            .cloned()
+            .collect()
     }
 
     /// Returns a number that changes with every change of a worker.
@@ -273,17 +290,27 @@ impl Node {
 
     /// Returns the tenant of a registered worker.
     pub(crate) fn tenant_of(&self, worker: &WorkerId) -> Option<String> {
-        self.registry.read().get(worker).map(|known| known.definition.spec.tenant.clone())
+        self.registry
+            .read()
+            .get(worker)
+            .map(|known| known.definition.spec.tenant.clone())
     }
 
     /// Returns the number of registered workers of a tenant.
     pub(crate) fn tenant_worker_count(&self, tenant: &str) -> usize {
-        self.registry.read().all().filter(|known| known.definition.spec.tenant == tenant).count()
+        self.registry
+            .read()
+            .all()
+            .filter(|known| known.definition.spec.tenant == tenant)
+            .count()
     }
 
     /// Calls `visit` for every registered worker, without copying. `visit` must not access the locked registry.
     pub(crate) fn for_each_worker(&self, mut visit: impl FnMut(&WorkerDefinition)) {
-        self.registry.read().all().for_each(|known| visit(&known.definition));
+        self.registry
+            .read()
+            .all()
+            .for_each(|known| visit(&known.definition));
     }
 
     /// Returns the distinct block sizes with which a tenant's workers of a model were registered; `None` for workers
@@ -296,10 +323,16 @@ impl Node {
     ///
     /// # Errors
     /// Returns an error if the limit is reached.
-    pub(crate) fn check_worker_limit(&self, worker: &WorkerId, pending: usize) -> Result<(), RegisterError> {
+    pub(crate) fn check_worker_limit(
+        &self,
+        worker: &WorkerId,
+        pending: usize,
+    ) -> Result<(), RegisterError> {
         let registry = self.registry.read();
         if registry.get(worker).is_none() && registry.all().len() + pending >= self.max_workers {
-            return Err(RegisterError::TooMany { limit: self.max_workers });
+            return Err(RegisterError::TooMany {
+                limit: self.max_workers,
+            });
         }
         Ok(())
     }
@@ -312,7 +345,9 @@ impl Node {
 
 /// Returns milliseconds since the Unix epoch. For display and statistics; no answer depends on it.
 pub(crate) fn unix_ms() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let since = SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .unwrap_or_default();
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 
@@ -320,5 +355,9 @@ pub(crate) fn unix_ms() -> u64 {
 pub(crate) fn in_place<T>(work: impl FnOnce() -> T) -> T {
     let is_multi_thread =
         Handle::try_current().is_ok_and(|h| h.runtime_flavor() == RuntimeFlavor::MultiThread);
-    if is_multi_thread { tokio::task::block_in_place(work) } else { work() }
+    if is_multi_thread {
+        tokio::task::block_in_place(work)
+    } else {
+        work()
+    }
 }

@@ -48,10 +48,14 @@ pub enum PublishError {
     #[error("worker {0} is not registered")]
     UnknownWorker(WorkerId),
     /// The batch was pushed for another registration of the worker than the current one.
-    #[error("worker {0} was registered again after the batch was pushed; push it again if it is still valid")]
+    #[error(
+        "worker {0} was registered again after the batch was pushed; push it again if it is still valid"
+    )]
     OtherRegistration(WorkerId),
     /// kvindex subscribes to the stream. Two sources would number their batches differently.
-    #[error("kvindex already subscribes to {stream} at {endpoint}; events of this stream cannot be pushed")]
+    #[error(
+        "kvindex already subscribes to {stream} at {endpoint}; events of this stream cannot be pushed"
+    )]
     HasPublisher {
         /// The stream.
         stream: StreamId,
@@ -88,7 +92,12 @@ impl PushedBatch {
     /// Returns an error if the worker is not registered, kvindex subscribes to the stream, or the payload cannot be
     /// decoded.
     pub fn hash(self, node: &Node) -> Result<StreamEvents, PublishError> {
-        let Self { stream, generation, seq, content } = self;
+        let Self {
+            stream,
+            generation,
+            seq,
+            content,
+        } = self;
         let (profile, registration) = {
             let registry = node.registry.read();
             let Some(known) = registry.get(&stream.worker) else {
@@ -96,7 +105,10 @@ impl PushedBatch {
             };
             let mut sources = known.definition.streams.iter();
             if let Some(source) = sources.find(|source| source.dp_rank == stream.dp_rank) {
-                return Err(PublishError::HasPublisher { stream, endpoint: source.endpoint.clone() });
+                return Err(PublishError::HasPublisher {
+                    stream,
+                    endpoint: source.endpoint.clone(),
+                });
             }
             (known.definition.spec.profile(), known.registration)
         };
@@ -105,11 +117,19 @@ impl PushedBatch {
             PushedContent::Events(batch) => batch.hash_tokens(&profile, &mut hasher),
             PushedContent::Payload(payload) => {
                 let decoded = decode(&payload);
-                let decoded = decoded.map_err(|error| PublishError::Undecodable(error.to_string()))?;
+                let decoded =
+                    decoded.map_err(|error| PublishError::Undecodable(error.to_string()))?;
                 decoded.hash_tokens(&profile, &mut hasher)
             }
         };
         let batches = vec![Batch { seq, changes }].into();
-        Ok(StreamEvents { stream, generation, at_ms: unix_ms(), batches, payload_digest: None, registration })
+        Ok(StreamEvents {
+            stream,
+            generation,
+            at_ms: unix_ms(),
+            batches,
+            payload_digest: None,
+            registration,
+        })
     }
 }

@@ -70,8 +70,14 @@ pub struct FindResult {
 impl FindResult {
     /// Returns all matches of the answer, including those of the groups.
     pub(crate) fn rows(&self) -> impl Iterator<Item = &WorkerMatch> {
-        let of_groups = self.groups.iter().flat_map(|group| group.prefill.iter().chain(&group.decode));
-        self.workers.iter().chain(of_groups).map(|worker| &worker.matched)
+        let of_groups = self
+            .groups
+            .iter()
+            .flat_map(|group| group.prefill.iter().chain(&group.decode));
+        self.workers
+            .iter()
+            .chain(of_groups)
+            .map(|worker| &worker.matched)
     }
 }
 
@@ -127,15 +133,26 @@ impl Node {
     /// Returns an error if the query contradicts itself.
     pub fn find(&self, query: &Query<'_>, options: FindOptions) -> Result<FindResult, QueryError> {
         let started = Instant::now();
-        let FindOptions { group_rollup, counted } = options;
+        let FindOptions {
+            group_rollup,
+            counted,
+        } = options;
         let effective = &effective_query(query, group_rollup);
         let index = self.index.load();
         let mut prepared = PreparedQuery::new(&index, effective)?;
         let hash_us = hash(&mut prepared);
         let matches = prepared.find(&index);
-        let is_miss = matches.workers.first().is_none_or(|best| best.matched_tokens == 0);
-        let no_match = if is_miss { prepared.no_match(&index) } else { None };
-        let sample = counted.and_then(|context| self.hits().count_query(query, &mut prepared, context));
+        let is_miss = matches
+            .workers
+            .first()
+            .is_none_or(|best| best.matched_tokens == 0);
+        let no_match = if is_miss {
+            prepared.no_match(&index)
+        } else {
+            None
+        };
+        let sample =
+            counted.and_then(|context| self.hits().count_query(query, &mut prepared, context));
         let health = self.health_lookup();
         let trusted = |matched: WorkerMatch| {
             let trust = Trust::evaluate(&matched.stream, health(matched.stream_id()));
@@ -143,22 +160,36 @@ impl Node {
         };
         let mut workers: Vec<TrustedMatch> = matches.workers.into_iter().map(trusted).collect();
         let stamped = matches.lengths.stamped();
-        let (mut lengths, states) =
-            stamped.map(|streams| group_lengths(streams, &health)).unwrap_or_default();
+        let (mut lengths, states) = stamped
+            .map(|streams| group_lengths(streams, &health))
+            .unwrap_or_default();
         drop(health);
-        let groups = if group_rollup { best_of_groups(&workers) } else { Vec::new() };
+        let groups = if group_rollup {
+            best_of_groups(&workers)
+        } else {
+            Vec::new()
+        };
         if group_rollup {
             workers.retain(|worker| worker.matched.matched_blocks >= query.min_blocks);
-            let min_tokens =
-                |length: &v1::MatchLength| query.min_blocks as u64 * u64::from(length.block_size.max(1));
+            let min_tokens = |length: &v1::MatchLength| {
+                query.min_blocks as u64 * u64::from(length.block_size.max(1))
+            };
             lengths.retain(|length| length.matched_tokens >= min_tokens(length));
             workers.truncate(query.top_k.unwrap_or(usize::MAX));
         }
-        let best = workers.iter().map(|worker| worker.matched.matched_tokens).max().unwrap_or(0);
+        let best = workers
+            .iter()
+            .map(|worker| worker.matched.matched_tokens)
+            .max()
+            .unwrap_or(0);
         // The lengths include the streams that have rows.
-        let of_rows = workers.iter().filter(|_| !query.stamp_lengths).map(|worker| worker.trust.state);
+        let of_rows = workers
+            .iter()
+            .filter(|_| !query.stamp_lengths)
+            .map(|worker| worker.trust.state);
         let states = states.into_iter().chain(of_rows);
-        self.metrics.record_answer(matches.prompt_tokens as u64, best as u64, states);
+        self.metrics
+            .record_answer(matches.prompt_tokens as u64, best as u64, states);
         if let Some(reason) = &no_match {
             self.metrics.record_no_match(reason);
         }
@@ -219,9 +250,15 @@ impl Node {
                 None if registry.has_source(stream) => StreamHealth::default(),
                 None => StreamHealth::PUSHED,
             };
-            let cut_off =
-                late.as_ref().and_then(|lags| lags.of_worker(stream.worker)).is_some_and(is_cut_off);
-            StreamHealth { cut_off, drained: registry.is_drained(stream.worker), ..health }
+            let cut_off = late
+                .as_ref()
+                .and_then(|lags| lags.of_worker(stream.worker))
+                .is_some_and(is_cut_off);
+            StreamHealth {
+                cut_off,
+                drained: registry.is_drained(stream.worker),
+                ..health
+            }
         }
     }
 
@@ -229,7 +266,13 @@ impl Node {
     pub(crate) fn is_connected(&self, worker: &WorkerDefinition) -> bool {
         let health = self.health_lookup();
         let mut ranks = worker.streams.iter().map(|source| source.dp_rank);
-        ranks.all(|dp_rank| health(StreamRef { worker: &worker.spec.id, dp_rank }).connected)
+        ranks.all(|dp_rank| {
+            health(StreamRef {
+                worker: &worker.spec.id,
+                dp_rank,
+            })
+            .connected
+        })
     }
 
     /// Returns every registered worker with its streams, sorted by worker id.
@@ -239,15 +282,24 @@ impl Node {
         let known = self.registered_workers().into_iter();
         known
             .map(|known| {
-                let found = indexed.binary_search_by(|w| w.worker.id.cmp(&known.definition.spec.id)).ok();
-                let indexed = found.and_then(|at| indexed.get(at)).map_or(&[][..], |w| w.streams.as_slice());
+                let found = indexed
+                    .binary_search_by(|w| w.worker.id.cmp(&known.definition.spec.id))
+                    .ok();
+                let indexed = found
+                    .and_then(|at| indexed.get(at))
+                    .map_or(&[][..], |w| w.streams.as_slice());
                 let report = self.reports.get(&known.definition.spec.id);
                 // A new lookup for each worker, so that queries do not wait for the whole list.
                 let mut listed = listed_worker(known, report, indexed, &self.health_lookup());
-                for stream in
-                    listed.streams.iter_mut().filter(|stream| stream.trust.state == TrustState::Rebuilding)
+                for stream in listed
+                    .streams
+                    .iter_mut()
+                    .filter(|stream| stream.trust.state == TrustState::Rebuilding)
                 {
-                    let id = StreamId { worker: listed.definition.spec.id.clone(), dp_rank: stream.dp_rank };
+                    let id = StreamId {
+                        worker: listed.definition.spec.id.clone(),
+                        dp_rank: stream.dp_rank,
+                    };
                     stream.accepts_reports = self.index.load().accepts_reports(&id);
                 }
                 listed
@@ -257,8 +309,16 @@ impl Node {
 
     /// Returns the index's namespaces without their adapters, each once.
     pub(crate) fn base_namespaces(&self) -> BTreeSet<Namespace> {
-        let without_adapter = |namespace| Namespace { lora: None, ..namespace };
-        self.index.load().namespaces().into_iter().map(without_adapter).collect()
+        let without_adapter = |namespace| Namespace {
+            lora: None,
+            ..namespace
+        };
+        self.index
+            .load()
+            .namespaces()
+            .into_iter()
+            .map(without_adapter)
+            .collect()
     }
 
     /// Returns all metrics in the Prometheus text format. Sizes and stream states are current.
@@ -275,13 +335,23 @@ impl Node {
         });
         let (streams, usage) = (streams.collect::<Vec<_>>(), self.usage());
         self.metrics.set_index_cap(self.index_cap());
-        self.metrics.render(&self.stats(), &usage.tenants, &streams, Some(self.streams.counters()), others)
+        self.metrics.render(
+            &self.stats(),
+            &usage.tenants,
+            &streams,
+            Some(self.streams.counters()),
+            others,
+        )
     }
 }
 
 /// Returns the query that the index gets. The best workers of each group are selected from all streams.
 pub(crate) fn effective_query<'a>(query: &Query<'a>, group_rollup: bool) -> Query<'a> {
-    if group_rollup { query.clone().with_top_k(None).with_min_blocks(0) } else { query.clone() }
+    if group_rollup {
+        query.clone().with_top_k(None).with_min_blocks(0)
+    } else {
+        query.clone()
+    }
 }
 
 /// Hashes the prompt of a query. Returns the microseconds that it took.
@@ -292,26 +362,53 @@ fn hash(prepared: &mut PreparedQuery<'_>) -> u64 {
 }
 
 fn listed_worker(
-    RegisteredWorker { definition, drained, .. }: RegisteredWorker,
+    RegisteredWorker {
+        definition,
+        drained,
+        ..
+    }: RegisteredWorker,
     report: Option<Arc<EngineReport>>,
     indexed: &[(DpRank, StreamStamp, usize)],
     health: &impl Fn(StreamRef<'_>) -> StreamHealth,
 ) -> ListedWorker {
     let sourced = definition.streams.iter().map(|source| source.dp_rank);
-    let mut ranks: Vec<DpRank> = sourced.chain(indexed.iter().map(|(rank, _, _)| *rank)).collect();
+    let mut ranks: Vec<DpRank> = sourced
+        .chain(indexed.iter().map(|(rank, _, _)| *rank))
+        .collect();
     ranks.sort_unstable();
     ranks.dedup();
     let stream = |dp_rank: DpRank| {
-        let stream = StreamRef { worker: &definition.spec.id, dp_rank };
+        let stream = StreamRef {
+            worker: &definition.spec.id,
+            dp_rank,
+        };
         let known = indexed.iter().find(|(rank, _, _)| *rank == dp_rank);
-        let (stamp, blocks) = known.map(|(_, stamp, held)| (*stamp, *held)).unwrap_or_default();
-        let source = definition.streams.iter().find(|source| source.dp_rank == dp_rank).cloned();
+        let (stamp, blocks) = known
+            .map(|(_, stamp, held)| (*stamp, *held))
+            .unwrap_or_default();
+        let source = definition
+            .streams
+            .iter()
+            .find(|source| source.dp_rank == dp_rank)
+            .cloned();
         let health = health(stream);
         let trust = Trust::evaluate(&stamp, health);
-        ListedStream { dp_rank, source, trust, blocks, hash_check: health.hash_check, accepts_reports: false }
+        ListedStream {
+            dp_rank,
+            source,
+            trust,
+            blocks,
+            hash_check: health.hash_check,
+            accepts_reports: false,
+        }
     };
     let streams = ranks.into_iter().map(stream).collect();
-    ListedWorker { definition, streams, drained, report }
+    ListedWorker {
+        definition,
+        streams,
+        drained,
+        report,
+    }
 }
 
 /// Prepares a query for matching or explaining.

@@ -112,8 +112,10 @@ impl Registry {
         let before = self.remove(&worker.definition.spec.id);
         self.block_sizes.add(&worker.definition);
         self.with_source.extend(sourced_streams(&worker));
-        self.drained.extend(worker.drained.then(|| worker.definition.spec.id.clone()));
-        self.workers.insert(worker.definition.spec.id.clone(), worker);
+        self.drained
+            .extend(worker.drained.then(|| worker.definition.spec.id.clone()));
+        self.workers
+            .insert(worker.definition.spec.id.clone(), worker);
         before
     }
 
@@ -145,5 +147,8 @@ impl Registry {
 
 fn sourced_streams(worker: &RegisteredWorker) -> impl Iterator<Item = StreamId> {
     let WorkerDefinition { spec, streams, .. } = &worker.definition;
-    streams.iter().map(|source| StreamId { worker: spec.id.clone(), dp_rank: source.dp_rank })
+    streams.iter().map(|source| StreamId {
+        worker: spec.id.clone(),
+        dp_rank: source.dp_rank,
+    })
 }

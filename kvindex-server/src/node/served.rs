@@ -33,11 +33,18 @@ pub struct EngineProblem {
 
 impl EngineProblem {
     pub(crate) fn error(message: impl Into<String>, remedy: impl Into<String>) -> Self {
-        Self { alarm: true, ..Self::warning(message, remedy) }
+        Self {
+            alarm: true,
+            ..Self::warning(message, remedy)
+        }
     }
 
     pub(crate) fn warning(message: impl Into<String>, remedy: impl Into<String>) -> Self {
-        Self { message: message.into(), remedy: remedy.into(), alarm: false }
+        Self {
+            message: message.into(),
+            remedy: remedy.into(),
+            alarm: false,
+        }
     }
 }
 
@@ -76,17 +83,29 @@ impl ReportTable {
         self.remove(&worker);
         for name in stored.second_names() {
             let names = self.second_names.entry(stored.tenant.clone()).or_default();
-            *names.entry(name.clone()).or_default().entry(Arc::clone(&stored.model)).or_default() += 1;
+            *names
+                .entry(name.clone())
+                .or_default()
+                .entry(Arc::clone(&stored.model))
+                .or_default() += 1;
         }
         self.workers.insert(worker, stored);
     }
 
     fn remove(&mut self, worker: &WorkerId) {
-        let Some(stored) = self.workers.remove(worker) else { return };
-        let Some(names) = self.second_names.get_mut(&stored.tenant) else { return };
+        let Some(stored) = self.workers.remove(worker) else {
+            return;
+        };
+        let Some(names) = self.second_names.get_mut(&stored.tenant) else {
+            return;
+        };
         for name in stored.second_names() {
-            let Some(models) = names.get_mut(name) else { continue };
-            models.entry(Arc::clone(&stored.model)).and_modify(|workers| *workers -= 1);
+            let Some(models) = names.get_mut(name) else {
+                continue;
+            };
+            models
+                .entry(Arc::clone(&stored.model))
+                .and_modify(|workers| *workers -= 1);
             models.retain(|_, workers| *workers > 0);
             if models.is_empty() {
                 names.remove(name);
@@ -106,7 +125,11 @@ impl EngineReports {
     /// Returns what a worker's engine has told this node; `None` before the first attempt to ask it has ended.
     #[must_use]
     pub fn get(&self, worker: &WorkerId) -> Option<Arc<EngineReport>> {
-        self.0.read().workers.get(worker).map(|stored| Arc::clone(&stored.report))
+        self.0
+            .read()
+            .workers
+            .get(worker)
+            .map(|stored| Arc::clone(&stored.report))
     }
 
     /// Returns the workers whose engines are asked even if they are not registered. Discovery may need an engine's
@@ -121,12 +144,17 @@ impl EngineReports {
 
     /// Stores a report. Queries wait only if it has changed.
     pub(crate) fn store(&self, worker: &WorkerSpec, report: &EngineReport) {
-        let is_same = |stored: &StoredReport| *stored.report == *report && *stored.model == worker.model;
+        let is_same =
+            |stored: &StoredReport| *stored.report == *report && *stored.model == worker.model;
         if self.0.read().workers.get(&worker.id).is_some_and(is_same) {
             return;
         }
         let (tenant, model) = (worker.tenant.clone(), worker.model.as_str().into());
-        let stored = StoredReport { tenant, model, report: Arc::new(report.clone()) };
+        let stored = StoredReport {
+            tenant,
+            model,
+            report: Arc::new(report.clone()),
+        };
         self.0.write().insert(worker.id.clone(), stored);
     }
 
@@ -137,7 +165,11 @@ impl EngineReports {
     /// Returns the model whose engines also serve `name`, if there is exactly one.
     pub(super) fn model_that_serves(&self, tenant: &str, name: &str) -> Option<Arc<str>> {
         let table = self.0.read();
-        let models = table.second_names.get(tenant)?.get(name).filter(|models| models.len() == 1)?;
+        let models = table
+            .second_names
+            .get(tenant)?
+            .get(name)
+            .filter(|models| models.len() == 1)?;
         models.keys().next().cloned()
     }
 }

@@ -138,17 +138,25 @@ fn state_and_reason(stamp: &StreamStamp, health: StreamHealth) -> (TrustState, &
                 "the engine has not connected to the endpoint that kvindex binds for it"
             }
             (false, _) => "not connected to the engine yet",
-            (true, _) if warns(Warning::Framing) => "connected, but the engine's messages cannot be read",
+            (true, _) if warns(Warning::Framing) => {
+                "connected, but the engine's messages cannot be read"
+            }
             (true, true) => "the engine's first batches are being fetched",
             (true, false) => "connected, but the engine has announced nothing yet",
         };
         return (TrustState::Pending, reason);
     }
     if health.cut_off {
-        return (TrustState::Suspect, "this node is cut off from its cluster, or its shard has no leader");
+        return (
+            TrustState::Suspect,
+            "this node is cut off from its cluster, or its shard has no leader",
+        );
     }
     if stamp.coverage == Coverage::Suspect && !warns(Warning::Unreadable) {
-        return (TrustState::Suspect, "events are missing and older blocks were kept");
+        return (
+            TrustState::Suspect,
+            "events are missing and older blocks were kept",
+        );
     }
     if stamp.coverage == Coverage::Suspect || health.connected && warns(Warning::Framing) {
         return (TrustState::Suspect, UNREADABLE);
@@ -157,7 +165,10 @@ fn state_and_reason(stamp: &StreamStamp, health: StreamHealth) -> (TrustState, &
         return (TrustState::Suspect, "the engine is disconnected");
     }
     if health.multiple_publishers {
-        return (TrustState::Suspect, "several engines connect to this stream's endpoint");
+        return (
+            TrustState::Suspect,
+            "several engines connect to this stream's endpoint",
+        );
     }
     if !health.generation_confirmed {
         return (
@@ -206,16 +217,35 @@ fn live_warning(health: StreamHealth) -> Option<&'static str> {
             "the engine's hashes do not match its hash_profile: queries by hashes computed with it find nothing",
         ),
     ];
-    warnings.into_iter().find_map(|(is_true, reason)| is_true.then_some(reason))
+    warnings
+        .into_iter()
+        .find_map(|(is_true, reason)| is_true.then_some(reason))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn judge(applied: Option<u64>, coverage: Coverage, connected: bool, behind: bool) -> TrustState {
-        let stamp = StreamStamp { applied: applied.map(BatchSeq), coverage, ..StreamStamp::default() };
-        Trust::evaluate(&stamp, StreamHealth { connected, behind, ..StreamHealth::PUSHED }).state
+    fn judge(
+        applied: Option<u64>,
+        coverage: Coverage,
+        connected: bool,
+        behind: bool,
+    ) -> TrustState {
+        let stamp = StreamStamp {
+            applied: applied.map(BatchSeq),
+            coverage,
+            ..StreamStamp::default()
+        };
+        Trust::evaluate(
+            &stamp,
+            StreamHealth {
+                connected,
+                behind,
+                ..StreamHealth::PUSHED
+            },
+        )
+        .state
     }
 
     #[test]
@@ -238,65 +268,141 @@ mod tests {
 
     #[test]
     fn restored_stream_is_suspect_until_the_engine_sends_events() {
-        let restored = StreamStamp { applied: Some(BatchSeq(3)), ..StreamStamp::default() };
-        let link = StreamHealth { connected: true, ..StreamHealth::default() };
+        let restored = StreamStamp {
+            applied: Some(BatchSeq(3)),
+            ..StreamStamp::default()
+        };
+        let link = StreamHealth {
+            connected: true,
+            ..StreamHealth::default()
+        };
         assert_eq!(Trust::evaluate(&restored, link).state, TrustState::Suspect);
     }
 
     #[test]
     fn stream_whose_task_does_not_run_is_suspect() {
-        let live = StreamStamp { applied: Some(BatchSeq(3)), ..StreamStamp::default() };
-        let halted = StreamHealth { halted: true, ..StreamHealth::PUSHED };
+        let live = StreamStamp {
+            applied: Some(BatchSeq(3)),
+            ..StreamStamp::default()
+        };
+        let halted = StreamHealth {
+            halted: true,
+            ..StreamHealth::PUSHED
+        };
         assert_eq!(Trust::evaluate(&live, halted).state, TrustState::Suspect);
     }
 
     #[test]
     fn endpoint_and_rank_mistakes_are_reported() {
-        let live = StreamStamp { applied: Some(BatchSeq(0)), ..StreamStamp::default() };
-        let crowded =
-            Trust::evaluate(&live, StreamHealth { multiple_publishers: true, ..StreamHealth::PUSHED });
+        let live = StreamStamp {
+            applied: Some(BatchSeq(0)),
+            ..StreamStamp::default()
+        };
+        let crowded = Trust::evaluate(
+            &live,
+            StreamHealth {
+                multiple_publishers: true,
+                ..StreamHealth::PUSHED
+            },
+        );
         assert_eq!(crowded.state, TrustState::Suspect);
         for ranks in [Warning::AnotherRank, Warning::SeveralRanks] {
-            let other =
-                Trust::evaluate(&live, StreamHealth { warnings: ranks.into(), ..StreamHealth::PUSHED });
-            assert_eq!((other.state, other.reason.contains("rank")), (TrustState::Live, true));
+            let other = Trust::evaluate(
+                &live,
+                StreamHealth {
+                    warnings: ranks.into(),
+                    ..StreamHealth::PUSHED
+                },
+            );
+            assert_eq!(
+                (other.state, other.reason.contains("rank")),
+                (TrustState::Live, true)
+            );
         }
     }
 
     #[test]
     fn unreadable_messages_are_reported_as_the_reason() {
         let state = |applied: Option<u64>, coverage, warning: Warning| {
-            let stamp = StreamStamp { applied: applied.map(BatchSeq), coverage, ..StreamStamp::default() };
-            let trust =
-                Trust::evaluate(&stamp, StreamHealth { warnings: warning.into(), ..StreamHealth::PUSHED });
-            assert!(trust.reason.contains("messages c") && trust.reason.contains("be read"), "{trust:?}");
+            let stamp = StreamStamp {
+                applied: applied.map(BatchSeq),
+                coverage,
+                ..StreamStamp::default()
+            };
+            let trust = Trust::evaluate(
+                &stamp,
+                StreamHealth {
+                    warnings: warning.into(),
+                    ..StreamHealth::PUSHED
+                },
+            );
+            assert!(
+                trust.reason.contains("messages c") && trust.reason.contains("be read"),
+                "{trust:?}"
+            );
             trust.state
         };
-        assert_eq!(state(None, Coverage::Complete, Warning::Framing), TrustState::Pending);
-        assert_eq!(state(Some(0), Coverage::Complete, Warning::Framing), TrustState::Suspect);
+        assert_eq!(
+            state(None, Coverage::Complete, Warning::Framing),
+            TrustState::Pending
+        );
+        assert_eq!(
+            state(Some(0), Coverage::Complete, Warning::Framing),
+            TrustState::Suspect
+        );
         // An unreadable event may have been a removal. After an unreadable batch, the stream was purged.
-        assert_eq!(state(Some(0), Coverage::Suspect, Warning::Unreadable), TrustState::Suspect);
-        assert_eq!(state(Some(0), Coverage::Incomplete, Warning::Unreadable), TrustState::Rebuilding);
+        assert_eq!(
+            state(Some(0), Coverage::Suspect, Warning::Unreadable),
+            TrustState::Suspect
+        );
+        assert_eq!(
+            state(Some(0), Coverage::Incomplete, Warning::Unreadable),
+            TrustState::Rebuilding
+        );
     }
 
     #[test]
     fn hash_mismatch_is_reported_at_any_coverage() {
-        let link = StreamHealth { hash_check: HashCheck::Differs, ..StreamHealth::PUSHED };
-        for (coverage, state) in
-            [(Coverage::Complete, TrustState::Live), (Coverage::Incomplete, TrustState::Rebuilding)]
-        {
-            let stamp = StreamStamp { applied: Some(BatchSeq(0)), coverage, ..StreamStamp::default() };
+        let link = StreamHealth {
+            hash_check: HashCheck::Differs,
+            ..StreamHealth::PUSHED
+        };
+        for (coverage, state) in [
+            (Coverage::Complete, TrustState::Live),
+            (Coverage::Incomplete, TrustState::Rebuilding),
+        ] {
+            let stamp = StreamStamp {
+                applied: Some(BatchSeq(0)),
+                coverage,
+                ..StreamStamp::default()
+            };
             let trust = Trust::evaluate(&stamp, link);
-            assert_eq!((trust.state, trust.reason.contains("hash_profile")), (state, true));
-            let matching = StreamHealth { hash_check: HashCheck::Matches, ..StreamHealth::PUSHED };
-            assert!(!Trust::evaluate(&stamp, matching).reason.contains("hash_profile"));
+            assert_eq!(
+                (trust.state, trust.reason.contains("hash_profile")),
+                (state, true)
+            );
+            let matching = StreamHealth {
+                hash_check: HashCheck::Matches,
+                ..StreamHealth::PUSHED
+            };
+            assert!(
+                !Trust::evaluate(&stamp, matching)
+                    .reason
+                    .contains("hash_profile")
+            );
         }
     }
 
     #[test]
     fn only_the_live_state_has_no_reason() {
-        let live = StreamStamp { applied: Some(BatchSeq(0)), ..StreamStamp::default() };
+        let live = StreamStamp {
+            applied: Some(BatchSeq(0)),
+            ..StreamStamp::default()
+        };
         assert_eq!(Trust::evaluate(&live, StreamHealth::PUSHED).reason, "");
-        assert_ne!(Trust::evaluate(&StreamStamp::default(), StreamHealth::PUSHED).reason, "");
+        assert_ne!(
+            Trust::evaluate(&StreamStamp::default(), StreamHealth::PUSHED).reason,
+            ""
+        );
     }
 }

@@ -57,61 +57,114 @@ pub async fn check_master(pool: &PoolConfig) -> Result<(), String> {
 /// # Errors
 /// Returns an error if the prompt is shorter than a block, or if no master answers.
 pub async fn check(pool: &PoolConfig, tokens: &[u32], max_keys: u64) -> Result<PoolCheck, String> {
-    let too_short =
-        || format!("the prompt has {} tokens; it must fill a block of {}", tokens.len(), pool.block_size);
+    let too_short = || {
+        format!(
+            "the prompt has {} tokens; it must fill a block of {}",
+            tokens.len(),
+            pool.block_size
+        )
+    };
     let digest = first_digest(&pool.hash_profile, pool.block_size, tokens).ok_or_else(too_short)?;
     let expected: Vec<String> = keys_of(&digest, &pool.keys.expand()).collect();
     let master = Master::leader(&pool.masters).await?;
     let key_count = master.key_count().await?;
     let searched = key_count <= max_keys;
     let (found, differences) = if searched {
-        search(pool, tokens, &String::from_utf8_lossy(&master.all_keys(key_count).await?)).unwrap_or_default()
+        search(
+            pool,
+            tokens,
+            &String::from_utf8_lossy(&master.all_keys(key_count).await?),
+        )
+        .unwrap_or_default()
     } else {
         let located = expected.iter().zip(master.locate(&expected).await?);
-        (located.filter_map(|(key, hosts)| hosts.map(|_| key.clone())).collect(), Vec::new())
+        (
+            located
+                .filter_map(|(key, hosts)| hosts.map(|_| key.clone()))
+                .collect(),
+            Vec::new(),
+        )
     };
-    Ok(PoolCheck { key_count, searched, expected, found, differences })
+    Ok(PoolCheck {
+        key_count,
+        searched,
+        expected,
+        found,
+        differences,
+    })
 }
 
 fn first_digest(profile: &HashProfile, block_size: usize, tokens: &[u32]) -> Option<Digest> {
-    digests(profile, block_size, &Query::tokens("", tokens.get(..block_size)?)).ok()?.pop()
+    digests(
+        profile,
+        block_size,
+        &Query::tokens("", tokens.get(..block_size)?),
+    )
+    .ok()?
+    .pop()
 }
 
 /// Returns the keys of the first block, with the settings that differ. If several models have stored the prompt, the
 /// one with the configured name is preferred, then the one with the fewest differences.
-fn search(pool: &PoolConfig, tokens: &[u32], all_keys: &str) -> Option<(Vec<String>, Vec<PoolDifference>)> {
-    let (candidates, configured) = (candidate_hashes(pool, tokens), BTreeSet::from_iter(pool.keys.expand()));
+fn search(
+    pool: &PoolConfig,
+    tokens: &[u32],
+    all_keys: &str,
+) -> Option<(Vec<String>, Vec<PoolDifference>)> {
+    let (candidates, configured) = (
+        candidate_hashes(pool, tokens),
+        BTreeSet::from_iter(pool.keys.expand()),
+    );
     let mut blocks: BTreeMap<(&str, String), BTreeSet<String>> = BTreeMap::new();
     for key in all_keys.lines() {
-        if let Some(hash) =
-            key.split(|c: char| !c.is_ascii_hexdigit()).find(|part| candidates.contains_key(*part))
+        if let Some(hash) = key
+            .split(|c: char| !c.is_ascii_hexdigit())
+            .find(|part| candidates.contains_key(*part))
         {
             let template = key.replace(hash, HASH_PLACEHOLDER);
-            blocks.entry((hash, model_in(&template).to_owned())).or_default().insert(template);
+            blocks
+                .entry((hash, model_in(&template).to_owned()))
+                .or_default()
+                .insert(template);
         }
     }
     let compared = blocks.into_iter().map(|((hash, model), templates)| {
         let (hash_settings, block_size) = &candidates[hash];
-        let keys = if templates == configured { pool.keys.clone() } else { describe(&model, &templates) };
-        let pairs = settings(&pool.hash_settings, pool.block_size, &pool.keys).into_iter().zip(settings(
-            hash_settings,
-            *block_size,
-            &keys,
-        ));
+        let keys = if templates == configured {
+            pool.keys.clone()
+        } else {
+            describe(&model, &templates)
+        };
+        let pairs = settings(&pool.hash_settings, pool.block_size, &pool.keys)
+            .into_iter()
+            .zip(settings(hash_settings, *block_size, &keys));
         let differences: Vec<_> = pairs
             .filter(|(configured, actual)| configured != actual)
-            .map(|((setting, configured), (_, actual))| PoolDifference { setting, configured, actual })
+            .map(|((setting, configured), (_, actual))| PoolDifference {
+                setting,
+                configured,
+                actual,
+            })
             .collect();
-        let is_other_model = configured.iter().all(|template| model_in(template) != model);
-        let found = templates.iter().map(|template| template.replace(HASH_PLACEHOLDER, hash)).collect();
+        let is_other_model = configured
+            .iter()
+            .all(|template| model_in(template) != model);
+        let found = templates
+            .iter()
+            .map(|template| template.replace(HASH_PLACEHOLDER, hash))
+            .collect();
         ((is_other_model, differences.len()), (found, differences))
     });
-    compared.min_by_key(|(distance, _)| *distance).map(|(_, result)| result)
+    compared
+        .min_by_key(|(distance, _)| *distance)
+        .map(|(_, result)| result)
 }
 
 /// Returns the possible hashes of the first block, each with its hash settings and block size.
 fn candidate_hashes(pool: &PoolConfig, tokens: &[u32]) -> HashMap<String, (RawHashProfile, usize)> {
-    let seeds = [pool.hash_settings.hash_seed.as_deref(), None].into_iter().chain(SEEDS.map(Some));
+    let seeds = [pool.hash_settings.hash_seed.as_deref(), None]
+        .into_iter()
+        .chain(SEEDS.map(Some));
     let others = seeds.flat_map(|seed| {
         HashProfile::ALGORITHMS.map(|algorithm| RawHashProfile {
             algorithm: algorithm.into(),
@@ -122,10 +175,17 @@ fn candidate_hashes(pool: &PoolConfig, tokens: &[u32]) -> HashMap<String, (RawHa
     let mut hashes = HashMap::new();
     for settings in [pool.hash_settings.clone()].into_iter().chain(others) {
         // Without salt, adapter and images, all releases hash alike.
-        let Ok(profile) = settings.for_release(None) else { continue };
-        for size in [pool.block_size].into_iter().chain((0..=12).map(|power| 1 << power)) {
+        let Ok(profile) = settings.for_release(None) else {
+            continue;
+        };
+        for size in [pool.block_size]
+            .into_iter()
+            .chain((0..=12).map(|power| 1 << power))
+        {
             if let Some(digest) = first_digest(&profile, size, tokens) {
-                hashes.entry(digest.to_string()).or_insert_with(|| (settings.clone(), size));
+                hashes
+                    .entry(digest.to_string())
+                    .or_insert_with(|| (settings.clone(), size));
             }
         }
     }
@@ -134,16 +194,27 @@ fn candidate_hashes(pool: &PoolConfig, tokens: &[u32]) -> HashMap<String, (RawHa
 
 /// Returns the start of a key, which names the model.
 fn model_in(template: &str) -> &str {
-    let ends = ["@tp_rank", "@pcp", "@dcp", "_{hash}"].into_iter().filter_map(|next| template.find(next));
+    let ends = ["@tp_rank", "@pcp", "@dcp", "_{hash}"]
+        .into_iter()
+        .filter_map(|next| template.find(next));
     &template[..ends.min().unwrap_or(0)]
 }
 
 /// Returns the setting that produces these templates: a known form if there is one.
 fn describe(model: &str, templates: &BTreeSet<String>) -> PoolKeys {
-    let forms = [PoolKeyForm::Vllm, PoolKeyForm::VllmAscend, PoolKeyForm::Sglang, PoolKeyForm::SglangMla];
+    let forms = [
+        PoolKeyForm::Vllm,
+        PoolKeyForm::VllmAscend,
+        PoolKeyForm::Sglang,
+        PoolKeyForm::SglangMla,
+    ];
     let ranks = (1..=u8::MAX).flat_map(|tp| (1..=u8::MAX).map(move |pp| (tp, pp)));
     ranks
-        .filter(|(tp, pp)| templates.len().is_multiple_of(usize::from(*tp) * usize::from(*pp)))
+        .filter(|(tp, pp)| {
+            templates
+                .len()
+                .is_multiple_of(usize::from(*tp) * usize::from(*pp))
+        })
         .flat_map(|(tp, pp)| {
             forms.map(|form| PoolKeys {
                 form: Some(form),
@@ -154,10 +225,17 @@ fn describe(model: &str, templates: &BTreeSet<String>) -> PoolKeys {
             })
         })
         .find(|keys| BTreeSet::from_iter(keys.expand()) == *templates)
-        .unwrap_or_else(|| PoolKeys { templates: templates.iter().cloned().collect(), ..PoolKeys::default() })
+        .unwrap_or_else(|| PoolKeys {
+            templates: templates.iter().cloned().collect(),
+            ..PoolKeys::default()
+        })
 }
 
-fn settings(hashes: &RawHashProfile, block_size: usize, keys: &PoolKeys) -> [(&'static str, Value); 9] {
+fn settings(
+    hashes: &RawHashProfile,
+    block_size: usize,
+    keys: &PoolKeys,
+) -> [(&'static str, Value); 9] {
     [
         ("block_size", json!(block_size)),
         ("hash_profile.algorithm", json!(hashes.algorithm)),
@@ -167,6 +245,9 @@ fn settings(hashes: &RawHashProfile, block_size: usize, keys: &PoolKeys) -> [(&'
         ("keys.model", json!(keys.form.and(Some(&keys.model)))),
         ("keys.tp", json!(keys.tp)),
         ("keys.pp", json!(keys.pp)),
-        ("keys.templates", json!(keys.form.is_none().then_some(&keys.templates))),
+        (
+            "keys.templates",
+            json!(keys.form.is_none().then_some(&keys.templates)),
+        ),
     ]
 }

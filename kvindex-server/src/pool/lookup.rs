@@ -61,7 +61,10 @@ pub(crate) struct PoolContent {
 impl PoolContent {
     /// Returns the end of the tokens that the pool holds from token `start` on.
     pub(crate) fn end_from(&self, start: usize) -> usize {
-        self.ranges.iter().find(|range| range.contains(&start)).map_or(start, |range| range.end)
+        self.ranges
+            .iter()
+            .find(|range| range.contains(&start))
+            .map_or(start, |range| range.end)
     }
 }
 
@@ -77,7 +80,12 @@ impl PoolAnswer {
 
     /// The same for a worker with this role that has `local_tokens` itself.
     pub(crate) fn reachable_from(&self, role: &str, local_tokens: usize) -> Option<usize> {
-        Some(self.content.as_ref()?.end_from(self.pool.start_of(role, local_tokens)?).max(local_tokens))
+        Some(
+            self.content
+                .as_ref()?
+                .end_from(self.pool.start_of(role, local_tokens)?)
+                .max(local_tokens),
+        )
     }
 }
 
@@ -88,14 +96,25 @@ fn role_of(worker: &WorkerMatch) -> &str {
 impl PoolLookup {
     pub(super) fn new(pool: &Arc<Pool>, query: &Query<'_>) -> Self {
         let (began, config) = (Instant::now(), &pool.config);
-        let input = pool
-            .leader()
-            .and_then(|master| Ok((master, digests(&config.hash_profile, config.block_size, query)?)));
-        Self { pool: Arc::clone(pool), began, input }
+        let input = pool.leader().and_then(|master| {
+            Ok((
+                master,
+                digests(&config.hash_profile, config.block_size, query)?,
+            ))
+        });
+        Self {
+            pool: Arc::clone(pool),
+            began,
+            input,
+        }
     }
 
     /// Looks up the prompt within the pool's timeout, and within `wait_limit`.
-    pub(crate) async fn run(self, workers: Vec<&WorkerMatch>, wait_limit: Option<Duration>) -> PoolAnswer {
+    pub(crate) async fn run(
+        self,
+        workers: Vec<&WorkerMatch>,
+        wait_limit: Option<Duration>,
+    ) -> PoolAnswer {
         let Self { pool, began, input } = self;
         // Leaves time for the timer's delay, the index and the response.
         let timeout = (pool.config.timeout * 7 / 10).min(wait_limit.unwrap_or(Duration::MAX));
@@ -106,10 +125,14 @@ impl PoolLookup {
             .collect();
         let lookup = async {
             let (master, digests) = input?;
-            let content =
-                tokio::time::timeout_at((began + timeout).into(), pool.content(&master, &digests, starts))
-                    .await;
-            content.map_err(|_| master.error(format!("the lookup did not finish within {timeout:.0?}")))?
+            let content = tokio::time::timeout_at(
+                (began + timeout).into(),
+                pool.content(&master, &digests, starts),
+            )
+            .await;
+            content.map_err(|_| {
+                master.error(format!("the lookup did not finish within {timeout:.0?}"))
+            })?
         };
         let (state, content) = match lookup.await {
             Ok(content) => (pool.state_when_answered(), Some(content)),
@@ -118,7 +141,11 @@ impl PoolLookup {
         if let Some((_, count)) = pool.lookups.iter().find(|(name, _)| *name == state.name()) {
             count.inc();
         }
-        PoolAnswer { pool, state, content }
+        PoolAnswer {
+            pool,
+            state,
+            content,
+        }
     }
 }
 
@@ -142,16 +169,37 @@ impl Pool {
         starts: BTreeSet<usize>,
     ) -> Result<PoolContent, String> {
         let (size, mut content) = (self.config.block_size, PoolContent::default());
-        let mut scan = PoolScan { pool: self, master, oldest: Instant::now() };
+        let mut scan = PoolScan {
+            pool: self,
+            master,
+            oldest: Instant::now(),
+        };
         for first in starts.into_iter().map(|start| start / size) {
-            if content.ranges.last().is_some_and(|range| first * size <= range.end) {
+            if content
+                .ranges
+                .last()
+                .is_some_and(|range| first * size <= range.end)
+            {
                 continue;
             }
-            let blocks = scan.prefix(digests.get(first..).unwrap_or_default()).await?;
-            content.ranges.push(first * size..(first + blocks.len()) * size);
+            let blocks = scan
+                .prefix(digests.get(first..).unwrap_or_default())
+                .await?;
+            content
+                .ranges
+                .push(first * size..(first + blocks.len()) * size);
             if let (0, Some(hosts)) = (first, blocks.first()) {
-                let tokens = |host| blocks.iter().take_while(|hosts| hosts.contains(host)).count() * size;
-                content.hosts = hosts.iter().map(|host| (Arc::clone(host), tokens(host))).collect();
+                let tokens = |host| {
+                    blocks
+                        .iter()
+                        .take_while(|hosts| hosts.contains(host))
+                        .count()
+                        * size
+                };
+                content.hosts = hosts
+                    .iter()
+                    .map(|host| (Arc::clone(host), tokens(host)))
+                    .collect();
             }
         }
         content.age = scan.oldest.elapsed();
@@ -182,10 +230,16 @@ impl PoolScan<'_> {
     /// Looks up blocks in the cache as far as possible, then at the master.
     async fn step(&mut self, digests: &[Digest]) -> Result<Vec<Arc<SegmentHosts>>, String> {
         let (pool, now, mut blocks) = (self.pool, Instant::now(), Vec::new());
-        let cached = |digest: &Digest| pool.cache.get(digest).filter(|block| now < block.asked_at + MAX_AGE);
+        let cached = |digest: &Digest| {
+            pool.cache
+                .get(digest)
+                .filter(|block| now < block.asked_at + MAX_AGE)
+        };
         for block in digests.iter().map_while(cached) {
             self.oldest = self.oldest.min(block.asked_at);
-            let Some(hosts) = block.hosts else { return Ok(blocks) };
+            let Some(hosts) = block.hosts else {
+                return Ok(blocks);
+            };
             blocks.push(hosts);
         }
         let uncached = &digests[blocks.len()..];
@@ -193,16 +247,28 @@ impl PoolScan<'_> {
             return Ok(blocks);
         }
         let _permit = pool.open_lookups.acquire().await;
-        let keys: Vec<String> = uncached.iter().flat_map(|digest| keys_of(digest, &pool.templates)).collect();
+        let keys: Vec<String> = uncached
+            .iter()
+            .flat_map(|digest| keys_of(digest, &pool.templates))
+            .collect();
         pool.keys_sent.inc_by(keys.len() as u64);
-        for (digest, located) in
-            uncached.iter().zip(self.master.locate(&keys).await?.chunks(pool.templates.len()))
-        {
+        for (digest, located) in uncached.iter().zip(
+            self.master
+                .locate(&keys)
+                .await?
+                .chunks(pool.templates.len()),
+        ) {
             let hosts = located.iter().all(Option::is_some).then(|| {
                 let distinct: BTreeSet<_> = located.iter().flatten().flatten().collect();
                 Arc::new(distinct.into_iter().cloned().collect())
             });
-            pool.cache.insert(*digest, PoolBlock { asked_at: now, hosts: hosts.clone() });
+            pool.cache.insert(
+                *digest,
+                PoolBlock {
+                    asked_at: now,
+                    hosts: hosts.clone(),
+                },
+            );
             let Some(hosts) = hosts else { break };
             pool.has_found_block.store(true, Ordering::Relaxed);
             blocks.push(hosts);
@@ -214,7 +280,9 @@ impl PoolScan<'_> {
 /// Returns the keys of a block.
 pub(super) fn keys_of(digest: &Digest, templates: &[String]) -> impl Iterator<Item = String> {
     let hash = digest.to_string();
-    templates.iter().map(move |template| template.replace(HASH_PLACEHOLDER, &hash))
+    templates
+        .iter()
+        .map(move |template| template.replace(HASH_PLACEHOLDER, &hash))
 }
 
 /// Returns the hashes that the engine puts into the keys of the prompt's blocks.
@@ -223,13 +291,20 @@ pub(super) fn digests(
     block_size: usize,
     query: &Query<'_>,
 ) -> Result<Vec<Digest>, String> {
-    let Prompt::Tokens { tokens, salt, items } = query.prompt else {
+    let Prompt::Tokens {
+        tokens,
+        salt,
+        items,
+    } = query.prompt
+    else {
         return Err("keys cannot be computed from block hashes; query by token ids".into());
     };
     if matches!(profile, HashProfile::Sglang(_))
         && (salt.is_some() || query.lora.is_some() || !items.is_empty())
     {
-        return Err("SGLang's keys cannot be computed for prompts with a salt, an adapter or images".into());
+        return Err(
+            "SGLang's keys cannot be computed for prompts with a salt, an adapter or images".into(),
+        );
     }
     let position = |number: u64| usize::try_from(number).unwrap_or(usize::MAX);
     let items = items.iter().map(|item| MirrorItem {
@@ -240,8 +315,17 @@ pub(super) fn digests(
     let mut items: Vec<_> = items.collect();
     items.sort_by_key(|item| item.offset);
     let tokens: Vec<u64> = tokens.to_vec().into_iter().map(u64::from).collect();
-    let lora = query.lora.map(|name| MirrorLora { name, id: None, path: None });
-    let prompt = MirrorPrompt { lora, cache_salt: salt, items: &items, ..MirrorPrompt::tokens(&tokens) };
+    let lora = query.lora.map(|name| MirrorLora {
+        name,
+        id: None,
+        path: None,
+    });
+    let prompt = MirrorPrompt {
+        lora,
+        cache_salt: salt,
+        items: &items,
+        ..MirrorPrompt::tokens(&tokens)
+    };
     let hashes = profile
         .block_hashes(&prompt, block_size)
         .map_err(|error| format!("keys cannot be computed: {error}"))?;

@@ -22,7 +22,12 @@ const MAX_RESPONSE_BYTES: usize = 4 << 20;
 const MAX_BYTES_PER_KEY: usize = 1024;
 /// Time limit of any call. Lookups and probes have shorter ones.
 const CALL_TIMEOUT: Duration = Duration::from_secs(120);
-const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'@').remove(b':').remove(b'_').remove(b'-').remove(b'.');
+const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
+    .remove(b'@')
+    .remove(b':')
+    .remove(b'_')
+    .remove(b'-')
+    .remove(b'.');
 
 /// The hosts that have an object in memory; empty if it is only on disk.
 pub(super) type SegmentHosts = Vec<Arc<str>>;
@@ -57,7 +62,10 @@ impl Master {
     /// Returns the first of `addresses` that answers as the leader.
     pub(super) async fn leader(addresses: &[HostPort]) -> Result<Self, String> {
         let attempts = addresses.iter().map(|address| {
-            let master = Self { address: address.clone(), client: HttpClient::default() };
+            let master = Self {
+                address: address.clone(),
+                client: HttpClient::default(),
+            };
             async move { master.probe().await.map(|()| master) }
         });
         let (mut attempts, mut errors) = (FuturesUnordered::from_iter(attempts), Vec::new());
@@ -76,17 +84,26 @@ impl Master {
         let response = tokio::time::timeout(PROBE_TIMEOUT, call).await;
         let (status, body) = response.map_err(|_| self.error("no response within 1 s"))??;
         // Masters report no version. 0.3.12 changed this status and made lookups read-only.
-        match (status, String::from_utf8_lossy(&body).contains("OBJECT_NOT_FOUND")) {
+        match (
+            status,
+            String::from_utf8_lossy(&body).contains("OBJECT_NOT_FOUND"),
+        ) {
             (StatusCode::NOT_FOUND, true) => Ok(()),
-            (_, true) => Err(self
-                .error("lookups would keep blocks from being evicted; upgrade Mooncake to 0.3.12 or later")),
+            (_, true) => Err(self.error(
+                "lookups would keep blocks from being evicted; upgrade Mooncake to 0.3.12 or later",
+            )),
             (StatusCode::SERVICE_UNAVAILABLE, _) => Err(self.error("not the leader")),
-            _ => Err(self.error(format!("unexpected response ({status}); use the master's --metrics_port"))),
+            _ => Err(self.error(format!(
+                "unexpected response ({status}); use the master's --metrics_port"
+            ))),
         }
     }
 
     /// Returns where each key is stored, or `None` for a key that cannot be read. Costs the master 4 µs per key.
-    pub(super) async fn locate(&self, keys: &[String]) -> Result<Vec<Option<SegmentHosts>>, String> {
+    pub(super) async fn locate(
+        &self,
+        keys: &[String],
+    ) -> Result<Vec<Option<SegmentHosts>>, String> {
         let (mut requests, mut list, mut first) = (Vec::new(), String::new(), 0);
         for (i, key) in keys.iter().enumerate() {
             list.extend(utf8_percent_encode(key, ESCAPED));
@@ -97,28 +114,53 @@ impl Master {
                 first = i + 1;
             }
         }
-        Ok(try_join_all(requests).await?.into_iter().flatten().collect())
+        Ok(try_join_all(requests)
+            .await?
+            .into_iter()
+            .flatten()
+            .collect())
     }
 
-    async fn batch_query(&self, list: String, keys: &[String]) -> Result<Vec<Option<SegmentHosts>>, String> {
-        let body = self.get(&format!("/batch_query_keys?keys={list}"), MAX_RESPONSE_BYTES).await?;
+    async fn batch_query(
+        &self,
+        list: String,
+        keys: &[String],
+    ) -> Result<Vec<Option<SegmentHosts>>, String> {
+        let body = self
+            .get(
+                &format!("/batch_query_keys?keys={list}"),
+                MAX_RESPONSE_BYTES,
+            )
+            .await?;
         let malformed = || self.error("malformed response to /batch_query_keys");
         let text = std::str::from_utf8(&body).map_err(|_| malformed())?;
-        let response: BatchQueryResponse<'_> = serde_json::from_str(text).map_err(|_| malformed())?;
+        let response: BatchQueryResponse<'_> =
+            serde_json::from_str(text).map_err(|_| malformed())?;
         let host = |replica: &MemoryReplica<'_>| {
-            let host = replica.endpoint.rsplit_once(':').map_or(&*replica.endpoint, |(host, _)| host);
+            let host = replica
+                .endpoint
+                .rsplit_once(':')
+                .map_or(&*replica.endpoint, |(host, _)| host);
             Arc::from(host.trim_matches(['[', ']']))
         };
         let hosts = |key: &String| {
             let location = response.data.get(key.as_str()).ok_or_else(malformed)?;
-            Ok(location.ok.then(|| location.values.iter().flatten().map(host).collect()))
+            Ok(location
+                .ok
+                .then(|| location.values.iter().flatten().map(host).collect()))
         };
         keys.iter().map(hosts).collect()
     }
 
     pub(super) async fn key_count(&self) -> Result<u64, String> {
         let metrics = self.get("/metrics", MAX_RESPONSE_BYTES).await?;
-        let count = |line: &str| line.strip_prefix("master_key_count ")?.split('.').next()?.parse().ok();
+        let count = |line: &str| {
+            line.strip_prefix("master_key_count ")?
+                .split('.')
+                .next()?
+                .parse()
+                .ok()
+        };
         String::from_utf8_lossy(&metrics)
             .lines()
             .find_map(count)
@@ -129,7 +171,12 @@ impl Master {
     /// keys.
     pub(super) async fn all_keys(&self, key_count: u64) -> Result<Bytes, String> {
         let keys = usize::try_from(key_count).unwrap_or(usize::MAX);
-        self.get("/get_all_keys", keys.saturating_mul(MAX_BYTES_PER_KEY).max(MAX_RESPONSE_BYTES)).await
+        self.get(
+            "/get_all_keys",
+            keys.saturating_mul(MAX_BYTES_PER_KEY)
+                .max(MAX_RESPONSE_BYTES),
+        )
+        .await
     }
 
     async fn get(&self, path: &str, max_bytes: usize) -> Result<Bytes, String> {
@@ -142,8 +189,10 @@ impl Master {
     async fn send(&self, path: &str, max_bytes: usize) -> Result<(StatusCode, Bytes), String> {
         let request = Request::get(format!("http://{}{path}", self.address)).body(Body::empty());
         let request = request.map_err(|error| self.error(error))?;
-        let response = tokio::time::timeout(CALL_TIMEOUT, self.client.send(request, max_bytes)).await;
-        let response = response.map_err(|_| self.error(format!("no response within {CALL_TIMEOUT:?}")))?;
+        let response =
+            tokio::time::timeout(CALL_TIMEOUT, self.client.send(request, max_bytes)).await;
+        let response =
+            response.map_err(|_| self.error(format!("no response within {CALL_TIMEOUT:?}")))?;
         response.map_err(|error| self.error(error))
     }
 
@@ -168,8 +217,11 @@ mod tests {
             let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
             let address = [HostPort::parse(&listener.local_addr().unwrap().to_string()).unwrap()];
             tokio::spawn(
-                axum::serve(listener, axum::Router::new().fallback(async move || (status, body)))
-                    .into_future(),
+                axum::serve(
+                    listener,
+                    axum::Router::new().fallback(async move || (status, body)),
+                )
+                .into_future(),
             );
             let mut error = String::new();
             for _ in 0..30 {
@@ -188,8 +240,20 @@ mod tests {
         let address = HostPort::parse(&listener.local_addr().unwrap().to_string()).unwrap();
         let router = axum::Router::new().fallback(async || vec![b'k'; 2 * MAX_RESPONSE_BYTES]);
         tokio::spawn(axum::serve(listener, router).into_future());
-        let master = Master { address, client: HttpClient::default() };
-        assert!(master.all_keys(10).await.unwrap_err().contains("length limit exceeded"));
-        assert_eq!(master.all_keys(100_000).await.unwrap().len(), 2 * MAX_RESPONSE_BYTES);
+        let master = Master {
+            address,
+            client: HttpClient::default(),
+        };
+        assert!(
+            master
+                .all_keys(10)
+                .await
+                .unwrap_err()
+                .contains("length limit exceeded")
+        );
+        assert_eq!(
+            master.all_keys(100_000).await.unwrap().len(),
+            2 * MAX_RESPONSE_BYTES
+        );
     }
 }

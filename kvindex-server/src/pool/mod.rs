@@ -56,7 +56,9 @@ impl PoolState {
     pub(crate) fn reason(&self) -> &str {
         match self {
             Self::Live => "",
-            Self::Unproven => "no query has found a block yet; check the settings with `kvindex pool check`",
+            Self::Unproven => {
+                "no query has found a block yet; check the settings with `kvindex pool check`"
+            }
             Self::Unknown(reason) => reason,
         }
     }
@@ -69,7 +71,10 @@ pub(crate) struct Pools(Vec<Arc<Pool>>);
 impl Pools {
     /// Starts a task for each pool that probes its masters until the node stops.
     pub(crate) fn start(configs: &[PoolConfig], tasks: &mut Tasks) -> Self {
-        let pools: Vec<_> = configs.iter().map(|config| Arc::new(Pool::new(config))).collect();
+        let pools: Vec<_> = configs
+            .iter()
+            .map(|config| Arc::new(Pool::new(config)))
+            .collect();
         for pool in &pools {
             let pool = Arc::clone(pool);
             tasks.spawn("pool probe", async move { pool.follow_leader().await });
@@ -78,7 +83,8 @@ impl Pools {
     }
 
     pub(crate) fn has_pool(&self, tenant: &str, model: &str) -> bool {
-        self.states().any(|(pool, _)| pool.tenant == tenant && pool.model == model)
+        self.states()
+            .any(|(pool, _)| pool.tenant == tenant && pool.model == model)
     }
 
     /// Computes the engine's hashes of the prompt, if its model has a pool. O(tokens).
@@ -92,27 +98,41 @@ impl Pools {
 
     pub(crate) fn states(&self) -> impl Iterator<Item = (&PoolConfig, PoolState)> {
         self.0.iter().map(|pool| {
-            (&pool.config, pool.leader().map_or_else(PoolState::Unknown, |_| pool.state_when_answered()))
+            (
+                &pool.config,
+                pool.leader()
+                    .map_or_else(PoolState::Unknown, |_| pool.state_when_answered()),
+            )
         })
     }
 
     /// Returns the current metrics.
     pub(crate) fn registry(&self) -> Registry {
         type Labels = Vec<(&'static str, String)>;
-        let (states, lookups, keys) =
-            <(Family<Labels, Gauge>, Family<Labels, Counter>, Family<Labels, Counter>)>::default();
+        let (states, lookups, keys) = <(
+            Family<Labels, Gauge>,
+            Family<Labels, Counter>,
+            Family<Labels, Counter>,
+        )>::default();
         for (pool, (config, current)) in self.0.iter().zip(self.states()) {
             let id = ("pool", config.id.clone());
-            keys.get_or_create(&vec![id.clone()]).inc_by(pool.keys_sent.get());
+            keys.get_or_create(&vec![id.clone()])
+                .inc_by(pool.keys_sent.get());
             for (state, count) in &pool.lookups {
                 let labels = vec![id.clone(), ("state", (*state).to_owned())];
-                states.get_or_create(&labels).set((*state == current.name()).into());
+                states
+                    .get_or_create(&labels)
+                    .set((*state == current.name()).into());
                 lookups.get_or_create(&labels).inc_by(count.get());
             }
         }
         let mut registry = Registry::with_prefix("kvindex_pool");
         registry.register("state", "1 for the current state of each pool", states);
-        registry.register("lookups", "Queries that included a pool, by the state in their answer", lookups);
+        registry.register(
+            "lookups",
+            "Queries that included a pool, by the state in their answer",
+            lookups,
+        );
         registry.register("keys", "Keys that were looked up at the master", keys);
         registry
     }
@@ -142,8 +162,12 @@ impl Pool {
             has_found_block: AtomicBool::new(false),
             open_lookups: Semaphore::new(MAX_OPEN_LOOKUPS),
             cache: BlockCache::new(CACHED_BLOCKS),
-            lookups: [PoolState::Live, PoolState::Unproven, PoolState::Unknown(String::new())]
-                .map(|state| (state.name(), Counter::default())),
+            lookups: [
+                PoolState::Live,
+                PoolState::Unproven,
+                PoolState::Unknown(String::new()),
+            ]
+            .map(|state| (state.name(), Counter::default())),
             keys_sent: Counter::default(),
         }
     }
@@ -153,7 +177,11 @@ impl Pool {
     }
 
     fn state_when_answered(&self) -> PoolState {
-        if self.has_found_block.load(Ordering::Relaxed) { PoolState::Live } else { PoolState::Unproven }
+        if self.has_found_block.load(Ordering::Relaxed) {
+            PoolState::Live
+        } else {
+            PoolState::Unproven
+        }
     }
 
     /// Keeps `leader` current, so that queries do not wait for a master that is down.

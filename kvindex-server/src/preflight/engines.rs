@@ -17,8 +17,7 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 const REFUSED_HINT: &str =
     "start the engine with KV events enabled (docs/engines.md); a running node keeps retrying";
 /// Next step if the connection times out or fails otherwise.
-const UNREACHABLE_HINT: &str =
-    "allow the connection (NetworkPolicy, firewall), or correct the address; a running node keeps retrying";
+const UNREACHABLE_HINT: &str = "allow the connection (NetworkPolicy, firewall), or correct the address; a running node keeps retrying";
 /// First and last of the ten bytes that a ZeroMQ peer sends first (ZMTP 3.1, greeting).
 const SIGNATURE: (u8, u8) = (0xff, 0x7f);
 
@@ -38,7 +37,11 @@ pub(super) async fn check(config: &Config, findings: &mut Vec<Finding>) {
             Ok(worker) => check_streams(&worker, findings).await,
             Err(error) => {
                 let what = format!("worker {}: {error}", worker.spec.id);
-                findings.push(Finding::failed("engines", what, "a running node keeps retrying"));
+                findings.push(Finding::failed(
+                    "engines",
+                    what,
+                    "a running node keeps retrying",
+                ));
             }
         }
     }
@@ -47,14 +50,20 @@ pub(super) async fn check(config: &Config, findings: &mut Vec<Finding>) {
 async fn check_streams(worker: &WorkerDefinition, findings: &mut Vec<Finding>) {
     let id = &worker.spec.id;
     for stream in &worker.streams {
-        let replay = stream.replay_endpoint.iter().map(|endpoint| ("replay_endpoint", endpoint));
+        let replay = stream
+            .replay_endpoint
+            .iter()
+            .map(|endpoint| ("replay_endpoint", endpoint));
         let sockets = [("endpoint", &stream.endpoint)].into_iter().chain(replay);
         for (field, endpoint) in sockets {
             let subject = format!("worker {id}, rank {}: {field} {endpoint}", stream.dp_rank);
             findings.push(check_endpoint(field, endpoint, &subject).await);
         }
         if stream.replay_endpoint.is_none() {
-            let what = format!("worker {id}, rank {}: has no replay_endpoint", stream.dp_rank);
+            let what = format!(
+                "worker {id}, rank {}: has no replay_endpoint",
+                stream.dp_rank
+            );
             let next = "set replay_endpoint if the engine has one: without it a lost batch purges the stream's blocks";
             findings.push(Finding::warning("engines", what, next));
         }
@@ -62,23 +71,39 @@ async fn check_streams(worker: &WorkerDefinition, findings: &mut Vec<Finding>) {
 }
 
 async fn check_endpoint(field: &str, endpoint: &str, subject: &str) -> Finding {
-    let Some(address) = endpoint.strip_prefix("tcp://").filter(|address| !address.starts_with('*')) else {
-        return Finding::skipped("engines", format!("{subject}: not an address to connect to"));
+    let Some(address) = endpoint
+        .strip_prefix("tcp://")
+        .filter(|address| !address.starts_with('*'))
+    else {
+        return Finding::skipped(
+            "engines",
+            format!("{subject}: not an address to connect to"),
+        );
     };
     let found = match resolve(address).await {
         Ok(found) => found,
         Err(reason) => {
-            return Finding::failed("engines", format!("{subject}: {reason}"), format!("correct {field}"));
+            return Finding::failed(
+                "engines",
+                format!("{subject}: {reason}"),
+                format!("correct {field}"),
+            );
         }
     };
     let (mut reason, mut next) = (String::new(), REFUSED_HINT);
     for address in found {
         match tokio::time::timeout(TIMEOUT, TcpStream::connect(address)).await {
             Ok(Ok(stream)) => {
-                let next = format!("set {field} to the engine's kv-events port; this may be its HTTP port");
+                let next = format!(
+                    "set {field} to the engine's kv-events port; this may be its HTTP port"
+                );
                 return match speaks_zeromq(stream).await {
                     true => Finding::ok("engines", format!("{subject}: speaks ZeroMQ")),
-                    false => Finding::failed("engines", format!("{subject}: does not speak ZeroMQ"), next),
+                    false => Finding::failed(
+                        "engines",
+                        format!("{subject}: does not speak ZeroMQ"),
+                        next,
+                    ),
                 };
             }
             Ok(Err(error)) => {
@@ -90,7 +115,10 @@ async fn check_endpoint(field: &str, endpoint: &str, subject: &str) -> Finding {
                 reason = error.to_string();
             }
             Err(_) => {
-                (reason, next) = (format!("no connection within {} s", TIMEOUT.as_secs()), UNREACHABLE_HINT);
+                (reason, next) = (
+                    format!("no connection within {} s", TIMEOUT.as_secs()),
+                    UNREACHABLE_HINT,
+                );
             }
         }
     }

@@ -17,19 +17,33 @@ pub(super) fn check(config: &Config, findings: &mut Vec<Finding>) {
     certificates(config, findings);
     access(config, findings);
     for open in unprotected(config, config.listen, config.net.metrics_listen) {
-        let check = if open.unencrypted { "certificates" } else { "access" };
-        let what = format!("the {} port, {}: {}", open.listener, open.address, open.risk);
+        let check = if open.unencrypted {
+            "certificates"
+        } else {
+            "access"
+        };
+        let what = format!(
+            "the {} port, {}: {}",
+            open.listener, open.address, open.risk
+        );
         findings.push(Finding::warning(check, what, open.remedy));
     }
 }
 
 fn certificates(config: &Config, findings: &mut Vec<Finding>) {
-    let public = config.tls.public.as_ref().map(|tls| (&tls.files, tls.client_auth));
+    let public = config
+        .tls
+        .public
+        .as_ref()
+        .map(|tls| (&tls.files, tls.client_auth));
     let certificates = examine_certificates(public, config.tls.peer.as_ref().map(|tls| &tls.files));
     let is_local = |address: SocketAddr| address.ip().to_canonical().is_loopback();
     let peers = config.cluster.listen;
     if certificates.is_empty() && is_local(config.listen) && peers.is_none_or(is_local) {
-        findings.push(Finding::ok("certificates", "not needed: the node listens only on loopback addresses"));
+        findings.push(Finding::ok(
+            "certificates",
+            "not needed: the node listens only on loopback addresses",
+        ));
     }
     for (listener, expiry) in certificates {
         findings.push(match expiry {
@@ -38,7 +52,9 @@ fn certificates(config: &Config, findings: &mut Vec<Finding>) {
                 Finding::failed("certificates", error.to_string(), next)
             }
             Ok(expires) => {
-                let left = expires.duration_since(SystemTime::now()).unwrap_or_default();
+                let left = expires
+                    .duration_since(SystemTime::now())
+                    .unwrap_or_default();
                 let what = format!(
                     "the {listener} certificate is valid for {} more days",
                     left.as_secs() / SECS_PER_DAY
@@ -57,18 +73,26 @@ fn certificates(config: &Config, findings: &mut Vec<Finding>) {
 fn access(config: &Config, findings: &mut Vec<Finding>) {
     let Some(path) = &config.access.file else {
         if config.listen.ip().to_canonical().is_loopback() {
-            findings.push(Finding::ok("access", "not needed: the node listens only on a loopback address"));
+            findings.push(Finding::ok(
+                "access",
+                "not needed: the node listens only on a loopback address",
+            ));
         }
         return;
     };
-    let read =
-        std::fs::read_to_string(path).map_err(|error| format!("cannot read {}: {error}", path.display()));
+    let read = std::fs::read_to_string(path)
+        .map_err(|error| format!("cannot read {}: {error}", path.display()));
     let checked = read.and_then(|text| check_access(&text).map_err(|error| error.to_string()));
     findings.push(match checked {
         Ok(()) => Finding::ok("access", format!("{} is valid", path.display())),
         Err(reason) => {
-            let next = "correct it; a running node keeps its current rules, and a new one does not start";
-            Finding::failed("access", format!("access.file = {}: {reason}", path.display()), next)
+            let next =
+                "correct it; a running node keeps its current rules, and a new one does not start";
+            Finding::failed(
+                "access",
+                format!("access.file = {}: {reason}", path.display()),
+                next,
+            )
         }
     });
 }

@@ -32,21 +32,41 @@ pub struct Finding {
 impl Finding {
     /// Creates the result of a failed check.
     pub fn failed(check: &'static str, what: impl Into<String>, next: impl Into<String>) -> Self {
-        Self { verdict: CheckStatus::Failed, check, what: what.into(), next: next.into() }
+        Self {
+            verdict: CheckStatus::Failed,
+            check,
+            what: what.into(),
+            next: next.into(),
+        }
     }
 
     /// Creates the result of a check that passed with a warning.
     pub fn warning(check: &'static str, what: impl Into<String>, next: impl Into<String>) -> Self {
-        Self { verdict: CheckStatus::Warning, check, what: what.into(), next: next.into() }
+        Self {
+            verdict: CheckStatus::Warning,
+            check,
+            what: what.into(),
+            next: next.into(),
+        }
     }
 
     /// Creates the result of a check that did not run.
     pub fn skipped(check: &'static str, what: impl Into<String>) -> Self {
-        Self { verdict: CheckStatus::Skipped, check, what: what.into(), next: String::new() }
+        Self {
+            verdict: CheckStatus::Skipped,
+            check,
+            what: what.into(),
+            next: String::new(),
+        }
     }
 
     /// Creates the result of a passed check.
     pub fn ok(check: &'static str, what: impl Into<String>) -> Self {
-        Self { verdict: CheckStatus::Ok, check, what: what.into(), next: String::new() }
+        Self {
+            verdict: CheckStatus::Ok,
+            check,
+            what: what.into(),
+            next: String::new(),
+        }
     }
 }

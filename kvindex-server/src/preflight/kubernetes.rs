@@ -21,17 +21,28 @@ pub(super) async fn check(config: &DiscoveryConfig, findings: &mut Vec<Finding>)
 }
 
 fn check_version(survey: &Survey, findings: &mut Vec<Finding>) {
-    let Survey { server, api_version, .. } = survey;
+    let Survey {
+        server,
+        api_version,
+        ..
+    } = survey;
     let what = format!("{server} runs Kubernetes {api_version}");
     // For example v1.33.2 or v1.34.1-gke.100.
-    let mut numbers = api_version.trim_start_matches('v').split('.').map(|part| part.parse::<u32>().ok());
+    let mut numbers = api_version
+        .trim_start_matches('v')
+        .split('.')
+        .map(|part| part.parse::<u32>().ok());
     findings.push(match (numbers.next().flatten(), numbers.next().flatten()) {
         (Some(1), Some(minor)) if minor < OLDEST_MINOR => {
             let next = format!("Kubernetes 1.{OLDEST_MINOR} and later are supported");
             Finding::failed("kubernetes", what, next)
         }
         (Some(_), Some(_)) => Finding::ok("kubernetes", what),
-        _ => Finding::warning("kubernetes", what, "unknown version; 1.33 and later are supported"),
+        _ => Finding::warning(
+            "kubernetes",
+            what,
+            "unknown version; 1.33 and later are supported",
+        ),
     });
 }
 
@@ -48,13 +59,23 @@ fn check_selection(survey: &Survey, findings: &mut Vec<Finding>) {
         .as_deref()
         .is_some_and(|terms| terms.split(',').all(|term| term.contains('!')));
     let is_expected = |verdict: &str| verdict == "no_ranks" || is_broad && verdict == "no_port";
-    let others = survey.pods.iter().filter(|pod| is_expected(pod.verdict.name())).count();
+    let others = survey
+        .pods
+        .iter()
+        .filter(|pod| is_expected(pod.verdict.name()))
+        .count();
     findings.push(match selection.no_engines_reason() {
         Some(why) => {
             let near = survey.nearest_text();
-            Finding::failed("discovery", format!("{what}: {why}{near}; {NO_ENGINES_NOTE}"), next)
+            Finding::failed(
+                "discovery",
+                format!("{what}: {why}{near}; {NO_ENGINES_NOTE}"),
+                next,
+            )
         }
-        None if selection.engines + others < selection.selected => Finding::warning("discovery", what, next),
+        None if selection.engines + others < selection.selected => {
+            Finding::warning("discovery", what, next)
+        }
         None => Finding::ok("discovery", what),
     });
 }

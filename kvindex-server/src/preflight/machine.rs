@@ -32,7 +32,10 @@ pub(super) async fn check(config: &Config, findings: &mut Vec<Finding>) {
         return;
     };
     let probed = tokio::task::spawn_blocking(move || disk(&folder)).await;
-    probed.unwrap_or_default().into_iter().for_each(|finding| findings.push(finding));
+    probed
+        .unwrap_or_default()
+        .into_iter()
+        .for_each(|finding| findings.push(finding));
 }
 
 fn files(config: &Config, findings: &mut Vec<Finding>) {
@@ -40,11 +43,15 @@ fn files(config: &Config, findings: &mut Vec<Finding>) {
     let Some(limit) = limit else {
         return findings.push(Finding::ok("open files", "no limit"));
     };
-    let streams: usize =
-        config.workers.iter().map(|worker| worker.streams.len().max(worker.needs_engine().into())).sum();
+    let streams: usize = config
+        .workers
+        .iter()
+        .map(|worker| worker.streams.len().max(worker.needs_engine().into()))
+        .sum();
     let needed = BASE_FILES + FILES_PER_STREAM * streams as u64 + config.limits.streams as u64;
-    let what =
-        format!("the limit is {limit}; {streams} engine streams and the allowed calls need about {needed}");
+    let what = format!(
+        "the limit is {limit}; {streams} engine streams and the allowed calls need about {needed}"
+    );
     findings.push(if limit < needed {
         Finding::failed(
             "open files",
@@ -61,13 +68,18 @@ fn memory(config: &Config, findings: &mut Vec<Finding>) {
     let (available, source) = (limit.bytes, limit.source());
     let cap = config.limits.index_bytes as u64;
     let what = format!("{available} bytes ({source}); limits.max_index is {cap} bytes");
-    let next =
-        "set limits.max_index to about a quarter of the memory; logs, snapshots and queries need the rest";
+    let next = "set limits.max_index to about a quarter of the memory; logs, snapshots and queries need the rest";
     findings.push(match cap {
-        0 => Finding::warning("memory", format!("{what}: the size of the index is not limited"), next),
-        cap if cap > available / 5 * 4 => {
-            Finding::failed("memory", format!("{what}: more than 80 % of the memory"), next)
-        }
+        0 => Finding::warning(
+            "memory",
+            format!("{what}: the size of the index is not limited"),
+            next,
+        ),
+        cap if cap > available / 5 * 4 => Finding::failed(
+            "memory",
+            format!("{what}: more than 80 % of the memory"),
+            next,
+        ),
         _ => Finding::ok("memory", what),
     });
 }
@@ -75,17 +87,30 @@ fn memory(config: &Config, findings: &mut Vec<Finding>) {
 /// Writes a small file to the folder, and reports the duration of flushes and the free space.
 fn disk(folder: &Path) -> Vec<Finding> {
     // The node creates a missing folder, so the closest existing parent must be writable.
-    let existing = folder.ancestors().find(|folder| folder.exists()).unwrap_or(Path::new("."));
+    let existing = folder
+        .ancestors()
+        .find(|folder| folder.exists())
+        .unwrap_or(Path::new("."));
     let name = folder.display();
     let mut findings = Vec::new();
     match median_flush_time(existing) {
         Ok(median) if median > SLOW_FLUSH => {
-            let what = format!("{name}: a flush takes {} ms (median of {FLUSHES})", median.as_millis());
-            findings.push(Finding::warning("disk", what, "use a faster disk for server.data_dir"));
+            let what = format!(
+                "{name}: a flush takes {} ms (median of {FLUSHES})",
+                median.as_millis()
+            );
+            findings.push(Finding::warning(
+                "disk",
+                what,
+                "use a faster disk for server.data_dir",
+            ));
         }
         Ok(median) => {
-            let state =
-                if existing == folder { "is writable" } else { "is missing, and the node can create it" };
+            let state = if existing == folder {
+                "is writable"
+            } else {
+                "is missing, and the node can create it"
+            };
             let what = format!("{name} {state}; a flush takes {} µs", median.as_micros());
             findings.push(Finding::ok("disk", what));
         }
@@ -103,9 +128,11 @@ fn disk(folder: &Path) -> Vec<Finding> {
         let (free, total) = (disk.f_bavail * disk.f_frsize, disk.f_blocks * disk.f_frsize);
         let what = format!("{name}: {} MiB of {} are free", free >> 20, total >> 20);
         findings.push(match free {
-            free if free < MIN_FREE_BYTES => {
-                Finding::failed("free space", what, "free some space: a node stops if the disk is full")
-            }
+            free if free < MIN_FREE_BYTES => Finding::failed(
+                "free space",
+                what,
+                "free some space: a node stops if the disk is full",
+            ),
             free if free < total / 100 * LOW_FREE_PERCENT => Finding::warning(
                 "free space",
                 what,

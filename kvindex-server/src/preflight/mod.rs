@@ -17,7 +17,9 @@ pub use finding::{CheckStatus, Finding};
 /// names. Leaves nothing changed. Takes seconds if a service does not respond.
 pub async fn check(file: Option<&Path>, flags: &Flags) -> Vec<Finding> {
     let mut findings = Vec::new();
-    let Some(config) = configuration(file, flags, &mut findings) else { return findings };
+    let Some(config) = configuration(file, flags, &mut findings) else {
+        return findings;
+    };
     files::check(&config, &mut findings);
     machine::check(&config, &mut findings).await;
     network::check(&config, &mut findings).await;
@@ -37,12 +39,20 @@ pub async fn check(file: Option<&Path>, flags: &Flags) -> Vec<Finding> {
 }
 
 /// Loads the configuration that `serve` would use. Without it the machine cannot be checked.
-fn configuration(file: Option<&Path>, flags: &Flags, findings: &mut Vec<Finding>) -> Option<Config> {
+fn configuration(
+    file: Option<&Path>,
+    flags: &Flags,
+    findings: &mut Vec<Finding>,
+) -> Option<Config> {
     match Config::load(file, flags) {
         Ok(loaded) => {
             for variable in &loaded.unknown_variables {
                 let what = format!("unknown environment variable {variable}");
-                findings.push(Finding::warning("configuration", what, "correct the name, or unset it"));
+                findings.push(Finding::warning(
+                    "configuration",
+                    what,
+                    "correct the name, or unset it",
+                ));
             }
             findings.push(Finding::ok("configuration", "valid"));
             Some(loaded.config)
@@ -50,7 +60,9 @@ fn configuration(file: Option<&Path>, flags: &Flags, findings: &mut Vec<Finding>
         Err(error) => {
             let next = match &error {
                 ConfigError::Unknown { .. } => "`kvindex config keys` lists every key",
-                ConfigError::Unreadable { .. } => "set --config or KVINDEX_CONFIG to a readable file",
+                ConfigError::Unreadable { .. } => {
+                    "set --config or KVINDEX_CONFIG to a readable file"
+                }
                 ConfigError::Malformed { .. } | ConfigError::Invalid { .. } => {
                     "correct it and run this again; the machine was not checked"
                 }

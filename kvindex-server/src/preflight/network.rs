@@ -36,7 +36,11 @@ fn check_address_families(findings: &mut Vec<Finding>) {
         (false, true) => Finding::ok("address families", "IPv6 only"),
         (false, false) => {
             let next = "bring the loopback interface up: `ip link set lo up`";
-            Finding::failed("address families", "neither 127.0.0.1 nor ::1 is available", next)
+            Finding::failed(
+                "address families",
+                "neither 127.0.0.1 nor ::1 is available",
+                next,
+            )
         }
     });
 }
@@ -46,9 +50,10 @@ fn check_address_families(findings: &mut Vec<Finding>) {
 async fn listen_address(key: &'static str, address: SocketAddr, is_running: bool) -> Finding {
     match TcpListener::bind(address).await {
         Ok(_) => Finding::ok(key, format!("{address} is free")),
-        Err(error) if error.kind() == io::ErrorKind::AddrInUse && is_running => {
-            Finding::ok(key, format!("{address} is in use, probably by the kvindex node that runs here"))
-        }
+        Err(error) if error.kind() == io::ErrorKind::AddrInUse && is_running => Finding::ok(
+            key,
+            format!("{address} is in use, probably by the kvindex node that runs here"),
+        ),
         Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
             let next = format!("stop the other program, or set {key} to another port");
             Finding::failed(
@@ -59,11 +64,17 @@ async fn listen_address(key: &'static str, address: SocketAddr, is_running: bool
         }
         Err(error) if error.kind() == io::ErrorKind::AddrNotAvailable => {
             let next = format!("set {key} to an address of this machine, or to [::] for all");
-            Finding::failed(key, format!("{address} is not an address of this machine"), next)
+            Finding::failed(
+                key,
+                format!("{address} is not an address of this machine"),
+                next,
+            )
         }
-        Err(error) => {
-            Finding::failed(key, format!("{address}: {error}"), format!("set {key} to another address"))
-        }
+        Err(error) => Finding::failed(
+            key,
+            format!("{address}: {error}"),
+            format!("set {key} to another address"),
+        ),
     }
 }
 
@@ -75,22 +86,28 @@ async fn answers_as_kvindex(mut address: SocketAddr) -> bool {
     }
     let probe = async {
         let mut stream = TcpStream::connect(address).await?;
-        let request = format!("GET /readyz HTTP/1.1\r\nhost: {address}\r\nconnection: close\r\n\r\n");
+        let request =
+            format!("GET /readyz HTTP/1.1\r\nhost: {address}\r\nconnection: close\r\n\r\n");
         stream.write_all(request.as_bytes()).await?;
         let mut answer = Vec::new();
         stream.take(4096).read_to_end(&mut answer).await?;
         io::Result::Ok(String::from_utf8_lossy(&answer).into_owned())
     };
     let answer = tokio::time::timeout(TIMEOUT, probe).await;
-    answer
-        .is_ok_and(|answer| answer.is_ok_and(|answer| NODE_ANSWERS.iter().any(|text| answer.contains(text))))
+    answer.is_ok_and(|answer| {
+        answer.is_ok_and(|answer| NODE_ANSWERS.iter().any(|text| answer.contains(text)))
+    })
 }
 
 /// Checks that the advertised addresses can be resolved, and that other machines can reach them.
 async fn check_addresses(config: &Config, cluster: &ClusterConfig, findings: &mut Vec<Finding>) {
     let addresses = [
         ("cluster.advertise", &cluster.peer_address, cluster.listen),
-        ("server.advertise", &cluster.client_address, Some(config.listen)),
+        (
+            "server.advertise",
+            &cluster.client_address,
+            Some(config.listen),
+        ),
     ];
     for (key, address, listen) in addresses {
         let Some(address) = address else { continue };
@@ -106,7 +123,9 @@ async fn check_addresses(config: &Config, cluster: &ClusterConfig, findings: &mu
                     let next = format!("set {key} to an address that is not loopback");
                     Finding::failed(
                         key,
-                        format!("{address} is a loopback address, which other machines cannot reach"),
+                        format!(
+                            "{address} is a loopback address, which other machines cannot reach"
+                        ),
                         next,
                     )
                 } else {
@@ -164,14 +183,19 @@ fn check_overlaps(findings: &mut Vec<Finding>) {
             }
             if overlap(*ip, *prefix, *other_ip, *other_prefix) {
                 found = true;
-                let what = format!("{name} ({ip}/{prefix}) and {other} ({other_ip}/{other_prefix}) overlap");
+                let what = format!(
+                    "{name} ({ip}/{prefix}) and {other} ({other_ip}/{other_prefix}) overlap"
+                );
                 let next = "use separate networks for containers, pods and hosts";
                 findings.push(Finding::warning("networks", what, next));
             }
         }
     }
     if !found {
-        findings.push(Finding::ok("networks", format!("{} interfaces, none overlap", networks.len())));
+        findings.push(Finding::ok(
+            "networks",
+            format!("{} interfaces, none overlap", networks.len()),
+        ));
     }
 }
 
@@ -191,10 +215,17 @@ pub(super) async fn resolve(name: &str) -> Result<Vec<SocketAddr>, String> {
     match tokio::time::timeout(TIMEOUT, tokio::net::lookup_host(name)).await {
         Ok(Ok(found)) => {
             let found: Vec<SocketAddr> = found.collect();
-            if found.is_empty() { Err("DNS lookup returned no address".into()) } else { Ok(found) }
+            if found.is_empty() {
+                Err("DNS lookup returned no address".into())
+            } else {
+                Ok(found)
+            }
         }
         Ok(Err(error)) => Err(format!("DNS lookup failed: {error}")),
-        Err(_) => Err(format!("no response to the DNS lookup within {} s", TIMEOUT.as_secs())),
+        Err(_) => Err(format!(
+            "no response to the DNS lookup within {} s",
+            TIMEOUT.as_secs()
+        )),
     }
 }
 
@@ -207,7 +238,11 @@ async fn try_connect(address: SocketAddr) -> Result<(), String> {
 }
 
 fn list(addresses: &[SocketAddr]) -> String {
-    addresses.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
+    addresses
+        .iter()
+        .map(ToString::to_string)
+        .collect::<Vec<_>>()
+        .join(", ")
 }
 
 #[cfg(test)]
@@ -219,7 +254,10 @@ mod tests {
         let overlaps = |a: &str, b: &str| {
             let parse = |text: &str| {
                 let (ip, prefix) = text.split_once('/').unwrap_or((text, "32"));
-                (ip.parse().unwrap_or(IpAddr::from([0, 0, 0, 0])), prefix.parse().unwrap_or(0))
+                (
+                    ip.parse().unwrap_or(IpAddr::from([0, 0, 0, 0])),
+                    prefix.parse().unwrap_or(0),
+                )
             };
             let ((a, a_prefix), (b, b_prefix)) = (parse(a), parse(b));
             overlap(a, a_prefix, b, b_prefix)
@@ -227,8 +265,13 @@ mod tests {
         assert!(overlaps("10.0.0.1/8", "10.244.0.1/16"));
         assert!(overlaps("172.17.0.1/16", "172.17.9.9/24"));
         assert!(!overlaps("172.17.0.1/16", "172.18.0.1/16"));
-        assert!(overlaps("fd00::1/64", "fd00::2/64") && !overlaps("fd00::1/64", "fd00:0:0:1::1/64"));
-        assert!(!overlaps("10.0.0.1/8", "a00::1/8"), "an IPv4 and an IPv6 network never overlap");
+        assert!(
+            overlaps("fd00::1/64", "fd00::2/64") && !overlaps("fd00::1/64", "fd00:0:0:1::1/64")
+        );
+        assert!(
+            !overlaps("10.0.0.1/8", "a00::1/8"),
+            "an IPv4 and an IPv6 network never overlap"
+        );
         assert!(overlaps("10.0.0.1/0", "192.168.0.1/24"));
     }
 }

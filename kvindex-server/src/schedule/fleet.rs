@@ -33,7 +33,10 @@ pub(crate) struct FleetEngine {
 impl FleetEngine {
     /// Returns true if the engine has listed its adapters, and this one is not among them.
     pub(crate) fn lacks_adapter(&self, name: &str) -> bool {
-        let models = self.report.as_ref().and_then(|report| report.models.as_ref());
+        let models = self
+            .report
+            .as_ref()
+            .and_then(|report| report.models.as_ref());
         models.is_some_and(|models| models.adapters.iter().all(|adapter| adapter != name))
     }
 }
@@ -72,31 +75,69 @@ impl ModelFleet {
             registry_version: node.registry_version(),
             read_at: Instant::now(),
         };
-        node.workers_of_model(&key.tenant, &key.model).iter().for_each(|worker| fleet.add(node, worker));
+        node.workers_of_model(&key.tenant, &key.model)
+            .iter()
+            .for_each(|worker| fleet.add(node, worker));
         fleet
     }
 
-    fn add(&mut self, node: &Node, RegisteredWorker { definition, drained, .. }: &RegisteredWorker) {
+    fn add(
+        &mut self,
+        node: &Node,
+        RegisteredWorker {
+            definition,
+            drained,
+            ..
+        }: &RegisteredWorker,
+    ) {
         let (spec, report) = (&definition.spec, node.reports().get(&definition.spec.id));
-        if let Some(told) = report.as_ref().and_then(|report| report.description.as_ref()) {
+        if let Some(told) = report
+            .as_ref()
+            .and_then(|report| report.description.as_ref())
+        {
             self.cache_tokens = self.cache_tokens.into_iter().chain(told.cache_tokens).min();
             self.block_size = told.block_size.unwrap_or(self.block_size);
         }
         self.always_splits |= spec.engine == EngineKind::Sglang;
-        let indexed = node.index().worker_streams(&spec.id).into_iter().flat_map(|worker| worker.streams);
-        let mut ranks =
-            BTreeSet::from_iter(definition.streams.iter().map(|it| it.dp_rank).chain(indexed.map(|it| it.0)));
+        let indexed = node
+            .index()
+            .worker_streams(&spec.id)
+            .into_iter()
+            .flat_map(|worker| worker.streams);
+        let mut ranks = BTreeSet::from_iter(
+            definition
+                .streams
+                .iter()
+                .map(|it| it.dp_rank)
+                .chain(indexed.map(|it| it.0)),
+        );
         ranks.extend(ranks.is_empty().then_some(DpRank(0)));
         let is_connected = node.is_connected(definition);
         for dp_rank in ranks {
-            let stream = StreamId { worker: spec.id.clone(), dp_rank };
-            let (role, group) =
-                (Role::of_label(spec.role.as_deref()), spec.pd_group.as_deref().map(Arc::from));
-            let candidate = Candidate { role, group, ..Candidate::new(engine_id(&stream)) };
-            let address = definition.rank_address(dp_rank).or_else(|| spec.address.clone());
+            let stream = StreamId {
+                worker: spec.id.clone(),
+                dp_rank,
+            };
+            let (role, group) = (
+                Role::of_label(spec.role.as_deref()),
+                spec.pd_group.as_deref().map(Arc::from),
+            );
+            let candidate = Candidate {
+                role,
+                group,
+                ..Candidate::new(engine_id(&stream))
+            };
+            let address = definition
+                .rank_address(dp_rank)
+                .or_else(|| spec.address.clone());
             self.by_id.insert(candidate.engine, self.engines.len());
-            for name in BTreeSet::from_iter(address.as_deref().into_iter().chain([spec.id.as_str()])) {
-                self.by_name.entry(xxh3_64(name.as_bytes())).or_default().push(self.engines.len());
+            for name in
+                BTreeSet::from_iter(address.as_deref().into_iter().chain([spec.id.as_str()]))
+            {
+                self.by_name
+                    .entry(xxh3_64(name.as_bytes()))
+                    .or_default()
+                    .push(self.engines.len());
             }
             self.engines.push(FleetEngine {
                 candidate,
@@ -127,7 +168,8 @@ impl ModelFleet {
         };
         let roles = [Role::Aggregate, Role::Prefill, Role::Decode].into_iter();
         let exempt = Vec::from_iter(roles.filter(are_most_disconnected));
-        undrained().filter(move |engine| engine.is_connected || exempt.contains(&engine.candidate.role))
+        undrained()
+            .filter(move |engine| engine.is_connected || exempt.contains(&engine.candidate.role))
     }
 
     /// Returns one or all ranks of the worker with this id, or behind this address.
@@ -136,7 +178,10 @@ impl ModelFleet {
         name: &str,
         dp_rank: Option<u32>,
     ) -> impl Iterator<Item = &FleetEngine> + use<'_> {
-        let positions = self.by_name.get(&xxh3_64(name.as_bytes())).map_or(&[][..], SmallVec::as_slice);
+        let positions = self
+            .by_name
+            .get(&xxh3_64(name.as_bytes()))
+            .map_or(&[][..], SmallVec::as_slice);
         let ranks = positions.iter().map(|position| &self.engines[*position]);
         ranks.filter(move |engine| dp_rank.is_none_or(|rank| rank == engine.stream.dp_rank.0))
     }

@@ -20,41 +20,82 @@ type Gauges = Family<Labels, Gauge<f64, AtomicU64>>;
 type Metric<T, V> = (&'static str, &'static str, fn(&T) -> V);
 
 const OF_MODEL: [Metric<v1::ModelSchedule, u64>; 2] = [
-    ("held_requests", "Requests that wait for an engine", |it| it.held_requests),
-    ("waiting_tokens", "Prompt tokens to compute: those of held requests and of all backlogs", |it| {
-        it.held_tokens + it.engines.iter().map(|engine| engine.backlog_tokens).sum::<u64>()
+    ("held_requests", "Requests that wait for an engine", |it| {
+        it.held_requests
     }),
+    (
+        "waiting_tokens",
+        "Prompt tokens to compute: those of held requests and of all backlogs",
+        |it| {
+            it.held_tokens
+                + it.engines
+                    .iter()
+                    .map(|engine| engine.backlog_tokens)
+                    .sum::<u64>()
+        },
+    ),
 ];
 
 const OF_ENGINE: [Metric<v1::EngineSchedule, Option<f64>>; 6] = [
-    ("engine_requests", "Scheduled requests in flight", |it| Some(it.requests as f64)),
-    ("engine_held_requests", "Held requests whose best engine this is", |it| Some(it.held_requests as f64)),
-    ("engine_backlog_tokens", "Prompt tokens that were sent and are not computed yet", |it| {
-        Some(it.backlog_tokens as f64)
+    ("engine_requests", "Scheduled requests in flight", |it| {
+        Some(it.requests as f64)
     }),
-    ("engine_other_requests", "Requests of other clients, which turn holding off", |it| {
-        Some(it.other_requests as f64)
-    }),
-    ("engine_slowness", "Time for a prompt, relative to the usual engine", |it| Some(it.slowness)),
-    ("engine_first_token_seconds", "Mean time to first token of the last requests", |it| {
-        Some(it.first_token_ms? / 1e3)
-    }),
+    (
+        "engine_held_requests",
+        "Held requests whose best engine this is",
+        |it| Some(it.held_requests as f64),
+    ),
+    (
+        "engine_backlog_tokens",
+        "Prompt tokens that were sent and are not computed yet",
+        |it| Some(it.backlog_tokens as f64),
+    ),
+    (
+        "engine_other_requests",
+        "Requests of other clients, which turn holding off",
+        |it| Some(it.other_requests as f64),
+    ),
+    (
+        "engine_slowness",
+        "Time for a prompt, relative to the usual engine",
+        |it| Some(it.slowness),
+    ),
+    (
+        "engine_first_token_seconds",
+        "Mean time to first token of the last requests",
+        |it| Some(it.first_token_ms? / 1e3),
+    ),
 ];
 
 const HISTOGRAMS: [Metric<ScheduleStatistics, Histogram>; 3] = [
-    ("first_token_seconds", "Time to first token of streamed requests, with holding", |it| {
-        it.first_token.clone()
+    (
+        "first_token_seconds",
+        "Time to first token of streamed requests, with holding",
+        |it| it.first_token.clone(),
+    ),
+    (
+        "token_seconds",
+        "Mean time for each further token of a streamed request",
+        |it| it.per_token.clone(),
+    ),
+    ("hold_seconds", "Time for which requests were held", |it| {
+        it.held.clone()
     }),
-    ("token_seconds", "Mean time for each further token of a streamed request", |it| it.per_token.clone()),
-    ("hold_seconds", "Time for which requests were held", |it| it.held.clone()),
 ];
 
 /// Returns the counters of `all` models, and the gauges of those that are `scheduled_here`.
-pub(crate) fn registry(all: &[Arc<ModelScheduler>], scheduled_here: &[Arc<ModelScheduler>]) -> Registry {
+pub(crate) fn registry(
+    all: &[Arc<ModelScheduler>],
+    scheduled_here: &[Arc<ModelScheduler>],
+) -> Registry {
     let mut registry = Registry::with_prefix("kvindex_schedule");
     add_gauges(
         &mut registry,
-        &Vec::from_iter(scheduled_here.iter().map(|model| (labels_of(model), model.status()))),
+        &Vec::from_iter(
+            scheduled_here
+                .iter()
+                .map(|model| (labels_of(model), model.status())),
+        ),
     );
     add_counters(&mut registry, all);
     for (name, help, read) in HISTOGRAMS {
@@ -64,14 +105,18 @@ pub(crate) fn registry(all: &[Arc<ModelScheduler>], scheduled_here: &[Arc<ModelS
         let family = Family::<Labels, Histogram, _>::new_with_constructor(move || {
             next.lock().next().expect("each model has one")
         });
-        all.iter().for_each(|model| drop(family.get_or_create(&labels_of(model))));
+        all.iter()
+            .for_each(|model| drop(family.get_or_create(&labels_of(model))));
         registry.register(name, help, family);
     }
     registry
 }
 
 fn labels_of(model: &ModelScheduler) -> Labels {
-    vec![("tenant", escape_label(&model.key.tenant)), ("model", escape_label(&model.key.model))]
+    vec![
+        ("tenant", escape_label(&model.key.tenant)),
+        ("model", escape_label(&model.key.model)),
+    ]
 }
 
 fn add_gauges(registry: &mut Registry, models: &[(Labels, v1::ModelSchedule)]) {
@@ -85,10 +130,18 @@ fn add_gauges(registry: &mut Registry, models: &[(Labels, v1::ModelSchedule)]) {
     for (name, help, read) in OF_ENGINE {
         let family = Gauges::default();
         for (labels, model) in models {
-            for (engine, value) in model.engines.iter().filter_map(|engine| Some((engine, read(engine)?))) {
-                let own =
-                    [("worker", escape_label(&engine.worker_id)), ("dp_rank", engine.dp_rank.to_string())];
-                family.get_or_create(&[labels, &own[..]].concat()).set(value);
+            for (engine, value) in model
+                .engines
+                .iter()
+                .filter_map(|engine| Some((engine, read(engine)?)))
+            {
+                let own = [
+                    ("worker", escape_label(&engine.worker_id)),
+                    ("dp_rank", engine.dp_rank.to_string()),
+                ];
+                family
+                    .get_or_create(&[labels, &own[..]].concat())
+                    .set(value);
             }
         }
         registry.register(name, help, family);
@@ -103,12 +156,26 @@ fn add_counters(registry: &mut Registry, models: &[Arc<ModelScheduler>]) {
         for (reason, count) in Reason::ALL.into_iter().zip(all.statistics.by_reason) {
             requests.get_or_create(&with(reason.name())).inc_by(count);
         }
-        expired.get_or_create(&with("no_report")).inc_by(all.statistics.expired);
-        expired.get_or_create(&with("no_progress")).inc_by(all.scheduler.stalled_prefills());
-        unforwarded.get_or_create(&labels).inc_by(all.statistics.unforwarded);
+        expired
+            .get_or_create(&with("no_report"))
+            .inc_by(all.statistics.expired);
+        expired
+            .get_or_create(&with("no_progress"))
+            .inc_by(all.scheduler.stalled_prefills());
+        unforwarded
+            .get_or_create(&labels)
+            .inc_by(all.statistics.unforwarded);
     }
-    registry.register("requests", "Scheduled requests, by why they went to their engine", requests);
-    registry.register("expired", "Reservations without a report, and prefills without progress", expired);
+    registry.register(
+        "requests",
+        "Scheduled requests, by why they went to their engine",
+        requests,
+    );
+    registry.register(
+        "expired",
+        "Reservations without a report, and prefills without progress",
+        expired,
+    );
     registry.register(
         "unforwarded",
         "Requests scheduled here because the model's node did not answer",

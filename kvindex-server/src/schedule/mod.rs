@@ -37,7 +37,10 @@ pub(crate) struct Schedulers {
 
 impl Schedulers {
     pub(crate) fn new(node: Arc<Node>) -> Self {
-        Self { node, models: RwLock::default() }
+        Self {
+            node,
+            models: RwLock::default(),
+        }
     }
 
     /// Returns a model's scheduler; `None` if the model has no worker.
@@ -46,8 +49,14 @@ impl Schedulers {
             return Some(Arc::clone(known));
         }
         let create = || Arc::new(ModelScheduler::new(Arc::clone(&self.node), key.clone()));
-        self.has_workers(key)
-            .then(|| Arc::clone(self.models.write().entry(key.clone()).or_insert_with(create)))
+        self.has_workers(key).then(|| {
+            Arc::clone(
+                self.models
+                    .write()
+                    .entry(key.clone())
+                    .or_insert_with(create),
+            )
+        })
     }
 
     fn has_workers(&self, key: &ModelKey) -> bool {
@@ -61,8 +70,11 @@ impl Schedulers {
     /// Handles a call on this node.
     pub(crate) async fn call(&self, key: &ModelKey, call: SchedulerCall) -> SchedulerReply {
         // A look at the status must not create a scheduler.
-        let model =
-            if call == SchedulerCall::Status { self.models.read().get(key).cloned() } else { self.of(key) };
+        let model = if call == SchedulerCall::Status {
+            self.models.read().get(key).cloned()
+        } else {
+            self.of(key)
+        };
         match (model, call) {
             (None, _) => SchedulerReply::NoEngine,
             (Some(model), SchedulerCall::Submit(submission)) => model.submit(*submission).await,

@@ -58,16 +58,21 @@ impl ModelScheduler {
     fn adopt(&self, fleet: &ModelFleet) {
         let mut all = self.reservations.lock();
         all.engines = fleet.engines.len();
-        all.scheduler.set_cache_tokens(fleet.cache_tokens.unwrap_or(0));
+        all.scheduler
+            .set_cache_tokens(fleet.cache_tokens.unwrap_or(0));
         if all.scheduler.engine_count() > all.engines + MAX_OTHER_ENGINES {
-            all.scheduler.retain_engines(|engine| fleet.get(engine).is_some());
+            all.scheduler
+                .retain_engines(|engine| fleet.get(engine).is_some());
         }
         all.statistics.keep_engines_of(fleet);
     }
 
     /// Returns the state and the time. The time is read under the lock, so that it never goes back.
     pub(super) fn lock(&self) -> (MutexGuard<'_, Reservations>, f64) {
-        (self.reservations.lock(), self.started.elapsed().as_secs_f64())
+        (
+            self.reservations.lock(),
+            self.started.elapsed().as_secs_f64(),
+        )
     }
 
     fn with_lock<T>(&self, change: impl FnOnce(&mut Reservations, f64) -> T) -> T {
@@ -76,12 +81,16 @@ impl ModelScheduler {
     }
 
     pub(crate) fn is_active(&self) -> bool {
-        self.last_call.lock().is_some_and(|at| at.elapsed() < ACTIVE_TIME)
+        self.last_call
+            .lock()
+            .is_some_and(|at| at.elapsed() < ACTIVE_TIME)
     }
 
     pub(super) async fn submit(&self, submission: Submission) -> SchedulerReply {
         *self.last_call.lock() = Some(Instant::now());
-        let Submission { id, wait, lease, .. } = submission;
+        let Submission {
+            id, wait, lease, ..
+        } = submission;
         match self.with_lock(|all, now| all.submit(now, submission)) {
             Err(refusal) => return refusal,
             Ok(Some(mut held)) if !wait.is_zero() => drop(timeout(wait, held.changed()).await),
@@ -114,13 +123,21 @@ impl ModelScheduler {
 
     async fn check_prefills(&self) {
         let (fleet, index) = (self.fleet(), self.node.index());
-        for _ in 0..self.with_lock(|all, _| all.prefills.len()).min(CHECKS_PER_TICK) {
-            let Some(prompt) = self.with_lock(|all, _| all.next_prefill()) else { return };
-            let tokens = fleet
-                .get(prompt.engine)
-                .map_or(0, |engine| prompt.device_tokens(&index, &self.key, &engine.stream));
+        for _ in 0..self
+            .with_lock(|all, _| all.prefills.len())
+            .min(CHECKS_PER_TICK)
+        {
+            let Some(prompt) = self.with_lock(|all, _| all.next_prefill()) else {
+                return;
+            };
+            let tokens = fleet.get(prompt.engine).map_or(0, |engine| {
+                prompt.device_tokens(&index, &self.key, &engine.stream)
+            });
             self.with_lock(|all, now| {
-                if all.scheduler.record_cached(now, prompt.id, prompt.engine, tokens) {
+                if all
+                    .scheduler
+                    .record_cached(now, prompt.id, prompt.engine, tokens)
+                {
                     all.prefills.push(prompt);
                 }
             });
@@ -137,7 +154,11 @@ impl ModelScheduler {
             model: self.key.model.clone(),
             node_id: 0,
             held_requests: all.scheduler.held().len() as u64,
-            held_tokens: all.scheduler.held().map(|(_, tokens)| u64::from(tokens)).sum(),
+            held_tokens: all
+                .scheduler
+                .held()
+                .map(|(_, tokens)| u64::from(tokens))
+                .sum(),
             engines: fleet
                 .engines
                 .iter()

@@ -33,9 +33,15 @@ impl FollowedPrefills {
         &mut self,
         id: RequestId,
         engine: EngineId,
-        PromptBlocks { hashes, block_size, lora }: PromptBlocks,
+        PromptBlocks {
+            hashes,
+            block_size,
+            lora,
+        }: PromptBlocks,
     ) {
-        if !hashes.is_empty() && self.prompts.len() < MAX_PROMPTS && self.blocks + hashes.len() <= MAX_BLOCKS
+        if !hashes.is_empty()
+            && self.prompts.len() < MAX_PROMPTS
+            && self.blocks + hashes.len() <= MAX_BLOCKS
         {
             self.push(FollowedPrompt {
                 id,
@@ -57,7 +63,9 @@ impl FollowedPrefills {
     }
 
     pub(super) fn pop(&mut self) -> Option<FollowedPrompt> {
-        self.prompts.pop_front().inspect(|prompt| self.blocks -= prompt.hashes.len())
+        self.prompts
+            .pop_front()
+            .inspect(|prompt| self.blocks -= prompt.hashes.len())
     }
 }
 
@@ -69,9 +77,14 @@ impl FollowedPrompt {
             .with_tenant(&key.tenant)
             .with_lora(self.lora.as_deref())
             .with_block_size(Some(self.block_size))
-            .with_filter(Filter { candidates: &candidates, ..Filter::default() })
+            .with_filter(Filter {
+                candidates: &candidates,
+                ..Filter::default()
+            })
             .with_top_k(Some(0));
-        let Ok(found) = index.find(&query) else { return 0 };
+        let Ok(found) = index.find(&query) else {
+            return 0;
+        };
         found
             .lengths
             .up_to(&Tier::Device)

@@ -62,22 +62,43 @@ impl Reservations {
         now: f64,
         submission: Submission,
     ) -> Result<Option<watch::Receiver<()>>, SchedulerReply> {
-        let Submission { id, request, candidates, blocks, wait, sample_id, .. } = submission;
+        let Submission {
+            id,
+            request,
+            candidates,
+            blocks,
+            wait,
+            sample_id,
+            ..
+        } = submission;
         if self.open.contains_key(&id) {
             self.scheduler.refresh(id, candidates);
         } else if !self.ended.contains(&id) {
             self.check_limit().map_err(SchedulerReply::Full)?;
-            let stage =
-                RequestStage::Held { tokens: request.tokens, blocks, waiting: watch::Sender::default() };
-            self.scheduler.submit(now, id, request, candidates).map_err(|_| SchedulerReply::NoEngine)?;
+            let stage = RequestStage::Held {
+                tokens: request.tokens,
+                blocks,
+                waiting: watch::Sender::default(),
+            };
+            self.scheduler
+                .submit(now, id, request, candidates)
+                .map_err(|_| SchedulerReply::NoEngine)?;
             self.open.insert(
                 id,
-                OpenRequest { stage, expires_at: now + POLL_GRACE, sample_id, has_first_token: false },
+                OpenRequest {
+                    stage,
+                    expires_at: now + POLL_GRACE,
+                    sample_id,
+                    has_first_token: false,
+                },
             );
             self.dispatch(now);
         }
-        let Some(OpenRequest { stage: RequestStage::Held { waiting, .. }, expires_at, .. }) =
-            self.open.get_mut(&id)
+        let Some(OpenRequest {
+            stage: RequestStage::Held { waiting, .. },
+            expires_at,
+            ..
+        }) = self.open.get_mut(&id)
         else {
             return Ok(None);
         };
@@ -87,15 +108,25 @@ impl Reservations {
 
     fn check_limit(&self) -> Result<(), usize> {
         let limit = MAX_LIMIT.min(BASE_LIMIT + LIMIT_PER_ENGINE * self.engines);
-        if self.open.len().max(self.scheduler.engine_count()) < limit { Ok(()) } else { Err(limit) }
+        if self.open.len().max(self.scheduler.engine_count()) < limit {
+            Ok(())
+        } else {
+            Err(limit)
+        }
     }
 
     /// Returns the reply to a submission. The lease begins when the caller learns its engine.
     pub(super) fn reply(&mut self, id: RequestId, lease_end: f64) -> SchedulerReply {
         match self.open.get_mut(&id) {
-            Some(OpenRequest { stage: RequestStage::Held { .. }, .. }) => SchedulerReply::Held,
             Some(OpenRequest {
-                stage: RequestStage::Assigned(assignment), expires_at, sample_id, ..
+                stage: RequestStage::Held { .. },
+                ..
+            }) => SchedulerReply::Held,
+            Some(OpenRequest {
+                stage: RequestStage::Assigned(assignment),
+                expires_at,
+                sample_id,
+                ..
             }) => {
                 *expires_at = lease_end;
                 SchedulerReply::Assigned(Assignment::clone(assignment), *sample_id)
@@ -108,7 +139,10 @@ impl Reservations {
     pub(super) fn dispatch(&mut self, now: f64) {
         for (id, assignment) in self.scheduler.dispatch(now) {
             let assigned = RequestStage::Assigned(Box::new(assignment.clone()));
-            let before = self.open.get_mut(&id).map(|open| std::mem::replace(&mut open.stage, assigned));
+            let before = self
+                .open
+                .get_mut(&id)
+                .map(|open| std::mem::replace(&mut open.stage, assigned));
             if let Some(RequestStage::Held { tokens, blocks, .. }) = before {
                 self.prefills.follow(id, assignment.prefill.engine, blocks);
                 self.statistics.record_decision(now, tokens, assignment);
@@ -143,19 +177,31 @@ impl Reservations {
     }
 
     fn record_placement(&mut self, now: f64, report: &Report) {
-        let (id, Some(placement)) = (report.id, report.placement) else { return };
+        let (id, Some(placement)) = (report.id, report.placement) else {
+            return;
+        };
         let is_known = self.open.contains_key(&id);
         if self.check_limit().is_ok() {
-            let request =
-                Request { tokens: report.tokens, conversation: report.conversation, ..Request::default() };
+            let request = Request {
+                tokens: report.tokens,
+                conversation: report.conversation,
+                ..Request::default()
+            };
             self.scheduler.announce(now, id, request, placement);
         }
         // The previous node has counted the first token of a request that is announced again.
         let has_first_token = !is_known && report.first_token.is_some();
-        let new = OpenRequest { stage: RequestStage::Sent, expires_at: now, sample_id: 0, has_first_token };
+        let new = OpenRequest {
+            stage: RequestStage::Sent,
+            expires_at: now,
+            sample_id: 0,
+            has_first_token,
+        };
         let open = self.open.entry(id).or_insert(new);
         open.expires_at = now + report.lease.as_secs_f64();
-        if let Some(time) = report.first_token.filter(|_| !std::mem::replace(&mut open.has_first_token, true))
+        if let Some(time) = report
+            .first_token
+            .filter(|_| !std::mem::replace(&mut open.has_first_token, true))
         {
             self.statistics.record_first_token(placement.prefill, time);
         }
@@ -173,13 +219,19 @@ impl Reservations {
         self.ended.insert(id);
         self.ended_in_order.push_back(id);
         if self.ended_in_order.len() > REMEMBERED_ENDS {
-            self.ended_in_order.pop_front().map(|oldest| self.ended.remove(&oldest));
+            self.ended_in_order
+                .pop_front()
+                .map(|oldest| self.ended.remove(&oldest));
         }
     }
 
     /// Ends the requests whose callers are silent. A later report adds them again. O(requests + engines).
     pub(super) fn tick(&mut self, now: f64) {
-        for (id, open) in self.open.extract_if(|_, open| open.expires_at <= now).take(EXPIRIES_PER_TICK) {
+        for (id, open) in self
+            .open
+            .extract_if(|_, open| open.expires_at <= now)
+            .take(EXPIRIES_PER_TICK)
+        {
             // A caller that never reports has probably sent its request, so its conversation is remembered.
             self.scheduler.finish(now, id, Ending::Served);
             self.statistics.expired += u64::from(!matches!(open.stage, RequestStage::Held { .. }));

@@ -10,15 +10,34 @@ const ENGINE: EngineId = EngineId(7);
 const LEASE: Duration = Duration::from_secs(3);
 
 fn submit(all: &mut Reservations, now: f64, id: u64) -> SchedulerReply {
-    let (id, request) = (RequestId(id), Request { max_hold: 30.0, ..Request::matched(50_000) });
+    let (id, request) = (
+        RequestId(id),
+        Request {
+            max_hold: 30.0,
+            ..Request::matched(50_000)
+        },
+    );
     let (candidates, blocks) = (vec![Candidate::new(ENGINE)], PromptBlocks::default());
-    let submission =
-        Submission { id, request, candidates, blocks, wait: Duration::ZERO, lease: LEASE, sample_id: 0 };
-    all.submit(now, submission).err().unwrap_or_else(|| all.reply(id, now + LEASE.as_secs_f64()))
+    let submission = Submission {
+        id,
+        request,
+        candidates,
+        blocks,
+        wait: Duration::ZERO,
+        lease: LEASE,
+        sample_id: 0,
+    };
+    all.submit(now, submission)
+        .err()
+        .unwrap_or_else(|| all.reply(id, now + LEASE.as_secs_f64()))
 }
 
 fn report(all: &mut Reservations, now: f64, id: u64, state: RequestState) {
-    let placement = Some(Placement { prefill: ENGINE, decode: None, cached: Cached::default() });
+    let placement = Some(Placement {
+        prefill: ENGINE,
+        decode: None,
+        cached: Cached::default(),
+    });
     let report = Report {
         id: RequestId(id),
         state,
@@ -43,7 +62,10 @@ fn load(all: &Reservations) -> (usize, usize, u64) {
 fn repeated_calls_reserve_once() {
     let all = &mut Reservations::default();
     assert_eq!(submit(all, 0.0, 1), submit(all, 0.1, 1));
-    assert_eq!([0.1, 0.2].map(|now| submit(all, now, 2)), [SchedulerReply::Held, SchedulerReply::Held]);
+    assert_eq!(
+        [0.1, 0.2].map(|now| submit(all, now, 2)),
+        [SchedulerReply::Held, SchedulerReply::Held]
+    );
     assert_eq!(load(all), (1, 1, 50_000));
     report(all, 0.3, 1, RequestState::Prefilled);
     assert!(matches!(submit(all, 0.4, 2), SchedulerReply::Assigned(..)));
@@ -81,9 +103,12 @@ fn silent_callers_lose_their_place_and_their_reservation() {
     submit(all, 0.0, 1);
     submit(all, 0.0, 2);
     report(all, 0.3, 1, RequestState::Sent);
-    for (now, expected) in
-        [(0.4, (1, 1, 50_000)), (0.6, (1, 0, 50_000)), (3.2, (1, 0, 50_000)), (3.4, (0, 0, 0))]
-    {
+    for (now, expected) in [
+        (0.4, (1, 1, 50_000)),
+        (0.6, (1, 0, 50_000)),
+        (3.2, (1, 0, 50_000)),
+        (3.4, (0, 0, 0)),
+    ] {
         all.tick(now);
         assert_eq!(load(all), expected, "at {now}");
     }
@@ -95,9 +120,15 @@ fn silent_callers_lose_their_place_and_their_reservation() {
 fn requests_are_limited() {
     let all = &mut Reservations::default();
     (0..5000).for_each(|id| report(all, 0.0, id, RequestState::Prefilled));
-    assert_eq!((submit(all, 0.0, 9999), load(all).0), (SchedulerReply::Full(4096), 4096));
+    assert_eq!(
+        (submit(all, 0.0, 9999), load(all).0),
+        (SchedulerReply::Full(4096), 4096)
+    );
     report(all, 0.0, 0, RequestState::Ended(Ending::Served));
-    assert!(matches!(submit(all, 0.0, 9999), SchedulerReply::Assigned(..)));
+    assert!(matches!(
+        submit(all, 0.0, 9999),
+        SchedulerReply::Assigned(..)
+    ));
 }
 
 #[test]
@@ -106,7 +137,11 @@ fn prefill_is_followed_where_its_caller_has_sent_it() {
     all.prefills.follow(
         RequestId(1),
         EngineId(0),
-        PromptBlocks { hashes: vec![1], block_size: 16, lora: None },
+        PromptBlocks {
+            hashes: vec![1],
+            block_size: 16,
+            lora: None,
+        },
     );
     report(all, 0.0, 1, RequestState::Sent);
     assert_eq!(all.next_prefill().map(|prompt| prompt.engine), Some(ENGINE));

@@ -62,10 +62,15 @@ impl ScheduleStatistics {
     }
 
     pub(super) fn keep_engines_of(&mut self, fleet: &ModelFleet) {
-        self.first_token_ms.retain(|engine, _| fleet.get(*engine).is_some());
+        self.first_token_ms
+            .retain(|engine, _| fleet.get(*engine).is_some());
     }
 
-    pub(super) fn describe_engine(&self, scheduler: &Scheduler, engine: &FleetEngine) -> v1::EngineSchedule {
+    pub(super) fn describe_engine(
+        &self,
+        scheduler: &Scheduler,
+        engine: &FleetEngine,
+    ) -> v1::EngineSchedule {
         let load = scheduler.load(engine.candidate.engine);
         v1::EngineSchedule {
             worker_id: engine.stream.worker.to_string(),
@@ -80,12 +85,20 @@ impl ScheduleStatistics {
         }
     }
 
-    pub(super) fn describe_decisions(&self, now: f64, fleet: &ModelFleet) -> Vec<v1::ScheduleDecision> {
+    pub(super) fn describe_decisions(
+        &self,
+        now: f64,
+        fleet: &ModelFleet,
+    ) -> Vec<v1::ScheduleDecision> {
         let describe = |(at, tokens, assignment): &(f64, u32, Assignment)| {
-            let stream = fleet.get(assignment.prefill.engine).map(|engine| &engine.stream);
+            let stream = fleet
+                .get(assignment.prefill.engine)
+                .map(|engine| &engine.stream);
             v1::ScheduleDecision {
                 age_ms: ((now - at) * 1e3) as u64,
-                worker_id: stream.map(|stream| stream.worker.to_string()).unwrap_or_default(),
+                worker_id: stream
+                    .map(|stream| stream.worker.to_string())
+                    .unwrap_or_default(),
                 dp_rank: stream.map_or(0, |stream| stream.dp_rank.0),
                 reason: v1::ScheduleReason::named(assignment.reason.name()).into(),
                 prompt_tokens: (*tokens).into(),

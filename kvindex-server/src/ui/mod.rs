@@ -22,7 +22,10 @@ const HEADERS: [(HeaderName, &str); 6] = [
     (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
     (header::REFERRER_POLICY, "no-referrer"),
     (header::X_FRAME_OPTIONS, "DENY"),
-    (HeaderName::from_static("cross-origin-opener-policy"), "same-origin"),
+    (
+        HeaderName::from_static("cross-origin-opener-policy"),
+        "same-origin",
+    ),
     (header::CACHE_CONTROL, "no-cache"),
 ];
 
@@ -30,7 +33,11 @@ const SCRIPT: &str = "text/javascript; charset=utf-8";
 
 /// Path, type and content of every file.
 static FILES: [(&str, &str, &str); 10] = [
-    ("/ui", "text/html; charset=utf-8", include_str!("index.html")),
+    (
+        "/ui",
+        "text/html; charset=utf-8",
+        include_str!("index.html"),
+    ),
     ("/ui/style.css", "text/css; charset=utf-8", PAGE_STYLE),
     ("/ui/app.js", SCRIPT, include_str!("app.js")),
     ("/ui/calls.js", SCRIPT, include_str!("calls.js")),
@@ -49,14 +56,30 @@ pub(crate) fn router() -> Router {
     let page = Router::new()
         .route("/", get(async || Redirect::temporary("ui")))
         .route("/ui/", get(async || Redirect::permanent("../ui")));
-    FILES.iter().zip(TAGS.iter()).fold(page, |routes, ((path, kind, content), tag)| {
-        routes.route(path, get(async move |headers: HeaderMap| file(&headers, kind, tag, content)))
-    })
+    FILES
+        .iter()
+        .zip(TAGS.iter())
+        .fold(page, |routes, ((path, kind, content), tag)| {
+            routes.route(
+                path,
+                get(async move |headers: HeaderMap| file(&headers, kind, tag, content)),
+            )
+        })
 }
 
-fn file(asked: &HeaderMap, kind: &'static str, tag: &'static str, content: &'static str) -> Response {
-    let known = asked.get_all(header::IF_NONE_MATCH).iter().filter_map(|value| value.to_str().ok());
-    let is_known = known.flat_map(|tags| tags.split(',')).any(|known| is_same(known.trim(), tag));
+fn file(
+    asked: &HeaderMap,
+    kind: &'static str,
+    tag: &'static str,
+    content: &'static str,
+) -> Response {
+    let known = asked
+        .get_all(header::IF_NONE_MATCH)
+        .iter()
+        .filter_map(|value| value.to_str().ok());
+    let is_known = known
+        .flat_map(|tags| tags.split(','))
+        .any(|known| is_same(known.trim(), tag));
     let head = [(header::CONTENT_TYPE, kind), (header::ETAG, tag)];
     if is_known {
         return (StatusCode::NOT_MODIFIED, HEADERS, head).into_response();
@@ -71,9 +94,13 @@ fn is_same(known: &str, tag: &str) -> bool {
 
 fn tag_of(content: &str) -> String {
     let digest = Sha256::digest(content.as_bytes());
-    digest.iter().take(8).fold(String::from('"'), |mut text, byte| {
-        // Writing to a string cannot fail.
-        let _ = write!(text, "{byte:02x}");
-        text
-    }) + "\""
+    digest
+        .iter()
+        .take(8)
+        .fold(String::from('"'), |mut text, byte| {
+            // Writing to a string cannot fail.
+            let _ = write!(text, "{byte:02x}");
+            text
+        })
+        + "\""
 }

@@ -11,9 +11,9 @@ use kvindex_core::command::GapPolicy;
 use kvindex_core::{StreamId, WorkerId};
 use kvindex_engines::workers::WorkerDefinition;
 use kvindex_kubernetes::{
-    self as kubernetes, Condition, Conditions, DiscoveryConfig, DiscoveryFailure, DpRanks, EngineFacts,
-    EngineStates, Evaluation, FoundEngine, KnownFacts, KnownWorker, KubeClient, KubeWatches, evaluate,
-    nearest_labels, plan,
+    self as kubernetes, Condition, Conditions, DiscoveryConfig, DiscoveryFailure, DpRanks,
+    EngineFacts, EngineStates, Evaluation, FoundEngine, KnownFacts, KnownWorker, KubeClient,
+    KubeWatches, evaluate, nearest_labels, plan,
 };
 use tokio::sync::watch;
 
@@ -88,12 +88,25 @@ pub(crate) fn start(
 impl Discovery {
     /// Returns when the channel of configuration changes closes, that is when the node stops.
     async fn run(&mut self) {
-        if self.live.wait_for(|config| config.discovery.enabled).await.is_err() {
+        if self
+            .live
+            .wait_for(|config| config.discovery.enabled)
+            .await
+            .is_err()
+        {
             return;
         }
-        self.reconciler.node().metrics().register_module(|registry| self.gauges.describe(registry));
+        self.reconciler
+            .node()
+            .metrics()
+            .register_module(|registry| self.gauges.describe(registry));
         loop {
-            if self.live.wait_for(|config| config.discovery.enabled).await.is_err() {
+            if self
+                .live
+                .wait_for(|config| config.discovery.enabled)
+                .await
+                .is_err()
+            {
                 return;
             }
             self.config = self.live.borrow_and_update().discovery.clone();
@@ -177,15 +190,18 @@ impl Discovery {
         self.log_failures(&watches.failures());
         self.gauges.set_failing(failing);
         if let Some(objects) = objects {
-            let known =
-                Vec::from_iter(self.reconciler.known_workers().into_iter().map(|worker| KnownWorker {
+            let known = Vec::from_iter(self.reconciler.known_workers().into_iter().map(|worker| {
+                KnownWorker {
                     is_discovered: worker.origin == WorkerOrigin::Discovered,
                     definition: worker.definition,
-                }));
+                }
+            }));
             let facts = known_facts(self.reconciler.node(), &known);
             let mut found = evaluate(&objects, &facts, &self.config, self.gap_policy);
             drop(objects);
-            self.reconciler.node().set_candidates(std::mem::take(&mut found.candidates));
+            self.reconciler
+                .node()
+                .set_candidates(std::mem::take(&mut found.candidates));
             self.dp_ranks.assign(&mut found.engines, &known, now);
             if !found.engines.is_empty() {
                 self.last_good_config = Some(self.config.clone());
@@ -197,10 +213,17 @@ impl Discovery {
             self.log_foreign(&plan.foreign);
             let kept = plan.kept;
             self.gauges.set_pods(&found, plan.kept);
-            let (unregister, register) = (plan.unregister.iter().map(Removal::of).collect(), plan.register);
+            let (unregister, register) = (
+                plan.unregister.iter().map(Removal::of).collect(),
+                plan.register,
+            );
             let result = self
                 .reconciler
-                .apply(Changeset { unregister, register, origin: WorkerOrigin::Discovered })
+                .apply(Changeset {
+                    unregister,
+                    register,
+                    origin: WorkerOrigin::Discovered,
+                })
                 .await;
             self.log_changes(&result);
             // This may send another request to the API server, which must not delay the changes above.
@@ -213,17 +236,30 @@ impl Discovery {
     }
 
     fn log_failures(&mut self, failures: &[DiscoveryFailure]) {
-        for condition in [Condition::Unauthorized, Condition::Forbidden, Condition::Unreachable] {
-            let matching: Vec<&DiscoveryFailure> =
-                failures.iter().filter(|failure| failure.condition == condition).collect();
+        for condition in [
+            Condition::Unauthorized,
+            Condition::Forbidden,
+            Condition::Unreachable,
+        ] {
+            let matching: Vec<&DiscoveryFailure> = failures
+                .iter()
+                .filter(|failure| failure.condition == condition)
+                .collect();
             match matching.first() {
                 None => self.conditions.end(condition),
                 Some(first) => {
-                    let messages: Vec<&str> =
-                        matching.iter().map(|failure| failure.message.as_str()).collect();
-                    let message =
-                        format!("{}; workers stay registered until this is resolved", messages.join("; "));
-                    self.conditions.begin(DiscoveryFailure { message, ..(*first).clone() });
+                    let messages: Vec<&str> = matching
+                        .iter()
+                        .map(|failure| failure.message.as_str())
+                        .collect();
+                    let message = format!(
+                        "{}; workers stay registered until this is resolved",
+                        messages.join("; ")
+                    );
+                    self.conditions.begin(DiscoveryFailure {
+                        message,
+                        ..(*first).clone()
+                    });
                 }
             }
         }
@@ -258,13 +294,17 @@ impl Discovery {
     /// Returns whether the current settings have found no engine yet and have been in use for less than a resync
     /// interval.
     fn is_untried(&self, now: Instant) -> bool {
-        let is_recent =
-            self.synced_since.is_none_or(|since| now.saturating_duration_since(since) < self.config.resync);
+        let is_recent = self
+            .synced_since
+            .is_none_or(|since| now.saturating_duration_since(since) < self.config.resync);
         is_recent && self.last_good_config.as_ref() != Some(&self.config)
     }
 
     fn log_foreign(&mut self, foreign: &[WorkerId]) {
-        for worker in foreign.iter().filter(|worker| !self.foreign.contains(worker)) {
+        for worker in foreign
+            .iter()
+            .filter(|worker| !self.foreign.contains(worker))
+        {
             tracing::warn!(%worker, "worker is already registered by another source; discovery does not change it");
         }
         self.foreign = foreign.iter().cloned().collect();
@@ -272,16 +312,34 @@ impl Discovery {
 
     fn log_changes(&mut self, result: &ChangesetResult) {
         self.gauges.count_changes(result);
-        let ChangesetResult { unregistered: left, registered: entered, failed } = result;
+        let ChangesetResult {
+            unregistered: left,
+            registered: entered,
+            failed,
+        } = result;
         if left + entered > 0 {
-            tracing::info!(entered, left, failed = failed.len(), "updated workers from Kubernetes");
+            tracing::info!(
+                entered,
+                left,
+                failed = failed.len(),
+                "updated workers from Kubernetes"
+            );
         }
-        let named: Vec<String> = failed.iter().take(MAX_LOGGED).map(ToString::to_string).collect();
+        let named: Vec<String> = failed
+            .iter()
+            .take(MAX_LOGGED)
+            .map(ToString::to_string)
+            .collect();
         if failed.is_empty() {
             self.conditions.end(Condition::NotRegistered);
         } else {
-            let message = format!("{} worker changes failed: {}", failed.len(), named.join("; "));
-            self.conditions.begin(DiscoveryFailure::new(Condition::NotRegistered, message));
+            let message = format!(
+                "{} worker changes failed: {}",
+                failed.len(),
+                named.join("; ")
+            );
+            self.conditions
+                .begin(DiscoveryFailure::new(Condition::NotRegistered, message));
         }
     }
 
@@ -291,12 +349,21 @@ impl Discovery {
             let worker = &engine.definition.spec.id;
             let mut streams = engine.definition.streams.iter();
             streams.any(|source| {
-                let stream = StreamId { worker: worker.clone(), dp_rank: source.dp_rank };
-                node.stream_stamp(&stream).is_some_and(|stamp| stamp.applied.is_some())
+                let stream = StreamId {
+                    worker: worker.clone(),
+                    dp_rank: source.dp_rank,
+                };
+                node.stream_stamp(&stream)
+                    .is_some_and(|stamp| stamp.applied.is_some())
             })
         };
         self.dp_ranks.search(&found.engines, has_events, now);
-        self.states.update(&found.engines, has_events, |worker| self.dp_ranks.port(worker), now);
+        self.states.update(
+            &found.engines,
+            has_events,
+            |worker| self.dp_ranks.port(worker),
+            now,
+        );
         self.gauges.set_states(&self.states);
     }
 }
@@ -305,7 +372,10 @@ impl Discovery {
 fn known_facts(node: &Node, known: &[KnownWorker]) -> KnownFacts {
     let told = |worker: &WorkerDefinition| {
         let report = node.reports().get(&worker.spec.id)?;
-        Some(EngineFacts::of_description(report.description.as_deref()?, &worker.engine_address()?))
+        Some(EngineFacts::of_description(
+            report.description.as_deref()?,
+            &worker.engine_address()?,
+        ))
     };
     let mut facts = KnownFacts::new();
     for candidate in node.reports().candidates().values() {

@@ -46,14 +46,22 @@ pub(crate) struct DiscoveryMetrics {
 impl DiscoveryMetrics {
     pub(crate) fn describe(&self, registry: &mut Registry) {
         let r = registry.sub_registry_with_prefix("discovery");
-        r.register("active", "1 on the node that runs discovery", self.active.clone());
+        r.register(
+            "active",
+            "1 on the node that runs discovery",
+            self.active.clone(),
+        );
         r.register(
             "condition",
             "1 while this problem stops discovery from finding engines",
             self.conditions.clone(),
         );
         r.register("pods", "Selected pods by verdict", self.pods.clone());
-        r.register("engines", "Discovered engines by state", self.engines.clone());
+        r.register(
+            "engines",
+            "Discovered engines by state",
+            self.engines.clone(),
+        );
         r.register(
             "changes",
             "Workers registered (entered) and unregistered (left) by discovery, and failed changes, which are retried",
@@ -78,16 +86,24 @@ impl DiscoveryMetrics {
 
     pub(crate) fn set_conditions(&self, conditions: &Conditions) {
         for condition in Condition::ALL {
-            let labels = ConditionLabels { condition: condition.name() };
-            self.conditions.get_or_create(&labels).set(i64::from(conditions.is_active(condition)));
+            let labels = ConditionLabels {
+                condition: condition.name(),
+            };
+            self.conditions
+                .get_or_create(&labels)
+                .set(i64::from(conditions.is_active(condition)));
         }
     }
 
     pub(crate) fn set_pods(&self, found: &Evaluation, kept: usize) {
         for verdict in Verdict::SELECTED_NAMES {
             let selected = found.pods.iter().filter(|report| report.is_selected());
-            let count = selected.filter(|report| report.verdict.name() == verdict).count();
-            self.pods.get_or_create(&VerdictLabels { verdict }).set(clamp(count));
+            let count = selected
+                .filter(|report| report.verdict.name() == verdict)
+                .count();
+            self.pods
+                .get_or_create(&VerdictLabels { verdict })
+                .set(clamp(count));
         }
         self.kept.set(clamp(kept));
     }
@@ -95,16 +111,23 @@ impl DiscoveryMetrics {
     pub(crate) fn set_states(&self, states: &EngineStates) {
         for state in EngineState::ALL {
             self.engines
-                .get_or_create(&EngineStateLabels { state: state.name() })
+                .get_or_create(&EngineStateLabels {
+                    state: state.name(),
+                })
                 .set(clamp(states.count(state)));
         }
     }
 
     pub(crate) fn count_changes(&self, result: &ChangesetResult) {
-        let changes =
-            [("entered", result.registered), ("left", result.unregistered), ("failed", result.failed.len())];
+        let changes = [
+            ("entered", result.registered),
+            ("left", result.unregistered),
+            ("failed", result.failed.len()),
+        ];
         for (change, count) in changes {
-            self.changes.get_or_create(&ChangeLabels { change }).inc_by(count as u64);
+            self.changes
+                .get_or_create(&ChangeLabels { change })
+                .inc_by(count as u64);
         }
     }
 

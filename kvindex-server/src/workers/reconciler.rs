@@ -48,7 +48,11 @@ impl Removal {
     pub(crate) fn of(definition: &WorkerDefinition) -> Self {
         Self {
             worker: definition.spec.id.clone(),
-            endpoints: definition.streams.iter().map(|stream| stream.endpoint.clone()).collect(),
+            endpoints: definition
+                .streams
+                .iter()
+                .map(|stream| stream.endpoint.clone())
+                .collect(),
         }
     }
 }
@@ -82,7 +86,10 @@ impl Reconciler {
 
     /// Returns true if this node runs discovery.
     pub(crate) fn runs_discovery(&self) -> bool {
-        let status = self.cluster.replica().and_then(|replica| replica.shard_status(DISCOVERY_SHARD));
+        let status = self
+            .cluster
+            .replica()
+            .and_then(|replica| replica.shard_status(DISCOVERY_SHARD));
         status.is_some_and(|status| status.role == Role::Leader)
     }
 
@@ -95,7 +102,9 @@ impl Reconciler {
     }
 
     pub(crate) fn known_worker(&self, worker: &WorkerId) -> Option<WorkerDefinition> {
-        self.node.registered_worker(worker).map(|known| known.definition)
+        self.node
+            .registered_worker(worker)
+            .map(|known| known.definition)
     }
 
     pub(crate) fn known_workers(&self) -> Vec<RegisteredWorker> {
@@ -107,16 +116,24 @@ impl Reconciler {
     pub(crate) async fn apply(&self, changeset: Changeset) -> ChangesetResult {
         let (node, cluster) = (&*self.node, &*self.cluster);
         let mut outcome = ChangesetResult::default();
-        let failed_shards = FailedShards { cluster, shards: parking_lot::Mutex::default() };
+        let failed_shards = FailedShards {
+            cluster,
+            shards: parking_lot::Mutex::default(),
+        };
         let mut used_endpoints = BTreeSet::new();
-        let removal =
-            changeset.unregister.into_iter().map(|removal| unregister(cluster, &failed_shards, removal));
+        let removal = changeset
+            .unregister
+            .into_iter()
+            .map(|removal| unregister(cluster, &failed_shards, removal));
         let mut removed = stream::iter(removal).buffer_unordered(MAX_CONCURRENT_CHANGES);
         while let Some(result) = removed.next().await {
             match result {
                 Ok(was_known) => outcome.unregistered += usize::from(was_known),
                 Err((removal, reason)) => {
-                    outcome.failed.push(FailedChange { worker: removal.worker, reason });
+                    outcome.failed.push(FailedChange {
+                        worker: removal.worker,
+                        reason,
+                    });
                     used_endpoints.extend(removal.endpoints);
                 }
             }
@@ -125,16 +142,34 @@ impl Reconciler {
         let mut new_workers = 0;
         for definition in changeset.register {
             let worker = &definition.spec.id;
-            let is_free = definition.streams.iter().all(|stream| !used_endpoints.contains(&stream.endpoint));
+            let is_free = definition
+                .streams
+                .iter()
+                .all(|stream| !used_endpoints.contains(&stream.endpoint));
             // Concurrent registrations would all find the last free slot.
-            let refused = node.check_worker_limit(worker, new_workers).err().map(|error| error.to_string());
-            let reason = if is_free { refused } else { Some(ENDPOINT_IN_USE.into()) };
+            let refused = node
+                .check_worker_limit(worker, new_workers)
+                .err()
+                .map(|error| error.to_string());
+            let reason = if is_free {
+                refused
+            } else {
+                Some(ENDPOINT_IN_USE.into())
+            };
             match reason {
                 None => {
                     new_workers += usize::from(!node.is_registered(worker));
-                    additions.push(register(cluster, &failed_shards, definition, changeset.origin));
+                    additions.push(register(
+                        cluster,
+                        &failed_shards,
+                        definition,
+                        changeset.origin,
+                    ));
                 }
-                Some(reason) => outcome.failed.push(FailedChange { worker: worker.clone(), reason }),
+                Some(reason) => outcome.failed.push(FailedChange {
+                    worker: worker.clone(),
+                    reason,
+                }),
             }
         }
         let mut added = stream::iter(additions).buffer_unordered(MAX_CONCURRENT_CHANGES);
@@ -179,10 +214,13 @@ async fn unregister(
     if failed_shards.has(&removal.worker) {
         return Err((removal, SHARD_UNAVAILABLE.into()));
     }
-    cluster.unregister(removal.worker.clone()).await.map_err(|error| {
-        failed_shards.record_error(&removal.worker, &error);
-        (removal, error.to_string())
-    })
+    cluster
+        .unregister(removal.worker.clone())
+        .await
+        .map_err(|error| {
+            failed_shards.record_error(&removal.worker, &error);
+            (removal, error.to_string())
+        })
 }
 
 async fn register(
@@ -193,7 +231,10 @@ async fn register(
 ) -> Result<(), FailedChange> {
     let worker = definition.spec.id.clone();
     if failed_shards.has(&worker) {
-        return Err(FailedChange { worker, reason: SHARD_UNAVAILABLE.into() });
+        return Err(FailedChange {
+            worker,
+            reason: SHARD_UNAVAILABLE.into(),
+        });
     }
     match cluster.register(definition, origin, true).await {
         Ok(_) => Ok(()),
@@ -201,7 +242,10 @@ async fn register(
             if let WorkerError::Cluster(error) = &error {
                 failed_shards.record_error(&worker, error);
             }
-            Err(FailedChange { worker, reason: error.to_string() })
+            Err(FailedChange {
+                worker,
+                reason: error.to_string(),
+            })
         }
     }
 }

@@ -110,8 +110,11 @@ impl StaticWorkers {
         if self.reconciler.cluster().settings().is_alone() {
             // This includes workers of an earlier run. If there can be other nodes, their files may list them.
             let known = self.reconciler.known_workers();
-            let from_config = known.iter().filter(|known| known.origin == WorkerOrigin::Static);
-            self.to_unregister.extend(from_config.map(|known| removal_entry(&known.definition)));
+            let from_config = known
+                .iter()
+                .filter(|known| known.origin == WorkerOrigin::Static);
+            self.to_unregister
+                .extend(from_config.map(|known| removal_entry(&known.definition)));
         }
         for worker in &workers {
             self.to_unregister.remove(&worker.spec.id);
@@ -123,19 +126,35 @@ impl StaticWorkers {
     /// Tries the pending changes that need no engine, and returns those that have failed.
     async fn apply_written(&mut self) -> Vec<FailedChange> {
         // Workers that were registered by another source since then no longer belong to the file.
-        let others =
-            self.reconciler.known_workers().into_iter().filter(|known| known.origin != WorkerOrigin::Static);
+        let others = self
+            .reconciler
+            .known_workers()
+            .into_iter()
+            .filter(|known| known.origin != WorkerOrigin::Static);
         for known in others {
             self.to_unregister.remove(&known.definition.spec.id);
         }
         let unregister = self.to_unregister.values().cloned().collect();
-        let register =
-            self.to_register.iter().filter(|worker| worker.from_engine.is_empty()).cloned().collect();
-        let result =
-            self.reconciler.apply(Changeset { unregister, register, origin: WorkerOrigin::Static }).await;
-        let failed: BTreeSet<&WorkerId> = result.failed.iter().map(|change| &change.worker).collect();
-        self.to_unregister.retain(|worker, _| failed.contains(worker));
-        self.to_register.retain(|worker| !worker.from_engine.is_empty() || failed.contains(&worker.spec.id));
+        let register = self
+            .to_register
+            .iter()
+            .filter(|worker| worker.from_engine.is_empty())
+            .cloned()
+            .collect();
+        let result = self
+            .reconciler
+            .apply(Changeset {
+                unregister,
+                register,
+                origin: WorkerOrigin::Static,
+            })
+            .await;
+        let failed: BTreeSet<&WorkerId> =
+            result.failed.iter().map(|change| &change.worker).collect();
+        self.to_unregister
+            .retain(|worker, _| failed.contains(worker));
+        self.to_register
+            .retain(|worker| !worker.from_engine.is_empty() || failed.contains(&worker.spec.id));
         result.failed
     }
 
@@ -145,13 +164,24 @@ impl StaticWorkers {
         let ask = |worker: WorkerDefinition| async move {
             let registered = self.reconciler.known_worker(&worker.spec.id);
             let completed = self.engines.complete(&worker, registered.as_ref()).await;
-            completed.map_err(|error| FailedChange { worker: worker.spec.id, reason: error.to_string() })
+            completed.map_err(|error| FailedChange {
+                worker: worker.spec.id,
+                reason: error.to_string(),
+            })
         };
         let mut pending = self.to_register.clone();
         pending.retain(|worker| !worker.from_engine.is_empty());
-        let asked: Vec<_> = stream::iter(pending).map(ask).buffered(MAX_CONCURRENT_QUESTIONS).collect().await;
+        let asked: Vec<_> = stream::iter(pending)
+            .map(ask)
+            .buffered(MAX_CONCURRENT_QUESTIONS)
+            .collect()
+            .await;
         let register = asked.iter().flatten().cloned().collect();
-        let changes = Changeset { unregister: Vec::new(), register, origin: WorkerOrigin::Static };
+        let changes = Changeset {
+            unregister: Vec::new(),
+            register,
+            origin: WorkerOrigin::Static,
+        };
         let mut failed = self.reconciler.apply(changes).await.failed;
         failed.extend(asked.into_iter().filter_map(Result::err));
         failed
@@ -161,10 +191,14 @@ impl StaticWorkers {
     async fn apply_pending(&mut self) {
         let mut failed = self.apply_written().await;
         failed.extend(self.apply_asked().await);
-        let failed_workers: BTreeSet<&WorkerId> = failed.iter().map(|change| &change.worker).collect();
-        self.to_register.retain(|worker| failed_workers.contains(&worker.spec.id));
+        let failed_workers: BTreeSet<&WorkerId> =
+            failed.iter().map(|change| &change.worker).collect();
+        self.to_register
+            .retain(|worker| failed_workers.contains(&worker.spec.id));
         let unfollowed = self.reconciler.cluster().failed_subscriptions().into_iter();
-        self.unfollowed = unfollowed.map(|(worker, reason)| FailedChange { worker, reason }).collect();
+        self.unfollowed = unfollowed
+            .map(|(worker, reason)| FailedChange { worker, reason })
+            .collect();
         self.backoff = if failed.is_empty() && self.unfollowed.is_empty() {
             BACKOFF.1
         } else {
@@ -185,7 +219,10 @@ impl StaticWorkers {
             gauge.set(i64::try_from(count).unwrap_or(i64::MAX));
         }
         let pending: Vec<&FailedChange> = failed.iter().chain(&self.unfollowed).collect();
-        let waiting = pending.iter().map(|pending| pending.worker.clone()).collect();
+        let waiting = pending
+            .iter()
+            .map(|pending| pending.worker.clone())
+            .collect();
         if self.last_logged == waiting {
             return;
         }
@@ -194,9 +231,17 @@ impl StaticWorkers {
             tracing::info!("all changes of static workers are applied");
             return;
         }
-        let named: Vec<String> = pending.iter().take(MAX_LOGGED).map(ToString::to_string).collect();
+        let named: Vec<String> = pending
+            .iter()
+            .take(MAX_LOGGED)
+            .map(ToString::to_string)
+            .collect();
         let waiting = self.last_logged.len();
-        tracing::warn!(waiting, "changes of static workers failed; retrying: {}", named.join("; "));
+        tracing::warn!(
+            waiting,
+            "changes of static workers failed; retrying: {}",
+            named.join("; ")
+        );
     }
 }
 

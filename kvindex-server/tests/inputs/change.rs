@@ -46,7 +46,11 @@ pub(crate) fn create_input(random: &mut Random, seeds: &[Vec<u8>], input: &mut V
     input.clear();
     input.extend_from_slice(&seeds[random.below(seeds.len())]);
     // One or two mutations keep most of the input valid; a quarter of the inputs gets up to 16.
-    let mutations = if random.below(4) == 0 { 1 + random.below(16) } else { 1 + random.below(2) };
+    let mutations = if random.below(4) == 0 {
+        1 + random.below(16)
+    } else {
+        1 + random.below(2)
+    };
     for _ in 0..mutations {
         mutate(random, seeds, input);
     }

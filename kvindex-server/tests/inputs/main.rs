@@ -18,7 +18,9 @@ fn test_target(target: &str, seeds: &[Vec<u8>], accepts: fn(&[u8]) -> bool) {
     for number in 0..count {
         change::create_input(&mut random, seeds, &mut input);
         let accepted = std::panic::catch_unwind(|| accepts(&input));
-        valid += u64::from(accepted.unwrap_or_else(|_| panic!("{target}: input {number} panics: {input:?}")));
+        valid += u64::from(
+            accepted.unwrap_or_else(|_| panic!("{target}: input {number} panics: {input:?}")),
+        );
     }
     let took = began.elapsed();
     let each = took.as_secs_f64() * 1e6 / count.max(1) as f64;
@@ -56,7 +58,11 @@ fn grpc_messages() {
 
 #[test]
 fn configurations() {
-    test_target("configurations", &seeds::configurations(), fuzz::configuration);
+    test_target(
+        "configurations",
+        &seeds::configurations(),
+        fuzz::configuration,
+    );
 }
 
 #[test]

@@ -18,26 +18,62 @@ const PUBLISH: u8 = 4;
 
 /// Returns the first events of several kinds of engines.
 pub(crate) fn frames() -> Vec<Vec<u8>> {
-    let cases = ["basic", "hybrid-swa", "sglang-v0.5.23", "bytes-cbor", "offload-cpu"];
+    let cases = [
+        "basic",
+        "hybrid-swa",
+        "sglang-v0.5.23",
+        "bytes-cbor",
+        "offload-cpu",
+    ];
     let recordings = cases.map(|case| Recording::open(&Path::new(CASES).join(case)).unwrap());
-    let payloads = recordings.iter().flat_map(|recording| recording.records.iter().take(6));
+    let payloads = recordings
+        .iter()
+        .flat_map(|recording| recording.records.iter().take(6));
     payloads.map(|record| record.payload.to_vec()).collect()
 }
 
 /// Returns a log entry with commands of every kind.
 pub(crate) fn entries() -> Vec<Vec<u8>> {
-    let entry = concat!(env!("CARGO_MANIFEST_DIR"), "/../kvindex-core/tests/golden/entry-v1.bin");
+    let entry = concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/../kvindex-core/tests/golden/entry-v1.bin"
+    );
     vec![std::fs::read(entry).unwrap()]
 }
 
 fn prompts() -> Vec<v1::Prompt> {
-    let base = v1::Prompt { model: "m".into(), tenant: "t".into(), ..v1::Prompt::default() };
-    let item = v1::PromptItem { identifier: "i".into(), offset: 3, length: 5 };
+    let base = v1::Prompt {
+        model: "m".into(),
+        tenant: "t".into(),
+        ..v1::Prompt::default()
+    };
+    let item = v1::PromptItem {
+        identifier: "i".into(),
+        offset: 3,
+        length: 5,
+    };
     vec![
-        v1::Prompt { token_ids: (0..40).collect(), cache_salt: Some("s".into()), ..base.clone() },
-        v1::Prompt { token_ids_le: vec![7; 64].into(), items: vec![item], ..base.clone() },
-        v1::Prompt { sequence_hashes: vec![1, u64::MAX], block_size: 16, ..base.clone() },
-        v1::Prompt { engine_block_hashes: vec![1, 2, 3], block_size: 4, lora_name: Some("l".into()), ..base },
+        v1::Prompt {
+            token_ids: (0..40).collect(),
+            cache_salt: Some("s".into()),
+            ..base.clone()
+        },
+        v1::Prompt {
+            token_ids_le: vec![7; 64].into(),
+            items: vec![item],
+            ..base.clone()
+        },
+        v1::Prompt {
+            sequence_hashes: vec![1, u64::MAX],
+            block_size: 16,
+            ..base.clone()
+        },
+        v1::Prompt {
+            engine_block_hashes: vec![1, 2, 3],
+            block_size: 4,
+            lora_name: Some("l".into()),
+            ..base
+        },
     ]
 }
 
@@ -78,14 +114,21 @@ fn worker() -> v1::RegisterRequest {
 }
 
 fn batch() -> v1::PublishRequest {
-    let key = v1::ExtraKey { identifier: "i".into(), offset: -1, ..v1::ExtraKey::default() };
+    let key = v1::ExtraKey {
+        identifier: "i".into(),
+        offset: -1,
+        ..v1::ExtraKey::default()
+    };
     let stored = v1::PublishEvent {
         r#type: v1::EventType::Stored.into(),
         block_hashes: vec![1, 2],
         parent_block_hash: Some(9),
         token_ids: (0..8).collect(),
         block_size: 4,
-        extra_keys: vec![v1::BlockExtraKeys { keys: vec![key] }, v1::BlockExtraKeys::default()],
+        extra_keys: vec![
+            v1::BlockExtraKeys { keys: vec![key] },
+            v1::BlockExtraKeys::default(),
+        ],
         ..v1::PublishEvent::default()
     };
     let removed = v1::PublishEvent {
@@ -93,7 +136,10 @@ fn batch() -> v1::PublishRequest {
         block_hashes: vec![1],
         ..v1::PublishEvent::default()
     };
-    let cleared = v1::PublishEvent { r#type: v1::EventType::Cleared.into(), ..v1::PublishEvent::default() };
+    let cleared = v1::PublishEvent {
+        r#type: v1::EventType::Cleared.into(),
+        ..v1::PublishEvent::default()
+    };
     v1::PublishRequest {
         worker_id: "w".into(),
         generation: 1,
@@ -110,9 +156,21 @@ fn calls(make: &dyn Fn(&dyn Call) -> Vec<u8>) -> Vec<Vec<u8>> {
         candidates: question.candidates,
         ..v1::ExplainRequest::default()
     };
-    let mut all: Vec<Vec<u8>> = questions().iter().map(|question| numbered(MATCH, question)).collect();
-    all.extend(questions().into_iter().map(|question| numbered(EXPLAIN, &explain(question))));
-    all.push(numbered(BATCH, &v1::MatchBatchRequest { requests: questions() }));
+    let mut all: Vec<Vec<u8>> = questions()
+        .iter()
+        .map(|question| numbered(MATCH, question))
+        .collect();
+    all.extend(
+        questions()
+            .into_iter()
+            .map(|question| numbered(EXPLAIN, &explain(question))),
+    );
+    all.push(numbered(
+        BATCH,
+        &v1::MatchBatchRequest {
+            requests: questions(),
+        },
+    ));
     all.push(numbered(REGISTER, &worker()));
     all.push(numbered(PUBLISH, &batch()));
     all
@@ -153,12 +211,13 @@ pub(crate) fn dialects() -> Vec<Vec<u8>> {
     let (ids, hashes) = (|| Value::from_iter(0..40), || json!([1, u64::MAX, 3]));
     let rfc = json!({"model": "m", "block_size": 4, "tenant_id": "t", "instance_id": null, "cache_salt": "s",
         "hash_profile": {"strategy": "vllm_v1", "inner": {"a": [1]}}, "unknown": [[{}], 1.5, "x"]});
-    let conductor =
-        json!({"model": "m", "block_size": 4, "tenant_id": "t", "instance_id": "i", "lora_name": "l"});
-    let dynamo = json!({"model_name": "m", "routing_group": "t", "lora_name": "l", "unknown": {"a": null}});
+    let conductor = json!({"model": "m", "block_size": 4, "tenant_id": "t", "instance_id": "i", "lora_name": "l"});
+    let dynamo =
+        json!({"model_name": "m", "routing_group": "t", "lora_name": "l", "unknown": {"a": null}});
     let by_hash = json!({"model_name": "m", "block_hashes": [-1, 2, i64::MIN]});
     let json = |kind: u8, body: Value| [vec![kind], serde_json::to_vec(&body).unwrap()].concat();
-    let packed = |kind: u8, body: Value| [vec![kind], rmp_serde::to_vec_named(&body).unwrap()].concat();
+    let packed =
+        |kind: u8, body: Value| [vec![kind], rmp_serde::to_vec_named(&body).unwrap()].concat();
     vec![
         json(RFC, with(&rfc, "token_ids", ids())),
         json(RFC | BY_HASH, with(&rfc, "seq_hashes", hashes())),
@@ -199,7 +258,9 @@ pub(crate) fn configurations() -> Vec<Vec<u8>> {
                 [access]\nfile = \"a.toml\"\n[[workers]]\nworker_id = \"w\"\nmodel = \"m\"\nendpoint = \"tcp://h:1\"\n";
     let cluster = "server.data_dir = \"d\"\n[cluster]\nlisten = \"127.0.0.1:9591\"\npeers = \"a:1,dns:b:2\"\nsize = 3\n\
                    log_store = \"sled\"\nheartbeat = \"50ms\"\n";
-    [access.as_str(), node, cluster].map(|text| text.as_bytes().to_vec()).to_vec()
+    [access.as_str(), node, cluster]
+        .map(|text| text.as_bytes().to_vec())
+        .to_vec()
 }
 
 /// Returns snapshots of small indexes, including one of a hybrid model.
@@ -215,15 +276,27 @@ pub(crate) fn snapshots() -> Vec<Vec<u8>> {
         let index = KvIndex::default();
         let worker = WorkerId::new("w").unwrap();
         index.apply(&Command::register(WorkerSpec::new(worker.clone(), "m")));
-        for record in recording.records.iter().filter(|record| record.engine == 0).take(8) {
+        for record in recording
+            .records
+            .iter()
+            .filter(|record| record.engine == 0)
+            .take(8)
+        {
             let changes = decode(&record.payload)
                 .unwrap()
                 .hash_tokens(&EngineProfile::default(), &mut BlockHasher::new());
             let events = StreamEvents {
-                stream: StreamId { worker: worker.clone(), dp_rank: DpRank(0) },
+                stream: StreamId {
+                    worker: worker.clone(),
+                    dp_rank: DpRank(0),
+                },
                 generation: Generation(1),
                 at_ms: 1,
-                batches: vec![Batch { seq: BatchSeq(record.seq), changes }].into(),
+                batches: vec![Batch {
+                    seq: BatchSeq(record.seq),
+                    changes,
+                }]
+                .into(),
                 payload_digest: None,
                 registration: index.registration(&worker).unwrap_or_default(),
             };
@@ -231,5 +304,7 @@ pub(crate) fn snapshots() -> Vec<Vec<u8>> {
         }
         index.snapshot()
     };
-    ["basic", "hybrid-swa", "sglang-v0.5.23"].map(of_case).to_vec()
+    ["basic", "hybrid-swa", "sglang-v0.5.23"]
+        .map(of_case)
+        .to_vec()
 }

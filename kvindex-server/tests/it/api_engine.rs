@@ -22,7 +22,9 @@ impl Engine {
     }
 
     fn send(&self, seq: u64, payload: &[u8]) {
-        self.socket.send_multipart([&b""[..], &seq.to_be_bytes(), payload], 0).unwrap();
+        self.socket
+            .send_multipart([&b""[..], &seq.to_be_bytes(), payload], 0)
+            .unwrap();
     }
 }
 
@@ -39,7 +41,12 @@ pub(crate) fn one_block() -> Vec<u8> {
 }
 
 async fn trust(server: &mut Server) -> v1::Trust {
-    let listed = server.query.list_workers(v1::ListWorkersRequest::default()).await.unwrap().into_inner();
+    let listed = server
+        .query
+        .list_workers(v1::ListWorkersRequest::default())
+        .await
+        .unwrap()
+        .into_inner();
     listed.workers[0].streams[0].trust.clone().unwrap()
 }
 
@@ -51,23 +58,50 @@ async fn until(server: &mut Server, state: v1::TrustState, mut meanwhile: impl F
         meanwhile();
         tokio::time::sleep(Duration::from_millis(25)).await;
     }
-    panic!("not {state:?} after {PATIENCE:?}: {:?}", trust(server).await);
+    panic!(
+        "not {state:?} after {PATIENCE:?}: {:?}",
+        trust(server).await
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn events_appear_in_answers_and_trust_tracks_the_connection() {
     let mut server = Server::start().await;
     let engine = Engine::start();
-    server.register_as(v1::RegisterRequest { endpoint: engine.endpoint.clone(), ..worker("a") }).await;
+    server
+        .register_as(v1::RegisterRequest {
+            endpoint: engine.endpoint.clone(),
+            ..worker("a")
+        })
+        .await;
     assert_eq!(trust(&mut server).await.state(), v1::TrustState::Pending);
-    assert_eq!(server.http("GET", "/readyz", "").await.0, 200, "a silent engine must not affect readiness");
+    assert_eq!(
+        server.http("GET", "/readyz", "").await.0,
+        200,
+        "a silent engine must not affect readiness"
+    );
     // Sent again until the subscription has arrived; repeats are ignored.
-    until(&mut server, v1::TrustState::Live, || engine.send(0, &one_block())).await;
+    until(&mut server, v1::TrustState::Live, || {
+        engine.send(0, &one_block())
+    })
+    .await;
     let answer = server.find(prompt(tokens(16))).await;
-    assert_eq!((answer.workers[0].matched_blocks, answer.workers[0].uncached_tokens), (1, 0));
-    assert_eq!(answer.workers[0].trust.as_ref().unwrap().state(), v1::TrustState::Live);
+    assert_eq!(
+        (
+            answer.workers[0].matched_blocks,
+            answer.workers[0].uncached_tokens
+        ),
+        (1, 0)
+    );
+    assert_eq!(
+        answer.workers[0].trust.as_ref().unwrap().state(),
+        v1::TrustState::Live
+    );
     let (_, metrics) = server.http("GET", "/metrics", "").await;
-    assert!(metrics.contains("kvindex_ingest_batches_applied_total 1"), "{metrics}");
+    assert!(
+        metrics.contains("kvindex_ingest_batches_applied_total 1"),
+        "{metrics}"
+    );
     assert!(metrics.ends_with("# EOF\n"));
     drop(engine);
     until(&mut server, v1::TrustState::Suspect, || ()).await;
@@ -75,7 +109,9 @@ async fn events_appear_in_answers_and_trust_tracks_the_connection() {
     assert!(
         server
             .ingest
-            .unregister(v1::UnregisterRequest { worker_id: "a".into() })
+            .unregister(v1::UnregisterRequest {
+                worker_id: "a".into()
+            })
             .await
             .unwrap()
             .into_inner()
@@ -88,15 +124,38 @@ async fn events_appear_in_answers_and_trust_tracks_the_connection() {
 async fn changing_the_address_keeps_the_stream() {
     let mut server = Server::start().await;
     let engine = Engine::start();
-    let definition = v1::RegisterRequest { endpoint: engine.endpoint.clone(), ..worker("a") };
+    let definition = v1::RegisterRequest {
+        endpoint: engine.endpoint.clone(),
+        ..worker("a")
+    };
     server.register_as(definition.clone()).await;
-    until(&mut server, v1::TrustState::Live, || engine.send(0, &one_block())).await;
-    let moved = v1::RegisterRequest { address: Some("10.0.0.2:8000".into()), replace: true, ..definition };
-    assert_eq!(server.ingest.register(moved).await.unwrap().into_inner().outcome().name(), "replaced");
+    until(&mut server, v1::TrustState::Live, || {
+        engine.send(0, &one_block())
+    })
+    .await;
+    let moved = v1::RegisterRequest {
+        address: Some("10.0.0.2:8000".into()),
+        replace: true,
+        ..definition
+    };
+    assert_eq!(
+        server
+            .ingest
+            .register(moved)
+            .await
+            .unwrap()
+            .into_inner()
+            .outcome()
+            .name(),
+        "replaced"
+    );
     assert_eq!(trust(&mut server).await.state(), v1::TrustState::Live);
     let answer = server.find(prompt(tokens(16))).await;
     assert_eq!(
-        (answer.workers[0].matched_blocks, answer.workers[0].address.as_deref()),
+        (
+            answer.workers[0].matched_blocks,
+            answer.workers[0].address.as_deref()
+        ),
         (1, Some("10.0.0.2:8000"))
     );
 }
@@ -104,16 +163,33 @@ async fn changing_the_address_keeps_the_stream() {
 #[tokio::test(flavor = "multi_thread")]
 async fn unreachable_engine_is_pending_and_others_stay_live() {
     let mut server = Server::start().await;
-    server.register_as(v1::RegisterRequest { endpoint: "tcp://127.0.0.1:1".into(), ..worker("a") }).await;
+    server
+        .register_as(v1::RegisterRequest {
+            endpoint: "tcp://127.0.0.1:1".into(),
+            ..worker("a")
+        })
+        .await;
     server.register("b").await;
-    server.push("b", 0, vec![crate::api_server::stored(1)]).await;
+    server
+        .push("b", 0, vec![crate::api_server::stored(1)])
+        .await;
     let answer = server.find(prompt(tokens(16))).await;
     let state = |id: &str| {
-        answer.workers.iter().find(|w| w.worker_id == id).map(|w| w.trust.clone().unwrap().state())
+        answer
+            .workers
+            .iter()
+            .find(|w| w.worker_id == id)
+            .map(|w| w.trust.clone().unwrap().state())
     };
     assert_eq!(state("b"), Some(v1::TrustState::Live));
-    assert!(matches!(state("a"), None | Some(v1::TrustState::Pending)), "{answer:?}");
-    assert_eq!(trust(&mut server).await.reason, "not connected to the engine yet");
+    assert!(
+        matches!(state("a"), None | Some(v1::TrustState::Pending)),
+        "{answer:?}"
+    );
+    assert_eq!(
+        trust(&mut server).await.reason,
+        "not connected to the engine yet"
+    );
 }
 
 /// Regression test: a stream whose new generation had no batch yet resumed at generation 0, and all its events were
@@ -122,7 +198,10 @@ async fn unreachable_engine_is_pending_and_others_stay_live() {
 async fn resubscribing_keeps_a_generation_without_batches() {
     let mut server = Server::start().await;
     let engine = Engine::start();
-    let definition = v1::RegisterRequest { endpoint: engine.endpoint.clone(), ..worker("a") };
+    let definition = v1::RegisterRequest {
+        endpoint: engine.endpoint.clone(),
+        ..worker("a")
+    };
     server.register_as(definition.clone()).await;
     let stream = kvindex_core::StreamId {
         worker: kvindex_core::WorkerId::new("a").unwrap(),
@@ -131,23 +210,55 @@ async fn resubscribing_keeps_a_generation_without_batches() {
     let generation = kvindex_core::ids::Generation(3);
     let restarted = {
         let registration = kvindex_core::ids::Registration::default();
-        kvindex_core::Command::NewGeneration { stream, generation, at_ms: 1, registration }
+        kvindex_core::Command::NewGeneration {
+            stream,
+            generation,
+            at_ms: 1,
+            registration,
+        }
     };
     let replica = server.running.cluster().replica().unwrap();
     let shard = replica.shard_of(restarted.worker());
     let commands = [kvindex_core::replication::ShardCommand::Index(restarted)];
-    replica.propose(shard, &commands, crate::patience::PATIENCE).await.unwrap();
-    let again =
-        v1::RegisterRequest { gap_policy: v1::GapPolicy::KeepAsSuspect.into(), replace: true, ..definition };
-    assert_eq!(server.ingest.register(again).await.unwrap().into_inner().outcome().name(), "replaced");
+    replica
+        .propose(shard, &commands, crate::patience::PATIENCE)
+        .await
+        .unwrap();
+    let again = v1::RegisterRequest {
+        gap_policy: v1::GapPolicy::KeepAsSuspect.into(),
+        replace: true,
+        ..definition
+    };
+    assert_eq!(
+        server
+            .ingest
+            .register(again)
+            .await
+            .unwrap()
+            .into_inner()
+            .outcome()
+            .name(),
+        "replaced"
+    );
     for _ in 0..polls(25) {
         engine.send(0, &one_block());
         let answer = server.find(prompt(tokens(16))).await;
-        if answer.workers.first().is_some_and(|w| w.matched_blocks == 1) {
-            assert_eq!(trust(&mut server).await.generation, 3, "the generation must be kept");
+        if answer
+            .workers
+            .first()
+            .is_some_and(|w| w.matched_blocks == 1)
+        {
+            assert_eq!(
+                trust(&mut server).await.generation,
+                3,
+                "the generation must be kept"
+            );
             return;
         }
         tokio::time::sleep(Duration::from_millis(25)).await;
     }
-    panic!("no event of the engine was applied: {:?}", trust(&mut server).await);
+    panic!(
+        "no event of the engine was applied: {:?}",
+        trust(&mut server).await
+    );
 }

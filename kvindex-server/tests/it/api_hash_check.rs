@@ -12,26 +12,49 @@ use crate::patience::{PATIENCE, polls};
 
 fn profile(algorithm: &str, hash_seed: Option<&str>) -> Option<v1::HashProfile> {
     let hash_seed = hash_seed.map(str::to_owned);
-    Some(v1::HashProfile { algorithm: algorithm.into(), hash_seed, none_hash: None })
+    Some(v1::HashProfile {
+        algorithm: algorithm.into(),
+        hash_seed,
+        none_hash: None,
+    })
 }
 
 async fn streams(server: &mut Server) -> Vec<v1::WorkerStream> {
-    let listed = server.query.list_workers(v1::ListWorkersRequest::default()).await.unwrap().into_inner();
-    listed.workers.into_iter().flat_map(|worker| worker.streams).collect()
+    let listed = server
+        .query
+        .list_workers(v1::ListWorkersRequest::default())
+        .await
+        .unwrap()
+        .into_inner();
+    listed
+        .workers
+        .into_iter()
+        .flat_map(|worker| worker.streams)
+        .collect()
 }
 
 async fn until(server: &mut Server, checks: &[&str]) -> Vec<v1::WorkerStream> {
     for _ in 0..polls(25) {
         let streams = streams(server).await;
-        let live = |s: &v1::WorkerStream| s.trust.as_ref().is_some_and(|t| t.state() == v1::TrustState::Live);
+        let live = |s: &v1::WorkerStream| {
+            s.trust
+                .as_ref()
+                .is_some_and(|t| t.state() == v1::TrustState::Live)
+        };
         if streams.iter().all(live)
-            && streams.iter().map(|s| s.hash_check().name()).eq(checks.iter().copied())
+            && streams
+                .iter()
+                .map(|s| s.hash_check().name())
+                .eq(checks.iter().copied())
         {
             return streams;
         }
         tokio::time::sleep(Duration::from_millis(25)).await;
     }
-    panic!("not {checks:?} after {PATIENCE:?}: {:?}", streams(server).await);
+    panic!(
+        "not {checks:?} after {PATIENCE:?}: {:?}",
+        streams(server).await
+    );
 }
 
 fn reason(stream: &v1::WorkerStream) -> &str {
@@ -59,7 +82,11 @@ async fn hash_profiles_are_checked_against_engine_events() {
 
     let listed = until(&mut server, &["matches", "differs", "unchecked"]).await;
     assert_eq!((reason(&listed[0]), reason(&listed[2])), ("", ""));
-    assert!(reason(&listed[1]).contains("hash_profile"), "{:?}", listed[1]);
+    assert!(
+        reason(&listed[1]).contains("hash_profile"),
+        "{:?}",
+        listed[1]
+    );
     let (_, metrics) = server.http("GET", "/metrics", "").await;
     for state in ["matches", "differs", "unchecked"] {
         let line = format!("kvindex_ingest_hash_checks{{state=\"{state}\"}} 1");
@@ -68,14 +95,40 @@ async fn hash_profiles_are_checked_against_engine_events() {
     // Every answer about the worker reports the problem. Queries by tokens are correct regardless.
     let prompt = recording_prompt();
     let answer = server.find(prompt).await;
-    let of = |id: &str| answer.workers.iter().find(|worker| worker.worker_id == id).unwrap();
+    let of = |id: &str| {
+        answer
+            .workers
+            .iter()
+            .find(|worker| worker.worker_id == id)
+            .unwrap()
+    };
     assert!(of("a-right").matched_blocks > 0);
     assert_eq!(of("b-wrong").matched_blocks, of("a-right").matched_blocks);
-    assert!(of("b-wrong").trust.as_ref().unwrap().reason.contains("hash_profile"));
+    assert!(
+        of("b-wrong")
+            .trust
+            .as_ref()
+            .unwrap()
+            .reason
+            .contains("hash_profile")
+    );
 
     // After the correction the stream is followed again, and the replay is checked with the new profile.
-    let mended = v1::RegisterRequest { replace: true, ..definition("b-wrong", profile("sha256", None)) };
-    assert_eq!(server.ingest.register(mended).await.unwrap().into_inner().outcome().name(), "replaced");
+    let mended = v1::RegisterRequest {
+        replace: true,
+        ..definition("b-wrong", profile("sha256", None))
+    };
+    assert_eq!(
+        server
+            .ingest
+            .register(mended)
+            .await
+            .unwrap()
+            .into_inner()
+            .outcome()
+            .name(),
+        "replaced"
+    );
     let listed = until(&mut server, &["matches", "matches", "unchecked"]).await;
     assert_eq!(reason(&listed[1]), "");
     assert!(listed[1].blocks > 0);
@@ -84,12 +137,23 @@ async fn hash_profiles_are_checked_against_engine_events() {
 /// Returns a prompt that the recorded engine holds at the end.
 fn recording_prompt() -> v1::Prompt {
     let cases = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../crates/demo/cases");
-    let last = kvindex_demo::recording::Truth::open(&cases.join("basic")).unwrap().last().unwrap().unwrap();
+    let last = kvindex_demo::recording::Truth::open(&cases.join("basic"))
+        .unwrap()
+        .last()
+        .unwrap()
+        .unwrap();
     let plain = |query: &&kvindex_demo::recording::Query| {
-        query.lora.is_none() && query.salt.is_none() && query.mm.is_empty() && query.engines[0].hit_tokens > 0
+        query.lora.is_none()
+            && query.salt.is_none()
+            && query.mm.is_empty()
+            && query.engines[0].hit_tokens > 0
     };
     let token_ids = last.queries.iter().find(plain).unwrap().tokens.clone();
-    v1::Prompt { model: "llama".into(), token_ids, ..v1::Prompt::default() }
+    v1::Prompt {
+        model: "llama".into(),
+        token_ids,
+        ..v1::Prompt::default()
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -100,23 +164,39 @@ async fn invalid_hash_profile_error_names_the_field() {
     let base = worker("a");
     for (request, field) in [
         (
-            v1::RegisterRequest { hash_profile: profile("md5", None), ..base.clone() },
+            v1::RegisterRequest {
+                hash_profile: profile("md5", None),
+                ..base.clone()
+            },
             "hash_profile.algorithm",
         ),
         (
-            v1::RegisterRequest { hash_profile: profile("", Some("1")), ..base.clone() },
+            v1::RegisterRequest {
+                hash_profile: profile("", Some("1")),
+                ..base.clone()
+            },
             "hash_profile.algorithm",
         ),
         (
-            v1::RegisterRequest { hash_profile: profile("sglang", None), ..base.clone() },
+            v1::RegisterRequest {
+                hash_profile: profile("sglang", None),
+                ..base.clone()
+            },
             "hash_profile.algorithm",
         ),
         (
-            v1::RegisterRequest { engine: sglang, hash_profile: profile("sha256", None), ..base.clone() },
+            v1::RegisterRequest {
+                engine: sglang,
+                hash_profile: profile("sha256", None),
+                ..base.clone()
+            },
             "hash_profile.algorithm",
         ),
         (
-            v1::RegisterRequest { hash_profile: profile("xxhash", None), ..base.clone() },
+            v1::RegisterRequest {
+                hash_profile: profile("xxhash", None),
+                ..base.clone()
+            },
             "hash_profile.hash_seed",
         ),
         (
@@ -128,16 +208,31 @@ async fn invalid_hash_profile_error_names_the_field() {
             "hash_profile.hash_seed",
         ),
         (
-            v1::RegisterRequest { hash_profile: profile("sha256", Some("x")), ..base.clone() },
+            v1::RegisterRequest {
+                hash_profile: profile("sha256", Some("x")),
+                ..base.clone()
+            },
             "hash_profile.hash_seed",
         ),
     ] {
         let error = server.ingest.register(request).await.unwrap_err();
         assert_eq!(error.code(), tonic::Code::InvalidArgument);
-        assert!(error.message().starts_with(&format!("{field}: ")), "{field}: {}", error.message());
+        assert!(
+            error.message().starts_with(&format!("{field}: ")),
+            "{field}: {}",
+            error.message()
+        );
     }
-    server.register_as(v1::RegisterRequest { hash_profile: profile("", None), ..base.clone() }).await;
-    let with_profile = v1::RegisterRequest { hash_profile: profile("sha256", None), ..base };
+    server
+        .register_as(v1::RegisterRequest {
+            hash_profile: profile("", None),
+            ..base.clone()
+        })
+        .await;
+    let with_profile = v1::RegisterRequest {
+        hash_profile: profile("sha256", None),
+        ..base
+    };
     let error = server.ingest.register(with_profile).await.unwrap_err();
     assert!(
         error.message().contains("hash_profile is null"),

@@ -11,10 +11,20 @@ use crate::api_engine::one_block;
 use crate::api_server::{Server, prompt, stored, tokens, worker};
 use crate::patience::PATIENCE;
 
-async fn hits_when(server: &mut Server, condition: impl Fn(&v1::ModelHits) -> bool) -> v1::ModelHits {
+async fn hits_when(
+    server: &mut Server,
+    condition: impl Fn(&v1::ModelHits) -> bool,
+) -> v1::ModelHits {
     let deadline = Instant::now() + PATIENCE;
     loop {
-        let hits = server.query.hits(v1::HitsRequest::default()).await.unwrap().into_inner().models.remove(0);
+        let hits = server
+            .query
+            .hits(v1::HitsRequest::default())
+            .await
+            .unwrap()
+            .into_inner()
+            .models
+            .remove(0);
         if condition(&hits) {
             return hits;
         }
@@ -45,11 +55,21 @@ async fn every_request_counts_once_and_a_persons_query_never() {
         assert_eq!(server.post("/v1/report_route", &report).await.0, 200);
     }
     let hits = hits_when(&mut server, |_| true).await;
-    let groups =
-        hits.requests.iter().map(|group| (group.kind().name(), &*group.reason, group.requests, group.tokens));
+    let groups = hits.requests.iter().map(|group| {
+        (
+            group.kind().name(),
+            &*group.reason,
+            group.requests,
+            group.tokens,
+        )
+    });
     assert_eq!(
         Vec::from_iter(groups),
-        [("matched", "", 1, 32), ("estimated", "partial_prompt", 1, 68), ("unmatched", "multimodal", 1, 100)]
+        [
+            ("matched", "", 1, 32),
+            ("estimated", "partial_prompt", 1, 68),
+            ("unmatched", "multimodal", 1, 100)
+        ]
     );
     assert_eq!((hits.prompt_tokens, hits.hit_rate), (200, Some(0.25)));
 }
@@ -59,14 +79,26 @@ async fn bad_reports_name_their_field() {
     let server = Server::start().await;
     for (mut report, field) in [
         (json!({}), "sample_id"),
-        (json!({"sample_id": 1, "unmatched": "a", "prompt_tokens": 1}), "sample_id"),
+        (
+            json!({"sample_id": 1, "unmatched": "a", "prompt_tokens": 1}),
+            "sample_id",
+        ),
         (json!({"unmatched": "a"}), "prompt_tokens"),
-        (json!({"unmatched": "two words", "prompt_tokens": 1}), "unmatched"),
-        (json!({"unmatched": "a".repeat(33), "prompt_tokens": 1}), "unmatched"),
+        (
+            json!({"unmatched": "two words", "prompt_tokens": 1}),
+            "unmatched",
+        ),
+        (
+            json!({"unmatched": "a".repeat(33), "prompt_tokens": 1}),
+            "unmatched",
+        ),
     ] {
         report["worker_id"] = "a".into();
         let (status, error) = server.post("/v1/report_route", &report).await;
-        assert!(status == 400 && error.to_string().contains(&format!("{field}: ")), "{report}: {error}");
+        assert!(
+            status == 400 && error.to_string().contains(&format!("{field}: ")),
+            "{report}: {error}"
+        );
     }
 }
 
@@ -82,24 +114,43 @@ async fn replayed_blocks_from_before_the_registration_are_matched_but_not_counte
     let [endpoint, replay_endpoint] =
         [&publisher, &replay].map(|socket| socket.get_last_endpoint().unwrap().unwrap());
     let mut server = Server::start().await;
-    server.register_as(v1::RegisterRequest { endpoint, replay_endpoint, ..worker("a") }).await;
+    server
+        .register_as(v1::RegisterRequest {
+            endpoint,
+            replay_endpoint,
+            ..worker("a")
+        })
+        .await;
 
-    let peer = tokio::task::block_in_place(|| replay.recv_multipart(0)).unwrap().remove(0);
+    let peer = tokio::task::block_in_place(|| replay.recv_multipart(0))
+        .unwrap()
+        .remove(0);
     // Another block, of this moment: with another time, hash and first token.
     let mut new_block = one_block();
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap() + Duration::from_millis(1);
     new_block[2..10].copy_from_slice(&now.as_secs_f64().to_be_bytes());
     (new_block[25], new_block[30]) = (8, 99);
     for (seq, payload) in [(0, one_block()), (1, new_block), (u64::MAX, Vec::new())] {
-        replay.send_multipart([&peer[..], b"", &seq.to_be_bytes(), &payload], 0).unwrap();
+        replay
+            .send_multipart([&peer[..], b"", &seq.to_be_bytes(), &payload], 0)
+            .unwrap();
     }
     // Counts of the old block would come first, so the index must have both blocks before they are read.
     let deadline = Instant::now() + PATIENCE;
-    while server.find(prompt([99].into_iter().chain(1..16).collect())).await.workers[0].matched_blocks == 0 {
+    while server
+        .find(prompt([99].into_iter().chain(1..16).collect()))
+        .await
+        .workers[0]
+        .matched_blocks
+        == 0
+    {
         assert!(Instant::now() < deadline, "the new block is missing");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    assert_eq!(server.find(prompt(tokens(16))).await.workers[0].matched_blocks, 1);
+    assert_eq!(
+        server.find(prompt(tokens(16))).await.workers[0].matched_blocks,
+        1
+    );
     let hits = hits_when(&mut server, |hits| hits.computed_tokens > 0).await;
     assert_eq!(hits.computed_tokens, 16);
 }
@@ -122,7 +173,16 @@ async fn the_engines_own_counters_are_read() {
     let address = Some(listener.local_addr().unwrap().to_string());
     tokio::spawn(axum::serve(listener, engine).into_future());
     let mut server = Server::start().await;
-    server.register_as(v1::RegisterRequest { address, ..worker("a") }).await;
+    server
+        .register_as(v1::RegisterRequest {
+            address,
+            ..worker("a")
+        })
+        .await;
     let hits = hits_when(&mut server, |hits| hits.engines.is_some()).await;
-    assert!(hits.summary.contains("The engines count a hit rate of 30 %."), "{hits:?}");
+    assert!(
+        hits.summary
+            .contains("The engines count a hit rate of 30 %."),
+        "{hits:?}"
+    );
 }

@@ -20,7 +20,14 @@ async fn hot(server: &Server, query: &str) -> Value {
 /// Returns blocks and holders of each prefix.
 fn prefixes(answer: &Value) -> Vec<(u64, u64)> {
     let prefixes = answer["prefixes"].as_array().unwrap().iter();
-    prefixes.map(|p| (p["blocks"].as_u64().unwrap(), p["held_by"].as_u64().unwrap())).collect()
+    prefixes
+        .map(|p| {
+            (
+                p["blocks"].as_u64().unwrap(),
+                p["held_by"].as_u64().unwrap(),
+            )
+        })
+        .collect()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -30,34 +37,77 @@ async fn hot_prefixes_include_their_number_of_holders() {
         server.register(name).await;
         server.push(name, 0, vec![stored(blocks)]).await;
     }
-    assert_eq!(hot(&server, "").await, json!({"prefixes": [], "queries_per_s": 0.0}), "no queries yet");
+    assert_eq!(
+        hot(&server, "").await,
+        json!({"prefixes": [], "queries_per_s": 0.0}),
+        "no queries yet"
+    );
     for number in 0..8 {
         server.find(extended_prompt(6, number)).await;
     }
     server.find(extended_prompt(9, 8)).await;
     server.find(prompt(vec![7; 64])).await;
     // `explain` calls are not counted.
-    let why = v1::ExplainRequest { prompt: Some(extended_prompt(6, 9)), ..v1::ExplainRequest::default() };
+    let why = v1::ExplainRequest {
+        prompt: Some(extended_prompt(6, 9)),
+        ..v1::ExplainRequest::default()
+    };
     server.query.explain(why).await.unwrap();
 
     let answer = hot(&server, "").await;
     assert_eq!(prefixes(&answer), [(6, 3), (9, 1)], "{answer}");
     let first = &answer["prefixes"][0];
-    assert!((first["share"].as_f64().unwrap() - 0.9).abs() < 0.01, "nine of ten: {answer}");
-    assert_eq!((&first["tokens"], &first["block_size"]), (&json!(96), &json!(16)), "{answer}");
-    assert_eq!((&first["tenant"], &first["model"]), (&json!("default"), &json!("llama")), "{answer}");
+    assert!(
+        (first["share"].as_f64().unwrap() - 0.9).abs() < 0.01,
+        "nine of ten: {answer}"
+    );
+    assert_eq!(
+        (&first["tokens"], &first["block_size"]),
+        (&json!(96), &json!(16)),
+        "{answer}"
+    );
+    assert_eq!(
+        (&first["tenant"], &first["model"]),
+        (&json!("default"), &json!("llama")),
+        "{answer}"
+    );
     assert!(answer["queries_per_s"].as_f64().unwrap() > 0.1, "{answer}");
     // The prefix is identified by the same hash as in the index and in `watch`.
-    let by_hash =
-        v1::Prompt { sequence_hashes: hashes_of(&server).await, block_size: BLOCK, ..prompt(Vec::new()) };
-    assert_eq!(by_hash.sequence_hashes.get(5), first["sequence_hash"].as_u64().as_ref(), "{answer}");
+    let by_hash = v1::Prompt {
+        sequence_hashes: hashes_of(&server).await,
+        block_size: BLOCK,
+        ..prompt(Vec::new())
+    };
+    assert_eq!(
+        by_hash.sequence_hashes.get(5),
+        first["sequence_hash"].as_u64().as_ref(),
+        "{answer}"
+    );
     assert_eq!(server.find(by_hash).await.workers[0].matched_blocks, 9);
 
-    let request = v1::HotPrefixesRequest { limit: Some(1), ..v1::HotPrefixesRequest::default() };
-    let by_grpc = server.query.hot_prefixes(request).await.unwrap().into_inner();
-    assert_eq!(by_grpc.prefixes.iter().map(|hot| hot.blocks).collect::<Vec<_>>(), [6]);
+    let request = v1::HotPrefixesRequest {
+        limit: Some(1),
+        ..v1::HotPrefixesRequest::default()
+    };
+    let by_grpc = server
+        .query
+        .hot_prefixes(request)
+        .await
+        .unwrap()
+        .into_inner();
+    assert_eq!(
+        by_grpc
+            .prefixes
+            .iter()
+            .map(|hot| hot.blocks)
+            .collect::<Vec<_>>(),
+        [6]
+    );
     // The worker registered for `watch` now holds the prefix too.
-    assert_eq!(prefixes(&hot(&server, "?limit=1&tenant=default&model=llama").await), [(6, 4)]);
+    assert_eq!(
+        prefixes(&hot(&server, "?limit=1&tenant=default&model=llama").await),
+        [(6, 4)]
+    );
     for none in ["?model=other", "?tenant=other"] {
         assert!(prefixes(&hot(&server, none).await).is_empty(), "{none}");
     }
@@ -66,10 +116,17 @@ async fn hot_prefixes_include_their_number_of_holders() {
 /// Returns the sequence hashes of the longest chain, as reported to a watcher.
 async fn hashes_of(server: &Server) -> Vec<u64> {
     let mut query = server.query.clone();
-    let mut events = query.watch(v1::WatchRequest::default()).await.unwrap().into_inner();
+    let mut events = query
+        .watch(v1::WatchRequest::default())
+        .await
+        .unwrap()
+        .into_inner();
     let mut ingest = server.ingest.clone();
     ingest.register(worker("watched")).await.unwrap();
-    ingest.publish(batch("watched", 1, 0, vec![stored(9)])).await.unwrap();
+    ingest
+        .publish(batch("watched", 1, 0, vec![stored(9)]))
+        .await
+        .unwrap();
     loop {
         let event = events.message().await.unwrap().unwrap();
         if event.kind() == v1::ChangeKind::Stored {
@@ -82,7 +139,10 @@ async fn hashes_of(server: &Server) -> Vec<u64> {
 async fn invalid_query_parameters_are_rejected_by_name() {
     let server = Server::start().await;
     let (status, text) = server.http("GET", "/v1/hot?limit=257", "").await;
-    assert!(status == 413 && text.contains("limit: 257 prefixes, the limit is 256"), "{status} {text}");
+    assert!(
+        status == 413 && text.contains("limit: 257 prefixes, the limit is 256"),
+        "{status} {text}"
+    );
     let (status, text) = server.http("GET", "/v1/hot?limt=1", "").await;
     assert!(status == 400 && text.contains("limt"), "{status} {text}");
 }

@@ -9,15 +9,60 @@ use crate::api_server::{Server, prompt, stored, tokens};
 #[tokio::test(flavor = "multi_thread")]
 async fn malformed_prompts_are_refused_by_field() {
     let mut server = Server::start().await;
-    let item = |identifier: &str, length| v1::PromptItem { identifier: identifier.into(), offset: 0, length };
+    let item = |identifier: &str, length| v1::PromptItem {
+        identifier: identifier.into(),
+        offset: 0,
+        length,
+    };
     let cases = [
-        ("prompt: ", v1::Prompt { ..prompt(Vec::new()) }),
-        ("prompt.model: ", v1::Prompt { model: String::new(), ..prompt(tokens(1)) }),
-        ("prompt.token_ids_le: ", v1::Prompt { token_ids_le: vec![0; 5].into(), ..prompt(Vec::new()) }),
-        ("prompt.token_ids_le: ", v1::Prompt { token_ids_le: vec![0; 4].into(), ..prompt(tokens(1)) }),
-        ("prompt.block_size: ", v1::Prompt { sequence_hashes: vec![1], ..prompt(Vec::new()) }),
-        ("prompt.block_size: ", v1::Prompt { engine_block_hashes: vec![1], ..prompt(Vec::new()) }),
-        ("prompt.block_size: ", v1::Prompt { block_size: 1 << 20, ..prompt(tokens(1)) }),
+        (
+            "prompt: ",
+            v1::Prompt {
+                ..prompt(Vec::new())
+            },
+        ),
+        (
+            "prompt.model: ",
+            v1::Prompt {
+                model: String::new(),
+                ..prompt(tokens(1))
+            },
+        ),
+        (
+            "prompt.token_ids_le: ",
+            v1::Prompt {
+                token_ids_le: vec![0; 5].into(),
+                ..prompt(Vec::new())
+            },
+        ),
+        (
+            "prompt.token_ids_le: ",
+            v1::Prompt {
+                token_ids_le: vec![0; 4].into(),
+                ..prompt(tokens(1))
+            },
+        ),
+        (
+            "prompt.block_size: ",
+            v1::Prompt {
+                sequence_hashes: vec![1],
+                ..prompt(Vec::new())
+            },
+        ),
+        (
+            "prompt.block_size: ",
+            v1::Prompt {
+                engine_block_hashes: vec![1],
+                ..prompt(Vec::new())
+            },
+        ),
+        (
+            "prompt.block_size: ",
+            v1::Prompt {
+                block_size: 1 << 20,
+                ..prompt(tokens(1))
+            },
+        ),
         (
             "prompt.engine_block_hashes: ",
             v1::Prompt {
@@ -27,8 +72,20 @@ async fn malformed_prompts_are_refused_by_field() {
                 ..prompt(Vec::new())
             },
         ),
-        ("prompt.items[0].identifier: ", v1::Prompt { items: vec![item("", 1)], ..prompt(tokens(9)) }),
-        ("prompt.items[0].length: ", v1::Prompt { items: vec![item("x", 0)], ..prompt(tokens(9)) }),
+        (
+            "prompt.items[0].identifier: ",
+            v1::Prompt {
+                items: vec![item("", 1)],
+                ..prompt(tokens(9))
+            },
+        ),
+        (
+            "prompt.items[0].length: ",
+            v1::Prompt {
+                items: vec![item("x", 0)],
+                ..prompt(tokens(9))
+            },
+        ),
         (
             "prompt.items: ",
             v1::Prompt {
@@ -40,15 +97,27 @@ async fn malformed_prompts_are_refused_by_field() {
         ),
     ];
     for (start, prompt) in cases {
-        let request = v1::MatchRequest { prompt: Some(prompt), ..v1::MatchRequest::default() };
+        let request = v1::MatchRequest {
+            prompt: Some(prompt),
+            ..v1::MatchRequest::default()
+        };
         let status = server.query.r#match(request.clone()).await.unwrap_err();
         assert_eq!(status.code(), Code::InvalidArgument, "{status}");
         assert!(status.message().starts_with(start), "{start} {status}");
-        let (code, body) = server.post("/v1/match", &serde_json::to_value(&request).unwrap()).await;
-        assert_eq!((code, &body["error"]["code"]), (400, &json!("invalid_argument")));
+        let (code, body) = server
+            .post("/v1/match", &serde_json::to_value(&request).unwrap())
+            .await;
+        assert_eq!(
+            (code, &body["error"]["code"]),
+            (400, &json!("invalid_argument"))
+        );
         assert_eq!(body["error"]["field"], start.trim_end_matches(": "));
     }
-    let status = server.query.r#match(v1::MatchRequest::default()).await.unwrap_err();
+    let status = server
+        .query
+        .r#match(v1::MatchRequest::default())
+        .await
+        .unwrap_err();
     assert!(status.message().starts_with("prompt: "), "{status}");
 }
 
@@ -62,12 +131,22 @@ async fn malformed_json_is_refused_by_field() {
         (tokens(json!(1u64 << 63)), "prompt.token_ids[1]"),
         (tokens(json!(1.5)), "prompt.token_ids[1]"),
         (tokens(json!("1")), "prompt.token_ids[1]"),
-        (json!({"prompt": {"model": "llama", "tokens": [1]}}), "prompt.tokens"),
+        (
+            json!({"prompt": {"model": "llama", "tokens": [1]}}),
+            "prompt.tokens",
+        ),
         (json!({"promt": {}}), "promt"),
-        (json!({"prompt": {"model": "llama", "token_ids_le": "not base64!"}}), "prompt.token_ids_le"),
+        (
+            json!({"prompt": {"model": "llama", "token_ids_le": "not base64!"}}),
+            "prompt.token_ids_le",
+        ),
     ] {
         let (status, answer) = server.post("/v1/match", &body).await;
-        assert_eq!((status, answer["error"]["field"].as_str()), (400, Some(field)), "{answer}");
+        assert_eq!(
+            (status, answer["error"]["field"].as_str()),
+            (400, Some(field)),
+            "{answer}"
+        );
         assert!(answer["error"]["message"].as_str().unwrap().contains(field));
     }
     for text in ["", "{", "[]", "null x"] {
@@ -94,8 +173,14 @@ async fn malformed_batches_are_refused_by_field_and_change_nothing() {
         ("events[0].block_size", event(|e| e.block_size = 0)),
         ("events[0].block_size", event(|e| e.block_size = 1 << 20)),
         ("events[0].token_ids", event(|e| e.token_ids.truncate(17))),
-        ("events[0].token_ids_le", event(|e| e.token_ids_le = vec![0; 4].into())),
-        ("events[0].extra_keys", event(|e| e.extra_keys = vec![v1::BlockExtraKeys::default()])),
+        (
+            "events[0].token_ids_le",
+            event(|e| e.token_ids_le = vec![0; 4].into()),
+        ),
+        (
+            "events[0].extra_keys",
+            event(|e| e.extra_keys = vec![v1::BlockExtraKeys::default()]),
+        ),
         ("events[0].group_idx", event(|e| e.group_idx = 1 << 16)),
     ];
     for (field, event) in cases {
@@ -106,11 +191,42 @@ async fn malformed_batches_are_refused_by_field_and_change_nothing() {
     }
     let base = crate::api_server::batch("a", 1, 0, vec![stored(1)]);
     for (field, request) in [
-        ("worker_id", v1::PublishRequest { worker_id: String::new(), ..base.clone() }),
-        ("generation", v1::PublishRequest { generation: 0, ..base.clone() }),
-        ("dp_rank", v1::PublishRequest { dp_rank: 1 << 20, ..base.clone() }),
-        ("events", v1::PublishRequest { payload: vec![1].into(), ..base.clone() }),
-        ("payload", v1::PublishRequest { payload: b"\xc1garbage"[..].into(), events: Vec::new(), ..base }),
+        (
+            "worker_id",
+            v1::PublishRequest {
+                worker_id: String::new(),
+                ..base.clone()
+            },
+        ),
+        (
+            "generation",
+            v1::PublishRequest {
+                generation: 0,
+                ..base.clone()
+            },
+        ),
+        (
+            "dp_rank",
+            v1::PublishRequest {
+                dp_rank: 1 << 20,
+                ..base.clone()
+            },
+        ),
+        (
+            "events",
+            v1::PublishRequest {
+                payload: vec![1].into(),
+                ..base.clone()
+            },
+        ),
+        (
+            "payload",
+            v1::PublishRequest {
+                payload: b"\xc1garbage"[..].into(),
+                events: Vec::new(),
+                ..base
+            },
+        ),
     ] {
         let status = server.ingest.publish(request).await.unwrap_err();
         assert_eq!(status.code(), Code::InvalidArgument, "{status}");

@@ -34,9 +34,20 @@ async fn every_prompt_form_gets_the_same_answer() {
     let packed: Vec<u8> = tokens(50).iter().flat_map(|t| t.to_le_bytes()).collect();
     let forms = [
         prompt(tokens(50)),
-        v1::Prompt { token_ids_le: packed.into(), ..prompt(Vec::new()) },
-        v1::Prompt { sequence_hashes: sequence_hashes(&tokens(50)), block_size: BLOCK, ..prompt(Vec::new()) },
-        v1::Prompt { engine_block_hashes: vec![100, 101, 102], block_size: BLOCK, ..prompt(Vec::new()) },
+        v1::Prompt {
+            token_ids_le: packed.into(),
+            ..prompt(Vec::new())
+        },
+        v1::Prompt {
+            sequence_hashes: sequence_hashes(&tokens(50)),
+            block_size: BLOCK,
+            ..prompt(Vec::new())
+        },
+        v1::Prompt {
+            engine_block_hashes: vec![100, 101, 102],
+            block_size: BLOCK,
+            ..prompt(Vec::new())
+        },
     ];
     for form in forms {
         let answer = server.find(form.clone()).await;
@@ -50,7 +61,11 @@ async fn answer_contains_worker_details_tiers_and_trust() {
     server
         .register_as(v1::RegisterRequest {
             address: Some("10.0.0.1:8000".into()),
-            pod: Some(v1::Pod { namespace: "ns".into(), name: "p".into(), uid: "u".into() }),
+            pod: Some(v1::Pod {
+                namespace: "ns".into(),
+                name: "p".into(),
+                uid: "u".into(),
+            }),
             service: Some("svc".into()),
             role: Some("prefill".into()),
             pd_group: Some("g1".into()),
@@ -59,24 +74,49 @@ async fn answer_contains_worker_details_tiers_and_trust() {
         })
         .await;
     server.push("a", 0, vec![stored(3)]).await;
-    let on_host = v1::PublishEvent { medium: "CPU".into(), ..stored(2) };
+    let on_host = v1::PublishEvent {
+        medium: "CPU".into(),
+        ..stored(2)
+    };
     server.push("a", 1, vec![on_host, removed(&[102])]).await;
     let answer = server.find(prompt(tokens(50))).await;
     assert_eq!(answer.prompt_tokens, 50);
     assert!(answer.timing.is_some());
     let found = &answer.workers[0];
-    assert_eq!((found.matched_blocks, found.matched_tokens, found.uncached_tokens), (2, 32, 18));
-    assert_eq!((found.address.as_deref(), found.service.as_deref()), (Some("10.0.0.1:8000"), Some("svc")));
-    assert_eq!((found.role.as_deref(), found.pd_group.as_deref()), (Some("prefill"), Some("g1")));
+    assert_eq!(
+        (
+            found.matched_blocks,
+            found.matched_tokens,
+            found.uncached_tokens
+        ),
+        (2, 32, 18)
+    );
+    assert_eq!(
+        (found.address.as_deref(), found.service.as_deref()),
+        (Some("10.0.0.1:8000"), Some("svc"))
+    );
+    assert_eq!(
+        (found.role.as_deref(), found.pd_group.as_deref()),
+        (Some("prefill"), Some("g1"))
+    );
     assert_eq!(found.pod.as_ref().unwrap().uid, "u");
-    assert_eq!((found.model.as_str(), found.dp_rank, found.block_size), ("llama", 0, BLOCK));
+    assert_eq!(
+        (found.model.as_str(), found.dp_rank, found.block_size),
+        ("llama", 0, BLOCK)
+    );
     assert_eq!(found.labels["zone"], "z1");
-    let tiers: Vec<_> =
-        found.tiers.iter().map(|t| (t.tier.as_str(), t.blocks, t.prefix_blocks, t.prefix_tokens)).collect();
+    let tiers: Vec<_> = found
+        .tiers
+        .iter()
+        .map(|t| (t.tier.as_str(), t.blocks, t.prefix_blocks, t.prefix_tokens))
+        .collect();
     assert_eq!(tiers, [("device", 2, 2, 32), ("host", 2, 2, 32)]);
     let trust = found.trust.as_ref().unwrap();
     assert_eq!(trust.state(), v1::TrustState::Live);
-    assert_eq!((trust.generation, trust.applied_seq, trust.lag_ms), (1, Some(1), 0));
+    assert_eq!(
+        (trust.generation, trust.applied_seq, trust.lag_ms),
+        (1, Some(1), 0)
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -94,38 +134,122 @@ async fn json_and_grpc_agree() {
 #[tokio::test(flavor = "multi_thread")]
 async fn filters_narrow_the_answer() {
     let mut server = Server::start().await;
-    for (id, role, group) in [("p1", "prefill", "g1"), ("d1", "decode", "g1"), ("p2", "prefill", "g2")] {
+    for (id, role, group) in [
+        ("p1", "prefill", "g1"),
+        ("d1", "decode", "g1"),
+        ("p2", "prefill", "g2"),
+    ] {
         let (role, pd_group) = (Some(role.to_owned()), Some(group.to_owned()));
         let labels = [("n".to_owned(), id.to_owned())].into();
         let address = Some(format!("{id}:8000"));
-        server.register_as(v1::RegisterRequest { role, pd_group, labels, address, ..worker(id) }).await;
+        server
+            .register_as(v1::RegisterRequest {
+                role,
+                pd_group,
+                labels,
+                address,
+                ..worker(id)
+            })
+            .await;
     }
     server.push("p1", 0, vec![stored(1)]).await;
     server.push("p2", 0, vec![stored(3)]).await;
-    let base = v1::MatchRequest { prompt: Some(prompt(tokens(48))), ..v1::MatchRequest::default() };
+    let base = v1::MatchRequest {
+        prompt: Some(prompt(tokens(48))),
+        ..v1::MatchRequest::default()
+    };
     let text = |text: &str| Some(text.to_owned());
     let cases: Vec<(v1::MatchRequest, &[&str])> = vec![
-        (v1::MatchRequest { candidates: vec!["p1".into()], ..base.clone() }, &["p1"]),
-        (v1::MatchRequest { candidates: vec!["p1:8000".into(), "p2".into()], ..base.clone() }, &["p2", "p1"]),
-        (v1::MatchRequest { role: text("prefill"), ..base.clone() }, &["p2", "p1"]),
-        (v1::MatchRequest { pd_group: text("g1"), min_matched_blocks: 1, ..base.clone() }, &["p1"]),
-        (v1::MatchRequest { labels: [("n".into(), "p2".into())].into(), ..base.clone() }, &["p2"]),
-        (v1::MatchRequest { top_k: Some(1), ..base.clone() }, &["p2"]),
-        (v1::MatchRequest { min_matched_blocks: 2, ..base.clone() }, &["p2"]),
-        (v1::MatchRequest { tier: text("host"), min_matched_blocks: 1, ..base.clone() }, &[]),
+        (
+            v1::MatchRequest {
+                candidates: vec!["p1".into()],
+                ..base.clone()
+            },
+            &["p1"],
+        ),
+        (
+            v1::MatchRequest {
+                candidates: vec!["p1:8000".into(), "p2".into()],
+                ..base.clone()
+            },
+            &["p2", "p1"],
+        ),
+        (
+            v1::MatchRequest {
+                role: text("prefill"),
+                ..base.clone()
+            },
+            &["p2", "p1"],
+        ),
+        (
+            v1::MatchRequest {
+                pd_group: text("g1"),
+                min_matched_blocks: 1,
+                ..base.clone()
+            },
+            &["p1"],
+        ),
+        (
+            v1::MatchRequest {
+                labels: [("n".into(), "p2".into())].into(),
+                ..base.clone()
+            },
+            &["p2"],
+        ),
+        (
+            v1::MatchRequest {
+                top_k: Some(1),
+                ..base.clone()
+            },
+            &["p2"],
+        ),
+        (
+            v1::MatchRequest {
+                min_matched_blocks: 2,
+                ..base.clone()
+            },
+            &["p2"],
+        ),
+        (
+            v1::MatchRequest {
+                tier: text("host"),
+                min_matched_blocks: 1,
+                ..base.clone()
+            },
+            &[],
+        ),
     ];
     for (request, expected) in cases {
-        let answer = server.query.r#match(request.clone()).await.unwrap().into_inner();
-        let ids: Vec<&str> = answer.workers.iter().map(|w| w.worker_id.as_str()).collect();
+        let answer = server
+            .query
+            .r#match(request.clone())
+            .await
+            .unwrap()
+            .into_inner();
+        let ids: Vec<&str> = answer
+            .workers
+            .iter()
+            .map(|w| w.worker_id.as_str())
+            .collect();
         assert_eq!(ids, expected, "{request:?}");
     }
-    let rollup = v1::MatchRequest { group_rollup: true, top_k: Some(1), ..base };
+    let rollup = v1::MatchRequest {
+        group_rollup: true,
+        top_k: Some(1),
+        ..base
+    };
     let answer = server.query.r#match(rollup).await.unwrap().into_inner();
     assert_eq!(answer.workers.len(), 1);
     let id = |best: &Option<v1::WorkerMatch>| best.as_ref().map(|b| b.worker_id.clone());
-    let groups: Vec<_> =
-        answer.groups.iter().map(|g| (g.pd_group.as_str(), id(&g.prefill), id(&g.decode))).collect();
-    assert_eq!(groups, [("g1", text("p1"), text("d1")), ("g2", text("p2"), None)]);
+    let groups: Vec<_> = answer
+        .groups
+        .iter()
+        .map(|g| (g.pd_group.as_str(), id(&g.prefill), id(&g.decode)))
+        .collect();
+    assert_eq!(
+        groups,
+        [("g1", text("p1"), text("d1")), ("g2", text("p2"), None)]
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -134,19 +258,45 @@ async fn workers_with_one_system_prompt_share_one_length() {
     let crowd = Vec::from_iter((0..100).map(|number| format!("c{number:02}")));
     for id in &crowd {
         server.register(id).await;
-        server.push(id, 0, vec![stored(1), v1::PublishEvent { medium: "CPU".into(), ..stored(2) }]).await;
+        server
+            .push(
+                id,
+                0,
+                vec![
+                    stored(1),
+                    v1::PublishEvent {
+                        medium: "CPU".into(),
+                        ..stored(2)
+                    },
+                ],
+            )
+            .await;
     }
     server.register("silent").await;
-    let all = v1::MatchRequest { prompt: Some(prompt(tokens(48))), ..v1::MatchRequest::default() };
-    let short = v1::MatchRequest { top_k: Some(1), lengths: true, ..all.clone() };
+    let all = v1::MatchRequest {
+        prompt: Some(prompt(tokens(48))),
+        ..v1::MatchRequest::default()
+    };
+    let short = v1::MatchRequest {
+        top_k: Some(1),
+        lengths: true,
+        ..all.clone()
+    };
     let all = server.query.r#match(all).await.unwrap().into_inner();
     let mut short = server.query.r#match(short).await.unwrap().into_inner();
     assert_eq!((blocks(&short), all.lengths.len()), (vec![("a", 3)], 0));
-    short.lengths.iter_mut().for_each(|length| length.worker_ids.sort());
-    let found = short
+    short
         .lengths
-        .iter()
-        .map(|it| (it.matched_tokens, it.device_tokens, it.state().name(), it.worker_ids.join(" ")));
+        .iter_mut()
+        .for_each(|length| length.worker_ids.sort());
+    let found = short.lengths.iter().map(|it| {
+        (
+            it.matched_tokens,
+            it.device_tokens,
+            it.state().name(),
+            it.worker_ids.join(" "),
+        )
+    });
     let expected = [
         (48, 48, "live", "a".to_owned()),
         (32, 16, "live", crowd.join(" ")),
@@ -154,22 +304,48 @@ async fn workers_with_one_system_prompt_share_one_length() {
         (0, 0, "pending", "silent".to_owned()),
     ];
     assert_eq!(Vec::from_iter(found), expected);
-    assert!(short.lengths[1].streams().map(|it| (it.dp_rank, it.generation)).eq([(0, 1); 100]));
+    assert!(
+        short.lengths[1]
+            .streams()
+            .map(|it| (it.dp_rank, it.generation))
+            .eq([(0, 1); 100])
+    );
     assert!(prost::Message::encoded_len(&short) * 5 < prost::Message::encoded_len(&all));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn invalid_batch_query_does_not_fail_the_others() {
     let mut server = two_workers().await;
-    let good = v1::MatchRequest { prompt: Some(prompt(tokens(16))), ..v1::MatchRequest::default() };
-    let bad = v1::MatchRequest { prompt: Some(prompt(Vec::new())), ..v1::MatchRequest::default() };
-    let request = v1::MatchBatchRequest { requests: vec![good.clone(), bad, good] };
-    let answer = server.query.match_batch(request.clone()).await.unwrap().into_inner();
+    let good = v1::MatchRequest {
+        prompt: Some(prompt(tokens(16))),
+        ..v1::MatchRequest::default()
+    };
+    let bad = v1::MatchRequest {
+        prompt: Some(prompt(Vec::new())),
+        ..v1::MatchRequest::default()
+    };
+    let request = v1::MatchBatchRequest {
+        requests: vec![good.clone(), bad, good],
+    };
+    let answer = server
+        .query
+        .match_batch(request.clone())
+        .await
+        .unwrap()
+        .into_inner();
     assert_eq!(answer.results.len(), 3);
-    assert_eq!(blocks(answer.results[2].response.as_ref().unwrap()), [("a", 1), ("b", 1)]);
+    assert_eq!(
+        blocks(answer.results[2].response.as_ref().unwrap()),
+        [("a", 1), ("b", 1)]
+    );
     let error = answer.results[1].error.as_ref().unwrap();
-    assert_eq!((error.code.as_str(), error.field.as_str()), ("invalid_argument", "prompt"));
-    let (status, by_json) = server.post("/v1/match_batch", &serde_json::to_value(&request).unwrap()).await;
+    assert_eq!(
+        (error.code.as_str(), error.field.as_str()),
+        ("invalid_argument", "prompt")
+    );
+    let (status, by_json) = server
+        .post("/v1/match_batch", &serde_json::to_value(&request).unwrap())
+        .await;
     assert_eq!(status, 200);
     assert_eq!(by_json["results"][1]["error"]["field"], "prompt");
 }
@@ -188,10 +364,18 @@ async fn stream_answers_in_order_and_continues_after_errors() {
     let questions = vec![
         question(7, 48),
         question(8, 0),
-        v1::MatchStreamRequest { id: 9, ..v1::MatchStreamRequest::default() },
+        v1::MatchStreamRequest {
+            id: 9,
+            ..v1::MatchStreamRequest::default()
+        },
         question(10, 16),
     ];
-    let mut answers = server.query.match_stream(tokio_stream::iter(questions)).await.unwrap().into_inner();
+    let mut answers = server
+        .query
+        .match_stream(tokio_stream::iter(questions))
+        .await
+        .unwrap()
+        .into_inner();
     let mut seen = Vec::new();
     while let Some(answer) = answers.next().await {
         let answer = answer.unwrap();
@@ -204,7 +388,12 @@ async fn stream_answers_in_order_and_continues_after_errors() {
     let field = |name: &str| Some(name.to_owned());
     assert_eq!(
         seen,
-        [(7, Some(3), None), (8, None, field("prompt")), (9, None, field("request")), (10, Some(1), None)]
+        [
+            (7, Some(3), None),
+            (8, None, field("prompt")),
+            (9, None, field("request")),
+            (10, Some(1), None)
+        ]
     );
 }
 
@@ -212,19 +401,46 @@ async fn stream_answers_in_order_and_continues_after_errors() {
 async fn explain_distinguishes_removed_from_never_stored() {
     let mut server = two_workers().await;
     server.push("a", 1, vec![removed(&[101])]).await;
-    let request = v1::ExplainRequest { prompt: Some(prompt(tokens(48))), ..v1::ExplainRequest::default() };
-    let answer = server.query.explain(request.clone()).await.unwrap().into_inner();
+    let request = v1::ExplainRequest {
+        prompt: Some(prompt(tokens(48))),
+        ..v1::ExplainRequest::default()
+    };
+    let answer = server
+        .query
+        .explain(request.clone())
+        .await
+        .unwrap()
+        .into_inner();
     let reasons: Vec<_> = answer
         .workers
         .iter()
         .map(|w| {
-            (w.matched.as_ref().unwrap().worker_id.as_str(), w.reason().name(), w.broke_at, w.held_beyond)
+            (
+                w.matched.as_ref().unwrap().worker_id.as_str(),
+                w.reason().name(),
+                w.broke_at,
+                w.held_beyond,
+            )
         })
         .collect();
-    assert_eq!(reasons, [("a", "removed", Some(1), 1), ("b", "never_stored", Some(1), 0)]);
+    assert_eq!(
+        reasons,
+        [
+            ("a", "removed", Some(1), 1),
+            ("b", "never_stored", Some(1), 0)
+        ]
+    );
     let first = &answer.workers[0];
-    assert_eq!((first.seq, first.tier.as_deref(), first.prompt_blocks), (Some(1), Some("device"), 3));
+    assert_eq!(
+        (first.seq, first.tier.as_deref(), first.prompt_blocks),
+        (Some(1), Some("device"), 3)
+    );
     assert!(first.at_ms.is_some() && !first.detail.is_empty());
-    let (status, by_json) = server.post("/v1/explain", &serde_json::to_value(&request).unwrap()).await;
-    assert_eq!((status, &by_json["workers"][0]["reason"]), (200, &json!("removed")));
+    let (status, by_json) = server
+        .post("/v1/explain", &serde_json::to_value(&request).unwrap())
+        .await;
+    assert_eq!(
+        (status, &by_json["workers"][0]["reason"]),
+        (200, &json!("removed"))
+    );
 }

@@ -44,7 +44,11 @@ async fn openapi_lists_every_route_and_describes_the_messages() {
     let mut listed: Vec<_> = paths
         .iter()
         .flat_map(|(path, calls)| {
-            calls.as_object().unwrap().keys().map(|call| (call.as_str(), path.as_str()))
+            calls
+                .as_object()
+                .unwrap()
+                .keys()
+                .map(|call| (call.as_str(), path.as_str()))
         })
         .collect();
     let mut expected = ROUTES.to_vec();
@@ -57,14 +61,25 @@ async fn openapi_lists_every_route_and_describes_the_messages() {
         if path != "/v1/watch" {
             let (status, body) = server.http(method, &path, "{}").await;
             let is_unknown_route = status == 404 && !body.contains("is not a node of this cluster");
-            assert!(!is_unknown_route && status != 405, "{method} {path}: {status} {body}");
+            assert!(
+                !is_unknown_route && status != 405,
+                "{method} {path}: {status} {body}"
+            );
         }
     }
     let schemas = &document["components"]["schemas"];
-    assert_eq!(schemas["Prompt"]["properties"]["token_ids_le"]["format"], "byte");
+    assert_eq!(
+        schemas["Prompt"]["properties"]["token_ids_le"]["format"],
+        "byte"
+    );
     let described = schemas["WorkerMatch"]["properties"]["uncached_tokens"]["description"].as_str();
-    assert!(described.is_some_and(|text| text.contains("compute")), "{described:?}");
-    let states = schemas["Trust"]["properties"]["state"]["oneOf"][0]["description"].as_str().unwrap();
+    assert!(
+        described.is_some_and(|text| text.contains("compute")),
+        "{described:?}"
+    );
+    let states = schemas["Trust"]["properties"]["state"]["oneOf"][0]["description"]
+        .as_str()
+        .unwrap();
     assert!(states.contains("`live`"), "{states:?}");
 }
 
@@ -74,12 +89,17 @@ async fn unknown_routes_and_methods_return_errors() {
     let (status, body) = server.http("GET", "/v2/match", "").await;
     assert!(status == 404 && body.contains("/v2/match"), "{body}");
     let (status, body) = server.http("GET", "/v1/match", "").await;
-    assert!(status == 405 && body.contains("unimplemented"), "{status} {body}");
-    let channel = tonic::transport::Channel::from_shared(format!("http://{}", server.running.local_addr()));
+    assert!(
+        status == 405 && body.contains("unimplemented"),
+        "{status} {body}"
+    );
+    let channel =
+        tonic::transport::Channel::from_shared(format!("http://{}", server.running.local_addr()));
     let channel = channel.unwrap().connect().await.unwrap();
     let mut grpc = tonic::client::Grpc::new(channel);
     grpc.ready().await.unwrap();
-    let path = tonic::codegen::http::uri::PathAndQuery::from_static("/kvindex.v1.QueryService/Guess");
+    let path =
+        tonic::codegen::http::uri::PathAndQuery::from_static("/kvindex.v1.QueryService/Guess");
     let codec = tonic_prost::ProstCodec::<v1::MatchRequest, v1::MatchResponse>::default();
     let request = tonic::Request::new(v1::MatchRequest::default());
     let status = grpc.unary(request, path, codec).await.unwrap_err();
@@ -101,29 +121,59 @@ async fn grpc_clients_find_health_and_services() {
     use tonic_reflection::pb::v1::{self as reflection, server_reflection_request::MessageRequest};
 
     let server = Server::start().await;
-    let channel = tonic::transport::Channel::from_shared(format!("http://{}", server.running.local_addr()));
+    let channel =
+        tonic::transport::Channel::from_shared(format!("http://{}", server.running.local_addr()));
     let channel = channel.unwrap().connect().await.unwrap();
     let check = async |service: &str| {
-        let checked =
-            HealthClient::new(channel.clone()).check(HealthCheckRequest { service: service.into() }).await;
-        checked.map(|response| response.get_ref().status()).map_err(|status| status.code())
+        let checked = HealthClient::new(channel.clone())
+            .check(HealthCheckRequest {
+                service: service.into(),
+            })
+            .await;
+        checked
+            .map(|response| response.get_ref().status())
+            .map_err(|status| status.code())
     };
     assert_eq!(check("").await, Ok(ServingStatus::Serving));
-    assert_eq!(check("kvindex.v1.QueryService").await, Ok(ServingStatus::Serving));
+    assert_eq!(
+        check("kvindex.v1.QueryService").await,
+        Ok(ServingStatus::Serving)
+    );
     assert_eq!(check("other").await, Err(Code::NotFound));
-    assert!(check(&"a".repeat(2000)).await.is_err_and(|code| code != Code::NotFound), "it is not read");
+    assert!(
+        check(&"a".repeat(2000))
+            .await
+            .is_err_and(|code| code != Code::NotFound),
+        "it is not read"
+    );
 
     let message_request = Some(MessageRequest::ListServices(String::new()));
-    let request =
-        tokio_stream::once(reflection::ServerReflectionRequest { message_request, ..Default::default() });
+    let request = tokio_stream::once(reflection::ServerReflectionRequest {
+        message_request,
+        ..Default::default()
+    });
     let mut client = reflection::server_reflection_client::ServerReflectionClient::new(channel);
-    let listed =
-        format!("{:?}", client.server_reflection_info(request).await.unwrap().get_mut().message().await);
-    assert!(listed.contains("kvindex.v1.ScheduleService") && !listed.contains("Peer"), "{listed}");
+    let listed = format!(
+        "{:?}",
+        client
+            .server_reflection_info(request)
+            .await
+            .unwrap()
+            .get_mut()
+            .message()
+            .await
+    );
+    assert!(
+        listed.contains("kvindex.v1.ScheduleService") && !listed.contains("Peer"),
+        "{listed}"
+    );
 }
 
 fn unix_seconds() -> f64 {
-    std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap().as_secs_f64()
+    std::time::SystemTime::now()
+        .duration_since(std::time::UNIX_EPOCH)
+        .unwrap()
+        .as_secs_f64()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -132,7 +182,11 @@ async fn metrics_show_calls_index_and_streams() {
     server.register("a").await;
     server.push("a", 0, vec![stored(3)]).await;
     server.find(prompt(tokens(48))).await;
-    server.query.r#match(v1::MatchRequest::default()).await.unwrap_err();
+    server
+        .query
+        .r#match(v1::MatchRequest::default())
+        .await
+        .unwrap_err();
     server.http("POST", "/v1/match", "{").await;
     server.http("GET", "/made/up", "").await;
     let (status, text) = server.http("GET", "/metrics", "").await;
@@ -153,16 +207,28 @@ async fn metrics_show_calls_index_and_streams() {
     ] {
         assert!(text.lines().any(|l| l == line), "{line} not in\n{text}");
     }
-    let ours = |line: &str| ["#", "kvindex_", "process_"].iter().any(|start| line.starts_with(start));
+    let ours = |line: &str| {
+        ["#", "kvindex_", "process_"]
+            .iter()
+            .any(|start| line.starts_with(start))
+    };
     assert!(text.lines().all(ours), "{text}");
     let used = |name: &str| {
-        let value = text.lines().find_map(|line| line.strip_prefix(name)?.trim().parse::<f64>().ok());
+        let value = text
+            .lines()
+            .find_map(|line| line.strip_prefix(name)?.trim().parse::<f64>().ok());
         value.unwrap_or_else(|| panic!("{name} not in\n{text}"))
     };
-    assert!(used("process_resident_memory_bytes ") > 1e6 && used("process_open_fds ") > 3.0, "{text}");
+    assert!(
+        used("process_resident_memory_bytes ") > 1e6 && used("process_open_fds ") > 3.0,
+        "{text}"
+    );
     let age = unix_seconds() - used("process_start_time_seconds ");
     assert!((-2.0..3600.0).contains(&age), "started {age} s ago");
     server.http("DELETE", "/v1/workers/a", "").await;
     let (_, text) = server.http("GET", "/metrics", "").await;
-    assert!(!text.contains(r#"worker="a""#), "an unregistered worker must have no metric series:\n{text}");
+    assert!(
+        !text.contains(r#"worker="a""#),
+        "an unregistered worker must have no metric series:\n{text}"
+    );
 }

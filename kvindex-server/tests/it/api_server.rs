@@ -38,7 +38,11 @@ impl Server {
         let url = format!("http://{}", running.local_addr());
         let channel = Channel::from_shared(url).unwrap().connect().await.unwrap();
         let query = QueryServiceClient::new(channel.clone()).max_decoding_message_size(64 << 20);
-        Self { running, query, ingest: IngestServiceClient::new(channel) }
+        Self {
+            running,
+            query,
+            ingest: IngestServiceClient::new(channel),
+        }
     }
 
     /// Sends an HTTP request. Returns status and body.
@@ -53,9 +57,16 @@ impl Server {
         tokio::task::spawn_blocking(move || {
             let config = ureq::Agent::config_builder().http_status_as_error(false);
             let agent = config.allow_non_standard_methods(true).build().new_agent();
-            let request = ureq::http::Request::builder().method(method).uri(url).body(body).unwrap();
+            let request = ureq::http::Request::builder()
+                .method(method)
+                .uri(url)
+                .body(body)
+                .unwrap();
             let mut response = agent.run(request).unwrap();
-            (response.status().as_u16(), response.body_mut().read_to_string().unwrap())
+            (
+                response.status().as_u16(),
+                response.body_mut().read_to_string().unwrap(),
+            )
         })
         .await
         .unwrap()
@@ -64,12 +75,18 @@ impl Server {
     /// Sends a POST request with JSON. Returns status and JSON.
     pub(crate) async fn post(&self, path: &str, body: &Value) -> (u16, Value) {
         let (status, text) = self.http("POST", path, body.to_string()).await;
-        (status, serde_json::from_str(&text).unwrap_or(Value::String(text)))
+        (
+            status,
+            serde_json::from_str(&text).unwrap_or(Value::String(text)),
+        )
     }
 
     pub(crate) async fn register(&mut self, worker_id: &str) {
-        self.register_as(v1::RegisterRequest { address: Some("10.0.0.1:8000".into()), ..worker(worker_id) })
-            .await;
+        self.register_as(v1::RegisterRequest {
+            address: Some("10.0.0.1:8000".into()),
+            ..worker(worker_id)
+        })
+        .await;
     }
 
     pub(crate) async fn register_as(&mut self, request: v1::RegisterRequest) {
@@ -97,11 +114,17 @@ impl Server {
             async move { ingest.publish(request).await }
         })
         .await;
-        assert!(answer.applied_seq == request.seq && (retried || !answer.duplicate), "{answer:?}");
+        assert!(
+            answer.applied_seq == request.seq && (retried || !answer.duplicate),
+            "{answer:?}"
+        );
     }
 
     pub(crate) async fn find(&mut self, prompt: v1::Prompt) -> v1::MatchResponse {
-        let request = v1::MatchRequest { prompt: Some(prompt), ..v1::MatchRequest::default() };
+        let request = v1::MatchRequest {
+            prompt: Some(prompt),
+            ..v1::MatchRequest::default()
+        };
         self.query.r#match(request).await.unwrap().into_inner()
     }
 }
@@ -117,7 +140,8 @@ where
         match call().await {
             Ok(answer) => return (answer.into_inner(), retried),
             Err(status)
-                if status.code() == tonic::Code::Unavailable && std::time::Instant::now() < deadline =>
+                if status.code() == tonic::Code::Unavailable
+                    && std::time::Instant::now() < deadline =>
             {
                 retried = true;
                 tokio::time::sleep(std::time::Duration::from_millis(50)).await;
@@ -142,7 +166,13 @@ pub(crate) fn batch(
     events: Vec<v1::PublishEvent>,
 ) -> v1::PublishRequest {
     let worker_id = worker_id.to_owned();
-    v1::PublishRequest { worker_id, generation, seq, events, ..v1::PublishRequest::default() }
+    v1::PublishRequest {
+        worker_id,
+        generation,
+        seq,
+        events,
+        ..v1::PublishRequest::default()
+    }
 }
 
 /// Returns the token ids 0, 1, 2 and so on.
@@ -163,15 +193,27 @@ pub(crate) fn stored(blocks: u32) -> v1::PublishEvent {
 
 pub(crate) fn removed(hashes: &[u64]) -> v1::PublishEvent {
     let block_hashes = hashes.to_vec();
-    v1::PublishEvent { r#type: v1::EventType::Removed.into(), block_hashes, ..v1::PublishEvent::default() }
+    v1::PublishEvent {
+        r#type: v1::EventType::Removed.into(),
+        block_hashes,
+        ..v1::PublishEvent::default()
+    }
 }
 
 /// Returns a prompt of model `llama` by token ids.
 pub(crate) fn prompt(token_ids: Vec<u32>) -> v1::Prompt {
-    v1::Prompt { model: "llama".into(), token_ids, ..v1::Prompt::default() }
+    v1::Prompt {
+        model: "llama".into(),
+        token_ids,
+        ..v1::Prompt::default()
+    }
 }
 
 /// Returns (worker, matched blocks) of an answer.
 pub(crate) fn blocks(answer: &v1::MatchResponse) -> Vec<(&str, u64)> {
-    answer.workers.iter().map(|w| (w.worker_id.as_str(), w.matched_blocks)).collect()
+    answer
+        .workers
+        .iter()
+        .map(|w| (w.worker_id.as_str(), w.matched_blocks))
+        .collect()
 }

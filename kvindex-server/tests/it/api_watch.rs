@@ -15,23 +15,50 @@ async fn next(changes: &mut Streaming<v1::WatchResponse>) -> v1::WatchResponse {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_watcher_sees_every_change_in_order() {
     let mut server = Server::start().await;
-    let mut changes = server.query.watch(v1::WatchRequest::default()).await.unwrap().into_inner();
+    let mut changes = server
+        .query
+        .watch(v1::WatchRequest::default())
+        .await
+        .unwrap()
+        .into_inner();
     server.register("a").await;
     server.push("a", 0, vec![stored(3)]).await;
     server.push("a", 1, vec![removed(&[101, 102])]).await;
-    server.ingest.publish(batch("a", 2, 0, vec![])).await.unwrap();
-    server.ingest.unregister(v1::UnregisterRequest { worker_id: "a".into() }).await.unwrap();
+    server
+        .ingest
+        .publish(batch("a", 2, 0, vec![]))
+        .await
+        .unwrap();
+    server
+        .ingest
+        .unregister(v1::UnregisterRequest {
+            worker_id: "a".into(),
+        })
+        .await
+        .unwrap();
     let mut seen = Vec::new();
-    while seen.last().is_none_or(|event: &v1::WatchResponse| event.kind() != v1::ChangeKind::Unregistered) {
+    while seen
+        .last()
+        .is_none_or(|event: &v1::WatchResponse| event.kind() != v1::ChangeKind::Unregistered)
+    {
         let event = next(&mut changes).await;
         assert_eq!(event.worker_id, "a");
         seen.push(event);
     }
     // The last matching event, because the first batch starts a generation too.
     let position = |kind: &str| {
-        seen.iter().rposition(|e| e.kind().name() == kind).unwrap_or_else(|| panic!("{kind}: {seen:?}"))
+        seen.iter()
+            .rposition(|e| e.kind().name() == kind)
+            .unwrap_or_else(|| panic!("{kind}: {seen:?}"))
     };
-    let order = ["registered", "stored", "removed", "generation", "unregistered"].map(position);
+    let order = [
+        "registered",
+        "stored",
+        "removed",
+        "generation",
+        "unregistered",
+    ]
+    .map(position);
     assert!(order.is_sorted(), "{seen:?}");
     let stored: Vec<u64> = seen
         .iter()
@@ -49,7 +76,12 @@ async fn a_watcher_sees_every_change_in_order() {
     assert_eq!((stored.len(), removed), (3, expected));
     let first = &seen[order[1]];
     assert_eq!(
-        (first.generation, first.seq, first.tier.as_str(), first.block_size),
+        (
+            first.generation,
+            first.seq,
+            first.tier.as_str(),
+            first.block_size
+        ),
         (1, Some(0), "device", BLOCK)
     );
     assert!(first.at_ms > 0);
@@ -58,13 +90,24 @@ async fn a_watcher_sees_every_change_in_order() {
 #[tokio::test(flavor = "multi_thread")]
 async fn filters_select_workers_and_models() {
     let mut server = Server::start().await;
-    let by_worker = v1::WatchRequest { worker_ids: vec!["b".into()], model: None };
+    let by_worker = v1::WatchRequest {
+        worker_ids: vec!["b".into()],
+        model: None,
+    };
     let mut by_worker = server.query.watch(by_worker).await.unwrap().into_inner();
-    let by_model = v1::WatchRequest { worker_ids: Vec::new(), model: Some("qwen".into()) };
+    let by_model = v1::WatchRequest {
+        worker_ids: Vec::new(),
+        model: Some("qwen".into()),
+    };
     let mut by_model = server.query.watch(by_model).await.unwrap().into_inner();
     server.register("a").await;
     server.register("b").await;
-    server.register_as(v1::RegisterRequest { model: "qwen".into(), ..worker("c") }).await;
+    server
+        .register_as(v1::RegisterRequest {
+            model: "qwen".into(),
+            ..worker("c")
+        })
+        .await;
     server.push("a", 0, vec![stored(1)]).await;
     server.push("b", 0, vec![stored(1)]).await;
     server.push("c", 0, vec![stored(1)]).await;
@@ -93,17 +136,29 @@ impl<F: Future<Output = Result<Option<v1::WatchResponse>, tonic::Status>>> NowOr
 async fn nightly_slow_watcher_gets_drop_counts_and_blocks_no_writes() {
     let mut server = Server::with(config(|c| c.limits.watch_buffer = 16)).await;
     server.register("a").await;
-    let mut changes = server.query.watch(v1::WatchRequest::default()).await.unwrap().into_inner();
+    let mut changes = server
+        .query
+        .watch(v1::WatchRequest::default())
+        .await
+        .unwrap()
+        .into_inner();
     // Large enough to fill the transport's buffers too.
     for seq in 0..4000 {
-        let events =
-            if seq % 2 == 0 { vec![stored(64)] } else { vec![removed(&(100..164).collect::<Vec<_>>())] };
+        let events = if seq % 2 == 0 {
+            vec![stored(64)]
+        } else {
+            vec![removed(&(100..164).collect::<Vec<_>>())]
+        };
         server.push("a", seq, events).await;
     }
     let (mut received, mut dropped) = (0, 0);
     while received + dropped < 4000 {
         let event = next(&mut changes).await;
-        if event.kind() == v1::ChangeKind::Dropped { dropped += event.count } else { received += 1 }
+        if event.kind() == v1::ChangeKind::Dropped {
+            dropped += event.count
+        } else {
+            received += 1
+        }
     }
     assert!(dropped > 0, "the test must cause dropped events");
     assert_eq!(received + dropped, 4000);
@@ -112,27 +167,54 @@ async fn nightly_slow_watcher_gets_drop_counts_and_blocks_no_writes() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_feed_is_served_as_server_sent_events() {
     let mut server = Server::start().await;
-    let url = format!("http://{}/v1/watch?worker_ids=a,b&model=llama", server.running.local_addr());
-    let response = tokio::task::spawn_blocking(move || ureq::get(url).call().unwrap()).await.unwrap();
+    let url = format!(
+        "http://{}/v1/watch?worker_ids=a,b&model=llama",
+        server.running.local_addr()
+    );
+    let response = tokio::task::spawn_blocking(move || ureq::get(url).call().unwrap())
+        .await
+        .unwrap();
     assert_eq!(response.headers()["content-type"], "text/event-stream");
     server.register("a").await;
     server.push("a", 0, vec![stored(2)]).await;
     let stored = tokio::task::spawn_blocking(move || {
-        let lines = BufReader::new(response.into_body().into_reader()).lines().map(Result::unwrap);
+        let lines = BufReader::new(response.into_body().into_reader())
+            .lines()
+            .map(Result::unwrap);
         let mut stored = lines.skip_while(|line| line != "event: stored");
         stored.nth(1).unwrap()
     });
-    let stored = tokio::time::timeout(PATIENCE, stored).await.unwrap().unwrap();
-    let event: v1::WatchResponse = serde_json::from_str(stored.strip_prefix("data: ").unwrap()).unwrap();
-    assert_eq!((event.worker_id.as_str(), event.count, event.sequence_hashes.len()), ("a", 2, 2));
+    let stored = tokio::time::timeout(PATIENCE, stored)
+        .await
+        .unwrap()
+        .unwrap();
+    let event: v1::WatchResponse =
+        serde_json::from_str(stored.strip_prefix("data: ").unwrap()).unwrap();
+    assert_eq!(
+        (
+            event.worker_id.as_str(),
+            event.count,
+            event.sequence_hashes.len()
+        ),
+        ("a", 2, 2)
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn watchers_end_when_the_server_stops() {
     // The drain timeout must not be what ends the watcher.
     let mut server = Server::with(config(|c| c.drain = PATIENCE * 2)).await;
-    let mut changes = server.query.watch(v1::WatchRequest::default()).await.unwrap().into_inner();
-    let Server { running, query, ingest } = server;
+    let mut changes = server
+        .query
+        .watch(v1::WatchRequest::default())
+        .await
+        .unwrap()
+        .into_inner();
+    let Server {
+        running,
+        query,
+        ingest,
+    } = server;
     drop((query, ingest));
     let stopped = tokio::time::timeout(PATIENCE, running.shutdown());
     stopped.await.unwrap().unwrap();

@@ -9,14 +9,28 @@ fn named_files(page: &str) -> Vec<PathBuf> {
     let (mut files, mut folder) = (Vec::new(), None);
     for line in page.lines() {
         if line.starts_with('#') {
-            folder = line.split('`').nth(1).filter(|name| name.ends_with('/')).map(PathBuf::from);
+            folder = line
+                .split('`')
+                .nth(1)
+                .filter(|name| name.ends_with('/'))
+                .map(PathBuf::from);
         }
-        let (Some(folder), Some(cell)) = (&folder, line.strip_prefix("| `")) else { continue };
+        let (Some(folder), Some(cell)) = (&folder, line.strip_prefix("| `")) else {
+            continue;
+        };
         let cell = cell.split(" | ").next().unwrap_or_default();
         // "`ingest/service.rs`, `opening.rs`": the second file is in the folder of the first.
         let mut within = PathBuf::new();
-        for name in cell.split('`').step_by(2).filter(|name| !name.is_empty() && !name.contains('*')) {
-            let path = if name.contains('/') { PathBuf::from(name) } else { within.join(name) };
+        for name in cell
+            .split('`')
+            .step_by(2)
+            .filter(|name| !name.is_empty() && !name.contains('*'))
+        {
+            let path = if name.contains('/') {
+                PathBuf::from(name)
+            } else {
+                within.join(name)
+            };
             within = path.parent().map(Path::to_path_buf).unwrap_or_default();
             files.push(folder.join(path));
         }
@@ -28,8 +42,15 @@ fn named_files(page: &str) -> Vec<PathBuf> {
 fn every_file_in_architecture_md_exists() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let files = named_files(&std::fs::read_to_string(root.join("ARCHITECTURE.md")).unwrap());
-    let missing: Vec<_> = files.iter().filter(|file| !root.join(file).exists()).collect();
-    assert!(files.len() > 30 && missing.is_empty(), "{} files, missing: {missing:?}", files.len());
+    let missing: Vec<_> = files
+        .iter()
+        .filter(|file| !root.join(file).exists())
+        .collect();
+    assert!(
+        files.len() > 30 && missing.is_empty(),
+        "{} files, missing: {missing:?}",
+        files.len()
+    );
 }
 
 /// Adds the structs, enums and traits at the top level of all source files in `folder`. Ignores tests.
@@ -42,8 +63,13 @@ fn read_types(folder: &Path, types: &mut BTreeMap<String, Vec<PathBuf>>) {
         } else if file.ends_with(".rs") && !file.ends_with("_test.rs") && file != "tests.rs" {
             for line in std::fs::read_to_string(&path).unwrap().lines() {
                 let mut words = line.split(' ').skip_while(|word| word.starts_with("pub"));
-                if let (Some("struct" | "enum" | "trait"), Some(rest)) = (words.next(), words.next()) {
-                    let name = rest.chars().take_while(char::is_ascii_alphanumeric).collect();
+                if let (Some("struct" | "enum" | "trait"), Some(rest)) =
+                    (words.next(), words.next())
+                {
+                    let name = rest
+                        .chars()
+                        .take_while(char::is_ascii_alphanumeric)
+                        .collect();
                     types.entry(name).or_default().push(path.clone());
                 }
             }
@@ -67,7 +93,13 @@ fn no_crate_has_two_types_with_one_name() {
         "crates/scheduler",
     ] {
         let mut types = BTreeMap::new();
-        read_types(&Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(folder).join("src"), &mut types);
+        read_types(
+            &Path::new(env!("CARGO_MANIFEST_DIR"))
+                .join("..")
+                .join(folder)
+                .join("src"),
+            &mut types,
+        );
         assert!(types.len() > 10, "{folder}: {types:?}");
         types.retain(|_, files| files.len() > 1);
         assert!(types.is_empty(), "{types:#?}");
@@ -79,7 +111,13 @@ type Imports = BTreeMap<String, BTreeSet<String>>;
 
 /// Adds the imports of every source file in `folder`, which is `depth` levels below the module with the path `parent`.
 /// Ignores tests, and the parent's own file.
-fn read_imports(folder: &Path, parent: &str, depth: usize, module: Option<&str>, imports: &mut Imports) {
+fn read_imports(
+    folder: &Path,
+    parent: &str,
+    depth: usize,
+    module: Option<&str>,
+    imports: &mut Imports,
+) {
     for entry in std::fs::read_dir(folder).unwrap() {
         let path = entry.unwrap().path();
         let name = path.file_stem().unwrap().to_str().unwrap();
@@ -92,7 +130,9 @@ fn read_imports(folder: &Path, parent: &str, depth: usize, module: Option<&str>,
         {
             let text = std::fs::read_to_string(&path).unwrap();
             let code = text.split("\nmod tests {").next().unwrap().lines();
-            let code: Vec<_> = code.filter(|line| !line.trim_start().starts_with("//")).collect();
+            let code: Vec<_> = code
+                .filter(|line| !line.trim_start().starts_with("//"))
+                .collect();
             let levels = if name == "mod" { depth } else { depth + 1 };
             let code = code.join("\n").replace(&"super::".repeat(levels), parent);
             let names = code.split(parent).skip(1).flat_map(first_names);
@@ -108,15 +148,20 @@ fn first_names(code: &str) -> Vec<&str> {
         Some(list) => list.split('}').next().unwrap().split(',').collect(),
         None => vec![code],
     };
-    let names = paths
-        .into_iter()
-        .filter_map(|path| path.trim().split(|c: char| c != '_' && !c.is_alphanumeric()).next());
+    let names = paths.into_iter().filter_map(|path| {
+        path.trim()
+            .split(|c: char| c != '_' && !c.is_alphanumeric())
+            .next()
+    });
     names.filter(|name| !name.is_empty()).collect()
 }
 
 /// Returns modules of which each imports the next and the last imports the first, if there are any.
 fn cycle(mut imports: Imports) -> Option<Vec<String>> {
-    while let Some(leaf) = imports.iter().find(|(_, others)| others.is_empty()).map(|(name, _)| name.clone())
+    while let Some(leaf) = imports
+        .iter()
+        .find(|(_, others)| others.is_empty())
+        .map(|(name, _)| name.clone())
     {
         imports.remove(&leaf);
         for others in imports.values_mut() {
@@ -136,11 +181,28 @@ fn cycle(mut imports: Imports) -> Option<Vec<String>> {
 #[test]
 fn modules_do_not_import_each_other() {
     let mut imports = Imports::new();
-    read_imports(&Path::new(env!("CARGO_MANIFEST_DIR")).join("src"), "crate::", 0, None, &mut imports);
+    read_imports(
+        &Path::new(env!("CARGO_MANIFEST_DIR")).join("src"),
+        "crate::",
+        0,
+        None,
+        &mut imports,
+    );
     // An item that lib.rs exports hides the module that it comes from.
-    let unknown: Vec<_> = imports.values().flatten().filter(|name| !imports.contains_key(*name)).collect();
-    assert!(unknown.is_empty(), "import these from their modules, not from the crate's root: {unknown:?}");
-    assert_eq!(cycle(imports.clone()), None, "each module imports the next, and the last imports the first");
+    let unknown: Vec<_> = imports
+        .values()
+        .flatten()
+        .filter(|name| !imports.contains_key(*name))
+        .collect();
+    assert!(
+        unknown.is_empty(),
+        "import these from their modules, not from the crate's root: {unknown:?}"
+    );
+    assert_eq!(
+        cycle(imports.clone()),
+        None,
+        "each module imports the next, and the last imports the first"
+    );
     imports.get_mut("node").unwrap().insert("api".into());
     assert!(cycle(imports).is_some(), "api imports node");
 }
@@ -156,18 +218,30 @@ fn modules_of_the_command_line_do_not_import_each_other() {
         &mut imports,
     );
     assert!(imports["command"].contains("serve"), "{imports:?}");
-    assert_eq!(cycle(imports), None, "each module imports the next, and the last imports the first");
+    assert_eq!(
+        cycle(imports),
+        None,
+        "each module imports the next, and the last imports the first"
+    );
 }
 
 #[test]
 fn modules_of_the_core_import_in_one_direction() {
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("../kvindex-core/src");
     for folder in ["", "tree/", "index/", "query/", "sharded/"] {
-        let (parent, mut imports) = (format!("crate::{}", folder.replace('/', "::")), Imports::new());
+        let (parent, mut imports) = (
+            format!("crate::{}", folder.replace('/', "::")),
+            Imports::new(),
+        );
         read_imports(&source.join(folder), &parent, 0, None, &mut imports);
         let modules = BTreeSet::from_iter(imports.keys().cloned());
-        imports.values_mut().for_each(|others| others.retain(|name| modules.contains(name)));
-        assert!(imports.values().flatten().count() > 0, "{parent} has no imports");
+        imports
+            .values_mut()
+            .for_each(|others| others.retain(|name| modules.contains(name)));
+        assert!(
+            imports.values().flatten().count() > 0,
+            "{parent} has no imports"
+        );
         if let Some(of_tree) = imports.get("tree") {
             let known = ["containers", "hash", "heap", "limits", "visits"];
             assert!(
@@ -175,7 +249,11 @@ fn modules_of_the_core_import_in_one_direction() {
                 "the tree imports {of_tree:?}"
             );
         }
-        assert_eq!(cycle(imports), None, "in {parent}, each module imports the next, and the last the first");
+        assert_eq!(
+            cycle(imports),
+            None,
+            "in {parent}, each module imports the next, and the last the first"
+        );
     }
 }
 
@@ -188,7 +266,12 @@ fn read_spawners(folder: &Path, files: &mut BTreeSet<PathBuf>) {
             read_spawners(&path, files);
         } else if name.ends_with(".rs") && !name.contains("test") {
             let text = std::fs::read_to_string(&path).unwrap();
-            if text.split("\nmod tests {").next().unwrap().contains("tokio::spawn(") {
+            if text
+                .split("\nmod tests {")
+                .next()
+                .unwrap()
+                .contains("tokio::spawn(")
+            {
                 files.insert(path);
             }
         }
@@ -197,10 +280,18 @@ fn read_spawners(folder: &Path, files: &mut BTreeSet<PathBuf>) {
 
 #[test]
 fn background_tasks_are_supervised() {
-    let (source, mut files) = (Path::new(env!("CARGO_MANIFEST_DIR")).join("src"), BTreeSet::new());
+    let (source, mut files) = (
+        Path::new(env!("CARGO_MANIFEST_DIR")).join("src"),
+        BTreeSet::new(),
+    );
     read_spawners(&source, &mut files);
     // These tasks serve one call or one connection, whose other end notices a failure.
-    let allowed = ["api/body_limits.rs", "api/calls.rs", "api/stream.rs", "cluster/service.rs"];
+    let allowed = [
+        "api/body_limits.rs",
+        "api/calls.rs",
+        "api/stream.rs",
+        "cluster/service.rs",
+    ];
     assert_eq!(
         files,
         allowed.map(|file| source.join(file)).into(),

@@ -14,7 +14,9 @@ const BLOCKS: u32 = 1000;
 async fn fill(rig: &mut Rig, worker: u32, seq: u64) {
     let mut blocks = stored(1);
     let first = (u64::from(worker) * 1_000_000 + seq * u64::from(BLOCKS)) as u32;
-    blocks.token_ids = (0..BLOCKS * blocks.block_size).map(|i| first * blocks.block_size + i).collect();
+    blocks.token_ids = (0..BLOCKS * blocks.block_size)
+        .map(|i| first * blocks.block_size + i)
+        .collect();
     blocks.block_hashes = (0..BLOCKS).map(|i| u64::from(first + i) + 1).collect();
     let published = batch(&format!("w{worker}"), 1, seq, vec![blocks]);
     rig.node(worker as usize % 3).publish(published).await;
@@ -25,8 +27,10 @@ async fn metrics(rig: &mut Rig, slot: usize) -> String {
 }
 
 fn value(metrics: &str, name: &str) -> u64 {
-    let line =
-        metrics.lines().find(|line| line.starts_with(name)).unwrap_or_else(|| panic!("{name}: {metrics}"));
+    let line = metrics
+        .lines()
+        .find(|line| line.starts_with(name))
+        .unwrap_or_else(|| panic!("{name}: {metrics}"));
     line.rsplit(' ').next().unwrap().parse().unwrap()
 }
 
@@ -40,7 +44,10 @@ async fn wait_below(rig: &mut Rig, caps: [u64; 3]) {
         if bytes.iter().zip(caps).all(|(bytes, cap)| *bytes <= cap) {
             return;
         }
-        assert!(std::time::Instant::now() < deadline, "{bytes:?} of {caps:?}");
+        assert!(
+            std::time::Instant::now() < deadline,
+            "{bytes:?} of {caps:?}"
+        );
         tokio::time::sleep(std::time::Duration::from_millis(20)).await;
     }
 }
@@ -52,8 +59,12 @@ async fn settled_metrics(rig: &mut Rig, slot: usize, stored: u64) -> String {
     loop {
         let text = metrics(rig, slot).await;
         let evicted = value(&text, "kvindex_index_effects_total{effect=\"evicted\"}");
-        let of_large = value(&text, "kvindex_index_tenant_evicted_total{tenant=\"large\"}");
-        let agree = evicted + value(&text, "kvindex_index_entries ") == stored && of_large == evicted;
+        let of_large = value(
+            &text,
+            "kvindex_index_tenant_evicted_total{tenant=\"large\"}",
+        );
+        let agree =
+            evicted + value(&text, "kvindex_index_entries ") == stored && of_large == evicted;
         // After the last poll, the caller's assertions report the difference.
         if agree || poll == polls(20) {
             return text;
@@ -74,7 +85,10 @@ async fn nodes_respect_their_memory_caps_and_hold_equal_blocks() {
     .await;
     rig.wait_ready().await;
     for (number, tenant) in [(0, "large"), (1, "large"), (2, "small"), (3, "small")] {
-        let spec = v1::RegisterRequest { tenant: tenant.into(), ..worker(&format!("w{number}")) };
+        let spec = v1::RegisterRequest {
+            tenant: tenant.into(),
+            ..worker(&format!("w{number}"))
+        };
         rig.node(0).register_as(spec).await;
     }
     for number in [2, 3] {
@@ -90,25 +104,42 @@ async fn nodes_respect_their_memory_caps_and_hold_equal_blocks() {
     wait_below(&mut rig, caps).await;
     for (slot, cap) in caps.into_iter().enumerate() {
         let metrics = settled_metrics(&mut rig, slot, 62_000).await;
-        let (bytes, entries) =
-            (value(&metrics, "kvindex_index_bytes "), value(&metrics, "kvindex_index_entries "));
+        let (bytes, entries) = (
+            value(&metrics, "kvindex_index_bytes "),
+            value(&metrics, "kvindex_index_entries "),
+        );
         assert!(
             entries > 10_000 && bytes > 300_000,
             "evicted too much: {entries} entries, {bytes} bytes left"
         );
         let evicted = value(&metrics, "kvindex_index_effects_total{effect=\"evicted\"}");
         assert_eq!(evicted + entries, 62_000, "all other blocks were evicted");
-        let of_large = value(&metrics, "kvindex_index_tenant_evicted_total{tenant=\"large\"}");
-        assert_eq!(of_large, evicted, "a tenant below its share must not be evicted: {metrics}");
+        let of_large = value(
+            &metrics,
+            "kvindex_index_tenant_evicted_total{tenant=\"large\"}",
+        );
+        assert_eq!(
+            of_large, evicted,
+            "a tenant below its share must not be evicted: {metrics}"
+        );
         assert_eq!(value(&metrics, "kvindex_index_max_bytes "), cap);
     }
     // Evicted blocks make answers too short, which is reported.
-    let listed =
-        rig.node(1).query.list_workers(v1::ListWorkersRequest::default()).await.unwrap().into_inner();
+    let listed = rig
+        .node(1)
+        .query
+        .list_workers(v1::ListWorkersRequest::default())
+        .await
+        .unwrap()
+        .into_inner();
     for worker in listed.workers {
         let trust = worker.streams[0].trust.clone().unwrap();
         let large = ["w0", "w1"].contains(&worker.worker_id.as_str());
-        let expected = if large { v1::TrustState::Rebuilding } else { v1::TrustState::Live };
+        let expected = if large {
+            v1::TrustState::Rebuilding
+        } else {
+            v1::TrustState::Live
+        };
         assert_eq!(trust.state(), expected, "{}: {trust:?}", worker.worker_id);
         assert_eq!(trust.reason.contains("evicted"), large, "{trust:?}");
     }
@@ -138,7 +169,10 @@ async fn joining_node_with_less_memory_causes_eviction() {
     rig.wait_equal().await;
     let metrics = metrics(&mut rig, 0).await;
     assert!(value(&metrics, "kvindex_index_effects_total{effect=\"evicted\"}") > 0);
-    assert!(value(&metrics, "kvindex_index_entries ") > 5_000, "{metrics}");
+    assert!(
+        value(&metrics, "kvindex_index_entries ") > 5_000,
+        "{metrics}"
+    );
 }
 
 /// Returns blocks of one token each, with hashes from `first` on.
@@ -146,7 +180,11 @@ fn chain(first: u32, parent: Option<u32>) -> v1::PublishEvent {
     let mut blocks = stored(1);
     blocks.block_size = 1;
     blocks.token_ids = (first..first + BLOCKS).collect();
-    blocks.block_hashes = blocks.token_ids.iter().map(|token| u64::from(*token)).collect();
+    blocks.block_hashes = blocks
+        .token_ids
+        .iter()
+        .map(|token| u64::from(*token))
+        .collect();
     blocks.parent_block_hash = parent.map(u64::from);
     blocks
 }
@@ -163,16 +201,33 @@ async fn nightly_prefix_that_was_announced_once_outlives_the_prompts_below_it() 
     rig.wait_ready().await;
     rig.node(0).register("w0").await;
     // A system prompt, two documents, and questions about the second one. Each chain ends at a multiple of `BLOCKS`.
-    let parents = [None, Some(BLOCKS), Some(BLOCKS)].into_iter().chain([Some(3 * BLOCKS); 57]);
+    let parents = [None, Some(BLOCKS), Some(BLOCKS)]
+        .into_iter()
+        .chain([Some(3 * BLOCKS); 57]);
     for (seq, parent) in (0..).zip(parents) {
-        rig.node(0).publish(batch("w0", 1, seq.into(), vec![chain(seq * BLOCKS + 1, parent)])).await;
+        rig.node(0)
+            .publish(batch(
+                "w0",
+                1,
+                seq.into(),
+                vec![chain(seq * BLOCKS + 1, parent)],
+            ))
+            .await;
     }
     wait_below(&mut rig, [CAP; 3]).await;
     rig.wait_equal().await;
-    let tokens = |chains: &[u32]| chains.iter().flat_map(|it| it * BLOCKS + 1..=(it + 1) * BLOCKS).collect();
+    let tokens = |chains: &[u32]| {
+        chains
+            .iter()
+            .flat_map(|it| it * BLOCKS + 1..=(it + 1) * BLOCKS)
+            .collect()
+    };
     for slot in 0..3 {
         let newest = rig.node(slot).find(prompt(tokens(&[0, 2, 59]))).await;
         let oldest = rig.node(slot).find(prompt(tokens(&[0, 1]))).await;
-        assert_eq!([newest, oldest].map(|found| found.workers[0].matched_tokens), [3000, 1000]);
+        assert_eq!(
+            [newest, oldest].map(|found| found.workers[0].matched_tokens),
+            [3000, 1000]
+        );
     }
 }

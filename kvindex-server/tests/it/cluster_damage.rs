@@ -17,8 +17,8 @@ struct Data(PathBuf);
 
 impl Data {
     fn new(name: &str) -> Self {
-        let path =
-            Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("damage-{name}-{}", std::process::id()));
+        let path = Path::new(env!("CARGO_TARGET_TMPDIR"))
+            .join(format!("damage-{name}-{}", std::process::id()));
         let _ = fs::remove_dir_all(&path);
         Self(path)
     }
@@ -40,9 +40,14 @@ impl Data {
     async fn start(&self) -> (RunningApp, NodeIdentity) {
         let running = self.try_start().await.unwrap();
         let cluster = running.cluster();
-        tokio::time::timeout(PATIENCE, cluster.until_joined()).await.unwrap();
+        tokio::time::timeout(PATIENCE, cluster.until_joined())
+            .await
+            .unwrap();
         let identity = cluster.replica().unwrap().identity();
-        until("the node leads", || cluster.status().iter().all(|shard| shard.lag.age.is_some())).await;
+        until("the node leads", || {
+            cluster.status().iter().all(|shard| shard.lag.age.is_some())
+        })
+        .await;
         (running, identity)
     }
 
@@ -83,7 +88,13 @@ fn flip(path: &Path) {
 /// Starts a node, damages its data, and starts it again. It must get a new id.
 async fn restart_after(data: &Data, damage: impl FnOnce(&Path)) {
     let (running, before) = data.start().await;
-    running.cluster().replica().unwrap().snapshot(ShardId(1)).await.unwrap();
+    running
+        .cluster()
+        .replica()
+        .unwrap()
+        .snapshot(ShardId(1))
+        .await
+        .unwrap();
     let snapshot = data.0.join("snapshots/shard-1.snapshot");
     until("there is a snapshot", || snapshot.exists()).await;
     data.stop(running).await;
@@ -103,7 +114,10 @@ async fn restart_after(data: &Data, damage: impl FnOnce(&Path)) {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_damaged_log_is_put_aside() {
     let data = Data::new("log");
-    restart_after(&data, |data| flip(&data.join("log/segments/00000000000000000001.segment"))).await;
+    restart_after(&data, |data| {
+        flip(&data.join("log/segments/00000000000000000001.segment"))
+    })
+    .await;
     assert!(data.aside().join("log/segments").exists());
 }
 
@@ -118,7 +132,10 @@ async fn log_locked_by_another_process_is_not_put_aside() {
     let data = Data::new("held");
     let (running, before) = data.start().await;
     let refused = data.try_start().await.unwrap_err().to_string();
-    assert!(refused.contains("another process has this log open"), "{refused}");
+    assert!(
+        refused.contains("another process has this log open"),
+        "{refused}"
+    );
     assert!(!data.aside().exists());
     data.stop(running).await;
     let (running, after) = data.start().await;

@@ -18,7 +18,11 @@ async fn register_all(rig: &mut Rig, publisher: &Publisher) {
 }
 
 /// Registers every engine of a case as a worker with the endpoint that `replay` returns.
-async fn register_with(rig: &mut Rig, publisher: &Publisher, replay: impl Fn(&EngineEndpoints) -> String) {
+async fn register_with(
+    rig: &mut Rig,
+    publisher: &Publisher,
+    replay: impl Fn(&EngineEndpoints) -> String,
+) {
     for (number, engine) in publisher.endpoints().iter().enumerate() {
         let request = v1::RegisterRequest {
             worker_id: engine.name.clone(),
@@ -35,39 +39,61 @@ async fn register_with(rig: &mut Rig, publisher: &Publisher, replay: impl Fn(&En
 /// Plays up to `until` without blocking the runtime.
 async fn play(publisher: &Arc<Publisher>, until: usize) {
     let publisher = Arc::clone(publisher);
-    tokio::task::spawn_blocking(move || publisher.play_until(until).unwrap()).await.unwrap();
+    tokio::task::spawn_blocking(move || publisher.play_until(until).unwrap())
+        .await
+        .unwrap();
 }
 
 /// Waits until a node is connected to every engine.
 async fn wait_connected(rig: &Rig, follower: &Follower) {
     let up = |engine| !follower.trust(engine).reason.contains("connected to");
-    rig.wait("connected", |_| (0..follower.streams.len()).all(up)).await;
+    rig.wait("connected", |_| (0..follower.streams.len()).all(up))
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn stopping_a_leader_loses_no_batches() {
     let checkpoints = checkpoints("dup");
-    let (half, last) = (&checkpoints[checkpoints.len() / 2], checkpoints.last().unwrap());
+    let (half, last) = (
+        &checkpoints[checkpoints.len() / 2],
+        checkpoints.last().unwrap(),
+    );
     let mut rig = Rig::start_three().await;
-    let options = PublisherOptions { subscribers: 3, pace: Pace::Rate(40.0), ..PublisherOptions::default() };
+    let options = PublisherOptions {
+        subscribers: 3,
+        pace: Pace::Rate(40.0),
+        ..PublisherOptions::default()
+    };
     let publisher = Arc::new(Publisher::start(recording("dup"), options).unwrap());
     register_all(&mut rig, &publisher).await;
     let header = publisher.recording().header.clone();
-    let followers: Vec<Follower> =
-        (0..3).map(|slot| Follower::of(Arc::clone(rig.node(slot).running.node()), &header)).collect();
+    let followers: Vec<Follower> = (0..3)
+        .map(|slot| Follower::of(Arc::clone(rig.node(slot).running.node()), &header))
+        .collect();
     for follower in &followers {
-        rig.wait("all registered", |_| follower.node.registered_workers().len() == follower.streams.len())
-            .await;
+        rig.wait("all registered", |_| {
+            follower.node.registered_workers().len() == follower.streams.len()
+        })
+        .await;
         wait_connected(&rig, follower).await;
     }
     let engines = Arc::clone(&publisher);
     let listening = move || engines.wait_for_subscribers(PATIENCE);
-    assert!(tokio::task::spawn_blocking(listening).await.unwrap(), "every node is connected to every engine");
+    assert!(
+        tokio::task::spawn_blocking(listening).await.unwrap(),
+        "every node is connected to every engine"
+    );
     play(&publisher, half.pos).await;
 
     // Engines publish while the node that leads their streams stops.
     let worker = &followers[0].streams[0].worker;
-    let shard = rig.node(0).running.cluster().replica().unwrap().shard_of(worker);
+    let shard = rig
+        .node(0)
+        .running
+        .cluster()
+        .replica()
+        .unwrap()
+        .shard_of(worker);
     let leader = rig.wait_leader(usize::from(shard.0)).await;
     tokio::join!(play(&publisher, last.pos), rig.stop(leader));
     let left = rig.taken();
@@ -79,22 +105,40 @@ async fn stopping_a_leader_loses_no_batches() {
                 let trust = follower.trust(engine);
                 trust.applied.map(|seq| seq.0) == last && trust.state == TrustState::Live
             };
-            rig.wait(&format!("node {slot} has engine {engine} up to {last:?}"), there).await;
+            rig.wait(
+                &format!("node {slot} has engine {engine} up to {last:?}"),
+                there,
+            )
+            .await;
         }
         let answers = follower.answers(last);
-        let wrong: Vec<_> = answers.iter().filter(|answer| answer.ours != answer.theirs).collect();
+        let wrong: Vec<_> = answers
+            .iter()
+            .filter(|answer| answer.ours != answer.theirs)
+            .collect();
         assert!(wrong.is_empty(), "node {slot}: {wrong:?}");
-        assert!(answers.iter().any(|answer| answer.theirs > 0), "nothing was compared");
+        assert!(
+            answers.iter().any(|answer| answer.theirs > 0),
+            "nothing was compared"
+        );
     }
     rig.wait_equal().await;
-    assert_eq!(publisher.stats().replay_requests, 0, "engines without replay sockets received a request");
+    assert_eq!(
+        publisher.stats().replay_requests,
+        0,
+        "engines without replay sockets received a request"
+    );
 
     // After a restart, the node catches up and returns the same answers.
     rig.start(leader).await;
     rig.wait_ready().await;
     rig.wait_equal().await;
     let back = Follower::of(Arc::clone(rig.node(leader).running.node()), &header);
-    assert!(back.answers(last).iter().all(|answer| answer.ours == answer.theirs));
+    assert!(
+        back.answers(last)
+            .iter()
+            .all(|answer| answer.ours == answer.theirs)
+    );
 }
 
 /// A restarted node becomes leader again only after it was connected for a while. It has not received what engines
@@ -103,48 +147,85 @@ async fn stopping_a_leader_loses_no_batches() {
 #[ignore = "waits for 10 s of leadership timers"]
 async fn nightly_restarted_node_waits_before_leading() {
     let mut rig = Rig::start_three().await;
-    let publisher = Arc::new(Publisher::start(recording("dup"), PublisherOptions::default()).unwrap());
+    let publisher =
+        Arc::new(Publisher::start(recording("dup"), PublisherOptions::default()).unwrap());
     register_all(&mut rig, &publisher).await;
-    let follower =
-        Follower::of(Arc::clone(rig.node(0).running.node()), &publisher.recording().header.clone());
-    rig.wait("all registered", |_| follower.node.registered_workers().len() == follower.streams.len()).await;
-    let shard = rig.node(0).running.cluster().replica().unwrap().shard_of(&follower.streams[0].worker);
+    let follower = Follower::of(
+        Arc::clone(rig.node(0).running.node()),
+        &publisher.recording().header.clone(),
+    );
+    rig.wait("all registered", |_| {
+        follower.node.registered_workers().len() == follower.streams.len()
+    })
+    .await;
+    let shard = rig
+        .node(0)
+        .running
+        .cluster()
+        .replica()
+        .unwrap()
+        .shard_of(&follower.streams[0].worker);
     // The shard's preferred leader: shards are distributed evenly over the voters.
-    let slot = (0..3).find(|slot| rig.id(*slot) == u64::from(shard.0) % 3 + 1).unwrap();
+    let slot = (0..3)
+        .find(|slot| rig.id(*slot) == u64::from(shard.0) % 3 + 1)
+        .unwrap();
     rig.stop(slot).await;
-    rig.wait("another node leads", |rig| rig.leader(usize::from(shard.0)).is_some()).await;
+    rig.wait("another node leads", |rig| {
+        rig.leader(usize::from(shard.0)).is_some()
+    })
+    .await;
     // After this time, leadership would be handed back immediately.
     tokio::time::sleep(Duration::from_secs(6)).await;
     let started = Instant::now();
     rig.start(slot).await;
-    rig.wait("the node leads again", |rig| rig.leader(usize::from(shard.0)) == Some(slot)).await;
+    rig.wait("the node leads again", |rig| {
+        rig.leader(usize::from(shard.0)) == Some(slot)
+    })
+    .await;
     let after = started.elapsed();
-    assert!(after >= Duration::from_secs(4), "the restarted node leads after only {after:?}");
+    assert!(
+        after >= Duration::from_secs(4),
+        "the restarted node leads after only {after:?}"
+    );
 }
 
 /// Returns the shard of a case's first engine, and the followers of all running nodes.
 fn views(rig: &Rig, publisher: &Publisher) -> (usize, Vec<(usize, Follower)>) {
     let header = &publisher.recording().header;
     let views: Vec<_> = (rig.taken().into_iter())
-        .map(|slot| (slot, Follower::of(Arc::clone(rig.running(slot).node()), header)))
+        .map(|slot| {
+            (
+                slot,
+                Follower::of(Arc::clone(rig.running(slot).node()), header),
+            )
+        })
         .collect();
     let (slot, first) = &views[0];
     let replica = rig.running(*slot).cluster().replica().unwrap();
-    (usize::from(replica.shard_of(&first.streams[0].worker).0), views)
+    (
+        usize::from(replica.shard_of(&first.streams[0].worker).0),
+        views,
+    )
 }
 
 /// Waits until every engine is live on every node. Returns how long that took.
 async fn all_live(rig: &Rig, publisher: &Publisher, when: &str) -> Duration {
     let (shard, views) = views(rig, publisher);
-    let live = |view: &Follower| (0..view.streams.len()).all(|n| view.trust(n).state == TrustState::Live);
+    let live =
+        |view: &Follower| (0..view.streams.len()).all(|n| view.trust(n).state == TrustState::Live);
     // Some nodes may not have applied the registration yet.
     let knows = |view: &Follower| view.node.registered_workers().len() == view.streams.len();
     let started = Instant::now();
     while !views.iter().all(|(_, view)| knows(view) && live(view)) {
-        let states: Vec<_> =
-            views.iter().map(|(slot, view)| (slot, knows(view).then(|| view.trust(0)))).collect();
+        let states: Vec<_> = views
+            .iter()
+            .map(|(slot, view)| (slot, knows(view).then(|| view.trust(0))))
+            .collect();
         let leader = rig.leader(shard);
-        assert!(started.elapsed() < PATIENCE, "{when}: node {leader:?} leads: {states:#?}");
+        assert!(
+            started.elapsed() < PATIENCE,
+            "{when}: node {leader:?} leads: {states:#?}"
+        );
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     started.elapsed()
@@ -155,7 +236,8 @@ async fn all_live(rig: &Rig, publisher: &Publisher, when: &str) -> Duration {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_idle_engine_is_live_at_every_node() {
     let mut rig = Rig::start_three().await;
-    let publisher = Arc::new(Publisher::start(recording("dup"), PublisherOptions::default()).unwrap());
+    let publisher =
+        Arc::new(Publisher::start(recording("dup"), PublisherOptions::default()).unwrap());
     let everything = publisher.recording().records.len();
     register_with(&mut rig, &publisher, |engine| engine.replay.clone()).await;
     // One node is connected from the start, the others connect later.
@@ -175,7 +257,12 @@ async fn an_idle_engine_is_live_at_every_node() {
             assert!(poll < polls(10), "node {target} does not lead");
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
-        all_live(&rig, &publisher, &format!("handed over to {target}, round {round}")).await;
+        all_live(
+            &rig,
+            &publisher,
+            &format!("handed over to {target}, round {round}"),
+        )
+        .await;
     }
     for slot in 0..3 {
         rig.stop(slot).await;
@@ -184,6 +271,11 @@ async fn an_idle_engine_is_live_at_every_node() {
         // In the node's first seconds: if other nodes were connected for longer, it passes leadership on.
         let (shard, _) = views(&rig, &publisher);
         rig.hand_over(slot, shard, slot).await;
-        all_live(&rig, &publisher, &format!("node {slot} restarted and leads")).await;
+        all_live(
+            &rig,
+            &publisher,
+            &format!("node {slot} restarted and leads"),
+        )
+        .await;
     }
 }

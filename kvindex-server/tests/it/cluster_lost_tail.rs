@@ -21,7 +21,11 @@ fn copy(from: &Path, to: &Path) {
     fs::create_dir_all(to).unwrap();
     for entry in fs::read_dir(from).unwrap().flatten() {
         let (from, to) = (entry.path(), to.join(entry.file_name()));
-        if from.is_dir() { copy(&from, &to) } else { fs::copy(&from, &to).map(|_| ()).unwrap() }
+        if from.is_dir() {
+            copy(&from, &to)
+        } else {
+            fs::copy(&from, &to).map(|_| ()).unwrap()
+        }
     }
 }
 
@@ -46,8 +50,13 @@ async fn restored_backup_is_put_aside_and_cluster_continues() {
     rig.start(2).await;
     assert_eq!(rig.id(2), old_id);
     let cluster = rig.node(2).running.cluster().clone();
-    let failure = tokio::time::timeout(PATIENCE, cluster.until_failed()).await.unwrap();
-    assert!(failure.contains("which this node acknowledged to node"), "{failure}");
+    let failure = tokio::time::timeout(PATIENCE, cluster.until_failed())
+        .await
+        .unwrap();
+    assert!(
+        failure.contains("which this node acknowledged to node"),
+        "{failure}"
+    );
     drop(cluster);
     rig.stop(2).await;
     assert!(rig.slots[2].data.path().join("aside-1/node.json").exists());

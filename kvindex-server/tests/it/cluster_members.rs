@@ -22,19 +22,33 @@ async fn filled(more: usize) -> Rig {
     rig
 }
 
-async fn set_voter(rig: &Rig, through: usize, node_id: u64, voter: bool) -> Result<(), tonic::Status> {
+async fn set_voter(
+    rig: &Rig,
+    through: usize,
+    node_id: u64,
+    voter: bool,
+) -> Result<(), tonic::Status> {
     let request = v1::SetVoterRequest { node_id, voter };
-    rig.cluster_client(through).set_voter(request).await.map(|_| ())
+    rig.cluster_client(through)
+        .set_voter(request)
+        .await
+        .map(|_| ())
 }
 
 async fn remove(rig: &Rig, through: usize, node_id: u64, force: bool) -> Result<(), tonic::Status> {
     let request = v1::RemoveNodeRequest { node_id, force };
-    rig.cluster_client(through).remove_node(request).await.map(|_| ())
+    rig.cluster_client(through)
+        .remove_node(request)
+        .await
+        .map(|_| ())
 }
 
 /// Returns the slot of a node.
 fn slot_of(rig: &Rig, id: u64) -> usize {
-    rig.taken().into_iter().find(|slot| rig.id(*slot) == id).unwrap()
+    rig.taken()
+        .into_iter()
+        .find(|slot| rig.id(*slot) == id)
+        .unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -49,11 +63,18 @@ async fn node_joins_as_learner_is_promoted_and_removed() {
     rig.wait_members(&learner).await;
     assert_eq!(rig.wait_equal().await, before);
     let status = rig.status(3).await;
-    assert!(status.shards.iter().all(|shard| shard.role() == v1::ShardRole::Learner), "{status:?}");
+    assert!(
+        status
+            .shards
+            .iter()
+            .all(|shard| shard.role() == v1::ShardRole::Learner),
+        "{status:?}"
+    );
     rig.node(3).register("late").await;
     rig.node(3).push("late", 0, vec![stored(4)]).await;
     set_voter(&rig, 3, 4, true).await.unwrap();
-    rig.wait_members(&[(1, true), (2, true), (3, true), (4, true)]).await;
+    rig.wait_members(&[(1, true), (2, true), (3, true), (4, true)])
+        .await;
     set_voter(&rig, 0, 4, false).await.unwrap();
     rig.wait_members(&learner).await;
     let unknown = set_voter(&rig, 0, 9, true).await.unwrap_err();
@@ -61,7 +82,10 @@ async fn node_joins_as_learner_is_promoted_and_removed() {
     assert!(unknown.message().starts_with("node_id: "), "{unknown}");
 
     remove(&rig, 1, 4, false).await.unwrap();
-    rig.wait("the removal is reported", |rig| !rig.waits_for(3).is_empty()).await;
+    rig.wait("the removal is reported", |rig| {
+        !rig.waits_for(3).is_empty()
+    })
+    .await;
     let (code, text) = rig.node(3).http("GET", "/readyz", "").await;
     assert!(
         code == 503 && text.contains("was removed") && text.contains("joins as a new node"),
@@ -76,7 +100,8 @@ async fn node_joins_as_learner_is_promoted_and_removed() {
     rig.wait_ready().await;
     assert_eq!(rig.id(3), 5);
     assert!(rig.slots[3].data.path().join("aside-1/node.json").exists());
-    rig.wait_members(&[(1, true), (2, true), (3, true), (5, false)]).await;
+    rig.wait_members(&[(1, true), (2, true), (3, true), (5, false)])
+        .await;
     rig.wait_equal().await;
 }
 
@@ -87,7 +112,10 @@ async fn removed_node_started_first_rejoins_with_a_new_id() {
     rig.start(3).await;
     rig.wait_ready().await;
     remove(&rig, 0, 4, false).await.unwrap();
-    rig.wait("the removal is reported", |rig| !rig.waits_for(3).is_empty()).await;
+    rig.wait("the removal is reported", |rig| {
+        !rig.waits_for(3).is_empty()
+    })
+    .await;
     rig.stop(3).await;
     rig.wait_members(&THREE).await;
     rig.stop_all().await;
@@ -98,7 +126,10 @@ async fn removed_node_started_first_rejoins_with_a_new_id() {
     }
     let failed = rig.running(3).cluster().until_failed();
     let why = tokio::time::timeout(PATIENCE, failed).await.unwrap();
-    assert!(why.contains("was removed") && why.contains("start it again"), "{why}");
+    assert!(
+        why.contains("was removed") && why.contains("start it again"),
+        "{why}"
+    );
     rig.stop(3).await;
     rig.start(3).await;
     rig.wait_ready().await;
@@ -108,20 +139,35 @@ async fn removed_node_started_first_rejoins_with_a_new_id() {
 #[tokio::test(flavor = "multi_thread")]
 async fn leadership_is_handed_over_through_any_node() {
     let rig = Rig::start_three().await;
-    rig.wait("every shard has a leader", |rig| (0..3).all(|shard| rig.leader(shard).is_some())).await;
+    rig.wait("every shard has a leader", |rig| {
+        (0..3).all(|shard| rig.leader(shard).is_some())
+    })
+    .await;
     for (shard, through) in [(0, 0), (1, 1), (2, 2)] {
         let leader = rig.wait_leader(shard).await;
         let target = (leader + 1) % 3;
         rig.hand_over(through, shard, target).await;
-        rig.wait("the target leads", |rig| rig.leader(shard) == Some(target)).await;
+        rig.wait("the target leads", |rig| rig.leader(shard) == Some(target))
+            .await;
         let target = rig.id(target);
         let known = |rig: &Rig, slot| rig.shards(slot)[shard].leader.map(|leader| leader.0);
-        rig.wait("the change is known", |rig| (0..3).all(|slot| known(rig, slot) == Some(target))).await;
+        rig.wait("the change is known", |rig| {
+            (0..3).all(|slot| known(rig, slot) == Some(target))
+        })
+        .await;
     }
     let refused = async |request| rig.cluster_client(0).hand_over(request).await.unwrap_err();
-    let no_shard = refused(v1::HandOverRequest { shard: 99, node_id: 1 }).await;
+    let no_shard = refused(v1::HandOverRequest {
+        shard: 99,
+        node_id: 1,
+    })
+    .await;
     assert!(no_shard.message().contains("no shard"), "{no_shard}");
-    let no_node = refused(v1::HandOverRequest { shard: 0, node_id: 9 }).await;
+    let no_node = refused(v1::HandOverRequest {
+        shard: 0,
+        node_id: 9,
+    })
+    .await;
     assert!(no_node.message().contains("is not a voter"), "{no_node}");
 }
 
@@ -158,14 +204,20 @@ async fn removing_a_needed_voter_requires_force() {
     let mut rig = filled(0).await;
     let gone = slot_of(&rig, 3);
     rig.stop(gone).await;
-    rig.wait("two nodes lead all shards", |rig| (0..3).all(|shard| rig.leader(shard).is_some())).await;
+    rig.wait("two nodes lead all shards", |rig| {
+        (0..3).all(|shard| rig.leader(shard).is_some())
+    })
+    .await;
     // Must fail through every node, whichever shards it leads, because one of the two remaining voters would be down.
     for through in rig.taken() {
         let deadline = std::time::Instant::now() + PATIENCE;
         loop {
             let refused = remove(&rig, through, 2, false).await.unwrap_err();
             assert_eq!(refused.code(), Code::FailedPrecondition, "{refused}");
-            if refused.message().contains("only 1 of the 2 other voters respond; set force") {
+            if refused
+                .message()
+                .contains("only 1 of the 2 other voters respond; set force")
+            {
                 break;
             }
             assert!(std::time::Instant::now() < deadline, "{refused}");
@@ -176,7 +228,10 @@ async fn removing_a_needed_voter_requires_force() {
     rig.wait_members(&[(1, true), (2, true)]).await;
     // The next removal leaves one voter; the last one cannot be removed.
     remove(&rig, slot_of(&rig, 1), 2, true).await.unwrap();
-    rig.wait("one node is left", |rig| rig.known(slot_of(rig, 1)) == [(1, true)]).await;
+    rig.wait("one node is left", |rig| {
+        rig.known(slot_of(rig, 1)) == [(1, true)]
+    })
+    .await;
     let last = remove(&rig, slot_of(&rig, 1), 1, true).await.unwrap_err();
     assert!(last.message().contains("last voter"), "{last}");
 }
@@ -193,7 +248,9 @@ async fn settled_metrics(rig: &mut Rig) -> Vec<String> {
         }
         let count = |name: &str, value: &str| {
             let lines = texts.iter().flat_map(|text| text.lines());
-            lines.filter(|line| line.starts_with(name) && line.ends_with(value)).count()
+            lines
+                .filter(|line| line.starts_with(name) && line.ends_with(value))
+                .count()
         };
         if count("kvindex_shard_led{", " 1") == shards
             && count("kvindex_shard_has_leader{", " 1") == 3 * shards
@@ -213,19 +270,29 @@ async fn metrics_show_the_shards_their_leaders_and_the_log() {
     let mut led = 0;
     for (slot, text) in settled_metrics(&mut rig).await.into_iter().enumerate() {
         let value = |name: &str| {
-            let found = text.lines().find_map(|line| line.strip_prefix(name)?.trim().parse::<f64>().ok());
+            let found = text
+                .lines()
+                .find_map(|line| line.strip_prefix(name)?.trim().parse::<f64>().ok());
             found.unwrap_or_else(|| panic!("{name} not in\n{text}"))
         };
         let shards = rig.shards(slot).len();
         let of_shards = |name: &str| -> Vec<f64> {
-            (0..shards).map(|shard| value(&format!("kvindex_{name}{{shard=\"{shard}\"}} "))).collect()
+            (0..shards)
+                .map(|shard| value(&format!("kvindex_{name}{{shard=\"{shard}\"}} ")))
+                .collect()
         };
         assert_eq!(of_shards("shard_has_leader"), vec![1.0; shards]);
         assert_eq!(of_shards("shard_behind_entries"), vec![0.0; shards]);
         assert!(of_shards("shard_term").iter().all(|term| *term >= 1.0));
-        let leads = of_shards("shard_led").iter().filter(|led| **led > 0.0).count();
+        let leads = of_shards("shard_led")
+            .iter()
+            .filter(|led| **led > 0.0)
+            .count();
         led += leads;
-        assert!(value("kvindex_cluster_nodes{vote=\"yes\"} ") > 2.0 && value("kvindex_cluster_size ") > 2.0);
+        assert!(
+            value("kvindex_cluster_nodes{vote=\"yes\"} ") > 2.0
+                && value("kvindex_cluster_size ") > 2.0
+        );
         assert!(
             value("kvindex_log_commit_seconds_count ") > 0.0
                 && value("kvindex_log_written_bytes_total ") > 0.0

@@ -32,8 +32,13 @@ async fn check_restart(log_store: BackendKind, snapshots: bool) {
                 cluster.replica().unwrap().snapshot(shard).await.unwrap();
             }
         }
-        let has = |rig: &Rig, slot| rig.shards(slot).iter().all(|shard| shard.snapshot.is_some());
-        rig.wait("snapshots", |rig| (0..3).all(|slot| has(rig, slot))).await;
+        let has = |rig: &Rig, slot| {
+            rig.shards(slot)
+                .iter()
+                .all(|shard| shard.snapshot.is_some())
+        };
+        rig.wait("snapshots", |rig| (0..3).all(|slot| has(rig, slot)))
+            .await;
         // Add log entries behind the snapshots.
         fill(&mut rig, 2).await;
     }
@@ -50,7 +55,10 @@ async fn check_restart(log_store: BackendKind, snapshots: bool) {
         let answer = rig.node(slot).find(prompt(tokens(48))).await;
         assert_eq!(answer.workers.len(), 6);
         // Every round stores three blocks and removes the third.
-        assert!(blocks(&answer).iter().all(|(_, held)| *held == 2), "{answer:?}");
+        assert!(
+            blocks(&answer).iter().all(|(_, held)| *held == 2),
+            "{answer:?}"
+        );
     }
     // The cluster accepts further events.
     let next = if snapshots { 4 } else { 2 };
@@ -81,7 +89,9 @@ async fn node_without_a_data_directory_rejoins_with_a_new_id_and_the_whole_index
     fill(&mut rig, 0).await;
     let before = rig.wait_equal().await;
     rig.stop(0).await;
-    rig.start_as(0, |cluster| cluster.data_dir = None).await.unwrap();
+    rig.start_as(0, |cluster| cluster.data_dir = None)
+        .await
+        .unwrap();
     rig.wait_ready().await;
     assert_eq!((rig.id(0), rig.wait_equal().await), (4, before));
 }

@@ -34,7 +34,11 @@ pub(crate) struct Folder(PathBuf);
 impl Folder {
     pub(crate) fn new() -> Self {
         static NEXT: AtomicU32 = AtomicU32::new(0);
-        let name = format!("cluster-{}-{}", std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
+        let name = format!(
+            "cluster-{}-{}",
+            std::process::id(),
+            NEXT.fetch_add(1, Ordering::Relaxed)
+        );
         let path = Path::new(env!("CARGO_TARGET_TMPDIR")).join(name);
         let _ = std::fs::remove_dir_all(&path);
         std::fs::create_dir_all(&path).unwrap();
@@ -63,7 +67,9 @@ pub(crate) struct Slot {
 
 impl std::fmt::Debug for Server {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Server").field("running", &self.running).finish_non_exhaustive()
+        f.debug_struct("Server")
+            .field("running", &self.running)
+            .finish_non_exhaustive()
     }
 }
 
@@ -98,7 +104,11 @@ impl Rig {
     /// Creates a rig with `slots` slots and no running nodes.
     pub(crate) fn of(slots: usize) -> Self {
         wait_for_a_core();
-        let mut rig = Self { slots: Vec::new(), discovery: None, tls: TlsConfig::default() };
+        let mut rig = Self {
+            slots: Vec::new(),
+            discovery: None,
+            tls: TlsConfig::default(),
+        };
         rig.add_slots(slots);
         rig
     }
@@ -107,7 +117,12 @@ impl Rig {
     pub(crate) fn add_slots(&mut self, more: usize) {
         for _ in 0..more {
             let public = free_ports(2);
-            self.slots.push(Slot { public, peer: public + 1, data: Folder::new(), node: None });
+            self.slots.push(Slot {
+                public,
+                peer: public + 1,
+                data: Folder::new(),
+                node: None,
+            });
         }
     }
 
@@ -127,7 +142,9 @@ impl Rig {
     pub(crate) fn config(&self, slot: usize, change: impl FnOnce(&mut ClusterConfig)) -> Config {
         let mut cluster = ClusterConfig {
             listen: Some(self.peer_address(slot).parse().unwrap()),
-            peers: (0..self.slots.len()).map(|slot| self.peer_address(slot)).collect(),
+            peers: (0..self.slots.len())
+                .map(|slot| self.peer_address(slot))
+                .collect(),
             shards: Some(SHARDS),
             data_dir: Some(self.slots[slot].data.path().to_owned()),
             ..ClusterConfig::default()
@@ -159,7 +176,8 @@ impl Rig {
 
     /// Starts all nodes at the same time.
     pub(crate) async fn start_all(&mut self, change: impl Fn(&mut ClusterConfig)) {
-        let configs = (0..self.slots.len()).map(|slot| (self.config(slot, &change), self.slots[slot].public));
+        let configs =
+            (0..self.slots.len()).map(|slot| (self.config(slot, &change), self.slots[slot].public));
         let nodes = join_all(configs.map(|(config, port)| started(config, port))).await;
         for (slot, node) in self.slots.iter_mut().zip(nodes) {
             slot.node = Some(node.unwrap());
@@ -167,7 +185,11 @@ impl Rig {
     }
 
     /// Starts some nodes at the same time with changed configurations.
-    pub(crate) async fn start_some(&mut self, slots: Range<usize>, change: impl Fn(usize, &mut Config)) {
+    pub(crate) async fn start_some(
+        &mut self,
+        slots: Range<usize>,
+        change: impl Fn(usize, &mut Config),
+    ) {
         let configs = slots.clone().map(|slot| {
             let mut config = self.config(slot, |_| ());
             change(slot, &mut config);
@@ -180,14 +202,24 @@ impl Rig {
     }
 
     pub(crate) async fn stop(&mut self, slot: usize) {
-        self.slots[slot].node.take().unwrap().running.shutdown().await.unwrap();
+        self.slots[slot]
+            .node
+            .take()
+            .unwrap()
+            .running
+            .shutdown()
+            .await
+            .unwrap();
         self.wait_unlocked(slot).await;
     }
 
     /// Waits until a stopped node's last task has dropped the log. A process would release the lock when it exits.
     async fn wait_unlocked(&self, slot: usize) {
-        let Ok(lock) = std::fs::File::open(self.slots[slot].data.path().join("log/lock")) else { return };
-        self.wait("the log's lock", |_| lock.try_lock().is_ok()).await;
+        let Ok(lock) = std::fs::File::open(self.slots[slot].data.path().join("log/lock")) else {
+            return;
+        };
+        self.wait("the log's lock", |_| lock.try_lock().is_ok())
+            .await;
         lock.unlock().unwrap();
     }
 
@@ -213,7 +245,9 @@ impl Rig {
 
     /// Returns the slots with running nodes.
     pub(crate) fn taken(&self) -> Vec<usize> {
-        (0..self.slots.len()).filter(|slot| self.slots[*slot].node.is_some()).collect()
+        (0..self.slots.len())
+            .filter(|slot| self.slots[*slot].node.is_some())
+            .collect()
     }
 
     pub(crate) fn running(&self, slot: usize) -> &RunningApp {
@@ -232,7 +266,9 @@ impl Rig {
     /// Returns the node's id, or 0 if it has none yet.
     pub(crate) fn id(&self, slot: usize) -> u64 {
         let cluster = self.server(slot).running.cluster();
-        cluster.replica().map_or(0, |replica| replica.identity().node.0)
+        cluster
+            .replica()
+            .map_or(0, |replica| replica.identity().node.0)
     }
 
     /// Returns what the node waits for before it is a member.
@@ -242,7 +278,11 @@ impl Rig {
 
     /// Returns the slot that leads a shard, according to the leader itself.
     pub(crate) fn leader(&self, shard: usize) -> Option<usize> {
-        let leads = |slot: &usize| self.shards(*slot).get(shard).is_some_and(|s| s.role == Role::Leader);
+        let leads = |slot: &usize| {
+            self.shards(*slot)
+                .get(shard)
+                .is_some_and(|s| s.role == Role::Leader)
+        };
         self.taken().into_iter().find(leads)
     }
 
@@ -263,24 +303,45 @@ impl Rig {
     }
 
     pub(crate) async fn status(&self, slot: usize) -> v1::ClusterStatusResponse {
-        let request = v1::ClusterStatusRequest { digests: true, probe: false };
-        self.cluster_client(slot).cluster_status(request).await.unwrap().into_inner()
+        let request = v1::ClusterStatusRequest {
+            digests: true,
+            probe: false,
+        };
+        self.cluster_client(slot)
+            .cluster_status(request)
+            .await
+            .unwrap()
+            .into_inner()
     }
 
     /// Returns the applied entry and the digest of each shard on a node.
     pub(crate) async fn digests(&self, slot: usize) -> Vec<(Option<u64>, Option<u64>)> {
-        self.status(slot).await.shards.iter().map(|shard| (shard.applied, shard.digest)).collect()
+        self.status(slot)
+            .await
+            .shards
+            .iter()
+            .map(|shard| (shard.applied, shard.digest))
+            .collect()
     }
 
     /// Returns (id, is voter) of all nodes in the directory as a node sees it.
     pub(crate) fn known(&self, slot: usize) -> Vec<(u64, bool)> {
         let directory = self.server(slot).running.cluster().directory();
-        directory.nodes().map(|(id, known)| (id.0, known.voter)).collect()
+        directory
+            .nodes()
+            .map(|(id, known)| (id.0, known.voter))
+            .collect()
     }
 
     /// Returns (id, is voter) of the members of every shard as a node sees them.
     pub(crate) fn members(&self, slot: usize) -> Vec<Vec<(u64, bool)>> {
-        let of = |shard: ShardStatus| shard.members.iter().map(|(id, m)| (id.0, m.voter)).collect();
+        let of = |shard: ShardStatus| {
+            shard
+                .members
+                .iter()
+                .map(|(id, m)| (id.0, m.voter))
+                .collect()
+        };
         self.shards(slot).into_iter().map(of).collect()
     }
 
@@ -289,8 +350,10 @@ impl Rig {
         while !condition(self) {
             if Instant::now() >= deadline {
                 let slots = self.taken();
-                let states: Vec<_> =
-                    slots.iter().map(|slot| (slot, self.known(*slot), self.shards(*slot))).collect();
+                let states: Vec<_> = slots
+                    .iter()
+                    .map(|slot| (slot, self.known(*slot), self.shards(*slot)))
+                    .collect();
                 panic!("{what}: {states:#?}");
             }
             tokio::time::sleep(Duration::from_millis(10)).await;
@@ -301,7 +364,10 @@ impl Rig {
     /// machine elections happen now and then.
     pub(crate) async fn hand_over(&self, through: usize, shard: usize, target: usize) {
         let deadline = Instant::now() + PATIENCE;
-        let request = v1::HandOverRequest { shard: shard as u32, node_id: self.id(target) };
+        let request = v1::HandOverRequest {
+            shard: shard as u32,
+            node_id: self.id(target),
+        };
         while let Err(refused) = self.cluster_client(through).hand_over(request).await {
             assert_eq!(refused.code(), Code::Unavailable, "{refused}");
             assert!(Instant::now() < deadline, "{refused}");
@@ -311,11 +377,18 @@ impl Rig {
 
     /// Waits until all running nodes are ready and have the complete directory.
     pub(crate) async fn wait_ready(&self) {
-        self.wait("the directory", |rig| rig.taken().iter().all(|slot| !rig.known(*slot).is_empty())).await;
+        self.wait("the directory", |rig| {
+            rig.taken().iter().all(|slot| !rig.known(*slot).is_empty())
+        })
+        .await;
         for slot in self.taken() {
             let deadline = Instant::now() + PATIENCE;
             while self.server(slot).http("GET", "/readyz", "").await.0 != 200 {
-                assert!(Instant::now() < deadline, "node {slot} is not ready: {:#?}", self.shards(slot));
+                assert!(
+                    Instant::now() < deadline,
+                    "node {slot} is not ready: {:#?}",
+                    self.shards(slot)
+                );
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         }
@@ -330,7 +403,11 @@ impl Rig {
                 all.push(self.digests(slot).await);
             }
             if all.windows(2).all(|pair| pair[0] == pair[1]) {
-                return all.swap_remove(0).into_iter().map(|(_, digest)| digest).collect();
+                return all
+                    .swap_remove(0)
+                    .into_iter()
+                    .map(|(_, digest)| digest)
+                    .collect();
             }
             assert!(Instant::now() < deadline, "nodes differ: {all:#?}");
             tokio::time::sleep(Duration::from_millis(20)).await;
@@ -345,16 +422,25 @@ impl Rig {
                 && rig.shards(*slot).iter().all(|shard| !shard.changing_voters)
         };
         let what = format!("members {expected:?}");
-        self.wait(&what, |rig| rig.taken().iter().all(|slot| as_expected(rig, slot))).await;
+        self.wait(&what, |rig| {
+            rig.taken().iter().all(|slot| as_expected(rig, slot))
+        })
+        .await;
     }
 }
 
 async fn started(config: Config, port: u16) -> Result<Server, StartError> {
-    let listener = tokio::net::TcpListener::bind(("127.0.0.1", port)).await.unwrap();
+    let listener = tokio::net::TcpListener::bind(("127.0.0.1", port))
+        .await
+        .unwrap();
     let running = App::start(config, listener).await?;
     let channel = channel(&format!("http://{}", running.local_addr()));
     let query = QueryServiceClient::new(channel.clone()).max_decoding_message_size(64 << 20);
-    Ok(Server { running, query, ingest: IngestServiceClient::new(channel) })
+    Ok(Server {
+        running,
+        query,
+        ingest: IngestServiceClient::new(channel),
+    })
 }
 
 fn channel(url: &str) -> Channel {

@@ -20,7 +20,13 @@ fn tls(folder: &Folder, name: Option<&str>) -> TlsConfig {
         key: named("tls.peer_key", "key.pem"),
         ca: Some(named("tls.peer_ca", "ca.pem")),
     };
-    TlsConfig { peer: Some(PeerTlsConfig { files, name: name.map(str::to_owned) }), public: None }
+    TlsConfig {
+        peer: Some(PeerTlsConfig {
+            files,
+            name: name.map(str::to_owned),
+        }),
+        public: None,
+    }
 }
 
 /// Checks that a batch accepted by one node reaches all.
@@ -34,7 +40,8 @@ async fn check_replication(rig: &mut Rig, id: &str) {
 /// Waits until a node's attempt to join has failed.
 async fn wait_rejected(rig: &Rig, slot: usize) {
     let reason = |rig: &Rig| rig.running(slot).cluster().not_joined_reason();
-    rig.wait("the attempt to join fails", |rig| !reason(rig).is_empty()).await;
+    rig.wait("the attempt to join fails", |rig| !reason(rig).is_empty())
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -52,27 +59,46 @@ async fn nodes_without_a_valid_certificate_cannot_join() {
     // Without TLS and with a certificate of another CA, the node gets no reply and the cluster does not change.
     let address = rig.peer_address(0);
     let ask = GrpcTransport::default();
-    let error = ask.call(&address, Bytes::from_static(b"x"), PATIENCE).await.unwrap_err();
-    assert!(error.to_string().contains("requires TLS: set tls.peer_cert"), "{error}");
+    let error = ask
+        .call(&address, Bytes::from_static(b"x"), PATIENCE)
+        .await
+        .unwrap_err();
+    assert!(
+        error
+            .to_string()
+            .contains("requires TLS: set tls.peer_cert"),
+        "{error}"
+    );
     let foreign = Folder::of(&other.sign(&["peers.test"]), &ca);
     rig.tls = tls(&foreign, Some("peers.test"));
     rig.start(3).await;
     wait_rejected(&rig, 3).await;
-    assert_eq!((rig.id(3), rig.known(0).len()), (0, 3), "a node with a foreign certificate must not join");
+    assert_eq!(
+        (rig.id(3), rig.known(0).len()),
+        (0, 3),
+        "a node with a foreign certificate must not join"
+    );
     rig.stop(3).await;
     // A certificate of the same CA without a node's name, like that of a client.
     let client = Folder::of(&ca.sign(&["router.test"]), &ca);
     rig.tls = tls(&client, Some("peers.test"));
     rig.start(3).await;
     wait_rejected(&rig, 3).await;
-    assert_eq!((rig.id(3), rig.known(0).len()), (0, 3), "a node with a client's certificate must not join");
+    assert_eq!(
+        (rig.id(3), rig.known(0).len()),
+        (0, 3),
+        "a node with a client's certificate must not join"
+    );
     rig.stop(3).await;
     check_replication(&mut rig, "w-2").await;
 
     // The same slot with a valid certificate.
     rig.tls = tls(&folder, Some("peers.test"));
     rig.start(3).await;
-    rig.wait("the fourth node", |rig| rig.id(3) > 0 && rig.known(0).len() == 4).await;
+    rig.wait("the fourth node", |rig| {
+        rig.id(3) > 0 && rig.known(0).len() == 4
+    })
+    .await;
     rig.stop_all().await;
 }
 
@@ -119,6 +145,9 @@ async fn expired_certificate_prevents_startup() {
     let mut rig = Rig::of(1);
     rig.tls = tls(&folder, None);
     let error = rig.start_as(0, |_| ()).await.unwrap_err().to_string();
-    assert!(error.contains("tls.peer_cert") && error.contains("expired on"), "{error}");
+    assert!(
+        error.contains("tls.peer_cert") && error.contains("expired on"),
+        "{error}"
+    );
     let _ = api_server::BLOCK;
 }

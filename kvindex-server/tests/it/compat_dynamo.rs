@@ -15,12 +15,27 @@ fn registration(engine: &Engine, instance: u64, rank: u32) -> Value {
 }
 
 async fn registered(server: &Server, engine: &Engine, body: &Value) {
-    assert_eq!(server.post("/register", body).await, (201, json!({"status": "ok"})));
+    assert_eq!(
+        server.post("/register", body).await,
+        (201, json!({"status": "ok"}))
+    );
     engine.wait_for_listener();
 }
 
-fn stored<'a>(medium: &'a str, hashes: &'a [u64], parent: Option<u64>, tokens: &'a [u32]) -> Stored<'a> {
-    Stored { medium, hashes, parent, tokens, block_size: 4, lora: None }
+fn stored<'a>(
+    medium: &'a str,
+    hashes: &'a [u64],
+    parent: Option<u64>,
+    tokens: &'a [u32],
+) -> Stored<'a> {
+    Stored {
+        medium,
+        hashes,
+        parent,
+        tokens,
+        block_size: 4,
+        lora: None,
+    }
 }
 
 fn query(tokens: &[u32]) -> Value {
@@ -36,8 +51,10 @@ async fn two_instances() -> (Server, Vec<Engine>, Vec<u32>) {
         registered(&server, engine, &registration(engine, instance, 0)).await;
     }
     let tokens: Vec<u32> = (100..112).collect();
-    engines[0]
-        .publish(&[stored("GPU", &[1, 2], None, &tokens[..8]), stored("CPU", &[3], Some(2), &tokens[8..])]);
+    engines[0].publish(&[
+        stored("GPU", &[1, 2], None, &tokens[..8]),
+        stored("CPU", &[3], Some(2), &tokens[8..]),
+    ]);
     engines[1].publish(&[stored("GPU", &[1, 2], None, &tokens[..8])]);
     (server, engines, tokens)
 }
@@ -55,7 +72,10 @@ async fn queries_by_tokens_and_by_local_hashes_agree() {
     // Local hashes are signed and independent of earlier blocks.
     let by_hash = by_hash(&tokens, 4);
     let locals = by_hash["block_hashes"].as_array().unwrap();
-    assert!(locals.iter().any(|hash| hash.as_i64() < Some(0)), "a negative hash is among them: {locals:?}");
+    assert!(
+        locals.iter().any(|hash| hash.as_i64() < Some(0)),
+        "a negative hash is among them: {locals:?}"
+    );
     until(&server, "/query_by_hash", &by_hash, &two_answers()).await;
     // A null salt is accepted like a missing one; other salts are rejected.
     let mut salted = by_hash.clone();
@@ -97,22 +117,48 @@ async fn conflicting_registrations_return_dynamos_errors() {
     registered(&server, &engines[1], &registration(&engines[1], 7, 1)).await;
     let refused = async |change: Value| {
         let mut body = registration(&engines[2], 7, 2);
-        body.as_object_mut().unwrap().extend(change.as_object().unwrap().clone());
+        body.as_object_mut()
+            .unwrap()
+            .extend(change.as_object().unwrap().clone());
         let (status, answer) = server.post("/register", &body).await;
-        (status, answer["error"].as_str().unwrap_or_else(|| panic!("{answer}")).to_owned())
+        (
+            status,
+            answer["error"]
+                .as_str()
+                .unwrap_or_else(|| panic!("{answer}"))
+                .to_owned(),
+        )
     };
     let error = |status: u16, text: &str| (status, text.to_owned());
     let twice = error(409, "instance 7 dp_rank 1 already registered");
     assert_eq!(refused(json!({"dp_rank": 1})).await, twice);
-    let elsewhere = error(409, "instance 7 is already registered for model=m routing_group=default");
+    let elsewhere = error(
+        409,
+        "instance 7 is already registered for model=m routing_group=default",
+    );
     assert_eq!(refused(json!({"model_name": "n"})).await, elsewhere);
     let size = "block_size mismatch for model=m routing_group=default: existing=4, requested=8";
-    assert_eq!(refused(json!({"instance_id": 9, "block_size": 8})).await, error(409, size));
+    assert_eq!(
+        refused(json!({"instance_id": 9, "block_size": 8})).await,
+        error(409, size)
+    );
     // An identical registration is a conflict too.
-    let (status, answer) = server.post("/register", &registration(&engines[0], 7, 0)).await;
-    assert_eq!((status, answer), (409, json!({"error": "instance 7 dp_rank 0 already registered"})));
+    let (status, answer) = server
+        .post("/register", &registration(&engines[0], 7, 0))
+        .await;
+    assert_eq!(
+        (status, answer),
+        (
+            409,
+            json!({"error": "instance 7 dp_rank 0 already registered"})
+        )
+    );
     assert_eq!(refused(json!({"endpoint": "tcp://*:1"})).await.0, 400);
-    for wrong in [json!({"instance_id": "seven"}), json!({"block_size": -1}), json!({"endpoint": null})] {
+    for wrong in [
+        json!({"instance_id": "seven"}),
+        json!({"block_size": -1}),
+        json!({"endpoint": null}),
+    ] {
         assert_eq!(refused(wrong.clone()).await.0, 422, "{wrong}");
     }
     assert_eq!(server.http("POST", "/register", "{").await.0, 400);
@@ -124,9 +170,15 @@ async fn workers_are_listed_and_unregistered_by_rank_or_instance() {
     let engines = [Engine::start(0), Engine::start(1)];
     registered(&server, &engines[0], &registration(&engines[0], 7, 0)).await;
     registered(&server, &engines[1], &registration(&engines[1], 7, 1)).await;
-    let (status, listed) = server.http("GET", "/workers?model_name=m&routing_group=default", "").await;
+    let (status, listed) = server
+        .http("GET", "/workers?model_name=m&routing_group=default", "")
+        .await;
     let listed: Value = serde_json::from_str(&listed).unwrap();
-    assert_eq!((status, listed.as_array().unwrap().len()), (200, 1), "{listed}");
+    assert_eq!(
+        (status, listed.as_array().unwrap().len()),
+        (200, 1),
+        "{listed}"
+    );
     assert_eq!(
         keys(&listed[0]),
         [
@@ -140,26 +192,54 @@ async fn workers_are_listed_and_unregistered_by_rank_or_instance() {
             "status"
         ]
     );
-    assert_eq!((&listed[0]["instance_id"], &listed[0]["block_size"]), (&json!(7), &json!(4)));
-    assert_eq!(listed[0]["endpoints"], json!({"0": engines[0].endpoint, "1": engines[1].endpoint}));
+    assert_eq!(
+        (&listed[0]["instance_id"], &listed[0]["block_size"]),
+        (&json!(7), &json!(4))
+    );
+    assert_eq!(
+        listed[0]["endpoints"],
+        json!({"0": engines[0].endpoint, "1": engines[1].endpoint})
+    );
     assert_eq!(keys(&listed[0]["listeners"]["1"]), ["endpoint", "status"]);
-    assert_eq!(server.http("GET", "/workers?model_name=n", "").await, (200, "[]".into()));
-    assert_eq!(server.http("GET", "/health", "").await, (200, String::new()));
+    assert_eq!(
+        server.http("GET", "/workers?model_name=n", "").await,
+        (200, "[]".into())
+    );
+    assert_eq!(
+        server.http("GET", "/health", "").await,
+        (200, String::new())
+    );
     let leave = |rank: Option<u32>| json!({"instance_id": 7, "model_name": "m", "routing_group": "default", "dp_rank": rank});
-    assert_eq!(server.post("/unregister", &leave(Some(1))).await, (200, json!({"status": "ok"})));
+    assert_eq!(
+        server.post("/unregister", &leave(Some(1))).await,
+        (200, json!({"status": "ok"}))
+    );
     let (status, answer) = server.post("/unregister", &leave(Some(1))).await;
-    assert_eq!((status, answer), (404, json!({"error": "instance 7 dp_rank 1 not found"})));
-    assert_eq!(server.post("/unregister", &leave(None)).await, (200, json!({"status": "ok"})));
-    let (status, answer) = server.post("/unregister", &json!({"instance_id": 7, "model_name": "m"})).await;
-    assert_eq!((status, answer), (404, json!({"error": "instance 7 not found"})));
+    assert_eq!(
+        (status, answer),
+        (404, json!({"error": "instance 7 dp_rank 1 not found"}))
+    );
+    assert_eq!(
+        server.post("/unregister", &leave(None)).await,
+        (200, json!({"status": "ok"}))
+    );
+    let (status, answer) = server
+        .post("/unregister", &json!({"instance_id": 7, "model_name": "m"}))
+        .await;
+    assert_eq!(
+        (status, answer),
+        (404, json!({"error": "instance 7 not found"}))
+    );
     assert_eq!(server.http("GET", "/workers", "").await, (200, "[]".into()));
 }
 
 /// Returns a query by the local hashes of blocks of `size` tokens.
 fn by_hash(tokens: &[u32], size: usize) -> Value {
     let mut hasher = BlockHasher::new();
-    let locals: Vec<i64> =
-        tokens.chunks_exact(size).map(|block| hasher.local(block, &[]).0.cast_signed()).collect();
+    let locals: Vec<i64> = tokens
+        .chunks_exact(size)
+        .map(|block| hasher.local(block, &[]).0.cast_signed())
+        .collect();
     json!({"block_hashes": locals, "model_name": "m"})
 }
 
@@ -172,26 +252,58 @@ async fn queries_by_local_hashes_use_each_engines_block_size() {
     for (instance, size) in [(7, 4), (8, 8), (9, 24)] {
         let mut engine = Engine::start(0);
         registered(&server, &engine, &registration(&engine, instance, 0)).await;
-        until(&server, "/query_by_hash", &by_hash(&tokens, size), &no_match).await;
+        until(
+            &server,
+            "/query_by_hash",
+            &by_hash(&tokens, size),
+            &no_match,
+        )
+        .await;
         let hashes: Vec<u64> = (1..=48 / size as u64).collect();
-        engine.publish(&[Stored { block_size: size as u32, ..stored("GPU", &hashes, None, &tokens) }]);
-        let held = json!({"longest_matched": 48, "gpu": 48, "dp": {"0": 48}, "cpu": 48, "disk": 48});
+        engine.publish(&[Stored {
+            block_size: size as u32,
+            ..stored("GPU", &hashes, None, &tokens)
+        }]);
+        let held =
+            json!({"longest_matched": 48, "gpu": 48, "dp": {"0": 48}, "cpu": 48, "disk": 48});
         let name = instance.to_string();
-        let found = json!({"scores": {&name: {"0": 48}}, "frequencies": [], "instances": {&name: held}});
+        let found =
+            json!({"scores": {&name: {"0": 48}}, "frequencies": [], "instances": {&name: held}});
         until(&server, "/query_by_hash", &by_hash(&tokens, size), &found).await;
     }
     // A worker registered through the native API, without a block size, is listed under its own name.
-    server.register_as(kvindex_proto::v1::RegisterRequest { model: "m".into(), ..worker("native") }).await;
+    server
+        .register_as(kvindex_proto::v1::RegisterRequest {
+            model: "m".into(),
+            ..worker("native")
+        })
+        .await;
     server.push("native", 0, vec![pushed(3)]).await;
     let (status, answer) = server.post("/query_by_hash", &by_hash(&tokens, 16)).await;
-    assert_eq!((status, &answer["instances"]["native"]["longest_matched"]), (200, &json!(48)), "{answer}");
+    assert_eq!(
+        (status, &answer["instances"]["native"]["longest_matched"]),
+        (200, &json!(48)),
+        "{answer}"
+    );
     // One more block size exceeds the limit per query. The error lists the sizes.
-    server.register_as(kvindex_proto::v1::RegisterRequest { model: "m".into(), ..worker("fifth") }).await;
-    let event = kvindex_proto::v1::PublishEvent { block_size: 48, block_hashes: vec![1], ..pushed(3) };
+    server
+        .register_as(kvindex_proto::v1::RegisterRequest {
+            model: "m".into(),
+            ..worker("fifth")
+        })
+        .await;
+    let event = kvindex_proto::v1::PublishEvent {
+        block_size: 48,
+        block_hashes: vec![1],
+        ..pushed(3)
+    };
     server.push("fifth", 0, vec![event]).await;
     let (status, answer) = server.post("/query_by_hash", &by_hash(&[9; 48], 48)).await;
     let error = answer["error"].as_str().unwrap_or_default();
-    assert!(status == 400 && error.contains("[4, ") && error.contains("query by token_ids"), "{answer}");
+    assert!(
+        status == 400 && error.contains("[4, ") && error.contains("query by token_ids"),
+        "{answer}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -200,12 +312,13 @@ async fn trust_covers_only_the_instances_in_the_answer() {
     until(&server, "/query", &query(&tokens), &two_answers()).await;
     let trust = async |question: Value| {
         let body = question.to_string().into_bytes();
-        call(&server, "POST", "/query", ("application/json", ""), body).await.trust
+        call(&server, "POST", "/query", ("application/json", ""), body)
+            .await
+            .trust
     };
     assert_eq!(trust(query(&tokens)).await, "live");
     // An instance without a connection lowers only the trust of answers without a match, which rest on all instances.
-    let silent =
-        json!({"instance_id": 9, "endpoint": "tcp://127.0.0.1:1", "model_name": "m", "block_size": 4});
+    let silent = json!({"instance_id": 9, "endpoint": "tcp://127.0.0.1:1", "model_name": "m", "block_size": 4});
     assert_eq!(server.post("/register", &silent).await.0, 201);
     assert_eq!(trust(query(&tokens)).await, "live");
     assert_eq!(trust(query(&[9, 9, 9, 9])).await, "pending");
@@ -227,7 +340,13 @@ async fn name_of_the_model_field_selects_dynamo_or_mooncake() {
     // Both APIs use the same index, so each sees the other's registrations.
     let question = json!({"model": "m", "token_ids": tokens, "block_size": 4});
     let (_, answer) = server.post("/query", &question).await;
-    assert_eq!((&answer["default"]["7"]["GPU"], &answer["default"]["a"]["GPU"]), (&json!(4), &json!(0)));
+    assert_eq!(
+        (
+            &answer["default"]["7"]["GPU"],
+            &answer["default"]["a"]["GPU"]
+        ),
+        (&json!(4), &json!(0))
+    );
     let (_, metrics) = server.http("GET", "/metrics", "").await;
     for line in [
         r#"kvindex_api_calls_total{method="dynamo_register",transport="http",code="ok"} 1"#,
@@ -235,28 +354,64 @@ async fn name_of_the_model_field_selects_dynamo_or_mooncake() {
         r#"kvindex_api_calls_total{method="mooncake_query",transport="http",code="ok"} 1"#,
         r#"kvindex_api_calls_total{method="dynamo_query",transport="http",code="ok"}"#,
     ] {
-        assert!(metrics.lines().any(|l| l.starts_with(line)), "{line} not in\n{metrics}");
+        assert!(
+            metrics.lines().any(|l| l.starts_with(line)),
+            "{line} not in\n{metrics}"
+        );
     }
-    assert_eq!(server.post("/unregister", &json!({"instance_id": "a", "dp_rank": 0})).await.0, 200);
-    assert_eq!(server.post("/unregister", &json!({"instance_id": 7, "model_name": "m"})).await.0, 200);
+    assert_eq!(
+        server
+            .post("/unregister", &json!({"instance_id": "a", "dp_rank": 0}))
+            .await
+            .0,
+        200
+    );
+    assert_eq!(
+        server
+            .post("/unregister", &json!({"instance_id": 7, "model_name": "m"}))
+            .await
+            .0,
+        200
+    );
 }
 
 fn token(name: &str, rights: &str, tenants: &str) -> String {
-    let digest: String = Sha256::digest(name.as_bytes()).iter().map(|byte| format!("{byte:02x}")).collect();
-    format!("[[tokens]]\nname = {name:?}\nsha256 = {digest:?}\nrights = [{rights}]\ntenants = [{tenants}]\n")
+    let digest: String = Sha256::digest(name.as_bytes())
+        .iter()
+        .map(|byte| format!("{byte:02x}"))
+        .collect();
+    format!(
+        "[[tokens]]\nname = {name:?}\nsha256 = {digest:?}\nrights = [{rights}]\ntenants = [{tenants}]\n"
+    )
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn dialect_calls_require_rights_and_a_permitted_tenant() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("access.toml");
-    let tokens = [token("reader", r#""read""#, r#""a""#), token("admin", r#""read", "admin""#, r#""a""#)];
+    let tokens = [
+        token("reader", r#""read""#, r#""a""#),
+        token("admin", r#""read", "admin""#, r#""a""#),
+    ];
     std::fs::write(&file, tokens.concat()).unwrap();
     let path = file.clone();
-    let server = server_with(Some(MooncakeJson::Rfc), true, |config| config.access.file = Some(path)).await;
+    let server = server_with(Some(MooncakeJson::Rfc), true, |config| {
+        config.access.file = Some(path)
+    })
+    .await;
     let post = async |token: &'static str, path: &'static str, body: Value| {
-        let reply = call(&server, "POST", path, ("application/json", token), body.to_string().into()).await;
-        (reply.status, serde_json::from_slice::<Value>(&reply.bytes).unwrap_or_default())
+        let reply = call(
+            &server,
+            "POST",
+            path,
+            ("application/json", token),
+            body.to_string().into(),
+        )
+        .await;
+        (
+            reply.status,
+            serde_json::from_slice::<Value>(&reply.bytes).unwrap_or_default(),
+        )
     };
     let register = |tenant: &str| {
         json!({"instance_id": 7, "endpoint": "tcp://127.0.0.1:1", "model_name": "m", "block_size": 4,
@@ -268,16 +423,41 @@ async fn dialect_calls_require_rights_and_a_permitted_tenant() {
     assert_eq!(post("reader", "/register", register("a")).await.0, 403);
     assert_eq!(post("admin", "/register", register("b")).await.0, 403);
     // Without a tenant in the request, the caller's only tenant is used; other tenants are rejected.
-    assert_eq!(post("reader", "/query", mooncakes.clone()).await, (200, json!({})));
+    assert_eq!(
+        post("reader", "/query", mooncakes.clone()).await,
+        (200, json!({}))
+    );
     let mut other = mooncakes;
     other["tenant_id"] = "b".into();
     let (status, answer) = post("reader", "/query", other).await;
-    assert!(status == 403 && answer["error"].as_str().unwrap().contains("tenant"), "{answer}");
+    assert!(
+        status == 403 && answer["error"].as_str().unwrap().contains("tenant"),
+        "{answer}"
+    );
     let (status, answer) = post("reader", "/query", dynamos).await;
-    assert_eq!((status, answer), (404, json!({"error": "no indexer for model=m routing_group=a"})));
+    assert_eq!(
+        (status, answer),
+        (
+            404,
+            json!({"error": "no indexer for model=m routing_group=a"})
+        )
+    );
     // Tenants cannot register loopback addresses. The host is checked as in native registrations.
     let (status, answer) = post("admin", "/register", register("a")).await;
-    assert!(status == 403 && answer["error"].as_str().unwrap().contains("127.0.0.1"), "{status} {answer}");
-    assert_eq!(call(&server, "GET", "/health", ("", ""), Vec::new()).await.status, 200);
-    assert_eq!(call(&server, "GET", "/workers", ("", ""), Vec::new()).await.status, 401);
+    assert!(
+        status == 403 && answer["error"].as_str().unwrap().contains("127.0.0.1"),
+        "{status} {answer}"
+    );
+    assert_eq!(
+        call(&server, "GET", "/health", ("", ""), Vec::new())
+            .await
+            .status,
+        200
+    );
+    assert_eq!(
+        call(&server, "GET", "/workers", ("", ""), Vec::new())
+            .await
+            .status,
+        401
+    );
 }

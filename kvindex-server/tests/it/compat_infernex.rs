@@ -33,7 +33,9 @@ async fn filled(change: impl FnOnce(&mut Config)) -> Server {
                 ..worker(id)
             })
             .await;
-        server.push(id, 0, vec![blocks_of(&tokens(512), 0, blocks, medium)]).await;
+        server
+            .push(id, 0, vec![blocks_of(&tokens(512), 0, blocks, medium)])
+            .await;
     }
     server
 }
@@ -63,16 +65,29 @@ async fn pods_are_answered_in_order_with_repeats_and_zeros_for_unknown_ones() {
         ("10.0.0.1", 0.75),
         ("fd00:0::2", 1.0),
     ];
-    let scores = pods.map(|(ip, l1)| json!({"server_ip": ip, "l1_hit_ratio": l1, "l3_hit_ratio": 0.0}));
+    let scores =
+        pods.map(|(ip, l1)| json!({"server_ip": ip, "l1_hit_ratio": l1, "l3_hit_ratio": 0.0}));
     let expected = json!({"server_score_list": scores, "message": "", "status": 0});
-    assert_eq!(server.post(PATH, &request(&pods.map(|(ip, _)| ip), 512)).await, (200, expected));
+    assert_eq!(
+        server
+            .post(PATH, &request(&pods.map(|(ip, _)| ip), 512))
+            .await,
+        (200, expected)
+    );
     assert!(has_counted(&server, "infernex_hit_rate").await);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn ratio_counts_whole_blocks_of_the_router_on_the_best_device_of_a_pod() {
     let server = filled(|_| {}).await;
-    for (length, ratio) in [(0, 0.0), (127, 0.0), (128, 1.0), (511, 1.0), (639, 0.75), (640, 0.6)] {
+    for (length, ratio) in [
+        (0, 0.0),
+        (127, 0.0),
+        (128, 1.0),
+        (511, 1.0),
+        (639, 0.75),
+        (640, 0.6),
+    ] {
         assert_eq!(
             l1(&server, &request(&["10.0.0.1", "10.0.0.3"], length)).await,
             [ratio, 0.0],
@@ -90,7 +105,14 @@ async fn ratio_counts_whole_blocks_of_the_router_on_the_best_device_of_a_pod() {
 async fn each_pod_is_matched_with_its_own_model_unless_one_is_configured() {
     let request = request(&["10.0.0.1", "10.0.0.4"], 512);
     assert_eq!(l1(&filled(|_| {}).await, &request).await, [0.75, 0.5]);
-    assert_eq!(l1(&filled(|config| config.dialects.model = "qwen".into()).await, &request).await, [0.0, 0.5]);
+    assert_eq!(
+        l1(
+            &filled(|config| config.dialects.model = "qwen".into()).await,
+            &request
+        )
+        .await,
+        [0.0, 0.5]
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -102,20 +124,52 @@ async fn errors_have_the_original_status_and_message() {
         ("POST", "{", 400, "invalid JSON: "),
         ("POST", "[]", 400, "invalid JSON: "),
         ("POST", r#"{"model": "llama"}"#, 400, "invalid JSON: "),
-        ("POST", r#"{"body": {"prompt": "a"}}"#, 400, "invalid JSON: "),
-        ("POST", r#"{"body": {"token_ids": [1.5]}}"#, 400, "invalid JSON: "),
+        (
+            "POST",
+            r#"{"body": {"prompt": "a"}}"#,
+            400,
+            "invalid JSON: ",
+        ),
+        (
+            "POST",
+            r#"{"body": {"token_ids": [1.5]}}"#,
+            400,
+            "invalid JSON: ",
+        ),
         ("POST", "{}", 400, "server_ip is required"),
         ("POST", r#"{"server_ip": []}"#, 400, "server_ip is required"),
-        ("POST", r#"{"server_ip": ["a"]}"#, 400, "body.block_size must be > 0"),
-        ("POST", r#"{"server_ip": ["a"], "body": {"block_size": 0}}"#, 400, "body.block_size must be > 0"),
-        ("POST", r#"{"server_ip": ["a"], "body": {"block_size": -1}}"#, 400, "body.block_size must be > 0"),
+        (
+            "POST",
+            r#"{"server_ip": ["a"]}"#,
+            400,
+            "body.block_size must be > 0",
+        ),
+        (
+            "POST",
+            r#"{"server_ip": ["a"], "body": {"block_size": 0}}"#,
+            400,
+            "body.block_size must be > 0",
+        ),
+        (
+            "POST",
+            r#"{"server_ip": ["a"], "body": {"block_size": -1}}"#,
+            400,
+            "body.block_size must be > 0",
+        ),
         ("POST", &large, 413, "request body too large"),
         ("GET", "", 405, "method not allowed"),
     ] {
         let (code, answer) = server.http(method, PATH, body).await;
         let answer = json(&answer);
-        assert_eq!((code, &answer["status"]), (status, &json!(status)), "{answer}");
-        assert!(answer["message"].as_str().unwrap().starts_with(message), "{message}: {answer}");
+        assert_eq!(
+            (code, &answer["status"]),
+            (status, &json!(status)),
+            "{answer}"
+        );
+        assert!(
+            answer["message"].as_str().unwrap().starts_with(message),
+            "{message}: {answer}"
+        );
     }
 }
 
@@ -123,9 +177,19 @@ async fn errors_have_the_original_status_and_message() {
 async fn switch_enables_the_call_and_the_health_bodies() {
     let server = filled(|_| {}).await;
     for path in ["/healthz", "/readyz"] {
-        assert_eq!(server.http("GET", path, "").await, (200, r#"{"status":"ok"}"#.into()));
+        assert_eq!(
+            server.http("GET", path, "").await,
+            (200, r#"{"status":"ok"}"#.into())
+        );
     }
-    assert_eq!(Server::start().await.post(PATH, &request(&["a"], 1)).await.0, 404);
+    assert_eq!(
+        Server::start()
+            .await
+            .post(PATH, &request(&["a"], 1))
+            .await
+            .0,
+        404
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -139,7 +203,17 @@ async fn tokens_and_tenants_are_checked_as_in_native_calls() {
         (&[("authorization", "Bearer theirs")], 403),
         (&[], 401),
     ] {
-        assert_eq!(post(&guarded.server, PATH, headers, &request(&["a"], 1).to_string()).await.0, expected);
+        assert_eq!(
+            post(
+                &guarded.server,
+                PATH,
+                headers,
+                &request(&["a"], 1).to_string()
+            )
+            .await
+            .0,
+            expected
+        );
     }
 }
 

@@ -36,14 +36,21 @@ impl Engine {
     pub(crate) fn start_at(endpoint: &str, rank: u32) -> Self {
         // XPUB reports subscriptions, so that nothing is published before there is a subscriber.
         let socket = zmq::Context::new().socket(zmq::XPUB).unwrap();
-        socket.set_rcvtimeo(PATIENCE.as_millis().try_into().unwrap()).unwrap();
+        socket
+            .set_rcvtimeo(PATIENCE.as_millis().try_into().unwrap())
+            .unwrap();
         socket.set_xpub_verbose(true).unwrap();
         socket.set_linger(0).unwrap();
         // No high-water mark, so that nothing is dropped.
         socket.set_sndhwm(0).unwrap();
         socket.bind(endpoint).unwrap();
         let endpoint = socket.get_last_endpoint().unwrap().unwrap();
-        Self { socket, endpoint, rank, next: 0 }
+        Self {
+            socket,
+            endpoint,
+            rank,
+            next: 0,
+        }
     }
 
     /// Waits until the node has subscribed, or subscribed again.
@@ -65,7 +72,17 @@ impl Engine {
             let (no_id, no_keys) = (None::<u32>, None::<Vec<u32>>);
             let (medium, lora) = (s.medium.to_owned(), s.lora.map(str::to_owned));
             let (hashes, tokens) = (s.hashes.to_vec(), s.tokens.to_vec());
-            ("BlockStored", hashes, s.parent, tokens, s.block_size, no_id, medium, lora, no_keys)
+            (
+                "BlockStored",
+                hashes,
+                s.parent,
+                tokens,
+                s.block_size,
+                no_id,
+                medium,
+                lora,
+                no_keys,
+            )
         };
         let events: Vec<_> = stored.iter().map(event).collect();
         let payload = rmp_serde::to_vec(&(1.0, events, rank)).unwrap();
@@ -85,7 +102,10 @@ pub(crate) async fn server_with(
     change: impl FnOnce(&mut Config),
 ) -> Server {
     let config = config(|config| {
-        (config.dialects.served.mooncake, config.dialects.served.dynamo) = (mooncake, dynamo);
+        (
+            config.dialects.served.mooncake,
+            config.dialects.served.dynamo,
+        ) = (mooncake, dynamo);
         change(config);
     });
     Server::with(config).await
@@ -133,12 +153,20 @@ pub(crate) async fn call(
         }
         let mut response = agent.run(request.body(body).unwrap()).unwrap();
         let header = |name: &str| {
-            let value = response.headers().get(name).map(|value| value.to_str().unwrap().to_owned());
+            let value = response
+                .headers()
+                .get(name)
+                .map(|value| value.to_str().unwrap().to_owned());
             value.unwrap_or_default()
         };
         let (content_type, trust) = (header("content-type"), header("x-kvindex-trust"));
         let status = response.status().as_u16();
-        Reply { status, content_type, trust, bytes: response.body_mut().read_to_vec().unwrap() }
+        Reply {
+            status,
+            content_type,
+            trust,
+            bytes: response.body_mut().read_to_vec().unwrap(),
+        }
     })
     .await
     .unwrap()
@@ -150,21 +178,36 @@ pub(crate) async fn until(server: &Server, path: &str, question: &Value, wanted:
     loop {
         let (status, answer) = server.post(path, question).await;
         // A stream's status follows its blocks.
-        let mut streams = server.running.node().list_workers().into_iter().flat_map(|worker| worker.streams);
+        let mut streams = server
+            .running
+            .node()
+            .list_workers()
+            .into_iter()
+            .flat_map(|worker| worker.streams);
         let is_settled = streams.all(|stream| {
-            !["not applied yet", "has sent nothing"].iter().any(|text| stream.trust.reason.contains(text))
+            !["not applied yet", "has sent nothing"]
+                .iter()
+                .any(|text| stream.trust.reason.contains(text))
         });
         if (status, &answer) == (200, wanted) && is_settled {
             return;
         }
-        assert!(begun.elapsed() < PATIENCE, "{status} {answer}\nnot {wanted}");
+        assert!(
+            begun.elapsed() < PATIENCE,
+            "{status} {answer}\nnot {wanted}"
+        );
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
 
 /// Returns the keys of an object in order.
 pub(crate) fn keys(value: &Value) -> Vec<&str> {
-    let mut keys: Vec<&str> = value.as_object().unwrap().keys().map(String::as_str).collect();
+    let mut keys: Vec<&str> = value
+        .as_object()
+        .unwrap()
+        .keys()
+        .map(String::as_str)
+        .collect();
     keys.sort_unstable();
     keys
 }

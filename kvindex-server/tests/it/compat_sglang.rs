@@ -22,7 +22,9 @@ fn enable(config: &mut Config) {
 }
 
 async fn client(server: &Server) -> KvIndexerClient<Channel> {
-    KvIndexerClient::connect(format!("http://{}", server.running.local_addr())).await.unwrap()
+    KvIndexerClient::connect(format!("http://{}", server.running.local_addr()))
+        .await
+        .unwrap()
 }
 
 /// Starts a server where worker `three` holds three blocks, the last two of them in host memory, and a fourth in a
@@ -33,8 +35,12 @@ async fn filled() -> Server {
     register_at(&mut server, "three", "10.0.0.3:30000").await;
     register_at(&mut server, "nowhere", "").await;
     let ids = tokens(4 * BLOCK);
-    server.push("one", 0, vec![blocks_of(&ids, 0, 1, "GPU")]).await;
-    server.push("nowhere", 0, vec![blocks_of(&ids, 0, 2, "GPU")]).await;
+    server
+        .push("one", 0, vec![blocks_of(&ids, 0, 1, "GPU")])
+        .await;
+    server
+        .push("nowhere", 0, vec![blocks_of(&ids, 0, 2, "GPU")])
+        .await;
     let lower = [
         blocks_of(&ids, 0, 1, "GPU"),
         blocks_of(&ids, 1, 1, "CPU"),
@@ -50,26 +56,51 @@ async fn match_prefix(
     hashes: &[i64],
     max_blocks: u32,
 ) -> Result<MatchExternalKvPrefixResponse, Status> {
-    let request = MatchExternalKvPrefixRequest { hashes: hashes.to_vec(), max_blocks };
-    Ok(client(server).await.match_external_kv_prefix(request).await?.into_inner())
+    let request = MatchExternalKvPrefixRequest {
+        hashes: hashes.to_vec(),
+        max_blocks,
+    };
+    Ok(client(server)
+        .await
+        .match_external_kv_prefix(request)
+        .await?
+        .into_inner())
 }
 
 fn matches(answer: &MatchExternalKvPrefixResponse) -> Vec<(&str, u32, &str)> {
     let each = answer.matches.iter();
-    each.map(|m| (&*m.worker_address, m.matched_prefix_blocks, &*m.worker_id)).collect()
+    each.map(|m| (&*m.worker_address, m.matched_prefix_blocks, &*m.worker_id))
+        .collect()
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn matches_are_listed_by_url_longest_first() {
     let server = filled().await;
-    let answer = match_prefix(&server, &[100, 101, 102, 103], 0).await.unwrap();
-    let both = [("http://10.0.0.3:30000", 3, "three"), ("http://10.0.0.1:30000", 1, "one")];
+    let answer = match_prefix(&server, &[100, 101, 102, 103], 0)
+        .await
+        .unwrap();
+    let both = [
+        ("http://10.0.0.3:30000", 3, "three"),
+        ("http://10.0.0.1:30000", 1, "one"),
+    ];
     assert_eq!(matches(&answer), both);
     assert_eq!((answer.best_prefix_blocks, answer.blocks_read), (3, 4));
-    let cut = match_prefix(&server, &[100, 101, 102, 103], 2).await.unwrap();
-    assert_eq!((matches(&cut)[0].1, cut.best_prefix_blocks, cut.blocks_read), (2, 2, 2));
+    let cut = match_prefix(&server, &[100, 101, 102, 103], 2)
+        .await
+        .unwrap();
+    assert_eq!(
+        (matches(&cut)[0].1, cut.best_prefix_blocks, cut.blocks_read),
+        (2, 2, 2)
+    );
     let no_match = match_prefix(&server, &[7, 100], 0).await.unwrap();
-    assert_eq!((matches(&no_match), no_match.best_prefix_blocks, no_match.blocks_read), (vec![], 0, 1));
+    assert_eq!(
+        (
+            matches(&no_match),
+            no_match.best_prefix_blocks,
+            no_match.blocks_read
+        ),
+        (vec![], 0, 1)
+    );
     assert!(has_counted(&server, "sglang_match_prefix").await);
 }
 
@@ -96,19 +127,39 @@ async fn workers_at_one_address_are_merged_and_url_labels_used() {
     register_at(&mut server, "rank0", "10.0.0.1:30000").await;
     register_at(&mut server, "rank1", "10.0.0.1:30000").await;
     let labels = [("kvindex.io/url".to_owned(), "grpc://far:1".to_owned())].into();
-    server.register_as(v1::RegisterRequest { labels, ..worker("far") }).await;
-    server.push("rank0", 0, vec![blocks_of(&ids, 0, 1, "GPU")]).await;
-    server.push("rank1", 0, vec![blocks_of(&ids, 0, 3, "GPU")]).await;
-    server.push("far", 0, vec![blocks_of(&ids, 0, 2, "GPU")]).await;
+    server
+        .register_as(v1::RegisterRequest {
+            labels,
+            ..worker("far")
+        })
+        .await;
+    server
+        .push("rank0", 0, vec![blocks_of(&ids, 0, 1, "GPU")])
+        .await;
+    server
+        .push("rank1", 0, vec![blocks_of(&ids, 0, 3, "GPU")])
+        .await;
+    server
+        .push("far", 0, vec![blocks_of(&ids, 0, 2, "GPU")])
+        .await;
     let answer = match_prefix(&server, &[100, 101, 102], 0).await.unwrap();
-    assert_eq!(matches(&answer), [("http://10.0.0.1:30000", 3, "rank1"), ("grpc://far:1", 2, "far")]);
+    assert_eq!(
+        matches(&answer),
+        [
+            ("http://10.0.0.1:30000", 3, "rank1"),
+            ("grpc://far:1", 2, "far")
+        ]
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn empty_queries_are_invalid_and_long_ones_out_of_range() {
     let server = filled().await;
     let empty = match_prefix(&server, &[], 0).await.unwrap_err();
-    assert_eq!((empty.code(), empty.message()), (Code::InvalidArgument, "hashes must not be empty"));
+    assert_eq!(
+        (empty.code(), empty.message()),
+        (Code::InvalidArgument, "hashes must not be empty")
+    );
     let small = Server::with(config(|config| {
         enable(config);
         config.limits.body_bytes = 4096;
@@ -117,9 +168,24 @@ async fn empty_queries_are_invalid_and_long_ones_out_of_range() {
     .await;
     let long = match_prefix(&small, &[1, 2, 3, 4, 5], 0).await.unwrap_err();
     assert_eq!(long.code(), Code::OutOfRange, "{long}");
-    assert!(long.message().contains("80 tokens, the limit is 64"), "{long}");
-    assert_eq!(match_prefix(&small, &[7; 1000], 0).await.unwrap_err().code(), Code::OutOfRange);
-    assert_eq!(match_prefix(&small, &[1, 2, 3, 4, 5], 4).await.unwrap().blocks_read, 1);
+    assert!(
+        long.message().contains("80 tokens, the limit is 64"),
+        "{long}"
+    );
+    assert_eq!(
+        match_prefix(&small, &[7; 1000], 0)
+            .await
+            .unwrap_err()
+            .code(),
+        Code::OutOfRange
+    );
+    assert_eq!(
+        match_prefix(&small, &[1, 2, 3, 4, 5], 4)
+            .await
+            .unwrap()
+            .blocks_read,
+        1
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -127,18 +193,35 @@ async fn unsupported_calls_return_unimplemented() {
     let server = filled().await;
     let mut client = client(&server).await;
     for (name, answer) in [
-        ("MatchExternalKv", client.match_external_kv(NotServed {}).await),
-        ("GetExternalKvHitCounts", client.get_external_kv_hit_counts(NotServed {}).await),
-        ("ApplyExternalKvBatch", client.apply_external_kv_batch(NotServed {}).await),
+        (
+            "MatchExternalKv",
+            client.match_external_kv(NotServed {}).await,
+        ),
+        (
+            "GetExternalKvHitCounts",
+            client.get_external_kv_hit_counts(NotServed {}).await,
+        ),
+        (
+            "ApplyExternalKvBatch",
+            client.apply_external_kv_batch(NotServed {}).await,
+        ),
     ] {
         let status = answer.unwrap_err();
         assert_eq!(status.code(), Code::Unimplemented, "{name}");
-        assert!(status.message().starts_with(&format!("{name} is not supported: ")), "{status}");
+        assert!(
+            status
+                .message()
+                .starts_with(&format!("{name} is not supported: ")),
+            "{status}"
+        );
     }
     // Messages of these calls have the same size limit as other calls without a prompt. Field 15 is a string of that
     // size.
     let path = "/kv_indexer.v1.KVIndexer/ApplyExternalKvBatch";
-    for (bytes, length, code) in [(1 << 14, [0x80, 0x80, 0x01], "12"), (1 << 20, [0x80, 0x80, 0x40], "8")] {
+    for (bytes, length, code) in [
+        (1 << 14, [0x80, 0x80, 0x01], "12"),
+        (1 << 20, [0x80, 0x80, 0x40], "8"),
+    ] {
         let message = [&[0x7a][..], &length, &vec![0; bytes]].concat();
         assert_eq!(raw(&server, path, &[], &message).await.0, code, "{bytes}");
     }
@@ -146,7 +229,9 @@ async fn unsupported_calls_return_unimplemented() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn api_is_off_by_default() {
-    let status = match_prefix(&Server::start().await, &[100], 0).await.unwrap_err();
+    let status = match_prefix(&Server::start().await, &[100], 0)
+        .await
+        .unwrap_err();
     assert_eq!(status.code(), Code::Unimplemented, "{status}");
 }
 
@@ -160,40 +245,74 @@ async fn tokens_and_tenants_are_checked_as_in_native_calls() {
     let query_with = |token: &'static str| {
         let server = &guarded.server;
         async move {
-            let mut request = Request::new(MatchExternalKvPrefixRequest { hashes: vec![1], max_blocks: 0 });
+            let mut request = Request::new(MatchExternalKvPrefixRequest {
+                hashes: vec![1],
+                max_blocks: 0,
+            });
             if !token.is_empty() {
-                request.metadata_mut().insert("authorization", format!("Bearer {token}").parse().unwrap());
+                request
+                    .metadata_mut()
+                    .insert("authorization", format!("Bearer {token}").parse().unwrap());
             }
-            client(server).await.match_external_kv_prefix(request).await.map_err(|status| status.code())
+            client(server)
+                .await
+                .match_external_kv_prefix(request)
+                .await
+                .map_err(|status| status.code())
         }
     };
     assert!(query_with("mine").await.is_ok());
-    assert_eq!(query_with("theirs").await.unwrap_err(), Code::PermissionDenied);
+    assert_eq!(
+        query_with("theirs").await.unwrap_err(),
+        Code::PermissionDenied
+    );
     assert_eq!(query_with("").await.unwrap_err(), Code::Unauthenticated);
 }
 
 /// Sends a handwritten request. Returns `grpc-status` and the message.
-async fn raw(server: &Server, path: &str, headers: &[(&str, &str)], message: &[u8]) -> (String, Vec<u8>) {
-    let stream = tokio::net::TcpStream::connect(server.running.local_addr()).await.unwrap();
-    let handshake = hyper::client::conn::http2::handshake(TokioExecutor::new(), TokioIo::new(stream));
+async fn raw(
+    server: &Server,
+    path: &str,
+    headers: &[(&str, &str)],
+    message: &[u8],
+) -> (String, Vec<u8>) {
+    let stream = tokio::net::TcpStream::connect(server.running.local_addr())
+        .await
+        .unwrap();
+    let handshake =
+        hyper::client::conn::http2::handshake(TokioExecutor::new(), TokioIo::new(stream));
     let (mut sender, connection) = handshake.await.unwrap();
     tokio::spawn(connection);
     let length = u32::try_from(message.len()).unwrap().to_be_bytes();
     let body = [&[0][..], &length, message].concat();
     let uri = format!("http://{}{path}", server.running.local_addr());
-    let mut request =
-        hyper::Request::post(uri).header("content-type", "application/grpc").header("te", "trailers");
+    let mut request = hyper::Request::post(uri)
+        .header("content-type", "application/grpc")
+        .header("te", "trailers");
     for (name, value) in headers {
         request = request.header(*name, *value);
     }
-    let response = sender.send_request(request.body(Body::from(body)).unwrap()).await.unwrap();
-    let status = |headers: &hyper::HeaderMap| Some(headers.get("grpc-status")?.to_str().unwrap().to_owned());
+    let response = sender
+        .send_request(request.body(Body::from(body)).unwrap())
+        .await
+        .unwrap();
+    let status =
+        |headers: &hyper::HeaderMap| Some(headers.get("grpc-status")?.to_str().unwrap().to_owned());
     if let Some(status) = status(response.headers()) {
         return (status, Vec::new());
     }
     // A body implies status 0 in the trailers, which are dropped here.
-    let body = axum::body::to_bytes(Body::new(response.into_body()), 1 << 20).await.unwrap();
-    (if body.is_empty() { "none".into() } else { "0".into() }, body.to_vec())
+    let body = axum::body::to_bytes(Body::new(response.into_body()), 1 << 20)
+        .await
+        .unwrap();
+    (
+        if body.is_empty() {
+            "none".into()
+        } else {
+            "0".into()
+        },
+        body.to_vec(),
+    )
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -205,13 +324,32 @@ async fn bytes_and_path_match_the_published_specification() {
     let (status, body) = raw(&server, path, &[], &message).await;
     assert_eq!(status, "0");
     let one = |address: &[u8], id: &[u8]| {
-        let inner =
-            [&[0x0a, 21][..], address, &[0x10, 1, 0x1a, u8::try_from(id.len()).unwrap()], id].concat();
+        let inner = [
+            &[0x0a, 21][..],
+            address,
+            &[0x10, 1, 0x1a, u8::try_from(id.len()).unwrap()],
+            id,
+        ]
+        .concat();
         [&[0x0a, u8::try_from(inner.len()).unwrap()][..], &inner].concat()
     };
-    let expected = [one(b"http://10.0.0.1:30000", b"one"), one(b"http://10.0.0.3:30000", b"three")].concat();
+    let expected = [
+        one(b"http://10.0.0.1:30000", b"one"),
+        one(b"http://10.0.0.3:30000", b"three"),
+    ]
+    .concat();
     assert_eq!(body[5..], [&expected[..], &[0x10, 1, 0x18, 1]].concat());
     // An expired request is not processed.
-    assert_eq!(raw(&server, path, &[("grpc-timeout", "0n")], &message).await.0, "4");
-    assert_eq!(raw(&server, path, &[("grpc-timeout", "10S")], &message).await.0, "0");
+    assert_eq!(
+        raw(&server, path, &[("grpc-timeout", "0n")], &message)
+            .await
+            .0,
+        "4"
+    );
+    assert_eq!(
+        raw(&server, path, &[("grpc-timeout", "10S")], &message)
+            .await
+            .0,
+        "0"
+    );
 }

@@ -11,7 +11,12 @@ use crate::api_server::{BLOCK, Server, config, worker};
 /// Registers a worker of model `llama` with this address; without one if it is empty.
 pub(crate) async fn register_at(server: &mut Server, worker_id: &str, address: &str) {
     let address = Some(address.to_owned()).filter(|address| !address.is_empty());
-    server.register_as(v1::RegisterRequest { address, ..worker(worker_id) }).await;
+    server
+        .register_as(v1::RegisterRequest {
+            address,
+            ..worker(worker_id)
+        })
+        .await;
 }
 
 /// Returns an event that stores `count` of a prompt's blocks from `first` on, with engine block hashes 100, 101 and so
@@ -48,18 +53,28 @@ impl Guarded {
     ) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let entry = |(name, tenant): &(&str, &str)| {
-            let digest: String = Sha256::digest(name.as_bytes()).iter().map(|b| format!("{b:02x}")).collect();
+            let digest: String = Sha256::digest(name.as_bytes())
+                .iter()
+                .map(|b| format!("{b:02x}"))
+                .collect();
             format!(
                 "[[tokens]]\nname = {name:?}\nsha256 = {digest:?}\nrights = [\"read\"]\ntenants = [{tenant:?}]\n"
             )
         };
         let path = folder.path().join("access.toml");
-        std::fs::write(&path, tokens.iter().map(entry).collect::<String>() + tenants).unwrap();
+        std::fs::write(
+            &path,
+            tokens.iter().map(entry).collect::<String>() + tenants,
+        )
+        .unwrap();
         let config = config(|config| {
             config.access.file = Some(path);
             change(config);
         });
-        Self { server: Server::with(config).await, _folder: folder }
+        Self {
+            server: Server::with(config).await,
+            _folder: folder,
+        }
     }
 }
 
@@ -71,16 +86,25 @@ pub(crate) async fn post(
     body: &str,
 ) -> (u16, String) {
     let url = format!("http://{}{path}", server.running.local_addr());
-    let headers: Vec<_> = headers.iter().map(|(name, value)| (*name, (*value).to_owned())).collect();
+    let headers: Vec<_> = headers
+        .iter()
+        .map(|(name, value)| (*name, (*value).to_owned()))
+        .collect();
     let body = body.to_owned();
     tokio::task::spawn_blocking(move || {
-        let agent = ureq::Agent::config_builder().http_status_as_error(false).build().new_agent();
+        let agent = ureq::Agent::config_builder()
+            .http_status_as_error(false)
+            .build()
+            .new_agent();
         let mut request = ureq::http::Request::builder().method("POST").uri(url);
         for (name, value) in headers {
             request = request.header(name, value);
         }
         let mut response = agent.run(request.body(body).unwrap()).unwrap();
-        (response.status().as_u16(), response.body_mut().read_to_string().unwrap())
+        (
+            response.status().as_u16(),
+            response.body_mut().read_to_string().unwrap(),
+        )
     })
     .await
     .unwrap()
@@ -89,7 +113,9 @@ pub(crate) async fn post(
 /// Returns true if the server has counted a call with this name.
 pub(crate) async fn has_counted(server: &Server, name: &str) -> bool {
     let (_, metrics) = server.http("GET", "/metrics", "").await;
-    metrics.lines().any(|line| line.contains(&format!("method=\"{name}\"")))
+    metrics
+        .lines()
+        .any(|line| line.contains(&format!("method=\"{name}\"")))
 }
 
 /// Parses a JSON body.

@@ -14,13 +14,19 @@ async fn next_leader_of_shard_0_continues_discovery() {
         kube.run(&EnginePod::new(&format!("vllm-{number}"), 5557 + number));
     }
     let mut rig = Rig::of(3);
-    let settings = DiscoveryConfig { resync: Duration::from_secs(300), ..kube.settings() };
+    let settings = DiscoveryConfig {
+        resync: Duration::from_secs(300),
+        ..kube.settings()
+    };
     rig.discovery = Some(settings);
     rig.start_all(|_| ()).await;
     rig.wait_ready().await;
     let known = |rig: &Rig, slot: usize| pods(rig.running(slot));
     for slot in 0..3 {
-        until("all nodes list the workers", || known(&rig, slot) == ["vllm-0", "vllm-1", "vllm-2"]).await;
+        until("all nodes list the workers", || {
+            known(&rig, slot) == ["vllm-0", "vllm-1", "vllm-2"]
+        })
+        .await;
     }
     let leader = rig.wait_leader(0).await;
     rig.stop(leader).await;
@@ -28,11 +34,17 @@ async fn next_leader_of_shard_0_continues_discovery() {
     kube.delete("vllm-0", 0);
     kube.run(&EnginePod::new("vllm-3", 5557));
     for slot in rig.taken() {
-        until("listed by the remaining nodes", || known(&rig, slot) == ["vllm-1", "vllm-2", "vllm-3"]).await;
+        until("listed by the remaining nodes", || {
+            known(&rig, slot) == ["vllm-1", "vllm-2", "vllm-3"]
+        })
+        .await;
     }
     kube.delete("vllm-3", 0);
     for slot in rig.taken() {
-        until("discovery continues", || known(&rig, slot) == ["vllm-1", "vllm-2"]).await;
+        until("discovery continues", || {
+            known(&rig, slot) == ["vllm-1", "vllm-2"]
+        })
+        .await;
     }
     rig.stop_all().await;
 }

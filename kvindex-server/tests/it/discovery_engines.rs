@@ -27,9 +27,11 @@ fn pod(host: u8, script: &str) -> Value {
 
 /// Makes a pod a member of a LeaderWorkerSet's group.
 fn in_group(mut pod: Value, group: u32, index: u32) -> Value {
-    for (label, value) in
-        [("name", "m".into()), ("group-index", group.to_string()), ("worker-index", index.to_string())]
-    {
+    for (label, value) in [
+        ("name", "m".into()),
+        ("group-index", group.to_string()),
+        ("worker-index", index.to_string()),
+    ] {
         pod["metadata"]["labels"][format!("leaderworkerset.sigs.k8s.io/{label}")] = json!(value);
     }
     let field = "metadata.labels['leaderworkerset.sigs.k8s.io/worker-index']";
@@ -51,10 +53,18 @@ async fn start(pods: &[(&str, Value)]) -> (Kube, Server) {
 async fn workers(server: &mut Server, count: usize) -> BTreeMap<String, v1::Worker> {
     let deadline = Instant::now() + PATIENCE;
     loop {
-        let listed =
-            server.query.list_workers(v1::ListWorkersRequest::default()).await.unwrap().into_inner().workers;
+        let listed = server
+            .query
+            .list_workers(v1::ListWorkersRequest::default())
+            .await
+            .unwrap()
+            .into_inner()
+            .workers;
         if listed.len() == count {
-            return listed.into_iter().map(|worker| (worker.pod.clone().unwrap().name, worker)).collect();
+            return listed
+                .into_iter()
+                .map(|worker| (worker.pod.clone().unwrap().name, worker))
+                .collect();
         }
         assert!(Instant::now() < deadline, "{listed:?}");
         tokio::time::sleep(Duration::from_millis(20)).await;
@@ -64,18 +74,36 @@ async fn workers(server: &mut Server, count: usize) -> BTreeMap<String, v1::Work
 /// Returns each rank as `RANK EVENTS ADDRESS HEADER`, with hosts by their last number.
 fn routes(worker: &v1::Worker) -> Vec<String> {
     let route = |stream: &v1::WorkerStream| {
-        let address = stream.address.as_deref().or(worker.address.as_deref()).unwrap_or("-");
+        let address = stream
+            .address
+            .as_deref()
+            .or(worker.address.as_deref())
+            .unwrap_or("-");
         let header = stream.rank_header.unwrap_or(stream.dp_rank);
-        format!("{} {} {address} {header}", stream.dp_rank, stream.endpoint())
+        format!(
+            "{} {} {address} {header}",
+            stream.dp_rank,
+            stream.endpoint()
+        )
     };
-    worker.streams.iter().map(|stream| route(stream).replace("tcp://", "").replace("127.0.1.", "")).collect()
+    worker
+        .streams
+        .iter()
+        .map(|stream| route(stream).replace("tcp://", "").replace("127.0.1.", ""))
+        .collect()
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_rank_has_the_address_and_the_header_that_reach_it() {
-    let second = |host, flags| pod(host, &format!("vllm serve m -dp 4 -dpl 2 -dpr 2 {flags} {EVENTS}"));
+    let second = |host, flags| {
+        pod(
+            host,
+            &format!("vllm serve m -dp 4 -dpl 2 -dpr 2 {flags} {EVENTS}"),
+        )
+    };
     let mut rust = second(4, "-dph");
-    rust["spec"]["containers"][0]["env"] = json!([{"name": "VLLM_USE_RUST_FRONTEND", "value": "1"}]);
+    rust["spec"]["containers"][0]["env"] =
+        json!([{"name": "VLLM_USE_RUST_FRONTEND", "value": "1"}]);
     let shifted = r#"FIRST=$((INDEX * 2)); vllm serve m -dp 4 -dpl 2 -dpr $FIRST \
         --kv-events-config "{\"enable_kv_cache_events\":true,\"endpoint\":\"tcp://*:$((5557 - FIRST))\"}""#;
     let mut shifted = in_group(pod(5, shifted), 0, 1);
@@ -83,17 +111,32 @@ async fn every_rank_has_the_address_and_the_header_that_reach_it() {
     let pods = [
         ("hybrid", second(1, "-dph")),
         ("ports", second(2, "-dpm")),
-        ("external", pod(3, &format!("vllm serve m -dp 4 -dpn 3 {EVENTS}"))),
+        (
+            "external",
+            pod(3, &format!("vllm serve m -dp 4 -dpn 3 {EVENTS}")),
+        ),
         ("rust", rust),
         ("shifted", shifted),
     ];
     let (_kube, mut server) = start(&pods).await;
     let workers = workers(&mut server, pods.len()).await;
-    assert_eq!(routes(&workers["hybrid"]), ["2 1:5559 1:8000 0", "3 1:5560 1:8000 1"]);
-    assert_eq!(routes(&workers["ports"]), ["2 2:5559 2:8000 0", "3 2:5560 2:8001 0"]);
+    assert_eq!(
+        routes(&workers["hybrid"]),
+        ["2 1:5559 1:8000 0", "3 1:5560 1:8000 1"]
+    );
+    assert_eq!(
+        routes(&workers["ports"]),
+        ["2 2:5559 2:8000 0", "3 2:5560 2:8001 0"]
+    );
     assert_eq!(routes(&workers["external"]), ["3 3:5560 3:8000 0"]);
-    assert_eq!(routes(&workers["rust"]), ["2 4:5559 4:8000 2", "3 4:5560 4:8000 3"]);
-    assert_eq!(routes(&workers["shifted"]), ["2 5:5557 5:8000 0", "3 5:5558 5:8000 1"]);
+    assert_eq!(
+        routes(&workers["rust"]),
+        ["2 4:5559 4:8000 2", "3 4:5560 4:8000 3"]
+    );
+    assert_eq!(
+        routes(&workers["shifted"]),
+        ["2 5:5557 5:8000 0", "3 5:5558 5:8000 1"]
+    );
     server.running.shutdown().await.unwrap();
 }
 
@@ -104,8 +147,12 @@ async fn followers_are_reached_through_their_own_leaders() {
          vllm serve /weights -dp 2 -dpl 1 $MORE {EVENTS}"
     );
     let sglang = |host, set: &str| {
-        let nodes = format!("--nnodes 2 --node-rank ${{HOSTNAME##*-}} --dist-init-addr {set}-0.llm:20000");
-        pod(host, &format!("sglang serve s --attn-dp-size 2 {nodes} {EVENTS}"))
+        let nodes =
+            format!("--nnodes 2 --node-rank ${{HOSTNAME##*-}} --dist-init-addr {set}-0.llm:20000");
+        pod(
+            host,
+            &format!("sglang serve s --attn-dp-size 2 {nodes} {EVENTS}"),
+        )
     };
     let sharded = format!("vllm serve t -tp 16 --nnodes 2 --node-rank $INDEX {EVENTS} --headless");
     let pods = [
@@ -117,7 +164,13 @@ async fn followers_are_reached_through_their_own_leaders() {
         ("s-1", sglang(6, "s")),
         ("orphan-1", sglang(7, "orphan")),
         ("server", pod(8, "vllm serve v -dp 1 -dpl 0 --port 9000")),
-        ("by-ip", pod(9, &format!("vllm serve v -dp 1 -dpl 1 --headless -dpa 127.0.1.8 {EVENTS}"))),
+        (
+            "by-ip",
+            pod(
+                9,
+                &format!("vllm serve v -dp 1 -dpl 1 --headless -dpa 127.0.1.8 {EVENTS}"),
+            ),
+        ),
         ("shard", in_group(pod(10, &sharded), 2, 1)),
         ("ray", in_group(pod(11, "ray start --block"), 3, 1)),
     ];
@@ -126,19 +179,40 @@ async fn followers_are_reached_through_their_own_leaders() {
     assert_eq!(routes(&found["a"]), ["0 1:5557 1:8000 0"]);
     assert_eq!(routes(&found["a-1"]), ["1 2:5558 1:8000 1"]);
     assert_eq!(routes(&found["b-1"]), ["1 4:5558 3:8000 1"]);
-    assert_eq!(found["b-1"].model, "m", "only the leader has the served name");
+    assert_eq!(
+        found["b-1"].model, "m",
+        "only the leader has the served name"
+    );
     assert_eq!(routes(&found["s-1"]), ["1 6:5558 5:30000 1"]);
     assert_eq!(routes(&found["orphan-1"]), ["1 7:5558 - 1"]);
     assert_eq!(routes(&found["by-ip"]), ["0 9:5557 8:9000 0"]);
     let survey = kvindex_kubernetes::survey(&kube.settings()).await.unwrap();
-    let report = |pod: &str| survey.pods.iter().find(|report| report.pod.ends_with(pod)).unwrap();
-    assert_eq!(["server", "shard", "ray"].map(|pod| report(pod).verdict.name()), ["no_ranks"; 3]);
-    assert!(report("orphan-1").notes.iter().any(|note| note.contains("leader was not found")));
+    let report = |pod: &str| {
+        survey
+            .pods
+            .iter()
+            .find(|report| report.pod.ends_with(pod))
+            .unwrap()
+    };
+    assert_eq!(
+        ["server", "shard", "ray"].map(|pod| report(pod).verdict.name()),
+        ["no_ranks"; 3]
+    );
+    assert!(
+        report("orphan-1")
+            .notes
+            .iter()
+            .any(|note| note.contains("leader was not found"))
+    );
     // Another group's leader must not take the place of one that has ended.
     kube.delete("b", 0);
     until("b-1 has no address", || {
         let known = discovered(&server.running);
-        known.iter().filter(|worker| worker.definition.spec.address.is_none()).count() == 2
+        known
+            .iter()
+            .filter(|worker| worker.definition.spec.address.is_none())
+            .count()
+            == 2
     })
     .await;
     assert_eq!(workers(&mut server, 7).await["b-1"].address, None);
@@ -160,7 +234,13 @@ async fn roles_of_platforms_and_https_are_recognized() {
         ("c", labelled(3, "role-name", "prefill")),
         ("d", labelled(4, "role-name", "leader")),
         ("alone", alone),
-        ("tls", pod(5, &format!("vllm serve m --ssl-certfile /c --ssl-keyfile /k {EVENTS}"))),
+        (
+            "tls",
+            pod(
+                5,
+                &format!("vllm serve m --ssl-certfile /c --ssl-keyfile /k {EVENTS}"),
+            ),
+        ),
     ];
     let (_kube, mut server) = start(&pods).await;
     let workers = workers(&mut server, pods.len()).await;
@@ -168,7 +248,11 @@ async fn roles_of_platforms_and_https_are_recognized() {
         ["a", "b", "c", "d"].map(|pod| workers[pod].role()),
         ["decode", "prefill", "prefill", "aggregate"]
     );
-    assert_eq!(workers["alone"].role(), "aggregate", "its model has no prefill pod");
+    assert_eq!(
+        workers["alone"].role(),
+        "aggregate",
+        "its model has no prefill pod"
+    );
     assert_eq!((workers["a"].https, workers["tls"].https), (false, true));
     assert_eq!(workers["tls"].address(), "127.0.1.5:8000");
     server.running.shutdown().await.unwrap();
@@ -194,11 +278,13 @@ impl DescribedEngine {
     }
 
     fn answer(&self, path: &str, events: u16) -> (StatusCode, String) {
-        let source =
-            |host: &str, port: u16| json!({"publisher": "zmq", "endpoint": format!("tcp://{host}:{port}")});
-        self.inquiries.fetch_add((path == "/v1/models").into(), Ordering::SeqCst);
+        let source = |host: &str, port: u16| json!({"publisher": "zmq", "endpoint": format!("tcp://{host}:{port}")});
+        self.inquiries
+            .fetch_add((path == "/v1/models").into(), Ordering::SeqCst);
         let body = match path {
-            _ if self.is_failing.load(Ordering::SeqCst) => return (StatusCode::BAD_GATEWAY, String::new()),
+            _ if self.is_failing.load(Ordering::SeqCst) => {
+                return (StatusCode::BAD_GATEWAY, String::new());
+            }
             "/v1/models" => json!({"data": [{"id": "told", "owned_by": "vllm", "parent": null}]}),
             "/version" => json!({"version": "0.35.0"}),
             "/kv_event_sources" => {
@@ -211,39 +297,69 @@ impl DescribedEngine {
 
     async fn until_asked_twice_more(&self) {
         let before = self.inquiries.load(Ordering::SeqCst);
-        until("two inquiries", || self.inquiries.load(Ordering::SeqCst) >= before + 2).await;
+        until("two inquiries", || {
+            self.inquiries.load(Ordering::SeqCst) >= before + 2
+        })
+        .await;
         wait_for_comparisons().await;
     }
 }
 
 fn ready_pod(script: &str, http_port: u16) -> Value {
     let mut pod = pod(1, script);
-    pod["status"] = json!({"podIP": "127.0.0.1", "conditions": [{"type": "Ready", "status": "True"}]});
+    pod["status"] =
+        json!({"podIP": "127.0.0.1", "conditions": [{"type": "Ready", "status": "True"}]});
     pod["spec"]["containers"][0]["ports"] = json!([{"name": "http", "containerPort": http_port}]);
     pod
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn engine_tells_what_its_command_line_hides_and_failed_calls_change_nothing() {
-    let (engine, other, events) =
-        (Arc::<DescribedEngine>::default(), Arc::<DescribedEngine>::default(), free_ports(2));
+    let (engine, other, events) = (
+        Arc::<DescribedEngine>::default(),
+        Arc::<DescribedEngine>::default(),
+        free_ports(2),
+    );
     // This port accepts connections and never answers.
     let hanging = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let pods = [
         ("application", ready_pod("nginx", other.serve(1).await)),
-        ("hanging", ready_pod("vllm serve --config /a.yaml", hanging.local_addr().unwrap().port())),
-        ("hidden", ready_pod("vllm serve --config /b.yaml", engine.serve(events).await)),
+        (
+            "hanging",
+            ready_pod(
+                "vllm serve --config /a.yaml",
+                hanging.local_addr().unwrap().port(),
+            ),
+        ),
+        (
+            "hidden",
+            ready_pod("vllm serve --config /b.yaml", engine.serve(events).await),
+        ),
     ];
     let (_kube, mut server) = start(&pods).await;
     let worker = workers(&mut server, 1).await.remove("hidden").unwrap();
-    assert_eq!((worker.model.as_str(), worker.engine_version()), ("told", "0.35.0"));
-    let route = |rank: u16| format!("{} 127.0.0.1:{} {} {rank}", rank + 2, events + rank, worker.address());
+    assert_eq!(
+        (worker.model.as_str(), worker.engine_version()),
+        ("told", "0.35.0")
+    );
+    let route = |rank: u16| {
+        format!(
+            "{} 127.0.0.1:{} {} {rank}",
+            rank + 2,
+            events + rank,
+            worker.address()
+        )
+    };
     assert_eq!(routes(&worker), [0, 1].map(route));
 
     let registered = discovered(&server.running);
     engine.is_failing.store(true, Ordering::SeqCst);
     engine.until_asked_twice_more().await;
     assert_eq!(discovered(&server.running), registered);
-    assert_eq!(other.inquiries.load(Ordering::SeqCst), 0, "nothing shows an engine in this pod");
+    assert_eq!(
+        other.inquiries.load(Ordering::SeqCst),
+        0,
+        "nothing shows an engine in this pod"
+    );
     server.running.shutdown().await.unwrap();
 }

@@ -19,7 +19,10 @@ async fn until_metric(server: &Server, line: &str) {
         if metrics.lines().any(|found| found == line) {
             return;
         }
-        let found: Vec<&str> = metrics.lines().filter(|line| line.contains("discovery")).collect();
+        let found: Vec<&str> = metrics
+            .lines()
+            .filter(|line| line.contains("discovery"))
+            .collect();
         assert!(round < polls(50), "{line}: {found:#?}");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
@@ -32,15 +35,31 @@ fn condition(name: &str, holds: u8) -> String {
 #[tokio::test(flavor = "multi_thread")]
 async fn denied_access_sets_a_condition_until_it_is_granted() {
     for (access, name) in [
-        (Access { forbidden: vec![("list", Resource::Pods)], ..Access::default() }, "forbidden"),
-        (Access { token: Some("secret".into()), ..Access::default() }, "unauthorized"),
+        (
+            Access {
+                forbidden: vec![("list", Resource::Pods)],
+                ..Access::default()
+            },
+            "forbidden",
+        ),
+        (
+            Access {
+                token: Some("secret".into()),
+                ..Access::default()
+            },
+            "unauthorized",
+        ),
     ] {
         let kube = Kube::start().await;
         kube.run(&EnginePod::new("vllm-0", 5557));
         kube.fake.allow(access);
         let server = server(&kube).await;
         until_metric(&server, &condition(name, 1)).await;
-        assert_eq!(server.http("GET", "/readyz", "").await.0, 200, "the node stays ready");
+        assert_eq!(
+            server.http("GET", "/readyz", "").await.0,
+            200,
+            "the node stays ready"
+        );
         kube.fake.allow(Access::default());
         until("found", || pods(&server.running) == ["vllm-0"]).await;
         until_metric(&server, &condition(name, 0)).await;
@@ -58,7 +77,10 @@ async fn rejections_within_the_grace_period_set_no_condition() {
     let server = Server::with(config(|config| config.discovery = settings)).await;
     until("found", || pods(&server.running) == ["vllm-0"]).await;
     let forbidden = vec![("list", Resource::Pods), ("watch", Resource::Pods)];
-    kube.fake.allow(Access { forbidden, ..Access::default() });
+    kube.fake.allow(Access {
+        forbidden,
+        ..Access::default()
+    });
     kube.fake.cut_watches();
     kube.until_requests(kube.fake.requests() + 3).await;
     wait_for_comparisons().await;
@@ -66,7 +88,10 @@ async fn rejections_within_the_grace_period_set_no_condition() {
     assert!(metrics.contains(&condition("forbidden", 0)), "{metrics}");
     kube.fake.allow(Access::default());
     kube.run(&EnginePod::new("vllm-1", 5558));
-    until("both found", || pods(&server.running) == ["vllm-0", "vllm-1"]).await;
+    until("both found", || {
+        pods(&server.running) == ["vllm-0", "vllm-1"]
+    })
+    .await;
     server.running.shutdown().await.unwrap();
 }
 
@@ -74,7 +99,10 @@ async fn rejections_within_the_grace_period_set_no_condition() {
 #[tokio::test(flavor = "multi_thread")]
 async fn renewed_kubeconfig_is_reloaded() {
     let mut kube = Kube::start().await;
-    let only = |token: &str| Access { token: Some(token.into()), ..Access::default() };
+    let only = |token: &str| Access {
+        token: Some(token.into()),
+        ..Access::default()
+    };
     kube.write_kubeconfig(Some("first"));
     kube.fake.allow(only("first"));
     kube.run(&EnginePod::new("vllm-0", 5557));
@@ -86,7 +114,10 @@ async fn renewed_kubeconfig_is_reloaded() {
     kube.write_kubeconfig(Some("second"));
     kube.fake.allow(only("second"));
     kube.run(&EnginePod::new("vllm-1", 5558));
-    until("found with the second token", || pods(&server.running).len() == 2).await;
+    until("found with the second token", || {
+        pods(&server.running).len() == 2
+    })
+    .await;
     let (_, metrics) = server.http("GET", "/metrics", "").await;
     assert!(metrics.contains(&condition("unauthorized", 0)));
     // Renewed after the old token has expired.
@@ -94,14 +125,20 @@ async fn renewed_kubeconfig_is_reloaded() {
     until_metric(&server, &condition("unauthorized", 1)).await;
     kube.write_kubeconfig(Some("third"));
     kube.run(&EnginePod::new("vllm-2", 5559));
-    until("found with the third token", || pods(&server.running).len() == 3).await;
+    until("found with the third token", || {
+        pods(&server.running).len() == 3
+    })
+    .await;
     until_metric(&server, &condition("unauthorized", 0)).await;
     // The API server has a new address.
     let other = Kube::start().await;
     other.run(&EnginePod::new("moved", 5560));
     kube.fake.stop();
     std::fs::copy(other.kubeconfig(), kube.kubeconfig()).unwrap();
-    until("found at the other server", || pods(&server.running) == ["moved"]).await;
+    until("found at the other server", || {
+        pods(&server.running) == ["moved"]
+    })
+    .await;
     server.running.shutdown().await.unwrap();
 }
 
@@ -112,12 +149,19 @@ async fn revoked_rights_remove_no_worker() {
     let server = server(&kube).await;
     until("found", || pods(&server.running) == ["vllm-0"]).await;
     let forbidden = vec![("list", Resource::Pods), ("watch", Resource::Pods)];
-    kube.fake.allow(Access { forbidden, ..Access::default() });
+    kube.fake.allow(Access {
+        forbidden,
+        ..Access::default()
+    });
     kube.fake.cut_watches();
     until_metric(&server, &condition("forbidden", 1)).await;
     kube.delete("vllm-0", 0);
     wait_for_comparisons().await;
-    assert_eq!(pods(&server.running), ["vllm-0"], "the pod was not reported as deleted");
+    assert_eq!(
+        pods(&server.running),
+        ["vllm-0"],
+        "the pod was not reported as deleted"
+    );
     kube.fake.allow(Access::default());
     until("gone", || pods(&server.running).is_empty()).await;
     server.running.shutdown().await.unwrap();
@@ -135,7 +179,10 @@ async fn unreachable_api_server_removes_no_worker() {
     until_metric(&server, &condition("unreachable", 1)).await;
     assert_eq!(pods(&server.running), ["vllm-0"]);
     kube.fake.listen().await.unwrap();
-    until("the new one at the same address", || pods(&server.running) == ["vllm-1"]).await;
+    until("the new one at the same address", || {
+        pods(&server.running) == ["vllm-1"]
+    })
+    .await;
     until_metric(&server, &condition("unreachable", 0)).await;
     until_metric(&server, "kvindex_discovery_failing_seconds 0").await;
     server.running.shutdown().await.unwrap();
@@ -150,7 +197,8 @@ async fn unfinished_list_removes_no_worker() {
     // The list and the watch.
     kube.until_requests(2).await;
     // The next complete list is slow.
-    kube.fake.fail(|faults| faults.slow_lists = Duration::from_secs(1));
+    kube.fake
+        .fail(|faults| faults.slow_lists = Duration::from_secs(1));
     let before = kube.fake.requests();
     kube.fake.compact();
     kube.fake.expire_watches();
@@ -159,7 +207,10 @@ async fn unfinished_list_removes_no_worker() {
     assert_eq!(pods(&server.running), ["vllm-0"]);
     kube.fake.fail(|faults| faults.slow_lists = Duration::ZERO);
     kube.run(&EnginePod::new("vllm-1", 5558));
-    until("found by the list", || pods(&server.running) == ["vllm-0", "vllm-1"]).await;
+    until("found by the list", || {
+        pods(&server.running) == ["vllm-0", "vllm-1"]
+    })
+    .await;
     server.running.shutdown().await.unwrap();
 }
 
@@ -175,12 +226,16 @@ async fn resync_requests_changes_instead_of_a_list() {
     let server = Server::with(config(|config| config.discovery = settings)).await;
     until("found", || pods(&server.running) == ["vllm-0"]).await;
     // From now on, a worker that is found only by a list is found too late.
-    kube.fake.fail(|faults| faults.slow_lists = Duration::from_secs(3600));
+    kube.fake
+        .fail(|faults| faults.slow_lists = Duration::from_secs(3600));
     // Each of the three watches has begun, and was resumed at least once.
     kube.until_requests(kube.fake.requests() + 6).await;
     kube.delete("vllm-0", 0);
     kube.run(&EnginePod::new("vllm-1", 5557));
-    until("reported by the watch", || pods(&server.running) == ["vllm-1"]).await;
+    until("reported by the watch", || {
+        pods(&server.running) == ["vllm-1"]
+    })
+    .await;
     server.running.shutdown().await.unwrap();
 }
 
@@ -216,8 +271,19 @@ async fn unregistered_worker_is_discovered_again() {
     kube.run(&EnginePod::new("vllm-0", 5557));
     let server = server(&kube).await;
     until("found", || pods(&server.running) == ["vllm-0"]).await;
-    let id = crate::discovery_rig::discovered(&server.running)[0].definition.spec.id.clone();
-    assert!(server.running.cluster().unregister(id.clone()).await.unwrap());
+    let id = crate::discovery_rig::discovered(&server.running)[0]
+        .definition
+        .spec
+        .id
+        .clone();
+    assert!(
+        server
+            .running
+            .cluster()
+            .unregister(id.clone())
+            .await
+            .unwrap()
+    );
     until("found again", || pods(&server.running) == ["vllm-0"]).await;
     server.running.shutdown().await.unwrap();
 }
@@ -232,7 +298,11 @@ async fn selector_without_a_match_reports_existing_labels() {
     until_metric(&server, &condition("selects_nothing", 1)).await;
     server.running.shutdown().await.unwrap();
     let survey = kvindex_kubernetes::survey(&settings).await.unwrap();
-    assert!(survey.nearest_text().contains("found app=vllm (1)"), "{}", survey.nearest_text());
+    assert!(
+        survey.nearest_text().contains("found app=vllm (1)"),
+        "{}",
+        survey.nearest_text()
+    );
     let failed = survey.pods[0].verdict.reason();
     assert!(failed.contains("app=vlm: the pod has app=vllm"), "{failed}");
 }
@@ -253,7 +323,10 @@ async fn missing_watch_right_sets_a_condition_and_slows_retries() {
     let kube = Kube::start().await;
     kube.run(&EnginePod::new("vllm-0", 5557));
     let forbidden = vec![("watch", Resource::Pods)];
-    kube.fake.allow(Access { forbidden, ..Access::default() });
+    kube.fake.allow(Access {
+        forbidden,
+        ..Access::default()
+    });
     let mut settings = kube.settings();
     // A late rejection must not count as a working watch.
     settings.timers.healthy_after = PATIENCE * 2;
@@ -266,15 +339,27 @@ async fn missing_watch_right_sets_a_condition_and_slows_retries() {
     let (began, before) = (Instant::now(), kube.fake.requests());
     while kube.fake.requests() < before + 6 {
         let (_, metrics) = server.http("GET", "/metrics", "").await;
-        assert!(metrics.contains(&condition("forbidden", 1)), "the condition must persist");
+        assert!(
+            metrics.contains(&condition("forbidden", 1)),
+            "the condition must persist"
+        );
         assert!(began.elapsed() < PATIENCE, "no more attempts");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    assert!(began.elapsed() > min_backoff * 3, "three attempts in {:?}", began.elapsed());
+    assert!(
+        began.elapsed() > min_backoff * 3,
+        "three attempts in {:?}",
+        began.elapsed()
+    );
     kube.fake.allow(Access::default());
     // Only an event shows that the watch works, and a change before the next list is no event.
     let mut pod = EnginePod::new("vllm-0", 5557);
-    while !server.http("GET", "/metrics", "").await.1.contains(&condition("forbidden", 0)) {
+    while !server
+        .http("GET", "/metrics", "")
+        .await
+        .1
+        .contains(&condition("forbidden", 0))
+    {
         assert!(began.elapsed() < PATIENCE, "the condition stays");
         pod.ready = !pod.ready;
         kube.run(&pod);

@@ -44,7 +44,9 @@ impl Engine {
     async fn announce(&self, running: &RunningApp) {
         let before = running.node().stats().entries;
         for _ in 0..polls(25) {
-            self.socket.send_multipart([&b""[..], &0_u64.to_be_bytes(), &one_block()], 0).unwrap();
+            self.socket
+                .send_multipart([&b""[..], &0_u64.to_be_bytes(), &one_block()], 0)
+                .unwrap();
             tokio::time::sleep(Duration::from_millis(25)).await;
             if running.node().stats().entries > before {
                 return;
@@ -56,7 +58,11 @@ impl Engine {
 
 async fn holders(server: &mut Server) -> Vec<(String, u64)> {
     let answer = server.find(prompt(tokens(16))).await;
-    answer.workers.into_iter().map(|worker| (worker.worker_id, worker.matched_blocks)).collect()
+    answer
+        .workers
+        .into_iter()
+        .map(|worker| (worker.worker_id, worker.matched_blocks))
+        .collect()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -70,16 +76,27 @@ async fn pod_is_followed_until_it_terminates() {
     let mut server = server(&kube).await;
     until("found", || pods(&server.running) == ["vllm-0"]).await;
     // The worker is pending, which is not an error.
-    let listed = server.query.list_workers(v1::ListWorkersRequest::default()).await.unwrap().into_inner();
+    let listed = server
+        .query
+        .list_workers(v1::ListWorkersRequest::default())
+        .await
+        .unwrap()
+        .into_inner();
     let trust = listed.workers[0].streams[0].trust.clone().unwrap();
     assert_eq!(trust.state(), v1::TrustState::Pending, "{trust:?}");
     assert_eq!(server.http("GET", "/readyz", "").await.0, 200);
     engine.announce(&server.running).await;
     let answer = server.find(prompt(tokens(16))).await;
     let found = &answer.workers[0];
-    assert_eq!((found.matched_blocks, found.address.as_deref()), (1, Some("127.0.0.1:8000")));
     assert_eq!(
-        (found.role.as_deref(), found.pod.as_ref().unwrap().name.as_str()),
+        (found.matched_blocks, found.address.as_deref()),
+        (1, Some("127.0.0.1:8000"))
+    );
+    assert_eq!(
+        (
+            found.role.as_deref(),
+            found.pod.as_ref().unwrap().name.as_str()
+        ),
         (Some("prefill"), "vllm-0")
     );
     // The pod keeps running for 60 s but must not get new requests.
@@ -105,11 +122,17 @@ async fn restarted_container_is_a_new_worker_without_blocks() {
     kube.run(&pod);
     let before = first[0].0.clone();
     until("replaced by another worker", || {
-        discovered(&server.running).iter().all(|known| known.definition.spec.id.as_str() != before)
+        discovered(&server.running)
+            .iter()
+            .all(|known| known.definition.spec.id.as_str() != before)
     })
     .await;
     until("found again", || pods(&server.running).len() == 1).await;
-    assert_eq!(server.running.node().stats().entries, 0, "its cache is empty");
+    assert_eq!(
+        server.running.node().stats().entries,
+        0,
+        "its cache is empty"
+    );
     let again = Engine::start(Some(pod.port));
     again.announce(&server.running).await;
     let second = holders(&mut server).await;
@@ -129,10 +152,19 @@ async fn new_pod_at_a_reused_address_has_no_blocks() {
     engine.announce(&server.running).await;
     drop(engine);
     // Both changes happen before the node lists the pods, so the new pod has the address at once.
-    kube.run(&EnginePod { name: "new".into(), ..old.clone() });
+    kube.run(&EnginePod {
+        name: "new".into(),
+        ..old.clone()
+    });
     kube.delete("old", 0);
     until("the new one", || pods(&server.running) == ["new"]).await;
-    assert_eq!((server.running.node().stats().entries, holders(&mut server).await[0].1), (0, 0));
+    assert_eq!(
+        (
+            server.running.node().stats().entries,
+            holders(&mut server).await[0].1
+        ),
+        (0, 0)
+    );
     let engine = Engine::start(Some(old.port));
     engine.announce(&server.running).await;
     let holding = holders(&mut server).await;
@@ -152,9 +184,19 @@ async fn label_changes_add_update_and_remove_a_worker() {
     engine.announce(&server.running).await;
     pod.labels["openfuyao.com/pdGroupID"] = json!("g1");
     kube.run(&pod);
-    let group = || discovered(&server.running)[0].definition.spec.pd_group.clone();
+    let group = || {
+        discovered(&server.running)[0]
+            .definition
+            .spec
+            .pd_group
+            .clone()
+    };
     until("updated", || group().as_deref() == Some("g1")).await;
-    assert_eq!(server.running.node().stats().entries, 1, "its blocks must be kept");
+    assert_eq!(
+        server.running.node().stats().entries,
+        1,
+        "its blocks must be kept"
+    );
     pod.labels["app"] = json!("drained");
     kube.run(&pod);
     until("removed", || discovered(&server.running).is_empty()).await;
@@ -171,7 +213,8 @@ async fn pod_selector_finds_engines_behind_a_proxy_service() {
     proxy.labels = json!({"app": "proxy"});
     let mut manifest = proxy.manifest();
     manifest["spec"]["containers"][0]["ports"] = json!([{"name": "http", "containerPort": 8000}]);
-    kube.fake.run(&crate::discovery_rig::key("proxy"), &manifest);
+    kube.fake
+        .run(&crate::discovery_rig::key("proxy"), &manifest);
     kube.run(&EnginePod::new("prefill-0", 5557));
     kube.service("pd", &json!({"app": "proxy"}));
     let mut settings = kube.settings();
@@ -192,13 +235,22 @@ async fn pod_selector_finds_engines_behind_a_proxy_service() {
     server.running.shutdown().await.unwrap();
     let survey = kvindex_kubernetes::survey(&settings).await.unwrap();
     let why = survey.selection.no_engines_reason().unwrap();
-    assert!(why.contains("ai-inference/pd") && why.contains("discovery.pod_selector"), "{why}");
+    assert!(
+        why.contains("ai-inference/pd") && why.contains("discovery.pod_selector"),
+        "{why}"
+    );
     settings.pod_selector = Some("app=vllm".parse().unwrap());
     let server = Server::with(config(|config| config.discovery = settings)).await;
     until("found", || pods(&server.running) == ["prefill-0"]).await;
     let (_, metrics) = server.http("GET", "/metrics", "").await;
-    assert!(metrics.contains("kvindex_discovery_condition{condition=\"finds_no_engine\"} 0"), "{metrics}");
-    assert!(metrics.contains("kvindex_discovery_pods{verdict=\"no_port\"} 1"), "{metrics}");
+    assert!(
+        metrics.contains("kvindex_discovery_condition{condition=\"finds_no_engine\"} 0"),
+        "{metrics}"
+    );
+    assert!(
+        metrics.contains("kvindex_discovery_pods{verdict=\"no_port\"} 1"),
+        "{metrics}"
+    );
     server.running.shutdown().await.unwrap();
 }
 
@@ -215,7 +267,11 @@ async fn service_selector_finds_engines_by_endpoint_slices() {
     settings.pod_selector = None;
     let server = Server::with(config(|config| config.discovery = settings)).await;
     until("found", || pods(&server.running) == ["vllm-0"]).await;
-    let service = discovered(&server.running)[0].definition.spec.service.clone();
+    let service = discovered(&server.running)[0]
+        .definition
+        .spec
+        .service
+        .clone();
     assert_eq!(service.as_deref(), Some("engines"));
     kube.service("engines", &json!({"app": "other"}));
     until("the other", || pods(&server.running) == ["other"]).await;
@@ -233,12 +289,27 @@ async fn settings_that_change_take_effect_while_the_node_runs() {
     let server = Server::with(now.clone()).await;
     until("found", || pods(&server.running) == ["vllm-0"]).await;
     let take = |new: &Config, key: &'static str, value: &str| {
-        let setting = Setting { key, value: value.into(), origin: "test".into() };
-        assert_eq!(server.running.live_config().apply(new, &[setting]).applied.len(), 1);
+        let setting = Setting {
+            key,
+            value: value.into(),
+            origin: "test".into(),
+        };
+        assert_eq!(
+            server
+                .running
+                .live_config()
+                .apply(new, &[setting])
+                .applied
+                .len(),
+            1
+        );
     };
     now.discovery.pod_selector = Some("app=other".parse().unwrap());
     take(&now, "discovery.pod_selector", "\"app=other\"");
-    until("found by the other selector", || pods(&server.running) == ["other-0"]).await;
+    until("found by the other selector", || {
+        pods(&server.running) == ["other-0"]
+    })
+    .await;
     now.discovery.enabled = false;
     take(&now, "discovery.source", "\"off\"");
     // Takes effect at the next comparison, within 2 s.
@@ -252,7 +323,11 @@ async fn settings_that_change_take_effect_while_the_node_runs() {
     }
     kube.delete("other-0", 0);
     tokio::time::sleep(Duration::from_millis(500)).await;
-    assert_eq!(pods(&server.running), ["other-0"], "without discovery, known workers must stay");
+    assert_eq!(
+        pods(&server.running),
+        ["other-0"],
+        "without discovery, known workers must stay"
+    );
     now.discovery.enabled = true;
     take(&now, "discovery.source", "\"kubernetes\"");
     until("gone", || pods(&server.running).is_empty()).await;
@@ -271,26 +346,49 @@ async fn wrong_selector_removes_workers_only_after_a_resync() {
     until("found", || pods(&server.running) == ["vllm-0"]).await;
     let take = |new: &Config| {
         let value = format!("{:?}", new.discovery.pod_selector);
-        let setting = Setting { key: "discovery.pod_selector", value, origin: "test".into() };
-        assert_eq!(server.running.live_config().apply(new, &[setting]).applied.len(), 1);
+        let setting = Setting {
+            key: "discovery.pod_selector",
+            value,
+            origin: "test".into(),
+        };
+        assert_eq!(
+            server
+                .running
+                .live_config()
+                .apply(new, &[setting])
+                .applied
+                .len(),
+            1
+        );
     };
-    let right = now.discovery.pod_selector.replace("app=vlm".parse().unwrap());
+    let right = now
+        .discovery
+        .pod_selector
+        .replace("app=vlm".parse().unwrap());
     take(&now);
-    let lines =
-        ["kvindex_discovery_kept_workers 1", "kvindex_discovery_condition{condition=\"selects_nothing\"} 1"];
+    let lines = [
+        "kvindex_discovery_kept_workers 1",
+        "kvindex_discovery_condition{condition=\"selects_nothing\"} 1",
+    ];
     for round in 0.. {
         let (_, metrics) = server.http("GET", "/metrics", "").await;
         if lines.iter().all(|line| metrics.contains(line)) {
             break;
         }
-        assert!(round < polls(20) && pods(&server.running) == ["vllm-0"], "{metrics}");
+        assert!(
+            round < polls(20) && pods(&server.running) == ["vllm-0"],
+            "{metrics}"
+        );
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     let before = discovered(&server.running);
     now.discovery.pod_selector = right;
     take(&now);
     kube.run(&EnginePod::new("vllm-1", 5558));
-    until("the corrected selector is used", || pods(&server.running) == ["vllm-0", "vllm-1"]).await;
+    until("the corrected selector is used", || {
+        pods(&server.running) == ["vllm-0", "vllm-1"]
+    })
+    .await;
     assert_eq!(
         discovered(&server.running)[..1],
         before,
@@ -300,7 +398,14 @@ async fn wrong_selector_removes_workers_only_after_a_resync() {
     now.discovery.resync = Duration::from_secs(1);
     let mistyped = Instant::now();
     take(&now);
-    until("removed after the resync", || pods(&server.running).is_empty()).await;
-    assert!(mistyped.elapsed() >= now.discovery.resync, "removed after {:?}", mistyped.elapsed());
+    until("removed after the resync", || {
+        pods(&server.running).is_empty()
+    })
+    .await;
+    assert!(
+        mistyped.elapsed() >= now.discovery.resync,
+        "removed after {:?}",
+        mistyped.elapsed()
+    );
     server.running.shutdown().await.unwrap();
 }

@@ -22,7 +22,9 @@ fn address(pod: usize) -> Ipv4Addr {
 fn bound(kind: zmq::SocketType, pod: usize, port: u16) -> zmq::Socket {
     let socket = zmq::Context::new().socket(kind).unwrap();
     socket.set_linger(0).unwrap();
-    socket.bind(&format!("tcp://{}:{port}", address(pod))).unwrap();
+    socket
+        .bind(&format!("tcp://{}:{port}", address(pod)))
+        .unwrap();
     socket
 }
 
@@ -38,7 +40,10 @@ fn pod(number: usize, port: u16, ranks: u16) -> EnginePod {
 fn streams(running: &RunningApp) -> BTreeMap<String, Vec<(u32, String)>> {
     let streams = discovered(running).into_iter().map(|known| {
         let streams = known.definition.streams.into_iter();
-        (known.definition.spec.pod.unwrap().name, streams.map(|s| (s.dp_rank.0, s.endpoint)).collect())
+        (
+            known.definition.spec.pod.unwrap().name,
+            streams.map(|s| (s.dp_rank.0, s.endpoint)).collect(),
+        )
     });
     streams.collect()
 }
@@ -51,15 +56,22 @@ async fn ranks_are_found_in_every_distribution_over_pods() {
         let (mut expected, mut engines, mut rank) = (BTreeMap::new(), Vec::new(), 0);
         for (number, ranks) in pods.iter().enumerate() {
             kube.run(&pod(number, port, *ranks));
-            let own = (rank..rank + ranks)
-                .map(|rank| (u32::from(rank), format!("tcp://{}:{}", address(number), port + rank)));
+            let own = (rank..rank + ranks).map(|rank| {
+                (
+                    u32::from(rank),
+                    format!("tcp://{}:{}", address(number), port + rank),
+                )
+            });
             expected.insert(format!("p{number}"), own.collect::<Vec<_>>());
             engines.extend((rank..rank + ranks).map(|rank| bound(zmq::PUB, number, port + rank)));
             rank += ranks;
         }
         let mut config = config(|config| config.discovery = kube.settings());
         let mut server = Server::with(config.clone()).await;
-        until(&format!("{expected:?}"), || streams(&server.running) == expected).await;
+        until(&format!("{expected:?}"), || {
+            streams(&server.running) == expected
+        })
+        .await;
         // Wait until events of the last rank arrive.
         while server.running.node().stats().entries == 0 {
             let batch = [&b""[..], &0_u64.to_be_bytes(), &one_block()];
@@ -68,15 +80,30 @@ async fn ranks_are_found_in_every_distribution_over_pods() {
         }
         // Restart discovery, as on another node that does not know the previous attempts.
         config.discovery.resync += Duration::from_secs(1);
-        let setting = Setting { key: "discovery.resync", value: "61s".into(), origin: "test".into() };
+        let setting = Setting {
+            key: "discovery.resync",
+            value: "61s".into(),
+            origin: "test".into(),
+        };
         let before = kube.fake.requests();
-        assert_eq!(server.running.live_config().apply(&config, &[setting]).applied.len(), 1);
+        assert_eq!(
+            server
+                .running
+                .live_config()
+                .apply(&config, &[setting])
+                .applied
+                .len(),
+            1
+        );
         // The new list and the new watch.
         kube.until_requests(before + 2).await;
         wait_for_comparisons().await;
         assert_eq!(streams(&server.running), expected);
         let found = server.find(prompt(tokens(16))).await.workers.remove(0);
-        assert_eq!((found.dp_rank, found.matched_blocks), (u32::from(rank) - 1, 1));
+        assert_eq!(
+            (found.dp_rank, found.matched_blocks),
+            (u32::from(rank) - 1, 1)
+        );
         server.running.shutdown().await.unwrap();
     }
 }
@@ -108,10 +135,18 @@ async fn ports_of_other_processes_are_not_followed() {
         probes.borrow().len() == 2
     })
     .await;
-    let of_second = |rank: u16| vec![(u32::from(rank), format!("tcp://{}:{}", address(1), port + rank))];
+    let of_second = |rank: u16| {
+        vec![(
+            u32::from(rank),
+            format!("tcp://{}:{}", address(1), port + rank),
+        )]
+    };
     assert_eq!(streams(&server.running)["p1"], of_second(0));
     drop((other, probes));
     engines.push(bound(zmq::PUB, 1, port + 3));
-    until("its own port", || streams(&server.running)["p1"] == of_second(3)).await;
+    until("its own port", || {
+        streams(&server.running)["p1"] == of_second(3)
+    })
+    .await;
     server.running.shutdown().await.unwrap();
 }

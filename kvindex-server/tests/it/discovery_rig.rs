@@ -33,13 +33,18 @@ impl Kube {
     pub(crate) async fn start() -> Self {
         // No other test can take this port while the server is stopped.
         let address = (Ipv4Addr::LOCALHOST, free_ports(1)).into();
-        let kube = Self { fake: Fake::start(address).await.unwrap(), folder: Folder::new() };
+        let kube = Self {
+            fake: Fake::start(address).await.unwrap(),
+            folder: Folder::new(),
+        };
         kube.write_kubeconfig(None);
         kube
     }
 
     pub(crate) fn write_kubeconfig(&self, token: Option<&str>) {
-        self.fake.write_kubeconfig(&self.kubeconfig(), NAMESPACE, token).unwrap();
+        self.fake
+            .write_kubeconfig(&self.kubeconfig(), NAMESPACE, token)
+            .unwrap();
     }
 
     pub(crate) fn kubeconfig(&self) -> PathBuf {
@@ -59,7 +64,10 @@ impl Kube {
 
     /// Waits until the server has received `count` requests since its start.
     pub(crate) async fn until_requests(&self, count: u64) {
-        until(&format!("{count} requests"), || self.fake.requests() >= count).await;
+        until(&format!("{count} requests"), || {
+            self.fake.requests() >= count
+        })
+        .await;
     }
 
     /// Starts an engine's pod.
@@ -72,8 +80,10 @@ impl Kube {
     }
 
     pub(crate) fn service(&self, name: &str, selector: &Value) {
-        let service = json!({"metadata": {"labels": {"svc": name}}, "spec": {"selector": selector}});
-        self.fake.put(&Key::new(Resource::Services, NAMESPACE, name), service);
+        let service =
+            json!({"metadata": {"labels": {"svc": name}}, "spec": {"selector": selector}});
+        self.fake
+            .put(&Key::new(Resource::Services, NAMESPACE, name), service);
     }
 }
 
@@ -124,12 +134,17 @@ impl EnginePod {
 /// Returns the discovered workers, ordered by name.
 pub(crate) fn discovered(running: &RunningApp) -> Vec<RegisteredWorker> {
     let known = running.node().registered_workers();
-    known.into_iter().filter(|known| known.origin == WorkerOrigin::Discovered).collect()
+    known
+        .into_iter()
+        .filter(|known| known.origin == WorkerOrigin::Discovered)
+        .collect()
 }
 
 /// Returns the pods of the discovered workers.
 pub(crate) fn pods(running: &RunningApp) -> Vec<String> {
-    let pods = discovered(running).into_iter().filter_map(|known| known.definition.spec.pod);
+    let pods = discovered(running)
+        .into_iter()
+        .filter_map(|known| known.definition.spec.pod);
     pods.map(|pod| pod.name).collect()
 }
 

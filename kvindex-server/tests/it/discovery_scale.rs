@@ -13,7 +13,11 @@ const FLEET: u16 = 1000;
 async fn until_count(what: &str, count: usize, counted: impl Fn() -> usize) -> Duration {
     let start = Instant::now();
     while counted() != count {
-        assert!(start.elapsed() < Duration::from_secs(120), "{what}: {} of {count}", counted());
+        assert!(
+            start.elapsed() < Duration::from_secs(120),
+            "{what}: {} of {count}",
+            counted()
+        );
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     start.elapsed()
@@ -21,7 +25,10 @@ async fn until_count(what: &str, count: usize, counted: impl Fn() -> usize) -> D
 
 /// Returns settings with the timers of a real node.
 fn settings(kube: &Kube) -> DiscoveryConfig {
-    DiscoveryConfig { timers: DiscoveryConfig::default().timers, ..kube.settings() }
+    DiscoveryConfig {
+        timers: DiscoveryConfig::default().timers,
+        ..kube.settings()
+    }
 }
 
 /// Creates pods on addresses that refuse connections at once.
@@ -62,15 +69,24 @@ async fn a_thousand_pods_on_a_single_node() {
 async fn a_thousand_pods_in_a_cluster_of_three() {
     let kube = Kube::start().await;
     let mut rig = Rig::of(3);
-    rig.discovery = Some(DiscoveryConfig { resync: Duration::from_secs(300), ..settings(&kube) });
+    rig.discovery = Some(DiscoveryConfig {
+        resync: Duration::from_secs(300),
+        ..settings(&kube)
+    });
     rig.start_all(|_| ()).await;
     rig.wait_ready().await;
     tokio::time::sleep(Duration::from_secs(3)).await;
     fleet(&kube, FLEET);
     let start = Instant::now();
     for slot in 0..3 {
-        until_count("registered on all nodes", FLEET.into(), || pods(rig.running(slot)).len()).await;
+        until_count("registered on all nodes", FLEET.into(), || {
+            pods(rig.running(slot)).len()
+        })
+        .await;
     }
-    println!("three nodes: {FLEET} pods registered on all nodes after {:.2?}", start.elapsed());
+    println!(
+        "three nodes: {FLEET} pods registered on all nodes after {:.2?}",
+        start.elapsed()
+    );
     rig.stop_all().await;
 }

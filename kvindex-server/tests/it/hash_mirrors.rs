@@ -11,26 +11,37 @@ fn cases() -> PathBuf {
 }
 
 fn profile(header: &Header, engine: &EngineHeader) -> HashProfile {
-    let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
+    let hex = |bytes: &[u8]| {
+        bytes
+            .iter()
+            .map(|byte| format!("{byte:02x}"))
+            .collect::<String>()
+    };
     let none_hash = engine.none_hash.as_deref().map(hex);
     let version = header.version;
     let release = Some((version.major, version.minor, version.patch));
     let algorithm = engine.hash_algo.as_deref().unwrap();
     match HashProfile::parse(algorithm, None, none_hash.as_deref(), release).unwrap() {
-        HashProfile::Vllm(profile) => {
-            HashProfile::Vllm(VllmProfile { lookahead: engine.lookahead as usize, ..profile })
-        }
+        HashProfile::Vllm(profile) => HashProfile::Vllm(VllmProfile {
+            lookahead: engine.lookahead as usize,
+            ..profile
+        }),
         sglang @ HashProfile::Sglang(_) => sglang,
     }
 }
 
 fn mirrored(profile: &HashProfile, query: &Query, size: u32) -> Vec<u64> {
     let tokens: Vec<u64> = query.tokens.iter().copied().map(u64::from).collect();
-    let item = |item: &kvindex_demo::recording::MmItem| (item.offset as usize, item.length as usize);
+    let item =
+        |item: &kvindex_demo::recording::MmItem| (item.offset as usize, item.length as usize);
     let items: Vec<MirrorItem<'_>> = query
         .mm
         .iter()
-        .map(|mm| MirrorItem { identifier: &mm.identifier, offset: item(mm).0, length: item(mm).1 })
+        .map(|mm| MirrorItem {
+            identifier: &mm.identifier,
+            offset: item(mm).0,
+            length: item(mm).1,
+        })
         .collect();
     let prompt = MirrorPrompt {
         lora: query.lora.as_ref().map(|lora| MirrorLora {
@@ -55,9 +66,17 @@ fn check(case: &str) -> (usize, usize) {
         let checkpoint = checkpoint.unwrap();
         for query in &checkpoint.queries {
             for (size, expected) in &query.block_hashes.0 {
-                let engine = header.engines.iter().find(|engine| engine.hash_block_size() == *size).unwrap();
+                let engine = header
+                    .engines
+                    .iter()
+                    .find(|engine| engine.hash_block_size() == *size)
+                    .unwrap();
                 let hashes = mirrored(&profile(&header, engine), query, *size);
-                assert_eq!(&hashes, expected, "{case}, checkpoint {}", checkpoint.checkpoint);
+                assert_eq!(
+                    &hashes, expected,
+                    "{case}, checkpoint {}",
+                    checkpoint.checkpoint
+                );
                 prompts += 1;
                 blocks += expected.len();
             }
@@ -78,12 +97,24 @@ fn computed_hashes_equal_those_of_recorded_engines() {
             continue; // recorded answers of SGLang have no hashes
         }
         let (prompts, blocks) = check(case);
-        assert!(prompts > 0 && blocks > 0, "{case}: {prompts} prompts, {blocks} blocks");
+        assert!(
+            prompts > 0 && blocks > 0,
+            "{case}: {prompts} prompts, {blocks} blocks"
+        );
         seen.push(case.to_owned());
     }
-    for needed in
-        ["basic", "basic-v0.11.0", "basic-v0.20.2", "bytes-cbor", "xxhash-cbor", "lookahead3", "mixed-a"]
-    {
-        assert!(seen.iter().any(|case| case == needed), "{needed} is missing: {seen:?}");
+    for needed in [
+        "basic",
+        "basic-v0.11.0",
+        "basic-v0.20.2",
+        "bytes-cbor",
+        "xxhash-cbor",
+        "lookahead3",
+        "mixed-a",
+    ] {
+        assert!(
+            seen.iter().any(|case| case == needed),
+            "{needed} is missing: {seen:?}"
+        );
     }
 }

@@ -15,11 +15,18 @@ use crate::ingest_rig::{REPLAY_TIMEOUT, SHORT_REPLAY_TIMEOUT, recording};
 use crate::patience::PATIENCE;
 
 fn with(faults: Faults) -> PublisherOptions {
-    PublisherOptions { faults, downtime: Duration::from_millis(100), ..PublisherOptions::default() }
+    PublisherOptions {
+        faults,
+        downtime: Duration::from_millis(100),
+        ..PublisherOptions::default()
+    }
 }
 
 fn dropped(seqs: std::ops::RangeInclusive<u64>) -> Faults {
-    Faults { drop: vec![SeqRange::new(0, seqs)], ..Faults::default() }
+    Faults {
+        drop: vec![SeqRange::new(0, seqs)],
+        ..Faults::default()
+    }
 }
 
 /// Starts a case's engines and a node that is connected to them.
@@ -32,7 +39,11 @@ fn follow_as(
     options: PublisherOptions,
     change: impl Fn(&mut RawWorker),
 ) -> (Publisher, Follower) {
-    let timeout = if options.faults.replay.is_empty() { REPLAY_TIMEOUT } else { SHORT_REPLAY_TIMEOUT };
+    let timeout = if options.faults.replay.is_empty() {
+        REPLAY_TIMEOUT
+    } else {
+        SHORT_REPLAY_TIMEOUT
+    };
     let publisher = Publisher::start(recording(case), options).unwrap();
     let follower = Follower::with_replay_timeout(&publisher.recording().header, timeout);
     follower.follow(publisher.endpoints(), change);
@@ -44,12 +55,17 @@ fn follow_as(
 #[test]
 fn replay_makes_answers_exact_in_both_framings() {
     for replay_frames in [ReplayFrames::Two, ReplayFrames::Three] {
-        let options = PublisherOptions { replay_frames, ..with(dropped(10..=25)) };
+        let options = PublisherOptions {
+            replay_frames,
+            ..with(dropped(10..=25))
+        };
         let (publisher, follower) = follow("dup", options);
         publisher.play_all().unwrap();
         follower.assert_exact(checkpoints("dup").last().unwrap());
         // The publisher counts a replay after it has sent it.
-        follower.wait("the replay is counted", |_| publisher.stats().replayed >= 16);
+        follower.wait("the replay is counted", |_| {
+            publisher.stats().replayed >= 16
+        });
         let stats = publisher.stats();
         assert_eq!((stats.dropped, stats.bad_replay_requests), (16, 0));
     }
@@ -58,17 +74,25 @@ fn replay_makes_answers_exact_in_both_framings() {
 /// The engine no longer buffers some of the missing batches, so its replay starts later than requested.
 #[test]
 fn incomplete_replay_gives_low_answers_with_a_warning() {
-    let options = PublisherOptions { buffer_steps: 5, ..with(dropped(10..=25)) };
+    let options = PublisherOptions {
+        buffer_steps: 5,
+        ..with(dropped(10..=25))
+    };
     let (publisher, follower) = follow("dup", options.clone());
     publisher.play_all().unwrap();
     let checkpoints = checkpoints("dup");
     let last = checkpoints.last().unwrap();
     follower.wait_applied(last, 0, TrustState::Rebuilding);
     follower.assert_never_too_high(last, 0);
-    assert_eq!(follower.trust(0).generation, Generation(0), "the same generation, with a gap");
+    assert_eq!(
+        follower.trust(0).generation,
+        Generation(0),
+        "the same generation, with a gap"
+    );
     follower.wait("the replay is counted", |_| publisher.stats().replayed > 0);
     // The earlier blocks may be kept instead, and are marked as suspect then.
-    let (publisher, follower) = follow_as("dup", options, |w| w.gap_policy = "keep_as_suspect".into());
+    let (publisher, follower) =
+        follow_as("dup", options, |w| w.gap_policy = "keep_as_suspect".into());
     publisher.play_all().unwrap();
     follower.wait_applied(last, 0, TrustState::Suspect);
 }
@@ -76,7 +100,13 @@ fn incomplete_replay_gives_low_answers_with_a_warning() {
 #[test]
 fn a_replay_without_end_marker_makes_answers_exact() {
     let replay = [(0, ReplayFault::NoEndMarker)].into();
-    let (publisher, follower) = follow("dup", with(Faults { replay, ..dropped(10..=25) }));
+    let (publisher, follower) = follow(
+        "dup",
+        with(Faults {
+            replay,
+            ..dropped(10..=25)
+        }),
+    );
     publisher.play_all().unwrap();
     follower.assert_exact(checkpoints("dup").last().unwrap());
 }
@@ -104,20 +134,28 @@ fn longer_second_run() -> Recording {
 /// looks like a gap without a restart.
 #[test]
 fn restart_with_higher_batch_numbers_is_detected_by_digest() {
-    let options = PublisherOptions { resubscribe_wait: Duration::ZERO, ..with(Faults::default()) };
+    let options = PublisherOptions {
+        resubscribe_wait: Duration::ZERO,
+        ..with(Faults::default())
+    };
     let publisher = Publisher::start(longer_second_run(), options).unwrap();
     let follower = Follower::start(&publisher.recording().header);
     follower.follow(publisher.endpoints(), |_| ());
     assert!(publisher.wait_for_subscribers(PATIENCE));
     publisher.play_until(6).unwrap();
     let at_5 = |f: &Follower| f.trust(0).applied.is_some_and(|seq| seq.0 == 5);
-    follower.wait("the first run", |f| at_5(f) && f.trust(0).state == TrustState::Live);
+    follower.wait("the first run", |f| {
+        at_5(f) && f.trust(0).state == TrustState::Live
+    });
     let before = follower.trust(0);
     // All but the last record of the new run are published before the subscription is back.
     publisher.play_until(16).unwrap();
     publisher.play_all().unwrap();
     let checkpoints = checkpoints("restart");
-    let truth = checkpoints.iter().find(|checkpoint| checkpoint.pos == 12).unwrap();
+    let truth = checkpoints
+        .iter()
+        .find(|checkpoint| checkpoint.pos == 12)
+        .unwrap();
     follower.assert_exact(truth);
     assert!(follower.trust(0).generation > before.generation);
     assert_eq!(publisher.stats().restarts, 1);
@@ -136,7 +174,11 @@ fn restarting_engines_are_exact_at_every_checkpoint() {
 #[test]
 fn dp_ranks_on_consecutive_ports_are_exact() {
     let (publish, replay) = (free_ports(3), free_ports(3));
-    let ports = PublisherOptions { port: Some(publish), replay_port: Some(replay), ..with(dropped(2..=3)) };
+    let ports = PublisherOptions {
+        port: Some(publish),
+        replay_port: Some(replay),
+        ..with(dropped(2..=3))
+    };
     let publisher = Publisher::start(recording("dp"), ports).unwrap();
     let mut follower = Follower::start(&publisher.recording().header);
     register_ranks(&mut follower, format!("tcp://127.0.0.1:{publish}"), replay);
@@ -176,26 +218,40 @@ fn port_of_another_rank_is_reported() {
         ..RawStream::default()
     };
     let streams = vec![stream(0, 1), stream(1, 0), stream(2, 2)];
-    follower.register(RawWorker { streams, ..worker("dp", "", "") }).unwrap();
+    follower
+        .register(RawWorker {
+            streams,
+            ..worker("dp", "", "")
+        })
+        .unwrap();
     for (rank, stream) in (0..).zip(&mut follower.streams) {
         stream.worker = kvindex_core::WorkerId::new("dp").unwrap();
         stream.dp_rank = kvindex_core::DpRank(rank);
     }
     assert!(publisher.wait_for_subscribers(PATIENCE));
     publisher.play_all().unwrap();
-    let (checkpoint, reason) = (checkpoints("dp").pop().unwrap(), |f: &Follower, rank| f.trust(rank).reason);
+    let (checkpoint, reason) = (checkpoints("dp").pop().unwrap(), |f: &Follower, rank| {
+        f.trust(rank).reason
+    });
     follower.wait_applied(&checkpoint, 2, TrustState::Live);
     for rank in 0..2 {
-        follower.wait("reported", |f| reason(f, rank).contains("name another data-parallel rank"));
+        follower.wait("reported", |f| {
+            reason(f, rank).contains("name another data-parallel rank")
+        });
     }
     // It counts as behind while commands of the other streams are in flight.
-    follower.wait("the correct stream has no warning", |f| reason(f, 2).is_empty());
+    follower.wait("the correct stream has no warning", |f| {
+        reason(f, 2).is_empty()
+    });
 }
 
 #[test]
 fn restarted_node_keeps_blocks_that_a_replay_confirms() {
     // The engines no longer buffer the first batches, so only the log has them.
-    let options = PublisherOptions { buffer_steps: 5, ..PublisherOptions::default() };
+    let options = PublisherOptions {
+        buffer_steps: 5,
+        ..PublisherOptions::default()
+    };
     let publisher = Publisher::start(recording("basic"), options).unwrap();
     let (header, folder) = (&publisher.recording().header, tempfile::tempdir().unwrap());
     let follower = Follower::with_data_dir(header, folder.path());
@@ -203,7 +259,10 @@ fn restarted_node_keeps_blocks_that_a_replay_confirms() {
     assert!(publisher.wait_for_subscribers(PATIENCE));
     (0..follower.streams.len()).for_each(|engine| follower.wait_connected(engine));
     let checkpoints = checkpoints("basic");
-    let (middle, last) = (&checkpoints[checkpoints.len() / 2], checkpoints.last().unwrap());
+    let (middle, last) = (
+        &checkpoints[checkpoints.len() / 2],
+        checkpoints.last().unwrap(),
+    );
     publisher.play_until(middle.pos).unwrap();
     follower.assert_exact(middle);
     drop(follower);
@@ -211,5 +270,8 @@ fn restarted_node_keeps_blocks_that_a_replay_confirms() {
     follower.assert_exact(middle);
     publisher.play_all().unwrap();
     follower.assert_exact(last);
-    assert!((0..follower.streams.len()).all(|engine| follower.trust(engine).generation == Generation(0)));
+    assert!(
+        (0..follower.streams.len())
+            .all(|engine| follower.trust(engine).generation == Generation(0))
+    );
 }

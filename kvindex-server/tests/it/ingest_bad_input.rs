@@ -8,7 +8,12 @@ use crate::ingest_rig::{LED, Rig, hashed, quick, subscription};
 
 /// Returns a batch with one removed block, `[0, [["BlockRemoved", [hash]]]]`.
 pub(crate) fn removed(hash: u8) -> Vec<u8> {
-    [&[0x92, 0, 0x91, 0x92, 0xac][..], b"BlockRemoved", &[0x91, hash]].concat()
+    [
+        &[0x92, 0, 0x91, 0x92, 0xac][..],
+        b"BlockRemoved",
+        &[0x91, hash],
+    ]
+    .concat()
 }
 
 pub(crate) struct RawEngine(zmq::Socket);
@@ -40,7 +45,9 @@ impl RawEngine {
 fn followed() -> (RawEngine, Rig) {
     let (engine, endpoint) = RawEngine::bind();
     let rig = Rig::start(quick());
-    rig.ingest.subscribe(subscription(0, &endpoint, None), LED).unwrap();
+    rig.ingest
+        .subscribe(subscription(0, &endpoint, None), LED)
+        .unwrap();
     rig.wait("first batch", |rig| {
         engine.batch(0, &removed(1));
         rig.view(0).next() == 1
@@ -85,8 +92,20 @@ fn undecodable_batches_are_declared_lost() {
         hashes: vec![EngineBlockHash(4)].into(),
     };
     assert_eq!(view.batches[&4], Some(vec![expected].into()));
-    let errors: Vec<_> = rig.ingest.counters().decode_errors().filter(|(_, n)| *n > 0).collect();
-    assert_eq!(errors, [("truncated", 1), ("length_beyond_payload", 1), ("wrong_kind", 1)]);
+    let errors: Vec<_> = rig
+        .ingest
+        .counters()
+        .decode_errors()
+        .filter(|(_, n)| *n > 0)
+        .collect();
+    assert_eq!(
+        errors,
+        [
+            ("truncated", 1),
+            ("length_beyond_payload", 1),
+            ("wrong_kind", 1)
+        ]
+    );
 }
 
 #[test]
@@ -104,10 +123,21 @@ fn unusable_events_are_counted_and_the_others_applied() {
     engine.batch(1, &odd);
     rig.wait_live(0, 2);
     // The unreadable event may have been a removal, so the index is informed.
-    let changes = [Change::Cleared { tier: Some(kvindex_core::Tier::Device) }, Change::Unreadable];
+    let changes = [
+        Change::Cleared {
+            tier: Some(kvindex_core::Tier::Device),
+        },
+        Change::Unreadable,
+    ];
     assert_eq!(rig.view(0).batches[&1].as_deref().unwrap(), changes);
     let counters = rig.ingest.counters();
-    assert_eq!((counters.unknown_events.get(), counters.skipped_hash_width.get()), (1, 1));
+    assert_eq!(
+        (
+            counters.unknown_events.get(),
+            counters.skipped_hash_width.get()
+        ),
+        (1, 1)
+    );
 }
 
 #[test]
@@ -129,29 +159,74 @@ fn only_batches_of_the_subscribed_topic_are_applied() {
 fn invalid_endpoints_are_rejected_with_the_field() {
     let rig = Rig::start(quick());
     let refusal = |endpoint: &str, replay: Option<&str>| {
-        rig.ingest.subscribe(subscription(0, endpoint, replay), LED).unwrap_err().to_string()
+        rig.ingest
+            .subscribe(subscription(0, endpoint, replay), LED)
+            .unwrap_err()
+            .to_string()
     };
     let good = "tcp://127.0.0.1:1";
-    let impossible =
-        ["", "nonsense", "http://h:1", "inproc://x", "ipc://", "tcp://", "tcp://h", "tcp://h:notaport"];
-    let more = ["tcp://h:99999", "tcp://h:0", "tcp://:5557", "tcp://a b:5557", "tcp://a/b:5557", "tcp://*:0"];
-    for bad in impossible.into_iter().chain(more).chain(["bind+tcp://engine:5557", "bind+tcp://127.0.0.1:0"])
+    let impossible = [
+        "",
+        "nonsense",
+        "http://h:1",
+        "inproc://x",
+        "ipc://",
+        "tcp://",
+        "tcp://h",
+        "tcp://h:notaport",
+    ];
+    let more = [
+        "tcp://h:99999",
+        "tcp://h:0",
+        "tcp://:5557",
+        "tcp://a b:5557",
+        "tcp://a/b:5557",
+        "tcp://*:0",
+    ];
+    for bad in impossible
+        .into_iter()
+        .chain(more)
+        .chain(["bind+tcp://engine:5557", "bind+tcp://127.0.0.1:0"])
     {
-        assert!(refusal(bad, None).starts_with("endpoint: "), "{}", refusal(bad, None));
-        assert!(refusal(good, Some(bad)).starts_with("replay_endpoint: "), "{}", refusal(good, Some(bad)));
+        assert!(
+            refusal(bad, None).starts_with("endpoint: "),
+            "{}",
+            refusal(bad, None)
+        );
+        assert!(
+            refusal(good, Some(bad)).starts_with("replay_endpoint: "),
+            "{}",
+            refusal(good, Some(bad))
+        );
     }
     // Errors that ZeroMQ itself reports.
     assert!(refusal("tcp://a!b:5557", None).starts_with("endpoint: cannot connect to "));
-    assert!(refusal(good, Some("tcp://a!b:5557")).starts_with("replay_endpoint: cannot connect to "));
+    assert!(
+        refusal(good, Some("tcp://a!b:5557")).starts_with("replay_endpoint: cannot connect to ")
+    );
     // An engine always binds its replay socket, so kvindex cannot bind that endpoint.
-    for bound in ["tcp://*:5557", "tcp://0.0.0.0:5557", "bind+tcp://127.0.0.1:5557"] {
+    for bound in [
+        "tcp://*:5557",
+        "tcp://0.0.0.0:5557",
+        "bind+tcp://127.0.0.1:5557",
+    ] {
         assert!(refusal(good, Some(bound)).contains("always binds its replay socket"));
     }
     assert!(refusal(&format!("tcp://{}:1", "h".repeat(2000)), None).contains("the limit is 1024"));
-    assert!(rig.ingest.statuses().is_empty(), "rejected subscriptions leave no stream");
+    assert!(
+        rig.ingest.statuses().is_empty(),
+        "rejected subscriptions leave no stream"
+    );
     let mut source = subscription(0, good, None);
     source.topic = "t".repeat(2000);
     source.gap_policy = GapPolicy::KeepAsSuspect;
     let error = rig.ingest.subscribe(source, LED).unwrap_err();
-    assert!(matches!(error, IngestError::TooLong { field: "topic", len: 2000, limit: 1024 }));
+    assert!(matches!(
+        error,
+        IngestError::TooLong {
+            field: "topic",
+            len: 2000,
+            limit: 1024
+        }
+    ));
 }

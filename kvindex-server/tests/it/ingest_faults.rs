@@ -12,18 +12,26 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::ingest_node::free_ports;
 use crate::ingest_rig::{
-    LED, Rig, View, assert_exact, follow, follow_with, impatient, quick, recording, subscription, truth,
+    LED, Rig, View, assert_exact, follow, follow_with, impatient, quick, recording, subscription,
+    truth,
 };
 use crate::patience::{PATIENCE, retry};
 
 fn with(faults: Faults) -> PublisherOptions {
-    PublisherOptions { faults, ..PublisherOptions::default() }
+    PublisherOptions {
+        faults,
+        ..PublisherOptions::default()
+    }
 }
 
 /// Plays `basic`, where batches 5 to 7 of engine 0 are not published and its replay socket is faulty. Returns the
 /// batches declared lost. Engine 1 must not be affected.
 fn lost_with(faults: Faults) -> (Vec<u64>, Rig) {
-    let config = if faults.replay.is_empty() { quick() } else { impatient() };
+    let config = if faults.replay.is_empty() {
+        quick()
+    } else {
+        impatient()
+    };
     let (publisher, rig) = follow_with(config, "basic", with(faults), true);
     publisher.play_all().unwrap();
     let expected = truth(publisher.recording(), 0, publisher.position());
@@ -40,23 +48,42 @@ fn lost_with(faults: Faults) -> (Vec<u64>, Rig) {
 
 fn dropped_with(fault: ReplayFault) -> (Vec<u64>, Rig) {
     let drop = vec![SeqRange::new(0, 5..=7)];
-    lost_with(Faults { drop, replay: [(0, fault)].into(), ..Faults::default() })
+    lost_with(Faults {
+        drop,
+        replay: [(0, fault)].into(),
+        ..Faults::default()
+    })
 }
 
 #[test]
 fn batches_missing_from_the_replay_are_a_gap() {
-    let (lost, rig) = lost_with(Faults { lose: vec![SeqRange::new(0, 5..=7)], ..Faults::default() });
+    let (lost, rig) = lost_with(Faults {
+        lose: vec![SeqRange::new(0, 5..=7)],
+        ..Faults::default()
+    });
     assert_eq!(lost, [5, 6, 7]);
-    assert_eq!((rig.ingest.counters().gaps.get(), rig.ingest.counters().gap_batches.get()), (1, 3));
+    assert_eq!(
+        (
+            rig.ingest.counters().gaps.get(),
+            rig.ingest.counters().gap_batches.get()
+        ),
+        (1, 3)
+    );
     assert_eq!(rig.status(0).gaps, 1);
 }
 
 #[test]
 fn without_a_replay_socket_every_drop_is_a_gap() {
-    let faults = Faults { drop: vec![SeqRange::new(0, 5..=7)], ..Faults::default() };
+    let faults = Faults {
+        drop: vec![SeqRange::new(0, 5..=7)],
+        ..Faults::default()
+    };
     let (publisher, rig) = follow("basic", with(faults), false);
     publisher.play_all().unwrap();
-    rig.wait_live(0, truth(publisher.recording(), 0, publisher.position()).len() as u64);
+    rig.wait_live(
+        0,
+        truth(publisher.recording(), 0, publisher.position()).len() as u64,
+    );
     assert_eq!(rig.view(0).lost(), [5, 6, 7]);
 }
 
@@ -89,10 +116,15 @@ fn a_replay_without_end_marker_still_fills_the_gap() {
 fn batches_of_an_interrupted_replay_are_applied() {
     retry("batch 5 is applied", || {
         // The first replay, after connecting, returns no new batch and leaves the socket working.
-        let faults = Faults { drop: vec![SeqRange::new(0, 5..=7)], ..Faults::default() };
+        let faults = Faults {
+            drop: vec![SeqRange::new(0, 5..=7)],
+            ..Faults::default()
+        };
         let (publisher, rig) = follow_with(impatient(), "basic", with(faults), true);
         rig.wait("first replay", |rig| rig.status(0).phase == Phase::Live);
-        publisher.set_replay_fault(0, ReplayFault::DieMidway(2)).unwrap();
+        publisher
+            .set_replay_fault(0, ReplayFault::DieMidway(2))
+            .unwrap();
         publisher.play_all().unwrap();
         let expected = truth(publisher.recording(), 0, publisher.position());
         rig.wait_live(0, expected.len() as u64);
@@ -107,7 +139,10 @@ fn batches_of_an_interrupted_replay_are_applied() {
 #[test]
 fn a_lost_tail_is_found_while_the_engine_is_idle() {
     let last = truth(&recording("basic"), 0, usize::MAX).len() as u64 - 1;
-    let faults = Faults { drop: vec![SeqRange::new(0, last - 2..=last)], ..Faults::default() };
+    let faults = Faults {
+        drop: vec![SeqRange::new(0, last - 2..=last)],
+        ..Faults::default()
+    };
     let (publisher, rig) = follow("basic", with(faults), true);
     publisher.play_all().unwrap();
     assert_exact(&publisher, &rig);
@@ -121,23 +156,37 @@ fn restart_without_new_batches_is_detected() {
     publisher.play_until(40).unwrap();
     assert_exact(&publisher, &rig);
     publisher.restart(0).unwrap();
-    rig.wait("new generation", |rig| rig.status(0).generation == Generation(1));
-    assert_eq!(rig.view(0).batches.len(), 0, "the new generation has no batches yet");
+    rig.wait("new generation", |rig| {
+        rig.status(0).generation == Generation(1)
+    });
+    assert_eq!(
+        rig.view(0).batches.len(),
+        0,
+        "the new generation has no batches yet"
+    );
     rig.wait_live(0, 0);
 }
 
 #[test]
 fn short_replay_buffer_leaves_a_gap_at_the_start() {
-    let options = PublisherOptions { buffer_steps: 10, ..PublisherOptions::default() };
+    let options = PublisherOptions {
+        buffer_steps: 10,
+        ..PublisherOptions::default()
+    };
     let (publisher, first) = follow("basic", options, true);
     publisher.play_all().unwrap();
     assert_exact(&publisher, &first);
     let late = Rig::start(quick());
     let engine = &publisher.endpoints()[0];
-    late.ingest.subscribe(subscription(0, &engine.publish, Some(&engine.replay)), LED).unwrap();
+    late.ingest
+        .subscribe(subscription(0, &engine.publish, Some(&engine.replay)), LED)
+        .unwrap();
     let expected = truth(publisher.recording(), 0, publisher.position());
     late.wait_live(0, expected.len() as u64);
-    assert_eq!((late.view(0).applied(), late.view(0).lost().len()), (10, expected.len() - 10));
+    assert_eq!(
+        (late.view(0).applied(), late.view(0).lost().len()),
+        (10, expected.len() - 10)
+    );
 }
 
 #[test]
@@ -148,9 +197,16 @@ fn a_restored_stream_is_rebuilt_from_the_replay() {
     let later = Rig::start(quick());
     let engine = &publisher.endpoints()[0];
     // Nothing proves that the engine is still in the index's generation.
-    let resume = Resume { generation: Generation(0), applied: Some(BatchSeq(3)), payload_digest: None };
+    let resume = Resume {
+        generation: Generation(0),
+        applied: Some(BatchSeq(3)),
+        payload_digest: None,
+    };
     let source = subscription(0, &engine.publish, Some(&engine.replay));
-    later.ingest.subscribe(source, StartMode::Led(Some(resume))).unwrap();
+    later
+        .ingest
+        .subscribe(source, StartMode::Led(Some(resume)))
+        .unwrap();
     later.wait("rebuilt", |rig| rig.view(0).generation == 1);
     let expected = truth(publisher.recording(), 0, publisher.position());
     later.wait_live(0, expected.len() as u64);
@@ -159,8 +215,13 @@ fn a_restored_stream_is_rebuilt_from_the_replay() {
 
 /// Starts a service with `view` as the index state of engine 0, and the digest of that engine's last batch.
 fn restored(view: View, publisher: &Publisher, with_replay: bool) -> Rig {
-    let last =
-        publisher.recording().records.iter().take(publisher.position()).rfind(|r| r.engine == 0).unwrap();
+    let last = publisher
+        .recording()
+        .records
+        .iter()
+        .take(publisher.position())
+        .rfind(|r| r.engine == 0)
+        .unwrap();
     let resume = Resume {
         generation: Generation(view.generation),
         applied: Some(BatchSeq(last.seq)),
@@ -169,8 +230,15 @@ fn restored(view: View, publisher: &Publisher, with_replay: bool) -> Rig {
     let later = Rig::start(quick());
     later.restore(0, view);
     let engine = &publisher.endpoints()[0];
-    let source = subscription(0, &engine.publish, with_replay.then_some(engine.replay.as_str()));
-    later.ingest.subscribe(source, StartMode::Led(Some(resume))).unwrap();
+    let source = subscription(
+        0,
+        &engine.publish,
+        with_replay.then_some(engine.replay.as_str()),
+    );
+    later
+        .ingest
+        .subscribe(source, StartMode::Led(Some(resume)))
+        .unwrap();
     later.wait("connected", |rig| rig.is_connected(0));
     later
 }
@@ -186,7 +254,10 @@ fn restored_stream_continues_if_the_replay_has_the_last_batch() {
     publisher.play_all().unwrap();
     let expected = truth(publisher.recording(), 0, publisher.position());
     later.wait_live(0, expected.len() as u64);
-    assert_eq!((later.view(0).generation, later.view(0).batches), (0, expected.clone()));
+    assert_eq!(
+        (later.view(0).generation, later.view(0).batches),
+        (0, expected.clone())
+    );
     assert_eq!(
         later.ingest.counters().applied.get(),
         expected.len() as u64 - known,
@@ -196,29 +267,45 @@ fn restored_stream_continues_if_the_replay_has_the_last_batch() {
 
 #[test]
 fn restored_stream_continues_without_replay_at_the_next_number() {
-    let options = PublisherOptions { subscribers: 2, ..PublisherOptions::default() };
+    let options = PublisherOptions {
+        subscribers: 2,
+        ..PublisherOptions::default()
+    };
     let publisher = Publisher::start(recording("basic"), options).unwrap();
     publisher.play_until(40).unwrap();
     let first = Rig::start(quick());
     for engine in publisher.endpoints() {
         first
             .ingest
-            .subscribe(subscription(engine.engine, &engine.publish, Some(&engine.replay)), LED)
+            .subscribe(
+                subscription(engine.engine, &engine.publish, Some(&engine.replay)),
+                LED,
+            )
             .unwrap();
     }
     assert_exact(&publisher, &first);
     let later = restored(first.view(0), &publisher, false);
-    assert_eq!(later.status(0).phase, Phase::Pending, "nothing received yet");
+    assert_eq!(
+        later.status(0).phase,
+        Phase::Pending,
+        "nothing received yet"
+    );
     // Its subscription must have reached the publisher, because earlier batches are lost without a replay socket.
     // The publisher waits for two subscribers of every engine.
     for engine in &publisher.endpoints()[1..] {
-        later.ingest.subscribe(subscription(engine.engine, &engine.publish, None), LED).unwrap();
+        later
+            .ingest
+            .subscribe(subscription(engine.engine, &engine.publish, None), LED)
+            .unwrap();
     }
     assert!(publisher.wait_for_subscribers(PATIENCE));
     publisher.play_all().unwrap();
     let expected = truth(publisher.recording(), 0, publisher.position());
     later.wait_live(0, expected.len() as u64);
-    assert_eq!((later.view(0).generation, later.view(0).batches), (0, expected));
+    assert_eq!(
+        (later.view(0).generation, later.view(0).batches),
+        (0, expected)
+    );
 }
 
 #[test]
@@ -237,11 +324,19 @@ fn restored_stream_is_rebuilt_if_the_engine_restarted() {
 fn late_engine_is_found_and_its_end_detected() {
     let (publisher, rig) = follow("basic", PublisherOptions::default(), true);
     let port = free_ports(1);
-    rig.ingest.subscribe(subscription(7, &format!("tcp://127.0.0.1:{port}"), None), LED).unwrap();
+    rig.ingest
+        .subscribe(
+            subscription(7, &format!("tcp://127.0.0.1:{port}"), None),
+            LED,
+        )
+        .unwrap();
     publisher.play_all().unwrap();
     assert_exact(&publisher, &rig);
     let status = rig.status(7);
-    assert_eq!((status.phase, status.connected, status.received), (Phase::Pending, false, 0));
+    assert_eq!(
+        (status.phase, status.connected, status.received),
+        (Phase::Pending, false, 0)
+    );
     let socket = zmq::Context::new().socket(zmq::PUB).unwrap();
     socket.bind(&format!("tcp://127.0.0.1:{port}")).unwrap();
     rig.wait("connected", |rig| rig.is_connected(7));
@@ -256,7 +351,10 @@ fn unsubscribed_stream_applies_no_more_batches() {
     let engine = &publisher.endpoints()[0];
     let source = subscription(0, &engine.publish, Some(&engine.replay));
     let again = rig.ingest.subscribe(source.clone(), LED).unwrap_err();
-    assert_eq!(again.to_string(), "kvindex already subscribes to engine-0/dp0");
+    assert_eq!(
+        again.to_string(),
+        "kvindex already subscribes to engine-0/dp0"
+    );
     assert!(rig.ingest.unsubscribe(&source.stream));
     assert!(!rig.ingest.unsubscribe(&source.stream));
     assert_eq!(rig.ingest.status(&source.stream), None);
@@ -266,5 +364,8 @@ fn unsubscribed_stream_applies_no_more_batches() {
     std::thread::sleep(Duration::from_millis(50));
     assert_eq!(rig.view(0), seen);
     rig.ingest.shutdown();
-    assert_eq!(rig.ingest.subscribe(source, LED).unwrap_err().to_string(), "ingest is shut down");
+    assert_eq!(
+        rig.ingest.subscribe(source, LED).unwrap_err().to_string(),
+        "ingest is shut down"
+    );
 }

@@ -2,7 +2,9 @@
 
 use std::process::{Child, Command, Stdio};
 
-use kvindex_demo::recording::{Faults, Publisher, PublisherOptions, Recording, ReplayFault, SeqRange};
+use kvindex_demo::recording::{
+    Faults, Publisher, PublisherOptions, Recording, ReplayFault, SeqRange,
+};
 use kvindex_server::node::TrustState;
 
 use crate::ingest_node::{Follower, checkpoints, free_ports, worker};
@@ -20,7 +22,12 @@ struct Engine(Child);
 impl Engine {
     fn start(publish: u16, replay: u16, run: u8) -> Self {
         let child = Command::new(std::env::current_exe().unwrap())
-            .args(["--exact", "ingest_killed::engine_process", "--ignored", "--nocapture"])
+            .args([
+                "--exact",
+                "ingest_killed::engine_process",
+                "--ignored",
+                "--nocapture",
+            ])
             .env(ARGUMENTS, format!("{publish} {replay} {run}"))
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
@@ -61,7 +68,10 @@ fn engine_process() {
     let Ok(arguments) = std::env::var(ARGUMENTS) else {
         return;
     };
-    let arguments: Vec<u16> = arguments.split(' ').map(|number| number.parse().unwrap()).collect();
+    let arguments: Vec<u16> = arguments
+        .split(' ')
+        .map(|number| number.parse().unwrap())
+        .collect();
     let run = u8::try_from(arguments[2]).unwrap();
     let faults = Faults {
         drop: vec![SeqRange::new(0, 10..=30)],
@@ -85,16 +95,26 @@ fn engine_process() {
 fn engine_killed_during_a_replay_is_suspect_until_restarted() {
     let (publish, replay) = (free_ports(1), free_ports(1));
     let follower = Follower::start(&recording_of_run(1).header);
-    let [endpoint, replay_endpoint] = [publish, replay].map(|port| format!("tcp://127.0.0.1:{port}"));
-    follower.register(worker("dup", &endpoint, &replay_endpoint)).unwrap();
+    let [endpoint, replay_endpoint] =
+        [publish, replay].map(|port| format!("tcp://127.0.0.1:{port}"));
+    follower
+        .register(worker("dup", &endpoint, &replay_endpoint))
+        .unwrap();
     let first = Engine::start(publish, replay, 1);
     // Batches 0 to 9 are received live. The replay starts with 9, which verifies the generation, and hangs after 16.
-    let reached = |seq: u64| move |f: &Follower| f.trust(0).applied.is_some_and(|applied| applied.0 >= seq);
+    let reached =
+        |seq: u64| move |f: &Follower| f.trust(0).applied.is_some_and(|applied| applied.0 >= seq);
     follower.wait("the replay's first part", reached(9 + REPLAYED as u64 - 1));
-    assert_eq!(follower.trust(0).state, TrustState::Rebuilding, "missing batches are being fetched");
+    assert_eq!(
+        follower.trust(0).state,
+        TrustState::Rebuilding,
+        "missing batches are being fetched"
+    );
     let before = follower.trust(0).generation;
     first.kill();
-    follower.wait("the disconnect", |f| f.trust(0).reason.contains("disconnected"));
+    follower.wait("the disconnect", |f| {
+        f.trust(0).reason.contains("disconnected")
+    });
     assert_eq!(follower.trust(0).state, TrustState::Suspect);
 
     let _second = Engine::start(publish, replay, 2);

@@ -13,7 +13,12 @@ const STREAMS: u32 = 240;
 fn cpu_ticks_of(task: &std::path::Path) -> u64 {
     let stat = std::fs::read_to_string(task.join("stat")).unwrap();
     let fields = stat.rsplit(')').next().unwrap_or_default();
-    fields.split_whitespace().skip(11).take(2).map(|ticks| ticks.parse::<u64>().unwrap()).sum()
+    fields
+        .split_whitespace()
+        .skip(11)
+        .take(2)
+        .map(|ticks| ticks.parse::<u64>().unwrap())
+        .sum()
 }
 
 /// More streams than fit into one ZeroMQ context, on a few publishers.
@@ -28,16 +33,25 @@ fn one_thread_follows_hundreds_of_streams() {
             (socket, endpoint)
         })
         .collect();
-    let rig = Rig::start(kvindex_ingest::IngestConfig { idle_poll: Duration::from_secs(5), ..quick() });
+    let rig = Rig::start(kvindex_ingest::IngestConfig {
+        idle_poll: Duration::from_secs(5),
+        ..quick()
+    });
     for number in 0..STREAMS {
         let (_, endpoint) = &publishers[number as usize % publishers.len()];
-        rig.ingest.subscribe(subscription(number, endpoint, None), LED).unwrap();
+        rig.ingest
+            .subscribe(subscription(number, endpoint, None), LED)
+            .unwrap();
     }
-    rig.wait("all connected", |rig| (0..STREAMS).all(|number| rig.is_connected(number)));
+    rig.wait("all connected", |rig| {
+        (0..STREAMS).all(|number| rig.is_connected(number))
+    });
     // `[0, []]` is a batch without events. It is repeated until the last subscription has arrived.
     rig.wait("all streams received a batch", |rig| {
         for (socket, _) in &publishers {
-            socket.send_multipart([&b""[..], &0u64.to_be_bytes(), &[0x92, 0, 0x90]], 0).unwrap();
+            socket
+                .send_multipart([&b""[..], &0u64.to_be_bytes(), &[0x92, 0, 0x90]], 0)
+                .unwrap();
         }
         std::thread::sleep(Duration::from_millis(20));
         (0..STREAMS).all(|number| rig.status(number).phase == Phase::Live)

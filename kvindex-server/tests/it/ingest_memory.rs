@@ -30,20 +30,38 @@ fn exclusive() -> MutexGuard<'static, ()> {
 }
 
 fn small_budget() -> IngestConfig {
-    IngestConfig { budget: 16 * MIB, ..quick() }
+    IngestConfig {
+        budget: 16 * MIB,
+        ..quick()
+    }
 }
 
 fn frame(data: &[u8], more: bool) -> Vec<u8> {
-    [&[2 | u8::from(more)][..], &(data.len() as u64).to_be_bytes(), data].concat()
+    [
+        &[2 | u8::from(more)][..],
+        &(data.len() as u64).to_be_bytes(),
+        data,
+    ]
+    .concat()
 }
 
 fn batch(seq: u64, payload: &[u8]) -> Vec<u8> {
-    [frame(b"", true), frame(&seq.to_be_bytes(), true), frame(payload, false)].concat()
+    [
+        frame(b"", true),
+        frame(&seq.to_be_bytes(), true),
+        frame(payload, false),
+    ]
+    .concat()
 }
 
 /// Returns a valid payload without events, `[0, [], nil, padding]`.
 fn padded(bytes: usize) -> Vec<u8> {
-    [&[0x94, 0, 0x90, 0xc0, 0xc6][..], &(bytes as u32).to_be_bytes(), &vec![0; bytes]].concat()
+    [
+        &[0x94, 0, 0x90, 0xc0, 0xc6][..],
+        &(bytes as u32).to_be_bytes(),
+        &vec![0; bytes],
+    ]
+    .concat()
 }
 
 /// A ZeroMQ peer that writes the wire format itself.
@@ -56,7 +74,12 @@ impl Peer {
         peer.0.set_write_timeout(Some(PATIENCE)).unwrap();
         let mut greeting = [0; 64];
         greeting[..16].copy_from_slice(b"\xff\0\0\0\0\0\0\0\0\x7f\x03\0NULL");
-        let ready = [b"\x05READY\x0bSocket-Type\0\0\0", &[kind.len() as u8][..], kind.as_bytes()].concat();
+        let ready = [
+            b"\x05READY\x0bSocket-Type\0\0\0",
+            &[kind.len() as u8][..],
+            kind.as_bytes(),
+        ]
+        .concat();
         peer.send(&greeting, 1);
         // libzmq ends a connection whose first command arrives before it has sent its own.
         let _ = peer.0.read_exact(&mut [0; 66]);
@@ -65,7 +88,9 @@ impl Peer {
     }
 
     fn accept(listener: &TcpListener, kind: &str) -> Self {
-        socket2::SockRef::from(listener).set_read_timeout(Some(PATIENCE)).unwrap();
+        socket2::SockRef::from(listener)
+            .set_read_timeout(Some(PATIENCE))
+            .unwrap();
         Self::new(listener.accept().unwrap().0, kind)
     }
 
@@ -81,8 +106,14 @@ impl Peer {
 
     #[track_caller]
     fn assert_closed(mut self) {
-        let ended = self.0.read_to_end(&mut Vec::new()).map_err(|error| error.kind());
-        assert!(matches!(ended, Ok(_) | Err(ErrorKind::ConnectionReset)), "still connected: {ended:?}");
+        let ended = self
+            .0
+            .read_to_end(&mut Vec::new())
+            .map_err(|error| error.kind());
+        assert!(
+            matches!(ended, Ok(_) | Err(ErrorKind::ConnectionReset)),
+            "still connected: {ended:?}"
+        );
     }
 }
 
@@ -94,7 +125,9 @@ fn listen() -> (TcpListener, String) {
 
 fn followed(mode: StartMode) -> (Rig, TcpListener) {
     let (rig, (listener, endpoint)) = (Rig::start(small_budget()), listen());
-    rig.ingest.subscribe(subscription(0, &endpoint, None), mode).unwrap();
+    rig.ingest
+        .subscribe(subscription(0, &endpoint, None), mode)
+        .unwrap();
     (rig, listener)
 }
 
@@ -110,7 +143,9 @@ fn incomplete_message_closes_its_connection_at_every_reconnect() {
         peer.send(&vec![0; MIB], TOO_MANY_MIB);
         peer.assert_closed();
         let counters = rig.ingest.counters();
-        rig.wait("counted", |_| counters.connections_closed.get() >= 2 && counters.zeromq_bytes.get() == 0);
+        rig.wait("counted", |_| {
+            counters.connections_closed.get() >= 2 && counters.zeromq_bytes.get() == 0
+        });
         let mut engine = Peer::accept(&listener, "PUB");
         engine.send(&batch(0, &removed(1)), 1);
         rig.wait("a batch is received", |rig| rig.status(0).received == 1);
@@ -133,7 +168,12 @@ fn ipc_connection_is_counted() {
     let (rig, folder) = (Rig::start(small_budget()), tempfile::tempdir().unwrap());
     let path = folder.path().join("events");
     let listener = UnixListener::bind(&path).unwrap();
-    rig.ingest.subscribe(subscription(0, &format!("ipc://{}", path.display()), None), LED).unwrap();
+    rig.ingest
+        .subscribe(
+            subscription(0, &format!("ipc://{}", path.display()), None),
+            LED,
+        )
+        .unwrap();
     let peer = Peer::new(listener.accept().unwrap().0, "PUB");
     // Counting begins at the first check.
     rig.wait("counted", |rig| {
@@ -147,7 +187,12 @@ fn ipc_connection_is_counted() {
 fn only_the_offending_peer_of_a_bound_endpoint_is_closed() {
     let _exclusive = exclusive();
     let (rig, port) = (Rig::start(small_budget()), ReservedPort::new().unwrap());
-    rig.ingest.subscribe(subscription(0, &format!("bind+tcp://{}", port.address()), None), LED).unwrap();
+    rig.ingest
+        .subscribe(
+            subscription(0, &format!("bind+tcp://{}", port.address()), None),
+            LED,
+        )
+        .unwrap();
     let connect = || Peer::new(TcpStream::connect(port.address()).unwrap(), "PUB");
     let (offender, mut engine) = (connect(), connect());
     // Together more than the limit, so they must be subtracted from the right connection.
@@ -165,9 +210,15 @@ fn closed_replay_is_requested_again() {
     let _exclusive = exclusive();
     // No timer may close the replay or request the next one.
     let never = 10 * PATIENCE;
-    let rig = Rig::start(IngestConfig { replay_timeout: never, idle_poll: never, ..small_budget() });
+    let rig = Rig::start(IngestConfig {
+        replay_timeout: never,
+        idle_poll: never,
+        ..small_budget()
+    });
     let ((events, endpoint), (replays, replay_endpoint)) = (listen(), listen());
-    rig.ingest.subscribe(subscription(0, &endpoint, Some(&replay_endpoint)), LED).unwrap();
+    rig.ingest
+        .subscribe(subscription(0, &endpoint, Some(&replay_endpoint)), LED)
+        .unwrap();
     let _engine = Peer::accept(&events, "PUB");
     // Skips connections without a request: the check of the endpoint, and reconnects of a closed replay.
     let request = || loop {
@@ -189,7 +240,9 @@ fn connect_streams(ingest: &Handle, count: u32) -> Vec<Peer> {
     crate::raise_open_file_limit();
     let (listener, endpoint) = listen();
     let connect = |number| {
-        ingest.subscribe(subscription(number, &endpoint, None), LED).unwrap();
+        ingest
+            .subscribe(subscription(number, &endpoint, None), LED)
+            .unwrap();
         Peer::accept(&listener, "PUB")
     };
     (1..=count).map(connect).collect()
@@ -206,7 +259,10 @@ struct Blocked {
 
 impl Blocked {
     fn start(others: u32) -> (Self, Peer) {
-        let (entered, released) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicBool::new(false)));
+        let (entered, released) = (
+            Arc::new(AtomicBool::new(false)),
+            Arc::new(AtomicBool::new(false)),
+        );
         let flags = (Arc::clone(&entered), Arc::clone(&released));
         let sink = SinkFn(move |_| {
             flags.0.store(true, Ordering::Relaxed);
@@ -214,13 +270,24 @@ impl Blocked {
                 std::thread::sleep(Duration::from_millis(5));
             }
         });
-        let (ingest, (listener, endpoint)) = (Handle::start(small_budget(), Arc::new(sink)), listen());
-        ingest.subscribe(subscription(0, &endpoint, None), LED).unwrap();
+        let (ingest, (listener, endpoint)) =
+            (Handle::start(small_budget(), Arc::new(sink)), listen());
+        ingest
+            .subscribe(subscription(0, &endpoint, None), LED)
+            .unwrap();
         let mut peer = Peer::accept(&listener, "PUB");
         let others = connect_streams(&ingest, others);
         peer.send(&batch(0, &removed(1)), 1);
         wait("the sink is called", || entered.load(Ordering::Relaxed));
-        (Self { ingest, listener, released, others }, peer)
+        (
+            Self {
+                ingest,
+                listener,
+                released,
+                others,
+            },
+            peer,
+        )
     }
 }
 
@@ -267,7 +334,9 @@ fn queue_of_a_blocked_thread_is_limited_across_reconnects() {
         let before = held();
         peer.send(&large, 2);
         // A connection that ends between two checks is counted only by its page faults, and reused memory has none.
-        wait("the batches are counted", || held() >= before + 59 * MIB || peer.0.peer_addr().is_err());
+        wait("the batches are counted", || {
+            held() >= before + 59 * MIB || peer.0.peer_addr().is_err()
+        });
         let _ = peer.0.shutdown(Shutdown::Write);
         peer.assert_closed();
         peer = Peer::accept(&blocked.listener, "PUB");
@@ -279,8 +348,13 @@ fn queue_of_a_blocked_thread_is_limited_across_reconnects() {
     // Messages arrive in order, so the queue is empty when this one is counted.
     let mut peer = Peer::accept(&blocked.listener, "PUB");
     peer.send(&frame(b"last", false), 1);
-    wait("the last message is read", || counters.bad_frames.get() == 1);
-    assert!(counters.received.get() <= BATCHES as u64 / 2, "{counters:?}");
+    wait("the last message is read", || {
+        counters.bad_frames.get() == 1
+    });
+    assert!(
+        counters.received.get() <= BATCHES as u64 / 2,
+        "{counters:?}"
+    );
 }
 
 #[test]
@@ -291,11 +365,15 @@ fn largest_valid_batch_is_applied_among_a_thousand_streams() {
     let mut engine = Peer::accept(&listener, "PUB");
     let mut peers = connect_streams(&rig.ingest, STREAMS);
     for seq in 0..2 {
-        peers.iter_mut().for_each(|peer| peer.send(&batch(seq, &removed(1)), 1));
+        peers
+            .iter_mut()
+            .for_each(|peer| peer.send(&batch(seq, &removed(1)), 1));
         (1..=STREAMS).for_each(|number| rig.wait_live(number, seq + 1));
         engine.send(&batch(seq, &padded(60 * MIB)), 1);
         let closed = &rig.ingest.counters().connections_closed;
-        wait("applied", || rig.view(0).applied() as u64 == seq + 1 || closed.get() > 0);
+        wait("applied", || {
+            rig.view(0).applied() as u64 == seq + 1 || closed.get() > 0
+        });
         assert_eq!(closed.get(), 0);
     }
 }
@@ -306,11 +384,18 @@ fn burst_above_the_budget_on_a_thousand_streams_is_not_lost() {
     let (mut blocked, _peer) = Blocked::start(1_000);
     let counters = blocked.ingest.counters();
     for seq in 0..30 {
-        blocked.others.iter_mut().for_each(|peer| peer.send(&batch(seq, &padded(3_000)), 1));
+        blocked
+            .others
+            .iter_mut()
+            .for_each(|peer| peer.send(&batch(seq, &padded(3_000)), 1));
     }
     let is_closed = || counters.connections_closed.get() > 0;
-    wait("counted", || counters.zeromq_bytes.get() >= 8 * 1_000 * 3_000 || is_closed());
+    wait("counted", || {
+        counters.zeromq_bytes.get() >= 8 * 1_000 * 3_000 || is_closed()
+    });
     blocked.released.store(true, Ordering::Relaxed);
-    wait("received", || counters.received.get() == 30 * 1_000 + 1 || is_closed());
+    wait("received", || {
+        counters.received.get() == 30 * 1_000 + 1 || is_closed()
+    });
     assert!(!is_closed(), "{counters:?}");
 }

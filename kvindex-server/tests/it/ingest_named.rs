@@ -14,13 +14,18 @@ fn by_name(endpoint: &str) -> String {
 
 #[test]
 fn engines_are_followed_by_host_name_across_restarts() {
-    let options = PublisherOptions { downtime: Duration::from_millis(100), ..PublisherOptions::default() };
+    let options = PublisherOptions {
+        downtime: Duration::from_millis(100),
+        ..PublisherOptions::default()
+    };
     let publisher = Publisher::start(recording("restart"), options).unwrap();
     let rig = Rig::start(quick());
     for engine in publisher.endpoints() {
         assert!(engine.publish.contains("127.0.0.1"), "{}", engine.publish);
         let (publish, replay) = (by_name(&engine.publish), by_name(&engine.replay));
-        rig.ingest.subscribe(subscription(engine.engine, &publish, Some(&replay)), LED).unwrap();
+        rig.ingest
+            .subscribe(subscription(engine.engine, &publish, Some(&replay)), LED)
+            .unwrap();
     }
     assert!(publisher.wait_for_subscribers(PATIENCE));
     publisher.play_all().unwrap();
@@ -34,7 +39,12 @@ fn unresolvable_and_late_host_names_delay_no_stream() {
     let rig = Rig::start(quick());
     // No engine listens there yet.
     let port = free_ports(1);
-    rig.ingest.subscribe(subscription(9, &format!("tcp://localhost:{port}"), None), LED).unwrap();
+    rig.ingest
+        .subscribe(
+            subscription(9, &format!("tcp://localhost:{port}"), None),
+            LED,
+        )
+        .unwrap();
     std::thread::sleep(Duration::from_millis(500));
     assert!(!rig.is_connected(9));
     let late = zmq::Context::new().socket(zmq::PUB).unwrap();

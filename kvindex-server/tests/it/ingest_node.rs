@@ -54,7 +54,9 @@ struct Process {
 
 impl Drop for Process {
     fn drop(&mut self) {
-        let stopped = self.runtime.block_on(self.running.take().unwrap().shutdown());
+        let stopped = self
+            .runtime
+            .block_on(self.running.take().unwrap().shutdown());
         assert!(stopped.is_ok() || std::thread::panicking(), "{stopped:?}");
     }
 }
@@ -90,20 +92,39 @@ impl Follower {
 
     fn with_config(header: &Header, config: Config) -> Self {
         let runtime = Runtime::new().unwrap();
-        let listener = runtime.block_on(tokio::net::TcpListener::bind("127.0.0.1:0")).unwrap();
+        let listener = runtime
+            .block_on(tokio::net::TcpListener::bind("127.0.0.1:0"))
+            .unwrap();
         let running = runtime.block_on(App::start(config, listener)).unwrap();
         let follower = Self::of(Arc::clone(running.node()), header);
-        Self { process: Some(Process { running: Some(running), runtime }), ..follower }
+        Self {
+            process: Some(Process {
+                running: Some(running),
+                runtime,
+            }),
+            ..follower
+        }
     }
 
     /// Wraps an existing node. Every engine of the case is a worker with the engine's name.
     pub(crate) fn of(node: Arc<Node>, header: &Header) -> Self {
-        let stream = |name: &str| StreamId { worker: WorkerId::new(name).unwrap(), dp_rank: DpRank(0) };
+        let stream = |name: &str| StreamId {
+            worker: WorkerId::new(name).unwrap(),
+            dp_rank: DpRank(0),
+        };
         Self {
             node,
             process: None,
-            streams: header.engines.iter().map(|engine| stream(&engine.name)).collect(),
-            block_sizes: header.engines.iter().map(|engine| engine.block_size).collect(),
+            streams: header
+                .engines
+                .iter()
+                .map(|engine| stream(&engine.name))
+                .collect(),
+            block_sizes: header
+                .engines
+                .iter()
+                .map(|engine| engine.block_size)
+                .collect(),
         }
     }
 
@@ -111,7 +132,9 @@ impl Follower {
         let definition = worker.check(GapPolicy::Purge).unwrap();
         let Process { running, runtime } = self.process.as_ref().unwrap();
         let cluster = running.as_ref().unwrap().cluster();
-        runtime.block_on(cluster.register(definition, WorkerOrigin::Registered, true)).map(drop)
+        runtime
+            .block_on(cluster.register(definition, WorkerOrigin::Registered, true))
+            .map(drop)
     }
 
     /// Registers each engine as a worker with the engine's name and replay socket, after applying `change`.
@@ -126,14 +149,25 @@ impl Follower {
     pub(crate) fn trust(&self, engine: usize) -> Trust {
         let stream = &self.streams[engine];
         let workers = self.node.list_workers();
-        let worker = workers.iter().find(|listed| listed.definition.spec.id == stream.worker).unwrap();
-        worker.streams.iter().find(|listed| listed.dp_rank == stream.dp_rank).unwrap().trust.clone()
+        let worker = workers
+            .iter()
+            .find(|listed| listed.definition.spec.id == stream.worker)
+            .unwrap();
+        worker
+            .streams
+            .iter()
+            .find(|listed| listed.dp_rank == stream.dp_rank)
+            .unwrap()
+            .trust
+            .clone()
     }
 
     pub(crate) fn wait(&self, what: &str, condition: impl Fn(&Self) -> bool) {
         let deadline = Instant::now() + PATIENCE;
         while !condition(self) {
-            let trusts: Vec<_> = (0..self.streams.len()).map(|engine| self.trust(engine)).collect();
+            let trusts: Vec<_> = (0..self.streams.len())
+                .map(|engine| self.trust(engine))
+                .collect();
             assert!(Instant::now() < deadline, "{what}: {trusts:?}");
             std::thread::sleep(Duration::from_millis(5));
         }
@@ -141,16 +175,21 @@ impl Follower {
 
     /// Waits until an engine is connected, whether or not it has published.
     pub(crate) fn wait_connected(&self, engine: usize) {
-        self.wait("connected", |follower| !follower.trust(engine).reason.contains("connected to"));
+        self.wait("connected", |follower| {
+            !follower.trust(engine).reason.contains("connected to")
+        });
     }
 
     /// Waits until an engine's batches are applied up to the checkpoint and nothing is outstanding.
     pub(crate) fn wait_applied(&self, checkpoint: &Checkpoint, engine: usize, state: TrustState) {
         let last = checkpoint.next_seq[engine].checked_sub(1);
-        self.wait(&format!("engine {engine} {state:?} at {last:?}"), |follower| {
-            let trust = follower.trust(engine);
-            trust.state == state && trust.applied.map(|seq| seq.0) == last
-        });
+        self.wait(
+            &format!("engine {engine} {state:?} at {last:?}"),
+            |follower| {
+                let trust = follower.trust(engine);
+                trust.state == state && trust.applied.map(|seq| seq.0) == last
+            },
+        );
     }
 
     /// Returns every answer of a checkpoint, by tokens and by the engines' own hashes.
@@ -164,18 +203,33 @@ impl Follower {
             for (engine, truth) in query.engines.iter().enumerate() {
                 let theirs = truth.expected_tokens() as usize;
                 let salt = query.salt.as_deref();
-                let prompt = Prompt::Tokens { tokens: Tokens::Ids(&query.tokens), salt, items: &[] };
+                let prompt = Prompt::Tokens {
+                    tokens: Tokens::Ids(&query.tokens),
+                    salt,
+                    items: &[],
+                };
                 let lora = query.lora.as_ref().map(|lora| lora.name.as_str());
                 let ours = self.matched(engine, &Query::new(MODEL, prompt).with_lora(lora));
-                answers.push(Answered { engine, by: By::Tokens, ours, theirs });
+                answers.push(Answered {
+                    engine,
+                    by: By::Tokens,
+                    ours,
+                    theirs,
+                });
                 let size = self.block_sizes[engine];
                 let Some(hashes) = query.block_hashes_for(size) else {
                     continue;
                 };
-                let hashes: Vec<EngineBlockHash> = hashes.iter().map(|h| EngineBlockHash(*h)).collect();
+                let hashes: Vec<EngineBlockHash> =
+                    hashes.iter().map(|h| EngineBlockHash(*h)).collect();
                 let prompt = Prompt::EngineHashes(&hashes);
                 let query = Query::new(MODEL, prompt).with_block_size(Some(size));
-                answers.push(Answered { engine, by: By::Hashes, ours: self.matched(engine, &query), theirs });
+                answers.push(Answered {
+                    engine,
+                    by: By::Hashes,
+                    ours: self.matched(engine, &query),
+                    theirs,
+                });
             }
         }
         answers
@@ -184,10 +238,17 @@ impl Follower {
     fn matched(&self, engine: usize, query: &Query<'_>) -> usize {
         let stream = &self.streams[engine];
         let id = [stream.worker.as_str()];
-        let query = query.clone().with_filter(Filter { candidates: &id, ..Filter::default() });
+        let query = query.clone().with_filter(Filter {
+            candidates: &id,
+            ..Filter::default()
+        });
         let found = self.node.find(&query, Default::default()).unwrap();
         let matches = found.workers.iter().map(|worker| &worker.matched);
-        matches.filter(|m| m.dp_rank == stream.dp_rank).map(|m| m.matched_tokens).max().unwrap_or(0)
+        matches
+            .filter(|m| m.dp_rank == stream.dp_rank)
+            .map(|m| m.matched_tokens)
+            .max()
+            .unwrap_or(0)
     }
 
     /// Waits until every engine is live at the checkpoint, and compares every answer with the engines' own.
@@ -196,15 +257,28 @@ impl Follower {
             self.wait_applied(checkpoint, engine, TrustState::Live);
         }
         let answers = self.answers(checkpoint);
-        let wrong: Vec<_> = answers.iter().filter(|answer| answer.ours != answer.theirs).collect();
-        assert!(wrong.is_empty(), "checkpoint {}: {wrong:?}", checkpoint.checkpoint);
-        assert!(answers.iter().any(|answer| answer.theirs > 0) || checkpoint.pos < 5, "nothing was compared");
+        let wrong: Vec<_> = answers
+            .iter()
+            .filter(|answer| answer.ours != answer.theirs)
+            .collect();
+        assert!(
+            wrong.is_empty(),
+            "checkpoint {}: {wrong:?}",
+            checkpoint.checkpoint
+        );
+        assert!(
+            answers.iter().any(|answer| answer.theirs > 0) || checkpoint.pos < 5,
+            "nothing was compared"
+        );
     }
 
     /// Compares the answers for one engine with its own: they may be too low, never too high.
     pub(crate) fn assert_never_too_high(&self, checkpoint: &Checkpoint, engine: usize) {
         let answers = self.answers(checkpoint);
-        let high: Vec<_> = answers.iter().filter(|a| a.engine == engine && a.ours > a.theirs).collect();
+        let high: Vec<_> = answers
+            .iter()
+            .filter(|a| a.engine == engine && a.ours > a.theirs)
+            .collect();
         assert!(high.is_empty(), "{high:?}");
     }
 }
@@ -226,12 +300,17 @@ pub(crate) fn worker(name: &str, endpoint: &str, replay_endpoint: &str) -> RawWo
 }
 
 pub(crate) fn case(name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../crates/demo/cases").join(name)
+    Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("../crates/demo/cases")
+        .join(name)
 }
 
 /// Returns every checkpoint of a case.
 pub(crate) fn checkpoints(name: &str) -> Vec<Checkpoint> {
-    Truth::open(&case(name)).unwrap().collect::<Result<_, _>>().unwrap()
+    Truth::open(&case(name))
+        .unwrap()
+        .collect::<Result<_, _>>()
+        .unwrap()
 }
 
 /// Returns the first of `count` consecutive free ports on loopback. No other call returns them. They are below the
@@ -245,7 +324,9 @@ pub(crate) fn free_ports(count: u16) -> u16 {
     loop {
         let taken = NEXT.fetch_add(count, Ordering::Relaxed);
         // Parallel test processes start at different ports.
-        let offset = std::process::id().wrapping_mul(997).wrapping_add(taken.into());
+        let offset = std::process::id()
+            .wrapping_mul(997)
+            .wrapping_add(taken.into());
         let first = RANGE.start + u16::try_from(offset % u32::from(width)).unwrap();
         if (first..first + count).all(free) {
             return first;
@@ -258,6 +339,9 @@ fn free_ports_are_never_returned_twice() {
     let mut seen = std::collections::HashSet::new();
     for count in (1..=4).cycle().take(2_000) {
         let first = free_ports(count);
-        assert!((first..first + count).all(|port| seen.insert(port)), "{count} ports from {first}");
+        assert!(
+            (first..first + count).all(|port| seen.insert(port)),
+            "{count} ports from {first}"
+        );
     }
 }

@@ -13,7 +13,9 @@ const BLOCKS: u64 = 10;
 
 /// Returns a rank's prompt.
 fn prompt(rank: u32) -> Vec<u32> {
-    (0..4 * BLOCKS as u32).map(|token| 1000 * rank + token).collect()
+    (0..4 * BLOCKS as u32)
+        .map(|token| 1000 * rank + token)
+        .collect()
 }
 
 /// Returns a publisher, and a node that follows it for the `listed` ranks, each as a stream of worker `dup`. The
@@ -21,12 +23,23 @@ fn prompt(rank: u32) -> Vec<u32> {
 fn follow(listed: &[u32], publishing: &[u32]) -> (Engine, Follower) {
     let engine = Engine::start(0);
     let mut follower = Follower::start(&recording("dup").header);
-    let stream =
-        |rank: &u32| RawStream { dp_rank: *rank, endpoint: engine.endpoint.clone(), ..RawStream::default() };
+    let stream = |rank: &u32| RawStream {
+        dp_rank: *rank,
+        endpoint: engine.endpoint.clone(),
+        ..RawStream::default()
+    };
     let streams = listed.iter().map(stream).collect();
-    follower.register(RawWorker { streams, ..worker("dup", "", "") }).unwrap();
+    follower
+        .register(RawWorker {
+            streams,
+            ..worker("dup", "", "")
+        })
+        .unwrap();
     let worker = follower.streams[0].worker.clone();
-    let streams = listed.iter().map(|rank| StreamId { worker: worker.clone(), dp_rank: DpRank(*rank) });
+    let streams = listed.iter().map(|rank| StreamId {
+        worker: worker.clone(),
+        dp_rank: DpRank(*rank),
+    });
     follower.streams = streams.collect();
     listed.iter().for_each(|_| engine.wait_for_listener());
     (0..listed.len()).for_each(|stream| follower.wait_connected(stream));
@@ -35,7 +48,14 @@ fn follow(listed: &[u32], publishing: &[u32]) -> (Engine, Follower) {
             let at = 4 * number as usize;
             let (hash, parent) = ([1 + number], number.checked_sub(1).map(|before| before + 1));
             let tokens = &prompt(*rank)[at..at + 4];
-            let block = Stored { medium: "GPU", hashes: &hash, parent, tokens, block_size: 4, lora: None };
+            let block = Stored {
+                medium: "GPU",
+                hashes: &hash,
+                parent,
+                tokens,
+                block_size: 4,
+                lora: None,
+            };
             engine.publish_of(*rank, number, &[block]);
         }
     }
@@ -48,9 +68,14 @@ fn follow(listed: &[u32], publishing: &[u32]) -> (Engine, Follower) {
 
 /// Returns the ranks that have cached part of a rank's prompt, with the number of tokens.
 fn holders(follower: &Follower, rank: u32) -> Vec<(u32, usize)> {
-    let found = follower.node.find(&Query::tokens("m", &prompt(rank)), Default::default()).unwrap();
-    let matches =
-        found.workers.iter().map(|worker| (worker.matched.dp_rank.0, worker.matched.matched_tokens));
+    let found = follower
+        .node
+        .find(&Query::tokens("m", &prompt(rank)), Default::default())
+        .unwrap();
+    let matches = found
+        .workers
+        .iter()
+        .map(|worker| (worker.matched.dp_rank.0, worker.matched.matched_tokens));
     matches.filter(|(_, tokens)| *tokens > 0).collect()
 }
 
@@ -59,9 +84,14 @@ fn registered_ranks_on_one_port_are_followed_separately() {
     for publishing in [[0, 1, 2], [2, 1, 0], [1, 0, 2]] {
         let (_engine, follower) = follow(&[0, 1, 2], &publishing);
         for rank in 0..3 {
-            assert_eq!(holders(&follower, rank), [(rank, 4 * BLOCKS as usize)], "{publishing:?}");
-            follower
-                .wait("the rank is live", |follower| follower.trust(rank as usize).state == TrustState::Live);
+            assert_eq!(
+                holders(&follower, rank),
+                [(rank, 4 * BLOCKS as usize)],
+                "{publishing:?}"
+            );
+            follower.wait("the rank is live", |follower| {
+                follower.trust(rank as usize).state == TrustState::Live
+            });
         }
     }
 }
@@ -71,11 +101,22 @@ fn unregistered_ranks_on_a_port_are_ignored_and_reported() {
     // The stream's own rank is followed if it publishes there, otherwise the first one received.
     for (publishing, followed) in [([0, 1], 0), ([1, 0], 0), ([3, 2], 3)] {
         let (_engine, follower) = follow(&[0], &publishing);
-        follower
-            .wait("the warning", |follower| follower.trust(0).reason.contains("several data-parallel ranks"));
+        follower.wait("the warning", |follower| {
+            follower
+                .trust(0)
+                .reason
+                .contains("several data-parallel ranks")
+        });
         let trust = follower.trust(0);
-        assert_eq!(holders(&follower, followed), [(0, 4 * BLOCKS as usize)], "{publishing:?}: {trust:?}");
-        let other = publishing.into_iter().find(|rank| *rank != followed).unwrap();
+        assert_eq!(
+            holders(&follower, followed),
+            [(0, 4 * BLOCKS as usize)],
+            "{publishing:?}: {trust:?}"
+        );
+        let other = publishing
+            .into_iter()
+            .find(|rank| *rank != followed)
+            .unwrap();
         assert!(holders(&follower, other).is_empty(), "{publishing:?}");
         // The mixed numbers of two ranks do not count as restarts. At most one generation starts, if another rank was
         // received first.

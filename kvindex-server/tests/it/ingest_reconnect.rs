@@ -37,7 +37,9 @@ impl Server {
             while !end.load(Ordering::Relaxed) {
                 if let Ok((mut connection, _)) = listener.accept() {
                     connection.set_nonblocking(false).unwrap();
-                    connection.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
+                    connection
+                        .set_read_timeout(Some(Duration::from_secs(10)))
+                        .unwrap();
                     // The peer may close the connection at any time.
                     let _ = behavior(&mut connection);
                     open.push(connection);
@@ -46,7 +48,12 @@ impl Server {
                 std::thread::sleep(Duration::from_millis(1));
             }
         });
-        Self { endpoint, served, ended, thread }
+        Self {
+            endpoint,
+            served,
+            ended,
+            thread,
+        }
     }
 
     fn stop(self) {
@@ -83,21 +90,34 @@ fn publish_frame(connection: &mut TcpStream, size: u64) -> std::io::Result<()> {
 /// start there afterwards must be followed.
 fn assert_followed_after(behaviors: &[Behavior]) {
     let rig = Rig::start(quick());
-    let servers: Vec<_> = behaviors.iter().map(|behavior| Server::start(*behavior)).collect();
+    let servers: Vec<_> = behaviors
+        .iter()
+        .map(|behavior| Server::start(*behavior))
+        .collect();
     for (number, server) in (0..).zip(&servers) {
-        rig.ingest.subscribe(subscription(number, &server.endpoint, None), LED).unwrap();
+        rig.ingest
+            .subscribe(subscription(number, &server.endpoint, None), LED)
+            .unwrap();
     }
     rig.wait("all servers had a connection", |_| {
-        servers.iter().all(|server| server.served.load(Ordering::Relaxed) > 0)
+        servers
+            .iter()
+            .all(|server| server.served.load(Ordering::Relaxed) > 0)
     });
-    let endpoints: Vec<_> = servers.iter().map(|server| server.endpoint.clone()).collect();
+    let endpoints: Vec<_> = servers
+        .iter()
+        .map(|server| server.endpoint.clone())
+        .collect();
     servers.into_iter().for_each(Server::stop);
     assert_received(&rig, &endpoints);
 }
 
 /// Starts an engine at each address and waits for its batches.
 fn assert_received(rig: &Rig, endpoints: &[String]) {
-    let engines: Vec<_> = endpoints.iter().map(|endpoint| RawEngine::bind_to(endpoint).0).collect();
+    let engines: Vec<_> = endpoints
+        .iter()
+        .map(|endpoint| RawEngine::bind_to(endpoint).0)
+        .collect();
     for (number, engine) in (0..).zip(&engines) {
         rig.wait(&format!("engine {number} is received"), |rig| {
             engine.batch(0, &removed(1));
@@ -142,26 +162,44 @@ fn an_engine_is_followed_after_a_zeromq_socket_of_another_kind() {
         socket.set_plain_server(true).unwrap();
         socket
     };
-    let kinds = [zmq::ROUTER, zmq::REP, zmq::SUB, zmq::PUSH, zmq::PAIR, zmq::DEALER, zmq::STREAM];
+    let kinds = [
+        zmq::ROUTER,
+        zmq::REP,
+        zmq::SUB,
+        zmq::PUSH,
+        zmq::PAIR,
+        zmq::DEALER,
+        zmq::STREAM,
+    ];
     let mut sockets: Vec<_> = kinds.map(|kind| context.socket(kind).unwrap()).into();
     sockets.extend([zmq::PUB, zmq::ROUTER].map(with_password));
     let mut endpoints = Vec::new();
     for (number, socket) in (0..).zip(&sockets) {
         let ended = format!("inproc://ended-{number}");
         socket.set_linger(0).unwrap();
-        socket.monitor(&ended, i32::from(zmq::SocketEvent::ACCEPTED.to_raw())).unwrap();
+        socket
+            .monitor(&ended, i32::from(zmq::SocketEvent::ACCEPTED.to_raw()))
+            .unwrap();
         let monitor = context.socket(zmq::PAIR).unwrap();
         monitor.connect(&ended).unwrap();
-        socket.bind(&format!("tcp://127.0.0.1:{}", free_ports(1))).unwrap();
+        socket
+            .bind(&format!("tcp://127.0.0.1:{}", free_ports(1)))
+            .unwrap();
         let endpoint = socket.get_last_endpoint().unwrap().unwrap();
-        rig.ingest.subscribe(subscription(number, &endpoint, None), LED).unwrap();
+        rig.ingest
+            .subscribe(subscription(number, &endpoint, None), LED)
+            .unwrap();
         assert_eq!(
-            monitor.poll(zmq::POLLIN, PATIENCE.as_millis().try_into().unwrap()).unwrap(),
+            monitor
+                .poll(zmq::POLLIN, PATIENCE.as_millis().try_into().unwrap())
+                .unwrap(),
             1,
             "socket {number} has no connection"
         );
         // Ends the monitoring. An event without a receiver would block the context's I/O thread.
-        socket.monitor(&format!("inproc://unused-{number}"), 0).unwrap();
+        socket
+            .monitor(&format!("inproc://unused-{number}"), 0)
+            .unwrap();
         endpoints.push(endpoint);
     }
     // The handshakes may fail within this time or later; the test must pass in both cases.

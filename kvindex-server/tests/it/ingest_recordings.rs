@@ -7,14 +7,26 @@ use crate::ingest_rig::{LED, assert_exact, follow, play_without_unread_messages}
 
 #[test]
 fn recordings_without_faults_are_applied_exactly() {
-    for case in ["basic", "basic-v0.11.0", "bytes-cbor", "dup", "dp", "sglang-v0.5.14", "sglang-v0.5.23"] {
+    for case in [
+        "basic",
+        "basic-v0.11.0",
+        "bytes-cbor",
+        "dup",
+        "dp",
+        "sglang-v0.5.14",
+        "sglang-v0.5.23",
+    ] {
         for with_replay in [true, false] {
             let (publisher, rig) = follow(case, PublisherOptions::default(), with_replay);
             publisher.play_all().unwrap();
             assert_exact(&publisher, &rig);
             let counters = rig.ingest.counters();
             assert_eq!(counters.gaps.get(), 0, "{case}");
-            assert_eq!(counters.applied.get(), publisher.recording().records.len() as u64, "{case}");
+            assert_eq!(
+                counters.applied.get(),
+                publisher.recording().records.len() as u64,
+                "{case}"
+            );
         }
     }
 }
@@ -30,7 +42,11 @@ fn engines_that_restart_inside_a_recording_are_followed() {
                 rig.ingest.counters().new_generations.get() >= publisher.stats().restarts
             });
             assert_exact(&publisher, &rig);
-            assert_eq!(rig.ingest.counters().new_generations.get(), publisher.stats().restarts, "{case}");
+            assert_eq!(
+                rig.ingest.counters().new_generations.get(),
+                publisher.stats().restarts,
+                "{case}"
+            );
         }
     }
 }
@@ -38,8 +54,16 @@ fn engines_that_restart_inside_a_recording_are_followed() {
 #[test]
 fn dropped_batches_are_fetched_in_both_framings() {
     for replay_frames in [ReplayFrames::Two, ReplayFrames::Three] {
-        let faults = Faults { drop_fraction: 0.3, seed: 7, ..Faults::default() };
-        let options = PublisherOptions { replay_frames, faults, ..PublisherOptions::default() };
+        let faults = Faults {
+            drop_fraction: 0.3,
+            seed: 7,
+            ..Faults::default()
+        };
+        let options = PublisherOptions {
+            replay_frames,
+            faults,
+            ..PublisherOptions::default()
+        };
         let (publisher, rig) = follow("basic", options, true);
         publisher.play_all().unwrap();
         assert_exact(&publisher, &rig);
@@ -51,11 +75,24 @@ fn dropped_batches_are_fetched_in_both_framings() {
 
 #[test]
 fn duplicate_batches_are_applied_once() {
-    let faults = Faults { dup: vec![SeqRange::new(0, 0..=30)], ..Faults::default() };
-    let (publisher, rig) = follow("basic", PublisherOptions { faults, ..Default::default() }, false);
+    let faults = Faults {
+        dup: vec![SeqRange::new(0, 0..=30)],
+        ..Faults::default()
+    };
+    let (publisher, rig) = follow(
+        "basic",
+        PublisherOptions {
+            faults,
+            ..Default::default()
+        },
+        false,
+    );
     publisher.play_all().unwrap();
     assert_exact(&publisher, &rig);
-    assert_eq!(rig.ingest.counters().duplicates.get(), publisher.stats().duplicated);
+    assert_eq!(
+        rig.ingest.counters().duplicates.get(),
+        publisher.stats().duplicated
+    );
 }
 
 #[test]
@@ -66,7 +103,8 @@ fn a_late_subscriber_gets_everything_from_the_replay() {
     // The same engines with a new, empty service, after the last batch was published.
     let late = crate::ingest_rig::Rig::start(crate::ingest_rig::quick());
     for engine in publisher.endpoints() {
-        let source = crate::ingest_rig::subscription(engine.engine, &engine.publish, Some(&engine.replay));
+        let source =
+            crate::ingest_rig::subscription(engine.engine, &engine.publish, Some(&engine.replay));
         late.ingest.subscribe(source, LED).unwrap();
     }
     assert_exact(&publisher, &late);
@@ -83,7 +121,11 @@ fn restarted_engine_is_followed_with_and_without_replay() {
         publisher.play_all().unwrap();
         // The second run repeats the first byte for byte, unlike a real engine, so its batches may count as duplicates.
         assert_exact(&publisher, &rig);
-        assert_eq!(rig.view(1).generation, 0, "the other engine did not restart");
+        assert_eq!(
+            rig.view(1).generation,
+            0,
+            "the other engine did not restart"
+        );
     }
 }
 
@@ -96,10 +138,20 @@ fn eight_engines_with_losses_duplicates_and_a_restart_are_exact() {
         restart_after: vec![(4, 300)],
         ..Faults::default()
     };
-    let (publisher, rig) = follow("conv-a", PublisherOptions { faults, ..Default::default() }, true);
+    let (publisher, rig) = follow(
+        "conv-a",
+        PublisherOptions {
+            faults,
+            ..Default::default()
+        },
+        true,
+    );
     publisher.play_all().unwrap();
     assert_exact(&publisher, &rig);
     // Engine 1 restarts in the recording.
-    assert_eq!([0, 2, 3, 5, 6, 7].map(|engine| rig.view(engine).generation), [0; 6]);
+    assert_eq!(
+        [0, 2, 3, 5, 6, 7].map(|engine| rig.view(engine).generation),
+        [0; 6]
+    );
     assert!(publisher.stats().dropped > 100 && publisher.stats().duplicated > 100);
 }

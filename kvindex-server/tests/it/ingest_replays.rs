@@ -43,7 +43,11 @@ impl SlowReplay {
                 }
             }
         });
-        Self { endpoint, ended, thread: Some(thread) }
+        Self {
+            endpoint,
+            ended,
+            thread: Some(thread),
+        }
     }
 }
 
@@ -59,9 +63,12 @@ fn assert_continues(step: u64) -> usize {
     let (engine, endpoint) = RawEngine::bind_to("tcp://127.0.0.1:*");
     let replay = SlowReplay::start(step);
     let rig = Rig::start(impatient());
-    rig.ingest.subscribe(subscription(0, &endpoint, Some(&replay.endpoint)), LED).unwrap();
+    rig.ingest
+        .subscribe(subscription(0, &endpoint, Some(&replay.endpoint)), LED)
+        .unwrap();
     rig.wait("the replay has begun", |rig| rig.view(0).next() > 0);
-    let is_live = |rig: &Rig| rig.status(0).phase == Phase::Live && rig.status(0).behind_ms.is_none();
+    let is_live =
+        |rig: &Rig| rig.status(0).phase == Phase::Live && rig.status(0).behind_ms.is_none();
     rig.wait("the first replay is cancelled", is_live);
     rig.wait("the live batch is applied", |rig| {
         engine.batch(1000, &removed(2));
@@ -92,10 +99,14 @@ fn slow_replay_is_not_cancelled_before_its_time_limit() {
         let (_engine, endpoint) = RawEngine::bind_to("tcp://127.0.0.1:*");
         let replay = SlowReplay::start(1);
         let rig = Rig::start(impatient());
-        rig.ingest.subscribe(subscription(0, &endpoint, Some(&replay.endpoint)), LED).unwrap();
+        rig.ingest
+            .subscribe(subscription(0, &endpoint, Some(&replay.endpoint)), LED)
+            .unwrap();
         // Twice the pause that is allowed between two batches.
         let pause = impatient().replay_timeout * 2;
-        rig.wait("the replay continues", |rig| rig.view(0).next() as u128 * 20 > pause.as_millis());
+        rig.wait("the replay continues", |rig| {
+            rig.view(0).next() as u128 * 20 > pause.as_millis()
+        });
         rig.status(0).phase == Phase::CatchingUp
     });
     assert!(Duration::from_millis(20) < impatient().replay_timeout);

@@ -43,11 +43,17 @@ pub(crate) fn quick() -> IngestConfig {
 
 /// Like [`quick`], with a short replay timeout for faulty replay sockets.
 pub(crate) fn impatient() -> IngestConfig {
-    IngestConfig { replay_timeout: SHORT_REPLAY_TIMEOUT, ..quick() }
+    IngestConfig {
+        replay_timeout: SHORT_REPLAY_TIMEOUT,
+        ..quick()
+    }
 }
 
 pub(crate) fn stream_id(number: u32) -> StreamId {
-    StreamId { worker: WorkerId::new(format!("engine-{number}")).unwrap(), dp_rank: DpRank(0) }
+    StreamId {
+        worker: WorkerId::new(format!("engine-{number}")).unwrap(),
+        dp_rank: DpRank(0),
+    }
 }
 
 pub(crate) fn subscription(number: u32, endpoint: &str, replay: Option<&str>) -> Subscription {
@@ -78,7 +84,11 @@ impl View {
     }
 
     pub(crate) fn lost(&self) -> Vec<u64> {
-        self.batches.iter().filter(|(_, batch)| batch.is_none()).map(|(seq, _)| *seq).collect()
+        self.batches
+            .iter()
+            .filter(|(_, batch)| batch.is_none())
+            .map(|(seq, _)| *seq)
+            .collect()
     }
 
     pub(crate) fn applied(&self) -> usize {
@@ -88,20 +98,37 @@ impl View {
     pub(crate) fn apply(&mut self, command: Command) {
         match command {
             Command::Events(events) => {
-                assert_eq!((events.generation.0, events.registration), (self.generation, REGISTRATION));
+                assert_eq!(
+                    (events.generation.0, events.registration),
+                    (self.generation, REGISTRATION)
+                );
                 for batch in events.batches {
                     assert_eq!(batch.seq.0, self.next(), "in order, once, without holes");
                     self.batches.insert(batch.seq.0, Some(batch.changes));
                 }
             }
-            Command::NewGeneration { generation, registration, .. } => {
+            Command::NewGeneration {
+                generation,
+                registration,
+                ..
+            } => {
                 assert!(generation.0 > self.generation && registration == REGISTRATION);
-                *self = Self { generation: generation.0, ..Self::default() };
+                *self = Self {
+                    generation: generation.0,
+                    ..Self::default()
+                };
             }
-            Command::Gap { generation, first, last, registration, .. } => {
+            Command::Gap {
+                generation,
+                first,
+                last,
+                registration,
+                ..
+            } => {
                 assert_eq!(registration, REGISTRATION);
                 assert_eq!((generation.0, first.0), (self.generation, self.next()));
-                self.batches.extend((first.0..=last.0).map(|seq| (seq, None)));
+                self.batches
+                    .extend((first.0..=last.0).map(|seq| (seq, None)));
             }
             other => panic!("{other:?}"),
         }
@@ -117,8 +144,11 @@ pub(crate) struct Handle {
 
 impl Handle {
     pub(crate) fn start(config: IngestConfig, sink: Arc<impl CommandSink>) -> Self {
-        let runtime =
-            tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+        let runtime = tokio::runtime::Builder::new_multi_thread()
+            .worker_threads(1)
+            .enable_all()
+            .build()
+            .unwrap();
         Self {
             ingest: Ingest::on_runtime(config, runtime.handle().clone(), Arc::default()).unwrap(),
             sink,
@@ -126,7 +156,11 @@ impl Handle {
         }
     }
 
-    pub(crate) fn subscribe(&self, source: Subscription, mode: StartMode) -> Result<(), IngestError> {
+    pub(crate) fn subscribe(
+        &self,
+        source: Subscription,
+        mode: StartMode,
+    ) -> Result<(), IngestError> {
         self.ingest.subscribe(source, mode, Arc::clone(&self.sink))
     }
 
@@ -163,7 +197,11 @@ impl Handle {
 pub(crate) struct SinkFn<F>(pub(crate) F);
 
 impl<F: Fn(Vec<Command>) + Send + Sync + 'static> CommandSink for SinkFn<F> {
-    fn propose<'a>(&'a self, _: &'a StreamId, commands: Vec<Command>) -> BoxFuture<'a, Result<(), Rejected>> {
+    fn propose<'a>(
+        &'a self,
+        _: &'a StreamId,
+        commands: Vec<Command>,
+    ) -> BoxFuture<'a, Result<(), Rejected>> {
         (self.0)(commands);
         Box::pin(std::future::ready(Ok(())))
     }
@@ -201,7 +239,11 @@ impl Rig {
                 views.entry(stream.clone()).or_default().apply(command);
             }
         });
-        Self { ingest: Handle::start(config, Arc::new(sink)), views, thread }
+        Self {
+            ingest: Handle::start(config, Arc::new(sink)),
+            views,
+            thread,
+        }
     }
 
     /// Sets the index's earlier state of a stream.
@@ -210,7 +252,11 @@ impl Rig {
     }
 
     pub(crate) fn view(&self, number: u32) -> View {
-        self.views.lock().get(&stream_id(number)).cloned().unwrap_or_default()
+        self.views
+            .lock()
+            .get(&stream_id(number))
+            .cloned()
+            .unwrap_or_default()
     }
 
     pub(crate) fn status(&self, number: u32) -> StreamStatus {
@@ -221,7 +267,11 @@ impl Rig {
         let deadline = Instant::now() + PATIENCE;
         while !condition(self) {
             let streams = self.ingest.statuses();
-            assert!(Instant::now() < deadline, "{what}: {streams:?} {:?}", self.ingest.counters());
+            assert!(
+                Instant::now() < deadline,
+                "{what}: {streams:?} {:?}",
+                self.ingest.counters()
+            );
             std::thread::sleep(Duration::from_millis(5));
         }
     }
@@ -230,7 +280,9 @@ impl Rig {
     pub(crate) fn wait_live(&self, number: u32, next: u64) {
         self.wait(&format!("engine {number} live at {next}"), |rig| {
             let status = rig.status(number);
-            status.next.0 == next && status.phase == sequencer::Phase::Live && status.behind_ms.is_none()
+            status.next.0 == next
+                && status.phase == sequencer::Phase::Live
+                && status.behind_ms.is_none()
         });
     }
 
@@ -260,7 +312,9 @@ pub(crate) fn follow_with(
     let rig = Rig::start(config);
     for engine in publisher.endpoints() {
         let replay = with_replay.then_some(engine.replay.as_str());
-        rig.ingest.subscribe(subscription(engine.engine, &engine.publish, replay), LED).unwrap();
+        rig.ingest
+            .subscribe(subscription(engine.engine, &engine.publish, replay), LED)
+            .unwrap();
     }
     assert!(publisher.wait_for_subscribers(PATIENCE));
     for engine in publisher.endpoints() {
@@ -274,7 +328,9 @@ pub(crate) fn follow_with(
 /// A test that counts gaps or generations needs this: a message that is read after the disconnect may start a
 /// generation of its own (docs/consistency.md).
 pub(crate) fn play_without_unread_messages(publisher: &Publisher, end: usize, services: &[Handle]) {
-    for start in (publisher.position()..end).filter(|at| publisher.recording().records[*at].seq == 0) {
+    for start in
+        (publisher.position()..end).filter(|at| publisher.recording().records[*at].seq == 0)
+    {
         publisher.play_until(start).unwrap();
         wait_received(publisher, services);
     }
@@ -286,16 +342,30 @@ pub(crate) fn wait_received(publisher: &Publisher, services: &[Handle]) {
     let deadline = Instant::now() + PATIENCE;
     for service in services {
         while service.counters().received.get() < publisher.stats().published {
-            assert!(Instant::now() < deadline, "{:?} {:?}", publisher.stats(), service.counters());
+            assert!(
+                Instant::now() < deadline,
+                "{:?} {:?}",
+                publisher.stats(),
+                service.counters()
+            );
             std::thread::sleep(Duration::from_millis(5));
         }
     }
 }
 
 /// Returns the batches of an engine's last run among the first `pos` records.
-pub(crate) fn truth(recording: &Recording, engine: u32, pos: usize) -> BTreeMap<u64, Option<Changes>> {
+pub(crate) fn truth(
+    recording: &Recording,
+    engine: u32,
+    pos: usize,
+) -> BTreeMap<u64, Option<Changes>> {
     let mut batches = BTreeMap::new();
-    for record in recording.records.iter().take(pos).filter(|record| record.engine == engine) {
+    for record in recording
+        .records
+        .iter()
+        .take(pos)
+        .filter(|record| record.engine == engine)
+    {
         if record.seq == 0 {
             batches.clear();
         }
@@ -306,8 +376,17 @@ pub(crate) fn truth(recording: &Recording, engine: u32, pos: usize) -> BTreeMap<
 
 pub(crate) fn hashed(payload: &[u8]) -> Changes {
     let decoded = decode::decode(payload).unwrap();
-    assert_eq!((decoded.unknown_events, decoded.skipped.total(), decoded.events_without_tokens), (0, 0, 0));
-    decoded.batch.hash_tokens(&EngineProfile::default(), &mut BlockHasher::new())
+    assert_eq!(
+        (
+            decoded.unknown_events,
+            decoded.skipped.total(),
+            decoded.events_without_tokens
+        ),
+        (0, 0, 0)
+    );
+    decoded
+        .batch
+        .hash_tokens(&EngineProfile::default(), &mut BlockHasher::new())
 }
 
 /// Waits until all batches of every engine's last run are applied, without losses.
@@ -315,10 +394,16 @@ pub(crate) fn assert_exact(publisher: &Publisher, rig: &Rig) {
     for engine in publisher.endpoints() {
         let truth = truth(publisher.recording(), engine.engine, publisher.position());
         // The status alone is not enough: an earlier run may be live at the same number.
-        rig.wait(&format!("the last run of engine {}", engine.engine), |rig| {
-            rig.view(engine.engine).batches == truth
-        });
+        rig.wait(
+            &format!("the last run of engine {}", engine.engine),
+            |rig| rig.view(engine.engine).batches == truth,
+        );
         rig.wait_live(engine.engine, truth.len() as u64);
-        assert_eq!(rig.view(engine.engine).batches, truth, "engine {}", engine.engine);
+        assert_eq!(
+            rig.view(engine.engine).batches,
+            truth,
+            "engine {}",
+            engine.engine
+        );
     }
 }

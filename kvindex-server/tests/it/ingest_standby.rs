@@ -14,8 +14,8 @@ use kvindex_ingest::{CommandSink, Rejected, Resume, StartMode, StreamStatus};
 use parking_lot::Mutex;
 
 use crate::ingest_rig::{
-    Handle, REGISTRATION, View, play_without_unread_messages, quick, recording, stream_id, subscription,
-    truth, wait_received,
+    Handle, REGISTRATION, View, play_without_unread_messages, quick, recording, stream_id,
+    subscription, truth, wait_received,
 };
 use crate::patience::{PATIENCE, retry};
 
@@ -47,7 +47,10 @@ impl CommandSink for SharedIndex {
             }
             // The result comes later, as in a cluster.
             tokio::task::yield_now().await;
-            if self.refusals.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |n| n.checked_sub(1)).is_ok()
+            if self
+                .refusals
+                .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |n| n.checked_sub(1))
+                .is_ok()
             {
                 self.fell_back.lock().insert(stream.clone());
                 return Err(Rejected);
@@ -58,7 +61,8 @@ impl CommandSink for SharedIndex {
     }
 
     fn position(&self, stream: &StreamId) -> Option<Resume> {
-        self.resume(stream).filter(|_| !self.hides_position.load(Ordering::Relaxed))
+        self.resume(stream)
+            .filter(|_| !self.hides_position.load(Ordering::Relaxed))
     }
 }
 
@@ -67,8 +71,12 @@ impl SharedIndex {
         let (index, views) = &mut *self.index.lock();
         for command in commands {
             let outcome = index.apply(&command);
-            let ignored =
-                [outcome.duplicates, outcome.stale, outcome.unknown_worker, outcome.other_registration];
+            let ignored = [
+                outcome.duplicates,
+                outcome.stale,
+                outcome.unknown_worker,
+                outcome.other_registration,
+            ];
             assert_eq!(ignored, [0; 4], "{command:?}");
             views.entry(stream.clone()).or_default().apply(command);
         }
@@ -76,12 +84,22 @@ impl SharedIndex {
 
     fn resume(&self, stream: &StreamId) -> Option<Resume> {
         let stamp = self.index.lock().0.stream(stream)?;
-        let (generation, applied, payload_digest) = (stamp.generation, stamp.applied, stamp.payload_digest);
-        Some(Resume { generation, applied, payload_digest })
+        let (generation, applied, payload_digest) =
+            (stamp.generation, stamp.applied, stamp.payload_digest);
+        Some(Resume {
+            generation,
+            applied,
+            payload_digest,
+        })
     }
 
     fn view(&self, number: u32) -> View {
-        self.index.lock().1.get(&stream_id(number)).cloned().unwrap_or_default()
+        self.index
+            .lock()
+            .1
+            .get(&stream_id(number))
+            .cloned()
+            .unwrap_or_default()
     }
 }
 
@@ -94,7 +112,10 @@ struct Fleet {
 
 impl Fleet {
     fn start(case: &str, options: PublisherOptions, services: usize, with_replay: bool) -> Self {
-        let options = PublisherOptions { subscribers: services, ..options };
+        let options = PublisherOptions {
+            subscribers: services,
+            ..options
+        };
         let publisher = Arc::new(Publisher::start(recording(case), options).unwrap());
         let shared = Arc::new(SharedIndex::default());
         for engine in publisher.endpoints() {
@@ -102,11 +123,19 @@ impl Fleet {
             let index = &mut shared.index.lock().0;
             index.apply(&Command::Register(Box::new(spec), REGISTRATION));
         }
-        let services = (0..services).map(|_| Self::service(&publisher, &shared, with_replay)).collect();
-        let fleet = Self { publisher, shared, services };
+        let services = (0..services)
+            .map(|_| Self::service(&publisher, &shared, with_replay))
+            .collect();
+        let fleet = Self {
+            publisher,
+            shared,
+            services,
+        };
         assert!(fleet.publisher.wait_for_subscribers(PATIENCE));
         fleet.wait("connected", |fleet| {
-            fleet.engines().all(|n| (0..fleet.services.len()).all(|s| fleet.status(s, n).connected))
+            fleet
+                .engines()
+                .all(|n| (0..fleet.services.len()).all(|s| fleet.status(s, n).connected))
         });
         fleet
     }
@@ -122,7 +151,10 @@ impl Fleet {
     }
 
     fn engines(&self) -> impl Iterator<Item = u32> + '_ {
-        self.publisher.endpoints().iter().map(|engine| engine.engine)
+        self.publisher
+            .endpoints()
+            .iter()
+            .map(|engine| engine.engine)
     }
 
     fn status(&self, service: usize, number: u32) -> StreamStatus {
@@ -132,7 +164,11 @@ impl Fleet {
     fn wait(&self, what: &str, condition: impl Fn(&Self) -> bool) {
         let deadline = Instant::now() + PATIENCE;
         while !condition(self) {
-            let states: Vec<_> = self.services.iter().map(|service| service.statuses()).collect();
+            let states: Vec<_> = self
+                .services
+                .iter()
+                .map(|service| service.statuses())
+                .collect();
             assert!(Instant::now() < deadline, "{what}: {states:?}");
             std::thread::sleep(Duration::from_millis(5));
         }
@@ -143,7 +179,8 @@ impl Fleet {
     }
 
     fn lead_all(&self, service: usize) {
-        self.engines().for_each(|number| self.lead(service, &stream_id(number)));
+        self.engines()
+            .for_each(|number| self.lead(service, &stream_id(number)));
     }
 
     fn hand_over(&self, from: usize, to: usize) {
@@ -174,7 +211,11 @@ impl Fleet {
     /// Leads streams that moved to standby again, and waits until the index has all batches of the engines' last runs.
     fn assert_exact(&self, leader: usize) {
         for number in self.engines() {
-            let truth = truth(self.publisher.recording(), number, self.publisher.position());
+            let truth = truth(
+                self.publisher.recording(),
+                number,
+                self.publisher.position(),
+            );
             self.wait(&format!("engine {number} at {}", truth.len()), |fleet| {
                 fleet.lead_again(leader);
                 let status = fleet.status(leader, number);
@@ -184,29 +225,52 @@ impl Fleet {
             });
             let view = self.shared.view(number);
             let (lost, generation) = (view.lost(), view.generation);
-            assert!(lost.is_empty(), "engine {number} in generation {generation}: {lost:?}");
-            assert!(view.batches == truth, "engine {number} in generation {generation}");
+            assert!(
+                lost.is_empty(),
+                "engine {number} in generation {generation}: {lost:?}"
+            );
+            assert!(
+                view.batches == truth,
+                "engine {number} in generation {generation}"
+            );
         }
         for service in &self.services {
-            assert_eq!((service.counters().gaps.get(), service.counters().backlog_dropped.get()), (0, 0));
+            assert_eq!(
+                (
+                    service.counters().gaps.get(),
+                    service.counters().backlog_dropped.get()
+                ),
+                (0, 0)
+            );
         }
     }
 
     fn lead_again(&self, leader: usize) -> usize {
         let fell_back = std::mem::take(&mut *self.shared.fell_back.lock());
-        fell_back.iter().for_each(|stream| self.lead(leader, stream));
+        fell_back
+            .iter()
+            .for_each(|stream| self.lead(leader, stream));
         fell_back.len()
     }
 
     /// Asserts that new generations started only after engine restarts. A run without applied batches needs none.
     fn assert_generations_follow_restarts(&self) {
-        let generations = self.engines().map(|number| self.shared.view(number).generation).sum::<u64>();
-        assert!(generations <= self.publisher.stats().restarts, "{generations} generations");
+        let generations = self
+            .engines()
+            .map(|number| self.shared.view(number).generation)
+            .sum::<u64>();
+        assert!(
+            generations <= self.publisher.stats().restarts,
+            "{generations} generations"
+        );
     }
 }
 
 fn slowly() -> PublisherOptions {
-    PublisherOptions { pace: Pace::Rate(4_000.0), ..PublisherOptions::default() }
+    PublisherOptions {
+        pace: Pace::Rate(4_000.0),
+        ..PublisherOptions::default()
+    }
 }
 
 #[test]
@@ -266,8 +330,15 @@ fn waiting_commands_do_not_delay_other_streams() {
     fleet.lead_all(0);
     fleet.play_until(fleet.publisher.recording().records.len());
     for number in fleet.engines().filter(|number| *number != 0) {
-        let end = truth(fleet.publisher.recording(), number, fleet.publisher.position()).len() as u64;
-        fleet.wait("the stream continues", |fleet| fleet.status(0, number).next.0 == end);
+        let end = truth(
+            fleet.publisher.recording(),
+            number,
+            fleet.publisher.position(),
+        )
+        .len() as u64;
+        fleet.wait("the stream continues", |fleet| {
+            fleet.status(0, number).next.0 == end
+        });
     }
     let calls = || fleet.shared.calls_of_engine_0.load(Ordering::Relaxed);
     fleet.wait("a call waits", |_| calls() > 0);
@@ -304,20 +375,29 @@ fn standby_reports_how_far_the_index_is_behind() {
     fleet.publisher.play_until(40).unwrap();
     let behind = |fleet: &Fleet| fleet.status(1, 0).behind_ms.is_some_and(|ms| ms > 300);
     fleet.wait("no leader, so the index is behind", behind);
-    fleet.wait("the phase follows", |fleet| fleet.status(1, 0).phase == Phase::CatchingUp);
+    fleet.wait("the phase follows", |fleet| {
+        fleet.status(1, 0).phase == Phase::CatchingUp
+    });
     assert!(!fleet.status(1, 0).led);
     fleet.lead_all(0);
-    fleet.wait("the other service leads, so the index is up to date", |fleet| {
-        let status = fleet.status(1, 0);
-        (status.phase, status.behind_ms) == (Phase::Live, None)
-    });
+    fleet.wait(
+        "the other service leads, so the index is up to date",
+        |fleet| {
+            let status = fleet.status(1, 0);
+            (status.phase, status.behind_ms) == (Phase::Live, None)
+        },
+    );
     let next = truth(fleet.publisher.recording(), 0, 40).len() as u64;
-    fleet.wait("both report the position", |fleet| (0..2).all(|n| fleet.status(n, 0).next.0 == next));
+    fleet.wait("both report the position", |fleet| {
+        (0..2).all(|n| fleet.status(n, 0).next.0 == next)
+    });
     // The index's position is unavailable for a while: nothing is dropped, and nothing is applied twice.
     fleet.shared.hides_position.store(true, Ordering::Relaxed);
     fleet.publisher.play_all().unwrap();
     let end = truth(fleet.publisher.recording(), 0, fleet.publisher.position()).len() as u64;
-    fleet.wait("the leader has applied everything", |fleet| fleet.status(0, 0).next.0 == end);
+    fleet.wait("the leader has applied everything", |fleet| {
+        fleet.status(0, 0).next.0 == end
+    });
     fleet.hand_over(0, 1);
     fleet.assert_exact(1);
 }

@@ -23,15 +23,35 @@ fn follow(endpoint: &str) -> Follower {
 
 /// Publishes a batch with the first `blocks` blocks of a prompt.
 fn publish(engine: &mut Engine, prompt: &[u32], blocks: usize) {
-    let hashes: Vec<u64> = prompt.iter().step_by(4).take(blocks).map(|token| u64::from(*token)).collect();
+    let hashes: Vec<u64> = prompt
+        .iter()
+        .step_by(4)
+        .take(blocks)
+        .map(|token| u64::from(*token))
+        .collect();
     let tokens = &prompt[..4 * blocks];
     let (medium, hashes) = ("GPU", &hashes[..]);
-    engine.publish(&[Stored { medium, hashes, parent: None, tokens, block_size: 4, lora: None }]);
+    engine.publish(&[Stored {
+        medium,
+        hashes,
+        parent: None,
+        tokens,
+        block_size: 4,
+        lora: None,
+    }]);
 }
 
 fn matched(follower: &Follower, prompt: &[u32]) -> usize {
-    let found = follower.node.find(&Query::tokens("m", prompt), Default::default()).unwrap();
-    found.workers.iter().map(|worker| worker.matched.matched_tokens).max().unwrap()
+    let found = follower
+        .node
+        .find(&Query::tokens("m", prompt), Default::default())
+        .unwrap();
+    found
+        .workers
+        .iter()
+        .map(|worker| worker.matched.matched_tokens)
+        .max()
+        .unwrap()
 }
 
 fn wait_for(follower: &Follower, applied: u64, state: TrustState) {
@@ -58,11 +78,20 @@ fn restarted_engine_is_suspect_and_its_old_blocks_are_removed() {
             drop(engine);
             let mut engine = Engine::start_at(&endpoint, 0);
             engine.wait_for_listener();
-            follower.wait("suspect", |follower| follower.trust(0).reason.contains("may have restarted"));
-            assert_eq!((follower.trust(0).state, matched(&follower, &old)), (TrustState::Suspect, 16));
+            follower.wait("suspect", |follower| {
+                follower.trust(0).reason.contains("may have restarted")
+            });
+            assert_eq!(
+                (follower.trust(0).state, matched(&follower, &old)),
+                (TrustState::Suspect, 16)
+            );
             engine.next = first_received;
             publish(&mut engine, prompt, 1);
-            let state = if first_received == 0 { TrustState::Live } else { TrustState::Rebuilding };
+            let state = if first_received == 0 {
+                TrustState::Live
+            } else {
+                TrustState::Rebuilding
+            };
             wait_for(&follower, first_received, state);
             let held = if *prompt == old { (4, 0) } else { (0, 4) };
             assert_eq!(
@@ -108,7 +137,10 @@ impl Proxy {
     }
 
     fn cut(&self) {
-        self.open.lock().drain(..).for_each(|connection| drop(connection.shutdown(Shutdown::Both)));
+        self.open
+            .lock()
+            .drain(..)
+            .for_each(|connection| drop(connection.shutdown(Shutdown::Both)));
     }
 }
 
@@ -126,8 +158,13 @@ fn reconnected_engine_is_live_again_with_its_next_batch() {
     wait_for(&follower, BATCHES - 1, TrustState::Live);
     proxy.cut();
     engine.wait_for_listener();
-    follower.wait("suspect", |follower| follower.trust(0).reason.contains("may have restarted"));
+    follower.wait("suspect", |follower| {
+        follower.trust(0).reason.contains("may have restarted")
+    });
     engine.publish(&[]);
     wait_for(&follower, BATCHES, TrustState::Live);
-    assert_eq!((follower.trust(0).generation, matched(&follower, &prompt)), (Generation(0), 16));
+    assert_eq!(
+        (follower.trust(0).generation, matched(&follower, &prompt)),
+        (Generation(0), 16)
+    );
 }

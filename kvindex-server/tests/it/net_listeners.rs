@@ -15,7 +15,9 @@ fn get(address: SocketAddr, path: &str) -> String {
     let request = format!("GET {path} HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n");
     let mut answer = String::new();
     // A connection that is closed at once gives an empty response.
-    let _ = stream.write_all(request.as_bytes()).and_then(|()| stream.read_to_string(&mut answer));
+    let _ = stream
+        .write_all(request.as_bytes())
+        .and_then(|()| stream.read_to_string(&mut answer));
     answer
 }
 
@@ -25,10 +27,18 @@ async fn metrics_and_probes_have_a_separate_listener() {
         config.net.metrics_listen = Some("127.0.0.1:0".parse().unwrap());
     }))
     .await;
-    let (public, metrics) = (server.running.local_addr(), server.running.metrics_addr().unwrap());
+    let (public, metrics) = (
+        server.running.local_addr(),
+        server.running.metrics_addr().unwrap(),
+    );
     assert_ne!(public.port(), metrics.port());
     let table = [
-        (metrics, "/metrics", "200", "kvindex_connections{listener=\"metrics\"} 1"),
+        (
+            metrics,
+            "/metrics",
+            "200",
+            "kvindex_connections{listener=\"metrics\"} 1",
+        ),
         (metrics, "/healthz", "200", "ok"),
         (metrics, "/readyz", "200", "ready"),
         (metrics, "/v1/workers", "404", ""),
@@ -39,7 +49,10 @@ async fn metrics_and_probes_have_a_separate_listener() {
     ];
     for (address, path, status, holds) in table {
         let answer = get(address, path);
-        assert!(answer.starts_with(&format!("HTTP/1.1 {status}")), "{path}: {answer}");
+        assert!(
+            answer.starts_with(&format!("HTTP/1.1 {status}")),
+            "{path}: {answer}"
+        );
         assert!(answer.contains(holds), "{path}: {answer}");
     }
     server.running.shutdown().await.unwrap();
@@ -54,7 +67,9 @@ async fn metrics_listener_answers_when_public_connections_are_exhausted() {
     .await;
     // The rig's own client uses one connection.
     let public = server.running.local_addr();
-    let kept: Vec<_> = (0..2).map(|_| TcpStream::connect(public).unwrap()).collect();
+    let kept: Vec<_> = (0..2)
+        .map(|_| TcpStream::connect(public).unwrap())
+        .collect();
     let deadline = Instant::now() + PATIENCE;
     let metrics = server.running.metrics_addr().unwrap();
     while !get(metrics, "/metrics").contains("kvindex_connections{listener=\"public\"} 3") {
@@ -62,7 +77,10 @@ async fn metrics_listener_answers_when_public_connections_are_exhausted() {
     }
     assert_eq!(get(public, "/healthz"), "");
     assert!(get(metrics, "/readyz").starts_with("HTTP/1.1 200"));
-    assert!(get(metrics, "/metrics").contains("kvindex_connections_refused_total{listener=\"public\"} 1"));
+    assert!(
+        get(metrics, "/metrics")
+            .contains("kvindex_connections_refused_total{listener=\"public\"} 1")
+    );
     drop(kept);
     server.running.shutdown().await.unwrap();
 }
@@ -77,7 +95,10 @@ async fn wildcard_listener_answers_over_ipv4_and_ipv6() {
     assert!(get(([127, 0, 0, 1], port).into(), "/healthz").starts_with("HTTP/1.1 200"));
     match std::net::TcpListener::bind("[::1]:0") {
         Ok(_) => {
-            assert!(get(([0, 0, 0, 0, 0, 0, 0, 1], port).into(), "/healthz").starts_with("HTTP/1.1 200"));
+            assert!(
+                get(([0, 0, 0, 0, 0, 0, 0, 1], port).into(), "/healthz")
+                    .starts_with("HTTP/1.1 200")
+            );
         }
         Err(error) => eprintln!("SKIPPED: no IPv6 on loopback: {error}"),
     }
@@ -91,5 +112,8 @@ async fn address_in_use_error_names_the_setting() {
     config.net.metrics_listen = Some(taken.local_addr().unwrap());
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let error = App::start(config, listener).await.unwrap_err().to_string();
-    assert!(error.contains("metrics_listen") && error.contains("another kvindex"), "{error}");
+    assert!(
+        error.contains("metrics_listen") && error.contains("another kvindex"),
+        "{error}"
+    );
 }

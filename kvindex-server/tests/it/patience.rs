@@ -16,5 +16,8 @@ pub(crate) const fn polls(pause_ms: u64) -> u64 {
 /// Runs `attempt` until it returns true. Panics with `what` after [`ATTEMPTS`] runs.
 #[track_caller]
 pub(crate) fn retry(what: &str, attempt: impl Fn() -> bool) {
-    assert!((0..ATTEMPTS).any(|_| attempt()), "{what}: failed {ATTEMPTS} times");
+    assert!(
+        (0..ATTEMPTS).any(|_| attempt()),
+        "{what}: failed {ATTEMPTS} times"
+    );
 }

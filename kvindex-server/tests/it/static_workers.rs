@@ -17,7 +17,12 @@ use crate::patience::polls;
 
 fn worker(id: &str, endpoint: &str) -> WorkerDefinition {
     let (worker_id, model, endpoint) = (id.into(), "llama".into(), endpoint.into());
-    let raw = RawWorker { worker_id, model, endpoint, ..RawWorker::default() };
+    let raw = RawWorker {
+        worker_id,
+        model,
+        endpoint,
+        ..RawWorker::default()
+    };
     raw.check(GapPolicy::Purge).unwrap()
 }
 
@@ -34,7 +39,10 @@ fn list(running: &RunningApp, workers: Vec<WorkerDefinition>) {
 
 fn known(running: &RunningApp) -> Vec<String> {
     let known = running.node().registered_workers();
-    known.iter().map(|known| known.definition.spec.id.to_string()).collect()
+    known
+        .iter()
+        .map(|known| known.definition.spec.id.to_string())
+        .collect()
 }
 
 /// Waits until this many worker changes are waiting to be retried.
@@ -54,12 +62,18 @@ pub(crate) async fn until_waiting(server: &Server, change: &str, count: usize) {
 async fn worker_port_in_use_does_not_block_startup() {
     let port = free_ports(1);
     let listener = std::net::TcpListener::bind(("127.0.0.1", port)).unwrap();
-    let listed = vec![worker("bad", &format!("bind+tcp://127.0.0.1:{port}")), worker("good", "")];
+    let listed = vec![
+        worker("bad", &format!("bind+tcp://127.0.0.1:{port}")),
+        worker("good", ""),
+    ];
     let server = Server::with(config(|config| config.workers = listed)).await;
     assert_eq!(known(&server.running), ["bad", "good"]);
     until_waiting(&server, "follow", 1).await;
     drop(listener);
-    until("kvindex binds the port", || std::net::TcpListener::bind(("127.0.0.1", port)).is_err()).await;
+    until("kvindex binds the port", || {
+        std::net::TcpListener::bind(("127.0.0.1", port)).is_err()
+    })
+    .await;
     until_waiting(&server, "follow", 0).await;
     server.running.shutdown().await.unwrap();
 }
@@ -69,9 +83,15 @@ async fn failed_worker_changes_are_retried_after_a_reload() {
     let port = free_ports(1);
     let listener = std::net::TcpListener::bind(("127.0.0.1", port)).unwrap();
     let server = Server::with(config(|config| config.workers = workers(&["old"]))).await;
-    let listed = [worker("bad", &format!("bind+tcp://127.0.0.1:{port}")), worker("good", "")];
+    let listed = [
+        worker("bad", &format!("bind+tcp://127.0.0.1:{port}")),
+        worker("good", ""),
+    ];
     list(&server.running, listed.into());
-    until("both workers are registered", || known(&server.running) == ["bad", "good"]).await;
+    until("both workers are registered", || {
+        known(&server.running) == ["bad", "good"]
+    })
+    .await;
     until_waiting(&server, "follow", 1).await;
     drop(listener);
     until_waiting(&server, "follow", 0).await;
@@ -82,11 +102,20 @@ async fn failed_worker_changes_are_retried_after_a_reload() {
 #[tokio::test(flavor = "multi_thread")]
 async fn file_removal_keeps_workers_replaced_through_the_api() {
     let server = Server::with(config(|config| config.workers = workers(&["gone", "kept"]))).await;
-    let (worker, replaced) = (r#"{"worker_id": "kept", "model": "other", "replace": true}"#, "replaced");
+    let (worker, replaced) = (
+        r#"{"worker_id": "kept", "model": "other", "replace": true}"#,
+        "replaced",
+    );
     let (status, answer) = server.http("POST", "/v1/workers", worker).await;
-    assert!(status == 200 && answer.contains(replaced), "{status} {answer}");
+    assert!(
+        status == 200 && answer.contains(replaced),
+        "{status} {answer}"
+    );
     list(&server.running, Vec::new());
-    until("the worker of the file is removed", || known(&server.running) == ["kept"]).await;
+    until("the worker of the file is removed", || {
+        known(&server.running) == ["kept"]
+    })
+    .await;
     tokio::time::sleep(Duration::from_millis(200)).await;
     assert_eq!(known(&server.running), ["kept"]);
     server.running.shutdown().await.unwrap();
@@ -95,21 +124,34 @@ async fn file_removal_keeps_workers_replaced_through_the_api() {
 #[tokio::test(flavor = "multi_thread")]
 async fn worker_limit_does_not_block_later_configurations() {
     let mut rig = Rig::of(3);
-    rig.start_some(0..3, |_, config| config.limits.workers = 2).await;
+    rig.start_some(0..3, |_, config| config.limits.workers = 2)
+        .await;
     rig.wait_ready().await;
     rig.node(1).register("x").await;
-    until("the worker is registered", || known(rig.running(0)) == ["x"]).await;
+    until("the worker is registered", || {
+        known(rig.running(0)) == ["x"]
+    })
+    .await;
     list(rig.running(0), workers(&["a", "b"]));
     for slot in 0..3 {
-        until("one worker is registered", || known(rig.running(slot)) == ["a", "x"]).await;
+        until("one worker is registered", || {
+            known(rig.running(slot)) == ["a", "x"]
+        })
+        .await;
     }
     list(rig.running(0), workers(&["c", "d"]));
-    until("the next list is applied", || known(rig.running(2)) == ["c", "x"]).await;
+    until("the next list is applied", || {
+        known(rig.running(2)) == ["c", "x"]
+    })
+    .await;
     until_waiting(rig.node(0), "enter", 1).await;
     let x = WorkerId::new("x").unwrap();
     rig.running(1).cluster().unregister(x).await.unwrap();
     for slot in 0..3 {
-        until("the waiting worker is registered", || known(rig.running(slot)) == ["c", "d"]).await;
+        until("the waiting worker is registered", || {
+            known(rig.running(slot)) == ["c", "d"]
+        })
+        .await;
     }
     rig.stop_all().await;
 }
@@ -123,16 +165,23 @@ async fn worker_list_changed_without_quorum_replaces_the_old_one() {
     for slot in 0..3 {
         rig.stop(slot).await;
     }
-    rig.start_some(0..1, |_, config| config.workers = workers(&ids)).await;
+    rig.start_some(0..1, |_, config| config.workers = workers(&ids))
+        .await;
     // Lets the first attempt begin. The node does not report that.
     tokio::time::sleep(Duration::from_millis(200)).await;
     list(rig.running(0), workers(&["last"]));
     rig.start_some(1..3, |_, _| ()).await;
     rig.wait_ready().await;
-    until("the new list is applied", || known(rig.running(1)).contains(&"last".to_owned())).await;
+    until("the new list is applied", || {
+        known(rig.running(1)).contains(&"last".to_owned())
+    })
+    .await;
     // Attempts run one after another, so those for the previous list have ended.
     until_waiting(rig.node(0), "enter", 0).await;
     until_waiting(rig.node(0), "leave", 0).await;
-    until("only the new list is applied", || (0..3).all(|slot| known(rig.running(slot)) == ["last"])).await;
+    until("only the new list is applied", || {
+        (0..3).all(|slot| known(rig.running(slot)) == ["last"])
+    })
+    .await;
     rig.stop_all().await;
 }

@@ -83,7 +83,11 @@ fn locked<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
 
 impl Clients {
     /// Starts one client per node that sends `request` at the given interval.
-    pub(crate) fn start(channels: Vec<Channel>, request: &v1::MatchRequest, every: Duration) -> Self {
+    pub(crate) fn start(
+        channels: Vec<Channel>,
+        request: &v1::MatchRequest,
+        every: Duration,
+    ) -> Self {
         let board = Arc::new(SharedStats {
             up: channels.iter().map(|_| AtomicBool::new(true)).collect(),
             silences: channels.iter().map(|_| Mutex::default()).collect(),
@@ -123,7 +127,12 @@ impl Clients {
             failed: board.failed.load(Ordering::SeqCst),
             reasons: locked(&board.reasons).clone(),
             any: locked(&board.any).longest,
-            worst: board.silences.iter().map(|silence| locked(silence).longest).max().unwrap_or_default(),
+            worst: board
+                .silences
+                .iter()
+                .map(|silence| locked(silence).longest)
+                .max()
+                .unwrap_or_default(),
         }
     }
 }
@@ -135,7 +144,9 @@ async fn query_loop(
     request: v1::MatchRequest,
     every: Duration,
 ) {
-    let (Some(up), Some(silence)) = (board.up.get(number), board.silences.get(number)) else { return };
+    let (Some(up), Some(silence)) = (board.up.get(number), board.silences.get(number)) else {
+        return;
+    };
     while !board.stop.load(Ordering::SeqCst) {
         if !up.load(Ordering::SeqCst) {
             locked(silence).last = None;

@@ -75,7 +75,9 @@ impl Cluster {
     /// Like [`Self::start`], with TLS and tokens for clients and mutual TLS between nodes.
     pub fn start_secured(options: Options, name: &str, count: usize) -> anyhow::Result<Self> {
         let mut cluster = Self::empty(options, name, count)?;
-        let hosts = (0..count).map(|number| cluster.options.network.host(number)).collect();
+        let hosts = (0..count)
+            .map(|number| cluster.options.network.host(number))
+            .collect();
         let folder = cluster.folder.join("secrets");
         cluster.secrets = Some(Secrets::make(&cluster.options.program, &folder, hosts)?);
         cluster.prepare_nodes(count)?;
@@ -83,8 +85,10 @@ impl Cluster {
     }
 
     fn empty(options: Options, name: &str, founders: usize) -> anyhow::Result<Self> {
-        let folder = std::env::temp_dir().join(format!("kvindex-faults-{}-{name}", std::process::id()));
-        fs::create_dir_all(&folder).with_context(|| format!("cannot create {}", folder.display()))?;
+        let folder =
+            std::env::temp_dir().join(format!("kvindex-faults-{}-{name}", std::process::id()));
+        fs::create_dir_all(&folder)
+            .with_context(|| format!("cannot create {}", folder.display()))?;
         Ok(Self {
             options,
             folder,
@@ -114,13 +118,20 @@ impl Cluster {
         for number in self.nodes.len()..self.nodes.len() + count {
             let host = self.options.network.host(number);
             let (port, peer) = match self.options.network {
-                Network::Loopback => free.next().zip(free.next()).context("cannot find a free port")?,
+                Network::Loopback => free
+                    .next()
+                    .zip(free.next())
+                    .context("cannot find a free port")?,
                 Network::Namespaces(_) => PORTS,
             };
             let listen = format!("{host}:{port}");
-            let scheme = if self.secrets.is_some() { "https" } else { "http" };
-            let endpoint =
-                Endpoint::from_shared(format!("{scheme}://{listen}"))?.connect_timeout(CALL_TIMEOUT);
+            let scheme = if self.secrets.is_some() {
+                "https"
+            } else {
+                "http"
+            };
+            let endpoint = Endpoint::from_shared(format!("{scheme}://{listen}"))?
+                .connect_timeout(CALL_TIMEOUT);
             let channel = match &self.secrets {
                 None => endpoint.connect_lazy(),
                 Some(secrets) => endpoint.tls_config(secrets.grpc())?.connect_lazy(),
@@ -147,7 +158,10 @@ impl Cluster {
 
     /// Returns the address that serves clients.
     pub fn address(&self, number: usize) -> String {
-        self.nodes.get(number).map(|node| node.listen.clone()).unwrap_or_default()
+        self.nodes
+            .get(number)
+            .map(|node| node.listen.clone())
+            .unwrap_or_default()
     }
 
     /// Returns a connection with the operator's token. Reconnects when it is lost.
@@ -157,7 +171,12 @@ impl Cluster {
 
     /// Returns a connection with the token of `role`.
     pub fn channel_of(&self, number: usize, role: Role) -> anyhow::Result<Channel> {
-        let channel = self.nodes.get(number).context("no such node")?.channel.clone();
+        let channel = self
+            .nodes
+            .get(number)
+            .context("no such node")?
+            .channel
+            .clone();
         let bearer = match &self.secrets {
             None => Bearer::default(),
             Some(secrets) => Bearer::new(&secrets.bearer(role)?)?,
@@ -174,7 +193,10 @@ impl Cluster {
     pub fn get(&self, number: usize, path: &str) -> Option<(u16, String)> {
         let key = |secrets: &Secrets| {
             let authorization = secrets.bearer(Role::Operator).ok()?;
-            Some(Credentials { tls: secrets.http(), authorization })
+            Some(Credentials {
+                tls: secrets.http(),
+                authorization,
+            })
         };
         let key = self.secrets.as_ref().and_then(key);
         http::get(&self.address(number), path, key.as_ref())
@@ -193,14 +215,22 @@ impl Cluster {
     /// Returns the node id stored in the data directory.
     pub fn node_id(&self, number: usize) -> anyhow::Result<String> {
         let text = fs::read_to_string(self.data(number).join("node.json"))?;
-        let line = text.lines().find_map(|line| line.trim().strip_prefix("\"node\": "));
-        Ok(line.context("node.json names no node")?.trim_end_matches(',').to_owned())
+        let line = text
+            .lines()
+            .find_map(|line| line.trim().strip_prefix("\"node\": "));
+        Ok(line
+            .context("node.json names no node")?
+            .trim_end_matches(',')
+            .to_owned())
     }
 
     /// Returns what the node has logged since its last start.
     pub fn log(&self, number: usize) -> String {
         let all = fs::read(self.log_file(number)).unwrap_or_default();
-        let before = self.nodes.get(number).map_or(0, |node| node.log_before as usize);
+        let before = self
+            .nodes
+            .get(number)
+            .map_or(0, |node| node.log_before as usize);
         String::from_utf8_lossy(all.get(before..).unwrap_or(&[])).into_owned()
     }
 
@@ -210,7 +240,11 @@ impl Cluster {
 
     /// Starts a node with the data that it has.
     pub fn run(&mut self, number: usize) -> anyhow::Result<()> {
-        let peers: Vec<&str> = self.nodes.iter().map(|node| node.cluster_listen.as_str()).collect();
+        let peers: Vec<&str> = self
+            .nodes
+            .iter()
+            .map(|node| node.cluster_listen.as_str())
+            .collect();
         let (peers, size) = (peers.join(","), self.founders.to_string());
         let log = File::options()
             .create(true)
@@ -220,12 +254,26 @@ impl Cluster {
         let before = log.metadata().map_or(0, |metadata| metadata.len());
         let data = self.data(number);
         let mut command = self.options.network.command(number, &self.options.program);
-        let (mut flags, alone, in_memory) = (self.options.flags.clone(), self.founders == 0, self.in_memory);
-        flags.extend(self.secrets.as_ref().map(Secrets::flags).unwrap_or_default());
+        let (mut flags, alone, in_memory) = (
+            self.options.flags.clone(),
+            self.founders == 0,
+            self.in_memory,
+        );
+        flags.extend(
+            self.secrets
+                .as_ref()
+                .map(Secrets::flags)
+                .unwrap_or_default(),
+        );
         let node = self.node(number)?;
         command.args(["serve", "--listen", &node.listen]);
         if !alone {
-            command.args(["--cluster-listen", &node.cluster_listen, "--cluster-size", &size]);
+            command.args([
+                "--cluster-listen",
+                &node.cluster_listen,
+                "--cluster-size",
+                &size,
+            ]);
             command.args(["--cluster-peers", &peers]);
         }
         if !in_memory {
@@ -234,7 +282,10 @@ impl Cluster {
         command.args(flags);
         // Nodes in network namespaces are not reached over loopback.
         command.env("KVINDEX_ACCESS_REMOTE_CHANGES", "true");
-        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
+        command
+            .stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .stderr(log);
         node.child = Some(command.spawn().context("cannot start the node")?);
         node.log_before = before;
         Ok(())
@@ -251,8 +302,14 @@ impl Cluster {
 
     /// Sends a signal by name, such as `STOP`.
     pub fn signal(&mut self, number: usize, name: &str) -> anyhow::Result<()> {
-        let child = self.node(number)?.child.as_ref().context("the node is not running")?;
-        let sent = Command::new("kill").args([format!("-{name}"), child.id().to_string()]).status()?;
+        let child = self
+            .node(number)?
+            .child
+            .as_ref()
+            .context("the node is not running")?;
+        let sent = Command::new("kill")
+            .args([format!("-{name}"), child.id().to_string()])
+            .status()?;
         if !sent.success() {
             bail!("cannot send SIG{name}");
         }
@@ -276,7 +333,11 @@ impl Cluster {
             if self.has_ended(number)? || started.elapsed() > patience {
                 let log = self.log(number);
                 let last: Vec<&str> = log.lines().rev().take(4).collect();
-                bail!("node {} is not ready: {said:?}; last log lines:\n{}", number + 1, last.join("\n"));
+                bail!(
+                    "node {} is not ready: {said:?}; last log lines:\n{}",
+                    number + 1,
+                    last.join("\n")
+                );
             }
             tokio::time::sleep(POLL / 5).await;
         }
@@ -285,14 +346,27 @@ impl Cluster {
     /// Returns true if a started node has ended by itself.
     pub fn has_ended(&mut self, number: usize) -> anyhow::Result<bool> {
         let node = self.node(number)?;
-        Ok(node.child.as_mut().is_some_and(|child| child.try_wait().ok().flatten().is_some()))
+        Ok(node
+            .child
+            .as_mut()
+            .is_some_and(|child| child.try_wait().ok().flatten().is_some()))
     }
 
     /// Returns the cluster status as seen by one node.
-    pub async fn status(&self, number: usize, digests: bool) -> anyhow::Result<v1::ClusterStatusResponse> {
+    pub async fn status(
+        &self,
+        number: usize,
+        digests: bool,
+    ) -> anyhow::Result<v1::ClusterStatusResponse> {
         let mut client = ClusterServiceClient::new(self.channel(number)?);
-        let call = client.cluster_status(v1::ClusterStatusRequest { digests, probe: false });
-        Ok(tokio::time::timeout(CALL_TIMEOUT, call).await.context("request timed out")??.into_inner())
+        let call = client.cluster_status(v1::ClusterStatusRequest {
+            digests,
+            probe: false,
+        });
+        Ok(tokio::time::timeout(CALL_TIMEOUT, call)
+            .await
+            .context("request timed out")??
+            .into_inner())
     }
 
     /// Waits until every node is a member, is a voter of every shard and has applied the log.
@@ -306,11 +380,17 @@ impl Cluster {
                     break;
                 }
             }
-            let Some((number, why)) = waiting else { return Ok(()) };
+            let Some((number, why)) = waiting else {
+                return Ok(());
+            };
             if self.has_ended(number)? || started.elapsed() > WAIT_TIMEOUT {
                 let log = self.log(number);
                 let last: Vec<&str> = log.lines().rev().take(4).collect();
-                bail!("node {} is not ready: {why:#}; last log lines:\n{}", number + 1, last.join("\n"));
+                bail!(
+                    "node {} is not ready: {why:#}; last log lines:\n{}",
+                    number + 1,
+                    last.join("\n")
+                );
             }
             tokio::time::sleep(POLL).await;
         }
@@ -324,9 +404,17 @@ impl Cluster {
         }
         for shard in &status.shards {
             let voters = shard.members.iter().filter(|member| member.voter).count();
-            let mine = shard.members.iter().any(|member| member.voter && member.node_id == me);
+            let mine = shard
+                .members
+                .iter()
+                .any(|member| member.voter && member.node_id == me);
             let fresh = shard.age_ms.is_some_and(|age| age < 1000);
-            if !mine || voters != count || shard.members.len() != count || shard.leader == 0 || !fresh {
+            if !mine
+                || voters != count
+                || shard.members.len() != count
+                || shard.leader == 0
+                || !fresh
+            {
                 bail!("shard {}: {shard:?}", shard.shard);
             }
         }
@@ -341,7 +429,11 @@ impl Cluster {
             let mut ids: Vec<u64> = status.nodes.iter().map(|node| node.node_id).collect();
             ids.sort_unstable();
             let preferred = |shard: u32| ids.get(shard as usize % ids.len().max(1)).copied();
-            if status.shards.iter().all(|shard| Some(shard.leader) == preferred(shard.shard)) {
+            if status
+                .shards
+                .iter()
+                .all(|shard| Some(shard.leader) == preferred(shard.shard))
+            {
                 return Ok(());
             }
             tokio::time::sleep(POLL * 4).await;
@@ -354,11 +446,18 @@ impl Cluster {
         let status = self.status(asked, false).await?;
         let id_of = |number| {
             let address = self.address(number);
-            status.nodes.iter().find(|node| node.address == address).map(|node| node.node_id)
+            status
+                .nodes
+                .iter()
+                .find(|node| node.address == address)
+                .map(|node| node.node_id)
         };
         let led = |number| {
             let id = id_of(number);
-            let shards = status.shards.iter().filter(|shard| Some(shard.leader) == id && shard.leader != 0);
+            let shards = status
+                .shards
+                .iter()
+                .filter(|shard| Some(shard.leader) == id && shard.leader != 0);
             shards.map(|shard| shard.shard).collect()
         };
         Ok(self.all().map(led).collect())
@@ -371,9 +470,17 @@ impl Cluster {
             let mut all = Vec::new();
             for number in self.all() {
                 let shards = self.status(number, true).await?.shards;
-                all.push(shards.into_iter().map(|shard| shard.digest).collect::<Vec<_>>());
+                all.push(
+                    shards
+                        .into_iter()
+                        .map(|shard| shard.digest)
+                        .collect::<Vec<_>>(),
+                );
             }
-            if all.iter().all(|digests| !digests.is_empty() && *digests == all[0]) {
+            if all
+                .iter()
+                .all(|digests| !digests.is_empty() && *digests == all[0])
+            {
                 return Ok(());
             }
             if started.elapsed() > WAIT_TIMEOUT {
@@ -401,7 +508,10 @@ impl Drop for Cluster {
             let _ = self.signal(number, "CONT");
             let _ = self.kill(number);
             // Fails if nothing is mounted there, which is the usual case.
-            let _ = Command::new("umount").arg(self.data(number)).stderr(Stdio::null()).status();
+            let _ = Command::new("umount")
+                .arg(self.data(number))
+                .stderr(Stdio::null())
+                .status();
         }
         if !self.keep {
             let _ = fs::remove_dir_all(&self.folder);
@@ -412,7 +522,12 @@ impl Drop for Cluster {
 /// Returns free ports. If another program takes one before the node starts, the node reports it.
 fn free_ports(count: usize) -> anyhow::Result<Vec<u16>> {
     // Keep all ports bound until the end, so that none is returned twice.
-    let listeners = (0..count).map(|_| TcpListener::bind("127.0.0.1:0")).collect::<Result<Vec<_>, _>>();
+    let listeners = (0..count)
+        .map(|_| TcpListener::bind("127.0.0.1:0"))
+        .collect::<Result<Vec<_>, _>>();
     let listeners = listeners.context("cannot find a free port")?;
-    listeners.iter().map(|listener| Ok(listener.local_addr()?.port())).collect()
+    listeners
+        .iter()
+        .map(|listener| Ok(listener.local_addr()?.port()))
+        .collect()
 }

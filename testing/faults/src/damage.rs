@@ -20,9 +20,15 @@ fn small_disk(cluster: &Cluster, number: usize, mib: u32) -> anyhow::Result<()> 
     let folder = cluster.data(number);
     fs::create_dir_all(&folder)?;
     let size = format!("size={mib}m");
-    let mounted =
-        Command::new("mount").args(["-t", "tmpfs", "-o", &size, "kvindex-faults"]).arg(&folder).status()?;
-    ensure!(mounted.success(), "cannot mount a tmpfs on {}", folder.display());
+    let mounted = Command::new("mount")
+        .args(["-t", "tmpfs", "-o", &size, "kvindex-faults"])
+        .arg(&folder)
+        .status()?;
+    ensure!(
+        mounted.success(),
+        "cannot mount a tmpfs on {}",
+        folder.display()
+    );
     Ok(())
 }
 
@@ -39,10 +45,22 @@ fn fill(folder: &Path) -> anyhow::Result<PathBuf> {
 /// A node with a full disk must stop and log the reason, must not stay up after a restart, and must recover once the
 /// disk has space.
 pub(crate) async fn disk_full(play: &TestSettings, leader: bool) -> anyhow::Result<Outcome> {
-    let name = if leader { "full-leader" } else { "full-follower" };
-    let prepare = |cluster: &Cluster| cluster.all().try_for_each(|number| small_disk(cluster, number, 24));
+    let name = if leader {
+        "full-leader"
+    } else {
+        "full-follower"
+    };
+    let prepare = |cluster: &Cluster| {
+        cluster
+            .all()
+            .try_for_each(|number| small_disk(cluster, number, 24))
+    };
     let mut stage = Harness::set_up_with(play, name, LENGTH, false, prepare).await?;
-    let victim = if leader { stage.leader().await? } else { stage.follower().await? };
+    let victim = if leader {
+        stage.leader().await?
+    } else {
+        stage.follower().await?
+    };
     let fault = Instant::now();
     let filler = fill(&stage.cluster.data(victim))?;
     // The node answers queries until its next write fails.
@@ -51,7 +69,9 @@ pub(crate) async fn disk_full(play: &TestSettings, leader: bool) -> anyhow::Resu
     stage.measure_gap(fault, &others(&stage, victim)).await?;
     stage.kill(victim)?;
     stage.cluster.run(victim)?;
-    until_stopped(&mut stage, victim, Instant::now()).await.context("started again on the full disk")?;
+    until_stopped(&mut stage, victim, Instant::now())
+        .await
+        .context("started again on the full disk")?;
     stage.kill(victim)?;
     fs::remove_file(filler)?;
     stage.cluster.run(victim)?;
@@ -78,7 +98,10 @@ fn flip(path: &Path) -> anyhow::Result<u64> {
     let mut bytes = Vec::new();
     let mut file = File::options().read(true).write(true).open(path)?;
     file.read_to_end(&mut bytes)?;
-    let used = bytes.iter().rposition(|byte| *byte != 0).context("the file is empty")?;
+    let used = bytes
+        .iter()
+        .rposition(|byte| *byte != 0)
+        .context("the file is empty")?;
     let place = used / 2;
     let byte = bytes.get(place).copied().unwrap_or_default();
     file.seek(SeekFrom::Start(place as u64))?;
@@ -97,7 +120,12 @@ fn newest(folder: &Path, fits: &dyn Fn(&Path) -> bool) -> Option<PathBuf> {
             if path.is_dir() {
                 folders.push(path);
             } else if fits(&path) {
-                found.extend(entry.metadata().and_then(|data| data.modified()).map(|time| (time, path)));
+                found.extend(
+                    entry
+                        .metadata()
+                        .and_then(|data| data.modified())
+                        .map(|time| (time, path)),
+                );
             }
         }
     }
@@ -110,8 +138,14 @@ async fn expect_rejoin(mut stage: Harness, victim: usize, named: &str) -> anyhow
     stage.cluster.run(victim)?;
     stage.until_ready().await?;
     let after = stage.cluster.node_id(victim)?;
-    ensure!(after != before, "the node rejoined with its old id {before}");
-    ensure!(stage.cluster.log(victim).contains(named), "the node's log does not mention {named}");
+    ensure!(
+        after != before,
+        "the node rejoined with its old id {before}"
+    );
+    ensure!(
+        stage.cluster.log(victim).contains(named),
+        "the node's log does not mention {named}"
+    );
     stage.note_log(victim, &["moved damaged data aside"]);
     stage.note(format!("node {before} rejoined as node {after}"));
     stage.finish().await
@@ -130,7 +164,10 @@ pub(crate) async fn corrupt_log(play: &TestSettings) -> anyhow::Result<Outcome> 
     };
     let file = newest(&stage.cluster.data(victim).join("log"), &is_log).context("no log file")?;
     let place = flip(&file)?;
-    stage.note(format!("byte {place} of {} flipped", file.file_name().unwrap_or_default().display()));
+    stage.note(format!(
+        "byte {place} of {} flipped",
+        file.file_name().unwrap_or_default().display()
+    ));
     stage.pause(DOWNTIME_S).await;
     expect_rejoin(stage, victim, "is damaged").await
 }
@@ -139,7 +176,9 @@ pub(crate) async fn corrupt_log(play: &TestSettings) -> anyhow::Result<Outcome> 
 pub(crate) async fn corrupt_snapshot(play: &TestSettings) -> anyhow::Result<Outcome> {
     let mut play = play.clone();
     // A single shard and a higher event rate, so that a snapshot is taken before the recording ends.
-    play.options.flags.extend(["--cluster-snapshot-log", "1MiB", "--cluster-shards", "1"].map(String::from));
+    play.options
+        .flags
+        .extend(["--cluster-snapshot-log", "1MiB", "--cluster-shards", "1"].map(String::from));
     play.rate *= 2.0;
     let mut stage = Harness::set_up(&play, "corrupt-snapshot", LENGTH, false).await?;
     let victim = stage.leader().await?;
@@ -157,7 +196,10 @@ pub(crate) async fn corrupt_snapshot(play: &TestSettings) -> anyhow::Result<Outc
     stage.kill(victim)?;
     stage.measure_gap(fault, &others(&stage, victim)).await?;
     let place = flip(&file)?;
-    stage.note(format!("byte {place} of {} flipped", file.file_name().unwrap_or_default().display()));
+    stage.note(format!(
+        "byte {place} of {} flipped",
+        file.file_name().unwrap_or_default().display()
+    ));
     expect_rejoin(stage, victim, "snapshot of shard").await
 }
 
@@ -175,7 +217,10 @@ pub(crate) async fn wipe(play: &TestSettings) -> anyhow::Result<Outcome> {
     stage.until_ready().await?;
     let after = stage.cluster.node_id(victim)?;
     stage.note(format!("node {before} rejoined as node {after}"));
-    ensure!(after != before, "the node rejoined with its old id {before}");
+    ensure!(
+        after != before,
+        "the node rejoined with its old id {before}"
+    );
     stage.finish().await
 }
 
@@ -210,7 +255,10 @@ pub(crate) async fn old_copy(play: &TestSettings) -> anyhow::Result<Outcome> {
     stage.cluster.run(victim)?;
     stage.until_ready().await?;
     let after = stage.cluster.node_id(victim)?;
-    ensure!(after != before, "the node rejoined with its old id {before}");
+    ensure!(
+        after != before,
+        "the node rejoined with its old id {before}"
+    );
     stage.note(format!("node {before} rejoined as node {after}"));
     stage.finish().await
 }

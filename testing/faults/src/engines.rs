@@ -10,7 +10,9 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use kvindex_client::v1;
 use kvindex_client::v1::ingest_service_client::IngestServiceClient;
-use kvindex_demo::recording::{Checkpoint, Pace, Publisher, PublisherOptions, Record, Recording, Truth};
+use kvindex_demo::recording::{
+    Checkpoint, Pace, Publisher, PublisherOptions, Record, Recording, Truth,
+};
 use kvindex_faults::cluster::Channel;
 use kvindex_faults::progress::Batch;
 
@@ -32,22 +34,39 @@ impl Case {
         let recording = Arc::new(Recording::open(path)?);
         let mut heard = BTreeSet::new();
         let restarts = |record: &Record| !heard.insert(record.engine) && record.seq == 0;
-        let usable = recording.records.iter().position(restarts).unwrap_or(recording.records.len());
+        let usable = recording
+            .records
+            .iter()
+            .position(restarts)
+            .unwrap_or(recording.records.len());
         let mut checkpoints = Truth::open(path)?.collect::<Result<Vec<_>, _>>()?;
         checkpoints.retain(|checkpoint| checkpoint.pos <= usable);
-        Ok(Self { recording, checkpoints })
+        Ok(Self {
+            recording,
+            checkpoints,
+        })
     }
 
     /// Returns the same recording with `behind` appended to each engine's name.
     pub(crate) fn renamed(&self, behind: &str) -> Self {
         let mut recording = (*self.recording).clone();
-        recording.header.engines.iter_mut().for_each(|engine| engine.name.push_str(behind));
-        Self { recording: Arc::new(recording), checkpoints: self.checkpoints.clone() }
+        recording
+            .header
+            .engines
+            .iter_mut()
+            .for_each(|engine| engine.name.push_str(behind));
+        Self {
+            recording: Arc::new(recording),
+            checkpoints: self.checkpoints.clone(),
+        }
     }
 
     /// Returns the checkpoint closest to `records`.
     pub(crate) fn checkpoint_near(&self, records: usize) -> anyhow::Result<&Checkpoint> {
-        let nearest = self.checkpoints.iter().min_by_key(|checkpoint| checkpoint.pos.abs_diff(records));
+        let nearest = self
+            .checkpoints
+            .iter()
+            .min_by_key(|checkpoint| checkpoint.pos.abs_diff(records));
         nearest.context("the recording has no checkpoint")
     }
 }
@@ -71,12 +90,20 @@ impl Engines {
     ) -> anyhow::Result<Self> {
         let options = PublisherOptions {
             host: host.to_owned(),
-            pace: if rate.is_finite() { Pace::Rate(rate) } else { Pace::Unpaced },
+            pace: if rate.is_finite() {
+                Pace::Rate(rate)
+            } else {
+                Pace::Unpaced
+            },
             subscribers: nodes,
             ..PublisherOptions::default()
         };
         let publisher = Arc::new(Publisher::start(Arc::clone(&case.recording), options)?);
-        Ok(Self { case: Arc::clone(case), publisher, replay })
+        Ok(Self {
+            case: Arc::clone(case),
+            publisher,
+            replay,
+        })
     }
 
     /// Registers the engines through one node and waits until every node has subscribed.
@@ -87,7 +114,11 @@ impl Engines {
             let stream = v1::StreamSource {
                 dp_rank: engine.dp_rank,
                 endpoint: engine.publish.clone(),
-                replay_endpoint: if self.replay { engine.replay.clone() } else { String::new() },
+                replay_endpoint: if self.replay {
+                    engine.replay.clone()
+                } else {
+                    String::new()
+                },
                 topic: engine.topic.clone(),
             };
             let request = v1::RegisterRequest {
@@ -99,13 +130,20 @@ impl Engines {
                 replace: true,
                 ..v1::RegisterRequest::default()
             };
-            client.register(request).await.with_context(|| format!("cannot register {}", engine.name))?;
+            client
+                .register(request)
+                .await
+                .with_context(|| format!("cannot register {}", engine.name))?;
         }
         let publisher = Arc::clone(&self.publisher);
         let heard =
-            tokio::task::spawn_blocking(move || publisher.wait_for_subscribers(SUBSCRIBE_TIMEOUT)).await?;
+            tokio::task::spawn_blocking(move || publisher.wait_for_subscribers(SUBSCRIBE_TIMEOUT))
+                .await?;
         if !heard {
-            bail!("not all nodes subscribed to all engines within {} s", SUBSCRIBE_TIMEOUT.as_secs());
+            bail!(
+                "not all nodes subscribed to all engines within {} s",
+                SUBSCRIBE_TIMEOUT.as_secs()
+            );
         }
         Ok(())
     }
@@ -115,7 +153,10 @@ impl Engines {
         let (done, through) = mpsc::sync_channel(1);
         let publisher = Arc::clone(&self.publisher);
         std::thread::spawn(move || {
-            let played = publisher.play_until(end).map(drop).map_err(anyhow::Error::from);
+            let played = publisher
+                .play_until(end)
+                .map(drop)
+                .map_err(anyhow::Error::from);
             // Fails if the receiver was dropped, which is fine.
             let _ = done.send(played);
         });
@@ -129,12 +170,23 @@ impl Engines {
 
     /// Returns each worker's first batch after `position` records and before `end`.
     pub(crate) fn next_batches(&self, position: usize, end: usize) -> Vec<Batch> {
-        let coming = self.case.recording.records.get(position..end).unwrap_or(&[]);
+        let coming = self
+            .case
+            .recording
+            .records
+            .get(position..end)
+            .unwrap_or(&[]);
         let first = |(engine, header): (u32, &kvindex_demo::recording::EngineHeader)| {
             let record = coming.iter().find(|record| record.engine == engine)?;
-            Some(Batch { worker: header.name.clone(), seq: record.seq })
+            Some(Batch {
+                worker: header.name.clone(),
+                seq: record.seq,
+            })
         };
-        (0..).zip(&self.case.recording.header.engines).filter_map(first).collect()
+        (0..)
+            .zip(&self.case.recording.header.engines)
+            .filter_map(first)
+            .collect()
     }
 
     /// Returns each worker's last batch within the first `end` records.
@@ -142,9 +194,15 @@ impl Engines {
         let played = self.case.recording.records.get(..end).unwrap_or(&[]);
         let last = |(engine, header): (u32, &kvindex_demo::recording::EngineHeader)| {
             let record = played.iter().rev().find(|record| record.engine == engine)?;
-            Some(Batch { worker: header.name.clone(), seq: record.seq })
+            Some(Batch {
+                worker: header.name.clone(),
+                seq: record.seq,
+            })
         };
-        (0..).zip(&self.case.recording.header.engines).filter_map(last).collect()
+        (0..)
+            .zip(&self.case.recording.header.engines)
+            .filter_map(last)
+            .collect()
     }
 }
 

@@ -22,10 +22,12 @@ pub(crate) struct Credentials {
 pub(crate) fn get(address: &str, path: &str, key: Option<&Credentials>) -> Option<(u16, String)> {
     let stream = TcpStream::connect(address).ok()?;
     stream.set_read_timeout(Some(CALL_TIMEOUT)).ok()?;
-    let authorization =
-        key.map(|key| format!("authorization: {}\r\n", key.authorization)).unwrap_or_default();
-    let request =
-        format!("GET {path} HTTP/1.1\r\nHost: {address}\r\n{authorization}Connection: close\r\n\r\n");
+    let authorization = key
+        .map(|key| format!("authorization: {}\r\n", key.authorization))
+        .unwrap_or_default();
+    let request = format!(
+        "GET {path} HTTP/1.1\r\nHost: {address}\r\n{authorization}Connection: close\r\n\r\n"
+    );
     let text = match key {
         None => exchange(stream, &request)?,
         Some(key) => {
@@ -49,5 +51,11 @@ fn exchange(mut stream: impl Read + Write, request: &str) -> Option<String> {
 
 /// Returns the value of a metric from a metrics page. `name` includes the labels.
 pub(crate) fn metric(page: &str, name: &str) -> Option<u64> {
-    page.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.trim().parse().ok())
+    page.lines().find_map(|line| {
+        line.strip_prefix(name)?
+            .strip_prefix(' ')?
+            .trim()
+            .parse()
+            .ok()
+    })
 }

@@ -13,19 +13,27 @@ const DOWNTIME_S: f64 = 0.5;
 /// because a recording ends before all kills are done.
 pub(crate) async fn run(play: &TestSettings, count: usize) -> anyhow::Result<(String, bool)> {
     let mut report = report::Report::default();
-    let mut all = Outcome { equal: true, truth: true, ..Outcome::default() };
+    let mut all = Outcome {
+        equal: true,
+        truth: true,
+        ..Outcome::default()
+    };
     let mut rounds = 0;
     while all.write_gaps.len() < count {
         rounds += 1;
         let outcome = round(play, count - all.write_gaps.len(), rounds).await?;
-        anyhow::ensure!(!outcome.write_gaps.is_empty(), "the recording is too short for a kill");
+        anyhow::ensure!(
+            !outcome.write_gaps.is_empty(),
+            "the recording is too short for a kill"
+        );
         all.add(outcome);
     }
     let mut gaps = all.write_gaps.clone();
     gaps.sort_unstable();
     let at = |share: f64| {
         let place = (gaps.len() as f64 * share).ceil() as usize;
-        gaps.get(place.saturating_sub(1)).map_or(0, Duration::as_millis)
+        gaps.get(place.saturating_sub(1))
+            .map_or(0, Duration::as_millis)
     };
     let summary = format!(
         "{count} kills of the leader in {rounds} rounds: write gap p50 {} ms, p99 {} ms, longest {} ms; {} of {} queries \
@@ -43,8 +51,13 @@ pub(crate) async fn run(play: &TestSettings, count: usize) -> anyhow::Result<(St
 
 async fn round(play: &TestSettings, most: usize, number: usize) -> anyhow::Result<Outcome> {
     // Run as long as the engines have batches to send.
-    let mut stage =
-        Harness::set_up(play, &format!("kills-{number}"), Duration::from_secs(3600), false).await?;
+    let mut stage = Harness::set_up(
+        play,
+        &format!("kills-{number}"),
+        Duration::from_secs(3600),
+        false,
+    )
+    .await?;
     let mut done = 0;
     while done < most && stage.has_more_than(play.rate as usize * 4) {
         let victim = stage.leader().await?;
@@ -52,7 +65,11 @@ async fn round(play: &TestSettings, most: usize, number: usize) -> anyhow::Resul
         stage.kill(victim)?;
         let gap = stage.measure_gap(fault, &others(&stage, victim)).await?;
         done += 1;
-        eprintln!("{number}.{done}: node {} killed, write gap {} ms", victim + 1, gap.as_millis());
+        eprintln!(
+            "{number}.{done}: node {} killed, write gap {} ms",
+            victim + 1,
+            gap.as_millis()
+        );
         stage.pause(DOWNTIME_S).await;
         stage.cluster.run(victim)?;
         stage.until_ready().await?;

@@ -83,22 +83,42 @@ fn main() -> anyhow::Result<ExitCode> {
     }
     if args.namespaces.is_none() && !args.loopback {
         match Network::run_inside(NODES) {
-            Ok(status) => return Ok(if status.success() { ExitCode::SUCCESS } else { ExitCode::FAILURE }),
+            Ok(status) => {
+                return Ok(if status.success() {
+                    ExitCode::SUCCESS
+                } else {
+                    ExitCode::FAILURE
+                });
+            }
             Err(why) => eprintln!("running on loopback without network partitions: {why:#}"),
         }
     }
-    let good =
-        tokio::runtime::Runtime::new().context("cannot create the async runtime")?.block_on(run(args))?;
-    Ok(if good { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    let good = tokio::runtime::Runtime::new()
+        .context("cannot create the async runtime")?
+        .block_on(run(args))?;
+    Ok(if good {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    })
 }
 
 fn play(args: &Args) -> anyhow::Result<TestSettings> {
     let program = args.program.clone().map_or_else(program::find, Ok)?;
-    let bundled = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../crates/demo/cases").join("conv-a");
+    let bundled = Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("../../crates/demo/cases")
+        .join("conv-a");
     let case = Case::open(args.recording.as_deref().unwrap_or(&bundled))?;
-    let network = args.namespaces.clone().map_or(Network::Loopback, Network::Namespaces);
+    let network = args
+        .namespaces
+        .clone()
+        .map_or(Network::Loopback, Network::Namespaces);
     Ok(TestSettings {
-        options: Options { program, network, flags: args.flags.clone() },
+        options: Options {
+            program,
+            network,
+            flags: args.flags.clone(),
+        },
         case: Arc::new(case),
         rate: args.rate,
         every: Duration::from_millis(args.every_ms),
@@ -108,13 +128,24 @@ fn play(args: &Args) -> anyhow::Result<TestSettings> {
 
 async fn run(args: Args) -> anyhow::Result<bool> {
     let play = play(&args)?;
-    let records = play.case.checkpoints.last().map_or(0, |checkpoint| checkpoint.pos);
-    eprintln!("playing {records} event batches at {} per second", play.rate);
+    let records = play
+        .case
+        .checkpoints
+        .last()
+        .map_or(0, |checkpoint| checkpoint.pos);
+    eprintln!(
+        "playing {records} event batches at {} per second",
+        play.rate
+    );
     let (text, good) = match args.kills {
         _ if args.soak => soak::run(&play, args.minutes, !args.plain).await?,
         Some(count) => kills::run(&play, count).await?,
         None => {
-            let rows = if args.only.is_empty() { Fault::ALL.to_vec() } else { args.only.clone() };
+            let rows = if args.only.is_empty() {
+                Fault::ALL.to_vec()
+            } else {
+                args.only.clone()
+            };
             table(&play, &rows).await
         }
     };

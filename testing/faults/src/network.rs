@@ -18,10 +18,16 @@ pub enum Network {
 }
 
 fn ip(arguments: &str) -> anyhow::Result<()> {
-    let done = Command::new("ip").args(arguments.split_whitespace()).stdin(Stdio::null()).output();
+    let done = Command::new("ip")
+        .args(arguments.split_whitespace())
+        .stdin(Stdio::null())
+        .output();
     let done = done.context("ip")?;
     if !done.status.success() {
-        bail!("ip {arguments}: {}", String::from_utf8_lossy(&done.stderr).trim());
+        bail!(
+            "ip {arguments}: {}",
+            String::from_utf8_lossy(&done.stderr).trim()
+        );
     }
     Ok(())
 }
@@ -54,12 +60,16 @@ impl Network {
         let hub = format!("{prefix}-hub");
         ip(&format!("netns add {hub}"))?;
         ip(&format!("-n {hub} link set lo up"))?;
-        ip(&format!("netns exec {hub} sysctl -q -w net.ipv4.ip_forward=1"))?;
+        ip(&format!(
+            "netns exec {hub} sysctl -q -w net.ipv4.ip_forward=1"
+        ))?;
         for n in 1..=nodes {
             let (node, link) = (format!("{prefix}-{n}"), format!("to{n}"));
             ip(&format!("netns add {node}"))?;
             ip(&format!("-n {node} link set lo up"))?;
-            ip(&format!("link add {link} netns {hub} type veth peer name eth0 netns {node}"))?;
+            ip(&format!(
+                "link add {link} netns {hub} type veth peer name eth0 netns {node}"
+            ))?;
             ip(&format!("-n {node} addr add {}/24 dev eth0", address_of(n)))?;
             ip(&format!("-n {node} link set eth0 up"))?;
             ip(&format!("-n {hub} addr add 10.231.{n}.254/24 dev {link}"))?;
@@ -92,7 +102,9 @@ impl Network {
             Self::Loopback => Command::new(program),
             Self::Namespaces(prefix) => {
                 let mut command = Command::new("ip");
-                command.args(["netns", "exec", &format!("{prefix}-{}", number + 1)]).arg(program);
+                command
+                    .args(["netns", "exec", &format!("{prefix}-{}", number + 1)])
+                    .arg(program);
                 command
             }
         }
@@ -115,7 +127,11 @@ impl Network {
 
     fn rule(&self, what: &str, from: usize, to: usize) -> anyhow::Result<()> {
         // This program already runs in the hub.
-        ip(&format!("rule {what} from {} to {} blackhole", self.host(from), self.host(to)))
+        ip(&format!(
+            "rule {what} from {} to {} blackhole",
+            self.host(from),
+            self.host(to)
+        ))
     }
 }
 

@@ -24,15 +24,28 @@ pub(crate) async fn leader(
     let mut cuts = Vec::new();
     for other in &rest {
         // Excluded from the measured time, because it takes milliseconds.
-        cuts.extend(if sends { vec![(victim, *other)] } else { Vec::new() });
-        cuts.extend(if hears { vec![(*other, victim)] } else { Vec::new() });
+        cuts.extend(if sends {
+            vec![(victim, *other)]
+        } else {
+            Vec::new()
+        });
+        cuts.extend(if hears {
+            vec![(*other, victim)]
+        } else {
+            Vec::new()
+        });
     }
     for (from, to) in &cuts {
         network.cut(*from, *to)?;
     }
     let fault = Instant::now();
-    let gap = stage.measure_gap(fault, &rest).await.context("while the leader was disconnected");
-    stage.pause(PARTITION_TIME.saturating_sub(fault.elapsed()).as_secs_f64()).await;
+    let gap = stage
+        .measure_gap(fault, &rest)
+        .await
+        .context("while the leader was disconnected");
+    stage
+        .pause(PARTITION_TIME.saturating_sub(fault.elapsed()).as_secs_f64())
+        .await;
     for (from, to) in &cuts {
         network.heal(*from, *to)?;
     }

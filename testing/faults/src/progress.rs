@@ -33,18 +33,28 @@ pub struct Batch {
 /// Returns an error if the node does not answer in time.
 pub async fn applied(channel: &Channel) -> anyhow::Result<Applied> {
     let mut client = QueryServiceClient::new(channel.clone());
-    let listed =
-        tokio::time::timeout(CALL_TIMEOUT, client.list_workers(v1::ListWorkersRequest::default())).await;
+    let listed = tokio::time::timeout(
+        CALL_TIMEOUT,
+        client.list_workers(v1::ListWorkersRequest::default()),
+    )
+    .await;
     let workers = listed.context("request timed out")??.into_inner().workers;
     let trust = |worker: v1::Worker| {
-        let trust = worker.streams.into_iter().next().and_then(|stream| stream.trust).unwrap_or_default();
+        let trust = worker
+            .streams
+            .into_iter()
+            .next()
+            .and_then(|stream| stream.trust)
+            .unwrap_or_default();
         (worker.worker_id, (trust.generation, trust.applied_seq))
     };
     Ok(workers.into_iter().map(trust).collect())
 }
 
 fn has(applied: &Applied, batch: &Batch) -> bool {
-    applied.get(&batch.worker).is_some_and(|(_, seq)| *seq >= Some(batch.seq))
+    applied
+        .get(&batch.worker)
+        .is_some_and(|(_, seq)| *seq >= Some(batch.seq))
 }
 
 /// Waits until all `nodes` have applied all `batches`. Returns the time since `since`.
@@ -54,16 +64,25 @@ pub async fn until_applied(
     since: Instant,
     patience: Duration,
 ) -> anyhow::Result<Duration> {
-    let mut waiting: Vec<(&Channel, &Batch)> =
-        nodes.iter().flat_map(|node| batches.iter().map(move |batch| (node, batch))).collect();
+    let mut waiting: Vec<(&Channel, &Batch)> = nodes
+        .iter()
+        .flat_map(|node| batches.iter().map(move |batch| (node, batch)))
+        .collect();
     while let Some((node, _)) = waiting.first().copied() {
         if since.elapsed() > patience {
-            bail!("{} batches not applied after {} s", waiting.len(), patience.as_secs());
+            bail!(
+                "{} batches not applied after {} s",
+                waiting.len(),
+                patience.as_secs()
+            );
         }
         if let Ok(now) = applied(node).await {
             // Nodes are polled one after the other; the result is the time of the last one.
             waiting.retain(|(at, batch)| !std::ptr::eq(*at, node) || !has(&now, batch));
-            if waiting.first().is_some_and(|(at, _)| !std::ptr::eq(*at, node)) {
+            if waiting
+                .first()
+                .is_some_and(|(at, _)| !std::ptr::eq(*at, node))
+            {
                 continue;
             }
         }
@@ -94,5 +113,7 @@ pub async fn missing(node: &Channel, last: &[Batch]) -> anyhow::Result<u64> {
 
 /// Returns the number of batches that a node has lost in gaps since its start, or 0 if the metric cannot be read.
 pub fn lost_in_gaps(cluster: &Cluster, number: usize) -> u64 {
-    cluster.metric(number, "kvindex_ingest_gap_batches_total").unwrap_or(0)
+    cluster
+        .metric(number, "kvindex_ingest_gap_batches_total")
+        .unwrap_or(0)
 }

@@ -40,7 +40,8 @@ impl Report {
         let row = match outcome {
             Ok(outcome) => {
                 self.bad |= !outcome.is_good();
-                self.notes.extend(outcome.notes.iter().map(|note| format!("{name}: {note}")));
+                self.notes
+                    .extend(outcome.notes.iter().map(|note| format!("{name}: {note}")));
                 let gaps: Vec<String> = outcome.write_gaps.iter().copied().map(ms).collect();
                 vec![
                     name.to_owned(),
@@ -67,7 +68,9 @@ impl Report {
 
     /// Adds a row for a fault that this machine cannot run.
     pub(crate) fn skip(&mut self, name: &str) {
-        self.notes.push(format!("{name}: skipped; needs root and network namespaces (`ip netns`)"));
+        self.notes.push(format!(
+            "{name}: skipped; needs root and network namespaces (`ip netns`)"
+        ));
         let mut row = vec![name.to_owned(), "skipped".to_owned()];
         row.resize(HEAD.len(), "-".into());
         self.rows.push(row);
@@ -75,8 +78,16 @@ impl Report {
 
     /// Returns the last row, for progress output.
     pub(crate) fn last(&self) -> String {
-        let row = self.rows.last().map(|row| row.join(" | ")).unwrap_or_default();
-        let notes = self.notes.last().map(|note| format!("\n  {note}")).unwrap_or_default();
+        let row = self
+            .rows
+            .last()
+            .map(|row| row.join(" | "))
+            .unwrap_or_default();
+        let notes = self
+            .notes
+            .last()
+            .map(|note| format!("\n  {note}"))
+            .unwrap_or_default();
         row + &notes
     }
 
@@ -85,7 +96,11 @@ impl Report {
         let mut table = Table::new();
         table.load_preset(presets::ASCII_MARKDOWN).set_header(HEAD);
         table.add_rows(self.rows.clone());
-        let notes: String = self.notes.iter().map(|note| format!("\n- {note}")).collect();
+        let notes: String = self
+            .notes
+            .iter()
+            .map(|note| format!("\n- {note}"))
+            .collect();
         format!("{table}\n{notes}")
     }
 

@@ -106,20 +106,36 @@ impl Fault {
     fn needs_namespaces(self) -> bool {
         matches!(
             self,
-            Self::CutLeader | Self::MuteLeader | Self::DeafLeader | Self::FullFollower | Self::FullLeader
+            Self::CutLeader
+                | Self::MuteLeader
+                | Self::DeafLeader
+                | Self::FullFollower
+                | Self::FullLeader
         )
     }
 }
 
 /// Returns all nodes except `victim`.
 pub(crate) fn others(stage: &Harness, victim: usize) -> Vec<usize> {
-    stage.cluster.all().filter(|number| *number != victim).collect()
+    stage
+        .cluster
+        .all()
+        .filter(|number| *number != victim)
+        .collect()
 }
 
 async fn kill_one(play: &TestSettings, leader: bool) -> anyhow::Result<Outcome> {
-    let name = if leader { "kill-leader" } else { "kill-follower" };
+    let name = if leader {
+        "kill-leader"
+    } else {
+        "kill-follower"
+    };
     let mut stage = Harness::set_up(play, name, LENGTH, false).await?;
-    let victim = if leader { stage.leader().await? } else { stage.follower().await? };
+    let victim = if leader {
+        stage.leader().await?
+    } else {
+        stage.follower().await?
+    };
     let fault = Instant::now();
     stage.kill(victim)?;
     stage.measure_gap(fault, &others(&stage, victim)).await?;
@@ -149,7 +165,10 @@ async fn stop_leader(play: &TestSettings) -> anyhow::Result<Outcome> {
     stage.clients.expect(victim, false);
     let fault = Instant::now();
     stage.cluster.signal(victim, "STOP")?;
-    stage.measure_gap(fault, &others(&stage, victim)).await.context("while the leader was stopped")?;
+    stage
+        .measure_gap(fault, &others(&stage, victim))
+        .await
+        .context("while the leader was stopped")?;
     let rest = Duration::from_secs_f64(DOWNTIME_S).saturating_sub(fault.elapsed());
     stage.pause(rest.as_secs_f64()).await;
     stage.cluster.signal(victim, "CONT")?;

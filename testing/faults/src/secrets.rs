@@ -61,16 +61,24 @@ impl Authority {
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         let key = KeyPair::generate()?;
         let pem = params.self_signed(&key)?.pem();
-        Ok(Self { pem, issuer: Issuer::new(params, key) })
+        Ok(Self {
+            pem,
+            issuer: Issuer::new(params, key),
+        })
     }
 
     /// Creates a certificate and key for these hosts, valid for servers and clients.
     fn sign(&self, hosts: &[String]) -> anyhow::Result<(String, String)> {
         let mut params = CertificateParams::new(hosts.to_vec())?;
-        params.extended_key_usages =
-            vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+        params.extended_key_usages = vec![
+            ExtendedKeyUsagePurpose::ServerAuth,
+            ExtendedKeyUsagePurpose::ClientAuth,
+        ];
         let key = KeyPair::generate()?;
-        Ok((params.signed_by(&key, &self.issuer)?.pem(), key.serialize_pem()))
+        Ok((
+            params.signed_by(&key, &self.issuer)?.pem(),
+            key.serialize_pem(),
+        ))
     }
 }
 
@@ -100,8 +108,12 @@ impl std::fmt::Debug for Secrets {
 impl Secrets {
     /// Creates certificates for nodes on these hosts and a token for each role.
     pub(crate) fn make(program: &Path, folder: &Path, hosts: Vec<String>) -> anyhow::Result<Self> {
-        fs::create_dir_all(folder).with_context(|| format!("cannot create {}", folder.display()))?;
-        let authorities = [("public", Authority::new("clients")?), ("peer", Authority::new("nodes")?)];
+        fs::create_dir_all(folder)
+            .with_context(|| format!("cannot create {}", folder.display()))?;
+        let authorities = [
+            ("public", Authority::new("clients")?),
+            ("peer", Authority::new("nodes")?),
+        ];
         for (listener, authority) in &authorities {
             fs::write(folder.join(format!("{listener}-ca.pem")), &authority.pem)?;
         }
@@ -113,7 +125,13 @@ impl Secrets {
         }
         fs::write(folder.join("access.toml"), access)?;
         let client = client_config(&authorities[0].1.pem)?;
-        let secrets = Self { folder: folder.to_owned(), hosts, authorities, tokens, client };
+        let secrets = Self {
+            folder: folder.to_owned(),
+            hosts,
+            authorities,
+            tokens,
+            client,
+        };
         secrets.renew()?;
         Ok(secrets)
     }
@@ -125,7 +143,8 @@ impl Secrets {
             for (what, text) in [("cert", certificate), ("key", key)] {
                 let (path, beside) = (self.path(listener, what), self.folder.join("new"));
                 fs::write(&beside, text)?;
-                fs::rename(&beside, &path).with_context(|| format!("cannot write {}", path.display()))?;
+                fs::rename(&beside, &path)
+                    .with_context(|| format!("cannot write {}", path.display()))?;
             }
         }
         Ok(())
@@ -161,7 +180,11 @@ impl Secrets {
 
     /// Returns the value of a role's `authorization` header.
     pub(crate) fn bearer(&self, role: Role) -> anyhow::Result<String> {
-        let (_, token) = self.tokens.iter().find(|(of, _)| *of == role).context("the role has no token")?;
+        let (_, token) = self
+            .tokens
+            .iter()
+            .find(|(of, _)| *of == role)
+            .context("the role has no token")?;
         Ok(format!("Bearer {token}"))
     }
 }
@@ -169,9 +192,25 @@ impl Secrets {
 fn token(program: &Path, role: Role) -> anyhow::Result<NewToken> {
     let (name, rights, tenants) = role.entry();
     let mut command = Command::new(program);
-    command.args(["token", "new", "--name", name, "--rights", rights, "--tenants", tenants]);
-    let done = command.args(["--output", "json"]).output().context("cannot run kvindex token new")?;
-    ensure!(done.status.success(), "kvindex token new: {}", String::from_utf8_lossy(&done.stderr).trim());
+    command.args([
+        "token",
+        "new",
+        "--name",
+        name,
+        "--rights",
+        rights,
+        "--tenants",
+        tenants,
+    ]);
+    let done = command
+        .args(["--output", "json"])
+        .output()
+        .context("cannot run kvindex token new")?;
+    ensure!(
+        done.status.success(),
+        "kvindex token new: {}",
+        String::from_utf8_lossy(&done.stderr).trim()
+    );
     serde_json::from_slice(&done.stdout).context("cannot read the output of kvindex token new")
 }
 
@@ -179,8 +218,11 @@ fn client_config(ca: &str) -> anyhow::Result<Arc<ClientConfig>> {
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_slice(ca.as_bytes())?)?;
     let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let config = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
-    Ok(Arc::new(config.with_root_certificates(roots).with_no_client_auth()))
+    let config =
+        ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
+    Ok(Arc::new(
+        config.with_root_certificates(roots).with_no_client_auth(),
+    ))
 }
 
 /// Adds the token to every call, if there is one.
@@ -198,7 +240,9 @@ impl Bearer {
 impl Interceptor for Bearer {
     fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
         if let Some(value) = &self.0 {
-            request.metadata_mut().insert("authorization", value.clone());
+            request
+                .metadata_mut()
+                .insert("authorization", value.clone());
         }
         Ok(request)
     }

@@ -89,8 +89,13 @@ impl Harness {
         let engines = Engines::start(&case, cluster.network().engines(), play.rate, NODES, replay)?;
         engines.register(cluster.channel(0)?).await?;
         cluster.until_balanced().await?;
-        let checkpoint = case.checkpoint_near((play.rate * length.as_secs_f64()) as usize)?.clone();
-        let channels = cluster.all().map(|number| cluster.channel(number)).collect::<Result<Vec<_>, _>>()?;
+        let checkpoint = case
+            .checkpoint_near((play.rate * length.as_secs_f64()) as usize)?
+            .clone();
+        let channels = cluster
+            .all()
+            .map(|number| cluster.channel(number))
+            .collect::<Result<Vec<_>, _>>()?;
         let clients = Clients::start(channels, &sample(&case, &checkpoint)?, play.every);
         let played = engines.play_until(checkpoint.pos);
         let stage = Self {
@@ -120,9 +125,13 @@ impl Harness {
     /// Adds the last log line of a node that contains one of these texts.
     pub(crate) fn note_log(&mut self, number: usize, words: &[&str]) {
         let log = self.cluster.log(number);
-        let line = log.lines().rev().find(|line| words.iter().any(|word| line.contains(word)));
-        let line =
-            line.map_or("no matching log line", |line| line.split_once(' ').map_or(line, |(_, said)| said));
+        let line = log
+            .lines()
+            .rev()
+            .find(|line| words.iter().any(|word| line.contains(word)));
+        let line = line.map_or("no matching log line", |line| {
+            line.split_once(' ').map_or(line, |(_, said)| said)
+        });
         self.note(format!("node {} logged: {}", number + 1, line.trim()));
     }
 
@@ -132,8 +141,11 @@ impl Harness {
         let leaders = self.cluster.leaders(asked).await?;
         let of = |led: &Vec<u32>| {
             let engines = &self.case.recording.header.engines;
-            let ids = engines.iter().filter_map(|engine| WorkerId::new(engine.name.as_str()).ok());
-            ids.filter(|id| led.contains(&u32::from(shard_of(id, shards).0))).count()
+            let ids = engines
+                .iter()
+                .filter_map(|engine| WorkerId::new(engine.name.as_str()).ok());
+            ids.filter(|id| led.contains(&u32::from(shard_of(id, shards).0)))
+                .count()
         };
         Ok(leaders.iter().map(of).collect())
     }
@@ -141,17 +153,24 @@ impl Harness {
     /// Returns the node that leads the most engines, whose failure has the largest effect.
     pub(crate) async fn leader(&self) -> anyhow::Result<usize> {
         let led = self.led(0).await?;
-        (0..led.len()).max_by_key(|number| led.get(*number)).context("no node")
+        (0..led.len())
+            .max_by_key(|number| led.get(*number))
+            .context("no node")
     }
 
     /// Returns the node that leads the fewest engines.
     pub(crate) async fn follower(&self) -> anyhow::Result<usize> {
         let led = self.led(0).await?;
-        (0..led.len()).min_by_key(|number| led.get(*number)).context("no node")
+        (0..led.len())
+            .min_by_key(|number| led.get(*number))
+            .context("no node")
     }
 
     fn channels(&self, numbers: &[usize]) -> anyhow::Result<Vec<Channel>> {
-        numbers.iter().map(|number| self.cluster.channel(*number)).collect()
+        numbers
+            .iter()
+            .map(|number| self.cluster.channel(*number))
+            .collect()
     }
 
     /// Kills a node after saving its count of lost batches.
@@ -167,8 +186,12 @@ impl Harness {
         fault: Instant,
         survivors: &[usize],
     ) -> anyhow::Result<Duration> {
-        let next = self.engines.next_batches(self.engines.position(), self.checkpoint.pos);
-        let gap = progress::until_applied(&self.channels(survivors)?, &next, fault, MAX_WRITE_OUTAGE).await?;
+        let next = self
+            .engines
+            .next_batches(self.engines.position(), self.checkpoint.pos);
+        let gap =
+            progress::until_applied(&self.channels(survivors)?, &next, fault, MAX_WRITE_OUTAGE)
+                .await?;
         self.outcome.write_gaps.push(gap);
         Ok(gap)
     }
@@ -200,32 +223,44 @@ impl Harness {
         for number in self.cluster.all() {
             let missing = progress::missing(&self.cluster.channel(number)?, &last).await?;
             if missing > 0 {
-                outcome.notes.push(format!("node {} is missing {missing} batches", number + 1));
+                outcome
+                    .notes
+                    .push(format!("node {} is missing {missing} batches", number + 1));
             }
             outcome.lost += progress::lost_in_gaps(&self.cluster, number) + missing;
         }
         let equal = self.cluster.until_equal().await;
         outcome.equal = equal.is_ok();
-        outcome.notes.extend(equal.err().map(|error| format!("{error:#}")));
+        outcome
+            .notes
+            .extend(equal.err().map(|error| format!("{error:#}")));
         outcome.truth = true;
         for number in self.cluster.all() {
             let node = self.cluster.channel(number)?;
-            let verdict = truth::compare(node, &self.case.recording.header, &self.checkpoint).await?;
+            let verdict =
+                truth::compare(node, &self.case.recording.header, &self.checkpoint).await?;
             if !verdict.is_good() || verdict.answers == 0 {
                 outcome.truth = false;
-                outcome.notes.push(format!("node {}: {}", number + 1, verdict.summary()));
+                outcome
+                    .notes
+                    .push(format!("node {}: {}", number + 1, verdict.summary()));
             }
         }
         outcome.seen = self.clients.stop().await;
         if outcome.seen.refused > 0 {
-            outcome.notes.push(format!("{} queries rejected by overloaded nodes", outcome.seen.refused));
+            outcome.notes.push(format!(
+                "{} queries rejected by overloaded nodes",
+                outcome.seen.refused
+            ));
         }
         if !outcome.seen.reasons.is_empty() {
             outcome.notes.push(outcome.seen.reasons.join("; "));
         }
         self.cluster.keep |= !outcome.is_good();
         if self.cluster.keep {
-            outcome.notes.push(format!("logs in {}", self.cluster.folder().display()));
+            outcome
+                .notes
+                .push(format!("logs in {}", self.cluster.folder().display()));
         }
         Ok(outcome)
     }
@@ -244,14 +279,20 @@ impl Outcome {
 
     /// Returns true if nothing was lost and all checks passed.
     pub(crate) fn is_good(&self) -> bool {
-        self.lost == 0 && self.equal && self.truth && self.seen.failed == 0 && self.seen.answered > 0
+        self.lost == 0
+            && self.equal
+            && self.truth
+            && self.seen.failed == 0
+            && self.seen.answered > 0
     }
 }
 
 /// Returns a query with a long match.
 pub(crate) fn sample(case: &Case, checkpoint: &Checkpoint) -> anyhow::Result<v1::MatchRequest> {
     let questions = checkpoint.queries.iter().enumerate();
-    let mut requests =
-        questions.flat_map(|(place, query)| ask::build_queries(&case.recording.header, place, query));
-    requests.find_map(|question| question.request).context("the recording has no queries")
+    let mut requests = questions
+        .flat_map(|(place, query)| ask::build_queries(&case.recording.header, place, query));
+    requests
+        .find_map(|question| question.request)
+        .context("the recording has no queries")
 }

@@ -29,14 +29,20 @@ pub(crate) async fn compare(
     let mut client = QueryServiceClient::new(node).max_decoding_message_size(MAX_ANSWER_BYTES);
     let mut tally = Tally::default();
     let queries = checkpoint.queries.iter().enumerate();
-    let build_queries: Vec<_> =
-        queries.flat_map(|(place, query)| ask::build_queries(header, place, query)).collect();
+    let build_queries: Vec<_> = queries
+        .flat_map(|(place, query)| ask::build_queries(header, place, query))
+        .collect();
     let mut build_queries = build_queries.into_iter().peekable();
     while build_queries.peek().is_some() {
         let some: Vec<_> = build_queries.by_ref().take(QUERIES_PER_CALL).collect();
-        let requests: Vec<_> = some.iter().filter_map(|question| question.request.clone()).collect();
+        let requests: Vec<_> = some
+            .iter()
+            .filter_map(|question| question.request.clone())
+            .collect();
         let asked = requests.len();
-        let results = query_with_retries(&mut client, v1::MatchBatchRequest { requests }).await?.results;
+        let results = query_with_retries(&mut client, v1::MatchBatchRequest { requests })
+            .await?
+            .results;
         if results.len() != asked || results.iter().any(|result| result.response.is_none()) {
             bail!("the node rejected a query");
         }
@@ -58,7 +64,10 @@ async fn query_with_retries(
     loop {
         match client.match_batch(batch.clone()).await {
             Ok(answer) => return Ok(answer.into_inner()),
-            Err(status) if status.code() == Code::ResourceExhausted && began.elapsed() < OVERLOAD_TIMEOUT => {
+            Err(status)
+                if status.code() == Code::ResourceExhausted
+                    && began.elapsed() < OVERLOAD_TIMEOUT =>
+            {
                 tokio::time::sleep(RETRY_PAUSE).await;
             }
             Err(status) => return Err(status).context("match batch"),
@@ -73,9 +82,12 @@ fn count(
     answer: Option<&v1::MatchResponse>,
     tally: &mut Tally,
 ) {
-    let Some(query) = checkpoint.queries.get(question.query) else { return };
+    let Some(query) = checkpoint.queries.get(question.query) else {
+        return;
+    };
     for index in &question.engines {
-        let (Some(engine), Some(own)) = (header.engines.get(*index), query.engines.get(*index)) else {
+        let (Some(engine), Some(own)) = (header.engines.get(*index), query.engines.get(*index))
+        else {
             continue;
         };
         tally.count(Comparison {

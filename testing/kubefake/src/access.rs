@@ -25,15 +25,19 @@ impl Access {
         namespace: Option<&str>,
     ) -> Result<(), Refusal> {
         if let Some(token) = &self.token {
-            let said = headers.get(AUTHORIZATION).and_then(|value| value.to_str().ok());
+            let said = headers
+                .get(AUTHORIZATION)
+                .and_then(|value| value.to_str().ok());
             if said != Some(&format!("Bearer {token}")) {
                 return Err(Refusal::new(401, "Unauthorized"));
             }
         }
         let elsewhere = self.namespace.is_some() && self.namespace.as_deref() != namespace;
         if elsewhere || self.forbidden.contains(&(verb_of(verb), resource)) {
-            let place = namespace
-                .map_or_else(|| "at the cluster scope".into(), |name| format!("in the namespace {name:?}"));
+            let place = namespace.map_or_else(
+                || "at the cluster scope".into(),
+                |name| format!("in the namespace {name:?}"),
+            );
             return Err(Refusal::new(
                 403,
                 format!(
@@ -49,8 +53,10 @@ impl Access {
 }
 
 fn verb_of(verb: &str) -> &'static str {
-    ["get", "list", "watch", "create", "update", "patch", "delete"]
-        .into_iter()
-        .find(|known| *known == verb)
-        .unwrap_or("")
+    [
+        "get", "list", "watch", "create", "update", "patch", "delete",
+    ]
+    .into_iter()
+    .find(|known| *known == verb)
+    .unwrap_or("")
 }

@@ -36,9 +36,13 @@ pub(crate) async fn run(world: Arc<World>) {
 fn wanted(store: &Store) -> BTreeMap<Key, Value> {
     let mut wanted = BTreeMap::new();
     for (key, service) in store.all(Resource::Services) {
-        let Some(selector) = service.pointer("/spec/selector").and_then(Value::as_object) else { continue };
+        let Some(selector) = service.pointer("/spec/selector").and_then(Value::as_object) else {
+            continue;
+        };
         let labels = |pod: &Value| {
-            selector.iter().all(|(key, value)| pod["metadata"]["labels"].get(key) == Some(value))
+            selector
+                .iter()
+                .all(|(key, value)| pod["metadata"]["labels"].get(key) == Some(value))
         };
         let ended = |pod: &Value| matches!(text(pod, "/status/phase"), "Succeeded" | "Failed");
         // Like the real controller, skip pods on unknown nodes: an endpoint's topology comes from its node.
@@ -51,7 +55,10 @@ fn wanted(store: &Store) -> BTreeMap<Key, Value> {
             .map(|(_, pod)| pod)
             .collect();
         for family in ["IPv4", "IPv6"] {
-            let endpoints: Vec<Value> = pods.iter().filter_map(|pod| endpoint(pod, family)).collect();
+            let endpoints: Vec<Value> = pods
+                .iter()
+                .filter_map(|pod| endpoint(pod, family))
+                .collect();
             let mut slice = |number: usize, endpoints: Value| {
                 let name = format!("{}-{}-{number}", key.name, family.to_lowercase());
                 let slice = json!({
@@ -59,7 +66,10 @@ fn wanted(store: &Store) -> BTreeMap<Key, Value> {
                         "endpointslice.kubernetes.io/managed-by": "endpointslice-controller.k8s.io"}},
                     "addressType": family, "endpoints": endpoints, "ports": [],
                 });
-                wanted.insert(Key::new(Resource::EndpointSlices, &key.namespace, &name), slice);
+                wanted.insert(
+                    Key::new(Resource::EndpointSlices, &key.namespace, &name),
+                    slice,
+                );
             };
             for (number, chunk) in endpoints.chunks(MAX_SLICE_ENDPOINTS).enumerate() {
                 slice(number, json!(chunk));
@@ -76,11 +86,15 @@ fn wanted(store: &Store) -> BTreeMap<Key, Value> {
 /// Returns a pod's endpoint in an address family, or `None` if it has no such address.
 fn endpoint(pod: &Value, family: &str) -> Option<Value> {
     let listed = pod.pointer("/status/podIPs").and_then(Value::as_array);
-    let mut addresses = listed.into_iter().flatten().map(|address| text(address, "/ip"));
+    let mut addresses = listed
+        .into_iter()
+        .flatten()
+        .map(|address| text(address, "/ip"));
     let address = addresses.find(|address| address.contains(':') == (family == "IPv6"))?;
     let conditions = pod.pointer("/status/conditions").and_then(Value::as_array);
-    let is_ready =
-        |condition: &Value| text(condition, "/type") == "Ready" && text(condition, "/status") == "True";
+    let is_ready = |condition: &Value| {
+        text(condition, "/type") == "Ready" && text(condition, "/status") == "True"
+    };
     let serving = conditions.into_iter().flatten().any(is_ready);
     let terminating = pod.pointer("/metadata/deletionTimestamp").is_some();
     Some(json!({
@@ -141,14 +155,24 @@ pub(crate) fn as_kubelet(key: &Key, object: &Value, known: Option<&Value>) -> Va
 
 fn container_statuses(pod: &Value, said: &Value, known: Option<&Value>) -> Value {
     let find = |list: Option<&Value>, name: &str| -> Option<Value> {
-        list?.as_array()?.iter().find(|status| text(status, "/name") == name).cloned()
+        list?
+            .as_array()?
+            .iter()
+            .find(|status| text(status, "/name") == name)
+            .cloned()
     };
     let containers = pod.pointer("/spec/containers").and_then(Value::as_array);
     let statuses = containers.into_iter().flatten().map(|container| {
         let name = text(container, "/name");
-        let before = find(known.and_then(|known| known.pointer("/status/containerStatuses")), name);
+        let before = find(
+            known.and_then(|known| known.pointer("/status/containerStatuses")),
+            name,
+        );
         let said = find(said.get("containerStatuses"), name).unwrap_or_else(|| json!({}));
-        let restarts = said.get("restartCount").and_then(Value::as_u64).unwrap_or(0);
+        let restarts = said
+            .get("restartCount")
+            .and_then(Value::as_u64)
+            .unwrap_or(0);
         let same = before.filter(|before| before["restartCount"].as_u64() == Some(restarts));
         let mut status = same.unwrap_or_else(|| fresh(name, restarts));
         for (field, value) in said.as_object().into_iter().flatten() {

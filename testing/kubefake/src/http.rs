@@ -42,7 +42,9 @@ impl Query {
                 let number = text.parse().map_err(|_| {
                     Refusal::new(
                         400,
-                        format!("resourceVersion: Invalid value: {text:?}: invalid resource version"),
+                        format!(
+                            "resourceVersion: Invalid value: {text:?}: invalid resource version"
+                        ),
                     )
                 });
                 number.map(Some)
@@ -62,7 +64,9 @@ struct Target {
 
 /// Handles a request.
 pub(crate) async fn handle(world: Arc<World>, request: Request) -> Response {
-    world.requests.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
+    world
+        .requests
+        .fetch_add(1, std::sync::atomic::Ordering::Relaxed);
     let fault = world.faults.lock().answer;
     if let Some(code) = fault {
         return Refusal::new(code, "injected fault").response();
@@ -70,13 +74,18 @@ pub(crate) async fn handle(world: Arc<World>, request: Request) -> Response {
     if let Some(known) = describe(request.uri().path()) {
         return answer(200, &known);
     }
-    dispatch(&world, request).await.unwrap_or_else(|refusal| refusal.response())
+    dispatch(&world, request)
+        .await
+        .unwrap_or_else(|refusal| refusal.response())
 }
 
 async fn dispatch(world: &Arc<World>, request: Request) -> Result<Response, Refusal> {
     let path = request.uri().path().to_owned();
     let target = target(&path).ok_or_else(|| {
-        Refusal::new(404, format!("the server could not find the requested resource {path}"))
+        Refusal::new(
+            404,
+            format!("the server could not find the requested resource {path}"),
+        )
     })?;
     let query = Query::of(&request);
     let watches = ["true", "1"].contains(&query.get("watch"));
@@ -89,24 +98,43 @@ async fn dispatch(world: &Arc<World>, request: Request) -> Result<Response, Refu
         ("PATCH", Some(_), _) => "patch",
         ("DELETE", Some(_), _) => "delete",
         _ => {
-            return Err(Refusal::new(405, "the server does not allow this method on the requested resource"));
+            return Err(Refusal::new(
+                405,
+                "the server does not allow this method on the requested resource",
+            ));
         }
     };
     let access = world.access.lock().clone();
-    access.check(request.headers(), (verb, target.resource), target.namespace.as_deref())?;
-    let accepts = request.headers().get(ACCEPT).and_then(|value| value.to_str().ok()).unwrap_or("*/*");
-    let plain = |part: &str| !part.contains("as=") && (part.contains("json") || part.contains("*/*"));
+    access.check(
+        request.headers(),
+        (verb, target.resource),
+        target.namespace.as_deref(),
+    )?;
+    let accepts = request
+        .headers()
+        .get(ACCEPT)
+        .and_then(|value| value.to_str().ok())
+        .unwrap_or("*/*");
+    let plain =
+        |part: &str| !part.contains("as=") && (part.contains("json") || part.contains("*/*"));
     if !accepts.split(',').any(plain) {
         return Err(Refusal::new(406, "only application/json is served"));
     }
     if let Some(name) = target.name.clone() {
         let namespace = target.namespace.clone().unwrap_or_default();
-        let key = Key { resource: target.resource, namespace, name };
+        let key = Key {
+            resource: target.resource,
+            namespace,
+            name,
+        };
         return one(world, &key, target.status, (verb, &query), request).await;
     }
-    let selection =
-        Selection::parse(query.get("labelSelector"), query.get("fieldSelector"), target.namespace.clone())
-            .map_err(|message| Refusal::new(400, message))?;
+    let selection = Selection::parse(
+        query.get("labelSelector"),
+        query.get("fieldSelector"),
+        target.namespace.clone(),
+    )
+    .map_err(|message| Refusal::new(400, message))?;
     match verb {
         "watch" => watch::watch(world, target.resource, selection, &query),
         "list" => {
@@ -120,14 +148,21 @@ async fn dispatch(world: &Arc<World>, request: Request) -> Result<Response, Refu
     }
 }
 
-async fn create(world: &Arc<World>, target: &Target, request: Request) -> Result<Response, Refusal> {
+async fn create(
+    world: &Arc<World>,
+    target: &Target,
+    request: Request,
+) -> Result<Response, Refusal> {
     let mut object = body(request).await?;
     let namespace = target.namespace.clone().unwrap_or_default();
     let mut name = text(&object, "/metadata/name").to_owned();
     if name.is_empty() {
         let prefix = text(&object, "/metadata/generateName");
         if prefix.is_empty() {
-            return Err(Refusal::new(422, "metadata.name: Required value: name or generateName is required"));
+            return Err(Refusal::new(
+                422,
+                "metadata.name: Required value: name or generateName is required",
+            ));
         }
         name = format!("{prefix}{:05x}", world.store.lock().version());
     }
@@ -136,7 +171,11 @@ async fn create(world: &Arc<World>, target: &Target, request: Request) -> Result
         Resource::Pods => json!({"phase": "Pending"}),
         Resource::Services | Resource::EndpointSlices | Resource::InferencePools => json!({}),
     };
-    let key = Key { resource: target.resource, namespace, name };
+    let key = Key {
+        resource: target.resource,
+        namespace,
+        name,
+    };
     let created = world.store.lock().create(&key, object)?;
     Ok(answer(201, &created))
 }
@@ -153,18 +192,30 @@ async fn one(
         "get" => {
             let store = world.store.lock();
             let found = store.get(key).map(Arc::clone);
-            let missing = || Refusal::new(404, format!("{} {:?} not found", key.resource.plural(), key.name));
+            let missing = || {
+                Refusal::new(
+                    404,
+                    format!("{} {:?} not found", key.resource.plural(), key.name),
+                )
+            };
             Ok(answer(200, &*found.ok_or_else(missing)?))
         }
         "update" => {
             let object = body(request).await?;
-            Ok(answer(200, &*world.store.lock().replace(key, object, part)?))
+            Ok(answer(
+                200,
+                &*world.store.lock().replace(key, object, part)?,
+            ))
         }
         "patch" => {
             let is_merge = |kind: &str| kind.starts_with("application/merge-patch+json");
-            let is_strategic = |kind: &str| kind.starts_with("application/strategic-merge-patch+json");
-            let kind =
-                request.headers().get(CONTENT_TYPE).and_then(|value| value.to_str().ok()).unwrap_or("");
+            let is_strategic =
+                |kind: &str| kind.starts_with("application/strategic-merge-patch+json");
+            let kind = request
+                .headers()
+                .get(CONTENT_TYPE)
+                .and_then(|value| value.to_str().ok())
+                .unwrap_or("");
             let (merge, strategic) = (is_merge(kind), is_strategic(kind));
             let patch = body(request).await?;
             if !(merge || strategic && !has_lists(&patch)) {
@@ -174,7 +225,9 @@ async fn one(
                 ));
             }
             let mut store = world.store.lock();
-            let mut object = store.get(key).map_or(Value::Null, |object| (**object).clone());
+            let mut object = store
+                .get(key)
+                .map_or(Value::Null, |object| (**object).clone());
             merge_into(&mut object, &patch);
             Ok(answer(200, &*store.replace(key, object, part)?))
         }
@@ -189,8 +242,10 @@ async fn one(
 
 async fn body(request: Request) -> Result<Value, Refusal> {
     let bytes = to_bytes(request.into_body(), MAX_BODY).await;
-    let bytes = bytes.map_err(|error| Refusal::new(400, format!("the body cannot be read: {error}")))?;
-    serde_json::from_slice(&bytes).map_err(|error| Refusal::new(400, format!("invalid JSON: {error}")))
+    let bytes =
+        bytes.map_err(|error| Refusal::new(400, format!("the body cannot be read: {error}")))?;
+    serde_json::from_slice(&bytes)
+        .map_err(|error| Refusal::new(400, format!("invalid JSON: {error}")))
 }
 
 fn has_lists(value: &Value) -> bool {
@@ -226,7 +281,9 @@ fn target(path: &str) -> Option<Target> {
         _ => return None,
     };
     let (namespace, rest) = match rest {
-        ["namespaces", namespace, rest @ ..] if !rest.is_empty() => (Some((*namespace).to_owned()), rest),
+        ["namespaces", namespace, rest @ ..] if !rest.is_empty() => {
+            (Some((*namespace).to_owned()), rest)
+        }
         rest => (None, rest),
     };
     let (plural, name, status) = match rest {
@@ -235,14 +292,23 @@ fn target(path: &str) -> Option<Target> {
         [plural, name, "status"] if namespace.is_some() => (plural, Some((*name).to_owned()), true),
         _ => return None,
     };
-    Some(Target { resource: Resource::of(group, plural)?, namespace, name, status })
+    Some(Target {
+        resource: Resource::of(group, plural)?,
+        namespace,
+        name,
+        status,
+    })
 }
 
 /// Answers discovery requests, such as `/apis` and `/version`.
 fn describe(path: &str) -> Option<Value> {
     let resources = |group: &str| {
-        let of_group = Resource::ALL.into_iter().filter(|resource| resource.group() == group);
-        let verbs = ["create", "delete", "get", "list", "patch", "update", "watch"];
+        let of_group = Resource::ALL
+            .into_iter()
+            .filter(|resource| resource.group() == group);
+        let verbs = [
+            "create", "delete", "get", "list", "patch", "update", "watch",
+        ];
         let listed: Vec<Value> = of_group
             .map(|resource| {
                 json!({"name": resource.plural(), "singularName": resource.kind().to_lowercase(), "namespaced": true,
@@ -252,7 +318,9 @@ fn describe(path: &str) -> Option<Value> {
         json!({"kind": "APIResourceList", "apiVersion": "v1", "resources": listed})
     };
     let mut known = match path.trim_end_matches('/') {
-        "/api" => json!({"kind": "APIVersions", "versions": ["v1"], "serverAddressByClientCIDRs": []}),
+        "/api" => {
+            json!({"kind": "APIVersions", "versions": ["v1"], "serverAddressByClientCIDRs": []})
+        }
         "/apis" => json!({"kind": "APIGroupList", "apiVersion": "v1", "groups": [{
             "name": "discovery.k8s.io",
             "versions": [{"groupVersion": "discovery.k8s.io/v1", "version": "v1"}],

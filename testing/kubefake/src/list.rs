@@ -19,7 +19,9 @@ pub(crate) fn list(
 ) -> Result<Response, Refusal> {
     let limit = match query.get("limit") {
         "" => 0,
-        text => text.parse::<usize>().map_err(|_| Refusal::new(400, format!("invalid limit {text:?}")))?,
+        text => text
+            .parse::<usize>()
+            .map_err(|_| Refusal::new(400, format!("invalid limit {text:?}")))?,
     };
     let page = match query.get("continue") {
         "" => begin(store, resource, selection, query)?,
@@ -39,29 +41,58 @@ pub(crate) fn list(
         if selection.is_all() {
             metadata["remainingItemCount"] = json!(later.len());
         }
-        store.pages.insert(token, Page { version, rest: later });
+        store.pages.insert(
+            token,
+            Page {
+                version,
+                rest: later,
+            },
+        );
     }
     let items: Vec<Value> = rest.iter().map(|object| without_kind(object)).collect();
     let kind = format!("{}List", resource.kind());
-    let list =
-        json!({"kind": kind, "apiVersion": resource.api_version(), "metadata": metadata, "items": items});
+    let list = json!({"kind": kind, "apiVersion": resource.api_version(), "metadata": metadata, "items": items});
     Ok(answer(200, &list))
 }
 
-fn begin(store: &Store, resource: Resource, selection: &Selection, query: &Query) -> Result<Page, Refusal> {
+fn begin(
+    store: &Store,
+    resource: Resource,
+    selection: &Selection,
+    query: &Query,
+) -> Result<Page, Refusal> {
     let wanted = query.version()?;
     match query.get("resourceVersionMatch") {
         "" | "NotOlderThan" => {}
         "Exact" if wanted == Some(store.version()) => {}
-        "Exact" => return Err(Refusal::new(410, "The resourceVersion for the provided list is too old.")),
-        other => return Err(Refusal::new(400, format!("resourceVersionMatch {other:?} is not supported"))),
+        "Exact" => {
+            return Err(Refusal::new(
+                410,
+                "The resourceVersion for the provided list is too old.",
+            ));
+        }
+        other => {
+            return Err(Refusal::new(
+                400,
+                format!("resourceVersionMatch {other:?} is not supported"),
+            ));
+        }
     }
     if wanted.is_some_and(|wanted| wanted > store.version()) {
-        let message = format!("Too large resource version: {wanted:?}, current: {}", store.version());
+        let message = format!(
+            "Too large resource version: {wanted:?}, current: {}",
+            store.version()
+        );
         return Err(Refusal::new(504, message));
     }
-    let selected = store.all(resource).map(|(_, object)| object).filter(|object| selection.matches(object));
-    Ok(Page { version: store.version(), rest: selected.map(Arc::clone).collect() })
+    let selected = store
+        .all(resource)
+        .map(|(_, object)| object)
+        .filter(|object| selection.matches(object));
+    Ok(Page {
+        version: store.version(),
+        rest: selected.map(Arc::clone).collect(),
+    })
 }
 
 /// Removes `kind` and `apiVersion`, which list items do not have.

@@ -40,7 +40,11 @@ async fn main() -> anyhow::Result<()> {
     fake.apply(&served, &Manifest::default());
     let kubeconfig = std::path::absolute(&args.kubeconfig)?;
     fake.write_kubeconfig(&kubeconfig, &args.namespace, None)?;
-    println!("serving {} objects on http://{}", served.len(), fake.address());
+    println!(
+        "serving {} objects on http://{}",
+        served.len(),
+        fake.address()
+    );
     println!("export KUBECONFIG={}", kubeconfig.display());
     let mut told = String::new();
     loop {

@@ -21,10 +21,14 @@ impl Manifest {
     /// If the text is not valid YAML, or an object has an unsupported kind, no name, an invalid label, or is defined
     /// twice.
     pub fn parse(text_of_file: &str, namespace: &str) -> anyhow::Result<Self> {
-        let documents: Vec<Value> = serde_saphyr::from_multiple(text_of_file).context("invalid YAML")?;
+        let documents: Vec<Value> =
+            serde_saphyr::from_multiple(text_of_file).context("invalid YAML")?;
         let mut objects = BTreeMap::new();
         for document in documents.into_iter().filter(|document| !document.is_null()) {
-            let items = match (text(&document, "/kind"), document.get("items").and_then(Value::as_array)) {
+            let items = match (
+                text(&document, "/kind"),
+                document.get("items").and_then(Value::as_array),
+            ) {
                 ("List", Some(items)) => items.clone(),
                 _ => vec![document],
             };
@@ -65,14 +69,21 @@ impl Manifest {
 
 fn key(object: &Value, namespace: &str) -> anyhow::Result<Key> {
     let (kind, name) = (text(object, "/kind"), text(object, "/metadata/name"));
-    let Some(resource) = Resource::ALL.into_iter().find(|resource| resource.kind() == kind) else {
+    let Some(resource) = Resource::ALL
+        .into_iter()
+        .find(|resource| resource.kind() == kind)
+    else {
         bail!("{kind:?} {name:?}: only Pod, Service, EndpointSlice and InferencePool are served");
     };
     if name.is_empty() {
         bail!("a {kind} has no metadata.name");
     }
     let own = text(object, "/metadata/namespace");
-    Ok(Key::new(resource, if own.is_empty() { namespace } else { own }, name))
+    Ok(Key::new(
+        resource,
+        if own.is_empty() { namespace } else { own },
+        name,
+    ))
 }
 
 #[cfg(test)]
@@ -85,15 +96,26 @@ mod tests {
         let text = "kind: Pod\nmetadata: {name: a}\n---\nkind: List\nitems:\n- kind: Service\n  metadata: {name: s, \
                     namespace: other}\n";
         let manifest = Manifest::parse(text, "ns").unwrap();
-        let keys: Vec<String> =
-            manifest.objects().map(|(key, _)| format!("{}/{}", key.namespace, key.name)).collect();
+        let keys: Vec<String> = manifest
+            .objects()
+            .map(|(key, _)| format!("{}/{}", key.namespace, key.name))
+            .collect();
         assert_eq!(keys, ["ns/a", "other/s"]);
         for (text, part) in [
             ("kind: Deployment\nmetadata: {name: d}", "only Pod"),
             ("kind: Pod", "no metadata.name"),
-            ("kind: Pod\nmetadata: {name: a}\n---\nkind: Pod\nmetadata: {name: a}", "twice"),
-            ("kind: Pod\nmetadata: {name: a, labels: {model: Qwen/Qwen3-8B}}", "\"Qwen/Qwen3-8B\""),
-            ("kind: Pod\nmetadata: {name: a, labels: {dpSize: 2}}", "put it in quotes"),
+            (
+                "kind: Pod\nmetadata: {name: a}\n---\nkind: Pod\nmetadata: {name: a}",
+                "twice",
+            ),
+            (
+                "kind: Pod\nmetadata: {name: a, labels: {model: Qwen/Qwen3-8B}}",
+                "\"Qwen/Qwen3-8B\"",
+            ),
+            (
+                "kind: Pod\nmetadata: {name: a, labels: {dpSize: 2}}",
+                "put it in quotes",
+            ),
             ("a: [", "invalid YAML"),
         ] {
             let error = format!("{:#}", Manifest::parse(text, "ns").unwrap_err());

@@ -21,8 +21,12 @@ pub enum Resource {
 }
 
 impl Resource {
-    pub(crate) const ALL: [Self; 4] =
-        [Self::Pods, Self::Services, Self::EndpointSlices, Self::InferencePools];
+    pub(crate) const ALL: [Self; 4] = [
+        Self::Pods,
+        Self::Services,
+        Self::EndpointSlices,
+        Self::InferencePools,
+    ];
 
     pub(crate) fn plural(self) -> &'static str {
         match self {
@@ -68,7 +72,9 @@ impl Resource {
     }
 
     pub(crate) fn of(group: &str, plural: &str) -> Option<Self> {
-        Self::ALL.into_iter().find(|resource| resource.group() == group && resource.plural() == plural)
+        Self::ALL
+            .into_iter()
+            .find(|resource| resource.group() == group && resource.plural() == plural)
     }
 }
 
@@ -87,13 +93,20 @@ impl Key {
     /// Creates a key.
     #[must_use]
     pub fn new(resource: Resource, namespace: &str, name: &str) -> Self {
-        Self { resource, namespace: namespace.to_owned(), name: name.to_owned() }
+        Self {
+            resource,
+            namespace: namespace.to_owned(),
+            name: name.to_owned(),
+        }
     }
 }
 
 /// Returns the string at a JSON pointer, or an empty one if there is none.
 pub(crate) fn text<'a>(object: &'a Value, path: &str) -> &'a str {
-    object.pointer(path).and_then(Value::as_str).unwrap_or_default()
+    object
+        .pointer(path)
+        .and_then(Value::as_str)
+        .unwrap_or_default()
 }
 
 /// Returns the current time in the format of Kubernetes.
@@ -106,7 +119,11 @@ pub(crate) fn uid() -> String {
     static NEXT: AtomicU64 = AtomicU64::new(1);
     let run = u128::try_from(Timestamp::now().as_nanosecond()).unwrap_or(0) >> 20;
     let number = NEXT.fetch_add(1, Ordering::Relaxed);
-    format!("{:08x}-{:04x}-4000-8000-{number:012x}", run as u32, (run >> 32) as u16)
+    format!(
+        "{:08x}-{:04x}-4000-8000-{number:012x}",
+        run as u32,
+        (run >> 32) as u16
+    )
 }
 
 /// Sets metadata fields.

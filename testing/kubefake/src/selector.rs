@@ -23,11 +23,25 @@ enum Op {
 }
 
 impl Selection {
-    pub(crate) fn parse(labels: &str, fields: &str, namespace: Option<String>) -> Result<Self, String> {
-        let labels: Result<Vec<_>, _> = requirements(labels).iter().map(|text| requirement(text)).collect();
-        let fields: Result<Vec<_>, _> =
-            fields.split(',').filter(|text| !text.is_empty()).map(field).collect();
-        Ok(Self { labels: labels?, fields: fields?, namespace })
+    pub(crate) fn parse(
+        labels: &str,
+        fields: &str,
+        namespace: Option<String>,
+    ) -> Result<Self, String> {
+        let labels: Result<Vec<_>, _> = requirements(labels)
+            .iter()
+            .map(|text| requirement(text))
+            .collect();
+        let fields: Result<Vec<_>, _> = fields
+            .split(',')
+            .filter(|text| !text.is_empty())
+            .map(field)
+            .collect();
+        Ok(Self {
+            labels: labels?,
+            fields: fields?,
+            namespace,
+        })
     }
 
     /// Returns true if there are no selectors.
@@ -36,14 +50,21 @@ impl Selection {
     }
 
     pub(crate) fn matches(&self, object: &Value) -> bool {
-        self.namespace.as_deref().is_none_or(|namespace| namespace == text(object, "/metadata/namespace"))
+        self.namespace
+            .as_deref()
+            .is_none_or(|namespace| namespace == text(object, "/metadata/namespace"))
             && self.labels.iter().all(|(key, op)| passes(object, key, op))
-            && self.fields.iter().all(|(path, equal, value)| (text(object, path) == value) == *equal)
+            && self
+                .fields
+                .iter()
+                .all(|(path, equal, value)| (text(object, path) == value) == *equal)
     }
 }
 
 fn passes(object: &Value, key: &str, op: &Op) -> bool {
-    let value = object.get("metadata").and_then(|m| m.get("labels")?.get(key)?.as_str());
+    let value = object
+        .get("metadata")
+        .and_then(|m| m.get("labels")?.get(key)?.as_str());
     match op {
         Op::In(values) => value.is_some_and(|value| values.iter().any(|v| v == value)),
         Op::NotIn(values) => value.is_none_or(|value| values.iter().all(|v| v != value)),
@@ -69,12 +90,22 @@ fn requirements(text: &str) -> Vec<String> {
             part.push(character);
         }
     }
-    parts.into_iter().map(|part| part.trim().to_owned()).filter(|part| !part.is_empty()).collect()
+    parts
+        .into_iter()
+        .map(|part| part.trim().to_owned())
+        .filter(|part| !part.is_empty())
+        .collect()
 }
 
 fn requirement(text: &str) -> Result<(String, Op), String> {
-    let list = |text: &str| text.split(',').map(|value| value.trim().to_owned()).collect();
-    let op = if let Some((head, values)) = text.strip_suffix(')').and_then(|text| text.split_once('(')) {
+    let list = |text: &str| {
+        text.split(',')
+            .map(|value| value.trim().to_owned())
+            .collect()
+    };
+    let op = if let Some((head, values)) =
+        text.strip_suffix(')').and_then(|text| text.split_once('('))
+    {
         match head.trim().rsplit_once(' ') {
             Some((key, "in")) => Some((key, Op::In(list(values)))),
             Some((key, "notin")) => Some((key, Op::NotIn(list(values)))),
@@ -90,7 +121,9 @@ fn requirement(text: &str) -> Result<(String, Op), String> {
         Some((text, Op::Exists))
     };
     match op {
-        Some((key, op)) if is_key(key.trim()) && op.values().iter().all(|value| is_value(value)) => {
+        Some((key, op))
+            if is_key(key.trim()) && op.values().iter().all(|value| is_value(value)) =>
+        {
             Ok((key.trim().to_owned(), op))
         }
         _ => Err(format!("unable to parse requirement: {text}")),
@@ -115,9 +148,11 @@ fn field(text: &str) -> Result<(String, bool, String), String> {
         },
     };
     match path {
-        "metadata.name" | "metadata.namespace" | "spec.nodeName" | "status.phase" => {
-            Ok((format!("/{}", path.replace('.', "/")), equal, value.to_owned()))
-        }
+        "metadata.name" | "metadata.namespace" | "spec.nodeName" | "status.phase" => Ok((
+            format!("/{}", path.replace('.', "/")),
+            equal,
+            value.to_owned(),
+        )),
         _ => Err(format!("field label not supported: {path}")),
     }
 }

@@ -36,9 +36,15 @@ pub(crate) struct World {
 
 impl World {
     /// Deletes an object. Like in the API server, a pod on a node terminates first.
-    pub(crate) fn delete(self: &Arc<Self>, key: &Key, grace_s: Option<u64>) -> Result<Arc<Value>, Refusal> {
+    pub(crate) fn delete(
+        self: &Arc<Self>,
+        key: &Key,
+        grace_s: Option<u64>,
+    ) -> Result<Arc<Value>, Refusal> {
         let mut store = self.store.lock();
-        let bound = store.get(key).is_some_and(|object| !text(object, "/spec/nodeName").is_empty());
+        let bound = store
+            .get(key)
+            .is_some_and(|object| !text(object, "/spec/nodeName").is_empty());
         let grace = grace_s.unwrap_or(GRACE.as_secs());
         if key.resource != Resource::Pods || !bound || grace == 0 {
             return store.remove(key);
@@ -50,7 +56,10 @@ impl World {
             tokio::time::sleep(Duration::from_secs(grace)).await;
             let Some(world) = world.upgrade() else { return };
             let mut store = world.store.lock();
-            if store.get(&key).is_some_and(|object| text(object, "/metadata/uid") == uid) {
+            if store
+                .get(&key)
+                .is_some_and(|object| text(object, "/metadata/uid") == uid)
+            {
                 let _ = store.remove(&key); // cannot fail: the key exists
             }
         });
@@ -88,7 +97,12 @@ impl Fake {
             requests: AtomicU64::new(0),
         });
         let controllers = tokio::spawn(controllers::run(Arc::clone(&world)));
-        let mut fake = Self { world, address: listen, listening: None, controllers };
+        let mut fake = Self {
+            world,
+            address: listen,
+            listening: None,
+            controllers,
+        };
         fake.listen().await?;
         Ok(fake)
     }
@@ -195,7 +209,11 @@ impl Fake {
     /// Returns an object.
     #[must_use]
     pub fn get(&self, key: &Key) -> Option<Value> {
-        self.world.store.lock().get(key).map(|object| (**object).clone())
+        self.world
+            .store
+            .lock()
+            .get(key)
+            .map(|object| (**object).clone())
     }
 
     /// Deletes an object. A pod on a node terminates for its grace period first. Returns false if there is no such
@@ -232,7 +250,12 @@ impl Fake {
     ///
     /// # Errors
     /// If the file cannot be written.
-    pub fn write_kubeconfig(&self, path: &Path, namespace: &str, token: Option<&str>) -> anyhow::Result<()> {
+    pub fn write_kubeconfig(
+        &self,
+        path: &Path,
+        namespace: &str,
+        token: Option<&str>,
+    ) -> anyhow::Result<()> {
         std::fs::write(path, self.kubeconfig(namespace, token))
             .with_context(|| format!("cannot write {}", path.display()))
     }

@@ -35,11 +35,19 @@ impl Refusal {
             504 => "Timeout",
             _ => "InternalError",
         };
-        Self { code, reason, message: message.into() }
+        Self {
+            code,
+            reason,
+            message: message.into(),
+        }
     }
 
     pub(crate) fn exists(what: &str) -> Self {
-        Self { code: 409, reason: "AlreadyExists", message: format!("{what} already exists") }
+        Self {
+            code: 409,
+            reason: "AlreadyExists",
+            message: format!("{what} already exists"),
+        }
     }
 
     pub(crate) fn to_json(&self) -> Value {
@@ -52,7 +60,9 @@ impl Refusal {
     pub(crate) fn response(&self) -> Response {
         let mut response = answer(self.code, &self.to_json());
         if self.code == 429 {
-            response.headers_mut().insert("retry-after", axum::http::HeaderValue::from_static("1"));
+            response
+                .headers_mut()
+                .insert("retry-after", axum::http::HeaderValue::from_static("1"));
         }
         response
     }
@@ -63,6 +73,8 @@ pub(crate) fn answer(code: u16, value: &Value) -> Response {
     let mut response = Response::new(Body::from(value.to_string()));
     *response.status_mut() = axum::http::StatusCode::from_u16(code).unwrap_or_default();
     let json = axum::http::HeaderValue::from_static("application/json");
-    response.headers_mut().insert(axum::http::header::CONTENT_TYPE, json);
+    response
+        .headers_mut()
+        .insert(axum::http::header::CONTENT_TYPE, json);
     response
 }

@@ -82,7 +82,9 @@ impl Store {
     }
 
     pub(crate) fn all(&self, resource: Resource) -> impl Iterator<Item = (&Key, &Arc<Value>)> {
-        self.objects.iter().filter(move |(key, _)| key.resource == resource)
+        self.objects
+            .iter()
+            .filter(move |(key, _)| key.resource == resource)
     }
 
     /// Returns the changes after a version, or `None` if the history does not reach back that far.
@@ -104,7 +106,11 @@ impl Store {
     pub(crate) fn create(&mut self, key: &Key, mut object: Value) -> Result<Arc<Value>, Refusal> {
         labels::check(&object)?;
         if self.objects.contains_key(key) {
-            return Err(Refusal::exists(&format!("{} {:?}", key.resource.plural(), key.name)));
+            return Err(Refusal::exists(&format!(
+                "{} {:?}",
+                key.resource.plural(),
+                key.name
+            )));
         }
         stamp(
             &mut object,
@@ -121,11 +127,19 @@ impl Store {
     }
 
     /// Replaces a part of an object.
-    pub(crate) fn replace(&mut self, key: &Key, mut new: Value, part: Part) -> Result<Arc<Value>, Refusal> {
-        let Some(old) = self.objects.get(key).cloned() else { return Err(not_found(key)) };
+    pub(crate) fn replace(
+        &mut self,
+        key: &Key,
+        mut new: Value,
+        part: Part,
+    ) -> Result<Arc<Value>, Refusal> {
+        let Some(old) = self.objects.get(key).cloned() else {
+            return Err(not_found(key));
+        };
         let expected = text(&new, "/metadata/resourceVersion");
         if !expected.is_empty() && expected != text(&old, "/metadata/resourceVersion") {
-            let message = "the object has been modified; please apply your changes to the latest version";
+            let message =
+                "the object has been modified; please apply your changes to the latest version";
             return Err(Refusal::new(409, message));
         }
         match part {
@@ -138,15 +152,31 @@ impl Store {
             Part::All => {}
         }
         labels::check(&new)?;
-        for field in ["uid", "creationTimestamp", "deletionTimestamp", "namespace", "name"] {
+        for field in [
+            "uid",
+            "creationTimestamp",
+            "deletionTimestamp",
+            "namespace",
+            "name",
+        ] {
             match old["metadata"].get(field) {
                 Some(value) => stamp(&mut new, &[(field, value.clone())]),
-                None => drop(new["metadata"].as_object_mut().and_then(|m| m.remove(field))),
+                None => drop(
+                    new["metadata"]
+                        .as_object_mut()
+                        .and_then(|m| m.remove(field)),
+                ),
             }
         }
         new["kind"] = json!(key.resource.kind());
         new["apiVersion"] = json!(key.resource.api_version());
-        stamp(&mut new, &[("resourceVersion", json!(text(&old, "/metadata/resourceVersion")))]);
+        stamp(
+            &mut new,
+            &[(
+                "resourceVersion",
+                json!(text(&old, "/metadata/resourceVersion")),
+            )],
+        );
         if new == *old {
             return Ok(old); // like the real server: no change, no new version
         }
@@ -155,18 +185,25 @@ impl Store {
 
     /// Marks an object as terminating.
     pub(crate) fn terminate(&mut self, key: &Key, grace_s: u64) -> Result<Arc<Value>, Refusal> {
-        let Some(old) = self.objects.get(key) else { return Err(not_found(key)) };
+        let Some(old) = self.objects.get(key) else {
+            return Err(not_found(key));
+        };
         let mut new = (**old).clone();
         stamp(
             &mut new,
-            &[("deletionTimestamp", json!(now())), ("deletionGracePeriodSeconds", json!(grace_s))],
+            &[
+                ("deletionTimestamp", json!(now())),
+                ("deletionGracePeriodSeconds", json!(grace_s)),
+            ],
         );
         Ok(self.put(key, new))
     }
 
     /// Removes an object.
     pub(crate) fn remove(&mut self, key: &Key) -> Result<Arc<Value>, Refusal> {
-        let Some(before) = self.objects.remove(key) else { return Err(not_found(key)) };
+        let Some(before) = self.objects.remove(key) else {
+            return Err(not_found(key));
+        };
         self.version += 1;
         self.record_change(key.resource, Some(Arc::clone(&before)), None);
         Ok(before)
@@ -174,15 +211,28 @@ impl Store {
 
     fn put(&mut self, key: &Key, mut object: Value) -> Arc<Value> {
         self.version += 1;
-        stamp(&mut object, &[("resourceVersion", json!(self.version.to_string()))]);
+        stamp(
+            &mut object,
+            &[("resourceVersion", json!(self.version.to_string()))],
+        );
         let object = Arc::new(object);
         let before = self.objects.insert(key.clone(), Arc::clone(&object));
         self.record_change(key.resource, before, Some(Arc::clone(&object)));
         object
     }
 
-    fn record_change(&mut self, resource: Resource, before: Option<Arc<Value>>, after: Option<Arc<Value>>) {
-        self.log.push_back(Change { version: self.version, resource, before, after });
+    fn record_change(
+        &mut self,
+        resource: Resource,
+        before: Option<Arc<Value>>,
+        after: Option<Arc<Value>>,
+    ) {
+        self.log.push_back(Change {
+            version: self.version,
+            resource,
+            before,
+            after,
+        });
         while self.log.len() > MAX_HISTORY {
             if let Some(change) = self.log.pop_front() {
                 self.compacted = change.version;
@@ -193,5 +243,8 @@ impl Store {
 }
 
 fn not_found(key: &Key) -> Refusal {
-    Refusal::new(404, format!("{} {:?} not found", key.resource.plural(), key.name))
+    Refusal::new(
+        404,
+        format!("{} {:?} not found", key.resource.plural(), key.name),
+    )
 }

@@ -46,8 +46,7 @@ pub(crate) fn watch(
     let bookmarks = query.get("allowWatchBookmarks") == "true";
     let initial = query.get("sendInitialEvents") == "true";
     if initial && query.get("resourceVersionMatch") != "NotOlderThan" {
-        let message =
-            "resourceVersionMatch: sendInitialEvents requires setting resourceVersionMatch to NotOlderThan";
+        let message = "resourceVersionMatch: sendInitialEvents requires setting resourceVersionMatch to NotOlderThan";
         return Err(Refusal::new(422, message));
     }
     let wanted = query.version()?;
@@ -58,24 +57,42 @@ pub(crate) fn watch(
     };
     let mut first = Vec::new();
     if initial || wanted.is_none_or(|version| version == 0) {
-        let selected = store.all(resource).map(|(_, object)| object).filter(|o| selection.matches(o));
+        let selected = store
+            .all(resource)
+            .map(|(_, object)| object)
+            .filter(|o| selection.matches(o));
         first.extend(selected.map(|object| line("ADDED", object)));
     }
     if initial && bookmarks {
         first.push(bookmark(resource, version, true));
     }
     if version < store.compacted() && !world.faults.lock().expire_in_stream {
-        let message = format!("too old resource version: {version} ({})", store.compacted());
+        let message = format!(
+            "too old resource version: {version} ({})",
+            store.compacted()
+        );
         return Err(Refusal::new(410, message));
     }
     drop(store);
-    let timeout = query.get("timeoutSeconds").parse().unwrap_or(DEFAULT_TIMEOUT_S);
+    let timeout = query
+        .get("timeoutSeconds")
+        .parse()
+        .unwrap_or(DEFAULT_TIMEOUT_S);
     let (lines, body) = mpsc::channel(BUFFERED_LINES);
-    let watch = Watch { world: Arc::clone(world), resource, selection, bookmarks, lines, version };
+    let watch = Watch {
+        world: Arc::clone(world),
+        resource,
+        selection,
+        bookmarks,
+        lines,
+        version,
+    };
     tokio::spawn(watch.run(first, Duration::from_secs(timeout)));
     let mut response = Response::new(Body::from_stream(ReceiverStream::new(body)));
     let json = axum::http::HeaderValue::from_static("application/json");
-    response.headers_mut().insert(axum::http::header::CONTENT_TYPE, json);
+    response
+        .headers_mut()
+        .insert(axum::http::header::CONTENT_TYPE, json);
     Ok(response)
 }
 
@@ -125,13 +142,18 @@ impl Watch {
     async fn catch_up(&mut self) -> bool {
         let changes = {
             let store = self.world.store.lock();
-            store.since(self.version).map(|changes| (changes, store.version().max(self.version)))
+            store
+                .since(self.version)
+                .map(|changes| (changes, store.version().max(self.version)))
         };
         let Some((changes, version)) = changes else {
             let _ = self.lines.send(Ok(expired(self.version))).await;
             return false;
         };
-        for change in changes.iter().filter(|change| change.resource == self.resource) {
+        for change in changes
+            .iter()
+            .filter(|change| change.resource == self.resource)
+        {
             if let Some(line) = self.event(change)
                 && self.lines.send(Ok(line)).await.is_err()
             {
@@ -145,15 +167,24 @@ impl Watch {
     /// Returns the event for a change. An object that starts or stops matching the selectors appears as added or
     /// deleted.
     fn event(&self, change: &Change) -> Option<Bytes> {
-        let before = change.before.as_ref().filter(|object| self.selection.matches(object));
-        let after = change.after.as_ref().filter(|object| self.selection.matches(object));
+        let before = change
+            .before
+            .as_ref()
+            .filter(|object| self.selection.matches(object));
+        let after = change
+            .after
+            .as_ref()
+            .filter(|object| self.selection.matches(object));
         match (before, after) {
             (None, None) => None,
             (None, Some(after)) => Some(line("ADDED", after)),
             (Some(_), Some(after)) => Some(line("MODIFIED", after)),
             (Some(before), None) => {
                 let mut last = (**before).clone();
-                stamp(&mut last, &[("resourceVersion", json!(change.version.to_string()))]);
+                stamp(
+                    &mut last,
+                    &[("resourceVersion", json!(change.version.to_string()))],
+                );
                 Some(line("DELETED", &last))
             }
         }
@@ -164,11 +195,19 @@ impl Watch {
         let lines: Vec<Line> = match blow {
             WatchFault::Cut => vec![broken()],
             WatchFault::HalfLine => {
-                vec![Ok(Bytes::from_static(b"{\"type\":\"MODIFIED\",\"object\":{\"kind\":\"Po")), broken()]
+                vec![
+                    Ok(Bytes::from_static(
+                        b"{\"type\":\"MODIFIED\",\"object\":{\"kind\":\"Po",
+                    )),
+                    broken(),
+                ]
             }
             WatchFault::Expire => vec![Ok(expired(self.version))],
             WatchFault::Error(code) => {
-                vec![Ok(line("ERROR", &Refusal::new(code, "injected fault").to_json()))]
+                vec![Ok(line(
+                    "ERROR",
+                    &Refusal::new(code, "injected fault").to_json(),
+                ))]
             }
         };
         for line in lines {
@@ -184,7 +223,10 @@ fn line(kind: &str, object: &Value) -> Bytes {
 }
 
 fn expired(version: u64) -> Bytes {
-    line("ERROR", &Refusal::new(410, format!("too old resource version: {version}")).to_json())
+    line(
+        "ERROR",
+        &Refusal::new(410, format!("too old resource version: {version}")).to_json(),
+    )
 }
 
 fn bookmark(resource: Resource, version: u64, ends_initial: bool) -> Bytes {

@@ -41,11 +41,24 @@ impl Running {
     }
 
     fn stamps(&self) -> BTreeMap<StreamId, StreamStamp> {
-        let streams = self.server.index().workers().into_iter().flat_map(|worker| {
-            let id = worker.worker.id.clone();
-            let stream = move |(dp_rank, stamp, _)| (StreamId { worker: id.clone(), dp_rank }, stamp);
-            worker.streams.into_iter().map(stream)
-        });
+        let streams = self
+            .server
+            .index()
+            .workers()
+            .into_iter()
+            .flat_map(|worker| {
+                let id = worker.worker.id.clone();
+                let stream = move |(dp_rank, stamp, _)| {
+                    (
+                        StreamId {
+                            worker: id.clone(),
+                            dp_rank,
+                        },
+                        stamp,
+                    )
+                };
+                worker.streams.into_iter().map(stream)
+            });
         streams.collect()
     }
 
@@ -69,7 +82,9 @@ impl Running {
         }
         let held = held_of(&self.server.index(), stream);
         if !checker.is_complete(stream) && stamp.coverage != Coverage::Complete {
-            return held.iter().all(|(block, copies)| truth.get(block).is_some_and(|most| copies <= most));
+            return held
+                .iter()
+                .all(|(block, copies)| truth.get(block).is_some_and(|most| copies <= most));
         }
         held == *truth
     }
@@ -79,6 +94,8 @@ impl Running {
         let held = held_of(&self.server.index(), stream);
         let all = held.iter().chain(truth);
         let differs = all.filter(|(block, _)| held.get(*block) != truth.get(*block));
-        differs.map(|(block, _)| (block.clone(), held.get(block).copied().unwrap_or(0))).collect()
+        differs
+            .map(|(block, _)| (block.clone(), held.get(block).copied().unwrap_or(0)))
+            .collect()
     }
 }

@@ -30,7 +30,15 @@ impl Cache {
     #[must_use]
     pub(crate) fn new(salt: u64, capacity: usize, clears_all: bool) -> Self {
         let (device, host) = (BTreeMap::new(), BTreeMap::new());
-        Self { salt, capacity, clears_all, eviction: BlockCache::new(capacity), device, host, clock: 0 }
+        Self {
+            salt,
+            capacity,
+            clears_all,
+            eviction: BlockCache::new(capacity),
+            device,
+            host,
+            clock: 0,
+        }
     }
 
     fn engine_hash(&self, path: &[u8]) -> EngineBlockHash {
@@ -40,9 +48,14 @@ impl Cache {
     /// Returns the current content.
     #[must_use]
     pub(crate) fn truth(&self) -> Truth {
-        let device =
-            self.device.iter().map(|(path, copies)| ((Tier::Device, self.engine_hash(path)), *copies));
-        let host = self.host.keys().map(|path| ((Tier::Host, self.engine_hash(path)), 1));
+        let device = self
+            .device
+            .iter()
+            .map(|(path, copies)| ((Tier::Device, self.engine_hash(path)), *copies));
+        let host = self
+            .host
+            .keys()
+            .map(|path| ((Tier::Host, self.engine_hash(path)), 1));
         device.chain(host).collect()
     }
 
@@ -78,10 +91,20 @@ impl Cache {
         let blocks = Vec::from_iter((1..=path.len()).map(|len| self.engine_hash(&path[..len]).0));
         let hit = self.eviction.prefix(&blocks);
         let mut gone = Vec::new();
-        for evicted in self.eviction.touch(&blocks).into_iter().map(EngineBlockHash) {
-            let path = self.device.keys().find(|path| self.engine_hash(path) == evicted).cloned();
-            let copies =
-                path.and_then(|path| self.device.remove(&path)).expect("an evicted block was stored");
+        for evicted in self
+            .eviction
+            .touch(&blocks)
+            .into_iter()
+            .map(EngineBlockHash)
+        {
+            let path = self
+                .device
+                .keys()
+                .find(|path| self.engine_hash(path) == evicted)
+                .cloned();
+            let copies = path
+                .and_then(|path| self.device.remove(&path))
+                .expect("an evicted block was stored");
             gone.extend((0..copies).map(|_| evicted));
         }
         if !gone.is_empty() {
@@ -121,13 +144,18 @@ impl Cache {
     }
 
     fn any(&self, rng: &mut Rng) -> Option<Vec<u8>> {
-        self.device.keys().nth(rng.below(self.device.len())).cloned()
+        self.device
+            .keys()
+            .nth(rng.below(self.device.len()))
+            .cloned()
     }
 
     fn stored(&self, path: &[u8], from: usize, tier: Tier) -> KvEvent {
         KvEvent::BlockStored(
             BlockStored::new(
-                (from..path.len()).map(|last| self.engine_hash(&path[..=last])).collect(),
+                (from..path.len())
+                    .map(|last| self.engine_hash(&path[..=last]))
+                    .collect(),
                 tokens(&path[from..]),
                 BLOCK,
             )

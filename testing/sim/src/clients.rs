@@ -24,7 +24,9 @@ pub(crate) async fn run(world: Arc<World>, client: u64) {
     while !world.engines_stopped() {
         sleep(Duration::from_millis(rng.within(5..60))).await;
         // Clients only use nodes that report ready.
-        let Some(running) = rng.pick(&world.members()).cloned() else { continue };
+        let Some(running) = rng.pick(&world.members()).cloned() else {
+            continue;
+        };
         let shard = ShardId(u16::try_from(rng.below(usize::from(world.plan.shards))).unwrap_or(0));
         let register = rng.within(0..REGISTERS);
         if rng.percent(35) {
@@ -35,7 +37,11 @@ pub(crate) async fn run(world: Arc<World>, client: u64) {
             send_query(
                 &world,
                 &running,
-                ClientQuery { number: world.number(), level, shard },
+                ClientQuery {
+                    number: world.number(),
+                    level,
+                    shard,
+                },
                 path,
                 register,
             )
@@ -44,24 +50,44 @@ pub(crate) async fn run(world: Arc<World>, client: u64) {
     }
 }
 
-async fn write_register(world: &Arc<World>, running: &Arc<Running>, (shard, number): (ShardId, u64)) {
-    let Some(id) = register_id(shard, number, world.plan.shards) else { return };
+async fn write_register(
+    world: &Arc<World>,
+    running: &Arc<Running>,
+    (shard, number): (ShardId, u64),
+) {
+    let Some(id) = register_id(shard, number, world.plan.shards) else {
+        return;
+    };
     let (register_of, value) = ((shard, number), world.number());
-    world.checker.register(RegisterEvent::WriteStarted { register: register_of, value });
+    world.checker.register(RegisterEvent::WriteStarted {
+        register: register_of,
+        value,
+    });
     let remote = Arc::clone(running);
     let written = running.process.spawn(async move {
         remote.process.pause.wait().await;
-        let written = remote.cluster.register(register(id, value), WorkerOrigin::Registered, true).await;
+        let written = remote
+            .cluster
+            .register(register(id, value), WorkerOrigin::Registered, true)
+            .await;
         remote.process.pause.wait().await;
         written
     });
     match written.await {
-        Ok(Ok(_)) => world.checker.register(RegisterEvent::WriteDone { register: register_of, value }),
+        Ok(Ok(_)) => world.checker.register(RegisterEvent::WriteDone {
+            register: register_of,
+            value,
+        }),
         // If the node dies, the outcome is unknown too.
         Err(_) | Ok(Err(WorkerError::Cluster(ClusterError::UnknownOutcome { .. }))) => {}
         Ok(Err(error)) => {
-            world.trace.log("refused", running.process.node, format!("{value}: {error}"));
-            world.checker.register(RegisterEvent::WriteRejected { register: register_of, value });
+            world
+                .trace
+                .log("refused", running.process.node, format!("{value}: {error}"));
+            world.checker.register(RegisterEvent::WriteRejected {
+                register: register_of,
+                value,
+            });
         }
     }
 }
@@ -75,7 +101,9 @@ async fn send_query(
 ) {
     world.checker.query_sent(&query);
     let (number, level, shard) = (query.number, query.level, query.shard);
-    world.checker.register(RegisterEvent::ReadStarted { number });
+    world
+        .checker
+        .register(RegisterEvent::ReadStarted { number });
     let (world, running) = (Arc::clone(world), Arc::clone(running));
     let process = Arc::clone(&running.process);
     let answered = process.spawn(async move {
@@ -86,10 +114,20 @@ async fn send_query(
         running.process.pause.wait().await;
         let answer = running.answer(shard, &path, world.plan.shards);
         let (node, run) = (running.process.node, running.process.number);
-        world.checker.answered(&Answered { query: &query, node, run, path: &path, answer: &answer });
+        world.checker.answered(&Answered {
+            query: &query,
+            node,
+            run,
+            path: &path,
+            answer: &answer,
+        });
         if level != ReadLevel::Local {
             let value = answer.registers.get(&register).copied();
-            world.checker.register(RegisterEvent::ReadDone { number, register: (shard, register), value });
+            world.checker.register(RegisterEvent::ReadDone {
+                number,
+                register: (shard, register),
+                value,
+            });
         }
         Some(())
     });

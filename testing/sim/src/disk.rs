@@ -4,7 +4,9 @@
 use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use kvindex_core::replication::log_store::{LogBackend, LogChange, LogError, StateField, StoredShard};
+use kvindex_core::replication::log_store::{
+    LogBackend, LogChange, LogError, StateField, StoredShard,
+};
 use kvindex_core::replication::{ShardId, SnapshotFile, SnapshotStore};
 use kvindex_server::cluster::NodeRecord;
 use parking_lot::Mutex;
@@ -51,7 +53,11 @@ impl Content {
 
     fn change(&mut self, change: LogChange) {
         match change {
-            LogChange::Append { shard, index, record } => {
+            LogChange::Append {
+                shard,
+                index,
+                record,
+            } => {
                 self.entries.insert((shard, index), record);
             }
             LogChange::Remove { shard, first, last } => {
@@ -59,7 +65,11 @@ impl Content {
                 let gone: Vec<_> = self.entries.range(range).map(|(key, _)| *key).collect();
                 gone.iter().for_each(|key| drop(self.entries.remove(key)));
             }
-            LogChange::SetField { shard, field, record } => {
+            LogChange::SetField {
+                shard,
+                field,
+                record,
+            } => {
                 self.fields.insert((shard, field), record);
             }
         }
@@ -109,7 +119,12 @@ impl Disk {
             was_full: false,
             incarnation: 1,
         };
-        Self { place, usual_ms, mutation, state: Mutex::new(state) }
+        Self {
+            place,
+            usual_ms,
+            mutation,
+            state: Mutex::new(state),
+        }
     }
 
     /// Drops unflushed writes, except for a random prefix. Returns the number of lost writes.
@@ -118,10 +133,15 @@ impl Disk {
         let mut lost = 0;
         for queue in &mut state.unflushed {
             // Mostly keep nothing, which is the hardest case.
-            let keep = if state.rng.percent(40) { state.rng.below(queue.len() + 1) } else { 0 };
+            let keep = if state.rng.percent(40) {
+                state.rng.below(queue.len() + 1)
+            } else {
+                0
+            };
             lost += queue.len() - keep;
             let kept: Vec<_> = queue.drain(..).take(keep).collect();
-            kept.into_iter().for_each(|(_, write)| state.flushed.write(write));
+            kept.into_iter()
+                .for_each(|(_, write)| state.flushed.write(write));
         }
         state.written = state.flushed.clone();
         lost
@@ -167,7 +187,11 @@ impl Disk {
         state.writes += 1;
         let number = state.writes;
         state.written.write(write.clone());
-        let queue = if matches!(write, Write::Log(_)) { LOG } else { SNAPSHOTS };
+        let queue = if matches!(write, Write::Log(_)) {
+            LOG
+        } else {
+            SNAPSHOTS
+        };
         state.unflushed[queue].push_back((number, write));
         Some(number)
     }
@@ -249,7 +273,11 @@ impl OpenDisk {
     }
 
     fn failed(&self, why: &str) -> LogError {
-        LogError::Engine { doing: "writing", place: self.disk.place.clone(), why: why.into() }
+        LogError::Engine {
+            doing: "writing",
+            place: self.disk.place.clone(),
+            why: why.into(),
+        }
     }
 
     /// Waits for the duration of a write. Returns an error if the process was killed meanwhile.
@@ -260,14 +288,22 @@ impl OpenDisk {
     }
 
     fn alive(&self) -> Result<(), LogError> {
-        if self.process.is_killed() { Err(self.failed("the process was killed")) } else { Ok(()) }
+        if self.process.is_killed() {
+            Err(self.failed("the process was killed"))
+        } else {
+            Ok(())
+        }
     }
 
     async fn put(&self, write: Write) -> Result<(), LogError> {
         self.process.pause.wait().await;
         self.alive()?;
         let full = || self.failed("no space left on device");
-        let queue = if matches!(write, Write::Log(_)) { LOG } else { SNAPSHOTS };
+        let queue = if matches!(write, Write::Log(_)) {
+            LOG
+        } else {
+            SNAPSHOTS
+        };
         let number = self.disk.write(write).ok_or_else(full)?;
         self.wait_for_write().await?;
         if self.disk.mutation != Mutation::SkipFlush && !self.disk.flush(queue, number) {
@@ -281,8 +317,15 @@ impl LogBackend for OpenDisk {
     fn commit(&self, mut changes: Vec<LogChange>) -> BoxFuture<'_, Result<(), LogError>> {
         async move {
             if self.disk.mutation == Mutation::SkipVote {
-                changes
-                    .retain(|change| !matches!(change, LogChange::SetField { field: StateField::Vote, .. }));
+                changes.retain(|change| {
+                    !matches!(
+                        change,
+                        LogChange::SetField {
+                            field: StateField::Vote,
+                            ..
+                        }
+                    )
+                });
             }
             self.put(Write::Log(changes)).await
         }
@@ -302,7 +345,9 @@ impl LogBackend for OpenDisk {
             let mut found = Vec::new();
             let mut bytes = 0;
             if first <= last {
-                for ((_, index), record) in state.written.entries.range((shard, first)..=(shard, last)) {
+                for ((_, index), record) in
+                    state.written.entries.range((shard, first)..=(shard, last))
+                {
                     bytes += record.len();
                     if bytes > max_bytes && !found.is_empty() {
                         break;
@@ -319,13 +364,25 @@ impl LogBackend for OpenDisk {
         async move {
             let state = self.disk.state.lock();
             let content = &state.written;
-            let mut indexes = content.entries.range((shard, 0)..=(shard, u64::MAX)).map(|((_, at), _)| *at);
+            let mut indexes = content
+                .entries
+                .range((shard, 0)..=(shard, u64::MAX))
+                .map(|((_, at), _)| *at);
             let first = indexes.next();
             let last = indexes.next_back().or(first);
             let field = |field| content.fields.get(&(shard, field)).cloned();
-            let (vote, committed, purged) =
-                (field(StateField::Vote), field(StateField::Committed), field(StateField::Purged));
-            Ok(StoredShard { vote, committed, purged, first, last })
+            let (vote, committed, purged) = (
+                field(StateField::Vote),
+                field(StateField::Committed),
+                field(StateField::Purged),
+            );
+            Ok(StoredShard {
+                vote,
+                committed,
+                purged,
+                first,
+                last,
+            })
         }
         .boxed()
     }
@@ -346,7 +403,11 @@ impl LogBackend for OpenDisk {
 
 impl OpenDisk {
     fn snapshot_file(&self, shard: ShardId, content: Vec<u8>) -> Arc<dyn SnapshotFile> {
-        Arc::new(OpenSnapshot { disk: self.clone(), shard, content: Mutex::new(content) })
+        Arc::new(OpenSnapshot {
+            disk: self.clone(),
+            shard,
+            content: Mutex::new(content),
+        })
     }
 }
 
@@ -358,7 +419,14 @@ impl SnapshotStore for OpenDisk {
     fn load(&self, shard: ShardId) -> BoxFuture<'_, io::Result<Option<Arc<dyn SnapshotFile>>>> {
         async move {
             self.process.pause.wait().await;
-            let stored = self.disk.state.lock().written.snapshots.get(&shard).cloned();
+            let stored = self
+                .disk
+                .state
+                .lock()
+                .written
+                .snapshots
+                .get(&shard)
+                .cloned();
             Ok(stored.map(|bytes| self.snapshot_file(shard, bytes.into())))
         }
         .boxed()

@@ -69,7 +69,9 @@ struct SubscriberLink {
 impl SubscriberLink {
     /// Queues a message. Messages of one connection stay in order.
     fn send(&mut self, delay_ms: u64, message: SubscriberMessage) {
-        self.last_due = self.last_due.max(Instant::now() + Duration::from_millis(delay_ms));
+        self.last_due = self
+            .last_due
+            .max(Instant::now() + Duration::from_millis(delay_ms));
         // A full queue drops the message.
         let _ = self.sender.try_send((self.last_due, message));
     }
@@ -125,8 +127,19 @@ impl Engine {
     pub(crate) fn new(plan: EnginePlan, rng: Rng) -> Arc<Self> {
         let cache = plan.cache(1);
         let (buffer, links) = (VecDeque::new(), BTreeMap::new());
-        let state = EngineState { cache, run: 1, next: 0, buffer, links, lost: 0, rng };
-        Arc::new(Self { plan, state: Mutex::new(state) })
+        let state = EngineState {
+            cache,
+            run: 1,
+            next: 0,
+            buffer,
+            links,
+            lost: 0,
+            rng,
+        };
+        Arc::new(Self {
+            plan,
+            state: Mutex::new(state),
+        })
     }
 
     /// Runs steps until the simulation stops the engines.
@@ -150,10 +163,17 @@ impl Engine {
         // As with a real engine, the time stamp makes every batch unique.
         let payload = payload::encode((state.run * 1_000_000 + state.next) as f64, &events);
         let batch = Arc::new(decode(&payload).expect("the payload is valid").batch);
-        let publication =
-            Publication { run: state.run, seq: state.next, digest: xxh3_64(&payload), payload, batch };
+        let publication = Publication {
+            run: state.run,
+            seq: state.next,
+            digest: xxh3_64(&payload),
+            payload,
+            batch,
+        };
         state.next += 1;
-        world.checker.published(&self.plan.stream, &publication, state.cache.truth());
+        world
+            .checker
+            .published(&self.plan.stream, &publication, state.cache.truth());
         if self.plan.buffer > 0 {
             if state.buffer.len() >= self.plan.buffer {
                 state.buffer.pop_front();
@@ -161,7 +181,11 @@ impl Engine {
             state.buffer.push_back(publication.clone());
         }
         let now = Instant::now();
-        for link in state.links.values_mut().filter(|link| link.connected <= now) {
+        for link in state
+            .links
+            .values_mut()
+            .filter(|link| link.connected <= now)
+        {
             let delay = state.rng.within(0..4);
             if !state.rng.permille(link.lost.max(state.lost)) {
                 link.send(delay, SubscriberMessage::Live(publication.clone()));
@@ -215,10 +239,20 @@ impl Engine {
         let again = state.rng.within(1..30);
         let now = Instant::now();
         let connected = now + Duration::from_millis(again);
-        let mut link = SubscriberLink { sender, last_due: now, connected, lost: 0 };
+        let mut link = SubscriberLink {
+            sender,
+            last_due: now,
+            connected,
+            lost: 0,
+        };
         link.send(again, SubscriberMessage::Connection(LinkEvent::Joined(1)));
         state.links.insert(node, link);
-        Subscription { engine: Arc::clone(self), node, receiver, next: None }
+        Subscription {
+            engine: Arc::clone(self),
+            node,
+            receiver,
+            next: None,
+        }
     }
 }
 
@@ -249,7 +283,9 @@ impl Subscription {
         if self.next.is_none() {
             self.next = self.receiver.try_recv().ok().map(with_timer);
         }
-        self.next.take_if(|(arrival, _)| arrival.deadline() <= Instant::now()).map(|(_, message)| message)
+        self.next
+            .take_if(|(arrival, _)| arrival.deadline() <= Instant::now())
+            .map(|(_, message)| message)
     }
 
     /// Is ready when a message has arrived.
@@ -257,7 +293,9 @@ impl Subscription {
         if self.next.is_none() {
             self.next = ready!(self.receiver.poll_recv(context)).map(with_timer);
         }
-        self.next.as_mut().map_or(Poll::Pending, |(arrival, _)| arrival.as_mut().poll(context))
+        self.next
+            .as_mut()
+            .map_or(Poll::Pending, |(arrival, _)| arrival.as_mut().poll(context))
     }
 }
 
@@ -268,12 +306,18 @@ fn with_timer((due, message): Message) -> (Pin<Box<Sleep>>, SubscriberMessage) {
 impl Engine {
     fn replay(&self, node: u64, run: u64, request: u64, from: u64) {
         let state = &mut *self.state.lock();
-        let Some(link) = state.links.get_mut(&node) else { return };
+        let Some(link) = state.links.get_mut(&node) else {
+            return;
+        };
         if state.run != run || self.plan.buffer == 0 || state.rng.percent(3) {
             link.send(1, SubscriberMessage::ReplayFailed(request));
             return;
         }
-        for publication in state.buffer.iter().filter(|publication| publication.seq >= from) {
+        for publication in state
+            .buffer
+            .iter()
+            .filter(|publication| publication.seq >= from)
+        {
             link.send(0, SubscriberMessage::Replayed(request, publication.clone()));
         }
         link.send(1, SubscriberMessage::ReplayEnd(request));

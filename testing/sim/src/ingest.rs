@@ -38,7 +38,9 @@ struct Host {
 
 impl Host {
     fn has_mutation(&self, mutation: Mutation) -> bool {
-        self.world.upgrade().is_some_and(|world| world.mutation == mutation)
+        self.world
+            .upgrade()
+            .is_some_and(|world| world.mutation == mutation)
     }
 
     fn log(&self, what: &'static str, text: String) {
@@ -51,7 +53,9 @@ impl Host {
 impl Environment for Host {
     fn open(&self, source: &Source) -> Result<Box<dyn EngineLink>, IngestError> {
         let world = self.world.upgrade().ok_or(IngestError::ShutDown)?;
-        let engine = world.engine_at(&source.endpoint).ok_or(IngestError::ShutDown)?;
+        let engine = world
+            .engine_at(&source.endpoint)
+            .ok_or(IngestError::ShutDown)?;
         let subscription = engine.subscribe(self.process.node);
         Ok(Box::new(Link {
             subscription,
@@ -63,11 +67,15 @@ impl Environment for Host {
     }
 
     fn spawn(&self, task: BoxFuture<'static, ()>) {
-        self.process.spawn(Arc::clone(&self.process.pause).suspend(task));
+        self.process
+            .spawn(Arc::clone(&self.process.pause).suspend(task));
     }
 
     fn unix_ms(&self) -> u64 {
-        self.node.upgrade().zip(self.world.upgrade()).map_or(0, |(node, world)| node.wall_ms(&world))
+        self.node
+            .upgrade()
+            .zip(self.world.upgrade())
+            .map_or(0, |(node, world)| node.wall_ms(&world))
     }
 }
 
@@ -100,7 +108,8 @@ impl Link {
                     continue;
                 }
             };
-            self.replayed.extend((request == self.request).then_some(reply));
+            self.replayed
+                .extend((request == self.request).then_some(reply));
         }
     }
 }
@@ -111,7 +120,10 @@ impl EngineLink for Link {
     }
 
     fn poll_ready(&mut self, context: &mut Context<'_>, with_replay: bool) -> Poll<()> {
-        while self.events.is_empty() && self.live.is_empty() && (!with_replay || self.replayed.is_empty()) {
+        while self.events.is_empty()
+            && self.live.is_empty()
+            && (!with_replay || self.replayed.is_empty())
+        {
             std::task::ready!(self.subscription.poll_arrival(context));
             self.deliver();
         }
@@ -142,7 +154,10 @@ impl EngineLink for Link {
     }
 
     fn next_replayed(&mut self) -> io::Result<ReplayMessage> {
-        Ok(self.replayed.pop_front().unwrap_or(ReplayMessage::WouldBlock))
+        Ok(self
+            .replayed
+            .pop_front()
+            .unwrap_or(ReplayMessage::WouldBlock))
     }
 
     fn end_replay(&mut self) {
@@ -167,12 +182,23 @@ impl Streams {
         process: &Arc<ProcessRun>,
         server: &Server,
     ) -> Self {
-        let host =
-            Host { world: Arc::downgrade(world), node: Arc::downgrade(node), process: Arc::clone(process) };
-        let config = IngestConfig { idle_poll: IDLE, ..IngestConfig::default() };
-        let ingest = Ingest::in_environment(config, host.clone(), Arc::clone(server.stream_statuses()));
+        let host = Host {
+            world: Arc::downgrade(world),
+            node: Arc::downgrade(node),
+            process: Arc::clone(process),
+        };
+        let config = IngestConfig {
+            idle_poll: IDLE,
+            ..IngestConfig::default()
+        };
+        let ingest =
+            Ingest::in_environment(config, host.clone(), Arc::clone(server.stream_statuses()));
         let seed = format!("ingest on node {} in run {}", node.number, process.number);
-        Self { host, ingest, rng: Arc::new(Mutex::new(Rng::of(world.plan.seed, &seed))) }
+        Self {
+            host,
+            ingest,
+            rng: Arc::new(Mutex::new(Rng::of(world.plan.seed, &seed))),
+        }
     }
 }
 
@@ -182,7 +208,11 @@ impl cluster::Streams for Streams {
         if self.host.has_mutation(Mutation::ForgetRegistration) {
             source.registration = Registration(0);
         }
-        let observed = ObservedSink { host: self.host.clone(), sink, rng: Arc::clone(&self.rng) };
+        let observed = ObservedSink {
+            host: self.host.clone(),
+            sink,
+            rng: Arc::clone(&self.rng),
+        };
         cluster::Streams::subscribe(&self.ingest, source, Arc::new(observed))
     }
 
@@ -193,7 +223,10 @@ impl cluster::Streams for Streams {
 
     fn lead(&self, stream: &StreamId, resume: Option<Resume>) {
         self.host.log("leads", format!("{stream} from {resume:?}"));
-        self.ingest.lead(stream, resume.filter(|_| !self.host.has_mutation(Mutation::ForgetStamp)));
+        self.ingest.lead(
+            stream,
+            resume.filter(|_| !self.host.has_mutation(Mutation::ForgetStamp)),
+        );
     }
 
     fn stand_by<'a>(&'a self, stream: &'a StreamId) -> BoxFuture<'a, ()> {
@@ -217,17 +250,29 @@ impl CommandSink for ObservedSink {
     ) -> BoxFuture<'a, Result<(), Rejected>> {
         Box::pin(async move {
             let world = self.host.world.upgrade().ok_or(Rejected)?;
-            let acknowledged = acknowledgements(self.host.process.node, &commands, world.plan.shards);
-            let acknowledge = || acknowledged.iter().for_each(|command| world.checker.acknowledged(command));
+            let acknowledged =
+                acknowledgements(self.host.process.node, &commands, world.plan.shards);
+            let acknowledge = || {
+                acknowledged
+                    .iter()
+                    .for_each(|command| world.checker.acknowledged(command))
+            };
             if world.mutation == Mutation::AnswerEarly {
                 acknowledge();
             }
             let again = self.rng.lock().percent(15).then(|| commands.clone());
             let log_rejection = |_: &Rejected| self.host.log("to standby", stream.to_string());
-            self.sink.propose(stream, commands).await.inspect_err(log_rejection)?;
+            self.sink
+                .propose(stream, commands)
+                .await
+                .inspect_err(log_rejection)?;
             acknowledge();
             match again {
-                Some(commands) => self.sink.propose(stream, commands).await.inspect_err(log_rejection),
+                Some(commands) => self
+                    .sink
+                    .propose(stream, commands)
+                    .await
+                    .inspect_err(log_rejection),
                 None => Ok(()),
             }
         })

@@ -33,7 +33,12 @@ mod world;
 #[allow(dead_code, clippy::unwrap_used)]
 mod history;
 #[path = "../../../kvindex-core/tests/it/naive/mod.rs"]
-#[allow(dead_code, unused_imports, clippy::unwrap_used, clippy::needless_pass_by_value)]
+#[allow(
+    dead_code,
+    unused_imports,
+    clippy::unwrap_used,
+    clippy::needless_pass_by_value
+)]
 mod naive;
 #[path = "../../../kvindex-core/tests/it/rig.rs"]
 #[allow(dead_code, clippy::unwrap_used, clippy::needless_pass_by_value)]

@@ -44,7 +44,11 @@ struct Arguments {
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
     if let Some(filter) = &arguments.log {
-        tracing_subscriber::fmt().with_env_filter(filter).without_time().with_ansi(false).init();
+        tracing_subscriber::fmt()
+            .with_env_filter(filter)
+            .without_time()
+            .with_ansi(false)
+            .init();
     }
     if let Some(seed) = arguments.seed {
         let run = run_of(&arguments, seed, !arguments.quiet);
@@ -56,7 +60,12 @@ fn main() -> ExitCode {
 }
 
 fn run_of(arguments: &Arguments, seed: u64, verbose: bool) -> Run {
-    Run { seed, only: arguments.faults.clone(), mutation: arguments.mutation, verbose }
+    Run {
+        seed,
+        only: arguments.faults.clone(),
+        mutation: arguments.mutation,
+        verbose,
+    }
 }
 
 /// Totals over all seeds.
@@ -88,7 +97,13 @@ impl Totals {
         for (kind, (seeds, violations)) in &self.kinds {
             println!("{:<16}{seeds:>8}{violations:>12}", kind.name());
         }
-        let Self { runs, broken, entries, virtual_ms, .. } = self;
+        let Self {
+            runs,
+            broken,
+            entries,
+            virtual_ms,
+            ..
+        } = self;
         println!(
             "{runs} seeds, {broken} with violations; {entries} entries, {} virtual minutes; {took:.1} s, {:.1} seeds/s",
             virtual_ms / 60_000,
@@ -102,7 +117,9 @@ fn all(arguments: &Arguments) -> ExitCode {
     let start = Instant::now();
     let next = AtomicU64::new(arguments.from);
     let end = arguments.from + arguments.seeds;
-    let threads = arguments.threads.or_else(|| std::thread::available_parallelism().ok().map(Into::into));
+    let threads = arguments
+        .threads
+        .or_else(|| std::thread::available_parallelism().ok().map(Into::into));
     let (sender, reports) = std::sync::mpsc::sync_channel::<Report>(16);
     let mut totals = Totals::default();
     std::thread::scope(|scope| {
@@ -112,7 +129,11 @@ fn all(arguments: &Arguments) -> ExitCode {
                 loop {
                     let seed = next.fetch_add(1, Ordering::Relaxed);
                     // Sending fails once the main thread has stopped after a violation.
-                    if seed >= end || sender.send(run_of(arguments, seed, false).execute()).is_err() {
+                    if seed >= end
+                        || sender
+                            .send(run_of(arguments, seed, false).execute())
+                            .is_err()
+                    {
                         return;
                     }
                 }
@@ -128,7 +149,11 @@ fn all(arguments: &Arguments) -> ExitCode {
         }
     });
     totals.print(start.elapsed().as_secs_f64());
-    if totals.broken == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    if totals.broken == 0 {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    }
 }
 
 fn summary(report: &Report) -> String {
@@ -141,12 +166,17 @@ fn summary(report: &Report) -> String {
 
 /// Prints a violation and the command that reproduces it.
 fn print_violation(arguments: &Arguments, report: &Report) -> ExitCode {
-    let Some(violation) = &report.violation else { return ExitCode::SUCCESS };
+    let Some(violation) = &report.violation else {
+        return ExitCode::SUCCESS;
+    };
     if arguments.seed.is_none() || arguments.quiet {
         report.recent.iter().for_each(|line| println!("{line}"));
     }
     println!("{}", summary(report));
-    println!("VIOLATION of \"{}\" at {} ms: {}", violation.invariant, violation.at_ms, violation.detail);
+    println!(
+        "VIOLATION of \"{}\" at {} ms: {}",
+        violation.invariant, violation.at_ms, violation.detail
+    );
     let mut again = format!("cargo sim --seed {}", report.seed);
     for kind in &arguments.faults {
         again += &format!(" --fault {}", kind.name());

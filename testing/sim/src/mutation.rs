@@ -43,7 +43,10 @@ impl Mutation {
     /// Returns the name used on the command line.
     #[must_use]
     pub fn name(self) -> &'static str {
-        Self::ALL.iter().find(|(mutation, _)| *mutation == self).map_or("none", |(_, name)| name)
+        Self::ALL
+            .iter()
+            .find(|(mutation, _)| *mutation == self)
+            .map_or("none", |(_, name)| name)
     }
 }
 

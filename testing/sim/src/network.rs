@@ -37,13 +37,21 @@ const NODE_MESSAGE: u8 = 0;
 /// Returns the address of a node.
 #[must_use]
 pub(crate) fn address(node: u64) -> NodeAddress {
-    NodeAddress { peer: format!("node-{node}:1"), public: format!("node-{node}:2") }
+    NodeAddress {
+        peer: format!("node-{node}:1"),
+        public: format!("node-{node}:2"),
+    }
 }
 
 /// Returns the number of the node at an address.
 #[must_use]
 pub(crate) fn node_at(address: &str) -> u64 {
-    address.trim_start_matches("node-").split(':').next().and_then(|text| text.parse().ok()).unwrap_or(0)
+    address
+        .trim_start_matches("node-")
+        .split(':')
+        .next()
+        .and_then(|text| text.parse().ok())
+        .unwrap_or(0)
 }
 
 /// All links and running processes.
@@ -69,12 +77,20 @@ impl Network {
     pub(crate) fn new(usual: Link, rng: Rng, trace: Arc<Trace>) -> Arc<Self> {
         let (links, processes) = (Mutex::default(), Mutex::default());
         let usual = Mutex::new(usual);
-        Arc::new(Self { usual, links, processes, rng: Mutex::new(rng), trace })
+        Arc::new(Self {
+            usual,
+            links,
+            processes,
+            rng: Mutex::new(rng),
+            trace,
+        })
     }
 
     /// Adds a running process; it receives requests from now on.
     pub(crate) fn join(&self, running: &Arc<Running>) {
-        self.processes.lock().insert(running.process.node, Arc::clone(running));
+        self.processes
+            .lock()
+            .insert(running.process.node, Arc::clone(running));
     }
 
     /// Removes the process of a node.
@@ -129,24 +145,42 @@ impl Network {
     }
 
     async fn deliver(self: Arc<Self>, from: u64, to: u64, request: Bytes) -> Delivery {
-        let Some(delay) = self.draw(from, to) else { return Delivery::Lost };
+        let Some(delay) = self.draw(from, to) else {
+            return Delivery::Lost;
+        };
         sleep(delay).await;
-        let Some(running) = self.running(to) else { return Delivery::NoProcess };
+        let Some(running) = self.running(to) else {
+            return Delivery::NoProcess;
+        };
         running.process.pause.wait().await;
         if self.link(from, to).cut || running.process.is_killed() {
             return Delivery::Lost;
         }
-        self.trace.log_numbers("receives", to, [from, request.len() as u64, xxh3_64(&request)]);
+        self.trace.log_numbers(
+            "receives",
+            to,
+            [from, request.len() as u64, xxh3_64(&request)],
+        );
         let remote = Arc::clone(&running);
-        let handled = running.process.spawn(async move { remote.handle(request).await });
-        let Ok(answer) = handled.await else { return Delivery::Lost };
+        let handled = running
+            .process
+            .spawn(async move { remote.handle(request).await });
+        let Ok(answer) = handled.await else {
+            return Delivery::Lost;
+        };
         running.process.pause.wait().await;
         if running.process.is_killed() {
             return Delivery::Lost;
         }
-        let Some(delay) = self.draw(to, from) else { return Delivery::Lost };
+        let Some(delay) = self.draw(to, from) else {
+            return Delivery::Lost;
+        };
         sleep(delay).await;
-        if self.link(to, from).cut { Delivery::Lost } else { Delivery::Reply(answer) }
+        if self.link(to, from).cut {
+            Delivery::Lost
+        } else {
+            Delivery::Reply(answer)
+        }
     }
 }
 
@@ -167,15 +201,21 @@ impl Transport for SimTransport {
         timeout: Duration,
     ) -> BoxFuture<'a, Result<Bytes, TransportError>> {
         let deadline = Instant::now() + timeout;
-        let unreachable =
-            |reason: &str| TransportError::Unreachable { address: address.into(), reason: reason.into() };
+        let unreachable = |reason: &str| TransportError::Unreachable {
+            address: address.into(),
+            reason: reason.into(),
+        };
         async move {
             self.process.pause.wait().await;
             if self.process.is_killed() {
                 return Err(unreachable("this process was killed"));
             }
             let (from, to) = (self.process.node, node_at(address));
-            self.network.trace.log_numbers("sends", from, [to, request.len() as u64, xxh3_64(&request)]);
+            self.network.trace.log_numbers(
+                "sends",
+                from,
+                [to, request.len() as u64, xxh3_64(&request)],
+            );
             // Shard messages tolerate duplicates. Node messages rely on a connection, which does not duplicate.
             let of_a_shard = request.first() != Some(&NODE_MESSAGE);
             if of_a_shard && self.network.draw_duplicate(from, to) {
@@ -194,7 +234,10 @@ impl Transport for SimTransport {
                 Ok(Ok(Delivery::Lost) | Err(_)) => sleep_until(deadline).await,
                 Err(_) => {}
             }
-            Err(TransportError::Timeout { address: address.into(), after: timeout })
+            Err(TransportError::Timeout {
+                address: address.into(),
+                after: timeout,
+            })
         }
         .boxed()
     }

@@ -53,7 +53,9 @@ impl Running {
 
     /// Returns true if the process considers itself the leader of the shard.
     pub(crate) fn leads(&self, shard: ShardId) -> bool {
-        let status = self.replica().and_then(|replica| replica.shard_status(shard));
+        let status = self
+            .replica()
+            .and_then(|replica| replica.shard_status(shard));
         status.is_some_and(|status| status.role == Role::Leader)
     }
 
@@ -81,7 +83,13 @@ impl Node {
     #[must_use]
     pub(crate) fn new(number: u64, disk: Arc<Disk>) -> Arc<Self> {
         let (pause, processes) = (Arc::default(), Mutex::default());
-        Arc::new(Self { number, disk, pause, clock_offset_ms: AtomicI64::new(0), processes })
+        Arc::new(Self {
+            number,
+            disk,
+            pause,
+            clock_offset_ms: AtomicI64::new(0),
+            processes,
+        })
     }
 
     /// Sets the offset of the node's wall clock.
@@ -97,7 +105,11 @@ impl Node {
 
     /// Returns true if a process is running or starting.
     pub(crate) fn is_running(&self) -> bool {
-        self.processes.lock().1.as_ref().is_some_and(|process| !process.is_killed())
+        self.processes
+            .lock()
+            .1
+            .as_ref()
+            .is_some_and(|process| !process.is_killed())
     }
 
     /// Starts a process unless one is running or the node is being removed, because a removed node would join again.
@@ -112,14 +124,20 @@ impl Node {
             processes.1 = Some(Arc::clone(&process));
             process
         };
-        world.trace.log("starts", self.number, format!("run {}", process.number));
+        world
+            .trace
+            .log("starts", self.number, format!("run {}", process.number));
         tokio::spawn(run(Arc::clone(world), Arc::clone(self), process));
     }
 
     /// Kills the running process, if any. Written data is kept.
     pub(crate) fn kill(&self, world: &World) {
-        let Some(process) = self.processes.lock().1.take() else { return };
-        world.trace.log("killed", self.number, format!("run {}", process.number));
+        let Some(process) = self.processes.lock().1.take() else {
+            return;
+        };
+        world
+            .trace
+            .log("killed", self.number, format!("run {}", process.number));
         process.kill();
         if let Some(running) = world.network.running(self.number) {
             world.network.leave(self.number);
@@ -138,10 +156,17 @@ fn build(world: &Arc<World>, node: &Arc<Node>, process: &Arc<ProcessRun>) -> Run
     config.index.journal_removals = 0;
     let server = Arc::new(Server::new(&config, Metrics::new()));
     let checker = Arc::clone(&world.checker);
-    let recorder =
-        Recorder::new(Arc::clone(process), Arc::clone(&checker), world.mutation, Arc::clone(&server));
+    let recorder = Recorder::new(
+        Arc::clone(process),
+        Arc::clone(&checker),
+        world.mutation,
+        Arc::clone(&server),
+    );
     let recorder = Arc::new(recorder);
-    let disk = Arc::new(OpenDisk { disk: Arc::clone(&node.disk), process: Arc::clone(process) });
+    let disk = Arc::new(OpenDisk {
+        disk: Arc::clone(&node.disk),
+        process: Arc::clone(process),
+    });
     let cluster = Cluster::new(ClusterDeps {
         settings: ClusterSettings {
             address: address(node.number),
@@ -163,9 +188,18 @@ fn build(world: &Arc<World>, node: &Arc<Node>, process: &Arc<ProcessRun>) -> Run
         observer: Some(Arc::new(RecorderAdapter(Arc::clone(&recorder)))),
         // The time is only shown in explanations. A real clock would change the digests of the logs.
         clock: || 0,
-        process_nonce: Rng::of(plan.seed, &format!("run {} of node {}", process.number, node.number)).next(),
+        process_nonce: Rng::of(
+            plan.seed,
+            &format!("run {} of node {}", process.number, node.number),
+        )
+        .next(),
     });
-    Running { process: Arc::clone(process), cluster, server, recorder }
+    Running {
+        process: Arc::clone(process),
+        cluster,
+        server,
+        recorder,
+    }
 }
 
 /// Starts the components of a process in the same order as the server.
@@ -182,7 +216,13 @@ async fn run(world: Arc<World>, node: Arc<Node>, process: Arc<ProcessRun>) {
         return;
     }
     world.network.join(&running);
-    process.add_tasks(running.cluster.tasks().map(|(_, task)| tokio::spawn(task)).into());
+    process.add_tasks(
+        running
+            .cluster
+            .tasks()
+            .map(|(_, task)| tokio::spawn(task))
+            .into(),
+    );
     process.spawn(watch_digests(Arc::clone(&world), Arc::clone(&running)));
     process.spawn(supervise(world, node, running));
 }
@@ -191,10 +231,14 @@ async fn run(world: Arc<World>, node: Arc<Node>, process: Arc<ProcessRun>) {
 async fn watch_digests(world: Arc<World>, running: Arc<Running>) {
     loop {
         tokio::time::sleep(CHECKPOINT_INTERVAL / 2).await;
-        if let Some(shard) = world.shards().find(|shard| running.cluster.has_diverged(*shard)) {
-            world
-                .checker
-                .fail("no divergence reported", format!("node {} reports {shard}", running.process.node));
+        if let Some(shard) = world
+            .shards()
+            .find(|shard| running.cluster.has_diverged(*shard))
+        {
+            world.checker.fail(
+                "no divergence reported",
+                format!("node {} reports {shard}", running.process.node),
+            );
         }
     }
 }

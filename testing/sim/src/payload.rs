@@ -25,5 +25,7 @@ pub(crate) fn encode(time: f64, events: &[KvEvent]) -> Payload {
         _ => json!({"type": "AllBlocksCleared"}),
     };
     let events: Vec<_> = events.iter().map(event).collect();
-    rmp_serde::to_vec(&(time, events)).expect("JSON values can be encoded").into()
+    rmp_serde::to_vec(&(time, events))
+        .expect("JSON values can be encoded")
+        .into()
 }

@@ -100,8 +100,13 @@ impl fmt::Display for Plan {
             (self.faults_during_bootstrap, ", faults during bootstrap"),
             (self.caps.0.is_some(), ", memory cap"),
         ];
-        options.iter().filter(|(so, _)| *so).try_for_each(|(_, text)| f.write_str(text))?;
-        self.faults.iter().try_for_each(|fault| write!(f, ", {}", fault.kind.name()))
+        options
+            .iter()
+            .filter(|(so, _)| *so)
+            .try_for_each(|(_, text)| f.write_str(text))?;
+        self.faults
+            .iter()
+            .try_for_each(|fault| write!(f, ", {}", fault.kind.name()))
     }
 }
 
@@ -125,7 +130,11 @@ impl Plan {
         let (keep_entries, clients) = (rng.within(0..20), rng.within(1..4));
         let disk_ms = [(0, 1), (0, 3), (1, 8)][rng.below(3)];
         let faults_during_bootstrap = rng.percent(20);
-        let first_fault_ms = if faults_during_bootstrap { 0 } else { FIRST_FAULT_MS };
+        let first_fault_ms = if faults_during_bootstrap {
+            0
+        } else {
+            FIRST_FAULT_MS
+        };
         let faults = faults(&mut rng, only, first_fault_ms);
         let faults_end_ms = faults
             .iter()
@@ -161,7 +170,11 @@ impl Plan {
     /// so that it does not bootstrap a second cluster while the first is unreachable.
     #[must_use]
     pub(crate) fn size_for(&self, node: u64) -> u16 {
-        let size = if self.nodes == 1 && node > 1 { MAX_NODES } else { self.nodes };
+        let size = if self.nodes == 1 && node > 1 {
+            MAX_NODES
+        } else {
+            self.nodes
+        };
         u16::try_from(size).unwrap_or(u16::MAX)
     }
 
@@ -176,7 +189,11 @@ impl Plan {
             piece_entries: 1,
             keep_entries: self.keep_entries,
             install_timeout: Duration::from_secs(3),
-            seed: Rng::of(self.seed, &format!("elections of node {node} in life {run}")).next(),
+            seed: Rng::of(
+                self.seed,
+                &format!("elections of node {node} in life {run}"),
+            )
+            .next(),
         }
     }
 }
@@ -201,11 +218,16 @@ fn engines(rng: &mut Rng) -> Vec<EnginePlan> {
     let salted = rng.percent(50);
     let mut engines = Vec::new();
     for worker in 0..2 + rng.below(3) {
-        let Ok(id) = WorkerId::new(format!("engine-{worker}")) else { continue };
+        let Ok(id) = WorkerId::new(format!("engine-{worker}")) else {
+            continue;
+        };
         let ranks = if rng.percent(20) { 2 } else { 1 };
         for rank in 0..ranks {
             engines.push(EnginePlan {
-                stream: StreamId { worker: id.clone(), dp_rank: DpRank(rank) },
+                stream: StreamId {
+                    worker: id.clone(),
+                    dp_rank: DpRank(rank),
+                },
                 capacity: 10 + rng.below(30),
                 buffer: [0, 40, 400, 10_000, 10_000][rng.below(5)],
                 step_ms: [(5, 20), (10, 60), (40, 200)][rng.below(3)],
@@ -223,11 +245,21 @@ fn faults(rng: &mut Rng, only: &[Kind], first_fault_ms: u64) -> Vec<PlannedFault
     };
     let mut faults = Vec::new();
     for _ in 0..1 + rng.below(8) {
-        let Some(kind) = rng.pick(&kinds).copied() else { break };
+        let Some(kind) = rng.pick(&kinds).copied() else {
+            break;
+        };
         let at_ms = first_fault_ms + rng.within(0..6_000);
-        let duration_ms =
-            [rng.within(20..300), rng.within(300..1_500), rng.within(1_500..4_000)][rng.below(3)];
-        faults.push(PlannedFault { kind, at_ms, duration_ms, seed: rng.next() });
+        let duration_ms = [
+            rng.within(20..300),
+            rng.within(300..1_500),
+            rng.within(1_500..4_000),
+        ][rng.below(3)];
+        faults.push(PlannedFault {
+            kind,
+            at_ms,
+            duration_ms,
+            seed: rng.next(),
+        });
     }
     faults.sort_by_key(|fault| fault.at_ms);
     faults

@@ -35,11 +35,19 @@ impl Pause {
 
     /// Runs a task, but does not poll it while the node is paused.
     pub(crate) async fn suspend(self: Arc<Self>, mut task: BoxFuture<'static, ()>) {
-        let is_paused = || self.paused_until.lock().is_some_and(|until| until > Instant::now());
+        let is_paused = || {
+            self.paused_until
+                .lock()
+                .is_some_and(|until| until > Instant::now())
+        };
         loop {
             self.wait().await;
             let has_ended = poll_fn(|context| {
-                if is_paused() { Poll::Ready(false) } else { task.as_mut().poll(context).map(|()| true) }
+                if is_paused() {
+                    Poll::Ready(false)
+                } else {
+                    task.as_mut().poll(context).map(|()| true)
+                }
             });
             if has_ended.await {
                 return;
@@ -65,7 +73,13 @@ impl ProcessRun {
     /// Starts a run.
     #[must_use]
     pub(crate) fn start(node: u64, number: u64, pause: Arc<Pause>) -> Arc<Self> {
-        Arc::new(Self { node, number, pause, killed: AtomicBool::new(false), tasks: Mutex::default() })
+        Arc::new(Self {
+            node,
+            number,
+            pause,
+            killed: AtomicBool::new(false),
+            tasks: Mutex::default(),
+        })
     }
 
     /// Returns true if the process was killed.

@@ -18,24 +18,39 @@ pub(crate) type Matched = (StreamId, usize, Vec<(Tier, usize, usize)>);
 /// chunks.
 #[must_use]
 pub(crate) fn spec(worker: WorkerId) -> WorkerSpec {
-    let cleared = if clears_all(&worker) { ClearPolicy::AllTiers } else { ClearPolicy::Device };
-    WorkerSpec::new(worker, MODEL).with_offload_chunk(Some(1)).with_cleared(cleared)
+    let cleared = if clears_all(&worker) {
+        ClearPolicy::AllTiers
+    } else {
+        ClearPolicy::Device
+    };
+    WorkerSpec::new(worker, MODEL)
+        .with_offload_chunk(Some(1))
+        .with_cleared(cleared)
 }
 
 /// Returns true if a clear of this engine covers all tiers, false if only the device. Both kinds occur.
 #[must_use]
 pub(crate) fn clears_all(worker: &WorkerId) -> bool {
-    worker.as_str().bytes().last().is_some_and(|last| last % 2 == 1)
+    worker
+        .as_str()
+        .bytes()
+        .last()
+        .is_some_and(|last| last % 2 == 1)
 }
 
 /// Returns the tokens of a prompt; each byte stands for a block.
 #[must_use]
 pub(crate) fn tokens(path: &[u8]) -> Vec<u32> {
-    path.iter().flat_map(|letter| [u32::from(*letter), 7]).collect()
+    path.iter()
+        .flat_map(|letter| [u32::from(*letter), 7])
+        .collect()
 }
 
 fn local(letter: u8) -> LocalBlockHash {
-    let bytes: Vec<u8> = tokens(&[letter]).iter().flat_map(|token| token.to_le_bytes()).collect();
+    let bytes: Vec<u8> = tokens(&[letter])
+        .iter()
+        .flat_map(|token| token.to_le_bytes())
+        .collect();
     local_hash_of_le_bytes(&bytes)
 }
 
@@ -57,12 +72,21 @@ pub(crate) fn find_matches(node: &Node, path: &[u8]) -> Vec<Matched> {
     let hashes = sequence_hashes(path);
     let prompt = Prompt::SequenceHashes(&hashes);
     let query = Query::new(MODEL, prompt).with_block_size(Some(BLOCK));
-    let Ok(found) = node.find(&query, Default::default()) else { return Vec::new() };
+    let Ok(found) = node.find(&query, Default::default()) else {
+        return Vec::new();
+    };
     let all = found.workers.into_iter().map(|found| found.matched);
     let serving = all.filter(|found| found.matched_blocks > 0);
     let matched = serving.map(|found| {
-        let tiers = found.tiers.iter().map(|tier| (tier.tier.clone(), tier.blocks, tier.prefix_blocks));
-        (stream_of(&found.worker.id, found.dp_rank), found.matched_blocks, tiers.collect())
+        let tiers = found
+            .tiers
+            .iter()
+            .map(|tier| (tier.tier.clone(), tier.blocks, tier.prefix_blocks));
+        (
+            stream_of(&found.worker.id, found.dp_rank),
+            found.matched_blocks,
+            tiers.collect(),
+        )
     });
     let mut all: Vec<Matched> = matched.collect();
     all.sort_unstable();
@@ -72,5 +96,8 @@ pub(crate) fn find_matches(node: &Node, path: &[u8]) -> Vec<Matched> {
 /// Creates a stream id.
 #[must_use]
 pub(crate) fn stream_of(worker: &WorkerId, dp_rank: DpRank) -> StreamId {
-    StreamId { worker: worker.clone(), dp_rank }
+    StreamId {
+        worker: worker.clone(),
+        dp_rank,
+    }
 }

@@ -51,7 +51,13 @@ impl Recorder {
         mutation: Mutation,
         node: Arc<Node>,
     ) -> Self {
-        Self { process, checker, mutation, node, state: Mutex::default() }
+        Self {
+            process,
+            checker,
+            mutation,
+            node,
+            state: Mutex::default(),
+        }
     }
 
     /// Returns the index of the last entry of a shard that was applied here.
@@ -62,7 +68,11 @@ impl Recorder {
     /// Returns the index of the last applied entry of every shard.
     pub(crate) fn positions(&self) -> BTreeMap<ShardId, u64> {
         let state = self.state.lock();
-        state.progress.iter().filter_map(|(shard, progress)| Some((*shard, progress.at?.index))).collect()
+        state
+            .progress
+            .iter()
+            .filter_map(|(shard, progress)| Some((*shard, progress.at?.index)))
+            .collect()
     }
 
     /// Passes the current state of every shard to `visit`.
@@ -88,7 +98,15 @@ impl Recorder {
         // Changes in a killed process's memory do not matter.
         if !self.process.is_killed() {
             let workers = &self.node.registered_workers();
-            visit(&ShardReplica { node, run, shard, progress, machine, workers, index: &self.node.index() });
+            visit(&ShardReplica {
+                node,
+                run,
+                shard,
+                progress,
+                machine,
+                workers,
+                index: &self.node.index(),
+            });
         }
     }
 }
@@ -111,10 +129,14 @@ impl cluster::ApplyObserver for RecorderAdapter {
             self.0.node.apply_again();
         }
         let recorder = Arc::clone(&self.0);
-        *recorder.state.lock() =
-            RecorderState { machine: Some(Arc::clone(&machine)), ..RecorderState::default() };
+        *recorder.state.lock() = RecorderState {
+            machine: Some(Arc::clone(&machine)),
+            ..RecorderState::default()
+        };
         if !recorder.process.is_killed() {
-            recorder.checker.process_started(recorder.process.node, recorder.process.number);
+            recorder
+                .checker
+                .process_started(recorder.process.node, recorder.process.number);
         }
         Arc::new(RecordedMachine { machine, recorder })
     }
@@ -133,10 +155,17 @@ impl StateMachine for RecordedMachine {
             progress.chain = xxh3_64_with_seed(&bytes, xxh3_64_with_seed(&words, progress.chain));
             (before, *progress)
         };
-        self.recorder.with_replica(&self.machine, shard, progress, |replica| {
-            let positions = self.recorder.positions();
-            self.recorder.checker.applied(&Applied { replica, at, before, commands: &recorded, positions });
-        });
+        self.recorder
+            .with_replica(&self.machine, shard, progress, |replica| {
+                let positions = self.recorder.positions();
+                self.recorder.checker.applied(&Applied {
+                    replica,
+                    at,
+                    before,
+                    commands: &recorded,
+                    positions,
+                });
+            });
         Ok(answer)
     }
 
@@ -145,9 +174,19 @@ impl StateMachine for RecordedMachine {
     }
 
     fn export(&self, shard: ShardId, after: Option<&WorkerId>, max_entries: usize) -> Piece {
-        let progress = self.recorder.state.lock().progress.get(&shard).copied().unwrap_or_default();
+        let progress = self
+            .recorder
+            .state
+            .lock()
+            .progress
+            .get(&shard)
+            .copied()
+            .unwrap_or_default();
         let checker = &self.recorder.checker;
-        self.recorder.with_replica(&self.machine, shard, progress, |replica| checker.exported(replica));
+        self.recorder
+            .with_replica(&self.machine, shard, progress, |replica| {
+                checker.exported(replica)
+            });
         self.machine.export(shard, after, max_entries)
     }
 
@@ -164,7 +203,13 @@ impl StateMachine for RecordedMachine {
         self.machine.import(shard, workers, &piece)
     }
 
-    fn replay(&self, shard: ShardId, at: LogPosition, entry: Entry, last: &WorkerId) -> Result<(), String> {
+    fn replay(
+        &self,
+        shard: ShardId,
+        at: LogPosition,
+        entry: Entry,
+        last: &WorkerId,
+    ) -> Result<(), String> {
         self.machine.replay(shard, at, entry, last)
     }
 
@@ -174,6 +219,9 @@ impl StateMachine for RecordedMachine {
         let progress = self.recorder.checker.progress(shard, at);
         self.recorder.state.lock().progress.insert(shard, progress);
         let checker = &self.recorder.checker;
-        self.recorder.with_replica(&self.machine, shard, progress, |replica| checker.installed(replica, at));
+        self.recorder
+            .with_replica(&self.machine, shard, progress, |replica| {
+                checker.installed(replica, at)
+            });
     }
 }

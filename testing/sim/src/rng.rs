@@ -16,7 +16,10 @@ impl Rng {
     /// Creates an independent generator for one purpose, so that draws elsewhere do not change its sequence.
     #[must_use]
     pub(crate) fn of(seed: u64, purpose: &str) -> Self {
-        Self(xxhash_rust::xxh3::xxh3_64_with_seed(purpose.as_bytes(), seed))
+        Self(xxhash_rust::xxh3::xxh3_64_with_seed(
+            purpose.as_bytes(),
+            seed,
+        ))
     }
 
     /// Returns the next 64 bits.

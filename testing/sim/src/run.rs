@@ -64,7 +64,9 @@ impl Run {
         builder.enable_time().start_paused(true);
         // Without this seed, tokio wakes tasks that wait for the same `watch` in random order.
         #[cfg(tokio_unstable)]
-        builder.rng_seed(tokio::runtime::RngSeed::from_bytes(&self.seed.to_le_bytes()));
+        builder.rng_seed(tokio::runtime::RngSeed::from_bytes(
+            &self.seed.to_le_bytes(),
+        ));
         let runtime = match builder.build() {
             Ok(runtime) => runtime,
             Err(error) => panic!("cannot create the async runtime: {error}"),
@@ -72,15 +74,23 @@ impl Run {
         let plan = Plan::of(self.seed, &self.only);
         let report = runtime.block_on(async {
             let world = World::new(plan.clone(), self.mutation, self.verbose);
-            if tokio::time::timeout(MAX_VIRTUAL_TIME, world.run()).await.is_err() {
-                world.checker.fail("run ends", format!("still running after {MAX_VIRTUAL_TIME:?}"));
+            if tokio::time::timeout(MAX_VIRTUAL_TIME, world.run())
+                .await
+                .is_err()
+            {
+                world.checker.fail(
+                    "run ends",
+                    format!("still running after {MAX_VIRTUAL_TIME:?}"),
+                );
             }
             // Other violations may be caused by the panic, so the panic is reported.
-            let panicked = PANICS.with_borrow(|panics| panics.first().cloned()).map(|detail| Violation {
-                invariant: "no panic",
-                detail,
-                at_ms: world.trace.now_ms(),
-            });
+            let panicked = PANICS
+                .with_borrow(|panics| panics.first().cloned())
+                .map(|detail| Violation {
+                    invariant: "no panic",
+                    detail,
+                    at_ms: world.trace.now_ms(),
+                });
             Report {
                 seed: self.seed,
                 plan: plan.to_string(),

@@ -10,7 +10,8 @@ use crate::world::World;
 impl World {
     /// Returns the first reason why the cluster is not complete and idle, or `None`.
     pub(crate) fn unsettled(&self) -> Option<String> {
-        self.incomplete().or_else(|| self.shards().find_map(|shard| self.unequal(shard)))
+        self.incomplete()
+            .or_else(|| self.shards().find_map(|shard| self.unequal(shard)))
     }
 
     /// Returns the first reason why the cluster is not complete, or `None`. In a complete cluster every node that was
@@ -32,19 +33,33 @@ impl World {
         }
         for running in self.members() {
             let (number, directory) = (running.process.node, running.cluster.directory());
-            let known: BTreeMap<_, _> =
-                directory.nodes().map(|(id, known)| (id, known.address.clone())).collect();
+            let known: BTreeMap<_, _> = directory
+                .nodes()
+                .map(|(id, known)| (id, known.address.clone()))
+                .collect();
             if known != listed {
-                return Some(format!("node {number} lists nodes {known:?}, expected {listed:?}"));
+                return Some(format!(
+                    "node {number} lists nodes {known:?}, expected {listed:?}"
+                ));
             }
             for status in running.cluster.status() {
-                let members: BTreeMap<_, _> =
-                    status.members.iter().map(|(id, member)| (*id, member.address.clone())).collect();
+                let members: BTreeMap<_, _> = status
+                    .members
+                    .iter()
+                    .map(|(id, member)| (*id, member.address.clone()))
+                    .collect();
                 if members != listed || status.changing_voters {
-                    return Some(format!("node {number} has members {members:?} of {}", status.shard));
+                    return Some(format!(
+                        "node {number} has members {members:?} of {}",
+                        status.shard
+                    ));
                 }
                 let voters = |id: &NodeId| directory.get(*id).is_some_and(|known| known.voter);
-                if status.members.iter().any(|(id, member)| member.voter != voters(id)) {
+                if status
+                    .members
+                    .iter()
+                    .any(|(id, member)| member.voter != voters(id))
+                {
                     return Some(format!(
                         "node {number} sees voters of {} that differ from the listed ones",
                         status.shard
@@ -57,7 +72,9 @@ impl World {
 
     /// Returns the first difference between the replicas of a shard, or between them and the engines.
     fn unequal(&self, shard: ShardId) -> Option<String> {
-        let Some(leader) = self.leader(shard) else { return Some(format!("{shard} has no leader")) };
+        let Some(leader) = self.leader(shard) else {
+            return Some(format!("{shard} has no leader"));
+        };
         let applied = leader.recorder.applied(shard);
         for running in self.members() {
             let number = running.process.node;
@@ -68,14 +85,25 @@ impl World {
                 ));
             }
             let stats = running.server.stats();
-            let cap = self.plan.caps.of_node(number).filter(|cap| stats.bytes > *cap && stats.entries > 0);
+            let cap = self
+                .plan
+                .caps
+                .of_node(number)
+                .filter(|cap| stats.bytes > *cap && stats.entries > 0);
             if let Some(cap) = cap {
-                return Some(format!("node {number} has {} bytes, its cap is {cap}", stats.bytes));
+                return Some(format!(
+                    "node {number} has {} bytes, its cap is {cap}",
+                    stats.bytes
+                ));
             }
-            let status = running.replica().and_then(|replica| replica.shard_status(shard));
+            let status = running
+                .replica()
+                .and_then(|replica| replica.shard_status(shard));
             let follows = status.and_then(|status| status.leader);
             if follows != leader.id() {
-                return Some(format!("node {number} follows {follows:?} as the leader of {shard}"));
+                return Some(format!(
+                    "node {number} follows {follows:?} as the leader of {shard}"
+                ));
             }
             let mut engines = self.engines.iter();
             let behind = engines.find(|engine| {

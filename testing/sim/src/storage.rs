@@ -20,7 +20,10 @@ pub(crate) struct SimStorage {
 
 impl SimStorage {
     fn unusable(&self, why: &str) -> IdentityError {
-        IdentityError::Unusable { path: self.disk.place().into(), source: io::Error::other(why.to_owned()) }
+        IdentityError::Unusable {
+            path: self.disk.place().into(),
+            source: io::Error::other(why.to_owned()),
+        }
     }
 }
 
@@ -30,8 +33,12 @@ impl cluster::NodeStorage for SimStorage {
     }
 
     fn store(&self, record: &NodeRecord) -> Result<(), IdentityError> {
-        let incarnation = self.disk.store_record(record).map_err(|why| self.unusable(why))?;
-        self.checker.id_stored(self.disk.process.node, incarnation, record.identity.node);
+        let incarnation = self
+            .disk
+            .store_record(record)
+            .map_err(|why| self.unusable(why))?;
+        self.checker
+            .id_stored(self.disk.process.node, incarnation, record.identity.node);
         Ok(())
     }
 

@@ -22,7 +22,11 @@ struct Line {
 impl fmt::Display for Line {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let [a, b, c] = self.words;
-        write!(f, "{:>8} ms  node {}  {:<10}", self.at_ms, self.node, self.what)?;
+        write!(
+            f,
+            "{:>8} ms  node {}  {:<10}",
+            self.at_ms, self.node, self.what
+        )?;
         match self.text.as_str() {
             "" => write!(f, " {a} {b} {c:x}"),
             text => write!(f, " {text}"),
@@ -49,7 +53,11 @@ impl Trace {
     /// Creates a log that starts now. `verbose` prints every event at once.
     #[must_use]
     pub(crate) fn begin(verbose: bool) -> Self {
-        Self { begin: Instant::now(), verbose, state: Mutex::default() }
+        Self {
+            begin: Instant::now(),
+            verbose,
+            state: Mutex::default(),
+        }
     }
 
     /// Returns true if events are printed at once.
@@ -65,12 +73,24 @@ impl Trace {
 
     /// Adds an event with numbers.
     pub(crate) fn log_numbers(&self, what: &'static str, node: u64, words: [u64; 3]) {
-        self.add(Line { at_ms: self.now_ms(), what, node, words, text: String::new() });
+        self.add(Line {
+            at_ms: self.now_ms(),
+            what,
+            node,
+            words,
+            text: String::new(),
+        });
     }
 
     /// Adds an event with text.
     pub(crate) fn log(&self, what: &'static str, node: u64, text: impl Into<String>) {
-        self.add(Line { at_ms: self.now_ms(), what, node, words: [0; 3], text: text.into() });
+        self.add(Line {
+            at_ms: self.now_ms(),
+            what,
+            node,
+            words: [0; 3],
+            text: text.into(),
+        });
     }
 
     fn add(&self, line: Line) {
@@ -102,6 +122,11 @@ impl Trace {
     /// Returns the last events as text.
     #[must_use]
     pub(crate) fn recent(&self) -> Vec<String> {
-        self.state.lock().recent.iter().map(ToString::to_string).collect()
+        self.state
+            .lock()
+            .recent
+            .iter()
+            .map(ToString::to_string)
+            .collect()
     }
 }

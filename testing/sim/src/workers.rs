@@ -30,7 +30,9 @@ pub(crate) fn all(engines: &[EnginePlan]) -> Vec<WorkerDefinition> {
     let mut workers: BTreeMap<WorkerId, WorkerDefinition> = BTreeMap::new();
     for engine in engines {
         let id = &engine.stream.worker;
-        let worker = workers.entry(id.clone()).or_insert_with(|| without_streams(spec(id.clone())));
+        let worker = workers
+            .entry(id.clone())
+            .or_insert_with(|| without_streams(spec(id.clone())));
         worker.streams.push(StreamSource {
             dp_rank: engine.stream.dp_rank,
             endpoint: endpoint(&engine.stream),
@@ -74,5 +76,11 @@ pub(crate) fn register(id: WorkerId, value: u64) -> WorkerDefinition {
 /// Returns a register's value, or `None` if it was never written.
 #[must_use]
 pub(crate) fn value(node: &Node, id: &WorkerId) -> Option<u64> {
-    node.registered_worker(id)?.definition.spec.labels.get(VALUE)?.parse().ok()
+    node.registered_worker(id)?
+        .definition
+        .spec
+        .labels
+        .get(VALUE)?
+        .parse()
+        .ok()
 }

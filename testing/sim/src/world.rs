@@ -64,8 +64,12 @@ impl World {
     #[must_use]
     pub(crate) fn new(plan: Plan, mutation: Mutation, verbose: bool) -> Arc<Self> {
         let trace = Arc::new(Trace::begin(verbose));
-        let engine =
-            |engine: &EnginePlan| Engine::new(engine.clone(), Rng::of(plan.seed, &engine.stream.to_string()));
+        let engine = |engine: &EnginePlan| {
+            Engine::new(
+                engine.clone(),
+                Rng::of(plan.seed, &engine.stream.to_string()),
+            )
+        };
         Arc::new(Self {
             checker: Checker::new(&plan, Arc::clone(&trace)),
             network: Network::new(plan.link, Rng::of(plan.seed, "network"), Arc::clone(&trace)),
@@ -95,14 +99,24 @@ impl World {
     /// Returns all nodes that were not removed, in order.
     pub(crate) fn nodes(&self) -> Vec<Arc<Node>> {
         let removed = self.removed.lock();
-        self.nodes.lock().values().filter(|node| !removed.contains(&node.number)).cloned().collect()
+        self.nodes
+            .lock()
+            .values()
+            .filter(|node| !removed.contains(&node.number))
+            .cloned()
+            .collect()
     }
 
     /// Adds a node and starts it. Returns its number.
     pub(crate) fn add_node(self: &Arc<Self>) -> u64 {
         let number = self.nodes.lock().len() as u64 + 1;
         let rng = Rng::of(self.plan.seed, &format!("disk of node {number}"));
-        let disk = Disk::new(format!("disk of node {number}"), self.plan.disk_ms, rng, self.mutation);
+        let disk = Disk::new(
+            format!("disk of node {number}"),
+            self.plan.disk_ms,
+            rng,
+            self.mutation,
+        );
         let node = Node::new(number, Arc::new(disk));
         self.nodes.lock().insert(number, Arc::clone(&node));
         node.start(self);
@@ -134,18 +148,28 @@ impl World {
 
     /// Returns all running processes that are members.
     pub(crate) fn members(&self) -> Vec<Arc<Running>> {
-        self.network.all_running().into_iter().filter(|running| running.replica().is_some()).collect()
+        self.network
+            .all_running()
+            .into_iter()
+            .filter(|running| running.replica().is_some())
+            .collect()
     }
 
     /// Returns the engine that publishes at an endpoint.
     pub(crate) fn engine_at(&self, endpoint: &str) -> Option<Arc<Engine>> {
         let mut engines = self.engines.iter();
-        engines.find(|engine| workers::endpoint(&engine.plan.stream) == endpoint).cloned()
+        engines
+            .find(|engine| workers::endpoint(&engine.plan.stream) == endpoint)
+            .cloned()
     }
 
     /// Returns the leader of a shard; with several, the one with the highest term.
     pub(crate) fn leader(&self, shard: ShardId) -> Option<Arc<Running>> {
-        let leaders = self.network.all_running().into_iter().filter(|running| running.leads(shard));
+        let leaders = self
+            .network
+            .all_running()
+            .into_iter()
+            .filter(|running| running.leads(shard));
         leaders.max_by_key(|running| Some(running.replica()?.shard_status(shard)?.term))
     }
 
@@ -158,7 +182,10 @@ impl World {
     pub(crate) fn start_failed(&self, node: &Node, reason: &str) {
         self.trace.log("no start", node.number, reason);
         if !node.disk.was_full() {
-            self.checker.fail("node starts from its disk", format!("node {}: {reason}", node.number));
+            self.checker.fail(
+                "node starts from its disk",
+                format!("node {}: {reason}", node.number),
+            );
         }
     }
 
@@ -166,7 +193,10 @@ impl World {
     pub(crate) fn stopped_itself(&self, node: &Node, reason: &str) {
         self.trace.log("stops", node.number, reason);
         if !node.disk.was_full() {
-            self.checker.fail("node does not exit by itself", format!("node {}: {reason}", node.number));
+            self.checker.fail(
+                "node does not exit by itself",
+                format!("node {}: {reason}", node.number),
+            );
         }
     }
 
@@ -202,7 +232,10 @@ impl World {
         }
         let fine = self.until(RECOVERY_TIMEOUT, || workers.is_finished()).await;
         if !fine {
-            self.checker.fail("cluster bootstrap", format!("not bootstrapped: {}", self.join_blockers()));
+            self.checker.fail(
+                "cluster bootstrap",
+                format!("not bootstrapped: {}", self.join_blockers()),
+            );
         }
         fine
     }
@@ -210,14 +243,22 @@ impl World {
     /// Returns the reason why each node is not a member yet.
     fn join_blockers(&self) -> String {
         let running = self.network.all_running();
-        let obstacles = running
-            .iter()
-            .map(|one| format!("node {}: {}", one.process.node, one.cluster.not_joined_reason()));
+        let obstacles = running.iter().map(|one| {
+            format!(
+                "node {}: {}",
+                one.process.node,
+                one.cluster.not_joined_reason()
+            )
+        });
         obstacles.collect::<Vec<_>>().join("; ")
     }
 
     async fn register_all(self: Arc<Self>) {
-        let engines: Vec<EnginePlan> = self.engines.iter().map(|engine| engine.plan.clone()).collect();
+        let engines: Vec<EnginePlan> = self
+            .engines
+            .iter()
+            .map(|engine| engine.plan.clone())
+            .collect();
         for (first, worker) in workers::all(&engines).into_iter().enumerate() {
             // Retry until the registration is confirmed. Registering again changes nothing.
             for node in first.. {
@@ -237,7 +278,10 @@ impl World {
         let remote = Arc::clone(running);
         let registered = running.process.spawn(async move {
             remote.process.pause.wait().await;
-            let registered = remote.cluster.register(worker, WorkerOrigin::Registered, true).await;
+            let registered = remote
+                .cluster
+                .register(worker, WorkerOrigin::Registered, true)
+                .await;
             remote.process.pause.wait().await;
             registered.is_ok()
         });
@@ -255,7 +299,9 @@ impl World {
             tokio::spawn(faults::inject(Arc::clone(self), fault));
         }
         let ends = self.plan.faults_end_ms;
-        let fine = self.until(Duration::from_secs(60), || self.trace.now_ms() >= ends).await;
+        let fine = self
+            .until(Duration::from_secs(60), || self.trace.now_ms() >= ends)
+            .await;
         self.trace.log("faults end", 0, "");
         self.heal();
         fine
@@ -288,17 +334,24 @@ impl World {
             }
         };
         if !self.until(RECOVERY_TIMEOUT, settled).await {
-            self.checker
-                .fail("liveness", format!("{RECOVERY_TIMEOUT:?} after the last fault: {}", unsettled.lock()));
+            self.checker.fail(
+                "liveness",
+                format!(
+                    "{RECOVERY_TIMEOUT:?} after the last fault: {}",
+                    unsettled.lock()
+                ),
+            );
             return;
         }
         if !self.final_write().await {
-            self.checker.fail("liveness", "a new write is not acknowledged");
+            self.checker
+                .fail("liveness", "a new write is not acknowledged");
             return;
         }
         let settled = || self.unsettled().is_none();
         if !self.until(RECOVERY_TIMEOUT, settled).await {
-            self.checker.fail("liveness", "nodes differ after a new write");
+            self.checker
+                .fail("liveness", "nodes differ after a new write");
         }
     }
 
@@ -310,8 +363,13 @@ impl World {
             };
             let mut done = false;
             for _ in 0..FINAL_WRITE_TRIES {
-                let Some(running) = self.members().into_iter().next() else { return false };
-                done = done || self.register(&running, workers::register(id.clone(), self.number())).await;
+                let Some(running) = self.members().into_iter().next() else {
+                    return false;
+                };
+                done = done
+                    || self
+                        .register(&running, workers::register(id.clone(), self.number()))
+                        .await;
             }
             if !done {
                 return false;
@@ -327,13 +385,19 @@ impl World {
                 if let Err(reason) = running.server.index().check_invariants() {
                     self.checker.fail("consistent index", reason);
                 }
-                running.recorder.for_each_replica(|replica| self.checker.settled(replica));
+                running
+                    .recorder
+                    .for_each_replica(|replica| self.checker.settled(replica));
             }
             self.checker.finish();
         }
         let (digest, count) = self.trace.digest();
-        self.trace.log("ends", 0, format!("{count} events, {digest:016x}"));
+        self.trace
+            .log("ends", 0, format!("{count} events, {digest:016x}"));
         self.nodes.lock().clear();
-        self.network.all_running().iter().for_each(|running| self.network.leave(running.process.node));
+        self.network
+            .all_running()
+            .iter()
+            .for_each(|running| self.network.leave(running.process.node));
     }
 }

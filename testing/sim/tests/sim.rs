@@ -16,8 +16,18 @@ fn invariants_hold_for_even_seeds() {
 /// with others.
 fn check(odd: u64) {
     for seed in (1..=kvindex_tiers::count(4, 24)).filter(|seed| seed % 2 == odd) {
-        let report = Run { seed, ..Run::default() }.execute();
-        assert_eq!(report.violation, None, "seed {seed}: {}\n{}", report.plan, report.recent.join("\n"));
+        let report = Run {
+            seed,
+            ..Run::default()
+        }
+        .execute();
+        assert_eq!(
+            report.violation,
+            None,
+            "seed {seed}: {}\n{}",
+            report.plan,
+            report.recent.join("\n")
+        );
         assert!(
             report.committed.iter().sum::<usize>() > 20,
             "seed {seed} applied too few entries: {}",
@@ -32,9 +42,21 @@ fn check(odd: u64) {
 #[test]
 fn same_seed_gives_the_same_trace() {
     for seed in [1, 2, 3, 5, 8, 13, 660] {
-        let [first, second] = [(); 2].map(|()| Run { seed, ..Run::default() }.execute());
+        let [first, second] = [(); 2].map(|()| {
+            Run {
+                seed,
+                ..Run::default()
+            }
+            .execute()
+        });
         assert_eq!(first.trace, second.trace, "seed {seed}: {}", first.plan);
     }
-    let [one, other] = [21, 22].map(|seed| Run { seed, ..Run::default() }.execute());
+    let [one, other] = [21, 22].map(|seed| {
+        Run {
+            seed,
+            ..Run::default()
+        }
+        .execute()
+    });
     assert_ne!(one.trace, other.trace);
 }

@@ -55,7 +55,8 @@ impl PrefixScan {
 
     fn finish(mut self) -> Vec<Credit> {
         let depth = self.depth;
-        self.credits.extend(self.alive.iter().map(|worker| (*worker, depth)));
+        self.credits
+            .extend(self.alive.iter().map(|worker| (*worker, depth)));
         self.credits
     }
 }
@@ -76,13 +77,24 @@ macro_rules! block_map {
             type Answer = Vec<Credit>;
 
             fn store(&self, worker: u32, _: u64, _: Option<u64>, blocks: &[Block]) -> Event {
-                Event { worker, stored: true, hashes: blocks.iter().map(|block| block.engine).collect() }
+                Event {
+                    worker,
+                    stored: true,
+                    hashes: blocks.iter().map(|block| block.engine).collect(),
+                }
             }
             fn remove(&self, worker: u32, _: u64, hashes: &[u64]) -> Event {
-                Event { worker, stored: false, hashes: hashes.to_vec() }
+                Event {
+                    worker,
+                    stored: false,
+                    hashes: hashes.to_vec(),
+                }
             }
             fn query(&self, locals: &[u64]) -> Vec<u64> {
-                chain_of(None, locals.iter().copied()).iter().map(|block| block.engine).collect()
+                chain_of(None, locals.iter().copied())
+                    .iter()
+                    .map(|block| block.engine)
+                    .collect()
             }
             fn apply(&self, event: Event) {
                 if event.stored {
@@ -116,7 +128,8 @@ impl Sharded {
 
     fn take(&self, worker: u32, hashes: &[u64]) {
         for hash in hashes {
-            self.0.remove_if_mut(hash, |_, holders| remove(holders, worker));
+            self.0
+                .remove_if_mut(hash, |_, holders| remove(holders, worker));
         }
     }
 
@@ -150,7 +163,10 @@ impl Trie {
     fn take(&self, worker: u32, hashes: &[u64]) {
         let mut trie = self.0.write();
         for hash in hashes {
-            if trie.get_mut(hash).is_some_and(|holders| remove(holders, worker)) {
+            if trie
+                .get_mut(hash)
+                .is_some_and(|holders| remove(holders, worker))
+            {
                 trie.remove(hash);
             }
         }

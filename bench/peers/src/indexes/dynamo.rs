@@ -33,13 +33,30 @@ fn stored(worker: u32, id: u64, parent: Option<u64>, blocks: &[Block]) -> Router
         start_position: None,
         blocks: blocks.iter().map(block).collect(),
     });
-    RouterEvent::new(u64::from(worker), KvCacheEvent { event_id: id, dp_rank: 0, data })
+    RouterEvent::new(
+        u64::from(worker),
+        KvCacheEvent {
+            event_id: id,
+            dp_rank: 0,
+            data,
+        },
+    )
 }
 
 fn removed(worker: u32, id: u64, hashes: &[u64]) -> RouterEvent {
-    let block_hashes = hashes.iter().map(|hash| ExternalSequenceBlockHash(*hash)).collect();
+    let block_hashes = hashes
+        .iter()
+        .map(|hash| ExternalSequenceBlockHash(*hash))
+        .collect();
     let data = KvCacheEventData::Removed(KvCacheRemoveData { block_hashes });
-    RouterEvent::new(u64::from(worker), KvCacheEvent { event_id: id, dp_rank: 0, data })
+    RouterEvent::new(
+        u64::from(worker),
+        KvCacheEvent {
+            event_id: id,
+            dp_rank: 0,
+            data,
+        },
+    )
 }
 
 fn credits(scores: &OverlapScores) -> Vec<Credit> {
@@ -94,8 +111,14 @@ pub(crate) struct Pool<T: SyncIndexer> {
 
 impl<T: SyncIndexer> Pool<T> {
     fn new(backend: T) -> Self {
-        let runtime = tokio::runtime::Builder::new_current_thread().build().ok().map(Mutex::new);
-        Self { index: ThreadPoolIndexer::new(backend, 1, BLOCK_SIZE), runtime }
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .build()
+            .ok()
+            .map(Mutex::new);
+        Self {
+            index: ThreadPoolIndexer::new(backend, 1, BLOCK_SIZE),
+            runtime,
+        }
     }
 }
 

@@ -7,8 +7,8 @@ use kvindex_core::engine::HiddenIdentity;
 use kvindex_core::hash::{HashScheme, LocalBlockHash};
 use kvindex_core::ids::{Generation, Group, Registration};
 use kvindex_core::{
-    BatchSeq, Command, DpRank, EngineBlockHash, IndexLimits, Matches, Prompt, Query, SequenceHash, StreamId,
-    Tier, WorkerId, WorkerSpec,
+    BatchSeq, Command, DpRank, EngineBlockHash, IndexLimits, Matches, Prompt, Query, SequenceHash,
+    StreamId, Tier, WorkerId, WorkerSpec,
 };
 use parking_lot::Mutex;
 
@@ -36,11 +36,20 @@ pub(crate) struct Kvindex {
 impl Kvindex {
     pub(crate) fn new(shards: u16, private: bool, top_k: usize) -> Self {
         let index = kvindex_core::KvIndex::with_shards(shards, IndexLimits::default());
-        Self { index, streams: Mutex::default(), private, top_k }
+        Self {
+            index,
+            streams: Mutex::default(),
+            private,
+            top_k,
+        }
     }
 
     fn engine_hash(&self, worker: u32, hash: u64) -> u64 {
-        if self.private { mix(hash ^ mix(u64::from(worker) + 1)) } else { hash }
+        if self.private {
+            mix(hash ^ mix(u64::from(worker) + 1))
+        } else {
+            hash
+        }
     }
 
     /// Creates a command. A new worker is registered here, outside the timed part, as in a server, where registration
@@ -93,7 +102,11 @@ pub(crate) fn command(stream: &StreamId, seq: u64, change: Change) -> Command {
         at_ms: 1,
         payload_digest: None,
         registration: Registration::default(),
-        batches: [Batch { seq: BatchSeq(seq), changes: [change].into() }].into(),
+        batches: [Batch {
+            seq: BatchSeq(seq),
+            changes: [change].into(),
+        }]
+        .into(),
     })
 }
 
@@ -107,19 +120,32 @@ pub(crate) fn stored(
         lora: None,
         block_size: BLOCK_SIZE,
         hashes_per_block: 1,
-        scheme: HashScheme { salt: true, ..HashScheme::default() },
+        scheme: HashScheme {
+            salt: true,
+            ..HashScheme::default()
+        },
         tier,
         group: Group(0),
         kind: None,
         sliding_window: None,
         parent: parent.map(|hash| EngineBlockHash(engine_hash(hash))),
-        engine_hashes: blocks.iter().map(|block| EngineBlockHash(engine_hash(block.engine))).collect(),
-        local_hashes: blocks.iter().map(|block| LocalBlockHash(block.local)).collect(),
+        engine_hashes: blocks
+            .iter()
+            .map(|block| EngineBlockHash(engine_hash(block.engine)))
+            .collect(),
+        local_hashes: blocks
+            .iter()
+            .map(|block| LocalBlockHash(block.local))
+            .collect(),
     })
 }
 
 pub(crate) fn removed(hashes: impl Iterator<Item = u64>) -> Change {
-    Change::Removed { tier: Tier::Device, group: Group(0), hashes: hashes.map(EngineBlockHash).collect() }
+    Change::Removed {
+        tier: Tier::Device,
+        group: Group(0),
+        hashes: hashes.map(EngineBlockHash).collect(),
+    }
 }
 
 impl KvIndex for Kvindex {
@@ -128,11 +154,19 @@ impl KvIndex for Kvindex {
     type Answer = Matches;
 
     fn store(&self, worker: u32, _: u64, parent: Option<u64>, blocks: &[Block]) -> Command {
-        self.command(worker, stored(Tier::Device, parent, blocks, |hash| self.engine_hash(worker, hash)))
+        self.command(
+            worker,
+            stored(Tier::Device, parent, blocks, |hash| {
+                self.engine_hash(worker, hash)
+            }),
+        )
     }
 
     fn remove(&self, worker: u32, _: u64, hashes: &[u64]) -> Command {
-        self.command(worker, removed(hashes.iter().map(|hash| self.engine_hash(worker, *hash))))
+        self.command(
+            worker,
+            removed(hashes.iter().map(|hash| self.engine_hash(worker, *hash))),
+        )
     }
 
     fn query(&self, locals: &[u64]) -> Vec<SequenceHash> {
@@ -155,14 +189,20 @@ impl KvIndex for Kvindex {
         (query.top_k, query.min_blocks) = (Some(self.top_k), 1);
         let found = self.index.find(&query).expect("the query is valid");
         // The peers list each worker. Here equal lengths are stored together, so reading them is part of the time.
-        found.lengths.iter().for_each(|length| _ = black_box(length));
+        found
+            .lengths
+            .iter()
+            .for_each(|length| _ = black_box(length));
         found
     }
 
     fn credits(answer: &Matches) -> Vec<Credit> {
         let number = |id: &StreamId| id.worker.as_str()[1..].parse().unwrap_or(u32::MAX);
-        let mut credits: Vec<Credit> =
-            answer.lengths.iter().map(|(id, tokens)| (number(id), tokens as u32 / BLOCK_SIZE)).collect();
+        let mut credits: Vec<Credit> = answer
+            .lengths
+            .iter()
+            .map(|(id, tokens)| (number(id), tokens as u32 / BLOCK_SIZE))
+            .collect();
         credits.sort_unstable();
         credits
     }

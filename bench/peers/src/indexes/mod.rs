@@ -31,17 +31,24 @@ pub(crate) trait KvIndex: 'static {
 
 /// Converts all events of a stream to the implementation's type.
 pub(crate) fn prepare<I: KvIndex>(index: &I, stream: &Stream) -> Vec<I::Event> {
-    (0..stream.events.len()).map(|at| prepare_one(index, stream, at)).collect()
+    (0..stream.events.len())
+        .map(|at| prepare_one(index, stream, at))
+        .collect()
 }
 
 /// Converts one event to the implementation's type.
 pub(crate) fn prepare_one<I: KvIndex>(index: &I, stream: &Stream, at: usize) -> I::Event {
     let event = &stream.events[at];
     match &event.op {
-        Op::Store { parent, blocks } => {
-            index.store(event.worker, at as u64, *parent, &stream.blocks[blocks.clone()])
+        Op::Store { parent, blocks } => index.store(
+            event.worker,
+            at as u64,
+            *parent,
+            &stream.blocks[blocks.clone()],
+        ),
+        Op::Remove { hashes } => {
+            index.remove(event.worker, at as u64, &stream.hashes[hashes.clone()])
         }
-        Op::Remove { hashes } => index.remove(event.worker, at as u64, &stream.hashes[hashes.clone()]),
     }
 }
 
@@ -100,7 +107,10 @@ impl Implementation {
     }
 
     pub(crate) fn is_ours(self) -> bool {
-        matches!(self, Self::Kvindex | Self::KvindexPrivate | Self::Sharded | Self::Described)
+        matches!(
+            self,
+            Self::Kvindex | Self::KvindexPrivate | Self::Sharded | Self::Described
+        )
     }
 
     /// Returns true if targets refer to this implementation. The baselines are excluded: they assume that all engines
@@ -139,7 +149,10 @@ pub(crate) struct Shared<I: KvIndex> {
 
 impl<I: KvIndex + Sync> Shared<I> {
     fn new() -> Option<Self> {
-        Some(Self { rate: crate::threads::rate::<I>, mixed: crate::threads::mixed::<I> })
+        Some(Self {
+            rate: crate::threads::rate::<I>,
+            mixed: crate::threads::mixed::<I>,
+        })
     }
 }
 
@@ -148,13 +161,19 @@ pub(crate) fn visit(which: Implementation, visitor: &mut impl Visitor) -> anyhow
     use Implementation as Is;
     match which {
         Is::Kvindex => visitor.visit(which, &|| kvindex::Kvindex::new(1, false, 0), Shared::new()),
-        Is::KvindexPrivate => visitor.visit(which, &|| kvindex::Kvindex::new(1, true, 0), Shared::new()),
-        Is::Sharded => {
-            visitor.visit(which, &|| kvindex::Kvindex::new(kvindex::NODE_SHARDS, false, 0), Shared::new())
+        Is::KvindexPrivate => {
+            visitor.visit(which, &|| kvindex::Kvindex::new(1, true, 0), Shared::new())
         }
-        Is::Described => {
-            visitor.visit(which, &|| kvindex::Kvindex::new(kvindex::NODE_SHARDS, false, 16), Shared::new())
-        }
+        Is::Sharded => visitor.visit(
+            which,
+            &|| kvindex::Kvindex::new(kvindex::NODE_SHARDS, false, 0),
+            Shared::new(),
+        ),
+        Is::Described => visitor.visit(
+            which,
+            &|| kvindex::Kvindex::new(kvindex::NODE_SHARDS, false, 16),
+            Shared::new(),
+        ),
         Is::Crtc => visitor.visit(which, &dynamo::compressed, Shared::new()),
         Is::Radix => visitor.visit(which, &dynamo::Radix::default, None),
         Is::Pos => visitor.visit(which, &dynamo::positional, Shared::new()),

@@ -18,7 +18,10 @@ pub(crate) struct Smg {
 impl Default for Smg {
     fn default() -> Self {
         let tree = RadixTree::new(Config::default());
-        Self { tree: RefCell::new((tree, Vec::new())), scratch: RefCell::default() }
+        Self {
+            tree: RefCell::new((tree, Vec::new())),
+            scratch: RefCell::default(),
+        }
     }
 }
 
@@ -41,7 +44,14 @@ impl KvIndex for Smg {
     type Answer = Vec<Overlap>;
 
     fn store(&self, worker: u32, _: u64, parent: Option<u64>, blocks: &[Block]) -> Event {
-        Event::Store(worker, parent, blocks.iter().map(|block| (block.engine, block.local)).collect())
+        Event::Store(
+            worker,
+            parent,
+            blocks
+                .iter()
+                .map(|block| (block.engine, block.local))
+                .collect(),
+        )
     }
     fn remove(&self, worker: u32, _: u64, hashes: &[u64]) -> Event {
         Event::Remove(worker, hashes.to_vec())
@@ -64,12 +74,17 @@ impl KvIndex for Smg {
     }
     fn find(&self, query: &Vec<u64>) -> Vec<Overlap> {
         let mut found = Vec::new();
-        self.tree.borrow().0.overlap(query, &mut self.scratch.borrow_mut(), &mut found);
+        self.tree
+            .borrow()
+            .0
+            .overlap(query, &mut self.scratch.borrow_mut(), &mut found);
         found
     }
     fn credits(answer: &Vec<Overlap>) -> Vec<Credit> {
-        let mut credits: Vec<Credit> =
-            answer.iter().map(|found| (found.holder.parts().0, found.depth)).collect();
+        let mut credits: Vec<Credit> = answer
+            .iter()
+            .map(|found| (found.holder.parts().0, found.depth))
+            .collect();
         credits.sort_unstable();
         credits
     }

@@ -15,7 +15,15 @@ const ASKED: usize = 8000;
 pub(crate) fn run(run: &mut Run, shape: LongShape) -> anyhow::Result<()> {
     let load = LongLoad::new(shape, &run.scale);
     alternate(shape.name, run.rounds, &run.timed(), |round, which| {
-        once(which, Visit { run, load: &load, shape, round })
+        once(
+            which,
+            Visit {
+                run,
+                load: &load,
+                shape,
+                round,
+            },
+        )
     })
 }
 
@@ -36,7 +44,9 @@ impl Visitor for Visit<'_> {
         let (index, name) = (make(), self.shape.name);
         let watch = Watch::start(self.run.patience);
         let nanoseconds = apply_all(&index, &self.load.fill) * 1e9 / self.load.fill.stored() as f64;
-        self.run.samples.add(&format!("{name} store"), which, nanoseconds, watch.others());
+        self.run
+            .samples
+            .add(&format!("{name} store"), which, nanoseconds, watch.others());
         let mut wrong = Wrong::default();
         for len in self.run.scale.lengths() {
             let questions = self.load.questions(len);
@@ -48,8 +58,18 @@ impl Visitor for Visit<'_> {
             let watch = Watch::start(self.run.patience);
             let latency = ask_all(&index, &queries, ASKED / queries.len().max(1) / share);
             let others = watch.others();
-            self.run.samples.add(&format!("{name} match {len} p50"), which, latency.p50 / 1e3, others);
-            self.run.samples.add(&format!("{name} match {len} p99"), which, latency.p99 / 1e3, others);
+            self.run.samples.add(
+                &format!("{name} match {len} p50"),
+                which,
+                latency.p50 / 1e3,
+                others,
+            );
+            self.run.samples.add(
+                &format!("{name} match {len} p99"),
+                which,
+                latency.p99 / 1e3,
+                others,
+            );
         }
         if self.round == 0 {
             self.run.answers.add(name, which, wrong);

@@ -30,8 +30,9 @@ pub(crate) fn run(run: &mut Run, smoke: bool) -> anyhow::Result<()> {
             if smoke {
                 child.arg("--smoke");
             }
-            let output =
-                child.output().context("cannot start the child process for the memory measurement")?;
+            let output = child
+                .output()
+                .context("cannot start the child process for the memory measurement")?;
             let said = String::from_utf8_lossy(&output.stdout).into_owned();
             anyhow::ensure!(
                 output.status.success(),
@@ -40,7 +41,9 @@ pub(crate) fn run(run: &mut Run, smoke: bool) -> anyhow::Result<()> {
                 String::from_utf8_lossy(&output.stderr)
             );
             for line in said.lines() {
-                let (figure, value) = line.rsplit_once('\t').context("memory: a line has no value")?;
+                let (figure, value) = line
+                    .rsplit_once('\t')
+                    .context("memory: a line has no value")?;
                 run.samples.add(figure, which, value.parse()?, 0.0);
             }
         }
@@ -53,11 +56,28 @@ pub(crate) fn child(which: Implementation, load: &str, scale: &Scale) -> anyhow:
     if load == "zipf" {
         let work = ZipfLoad::new(scale);
         let evictions = [&work.evict_single, &work.evict_batch];
-        return visit(which, &mut Visit { load, fill: &work.fill, evictions: &evictions });
+        return visit(
+            which,
+            &mut Visit {
+                load,
+                fill: &work.fill,
+                evictions: &evictions,
+            },
+        );
     }
     let shape = LONG_SHAPES.into_iter().find(|shape| shape.name == load);
-    let work = LongLoad::new(shape.with_context(|| format!("no load named {load}"))?, scale);
-    visit(which, &mut Visit { load, fill: &work.fill, evictions: &[] })
+    let work = LongLoad::new(
+        shape.with_context(|| format!("no load named {load}"))?,
+        scale,
+    );
+    visit(
+        which,
+        &mut Visit {
+            load,
+            fill: &work.fill,
+            evictions: &[],
+        },
+    )
 }
 
 struct Visit<'a> {
@@ -85,15 +105,28 @@ impl Visitor for Visit<'_> {
         let full_resident = (resident() - before) as f64;
         let entries = self.fill.stored() as f64;
         println!("{} live bytes per entry\t{}", self.load, full / entries);
-        println!("{} resident bytes per entry\t{}", self.load, full_resident / entries);
+        println!(
+            "{} resident bytes per entry\t{}",
+            self.load,
+            full_resident / entries
+        );
         if !self.evictions.is_empty() {
-            self.evictions.iter().for_each(|stream| apply_in_chunks(&index, stream));
+            self.evictions
+                .iter()
+                .for_each(|stream| apply_in_chunks(&index, stream));
             let left = (live() - empty) as f64;
             trim();
             let left_resident = (resident() - before) as f64;
-            println!("{} live bytes left after removing all blocks\t{}", self.load, 100.0 * left / full);
+            println!(
+                "{} live bytes left after removing all blocks\t{}",
+                self.load,
+                100.0 * left / full
+            );
             let share = 100.0 * left_resident / full_resident.max(1.0);
-            println!("{} resident bytes left after removing all blocks\t{share}", self.load);
+            println!(
+                "{} resident bytes left after removing all blocks\t{share}",
+                self.load
+            );
         }
         Ok(())
     }

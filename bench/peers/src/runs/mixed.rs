@@ -14,7 +14,9 @@ const IDLE_ROUNDS: usize = 5;
 
 /// Runs all rounds on the indexes that support several threads.
 pub(crate) fn run(run: &mut Run, load: &ZipfLoad) -> anyhow::Result<()> {
-    alternate("mixed", run.rounds, &run.timed(), |_, which| once(which, Visit { run, load }))
+    alternate("mixed", run.rounds, &run.timed(), |_, which| {
+        once(which, Visit { run, load })
+    })
 }
 
 struct Visit<'a> {
@@ -49,7 +51,9 @@ impl Visitor for Visit<'_> {
         add("match 128 p99, during stores ÷ idle", busy.p99 / idle.p99);
         let mut wrong = crate::answers::Wrong::default();
         wrong.check_all(&index, &questions, &queries);
-        self.run.answers.add("mixed, after the stores", which, wrong);
+        self.run
+            .answers
+            .add("mixed, after the stores", which, wrong);
         drop(index);
         trim();
         Ok(())

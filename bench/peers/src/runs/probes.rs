@@ -40,11 +40,23 @@ impl Visitor for Visit {
         make: &dyn Fn() -> I,
         _: Option<Shared<I>>,
     ) -> anyhow::Result<()> {
-        let histories: [fn(&Table<I>, Report<'_>); 7] =
-            [hole, lost_head, orphans, copies, unknown_removal, private_hashes, two_hashes];
+        let histories: [fn(&Table<I>, Report<'_>); 7] = [
+            hole,
+            lost_head,
+            orphans,
+            copies,
+            unknown_removal,
+            private_hashes,
+            two_hashes,
+        ];
         for history in histories {
             history(&Table { index: make() }, &mut |story, got, right| {
-                self.0.push(Probe { story, which, got, right: right.to_vec() });
+                self.0.push(Probe {
+                    story,
+                    which,
+                    got,
+                    right: right.to_vec(),
+                });
             });
         }
         Ok(())
@@ -60,7 +72,8 @@ struct Table<I> {
 
 impl<I: KvIndex> Table<I> {
     fn store(&self, worker: u32, parent: Option<u64>, blocks: &[Block]) {
-        self.index.apply(self.index.store(worker, 0, parent, blocks));
+        self.index
+            .apply(self.index.store(worker, 0, parent, blocks));
         self.index.barrier();
     }
 
@@ -99,14 +112,22 @@ fn lost_head<I: KvIndex>(table: &Table<I>, report: Report<'_>) {
     table.store(1, end, &other);
     table.remove(0, &chain[..1]);
     let whole: Vec<Block> = chain.iter().chain(&one).copied().collect();
-    report("worker 0 lost its first block, worker 1 has another continuation", table.ask(&whole), &[(1, 10)]);
+    report(
+        "worker 0 lost its first block, worker 1 has another continuation",
+        table.ask(&whole),
+        &[(1, 10)],
+    );
 }
 
 fn orphans<I: KvIndex>(table: &Table<I>, report: Report<'_>) {
     let chain = blocks(1, 10, None);
     table.store(0, Some(chain[4].engine), &chain[5..]);
     table.store(0, None, &chain[..5]);
-    report("blocks 5 to 9 are stored before 0 to 4", table.ask(&chain), &[(0, 10)]);
+    report(
+        "blocks 5 to 9 are stored before 0 to 4",
+        table.ask(&chain),
+        &[(0, 10)],
+    );
 }
 
 fn copies<I: KvIndex>(table: &Table<I>, report: Report<'_>) {
@@ -114,7 +135,11 @@ fn copies<I: KvIndex>(table: &Table<I>, report: Report<'_>) {
     table.store(0, None, &chain);
     table.store(0, None, &chain);
     table.remove(0, &chain[9..]);
-    report("all blocks are stored twice, one copy of the last is removed", table.ask(&chain), &[(0, 10)]);
+    report(
+        "all blocks are stored twice, one copy of the last is removed",
+        table.ask(&chain),
+        &[(0, 10)],
+    );
     table.remove(0, &chain[9..]);
     report("the second copy is removed", table.ask(&chain), &[(0, 9)]);
 }
@@ -124,18 +149,32 @@ fn unknown_removal<I: KvIndex>(table: &Table<I>, report: Report<'_>) {
     table.store(0, None, &chain);
     table.remove(0, &[chain[9], chain[8]]);
     table.remove(0, &chain[9..]);
-    report("a removed block is removed again", table.ask(&chain), &[(0, 8)]);
+    report(
+        "a removed block is removed again",
+        table.ask(&chain),
+        &[(0, 8)],
+    );
 }
 
 /// Returns the same content with another engine's hashes.
 fn foreign(chain: &[Block]) -> Vec<Block> {
-    chain.iter().map(|block| Block { local: block.local, engine: mix(block.engine) }).collect()
+    chain
+        .iter()
+        .map(|block| Block {
+            local: block.local,
+            engine: mix(block.engine),
+        })
+        .collect()
 }
 
 fn private_hashes<I: KvIndex>(table: &Table<I>, report: Report<'_>) {
     let chain = blocks(1, 10, None);
     table.store(0, None, &foreign(&chain));
-    report("an engine uses different hashes", table.ask(&chain), &[(0, 10)]);
+    report(
+        "an engine uses different hashes",
+        table.ask(&chain),
+        &[(0, 10)],
+    );
 }
 
 fn two_hashes<I: KvIndex>(table: &Table<I>, report: Report<'_>) {
@@ -143,12 +182,28 @@ fn two_hashes<I: KvIndex>(table: &Table<I>, report: Report<'_>) {
     let other = foreign(&chain);
     table.store(0, None, &chain);
     table.store(1, None, &other[..5]);
-    report("two engines use different hashes, the second stores half", table.ask(&chain), &[(0, 10), (1, 5)]);
+    report(
+        "two engines use different hashes, the second stores half",
+        table.ask(&chain),
+        &[(0, 10), (1, 5)],
+    );
     table.store(1, Some(other[4].engine), &other[5..]);
-    report("the second engine stores the rest", table.ask(&chain), &[(0, 10), (1, 10)]);
+    report(
+        "the second engine stores the rest",
+        table.ask(&chain),
+        &[(0, 10), (1, 10)],
+    );
     table.remove(1, &other[9..]);
-    report("the second engine evicts the last block", table.ask(&chain), &[(0, 10), (1, 9)]);
+    report(
+        "the second engine evicts the last block",
+        table.ask(&chain),
+        &[(0, 10), (1, 9)],
+    );
     let rest: Vec<Block> = other[..9].iter().rev().copied().collect();
     table.remove(1, &rest);
-    report("the second engine evicts everything", table.ask(&chain), &[(0, 10)]);
+    report(
+        "the second engine evicts everything",
+        table.ask(&chain),
+        &[(0, 10)],
+    );
 }

@@ -21,7 +21,14 @@ const CAPACITY: usize = 16_384;
 pub(crate) fn run(run: &mut Run, file: &Path) -> anyhow::Result<()> {
     let load = TraceLoad::read(file, run.scale.workers, COPIES, CAPACITY)?;
     alternate("trace", run.rounds, &run.timed(), |round, which| {
-        once(which, Visit { run, load: &load, round })
+        once(
+            which,
+            Visit {
+                run,
+                load: &load,
+                round,
+            },
+        )
     })
 }
 
@@ -49,7 +56,10 @@ impl Visit<'_> {
                 }
                 Step::Apply => {
                     waiting = true;
-                    events.next().into_iter().for_each(|event| index.apply(event));
+                    events
+                        .next()
+                        .into_iter()
+                        .for_each(|event| index.apply(event));
                 }
             }
         }
@@ -66,7 +76,12 @@ impl Visitor for Visit<'_> {
     ) -> anyhow::Result<()> {
         let index = make();
         let mut events = prepare(&index, &self.load.stream).into_iter();
-        let queries: Vec<I::Query> = self.load.questions.iter().map(|q| index.query(&q.locals)).collect();
+        let queries: Vec<I::Query> = self
+            .load
+            .questions
+            .iter()
+            .map(|q| index.query(&q.locals))
+            .collect();
         let mut latencies = Vec::with_capacity(queries.len());
         let watch = Watch::start(self.run.patience);
         let started = process_cpu();
@@ -77,7 +92,10 @@ impl Visitor for Visit<'_> {
                     drop(black_box(index.find(&queries[*at])));
                     latencies.push(asked.elapsed().as_nanos() as f64);
                 }
-                Step::Apply => events.next().into_iter().for_each(|event| index.apply(event)),
+                Step::Apply => events
+                    .next()
+                    .into_iter()
+                    .for_each(|event| index.apply(event)),
             }
         }
         index.barrier();
@@ -92,8 +110,12 @@ impl Visitor for Visit<'_> {
             seconds * 1e9 / blocks,
             others,
         );
-        self.run.samples.add("trace match p50", which, latency.p50 / 1e3, others);
-        self.run.samples.add("trace match p99", which, latency.p99 / 1e3, others);
+        self.run
+            .samples
+            .add("trace match p50", which, latency.p50 / 1e3, others);
+        self.run
+            .samples
+            .add("trace match p99", which, latency.p99 / 1e3, others);
         drop(index);
         if self.round == 0 {
             self.check(which, &make());

@@ -17,10 +17,21 @@ const AFTERWARDS: usize = 128;
 
 /// Runs all rounds.
 pub(crate) fn run(run: &mut Run, load: &ZipfLoad) -> anyhow::Result<()> {
-    let questions: Vec<(usize, Vec<Question>)> =
-        run.scale.lengths().map(|len| (len, load.questions(len, run.scale.questions))).collect();
+    let questions: Vec<(usize, Vec<Question>)> = run
+        .scale
+        .lengths()
+        .map(|len| (len, load.questions(len, run.scale.questions)))
+        .collect();
     alternate("zipf", run.rounds, &run.timed(), |round, which| {
-        once(which, Visit { run, load, questions: &questions, round })
+        once(
+            which,
+            Visit {
+                run,
+                load,
+                questions: &questions,
+                round,
+            },
+        )
     })
 }
 
@@ -33,19 +44,43 @@ struct Visit<'a> {
 
 impl Visit<'_> {
     /// Measures the CPU time per block of a stream in nanoseconds.
-    fn stream<I: KvIndex>(&mut self, which: Implementation, index: &I, stream: &Stream, figure: &str) {
+    fn stream<I: KvIndex>(
+        &mut self,
+        which: Implementation,
+        index: &I,
+        stream: &Stream,
+        figure: &str,
+    ) {
         let watch = Watch::start(self.run.patience);
         let seconds = apply_all(index, stream);
         let blocks = (stream.stored() + stream.removed()).max(1) as f64;
-        self.run.samples.add(figure, which, seconds * 1e9 / blocks, watch.others());
+        self.run
+            .samples
+            .add(figure, which, seconds * 1e9 / blocks, watch.others());
     }
 
-    fn ask<I: KvIndex>(&mut self, which: Implementation, index: &I, len: usize, queries: &[I::Query]) {
+    fn ask<I: KvIndex>(
+        &mut self,
+        which: Implementation,
+        index: &I,
+        len: usize,
+        queries: &[I::Query],
+    ) {
         let watch = Watch::start(self.run.patience);
         let latency = ask_all(index, queries, rounds_for(len));
         let others = watch.others();
-        self.run.samples.add(&format!("zipf match {len} p50"), which, latency.p50 / 1e3, others);
-        self.run.samples.add(&format!("zipf match {len} p99"), which, latency.p99 / 1e3, others);
+        self.run.samples.add(
+            &format!("zipf match {len} p50"),
+            which,
+            latency.p50 / 1e3,
+            others,
+        );
+        self.run.samples.add(
+            &format!("zipf match {len} p99"),
+            which,
+            latency.p99 / 1e3,
+            others,
+        );
     }
 }
 
@@ -76,7 +111,10 @@ impl Visitor for Visit<'_> {
                 wrong.check_all(&index, questions, &queries);
             }
             self.ask(which, &index, *len, &queries);
-            if let Some(shared) = shared.as_ref().filter(|_| *len == THREADED.min(self.run.scale.depth)) {
+            if let Some(shared) = shared
+                .as_ref()
+                .filter(|_| *len == THREADED.min(self.run.scale.depth))
+            {
                 let watch = Watch::start(self.run.patience);
                 let one = (shared.rate)(&index, &queries, 1);
                 let two = (shared.rate)(&index, &queries, 2);
@@ -88,8 +126,18 @@ impl Visitor for Visit<'_> {
                 );
             }
         }
-        self.stream(which, &index, &load.evict_single, "zipf remove, one hash per event");
-        self.stream(which, &index, &load.evict_batch, "zipf remove, up to 32 hashes per event");
+        self.stream(
+            which,
+            &index,
+            &load.evict_single,
+            "zipf remove, one hash per event",
+        );
+        self.stream(
+            which,
+            &index,
+            &load.evict_batch,
+            "zipf remove, up to 32 hashes per event",
+        );
         if self.round == 0 {
             let without_matches = |question: &Question| (index.query(&question.locals), Vec::new());
             let left = load.questions(AFTERWARDS, self.run.scale.questions);

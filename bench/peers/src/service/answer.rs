@@ -31,12 +31,20 @@ impl Answer {
     /// Returns the matched tokens of one rank on its device.
     pub(super) fn device(&self, instance: u64, rank: u32) -> u64 {
         let ranks = self.instances.get(&instance).map(|matched| &matched.dp);
-        ranks.and_then(|ranks| ranks.get(&rank)).copied().unwrap_or(0).into()
+        ranks
+            .and_then(|ranks| ranks.get(&rank))
+            .copied()
+            .unwrap_or(0)
+            .into()
     }
 
     /// Returns the matched tokens of the best instance, and the number of instances with a match.
     pub(super) fn best(&self) -> (u32, usize) {
-        let longest = self.instances.values().map(|matched| matched.longest_matched).max();
+        let longest = self
+            .instances
+            .values()
+            .map(|matched| matched.longest_matched)
+            .max();
         (longest.unwrap_or(0), self.instances.len())
     }
 }

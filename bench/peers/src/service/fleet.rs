@@ -33,16 +33,25 @@ impl Fleet {
     /// Returns the block ids of conversation `c`.
     fn ids(&self, c: u64) -> Vec<u64> {
         let system = (0..self.shared).map(|at| c % self.systems * STRIDE + at);
-        system.chain((self.shared..self.depth).map(|at| (self.systems + c) * STRIDE + at)).collect()
+        system
+            .chain((self.shared..self.depth).map(|at| (self.systems + c) * STRIDE + at))
+            .collect()
     }
 
     fn rule(&self) -> TokenRule {
-        TokenRule { seed: self.seed, chunk: BLOCK }
+        TokenRule {
+            seed: self.seed,
+            chunk: BLOCK,
+        }
     }
 
     /// Returns the tokens of these blocks.
     fn tokens(&self, ids: &[u64]) -> anyhow::Result<Vec<u32>> {
-        let spec = PromptSpec { hash_ids: ids.to_vec(), tokens: ids.len() * BLOCK as usize, extra: None };
+        let spec = PromptSpec {
+            hash_ids: ids.to_vec(),
+            tokens: ids.len() * BLOCK as usize,
+            extra: None,
+        };
         self.rule().prompt(&spec).context("the prompt is too long")
     }
 
@@ -50,7 +59,8 @@ impl Fleet {
     pub(super) fn prompts(&self, count: usize, blocks: usize) -> anyhow::Result<Vec<Vec<u32>>> {
         let mut rng = Rng(mix(self.seed ^ blocks as u64));
         let ids = (0..count).map(|_| self.ids(rng.below(self.conversations)));
-        ids.map(|ids| self.tokens(ids.get(..blocks).unwrap_or(&ids))).collect()
+        ids.map(|ids| self.tokens(ids.get(..blocks).unwrap_or(&ids)))
+            .collect()
     }
 
     /// Returns all events of the engines, and the number of (block, engine) entries.
@@ -73,12 +83,17 @@ impl Fleet {
                 }
             }
         }
-        Ok((Recording { header: self.header()?, records }, entries))
+        Ok((
+            Recording {
+                header: self.header()?,
+                records,
+            },
+            entries,
+        ))
     }
 
     fn header(&self) -> anyhow::Result<Header> {
-        let engine =
-            |index: u64| json!({"index": index, "name": format!("engine-{index}"), "block_size": BLOCK});
+        let engine = |index: u64| json!({"index": index, "name": format!("engine-{index}"), "block_size": BLOCK});
         let engines: Vec<_> = (0..self.engines).map(engine).collect();
         Ok(serde_json::from_value(
             json!({"case": "fleet", "engine": "vllm", "version": "0.33.0", "engines": engines}),
@@ -101,9 +116,24 @@ impl Fleet {
         let parent = stored.start.checked_sub(1).map(|at| hashes[at]);
         let tokens = self.tokens(&ids[stored.clone()])?;
         let (lora_id, lora_name, extra_keys) = (None::<u64>, None::<&str>, None::<u64>);
-        let event =
-            ("BlockStored", &hashes[stored], parent, tokens, BLOCK, lora_id, "GPU", lora_name, extra_keys);
+        let event = (
+            "BlockStored",
+            &hashes[stored],
+            parent,
+            tokens,
+            BLOCK,
+            lora_id,
+            "GPU",
+            lora_name,
+            extra_keys,
+        );
         let payload = rmp_serde::to_vec(&(0.0, [event], Some(0)))?;
-        Ok(Record { engine: engine as u32, seq, t_us: 0, topic: Vec::new(), payload })
+        Ok(Record {
+            engine: engine as u32,
+            seq,
+            t_us: 0,
+            topic: Vec::new(),
+            payload,
+        })
     }
 }

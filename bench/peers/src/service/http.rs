@@ -25,7 +25,8 @@ pub(super) fn request(path: &str, body: &serde_json::Value) -> Vec<u8> {
 impl Connection {
     /// Connects to `host:port`.
     pub(super) fn open(address: &str) -> anyhow::Result<Self> {
-        let stream = TcpStream::connect(address).with_context(|| format!("cannot connect to {address}"))?;
+        let stream =
+            TcpStream::connect(address).with_context(|| format!("cannot connect to {address}"))?;
         stream.set_nodelay(true)?;
         stream.set_read_timeout(Some(CALL))?;
         Ok(Self(BufReader::new(stream)))
@@ -36,13 +37,18 @@ impl Connection {
         self.0.get_mut().write_all(request)?;
         let mut line = String::new();
         self.0.read_line(&mut line)?;
-        let status = line.split_ascii_whitespace().nth(1).and_then(|word| word.parse().ok());
+        let status = line
+            .split_ascii_whitespace()
+            .nth(1)
+            .and_then(|word| word.parse().ok());
         let status = status.with_context(|| format!("invalid status line: {line:?}"))?;
         let mut length = None;
         loop {
             line.clear();
             self.0.read_line(&mut line)?;
-            let Some((name, value)) = line.split_once(':') else { break };
+            let Some((name, value)) = line.split_once(':') else {
+                break;
+            };
             if name.eq_ignore_ascii_case("content-length") {
                 length = Some(value.trim().parse().context("content-length")?);
             }

@@ -58,18 +58,40 @@ impl ServiceArgs {
     fn fleet(&self) -> Fleet {
         let seed = self.seed;
         if self.smoke {
-            Fleet { seed, engines: 4, systems: 4, shared: 64, conversations: 16, depth: 128 }
+            Fleet {
+                seed,
+                engines: 4,
+                systems: 4,
+                shared: 64,
+                conversations: 16,
+                depth: 128,
+            }
         } else {
-            Fleet { seed, engines: 16, systems: 32, shared: 64, conversations: 512, depth: 1024 }
+            Fleet {
+                seed,
+                engines: 16,
+                systems: 32,
+                shared: 64,
+                conversations: 512,
+                depth: 1024,
+            }
         }
     }
 
     fn effort(&self) -> Effort {
         if self.smoke {
-            Effort { rounds: 1, asked: 20, patience: Duration::ZERO }
+            Effort {
+                rounds: 1,
+                asked: 20,
+                patience: Duration::ZERO,
+            }
         } else {
             let patience = Duration::from_millis(self.wait_ms);
-            Effort { rounds: self.rounds, asked: self.asked, patience }
+            Effort {
+                rounds: self.rounds,
+                asked: self.asked,
+                patience,
+            }
         }
     }
 
@@ -82,7 +104,13 @@ impl ServiceArgs {
         }
         let mut cases = Vec::new();
         for file in std::fs::read_dir(&self.recordings)? {
-            cases.extend(file?.file_name().to_string_lossy().strip_suffix(".kvrec.gz").map(str::to_owned));
+            cases.extend(
+                file?
+                    .file_name()
+                    .to_string_lossy()
+                    .strip_suffix(".kvrec.gz")
+                    .map(str::to_owned),
+            );
         }
         cases.sort();
         Ok(cases)
@@ -93,7 +121,9 @@ impl ServiceArgs {
 /// correct in more cases than are known.
 pub(crate) fn run(results: &mut Results, args: &ServiceArgs) -> anyhow::Result<()> {
     let compared = compare(args)?;
-    compared.iter().for_each(|compared| tables::answers(results, compared));
+    compared
+        .iter()
+        .for_each(|compared| tables::answers(results, compared));
     let (fleet, effort) = (args.fleet(), args.effort());
     let timed = timed::run(&args.kvindex, args.threads, &fleet, effort)?;
     tables::times_and_memory(results, &timed);
@@ -108,9 +138,15 @@ pub(crate) fn run(results: &mut Results, args: &ServiceArgs) -> anyhow::Result<(
         .set("entries", timed.entries)
         .set("queries per kind and round", effort.asked)
         .set("rounds", effort.rounds);
-    let worse = compared.iter().filter(|compared| compared.only_theirs > compared.known());
+    let worse = compared
+        .iter()
+        .filter(|compared| compared.only_theirs > compared.known());
     let worse: Vec<&str> = worse.map(|compared| compared.case.as_str()).collect();
-    anyhow::ensure!(worse.is_empty(), "only Dynamo answered correctly: {}", worse.join(", "));
+    anyhow::ensure!(
+        worse.is_empty(),
+        "only Dynamo answered correctly: {}",
+        worse.join(", ")
+    );
     Ok(())
 }
 

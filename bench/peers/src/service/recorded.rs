@@ -7,7 +7,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::ensure;
 use dynamo_kv_router::protocols::{BlockHashOptions, compute_block_hash_for_seq};
-use kvindex_demo::recording::{Checkpoint, Header, Publisher, PublisherOptions, Query, Recording, Truth};
+use kvindex_demo::recording::{
+    Checkpoint, Header, Publisher, PublisherOptions, Query, Recording, Truth,
+};
 use serde_json::json;
 
 use super::answer::Answer;
@@ -104,9 +106,14 @@ pub(super) fn compare(pair: &mut Pair, folder: &Path, case: &str) -> anyhow::Res
     let recording = Recording::open(&path)?;
     let pools = pools(&recording.header, case);
     let kind = recording.header.engine.to_string();
-    let options = PublisherOptions { subscribers: 2, ..PublisherOptions::default() };
+    let options = PublisherOptions {
+        subscribers: 2,
+        ..PublisherOptions::default()
+    };
     let publisher = Publisher::start(recording, options)?;
-    for (pool, engine) in pools.iter().flat_map(|pool| pool.engines.iter().map(move |engine| (pool, engine)))
+    for (pool, engine) in pools
+        .iter()
+        .flat_map(|pool| pool.engines.iter().map(move |engine| (pool, engine)))
     {
         let place = Place {
             instance: engine.instance,
@@ -116,8 +123,14 @@ pub(super) fn compare(pair: &mut Pair, folder: &Path, case: &str) -> anyhow::Res
         };
         pair.register(&publisher.endpoints()[engine.index], &place)?;
     }
-    ensure!(publisher.wait_for_subscribers(PATIENCE), "{case}: not both servers subscribed to every engine");
-    let mut compared = Compared { case: case.to_owned(), ..Compared::default() };
+    ensure!(
+        publisher.wait_for_subscribers(PATIENCE),
+        "{case}: not both servers subscribed to every engine"
+    );
+    let mut compared = Compared {
+        case: case.to_owned(),
+        ..Compared::default()
+    };
     for checkpoint in Truth::open(&path)? {
         let checkpoint = checkpoint?;
         publisher.play_until(checkpoint.pos)?;
@@ -126,12 +139,18 @@ pub(super) fn compare(pair: &mut Pair, folder: &Path, case: &str) -> anyhow::Res
             compared.add(&checkpoint, question, &answers);
         }
     }
-    let instances =
-        pools.iter().flat_map(|pool| pool.engines.iter().map(move |engine| (engine.instance, pool)));
+    let instances = pools.iter().flat_map(|pool| {
+        pool.engines
+            .iter()
+            .map(move |engine| (engine.instance, pool))
+    });
     for (instance, pool) in instances.collect::<BTreeMap<_, _>>() {
         pair.unregister(instance, &pool.model)?;
     }
-    eprintln!("{case}: {} replays requested", publisher.stats().replay_requests);
+    eprintln!(
+        "{case}: {} replays requested",
+        publisher.stats().replay_requests
+    );
     Ok(compared)
 }
 
@@ -141,11 +160,20 @@ fn pools(header: &Header, case: &str) -> Vec<Pool> {
     for (index, engine) in header.engines.iter().enumerate() {
         let block_size = engine.block_size;
         let (model, looks_ahead) = (format!("{case}/{block_size}"), engine.lookahead > 0);
-        let new = || Pool { model, block_size, looks_ahead, engines: Vec::new() };
+        let new = || Pool {
+            model,
+            block_size,
+            looks_ahead,
+            engines: Vec::new(),
+        };
         let pool = pools.entry(block_size).or_insert_with(new);
         let first = index.saturating_sub(engine.dp_rank as usize) as u64;
         let instance = u64::from(block_size) * 1000 + first;
-        pool.engines.push(Engine { index, instance, rank: engine.dp_rank });
+        pool.engines.push(Engine {
+            index,
+            instance,
+            rank: engine.dp_rank,
+        });
     }
     pools.into_values().collect()
 }
@@ -154,11 +182,17 @@ fn pools(header: &Header, case: &str) -> Vec<Pool> {
 /// salts or look-ahead tokens, so such prompts are queried only by tokens.
 fn questions<'a>(pools: &'a [Pool], checkpoint: &'a Checkpoint) -> Vec<Question<'a>> {
     let mut questions = Vec::new();
-    for (pool, query) in
-        pools.iter().flat_map(|pool| checkpoint.queries.iter().map(move |query| (pool, query)))
+    for (pool, query) in pools
+        .iter()
+        .flat_map(|pool| checkpoint.queries.iter().map(move |query| (pool, query)))
     {
         let mut add = |path, body| {
-            questions.push(Question { pool, query, path, request: request(path, &body) });
+            questions.push(Question {
+                pool,
+                query,
+                path,
+                request: request(path, &body),
+            });
         };
         let lora = query.lora.as_ref().map(|lora| &lora.name);
         add(
@@ -168,7 +202,10 @@ fn questions<'a>(pools: &'a [Pool], checkpoint: &'a Checkpoint) -> Vec<Question<
         );
         if lora.is_none() && query.salt.is_none() && !pool.looks_ahead {
             let hashes = local_hashes(&query.tokens, pool.block_size);
-            add("/query_by_hash", json!({"model_name": pool.model, "block_hashes": hashes}));
+            add(
+                "/query_by_hash",
+                json!({"model_name": pool.model, "block_hashes": hashes}),
+            );
         }
     }
     questions
@@ -177,7 +214,10 @@ fn questions<'a>(pools: &'a [Pool], checkpoint: &'a Checkpoint) -> Vec<Question<
 /// Returns the local block hashes from the peer's own function, as signed integers like in its requests.
 pub(super) fn local_hashes(tokens: &[u32], block_size: u32) -> Vec<i64> {
     let hashes = compute_block_hash_for_seq(tokens, block_size, BlockHashOptions::default());
-    hashes.into_iter().map(|hash| hash.0.cast_signed()).collect()
+    hashes
+        .into_iter()
+        .map(|hash| hash.0.cast_signed())
+        .collect()
 }
 
 /// Returns both answers once they have stopped changing. Neither server reports which events it has applied.
@@ -192,7 +232,10 @@ fn settled(pair: &mut Pair, questions: &[Question<'_>]) -> anyhow::Result<Vec<[A
         if looks >= SETTLED[usize::from(differ)] {
             return Ok(answers);
         }
-        ensure!(started.elapsed() < RESTLESS, "answers still change although no events are published");
+        ensure!(
+            started.elapsed() < RESTLESS,
+            "answers still change although no events are published"
+        );
         last = answers;
         std::thread::sleep(LOOK);
     }
@@ -201,10 +244,18 @@ fn settled(pair: &mut Pair, questions: &[Question<'_>]) -> anyhow::Result<Vec<[A
 impl Compared {
     /// Returns the accepted number of answers in which only the peer is correct.
     pub(super) fn known(&self) -> usize {
-        KNOWN.iter().find(|known| known.0 == self.case).map_or(0, |known| known.1)
+        KNOWN
+            .iter()
+            .find(|known| known.0 == self.case)
+            .map_or(0, |known| known.1)
     }
 
-    fn add(&mut self, checkpoint: &Checkpoint, question: &Question<'_>, [ours, theirs]: &[Answer; 2]) {
+    fn add(
+        &mut self,
+        checkpoint: &Checkpoint,
+        question: &Question<'_>,
+        [ours, theirs]: &[Answer; 2],
+    ) {
         let query = question.query;
         self.questions += 1;
         self.same += usize::from(ours == theirs);
@@ -212,18 +263,27 @@ impl Compared {
         // This API cannot express images and extra keys, so the recorded answer belongs to a different query.
         if query.mm.is_empty() && query.extra_key.is_none() {
             for engine in &question.pool.engines {
-                let Some(truth) = query.engines.get(engine.index) else { continue };
+                let Some(truth) = query.engines.get(engine.index) else {
+                    continue;
+                };
                 let said = |answer: &Answer| answer.device(engine.instance, engine.rank);
                 let truth = truth.expected_tokens();
                 self.truths += 1;
-                let (ours, theirs) = (self.ours.add(said(ours), truth), self.theirs.add(said(theirs), truth));
+                let (ours, theirs) = (
+                    self.ours.add(said(ours), truth),
+                    self.theirs.add(said(theirs), truth),
+                );
                 self.only_theirs += usize::from(theirs && !ours);
                 worse |= theirs && !ours;
             }
         }
         if (ours != theirs || worse) && self.printed < TOLD {
             self.printed += 1;
-            let truth: Vec<u64> = query.engines.iter().map(|answer| answer.expected_tokens()).collect();
+            let truth: Vec<u64> = query
+                .engines
+                .iter()
+                .map(|answer| answer.expected_tokens())
+                .collect();
             eprintln!(
                 "{}, checkpoint {} ({}), {} of {} tokens, lora {:?}, salt {:?}:\n  kvindex {ours:?}\n  Dynamo {theirs:?}\n  the engines themselves {truth:?}",
                 self.case,

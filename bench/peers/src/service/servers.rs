@@ -50,13 +50,21 @@ impl Server {
         if connection.is_err() {
             let _ = child.kill();
         }
-        Ok(Self { name, child, connection: connection? })
+        Ok(Self {
+            name,
+            child,
+            connection: connection?,
+        })
     }
 
     fn post(&mut self, path: &str, body: &Value, wanted: u16) -> anyhow::Result<()> {
         let (status, answer) = self.connection.exchange(&request(path, body))?;
         let said = String::from_utf8_lossy(&answer);
-        ensure!(status == wanted, "{}: {path} with {body} is {status} {said}", self.name);
+        ensure!(
+            status == wanted,
+            "{}: {path} with {body} is {status} {said}",
+            self.name
+        );
         Ok(())
     }
 
@@ -105,7 +113,10 @@ impl Pair {
         ]);
         let mut theirs = Command::new(std::env::current_exe()?);
         theirs.args(["dynamo-server", "--threads", &threads.to_string()]);
-        Ok(Self { ours: Server::start("kvindex", &mut ours)?, theirs: Server::start("Dynamo", &mut theirs)? })
+        Ok(Self {
+            ours: Server::start("kvindex", &mut ours)?,
+            theirs: Server::start("Dynamo", &mut theirs)?,
+        })
     }
 
     fn both(&mut self) -> [&mut Server; 2] {
@@ -113,17 +124,25 @@ impl Pair {
     }
 
     /// Registers an engine with both servers by the same request.
-    pub(super) fn register(&mut self, engine: &EngineEndpoints, place: &Place<'_>) -> anyhow::Result<()> {
+    pub(super) fn register(
+        &mut self,
+        engine: &EngineEndpoints,
+        place: &Place<'_>,
+    ) -> anyhow::Result<()> {
         let body = json!({"instance_id": place.instance, "endpoint": engine.publish, "model_name": place.model,
             "block_size": place.block_size, "dp_rank": engine.dp_rank, "replay_endpoint": engine.replay,
             "type": place.engine});
-        self.both().into_iter().try_for_each(|server| server.post("/register", &body, 201))
+        self.both()
+            .into_iter()
+            .try_for_each(|server| server.post("/register", &body, 201))
     }
 
     /// Unregisters an instance with all its ranks from both servers.
     pub(super) fn unregister(&mut self, instance: u64, model: &str) -> anyhow::Result<()> {
         let body = json!({"instance_id": instance, "model_name": model});
-        self.both().into_iter().try_for_each(|server| server.post("/unregister", &body, 200))
+        self.both()
+            .into_iter()
+            .try_for_each(|server| server.post("/unregister", &body, 200))
     }
 
     /// Returns the resident memory of both processes in bytes.
@@ -140,7 +159,9 @@ impl Pair {
 /// Child process: runs Dynamo's server with its own startup code, but on loopback and a free port. Ends with its
 /// parent.
 pub(crate) fn dynamo(threads: usize) -> anyhow::Result<()> {
-    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .enable_all()
+        .build()?;
     runtime.block_on(async move {
         let state = Arc::new(AppState::new(threads)?);
         state.registry.signal_ready();

@@ -52,19 +52,41 @@ pub(super) struct Kind {
 }
 
 /// Starts both servers, loads the fleet, checks every answer and then times the queries.
-pub(super) fn run(kvindex: &Path, threads: usize, fleet: &Fleet, effort: Effort) -> anyhow::Result<Timed> {
+pub(super) fn run(
+    kvindex: &Path,
+    threads: usize,
+    fleet: &Fleet,
+    effort: Effort,
+) -> anyhow::Result<Timed> {
     let mut pair = Pair::start(kvindex, threads)?;
     let (recording, entries) = fleet.recording()?;
     let records = recording.records.len();
-    let options = PublisherOptions { subscribers: 2, ..PublisherOptions::default() };
+    let options = PublisherOptions {
+        subscribers: 2,
+        ..PublisherOptions::default()
+    };
     let publisher = Publisher::start(recording, options)?;
     for engine in publisher.endpoints() {
         let instance = u64::from(engine.engine);
-        pair.register(engine, &Place { instance, model: MODEL, block_size: BLOCK, engine: "vLLM" })?;
+        pair.register(
+            engine,
+            &Place {
+                instance,
+                model: MODEL,
+                block_size: BLOCK,
+                engine: "vLLM",
+            },
+        )?;
     }
-    ensure!(publisher.wait_for_subscribers(PATIENCE), "not both servers subscribed to every engine");
+    ensure!(
+        publisher.wait_for_subscribers(PATIENCE),
+        "not both servers subscribed to every engine"
+    );
     let empty = pair.resident();
-    eprintln!("{entries} blocks of {} engines in {records} messages", fleet.engines);
+    eprintln!(
+        "{entries} blocks of {} engines in {records} messages",
+        fleet.engines
+    );
     publisher.play_all()?;
     let mut kinds = kinds(fleet)?;
     for kind in &mut kinds {
@@ -78,22 +100,40 @@ pub(super) fn run(kvindex: &Path, threads: usize, fleet: &Fleet, effort: Effort)
             kind.ask(&mut pair, effort.asked)?;
         }
     }
-    Ok(Timed { entries, empty, full, kinds })
+    Ok(Timed {
+        entries,
+        empty,
+        full,
+        kinds,
+    })
 }
 
 fn kinds(fleet: &Fleet) -> anyhow::Result<Vec<Kind>> {
     let mut kinds = Vec::new();
-    for blocks in [8, 128, 1024].into_iter().filter(|blocks| *blocks <= fleet.depth) {
+    for blocks in [8, 128, 1024]
+        .into_iter()
+        .filter(|blocks| *blocks <= fleet.depth)
+    {
         let blocks = blocks as usize;
         let prompts = fleet.prompts(DIFFERENT, blocks)?;
-        let by_tokens =
-            |tokens: &Vec<u32>| request("/query", &json!({"model_name": MODEL, "token_ids": tokens}));
+        let by_tokens = |tokens: &Vec<u32>| {
+            request("/query", &json!({"model_name": MODEL, "token_ids": tokens}))
+        };
         let by_hash = |tokens: &Vec<u32>| {
             let hashes = local_hashes(tokens, BLOCK);
-            request("/query_by_hash", &json!({"model_name": MODEL, "block_hashes": hashes}))
+            request(
+                "/query_by_hash",
+                &json!({"model_name": MODEL, "block_hashes": hashes}),
+            )
         };
         let mut add = |path, requests| {
-            kinds.push(Kind { path, blocks, holders: 0.0, requests, rounds: Vec::new() });
+            kinds.push(Kind {
+                path,
+                blocks,
+                holders: 0.0,
+                requests,
+                rounds: Vec::new(),
+            });
         };
         add("/query", prompts.iter().map(by_tokens).collect());
         add("/query_by_hash", prompts.iter().map(by_hash).collect());
@@ -117,7 +157,9 @@ fn until_right(pair: &mut Pair, kind: &Kind) -> anyhow::Result<f64> {
                 break;
             }
         }
-        let Some((ours, theirs)) = wrong else { return Ok(holders as f64 / kind.requests.len() as f64) };
+        let Some((ours, theirs)) = wrong else {
+            return Ok(holders as f64 / kind.requests.len() as f64);
+        };
         ensure!(
             started.elapsed() < PATIENCE,
             "{} of {} blocks: kvindex says {ours:?}, Dynamo says {theirs:?}",

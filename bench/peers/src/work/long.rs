@@ -15,10 +15,30 @@ pub(crate) struct LongShape {
 
 /// All long loads. `full1000` and `stagger1000` are the worst cases of the peers.
 pub(crate) const LONG_SHAPES: [LongShape; 4] = [
-    LongShape { name: "full64", workers: 64, chains: 16, staggered: false },
-    LongShape { name: "full1000", workers: 1000, chains: 1, staggered: false },
-    LongShape { name: "stagger64", workers: 64, chains: 16, staggered: true },
-    LongShape { name: "stagger1000", workers: 1000, chains: 1, staggered: true },
+    LongShape {
+        name: "full64",
+        workers: 64,
+        chains: 16,
+        staggered: false,
+    },
+    LongShape {
+        name: "full1000",
+        workers: 1000,
+        chains: 1,
+        staggered: false,
+    },
+    LongShape {
+        name: "stagger64",
+        workers: 64,
+        chains: 16,
+        staggered: true,
+    },
+    LongShape {
+        name: "stagger1000",
+        workers: 1000,
+        chains: 1,
+        staggered: true,
+    },
 ];
 
 /// Blocks at the end of each worker's staggered chain that no other worker has, like different answers to the same
@@ -37,9 +57,16 @@ impl LongLoad {
     pub(crate) fn new(shape: LongShape, scale: &Scale) -> Self {
         let (seed, depth) = (scale.seed, scale.depth);
         let workers = shape.workers.min(scale.most_workers);
-        let mut load = LongLoad { chains: Vec::new(), held: Vec::new(), fill: Stream::default() };
+        let mut load = LongLoad {
+            chains: Vec::new(),
+            held: Vec::new(),
+            fill: Stream::default(),
+        };
         for k in 0..shape.chains.min(scale.most_chains) as u64 {
-            let chain = chain_of(None, (0..depth as u64).map(|i| local_hash(seed ^ 0x10C6, k, 7, i)));
+            let chain = chain_of(
+                None,
+                (0..depth as u64).map(|i| local_hash(seed ^ 0x10C6, k, 7, i)),
+            );
             let mut held = Vec::new();
             for worker in 0..workers as u64 {
                 let spread = depth as u64 - 63;
@@ -49,7 +76,8 @@ impl LongLoad {
                 if shape.staggered {
                     let parent = parent_of(&chain, end);
                     let own = (0..PRIVATE_TAIL).map(|i| local_hash(seed ^ 0x7A11, k, worker, i));
-                    load.fill.store(worker as u32, parent, &chain_of(parent, own));
+                    load.fill
+                        .store(worker as u32, parent, &chain_of(parent, own));
                 }
                 held.push(end);
             }
@@ -63,7 +91,11 @@ impl LongLoad {
     pub(crate) fn questions(&self, len: usize) -> Vec<Question> {
         let question = |(chain, held): (&Vec<Block>, &Vec<usize>)| Question {
             locals: chain.iter().take(len).map(|block| block.local).collect(),
-            right: held.iter().enumerate().map(|(w, depth)| credit(w, (*depth).min(len))).collect(),
+            right: held
+                .iter()
+                .enumerate()
+                .map(|(w, depth)| credit(w, (*depth).min(len)))
+                .collect(),
         };
         self.chains.iter().zip(&self.held).map(question).collect()
     }

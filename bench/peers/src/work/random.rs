@@ -48,6 +48,8 @@ impl Zipf {
 
     pub(crate) fn draw(&self, rng: &mut Rng) -> usize {
         let at = rng.unit();
-        self.0.partition_point(|&weight| weight <= at).min(self.0.len() - 1)
+        self.0
+            .partition_point(|&weight| weight <= at)
+            .min(self.0.len() - 1)
     }
 }

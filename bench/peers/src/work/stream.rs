@@ -14,8 +14,13 @@ pub(crate) struct Block {
 /// Kind of an event. Ranges refer to the stream's columns.
 #[derive(Debug, Clone)]
 pub(crate) enum Op {
-    Store { parent: Option<u64>, blocks: Range<usize> },
-    Remove { hashes: Range<usize> },
+    Store {
+        parent: Option<u64>,
+        blocks: Range<usize>,
+    },
+    Remove {
+        hashes: Range<usize>,
+    },
 }
 
 /// An event of one worker.
@@ -37,14 +42,22 @@ impl Stream {
     pub(crate) fn store(&mut self, worker: u32, parent: Option<u64>, blocks: &[Block]) {
         let start = self.blocks.len();
         self.blocks.extend_from_slice(blocks);
-        let op = Op::Store { parent, blocks: start..self.blocks.len() };
+        let op = Op::Store {
+            parent,
+            blocks: start..self.blocks.len(),
+        };
         self.events.push(RawEvent { worker, op });
     }
 
     pub(crate) fn remove(&mut self, worker: u32, hashes: &[u64]) {
         let start = self.hashes.len();
         self.hashes.extend_from_slice(hashes);
-        self.events.push(RawEvent { worker, op: Op::Remove { hashes: start..self.hashes.len() } });
+        self.events.push(RawEvent {
+            worker,
+            op: Op::Remove {
+                hashes: start..self.hashes.len(),
+            },
+        });
     }
 
     /// Adds stores of `chain[from..to]`, split into prefill events of at most [`PREFILL_BLOCKS`].

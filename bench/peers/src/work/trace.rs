@@ -31,7 +31,12 @@ pub(crate) struct TraceLoad {
 
 impl TraceLoad {
     /// Reads a trace, optionally gzipped. Each request is sent `copies` times, to simulate as many tenants.
-    pub(crate) fn read(file: &Path, workers: usize, copies: u64, capacity: usize) -> anyhow::Result<Self> {
+    pub(crate) fn read(
+        file: &Path,
+        workers: usize,
+        copies: u64,
+        capacity: usize,
+    ) -> anyhow::Result<Self> {
         let requests = read_requests(file).with_context(|| format!("trace {}", file.display()))?;
         let mut load = TraceLoad::default();
         let mut caches: Vec<Cache> = (0..workers).map(|_| Cache::default()).collect();
@@ -39,22 +44,35 @@ impl TraceLoad {
         for (line, ids) in requests.iter().enumerate() {
             for copy in 0..copies {
                 tick += 1;
-                let worker = (mix((line as u64 * copies + copy) ^ 0x7ACE) % workers as u64) as usize;
-                let locals = ids.iter().flat_map(|id| (0..4).map(move |j| local_hash(0xFA57, copy, *id, j)));
+                let worker =
+                    (mix((line as u64 * copies + copy) ^ 0x7ACE) % workers as u64) as usize;
+                let locals = ids
+                    .iter()
+                    .flat_map(|id| (0..4).map(move |j| local_hash(0xFA57, copy, *id, j)));
                 load.request(&mut caches, worker, &chain_of(None, locals), tick, capacity);
             }
         }
         Ok(load)
     }
 
-    fn request(&mut self, caches: &mut [Cache], worker: usize, chain: &[Block], tick: u64, capacity: usize) {
+    fn request(
+        &mut self,
+        caches: &mut [Cache],
+        worker: usize,
+        chain: &[Block],
+        tick: u64,
+        capacity: usize,
+    ) {
         let credit = |(w, cache): (usize, &Cache)| {
             let depth = cache.depth(chain);
             (depth > 0).then_some((w as u32, depth as u32))
         };
         let right: Vec<Credit> = caches.iter().enumerate().filter_map(credit).collect();
         self.steps.push(Step::Ask(self.questions.len()));
-        self.questions.push(Question { locals: chain.iter().map(|block| block.local).collect(), right });
+        self.questions.push(Question {
+            locals: chain.iter().map(|block| block.local).collect(),
+            right,
+        });
         let cache = &mut caches[worker];
         let have = cache.touch(chain, tick);
         let fresh = &chain[have..];
@@ -87,14 +105,19 @@ struct Cache {
 
 impl Cache {
     fn depth(&self, chain: &[Block]) -> usize {
-        chain.iter().take_while(|block| self.nodes.contains_key(&block.engine)).count()
+        chain
+            .iter()
+            .take_while(|block| self.nodes.contains_key(&block.engine))
+            .count()
     }
 
     /// Marks the cached prefix as used. Returns its length.
     fn touch(&mut self, chain: &[Block], tick: u64) -> usize {
         let have = self.depth(chain);
         for block in &chain[..have] {
-            let Some(node) = self.nodes.get_mut(&block.engine) else { continue };
+            let Some(node) = self.nodes.get_mut(&block.engine) else {
+                continue;
+            };
             if node.children == 0 {
                 self.leaves.remove(&(node.tick, block.engine));
                 self.leaves.insert((tick, block.engine));
@@ -108,7 +131,9 @@ impl Cache {
     fn make_room(&mut self, fresh: usize, tick: u64, capacity: usize) -> Vec<u64> {
         let mut gone = Vec::new();
         while self.nodes.len() + fresh > capacity {
-            let Some(&(used, hash)) = self.leaves.first() else { break };
+            let Some(&(used, hash)) = self.leaves.first() else {
+                break;
+            };
             if used == tick {
                 break;
             }
@@ -134,7 +159,14 @@ impl Cache {
                 }
                 node.children += 1;
             }
-            self.nodes.insert(block.engine, Node { parent: before, children: 0, tick });
+            self.nodes.insert(
+                block.engine,
+                Node {
+                    parent: before,
+                    children: 0,
+                    tick,
+                },
+            );
             before = Some(block.engine);
         }
         if let Some(last) = before {
@@ -147,8 +179,11 @@ impl Cache {
 fn read_requests(file: &Path) -> anyhow::Result<Vec<Vec<u64>>> {
     let opened = File::open(file)?;
     let zipped = file.extension().is_some_and(|suffix| suffix == "gz");
-    let reader: Box<dyn Read> =
-        if zipped { Box::new(flate2::read::MultiGzDecoder::new(opened)) } else { Box::new(opened) };
+    let reader: Box<dyn Read> = if zipped {
+        Box::new(flate2::read::MultiGzDecoder::new(opened))
+    } else {
+        Box::new(opened)
+    };
     let mut requests = Vec::new();
     for (number, line) in BufReader::new(reader).lines().enumerate() {
         let ids = hash_ids(&line?).with_context(|| format!("line {}", number + 1))?;
@@ -159,7 +194,9 @@ fn read_requests(file: &Path) -> anyhow::Result<Vec<Vec<u64>>> {
 
 fn hash_ids(line: &str) -> anyhow::Result<Vec<u64>> {
     let value: serde_json::Value = serde_json::from_str(line)?;
-    let ids = value["hash_ids"].as_array().context("hash_ids is not a list")?;
+    let ids = value["hash_ids"]
+        .as_array()
+        .context("hash_ids is not a list")?;
     let ids: Option<Vec<u64>> = ids.iter().map(serde_json::Value::as_u64).collect();
     ids.context("hash_ids contains a value that is not an integer")
 }
@@ -172,20 +209,28 @@ mod tests {
     #[test]
     fn repeated_prefix_counts_until_it_is_evicted() {
         let file = std::env::temp_dir().join(format!("kvindex-trace-{}.jsonl", std::process::id()));
-        let lines =
-            "{\"hash_ids\":[1,2]}\n{\"hash_ids\":[1,3]}\n{\"hash_ids\":[7,8]}\n{\"hash_ids\":[1,2]}\n";
+        let lines = "{\"hash_ids\":[1,2]}\n{\"hash_ids\":[1,3]}\n{\"hash_ids\":[7,8]}\n{\"hash_ids\":[1,2]}\n";
         std::fs::write(&file, lines).unwrap();
         // One worker with 12 blocks: ids 1, 2 and 3. Ids 7 and 8 evict 2, then 3, the least recently used.
         let load = TraceLoad::read(&file, 1, 1, 12).unwrap();
         std::fs::remove_file(&file).unwrap();
-        let right: Vec<_> = load.questions.iter().map(|question| question.right.clone()).collect();
+        let right: Vec<_> = load
+            .questions
+            .iter()
+            .map(|question| question.right.clone())
+            .collect();
         assert_eq!(right, [vec![], vec![(0, 4)], vec![], vec![(0, 4)]]);
         assert_eq!((load.stream.stored(), load.stream.removed()), (24, 12));
     }
 
     #[test]
     fn malformed_line_is_reported() {
-        assert!(hash_ids("{\"hash_ids\":[1,-2]}").unwrap_err().to_string().contains("hash_ids"));
+        assert!(
+            hash_ids("{\"hash_ids\":[1,-2]}")
+                .unwrap_err()
+                .to_string()
+                .contains("hash_ids")
+        );
         assert!(hash_ids("{}").unwrap_err().to_string().contains("hash_ids"));
     }
 }

@@ -46,8 +46,9 @@ impl ZipfLoad {
             held_conversation: vec![0; workers * prompts * CONVERSATIONS],
         };
         let (chains, last_use) = load.fill_to(scale.entries);
-        let orders: Vec<Vec<u64>> =
-            (0..workers).map(|worker| load.eviction_order(worker, &chains, &last_use)).collect();
+        let orders: Vec<Vec<u64>> = (0..workers)
+            .map(|worker| load.eviction_order(worker, &chains, &last_use))
+            .collect();
         let halves: Vec<usize> = orders.iter().map(|order| order.len() / 2).collect();
         load.evict_single = evictions(&orders, &vec![0; workers], &halves, 64, 1);
         let ends: Vec<usize> = orders.iter().map(Vec::len).collect();
@@ -68,10 +69,17 @@ impl ZipfLoad {
 
     fn chain(&self, prompt: usize, conversation: usize) -> Vec<Block> {
         let local = |i: usize| {
-            let branch = if i < SYSTEM { u64::MAX } else { conversation as u64 };
+            let branch = if i < SYSTEM {
+                u64::MAX
+            } else {
+                conversation as u64
+            };
             local_hash(self.seed, prompt as u64, branch, i as u64)
         };
-        chain_of(None, (0..SYSTEM + self.suffix_len(prompt, conversation)).map(local))
+        chain_of(
+            None,
+            (0..SYSTEM + self.suffix_len(prompt, conversation)).map(local),
+        )
     }
 
     fn system_at(&self, worker: usize, prompt: usize) -> usize {
@@ -95,19 +103,30 @@ impl ZipfLoad {
             let conversation = by_conversation.draw(&mut rng);
             let turn = 1 + rng.below(self.suffix_len(prompt, conversation) as u64) as usize;
             let stays = rng.unit() < 0.7;
-            let worker =
-                if stays { self.home(prompt, conversation) } else { rng.below(self.workers as u64) as usize };
+            let worker = if stays {
+                self.home(prompt, conversation)
+            } else {
+                rng.below(self.workers as u64) as usize
+            };
             requests += 1;
             last_use[self.conversation_at(worker, prompt, conversation)] = requests;
-            let chain =
-                chains.entry((prompt, conversation)).or_insert_with(|| self.chain(prompt, conversation));
+            let chain = chains
+                .entry((prompt, conversation))
+                .or_insert_with(|| self.chain(prompt, conversation));
             self.serve(worker, prompt, conversation, chain, turn);
         }
         (chains, last_use)
     }
 
     /// Adds one request: a prefill of the blocks that the worker lacks, then decoded blocks one by one.
-    fn serve(&mut self, worker: usize, prompt: usize, conversation: usize, chain: &[Block], turn: usize) {
+    fn serve(
+        &mut self,
+        worker: usize,
+        prompt: usize,
+        conversation: usize,
+        chain: &[Block],
+        turn: usize,
+    ) {
         let system = self.system_at(worker, prompt);
         let held = self.conversation_at(worker, prompt, conversation);
         let have_system = usize::from(self.held_system[system]);
@@ -120,7 +139,8 @@ impl ZipfLoad {
         let end = (prefill_end + DECODED).min(chain.len());
         self.fill.prefill(worker as u32, chain, have, prefill_end);
         for at in have.max(prefill_end)..end {
-            self.fill.store(worker as u32, parent_of(chain, at), &chain[at..=at]);
+            self.fill
+                .store(worker as u32, parent_of(chain, at), &chain[at..=at]);
         }
         self.held_system[system] = SYSTEM as u16;
         self.held_conversation[held] = self.held_conversation[held].max((end - SYSTEM) as u16);
@@ -167,7 +187,10 @@ impl ZipfLoad {
             let chain = self.chain(prompt, conversation);
             let mut locals: Vec<u64> = chain.iter().take(len).map(|block| block.local).collect();
             locals.resize_with(len, || rng.next());
-            Question { locals, right: self.right(prompt, conversation, len.min(chain.len())) }
+            Question {
+                locals,
+                right: self.right(prompt, conversation, len.min(chain.len())),
+            }
         };
         (0..count).map(question).collect()
     }
@@ -183,7 +206,13 @@ impl ZipfLoad {
 }
 
 /// Distributes evictions round robin over the workers: `burst` hashes per turn, `batch` hashes per event.
-fn evictions(orders: &[Vec<u64>], from: &[usize], to: &[usize], burst: usize, batch: usize) -> Stream {
+fn evictions(
+    orders: &[Vec<u64>],
+    from: &[usize],
+    to: &[usize],
+    burst: usize,
+    batch: usize,
+) -> Stream {
     let mut stream = Stream::default();
     let mut at = from.to_vec();
     while at.iter().zip(to).any(|(at, to)| at < to) {
@@ -209,10 +238,20 @@ mod tests {
         let load = ZipfLoad::new(&Scale::smoke(42));
         assert_eq!((load.fill.stored(), load.fill.events.len()), (20_275, 975));
         assert_eq!(load.evict_single.removed(), 10_132);
-        assert_eq!((load.evict_batch.removed(), load.evict_batch.events.len()), (10_143, 326));
+        assert_eq!(
+            (load.evict_batch.removed(), load.evict_batch.events.len()),
+            (10_143, 326)
+        );
         let questions = load.questions(128, 2000);
         let credited: usize = questions.iter().map(|question| question.right.len()).sum();
-        let best = |question: &Question| question.right.iter().map(|credit| credit.1).max().unwrap_or(0);
+        let best = |question: &Question| {
+            question
+                .right
+                .iter()
+                .map(|credit| credit.1)
+                .max()
+                .unwrap_or(0)
+        };
         let deepest: u32 = questions.iter().map(best).sum();
         let means = (credited as f64 / 2000.0, f64::from(deepest) / 2000.0);
         assert_eq!(format!("{:.1} {:.1}", means.0, means.1), "4.5 72.7");

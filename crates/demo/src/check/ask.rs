@@ -8,8 +8,16 @@ use kvindex_client::v1;
 use super::MODEL;
 
 /// First versions whose events contain the name of the LoRA adapter.
-const VLLM_LORA_NAME_SINCE: Version = Version { major: 0, minor: 14, patch: 0 };
-const SGLANG_LORA_NAME_SINCE: Version = Version { major: 0, minor: 5, patch: 22 };
+const VLLM_LORA_NAME_SINCE: Version = Version {
+    major: 0,
+    minor: 14,
+    patch: 0,
+};
+const SGLANG_LORA_NAME_SINCE: Version = Version {
+    major: 0,
+    minor: 5,
+    patch: 22,
+};
 
 /// How a query identifies the prompt, and which tier it is about.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -46,7 +54,10 @@ impl QueryMode {
 
     /// Returns the tier to query. Engines with one tier are queried without it, as by a router.
     fn tier(self, query: &Query) -> Option<String> {
-        let has_host_tier = query.engines.iter().any(|answer| answer.present_cpu.is_some());
+        let has_host_tier = query
+            .engines
+            .iter()
+            .any(|answer| answer.present_cpu.is_some());
         match self {
             Self::Host => Some("host".into()),
             Self::Tokens | Self::Hashes => has_host_tier.then(|| "device".into()),
@@ -82,31 +93,49 @@ pub fn build_queries(header: &Header, query_index: usize, query: &Query) -> Vec<
     let mut by_lora: BTreeMap<Option<&str>, Vec<usize>> = BTreeMap::new();
     let mut by_block_size: BTreeMap<u32, Vec<usize>> = BTreeMap::new();
     for (index, engine) in header.engines.iter().enumerate() {
-        by_lora.entry(lora_name(header, engine, query)).or_default().push(index);
-        by_block_size.entry(engine.hash_block_size()).or_default().push(index);
+        by_lora
+            .entry(lora_name(header, engine, query))
+            .or_default()
+            .push(index);
+        by_block_size
+            .entry(engine.hash_block_size())
+            .or_default()
+            .push(index);
     }
     let by_tokens = by_lora.into_iter().map(|(lora, engines)| {
         let prompt = (!query.tokens.is_empty()).then(|| by_tokens(query, lora));
         (QueryMode::Tokens, engines, prompt)
     });
     let with_host = |engines: &[usize]| {
-        engines.iter().any(|i| query.engines.get(*i).is_some_and(|answer| answer.present_cpu.is_some()))
+        engines.iter().any(|i| {
+            query
+                .engines
+                .get(*i)
+                .is_some_and(|answer| answer.present_cpu.is_some())
+        })
     };
     let by_hashes = by_block_size.into_iter().flat_map(|(block_size, engines)| {
         let hashes = query.block_hashes_for(block_size);
-        let prompt = hashes.filter(|hashes| !hashes.is_empty()).map(|hashes| by_hashes(hashes, block_size));
+        let prompt = hashes
+            .filter(|hashes| !hashes.is_empty())
+            .map(|hashes| by_hashes(hashes, block_size));
         let modes = [
             (QueryMode::Hashes, hashes.is_some()),
             (QueryMode::Host, hashes.is_some() && with_host(&engines)),
         ];
         let enabled = modes.into_iter().filter(|(_, enabled)| *enabled);
-        enabled.map(move |(mode, _)| (mode, engines.clone(), prompt.clone())).collect::<Vec<_>>()
+        enabled
+            .map(move |(mode, _)| (mode, engines.clone(), prompt.clone()))
+            .collect::<Vec<_>>()
     });
     let build = |(mode, engines, prompt): (QueryMode, Vec<usize>, Option<v1::Prompt>)| {
         let candidates = if engines.len() == header.engines.len() {
             Vec::new()
         } else {
-            engines.iter().filter_map(|&i| Some(header.engines.get(i)?.name.clone())).collect()
+            engines
+                .iter()
+                .filter_map(|&i| Some(header.engines.get(i)?.name.clone()))
+                .collect()
         };
         let request = prompt.map(|prompt| v1::MatchRequest {
             prompt: Some(prompt),
@@ -114,7 +143,12 @@ pub fn build_queries(header: &Header, query_index: usize, query: &Query) -> Vec<
             tier: mode.tier(query),
             ..v1::MatchRequest::default()
         });
-        DemoQuery { mode, query: query_index, engines, request }
+        DemoQuery {
+            mode,
+            query: query_index,
+            engines,
+            request,
+        }
     };
     by_tokens.chain(by_hashes).map(build).collect()
 }
@@ -129,7 +163,12 @@ fn by_tokens(query: &Query, lora: Option<&str>) -> v1::Prompt {
         model: MODEL.into(),
         lora_name: lora.map(String::from),
         cache_salt: query.salt.clone(),
-        token_ids_le: query.tokens.iter().flat_map(|token| token.to_le_bytes()).collect::<Vec<u8>>().into(),
+        token_ids_le: query
+            .tokens
+            .iter()
+            .flat_map(|token| token.to_le_bytes())
+            .collect::<Vec<u8>>()
+            .into(),
         items: query.mm.iter().map(item).collect(),
         ..v1::Prompt::default()
     }
@@ -170,6 +209,14 @@ pub struct NodeAnswer {
 /// Returns the answer about a worker. A worker that is not listed has nothing cached.
 pub fn node_answer(answer: Option<&v1::MatchResponse>, worker: &str) -> NodeAnswer {
     let workers = answer.map_or(&[][..], |answer| &answer.workers);
-    let found = workers.iter().filter(|w| w.worker_id == worker).max_by_key(|w| w.matched_tokens);
-    found.map(|w| NodeAnswer { tokens: w.matched_tokens, doubts: w.doubt_names() }).unwrap_or_default()
+    let found = workers
+        .iter()
+        .filter(|w| w.worker_id == worker)
+        .max_by_key(|w| w.matched_tokens);
+    found
+        .map(|w| NodeAnswer {
+            tokens: w.matched_tokens,
+            doubts: w.doubt_names(),
+        })
+        .unwrap_or_default()
 }

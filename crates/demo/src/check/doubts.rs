@@ -10,7 +10,13 @@ pub(super) fn description(name: &str) -> &'static str {
 /// Returns true if the doubt can make an answer too high or, if `too_high` is false, too low. An unknown doubt can do
 /// both.
 pub(super) fn explains(name: &str, too_high: bool) -> bool {
-    let allows = |doubt: Doubt| if too_high { doubt.may_be_too_long() } else { doubt.may_be_too_short() };
+    let allows = |doubt: Doubt| {
+        if too_high {
+            doubt.may_be_too_long()
+        } else {
+            doubt.may_be_too_short()
+        }
+    };
     Doubt::from_name(name).is_none_or(allows)
 }
 

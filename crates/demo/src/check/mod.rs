@@ -53,7 +53,11 @@ impl RecordingCheck {
     /// Returns an error if the recording cannot be read, or a node does not start.
     pub fn start(recording: Option<&Path>, listen: SocketAddr, nodes: u16) -> anyhow::Result<Self> {
         let case = Case::open(recording)?;
-        Ok(Self { setup: DemoSetup::start(&case, listen, nodes)?, case, commands: None })
+        Ok(Self {
+            setup: DemoSetup::start(&case, listen, nodes)?,
+            case,
+            commands: None,
+        })
     }
 
     /// Returns a sentence about the recording and the nodes.
@@ -67,18 +71,31 @@ impl RecordingCheck {
     /// # Errors
     /// Returns an error if a node fails, or the nodes of a cluster disagree.
     pub fn run(&mut self, suggests_commands: bool) -> anyhow::Result<CheckReport> {
-        let Self { case, setup, commands } = self;
+        let Self {
+            case,
+            setup,
+            commands,
+        } = self;
         let checked = play::play_and_check(case, setup)?;
-        let verdict =
-            verdict::Verdict::of(&checked.tally, crate::recording::Baseline::of(&case.header().case));
-        *commands = suggests_commands.then(|| stay::SampleCommands::write(&checked, setup)).transpose()?;
+        let verdict = verdict::Verdict::of(
+            &checked.tally,
+            crate::recording::Baseline::of(&case.header().case),
+        );
+        *commands = suggests_commands
+            .then(|| stay::SampleCommands::write(&checked, setup))
+            .transpose()?;
         let mut text = show::as_text(case, &checked, &verdict, commands.as_ref());
         let mut json = show::as_json(case, &checked, &verdict, commands.as_ref());
         if let Some(cluster) = setup.verdict()? {
             text = format!("\n{}\n{text}", cluster.text());
             json["cluster"] = cluster.json();
         }
-        Ok(CheckReport { is_good: verdict.is_good(), summary: verdict.summary(), text, json })
+        Ok(CheckReport {
+            is_good: verdict.is_good(),
+            summary: verdict.summary(),
+            text,
+            json,
+        })
     }
 
     /// Serves until Ctrl-C.

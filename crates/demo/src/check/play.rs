@@ -40,7 +40,10 @@ pub(super) struct SampleQuery {
 }
 
 /// Plays the whole recording and sends all queries of all checkpoints.
-pub(super) fn play_and_check(case: &mut Case, setup: &mut DemoSetup) -> anyhow::Result<CheckResults> {
+pub(super) fn play_and_check(
+    case: &mut Case,
+    setup: &mut DemoSetup,
+) -> anyhow::Result<CheckResults> {
     let recording = std::sync::Arc::clone(&case.recording);
     let bar = progress_bar(recording.records.len() as u64, "event batches");
     let mut restarts = RestartCounter::new(&recording.header);
@@ -50,7 +53,9 @@ pub(super) fn play_and_check(case: &mut Case, setup: &mut DemoSetup) -> anyhow::
         setup.play_until(checkpoint.pos, recording.records.len(), &bar)?;
         restarts.advance(&recording.records, checkpoint.pos);
         let label = format!("checkpoint {}", checkpoint.checkpoint);
-        setup.wait_applied(&restarts.expected(&recording.header, &checkpoint)).context(label.clone())?;
+        setup
+            .wait_applied(&restarts.expected(&recording.header, &checkpoint))
+            .context(label.clone())?;
         bar.set_message(label.clone());
         check(&recording.header, setup, &checkpoint, &mut checked).context(label)?;
     }
@@ -74,7 +79,13 @@ fn check(
         waiting.extend(ask::build_queries(header, index, query));
         tokens += query.tokens.len();
         if waiting.len() > QUERIES_PER_CALL - 8 || tokens > TOKENS_PER_CALL {
-            query_and_compare(header, setup, checkpoint, std::mem::take(&mut waiting), checked)?;
+            query_and_compare(
+                header,
+                setup,
+                checkpoint,
+                std::mem::take(&mut waiting),
+                checked,
+            )?;
             tokens = 0;
         }
     }
@@ -108,9 +119,13 @@ fn compare(
     answer: Option<v1::MatchResponse>,
     checked: &mut CheckResults,
 ) {
-    let Some(query) = checkpoint.queries.get(demo_query.query) else { return };
+    let Some(query) = checkpoint.queries.get(demo_query.query) else {
+        return;
+    };
     for index in &demo_query.engines {
-        let (Some(engine), Some(expected)) = (header.engines.get(*index), query.engines.get(*index)) else {
+        let (Some(engine), Some(expected)) =
+            (header.engines.get(*index), query.engines.get(*index))
+        else {
             continue;
         };
         checked.tally.count(Comparison {
@@ -138,15 +153,28 @@ fn keep_best(
     answer: v1::MatchResponse,
 ) {
     let rank = |query: &Query, answer: &v1::MatchResponse| {
-        (answer.workers.first().map_or(0, |best| best.matched_tokens), query.tokens.len())
+        (
+            answer.workers.first().map_or(0, |best| best.matched_tokens),
+            query.tokens.len(),
+        )
     };
     if samples.iter().any(|s| s.query.tokens == query.tokens) {
         return;
     }
     let new = rank(query, &answer);
-    let index = samples.iter().position(|s| rank(&s.query, &s.answer) < new).unwrap_or(samples.len());
+    let index = samples
+        .iter()
+        .position(|s| rank(&s.query, &s.answer) < new)
+        .unwrap_or(samples.len());
     if index < SAMPLES {
-        samples.insert(index, SampleQuery { query: query.clone(), request, answer });
+        samples.insert(
+            index,
+            SampleQuery {
+                query: query.clone(),
+                request,
+                answer,
+            },
+        );
         samples.truncate(SAMPLES);
     }
 }
@@ -161,15 +189,20 @@ struct RestartCounter {
 impl RestartCounter {
     fn new(header: &Header) -> Self {
         let engines = header.engines.len();
-        Self { has_published: vec![false; engines], restarts: vec![0; engines], position: 0 }
+        Self {
+            has_published: vec![false; engines],
+            restarts: vec![0; engines],
+            position: 0,
+        }
     }
 
     fn advance(&mut self, records: &[Record], pos: usize) {
         for record in records.get(self.position..pos).unwrap_or(&[]) {
             let engine = record.engine as usize;
-            if let (Some(has_published), Some(restarts)) =
-                (self.has_published.get_mut(engine), self.restarts.get_mut(engine))
-            {
+            if let (Some(has_published), Some(restarts)) = (
+                self.has_published.get_mut(engine),
+                self.restarts.get_mut(engine),
+            ) {
                 *restarts += u64::from(*has_published && record.seq == 0);
                 *has_published = true;
             }
@@ -179,10 +212,18 @@ impl RestartCounter {
 
     /// Returns the batch that each stream must have applied, except for engines that have sent nothing.
     fn expected(&self, header: &Header, checkpoint: &Checkpoint) -> Vec<ExpectedPosition> {
-        let engines = header.engines.iter().zip(&self.restarts).zip(&checkpoint.next_seq);
+        let engines = header
+            .engines
+            .iter()
+            .zip(&self.restarts)
+            .zip(&checkpoint.next_seq);
         let sent = engines.filter_map(|((engine, restarts), next)| {
             let seq = next.checked_sub(1)?;
-            Some(ExpectedPosition { worker: engine.name.clone(), generation: *restarts, seq })
+            Some(ExpectedPosition {
+                worker: engine.name.clone(),
+                generation: *restarts,
+                seq,
+            })
         });
         sent.collect()
     }
@@ -191,7 +232,12 @@ impl RestartCounter {
 /// Returns a progress bar on standard error, which is visible only on a terminal.
 pub fn progress_bar(total: u64, unit: &str) -> ProgressBar {
     let bar = ProgressBar::new(total);
-    let template = ["{bar:40} {human_pos}/{human_len} ", unit, "  {elapsed}  {msg}"].concat();
+    let template = [
+        "{bar:40} {human_pos}/{human_len} ",
+        unit,
+        "  {elapsed}  {msg}",
+    ]
+    .concat();
     match ProgressStyle::with_template(&template) {
         Ok(style) => bar.with_style(style),
         // Happens only if the template is invalid. The default style is sufficient.

@@ -38,7 +38,13 @@ impl Processes {
     pub(super) fn start(count: u16) -> anyhow::Result<Self> {
         let folder = temporary_folder()?;
         let port = || ReservedPort::new().context("cannot reserve a port for a node");
-        let node = |_| Ok(Process { listen: port()?, cluster_listen: port()?, child: None });
+        let node = |_| {
+            Ok(Process {
+                listen: port()?,
+                cluster_listen: port()?,
+                child: None,
+            })
+        };
         let nodes = (0..count).map(node).collect::<anyhow::Result<_>>()?;
         let mut processes = Self { folder, nodes };
         for number in 0..processes.nodes.len() {
@@ -49,8 +55,11 @@ impl Processes {
 
     /// Starts a node, or restarts it with its existing data.
     pub(super) fn start_node(&mut self, number: usize) -> anyhow::Result<()> {
-        let peers: Vec<String> =
-            self.nodes.iter().map(|node| node.cluster_listen.address().to_string()).collect();
+        let peers: Vec<String> = self
+            .nodes
+            .iter()
+            .map(|node| node.cluster_listen.address().to_string())
+            .collect();
         let (size, peers) = (self.nodes.len().to_string(), peers.join(","));
         let log = File::options()
             .create(true)
@@ -68,7 +77,13 @@ impl Processes {
                 "--cluster-listen",
                 &node.cluster_listen.address().to_string(),
             ])
-            .args(["--cluster-size", &size, "--cluster-peers", &peers, "--data-dir"])
+            .args([
+                "--cluster-size",
+                &size,
+                "--cluster-peers",
+                &peers,
+                "--data-dir",
+            ])
             .arg(data)
             .stdin(Stdio::null())
             .stdout(Stdio::null())
@@ -83,7 +98,9 @@ impl Processes {
         let node = self.nodes.get_mut(number).context("no such node")?;
         if let Some(mut child) = node.child.take() {
             child.kill().context("cannot kill a node")?;
-            child.wait().context("cannot wait for the end of a killed node")?;
+            child
+                .wait()
+                .context("cannot wait for the end of a killed node")?;
         }
         Ok(())
     }
@@ -95,7 +112,9 @@ impl Processes {
 
     /// Returns the numbers of the running nodes.
     pub(super) fn alive(&self) -> Vec<usize> {
-        (0..self.nodes.len()).filter(|number| self.nodes[*number].child.is_some()).collect()
+        (0..self.nodes.len())
+            .filter(|number| self.nodes[*number].child.is_some())
+            .collect()
     }
 
     /// Waits until a node has joined the cluster and has applied all entries.
@@ -104,13 +123,22 @@ impl Processes {
         while !self.is_ready(number).await {
             // A node that has exited also keeps the others from becoming ready, and its log has the cause.
             let exited = self.nodes.iter_mut().position(|node| {
-                node.child.as_mut().is_some_and(|child| matches!(child.try_wait(), Ok(Some(_))))
+                node.child
+                    .as_mut()
+                    .is_some_and(|child| matches!(child.try_wait(), Ok(Some(_))))
             });
             if exited.is_some() || started.elapsed() > READY_TIMEOUT {
                 let number = exited.unwrap_or(number);
                 let log = std::fs::read_to_string(self.log_path(number)).unwrap_or_default();
-                let last: Vec<&str> = log.lines().skip(log.lines().count().saturating_sub(5)).collect();
-                bail!("node {} is not ready; end of its log:\n{}", number + 1, last.join("\n"));
+                let last: Vec<&str> = log
+                    .lines()
+                    .skip(log.lines().count().saturating_sub(5))
+                    .collect();
+                bail!(
+                    "node {} is not ready; end of its log:\n{}",
+                    number + 1,
+                    last.join("\n")
+                );
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
@@ -118,9 +146,15 @@ impl Processes {
     }
 
     async fn is_ready(&self, number: usize) -> bool {
-        let Ok(status) = self.status(number, false).await else { return false };
-        let fresh = |shard: &v1::ShardState| shard.leader != 0 && shard.age_ms.is_some_and(|age| age < 1000);
-        status.nodes.len() == self.nodes.len() && !status.shards.is_empty() && status.shards.iter().all(fresh)
+        let Ok(status) = self.status(number, false).await else {
+            return false;
+        };
+        let fresh = |shard: &v1::ShardState| {
+            shard.leader != 0 && shard.age_ms.is_some_and(|age| age < 1000)
+        };
+        status.nodes.len() == self.nodes.len()
+            && !status.shards.is_empty()
+            && status.shards.iter().all(fresh)
     }
 
     /// Returns the status of the cluster as reported by one node.
@@ -131,7 +165,13 @@ impl Processes {
     ) -> anyhow::Result<v1::ClusterStatusResponse> {
         let address = self.address(number).context("no such node")?;
         let mut client = ClusterServiceClient::connect(format!("http://{address}")).await?;
-        Ok(client.cluster_status(v1::ClusterStatusRequest { digests, probe: false }).await?.into_inner())
+        Ok(client
+            .cluster_status(v1::ClusterStatusRequest {
+                digests,
+                probe: false,
+            })
+            .await?
+            .into_inner())
     }
 
     /// Waits until all nodes have equal digests of every shard. Returns the number of shards.
@@ -141,7 +181,12 @@ impl Processes {
             let mut all = Vec::new();
             for number in self.alive() {
                 let shards = self.status(number, true).await?.shards;
-                all.push(shards.into_iter().map(|shard| shard.digest).collect::<Vec<_>>());
+                all.push(
+                    shards
+                        .into_iter()
+                        .map(|shard| shard.digest)
+                        .collect::<Vec<_>>(),
+                );
             }
             let shards = all.first().map_or(0, Vec::len);
             if shards > 0 && all.iter().all(|digests| *digests == all[0]) {

@@ -17,7 +17,10 @@ pub async fn register(
     let mut workers = Vec::with_capacity(endpoints.len());
     for (engine, recorded) in endpoints.iter().zip(&header.engines) {
         let request = registration(header, recorded, engine, model);
-        client.register(request).await.with_context(|| format!("cannot register {}", engine.name))?;
+        client
+            .register(request)
+            .await
+            .with_context(|| format!("cannot register {}", engine.name))?;
         workers.push(engine.name.clone());
     }
     Ok(workers)
@@ -42,7 +45,10 @@ fn registration(
         engine_version: Some(header.version.to_string()),
         streams: vec![stream],
         groups: groups(header, recorded),
-        offload_chunk: header.offload_chunk().filter(|blocks| *blocks > 1).unwrap_or(0),
+        offload_chunk: header
+            .offload_chunk()
+            .filter(|blocks| *blocks > 1)
+            .unwrap_or(0),
         // A restarted replay has the same workers at other ports.
         replace: true,
         ..v1::RegisterRequest::default()
@@ -58,5 +64,9 @@ fn groups(header: &Header, recorded: &EngineHeader) -> Vec<v1::KvCacheGroup> {
         sliding_window: group.sliding_window.unwrap_or(0),
     };
     let needs_groups = header.lacks_group_kinds();
-    (0..).zip(&recorded.groups).filter(|_| needs_groups).map(group).collect()
+    (0..)
+        .zip(&recorded.groups)
+        .filter(|_| needs_groups)
+        .map(group)
+        .collect()
 }

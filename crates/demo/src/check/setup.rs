@@ -67,7 +67,12 @@ pub(super) struct ClusterVerdict {
 
 impl ClusterVerdict {
     pub(super) fn text(&self) -> String {
-        let Self { nodes, shards, killed, compared } = self;
+        let Self {
+            nodes,
+            shards,
+            killed,
+            compared,
+        } = self;
         format!(
             "{nodes} nodes, {shards} shards. {killed}\n{compared} answers of the other nodes are equal to the first one's; \
              at the end all nodes have equal digests of every shard."
@@ -97,30 +102,47 @@ impl DemoSetup {
         let publisher = Publisher::start(Arc::clone(&case.recording), PublisherOptions::default())?;
         let runtime = Runtime::new().context("cannot start the async runtime")?;
         let (topology, channels) = runtime.block_on(async {
-            let (topology, addresses) =
-                if nodes == 1 { start_single_node(listen).await? } else { start_cluster(nodes).await? };
+            let (topology, addresses) = if nodes == 1 {
+                start_single_node(listen).await?
+            } else {
+                start_cluster(nodes).await?
+            };
             let mut channels = Vec::new();
             for address in addresses {
-                channels.push(Channel::from_shared(format!("http://{address}"))?.connect().await?);
+                channels.push(
+                    Channel::from_shared(format!("http://{address}"))?
+                        .connect()
+                        .await?,
+                );
             }
             let first = channels.first().context("no node")?.clone();
             registration::register(first, case.header(), publisher.endpoints(), MODEL).await?;
             anyhow::Ok((topology, channels))
         })?;
         if !publisher.wait_for_subscribers(SUBSCRIBE_TIMEOUT) {
-            bail!("the node has not subscribed to all engines within {} s", SUBSCRIBE_TIMEOUT.as_secs());
+            bail!(
+                "the node has not subscribed to all engines within {} s",
+                SUBSCRIBE_TIMEOUT.as_secs()
+            );
         }
-        let client = |channel| QueryServiceClient::new(channel).max_decoding_message_size(MAX_ANSWER_BYTES);
-        Ok(Self { publisher, topology, clients: channels.into_iter().map(client).collect(), runtime })
+        let client =
+            |channel| QueryServiceClient::new(channel).max_decoding_message_size(MAX_ANSWER_BYTES);
+        Ok(Self {
+            publisher,
+            topology,
+            clients: channels.into_iter().map(client).collect(),
+            runtime,
+        })
     }
 
     /// Returns the address of the node, or of the first one.
     pub(super) fn address(&self) -> SocketAddr {
         match &self.topology {
             Topology::InProcess(running) => running.local_addr(),
-            Topology::Cluster(run) => {
-                run.processes.address(0).unwrap_or(SocketAddr::from(([127, 0, 0, 1], 0)))
-            }
+            Topology::Cluster(run) => run
+                .processes
+                .address(0)
+                .unwrap_or(SocketAddr::from(([127, 0, 0, 1], 0))),
         }
     }
 
@@ -137,30 +159,56 @@ impl DemoSetup {
 
     /// Plays up to a record. In a cluster, a node is killed halfway through the recording, while events arrive, and
     /// restarted after three quarters.
-    pub(super) fn play_until(&mut self, end: usize, records: usize, bar: &ProgressBar) -> anyhow::Result<()> {
+    pub(super) fn play_until(
+        &mut self,
+        end: usize,
+        records: usize,
+        bar: &ProgressBar,
+    ) -> anyhow::Result<()> {
         let fault_points = [records / 2, records * 3 / 4];
         for point in fault_points.into_iter().filter(|point| *point < end) {
-            let Topology::Cluster(run) = &self.topology else { break };
-            let due =
-                if point == fault_points[0] { run.killed.is_none() } else { run.restarted_at.is_none() };
+            let Topology::Cluster(run) = &self.topology else {
+                break;
+            };
+            let due = if point == fault_points[0] {
+                run.killed.is_none()
+            } else {
+                run.restarted_at.is_none()
+            };
             if due {
-                self.publisher.play_until_with(point, |pos| bar.set_position(pos as u64))?;
+                self.publisher
+                    .play_until_with(point, |pos| bar.set_position(pos as u64))?;
                 self.kill_or_restart(point, point == fault_points[0])?;
             }
         }
-        self.publisher.play_until_with(end, |pos| bar.set_position(pos as u64))?;
+        self.publisher
+            .play_until_with(end, |pos| bar.set_position(pos as u64))?;
         Ok(())
     }
 
     fn kill_or_restart(&mut self, record: usize, kill: bool) -> anyhow::Result<()> {
-        let Topology::Cluster(run) = &mut self.topology else { return Ok(()) };
+        let Topology::Cluster(run) = &mut self.topology else {
+            return Ok(());
+        };
         if kill {
             let status = self.runtime.block_on(run.processes.status(0, false))?;
             // The loss of the node that leads most shards has the largest effect.
-            let led = |id: u64| status.shards.iter().filter(|shard| shard.leader == id).count();
-            let victim = status.nodes.iter().max_by_key(|node| led(node.node_id)).context("no node")?;
+            let led = |id: u64| {
+                status
+                    .shards
+                    .iter()
+                    .filter(|shard| shard.leader == id)
+                    .count()
+            };
+            let victim = status
+                .nodes
+                .iter()
+                .max_by_key(|node| led(node.node_id))
+                .context("no node")?;
             let is_victim = |number: &usize| {
-                run.processes.address(*number).is_some_and(|a| a.to_string() == victim.address)
+                run.processes
+                    .address(*number)
+                    .is_some_and(|a| a.to_string() == victim.address)
             };
             let number = run
                 .processes
@@ -219,14 +267,21 @@ impl DemoSetup {
         let sent = requests.len();
         let request = v1::MatchBatchRequest { requests };
         let client = self.clients.get_mut(number).context("no such node")?;
-        let answer = self.runtime.block_on(client.match_batch(request)).context("MatchBatch call failed")?;
+        let answer = self
+            .runtime
+            .block_on(client.match_batch(request))
+            .context("MatchBatch call failed")?;
         let results = answer.into_inner().results;
         if results.len() != sent {
             bail!("{sent} queries got {} answers", results.len());
         }
         let answered = |result: v1::MatchResult| match (result.response, result.error) {
             (Some(response), _) => Ok(response),
-            (None, Some(error)) => bail!("the node rejected a query: {}: {}", error.field, error.message),
+            (None, Some(error)) => bail!(
+                "the node rejected a query: {}: {}",
+                error.field,
+                error.message
+            ),
             (None, None) => bail!("the node returned neither a response nor an error"),
         };
         results.into_iter().map(answered).collect()
@@ -239,16 +294,24 @@ impl DemoSetup {
             if let Topology::Cluster(run) = &mut self.topology {
                 self.runtime.block_on(run.processes.wait_ready(number))?;
             }
-            self.wait_applied_on(number, expected).with_context(|| format!("node {}", number + 1))?;
+            self.wait_applied_on(number, expected)
+                .with_context(|| format!("node {}", number + 1))?;
         }
         Ok(())
     }
 
-    fn wait_applied_on(&mut self, number: usize, expected: &[ExpectedPosition]) -> anyhow::Result<()> {
+    fn wait_applied_on(
+        &mut self,
+        number: usize,
+        expected: &[ExpectedPosition],
+    ) -> anyhow::Result<()> {
         let (mut before, mut last_progress) = (Vec::new(), Instant::now());
         loop {
             let streams = self.streams(number)?;
-            let Some(behind) = expected.iter().find(|applied| !applied.is_reached(&streams)) else {
+            let Some(behind) = expected
+                .iter()
+                .find(|applied| !applied.is_reached(&streams))
+            else {
                 return Ok(());
             };
             if streams != before {
@@ -262,13 +325,21 @@ impl DemoSetup {
 
     fn streams(&mut self, number: usize) -> anyhow::Result<Vec<(String, v1::Trust)>> {
         let client = self.clients.get_mut(number).context("no such node")?;
-        let listed = self.runtime.block_on(client.list_workers(v1::ListWorkersRequest::default()));
-        let workers = listed.context("ListWorkers call failed")?.into_inner().workers;
+        let listed = self
+            .runtime
+            .block_on(client.list_workers(v1::ListWorkersRequest::default()));
+        let workers = listed
+            .context("ListWorkers call failed")?
+            .into_inner()
+            .workers;
         let trust = |worker: v1::Worker| {
             let streams = worker.streams.into_iter();
             streams.map(move |s| {
                 // The lag grows without any progress, so it is left out of the comparison.
-                let trust = v1::Trust { lag_ms: 0, ..s.trust.unwrap_or_default() };
+                let trust = v1::Trust {
+                    lag_ms: 0,
+                    ..s.trust.unwrap_or_default()
+                };
                 (worker.worker_id.clone(), trust)
             })
         };
@@ -277,42 +348,72 @@ impl DemoSetup {
 
     /// Waits for Ctrl-C.
     pub(super) fn wait_for_ctrl_c(&self) -> anyhow::Result<()> {
-        self.runtime.block_on(tokio::signal::ctrl_c()).context("cannot wait for Ctrl-C")
+        self.runtime
+            .block_on(tokio::signal::ctrl_c())
+            .context("cannot wait for Ctrl-C")
     }
 
     /// Returns the results of a cluster, or `None` for a single node.
     pub(super) fn verdict(&mut self) -> anyhow::Result<Option<ClusterVerdict>> {
-        let Topology::Cluster(run) = &mut self.topology else { return Ok(None) };
+        let Topology::Cluster(run) = &mut self.topology else {
+            return Ok(None);
+        };
         if run.different > 0 {
-            bail!("{} of {} answers differ between nodes", run.different, run.compared);
+            bail!(
+                "{} of {} answers differ between nodes",
+                run.different,
+                run.compared
+            );
         }
         run.shards = self.runtime.block_on(run.processes.wait_equal_digests())?;
         let killed = match (run.killed, run.restarted_at) {
             (Some((node, at)), Some(restarted_at)) => {
-                format!("Node {} was killed at event batch {at} and restarted at {restarted_at}.", node + 1)
+                format!(
+                    "Node {} was killed at event batch {at} and restarted at {restarted_at}.",
+                    node + 1
+                )
             }
             _ => bail!("no node was killed: the recording is too short"),
         };
         let nodes = self.clients.len();
-        Ok(Some(ClusterVerdict { nodes, shards: run.shards, killed, compared: run.compared }))
+        Ok(Some(ClusterVerdict {
+            nodes,
+            shards: run.shards,
+            killed,
+            compared: run.compared,
+        }))
     }
 
     /// Stops the node and the engines.
     pub(super) fn shutdown(self) -> anyhow::Result<()> {
-        let Self { publisher, topology, clients, runtime } = self;
+        let Self {
+            publisher,
+            topology,
+            clients,
+            runtime,
+        } = self;
         // Open connections would delay the node's shutdown.
         drop(clients);
         if let Topology::InProcess(running) = topology {
-            runtime.block_on(running.shutdown()).context("the node did not shut down cleanly")?;
+            runtime
+                .block_on(running.shutdown())
+                .context("the node did not shut down cleanly")?;
         }
         Ok(publisher.stop()?)
     }
 }
 
 async fn start_single_node(listen: SocketAddr) -> anyhow::Result<(Topology, Vec<SocketAddr>)> {
-    let listener = TcpListener::bind(listen).await.with_context(|| format!("cannot listen on {listen}"))?;
-    let config = Config { listen, ..Config::defaults() };
-    let running = App::start(config, listener).await.context("the node cannot start")?;
+    let listener = TcpListener::bind(listen)
+        .await
+        .with_context(|| format!("cannot listen on {listen}"))?;
+    let config = Config {
+        listen,
+        ..Config::defaults()
+    };
+    let running = App::start(config, listener)
+        .await
+        .context("the node cannot start")?;
     let address = running.local_addr();
     Ok((Topology::InProcess(Box::new(running)), vec![address]))
 }
@@ -323,9 +424,18 @@ async fn start_cluster(nodes: u16) -> anyhow::Result<(Topology, Vec<SocketAddr>)
     for number in &numbers {
         processes.wait_ready(*number).await?;
     }
-    let addresses = numbers.iter().filter_map(|number| processes.address(*number)).collect();
-    let run =
-        ClusterRun { processes, killed: None, restarted_at: None, compared: 0, different: 0, shards: 0 };
+    let addresses = numbers
+        .iter()
+        .filter_map(|number| processes.address(*number))
+        .collect();
+    let run = ClusterRun {
+        processes,
+        killed: None,
+        restarted_at: None,
+        compared: 0,
+        different: 0,
+        shards: 0,
+    };
     Ok((Topology::Cluster(Box::new(run)), addresses))
 }
 
@@ -336,8 +446,21 @@ type MatchSummary<'a> = (&'a str, u32, u64, u64, &'a [i32]);
 fn match_summaries(response: &v1::MatchResponse) -> Vec<MatchSummary<'_>> {
     let mut all: Vec<MatchSummary<'_>> = Vec::with_capacity(response.workers.len());
     for worker in &response.workers {
-        let v1::WorkerMatch { worker_id, dp_rank, matched_blocks, matched_tokens, doubts, .. } = worker;
-        all.push((worker_id, *dp_rank, *matched_blocks, *matched_tokens, doubts));
+        let v1::WorkerMatch {
+            worker_id,
+            dp_rank,
+            matched_blocks,
+            matched_tokens,
+            doubts,
+            ..
+        } = worker;
+        all.push((
+            worker_id,
+            *dp_rank,
+            *matched_blocks,
+            *matched_tokens,
+            doubts,
+        ));
     }
     all.sort_unstable();
     all
@@ -345,17 +468,27 @@ fn match_summaries(response: &v1::MatchResponse) -> Vec<MatchSummary<'_>> {
 
 impl ExpectedPosition {
     fn is_reached(&self, streams: &[(String, v1::Trust)]) -> bool {
-        self.find(streams)
-            .is_some_and(|trust| trust.generation >= self.generation && trust.applied_seq == Some(self.seq))
+        self.find(streams).is_some_and(|trust| {
+            trust.generation >= self.generation && trust.applied_seq == Some(self.seq)
+        })
     }
 
     fn find<'a>(&self, streams: &'a [(String, v1::Trust)]) -> Option<&'a v1::Trust> {
-        streams.iter().find(|(worker, _)| *worker == self.worker).map(|(_, trust)| trust)
+        streams
+            .iter()
+            .find(|(worker, _)| *worker == self.worker)
+            .map(|(_, trust)| trust)
     }
 
     fn stuck_message(&self, streams: &[(String, v1::Trust)]) -> String {
-        let Self { worker, generation, seq } = self;
-        let state = self.find(streams).map_or_else(|| "is not registered".to_owned(), describe_position);
+        let Self {
+            worker,
+            generation,
+            seq,
+        } = self;
+        let state = self
+            .find(streams)
+            .map_or_else(|| "is not registered".to_owned(), describe_position);
         format!(
             "worker {worker} is stuck: batch {seq} of generation {generation} was published, it {state}, \
              and there was no progress for {} s",
@@ -365,9 +498,14 @@ impl ExpectedPosition {
 }
 
 fn describe_position(trust: &v1::Trust) -> String {
-    let applied = trust.applied_seq.map_or("nothing".into(), |seq| format!("batch {seq}"));
-    let mut text =
-        format!("has applied {applied} of generation {} and is {}", trust.generation, show::state(trust));
+    let applied = trust
+        .applied_seq
+        .map_or("nothing".into(), |seq| format!("batch {seq}"));
+    let mut text = format!(
+        "has applied {applied} of generation {} and is {}",
+        trust.generation,
+        show::state(trust)
+    );
     if !trust.reason.is_empty() {
         text.push_str(&format!(" ({})", trust.reason));
     }
@@ -381,26 +519,51 @@ mod tests {
     fn streams(generation: u64, applied_seq: Option<u64>) -> Vec<(String, v1::Trust)> {
         vec![(
             "a".into(),
-            v1::Trust { generation, applied_seq, state: v1::TrustState::Live.into(), ..v1::Trust::default() },
+            v1::Trust {
+                generation,
+                applied_seq,
+                state: v1::TrustState::Live.into(),
+                ..v1::Trust::default()
+            },
         )]
     }
 
     #[test]
     fn batch_of_an_earlier_generation_does_not_count() {
-        let wanted = ExpectedPosition { worker: "a".into(), generation: 1, seq: 4 };
+        let wanted = ExpectedPosition {
+            worker: "a".into(),
+            generation: 1,
+            seq: 4,
+        };
         assert!(wanted.is_reached(&streams(1, Some(4))));
         for (generation, applied) in [(0, Some(4)), (1, Some(3)), (1, None)] {
-            assert!(!wanted.is_reached(&streams(generation, applied)), "{generation} {applied:?}");
+            assert!(
+                !wanted.is_reached(&streams(generation, applied)),
+                "{generation} {applied:?}"
+            );
         }
-        let other = ExpectedPosition { worker: "b".into(), ..wanted };
+        let other = ExpectedPosition {
+            worker: "b".into(),
+            ..wanted
+        };
         assert!(!other.is_reached(&streams(1, Some(4))));
     }
 
     #[test]
     fn complaint_names_the_worker_and_its_applied_batch() {
-        let wanted = ExpectedPosition { worker: "a".into(), generation: 1, seq: 4 };
+        let wanted = ExpectedPosition {
+            worker: "a".into(),
+            generation: 1,
+            seq: 4,
+        };
         let text = wanted.stuck_message(&streams(0, Some(7)));
-        assert!(text.contains("worker a is stuck: batch 4 of generation 1 was published"), "{text}");
-        assert!(text.contains("it has applied batch 7 of generation 0 and is live, "), "{text}");
+        assert!(
+            text.contains("worker a is stuck: batch 4 of generation 1 was published"),
+            "{text}"
+        );
+        assert!(
+            text.contains("it has applied batch 7 of generation 0 and is live, "),
+            "{text}"
+        );
     }
 }

@@ -49,8 +49,16 @@ pub(super) fn as_text(
     ));
     lines.extend(verdict.lines.iter().cloned());
     if !checked.tally.by_doubt.is_empty() {
-        lines.push("Answers that differ because the engines' events are ambiguous, by doubt:".to_owned());
-        lines.extend(checked.tally.by_doubt.iter().map(|(name, mismatches)| doubt_text(name, mismatches)));
+        lines.push(
+            "Answers that differ because the engines' events are ambiguous, by doubt:".to_owned(),
+        );
+        lines.extend(
+            checked
+                .tally
+                .by_doubt
+                .iter()
+                .map(|(name, mismatches)| doubt_text(name, mismatches)),
+        );
     }
     lines.push(verdict.summary());
     lines.join("\n")
@@ -70,7 +78,14 @@ fn doubt_text(name: &str, mismatches: &DoubtMismatches) -> String {
 }
 
 fn mismatch_text(compared: &Comparison) -> String {
-    let Comparison { mode, checkpoint, query, worker, engine, node } = compared;
+    let Comparison {
+        mode,
+        checkpoint,
+        query,
+        worker,
+        engine,
+        node,
+    } = compared;
     format!(
         "checkpoint {checkpoint}, query {query}, {worker}: the engine has {engine} tokens cached, the node reports {} \
          ({})",
@@ -98,9 +113,14 @@ fn table(case: &Case, samples: &[SampleQuery]) -> Table {
                 worker.worker_id.clone(),
                 worker.matched_blocks.to_string(),
                 worker.matched_tokens.to_string(),
-                engine_answer(case, sample, worker).map_or_else(|| "-".into(), |tokens| tokens.to_string()),
+                engine_answer(case, sample, worker)
+                    .map_or_else(|| "-".into(), |tokens| tokens.to_string()),
                 worker.trust.as_ref().map_or("-", state).to_owned(),
-                if worker.doubts.is_empty() { "-".into() } else { worker.doubt_names().join(", ") },
+                if worker.doubts.is_empty() {
+                    "-".into()
+                } else {
+                    worker.doubt_names().join(", ")
+                },
             ]);
         }
     }
@@ -113,7 +133,11 @@ fn table(case: &Case, samples: &[SampleQuery]) -> Table {
 }
 
 fn engine_answer(case: &Case, sample: &SampleQuery, worker: &v1::WorkerMatch) -> Option<u64> {
-    let index = case.header().engines.iter().position(|engine| engine.name == worker.worker_id)?;
+    let index = case
+        .header()
+        .engines
+        .iter()
+        .position(|engine| engine.name == worker.worker_id)?;
     Some(sample.query.engines.get(index)?.expected_tokens())
 }
 
@@ -123,7 +147,13 @@ pub(super) fn state(trust: &v1::Trust) -> &'static str {
 }
 
 fn count(count: &Count) -> Value {
-    let Count { answers, too_high, too_low, flagged, wrong } = count;
+    let Count {
+        answers,
+        too_high,
+        too_low,
+        flagged,
+        wrong,
+    } = count;
     json!({"answers": answers, "too_high": too_high, "too_low": too_low, "marked": flagged, "wrong": wrong})
 }
 

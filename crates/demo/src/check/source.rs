@@ -10,8 +10,14 @@ use tempfile::TempDir;
 
 const BUNDLED: &str = "hot-a";
 const BUNDLED_FILES: [(&str, &[u8]); 2] = [
-    ("hot-a.kvrec.gz", include_bytes!("../../cases/hot-a.kvrec.gz")),
-    ("hot-a.truth.jsonl.gz", include_bytes!("../../cases/hot-a.truth.jsonl.gz")),
+    (
+        "hot-a.kvrec.gz",
+        include_bytes!("../../cases/hot-a.kvrec.gz"),
+    ),
+    (
+        "hot-a.truth.jsonl.gz",
+        include_bytes!("../../cases/hot-a.truth.jsonl.gz"),
+    ),
 ];
 
 /// A recording with the engines' own answers.
@@ -38,7 +44,10 @@ impl Case {
 
     fn read(path: &Path) -> anyhow::Result<Self> {
         let recording = Arc::new(Recording::open(path)?);
-        Ok(Self { recording, checkpoints: Box::new(Truth::open(path)?) })
+        Ok(Self {
+            recording,
+            checkpoints: Box::new(Truth::open(path)?),
+        })
     }
 
     /// Reads the whole bundled case, which is small, so that its temporary files can be removed at once.
@@ -50,7 +59,10 @@ impl Case {
         }
         let case = Self::read(&folder.path().join(BUNDLED))?;
         let checkpoints: Vec<_> = case.checkpoints.collect();
-        Ok(Self { recording: case.recording, checkpoints: Box::new(checkpoints.into_iter()) })
+        Ok(Self {
+            recording: case.recording,
+            checkpoints: Box::new(checkpoints.into_iter()),
+        })
     }
 }
 
@@ -58,10 +70,16 @@ impl Case {
 pub fn without_suffix(path: &Path) -> PathBuf {
     let text = path.to_string_lossy();
     let suffixes = [".kvrec.gz", ".truth.jsonl.gz", ".requests.jsonl.gz"];
-    suffixes.iter().find_map(|suffix| text.strip_suffix(suffix)).map_or_else(|| path.into(), PathBuf::from)
+    suffixes
+        .iter()
+        .find_map(|suffix| text.strip_suffix(suffix))
+        .map_or_else(|| path.into(), PathBuf::from)
 }
 
 /// Creates a folder for temporary files, which is removed on drop.
 pub(super) fn temporary_folder() -> anyhow::Result<TempDir> {
-    tempfile::Builder::new().prefix("kvindex-demo-").tempdir().context("cannot create a temporary folder")
+    tempfile::Builder::new()
+        .prefix("kvindex-demo-")
+        .tempdir()
+        .context("cannot create a temporary folder")
 }

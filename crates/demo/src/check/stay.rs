@@ -27,8 +27,17 @@ impl SampleCommands {
         let folder = temporary_folder()?;
         let server = format!("http://{}", setup.address());
         // A prompt with images cannot be queried by its tokens alone.
-        let sample = checked.samples.iter().find(|sample| sample.query.mm.is_empty());
-        let mut commands = Self { server, tokens: None, lora: None, salt: None, _folder: folder };
+        let sample = checked
+            .samples
+            .iter()
+            .find(|sample| sample.query.mm.is_empty());
+        let mut commands = Self {
+            server,
+            tokens: None,
+            lora: None,
+            salt: None,
+            _folder: folder,
+        };
         if let Some(sample) = sample {
             let path = commands._folder.path().join("tokens.json");
             fs::write(&path, serde_json::to_vec(&sample.query.tokens)?)
@@ -43,7 +52,10 @@ impl SampleCommands {
 
     /// Returns the text output.
     pub(super) fn text(&self) -> String {
-        let mut text = format!("The node runs at {} until Ctrl-C. Try in another terminal:\n", self.server);
+        let mut text = format!(
+            "The node runs at {} until Ctrl-C. Try in another terminal:\n",
+            self.server
+        );
         for command in self.commands() {
             text.push_str(&format!("  {command}\n"));
         }
@@ -57,19 +69,28 @@ impl SampleCommands {
 
     fn commands(&self) -> Vec<String> {
         // The whole path, so that the commands work in any folder.
-        let program =
-            std::env::current_exe().map_or_else(|_| "kvindex".into(), |path| path.display().to_string());
-        let program = if program.contains(' ') { format!("\"{program}\"") } else { program };
+        let program = std::env::current_exe()
+            .map_or_else(|_| "kvindex".into(), |path| path.display().to_string());
+        let program = if program.contains(' ') {
+            format!("\"{program}\"")
+        } else {
+            program
+        };
         let server = &self.server;
         let mut commands = vec![format!("{program} workers --server {server}")];
         if let Some(path) = &self.tokens {
-            let mut prompt = format!("--server {server} --model {MODEL} --tokens-file '{}'", path.display());
+            let mut prompt = format!(
+                "--server {server} --model {MODEL} --tokens-file '{}'",
+                path.display()
+            );
             for (flag, value) in [("--lora", &self.lora), ("--salt", &self.salt)] {
                 if let Some(value) = value {
                     prompt.push_str(&format!(" {flag} '{value}'"));
                 }
             }
-            commands.extend(["match", "explain"].map(|command| format!("{program} {command} {prompt}")));
+            commands.extend(
+                ["match", "explain"].map(|command| format!("{program} {command} {prompt}")),
+            );
         }
         commands
     }

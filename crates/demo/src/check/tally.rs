@@ -81,7 +81,12 @@ impl Tally {
             return;
         }
         let mut explained = false;
-        for doubt in compared.node.doubts.iter().filter(|doubt| doubts::explains(doubt, node > engine)) {
+        for doubt in compared
+            .node
+            .doubts
+            .iter()
+            .filter(|doubt| doubts::explains(doubt, node > engine))
+        {
             explained = true;
             let mismatches = self.by_doubt.entry(doubt.clone()).or_default();
             mismatches.answers += 1;
@@ -120,15 +125,46 @@ mod tests {
             (48, 64, low),
             (32, 0, low),
         ] {
-            let node = NodeAnswer { tokens, doubts: doubt.map(String::from).into_iter().collect() };
+            let node = NodeAnswer {
+                tokens,
+                doubts: doubt.map(String::from).into_iter().collect(),
+            };
             let (checkpoint, worker) = ("0".into(), "w".into());
-            tally.count(Comparison { mode: QueryMode::Hashes, checkpoint, query: 0, worker, engine, node });
+            tally.count(Comparison {
+                mode: QueryMode::Hashes,
+                checkpoint,
+                query: 0,
+                worker,
+                engine,
+                node,
+            });
         }
-        let count = Count { answers: 7, too_high: 2, too_low: 3, flagged: 5, wrong: 2 };
-        assert_eq!((tally.of(QueryMode::Hashes), tally.of(QueryMode::Tokens)), (count, Count::default()));
-        let wrong: Vec<_> = tally.wrong.iter().map(|c| (c.engine, c.node.tokens)).collect();
+        let count = Count {
+            answers: 7,
+            too_high: 2,
+            too_low: 3,
+            flagged: 5,
+            wrong: 2,
+        };
+        assert_eq!(
+            (tally.of(QueryMode::Hashes), tally.of(QueryMode::Tokens)),
+            (count, Count::default())
+        );
+        let wrong: Vec<_> = tally
+            .wrong
+            .iter()
+            .map(|c| (c.engine, c.node.tokens))
+            .collect();
         assert_eq!(wrong, [(32, 16), (48, 64)]);
-        let of = |name: &str| (tally.by_doubt[name].answers, tally.by_doubt[name].first[0].node.tokens);
-        assert_eq!((of("hidden_identity"), of("unplaced_blocks")), ((1, 32), (2, 0)));
+        let of = |name: &str| {
+            (
+                tally.by_doubt[name].answers,
+                tally.by_doubt[name].first[0].node.tokens,
+            )
+        };
+        assert_eq!(
+            (of("hidden_identity"), of("unplaced_blocks")),
+            ((1, 32), (2, 0))
+        );
     }
 }

@@ -45,20 +45,32 @@ impl Verdict {
         let (name, answers, differ) = (mode.name(), count.answers, count.mismatches());
         match (mode, answers) {
             (QueryMode::Host, 0) => return,
-            (_, 0) => return self.lines.push(format!("{name}: skipped, the recording has no such queries")),
+            (_, 0) => {
+                return self.lines.push(format!(
+                    "{name}: skipped, the recording has no such queries"
+                ));
+            }
             _ => {}
         }
         self.answers += answers;
         self.wrong += count.wrong;
         self.undecidable += differ - count.wrong;
         self.excess += allowed.map_or(0, |allowed| differ.saturating_sub(allowed));
-        let Count { too_high, too_low, wrong, flagged, .. } = count;
+        let Count {
+            too_high,
+            too_low,
+            wrong,
+            flagged,
+            ..
+        } = count;
         let flagged = match flagged {
             0 => String::new(),
             flagged => format!("; {flagged} answers are flagged as uncertain"),
         };
         if differ == 0 {
-            return self.lines.push(format!("{name}: all {answers} answers equal the engines' own{flagged}"));
+            return self.lines.push(format!(
+                "{name}: all {answers} answers equal the engines' own{flagged}"
+            ));
         }
         let reference = match allowed {
             Some(allowed) => format!("the reference model has {allowed}"),
@@ -110,17 +122,39 @@ mod tests {
     fn tally(mode: QueryMode, answers: &[(u64, u64, bool)]) -> Tally {
         let mut tally = Tally::default();
         for &(engine, tokens, flagged) in answers {
-            let node = NodeAnswer { tokens, doubts: if flagged { vec!["a".into()] } else { Vec::new() } };
+            let node = NodeAnswer {
+                tokens,
+                doubts: if flagged {
+                    vec!["a".into()]
+                } else {
+                    Vec::new()
+                },
+            };
             let (checkpoint, worker) = ("0".into(), "w".into());
-            tally.count(Comparison { mode, checkpoint, query: 0, worker, engine, node });
+            tally.count(Comparison {
+                mode,
+                checkpoint,
+                query: 0,
+                worker,
+                engine,
+                node,
+            });
         }
         tally
     }
 
     fn bar(mismatches: u64, host_mismatches: u64) -> Option<Baseline> {
-        let line =
-            Some(BaselineCounts { answers: 3, mismatches, host_mismatches, ..BaselineCounts::default() });
-        Some(Baseline { by_hash: line, by_tokens: line, clearing_all: None })
+        let line = Some(BaselineCounts {
+            answers: 3,
+            mismatches,
+            host_mismatches,
+            ..BaselineCounts::default()
+        });
+        Some(Baseline {
+            by_hash: line,
+            by_tokens: line,
+            clearing_all: None,
+        })
     }
 
     #[test]
@@ -139,7 +173,10 @@ mod tests {
 
     #[test]
     fn flagged_differences_are_allowed_up_to_the_bar() {
-        let tally = tally(QueryMode::Tokens, &[(16, 32, true), (32, 16, true), (0, 0, false)]);
+        let tally = tally(
+            QueryMode::Tokens,
+            &[(16, 32, true), (32, 16, true), (0, 0, false)],
+        );
         for baseline in [None, bar(2, 0)] {
             let within = Verdict::of(&tally, baseline);
             assert!(within.is_good());
@@ -160,8 +197,14 @@ mod tests {
         let tally = tally(QueryMode::Hashes, &[(16, 32, true), (32, 16, false)]);
         let verdict = Verdict::of(&tally, bar(2, 0));
         assert!(!verdict.is_good());
-        assert_eq!(verdict.summary(), "0 of 2 equal, 1 wrong, 1 flagged as uncertain");
-        assert!(verdict.lines[1].contains("1 of them not flagged"), "{verdict:?}");
+        assert_eq!(
+            verdict.summary(),
+            "0 of 2 equal, 1 wrong, 1 flagged as uncertain"
+        );
+        assert!(
+            verdict.lines[1].contains("1 of them not flagged"),
+            "{verdict:?}"
+        );
     }
 
     #[test]

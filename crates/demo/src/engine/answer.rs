@@ -50,18 +50,31 @@ impl Completion {
     }
 
     pub(super) async fn into_json(self) -> Response {
-        tokio::time::sleep(self.step.saturating_mul(u32::try_from(self.tokens).unwrap_or(u32::MAX))).await;
+        tokio::time::sleep(
+            self.step
+                .saturating_mul(u32::try_from(self.tokens).unwrap_or(u32::MAX)),
+        )
+        .await;
         let text: String = (0..self.tokens).map(word).collect();
         let (object, choice) = if self.is_chat {
             let message = json!({"role": "assistant", "content": text});
-            ("chat.completion", json!({"index": 0, "message": message, "finish_reason": "length"}))
+            (
+                "chat.completion",
+                json!({"index": 0, "message": message, "finish_reason": "length"}),
+            )
         } else {
-            ("text_completion", json!({"index": 0, "text": text, "finish_reason": "length"}))
+            (
+                "text_completion",
+                json!({"index": 0, "text": text, "finish_reason": "length"}),
+            )
         };
         let mut answer = self.envelope(object, &json!([choice]));
         if let Some(fields) = answer.as_object_mut() {
             fields.insert("usage".into(), self.usage());
-            fields.insert("kv_transfer_params".into(), self.transfer.unwrap_or(Value::Null));
+            fields.insert(
+                "kv_transfer_params".into(),
+                self.transfer.unwrap_or(Value::Null),
+            );
         }
         Json(answer).into_response()
     }
@@ -77,7 +90,8 @@ impl Completion {
                     let choice = json!([{"index": 0, "delta": delta, "finish_reason": finish}]);
                     self.envelope("chat.completion.chunk", &choice)
                 } else {
-                    let choice = json!([{"index": 0, "text": word(number), "finish_reason": finish}]);
+                    let choice =
+                        json!([{"index": 0, "text": word(number), "finish_reason": finish}]);
                     self.envelope("text_completion", &choice)
                 }
             }
@@ -98,8 +112,15 @@ impl Completion {
         let chunks = futures_util::stream::unfold((self, 0), |(answer, number)| async move {
             tokio::time::sleep(answer.step).await;
             let chunk = answer.chunk(number)?;
-            Some((Ok::<_, Infallible>(Bytes::from(chunk)), (answer, number + 1)))
+            Some((
+                Ok::<_, Infallible>(Bytes::from(chunk)),
+                (answer, number + 1),
+            ))
         });
-        ([(header::CONTENT_TYPE, "text/event-stream")], Body::from_stream(chunks)).into_response()
+        (
+            [(header::CONTENT_TYPE, "text/event-stream")],
+            Body::from_stream(chunks),
+        )
+            .into_response()
     }
 }

@@ -55,7 +55,10 @@ pub struct EventEndpoints {
 impl Default for EventEndpoints {
     fn default() -> Self {
         let any_port = "tcp://127.0.0.1:*";
-        Self { endpoint: any_port.into(), replay_endpoint: any_port.into() }
+        Self {
+            endpoint: any_port.into(),
+            replay_endpoint: any_port.into(),
+        }
     }
 }
 
@@ -75,10 +78,24 @@ impl Events {
         let endpoint = bind(&publish, &endpoints.endpoint)?;
         let replay_endpoint = bind(&replay, &endpoints.replay_endpoint)?;
         let (sender, batches) = sync_channel(QUEUE_LEN);
-        let thread = std::thread::Builder::new().name("kv-events".into()).spawn(move || {
-            EventSockets { publish, replay, rank, replay_buffer: VecDeque::new(), seq: 0 }.run(&batches);
-        })?;
-        Ok(Self { endpoint, replay_endpoint, sender: Some(sender), thread: Some(thread) })
+        let thread = std::thread::Builder::new()
+            .name("kv-events".into())
+            .spawn(move || {
+                EventSockets {
+                    publish,
+                    replay,
+                    rank,
+                    replay_buffer: VecDeque::new(),
+                    seq: 0,
+                }
+                .run(&batches);
+            })?;
+        Ok(Self {
+            endpoint,
+            replay_endpoint,
+            sender: Some(sender),
+            thread: Some(thread),
+        })
     }
 
     pub(super) fn endpoint(&self) -> &str {
@@ -138,14 +155,19 @@ impl EventSockets {
     }
 
     fn send(&mut self, events: Vec<Event>) {
-        let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-        let Ok(payload) = rmp_serde::to_vec_named(&Batch(now.as_secs_f64(), events, self.rank)) else {
+        let now = SystemTime::now()
+            .duration_since(SystemTime::UNIX_EPOCH)
+            .unwrap_or_default();
+        let Ok(payload) = rmp_serde::to_vec_named(&Batch(now.as_secs_f64(), events, self.rank))
+        else {
             return;
         };
         let seq = self.seq;
         self.seq += 1;
         // A slow subscriber loses the batch and requests a replay.
-        let _ = self.publish.send_multipart([&b""[..], &seq.to_be_bytes(), &payload], zmq::DONTWAIT);
+        let _ = self
+            .publish
+            .send_multipart([&b""[..], &seq.to_be_bytes(), &payload], zmq::DONTWAIT);
         self.replay_buffer.push_back((seq, payload));
         if self.replay_buffer.len() > REPLAY_BUFFER_LEN {
             self.replay_buffer.pop_front();
@@ -154,12 +176,16 @@ impl EventSockets {
 
     fn serve_replay(&self, request: &[Vec<u8>]) {
         let [peer, _, start] = request else { return };
-        let Ok(start) = <[u8; 8]>::try_from(start.as_slice()) else { return };
+        let Ok(start) = <[u8; 8]>::try_from(start.as_slice()) else {
+            return;
+        };
         let start = u64::from_be_bytes(start);
         for (seq, payload) in self.replay_buffer.iter().filter(|(seq, _)| *seq >= start) {
             let frames = [&peer[..], b"", b"", &seq.to_be_bytes(), payload];
             let _ = self.replay.send_multipart(frames, zmq::DONTWAIT);
         }
-        let _ = self.replay.send_multipart([&peer[..], b"", b"", &END_SEQ, b""], zmq::DONTWAIT);
+        let _ = self
+            .replay
+            .send_multipart([&peer[..], b"", b"", &END_SEQ, b""], zmq::DONTWAIT);
     }
 }

@@ -33,9 +33,21 @@ struct EngineState {
     requests: AtomicU64,
 }
 
-pub(super) fn routes(options: EngineOptions, events: &[Arc<Events>], address: SocketAddr) -> Router {
-    let ranks = events.iter().map(|events| Rank::start(&options, Arc::clone(events))).collect();
-    let engine = EngineState { options, ranks, address, requests: AtomicU64::new(0) };
+pub(super) fn routes(
+    options: EngineOptions,
+    events: &[Arc<Events>],
+    address: SocketAddr,
+) -> Router {
+    let ranks = events
+        .iter()
+        .map(|events| Rank::start(&options, Arc::clone(events)))
+        .collect();
+    let engine = EngineState {
+        options,
+        ranks,
+        address,
+        requests: AtomicU64::new(0),
+    };
     Router::new()
         .route("/tokenize", post(tokenize))
         .route("/v1/models", get(models))
@@ -51,11 +63,17 @@ fn bad_request(message: &str) -> Response {
 
 /// Returns one token per byte. Chat messages are joined with role markers, like a chat template does.
 fn tokens_of(request: &Value) -> Option<Vec<u32>> {
-    let of_text =
-        |text: &str| text.bytes().map(|byte| u32::from(byte) + BYTE_TOKEN_OFFSET).collect::<Vec<u32>>();
+    let of_text = |text: &str| {
+        text.bytes()
+            .map(|byte| u32::from(byte) + BYTE_TOKEN_OFFSET)
+            .collect::<Vec<u32>>()
+    };
     match (request.get("prompt"), request.get("messages")) {
         (Some(Value::String(text)), _) => Some(of_text(text)),
-        (Some(Value::Array(ids)), _) => ids.iter().map(|id| u32::try_from(id.as_u64()?).ok()).collect(),
+        (Some(Value::Array(ids)), _) => ids
+            .iter()
+            .map(|id| u32::try_from(id.as_u64()?).ok())
+            .collect(),
         (None, Some(Value::Array(messages))) => {
             let mut text = String::new();
             for message in messages {
@@ -74,8 +92,11 @@ async fn models(State(engine): State<Arc<EngineState>>) -> Json<Value> {
 }
 
 async fn tokenize(Json(request): Json<Value>) -> Response {
-    let Some(tokens) = tokens_of(&request) else { return bad_request("prompt or messages is required") };
-    Json(json!({"count": tokens.len(), "max_model_len": 1_048_576, "tokens": tokens})).into_response()
+    let Some(tokens) = tokens_of(&request) else {
+        return bad_request("prompt or messages is required");
+    };
+    Json(json!({"count": tokens.len(), "max_model_len": 1_048_576, "tokens": tokens}))
+        .into_response()
 }
 
 async fn complete(
@@ -89,21 +110,46 @@ async fn complete(
         "completions" => false,
         _ => return StatusCode::NOT_FOUND.into_response(),
     };
-    let model = request.get("model").and_then(Value::as_str).unwrap_or_default();
+    let model = request
+        .get("model")
+        .and_then(Value::as_str)
+        .unwrap_or_default();
     if model != engine.options.model {
-        return (StatusCode::NOT_FOUND, Json(json!({"error": {"message": "no such model"}}))).into_response();
+        return (
+            StatusCode::NOT_FOUND,
+            Json(json!({"error": {"message": "no such model"}})),
+        )
+            .into_response();
     }
-    let Some(tokens) = tokens_of(&request) else { return bad_request("prompt or messages is required") };
-    let transfer =
-        |field: &str| request.get("kv_transfer_params").and_then(|params| params.get(field)).cloned();
-    let transfer_flag = |field: &str| transfer(field).and_then(|value| value.as_bool()).unwrap_or(false);
+    let Some(tokens) = tokens_of(&request) else {
+        return bad_request("prompt or messages is required");
+    };
+    let transfer = |field: &str| {
+        request
+            .get("kv_transfer_params")
+            .and_then(|params| params.get(field))
+            .cloned()
+    };
+    let transfer_flag = |field: &str| {
+        transfer(field)
+            .and_then(|value| value.as_bool())
+            .unwrap_or(false)
+    };
     let number = engine.requests.fetch_add(1, Ordering::Relaxed);
     let Some(rank) = engine.rank_of(&headers, number) else {
         return bad_request("x-data-parallel-rank: must be one of this engine's ranks");
     };
-    let (prompt, limit) = (tokens.len(), engine.options.blocks.saturating_mul(engine.options.block_size));
+    let (prompt, limit) = (
+        tokens.len(),
+        engine
+            .options
+            .blocks
+            .saturating_mul(engine.options.block_size),
+    );
     if prompt > limit {
-        return bad_request(&format!("the prompt has {prompt} tokens, and the cache holds {limit}"));
+        return bad_request(&format!(
+            "the prompt has {prompt} tokens, and the cache holds {limit}"
+        ));
     }
     let job = Job {
         number: number as usize,
@@ -114,9 +160,13 @@ async fn complete(
     let Some(cached) = rank.compute(job, tokens).await else {
         return StatusCode::INTERNAL_SERVER_ERROR.into_response();
     };
-    let usage = Usage { prompt, cached: cached as usize };
-    let length =
-        ["max_completion_tokens", "max_tokens"].iter().find_map(|field| request.get(*field)?.as_u64());
+    let usage = Usage {
+        prompt,
+        cached: cached as usize,
+    };
+    let length = ["max_completion_tokens", "max_tokens"]
+        .iter()
+        .find_map(|field| request.get(*field)?.as_u64());
     let answer = Completion {
         id: format!("{}-{number}", engine.address),
         model: model.to_owned(),

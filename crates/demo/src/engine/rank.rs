@@ -37,19 +37,44 @@ impl Rank {
         let (block_size, (prompts, received)) = (options.block_size.max(1), mpsc::channel(1));
         // The response paces its own tokens, so that it ends when its client leaves.
         let model = EngineModel::new(options.blocks, block_size as u64, false, options.slowness);
-        tokio::spawn(RankTask { block_size, model, events, open: HashMap::new() }.run(received));
-        Self { block_size, prompts }
+        tokio::spawn(
+            RankTask {
+                block_size,
+                model,
+                events,
+                open: HashMap::new(),
+            }
+            .run(received),
+        );
+        Self {
+            block_size,
+            prompts,
+        }
     }
 
     /// Computes `tokens` as the prompt of `job`. Returns the number of those that were cached.
     pub(super) async fn compute(&self, job: Job, tokens: Vec<u32>) -> Option<u64> {
         let blocks = tokens.chunks_exact(self.block_size).scan(0, |hash, block| {
-            *hash = xxh3_64_with_seed(&Vec::from_iter(block.iter().flat_map(|id| id.to_le_bytes())), *hash);
+            *hash = xxh3_64_with_seed(
+                &Vec::from_iter(block.iter().flat_map(|id| id.to_le_bytes())),
+                *hash,
+            );
             Some(*hash)
         });
-        let job = Job { tokens: tokens.len() as u64, blocks: blocks.collect(), ..job };
+        let job = Job {
+            tokens: tokens.len() as u64,
+            blocks: blocks.collect(),
+            ..job
+        };
         let (cached_tokens, computed) = oneshot::channel();
-        self.prompts.send(OpenPrompt { job, tokens, cached_tokens }).await.ok()?;
+        self.prompts
+            .send(OpenPrompt {
+                job,
+                tokens,
+                cached_tokens,
+            })
+            .await
+            .ok()?;
         computed.await.ok()
     }
 }
@@ -58,7 +83,8 @@ impl RankTask {
     async fn run(mut self, mut prompts: mpsc::Receiver<OpenPrompt>) {
         let started = Instant::now();
         loop {
-            let step_end = Duration::try_from_secs_f64(self.model.next_time()).unwrap_or(Duration::MAX);
+            let step_end =
+                Duration::try_from_secs_f64(self.model.next_time()).unwrap_or(Duration::MAX);
             tokio::select! {
                 biased;
                 () = sleep(step_end.saturating_sub(started.elapsed())) => self.end_step(),
@@ -77,7 +103,10 @@ impl RankTask {
             match event {
                 EngineEvent::Stored { blocks, parent } => batch.push(self.stored(blocks, parent)),
                 EngineEvent::Removed(block_hashes) => {
-                    batch.push(Event::BlockRemoved { block_hashes, medium: DEVICE });
+                    batch.push(Event::BlockRemoved {
+                        block_hashes,
+                        medium: DEVICE,
+                    });
                 }
                 EngineEvent::FirstToken { request, saved } => {
                     if let Some(prompt) = self.open.remove(&request) {
@@ -93,8 +122,15 @@ impl RankTask {
 
     fn stored(&self, blocks: Vec<u64>, parent: Option<u64>) -> Event {
         let token_ids = self.open.values().find_map(|prompt| {
-            let end = 1 + prompt.job.blocks.iter().position(|block| Some(block) == blocks.last())?;
-            Some(prompt.tokens[(end - blocks.len()) * self.block_size..end * self.block_size].to_vec())
+            let end = 1 + prompt
+                .job
+                .blocks
+                .iter()
+                .position(|block| Some(block) == blocks.last())?;
+            Some(
+                prompt.tokens[(end - blocks.len()) * self.block_size..end * self.block_size]
+                    .to_vec(),
+            )
         });
         Event::BlockStored {
             block_hashes: blocks,

@@ -30,7 +30,10 @@ impl BlockCache {
     /// Creates an empty cache for `capacity` blocks.
     #[must_use]
     pub fn new(capacity: usize) -> Self {
-        Self { capacity, ..Self::default() }
+        Self {
+            capacity,
+            ..Self::default()
+        }
     }
 
     /// Returns the number of leading blocks of a prompt that are cached. O(log blocks).
@@ -42,7 +45,9 @@ impl BlockCache {
     /// Caches a prompt at once, if it fits. Returns the evicted blocks in order.
     pub fn touch(&mut self, blocks: &[u64]) -> Vec<u64> {
         let stored = self.prefix(blocks);
-        let Some(evicted) = self.reserve(blocks, blocks.len()) else { return Vec::new() };
+        let Some(evicted) = self.reserve(blocks, blocks.len()) else {
+            return Vec::new();
+        };
         self.store(blocks, stored);
         self.release(blocks, blocks.len());
         evicted
@@ -56,7 +61,8 @@ impl BlockCache {
     /// order, or `None` without any change if there is not enough space.
     pub(super) fn reserve(&mut self, blocks: &[u64], all: usize) -> Option<Vec<u64>> {
         let cached = &blocks[..self.prefix(blocks)];
-        let shared = cached.partition_point(|block| matches!(self.entries[block], BlockState::Used(_)));
+        let shared =
+            cached.partition_point(|block| matches!(self.entries[block], BlockState::Used(_)));
         if self.used + all - shared > self.capacity {
             return None;
         }
@@ -97,7 +103,11 @@ impl BlockCache {
         self.used -= all - blocks.len();
         self.releases += 1;
         for block in blocks.iter().rev() {
-            match self.entries.get_mut(block).expect("a block in use is not evicted") {
+            match self
+                .entries
+                .get_mut(block)
+                .expect("a block in use is not evicted")
+            {
                 BlockState::Used(users @ 2..) => *users -= 1,
                 last => {
                     *last = BlockState::Idle(self.releases);
@@ -108,8 +118,9 @@ impl BlockCache {
         }
         // Without evictions, nothing else removes the skipped ones.
         if self.released.len() / 4 > self.entries.len() {
-            self.released
-                .retain(|(block, release)| self.entries.get(block) == Some(&BlockState::Idle(*release)));
+            self.released.retain(|(block, release)| {
+                self.entries.get(block) == Some(&BlockState::Idle(*release))
+            });
         }
     }
 }
@@ -133,10 +144,17 @@ mod tests {
         }
 
         fn take(&mut self, blocks: &[u64], all: usize) -> Option<Vec<u64>> {
-            let held: Vec<u64> = blocks.iter().copied().take_while(|b| self.at(*b).is_some()).collect();
+            let held: Vec<u64> = blocks
+                .iter()
+                .copied()
+                .take_while(|b| self.at(*b).is_some())
+                .collect();
             let needed = all - held.len();
-            let lasting =
-                self.blocks.iter().filter(|(name, users)| *users > 0 || held.contains(name)).count();
+            let lasting = self
+                .blocks
+                .iter()
+                .filter(|(name, users)| *users > 0 || held.contains(name))
+                .count();
             if lasting + self.nameless + needed > self.capacity {
                 return None;
             }
@@ -146,7 +164,11 @@ mod tests {
             }
             let mut gone = Vec::new();
             while self.blocks.len() + self.nameless + needed > self.capacity {
-                let first = self.blocks.iter().position(|(_, users)| *users == 0).unwrap();
+                let first = self
+                    .blocks
+                    .iter()
+                    .position(|(_, users)| *users == 0)
+                    .unwrap();
                 gone.push(self.blocks.remove(first).0);
             }
             self.nameless += needed;
@@ -177,15 +199,20 @@ mod tests {
             let mut random = fastrand::Rng::with_seed(seed);
             let mut draw = |below: u64| random.u64(..below);
             let mut cache = BlockCache::new(24);
-            let mut naive = Naive { capacity: 24, blocks: Vec::new(), nameless: 0 };
+            let mut naive = Naive {
+                capacity: 24,
+                blocks: Vec::new(),
+                nameless: 0,
+            };
             let mut running: Vec<(Vec<u64>, usize)> = Vec::new();
             let (mut taken_times, mut evictions, mut refusals) = (0, 0, 0);
             for _ in 0..400 {
                 if draw(3) > 0 {
                     // Chains with common beginnings: a block's hash encodes its position and branch.
                     let (branch, length) = (draw(4), 1 + draw(9));
-                    let blocks: Vec<u64> =
-                        (0..length).map(|at| if at < 2 { at } else { at * 10 + branch }).collect();
+                    let blocks: Vec<u64> = (0..length)
+                        .map(|at| if at < 2 { at } else { at * 10 + branch })
+                        .collect();
                     let all = blocks.len() + draw(4) as usize;
                     let held = cache.prefix(&blocks);
                     let (ours, theirs) = (cache.reserve(&blocks, all), naive.take(&blocks, all));
@@ -203,7 +230,11 @@ mod tests {
                     cache.release(&blocks, all);
                     naive.release(&blocks, all);
                 }
-                assert_eq!(cache.used + cache.idle, naive.blocks.len() + naive.nameless, "seed {seed}");
+                assert_eq!(
+                    cache.used + cache.idle,
+                    naive.blocks.len() + naive.nameless,
+                    "seed {seed}"
+                );
                 assert!(cache.used + cache.idle <= 24, "seed {seed}");
             }
             assert!(

@@ -157,7 +157,8 @@ impl EngineModel {
         self.waiting.push_back(request);
         match &mut self.current {
             Some(steps) => {
-                steps.count = (((now - steps.start) / steps.each_s).ceil() as u64).clamp(1, steps.count);
+                steps.count =
+                    (((now - steps.start) / steps.each_s).ceil() as u64).clamp(1, steps.count);
             }
             None => self.begin_steps(now),
         }
@@ -165,25 +166,44 @@ impl EngineModel {
 
     /// Returns the time for [`end_steps`](Self::end_steps); infinite if the engine is idle.
     pub fn next_time(&self) -> f64 {
-        self.current.map_or(f64::INFINITY, |steps| steps.start + steps.count as f64 * steps.each_s)
+        self.current.map_or(f64::INFINITY, |steps| {
+            steps.start + steps.count as f64 * steps.each_s
+        })
     }
 
     /// Ends the current steps, begins the next ones, and returns what has happened.
     pub fn end_steps(&mut self) -> Vec<EngineEvent> {
-        let (now, count) = (self.next_time(), self.current.map_or(0, |steps| steps.count));
+        let (now, count) = (
+            self.next_time(),
+            self.current.map_or(0, |steps| steps.count),
+        );
         self.steps_done += count;
         self.context_tokens += count * self.answers.len() as u64;
-        while let Some(answer) = self.answers.first_entry().filter(|first| first.key().0 <= self.steps_done) {
+        while let Some(answer) = self
+            .answers
+            .first_entry()
+            .filter(|first| first.key().0 <= self.steps_done)
+        {
             let request = answer.remove();
             self.context_tokens -= request.tokens + request.output - 1;
             self.release(&request);
         }
-        let computed = self.prefills.iter().take_while(|it| it.computed == it.request.tokens).count();
+        let computed = self
+            .prefills
+            .iter()
+            .take_while(|it| it.computed == it.request.tokens)
+            .count();
         for Prefill { request, saved, .. } in Vec::from_iter(self.prefills.drain(..computed)) {
-            self.events.push(EngineEvent::FirstToken { request: request.number, saved });
+            self.events.push(EngineEvent::FirstToken {
+                request: request.number,
+                saved,
+            });
             if self.decodes && request.output > 1 {
                 self.context_tokens += request.tokens;
-                self.answers.insert((self.steps_done + request.output - 1, request.number), request);
+                self.answers.insert(
+                    (self.steps_done + request.output - 1, request.number),
+                    request,
+                );
             } else {
                 self.release(&request);
             }
@@ -200,18 +220,34 @@ impl EngineModel {
             seconds += self.compute_chunk(prompts, &mut budget);
             prompts += 1;
         }
-        let until_answer_ends = self.answers.keys().next().map(|(last_step, _)| last_step - self.steps_done);
-        let count = if prompts > 0 { Some(1) } else { until_answer_ends };
+        let until_answer_ends = self
+            .answers
+            .keys()
+            .next()
+            .map(|(last_step, _)| last_step - self.steps_done);
+        let count = if prompts > 0 {
+            Some(1)
+        } else {
+            until_answer_ends
+        };
         self.current = count.map(|count| {
             let mean_context = self.context_tokens + answers * (count - 1) / 2;
             seconds += TOKEN_S * answers as f64 + CONTEXT_S * mean_context as f64;
-            Steps { start: now, count, each_s: seconds * self.slowness }
+            Steps {
+                start: now,
+                count,
+                each_s: seconds * self.slowness,
+            }
         });
     }
 
     /// Starts the first waiting request. Returns false if there is none, or no memory for it.
     fn admit(&mut self) -> bool {
-        let Some(request) = self.waiting.front().filter(|_| self.running() < MAX_RUNNING) else {
+        let Some(request) = self
+            .waiting
+            .front()
+            .filter(|_| self.running() < MAX_RUNNING)
+        else {
             return false;
         };
         let stored_blocks = self.cache.prefix(&request.blocks);
@@ -222,26 +258,45 @@ impl EngineModel {
             self.events.push(EngineEvent::Removed(evicted));
         }
         if request.reports_hit && stored_blocks > 0 {
-            self.events
-                .push(EngineEvent::Stored { blocks: request.blocks[..stored_blocks].to_vec(), parent: None });
+            self.events.push(EngineEvent::Stored {
+                blocks: request.blocks[..stored_blocks].to_vec(),
+                parent: None,
+            });
         }
         let saved = saved_tokens(request.tokens, stored_blocks, self.block_tokens);
-        let started = |request| Prefill { request, saved, computed: saved, stored_blocks };
+        let started = |request| Prefill {
+            request,
+            saved,
+            computed: saved,
+            stored_blocks,
+        };
         self.prefills.extend(self.waiting.pop_front().map(started));
         true
     }
 
     /// Computes as much of a prompt as the budget allows. Returns the seconds for that.
     fn compute_chunk(&mut self, position: usize, budget: &mut u64) -> f64 {
-        let Prefill { request, computed, stored_blocks, .. } = &mut self.prefills[position];
+        let Prefill {
+            request,
+            computed,
+            stored_blocks,
+            ..
+        } = &mut self.prefills[position];
         let before = std::mem::replace(computed, request.tokens.min(*computed + *budget));
         *budget -= *computed - before;
         let blocks = &request.blocks[..(*computed / self.block_tokens) as usize];
         if self.cache.store(blocks, *stored_blocks) > 0 {
             let (known, new) = blocks.split_at(std::mem::replace(stored_blocks, blocks.len()));
-            self.events.push(EngineEvent::Stored { blocks: new.to_vec(), parent: known.last().copied() });
+            self.events.push(EngineEvent::Stored {
+                blocks: new.to_vec(),
+                parent: known.last().copied(),
+            });
         }
-        if request.is_transferred { 0.0 } else { prefill_s(*computed) - prefill_s(before) }
+        if request.is_transferred {
+            0.0
+        } else {
+            prefill_s(*computed) - prefill_s(before)
+        }
     }
 
     fn blocks_of(&self, request: &Job) -> usize {

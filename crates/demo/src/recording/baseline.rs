@@ -37,7 +37,9 @@ impl Baseline {
     pub fn of(case: &str) -> Option<Self> {
         let find = |by: &str, clear: Option<&str>| {
             let mut entries = VERIFICATION.lines().filter_map(parse);
-            entries.find(|e| e.case == case && e.by == by && e.clear == clear).map(|e| e.line)
+            entries
+                .find(|e| e.case == case && e.by == by && e.clear == clear)
+                .map(|e| e.line)
         };
         let baseline = Self {
             by_hash: find("hash", None),
@@ -59,8 +61,10 @@ struct Entry<'a> {
 /// Parses a `mode=count` line; `None` for any other line.
 fn parse(line: &str) -> Option<Entry<'_>> {
     let case = line.split_whitespace().next()?;
-    let value =
-        |key: &str| line.split_whitespace().find_map(|word| word.strip_prefix(key)?.strip_prefix('='));
+    let value = |key: &str| {
+        line.split_whitespace()
+            .find_map(|word| word.strip_prefix(key)?.strip_prefix('='))
+    };
     if case.starts_with('#') || value("mode") != Some("count") || value("not_checked").is_some() {
         return None;
     }
@@ -85,7 +89,12 @@ fn parse(line: &str) -> Option<Entry<'_>> {
         too_low,
         host_mismatches: host,
     };
-    Some(Entry { case, by: value("by")?, clear: value("clear"), line: numbers })
+    Some(Entry {
+        case,
+        by: value("by")?,
+        clear: value("clear"),
+        line: numbers,
+    })
 }
 
 #[cfg(test)]
@@ -105,32 +114,57 @@ mod tests {
     #[test]
     fn results_of_known_cases_are_found() {
         let baseline = |case| Baseline::of(case).map(|b| (b.by_hash, b.by_tokens));
-        assert_eq!(baseline("basic"), Some((line(1940, 0, 0), line(1940, 2, 0))));
-        assert_eq!(baseline("basic-v0.11.0"), Some((line(1740, 0, 0), line(1740, 57, 37))));
-        assert_eq!(baseline("conv-a"), Some((line(15688, 0, 0), line(15688, 0, 0))));
+        assert_eq!(
+            baseline("basic"),
+            Some((line(1940, 0, 0), line(1940, 2, 0)))
+        );
+        assert_eq!(
+            baseline("basic-v0.11.0"),
+            Some((line(1740, 0, 0), line(1740, 57, 37)))
+        );
+        assert_eq!(
+            baseline("conv-a"),
+            Some((line(15688, 0, 0), line(15688, 0, 0)))
+        );
         assert_eq!(baseline("sglang-v0.5.4"), Some((None, line(2052, 65, 621))));
         assert_eq!(baseline("hybrid-report"), Some((line(344, 96, 0), None)));
-        assert_eq!(baseline("full-report"), Some((line(290, 49, 0), line(290, 49, 0))));
+        assert_eq!(
+            baseline("full-report"),
+            Some((line(290, 49, 0), line(290, 49, 0)))
+        );
         assert_eq!(baseline("conv"), None);
     }
 
     #[test]
     fn cpu_tier_cases_have_results_for_both_clear_semantics() {
-        for (case, device, all) in
-            [("offload-cpu", 14, 18), ("offload-cpu-chunk4", 24, 28), ("offload-cpu-legacy", 14, 18)]
-        {
+        for (case, device, all) in [
+            ("offload-cpu", 14, 18),
+            ("offload-cpu-chunk4", 24, 28),
+            ("offload-cpu-legacy", 14, 18),
+        ] {
             let baseline = Baseline::of(case);
-            let host = |line: Option<BaselineCounts>| line.map(|line| (line.answers, line.host_mismatches));
-            assert_eq!(baseline.and_then(|b| host(b.by_hash)), Some((156, device)), "{case}");
-            assert_eq!(baseline.and_then(|b| host(b.clearing_all)), Some((156, all)), "{case}");
+            let host = |line: Option<BaselineCounts>| {
+                line.map(|line| (line.answers, line.host_mismatches))
+            };
+            assert_eq!(
+                baseline.and_then(|b| host(b.by_hash)),
+                Some((156, device)),
+                "{case}"
+            );
+            assert_eq!(
+                baseline.and_then(|b| host(b.clearing_all)),
+                Some((156, all)),
+                "{case}"
+            );
         }
         assert_eq!(Baseline::of("basic").and_then(|b| b.clearing_all), None);
     }
 
     #[test]
     fn every_count_line_is_parsed() {
-        let counting =
-            VERIFICATION.lines().filter(|l| l.contains("mode=count") && !l.contains("not_checked="));
+        let counting = VERIFICATION
+            .lines()
+            .filter(|l| l.contains("mode=count") && !l.contains("not_checked="));
         let unread: Vec<&str> = counting.filter(|l| parse(l).is_none()).collect();
         assert_eq!(unread, Vec::<&str>::new());
     }

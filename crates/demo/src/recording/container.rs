@@ -161,7 +161,10 @@ impl Reader<BufReader<MultiGzDecoder<File>>> {
     fn open(case: &Path) -> Result<Self, RecordingError> {
         let path = case_file(case, ".kvrec.gz");
         match File::open(&path) {
-            Ok(file) => Ok(Self { input: BufReader::new(MultiGzDecoder::new(file)), path }),
+            Ok(file) => Ok(Self {
+                input: BufReader::new(MultiGzDecoder::new(file)),
+                path,
+            }),
             Err(source) => Err(RecordingError::Open { path, source }),
         }
     }
@@ -174,27 +177,41 @@ impl<R: Read> Reader<R> {
             Ok(()) if magic == MAGIC => {}
             // A file that is not gzip at all is probably the wrong file, not a damaged one.
             Ok(()) | Err(RecordingError::Corrupt { .. }) => {
-                return Err(RecordingError::BadMagic { path: self.path.clone() });
+                return Err(RecordingError::BadMagic {
+                    path: self.path.clone(),
+                });
             }
             Err(other) => return Err(other),
         }
         let mut length = [0; 4];
         self.fill(&mut length, || "the header length".into())?;
         let length = u32::from_be_bytes(length);
-        self.limit(|| "header length".into(), length.into(), MAX_HEADER_BYTES.into())?;
+        self.limit(
+            || "header length".into(),
+            length.into(),
+            MAX_HEADER_BYTES.into(),
+        )?;
         let mut json = vec![0; length as usize];
         self.fill(&mut json, || "the header".into())?;
-        let header: Header = serde_json::from_slice(&json).map_err(|e| self.bad_header(e.to_string()))?;
+        let header: Header =
+            serde_json::from_slice(&json).map_err(|e| self.bad_header(e.to_string()))?;
         self.check(&header)?;
         Ok(header)
     }
 
     fn check(&self, header: &Header) -> Result<(), RecordingError> {
         let engines = header.engines.len();
-        self.limit(|| "number of engines".into(), engines as u64, MAX_ENGINES as u64)?;
+        self.limit(
+            || "number of engines".into(),
+            engines as u64,
+            MAX_ENGINES as u64,
+        )?;
         for (index, engine) in header.engines.iter().enumerate() {
             if engine.index as usize != index {
-                return Err(self.bad_header(format!("engine at position {index} has index {}", engine.index)));
+                return Err(self.bad_header(format!(
+                    "engine at position {index} has index {}",
+                    engine.index
+                )));
             }
             if engine.block_size == 0 || engine.hash_block_size() == 0 {
                 return Err(self.bad_header(format!("engine {index} has block size 0")));
@@ -250,7 +267,11 @@ impl<R: Read> Reader<R> {
     }
 
     /// Reads until `buf` is full or the file ends. Returns the number of bytes read.
-    fn read_some(&mut self, buf: &mut [u8], what: impl Fn() -> String) -> Result<usize, RecordingError> {
+    fn read_some(
+        &mut self,
+        buf: &mut [u8],
+        what: impl Fn() -> String,
+    ) -> Result<usize, RecordingError> {
         let mut got = 0;
         while let Some(rest) = buf.get_mut(got..).filter(|rest| !rest.is_empty()) {
             match self.input.read(rest) {
@@ -262,26 +283,46 @@ impl<R: Read> Reader<R> {
                     return Err(self.truncated(what()));
                 }
                 Err(source) => {
-                    return Err(RecordingError::Corrupt { path: self.path.clone(), what: what(), source });
+                    return Err(RecordingError::Corrupt {
+                        path: self.path.clone(),
+                        what: what(),
+                        source,
+                    });
                 }
             }
         }
         Ok(got)
     }
 
-    fn limit(&self, name: impl FnOnce() -> String, value: u64, limit: u64) -> Result<(), RecordingError> {
+    fn limit(
+        &self,
+        name: impl FnOnce() -> String,
+        value: u64,
+        limit: u64,
+    ) -> Result<(), RecordingError> {
         if value <= limit {
             return Ok(());
         }
-        Err(RecordingError::TooLarge { path: self.path.clone(), field: name(), value, limit })
+        Err(RecordingError::TooLarge {
+            path: self.path.clone(),
+            field: name(),
+            value,
+            limit,
+        })
     }
 
     fn truncated(&self, what: String) -> RecordingError {
-        RecordingError::Truncated { path: self.path.clone(), what }
+        RecordingError::Truncated {
+            path: self.path.clone(),
+            what,
+        }
     }
 
     fn bad_header(&self, problem: String) -> RecordingError {
-        RecordingError::BadHeader { path: self.path.clone(), problem }
+        RecordingError::BadHeader {
+            path: self.path.clone(),
+            problem,
+        }
     }
 }
 

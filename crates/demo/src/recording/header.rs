@@ -31,7 +31,11 @@ pub struct Header {
 
 impl Header {
     /// First vLLM release whose events contain the kind and window of each KV-cache group.
-    pub const VLLM_GROUP_KINDS_SINCE: Version = Version { major: 0, minor: 22, patch: 0 };
+    pub const VLLM_GROUP_KINDS_SINCE: Version = Version {
+        major: 0,
+        minor: 22,
+        patch: 0,
+    };
 
     /// Returns true if the KV-cache groups must be configured, because there are several and the events do not contain
     /// their kinds.
@@ -44,7 +48,9 @@ impl Header {
     /// stored this setting (`blocks_per_chunk`) in the note.
     pub fn offload_chunk(&self) -> Option<u32> {
         let (_, rest) = self.note.split_once("blocks_per_chunk=")?;
-        let end = rest.find(|c: char| !c.is_ascii_digit()).unwrap_or(rest.len());
+        let end = rest
+            .find(|c: char| !c.is_ascii_digit())
+            .unwrap_or(rest.len());
         rest.get(..end)?.parse().ok()
     }
 }
@@ -84,7 +90,9 @@ impl Version {
     /// starts with two numbers.
     pub fn parse(text: &str) -> Option<Self> {
         let mut parts = text.split('.').map(|part| {
-            let end = part.find(|c: char| !c.is_ascii_digit()).unwrap_or(part.len());
+            let end = part
+                .find(|c: char| !c.is_ascii_digit())
+                .unwrap_or(part.len());
             part.get(..end)?.parse::<u32>().ok()
         });
         Some(Self {
@@ -209,5 +217,8 @@ pub(crate) fn decode_hex(text: &str) -> Option<Vec<u8>> {
     if !text.len().is_multiple_of(2) || !text.bytes().all(|b| b.is_ascii_hexdigit()) {
         return None;
     }
-    (0..text.len()).step_by(2).map(|at| u8::from_str_radix(text.get(at..at + 2)?, 16).ok()).collect()
+    (0..text.len())
+        .step_by(2)
+        .map(|at| u8::from_str_radix(text.get(at..at + 2)?, 16).ok())
+        .collect()
 }

@@ -38,8 +38,8 @@ pub use baseline::{Baseline, BaselineCounts};
 pub use container::{Record, Recording, RecordingError};
 pub use header::{EngineHeader, EngineKind, GroupHeader, Header, Version};
 pub use publisher::{
-    EngineEndpoints, Faults, Pace, Publisher, PublisherError, PublisherOptions, PublisherStats, ReplayFault,
-    ReplayFrames, SeqRange,
+    EngineEndpoints, Faults, Pace, Publisher, PublisherError, PublisherOptions, PublisherStats,
+    ReplayFault, ReplayFrames, SeqRange,
 };
 pub use tokens::{MAX_PROMPT_TOKENS, PromptSpec, TokenRule, splitmix64};
 pub use truth::{Answer, BlockHashes, Checkpoint, Lora, MmItem, Query, Truth, TruthError};

@@ -46,8 +46,14 @@ pub struct TokenRule {
 impl TokenRule {
     /// Returns token `j` of the chunk of `hash_id`.
     pub fn token(self, hash_id: u64, j: u64) -> u32 {
-        let state = (self.seed << 40).wrapping_add(hash_id.wrapping_mul(64)).wrapping_add(j);
-        let range = if j == 0 { FIRST_TOKEN_RANGE } else { OTHER_TOKEN_RANGE };
+        let state = (self.seed << 40)
+            .wrapping_add(hash_id.wrapping_mul(64))
+            .wrapping_add(j);
+        let range = if j == 0 {
+            FIRST_TOKEN_RANGE
+        } else {
+            OTHER_TOKEN_RANGE
+        };
         (splitmix64(state) % range) as u32
     }
 
@@ -67,7 +73,10 @@ impl TokenRule {
                 .take(kept),
         );
         if let Some((salt, k)) = spec.extra {
-            let unshared = Self { seed: self.seed ^ 0x5EED, ..self };
+            let unshared = Self {
+                seed: self.seed ^ 0x5EED,
+                ..self
+            };
             let id = salt.wrapping_add(1_000_000);
             out.extend((0..k as u64).map(|j| unshared.token(id, j)));
         }
@@ -85,27 +94,47 @@ mod tests {
     fn splitmix_matches_the_recorder() {
         assert_eq!(
             [0, 1, u64::MAX].map(splitmix64),
-            [16_294_208_416_658_607_535, 10_451_216_379_200_822_465, 16_490_336_266_968_443_936]
+            [
+                16_294_208_416_658_607_535,
+                10_451_216_379_200_822_465,
+                16_490_336_266_968_443_936
+            ]
         );
     }
 
     #[test]
     fn prompt_matches_the_recorder() {
-        let rule = TokenRule { seed: 101, chunk: 16 };
-        let spec: PromptSpec = serde_json::from_str(r#"{"h":[0,7,123456],"n":35,"x":[3,4]}"#).unwrap();
+        let rule = TokenRule {
+            seed: 101,
+            chunk: 16,
+        };
+        let spec: PromptSpec =
+            serde_json::from_str(r#"{"h":[0,7,123456],"n":35,"x":[3,4]}"#).unwrap();
         let want = [
-            63897, 120, 75, 39, 57, 28, 22, 103, 67, 18, 48, 32, 33, 114, 104, 102, 37171, 91, 33, 57, 8,
-            119, 34, 20, 67, 100, 63, 117, 45, 104, 80, 22, 7844, 46, 71, 124_894, 88, 74, 62,
+            63897, 120, 75, 39, 57, 28, 22, 103, 67, 18, 48, 32, 33, 114, 104, 102, 37171, 91, 33,
+            57, 8, 119, 34, 20, 67, 100, 63, 117, 45, 104, 80, 22, 7844, 46, 71, 124_894, 88, 74,
+            62,
         ];
         assert_eq!(rule.prompt(&spec).unwrap(), want);
     }
 
     #[test]
     fn prompt_beyond_the_limit_is_rejected() {
-        let rule = TokenRule { seed: 1, chunk: u32::MAX };
-        let spec = PromptSpec { hash_ids: vec![1, 2], tokens: usize::MAX, extra: None };
+        let rule = TokenRule {
+            seed: 1,
+            chunk: u32::MAX,
+        };
+        let spec = PromptSpec {
+            hash_ids: vec![1, 2],
+            tokens: usize::MAX,
+            extra: None,
+        };
         assert_eq!(rule.prompt(&spec), None);
-        let extra = PromptSpec { hash_ids: vec![], tokens: 0, extra: Some((1, usize::MAX)) };
+        let extra = PromptSpec {
+            hash_ids: vec![],
+            tokens: 0,
+            extra: Some((1, usize::MAX)),
+        };
         assert_eq!(rule.prompt(&extra), None);
     }
 }

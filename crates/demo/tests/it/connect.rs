@@ -20,7 +20,11 @@ fn bound(context: &Context) -> (Socket, String) {
 /// Waits for `count` messages, then receives until no more arrive. Returns their seqs.
 fn seqs(socket: &Socket, count: usize) -> Vec<u64> {
     let mut seqs = Vec::new();
-    while socket.poll(POLLIN, if seqs.len() < count { 60_000 } else { 400 }).unwrap() > 0 {
+    while socket
+        .poll(POLLIN, if seqs.len() < count { 60_000 } else { 400 })
+        .unwrap()
+        > 0
+    {
         let frames = socket.recv_multipart(0).unwrap();
         seqs.push(u64::from_be_bytes(frames[1].as_slice().try_into().unwrap()));
     }
@@ -41,7 +45,11 @@ fn while_polling<T: Send>(socket: &Socket, work: impl FnOnce() -> T + Send) -> T
 
 fn to(endpoint: &str) -> PublisherOptions {
     let publish_to = [(0, endpoint.to_owned())].into();
-    PublisherOptions { publish_to, downtime: Duration::from_millis(50), ..PublisherOptions::default() }
+    PublisherOptions {
+        publish_to,
+        downtime: Duration::from_millis(50),
+        ..PublisherOptions::default()
+    }
 }
 
 #[test]
@@ -50,8 +58,14 @@ fn connecting_engine_publishes_before_and_after_a_restart() {
     let (subscriber, endpoint) = bound(&context);
     let publisher = Publisher::start(recording("dup"), to(&endpoint)).unwrap();
     assert_eq!(publisher.endpoints()[0].publish, endpoint);
-    assert!(publisher.endpoints()[0].replay.starts_with("tcp://127.0.0.1:"), "the replay socket binds");
-    assert!(while_polling(&subscriber, || publisher.wait_for_subscribers(Duration::from_secs(60))));
+    assert!(
+        publisher.endpoints()[0]
+            .replay
+            .starts_with("tcp://127.0.0.1:"),
+        "the replay socket binds"
+    );
+    assert!(while_polling(&subscriber, || publisher
+        .wait_for_subscribers(Duration::from_secs(60))));
     publisher.play_until(5).unwrap();
     assert_eq!(seqs(&subscriber, 5), [0, 1, 2, 3, 4]);
     while_polling(&subscriber, || publisher.restart(0)).unwrap();
@@ -69,7 +83,8 @@ fn messages_are_lost_until_a_subscriber_binds() {
     let late = context.socket(SocketType::SUB).unwrap();
     late.set_subscribe(b"").unwrap();
     late.bind(&endpoint).unwrap();
-    assert!(while_polling(&late, || publisher.wait_for_subscribers(Duration::from_secs(60))));
+    assert!(while_polling(&late, || publisher
+        .wait_for_subscribers(Duration::from_secs(60))));
     publisher.play_until(5).unwrap();
     assert_eq!(seqs(&late, 2), [3, 4]);
 }

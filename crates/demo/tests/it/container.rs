@@ -45,8 +45,20 @@ fn gzip(bytes: &[u8]) -> Vec<u8> {
 
 fn records() -> Vec<Record> {
     vec![
-        Record { engine: 0, seq: 0, t_us: 1, topic: b"kv".to_vec(), payload: vec![1, 2, 3] },
-        Record { engine: 0, seq: u64::MAX, t_us: 1 << 40, topic: vec![], payload: vec![] },
+        Record {
+            engine: 0,
+            seq: 0,
+            t_us: 1,
+            topic: b"kv".to_vec(),
+            payload: vec![1, 2, 3],
+        },
+        Record {
+            engine: 0,
+            seq: u64::MAX,
+            t_us: 1 << 40,
+            topic: vec![],
+            payload: vec![],
+        },
     ]
 }
 
@@ -77,10 +89,16 @@ fn written_recording_is_read_back() {
 fn bundled_recordings_are_read_completely() {
     let basic = recording("basic");
     assert_eq!(basic.records.len(), 112);
-    assert_eq!(basic.records.iter().map(|r| r.payload.len()).sum::<usize>(), 58_811);
+    assert_eq!(
+        basic.records.iter().map(|r| r.payload.len()).sum::<usize>(),
+        58_811
+    );
     let first = &basic.records[0];
     assert_eq!((first.engine, first.seq, first.t_us), (0, 0, 0));
-    assert_eq!((first.topic.as_slice(), first.payload.len()), (&b"kv-events"[..], 398));
+    assert_eq!(
+        (first.topic.as_slice(), first.payload.len()),
+        (&b"kv-events"[..], 398)
+    );
     assert_eq!(basic.header.version.to_string(), "0.33.0");
     assert_eq!(basic.header.engines[0].num_blocks, Some(64));
     assert_eq!(basic.header.engines[0].groups[0].kind, "FullAttentionSpec");
@@ -115,7 +133,12 @@ fn every_bundled_case_opens() {
 fn error_names_a_missing_file() {
     let error = Recording::open(Path::new("/nowhere/basic-v0.11.0")).unwrap_err();
     assert!(matches!(error, RecordingError::Open { .. }));
-    assert!(error.to_string().contains("/nowhere/basic-v0.11.0.kvrec.gz"), "{error}");
+    assert!(
+        error
+            .to_string()
+            .contains("/nowhere/basic-v0.11.0.kvrec.gz"),
+        "{error}"
+    );
 }
 
 #[test]
@@ -164,22 +187,37 @@ fn excessive_lengths_are_rejected_before_allocation() {
     let mut header = b"KVREC1\n".to_vec();
     header.extend(u32::MAX.to_be_bytes());
     let message = error_of(&gzip(&header));
-    assert!(message.contains("header length is 4294967295, the limit is"), "{message}");
+    assert!(
+        message.contains("header length is 4294967295, the limit is"),
+        "{message}"
+    );
 
     let mut record = head(HEADER);
     put(&mut record, &records()[1]);
     let payload_length = record.len() - 4;
     record[payload_length..].copy_from_slice(&u32::MAX.to_be_bytes());
     let message = error_of(&gzip(&record));
-    assert!(message.contains("payload length of record 0 is 4294967295"), "{message}");
+    assert!(
+        message.contains("payload length of record 0 is 4294967295"),
+        "{message}"
+    );
 }
 
 #[test]
 fn inconsistent_recordings_are_rejected() {
     let mut unknown = head(HEADER);
-    put(&mut unknown, &Record { engine: 7, ..records()[0].clone() });
+    put(
+        &mut unknown,
+        &Record {
+            engine: 7,
+            ..records()[0].clone()
+        },
+    );
     let message = error_of(&gzip(&unknown));
-    assert!(message.contains("record 0 belongs to engine 7"), "{message}");
+    assert!(
+        message.contains("record 0 belongs to engine 7"),
+        "{message}"
+    );
 
     for (from, to, want) in [
         ("\"vllm\"", "\"trt\"", "unknown variant `trt`"),

@@ -14,7 +14,9 @@ use kvindex_demo::recording::Recording;
 
 /// Returns the path of a bundled case, without suffix.
 fn case(name: &str) -> PathBuf {
-    PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("cases").join(name)
+    PathBuf::from(env!("CARGO_MANIFEST_DIR"))
+        .join("cases")
+        .join(name)
 }
 
 fn recording(name: &str) -> Recording {

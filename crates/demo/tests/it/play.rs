@@ -3,14 +3,19 @@
 use std::time::{Duration, Instant};
 
 use kvindex_demo::recording::{
-    Faults, Pace, Publisher, PublisherError, PublisherOptions, PublisherStats, ReplayFrames, SeqRange, Truth,
+    Faults, Pace, Publisher, PublisherError, PublisherOptions, PublisherStats, ReplayFrames,
+    SeqRange, Truth,
 };
 
 use crate::subscriber::{Received, Subscriber, last_generations};
 use crate::{case, recording};
 
 fn with(faults: Faults) -> PublisherOptions {
-    PublisherOptions { faults, downtime: Duration::from_millis(100), ..PublisherOptions::default() }
+    PublisherOptions {
+        faults,
+        downtime: Duration::from_millis(100),
+        ..PublisherOptions::default()
+    }
 }
 
 /// Plays a case to its end. Returns the received messages, the publisher's counters and the missing messages.
@@ -26,14 +31,21 @@ fn play(name: &str, options: PublisherOptions) -> (Received, PublisherStats, Vec
     assert_eq!(publisher.position(), end);
     let received = subscriber.received;
     let mut missing = Vec::new();
-    for (engine, generation) in last_generations(publisher.recording(), end).iter().enumerate() {
+    for (engine, generation) in last_generations(publisher.recording(), end)
+        .iter()
+        .enumerate()
+    {
         for (seq, payload) in generation {
             match received.generations[engine].get(seq) {
                 Some(got) => assert_eq!(got, payload, "engine {engine} seq {seq}"),
                 None => missing.push((engine, *seq)),
             }
         }
-        assert!(received.generations[engine].keys().all(|seq| generation.contains_key(seq)));
+        assert!(
+            received.generations[engine]
+                .keys()
+                .all(|seq| generation.contains_key(seq))
+        );
     }
     let stats = publisher.stats();
     publisher.stop().unwrap();
@@ -44,8 +56,17 @@ fn play(name: &str, options: PublisherOptions) -> (Received, PublisherStats, Vec
 fn all_messages_arrive_without_faults() {
     let (received, stats, missing) = play("basic", with(Faults::default()));
     assert_eq!(missing, []);
-    assert_eq!((received.restarts, received.duplicates, received.replays), (0, 0, 0));
-    assert_eq!(stats, PublisherStats { published: 112, ..PublisherStats::default() });
+    assert_eq!(
+        (received.restarts, received.duplicates, received.replays),
+        (0, 0, 0)
+    );
+    assert_eq!(
+        stats,
+        PublisherStats {
+            published: 112,
+            ..PublisherStats::default()
+        }
+    );
 }
 
 #[test]
@@ -59,17 +80,29 @@ fn large_recording_arrives_completely() {
 
 #[test]
 fn dropped_messages_are_replayed() {
-    let faults = Faults { drop: vec![SeqRange::new(0, 5..=9), SeqRange::new(1, 3..=3)], ..Faults::default() };
+    let faults = Faults {
+        drop: vec![SeqRange::new(0, 5..=9), SeqRange::new(1, 3..=3)],
+        ..Faults::default()
+    };
     let (received, stats, missing) = play("basic", with(faults));
     assert_eq!(missing, []);
-    assert_eq!((received.replays, stats.dropped, stats.replay_requests), (2, 6, 2));
+    assert_eq!(
+        (received.replays, stats.dropped, stats.replay_requests),
+        (2, 6, 2)
+    );
     assert!(stats.replayed >= 6);
 }
 
 #[test]
 fn dropped_messages_are_replayed_in_two_frames() {
-    let faults = Faults { drop: vec![SeqRange::new(0, 5..=9)], ..Faults::default() };
-    let options = PublisherOptions { replay_frames: ReplayFrames::Two, ..with(faults) };
+    let faults = Faults {
+        drop: vec![SeqRange::new(0, 5..=9)],
+        ..Faults::default()
+    };
+    let options = PublisherOptions {
+        replay_frames: ReplayFrames::Two,
+        ..with(faults)
+    };
     let (received, _, missing) = play("basic", options);
     assert_eq!(missing, []);
     assert_eq!(received.replays, 1);
@@ -77,7 +110,10 @@ fn dropped_messages_are_replayed_in_two_frames() {
 
 #[test]
 fn lost_messages_are_not_replayed() {
-    let faults = Faults { lose: vec![SeqRange::new(0, 5..=6)], ..Faults::default() };
+    let faults = Faults {
+        lose: vec![SeqRange::new(0, 5..=6)],
+        ..Faults::default()
+    };
     let (_, stats, missing) = play("basic", with(faults));
     assert_eq!(missing, [(0, 5), (0, 6)]);
     assert_eq!(stats.lost, 2);
@@ -85,7 +121,10 @@ fn lost_messages_are_not_replayed() {
 
 #[test]
 fn duplicated_messages_arrive_twice() {
-    let faults = Faults { dup: vec![SeqRange::new(0, 4..=6)], ..Faults::default() };
+    let faults = Faults {
+        dup: vec![SeqRange::new(0, 4..=6)],
+        ..Faults::default()
+    };
     let (received, stats, missing) = play("basic", with(faults));
     assert_eq!(missing, []);
     assert_eq!((received.duplicates, stats.duplicated), (3, 3));
@@ -93,13 +132,22 @@ fn duplicated_messages_arrive_twice() {
 
 #[test]
 fn random_drops_follow_the_seed_except_for_last_messages() {
-    let lossy = |seed| with(Faults { drop_fraction: 0.3, seed, ..Faults::default() });
+    let lossy = |seed| {
+        with(Faults {
+            drop_fraction: 0.3,
+            seed,
+            ..Faults::default()
+        })
+    };
     let (_, first, missing) = play("basic", lossy(7));
     assert_eq!(missing, []);
     assert!((10..60).contains(&first.dropped), "{first:?}");
     let (_, again, _) = play("basic", lossy(7));
     assert_eq!(again.dropped, first.dropped);
-    let all = with(Faults { drop_fraction: 1.0, ..Faults::default() });
+    let all = with(Faults {
+        drop_fraction: 1.0,
+        ..Faults::default()
+    });
     let (received, stats, missing) = play("basic", all);
     assert_eq!(missing, []);
     // Each engine's last message reveals the gap.
@@ -108,7 +156,10 @@ fn random_drops_follow_the_seed_except_for_last_messages() {
 
 #[test]
 fn restart_publishes_the_generation_again() {
-    let faults = Faults { restart_after: vec![(0, 10)], ..Faults::default() };
+    let faults = Faults {
+        restart_after: vec![(0, 10)],
+        ..Faults::default()
+    };
     let (received, stats, missing) = play("basic", with(faults));
     assert_eq!(missing, []);
     assert_eq!((received.restarts, stats.restarts), (1, 1));
@@ -120,7 +171,10 @@ fn recorded_restarts_are_played() {
     for name in ["restart", "restart-v0.20.2"] {
         let (received, stats, missing) = play(name, with(Faults::default()));
         assert_eq!(missing, []);
-        assert_eq!((received.restarts, stats.restarts, received.replays), (2, 2, 0));
+        assert_eq!(
+            (received.restarts, stats.restarts, received.replays),
+            (2, 2, 0)
+        );
     }
 }
 
@@ -131,15 +185,33 @@ fn requested_restart_keeps_ports_and_continues_with_next_play() {
     let mut subscriber = Subscriber::connect(&publisher, 3);
     subscriber.while_playing(&publisher, || publisher.play_until(60));
     subscriber.while_playing(&publisher, || publisher.restart(1).map(|()| 0));
-    assert_eq!(subscriber.received.restarts, 0, "nothing is published before the next play");
+    assert_eq!(
+        subscriber.received.restarts, 0,
+        "nothing is published before the next play"
+    );
     // Plays no new records, but publishes the restarted engine's generation again.
-    assert_eq!(subscriber.while_playing(&publisher, || publisher.play_until(60)), 60);
+    assert_eq!(
+        subscriber.while_playing(&publisher, || publisher.play_until(60)),
+        60
+    );
     assert_eq!(subscriber.received.restarts, 1);
-    assert_eq!(subscriber.received.generations, last_generations(publisher.recording(), 60));
+    assert_eq!(
+        subscriber.received.generations,
+        last_generations(publisher.recording(), 60)
+    );
     subscriber.while_playing(&publisher, || publisher.play_all());
-    assert_eq!(subscriber.received.generations, last_generations(publisher.recording(), 112));
+    assert_eq!(
+        subscriber.received.generations,
+        last_generations(publisher.recording(), 112)
+    );
     assert_eq!(publisher.endpoints(), endpoints);
-    assert!(matches!(publisher.restart(9), Err(PublisherError::UnknownEngine { engine: 9, engines: 2 })));
+    assert!(matches!(
+        publisher.restart(9),
+        Err(PublisherError::UnknownEngine {
+            engine: 9,
+            engines: 2
+        })
+    ));
 }
 
 #[test]
@@ -150,18 +222,28 @@ fn play_until_stops_at_every_checkpoint() {
         let checkpoint = checkpoint.unwrap();
         let at = subscriber.while_playing(&publisher, || publisher.play_until(checkpoint.pos));
         assert_eq!((at, publisher.position()), (checkpoint.pos, checkpoint.pos));
-        let next: Vec<u64> = subscriber.received.generations.iter().map(|l| l.len() as u64).collect();
+        let next: Vec<u64> = subscriber
+            .received
+            .generations
+            .iter()
+            .map(|l| l.len() as u64)
+            .collect();
         assert_eq!(next, checkpoint.next_seq);
     }
 }
 
 #[test]
 fn pace_is_kept_and_progress_is_reported() {
-    let options = PublisherOptions { pace: Pace::Rate(100.0), ..PublisherOptions::default() };
+    let options = PublisherOptions {
+        pace: Pace::Rate(100.0),
+        ..PublisherOptions::default()
+    };
     let publisher = Publisher::start(recording("basic"), options).unwrap();
     let start = Instant::now();
     let mut reported = Vec::new();
-    publisher.play_until_with(50, |at| reported.push(at)).unwrap();
+    publisher
+        .play_until_with(50, |at| reported.push(at))
+        .unwrap();
     // The 50th message is due 490 ms after the first. A busy machine may take longer.
     assert!(start.elapsed() >= Duration::from_millis(480));
     assert!(reported.len() > 2 && reported.is_sorted(), "{reported:?}");
@@ -185,7 +267,10 @@ fn recorded_timing_is_kept() {
 
 #[test]
 fn stop_interrupts_a_slow_play() {
-    let options = PublisherOptions { pace: Pace::Rate(0.001), ..PublisherOptions::default() };
+    let options = PublisherOptions {
+        pace: Pace::Rate(0.001),
+        ..PublisherOptions::default()
+    };
     let publisher = Publisher::start(recording("basic"), options).unwrap();
     let start = Instant::now();
     std::thread::scope(|scope| {
@@ -194,7 +279,10 @@ fn stop_interrupts_a_slow_play() {
             std::thread::yield_now();
         }
         publisher.halt();
-        assert!(matches!(playing.join().unwrap(), Err(PublisherError::Stopped)));
+        assert!(matches!(
+            playing.join().unwrap(),
+            Err(PublisherError::Stopped)
+        ));
     });
     assert!(matches!(publisher.play_all(), Err(PublisherError::Stopped)));
     publisher.stop().unwrap();
@@ -209,33 +297,117 @@ fn configured_ports_are_used_and_occupied_ones_rejected() {
         let endpoint = &free.endpoints()[0];
         (port(&endpoint.publish), port(&endpoint.replay))
     };
-    let options =
-        PublisherOptions { port: Some(publish), replay_port: Some(replay), ..PublisherOptions::default() };
+    let options = PublisherOptions {
+        port: Some(publish),
+        replay_port: Some(replay),
+        ..PublisherOptions::default()
+    };
     let taken = Publisher::start(recording("dup"), options.clone()).unwrap_err();
-    assert!(taken.to_string().contains(&format!("cannot bind tcp://127.0.0.1:{publish}")), "{taken}");
+    assert!(
+        taken
+            .to_string()
+            .contains(&format!("cannot bind tcp://127.0.0.1:{publish}")),
+        "{taken}"
+    );
     free.stop().unwrap();
     let chosen = Publisher::start(recording("dup"), options).unwrap();
-    assert_eq!(chosen.endpoints()[0].publish, format!("tcp://127.0.0.1:{publish}"));
-    assert_eq!(chosen.endpoints()[0].replay, format!("tcp://127.0.0.1:{replay}"));
+    assert_eq!(
+        chosen.endpoints()[0].publish,
+        format!("tcp://127.0.0.1:{publish}")
+    );
+    assert_eq!(
+        chosen.endpoints()[0].replay,
+        format!("tcp://127.0.0.1:{replay}")
+    );
 }
 
 #[test]
 fn invalid_options_are_rejected_by_name() {
-    let fault = |faults| PublisherOptions { faults, ..PublisherOptions::default() };
+    let fault = |faults| PublisherOptions {
+        faults,
+        ..PublisherOptions::default()
+    };
     let plain = PublisherOptions::default;
     for (field, options) in [
-        ("pace", PublisherOptions { pace: Pace::Rate(0.0), ..plain() }),
-        ("pace", PublisherOptions { pace: Pace::Speed(f64::NAN), ..plain() }),
-        ("port", PublisherOptions { port: Some(65535), ..plain() }),
-        ("port", PublisherOptions { port: Some(0), ..plain() }),
-        ("replay_port", PublisherOptions { port: Some(5557), replay_port: Some(5558), ..plain() }),
+        (
+            "pace",
+            PublisherOptions {
+                pace: Pace::Rate(0.0),
+                ..plain()
+            },
+        ),
+        (
+            "pace",
+            PublisherOptions {
+                pace: Pace::Speed(f64::NAN),
+                ..plain()
+            },
+        ),
+        (
+            "port",
+            PublisherOptions {
+                port: Some(65535),
+                ..plain()
+            },
+        ),
+        (
+            "port",
+            PublisherOptions {
+                port: Some(0),
+                ..plain()
+            },
+        ),
+        (
+            "replay_port",
+            PublisherOptions {
+                port: Some(5557),
+                replay_port: Some(5558),
+                ..plain()
+            },
+        ),
         ("hwm", PublisherOptions { hwm: -1, ..plain() }),
-        ("buffer_steps", PublisherOptions { buffer_steps: 0, ..plain() }),
-        ("publish_to", PublisherOptions { publish_to: [(2, "tcp://h:1".into())].into(), ..plain() }),
-        ("publish_to", PublisherOptions { publish_to: [(0, "h:1".into())].into(), ..plain() }),
-        ("faults.drop_fraction", fault(Faults { drop_fraction: 1.5, ..Faults::default() })),
-        ("faults.lose", fault(Faults { lose: vec![SeqRange::new(2, 0..=1)], ..Faults::default() })),
-        ("faults.restart_after", fault(Faults { restart_after: vec![(5, 1)], ..Faults::default() })),
+        (
+            "buffer_steps",
+            PublisherOptions {
+                buffer_steps: 0,
+                ..plain()
+            },
+        ),
+        (
+            "publish_to",
+            PublisherOptions {
+                publish_to: [(2, "tcp://h:1".into())].into(),
+                ..plain()
+            },
+        ),
+        (
+            "publish_to",
+            PublisherOptions {
+                publish_to: [(0, "h:1".into())].into(),
+                ..plain()
+            },
+        ),
+        (
+            "faults.drop_fraction",
+            fault(Faults {
+                drop_fraction: 1.5,
+                ..Faults::default()
+            }),
+        ),
+        (
+            "faults.lose",
+            fault(Faults {
+                lose: vec![SeqRange::new(2, 0..=1)],
+                ..Faults::default()
+            }),
+        ),
+        (
+            "faults.restart_after",
+            fault(Faults {
+                restart_after: vec![(5, 1)],
+                ..Faults::default()
+            }),
+        ),
     ] {
         let error = Publisher::start(recording("basic"), options).unwrap_err();
         assert!(

@@ -20,7 +20,10 @@ fn played(options: PublisherOptions) -> (Publisher, Context) {
 
 fn with(fault: ReplayFault) -> PublisherOptions {
     PublisherOptions {
-        faults: Faults { replay: [(0, fault)].into(), ..Faults::default() },
+        faults: Faults {
+            replay: [(0, fault)].into(),
+            ..Faults::default()
+        },
         downtime: Duration::from_millis(50),
         ..PublisherOptions::default()
     }
@@ -36,16 +39,30 @@ fn wait_until(is_counted: impl Fn() -> bool) {
 
 /// Requests a replay from `start` on. Checks the received seqs, and whether the end marker arrived.
 #[track_caller]
-fn assert_answer(publisher: &Publisher, context: &Context, start: u64, expected: &(Vec<u64>, bool)) {
+fn assert_answer(
+    publisher: &Publisher,
+    context: &Context,
+    start: u64,
+    expected: &(Vec<u64>, bool),
+) {
     let messages = expected.0.len() + usize::from(expected.1);
     assert_eq!(&answer(publisher, context, start, messages), expected);
 }
 
 /// Waits for `messages` messages of a replay, then receives until no more arrive.
-fn answer(publisher: &Publisher, context: &Context, start: u64, messages: usize) -> (Vec<u64>, bool) {
+fn answer(
+    publisher: &Publisher,
+    context: &Context,
+    start: u64,
+    messages: usize,
+) -> (Vec<u64>, bool) {
     let mut asked = Asked::new(context, &publisher.endpoints()[0].replay, start);
     let mut seqs = Vec::new();
-    while let Some(frames) = asked.next_frames(if seqs.len() < messages { SOON } else { NOT_AT_ALL }) {
+    while let Some(frames) = asked.next_frames(if seqs.len() < messages {
+        SOON
+    } else {
+        NOT_AT_ALL
+    }) {
         let [delimiter, topic, seq, payload] = <[Vec<u8>; 4]>::try_from(frames).unwrap();
         assert!(delimiter.is_empty());
         let seq = u64::from_be_bytes(seq.try_into().unwrap());
@@ -69,7 +86,10 @@ fn replay_ends_with_the_end_marker() {
 
 #[test]
 fn only_the_buffer_is_replayed() {
-    let options = PublisherOptions { buffer_steps: 4, ..PublisherOptions::default() };
+    let options = PublisherOptions {
+        buffer_steps: 4,
+        ..PublisherOptions::default()
+    };
     let (publisher, context) = played(options);
     assert_answer(&publisher, &context, 0, &((42..46).collect(), true));
 }
@@ -83,11 +103,17 @@ fn a_restarted_engine_has_nothing_to_replay() {
 
 #[test]
 fn two_frame_replay_omits_the_topic() {
-    let options = PublisherOptions { replay_frames: ReplayFrames::Two, ..PublisherOptions::default() };
+    let options = PublisherOptions {
+        replay_frames: ReplayFrames::Two,
+        ..PublisherOptions::default()
+    };
     let (publisher, context) = played(options);
     let mut asked = Asked::new(&context, &publisher.endpoints()[0].replay, 45);
     let message = asked.next_frames(SOON).unwrap();
-    assert_eq!((message.len(), &message[1]), (3, &45u64.to_be_bytes().to_vec()));
+    assert_eq!(
+        (message.len(), &message[1]),
+        (3, &45u64.to_be_bytes().to_vec())
+    );
     let end = asked.next_frames(SOON).unwrap();
     assert_eq!(end, [vec![], vec![0xff; 8], vec![]]);
 }
@@ -98,14 +124,21 @@ fn malformed_requests_get_no_answer() {
     let endpoint = &publisher.endpoints()[0].replay;
     // Closing a socket discards a request that is not sent yet.
     let mut open = Vec::new();
-    for frames in [&[&b""[..]][..], &[b"", b"123"], &[b"", b"12345678", b"more"]] {
+    for frames in [
+        &[&b""[..]][..],
+        &[b"", b"123"],
+        &[b"", b"12345678", b"more"],
+    ] {
         let mut asked = Asked::raw(&context, endpoint, frames);
         assert_eq!(asked.next_frames(NOT_AT_ALL), None);
         open.push(asked);
     }
     wait_until(|| publisher.stats().bad_replay_requests >= 3);
     assert_eq!(publisher.stats().bad_replay_requests, 3);
-    assert!(open.iter_mut().all(|asked| asked.next_frames(Duration::ZERO).is_none()));
+    assert!(
+        open.iter_mut()
+            .all(|asked| asked.next_frames(Duration::ZERO).is_none())
+    );
 }
 
 #[test]
@@ -143,7 +176,11 @@ fn stalled_socket_stays_open() {
     for _ in 0..2 {
         assert_answer(&publisher, &context, 10, &(vec![10, 11, 12], false));
     }
-    assert_eq!(publisher.stats().replay_requests, 2, "the socket is still open");
+    assert_eq!(
+        publisher.stats().replay_requests,
+        2,
+        "the socket is still open"
+    );
 }
 
 #[test]

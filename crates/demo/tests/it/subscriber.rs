@@ -79,9 +79,15 @@ impl Subscriber {
             let playing = scope.spawn(play);
             let mut quiet_since = Instant::now();
             loop {
-                let mut items: Vec<_> = self.sockets.iter().map(|s| s.as_poll_item(POLLIN)).collect();
+                let mut items: Vec<_> = self
+                    .sockets
+                    .iter()
+                    .map(|s| s.as_poll_item(POLLIN))
+                    .collect();
                 zmq::poll(&mut items, 20).unwrap();
-                let ready: Vec<usize> = (0..items.len()).filter(|&i| items[i].is_readable()).collect();
+                let ready: Vec<usize> = (0..items.len())
+                    .filter(|&i| items[i].is_readable())
+                    .collect();
                 drop(items);
                 for &engine in &ready {
                     self.take(engine);

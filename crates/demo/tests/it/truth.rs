@@ -13,7 +13,10 @@ use tempfile::TempDir;
 use crate::case;
 
 fn checkpoints(name: &str) -> Vec<Checkpoint> {
-    Truth::open(&case(name)).unwrap().collect::<Result<_, _>>().unwrap()
+    Truth::open(&case(name))
+        .unwrap()
+        .collect::<Result<_, _>>()
+        .unwrap()
 }
 
 /// Returns a checksum over all prompts and all expected answers.
@@ -31,7 +34,12 @@ fn checksum(checkpoints: &[Checkpoint]) -> u64 {
 }
 
 fn lengths(query: &Query) -> Vec<(u32, usize)> {
-    query.block_hashes.0.iter().map(|(&size, hashes)| (size, hashes.len())).collect()
+    query
+        .block_hashes
+        .0
+        .iter()
+        .map(|(&size, hashes)| (size, hashes.len()))
+        .collect()
 }
 
 #[test]
@@ -39,10 +47,16 @@ fn basic_has_tokens_and_integer_hashes() {
     let all = checkpoints("basic");
     assert_eq!((all.len(), checksum(&all)), (53, 438_443_733_843_014_070));
     let first = &all[0];
-    assert_eq!((first.checkpoint, first.label.as_str(), first.pos), (0, "chat user 0 turn 0", 2));
+    assert_eq!(
+        (first.checkpoint, first.label.as_str(), first.pos),
+        (0, "chat user 0 turn 0", 2)
+    );
     assert_eq!(first.next_seq, [2, 0]);
     let query = &first.queries[0];
-    assert_eq!((query.tokens.len(), &query.tokens[..3]), (62, &[17614, 74609, 111_077][..]));
+    assert_eq!(
+        (query.tokens.len(), &query.tokens[..3]),
+        (62, &[17614, 74609, 111_077][..])
+    );
     let hashes = query.block_hashes_for(16).unwrap();
     assert_eq!((hashes.len(), hashes[0]), (3, 7_033_182_768_689_789_658));
     assert_eq!(query.block_hashes_for(32), None);
@@ -76,11 +90,18 @@ fn bytes_cbor_folds_hex_hashes_to_their_last_eight_bytes() {
 
 #[test]
 fn conv_a_regenerates_its_prompts() {
-    let first = Truth::open(&case("conv-a")).unwrap().next().unwrap().unwrap();
+    let first = Truth::open(&case("conv-a"))
+        .unwrap()
+        .next()
+        .unwrap()
+        .unwrap();
     assert_eq!((first.pos, first.queries.len()), (49, 13));
     assert_eq!(first.next_seq, [7, 6, 3, 4, 9, 11, 2, 7]);
     let query = &first.queries[0];
-    assert_eq!((query.tokens.len(), query.kind.as_deref()), (229, Some("recent")));
+    assert_eq!(
+        (query.tokens.len(), query.kind.as_deref()),
+        (229, Some("recent"))
+    );
     assert_eq!(query.tokens[..3], [63897, 120, 75]);
     assert_eq!(query.tokens.iter().sum::<u32>(), 804_702);
     assert_eq!(
@@ -97,7 +118,11 @@ fn conv_a_is_read_completely() {
     let mut all = Vec::new();
     for checkpoint in Truth::open(&case("conv-a")).unwrap() {
         let checkpoint = checkpoint.unwrap();
-        answers += checkpoint.queries.iter().map(|q| q.engines.len()).sum::<usize>();
+        answers += checkpoint
+            .queries
+            .iter()
+            .map(|q| q.engines.len())
+            .sum::<usize>();
         all.push(checkpoint);
     }
     assert_eq!((all.len(), answers), (142, 15_688));
@@ -111,7 +136,10 @@ fn mixed_a_has_hashes_for_each_block_size() {
     let query = &all[0].queries[0];
     assert_eq!(query.tokens.len(), 682);
     assert_eq!(lengths(query), [(16, 42), (32, 21), (64, 10)]);
-    assert_eq!(query.block_hashes_for(32).unwrap()[0], 13_519_432_318_025_315_317);
+    assert_eq!(
+        query.block_hashes_for(32).unwrap()[0],
+        13_519_432_318_025_315_317
+    );
     assert_eq!(query.block_hashes_for(128), None);
 }
 
@@ -119,14 +147,34 @@ fn mixed_a_has_hashes_for_each_block_size() {
 fn hybrid_models_have_presence_per_group_and_hash_block() {
     let header = Recording::open_header(&case("hybrid-blocksize")).unwrap();
     let engine = &header.engines[0];
-    assert_eq!((engine.hash_block_size(), engine.scheduler_block_size()), (16, 32));
+    assert_eq!(
+        (engine.hash_block_size(), engine.scheduler_block_size()),
+        (16, 32)
+    );
     let group = |kind, size, window| (Some(kind), size, window);
-    let groups: Vec<_> =
-        engine.groups.iter().map(|g| (g.event_kind(), g.block_size, g.sliding_window)).collect();
-    assert_eq!(groups, [group("full_attention", 32, None), group("sliding_window", 16, Some(40))]);
+    let groups: Vec<_> = engine
+        .groups
+        .iter()
+        .map(|g| (g.event_kind(), g.block_size, g.sliding_window))
+        .collect();
+    assert_eq!(
+        groups,
+        [
+            group("full_attention", 32, None),
+            group("sliding_window", 16, Some(40))
+        ]
+    );
     assert!(!header.lacks_group_kinds());
-    assert!(Recording::open_header(&case("hybrid-swa-v0.20.2")).unwrap().lacks_group_kinds());
-    assert!(!Recording::open_header(&case("basic-v0.20.2")).unwrap().lacks_group_kinds());
+    assert!(
+        Recording::open_header(&case("hybrid-swa-v0.20.2"))
+            .unwrap()
+            .lacks_group_kinds()
+    );
+    assert!(
+        !Recording::open_header(&case("basic-v0.20.2"))
+            .unwrap()
+            .lacks_group_kinds()
+    );
     let mamba = checkpoints("hybrid-mamba");
     let query = &mamba[3].queries[0];
     assert_eq!(query.engines[0].present, ["1111111", "0000001"]);
@@ -136,15 +184,30 @@ fn hybrid_models_have_presence_per_group_and_hash_block() {
 
 #[test]
 fn offload_cases_have_the_cpu_tier_and_its_chunk() {
-    for (name, chunk) in [("offload-cpu", 1), ("offload-cpu-chunk4", 4), ("offload-cpu-legacy", 1)] {
+    for (name, chunk) in [
+        ("offload-cpu", 1),
+        ("offload-cpu-chunk4", 4),
+        ("offload-cpu-legacy", 1),
+    ] {
         let header = Recording::open_header(&case(name)).unwrap();
         assert_eq!(header.offload_chunk(), Some(chunk), "{name}");
     }
-    assert_eq!(Recording::open_header(&case("basic")).unwrap().offload_chunk(), None);
+    assert_eq!(
+        Recording::open_header(&case("basic"))
+            .unwrap()
+            .offload_chunk(),
+        None
+    );
     let all = checkpoints("offload-cpu-chunk4");
     let answer = &all[3].queries[0].engines[0];
-    assert_eq!((answer.present_cpu.as_deref(), answer.host_prefix()), (Some("1111000"), Some(4)));
-    assert_eq!(checkpoints("basic")[0].queries[0].engines[0].host_prefix(), None);
+    assert_eq!(
+        (answer.present_cpu.as_deref(), answer.host_prefix()),
+        (Some("1111000"), Some(4))
+    );
+    assert_eq!(
+        checkpoints("basic")[0].queries[0].engines[0].host_prefix(),
+        None
+    );
 }
 
 #[test]
@@ -156,7 +219,10 @@ fn sglang_has_neither_hashes_nor_raw_hits() {
     assert_eq!(lengths(query), []);
     assert_eq!(query.engines[0].raw_hit_tokens, None);
     assert_eq!(query.engines[0].expected_tokens(), 96);
-    assert_eq!(all[18].queries[10].extra_key.as_deref(), Some("lora-aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa"));
+    assert_eq!(
+        all[18].queries[10].extra_key.as_deref(),
+        Some("lora-aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa")
+    );
 }
 
 /// A case with the messages of `basic` and a truth file with the given content.
@@ -165,7 +231,11 @@ struct Made(TempDir);
 impl Made {
     fn new(truth: &[u8]) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        fs::copy(case("basic").with_extension("kvrec.gz"), dir.path().join("made.kvrec.gz")).unwrap();
+        fs::copy(
+            case("basic").with_extension("kvrec.gz"),
+            dir.path().join("made.kvrec.gz"),
+        )
+        .unwrap();
         fs::write(dir.path().join("made.truth.jsonl.gz"), truth).unwrap();
         Self(dir)
     }
@@ -187,11 +257,21 @@ fn gzip(text: &str) -> Vec<u8> {
 #[test]
 fn invalid_lines_are_reported_by_number() {
     let answers = r#"[{"hit_tokens":0},{"hit_tokens":0}]"#;
-    let line = |query: &str| format!(r#"{{"checkpoint":0,"pos":1,"next_seq":[1,0],"queries":[{query}]}}"#);
+    let line =
+        |query: &str| format!(r#"{{"checkpoint":0,"pos":1,"next_seq":[1,0],"queries":[{query}]}}"#);
     for (query, want) in [
-        (format!(r#"{{"engines":{answers}}}"#), "neither tokens nor prompt"),
-        (format!(r#"{{"prompt":{{"h":[1],"n":3}},"engines":{answers}}}"#), "no seed and chunk"),
-        (format!(r#"{{"tokens":[-1],"engines":{answers}}}"#), "invalid value: integer `-1`, expected u32"),
+        (
+            format!(r#"{{"engines":{answers}}}"#),
+            "neither tokens nor prompt",
+        ),
+        (
+            format!(r#"{{"prompt":{{"h":[1],"n":3}},"engines":{answers}}}"#),
+            "no seed and chunk",
+        ),
+        (
+            format!(r#"{{"tokens":[-1],"engines":{answers}}}"#),
+            "invalid value: integer `-1`, expected u32",
+        ),
         (
             format!(r#"{{"tokens":[1],"block_hashes":["zz"],"engines":{answers}}}"#),
             "query 0: block_hashes: \"zz\" is not 8 or more bytes",
@@ -202,7 +282,10 @@ fn invalid_lines_are_reported_by_number() {
         ),
     ] {
         let message = Made::new(&gzip(&line(&query))).error();
-        assert!(message.contains("line 1") && message.contains(want), "{message}");
+        assert!(
+            message.contains("line 1") && message.contains(want),
+            "{message}"
+        );
     }
 }
 
@@ -214,5 +297,8 @@ fn a_missing_or_truncated_truth_is_an_error() {
     fs::remove_file(made.0.path().join("made.truth.jsonl.gz")).unwrap();
     let error = Truth::open(&made.0.path().join("made")).unwrap_err();
     assert!(matches!(error, TruthError::Open { .. }));
-    assert!(matches!(Truth::open(&case("no-such-case")).unwrap_err(), TruthError::Recording(_)));
+    assert!(matches!(
+        Truth::open(&case("no-such-case")).unwrap_err(),
+        TruthError::Recording(_)
+    ));
 }

@@ -8,7 +8,9 @@ use kvindex_core::EngineKind;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
-use super::{FieldError, RankRouting, RawStream, RawWorker, StreamSource, WorkerDefinition, sources};
+use super::{
+    FieldError, RankRouting, RawStream, RawWorker, StreamSource, WorkerDefinition, sources,
+};
 
 /// A field of a definition that its engine can tell.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -26,15 +28,23 @@ impl RawWorker {
     /// Returns the fields that are left to the engine.
     pub(super) fn engine_fields(&self) -> BTreeSet<EngineField> {
         let is_missing = |text: &Option<String>| text.as_deref().is_none_or(str::is_empty);
-        let asks_engine = !is_missing(&self.address) && (self.worker_id.is_empty() || self.model.is_empty());
+        let asks_engine =
+            !is_missing(&self.address) && (self.worker_id.is_empty() || self.model.is_empty());
         let fields = [
             (EngineField::Model, self.model.is_empty()),
             (EngineField::Engine, self.engine.is_empty()),
             (EngineField::EngineVersion, is_missing(&self.engine_version)),
             (EngineField::Role, is_missing(&self.role)),
-            (EngineField::Streams, self.streams.is_empty() && self.endpoint.is_empty()),
+            (
+                EngineField::Streams,
+                self.streams.is_empty() && self.endpoint.is_empty(),
+            ),
         ];
-        fields.into_iter().filter(|(_, is_empty)| asks_engine && *is_empty).map(|(field, _)| field).collect()
+        fields
+            .into_iter()
+            .filter(|(_, is_empty)| asks_engine && *is_empty)
+            .map(|(field, _)| field)
+            .collect()
     }
 }
 
@@ -42,7 +52,10 @@ impl WorkerDefinition {
     /// Returns where the engine serves HTTP, if the worker has an address.
     #[must_use]
     pub fn engine_address(&self) -> Option<EngineAddress> {
-        Some(EngineAddress { authority: self.spec.address.clone()?, is_https: self.https })
+        Some(EngineAddress {
+            authority: self.spec.address.clone()?,
+            is_https: self.https,
+        })
     }
 
     /// Returns true if the worker cannot be registered before its engine has told its model or its streams.
@@ -63,7 +76,9 @@ impl WorkerDefinition {
                 EngineField::Model => kept.spec.model.clone_from(&registered.spec.model),
                 EngineField::Engine => kept.spec.engine = registered.spec.engine,
                 EngineField::EngineVersion => {
-                    kept.spec.engine_version.clone_from(&registered.spec.engine_version);
+                    kept.spec
+                        .engine_version
+                        .clone_from(&registered.spec.engine_version);
                 }
                 EngineField::Role => kept.spec.role.clone_from(&registered.spec.role),
                 EngineField::Streams => kept.streams.clone_from(&registered.streams),
@@ -80,11 +95,15 @@ impl WorkerDefinition {
     /// does not fit the engine.
     pub fn completed(&self, told: &EngineDescription) -> Result<Self, FieldError> {
         let mut completed = self.clone();
-        let Some(engine) = self.engine_address() else { return Ok(completed) };
+        let Some(engine) = self.engine_address() else {
+            return Ok(completed);
+        };
         let spec = &mut completed.spec;
         for field in &self.from_engine {
             match field {
-                EngineField::Model => spec.model = told.models.first_name().unwrap_or_default().into(),
+                EngineField::Model => {
+                    spec.model = told.models.first_name().unwrap_or_default().into()
+                }
                 EngineField::Engine => spec.engine = told.kind.unwrap_or_default(),
                 EngineField::EngineVersion => spec.engine_version.clone_from(&told.version),
                 EngineField::Role => spec.role = told.role.map(str::to_owned),
@@ -102,9 +121,14 @@ impl WorkerDefinition {
         let sources = told.events.as_deref().unwrap_or_default();
         let ranks = completed.streams.iter().map(|stream| stream.dp_rank.0);
         if self.spec.pod.is_none() && sources.iter().map(|source| source.rank).eq(ranks) {
-            let is_local = sources.iter().any(|source| source.rank_header != source.rank);
-            completed.rank_routing =
-                if is_local { RankRouting::LocalHeader } else { RankRouting::GlobalHeader };
+            let is_local = sources
+                .iter()
+                .any(|source| source.rank_header != source.rank);
+            completed.rank_routing = if is_local {
+                RankRouting::LocalHeader
+            } else {
+                RankRouting::GlobalHeader
+            };
         }
         completed.check_hash_profile()?;
         Ok(completed)
@@ -113,12 +137,19 @@ impl WorkerDefinition {
 
 /// Returns the flag that turns an engine's KV events on.
 pub fn events_flag(kind: EngineKind) -> String {
-    let switch = if kind == EngineKind::Vllm { r#""enable_kv_cache_events": true, "# } else { "" };
+    let switch = if kind == EngineKind::Vllm {
+        r#""enable_kv_cache_events": true, "#
+    } else {
+        ""
+    };
     let sockets = r#""endpoint": "tcp://*:5557", "replay_endpoint": "tcp://*:6590""#;
     format!(r#"--kv-events-config '{{{switch}"publisher": "zmq", {sockets}}}'"#)
 }
 
-fn told_streams(told: &EngineDescription, engine: &EngineAddress) -> Result<Vec<StreamSource>, FieldError> {
+fn told_streams(
+    told: &EngineDescription,
+    engine: &EngineAddress,
+) -> Result<Vec<StreamSource>, FieldError> {
     let host = engine.host();
     let message = match told.events.as_deref() {
         None => format!(
@@ -143,7 +174,11 @@ fn told_streams(told: &EngineDescription, engine: &EngineAddress) -> Result<Vec<
 
 fn told_stream(source: &EventSource, engine: &EngineAddress) -> Result<RawStream, FieldError> {
     let rank = source.rank;
-    let Some(endpoint) = source.publisher.as_ref().and_then(|socket| socket.endpoint(engine)) else {
+    let Some(endpoint) = source
+        .publisher
+        .as_ref()
+        .and_then(|socket| socket.endpoint(engine))
+    else {
         let message = format!(
             "rank {rank} does not publish on a TCP port of {}, and kvindex follows no other address that an engine \
              names; set \"endpoint\": \"tcp://*:5557\" in its --kv-events-config, or give --endpoint",
@@ -151,7 +186,10 @@ fn told_stream(source: &EventSource, engine: &EngineAddress) -> Result<RawStream
         );
         return Err(FieldError::new("endpoint", message));
     };
-    let replay = source.replay.as_ref().and_then(|socket| socket.endpoint(engine));
+    let replay = source
+        .replay
+        .as_ref()
+        .and_then(|socket| socket.endpoint(engine));
     Ok(RawStream {
         dp_rank: rank,
         endpoint,

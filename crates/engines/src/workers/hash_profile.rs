@@ -23,14 +23,23 @@ impl RawHashProfile {
     /// Removes empty texts. Returns `None` if nothing is left.
     pub fn non_empty(self) -> Option<Self> {
         let some = |text: Option<String>| text.filter(|text| !text.is_empty());
-        let profile = Self { hash_seed: some(self.hash_seed), none_hash: some(self.none_hash), ..self };
+        let profile = Self {
+            hash_seed: some(self.hash_seed),
+            none_hash: some(self.none_hash),
+            ..self
+        };
         (profile != Self::default()).then_some(profile)
     }
 
     /// Returns the hash profile of an engine release; `None` means the newest.
     pub fn for_release(&self, release: Option<(u32, u32, u32)>) -> Result<HashProfile, FieldError> {
-        HashProfile::parse(&self.algorithm, self.hash_seed.as_deref(), self.none_hash.as_deref(), release)
-            .map_err(|error| to_field_error(&error))
+        HashProfile::parse(
+            &self.algorithm,
+            self.hash_seed.as_deref(),
+            self.none_hash.as_deref(),
+            release,
+        )
+        .map_err(|error| to_field_error(&error))
     }
 
     /// Returns the hash profile of this worker's engine.

@@ -25,14 +25,26 @@ pub struct RawGroup {
 /// Checks all groups of a worker and returns them ordered by group number.
 pub(super) fn check(groups: &[RawGroup]) -> Result<Vec<GroupSpec>, FieldError> {
     if groups.len() > MAX_GROUPS {
-        return Err(FieldError::new("groups", format!("{} groups, the limit is {MAX_GROUPS}", groups.len())));
+        return Err(FieldError::new(
+            "groups",
+            format!("{} groups, the limit is {MAX_GROUPS}", groups.len()),
+        ));
     }
-    let checked: Result<Vec<GroupSpec>, FieldError> =
-        groups.iter().enumerate().map(|(i, group)| check_one(i, group)).collect();
+    let checked: Result<Vec<GroupSpec>, FieldError> = groups
+        .iter()
+        .enumerate()
+        .map(|(i, group)| check_one(i, group))
+        .collect();
     let mut checked = checked?;
     checked.sort_by_key(|group| group.group);
-    if let Some(twice) = checked.windows(2).find(|pair| pair[0].group == pair[1].group) {
-        return Err(FieldError::new("groups", format!("group_idx {} is listed twice", twice[0].group)));
+    if let Some(twice) = checked
+        .windows(2)
+        .find(|pair| pair[0].group == pair[1].group)
+    {
+        return Err(FieldError::new(
+            "groups",
+            format!("group_idx {} is listed twice", twice[0].group),
+        ));
     }
     Ok(checked)
 }
@@ -63,7 +75,10 @@ fn check_one(i: usize, raw: &RawGroup) -> Result<GroupSpec, FieldError> {
             Ok(GroupSpec::new(Group(group), kind, raw.block_size)
                 .with_sliding_window(Some(raw.sliding_window).filter(|window| *window > 0)))
         }
-        _ => Err(FieldError::new(field("sliding_window"), format!("does not apply to {}", raw.kind))),
+        _ => Err(FieldError::new(
+            field("sliding_window"),
+            format!("does not apply to {}", raw.kind),
+        )),
     }
 }
 
@@ -73,26 +88,56 @@ mod tests {
     use super::*;
 
     fn group(group_idx: u32, kind: &str, block_size: u32, sliding_window: u32) -> RawGroup {
-        RawGroup { group_idx, kind: kind.into(), block_size, sliding_window }
+        RawGroup {
+            group_idx,
+            kind: kind.into(),
+            block_size,
+            sliding_window,
+        }
     }
 
     #[test]
     fn groups_are_sorted_by_index() {
-        let groups = check(&[group(1, "sliding_window", 16, 48), group(0, "full_attention", 32, 0)]).unwrap();
+        let groups = check(&[
+            group(1, "sliding_window", 16, 48),
+            group(0, "full_attention", 32, 0),
+        ])
+        .unwrap();
         assert_eq!(groups[0].kind, GroupKind::Full);
-        assert_eq!((groups[1].group, groups[1].sliding_window), (Group(1), Some(48)));
+        assert_eq!(
+            (groups[1].group, groups[1].sliding_window),
+            (Group(1), Some(48))
+        );
     }
 
     #[test]
     fn errors_name_the_invalid_field() {
         for (groups, error) in [
-            (vec![group(0, "linear", 16, 0)], "groups[0].kind: is \"linear\""),
-            (vec![group(70_000, "mamba", 16, 0)], "groups[0].group_idx: is 70000"),
+            (
+                vec![group(0, "linear", 16, 0)],
+                "groups[0].kind: is \"linear\"",
+            ),
+            (
+                vec![group(70_000, "mamba", 16, 0)],
+                "groups[0].group_idx: is 70000",
+            ),
             (vec![group(0, "mamba", 0, 0)], "groups[0].block_size: is 0"),
-            (vec![group(0, "sliding_window", 16, 0)], "groups[0].sliding_window: is missing"),
-            (vec![group(0, "mamba", 16, 8)], "groups[0].sliding_window: does not apply"),
-            (vec![group(0, "mamba", 16, 0), group(0, "mamba", 16, 0)], "groups: group_idx 0 is listed twice"),
-            (vec![group(0, "mamba", 16, 0); 65], "groups: 65 groups, the limit is 64"),
+            (
+                vec![group(0, "sliding_window", 16, 0)],
+                "groups[0].sliding_window: is missing",
+            ),
+            (
+                vec![group(0, "mamba", 16, 8)],
+                "groups[0].sliding_window: does not apply",
+            ),
+            (
+                vec![group(0, "mamba", 16, 0), group(0, "mamba", 16, 0)],
+                "groups: group_idx 0 is listed twice",
+            ),
+            (
+                vec![group(0, "mamba", 16, 0); 65],
+                "groups: 65 groups, the limit is 64",
+            ),
         ] {
             let found = check(&groups).unwrap_err().to_string();
             assert!(found.starts_with(error), "{found}");

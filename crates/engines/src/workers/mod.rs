@@ -43,7 +43,10 @@ pub struct FieldError {
 impl FieldError {
     /// Creates an error about `field`.
     pub fn new(field: impl Into<String>, message: impl Into<String>) -> Self {
-        Self { field: field.into(), message: message.into() }
+        Self {
+            field: field.into(),
+            message: message.into(),
+        }
     }
 }
 
@@ -152,13 +155,23 @@ impl RawWorker {
         let (id, from_engine) = (self.id()?, self.engine_fields());
         let streams = self.sources()?;
         let address = self.host_and_port().map(str::to_owned);
-        let https = self.address.is_some_and(|address| address.starts_with(HTTPS));
+        let https = self
+            .address
+            .is_some_and(|address| address.starts_with(HTTPS));
         let spec = WorkerSpec::new(id, self.model)
-            .with_tenant(if self.tenant.is_empty() { DEFAULT_TENANT.into() } else { self.tenant })
+            .with_tenant(if self.tenant.is_empty() {
+                DEFAULT_TENANT.into()
+            } else {
+                self.tenant
+            })
             .with_engine(if self.engine.is_empty() {
                 EngineKind::default()
             } else {
-                parse_choice("engine", &self.engine, &EngineKind::ALL.map(|kind| (kind.name(), kind)))?
+                parse_choice(
+                    "engine",
+                    &self.engine,
+                    &EngineKind::ALL.map(|kind| (kind.name(), kind)),
+                )?
             })
             .with_engine_version(non_empty(self.engine_version))
             .with_address(address)
@@ -170,15 +183,26 @@ impl RawWorker {
             .with_copies(parse_choice(
                 "copies",
                 &self.copies,
-                &[("", CopyPolicy::Count), ("count", CopyPolicy::Count), ("set", CopyPolicy::Set)],
+                &[
+                    ("", CopyPolicy::Count),
+                    ("count", CopyPolicy::Count),
+                    ("set", CopyPolicy::Set),
+                ],
             )?)
             .with_groups(kv_groups::check(&self.groups)?)
             .with_cleared(parse_choice("cleared", &self.cleared, &CLEAR_POLICIES)?)
-            .with_hidden_identity(parse_choice("hidden_identity", &self.hidden_identity, &HIDDEN_IDENTITIES)?)
+            .with_hidden_identity(parse_choice(
+                "hidden_identity",
+                &self.hidden_identity,
+                &HIDDEN_IDENTITIES,
+            )?)
             .with_offload_chunk(offload_chunk(self.offload_chunk)?);
         check_names(&spec, &from_engine)?;
-        let policies =
-            [("", gap_policy), ("purge", GapPolicy::Purge), ("keep_as_suspect", GapPolicy::KeepAsSuspect)];
+        let policies = [
+            ("", gap_policy),
+            ("purge", GapPolicy::Purge),
+            ("keep_as_suspect", GapPolicy::KeepAsSuspect),
+        ];
         let gap_policy = parse_choice("gap_policy", &self.gap_policy, &policies)?;
         let hash_profile = self.hash_profile.and_then(RawHashProfile::non_empty);
         let (base_names, by_tenant) = (self.base_names, self.by_tenant);
@@ -201,7 +225,10 @@ impl RawWorker {
 
     /// Returns the address without its scheme.
     fn host_and_port(&self) -> Option<&str> {
-        let address = self.address.as_deref().filter(|address| !address.is_empty())?;
+        let address = self
+            .address
+            .as_deref()
+            .filter(|address| !address.is_empty())?;
         Some(address.strip_prefix(HTTPS).unwrap_or(address))
     }
 
@@ -224,12 +251,19 @@ impl RawWorker {
             (false, true) => sources::from_streams(&self.streams)?,
             (true, false) => {
                 let ranks = self.data_parallel_size.max(1);
-                sources::from_base_endpoint(&self.endpoint, &self.replay_endpoint, &self.topic, ranks)?
+                sources::from_base_endpoint(
+                    &self.endpoint,
+                    &self.replay_endpoint,
+                    &self.topic,
+                    ranks,
+                )?
             }
             (true, true) if !self.replay_endpoint.is_empty() => {
                 return Err(FieldError::new("replay_endpoint", "needs endpoint"));
             }
-            (true, true) if !self.topic.is_empty() => return Err(FieldError::new("topic", "needs endpoint")),
+            (true, true) if !self.topic.is_empty() => {
+                return Err(FieldError::new("topic", "needs endpoint"));
+            }
             (true, true) if self.data_parallel_size > 1 => {
                 return Err(FieldError::new("data_parallel_size", "needs endpoint"));
             }
@@ -245,7 +279,8 @@ fn check_names(spec: &WorkerSpec, from_engine: &BTreeSet<EngineField>) -> Result
     if from_engine.contains(&EngineField::Model) {
         spec.model = "not told yet".into();
     }
-    spec.validate().map_err(|error| FieldError::new(name_field(&error), error.to_string()))?;
+    spec.validate()
+        .map_err(|error| FieldError::new(name_field(&error), error.to_string()))?;
     spec.address.as_deref().map(parse_address).transpose()?;
     Ok(())
 }
@@ -255,9 +290,10 @@ fn parse_address(text: &str) -> Result<HostPort, FieldError> {
     let reason = match HostPort::parse(text) {
         _ if text.contains('/') => "contains another scheme or a path".to_owned(),
         Ok(HostPort { port: 0, .. }) => "has port 0".to_owned(),
-        Ok(HostPort { host: Host::Zoned(..), .. }) => {
-            "names an interface, which other machines cannot use".to_owned()
-        }
+        Ok(HostPort {
+            host: Host::Zoned(..),
+            ..
+        }) => "names an interface, which other machines cannot use".to_owned(),
         Ok(address) => return Ok(address),
         Err(error) => error.to_string(),
     };
@@ -269,7 +305,10 @@ fn parse_address(text: &str) -> Result<HostPort, FieldError> {
 
 impl WorkerDefinition {
     fn check_hash_profile(&self) -> Result<(), FieldError> {
-        self.hash_profile.as_ref().map(|profile| profile.resolve(&self.spec)).transpose()?;
+        self.hash_profile
+            .as_ref()
+            .map(|profile| profile.resolve(&self.spec))
+            .transpose()?;
         Ok(())
     }
 
@@ -294,10 +333,13 @@ impl WorkerDefinition {
         };
         let (ours, theirs) = (as_map(self), as_map(other));
         let keys: BTreeSet<&String> = ours.keys().chain(theirs.keys()).collect();
-        let differing = keys.into_iter().filter(|key| ours.get(*key) != theirs.get(*key));
+        let differing = keys
+            .into_iter()
+            .filter(|key| ours.get(*key) != theirs.get(*key));
         differing
             .map(|key| {
-                let value = |map: &serde_json::Map<String, _>| map.get(key).cloned().unwrap_or_default();
+                let value =
+                    |map: &serde_json::Map<String, _>| map.get(key).cloned().unwrap_or_default();
                 let (old, new): (serde_json::Value, _) = (value(&ours), value(&theirs));
                 format!("{key} is {old}, not {new}")
             })
@@ -307,7 +349,8 @@ impl WorkerDefinition {
     /// Returns true if blocks stored under this definition stay valid under `other`.
     #[must_use]
     pub fn keeps_blocks_of(&self, other: &Self) -> bool {
-        let are_versions_known = self.spec.engine_version.is_some() && other.spec.engine_version.is_some();
+        let are_versions_known =
+            self.spec.engine_version.is_some() && other.spec.engine_version.is_some();
         let identity = |definition: &Self| {
             let spec = &definition.spec;
             (
@@ -330,8 +373,11 @@ fn non_empty(text: Option<String>) -> Option<String> {
     text.filter(|text| !text.is_empty())
 }
 
-const CLEAR_POLICIES: [(&str, ClearPolicy); 3] =
-    [("", ClearPolicy::Device), ("device", ClearPolicy::Device), ("all_tiers", ClearPolicy::AllTiers)];
+const CLEAR_POLICIES: [(&str, ClearPolicy); 3] = [
+    ("", ClearPolicy::Device),
+    ("device", ClearPolicy::Device),
+    ("all_tiers", ClearPolicy::AllTiers),
+];
 
 const HIDDEN_IDENTITIES: [(&str, HiddenIdentity); 3] = [
     ("", HiddenIdentity::Possible),
@@ -354,12 +400,22 @@ fn offload_chunk(blocks: u32) -> Result<Option<u32>, FieldError> {
 ///
 /// # Errors
 /// Returns an error for `field` that lists the accepted words.
-pub fn parse_choice<T: Copy>(field: &str, text: &str, choices: &[(&str, T)]) -> Result<T, FieldError> {
+pub fn parse_choice<T: Copy>(
+    field: &str,
+    text: &str,
+    choices: &[(&str, T)],
+) -> Result<T, FieldError> {
     let found = choices.iter().find(|(word, _)| *word == text);
     found.map(|(_, value)| *value).ok_or_else(|| {
-        let known: Vec<&str> =
-            choices.iter().map(|(word, _)| *word).filter(|word| !word.is_empty()).collect();
-        FieldError::new(field, format!("is {text:?}, must be one of {}", known.join(", ")))
+        let known: Vec<&str> = choices
+            .iter()
+            .map(|(word, _)| *word)
+            .filter(|word| !word.is_empty())
+            .collect();
+        FieldError::new(
+            field,
+            format!("is {text:?}, must be one of {}", known.join(", ")),
+        )
     })
 }
 

@@ -30,10 +30,16 @@ impl WorkerDefinition {
     #[must_use]
     pub fn rank_address(&self, rank: DpRank) -> Option<String> {
         let offset = self.local_rank(rank).filter(|offset| *offset > 0)?;
-        let address =
-            self.spec.address.as_deref().filter(|_| self.rank_routing == RankRouting::PortPerRank)?;
+        let address = self
+            .spec
+            .address
+            .as_deref()
+            .filter(|_| self.rank_routing == RankRouting::PortPerRank)?;
         let (host, port) = address.rsplit_once(':')?;
-        let port = port.parse::<u16>().ok()?.checked_add(offset.try_into().ok()?)?;
+        let port = port
+            .parse::<u16>()
+            .ok()?
+            .checked_add(offset.try_into().ok()?)?;
         Some(format!("{host}:{port}"))
     }
 

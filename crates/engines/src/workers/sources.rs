@@ -62,17 +62,26 @@ pub(super) fn from_streams(streams: &[RawStream]) -> Result<Vec<StreamSource>, F
             |name: &str, message: String| FieldError::new(format!("streams[{i}].{name}"), message);
         let rank = stream.dp_rank;
         if rank >= MAX_DP_RANKS {
-            return Err(field_error("dp_rank", format!("is {rank}, the limit is {}", MAX_DP_RANKS - 1)));
+            return Err(field_error(
+                "dp_rank",
+                format!("is {rank}, the limit is {}", MAX_DP_RANKS - 1),
+            ));
         }
         if !ranks.insert(rank) {
-            return Err(field_error("dp_rank", format!("rank {rank} is listed twice")));
+            return Err(field_error(
+                "dp_rank",
+                format!("rank {rank} is listed twice"),
+            ));
         }
         let mut claim = |role: EndpointRole, text: &str| {
-            let endpoint = role.parse(text).map_err(|message| field_error(role.field(), message))?;
+            let endpoint = role
+                .parse(text)
+                .map_err(|message| field_error(role.field(), message))?;
             match taken.insert(endpoint.dedup_key(), (i, rank, role)) {
-                Some(other) if other.2 != role || endpoint.binds() => {
-                    Err(field_error(role.field(), shared_port_message(text, (rank, role), other)))
-                }
+                Some(other) if other.2 != role || endpoint.binds() => Err(field_error(
+                    role.field(),
+                    shared_port_message(text, (rank, role), other),
+                )),
                 _ => Ok(endpoint.to_string()),
             }
         };
@@ -99,9 +108,16 @@ fn shared_port_message(
     (i, other_rank, other): (usize, u32, EndpointRole),
 ) -> String {
     let field = format!("streams[{i}].{}", other.field());
-    let both = format!("rank {rank} {}, rank {other_rank} {} there", role.verb(), other.verb());
-    let advice =
-        if role == other { "kvindex binds a port of its own for every rank" } else { PORT_SPACING_ADVICE };
+    let both = format!(
+        "rank {rank} {}, rank {other_rank} {} there",
+        role.verb(),
+        other.verb()
+    );
+    let advice = if role == other {
+        "kvindex binds a port of its own for every rank"
+    } else {
+        PORT_SPACING_ADVICE
+    };
     format!("{text} is also {field} ({both}): {advice}")
 }
 
@@ -120,8 +136,9 @@ pub(super) fn from_base_endpoint(
         return Err(FieldError::new("data_parallel_size", message));
     }
     let per_rank = |role: EndpointRole, text: &str| {
-        let per_rank =
-            role.parse(text).and_then(|first| (0..ranks).map(|rank| first.for_rank(rank)).collect());
+        let per_rank = role
+            .parse(text)
+            .and_then(|first| (0..ranks).map(|rank| first.for_rank(rank)).collect());
         per_rank.map_err(|message| FieldError::new(role.field(), message))
     };
     let publish = per_rank(EndpointRole::Publishing, endpoint)?;
@@ -143,8 +160,11 @@ pub(super) fn from_base_endpoint(
 }
 
 fn collision(publish: &[Endpoint], replay: &[Endpoint]) -> Option<String> {
-    let shared =
-        |endpoint: &Endpoint| replay.iter().position(|other| other.dedup_key() == endpoint.dedup_key());
+    let shared = |endpoint: &Endpoint| {
+        replay
+            .iter()
+            .position(|other| other.dedup_key() == endpoint.dedup_key())
+    };
     let mut ranks = publish.iter().enumerate();
     let (rank, endpoint, other) =
         ranks.find_map(|(rank, endpoint)| shared(endpoint).map(|other| (rank, endpoint, other)))?;

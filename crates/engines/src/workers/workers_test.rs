@@ -4,7 +4,11 @@
 use super::*;
 
 fn raw() -> RawWorker {
-    RawWorker { worker_id: "vllm-0".into(), model: "llama".into(), ..RawWorker::default() }
+    RawWorker {
+        worker_id: "vllm-0".into(),
+        model: "llama".into(),
+        ..RawWorker::default()
+    }
 }
 
 fn error_of(raw: RawWorker) -> FieldError {
@@ -22,43 +26,122 @@ fn defaults_are_filled_in() {
 
 #[test]
 fn errors_name_the_field() {
-    assert_eq!(error_of(RawWorker { worker_id: String::new(), ..raw() }).field, "worker_id");
-    assert_eq!(error_of(RawWorker { model: String::new(), ..raw() }).field, "model");
-    let engine = error_of(RawWorker { engine: "tgi".into(), ..raw() });
-    assert_eq!((engine.field.as_str(), engine.message.contains("vllm, sglang")), ("engine", true));
-    assert_eq!(error_of(RawWorker { copies: "many".into(), ..raw() }).field, "copies");
-    assert_eq!(error_of(RawWorker { gap_policy: "hope".into(), ..raw() }).field, "gap_policy");
+    assert_eq!(
+        error_of(RawWorker {
+            worker_id: String::new(),
+            ..raw()
+        })
+        .field,
+        "worker_id"
+    );
+    assert_eq!(
+        error_of(RawWorker {
+            model: String::new(),
+            ..raw()
+        })
+        .field,
+        "model"
+    );
+    let engine = error_of(RawWorker {
+        engine: "tgi".into(),
+        ..raw()
+    });
+    assert_eq!(
+        (
+            engine.field.as_str(),
+            engine.message.contains("vllm, sglang")
+        ),
+        ("engine", true)
+    );
+    assert_eq!(
+        error_of(RawWorker {
+            copies: "many".into(),
+            ..raw()
+        })
+        .field,
+        "copies"
+    );
+    assert_eq!(
+        error_of(RawWorker {
+            gap_policy: "hope".into(),
+            ..raw()
+        })
+        .field,
+        "gap_policy"
+    );
     let labels = [("a\nb".to_owned(), "c".to_owned())].into();
     assert_eq!(error_of(RawWorker { labels, ..raw() }).field, "labels");
 }
 
 #[test]
 fn streams_are_listed_or_computed_not_both() {
-    let streams = vec![RawStream { endpoint: "tcp://h:1".into(), ..RawStream::default() }];
-    let both = RawWorker { streams: streams.clone(), endpoint: "tcp://h:9".into(), ..raw() };
+    let streams = vec![RawStream {
+        endpoint: "tcp://h:1".into(),
+        ..RawStream::default()
+    }];
+    let both = RawWorker {
+        streams: streams.clone(),
+        endpoint: "tcp://h:9".into(),
+        ..raw()
+    };
     assert_eq!(error_of(both).field, "endpoint");
-    let definition = RawWorker { streams, ..raw() }.check(GapPolicy::Purge).unwrap();
+    let definition = RawWorker { streams, ..raw() }
+        .check(GapPolicy::Purge)
+        .unwrap();
     assert_eq!(definition.streams[0].endpoint, "tcp://h:1");
-    let computed = RawWorker { endpoint: "tcp://h:9".into(), ..raw() }.check(GapPolicy::Purge).unwrap();
-    assert_eq!((computed.streams.len(), computed.streams[0].endpoint.as_str()), (1, "tcp://h:9"));
+    let computed = RawWorker {
+        endpoint: "tcp://h:9".into(),
+        ..raw()
+    }
+    .check(GapPolicy::Purge)
+    .unwrap();
+    assert_eq!(
+        (
+            computed.streams.len(),
+            computed.streams[0].endpoint.as_str()
+        ),
+        (1, "tcp://h:9")
+    );
 }
 
 #[test]
 fn differences_name_both_values() {
-    let first = RawWorker { address: Some("10.0.0.1:8000".into()), ..raw() }.check(GapPolicy::Purge).unwrap();
-    let second =
-        RawWorker { address: Some("10.0.0.2:8000".into()), ..raw() }.check(GapPolicy::Purge).unwrap();
-    assert_eq!(first.differences(&second), [r#"address is "10.0.0.1:8000", not "10.0.0.2:8000""#]);
+    let first = RawWorker {
+        address: Some("10.0.0.1:8000".into()),
+        ..raw()
+    }
+    .check(GapPolicy::Purge)
+    .unwrap();
+    let second = RawWorker {
+        address: Some("10.0.0.2:8000".into()),
+        ..raw()
+    }
+    .check(GapPolicy::Purge)
+    .unwrap();
+    assert_eq!(
+        first.differences(&second),
+        [r#"address is "10.0.0.1:8000", not "10.0.0.2:8000""#]
+    );
     assert!(first.differences(&first).is_empty());
     assert!(first.keeps_blocks_of(&second));
-    let sglang = RawWorker { engine: "sglang".into(), ..raw() }.check(GapPolicy::Purge).unwrap();
+    let sglang = RawWorker {
+        engine: "sglang".into(),
+        ..raw()
+    }
+    .check(GapPolicy::Purge)
+    .unwrap();
     assert!(!first.keeps_blocks_of(&sglang));
 }
 
 #[test]
 fn version_that_becomes_known_keeps_the_blocks_unless_it_changes_their_hashes() {
     let with = |version: &str| {
-        RawWorker { engine_version: Some(version.into()), ..raw() }.check(GapPolicy::Purge).unwrap()
+        RawWorker {
+            engine_version: Some(version.into()),
+            ..raw()
+        }
+        .check(GapPolicy::Purge)
+        .unwrap()
     };
     assert!(with("").keeps_blocks_of(&with("0.35.0")));
     assert!(!with("").keeps_blocks_of(&with("0.17.0")));

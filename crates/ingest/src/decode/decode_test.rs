@@ -6,7 +6,8 @@ use kvindex_core::limits::{MAX_BLOCK_SIZE, MAX_BLOCKS_PER_EVENT, MAX_NAME_BYTES,
 use kvindex_core::{BlockStored, EngineBlockHash, KvEvent, Tier};
 use proptest::prelude::*;
 use rmp::encode::{
-    write_array_len, write_bin, write_f64, write_map_len, write_nil, write_sint, write_str, write_u64,
+    write_array_len, write_bin, write_f64, write_map_len, write_nil, write_sint, write_str,
+    write_u64,
 };
 
 use super::vectors_test::payloads;
@@ -75,7 +76,10 @@ fn stored(changes: &[(&'static str, V)]) -> V {
         fields.retain(|(field, _)| field != name);
         fields.push((*name, value.clone()));
     }
-    Map(fields.into_iter().map(|(name, value)| (Text(name), value)).collect())
+    Map(fields
+        .into_iter()
+        .map(|(name, value)| (Text(name), value))
+        .collect())
 }
 
 fn removed(hash: i64) -> V {
@@ -107,20 +111,42 @@ fn only_stored(decoded: &DecodedBatch) -> &BlockStored {
 fn unknown_events_and_fields_are_ignored() {
     let unknown = [
         List(vec![Text("BlockMigrated"), Map(vec![(Int(1), Nil)])]),
-        Map(vec![(Text("type"), Text("Heartbeat")), (Text("block_hashes"), Text("not hashes"))]),
-        Map(vec![(Text("event_type"), Text("updated")), (Text("seq_hashes"), ints([1]))]),
+        Map(vec![
+            (Text("type"), Text("Heartbeat")),
+            (Text("block_hashes"), Text("not hashes")),
+        ]),
+        Map(vec![
+            (Text("event_type"), Text("updated")),
+            (Text("seq_hashes"), ints([1])),
+        ]),
         Map(vec![(Text("seq_hashes"), ints([1]))]),
     ];
     for event in unknown {
         let decoded = between(event);
         assert_eq!((decoded.unknown_events, decoded.skipped.total()), (1, 0));
     }
-    let odd_map = stored(&[("wings", List(vec![Nil, ints([1])])), ("medium", Text("CPU"))]);
+    let odd_map = stored(&[
+        ("wings", List(vec![Nil, ints([1])])),
+        ("medium", Text("CPU")),
+    ]);
     assert_eq!(only_stored(&between(odd_map)).tier, Tier::Host);
-    let mut long = vec![Text("BlockStored"), ints([7]), Nil, ints([1, 2]), Int(2), Nil, Nil, Nil, Nil];
+    let mut long = vec![
+        Text("BlockStored"),
+        ints([7]),
+        Nil,
+        ints([1, 2]),
+        Int(2),
+        Nil,
+        Nil,
+        Nil,
+        Nil,
+    ];
     long.extend([Int(3), Text("mla"), Nil, Text("new"), ints([1])]);
     let decoded = between(List(long));
-    assert_eq!((only_stored(&decoded).group.0, decoded.unknown_events), (3, 0));
+    assert_eq!(
+        (only_stored(&decoded).group.0, decoded.unknown_events),
+        (3, 0)
+    );
 }
 
 #[test]
@@ -147,29 +173,55 @@ fn event_type_may_follow_the_fields() {
 fn all_hash_encodings_are_decoded() {
     let wide = Bytes((0..32).collect());
     let kinds = List(vec![Int(-2), Big(u64::MAX), wide, Bytes(vec![1; 8])]);
-    let decoded = between(stored(&[("block_hashes", kinds), ("parent_block_hash", Int(-9))]));
+    let decoded = between(stored(&[
+        ("block_hashes", kinds),
+        ("parent_block_hash", Int(-9)),
+    ]));
     let event = only_stored(&decoded);
-    let expected = [u64::MAX - 1, u64::MAX, 0x1819_1a1b_1c1d_1e1f, 0x0101_0101_0101_0101];
+    let expected = [
+        u64::MAX - 1,
+        u64::MAX,
+        0x1819_1a1b_1c1d_1e1f,
+        0x0101_0101_0101_0101,
+    ];
     assert_eq!(event.block_hashes, expected.map(EngineBlockHash));
     assert_eq!(event.parent, Some(EngineBlockHash(9u64.wrapping_neg())));
 }
 
 #[test]
 fn invalid_hash_skips_only_its_event() {
-    for odd in [Bytes(vec![1, 2]), Bytes(vec![0; 65]), Text("abcd"), Nil, ints([1])] {
+    for odd in [
+        Bytes(vec![1, 2]),
+        Bytes(vec![0; 65]),
+        Text("abcd"),
+        Nil,
+        ints([1]),
+    ] {
         let decoded = between(stored(&[("block_hashes", List(vec![Int(1), odd]))]));
-        assert_eq!((decoded.skipped.hash_width, decoded.skipped.total()), (1, 1));
+        assert_eq!(
+            (decoded.skipped.hash_width, decoded.skipped.total()),
+            (1, 1)
+        );
     }
 }
 
 #[test]
 fn block_sizes_are_bounded() {
     let at_limit = i64::from(MAX_BLOCK_SIZE);
-    assert_eq!(only_stored(&between(stored(&[("block_size", Int(at_limit))]))).block_size, MAX_BLOCK_SIZE);
-    assert_eq!(only_stored(&between(stored(&[("block_size", Nil)]))).block_size, 0);
+    assert_eq!(
+        only_stored(&between(stored(&[("block_size", Int(at_limit))]))).block_size,
+        MAX_BLOCK_SIZE
+    );
+    assert_eq!(
+        only_stored(&between(stored(&[("block_size", Nil)]))).block_size,
+        0
+    );
     for size in [at_limit + 1, -1] {
         let decoded = between(stored(&[("block_size", Int(size))]));
-        assert_eq!((decoded.skipped.block_size, decoded.skipped.total()), (1, 1));
+        assert_eq!(
+            (decoded.skipped.block_size, decoded.skipped.total()),
+            (1, 1)
+        );
     }
 }
 
@@ -186,7 +238,11 @@ fn malformed_field_skips_only_its_event() {
     ];
     for (name, value) in bad {
         let decoded = between(stored(&[(name, value)]));
-        assert_eq!((decoded.skipped.malformed, decoded.skipped.total()), (1, 1), "{name}");
+        assert_eq!(
+            (decoded.skipped.malformed, decoded.skipped.total()),
+            (1, 1),
+            "{name}"
+        );
     }
     for event in [Nil, Int(3), List(vec![]), List(vec![Int(1)])] {
         assert_eq!(between(event).skipped.malformed, 1);
@@ -201,7 +257,10 @@ fn pairs(pairs: &[[i64; 2]]) -> V {
 
 #[test]
 fn token_pairs_become_blocks_with_one_lookahead_token() {
-    let decoded = between(stored(&[("token_ids", pairs(&[[1, 2], [2, 300], [300, 4], [4, 70_000]]))]));
+    let decoded = between(stored(&[(
+        "token_ids",
+        pairs(&[[1, 2], [2, 300], [300, 4], [4, 70_000]]),
+    )]));
     let event = only_stored(&decoded);
     assert_eq!(event.token_ids, [1, 2, 300, 4]);
     assert_eq!(event.lookahead, [[300], [70_000]]);
@@ -214,7 +273,12 @@ fn invalid_tokens_do_not_drop_the_hashes() {
         pairs(&[[1, 2], [2, 3], [9, 4], [4, 5]]),
         pairs(&[[1, 2], [2, 3], [3, 4], [4, -5]]),
         pairs(&[[1, 2], [2, 3], [3, 4]]),
-        List(vec![ints([1, 2]), ints([2, 3]), ints([3, 4]), ints([4, 5, 6])]),
+        List(vec![
+            ints([1, 2]),
+            ints([2, 3]),
+            ints([3, 4]),
+            ints([4, 5, 6]),
+        ]),
         ints([1, -2, 3, 4]),
         List(vec![Int(1), Big(1 << 32), Int(3), Int(4)]),
         List(vec![Int(1), Big(1 << 63), Nil, Text("x")]),
@@ -223,9 +287,15 @@ fn invalid_tokens_do_not_drop_the_hashes() {
     for tokens in forms {
         let decoded = between(stored(&[("token_ids", tokens)]));
         let event = only_stored(&decoded);
-        assert_eq!(event.block_hashes, [EngineBlockHash(11), EngineBlockHash(12)]);
+        assert_eq!(
+            event.block_hashes,
+            [EngineBlockHash(11), EngineBlockHash(12)]
+        );
         assert!(event.token_ids.is_empty());
-        assert_eq!((decoded.events_without_tokens, decoded.skipped.total()), (1, 0));
+        assert_eq!(
+            (decoded.events_without_tokens, decoded.skipped.total()),
+            (1, 0)
+        );
     }
 }
 
@@ -233,32 +303,71 @@ fn invalid_tokens_do_not_drop_the_hashes() {
 fn all_token_encodings_are_decoded() {
     let tokens = [0, 127, 128, 255, 256, 65_535, 65_536, i64::from(u32::MAX)];
     let decoded = between(stored(&[("token_ids", ints(tokens))]));
-    assert_eq!(only_stored(&decoded).token_ids, tokens.map(|t| u32::try_from(t).unwrap()));
+    assert_eq!(
+        only_stored(&decoded).token_ids,
+        tokens.map(|t| u32::try_from(t).unwrap())
+    );
     let long_form = List(vec![Big(7), Int(8)]);
-    assert_eq!(only_stored(&between(stored(&[("token_ids", long_form)]))).token_ids, [7, 8]);
-    let packed = Bytes([1u32, 70_000].iter().flat_map(|t| t.to_le_bytes()).collect());
+    assert_eq!(
+        only_stored(&between(stored(&[("token_ids", long_form)]))).token_ids,
+        [7, 8]
+    );
+    let packed = Bytes(
+        [1u32, 70_000]
+            .iter()
+            .flat_map(|t| t.to_le_bytes())
+            .collect(),
+    );
     let decoded = between(stored(&[("token_ids", packed)]));
     assert_eq!(
-        (only_stored(&decoded).token_ids.as_slice(), decoded.events_without_tokens),
+        (
+            only_stored(&decoded).token_ids.as_slice(),
+            decoded.events_without_tokens
+        ),
         (&[1, 70_000][..], 0)
     );
-    assert!(only_stored(&between(stored(&[("token_ids", Nil)]))).token_ids.is_empty());
+    assert!(
+        only_stored(&between(stored(&[("token_ids", Nil)])))
+            .token_ids
+            .is_empty()
+    );
 }
 
 #[test]
 fn all_extra_key_forms_are_decoded() {
     let text = |text: &str| ExtraKey::Text(text.into());
-    let item = |identifier: &str, offset| ExtraKey::Item { identifier: identifier.into(), offset };
+    let item = |identifier: &str, offset| ExtraKey::Item {
+        identifier: identifier.into(),
+        offset,
+    };
     let digest = || Bytes(vec![9; 32]);
     let cases = [
         (List(vec![Text("salt")]), vec![text("salt")]),
-        (List(vec![List(vec![Text("img"), Int(-6)])]), vec![item("img", -6)]),
-        (List(vec![List(vec![Text("mm"), Text("img"), Int(4)])]), vec![item("img", 4)]),
-        (List(vec![List(vec![Text("mm"), Int(4)])]), vec![item("mm", 4)]),
-        (List(vec![List(vec![Text("cache_salt"), Text("s")])]), vec![text("s")]),
-        (List(vec![List(vec![Text("lora"), Text("n"), Text("/p")])]), vec![text("n")]),
+        (
+            List(vec![List(vec![Text("img"), Int(-6)])]),
+            vec![item("img", -6)],
+        ),
+        (
+            List(vec![List(vec![Text("mm"), Text("img"), Int(4)])]),
+            vec![item("img", 4)],
+        ),
+        (
+            List(vec![List(vec![Text("mm"), Int(4)])]),
+            vec![item("mm", 4)],
+        ),
+        (
+            List(vec![List(vec![Text("cache_salt"), Text("s")])]),
+            vec![text("s")],
+        ),
+        (
+            List(vec![List(vec![Text("lora"), Text("n"), Text("/p")])]),
+            vec![text("n")],
+        ),
         (List(vec![digest()]), vec![ExtraKey::Bytes(vec![9; 32])]),
-        (List(vec![List(vec![Text("prompt_embeds"), digest()])]), vec![ExtraKey::Bytes(vec![9; 32])]),
+        (
+            List(vec![List(vec![Text("prompt_embeds"), digest()])]),
+            vec![ExtraKey::Bytes(vec![9; 32])],
+        ),
     ];
     for (keys, expected) in cases {
         let decoded = between(stored(&[("extra_keys", List(vec![Nil, keys]))]));
@@ -266,11 +375,22 @@ fn all_extra_key_forms_are_decoded() {
         assert_eq!(decoded.events_without_tokens, 0);
     }
     for none in [Nil, List(vec![Nil, Nil])] {
-        assert!(only_stored(&between(stored(&[("extra_keys", none)]))).extra_keys.is_empty());
+        assert!(
+            only_stored(&between(stored(&[("extra_keys", none)])))
+                .extra_keys
+                .is_empty()
+        );
     }
-    for odd in [Text("x"), List(vec![Int(1), Nil]), List(vec![Nil, ints([1])])] {
+    for odd in [
+        Text("x"),
+        List(vec![Int(1), Nil]),
+        List(vec![Nil, ints([1])]),
+    ] {
         let decoded = between(stored(&[("extra_keys", odd)]));
-        assert!(only_stored(&decoded).token_ids.is_empty(), "a guessed identity would match wrong prompts");
+        assert!(
+            only_stored(&decoded).token_ids.is_empty(),
+            "a guessed identity would match wrong prompts"
+        );
         assert_eq!(decoded.events_without_tokens, 1);
     }
 }
@@ -283,17 +403,50 @@ fn batch_length_and_timestamp_unit_may_vary() {
         decode(&out)
     };
     assert_eq!(
-        batch(vec![Int(1_700_000_000_123), List(vec![])]).unwrap().batch.engine_time_ms,
+        batch(vec![Int(1_700_000_000_123), List(vec![])])
+            .unwrap()
+            .batch
+            .engine_time_ms,
         1_700_000_000_123
     );
     assert_eq!(
-        batch(vec![Int(1_700_000_000), List(vec![])]).unwrap().batch.engine_time_ms,
+        batch(vec![Int(1_700_000_000), List(vec![])])
+            .unwrap()
+            .batch
+            .engine_time_ms,
         1_700_000_000_000
     );
-    assert_eq!(batch(vec![Nil, List(vec![]), Int(2), Text("more")]).unwrap().batch.dp_rank.unwrap().0, 2);
-    assert_eq!(batch(vec![Nil, List(vec![]), Int(-1)]).unwrap().batch.dp_rank, None);
-    assert!(matches!(batch(vec![Nil]), Err(DecodeError::TooFew { field: "batch", len: 1, least: 2 })));
-    assert!(matches!(batch(vec![Nil, Nil]), Err(DecodeError::WrongKind { field: "events", .. })));
+    assert_eq!(
+        batch(vec![Nil, List(vec![]), Int(2), Text("more")])
+            .unwrap()
+            .batch
+            .dp_rank
+            .unwrap()
+            .0,
+        2
+    );
+    assert_eq!(
+        batch(vec![Nil, List(vec![]), Int(-1)])
+            .unwrap()
+            .batch
+            .dp_rank,
+        None
+    );
+    assert!(matches!(
+        batch(vec![Nil]),
+        Err(DecodeError::TooFew {
+            field: "batch",
+            len: 1,
+            least: 2
+        })
+    ));
+    assert!(matches!(
+        batch(vec![Nil, Nil]),
+        Err(DecodeError::WrongKind {
+            field: "events",
+            ..
+        })
+    ));
 }
 
 #[test]
@@ -303,8 +456,14 @@ fn decode_errors_name_the_field() {
     assert_eq!(name(b"\x91"), "batch: claims 1 elements with 0 bytes left");
     assert_eq!(name(b"\x80"), "batch: expected an array, found a map");
     assert_eq!(name(b"\x05"), "batch: expected an array, found an integer");
-    assert_eq!(name(b"\xdd\xff\xff\xff\xff\xc0"), "batch: claims 4294967295 elements with 1 bytes left");
-    assert_eq!(name(b"\x92\xc0\x90\xc0"), "payload: 1 bytes after the batch");
+    assert_eq!(
+        name(b"\xdd\xff\xff\xff\xff\xc0"),
+        "batch: claims 4294967295 elements with 1 bytes left"
+    );
+    assert_eq!(
+        name(b"\x92\xc0\x90\xc0"),
+        "payload: 1 bytes after the batch"
+    );
     let mut huge = payload(vec![stored(&[])]);
     let at = huge.windows(2).position(|w| w == [0x92, 11]).unwrap();
     huge.splice(at..=at, [0xdd, 0x7f, 0xff, 0xff, 0xff]);
@@ -367,15 +526,25 @@ proptest! {
 #[test]
 fn lora_names_and_salts_are_bounded() {
     let named = |field: &'static str, len: usize| stored(&[(field, Text("n".repeat(len).leak()))]);
-    for (field, limit) in [("lora_name", MAX_NAME_BYTES), ("cache_salt", MAX_SALT_BYTES)] {
+    for (field, limit) in [
+        ("lora_name", MAX_NAME_BYTES),
+        ("cache_salt", MAX_SALT_BYTES),
+    ] {
         let batch = decode(&payload(vec![named(field, limit), named(field, limit + 1)])).unwrap();
         assert_eq!(batch.batch.events.len(), 1, "{field}");
-        assert!(matches!(batch.batch.events[0], KvEvent::BlockStored(_)), "{field}");
+        assert!(
+            matches!(batch.batch.events[0], KvEvent::BlockStored(_)),
+            "{field}"
+        );
     }
     let metadata = |len: usize| {
         let salt = Text("n".repeat(len).leak());
         stored(&[("lora_name", Map(vec![(Text("cache_salt"), salt)]))])
     };
-    let batch = decode(&payload(vec![metadata(MAX_SALT_BYTES), metadata(MAX_SALT_BYTES + 1)])).unwrap();
+    let batch = decode(&payload(vec![
+        metadata(MAX_SALT_BYTES),
+        metadata(MAX_SALT_BYTES + 1),
+    ]))
+    .unwrap();
     assert_eq!(batch.batch.events.len(), 1);
 }

@@ -84,7 +84,9 @@ pub enum DecodeError {
         field: &'static str,
     },
     /// A block hash is neither an integer nor a byte string of a supported width.
-    #[error("{field}: unsupported block hash of {width} bytes; expected an integer or 8 to 64 bytes")]
+    #[error(
+        "{field}: unsupported block hash of {width} bytes; expected an integer or 8 to 64 bytes"
+    )]
     HashWidth {
         /// Name of the field.
         field: &'static str,
@@ -129,7 +131,10 @@ impl DecodeError {
     pub fn skip_reason(&self) -> Option<SkipReason> {
         match self {
             Self::HashWidth { .. } => Some(SkipReason::HashWidth),
-            Self::OutOfRange { field: "block_size", .. } => Some(SkipReason::BlockSize),
+            Self::OutOfRange {
+                field: "block_size",
+                ..
+            } => Some(SkipReason::BlockSize),
             Self::WrongKind { .. }
             | Self::OutOfRange { .. }
             | Self::NotUtf8 { .. }

@@ -110,9 +110,16 @@ const REMOVED_FIELDS: [&str; 3] = ["block_hashes", "medium", "group_idx"];
 /// Length, including the tag, from which on vLLM's positional `BlockStored` has extra keys.
 const EXTRA_KEYS_LENGTH: usize = 9;
 
-fn read_array<'a>(reader: &mut MsgpackReader<'a>, len: usize) -> Result<DecodedEvent<'a>, DecodeError> {
+fn read_array<'a>(
+    reader: &mut MsgpackReader<'a>,
+    len: usize,
+) -> Result<DecodedEvent<'a>, DecodeError> {
     if len == 0 {
-        return Err(DecodeError::TooFew { field: "event", len, least: 1 });
+        return Err(DecodeError::TooFew {
+            field: "event",
+            len,
+            least: 1,
+        });
     }
     let Some(name) = reader.text("type")? else {
         return Err(reader.wrong_kind("type", "text"));
@@ -123,7 +130,10 @@ fn read_array<'a>(reader: &mut MsgpackReader<'a>, len: usize) -> Result<DecodedE
         EventType::Removed => &REMOVED_FIELDS,
         EventType::Cleared | EventType::Unknown => &[],
     };
-    let mut fields = EventFields { carries_extra_keys: len >= EXTRA_KEYS_LENGTH, ..EventFields::default() };
+    let mut fields = EventFields {
+        carries_extra_keys: len >= EXTRA_KEYS_LENGTH,
+        ..EventFields::default()
+    };
     for i in 0..len - 1 {
         match names.get(i) {
             Some(name) => fields.read(name, reader)?,
@@ -133,8 +143,14 @@ fn read_array<'a>(reader: &mut MsgpackReader<'a>, len: usize) -> Result<DecodedE
     fields.build(tag, name)
 }
 
-fn read_map<'a>(reader: &mut MsgpackReader<'a>, len: usize) -> Result<DecodedEvent<'a>, DecodeError> {
-    let mut fields = EventFields { carries_extra_keys: true, ..EventFields::default() };
+fn read_map<'a>(
+    reader: &mut MsgpackReader<'a>,
+    len: usize,
+) -> Result<DecodedEvent<'a>, DecodeError> {
+    let mut fields = EventFields {
+        carries_extra_keys: true,
+        ..EventFields::default()
+    };
     let (mut tag, mut name) = (None, "");
     for _ in 0..len {
         let Some(key) = reader.text("event key")? else {
@@ -143,7 +159,9 @@ fn read_map<'a>(reader: &mut MsgpackReader<'a>, len: usize) -> Result<DecodedEve
             continue;
         };
         if key == "type" {
-            name = reader.text("type")?.ok_or_else(|| reader.wrong_kind("type", "text"))?;
+            name = reader
+                .text("type")?
+                .ok_or_else(|| reader.wrong_kind("type", "text"))?;
             tag = Some(EventType::of(name));
         } else if key == "event_type" {
             let word = optional_text(reader, "event_type")?.unwrap_or_default();
@@ -166,18 +184,21 @@ impl EventFields {
         match name {
             "block_hashes" => self.block_hashes = Some(hash_list(reader, "block_hashes")?),
             "seq_hashes" => self.seq_hashes = Some(hash_list(reader, "seq_hashes")?),
-            "parent_block_hash" => self.parent = optional_hash(reader, "parent_block_hash")?.or(self.parent),
+            "parent_block_hash" => {
+                self.parent = optional_hash(reader, "parent_block_hash")?.or(self.parent)
+            }
             "parent_hash" => self.parent = self.parent.or(optional_hash(reader, "parent_hash")?),
             "token_ids" => self.read_tokens(reader)?,
             "block_size" => self.block_size = block_size(reader)?,
             "lora_id" => self.lora_id = optional_int(reader, "lora_id", u64::MAX)?,
             "medium" => {
                 let medium = optional_text(reader, "medium")?;
-                (self.tier, self.has_connector_medium) = (Tier::from_medium(medium), medium == Some("cpu"));
+                (self.tier, self.has_connector_medium) =
+                    (Tier::from_medium(medium), medium == Some("cpu"));
             }
             "locality" => {
-                self.is_remote =
-                    optional_text(reader, "locality")?.map(|word| word.eq_ignore_ascii_case("remote"));
+                self.is_remote = optional_text(reader, "locality")?
+                    .map(|word| word.eq_ignore_ascii_case("remote"));
             }
             "lora_name" => self.read_lora_name(reader)?,
             "extra_keys" => self.extra_keys = self.supported_or_default(extra_keys(reader)?),
@@ -226,12 +247,21 @@ impl EventFields {
     /// Converts pages of N token pairs to blocks of N tokens with one lookahead token. The last pair of a page ends
     /// with the first token of the next page, and the engine reuses the page only if that token is equal too.
     fn pairs_to_lookahead(&mut self) {
-        let (size, pages) = (self.block_size as usize, self.block_hashes.as_ref().map_or(0, Vec::len));
+        let (size, pages) = (
+            self.block_size as usize,
+            self.block_hashes.as_ref().map_or(0, Vec::len),
+        );
         if size == 0 || self.token_ids.len() != pages * size + 1 {
             self.tokens_unknown = true;
             return;
         }
-        self.lookahead = self.token_ids.iter().step_by(size).skip(1).map(|token| vec![*token]).collect();
+        self.lookahead = self
+            .token_ids
+            .iter()
+            .step_by(size)
+            .skip(1)
+            .map(|token| vec![*token])
+            .collect();
         self.token_ids.pop();
     }
 
@@ -253,7 +283,10 @@ impl EventFields {
     }
 
     fn build(mut self, tag: EventType, name: &str) -> Result<DecodedEvent<'_>, DecodeError> {
-        if self.is_remote.unwrap_or(self.has_connector_medium && !self.is_standard) {
+        if self
+            .is_remote
+            .unwrap_or(self.has_connector_medium && !self.is_standard)
+        {
             self.tier = Tier::External;
         }
         if self.has_token_pairs {
@@ -261,12 +294,22 @@ impl EventFields {
         }
         let tokens_known = tag != EventType::Stored || !self.tokens_unknown;
         let event = match tag {
-            EventType::Unknown => return Ok(DecodedEvent { event: None, name, tokens_known }),
+            EventType::Unknown => {
+                return Ok(DecodedEvent {
+                    event: None,
+                    name,
+                    tokens_known,
+                });
+            }
             // The standard allows clearing a single medium, the engines' formats do not. The index cannot clear a
             // medium other than the device's, so that is an error, which marks the index's answers as uncertain.
             EventType::Cleared if self.tier != Tier::Device => {
                 let (field, expected) = ("medium", "the device's medium in a clear event");
-                return Err(DecodeError::WrongKind { field, expected, found: "another" });
+                return Err(DecodeError::WrongKind {
+                    field,
+                    expected,
+                    found: "another",
+                });
             }
             EventType::Cleared => KvEvent::AllBlocksCleared,
             EventType::Removed => KvEvent::BlockRemoved(
@@ -276,14 +319,22 @@ impl EventFields {
             ),
             EventType::Stored => self.build_stored()?,
         };
-        Ok(DecodedEvent { event: Some(event), name, tokens_known })
+        Ok(DecodedEvent {
+            event: Some(event),
+            name,
+            tokens_known,
+        })
     }
 
     fn build_stored(self) -> Result<KvEvent, DecodeError> {
         Ok(KvEvent::BlockStored(
             BlockStored::new(
                 required(self.block_hashes.or(self.seq_hashes))?,
-                if self.tokens_unknown { Vec::new() } else { self.token_ids },
+                if self.tokens_unknown {
+                    Vec::new()
+                } else {
+                    self.token_ids
+                },
                 self.block_size,
             )
             .with_parent(self.parent)
@@ -302,7 +353,11 @@ impl EventFields {
 }
 
 fn required(hashes: Option<Vec<EngineBlockHash>>) -> Result<Vec<EngineBlockHash>, DecodeError> {
-    hashes.ok_or(DecodeError::WrongKind { field: "block_hashes", expected: "an array", found: "nothing" })
+    hashes.ok_or(DecodeError::WrongKind {
+        field: "block_hashes",
+        expected: "an array",
+        found: "nothing",
+    })
 }
 
 fn optional_text<'a>(
@@ -324,7 +379,11 @@ fn short_text(
     limit: usize,
 ) -> Result<Option<String>, DecodeError> {
     match optional_text(reader, field)? {
-        Some(text) if text.len() > limit => Err(DecodeError::TooLong { field, len: text.len(), limit }),
+        Some(text) if text.len() > limit => Err(DecodeError::TooLong {
+            field,
+            len: text.len(),
+            limit,
+        }),
         text => Ok(text.map(Into::into)),
     }
 }
@@ -341,10 +400,16 @@ fn optional_int(
     if reader.nil() {
         return Ok(None);
     }
-    let value = reader.int(field)?.ok_or_else(|| reader.wrong_kind(field, "an integer"))?;
+    let value = reader
+        .int(field)?
+        .ok_or_else(|| reader.wrong_kind(field, "an integer"))?;
     match u64::try_from(value) {
         Ok(value) if value <= limit => Ok(Some(value)),
-        _ => Err(DecodeError::OutOfRange { field, value, limit }),
+        _ => Err(DecodeError::OutOfRange {
+            field,
+            value,
+            limit,
+        }),
     }
 }
 

@@ -28,7 +28,11 @@ pub(super) fn optional_hash(
     reader: &mut MsgpackReader<'_>,
     field: &'static str,
 ) -> Result<Option<EngineBlockHash>, DecodeError> {
-    if reader.nil() { Ok(None) } else { hash(reader, field).map(Some) }
+    if reader.nil() {
+        Ok(None)
+    } else {
+        hash(reader, field).map(Some)
+    }
 }
 
 /// Reads a list of at most `MAX_BLOCKS_PER_EVENT` hashes.
@@ -43,7 +47,11 @@ pub(super) fn hash_list(
         return Err(reader.wrong_kind(field, "an array"));
     };
     if count > MAX_BLOCKS_PER_EVENT {
-        return Err(DecodeError::TooManyBlocks { field, count, limit: MAX_BLOCKS_PER_EVENT });
+        return Err(DecodeError::TooManyBlocks {
+            field,
+            count,
+            limit: MAX_BLOCKS_PER_EVENT,
+        });
     }
     let mut hashes = Vec::with_capacity(count);
     for _ in 0..count {

@@ -28,7 +28,9 @@ pub(super) fn tokens(
         if !rest.is_empty() {
             return Ok(Supported::No);
         }
-        return Ok(Supported::Yes(words.iter().map(|word| u32::from_le_bytes(*word)).collect()));
+        return Ok(Supported::Yes(
+            words.iter().map(|word| u32::from_le_bytes(*word)).collect(),
+        ));
     }
     let Some(count) = reader.array(field)? else {
         return Err(reader.wrong_kind(field, "an array"));
@@ -57,7 +59,8 @@ pub(super) fn token_pairs(reader: &mut MsgpackReader<'_>) -> Option<Vec<u32>> {
     let mut tokens = Vec::new();
     for done in 0..count {
         let shared = tokens.pop();
-        let is_pair = ahead.array(FIELD).ok()? == Some(2) && ahead.plain_tokens(2, &mut tokens) == 2;
+        let is_pair =
+            ahead.array(FIELD).ok()? == Some(2) && ahead.plain_tokens(2, &mut tokens) == 2;
         if !is_pair || shared.is_some_and(|shared| tokens.get(done) != Some(&shared)) {
             return None;
         }
@@ -78,7 +81,9 @@ fn skip_rest<T>(
 }
 
 /// Reads the lookahead tokens, one list per block. If all lists are empty, the result is empty.
-pub(super) fn lookahead(reader: &mut MsgpackReader<'_>) -> Result<Supported<Vec<Vec<u32>>>, DecodeError> {
+pub(super) fn lookahead(
+    reader: &mut MsgpackReader<'_>,
+) -> Result<Supported<Vec<Vec<u32>>>, DecodeError> {
     const FIELD: &str = "lookahead_token_ids";
     per_block(reader, FIELD, |reader| tokens(reader, FIELD))
 }
@@ -103,7 +108,11 @@ fn per_block<T>(
         return Ok(Supported::No);
     };
     if count > MAX_BLOCKS_PER_EVENT {
-        return Err(DecodeError::TooManyBlocks { field, count, limit: MAX_BLOCKS_PER_EVENT });
+        return Err(DecodeError::TooManyBlocks {
+            field,
+            count,
+            limit: MAX_BLOCKS_PER_EVENT,
+        });
     }
     let mut blocks = Vec::new();
     let mut any = false;
@@ -187,9 +196,17 @@ fn item(reader: &mut MsgpackReader<'_>) -> Result<Option<ExtraKey>, DecodeError>
     }
 }
 
-fn item_at(identifier: &str, reader: &mut MsgpackReader<'_>) -> Result<Option<ExtraKey>, DecodeError> {
-    let offset = reader.int("extra_keys")?.and_then(|offset| i64::try_from(offset).ok());
-    Ok(offset.map(|offset| ExtraKey::Item { identifier: identifier.into(), offset }))
+fn item_at(
+    identifier: &str,
+    reader: &mut MsgpackReader<'_>,
+) -> Result<Option<ExtraKey>, DecodeError> {
+    let offset = reader
+        .int("extra_keys")?
+        .and_then(|offset| i64::try_from(offset).ok());
+    Ok(offset.map(|offset| ExtraKey::Item {
+        identifier: identifier.into(),
+        offset,
+    }))
 }
 
 fn pair(first: &str, reader: &mut MsgpackReader<'_>) -> Result<Option<ExtraKey>, DecodeError> {

@@ -91,14 +91,21 @@ impl SkippedEvents {
 /// event of more than `MAX_BLOCKS_PER_EVENT` blocks. Does not panic on any input.
 pub fn decode(payload: &[u8]) -> Result<DecodedBatch, DecodeError> {
     if payload.len() > MAX_PAYLOAD_BYTES {
-        return Err(DecodeError::PayloadTooLarge { len: payload.len(), limit: MAX_PAYLOAD_BYTES });
+        return Err(DecodeError::PayloadTooLarge {
+            len: payload.len(),
+            limit: MAX_PAYLOAD_BYTES,
+        });
     }
     let mut reader = MsgpackReader::new(payload);
     let Some(fields) = reader.array("batch")? else {
         return Err(reader.wrong_kind("batch", "an array"));
     };
     if fields < 2 {
-        return Err(DecodeError::TooFew { field: "batch", len: fields, least: 2 });
+        return Err(DecodeError::TooFew {
+            field: "batch",
+            len: fields,
+            least: 2,
+        });
     }
     let mut decoded = DecodedBatch::default();
     decoded.batch.engine_time_ms = engine_time_ms(&mut reader)?;
@@ -132,7 +139,11 @@ fn engine_time_ms(reader: &mut MsgpackReader<'_>) -> Result<u64, DecodeError> {
             }
         },
     };
-    let ms = if time < MILLISECONDS_FROM { time * 1000.0 } else { time };
+    let ms = if time < MILLISECONDS_FROM {
+        time * 1000.0
+    } else {
+        time
+    };
     Ok(ms as u64) // saturates; NaN and negative times become 0, "unknown"
 }
 
@@ -155,23 +166,34 @@ pub(super) fn rank_of(payload: &[u8]) -> Option<DpRank> {
     rank(&mut reader).ok()?
 }
 
-fn read_events(reader: &mut MsgpackReader<'_>, decoded: &mut DecodedBatch) -> Result<(), DecodeError> {
+fn read_events(
+    reader: &mut MsgpackReader<'_>,
+    decoded: &mut DecodedBatch,
+) -> Result<(), DecodeError> {
     let Some(count) = reader.array("events")? else {
         return Err(reader.wrong_kind("events", "an array"));
     };
     for _ in 0..count {
         let start = *reader;
         match event::read(reader) {
-            Ok(DecodedEvent { event: Some(event), tokens_known, .. }) => {
+            Ok(DecodedEvent {
+                event: Some(event),
+                tokens_known,
+                ..
+            }) => {
                 decoded.batch.events.push(event);
                 decoded.events_without_tokens += u32::from(!tokens_known);
             }
-            Ok(DecodedEvent { event: None, name, .. }) => {
+            Ok(DecodedEvent {
+                event: None, name, ..
+            }) => {
                 decoded.unknown_events += 1;
                 decoded.unknown_type.get_or_insert_with(|| name.to_owned());
             }
             Err(error) => {
-                let Some(reason) = error.skip_reason() else { return Err(error) };
+                let Some(reason) = error.skip_reason() else {
+                    return Err(error);
+                };
                 *reader = start;
                 reader.skip("event")?;
                 decoded.skipped.count(reason);

@@ -36,7 +36,11 @@ fn uint64(value: u64) -> Vec<u8> {
 
 /// Encodes one event. `hash` is nil for an object whose key is not a block hash.
 fn event(stored: bool, hash: Option<u64>, names: Names) -> Vec<u8> {
-    let (word, tag) = if stored { ("stored", "BlockStored") } else { ("removed", "BlockRemoved") };
+    let (word, tag) = if stored {
+        ("stored", "BlockStored")
+    } else {
+        ("removed", "BlockRemoved")
+    };
     let string = |value: &str| {
         let mut out = Vec::new();
         text(&mut out, value);
@@ -49,26 +53,43 @@ fn event(stored: bool, hash: Option<u64>, names: Names) -> Vec<u8> {
     // The compatible field has signed integers, as SGLang's.
     let signed = |hash: u64| [&[0xd3][..], &hash.to_be_bytes()].concat();
     let nil = || vec![0xc0];
-    let mut fields =
-        vec![("event_id", vec![0x07]), ("timestamp", uint64(TIME_MS)), ("event_type", string(word))];
+    let mut fields = vec![
+        ("event_id", vec![0x07]),
+        ("timestamp", uint64(TIME_MS)),
+        ("event_type", string(word)),
+    ];
     if names == Names::Both {
         fields.push(("type", string(tag)));
     }
-    fields.extend([("model_name", nil()), ("block_size", nil()), ("additional_salt", nil())]);
-    fields.extend([("lora_name", nil()), ("tenant_id", string("default")), ("backend_id", string("pool-0"))]);
+    fields.extend([
+        ("model_name", nil()),
+        ("block_size", nil()),
+        ("additional_salt", nil()),
+    ]);
+    fields.extend([
+        ("lora_name", nil()),
+        ("tenant_id", string("default")),
+        ("backend_id", string("pool-0")),
+    ]);
     fields.extend([
         ("group_id", string("sglang-hicache:e3b0")),
         ("medium", string("cpu")),
         ("dp_rank", nil()),
     ]);
-    fields
-        .push(("object_key", string("e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855_0_k")));
+    fields.push((
+        "object_key",
+        string("e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855_0_k"),
+    ));
     fields.push(("seq_hashes", hashes(&uint64)));
     if names == Names::Both {
         fields.push(("block_hashes", hashes(&signed)));
     }
     if stored {
-        fields.extend([("base_block_idx", vec![0x00]), ("parent_hash", nil()), ("token_ids", nil())]);
+        fields.extend([
+            ("base_block_idx", vec![0x00]),
+            ("parent_hash", nil()),
+            ("token_ids", nil()),
+        ]);
         if names == Names::Both {
             fields.push(("parent_block_hash", nil()));
         }
@@ -89,7 +110,17 @@ fn map(fields: &[(&str, Vec<u8>)]) -> Vec<u8> {
 
 fn batch(events: &[Vec<u8>]) -> DecodedBatch {
     let count = u8::try_from(events.len()).unwrap();
-    decode(&[&[0x93][..], &uint64(TIME_MS), &[0x90 | count], &events.concat(), &[0x00]].concat()).unwrap()
+    decode(
+        &[
+            &[0x93][..],
+            &uint64(TIME_MS),
+            &[0x90 | count],
+            &events.concat(),
+            &[0x00],
+        ]
+        .concat(),
+    )
+    .unwrap()
 }
 
 /// Returns the event for blocks identified by hash only: tokens, block size and parent are not transmitted.
@@ -115,9 +146,19 @@ fn store_events_decode_with_and_without_engine_field_names() {
             event(false, Some(HASH), names),
             event(true, None, names),
         ]);
-        assert_eq!(decoded.batch.events, [stored(&[HASH]), removed(&[HASH]), stored(&[])]);
-        assert_eq!((decoded.batch.engine_time_ms, decoded.batch.dp_rank), (TIME_MS, Some(DpRank(0))));
-        let left_out = (decoded.unknown_events, decoded.skipped.total(), decoded.events_without_tokens);
+        assert_eq!(
+            decoded.batch.events,
+            [stored(&[HASH]), removed(&[HASH]), stored(&[])]
+        );
+        assert_eq!(
+            (decoded.batch.engine_time_ms, decoded.batch.dp_rank),
+            (TIME_MS, Some(DpRank(0)))
+        );
+        let left_out = (
+            decoded.unknown_events,
+            decoded.skipped.total(),
+            decoded.events_without_tokens,
+        );
         assert_eq!(left_out, (0, 0, 0));
     }
 }
@@ -141,15 +182,25 @@ fn standard_event_with_parent_and_tokens_is_decoded() {
             ("token_ids", vec![0x96, 1, 2, 3, 4, 5, 6]),
         ])
     };
-    let expected = BlockStored::new([11, 12, 13].map(EngineBlockHash).to_vec(), vec![1, 2, 3, 4, 5, 6], 2)
-        .with_parent(Some(EngineBlockHash(9)))
-        .with_carries_extra_keys(true);
+    let expected = BlockStored::new(
+        [11, 12, 13].map(EngineBlockHash).to_vec(),
+        vec![1, 2, 3, 4, 5, 6],
+        2,
+    )
+    .with_parent(Some(EngineBlockHash(9)))
+    .with_carries_extra_keys(true);
     let decoded = batch(&[standard(vec![0xc0])]);
-    assert_eq!(decoded.batch.events, [KvEvent::BlockStored(expected.clone())]);
+    assert_eq!(
+        decoded.batch.events,
+        [KvEvent::BlockStored(expected.clone())]
+    );
     assert_eq!(decoded.events_without_tokens, 0);
     // A deployment's salt is part of its hashes, so the tokens alone would identify other blocks.
     let salted = batch(&[standard(vec![0xa2, b'w', b'8'])]);
-    assert_eq!(salted.batch.events, [KvEvent::BlockStored(expected.with_token_ids(Vec::new()))]);
+    assert_eq!(
+        salted.batch.events,
+        [KvEvent::BlockStored(expected.with_token_ids(Vec::new()))]
+    );
     assert_eq!(salted.events_without_tokens, 1);
 }
 
@@ -163,7 +214,9 @@ fn engine_field_names_take_precedence() {
         ("parent_hash", vec![4]),
     ]);
     let decoded = batch(&[both]);
-    let [KvEvent::BlockStored(event)] = &decoded.batch.events[..] else { panic!("{decoded:?}") };
+    let [KvEvent::BlockStored(event)] = &decoded.batch.events[..] else {
+        panic!("{decoded:?}")
+    };
     assert_eq!((event.block_hashes[0].0, event.parent.unwrap().0), (1, 2));
 }
 
@@ -175,7 +228,10 @@ fn only_device_clears_are_applied() {
             text(&mut out, value);
             out
         };
-        batch(&[map(&[("event_type", string("cleared")), ("medium", string(medium))])])
+        batch(&[map(&[
+            ("event_type", string("cleared")),
+            ("medium", string(medium)),
+        ])])
     };
     assert_eq!(cleared("gpu").batch.events, [KvEvent::AllBlocksCleared]);
     let other = cleared("cpu");
@@ -191,5 +247,8 @@ fn only_device_clears_are_applied() {
 fn events_of_older_stores_are_ignored() {
     let name = [&[0x92, 0xaf][..], b"BlockStoreEvent", &[0xa1, b'k']].concat();
     let decoded = batch(&[name, event(true, Some(1), Names::Both)]);
-    assert_eq!((decoded.unknown_events, decoded.batch.events), (1, vec![stored(&[1])]));
+    assert_eq!(
+        (decoded.unknown_events, decoded.batch.events),
+        (1, vec![stored(&[1])])
+    );
 }

@@ -25,28 +25,40 @@ impl<'a> MsgpackReader<'a> {
 
     /// Returns the next value's marker without consuming it.
     pub(super) fn peek(&self, field: &'static str) -> Result<Marker, DecodeError> {
-        self.rest.first().map(|byte| Marker::from_u8(*byte)).ok_or(DecodeError::Truncated { field })
+        self.rest
+            .first()
+            .map(|byte| Marker::from_u8(*byte))
+            .ok_or(DecodeError::Truncated { field })
     }
 
     fn marker(&mut self, field: &'static str) -> Result<Marker, DecodeError> {
-        let (first, rest) = self.rest.split_first().ok_or(DecodeError::Truncated { field })?;
+        let (first, rest) = self
+            .rest
+            .split_first()
+            .ok_or(DecodeError::Truncated { field })?;
         self.rest = rest;
         Ok(Marker::from_u8(*first))
     }
 
     #[inline]
     fn take<const N: usize>(&mut self, field: &'static str) -> Result<[u8; N], DecodeError> {
-        let (head, rest) = self.rest.split_first_chunk::<N>().ok_or(DecodeError::Truncated { field })?;
+        let (head, rest) = self
+            .rest
+            .split_first_chunk::<N>()
+            .ok_or(DecodeError::Truncated { field })?;
         self.rest = rest;
         Ok(*head)
     }
 
     fn bytes(&mut self, len: usize, field: &'static str) -> Result<&'a [u8], DecodeError> {
-        let (head, rest) = self.rest.split_at_checked(len).ok_or(DecodeError::LengthBeyondPayload {
-            field,
-            claimed: len as u64,
-            remaining: self.rest.len(),
-        })?;
+        let (head, rest) =
+            self.rest
+                .split_at_checked(len)
+                .ok_or(DecodeError::LengthBeyondPayload {
+                    field,
+                    claimed: len as u64,
+                    remaining: self.rest.len(),
+                })?;
         self.rest = rest;
         Ok(head)
     }
@@ -127,10 +139,19 @@ impl<'a> MsgpackReader<'a> {
         self.check_length(len, 2, field).map(Some)
     }
 
-    fn check_length(&self, len: u64, min_bytes: u64, field: &'static str) -> Result<usize, DecodeError> {
+    fn check_length(
+        &self,
+        len: u64,
+        min_bytes: u64,
+        field: &'static str,
+    ) -> Result<usize, DecodeError> {
         let remaining = self.rest.len();
         if len.saturating_mul(min_bytes) > remaining as u64 {
-            return Err(DecodeError::LengthBeyondPayload { field, claimed: len, remaining });
+            return Err(DecodeError::LengthBeyondPayload {
+                field,
+                claimed: len,
+                remaining,
+            });
         }
         Ok(usize::try_from(len).unwrap_or(usize::MAX))
     }
@@ -150,7 +171,9 @@ impl<'a> MsgpackReader<'a> {
         };
         let len = self.check_length(len, 1, field)?;
         let bytes = self.bytes(len, field)?;
-        std::str::from_utf8(bytes).map(Some).map_err(|_| DecodeError::NotUtf8 { field })
+        std::str::from_utf8(bytes)
+            .map(Some)
+            .map_err(|_| DecodeError::NotUtf8 { field })
     }
 
     /// Consumes a byte string, if one is next.
@@ -212,7 +235,11 @@ impl<'a> MsgpackReader<'a> {
     /// Returns the error for a value of another type than `expected`.
     pub(super) fn wrong_kind(&self, field: &'static str, expected: &'static str) -> DecodeError {
         match self.peek(field) {
-            Ok(marker) => DecodeError::WrongKind { field, expected, found: kind_name(marker) },
+            Ok(marker) => DecodeError::WrongKind {
+                field,
+                expected,
+                found: kind_name(marker),
+            },
             Err(error) => error,
         }
     }

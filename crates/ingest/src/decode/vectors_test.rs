@@ -18,18 +18,27 @@ pub(super) fn schemas() -> Vec<Value> {
 /// Returns every sample payload of every release.
 pub(super) fn payloads() -> Vec<Vec<u8>> {
     let schemas = schemas();
-    let vectors = schemas.iter().flat_map(|schema| schema["vectors"].as_array().unwrap());
-    vectors.map(|vector| from_hex(vector["hex"].as_str().unwrap())).collect()
+    let vectors = schemas
+        .iter()
+        .flat_map(|schema| schema["vectors"].as_array().unwrap());
+    vectors
+        .map(|vector| from_hex(vector["hex"].as_str().unwrap()))
+        .collect()
 }
 
 fn from_hex(text: &str) -> Vec<u8> {
-    (0..text.len()).step_by(2).map(|i| u8::from_str_radix(&text[i..i + 2], 16).unwrap()).collect()
+    (0..text.len())
+        .step_by(2)
+        .map(|i| u8::from_str_radix(&text[i..i + 2], 16).unwrap())
+        .collect()
 }
 
 fn hash(value: &Value) -> EngineBlockHash {
     if let Some(hex) = value.get("hex") {
         let bytes = from_hex(hex.as_str().unwrap());
-        return EngineBlockHash(u64::from_be_bytes(bytes[bytes.len() - 8..].try_into().unwrap()));
+        return EngineBlockHash(u64::from_be_bytes(
+            bytes[bytes.len() - 8..].try_into().unwrap(),
+        ));
     }
     match value.as_u64() {
         Some(hash) => EngineBlockHash(hash),
@@ -42,15 +51,21 @@ fn hashes(value: &Value) -> Vec<EngineBlockHash> {
 }
 
 fn u32s(value: &Value) -> Vec<u32> {
-    value.as_array().unwrap().iter().map(|token| u32::try_from(token.as_u64().unwrap()).unwrap()).collect()
+    value
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|token| u32::try_from(token.as_u64().unwrap()).unwrap())
+        .collect()
 }
 
 fn key(value: &Value) -> ExtraKey {
     match value {
         Value::String(text) => ExtraKey::Text(text.clone()),
-        Value::Array(pair) => {
-            ExtraKey::Item { identifier: pair[0].as_str().unwrap().into(), offset: pair[1].as_i64().unwrap() }
-        }
+        Value::Array(pair) => ExtraKey::Item {
+            identifier: pair[0].as_str().unwrap().into(),
+            offset: pair[1].as_i64().unwrap(),
+        },
         other => panic!("{other}"),
     }
 }
@@ -58,15 +73,21 @@ fn key(value: &Value) -> ExtraKey {
 /// Returns field `name` of an event in either form, by the schema's list of fields.
 fn field<'a>(event: &'a Value, names: &[&str], name: &str) -> &'a Value {
     match event {
-        Value::Array(items) => {
-            names.iter().position(|n| *n == name).and_then(|i| items.get(i + 1)).unwrap_or(&Value::Null)
-        }
+        Value::Array(items) => names
+            .iter()
+            .position(|n| *n == name)
+            .and_then(|i| items.get(i + 1))
+            .unwrap_or(&Value::Null),
         map => &map[name],
     }
 }
 
 fn tag(event: &Value) -> &str {
-    let tag = if event.is_array() { &event[0] } else { &event["type"] };
+    let tag = if event.is_array() {
+        &event[0]
+    } else {
+        &event["type"]
+    };
     tag.as_str().unwrap()
 }
 
@@ -77,8 +98,17 @@ fn is_of_encoder(event: &&Value) -> bool {
 
 fn expected_event(schema: &Value, event: &Value) -> KvEvent {
     let tag = tag(event);
-    let list = if tag == "BlockStored" { "stored_fields" } else { "removed_fields" };
-    let names: Vec<&str> = schema[list].as_array().unwrap().iter().map(|n| n.as_str().unwrap()).collect();
+    let list = if tag == "BlockStored" {
+        "stored_fields"
+    } else {
+        "removed_fields"
+    };
+    let names: Vec<&str> = schema[list]
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|n| n.as_str().unwrap())
+        .collect();
     let get = |name| field(event, &names, name);
     let text = |name| get(name).as_str().map(String::from);
     let tier = match (get("medium").as_str(), get("locality").as_str()) {
@@ -89,10 +119,15 @@ fn expected_event(schema: &Value, event: &Value) -> KvEvent {
     match tag {
         "AllBlocksCleared" => KvEvent::AllBlocksCleared,
         "BlockRemoved" => KvEvent::BlockRemoved(
-            BlockRemoved::new(hashes(get("block_hashes"))).with_tier(tier).with_group(group),
+            BlockRemoved::new(hashes(get("block_hashes")))
+                .with_tier(tier)
+                .with_group(group),
         ),
         "BlockStored" => {
-            let metadata = event.as_array().and_then(|items| items.get(7)).and_then(|m| m.get("cache_salt"));
+            let metadata = event
+                .as_array()
+                .and_then(|items| items.get(7))
+                .and_then(|m| m.get("cache_salt"));
             let keys = get("extra_keys").as_array().cloned().unwrap_or_default();
             KvEvent::BlockStored(
                 BlockStored::new(
@@ -100,16 +135,25 @@ fn expected_event(schema: &Value, event: &Value) -> KvEvent {
                     u32s(get("token_ids")),
                     u32::try_from(get("block_size").as_u64().unwrap()).unwrap(),
                 )
-                .with_parent(Some(get("parent_block_hash")).filter(|p| !p.is_null()).map(hash))
+                .with_parent(
+                    Some(get("parent_block_hash"))
+                        .filter(|p| !p.is_null())
+                        .map(hash),
+                )
                 .with_tier(tier)
                 .with_lora_name(text("lora_name"))
                 .with_lora_id(get("lora_id").as_u64())
                 .with_carries_extra_keys(event.is_object() || names.contains(&"extra_keys"))
                 .with_extra_keys(
-                    keys.iter().map(|k| k.as_array().unwrap().iter().map(key).collect()).collect(),
+                    keys.iter()
+                        .map(|k| k.as_array().unwrap().iter().map(key).collect())
+                        .collect(),
                 )
                 .with_cache_salt(
-                    metadata.and_then(Value::as_str).map(String::from).or_else(|| text("cache_salt")),
+                    metadata
+                        .and_then(Value::as_str)
+                        .map(String::from)
+                        .or_else(|| text("cache_salt")),
                 )
                 .with_lookahead(
                     get("lookahead_token_ids")
@@ -118,9 +162,15 @@ fn expected_event(schema: &Value, event: &Value) -> KvEvent {
                         .unwrap_or_default(),
                 )
                 .with_group(group)
-                .with_kind(text("kv_cache_spec_kind").as_deref().map(GroupKind::from_wire))
+                .with_kind(
+                    text("kv_cache_spec_kind")
+                        .as_deref()
+                        .map(GroupKind::from_wire),
+                )
                 .with_sliding_window(
-                    get("kv_cache_spec_sliding_window").as_u64().map(|window| u32::try_from(window).unwrap()),
+                    get("kv_cache_spec_sliding_window")
+                        .as_u64()
+                        .map(|window| u32::try_from(window).unwrap()),
                 ),
             )
         }
@@ -148,16 +198,28 @@ const UNDERSTOOD: [&str; 14] = [
 
 /// Ignored fields. They do not affect where a prompt's blocks are. SGLang reuses blocks by `cache_salt`, which may
 /// cover more than `request_cache_salt`.
-const PASSED_OVER: [&str; 4] = ["ownership", "session_id", "mm_routing_spans", "request_cache_salt"];
+const PASSED_OVER: [&str; 4] = [
+    "ownership",
+    "session_id",
+    "mm_routing_spans",
+    "request_cache_salt",
+];
 
 fn names<'a>(schema: &'a Value, list: &str) -> Vec<&'a str> {
-    schema[list].as_array().unwrap().iter().map(|name| name.as_str().unwrap()).collect()
+    schema[list]
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|name| name.as_str().unwrap())
+        .collect()
 }
 
 /// Returns the number of releases of one engine, or of their samples.
 fn count(schemas: &[Value], engine: &str, list: &str) -> usize {
     let of_engine = schemas.iter().filter(|schema| schema["engine"] == engine);
-    of_engine.map(|schema| schema[list].as_array().unwrap().len()).sum()
+    of_engine
+        .map(|schema| schema[list].as_array().unwrap().len())
+        .sum()
 }
 
 #[test]
@@ -167,27 +229,45 @@ fn every_release_decodes_to_the_expected_events() {
         for vector in schema["vectors"].as_array().unwrap() {
             let payload = from_hex(vector["hex"].as_str().unwrap());
             let decoded = decode(&payload).unwrap();
-            assert_eq!(rank_of(&payload), decoded.batch.dp_rank, "{}", vector["name"]);
+            assert_eq!(
+                rank_of(&payload),
+                decoded.batch.dp_rank,
+                "{}",
+                vector["name"]
+            );
             let content = &vector["decoded"];
             let rank = content.get(2).and_then(Value::as_u64);
             assert_eq!(rank, vector["rank"].as_u64(), "{}", vector["name"]);
-            let (encoder, events): (Vec<&Value>, Vec<_>) =
-                content[1].as_array().unwrap().iter().partition(is_of_encoder);
-            let batch = EventBatch::new(events.iter().map(|event| expected_event(schema, event)).collect())
-                .with_engine_time_ms((content[0].as_f64().unwrap() * 1000.0) as u64)
-                .with_dp_rank(rank.map(|rank| DpRank(u32::try_from(rank).unwrap())));
+            let (encoder, events): (Vec<&Value>, Vec<_>) = content[1]
+                .as_array()
+                .unwrap()
+                .iter()
+                .partition(is_of_encoder);
+            let batch = EventBatch::new(
+                events
+                    .iter()
+                    .map(|event| expected_event(schema, event))
+                    .collect(),
+            )
+            .with_engine_time_ms((content[0].as_f64().unwrap() * 1000.0) as u64)
+            .with_dp_rank(rank.map(|rank| DpRank(u32::try_from(rank).unwrap())));
             let expected = DecodedBatch {
                 batch,
                 unknown_events: u32::try_from(encoder.len()).unwrap(),
                 unknown_type: encoder.first().map(|event| tag(event).to_owned()),
                 ..DecodedBatch::default()
             };
-            assert_eq!(decoded, expected, "{} {}", schema["versions"], vector["name"]);
+            assert_eq!(
+                decoded, expected,
+                "{} {}",
+                schema["versions"], vector["name"]
+            );
             compared += events.len() + encoder.len();
         }
     }
     // Every release and every event of every sample was compared.
-    let counts = ["versions", "vectors"].map(|list| ["vllm", "sglang"].map(|e| count(&schemas, e, list)));
+    let counts =
+        ["versions", "vectors"].map(|list| ["vllm", "sglang"].map(|e| count(&schemas, e, list)));
     assert_eq!((counts, compared), ([[31, 22], [139, 61]], 279));
 }
 
@@ -201,13 +281,21 @@ fn every_field_of_every_release_has_a_sample() {
             .iter()
             .flat_map(|vector| vector["decoded"][1].as_array().unwrap())
             .collect();
-        for (list, tag) in [("stored_fields", "BlockStored"), ("removed_fields", "BlockRemoved")] {
+        for (list, tag) in [
+            ("stored_fields", "BlockStored"),
+            ("removed_fields", "BlockRemoved"),
+        ] {
             let names = names(&schema, list);
             let tagged = |event: &&&Value| event[0] == tag || event["type"] == tag;
             let events: Vec<&Value> = events.iter().filter(tagged).copied().collect();
             for name in &names {
-                assert!(UNDERSTOOD.contains(name) || PASSED_OVER.contains(name), "{name} of {tag}");
-                let set = events.iter().any(|event| !field(event, &names, name).is_null());
+                assert!(
+                    UNDERSTOOD.contains(name) || PASSED_OVER.contains(name),
+                    "{name} of {tag}"
+                );
+                let set = events
+                    .iter()
+                    .any(|event| !field(event, &names, name).is_null());
                 assert!(set, "{name}: {}", schema["versions"]);
             }
             for event in events {
@@ -222,7 +310,11 @@ fn every_field_of_every_release_has_a_sample() {
                     Value::Array(items) => assert_eq!(items.len(), names.len() + 1, "{event}"),
                     map => {
                         let keys = map.as_object().unwrap().keys().map(String::as_str);
-                        assert!(keys.filter(|key| *key != "type").all(|key| names.contains(&key)), "{event}");
+                        assert!(
+                            keys.filter(|key| *key != "type")
+                                .all(|key| names.contains(&key)),
+                            "{event}"
+                        );
                     }
                 }
             }

@@ -113,6 +113,9 @@ pub struct SequencerConfig {
 
 impl Default for SequencerConfig {
     fn default() -> Self {
-        Self { has_replay: true, idle_poll_ms: 5_000 }
+        Self {
+            has_replay: true,
+            idle_poll_ms: 5_000,
+        }
     }
 }

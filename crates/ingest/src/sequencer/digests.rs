@@ -29,7 +29,10 @@ impl Digests {
         if seq == 0 {
             return self.zero;
         }
-        let at = self.window.binary_search_by_key(&seq, |(seq, _)| *seq).ok()?;
+        let at = self
+            .window
+            .binary_search_by_key(&seq, |(seq, _)| *seq)
+            .ok()?;
         self.window.get(at).map(|(_, digest)| *digest)
     }
 

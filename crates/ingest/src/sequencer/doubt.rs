@@ -64,10 +64,15 @@ impl<B> Sequencer<B> {
         self.applied = super::Digests::default();
         if verified.seq < last {
             self.applied.insert(verified.seq, verified.digest);
-            self.duplicates =
-                Some(DuplicatesUntil { until: last, last_received: Some((verified.seq, verified.digest)) });
+            self.duplicates = Some(DuplicatesUntil {
+                until: last,
+                last_received: Some((verified.seq, verified.digest)),
+            });
         }
-        if let Some(digest) = resume.payload_digest.or((verified.seq == last).then_some(verified.digest)) {
+        if let Some(digest) = resume
+            .payload_digest
+            .or((verified.seq == last).then_some(verified.digest))
+        {
             self.applied.insert(last, digest);
         }
         self
@@ -84,7 +89,9 @@ impl<B> Sequencer<B> {
     /// Stops accepting the next number as proof. For a connection on which another generation was received.
     #[must_use]
     pub fn distrusting_numbers(mut self) -> Self {
-        self.doubt.iter_mut().for_each(|doubt| doubt.saw_lower_seq = true);
+        self.doubt
+            .iter_mut()
+            .for_each(|doubt| doubt.saw_lower_seq = true);
         self
     }
 
@@ -97,15 +104,24 @@ impl<B> Sequencer<B> {
     /// Returns true if it is verified that the batches of the last connection belong to the followed generation. After
     /// a disconnect, this still holds for those that are unread.
     fn is_connection_verified(&self) -> bool {
-        !(self.doubt.is_some() || self.needs_new_generation || self.reconnected || self.verification_failed)
+        !(self.doubt.is_some()
+            || self.needs_new_generation
+            || self.reconnected
+            || self.verification_failed)
     }
 
     /// Returns the verified position of this subscription, or `None` while its generation is not verified.
     #[must_use]
     pub fn verified(&self) -> Option<VerifiedPosition> {
-        let previous = self.duplicates.map_or(self.applied.last(), |resolved| resolved.last_received);
+        let previous = self
+            .duplicates
+            .map_or(self.applied.last(), |resolved| resolved.last_received);
         let (seq, digest) = previous.filter(|_| self.is_connection_verified())?;
-        Some(VerifiedPosition { generation: self.generation, seq, digest })
+        Some(VerifiedPosition {
+            generation: self.generation,
+            seq,
+            digest,
+        })
     }
 
     /// Returns true if no batch is held back: all were applied or discarded.
@@ -140,7 +156,10 @@ impl<B> Sequencer<B> {
     pub(super) fn resolve_doubt(&mut self) {
         if self.doubt.take().is_some() {
             let until = self.next.saturating_sub(1);
-            self.duplicates = Some(DuplicatesUntil { until, last_received: None });
+            self.duplicates = Some(DuplicatesUntil {
+                until,
+                last_received: None,
+            });
         }
     }
 
@@ -154,7 +173,9 @@ impl<B> Sequencer<B> {
             return false;
         }
         let current = (arrival.seq, arrival.digest);
-        let new = resolved.last_received.is_none_or(|previous| current.0 > previous.0 || current == previous);
+        let new = resolved
+            .last_received
+            .is_none_or(|previous| current.0 > previous.0 || current == previous);
         if new {
             resolved.last_received = Some(current);
         }
@@ -162,13 +183,21 @@ impl<B> Sequencer<B> {
     }
 
     /// Handles a batch while in doubt, by its number and digest alone.
-    pub(super) fn handle_in_doubt(&mut self, doubt: Doubt, arrival: Arrival<B>, out: &mut Vec<Action<B>>) {
+    pub(super) fn handle_in_doubt(
+        &mut self,
+        doubt: Doubt,
+        arrival: Arrival<B>,
+        out: &mut Vec<Action<B>>,
+    ) {
         let Some((last, digest)) = self.applied.last() else {
             return self.restarted_by_numbers(Some(arrival), out); // not in doubt without a last batch
         };
         match arrival.seq.cmp(&last) {
             Ordering::Less => {
-                self.doubt = Some(Doubt { saw_lower_seq: true, ..doubt });
+                self.doubt = Some(Doubt {
+                    saw_lower_seq: true,
+                    ..doubt
+                });
                 self.hold(arrival);
             }
             Ordering::Equal if arrival.digest == digest => {
@@ -190,14 +219,18 @@ impl<B> Sequencer<B> {
         let mut all = self.held.take_all();
         all.extend(arrival);
         self.new_generation(out);
-        all.into_iter().for_each(|arrival| self.accept(arrival, out));
+        all.into_iter()
+            .for_each(|arrival| self.accept(arrival, out));
     }
 
     /// Handles a new connection. Batches of the previous one prove nothing about it, unless the numbers continue.
     pub(super) fn connection_changed(&mut self) {
         self.duplicates = None;
         self.first_on_connection = true;
-        self.doubt = self.doubt.map(|doubt| Doubt { by_numbers: false, ..doubt });
+        self.doubt = self.doubt.map(|doubt| Doubt {
+            by_numbers: false,
+            ..doubt
+        });
     }
 
     /// Handles a replay that failed while in doubt. After the first failure the held-back batches wait for one more
@@ -207,9 +240,13 @@ impl<B> Sequencer<B> {
         self.replay = None;
         let failed_before = std::mem::replace(&mut self.verification_failed, true);
         if failed_before && !self.origin_unclear {
-            self.doubt = Some(Doubt { by_numbers: true, ..doubt });
+            self.doubt = Some(Doubt {
+                by_numbers: true,
+                ..doubt
+            });
             let held = self.held.take_all();
-            held.into_iter().for_each(|arrival| self.accept(arrival, out));
+            held.into_iter()
+                .for_each(|arrival| self.accept(arrival, out));
         }
     }
 
@@ -224,7 +261,9 @@ impl<B> Sequencer<B> {
             }
             return;
         }
-        let waited_ms = self.behind_since_ms.map_or(0, |since| now_ms.saturating_sub(since));
+        let waited_ms = self
+            .behind_since_ms
+            .map_or(0, |since| now_ms.saturating_sub(since));
         if self.doubt.is_some() && waited_ms >= MAX_DOUBT_MS {
             self.restarted_by_numbers(None, out);
         }

@@ -12,93 +12,174 @@ use crate::limits::MAX_DOUBT_MS;
 /// Returns the position of an index with batches up to 5 of engine run 1, in generation 4.
 fn resume() -> Resume {
     let last = arrival(1, 5);
-    Resume { generation: Generation(4), applied: Some(BatchSeq(5)), payload_digest: Some(last.digest) }
+    Resume {
+        generation: Generation(4),
+        applied: Some(BatchSeq(5)),
+        payload_digest: Some(last.digest),
+    }
 }
 
 fn resumed(has_replay: bool) -> Story {
-    let config = SequencerConfig { has_replay, ..SequencerConfig::default() };
-    let mut story = Story { sequencer: Sequencer::new(config, Some(resume())), now_ms: 0 };
+    let config = SequencerConfig {
+        has_replay,
+        ..SequencerConfig::default()
+    };
+    let mut story = Story {
+        sequencer: Sequencer::new(config, Some(resume())),
+        now_ms: 0,
+    };
     story.phase(Phase::Pending, false);
     story
 }
 
 /// Creates a story whose subscription has already received batch `seq` of engine run 1.
 fn proven(has_replay: bool, seq: u64) -> Story {
-    let config = SequencerConfig { has_replay, ..SequencerConfig::default() };
-    let verified = VerifiedPosition { generation: Generation(4), seq, digest: arrival(1, seq).digest };
-    let sequencer = Sequencer::new(config, Some(resume())).with_verified_position(verified, &resume());
-    Story { sequencer, now_ms: 0 }
+    let config = SequencerConfig {
+        has_replay,
+        ..SequencerConfig::default()
+    };
+    let verified = VerifiedPosition {
+        generation: Generation(4),
+        seq,
+        digest: arrival(1, seq).digest,
+    };
+    let sequencer =
+        Sequencer::new(config, Some(resume())).with_verified_position(verified, &resume());
+    Story {
+        sequencer,
+        now_ms: 0,
+    }
 }
 
 #[test]
 fn replay_from_the_last_applied_batch_continues_the_generation() {
     let mut story = resumed(true);
-    story.check(Input::Connected, "ask5").phase(Phase::Pending, false).check(replayed(1, 5), "");
-    story.phase(Phase::CatchingUp, false).check(replayed(1, 6), "a1.6").check(Input::ReplayEnd, "");
+    story
+        .check(Input::Connected, "ask5")
+        .phase(Phase::Pending, false)
+        .check(replayed(1, 5), "");
+    story
+        .phase(Phase::CatchingUp, false)
+        .check(replayed(1, 6), "a1.6")
+        .check(Input::ReplayEnd, "");
     story.phase(Phase::Live, false).check(live(1, 7), "a1.7");
     assert_eq!(story.sequencer.generation(), Generation(4));
     // The engine has published nothing since.
-    resumed(true).check(Input::Connected, "ask5").check(replayed(1, 5), "").check(Input::ReplayEnd, "");
+    resumed(true)
+        .check(Input::Connected, "ask5")
+        .check(replayed(1, 5), "")
+        .check(Input::ReplayEnd, "");
 }
 
 #[test]
 fn any_other_replay_starts_a_new_generation() {
-    resumed(true).check(Input::Connected, "ask5").check(replayed(2, 5), "gen5 ask0");
+    resumed(true)
+        .check(Input::Connected, "ask5")
+        .check(replayed(2, 5), "gen5 ask0");
     // The engine no longer has that batch, or never had it.
-    resumed(true).check(Input::Connected, "ask5").check(replayed(1, 6), "gen5 ask0");
-    resumed(true).check(Input::Connected, "ask5").check(replayed(1, 9), "gen5 ask0");
-    resumed(true).check(Input::Connected, "ask5").check(Input::ReplayEnd, "gen5 ask0");
+    resumed(true)
+        .check(Input::Connected, "ask5")
+        .check(replayed(1, 6), "gen5 ask0");
+    resumed(true)
+        .check(Input::Connected, "ask5")
+        .check(replayed(1, 9), "gen5 ask0");
+    resumed(true)
+        .check(Input::Connected, "ask5")
+        .check(Input::ReplayEnd, "gen5 ask0");
 }
 
 #[test]
 fn replay_reveals_a_restart_with_higher_numbers() {
     let mut story = resumed(true);
-    story.check(live(2, 6), "ask5").check(live(2, 7), "").phase(Phase::Pending, true);
-    story.check(replayed(2, 5), "gen5 ask0").check(replayed(2, 0), "a2.0");
+    story
+        .check(live(2, 6), "ask5")
+        .check(live(2, 7), "")
+        .phase(Phase::Pending, true);
+    story
+        .check(replayed(2, 5), "gen5 ask0")
+        .check(replayed(2, 0), "a2.0");
 }
 
 #[test]
 fn sequence_numbers_decide_after_two_failed_replays() {
     let failed_once = || {
         let mut story = resumed(true);
-        story.check(Input::Connected, "ask5").check(Input::ReplayFailed, "").phase(Phase::Pending, false);
+        story
+            .check(Input::Connected, "ask5")
+            .check(Input::ReplayFailed, "")
+            .phase(Phase::Pending, false);
         story
     };
-    failed_once().check(live(1, 6), "ask5").check(Input::ReplayFailed, "a1.6").check(live(1, 7), "a1.7");
-    failed_once().check(live(1, 5), "ask5").check(Input::ReplayFailed, "dup").check(live(1, 6), "a1.6");
-    failed_once().check(live(1, 8), "ask5").check(Input::ReplayFailed, "gen5 ask0");
-    failed_once().check(live(2, 3), "ask5").check(replayed(1, 5), "").check(Input::ReplayEnd, "dup");
+    failed_once()
+        .check(live(1, 6), "ask5")
+        .check(Input::ReplayFailed, "a1.6")
+        .check(live(1, 7), "a1.7");
+    failed_once()
+        .check(live(1, 5), "ask5")
+        .check(Input::ReplayFailed, "dup")
+        .check(live(1, 6), "a1.6");
+    failed_once()
+        .check(live(1, 8), "ask5")
+        .check(Input::ReplayFailed, "gen5 ask0");
+    failed_once()
+        .check(live(2, 3), "ask5")
+        .check(replayed(1, 5), "")
+        .check(Input::ReplayEnd, "dup");
 }
 
 #[test]
 fn failed_replay_of_an_idle_engine_is_retried() {
     let mut story = resumed(true);
-    story.check(Input::Connected, "ask5").check(Input::ReplayFailed, "").check(Input::Tick, "");
+    story
+        .check(Input::Connected, "ask5")
+        .check(Input::ReplayFailed, "")
+        .check(Input::Tick, "");
     story.now_ms = 5_000;
-    story.check(Input::Tick, "ask5").check(Input::ReplayFailed, "").phase(Phase::Pending, false);
+    story
+        .check(Input::Tick, "ask5")
+        .check(Input::ReplayFailed, "")
+        .phase(Phase::Pending, false);
     // From then on, the requests become less frequent.
     story.now_ms = 10_002;
     story.check(Input::Tick, "");
     story.now_ms = 15_000;
-    story.check(Input::Tick, "ask5").check(replayed(1, 5), "").check(Input::ReplayEnd, "");
+    story
+        .check(Input::Tick, "ask5")
+        .check(replayed(1, 5), "")
+        .check(Input::ReplayEnd, "");
     story.phase(Phase::Live, false);
 }
 
 #[test]
 fn without_replay_the_last_applied_batch_continues_the_generation() {
     let mut story = resumed(false);
-    story.check(Input::Connected, "").phase(Phase::Pending, false).check(live(1, 5), "dup");
-    story.phase(Phase::Live, false).check(live(1, 6), "a1.6").check(live(1, 9), "gap7-8 a1.9");
+    story
+        .check(Input::Connected, "")
+        .phase(Phase::Pending, false)
+        .check(live(1, 5), "dup");
+    story
+        .phase(Phase::Live, false)
+        .check(live(1, 6), "a1.6")
+        .check(live(1, 9), "gap7-8 a1.9");
     let mut behind = resumed(false);
-    behind.check(live(1, 3), "").check(live(1, 4), "").phase(Phase::Pending, true);
-    behind.check(live(1, 5), "dup dup dup").check(live(1, 6), "a1.6").phase(Phase::Live, false);
+    behind
+        .check(live(1, 3), "")
+        .check(live(1, 4), "")
+        .phase(Phase::Pending, true);
+    behind
+        .check(live(1, 5), "dup dup dup")
+        .check(live(1, 6), "a1.6")
+        .phase(Phase::Live, false);
     assert_eq!(behind.sequencer.generation(), Generation(4));
 }
 
 #[test]
 fn without_replay_the_next_number_continues_the_generation() {
     let mut story = resumed(false);
-    story.check(Input::Connected, "").check(live(1, 6), "a1.6").phase(Phase::Live, false);
+    story
+        .check(Input::Connected, "")
+        .check(live(1, 6), "a1.6")
+        .phase(Phase::Live, false);
     assert_eq!(story.sequencer.generation(), Generation(4));
 }
 
@@ -107,23 +188,37 @@ fn without_replay_contradicting_numbers_start_a_new_generation() {
     resumed(false).check(live(2, 5), "gen5 gap0-4 a2.5");
     resumed(false).check(live(2, 7), "gen5 gap0-6 a2.7");
     let mut story = resumed(false);
-    story.check(live(2, 3), "").check(live(2, 4), "").check(live(2, 5), "gen5 gap0-2 a2.3 a2.4 a2.5");
+    story
+        .check(live(2, 3), "")
+        .check(live(2, 4), "")
+        .check(live(2, 5), "gen5 gap0-2 a2.3 a2.4 a2.5");
     // The connection is older than batch 5, or the engine has restarted, so a number after 5 proves nothing.
-    resumed(false).check(live(2, 4), "").check(live(2, 6), "gen5 gap0-3 a2.4 gap5-5 a2.6");
+    resumed(false)
+        .check(live(2, 4), "")
+        .check(live(2, 6), "gen5 gap0-3 a2.4 gap5-5 a2.6");
 }
 
 #[test]
 fn without_replay_lower_numbers_eventually_start_a_new_generation() {
     let mut story = resumed(false);
-    story.check(live(2, 0), "").check(Input::Tick, "").check(live(2, 1), "");
+    story
+        .check(live(2, 0), "")
+        .check(Input::Tick, "")
+        .check(live(2, 1), "");
     story.now_ms += MAX_DOUBT_MS;
-    story.check(Input::Tick, "gen5 a2.0 a2.1").phase(Phase::Live, false).check(live(2, 2), "a2.2");
+    story
+        .check(Input::Tick, "gen5 a2.0 a2.1")
+        .phase(Phase::Live, false)
+        .check(live(2, 2), "a2.2");
 }
 
 #[test]
 fn numbers_of_two_connections_are_not_mixed() {
     let mut story = resumed(false);
-    story.check(live(1, 4), "").check(Input::Connected, "").check(live(2, 6), "gen5 gap0-5 a2.6");
+    story
+        .check(live(1, 4), "")
+        .check(Input::Connected, "")
+        .check(live(2, 6), "gen5 gap0-5 a2.6");
     let mut story = resumed(false);
     story
         .check(live(1, 3), "")
@@ -132,7 +227,11 @@ fn numbers_of_two_connections_are_not_mixed() {
         .check(live(1, 6), "a1.6");
     // If the numbers continue, only the connection has changed.
     let mut story = resumed(false);
-    story.check(live(2, 0), "").check(live(2, 1), "").check(Input::Connected, "").check(live(2, 2), "");
+    story
+        .check(live(2, 0), "")
+        .check(live(2, 1), "")
+        .check(Input::Connected, "")
+        .check(live(2, 2), "");
     story.now_ms += MAX_DOUBT_MS;
     story.check(Input::Tick, "gen5 a2.0 a2.1 a2.2");
 }
@@ -140,53 +239,98 @@ fn numbers_of_two_connections_are_not_mixed() {
 #[test]
 fn earlier_batch_on_the_same_connection_continues_the_generation() {
     let mut story = proven(false, 5);
-    story.phase(Phase::Live, false).check(live(1, 8), "gap6-7 a1.8");
+    story
+        .phase(Phase::Live, false)
+        .check(live(1, 8), "gap6-7 a1.8");
     assert_eq!(story.sequencer.generation(), Generation(4));
-    proven(true, 5).check(live(1, 8), "ask5").check(replayed(1, 5), "").check(replayed(1, 6), "a1.6");
+    proven(true, 5)
+        .check(live(1, 8), "ask5")
+        .check(replayed(1, 5), "")
+        .check(replayed(1, 6), "a1.6");
     proven(false, 5).check(live(2, 0), "gen5 a2.0");
 }
 
 #[test]
 fn batches_already_in_the_index_are_duplicates() {
     let mut story = proven(false, 2);
-    story.check(live(1, 3), "dup").check(live(1, 3), "dup").check(live(1, 4), "dup").check(live(1, 5), "dup");
+    story
+        .check(live(1, 3), "dup")
+        .check(live(1, 3), "dup")
+        .check(live(1, 4), "dup")
+        .check(live(1, 5), "dup");
     story.check(live(1, 6), "a1.6").phase(Phase::Live, false);
     // Decreasing numbers show a restart, and so does a different batch 5.
-    proven(false, 2).check(live(1, 3), "dup").check(live(2, 0), "gen5 a2.0");
+    proven(false, 2)
+        .check(live(1, 3), "dup")
+        .check(live(2, 0), "gen5 a2.0");
     proven(false, 2).check(live(2, 5), "gen5 gap0-4 a2.5");
     // The engine may have restarted before the new connection.
-    proven(false, 2).check(Input::Connected, "").check(live(2, 3), "gen5 gap0-2 a2.3");
+    proven(false, 2)
+        .check(Input::Connected, "")
+        .check(live(2, 3), "gen5 gap0-2 a2.3");
     // A replay that verifies the generation has the same effect.
     let mut asked = resumed(true);
-    asked.check(Input::Connected, "ask5").check(live(1, 4), "").check(replayed(1, 5), "");
-    asked.check(replayed(1, 6), "a1.6").check(Input::ReplayEnd, "dup").check(live(1, 5), "dup");
+    asked
+        .check(Input::Connected, "ask5")
+        .check(live(1, 4), "")
+        .check(replayed(1, 5), "");
+    asked
+        .check(replayed(1, 6), "a1.6")
+        .check(Input::ReplayEnd, "dup")
+        .check(live(1, 5), "dup");
     asked.check(live(1, 6), "dup").check(live(1, 7), "a1.7");
 }
 
 #[test]
 fn buffered_batches_are_older_than_the_requested_replay() {
     let config = SequencerConfig::default();
-    let gathering =
-        || Story { sequencer: Sequencer::new(config, Some(resume())).holding_until_connected(), now_ms: 0 };
+    let gathering = || Story {
+        sequencer: Sequencer::new(config, Some(resume())).holding_until_connected(),
+        now_ms: 0,
+    };
     let mut story = gathering();
-    story.check(live(1, 3), "").check(live(1, 7), "").check(Input::Connected, "ask5");
-    story.check(replayed(1, 5), "").check(replayed(1, 6), "a1.6").check(replayed(1, 7), "a1.7");
-    story.check(Input::ReplayEnd, "dup dup").phase(Phase::Live, false);
+    story
+        .check(live(1, 3), "")
+        .check(live(1, 7), "")
+        .check(Input::Connected, "ask5");
+    story
+        .check(replayed(1, 5), "")
+        .check(replayed(1, 6), "a1.6")
+        .check(replayed(1, 7), "a1.7");
+    story
+        .check(Input::ReplayEnd, "dup dup")
+        .phase(Phase::Live, false);
     // The connection event was missed.
     gathering().check(live(1, 6), "").check(Input::Tick, "ask5");
 }
 
 #[test]
 fn generation_without_applied_batches_continues() {
-    let resume = Resume { generation: Generation(4), applied: None, payload_digest: None };
+    let resume = Resume {
+        generation: Generation(4),
+        applied: None,
+        payload_digest: None,
+    };
     let begun = |has_replay| {
-        let config = SequencerConfig { has_replay, ..SequencerConfig::default() };
-        Story { sequencer: Sequencer::new(config, Some(resume)), now_ms: 0 }
+        let config = SequencerConfig {
+            has_replay,
+            ..SequencerConfig::default()
+        };
+        Story {
+            sequencer: Sequencer::new(config, Some(resume)),
+            now_ms: 0,
+        }
     };
     let mut story = begun(true);
-    story.check(Input::Connected, "ask0").check(replayed(1, 0), "a1.0").check(Input::ReplayEnd, "");
+    story
+        .check(Input::Connected, "ask0")
+        .check(replayed(1, 0), "a1.0")
+        .check(Input::ReplayEnd, "");
     assert_eq!(story.sequencer.generation(), Generation(4));
-    begun(false).check(live(1, 0), "a1.0").check(live(1, 1), "a1.1").phase(Phase::Live, false);
+    begun(false)
+        .check(live(1, 0), "a1.0")
+        .check(live(1, 1), "a1.1")
+        .phase(Phase::Live, false);
 }
 
 #[test]
@@ -206,7 +350,11 @@ fn verified_position_is_the_last_confirmed_batch() {
     asked.check(Input::Connected, "ask5");
     assert_eq!(seq(&asked), None);
     asked.check(replayed(1, 5), "").check(Input::ReplayEnd, "");
-    assert_eq!(seq(&asked), None, "the subscription itself received nothing");
+    assert_eq!(
+        seq(&asked),
+        None,
+        "the subscription itself received nothing"
+    );
     asked.check(live(1, 6), "a1.6");
     assert_eq!(seq(&asked), Some(6));
 }

@@ -15,7 +15,10 @@ pub(super) struct Holdback<B> {
 
 impl<B> Default for Holdback<B> {
     fn default() -> Self {
-        Self { queue: VecDeque::new(), older: 0 }
+        Self {
+            queue: VecDeque::new(),
+            older: 0,
+        }
     }
 }
 
@@ -41,10 +44,14 @@ impl<B> Holdback<B> {
     /// Returns true if the numbers continue without a gap up to `next`.
     pub(super) fn continues_with(&self, next: &Arrival<B>) -> bool {
         let follows = |one: &Arrival<B>, next: &Arrival<B>| {
-            one.seq.checked_add(1) == Some(next.seq) || (one.seq, one.digest) == (next.seq, next.digest)
+            one.seq.checked_add(1) == Some(next.seq)
+                || (one.seq, one.digest) == (next.seq, next.digest)
         };
         let after = self.queue.iter().skip(1).chain([next]);
-        self.queue.iter().zip(after).all(|(one, next)| follows(one, next))
+        self.queue
+            .iter()
+            .zip(after)
+            .all(|(one, next)| follows(one, next))
     }
 
     /// Marks all batches as older than the replay that is being requested.

@@ -130,12 +130,14 @@ impl<B> Sequencer<B> {
     pub fn new(config: SequencerConfig, resume: Option<Resume>) -> Self {
         let last = resume.and_then(|resume| resume.last());
         let mut applied = Digests::default();
-        last.iter().for_each(|(seq, digest)| applied.insert(*seq, *digest));
+        last.iter()
+            .for_each(|(seq, digest)| applied.insert(*seq, *digest));
         Self {
             config,
             generation: resume.map_or(Generation(0), |resume| resume.generation),
             // If nothing was applied, there are no blocks of an earlier generation to discard.
-            needs_new_generation: resume.is_some_and(|resume| resume.applied.is_some()) && last.is_none(),
+            needs_new_generation: resume.is_some_and(|resume| resume.applied.is_some())
+                && last.is_none(),
             doubt: last.map(|_| Doubt::default()),
             duplicates: None,
             hold_until_connected: false,
@@ -183,7 +185,8 @@ impl<B> Sequencer<B> {
                 self.connect(out);
             }
             Input::Disconnected => {
-                (self.connected, self.silent_since_disconnect) = (false, self.applied.last().is_some());
+                (self.connected, self.silent_since_disconnect) =
+                    (false, self.applied.last().is_some());
                 self.next_connect_is_reconnect = true;
             }
             Input::Replaced => {
@@ -198,8 +201,10 @@ impl<B> Sequencer<B> {
     /// Returns whether the index is up to date with the stream.
     #[must_use]
     pub fn phase(&self) -> Phase {
-        let replaying =
-            self.verification_failed || self.replay.is_some_and(|replay| replay.cause != ReplayCause::Idle);
+        let replaying = self.verification_failed
+            || self
+                .replay
+                .is_some_and(|replay| replay.cause != ReplayCause::Idle);
         let known = self.has_received && !self.silent_since_disconnect && self.doubt.is_none();
         match (known, replaying || self.has_missing()) {
             (false, _) => Phase::Pending,
@@ -273,7 +278,9 @@ impl<B> Sequencer<B> {
             },
             // The generation is verified and no earlier batch is missing, so the batch need not wait for the replay's
             // end. A reply was received, so no more batches of an earlier connection can follow.
-            Some(replay) if replay.is_confirmed() && arrival.seq == self.next && self.held.is_empty() => {
+            Some(replay)
+                if replay.is_confirmed() && arrival.seq == self.next && self.held.is_empty() =>
+            {
                 replay.next_before += 1;
                 self.process_live(arrival, out);
             }
@@ -292,7 +299,10 @@ impl<B> Sequencer<B> {
     /// Drops a batch if it is the first one held back, and returns whether it was. The resulting gap is detected and
     /// replayed like any other.
     pub(crate) fn drop_held(&mut self, seq: u64, digest: u64) -> bool {
-        let is_first = self.held.front().is_some_and(|first| (first.seq, first.digest) == (seq, digest));
+        let is_first = self
+            .held
+            .front()
+            .is_some_and(|first| (first.seq, first.digest) == (seq, digest));
         is_first && self.held.pop().is_some()
     }
 
@@ -381,7 +391,12 @@ impl<B> Sequencer<B> {
         // No publisher reaches 2^64. Saturation only affects forged numbers.
         self.next = arrival.seq.saturating_add(1);
         let (generation, seq) = (self.generation, BatchSeq(arrival.seq));
-        out.push(Action::Apply { generation, seq, digest: arrival.digest, batch: arrival.batch });
+        out.push(Action::Apply {
+            generation,
+            seq,
+            digest: arrival.digest,
+            batch: arrival.batch,
+        });
     }
 
     /// Skips missing batches before `seq` that cannot be replayed: they are lost, or the engine has restarted.
@@ -397,14 +412,22 @@ impl<B> Sequencer<B> {
         if seq > self.next {
             self.silent_since_disconnect = false;
             let (first, last) = (BatchSeq(self.next), BatchSeq(seq - 1));
-            out.push(Action::Gap { generation: self.generation, first, last });
+            out.push(Action::Gap {
+                generation: self.generation,
+                first,
+                last,
+            });
             self.next = seq;
         }
     }
 
     fn mark_verified(&mut self) {
-        (self.doubt, self.reconnected, self.verification_failed, self.silent_since_disconnect) =
-            (None, false, false, false);
+        (
+            self.doubt,
+            self.reconnected,
+            self.verification_failed,
+            self.silent_since_disconnect,
+        ) = (None, false, false, false);
     }
 
     fn connect(&mut self, out: &mut Vec<Action<B>>) {

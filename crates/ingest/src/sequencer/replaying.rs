@@ -14,10 +14,18 @@ impl<B> Sequencer<B> {
         let last = self.applied.last().map(|(seq, _)| seq);
         let from = last.unwrap_or(0);
         let verified = last.is_none();
-        self.replay = Some(Replay { from, next_before: self.next, verified, answered: false, cause });
+        self.replay = Some(Replay {
+            from,
+            next_before: self.next,
+            verified,
+            answered: false,
+            cause,
+        });
         self.held.mark_older();
         self.hold_until_connected = false;
-        out.push(Action::RequestReplay { from: BatchSeq(from) });
+        out.push(Action::RequestReplay {
+            from: BatchSeq(from),
+        });
     }
 
     /// Handles a batch of the running replay.
@@ -49,7 +57,10 @@ impl<B> Sequencer<B> {
     fn verify(&mut self, replay: Replay, arrival: Arrival<B>, out: &mut Vec<Action<B>>) {
         if arrival.seq == replay.from {
             if self.applied.get(arrival.seq) == Some(arrival.digest) {
-                self.replay = Some(Replay { verified: true, ..replay });
+                self.replay = Some(Replay {
+                    verified: true,
+                    ..replay
+                });
                 self.resolve_doubt();
                 self.mark_verified();
             } else {
@@ -67,7 +78,10 @@ impl<B> Sequencer<B> {
             self.handle_restart(Some(arrival.seq), out);
             return;
         }
-        let replay = Replay { verified: true, ..replay };
+        let replay = Replay {
+            verified: true,
+            ..replay
+        };
         self.replay = Some(replay);
         self.replay_forward(replay, arrival, out);
     }
@@ -103,8 +117,13 @@ impl<B> Sequencer<B> {
     /// Returns the first held-back number, unless that batch may belong to an earlier generation: it arrived before a
     /// replay that was requested for a new connection.
     fn trusted_front(&self) -> Option<u64> {
-        let is_resync = self.replay.is_some_and(|replay| replay.cause == ReplayCause::Resync);
-        let held = self.held.front().filter(|_| !(is_resync && self.is_front_older()));
+        let is_resync = self
+            .replay
+            .is_some_and(|replay| replay.cause == ReplayCause::Resync);
+        let held = self
+            .held
+            .front()
+            .filter(|_| !(is_resync && self.is_front_older()));
         held.map(|held| held.seq)
     }
 
@@ -145,7 +164,10 @@ impl<B> Sequencer<B> {
 
     /// Handles the replay's end marker.
     pub(super) fn replay_end(&mut self, out: &mut Vec<Action<B>>) {
-        let Some(replay) = self.replay.map(|replay| Replay { answered: true, ..replay }) else {
+        let Some(replay) = self.replay.map(|replay| Replay {
+            answered: true,
+            ..replay
+        }) else {
             return;
         };
         self.has_received = true;

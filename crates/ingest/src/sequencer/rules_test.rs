@@ -13,7 +13,12 @@ pub(super) struct Story {
 }
 
 pub(super) fn arrival(run: u64, seq: u64) -> Arrival<(u64, u64)> {
-    Arrival { seq, digest: run.wrapping_mul(1_000_000) ^ seq, bytes: 10, batch: (run, seq) }
+    Arrival {
+        seq,
+        digest: run.wrapping_mul(1_000_000) ^ seq,
+        bytes: 10,
+        batch: (run, seq),
+    }
 }
 
 pub(super) fn live(run: u64, seq: u64) -> Input<(u64, u64)> {
@@ -27,7 +32,11 @@ pub(super) fn replayed(run: u64, seq: u64) -> Input<(u64, u64)> {
 /// Formats an action: `a1.5` (batch 5 of engine run 1 applied), `gen2`, `gap3-4`, `ask7` or `dup`.
 fn show(action: &Action<(u64, u64)>) -> String {
     match action {
-        Action::Apply { seq, batch: (run, number), .. } => {
+        Action::Apply {
+            seq,
+            batch: (run, number),
+            ..
+        } => {
             assert_eq!(seq.0, *number);
             format!("a{run}.{number}")
         }
@@ -40,8 +49,14 @@ fn show(action: &Action<(u64, u64)>) -> String {
 
 impl Story {
     fn new(has_replay: bool) -> Self {
-        let config = SequencerConfig { has_replay, ..SequencerConfig::default() };
-        Self { sequencer: Sequencer::new(config, None), now_ms: 0 }
+        let config = SequencerConfig {
+            has_replay,
+            ..SequencerConfig::default()
+        };
+        Self {
+            sequencer: Sequencer::new(config, None),
+            now_ms: 0,
+        }
     }
 
     /// Creates a story that has applied batches 0 to `seq` of engine run 1.
@@ -78,7 +93,10 @@ impl Story {
 #[test]
 fn consecutive_batches_are_applied() {
     let mut story = Story::at(false, 2);
-    story.phase(Phase::Live, false).check(Input::Connected, "").check(live(1, 3), "a1.3");
+    story
+        .phase(Phase::Live, false)
+        .check(Input::Connected, "")
+        .check(live(1, 3), "a1.3");
     assert_eq!(story.sequencer.next_seq(), BatchSeq(4));
     assert_eq!(story.sequencer.generation(), Generation(0));
 }
@@ -87,71 +105,122 @@ fn consecutive_batches_are_applied() {
 fn first_replay_starts_at_0_and_holds_live_batches_back() {
     let mut story = Story::new(true);
     story.phase(Phase::Pending, false);
-    story.check(Input::Connected, "ask0").check(live(1, 3), "").check(live(1, 4), "");
+    story
+        .check(Input::Connected, "ask0")
+        .check(live(1, 3), "")
+        .check(live(1, 4), "");
     story.phase(Phase::CatchingUp, true);
-    story.check(replayed(1, 0), "a1.0").check(replayed(1, 1), "a1.1").check(replayed(1, 2), "a1.2");
-    story.check(replayed(1, 3), "a1.3 dup").check(Input::ReplayEnd, "a1.4").phase(Phase::Live, false);
+    story
+        .check(replayed(1, 0), "a1.0")
+        .check(replayed(1, 1), "a1.1")
+        .check(replayed(1, 2), "a1.2");
+    story
+        .check(replayed(1, 3), "a1.3 dup")
+        .check(Input::ReplayEnd, "a1.4")
+        .phase(Phase::Live, false);
 }
 
 #[test]
 fn empty_engine_is_live_after_the_first_replay() {
-    Story::new(true).check(Input::Connected, "ask0").check(Input::ReplayEnd, "").phase(Phase::Live, false);
+    Story::new(true)
+        .check(Input::Connected, "ask0")
+        .check(Input::ReplayEnd, "")
+        .phase(Phase::Live, false);
 }
 
 #[test]
 fn first_replay_from_a_short_buffer_leaves_a_gap() {
     let mut story = Story::new(true);
-    story.check(Input::Connected, "ask0").check(replayed(1, 7), "gap0-6 a1.7").check(Input::ReplayEnd, "");
+    story
+        .check(Input::Connected, "ask0")
+        .check(replayed(1, 7), "gap0-6 a1.7")
+        .check(Input::ReplayEnd, "");
     story.phase(Phase::Live, false);
 }
 
 #[test]
 fn failed_first_replay_leaves_a_gap() {
     let mut story = Story::new(true);
-    story.check(Input::Connected, "ask0").check(Input::ReplayFailed, "").phase(Phase::Pending, false);
-    story.check(live(1, 4), "ask0").check(Input::ReplayFailed, "gap0-3 a1.4").phase(Phase::Live, false);
+    story
+        .check(Input::Connected, "ask0")
+        .check(Input::ReplayFailed, "")
+        .phase(Phase::Pending, false);
+    story
+        .check(live(1, 4), "ask0")
+        .check(Input::ReplayFailed, "gap0-3 a1.4")
+        .phase(Phase::Live, false);
 }
 
 #[test]
 fn without_replay_missing_batches_are_a_gap_immediately() {
     let mut story = Story::new(false);
-    story.check(live(1, 3), "gap0-2 a1.3").check(live(1, 4), "a1.4").check(live(1, 7), "gap5-6 a1.7");
+    story
+        .check(live(1, 3), "gap0-2 a1.3")
+        .check(live(1, 4), "a1.4")
+        .check(live(1, 7), "gap5-6 a1.7");
     story.phase(Phase::Live, false).silence("");
 }
 
 #[test]
 fn a_duplicate_is_ignored() {
-    Story::at(false, 5).check(live(1, 5), "dup").check(live(1, 0), "dup").check(live(1, 6), "a1.6");
+    Story::at(false, 5)
+        .check(live(1, 5), "dup")
+        .check(live(1, 0), "dup")
+        .check(live(1, 6), "a1.6");
 }
 
 #[test]
 fn old_number_without_a_stored_digest_means_a_restart() {
     let mut story = Story::at(false, 3_000);
-    story.check(live(1, 0), "dup").check(live(1, 2_999), "dup").check(live(1, 5), "gen1 gap0-4 a1.5");
+    story
+        .check(live(1, 0), "dup")
+        .check(live(1, 2_999), "dup")
+        .check(live(1, 5), "gen1 gap0-4 a1.5");
 }
 
 #[test]
 fn different_digest_for_an_applied_number_means_a_restart() {
-    Story::at(false, 5).check(live(2, 0), "gen1 a2.0").check(live(2, 1), "a2.1");
+    Story::at(false, 5)
+        .check(live(2, 0), "gen1 a2.0")
+        .check(live(2, 1), "a2.1");
     Story::at(false, 5).check(live(2, 2), "gen1 gap0-1 a2.2");
     let mut story = Story::at(true, 5);
-    story.check(live(2, 2), "gen1 ask0").check(live(2, 3), "").phase(Phase::CatchingUp, true);
-    story.check(replayed(2, 0), "a2.0").check(replayed(2, 1), "a2.1").check(replayed(2, 2), "a2.2 dup");
-    story.check(Input::ReplayEnd, "a2.3").phase(Phase::Live, false);
+    story
+        .check(live(2, 2), "gen1 ask0")
+        .check(live(2, 3), "")
+        .phase(Phase::CatchingUp, true);
+    story
+        .check(replayed(2, 0), "a2.0")
+        .check(replayed(2, 1), "a2.1")
+        .check(replayed(2, 2), "a2.2 dup");
+    story
+        .check(Input::ReplayEnd, "a2.3")
+        .phase(Phase::Live, false);
 }
 
 #[test]
 fn gap_is_replayed_from_the_last_applied_batch() {
     let mut story = Story::at(true, 5);
-    story.check(live(1, 8), "ask5").phase(Phase::CatchingUp, true);
-    story.check(replayed(1, 5), "").check(replayed(1, 6), "a1.6").check(replayed(1, 7), "a1.7");
-    story.check(replayed(1, 8), "a1.8 dup").check(Input::ReplayEnd, "").phase(Phase::Live, false);
+    story
+        .check(live(1, 8), "ask5")
+        .phase(Phase::CatchingUp, true);
+    story
+        .check(replayed(1, 5), "")
+        .check(replayed(1, 6), "a1.6")
+        .check(replayed(1, 7), "a1.7");
+    story
+        .check(replayed(1, 8), "a1.8 dup")
+        .check(Input::ReplayEnd, "")
+        .phase(Phase::Live, false);
 }
 
 #[test]
 fn replay_for_a_gap_can_reveal_a_restart() {
     let mut story = Story::at(true, 1);
-    story.check(live(2, 3), "ask1").check(replayed(2, 1), "gen1 ask0").phase(Phase::CatchingUp, true);
+    story
+        .check(live(2, 3), "ask1")
+        .check(replayed(2, 1), "gen1 ask0")
+        .phase(Phase::CatchingUp, true);
     for seq in 0..4 {
         story.check(replayed(2, seq), &format!("a2.{seq}"));
     }
@@ -161,13 +230,18 @@ fn replay_for_a_gap_can_reveal_a_restart() {
 #[test]
 fn a_replay_that_starts_later_leaves_a_gap() {
     let mut story = Story::at(true, 5);
-    story.check(live(1, 20), "ask5").check(replayed(1, 15), "gap6-14 a1.15").check(replayed(1, 16), "a1.16");
+    story
+        .check(live(1, 20), "ask5")
+        .check(replayed(1, 15), "gap6-14 a1.15")
+        .check(replayed(1, 16), "a1.16");
 }
 
 /// Returns a story in which a replay has overtaken the live batches 11 to 14, which the engine no longer buffers.
 fn overtaken() -> Story {
     let mut story = Story::at(true, 5);
-    story.check(live(1, 10), "ask5").check(replayed(1, 15), "gap6-9 a1.10 gap11-14 a1.15");
+    story
+        .check(live(1, 10), "ask5")
+        .check(replayed(1, 15), "gap6-9 a1.10 gap11-14 a1.15");
     story.check(Input::ReplayEnd, "");
     story
 }
@@ -176,10 +250,18 @@ fn overtaken() -> Story {
 #[test]
 fn live_batches_that_a_replay_has_overtaken_are_dropped() {
     let mut story = overtaken();
-    story.check(live(1, 11), "ask15").check(live(1, 12), "").phase(Phase::CatchingUp, true);
+    story
+        .check(live(1, 11), "ask15")
+        .check(live(1, 12), "")
+        .phase(Phase::CatchingUp, true);
     // Batch 12 arrived after the request, so it needs another one.
-    story.check(replayed(1, 15), "").check(Input::ReplayEnd, "dup ask15");
-    story.check(replayed(1, 15), "").check(Input::ReplayEnd, "dup").phase(Phase::Live, false);
+    story
+        .check(replayed(1, 15), "")
+        .check(Input::ReplayEnd, "dup ask15");
+    story
+        .check(replayed(1, 15), "")
+        .check(Input::ReplayEnd, "dup")
+        .phase(Phase::Live, false);
     story.check(live(1, 15), "dup").check(live(1, 16), "a1.16");
     // The live batches have caught up, so none can be late any more.
     story.check(live(2, 11), "gen1 ask0");
@@ -187,36 +269,59 @@ fn live_batches_that_a_replay_has_overtaken_are_dropped() {
 
 #[test]
 fn restart_is_detected_while_a_replay_is_ahead() {
-    overtaken().check(live(2, 11), "ask15").check(Input::ReplayEnd, "gen1 ask0");
-    overtaken().check(live(2, 11), "ask15").check(replayed(2, 15), "gen1 ask0");
-    overtaken().check(live(2, 11), "ask15").check(Input::ReplayFailed, "gen1 ask0");
+    overtaken()
+        .check(live(2, 11), "ask15")
+        .check(Input::ReplayEnd, "gen1 ask0");
+    overtaken()
+        .check(live(2, 11), "ask15")
+        .check(replayed(2, 15), "gen1 ask0");
+    overtaken()
+        .check(live(2, 11), "ask15")
+        .check(Input::ReplayFailed, "gen1 ask0");
 }
 
 #[test]
 fn replay_from_the_next_number_starts_a_new_generation() {
     let mut story = Story::at(true, 5);
-    story.check(live(1, 9), "ask5").check(replayed(1, 6), "gen1 ask0").check(replayed(1, 6), "gap0-5 a1.6");
+    story
+        .check(live(1, 9), "ask5")
+        .check(replayed(1, 6), "gen1 ask0")
+        .check(replayed(1, 6), "gap0-5 a1.6");
 }
 
 #[test]
 fn replay_that_starts_later_after_a_reconnect_means_a_restart() {
     let mut story = Story::at(true, 5);
-    story.check(Input::Connected, "ask5").check(replayed(1, 15), "gen1 ask0");
-    story.check(replayed(1, 15), "gap0-14 a1.15").check(Input::ReplayEnd, "").phase(Phase::Live, false);
+    story
+        .check(Input::Connected, "ask5")
+        .check(replayed(1, 15), "gen1 ask0");
+    story
+        .check(replayed(1, 15), "gap0-14 a1.15")
+        .check(Input::ReplayEnd, "")
+        .phase(Phase::Live, false);
 }
 
 #[test]
 fn number_missing_in_the_replay_is_a_gap() {
     let mut story = Story::at(true, 5);
-    story.check(live(1, 7), "ask5").check(replayed(1, 5), "").check(replayed(1, 7), "gap6-6 a1.7 dup");
+    story
+        .check(live(1, 7), "ask5")
+        .check(replayed(1, 5), "")
+        .check(replayed(1, 7), "gap6-6 a1.7 dup");
     story.check(Input::ReplayEnd, "").phase(Phase::Live, false);
 }
 
 #[test]
 fn interrupted_replay_is_repeated_while_it_makes_progress() {
     let mut story = Story::at(true, 2);
-    story.check(live(1, 9), "ask2").check(replayed(1, 2), "").check(replayed(1, 3), "a1.3");
-    story.check(replayed(1, 6), "ask3").check(replayed(1, 3), "").check(replayed(1, 6), "gap4-5 a1.6");
+    story
+        .check(live(1, 9), "ask2")
+        .check(replayed(1, 2), "")
+        .check(replayed(1, 3), "a1.3");
+    story
+        .check(replayed(1, 6), "ask3")
+        .check(replayed(1, 3), "")
+        .check(replayed(1, 6), "gap4-5 a1.6");
     story
         .check(Input::ReplayFailed, "ask6")
         .check(Input::ReplayFailed, "gap7-8 a1.9")
@@ -225,36 +330,68 @@ fn interrupted_replay_is_repeated_while_it_makes_progress() {
 
 #[test]
 fn failed_or_empty_replay_leaves_a_gap() {
-    Story::at(true, 2).check(live(1, 5), "ask2").check(Input::ReplayFailed, "gap3-4 a1.5");
+    Story::at(true, 2)
+        .check(live(1, 5), "ask2")
+        .check(Input::ReplayFailed, "gap3-4 a1.5");
     let mut story = Story::at(true, 2);
-    story.check(live(1, 5), "ask2").check(replayed(1, 2), "").check(Input::ReplayEnd, "gap3-4 a1.5");
+    story
+        .check(live(1, 5), "ask2")
+        .check(replayed(1, 2), "")
+        .check(Input::ReplayEnd, "gap3-4 a1.5");
     story.phase(Phase::Live, false);
 }
 
 #[test]
 fn unverified_reconnect_requests_a_second_replay() {
     let mut story = Story::at(true, 1);
-    story.check(Input::Connected, "ask1").check(Input::ReplayFailed, "").phase(Phase::CatchingUp, false);
-    story.check(live(2, 2), "ask1").check(replayed(2, 1), "gen1 ask0");
+    story
+        .check(Input::Connected, "ask1")
+        .check(Input::ReplayFailed, "")
+        .phase(Phase::CatchingUp, false);
+    story
+        .check(live(2, 2), "ask1")
+        .check(replayed(2, 1), "gen1 ask0");
     let mut story = Story::at(true, 1);
-    story.check(Input::Connected, "ask1").check(Input::ReplayFailed, "").check(live(1, 2), "ask1");
-    story.check(Input::ReplayFailed, "a1.2").check(live(1, 3), "a1.3").phase(Phase::Live, false);
+    story
+        .check(Input::Connected, "ask1")
+        .check(Input::ReplayFailed, "")
+        .check(live(1, 2), "ask1");
+    story
+        .check(Input::ReplayFailed, "a1.2")
+        .check(live(1, 3), "a1.3")
+        .phase(Phase::Live, false);
 }
 
 #[test]
 fn silent_engine_stays_unverified_after_a_reconnect() {
     let reconnected = |has_replay, request| {
         let mut story = Story::at(has_replay, 5);
-        story.check(Input::Disconnected, "").check(Input::Connected, request).phase(Phase::Pending, false);
+        story
+            .check(Input::Disconnected, "")
+            .check(Input::Connected, request)
+            .phase(Phase::Pending, false);
         story
     };
     let mut story = reconnected(false, "");
-    story.silence("").phase(Phase::Pending, false).check(live(2, 0), "gen1 a2.0").phase(Phase::Live, false);
+    story
+        .silence("")
+        .phase(Phase::Pending, false)
+        .check(live(2, 0), "gen1 a2.0")
+        .phase(Phase::Live, false);
     // This holds however often a dead replay socket is asked.
     let mut story = reconnected(true, "ask5");
-    story.check(Input::ReplayFailed, "").phase(Phase::Pending, false).silence("").silence("ask5");
-    story.check(Input::ReplayFailed, "").phase(Phase::Pending, false);
-    story.check(live(2, 6), "gen1 ask0").check(Input::ReplayFailed, "gap0-5 a2.6").phase(Phase::Live, false);
+    story
+        .check(Input::ReplayFailed, "")
+        .phase(Phase::Pending, false)
+        .silence("")
+        .silence("ask5");
+    story
+        .check(Input::ReplayFailed, "")
+        .phase(Phase::Pending, false);
+    story
+        .check(live(2, 6), "gen1 ask0")
+        .check(Input::ReplayFailed, "gap0-5 a2.6")
+        .phase(Phase::Live, false);
 }
 
 /// Batches are at least a millisecond apart, so a restarted engine reaches batch 5 within 5 ms, and batch 6 within 6
@@ -264,7 +401,9 @@ fn next_number_after_a_quick_reconnect_continues_the_generation() {
     for (silent_ms, expected) in [(5, "a1.6"), (6, "gen1 gap0-5 a1.6")] {
         let mut story = Story::at(false, 5);
         let last_batch_ms = story.now_ms;
-        story.check(Input::Disconnected, "").check(Input::Connected, "");
+        story
+            .check(Input::Disconnected, "")
+            .check(Input::Connected, "");
         story.now_ms = last_batch_ms + silent_ms - 1;
         story.check(live(1, 6), expected).phase(Phase::Live, false);
         // The same connection may be reported again.
@@ -277,46 +416,89 @@ fn next_number_after_a_quick_reconnect_continues_the_generation() {
 #[test]
 fn batch_read_after_a_disconnect_does_not_verify_the_next_connection() {
     // The late batch continues the generation, follows a gap, is a duplicate, or is mistaken for a restart.
-    for (silent_ms, seq, expected) in
-        [(0, 6, "a1.6"), (0, 8, "gap6-7 a1.8"), (0, 5, "dup"), (5_000, 6, "gen1 gap0-5 a1.6")]
-    {
+    for (silent_ms, seq, expected) in [
+        (0, 6, "a1.6"),
+        (0, 8, "gap6-7 a1.8"),
+        (0, 5, "dup"),
+        (5_000, 6, "gen1 gap0-5 a1.6"),
+    ] {
         let mut story = Story::at(false, 5);
         story.now_ms += silent_ms;
-        story.check(Input::Disconnected, "").check(live(1, seq), expected);
-        story.check(Input::Connected, "").phase(Phase::Pending, false);
+        story
+            .check(Input::Disconnected, "")
+            .check(live(1, seq), expected);
+        story
+            .check(Input::Connected, "")
+            .phase(Phase::Pending, false);
         // A restarted engine has time to reach the next number.
-        let (generation, next) = (story.sequencer.generation().0 + 1, story.sequencer.next_seq().0);
-        story.silence("").check(live(2, next), &format!("gen{generation} gap0-{} a2.{next}", next - 1));
+        let (generation, next) = (
+            story.sequencer.generation().0 + 1,
+            story.sequencer.next_seq().0,
+        );
+        story.silence("").check(
+            live(2, next),
+            &format!("gen{generation} gap0-{} a2.{next}", next - 1),
+        );
     }
     let mut story = Story::at(true, 5);
-    story.check(Input::Disconnected, "").check(live(1, 6), "a1.6").check(Input::Connected, "ask6");
-    story.phase(Phase::Pending, false).check(replayed(1, 6), "").check(Input::ReplayEnd, "");
+    story
+        .check(Input::Disconnected, "")
+        .check(live(1, 6), "a1.6")
+        .check(Input::Connected, "ask6");
+    story
+        .phase(Phase::Pending, false)
+        .check(replayed(1, 6), "")
+        .check(Input::ReplayEnd, "");
     story.phase(Phase::Live, false);
 }
 
 #[test]
 fn replaced_engine_starts_a_new_generation() {
-    Story::at(false, 5).check(Input::Replaced, "gen1").check(live(2, 6), "gap0-5 a2.6");
+    Story::at(false, 5)
+        .check(Input::Replaced, "gen1")
+        .check(live(2, 6), "gap0-5 a2.6");
     let mut story = Story::at(true, 5);
-    story.check(live(1, 8), "ask5").check(Input::Replaced, "gen1 ask0").check(live(2, 6), "");
-    story.check(replayed(2, 5), "gap0-4 a2.5").check(replayed(2, 6), "a2.6 dup").check(Input::ReplayEnd, "");
+    story
+        .check(live(1, 8), "ask5")
+        .check(Input::Replaced, "gen1 ask0")
+        .check(live(2, 6), "");
+    story
+        .check(replayed(2, 5), "gap0-4 a2.5")
+        .check(replayed(2, 6), "a2.6 dup")
+        .check(Input::ReplayEnd, "");
     story.phase(Phase::Live, false);
-    Story::new(false).check(Input::Replaced, "").check(live(1, 0), "a1.0");
+    Story::new(false)
+        .check(Input::Replaced, "")
+        .check(live(1, 0), "a1.0");
 }
 
 #[test]
 fn empty_replay_after_a_reconnect_means_a_restart() {
     let mut story = Story::at(true, 5);
-    story.check(Input::Connected, "ask5").check(Input::ReplayEnd, "gen1 ask0");
-    story.check(Input::ReplayEnd, "").phase(Phase::Live, false).check(live(2, 0), "a2.0");
+    story
+        .check(Input::Connected, "ask5")
+        .check(Input::ReplayEnd, "gen1 ask0");
+    story
+        .check(Input::ReplayEnd, "")
+        .phase(Phase::Live, false)
+        .check(live(2, 0), "a2.0");
 }
 
 #[test]
 fn idle_stream_requests_a_replay_and_finds_lost_batches() {
     let mut story = Story::new(true);
-    story.check(Input::Connected, "ask0").check(Input::ReplayEnd, "").check(live(1, 0), "a1.0");
-    story.check(Input::Tick, "").silence("ask0").phase(Phase::Live, false);
-    story.check(replayed(1, 0), "").check(replayed(1, 1), "a1.1").check(Input::ReplayEnd, "");
+    story
+        .check(Input::Connected, "ask0")
+        .check(Input::ReplayEnd, "")
+        .check(live(1, 0), "a1.0");
+    story
+        .check(Input::Tick, "")
+        .silence("ask0")
+        .phase(Phase::Live, false);
+    story
+        .check(replayed(1, 0), "")
+        .check(replayed(1, 1), "a1.1")
+        .check(Input::ReplayEnd, "");
     story.phase(Phase::Live, false).check(Input::Tick, "");
     story.check(Input::Disconnected, "").silence("");
 }
@@ -324,28 +506,56 @@ fn idle_stream_requests_a_replay_and_finds_lost_batches() {
 #[test]
 fn failing_replay_socket_is_asked_less_often() {
     let mut story = Story::new(true);
-    story.check(Input::Connected, "ask0").check(Input::ReplayEnd, "").check(live(1, 0), "a1.0");
-    story.silence("ask0").check(Input::ReplayFailed, "").silence("").silence("ask0");
-    story.check(Input::ReplayFailed, "").check(live(1, 1), "a1.1").silence("ask1");
+    story
+        .check(Input::Connected, "ask0")
+        .check(Input::ReplayEnd, "")
+        .check(live(1, 0), "a1.0");
+    story
+        .silence("ask0")
+        .check(Input::ReplayFailed, "")
+        .silence("")
+        .silence("ask0");
+    story
+        .check(Input::ReplayFailed, "")
+        .check(live(1, 1), "a1.1")
+        .silence("ask1");
 }
 
 #[test]
 fn reconnect_during_a_replay_repeats_the_request() {
     let mut story = Story::at(true, 1);
-    story.check(live(1, 3), "ask1").check(replayed(1, 1), "").check(Input::Connected, "ask1");
-    story.check(replayed(1, 1), "").check(replayed(1, 2), "a1.2").check(replayed(1, 3), "a1.3 dup");
+    story
+        .check(live(1, 3), "ask1")
+        .check(replayed(1, 1), "")
+        .check(Input::Connected, "ask1");
+    story
+        .check(replayed(1, 1), "")
+        .check(replayed(1, 2), "a1.2")
+        .check(replayed(1, 3), "a1.3 dup");
     story.check(Input::ReplayEnd, "").phase(Phase::Live, false);
     // The engine that answers the first request may have restarted.
     let mut story = Story::new(true);
-    story.check(Input::Connected, "ask0").check(live(1, 0), "").check(Input::Connected, "ask0");
-    story.check(replayed(2, 0), "a2.0").check(Input::ReplayEnd, "dup").check(live(2, 1), "a2.1");
+    story
+        .check(Input::Connected, "ask0")
+        .check(live(1, 0), "")
+        .check(Input::Connected, "ask0");
+    story
+        .check(replayed(2, 0), "a2.0")
+        .check(Input::ReplayEnd, "dup")
+        .check(live(2, 1), "a2.1");
 }
 
 #[test]
 fn live_batches_are_applied_during_a_verified_replay() {
     let mut story = Story::at(true, 1);
-    story.check(Input::Connected, "ask1").check(live(1, 2), "").check(replayed(1, 1), "");
-    story.check(replayed(1, 2), "a1.2 dup").check(live(1, 3), "a1.3").check(replayed(1, 3), "dup");
+    story
+        .check(Input::Connected, "ask1")
+        .check(live(1, 2), "")
+        .check(replayed(1, 1), "");
+    story
+        .check(replayed(1, 2), "a1.2 dup")
+        .check(live(1, 3), "a1.3")
+        .check(replayed(1, 3), "dup");
     story.check(Input::ReplayEnd, "").phase(Phase::Live, false);
 }
 
@@ -357,51 +567,97 @@ fn dropped_held_batches_are_replayed_later() {
         story.check(live(1, seq), "");
     });
     let first = arrival(1, 2);
-    assert!(!story.sequencer.drop_held(3, arrival(1, 3).digest), "the first one only");
-    assert!(story.sequencer.drop_held(2, first.digest) && !story.sequencer.drop_held(2, first.digest));
-    story.check(replayed(1, 0), "a1.0").check(replayed(1, 1), "a1.1").check(Input::ReplayEnd, "ask1");
-    story.phase(Phase::CatchingUp, true).check(replayed(1, 1), "").check(replayed(1, 2), "a1.2");
-    story.check(Input::ReplayEnd, "a1.3 a1.4 a1.5 a1.6 a1.7 a1.8").phase(Phase::Live, false);
+    assert!(
+        !story.sequencer.drop_held(3, arrival(1, 3).digest),
+        "the first one only"
+    );
+    assert!(
+        story.sequencer.drop_held(2, first.digest) && !story.sequencer.drop_held(2, first.digest)
+    );
+    story
+        .check(replayed(1, 0), "a1.0")
+        .check(replayed(1, 1), "a1.1")
+        .check(Input::ReplayEnd, "ask1");
+    story
+        .phase(Phase::CatchingUp, true)
+        .check(replayed(1, 1), "")
+        .check(replayed(1, 2), "a1.2");
+    story
+        .check(Input::ReplayEnd, "a1.3 a1.4 a1.5 a1.6 a1.7 a1.8")
+        .phase(Phase::Live, false);
 }
 
 #[test]
 fn a_restored_stream_is_rebuilt_under_a_new_generation() {
     let resumed = |has_replay| {
-        let config = SequencerConfig { has_replay, ..SequencerConfig::default() };
-        let resume =
-            Some(Resume { generation: Generation(4), applied: Some(BatchSeq(9)), payload_digest: None });
-        Story { sequencer: Sequencer::new(config, resume), now_ms: 0 }
+        let config = SequencerConfig {
+            has_replay,
+            ..SequencerConfig::default()
+        };
+        let resume = Some(Resume {
+            generation: Generation(4),
+            applied: Some(BatchSeq(9)),
+            payload_digest: None,
+        });
+        Story {
+            sequencer: Sequencer::new(config, resume),
+            now_ms: 0,
+        }
     };
     let mut story = resumed(true);
-    story.check(Input::Connected, "ask0").phase(Phase::Pending, false);
-    story.check(replayed(1, 0), "gen5 a1.0").check(replayed(1, 1), "a1.1").check(Input::ReplayEnd, "");
-    resumed(true).check(Input::Connected, "ask0").check(replayed(1, 3), "gen5 gap0-2 a1.3");
-    resumed(true).check(Input::Connected, "ask0").check(Input::ReplayEnd, "gen5");
-    resumed(false).check(Input::Connected, "").check(live(1, 10), "gen5 gap0-9 a1.10");
+    story
+        .check(Input::Connected, "ask0")
+        .phase(Phase::Pending, false);
+    story
+        .check(replayed(1, 0), "gen5 a1.0")
+        .check(replayed(1, 1), "a1.1")
+        .check(Input::ReplayEnd, "");
+    resumed(true)
+        .check(Input::Connected, "ask0")
+        .check(replayed(1, 3), "gen5 gap0-2 a1.3");
+    resumed(true)
+        .check(Input::Connected, "ask0")
+        .check(Input::ReplayEnd, "gen5");
+    resumed(false)
+        .check(Input::Connected, "")
+        .check(live(1, 10), "gen5 gap0-9 a1.10");
 }
 
 #[test]
 fn end_marker_number_is_not_a_batch() {
     let mut story = Story::at(false, 1);
-    story
-        .check(live(1, u64::MAX), "")
-        .check(live(1, u64::MAX - 1), &format!("gap2-{} a1.{}", u64::MAX - 2, u64::MAX - 1));
+    story.check(live(1, u64::MAX), "").check(
+        live(1, u64::MAX - 1),
+        &format!("gap2-{} a1.{}", u64::MAX - 2, u64::MAX - 1),
+    );
     story.check(live(1, 2), "gen1 gap0-1 a1.2");
 }
 
 #[test]
 fn unrequested_replay_messages_are_ignored() {
     let mut story = Story::at(true, 5);
-    story.check(replayed(2, 0), "").check(Input::ReplayEnd, "").check(Input::ReplayFailed, "");
-    story.check(live(1, 9), "ask5").check(replayed(2, 3), "").check(replayed(1, 5), "");
+    story
+        .check(replayed(2, 0), "")
+        .check(Input::ReplayEnd, "")
+        .check(Input::ReplayFailed, "");
+    story
+        .check(live(1, 9), "ask5")
+        .check(replayed(2, 3), "")
+        .check(replayed(1, 5), "");
 }
 
 #[test]
 fn reconnect_before_the_first_applied_batch_is_remembered() {
     let mut story = Story::new(true);
-    story.check(Input::Connected, "ask0").check(Input::ReplayEnd, "").check(live(1, 1), "ask0");
+    story
+        .check(Input::Connected, "ask0")
+        .check(Input::ReplayEnd, "")
+        .check(live(1, 1), "ask0");
     // Batch 1 arrived on an earlier connection, and the engine does not have it.
-    story.check(Input::Connected, "ask0").check(replayed(2, 0), "a2.0").check(Input::ReplayEnd, "dup ask0");
+    story
+        .check(Input::Connected, "ask0")
+        .check(replayed(2, 0), "a2.0")
+        .check(Input::ReplayEnd, "dup ask0");
     story.check(replayed(2, 0), "").check(Input::ReplayEnd, "");
     story.phase(Phase::Live, false).check(live(2, 1), "a2.1");
 }
@@ -411,10 +667,16 @@ fn reconnect_before_the_first_applied_batch_is_remembered() {
 fn batches_of_several_connections_are_not_mixed_when_the_replay_fails() {
     let mut story = Story::at(true, 5);
     for (run, first) in [(2, 2), (3, 1), (4, 3)] {
-        story.check(Input::Disconnected, "").check(Input::Connected, "ask5");
-        story.check(live(run, first), "").check(live(run, first + 1), "");
+        story
+            .check(Input::Disconnected, "")
+            .check(Input::Connected, "ask5");
+        story
+            .check(live(run, first), "")
+            .check(live(run, first + 1), "");
     }
-    story.check(Input::ReplayFailed, "gen1 ask0").check(replayed(4, 7), "gap0-2 a4.3 a4.4 gap5-6 a4.7");
+    story
+        .check(Input::ReplayFailed, "gen1 ask0")
+        .check(replayed(4, 7), "gap0-2 a4.3 a4.4 gap5-6 a4.7");
 }
 
 #[test]
@@ -422,6 +684,9 @@ fn missing_batches_after_a_reconnect_are_a_gap_only_if_the_engine_had_no_time_to
     for (silent_ms, expected) in [(8, "gap6-8 a1.9"), (9, "gen1 gap0-8 a1.9")] {
         let mut story = Story::at(false, 5);
         story.now_ms += silent_ms - 3;
-        story.check(Input::Disconnected, "").check(Input::Connected, "").check(live(1, 9), expected);
+        story
+            .check(Input::Disconnected, "")
+            .check(Input::Connected, "")
+            .check(live(1, 9), expected);
     }
 }

@@ -79,7 +79,10 @@ struct World {
 
 impl World {
     fn new(has_replay: bool, buffer_steps: usize) -> Self {
-        let config = SequencerConfig { has_replay, ..SequencerConfig::default() };
+        let config = SequencerConfig {
+            has_replay,
+            ..SequencerConfig::default()
+        };
         Self {
             sequencer: Sequencer::new(config, None),
             has_replay,
@@ -108,13 +111,22 @@ impl World {
     fn obey(&mut self, action: &Action<Content>) {
         let next = self.view.last_key_value().map_or(0, |(seq, _)| seq + 1);
         match *action {
-            Action::Apply { generation, seq, batch, .. } => {
+            Action::Apply {
+                generation,
+                seq,
+                batch,
+                ..
+            } => {
                 assert_eq!((generation, seq.0), (self.generation, next), "order");
                 assert_eq!(batch.1, seq.0, "content under its own number");
                 self.view.insert(seq.0, Some(batch));
                 self.kept.push(batch);
             }
-            Action::Gap { generation, first, last } => {
+            Action::Gap {
+                generation,
+                first,
+                last,
+            } => {
                 assert_eq!((generation, first.0), (self.generation, next), "order");
                 assert!(last >= first);
                 self.view.extend((first.0..=last.0).map(|seq| (seq, None)));
@@ -128,7 +140,13 @@ impl World {
             }
             Action::RequestReplay { from } => {
                 assert!(self.has_replay);
-                self.answer = Some(self.buffer.iter().filter(|b| b.1 >= from.0).copied().collect());
+                self.answer = Some(
+                    self.buffer
+                        .iter()
+                        .filter(|b| b.1 >= from.0)
+                        .copied()
+                        .collect(),
+                );
             }
             Action::Duplicate => {}
         }
@@ -148,12 +166,19 @@ impl World {
     }
 
     fn arrival((run, seq): Content) -> Arrival<Content> {
-        Arrival { seq, digest: run << 32 | seq, bytes: 1, batch: (run, seq) }
+        Arrival {
+            seq,
+            digest: run << 32 | seq,
+            bytes: 1,
+            batch: (run, seq),
+        }
     }
 
     fn deliver(&mut self, count: usize) {
         for _ in 0..count {
-            let Some(batch) = self.wire.pop_front() else { return };
+            let Some(batch) = self.wire.pop_front() else {
+                return;
+            };
             self.last = Some(batch);
             self.input(Input::Live(Self::arrival(batch)));
         }
@@ -204,7 +229,11 @@ impl World {
             Step::BurnNumber => self.next += 1,
             Step::Drop { count } => {
                 for _ in 0..*count {
-                    let first = self.sequencer.held.front().map(|held| (held.seq, held.digest));
+                    let first = self
+                        .sequencer
+                        .held
+                        .front()
+                        .map(|held| (held.seq, held.digest));
                     first
                         .into_iter()
                         .for_each(|(seq, digest)| assert!(self.sequencer.drop_held(seq, digest)));
@@ -228,7 +257,10 @@ impl World {
             self.play(&Step::Silence);
             self.answer(usize::MAX);
         }
-        assert!(self.wire.is_empty() && self.answer.is_none(), "messages are left after settling");
+        assert!(
+            self.wire.is_empty() && self.answer.is_none(),
+            "messages are left after settling"
+        );
     }
 
     /// Checks the final state. After a failed replay, losses that it could have filled may remain, and restarts that it
@@ -243,10 +275,19 @@ impl World {
         if self.has_replay && !replay_died {
             // Batches that the engine still buffers can be fetched, so only older ones may be missing.
             for batch in &self.buffer {
-                assert_eq!(self.view.get(&batch.1), Some(&Some(*batch)), "{:?}", self.view);
+                assert_eq!(
+                    self.view.get(&batch.1),
+                    Some(&Some(*batch)),
+                    "{:?}",
+                    self.view
+                );
             }
         }
-        assert_eq!(self.view.len() as u64, self.next, "every number applied or declared lost");
+        assert_eq!(
+            self.view.len() as u64,
+            self.next,
+            "every number applied or declared lost"
+        );
         assert_eq!(self.sequencer.phase(), Phase::Live);
         assert_eq!(self.sequencer.behind_since_ms(), None);
     }

@@ -79,7 +79,9 @@ impl<B: Clone> Backlog<B> {
     /// Appends a batch.
     pub(super) fn push(&mut self, arrival: Arrival<B>, now_ms: u64) {
         self.batches += 1;
-        self.bytes = self.bytes.saturating_add(arrival.bytes + BATCH_OVERHEAD_BYTES);
+        self.bytes = self
+            .bytes
+            .saturating_add(arrival.bytes + BATCH_OVERHEAD_BYTES);
         self.last_ms = now_ms;
         self.items.push_back((BacklogItem::Batch(arrival), now_ms));
     }
@@ -87,7 +89,10 @@ impl<B: Clone> Backlog<B> {
     /// Drops and returns the oldest batch, or `None` if there is none. Earlier connection changes stay if a sequencer
     /// (`led`) has not read them yet.
     pub(super) fn drop_oldest(&mut self, led: bool) -> Option<DroppedBatch> {
-        let at = self.items.iter().position(|(item, _)| item.mark().is_none())?;
+        let at = self
+            .items
+            .iter()
+            .position(|(item, _)| item.mark().is_none())?;
         let was_read = at < self.read;
         let item = if led && !was_read && at > 0 {
             self.searched = None;
@@ -96,8 +101,14 @@ impl<B: Clone> Backlog<B> {
             (0..at).for_each(|_| drop(self.pop()));
             self.pop()
         };
-        let Some(BacklogItem::Batch(Arrival { seq, digest, .. })) = item else { return None };
-        Some(DroppedBatch { seq, digest, was_read })
+        let Some(BacklogItem::Batch(Arrival { seq, digest, .. })) = item else {
+            return None;
+        };
+        Some(DroppedBatch {
+            seq,
+            digest,
+            was_read,
+        })
     }
 
     /// Returns the size of the batches in bytes.
@@ -122,7 +133,8 @@ impl<B: Clone> Backlog<B> {
             self.items.remove(before);
             at = before;
         }
-        self.items.insert(at, (BacklogItem::Link(mark), self.last_ms));
+        self.items
+            .insert(at, (BacklogItem::Link(mark), self.last_ms));
     }
 
     /// Returns the next unread item and its arrival time.
@@ -139,7 +151,8 @@ impl<B: Clone> Backlog<B> {
     /// Returns true if the engine may have restarted after the items that were read. O(1) if all items are batches.
     pub(super) fn has_unread_connection(&self) -> bool {
         let mut unread = self.items.range(self.read..);
-        self.items.len() > self.batches && unread.any(|(item, _)| item.mark().is_some_and(LinkChange::is_new))
+        self.items.len() > self.batches
+            && unread.any(|(item, _)| item.mark().is_some_and(LinkChange::is_new))
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -149,7 +162,8 @@ impl<B: Clone> Backlog<B> {
     /// Restarts reading from the front, for a new sequencer.
     pub(super) fn rewind(&mut self) {
         (self.read, self.searched) = (0, None);
-        self.items.retain(|(item, _)| item.mark() != Some(LinkChange::StillConnected));
+        self.items
+            .retain(|(item, _)| item.mark() != Some(LinkChange::StillConnected));
     }
 
     /// Drops the items that were read. `verified` is the verified position after them, if any.
@@ -166,7 +180,10 @@ impl<B: Clone> Backlog<B> {
 
     /// Drops all items before the newest connection. Returns true if batches are left.
     pub(super) fn keep_newest_connection(&mut self) -> bool {
-        let last = self.items.iter().rposition(|(item, _)| item.mark().is_some_and(LinkChange::is_new));
+        let last = self
+            .items
+            .iter()
+            .rposition(|(item, _)| item.mark().is_some_and(LinkChange::is_new));
         for _ in 0..last.map_or(0, |last| last + 1) {
             self.pop();
         }
@@ -189,7 +206,11 @@ impl<B: Clone> Backlog<B> {
             for _ in 0..=position {
                 self.pop();
             }
-            self.verified = Some(VerifiedPosition { generation: applied.generation, seq: last, digest });
+            self.verified = Some(VerifiedPosition {
+                generation: applied.generation,
+                seq: last,
+                digest,
+            });
         } else if let Some(verified) = verified {
             self.trim_to(verified, last, applied.payload_digest);
         }
@@ -197,9 +218,15 @@ impl<B: Clone> Backlog<B> {
 
     /// Returns the position of a batch in the queue. Skips items that were compared with it before.
     fn find(&mut self, batch: (u64, u64)) -> Option<usize> {
-        let from = self.searched.filter(|(last, _)| *last == batch).map_or(0, |(_, compared)| compared);
+        let from = self
+            .searched
+            .filter(|(last, _)| *last == batch)
+            .map_or(0, |(_, compared)| compared);
         self.searched = Some((batch, self.items.len()));
-        self.items.range(from..).position(|(item, _)| item.is(batch)).map(|at| from + at)
+        self.items
+            .range(from..)
+            .position(|(item, _)| item.is(batch))
+            .map(|at| from + at)
     }
 
     /// Drops batches that the index has when its last batch was not received here, but an earlier one was on the same
@@ -207,8 +234,8 @@ impl<B: Clone> Backlog<B> {
     fn trim_to(&mut self, mut verified: VerifiedPosition, last: u64, digest: Option<u64>) {
         while let Some((BacklogItem::Batch(arrival), _)) = self.items.front() {
             let is_duplicate = (arrival.seq, arrival.digest) == (verified.seq, verified.digest);
-            let known =
-                arrival.seq > verified.seq && (arrival.seq < last || arrival.seq == last && digest.is_none());
+            let known = arrival.seq > verified.seq
+                && (arrival.seq < last || arrival.seq == last && digest.is_none());
             if !is_duplicate && !known {
                 break;
             }
@@ -220,22 +247,27 @@ impl<B: Clone> Backlog<B> {
 
     /// Returns the verified position if it is certain and in the index's generation.
     fn verified_in(&self, applied: &Resume) -> Option<VerifiedPosition> {
-        self.verified.filter(|verified| !self.origin_unclear && verified.generation == applied.generation)
+        self.verified
+            .filter(|verified| !self.origin_unclear && verified.generation == applied.generation)
     }
 
     /// Returns the verified position if it proves that the first item belongs to the generation of `resume`.
     pub(super) fn verified_position(&self, resume: &Resume) -> Option<VerifiedPosition> {
         let last = resume.applied?.0;
-        self.verified_in(resume).filter(|verified| match verified.seq.cmp(&last) {
-            Ordering::Less => resume.payload_digest.is_some(),
-            Ordering::Equal => resume.payload_digest.is_none_or(|digest| digest == verified.digest),
-            Ordering::Greater => false,
-        })
+        self.verified_in(resume)
+            .filter(|verified| match verified.seq.cmp(&last) {
+                Ordering::Less => resume.payload_digest.is_some(),
+                Ordering::Equal => resume
+                    .payload_digest
+                    .is_none_or(|digest| digest == verified.digest),
+                Ordering::Greater => false,
+            })
     }
 
     /// Returns true if this connection is known to belong to another generation than the index's.
     pub(super) fn is_of_another_generation(&self, resume: &Resume) -> bool {
-        self.verified.is_some_and(|verified| verified.generation != resume.generation)
+        self.verified
+            .is_some_and(|verified| verified.generation != resume.generation)
     }
 
     pub(super) fn is_large(&self) -> bool {
@@ -254,7 +286,9 @@ impl<B: Clone> Backlog<B> {
 
     fn received_ms(&self, from: usize) -> Option<u64> {
         let mut items = self.items.range(from..);
-        items.find(|(item, _)| item.mark().is_none()).map(|(_, at_ms)| *at_ms)
+        items
+            .find(|(item, _)| item.mark().is_none())
+            .map(|(_, at_ms)| *at_ms)
     }
 
     /// Removes the first item. A new connection invalidates the verified position.
@@ -276,7 +310,9 @@ impl<B: Clone> Backlog<B> {
     fn subtract(&mut self, item: BacklogItem<B>) -> BacklogItem<B> {
         if let BacklogItem::Batch(arrival) = &item {
             self.batches -= 1;
-            self.bytes = self.bytes.saturating_sub(arrival.bytes + BATCH_OVERHEAD_BYTES);
+            self.bytes = self
+                .bytes
+                .saturating_sub(arrival.bytes + BATCH_OVERHEAD_BYTES);
         }
         item
     }

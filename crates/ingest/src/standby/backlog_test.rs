@@ -16,7 +16,10 @@ struct Story(Follower<Content>);
 impl Story {
     /// Creates a connected stream on standby.
     fn new(has_replay: bool) -> Self {
-        let config = SequencerConfig { has_replay, ..SequencerConfig::default() };
+        let config = SequencerConfig {
+            has_replay,
+            ..SequencerConfig::default()
+        };
         let mut story = Self(Follower::new(config));
         story.0.link_changed(true, 0);
         story
@@ -61,7 +64,13 @@ impl Story {
 
     /// Checks which batch is requested from the engine, given the index's position and whether the node has applied all
     /// committed entries.
-    fn probe(&mut self, applied: Option<Resume>, fresh: bool, now_ms: u64, from: Option<u64>) -> &mut Self {
+    fn probe(
+        &mut self,
+        applied: Option<Resume>,
+        fresh: bool,
+        now_ms: u64,
+        from: Option<u64>,
+    ) -> &mut Self {
         assert!(self.0.needs_probe());
         let request = self.0.next_probe(applied, fresh, now_ms);
         assert_eq!(request.map(|seq| seq.0), from, "at {now_ms}");
@@ -70,23 +79,40 @@ impl Story {
 
     /// Passes in the engine's reply up to its end marker.
     fn reply(&mut self, batches: &[Content], now_ms: u64, verifies: bool) -> &mut Self {
-        let all_match = batches.iter().all(|batch| self.0.probe_reply(batch.1, arrival(*batch).digest));
+        let all_match = batches
+            .iter()
+            .all(|batch| self.0.probe_reply(batch.1, arrival(*batch).digest));
         self.0.probe_ended(all_match, now_ms);
         assert_eq!(!self.0.needs_probe(), verifies);
-        self.standing(now_ms, if verifies { Phase::Live } else { Phase::Pending }, None)
+        self.standing(
+            now_ms,
+            if verifies {
+                Phase::Live
+            } else {
+                Phase::Pending
+            },
+            None,
+        )
     }
 
     fn standing(&mut self, now_ms: u64, phase: Phase, behind_since_ms: Option<u64>) -> &mut Self {
         self.0.update_lag(now_ms, GRACE_MS);
         let standing = self.0.progress();
-        assert_eq!((standing.led, standing.phase, standing.behind_since_ms), (false, phase, behind_since_ms));
+        assert_eq!(
+            (standing.led, standing.phase, standing.behind_since_ms),
+            (false, phase, behind_since_ms)
+        );
         self
     }
 }
 
 fn show(action: &Action<Content>) -> String {
     match action {
-        Action::Apply { batch: (run, seq), generation, .. } => format!("{generation}:a{run}.{seq}"),
+        Action::Apply {
+            batch: (run, seq),
+            generation,
+            ..
+        } => format!("{generation}:a{run}.{seq}"),
         Action::NewGeneration(generation) => format!("gen{generation}"),
         Action::Gap { first, last, .. } => format!("gap{first}-{last}"),
         Action::RequestReplay { from } => format!("ask{from}"),
@@ -96,7 +122,11 @@ fn show(action: &Action<Content>) -> String {
 
 fn at(generation: u64, (run, seq): Content) -> Option<Resume> {
     let payload_digest = Some(arrival((run, seq)).digest);
-    Some(Resume { generation: Generation(generation), applied: Some(BatchSeq(seq)), payload_digest })
+    Some(Resume {
+        generation: Generation(generation),
+        applied: Some(BatchSeq(seq)),
+        payload_digest,
+    })
 }
 
 #[test]
@@ -105,20 +135,32 @@ fn new_leader_applies_batches_missing_in_the_index() {
     story.receive(&[(1, 3), (1, 4), (1, 5), (1, 6), (1, 8)]);
     story.lead(at(2, (1, 5)), "2:a1.6 gap7-7 2:a1.8");
     // The same with a replay socket, without a request: the generation is verified.
-    Story::new(true).receive(&[(1, 4), (1, 5), (1, 6)]).lead(at(2, (1, 5)), "2:a1.6");
+    Story::new(true)
+        .receive(&[(1, 4), (1, 5), (1, 6)])
+        .lead(at(2, (1, 5)), "2:a1.6");
 }
 
 #[test]
 fn stream_unknown_to_the_index_starts_at_batch_0() {
-    Story::new(false).receive(&[(1, 0), (1, 1)]).lead(None, "0:a1.0 0:a1.1");
-    Story::new(true).receive(&[(1, 3), (1, 4)]).lead(None, "ask0");
+    Story::new(false)
+        .receive(&[(1, 0), (1, 1)])
+        .lead(None, "0:a1.0 0:a1.1");
+    Story::new(true)
+        .receive(&[(1, 3), (1, 4)])
+        .lead(None, "ask0");
 }
 
 #[test]
 fn batches_in_the_index_are_dropped() {
     let mut story = Story::new(false);
-    story.receive(&[(1, 3), (1, 4), (1, 5)]).trim(at(0, (1, 4)), false).trim(at(0, (1, 5)), true);
-    story.receive(&[(1, 6)]).trim(at(0, (1, 5)), false).lead(at(0, (1, 5)), "0:a1.6");
+    story
+        .receive(&[(1, 3), (1, 4), (1, 5)])
+        .trim(at(0, (1, 4)), false)
+        .trim(at(0, (1, 5)), true);
+    story
+        .receive(&[(1, 6)])
+        .trim(at(0, (1, 5)), false)
+        .lead(at(0, (1, 5)), "0:a1.6");
 }
 
 #[test]
@@ -126,10 +168,20 @@ fn batches_applied_by_other_nodes_are_dropped() {
     let mut story = Story::new(false);
     story.receive(&[(1, 3)]).trim(at(0, (1, 3)), true);
     // Batch 6 was not received here, and 7 is not applied yet.
-    story.receive(&[(1, 4), (1, 5), (1, 7)]).trim(at(0, (1, 6)), false).lead(at(0, (1, 6)), "0:a1.7");
+    story
+        .receive(&[(1, 4), (1, 5), (1, 7)])
+        .trim(at(0, (1, 6)), false)
+        .lead(at(0, (1, 6)), "0:a1.7");
     let mut behind = Story::new(false);
-    behind.receive(&[(1, 3)]).trim(at(0, (1, 3)), true).receive(&[(1, 4)]).trim(at(0, (1, 9)), true);
-    behind.lead(at(0, (1, 9)), "").receive(&[(1, 5), (1, 9), (1, 10)]).read("dup dup 0:a1.10");
+    behind
+        .receive(&[(1, 3)])
+        .trim(at(0, (1, 3)), true)
+        .receive(&[(1, 4)])
+        .trim(at(0, (1, 9)), true);
+    behind
+        .lead(at(0, (1, 9)), "")
+        .receive(&[(1, 5), (1, 9), (1, 10)])
+        .read("dup dup 0:a1.10");
 }
 
 #[test]
@@ -147,24 +199,41 @@ fn batches_that_the_index_may_need_are_kept() {
 #[test]
 fn new_generation_in_the_index_is_found_in_the_backlog() {
     let mut story = Story::new(false);
-    story.receive(&[(1, 7), (1, 8)]).reconnect().receive(&[(2, 0), (2, 1), (2, 2)]);
-    story.trim(at(1, (2, 1)), false).lead(at(1, (2, 1)), "1:a2.2");
+    story
+        .receive(&[(1, 7), (1, 8)])
+        .reconnect()
+        .receive(&[(2, 0), (2, 1), (2, 2)]);
+    story
+        .trim(at(1, (2, 1)), false)
+        .lead(at(1, (2, 1)), "1:a2.2");
 }
 
 #[test]
 fn reconnect_keeps_its_position_in_the_backlog() {
     let mut story = Story::new(true);
-    story.receive(&[(1, 5), (1, 6)]).reconnect().receive(&[(1, 7)]);
+    story
+        .receive(&[(1, 5), (1, 6)])
+        .reconnect()
+        .receive(&[(1, 7)]);
     story.lead(at(0, (1, 5)), "0:a1.6 ask6");
     // Without a verified position, batches of an earlier connection are left to the replay.
     let mut unproven = Story::new(true);
-    unproven.receive(&[(1, 6)]).reconnect().receive(&[(2, 7)]).lead(at(0, (1, 5)), "ask5");
+    unproven
+        .receive(&[(1, 6)])
+        .reconnect()
+        .receive(&[(2, 7)])
+        .lead(at(0, (1, 5)), "ask5");
 }
 
 #[test]
 fn batches_after_draining_belong_to_the_new_connection() {
     let mut story = Story::new(false);
-    story.lead(None, "").receive(&[(1, 0), (1, 1)]).read("0:a1.0 0:a1.1").0.link_changed(false, 0);
+    story
+        .lead(None, "")
+        .receive(&[(1, 0), (1, 1)])
+        .read("0:a1.0 0:a1.1")
+        .0
+        .link_changed(false, 0);
     assert!(story.0.must_drain());
     story.0.drained();
     story.0.link_changed(true, 0);
@@ -178,7 +247,12 @@ fn batches_after_draining_belong_to_the_new_connection() {
 #[test]
 fn overlapping_connections_count_as_one_restart() {
     let mut story = Story::new(false);
-    story.lead(None, "").receive(&[(1, 0), (1, 1)]).read("0:a1.0 0:a1.1").0.link_changed(false, 0);
+    story
+        .lead(None, "")
+        .receive(&[(1, 0), (1, 1)])
+        .read("0:a1.0 0:a1.1")
+        .0
+        .link_changed(false, 0);
     story.0.link_changed(true, 0);
     story.receive(&[(2, 0)]).0.drained();
     story.0.receive(arrival((2, 1)), 500);
@@ -194,7 +268,10 @@ fn leftover_batches_do_not_verify_the_new_connection() {
     story.trim(at(0, (1, 6)), false).lead(at(0, (1, 6)), "ask6");
     // The next number is not accepted as proof on a connection that carried another generation.
     let mut story = Story::new(false);
-    story.receive(&[(1, 5)]).trim(at(0, (1, 5)), true).receive(&[(1, 8)]);
+    story
+        .receive(&[(1, 5)])
+        .trim(at(0, (1, 5)), true)
+        .receive(&[(1, 8)]);
     story.lead(at(1, (2, 7)), "gen2 gap0-7 2:a1.8");
 }
 
@@ -206,7 +283,11 @@ fn new_leader_does_not_trust_a_connection_after_the_verified_position() {
         story.receive(&[(1, 5)]).trim(at(0, (1, 5)), true);
     };
     let read_by_an_earlier_sequencer = |story: &mut Story| {
-        story.receive(&[(1, 5)]).lead(at(0, (1, 5)), "").0.link_changed(false, 0);
+        story
+            .receive(&[(1, 5)])
+            .lead(at(0, (1, 5)), "")
+            .0
+            .link_changed(false, 0);
         story.read("").0.commands_accepted();
         story.0.stand_by();
     };
@@ -215,7 +296,10 @@ fn new_leader_does_not_trust_a_connection_after_the_verified_position() {
         disconnect(&mut story);
         story.0.drained();
         story.0.link_changed(true, 0);
-        assert_eq!(story.lead(at(0, (1, 5)), "").0.progress().phase, Phase::Pending);
+        assert_eq!(
+            story.lead(at(0, (1, 5)), "").0.progress().phase,
+            Phase::Pending
+        );
         // A restarted engine had time to reach the next number.
         story.0.receive(arrival((2, 6)), 5_000);
         story.read("gen1 gap0-5 1:a2.6");
@@ -225,9 +309,20 @@ fn new_leader_does_not_trust_a_connection_after_the_verified_position() {
 #[test]
 fn batches_not_taken_by_the_sink_are_kept() {
     let mut story = Story::new(false);
-    story.lead(None, "").receive(&[(1, 0), (1, 1)]).read("0:a1.0 0:a1.1").0.commands_accepted();
-    story.receive(&[(1, 2), (1, 3)]).read("0:a1.2 0:a1.3").0.stand_by();
-    story.standing(GRACE_MS, Phase::Live, None).standing(GRACE_MS + 3, Phase::CatchingUp, Some(2));
+    story
+        .lead(None, "")
+        .receive(&[(1, 0), (1, 1)])
+        .read("0:a1.0 0:a1.1")
+        .0
+        .commands_accepted();
+    story
+        .receive(&[(1, 2), (1, 3)])
+        .read("0:a1.2 0:a1.3")
+        .0
+        .stand_by();
+    story
+        .standing(GRACE_MS, Phase::Live, None)
+        .standing(GRACE_MS + 3, Phase::CatchingUp, Some(2));
     // One of the two was applied nevertheless.
     story.lead(at(0, (1, 2)), "0:a1.3").0.commands_accepted();
     story.0.stand_by();
@@ -237,7 +332,9 @@ fn batches_not_taken_by_the_sink_are_kept() {
 #[test]
 fn batch_received_twice_is_applied_once() {
     let mut story = Story::new(false);
-    story.receive(&[(1, 5), (1, 5), (1, 6), (1, 6)]).trim(at(0, (1, 5)), false);
+    story
+        .receive(&[(1, 5), (1, 5), (1, 6), (1, 6)])
+        .trim(at(0, (1, 5)), false);
     story.lead(at(0, (1, 5)), "0:a1.6 dup");
 }
 
@@ -245,22 +342,37 @@ fn batch_received_twice_is_applied_once() {
 fn oldest_batches_are_dropped_first() {
     let mut story = Story::new(false);
     story.receive(&[(1, 5), (1, 6), (1, 7)]);
-    assert_eq!([(); 4].map(|()| story.0.drop_oldest()), [Some(true), Some(true), Some(true), None]);
+    assert_eq!(
+        [(); 4].map(|()| story.0.drop_oldest()),
+        [Some(true), Some(true), Some(true), None]
+    );
     assert_eq!(story.0.buffered_bytes(), 0);
     // Batch 5 was found in the index in time, so the missing batches are a gap in the same generation.
     let mut proven = Story::new(false);
-    proven.receive(&[(1, 5)]).trim(at(0, (1, 5)), true).receive(&[(1, 6), (1, 7), (1, 8)]);
+    proven
+        .receive(&[(1, 5)])
+        .trim(at(0, (1, 5)), true)
+        .receive(&[(1, 6), (1, 7), (1, 8)]);
     assert_eq!(proven.0.drop_oldest(), Some(true));
     proven.lead(at(0, (1, 5)), "gap6-6 0:a1.7 0:a1.8");
     // Commands were built from both, so they are not lost, but cannot be submitted again.
-    assert_eq!([(); 3].map(|()| proven.0.drop_oldest()), [Some(false), Some(false), None]);
+    assert_eq!(
+        [(); 3].map(|()| proven.0.drop_oldest()),
+        [Some(false), Some(false), None]
+    );
 }
 
 #[test]
 fn batches_held_for_a_replay_can_be_dropped_and_requested() {
     let mut story = Story::new(true);
-    story.lead(None, "ask0").receive(&[(1, 1), (1, 2), (1, 3)]).read("");
-    assert_eq!([(); 2].map(|()| story.0.drop_oldest()), [Some(true), Some(true)]);
+    story
+        .lead(None, "ask0")
+        .receive(&[(1, 1), (1, 2), (1, 3)])
+        .read("");
+    assert_eq!(
+        [(); 2].map(|()| story.0.drop_oldest()),
+        [Some(true), Some(true)]
+    );
     let mut out = Vec::new();
     story.0.step(Input::Replayed(arrival((1, 0))), 9, &mut out);
     story.0.step(Input::ReplayEnd, 10, &mut out);
@@ -272,13 +384,22 @@ fn reconnect_is_reported_although_its_batches_were_dropped() {
     let mut story = Story::new(false);
     story.lead(None, "").receive(&[(1, 0)]).read("0:a1.0");
     story.0.commands_accepted();
-    story.receive(&[(1, 1)]).reconnect().receive(&[(2, 0), (2, 1)]);
-    assert_eq!([(); 2].map(|()| story.0.drop_oldest()), [Some(true), Some(true)]);
+    story
+        .receive(&[(1, 1)])
+        .reconnect()
+        .receive(&[(2, 0), (2, 1)]);
+    assert_eq!(
+        [(); 2].map(|()| story.0.drop_oldest()),
+        [Some(true), Some(true)]
+    );
     let mut reconnects = Vec::new();
     while let Some((input, _)) = story.0.next_input() {
         reconnects.push(matches!(input, Input::Connected));
     }
-    assert!(reconnects.contains(&true) && reconnects.last() == Some(&false), "{reconnects:?}");
+    assert!(
+        reconnects.contains(&true) && reconnects.last() == Some(&false),
+        "{reconnects:?}"
+    );
 }
 
 #[test]
@@ -294,29 +415,53 @@ fn connection_may_change_between_two_trims() {
 #[test]
 fn standby_reports_since_when_the_index_is_behind() {
     let mut story = Story::new(false);
-    story.standing(1_000, Phase::Pending, None).receive(&[(1, 5), (1, 6)]);
-    story.standing(50, Phase::Live, None).standing(1_000, Phase::CatchingUp, Some(5));
-    story.trim(at(3, (1, 5)), false).standing(1_000, Phase::CatchingUp, Some(6));
-    story.trim(at(3, (1, 6)), true).standing(1_000, Phase::Live, None);
+    story
+        .standing(1_000, Phase::Pending, None)
+        .receive(&[(1, 5), (1, 6)]);
+    story
+        .standing(50, Phase::Live, None)
+        .standing(1_000, Phase::CatchingUp, Some(5));
+    story
+        .trim(at(3, (1, 5)), false)
+        .standing(1_000, Phase::CatchingUp, Some(6));
+    story
+        .trim(at(3, (1, 6)), true)
+        .standing(1_000, Phase::Live, None);
     let standing = story.0.progress();
-    assert_eq!((standing.generation, standing.next), (Generation(3), BatchSeq(7)));
+    assert_eq!(
+        (standing.generation, standing.next),
+        (Generation(3), BatchSeq(7))
+    );
 }
 
 #[test]
 fn standby_probes_an_engine_without_received_batches() {
     let mut story = Story::new(true);
-    story.probe(None, true, 0, None).probe(at(0, (1, 4)), false, 1, None);
+    story
+        .probe(None, true, 0, None)
+        .probe(at(0, (1, 4)), false, 1, None);
     story.probe(at(0, (1, 4)), true, 2, Some(4));
     story.probe(at(0, (1, 4)), true, 3, None);
     // A reply of another engine run, an empty one, and one with more than the index has: the probe is repeated with
     // growing delays.
-    story.reply(&[(2, 4)], 10, false).probe(at(0, (1, 4)), true, 5_009, None);
-    story.probe(at(0, (1, 4)), true, 5_010, Some(4)).reply(&[], 5_020, false);
-    story.probe(at(0, (1, 4)), true, 15_019, None).probe(at(0, (1, 4)), true, 15_020, Some(4));
-    story.reply(&[(1, 4), (1, 5)], 15_030, false).probe(at(0, (1, 4)), true, 30_030, Some(4));
+    story
+        .reply(&[(2, 4)], 10, false)
+        .probe(at(0, (1, 4)), true, 5_009, None);
+    story
+        .probe(at(0, (1, 4)), true, 5_010, Some(4))
+        .reply(&[], 5_020, false);
+    story
+        .probe(at(0, (1, 4)), true, 15_019, None)
+        .probe(at(0, (1, 4)), true, 15_020, Some(4));
+    story
+        .reply(&[(1, 4), (1, 5)], 15_030, false)
+        .probe(at(0, (1, 4)), true, 30_030, Some(4));
     story.reply(&[(1, 4)], 30_040, true);
     // The engine may have restarted before the new connection.
-    story.reconnect().standing(30_050, Phase::Pending, None).probe(at(0, (1, 4)), true, 30_050, Some(4));
+    story
+        .reconnect()
+        .standing(30_050, Phase::Pending, None)
+        .probe(at(0, (1, 4)), true, 30_050, Some(4));
     story.reply(&[(2, 4)], 30_060, false);
 }
 
@@ -327,17 +472,37 @@ const S: u64 = SETTLED_MS;
 fn replicated_batch_verifies_a_connected_engine() {
     let mut story = Story::new(false);
     // Entries applied while catching up prove nothing, nor does the index's first position.
-    story.probe(at(0, (1, 2)), false, 0, None).probe(at(0, (1, 4)), true, 1, None);
-    story.probe(at(0, (1, 4)), true, S + 1, None).standing(S + 2, Phase::Pending, None);
+    story
+        .probe(at(0, (1, 2)), false, 0, None)
+        .probe(at(0, (1, 4)), true, 1, None);
+    story
+        .probe(at(0, (1, 4)), true, S + 1, None)
+        .standing(S + 2, Phase::Pending, None);
     // The node was cut off in between, so the time starts again.
-    story.probe(at(0, (1, 6)), false, S + 3, None).probe(at(0, (1, 6)), true, S + 4, None);
-    story.probe(at(0, (1, 7)), true, S + 5, None).probe(at(0, (1, 7)), true, 2 * S + 4, None);
-    story.standing(2 * S + 4, Phase::Pending, None).probe(at(0, (1, 8)), true, 2 * S + 5, None);
-    story.standing(2 * S + 5, Phase::Live, None).reconnect().standing(2 * S + 6, Phase::Pending, None);
-    story.probe(at(0, (1, 8)), true, 2 * S + 7, None).probe(at(0, (1, 8)), true, 3 * S + 7, None);
-    story.probe(at(1, (2, 0)), true, 3 * S + 8, None).standing(3 * S + 9, Phase::Live, None);
+    story
+        .probe(at(0, (1, 6)), false, S + 3, None)
+        .probe(at(0, (1, 6)), true, S + 4, None);
+    story
+        .probe(at(0, (1, 7)), true, S + 5, None)
+        .probe(at(0, (1, 7)), true, 2 * S + 4, None);
+    story
+        .standing(2 * S + 4, Phase::Pending, None)
+        .probe(at(0, (1, 8)), true, 2 * S + 5, None);
+    story
+        .standing(2 * S + 5, Phase::Live, None)
+        .reconnect()
+        .standing(2 * S + 6, Phase::Pending, None);
+    story
+        .probe(at(0, (1, 8)), true, 2 * S + 7, None)
+        .probe(at(0, (1, 8)), true, 3 * S + 7, None);
+    story
+        .probe(at(1, (2, 0)), true, 3 * S + 8, None)
+        .standing(3 * S + 9, Phase::Live, None);
     let mut first = Story::new(false);
-    first.probe(None, true, 0, None).probe(None, true, S, None).probe(at(0, (1, 0)), true, S + 1, None);
+    first
+        .probe(None, true, 0, None)
+        .probe(None, true, S, None)
+        .probe(at(0, (1, 0)), true, S + 1, None);
     first.standing(S + 2, Phase::Live, None);
 }
 
@@ -346,8 +511,12 @@ fn replicated_batch_verifies_a_connected_engine() {
 #[test]
 fn early_replicated_batches_do_not_verify_the_engine() {
     let mut story = Story::new(false);
-    story.probe(at(0, (1, 4)), true, 0, None).probe(at(0, (1, 5)), true, 2_000, None);
-    story.probe(at(0, (1, 6)), true, S - 1, None).standing(S, Phase::Pending, None);
+    story
+        .probe(at(0, (1, 4)), true, 0, None)
+        .probe(at(0, (1, 5)), true, 2_000, None);
+    story
+        .probe(at(0, (1, 6)), true, S - 1, None)
+        .standing(S, Phase::Pending, None);
 }
 
 #[test]
@@ -359,20 +528,30 @@ fn replaced_engine_starts_a_generation_at_its_first_batch() {
     // The next leader gets the same input.
     let mut story = Story::new(false);
     story.receive(&[(1, 4), (1, 5)]).0.replaced();
-    story.receive(&[(2, 6)]).lead(at(0, (1, 5)), "gen1 gap0-5 1:a2.6");
+    story
+        .receive(&[(2, 6)])
+        .lead(at(0, (1, 5)), "gen1 gap0-5 1:a2.6");
 }
 
 #[test]
 fn batches_of_an_earlier_connection_do_not_verify_the_engine() {
     let mut story = Story::new(true);
-    story.receive(&[(1, 5)]).trim(at(0, (1, 5)), true).standing(10, Phase::Live, None);
-    story.reconnect().standing(11, Phase::Pending, None).probe(at(0, (1, 5)), true, 12, Some(5));
+    story
+        .receive(&[(1, 5)])
+        .trim(at(0, (1, 5)), true)
+        .standing(10, Phase::Live, None);
+    story
+        .reconnect()
+        .standing(11, Phase::Pending, None)
+        .probe(at(0, (1, 5)), true, 12, Some(5));
     story.reply(&[(2, 5)], 13, false);
     // Batches read before the earlier connection is drained may belong to it.
     story.0.link_changed(false, 0);
     story.0.link_changed(true, 0);
     story.receive(&[(1, 6)]).0.drained();
-    story.trim(at(0, (1, 6)), false).standing(20, Phase::Pending, None);
+    story
+        .trim(at(0, (1, 6)), false)
+        .standing(20, Phase::Pending, None);
     story.receive(&[(1, 7)]).standing(21, Phase::Live, None);
     // The first connection has no earlier one.
     let mut first = Story(Follower::new(SequencerConfig::default()));
@@ -394,7 +573,10 @@ fn former_leader_is_behind_until_rejected_batches_are_resolved() {
             .into_iter()
             .chain([Input::ReplayEnd])
             .for_each(|input| story.0.step(input, 1_000_001, &mut out));
-        assert_eq!(out.iter().map(show).collect::<Vec<_>>().join(" "), "ask4 0:a1.5");
+        assert_eq!(
+            out.iter().map(show).collect::<Vec<_>>().join(" "),
+            "ask4 0:a1.5"
+        );
         story.0.fall_back();
         story.standing(1_000_002, Phase::CatchingUp, None);
         story
@@ -402,29 +584,43 @@ fn former_leader_is_behind_until_rejected_batches_are_resolved() {
     let mut story = led();
     story.probe(at(0, (1, 4)), true, 1_000_003, Some(4));
     assert!(
-        story.0.probe_reply(4, arrival((1, 4)).digest) && !story.0.probe_reply(5, arrival((1, 5)).digest)
+        story.0.probe_reply(4, arrival((1, 4)).digest)
+            && !story.0.probe_reply(5, arrival((1, 5)).digest)
     );
     story.0.probe_ended(false, 1_000_004);
-    story.standing(1_000_005, Phase::CatchingUp, None).probe(at(0, (1, 5)), true, 1_000_006, None);
+    story
+        .standing(1_000_005, Phase::CatchingUp, None)
+        .probe(at(0, (1, 5)), true, 1_000_006, None);
     story.standing(1_000_007, Phase::Live, None);
     // Resolved when the engine confirms that there is no more, when it restarts, or when this node leads again.
     let mut confirmed = led();
-    confirmed.probe(at(0, (1, 4)), true, 1_000_003, Some(4)).reply(&[(1, 4)], 1_000_004, true);
+    confirmed
+        .probe(at(0, (1, 4)), true, 1_000_003, Some(4))
+        .reply(&[(1, 4)], 1_000_004, true);
     let mut renewed = led();
-    renewed.probe(at(1, (2, 0)), true, 1_000_003, Some(0)).standing(1_000_004, Phase::Live, None);
+    renewed
+        .probe(at(1, (2, 0)), true, 1_000_003, Some(0))
+        .standing(1_000_004, Phase::Live, None);
     let mut again = led();
     again.lead(at(0, (1, 4)), "").0.stand_by();
     again.standing(1_000_005, Phase::Live, None);
     // The new leader decided otherwise.
     let mut moved = led();
-    moved.probe(at(0, (1, 3)), false, 1_000_003, None).probe(at(0, (1, 4)), false, 1_000_004, None);
+    moved
+        .probe(at(0, (1, 3)), false, 1_000_003, None)
+        .probe(at(0, (1, 4)), false, 1_000_004, None);
     moved.standing(1_000_005, Phase::Live, None);
 }
 
 #[test]
 fn unverified_leader_becomes_a_pending_standby() {
     let mut story = Story::new(false);
-    story.lead(None, "").receive(&[(1, 0)]).read("0:a1.0").0.commands_accepted();
+    story
+        .lead(None, "")
+        .receive(&[(1, 0)])
+        .read("0:a1.0")
+        .0
+        .commands_accepted();
     story.reconnect().read("");
     assert_eq!(story.0.progress().phase, Phase::Pending);
     story.0.stand_by();
@@ -436,10 +632,15 @@ fn generation_verified_by_a_replay_stays_verified_on_standby() {
     let mut story = Story::new(true);
     story.lead(at(0, (1, 4)), "ask4");
     story.0.stand_by();
-    story.standing(1, Phase::Pending, None).lead(at(0, (1, 4)), "ask4");
+    story
+        .standing(1, Phase::Pending, None)
+        .lead(at(0, (1, 4)), "ask4");
     let mut out = Vec::new();
     story.0.step(Input::Replayed(arrival((1, 4))), 2, &mut out);
     story.0.step(Input::ReplayEnd, 3, &mut out);
     story.0.stand_by();
-    story.standing(4, Phase::Live, None).reconnect().standing(5, Phase::Pending, None);
+    story
+        .standing(4, Phase::Live, None)
+        .reconnect()
+        .standing(5, Phase::Pending, None);
 }

@@ -114,8 +114,14 @@ impl<B: Clone> Follower<B> {
             if self.backlog.keep_newest_connection() {
                 sequencer = sequencer.holding_until_connected();
             }
-            self.backlog
-                .mark(if self.connected { LinkChange::StillConnected } else { LinkChange::Disconnected }, 0);
+            self.backlog.mark(
+                if self.connected {
+                    LinkChange::StillConnected
+                } else {
+                    LinkChange::Disconnected
+                },
+                0,
+            );
         } else if resume.is_some_and(|resume| self.backlog.is_of_another_generation(&resume)) {
             sequencer = sequencer.distrusting_numbers();
         }
@@ -138,8 +144,10 @@ impl<B: Clone> Follower<B> {
     /// Moves the stream to standby because its commands were rejected. The index lacks these batches, and replayed
     /// ones are in no backlog. So the stream is unverified, and behind until the index has reached them.
     pub fn fall_back(&mut self) {
-        let not_applied =
-            |led: Sequencer<B>| NotApplied { target: (led.generation(), led.next_seq()), from: None };
+        let not_applied = |led: Sequencer<B>| NotApplied {
+            target: (led.generation(), led.next_seq()),
+            from: None,
+        };
         self.not_applied = self.sequencer.take().map(not_applied);
         self.probe.connection_changed();
         self.stand_by();
@@ -296,7 +304,8 @@ impl<B: Clone> Follower<B> {
     /// Returns true if the engine is connected, but it is not verified that it is in the index's generation or that the
     /// index has all its batches. For a stream on standby.
     pub(super) fn needs_probe(&self) -> bool {
-        let known = self.not_applied.is_none() && (self.received_on_connection || self.probe.is_verified());
+        let known =
+            self.not_applied.is_none() && (self.received_on_connection || self.probe.is_verified());
         self.sequencer.is_none() && self.connected && !known
     }
 
@@ -310,9 +319,12 @@ impl<B: Clone> Follower<B> {
         now_ms: u64,
     ) -> Option<BatchSeq> {
         self.set_index_position(applied);
-        self.probe.set_index_position(applied.as_ref(), fresh, now_ms);
+        self.probe
+            .set_index_position(applied.as_ref(), fresh, now_ms);
         let can_probe = fresh && self.config.has_replay;
-        can_probe.then(|| self.probe.next_request(applied.as_ref(), now_ms)).flatten()
+        can_probe
+            .then(|| self.probe.next_request(applied.as_ref(), now_ms))
+            .flatten()
     }
 
     /// Handles a batch of the probe's reply. Returns true if more of the reply should be read.
@@ -322,7 +334,10 @@ impl<B: Clone> Follower<B> {
 
     /// Handles the end of the reply, or a failed probe.
     pub(super) fn probe_ended(&mut self, complete: bool, now_ms: u64) {
-        if self.probe.finish(complete, now_ms, self.config.idle_poll_ms) {
+        if self
+            .probe
+            .finish(complete, now_ms, self.config.idle_poll_ms)
+        {
             self.not_applied = None; // the engine does not have the missing batches either
         }
     }
@@ -338,24 +353,39 @@ impl<B: Clone> Follower<B> {
         if let Some(sequencer) = &self.sequencer {
             return StreamProgress {
                 led: true,
-                phase: if self.backlog.has_unread_connection() { Phase::Pending } else { sequencer.phase() },
-                behind_since_ms: sequencer.behind_since_ms().or_else(|| self.backlog.unread_ms()),
+                phase: if self.backlog.has_unread_connection() {
+                    Phase::Pending
+                } else {
+                    sequencer.phase()
+                },
+                behind_since_ms: sequencer
+                    .behind_since_ms()
+                    .or_else(|| self.backlog.unread_ms()),
                 generation: sequencer.generation(),
                 next: sequencer.next_seq(),
             };
         }
         let is_behind = self.overdue_since_ms.is_some() || self.not_applied.is_some();
-        let phase = match (self.received_on_connection || self.probe.is_verified(), is_behind) {
+        let phase = match (
+            self.received_on_connection || self.probe.is_verified(),
+            is_behind,
+        ) {
             (false, _) => Phase::Pending,
             (true, true) => Phase::CatchingUp,
             (true, false) => Phase::Live,
         };
-        let next = self.applied.and_then(|applied| applied.applied).map_or(0, |seq| seq.0.saturating_add(1));
+        let next = self
+            .applied
+            .and_then(|applied| applied.applied)
+            .map_or(0, |seq| seq.0.saturating_add(1));
         StreamProgress {
             led: false,
             phase,
             behind_since_ms: self.overdue_since_ms,
-            generation: self.applied.map(|applied| applied.generation).unwrap_or_default(),
+            generation: self
+                .applied
+                .map(|applied| applied.generation)
+                .unwrap_or_default(),
             next: BatchSeq(next),
         }
     }

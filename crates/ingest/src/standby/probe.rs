@@ -53,17 +53,35 @@ impl LivenessProbe {
 
     /// Updates the position of the index. `fresh` is true if this node has applied all committed entries. Entries
     /// applied while catching up prove nothing about the engine's current state.
-    pub(super) fn set_index_position(&mut self, applied: Option<&Resume>, fresh: bool, now_ms: u64) {
-        let position = applied.map_or((Generation(0), None), |applied| (applied.generation, applied.applied));
-        let since = if fresh { self.fresh_since_ms.or(Some(now_ms)) } else { None };
+    pub(super) fn set_index_position(
+        &mut self,
+        applied: Option<&Resume>,
+        fresh: bool,
+        now_ms: u64,
+    ) {
+        let position = applied.map_or((Generation(0), None), |applied| {
+            (applied.generation, applied.applied)
+        });
+        let since = if fresh {
+            self.fresh_since_ms.or(Some(now_ms))
+        } else {
+            None
+        };
         let settled = since.is_some_and(|since| now_ms.saturating_sub(since) >= SETTLED_MS);
-        self.verified |= fresh && self.settled_at.is_some_and(|settled_at| position > settled_at);
+        self.verified |= fresh
+            && self
+                .settled_at
+                .is_some_and(|settled_at| position > settled_at);
         self.fresh_since_ms = since;
         self.settled_at = settled.then_some(position);
     }
 
     /// Returns the number of the batch to request, if a probe is due. None is due while another one is open.
-    pub(super) fn next_request(&mut self, applied: Option<&Resume>, now_ms: u64) -> Option<BatchSeq> {
+    pub(super) fn next_request(
+        &mut self,
+        applied: Option<&Resume>,
+        now_ms: u64,
+    ) -> Option<BatchSeq> {
         if self.verified || self.requested.is_some() || now_ms < self.next_probe_ms {
             return None;
         }

@@ -78,7 +78,11 @@ impl Node {
         // A node that has received nothing has no messages of an earlier connection.
         let fresh = self.firsts.is_empty();
         if early && !fresh {
-            let ups = self.wire.iter().filter(|item| matches!(item, Wire::Up)).count();
+            let ups = self
+                .wire
+                .iter()
+                .filter(|item| matches!(item, Wire::Up))
+                .count();
             self.wire.retain(|item| matches!(item, Wire::Batch(_)));
             (0..ups).for_each(|_| self.link_up(0));
         }
@@ -112,7 +116,12 @@ impl Node {
 }
 
 pub(super) fn arrival((run, seq): Content) -> Arrival<Content> {
-    Arrival { seq, digest: run << 32 | seq, bytes: 1, batch: (run, seq) }
+    Arrival {
+        seq,
+        digest: run << 32 | seq,
+        bytes: 1,
+        batch: (run, seq),
+    }
 }
 
 /// The shared index: each number of the generation is either applied or declared lost.
@@ -131,7 +140,11 @@ impl Index {
         let known = last.is_some() || self.generation > Generation(0);
         let digest = last.and_then(|(_, content)| content.map(|content| arrival(content).digest));
         let applied = last.map(|(seq, _)| BatchSeq(*seq));
-        known.then_some(Resume { generation: self.generation, applied, payload_digest: digest })
+        known.then_some(Resume {
+            generation: self.generation,
+            applied,
+            payload_digest: digest,
+        })
     }
 
     pub(super) fn next(&self) -> u64 {

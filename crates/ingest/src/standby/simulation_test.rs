@@ -21,7 +21,11 @@ enum Step {
     /// The last batch sent to a node is sent once more.
     Repeat(usize),
     /// A node reads this many batches. With `early`, it checks its connections first.
-    Deliver { node: usize, count: usize, early: bool },
+    Deliver {
+        node: usize,
+        count: usize,
+        early: bool,
+    },
     /// The engine sends this many frames of the leader's replay.
     Answer(usize),
     /// The running replay fails.
@@ -89,7 +93,10 @@ struct World {
 
 impl World {
     fn new(has_replay: bool, buffer_steps: usize) -> Self {
-        let config = SequencerConfig { has_replay, ..SequencerConfig::default() };
+        let config = SequencerConfig {
+            has_replay,
+            ..SequencerConfig::default()
+        };
         Self {
             config,
             nodes: (0..NODES).map(|_| Node::new(config)).collect(),
@@ -116,7 +123,11 @@ impl World {
         if self.buffer.len() > self.buffer_steps {
             self.buffer.pop_front();
         }
-        let reached = self.nodes.iter_mut().zip(reaches).filter(|(node, reached)| *reached && !node.cut_off);
+        let reached = self
+            .nodes
+            .iter_mut()
+            .zip(reaches)
+            .filter(|(node, reached)| *reached && !node.cut_off);
         reached.for_each(|(node, _)| node.wire.push_back(Wire::Batch(batch)));
     }
 
@@ -141,7 +152,13 @@ impl World {
             for action in out {
                 if let Action::RequestReplay { from } = action {
                     assert!(self.config.has_replay);
-                    self.answer = Some(self.buffer.iter().filter(|b| b.1 >= from.0).copied().collect());
+                    self.answer = Some(
+                        self.buffer
+                            .iter()
+                            .filter(|b| b.1 >= from.0)
+                            .copied()
+                            .collect(),
+                    );
                     inputs.clear(); // the rest of the earlier reply
                 } else {
                     decided.push(action);
@@ -159,7 +176,10 @@ impl World {
             }
             Some(some) => {
                 self.refuse = None;
-                decided.iter().take(some).for_each(|action| self.apply(leader, action));
+                decided
+                    .iter()
+                    .take(some)
+                    .for_each(|action| self.apply(leader, action));
                 self.nodes[leader].follower.fall_back();
                 (self.leader, self.answer) = (None, None);
             }
@@ -169,7 +189,12 @@ impl World {
     fn apply(&mut self, leader: usize, action: &Action<Content>) {
         let next = self.index.next();
         match *action {
-            Action::Apply { generation, seq, digest, batch } => {
+            Action::Apply {
+                generation,
+                seq,
+                digest,
+                batch,
+            } => {
                 assert_eq!((batch.1, digest), (seq.0, arrival(batch).digest));
                 if !self.index.enter(generation) || seq.0 < next {
                     return;
@@ -179,12 +204,20 @@ impl World {
                 self.index.view.insert(seq.0, Some(batch));
                 self.index.ever.insert(batch);
             }
-            Action::Gap { generation, first, last } => {
+            Action::Gap {
+                generation,
+                first,
+                last,
+            } => {
                 if self.index.enter(generation) && last.0 >= next {
                     assert_eq!(first.0, next, "in order, without holes");
                     // Its blocks are removed, so earlier batches have no effect.
                     self.index.view = (0..=last.0).map(|seq| (seq, None)).collect();
-                    let others = self.nodes.iter_mut().enumerate().filter(|(node, _)| *node != leader);
+                    let others = self
+                        .nodes
+                        .iter_mut()
+                        .enumerate()
+                        .filter(|(node, _)| *node != leader);
                     others.for_each(|(_, node)| node.lost_by_others.extend(0..=last.0));
                 }
             }
@@ -198,9 +231,17 @@ impl World {
     /// Two engine runs are never mixed in a generation. Without a replay socket, the first number received on a
     /// connection may by coincidence continue the previous run.
     fn check_engine_run(&mut self, leader: usize, batch: Content) {
-        let mixed = self.index.engine_run.replace(batch.0).is_some_and(|before| before != batch.0);
+        let mixed = self
+            .index
+            .engine_run
+            .replace(batch.0)
+            .is_some_and(|before| before != batch.0);
         let chance = self.nodes[leader].firsts.contains(&batch);
-        let excused = if self.config.has_replay { self.replay_died } else { chance };
+        let excused = if self.config.has_replay {
+            self.replay_died
+        } else {
+            chance
+        };
         assert!(
             !mixed || excused || self.mixed,
             "{batch:?} in {:?} {:?}",
@@ -218,7 +259,11 @@ impl World {
         for done in 0..count {
             assert!(done < 10_000, "replays without end");
             let answered = self.answer.as_mut().map(VecDeque::pop_front);
-            self.died_with_engine = if answered.is_some() { 0 } else { self.died_with_engine };
+            self.died_with_engine = if answered.is_some() {
+                0
+            } else {
+                self.died_with_engine
+            };
             match answered {
                 None => return,
                 Some(Some(batch)) => self.turn(vec![Input::Replayed(arrival(batch))]),
@@ -320,7 +365,10 @@ impl World {
     /// If two engine runs were mixed by coincidence, this is detected when the engine reaches the index's last number.
     fn settle(&mut self) -> usize {
         self.refuse = None;
-        self.nodes.iter_mut().filter(|node| node.cut_off).for_each(Node::reconnect);
+        self.nodes
+            .iter_mut()
+            .filter(|node| node.cut_off)
+            .for_each(Node::reconnect);
         let leader = self.leader.unwrap_or(0);
         self.lead(leader);
         let enough = self.next + 3;
@@ -333,21 +381,45 @@ impl World {
             self.play(&Step::Silence);
             self.answer(usize::MAX);
         }
-        assert!(self.answer.is_none(), "a replay is still open after settling");
+        assert!(
+            self.answer.is_none(),
+            "a replay is still open after settling"
+        );
         leader
     }
 
     fn check(&self, leader: usize) {
         let (index, node) = (&self.index, &self.nodes[leader]);
-        assert_eq!(index.next(), self.next, "every number applied or declared lost");
+        assert_eq!(
+            index.next(),
+            self.next,
+            "every number applied or declared lost"
+        );
         let standing = node.follower.progress();
-        assert_eq!((standing.phase, standing.behind_since_ms), (Phase::Live, None));
-        assert_eq!((standing.generation, standing.next.0), (index.generation, self.next));
+        assert_eq!(
+            (standing.phase, standing.behind_since_ms),
+            (Phase::Live, None)
+        );
+        assert_eq!(
+            (standing.generation, standing.next.0),
+            (index.generation, self.next)
+        );
         if self.config.has_replay && !self.replay_died {
             for batch in &self.buffer {
-                assert_eq!(index.view.get(&batch.1), Some(&Some(*batch)), "{:?}", index.view);
+                assert_eq!(
+                    index.view.get(&batch.1),
+                    Some(&Some(*batch)),
+                    "{:?}",
+                    index.view
+                );
             }
-            assert!(index.view.values().flatten().all(|batch| batch.0 == self.engine_run));
+            assert!(
+                index
+                    .view
+                    .values()
+                    .flatten()
+                    .all(|batch| batch.0 == self.engine_run)
+            );
         }
         // With a replay socket, all batches in the engine's buffer must be applied. Older ones may be lost if a new
         // generation was started.
@@ -356,12 +428,23 @@ impl World {
             ours && !self.config.has_replay && !self.mixed
         };
         for batch in node.received.iter().filter(own) {
-            assert!(index.ever.contains(batch), "{batch:?} was received but not applied: {:?}", index.view);
+            assert!(
+                index.ever.contains(batch),
+                "{batch:?} was received but not applied: {:?}",
+                index.view
+            );
         }
         for other in self.nodes.iter().filter(|node| !node.follower.is_led()) {
             let standing = other.follower.progress();
-            assert_eq!((standing.phase, standing.behind_since_ms), (Phase::Live, None));
-            assert!(!other.follower.needs_trim(), "all received batches are applied: {:?}", other.follower);
+            assert_eq!(
+                (standing.phase, standing.behind_since_ms),
+                (Phase::Live, None)
+            );
+            assert!(
+                !other.follower.needs_trim(),
+                "all received batches are applied: {:?}",
+                other.follower
+            );
         }
     }
 
@@ -406,7 +489,11 @@ fn leftover_batches_prove_nothing_after_failed_replays() {
 fn engine_runs_are_not_mixed_when_the_replay_fails() {
     use Step::{Answer, Deliver, Lead, Publish, Refuse, Restart};
     let (none, one) = ([false; NODES], [false, true, false]);
-    let deliver = |count| Deliver { node: 1, count, early: false };
+    let deliver = |count| Deliver {
+        node: 1,
+        count,
+        early: false,
+    };
     let steps = [
         Refuse(1),
         Publish(vec![one]),
@@ -430,7 +517,11 @@ fn engine_runs_are_not_mixed_when_the_replay_fails() {
 fn mixed_engine_runs_are_separated_at_the_last_number() {
     use Step::{Deliver, Lead, Publish, Restart};
     let (none, one, two) = ([false; NODES], [false, true, false], [false, false, true]);
-    let deliver = |node, count| Deliver { node, count, early: false };
+    let deliver = |node, count| Deliver {
+        node,
+        count,
+        early: false,
+    };
     let steps = [
         Publish(vec![none, two, two, two, two, two, two]),
         Restart,

@@ -29,7 +29,8 @@ impl Stream {
                     self.shared.counters.applied.add(1);
                     let unix_ms = self.shared.environment.unix_ms();
                     // A replayed batch may be hours old.
-                    let is_old = self.replayed_seq.take() == Some(seq) && (1..unix_ms).contains(&engine_ms);
+                    let is_old =
+                        self.replayed_seq.take() == Some(seq) && (1..unix_ms).contains(&engine_ms);
                     let at_ms = if is_old { engine_ms } else { unix_ms };
                     return self.batcher.batch(
                         self.source.registered_stream(),
@@ -53,13 +54,17 @@ impl Stream {
 
     /// Decodes a payload and returns its index changes, with the time by the engine's clock.
     fn decode_changes(&mut self, payload: &[u8]) -> Result<(Changes, u64), DecodeError> {
-        let decoded = decode(payload).inspect_err(|error| self.shared.counters.count_decode_error(error))?;
+        let decoded =
+            decode(payload).inspect_err(|error| self.shared.counters.count_decode_error(error))?;
         self.shared.counters.count_decoded(&decoded);
         self.check_events(&decoded);
         self.check_block_size(&decoded.batch);
         self.check_hashes(&decoded.batch);
         let engine_ms = decoded.batch.engine_time_ms;
-        Ok((decoded.hash_tokens(&self.source.profile, &mut BlockHasher::new()), engine_ms))
+        Ok((
+            decoded.hash_tokens(&self.source.profile, &mut BlockHasher::new()),
+            engine_ms,
+        ))
     }
 
     /// Logs a warning if events were skipped.
@@ -80,9 +85,13 @@ impl Stream {
     /// Logs a warning if a block size differs from the registered one. For a model with several KV-cache groups, the
     /// registered size is that of full attention.
     fn check_block_size(&self, batch: &EventBatch) {
-        let Some(registered) = self.source.block_size else { return };
+        let Some(registered) = self.source.block_size else {
+            return;
+        };
         let mut sizes = batch.events.iter().filter_map(|event| match event {
-            KvEvent::BlockStored(stored) if stored.tier == Tier::Device && stored.block_size > 0 => {
+            KvEvent::BlockStored(stored)
+                if stored.tier == Tier::Device && stored.block_size > 0 =>
+            {
                 matches!(stored.kind, None | Some(GroupKind::Full)).then_some(stored.block_size)
             }
             _ => None,
@@ -97,7 +106,11 @@ impl Stream {
 
     /// Compares the batch's hashes with the hash profile. Needs the tokens, so it runs before the batch is hashed.
     fn check_hashes(&mut self, batch: &EventBatch) {
-        if let Some(update) = self.check.as_mut().and_then(|check| check.check_batch(batch)) {
+        if let Some(update) = self
+            .check
+            .as_mut()
+            .and_then(|check| check.check_batch(batch))
+        {
             self.status.set_hash_check(update.state);
             update.log(&self.source.stream);
         }
@@ -124,10 +137,17 @@ impl Stream {
 
     fn record_gap(&mut self, generation: Generation, (first, last): (BatchSeq, BatchSeq)) {
         self.shared.counters.gaps.add(1);
-        self.shared.counters.gap_batches.add((last.0 - first.0).saturating_add(1));
+        self.shared
+            .counters
+            .gap_batches
+            .add((last.0 - first.0).saturating_add(1));
         self.status.count_gap();
         // If batch 0 is lost, there are no earlier blocks in this generation that could be kept.
-        let policy = if first == BatchSeq(0) { GapPolicy::Purge } else { self.source.gap_policy };
+        let policy = if first == BatchSeq(0) {
+            GapPolicy::Purge
+        } else {
+            self.source.gap_policy
+        };
         self.batcher.gap(
             self.source.registered_stream(),
             generation,

@@ -100,11 +100,16 @@ impl Stream {
         let is_release_known = source.profile.version.is_some();
         Self {
             ranks: RankFilter::new(source.stream.dp_rank),
-            follower: Follower::new(SequencerConfig { has_replay, idle_poll_ms: shared.idle_poll_ms }),
+            follower: Follower::new(SequencerConfig {
+                has_replay,
+                idle_poll_ms: shared.idle_poll_ms,
+            }),
             pending_actions: VecDeque::new(),
             batcher: Batcher::default(),
             budget: shared.budget.share(),
-            check: source.hash_profile.map(|profile| ProfileCheck::new(profile, is_release_known)),
+            check: source
+                .hash_profile
+                .map(|profile| ProfileCheck::new(profile, is_release_known)),
             replay: None,
             replays_waited_ms: None,
             replayed_seq: None,
@@ -122,7 +127,10 @@ impl Stream {
     }
 
     /// Follows the engine until the stream is stopped. Returns the confirmation of the stop, if it was ordered.
-    async fn follow(&mut self, orders: &mut mpsc::UnboundedReceiver<Order>) -> Option<oneshot::Sender<()>> {
+    async fn follow(
+        &mut self,
+        orders: &mut mpsc::UnboundedReceiver<Order>,
+    ) -> Option<oneshot::Sender<()>> {
         self.resume_after_panic().await;
         let mut is_drained = false;
         loop {
@@ -138,7 +146,8 @@ impl Stream {
 
     /// Proposes the round's commands. Meanwhile new batches only go into the backlog.
     async fn propose(&mut self) {
-        self.budget.enforce(&mut self.follower, self.batcher.bytes());
+        self.budget
+            .enforce(&mut self.follower, self.batcher.bytes());
         let (bytes, commands) = (self.batcher.bytes(), self.batcher.take());
         if !commands.is_empty() {
             self.status.mark_behind(self.now_ms);

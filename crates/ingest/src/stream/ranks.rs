@@ -54,7 +54,10 @@ impl Stream {
 
 impl RankFilter {
     pub(super) fn new(own: DpRank) -> Self {
-        Self { own, followed: None }
+        Self {
+            own,
+            followed: None,
+        }
     }
 
     /// Returns the rank that a batch comes from. A payload without a rank, or one that cannot be read, counts as the
@@ -68,13 +71,19 @@ impl RankFilter {
         {
             return BatchOrigin::Followed;
         }
-        let Some(named) = rank_of(payload) else { return BatchOrigin::Followed };
+        let Some(named) = rank_of(payload) else {
+            return BatchOrigin::Followed;
+        };
         match self.followed {
             Some(followed) if followed == named => BatchOrigin::Followed,
             Some(_) if named != self.own => BatchOrigin::Other(named),
             before => {
                 self.followed = Some(named);
-                if before.is_some() { BatchOrigin::SwitchedToOwn } else { BatchOrigin::Followed }
+                if before.is_some() {
+                    BatchOrigin::SwitchedToOwn
+                } else {
+                    BatchOrigin::Followed
+                }
             }
         }
     }
@@ -102,7 +111,10 @@ mod tests {
     }
 
     fn origins(ranks: &mut RankFilter, named: &[u32]) -> Vec<BatchOrigin> {
-        named.iter().map(|rank| ranks.origin(&batch(*rank))).collect()
+        named
+            .iter()
+            .map(|rank| ranks.origin(&batch(*rank)))
+            .collect()
     }
 
     #[test]
@@ -112,14 +124,32 @@ mod tests {
             let (one, two) = (own + 1, own + 256);
             let mut ranks = RankFilter::new(DpRank(own));
             let found = origins(&mut ranks, &[own, one, own, two, own]);
-            assert_eq!(found, [Followed, Other(DpRank(one)), Followed, Other(DpRank(two)), Followed]);
+            assert_eq!(
+                found,
+                [
+                    Followed,
+                    Other(DpRank(one)),
+                    Followed,
+                    Other(DpRank(two)),
+                    Followed
+                ]
+            );
             ranks.connection_changed();
-            assert_eq!(origins(&mut ranks, &[one, own]), [Other(DpRank(one)), Followed]);
+            assert_eq!(
+                origins(&mut ranks, &[one, own]),
+                [Other(DpRank(one)), Followed]
+            );
             // Until the stream's own rank is received, the first one is followed.
             let mut late = RankFilter::new(DpRank(own));
-            assert_eq!(origins(&mut late, &[one, two, one]), [Followed, Other(DpRank(two)), Followed]);
+            assert_eq!(
+                origins(&mut late, &[one, two, one]),
+                [Followed, Other(DpRank(two)), Followed]
+            );
             assert_eq!(late.substitute(), Some(DpRank(one)));
-            assert_eq!(origins(&mut late, &[own, one]), [SwitchedToOwn, Other(DpRank(one))]);
+            assert_eq!(
+                origins(&mut late, &[own, one]),
+                [SwitchedToOwn, Other(DpRank(one))]
+            );
             assert_eq!(late.substitute(), None);
         }
     }
@@ -135,9 +165,23 @@ mod tests {
     #[test]
     fn batch_without_a_rank_belongs_to_the_followed_rank() {
         let mut ranks = RankFilter::new(DpRank(1));
-        let nameless: [&[u8]; 5] = [b"", b"\x92\x00\x90", b"\x93\x00\x90\xc0", b"\xc1", b"{\"rank\": 0}"];
-        assert!(nameless.iter().all(|payload| ranks.origin(payload) == BatchOrigin::Followed));
+        let nameless: [&[u8]; 5] = [
+            b"",
+            b"\x92\x00\x90",
+            b"\x93\x00\x90\xc0",
+            b"\xc1",
+            b"{\"rank\": 0}",
+        ];
+        assert!(
+            nameless
+                .iter()
+                .all(|payload| ranks.origin(payload) == BatchOrigin::Followed)
+        );
         assert_eq!(origins(&mut ranks, &[1]), [BatchOrigin::Followed]);
-        assert!(nameless.iter().all(|payload| ranks.origin(payload) == BatchOrigin::Followed));
+        assert!(
+            nameless
+                .iter()
+                .all(|payload| ranks.origin(payload) == BatchOrigin::Followed)
+        );
     }
 }

@@ -40,8 +40,13 @@ impl Stream {
         self.now_ms = self.shared.clock.now_ms();
         self.status.mark_running(self.now_ms);
         self.read_events(0);
-        match self.link.keep_connected(self.now_ms, self.follower.must_drain()) {
-            Ok(failure) => failure.into_iter().for_each(|reason| self.connection_failed(&reason)),
+        match self
+            .link
+            .keep_connected(self.now_ms, self.follower.must_drain())
+        {
+            Ok(failure) => failure
+                .into_iter()
+                .for_each(|reason| self.connection_failed(&reason)),
             Err(error) => self.socket_error("subscription", &error),
         }
     }
@@ -49,7 +54,9 @@ impl Stream {
     /// Processes connection events. `newer` batches were read since the previous call.
     fn read_events(&mut self, newer: usize) {
         match self.link.take_events(self.now_ms) {
-            Ok(events) => events.iter().for_each(|event| self.link_changed(event, newer)),
+            Ok(events) => events
+                .iter()
+                .for_each(|event| self.link_changed(event, newer)),
             Err(error) => self.socket_error("monitor", &error),
         }
     }
@@ -122,7 +129,8 @@ impl Stream {
                     received += 1;
                     self.shared.counters.received.add(1);
                     self.budget.add(payload.len());
-                    self.follower.receive(self.arrival(seq, payload), self.now_ms);
+                    self.follower
+                        .receive(self.arrival(seq, payload), self.now_ms);
                 }
                 Err(error) => {
                     self.socket_error("subscription", &error);
@@ -146,6 +154,11 @@ impl Stream {
     pub(super) fn arrival(&self, seq: u64, payload: Payload) -> Arrival<Payload> {
         self.status.count_received();
         self.shared.counters.bytes.add(payload.len() as u64);
-        Arrival { seq, digest: xxh3_64(&payload), bytes: payload.len(), batch: payload }
+        Arrival {
+            seq,
+            digest: xxh3_64(&payload),
+            bytes: payload.len(),
+            batch: payload,
+        }
     }
 }

@@ -20,7 +20,10 @@ pub(crate) async fn run(mut stream: Stream, mut orders: UnboundedReceiver<Order>
     let mut backoff = Duration::ZERO;
     loop {
         let began = Instant::now();
-        let panic = match AssertUnwindSafe(stream.follow(&mut orders)).catch_unwind().await {
+        let panic = match AssertUnwindSafe(stream.follow(&mut orders))
+            .catch_unwind()
+            .await
+        {
             // The link is closed before the stop is confirmed, so that its port is free then.
             Ok(_confirmation) => return drop(stream),
             Err(panic) => panic,
@@ -29,7 +32,9 @@ pub(crate) async fn run(mut stream: Stream, mut orders: UnboundedReceiver<Order>
         if began.elapsed() > BACKOFF.1 {
             backoff = Duration::ZERO;
         }
-        let Some(reopened) = stream.reopen(backoff, &mut orders).await else { return };
+        let Some(reopened) = stream.reopen(backoff, &mut orders).await else {
+            return;
+        };
         (stream, backoff) = (reopened, (backoff * 2).clamp(BACKOFF.0, BACKOFF.1));
     }
 }
@@ -37,7 +42,17 @@ pub(crate) async fn run(mut stream: Stream, mut orders: UnboundedReceiver<Order>
 impl Stream {
     /// Closes the link, and opens another one after `delay`. Returns `None` if the stream is stopped meanwhile.
     async fn reopen(self, delay: Duration, orders: &mut UnboundedReceiver<Order>) -> Option<Self> {
-        let Self { source, shared, sink, status, link, follower, budget, mut must_lead, .. } = self;
+        let Self {
+            source,
+            shared,
+            sink,
+            status,
+            link,
+            follower,
+            budget,
+            mut must_lead,
+            ..
+        } = self;
         status.mark_halted();
         status.set_publishers(0);
         // Closing a socket may panic too.

@@ -41,7 +41,10 @@ impl Stream {
                 self.read_probe_reply();
             }
             // If the batcher is full, replies may be unread.
-            let is_overdue = self.replay.as_ref().map(|replay| self.now_ms >= replay.deadline_ms);
+            let is_overdue = self
+                .replay
+                .as_ref()
+                .map(|replay| self.now_ms >= replay.deadline_ms);
             if !self.is_full()
                 && is_overdue.is_some_and(|is_overdue| is_overdue || self.replays_take_too_long())
             {
@@ -68,7 +71,9 @@ impl Stream {
             if !self.pending_actions.is_empty() || self.is_full() {
                 return;
             }
-            let Some((input, received_ms)) = self.follower.next_input() else { return };
+            let Some((input, received_ms)) = self.follower.next_input() else {
+                return;
+            };
             self.step(input, received_ms);
         }
     }
@@ -104,7 +109,8 @@ impl Stream {
                 Ok(ReplayMessage::Batch(seq, payload)) => {
                     if replay.newest < Some(seq) {
                         replay.newest = Some(seq);
-                        replay.deadline_ms = self.now_ms.saturating_add(self.shared.replay_timeout_ms);
+                        replay.deadline_ms =
+                            self.now_ms.saturating_add(self.shared.replay_timeout_ms);
                     }
                     if !self.is_followed(&payload) {
                         continue;
@@ -177,11 +183,20 @@ impl Stream {
             && let Some(action) = self.pending_actions.pop_front()
         {
             match action {
-                Action::Apply { generation, seq, digest, batch } => {
+                Action::Apply {
+                    generation,
+                    seq,
+                    digest,
+                    batch,
+                } => {
                     self.add_batch(generation, (seq, digest), &batch);
                 }
                 Action::NewGeneration(generation) => self.new_generation(generation),
-                Action::Gap { generation, first, last } => self.gap(generation, (first, last)),
+                Action::Gap {
+                    generation,
+                    first,
+                    last,
+                } => self.gap(generation, (first, last)),
                 Action::Duplicate => self.shared.counters.duplicates.add(1),
                 Action::RequestReplay { from } => {
                     requested = true;
@@ -208,7 +223,11 @@ impl Stream {
         match self.link.request_replay(from) {
             Ok(()) => {
                 let deadline_ms = self.now_ms.saturating_add(self.shared.replay_timeout_ms);
-                self.replay = Some(RunningReplay { from, newest: None, deadline_ms });
+                self.replay = Some(RunningReplay {
+                    from,
+                    newest: None,
+                    deadline_ms,
+                });
             }
             Err(error) => {
                 self.socket_error("replay", &error);
@@ -219,7 +238,11 @@ impl Stream {
     }
 
     fn replays_take_too_long(&self) -> bool {
-        self.replays_waited_ms.unwrap_or(0) >= self.shared.replay_timeout_ms.saturating_mul(MAX_REPLAY_WAITS)
+        self.replays_waited_ms.unwrap_or(0)
+            >= self
+                .shared
+                .replay_timeout_ms
+                .saturating_mul(MAX_REPLAY_WAITS)
     }
 
     pub(super) fn end_replay(&mut self) {

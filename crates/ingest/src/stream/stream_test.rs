@@ -68,7 +68,11 @@ impl EngineLink for Engine {
             || !script.events.is_empty()
             || !script.live.is_empty()
             || with_replay && !script.replayed.is_empty();
-        if is_ready { Poll::Ready(()) } else { Poll::Pending }
+        if is_ready {
+            Poll::Ready(())
+        } else {
+            Poll::Pending
+        }
     }
 
     fn take_events(&mut self, _: u64) -> io::Result<Vec<LinkEvent>> {
@@ -84,7 +88,9 @@ impl EngineLink for Engine {
             return Err(io::Error::other("a test's error"));
         }
         let next = self.0.lock().live.pop_front();
-        Ok(next.map_or(LiveMessage::WouldBlock, |seq| LiveMessage::Batch(seq, EMPTY_BATCH.into())))
+        Ok(next.map_or(LiveMessage::WouldBlock, |seq| {
+            LiveMessage::Batch(seq, EMPTY_BATCH.into())
+        }))
     }
 
     fn was_cut(&self) -> bool {
@@ -93,18 +99,30 @@ impl EngineLink for Engine {
 
     fn request_replay(&mut self, from: BatchSeq) -> io::Result<()> {
         let mut script = self.0.lock();
-        let batches = (from.0..script.published).map(|seq| ReplayMessage::Batch(seq, EMPTY_BATCH.into()));
+        let batches =
+            (from.0..script.published).map(|seq| ReplayMessage::Batch(seq, EMPTY_BATCH.into()));
         let end = (!script.withholds_end).then_some(ReplayMessage::End);
-        script.replayed = batches.chain(end).filter(|_| script.answers_replays).collect();
+        script.replayed = batches
+            .chain(end)
+            .filter(|_| script.answers_replays)
+            .collect();
         Ok(())
     }
 
     fn next_replayed(&mut self) -> io::Result<ReplayMessage> {
-        Ok(self.0.lock().replayed.pop_front().unwrap_or(ReplayMessage::WouldBlock))
+        Ok(self
+            .0
+            .lock()
+            .replayed
+            .pop_front()
+            .unwrap_or(ReplayMessage::WouldBlock))
     }
 
     fn end_replay(&mut self) {
-        assert!(!std::mem::take(&mut self.0.lock().panics), "a test's panic in the link");
+        assert!(
+            !std::mem::take(&mut self.0.lock().panics),
+            "a test's panic in the link"
+        );
         self.0.lock().replayed.clear();
     }
 }
@@ -124,7 +142,10 @@ impl CommandSink for Sink {
         commands: Vec<Command>,
     ) -> BoxFuture<'a, Result<(), Rejected>> {
         Box::pin(async move {
-            let panics = self.panics.fetch_update(Relaxed, Relaxed, |left| left.checked_sub(1)).is_ok();
+            let panics = self
+                .panics
+                .fetch_update(Relaxed, Relaxed, |left| left.checked_sub(1))
+                .is_ok();
             assert!(!panics, "a test's panic in the sink");
             let delay = *self.delay.lock();
             sleep(delay).await;
@@ -151,18 +172,34 @@ impl Rig {
     }
 
     fn with_replay(endpoint: Option<&str>, buffered: u64, delay: Duration) -> Self {
-        let (engine, sink) = (Engine::default(), Arc::new(Sink { delay: delay.into(), ..Sink::default() }));
-        *engine.0.lock() = Script { published: buffered, answers_replays: true, ..Script::default() };
+        let (engine, sink) = (
+            Engine::default(),
+            Arc::new(Sink {
+                delay: delay.into(),
+                ..Sink::default()
+            }),
+        );
+        *engine.0.lock() = Script {
+            published: buffered,
+            answers_replays: true,
+            ..Script::default()
+        };
         let worker = WorkerSpec::new(WorkerId::new("w").unwrap(), "m");
         sink.index.apply(&Command::register(worker.clone()));
         let source = Subscription {
             replay_endpoint: endpoint.map(Into::into),
             ..Subscription::new(&worker, "publisher")
         };
-        let ingest = Ingest::in_environment(IngestConfig::default(), engine.clone(), Arc::default());
+        let ingest =
+            Ingest::in_environment(IngestConfig::default(), engine.clone(), Arc::default());
         let stream = source.stream.clone();
         ingest.follow(source, Arc::clone(&sink)).unwrap();
-        Self { engine, sink, ingest, stream }
+        Self {
+            engine,
+            sink,
+            ingest,
+            stream,
+        }
     }
 
     fn publish(&self) {
@@ -174,7 +211,9 @@ impl Rig {
 
     fn reconnect(&self) {
         let script = &mut *self.engine.0.lock();
-        script.events.extend([LinkEvent::Left(0), LinkEvent::Joined(1)]);
+        script
+            .events
+            .extend([LinkEvent::Left(0), LinkEvent::Joined(1)]);
         script.reader.take().into_iter().for_each(Waker::wake);
     }
 
@@ -188,11 +227,20 @@ impl Rig {
 
     /// Asserts that the index has all published batches, in the first generation.
     fn assert_complete(&self) {
-        let (position, published) =
-            (self.sink.position(&self.stream).unwrap(), self.engine.0.lock().published);
-        assert_eq!((position.generation.0, position.applied), (0, Some(BatchSeq(published - 1))));
+        let (position, published) = (
+            self.sink.position(&self.stream).unwrap(),
+            self.engine.0.lock().published,
+        );
         assert_eq!(
-            (self.counters().gaps.get(), self.status().phase, self.status().halted),
+            (position.generation.0, position.applied),
+            (0, Some(BatchSeq(published - 1)))
+        );
+        assert_eq!(
+            (
+                self.counters().gaps.get(),
+                self.status().phase,
+                self.status().halted
+            ),
             (0, Phase::Live, false)
         );
     }
@@ -224,13 +272,20 @@ async fn stream_receives_and_is_behind_during_a_proposal_and_orders_wait_for_it(
     for received in 1..=2 {
         rig.publish();
         sleep(SECOND).await;
-        assert_eq!((rig.status().received, rig.status().behind_ms), (received, Some(received * 1000)));
+        assert_eq!(
+            (rig.status().received, rig.status().behind_ms),
+            (received, Some(received * 1000))
+        );
     }
     assert!(rig.ingest.stand_by(&rig.stream).await);
     let position = rig.sink.position(&rig.stream);
     assert_eq!(position.unwrap().applied, Some(BatchSeq(0)));
     sleep(10 * SECOND).await;
-    assert_eq!(rig.sink.position(&rig.stream), position, "nothing is proposed on standby");
+    assert_eq!(
+        rig.sink.position(&rig.stream),
+        position,
+        "nothing is proposed on standby"
+    );
     assert!(rig.ingest.lead(&rig.stream, position));
     sleep(10 * SECOND).await;
     rig.assert_complete();
@@ -244,9 +299,15 @@ async fn stream_is_reopened_after_panics_with_growing_pauses() {
     rig.publish();
     // Pauses of 0, 1 and 2 s.
     sleep(SECOND / 2).await;
-    assert_eq!((rig.counters().reopened.get(), rig.status().halted), (1, true));
+    assert_eq!(
+        (rig.counters().reopened.get(), rig.status().halted),
+        (1, true)
+    );
     sleep(2 * SECOND).await;
-    assert_eq!((rig.counters().reopened.get(), rig.status().halted), (2, true));
+    assert_eq!(
+        (rig.counters().reopened.get(), rig.status().halted),
+        (2, true)
+    );
     sleep(SECOND).await;
     rig.assert_complete();
 }
@@ -272,7 +333,10 @@ async fn order_that_panics_still_takes_effect() {
     rig.publish();
     sleep(10 * SECOND).await;
     let position = rig.sink.position(&rig.stream);
-    assert_eq!((rig.counters().reopened.get(), position.unwrap().applied), (1, Some(BatchSeq(2))));
+    assert_eq!(
+        (rig.counters().reopened.get(), position.unwrap().applied),
+        (1, Some(BatchSeq(2)))
+    );
     rig.engine.0.lock().panics = true;
     assert!(rig.ingest.lead(&rig.stream, position));
     sleep(10 * SECOND).await;
@@ -316,11 +380,23 @@ async fn stream_proposes_nothing_while_others_have_half_of_the_budget_in_flight(
     sleep(SECOND).await;
     rig.publish();
     sleep(10 * SECOND).await;
-    assert_eq!(rig.sink.position(&rig.stream).and_then(|position| position.applied), None);
-    assert_eq!((rig.status().behind_ms, rig.status().halted), (Some(10_000), false));
+    assert_eq!(
+        rig.sink
+            .position(&rig.stream)
+            .and_then(|position| position.applied),
+        None
+    );
+    assert_eq!(
+        (rig.status().behind_ms, rig.status().halted),
+        (Some(10_000), false)
+    );
     assert!(rig.ingest.stand_by(&rig.stream).await && rig.ingest.lead(&rig.stream, None));
     sleep(SECOND).await;
-    assert_eq!(rig.sink.position(&rig.stream), None, "a stream that is newly led waits too");
+    assert_eq!(
+        rig.sink.position(&rig.stream),
+        None,
+        "a stream that is newly led waits too"
+    );
     other.record(0, 0);
     sleep(SECOND).await;
     rig.assert_complete();
@@ -360,7 +436,11 @@ async fn silence_before_a_reconnect_counts_behind_a_backlog_of_any_length() {
         sleep(SECOND).await;
         rig.publish();
         sleep(300 * SECOND).await;
-        assert_eq!(rig.sink.position(&rig.stream).unwrap().generation.0, 1, "{backlog} batches");
+        assert_eq!(
+            rig.sink.position(&rig.stream).unwrap().generation.0,
+            1,
+            "{backlog} batches"
+        );
     }
 }
 
@@ -371,7 +451,14 @@ async fn replay_ends_although_a_batch_arrives_during_every_proposal() {
     for number in 0..100 {
         sleep(SECOND / 30).await;
         rig.publish();
-        rig.engine.0.lock().replayed.extend((number == 10).then_some(ReplayMessage::End));
+        rig.engine
+            .0
+            .lock()
+            .replayed
+            .extend((number == 10).then_some(ReplayMessage::End));
     }
-    assert_eq!((rig.status().phase, rig.counters().replays_failed.get()), (Phase::Live, 0));
+    assert_eq!(
+        (rig.status().phase, rig.counters().replays_failed.get()),
+        (Phase::Live, 0)
+    );
 }

@@ -54,9 +54,14 @@ impl Stream {
 
     async fn wait_for_work(&mut self) {
         tokio::task::coop::consume_budget().await;
-        let due_ms = self.replay.as_ref().map_or(u64::MAX, RunningReplay::deadline_ms).min(self.next_tick_ms);
+        let due_ms = self
+            .replay
+            .as_ref()
+            .map_or(u64::MAX, RunningReplay::deadline_ms)
+            .min(self.next_tick_ms);
         let since_ms = self.shared.clock.now_ms();
-        self.wait_for_link(true, due_ms.saturating_sub(since_ms)).await;
+        self.wait_for_link(true, due_ms.saturating_sub(since_ms))
+            .await;
         if let Some(waited_ms) = &mut self.replays_waited_ms {
             *waited_ms += self.shared.clock.now_ms() - since_ms;
         }

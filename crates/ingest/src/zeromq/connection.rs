@@ -93,13 +93,20 @@ impl Default for ReconnectTracker {
 
 impl ReconnectTracker {
     /// Processes a monitor event with its value. Returns a failure if it was not reported yet.
-    pub(super) fn on_event(&mut self, event: SocketEvent, value: u32, now_ms: u64) -> Option<LinkFailure> {
+    pub(super) fn on_event(
+        &mut self,
+        event: SocketEvent,
+        value: u32,
+        now_ms: u64,
+    ) -> Option<LinkFailure> {
         match event {
             SocketEvent::CONNECTED | SocketEvent::ACCEPTED => {
                 (self.state, self.handshake_failure) = (LinkState::Handshaking(now_ms), None);
             }
             SocketEvent::HANDSHAKE_SUCCEEDED => self.state = LinkState::Publishing(now_ms),
-            SocketEvent::HANDSHAKE_FAILED_AUTH => self.handshake_failure = Some(LinkFailure::Authentication),
+            SocketEvent::HANDSHAKE_FAILED_AUTH => {
+                self.handshake_failure = Some(LinkFailure::Authentication)
+            }
             SocketEvent::HANDSHAKE_FAILED_PROTOCOL if value == MECHANISM_MISMATCH => {
                 self.handshake_failure = Some(LinkFailure::Authentication);
             }
@@ -163,8 +170,8 @@ impl ReconnectTracker {
 mod tests {
     use super::*;
     use SocketEvent::{
-        CONNECT_RETRIED, CONNECTED, DISCONNECTED, HANDSHAKE_FAILED_NO_DETAIL, HANDSHAKE_FAILED_PROTOCOL,
-        HANDSHAKE_SUCCEEDED,
+        CONNECT_RETRIED, CONNECTED, DISCONNECTED, HANDSHAKE_FAILED_NO_DETAIL,
+        HANDSHAKE_FAILED_PROTOCOL, HANDSHAKE_SUCCEEDED,
     };
 
     /// Processes events, one per millisecond from `at_ms` on. Returns the reported failures.
@@ -174,7 +181,9 @@ mod tests {
         events: &[(SocketEvent, u32)],
     ) -> Vec<LinkFailure> {
         let events = (at_ms..).zip(events);
-        events.filter_map(|(now, (event, value))| connection.on_event(*event, *value, now)).collect()
+        events
+            .filter_map(|(now, (event, value))| connection.on_event(*event, *value, now))
+            .collect()
     }
 
     #[test]
@@ -182,10 +191,15 @@ mod tests {
         let mut connection = ReconnectTracker::default();
         let wrong_kind = [(CONNECTED, 1), (DISCONNECTED, 1)];
         assert!(!connection.is_due(u64::MAX), "libzmq retries by itself");
-        assert_eq!(on_event(&mut connection, 0, &wrong_kind), [LinkFailure::NoPublisher]);
+        assert_eq!(
+            on_event(&mut connection, 0, &wrong_kind),
+            [LinkFailure::NoPublisher]
+        );
         let (mut now, mut pauses) = (1, Vec::new());
         for _ in 0..8 {
-            let pause = (0..).find(|pause| connection.is_due(now + pause)).unwrap_or_default();
+            let pause = (0..)
+                .find(|pause| connection.is_due(now + pause))
+                .unwrap_or_default();
             pauses.push(pause);
             now += pause;
             assert_eq!(connection.reconnecting(), None, "reported already");
@@ -194,25 +208,60 @@ mod tests {
         }
         assert_eq!(pauses, [100, 200, 400, 800, 1600, 3200, 5000, 5000]);
         // Another reason is reported, and after a stable connection the same one again.
-        let password = [(CONNECTED, 1), (HANDSHAKE_FAILED_PROTOCOL, MECHANISM_MISMATCH), (DISCONNECTED, 1)];
-        assert_eq!(on_event(&mut connection, now, &password), [LinkFailure::Authentication]);
-        assert_eq!(on_event(&mut connection, now, &[(CONNECTED, 1), (HANDSHAKE_SUCCEEDED, 0)]), []);
+        let password = [
+            (CONNECTED, 1),
+            (HANDSHAKE_FAILED_PROTOCOL, MECHANISM_MISMATCH),
+            (DISCONNECTED, 1),
+        ];
+        assert_eq!(
+            on_event(&mut connection, now, &password),
+            [LinkFailure::Authentication]
+        );
+        assert_eq!(
+            on_event(
+                &mut connection,
+                now,
+                &[(CONNECTED, 1), (HANDSHAKE_SUCCEEDED, 0)]
+            ),
+            []
+        );
         now += 2 * STABLE_MS;
-        assert_eq!(on_event(&mut connection, now, &[(DISCONNECTED, 1), (CONNECT_RETRIED, 100)]), []);
-        assert_eq!(on_event(&mut connection, now, &password), [LinkFailure::Authentication]);
+        assert_eq!(
+            on_event(
+                &mut connection,
+                now,
+                &[(DISCONNECTED, 1), (CONNECT_RETRIED, 100)]
+            ),
+            []
+        );
+        assert_eq!(
+            on_event(&mut connection, now, &password),
+            [LinkFailure::Authentication]
+        );
         assert!(connection.is_due(now + 2 + BACKOFF_MS.0));
     }
 
     #[test]
     fn connection_is_not_reopened_while_libzmq_retries() {
         let mut connection = ReconnectTracker::default();
-        let engine_left =
-            [(CONNECTED, 1), (HANDSHAKE_SUCCEEDED, 0), (DISCONNECTED, 1), (CONNECT_RETRIED, 100)];
+        let engine_left = [
+            (CONNECTED, 1),
+            (HANDSHAKE_SUCCEEDED, 0),
+            (DISCONNECTED, 1),
+            (CONNECT_RETRIED, 100),
+        ];
         assert_eq!(on_event(&mut connection, 0, &engine_left), []);
         assert!(!connection.is_due(u64::MAX));
-        let closed =
-            [(CONNECTED, 1), (HANDSHAKE_FAILED_NO_DETAIL, 104), (DISCONNECTED, 1), (CONNECT_RETRIED, 9)];
-        assert_eq!(on_event(&mut connection, 9, &closed), [LinkFailure::ClosedEarly]);
+        let closed = [
+            (CONNECTED, 1),
+            (HANDSHAKE_FAILED_NO_DETAIL, 104),
+            (DISCONNECTED, 1),
+            (CONNECT_RETRIED, 9),
+        ];
+        assert_eq!(
+            on_event(&mut connection, 9, &closed),
+            [LinkFailure::ClosedEarly]
+        );
         assert_eq!(on_event(&mut connection, 20, &closed), []);
         assert!(!connection.is_due(u64::MAX));
     }
@@ -220,7 +269,11 @@ mod tests {
     #[test]
     fn refused_frames_and_missing_handshakes_are_reported() {
         let mut connection = ReconnectTracker::default();
-        on_event(&mut connection, 0, &[(CONNECTED, 1), (HANDSHAKE_SUCCEEDED, 0), (DISCONNECTED, 1)]);
+        on_event(
+            &mut connection,
+            0,
+            &[(CONNECTED, 1), (HANDSHAKE_SUCCEEDED, 0), (DISCONNECTED, 1)],
+        );
         assert!(connection.is_due(500));
         assert_eq!(connection.reconnecting(), Some(LinkFailure::Frame));
         on_event(&mut connection, 1_000, &[(CONNECTED, 1)]);

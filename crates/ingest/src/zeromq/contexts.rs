@@ -19,7 +19,10 @@ pub(super) struct ContextPool {
 
 impl ContextPool {
     pub(super) fn new(watchdog: Arc<Watchdog>) -> Self {
-        Self { all: Vec::new(), watchdog }
+        Self {
+            all: Vec::new(),
+            watchdog,
+        }
     }
 
     /// Returns the context for one more stream.
@@ -27,7 +30,11 @@ impl ContextPool {
     /// # Errors
     /// If a new context is needed and the process or the machine has too few file descriptors left.
     pub(super) fn acquire(&mut self) -> io::Result<Arc<MeteredContext>> {
-        if let Some(context) = self.all.iter().find(|it| Arc::strong_count(it) <= MAX_STREAMS_PER_CONTEXT) {
+        if let Some(context) = self
+            .all
+            .iter()
+            .find(|it| Arc::strong_count(it) <= MAX_STREAMS_PER_CONTEXT)
+        {
             return Ok(Arc::clone(context));
         }
         check_descriptors()?;
@@ -39,7 +46,10 @@ impl ContextPool {
 
 /// Returns an error if too few file descriptors are free for a new context.
 fn check_descriptors() -> io::Result<()> {
-    (0..CONTEXT_DESCRIPTORS).map(|_| File::open("/dev/null")).collect::<io::Result<Vec<_>>>().map(drop)
+    (0..CONTEXT_DESCRIPTORS)
+        .map(|_| File::open("/dev/null"))
+        .collect::<io::Result<Vec<_>>>()
+        .map(drop)
 }
 
 #[cfg(test)]
@@ -48,6 +58,10 @@ mod tests {
     #[test]
     fn bundled_libzmq_has_no_encryption() {
         assert_eq!(zmq::has("curve"), Some(false));
-        assert_eq!(zmq::has("ipc"), Some(true), "`has` reports features that are built in");
+        assert_eq!(
+            zmq::has("ipc"),
+            Some(true),
+            "`has` reports features that are built in"
+        );
     }
 }

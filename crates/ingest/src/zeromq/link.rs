@@ -99,7 +99,9 @@ impl ZeroMqLink {
 
     /// Starts a lookup of the engine's name if one is due, and connects to a new address that the last one has found.
     fn resolve(&mut self, now_ms: u64, has_unread: bool) -> zmq::Result<()> {
-        let Some(resolved) = &mut self.resolved else { return Ok(()) };
+        let Some(resolved) = &mut self.resolved else {
+            return Ok(());
+        };
         let found = match &self.lookup {
             Some(MaybeDone::Future(_)) => return Ok(()),
             // Reconnecting would discard unread messages of the previous connection. The lookup will be repeated.
@@ -108,7 +110,9 @@ impl ZeroMqLink {
         };
         let due = resolved.due_lookup(self.peers.publishers() > 0, now_ms);
         self.lookup = due.map(|host| maybe_done(find_reachable(host).boxed()));
-        resolved.set_resolved(found).map_or(Ok(()), |address| self.connect(&format!("tcp://{address}")))
+        resolved
+            .set_resolved(found)
+            .map_or(Ok(()), |address| self.connect(&format!("tcp://{address}")))
     }
 
     /// Connects to `target`, and disconnects from the previous target.
@@ -122,11 +126,22 @@ impl ZeroMqLink {
 
     /// Reconnects if libzmq has given up or waits in vain. Returns the reason if it was not reported yet.
     fn reconnect_if_due(&mut self, now_ms: u64) -> zmq::Result<Option<LinkFailure>> {
-        let Some(target) = self.target.as_ref().filter(|_| self.connection.is_due(now_ms)).cloned() else {
+        let Some(target) = self
+            .target
+            .as_ref()
+            .filter(|_| self.connection.is_due(now_ms))
+            .cloned()
+        else {
             return Ok(None);
         };
         // Reconnecting would discard unread messages of the previous connection.
-        if self.subscription.get().lock().get_events()?.contains(zmq::POLLIN) {
+        if self
+            .subscription
+            .get()
+            .lock()
+            .get_events()?
+            .contains(zmq::POLLIN)
+        {
             return Ok(None);
         }
         self.connect(&target)?;
@@ -136,7 +151,9 @@ impl ZeroMqLink {
     /// Returns the replay endpoint in ZeroMQ's form. If it has the publisher's host name, the publisher's resolved
     /// address is used.
     fn replay_address(&self, endpoint: &str) -> String {
-        let named = Endpoint::parse_replay(endpoint).ok().and_then(|endpoint| endpoint.dns_address());
+        let named = Endpoint::parse_replay(endpoint)
+            .ok()
+            .and_then(|endpoint| endpoint.dns_address());
         let same_host = self
             .resolved
             .as_ref()
@@ -163,7 +180,9 @@ impl ZeroMqLink {
         match publishers.cmp(&before) {
             std::cmp::Ordering::Greater => Some(LinkEvent::Joined(publishers)),
             std::cmp::Ordering::Less => Some(LinkEvent::Left(publishers)),
-            std::cmp::Ordering::Equal => failure.map(|failure| LinkEvent::Failed(failure.to_string())),
+            std::cmp::Ordering::Equal => {
+                failure.map(|failure| LinkEvent::Failed(failure.to_string()))
+            }
         }
     }
 
@@ -174,10 +193,16 @@ impl ZeroMqLink {
         socket.lock().unbind(bound)?;
         let end = Instant::now() + UNBIND_TIMEOUT;
         while Instant::now() < end
-            && !socket.take_events()?.iter().any(|(event, _)| *event == SocketEvent::CLOSED)
+            && !socket
+                .take_events()?
+                .iter()
+                .any(|(event, _)| *event == SocketEvent::CLOSED)
         {
             // With a short timeout, because the watchdog may read the event first.
-            zmq::poll(&mut [zmq::PollItem::from_fd(socket.monitor_signal(), zmq::POLLIN)], 10)?;
+            zmq::poll(
+                &mut [zmq::PollItem::from_fd(socket.monitor_signal(), zmq::POLLIN)],
+                10,
+            )?;
         }
         Ok(())
     }
@@ -190,27 +215,42 @@ impl EngineLink for ZeroMqLink {
 
     fn poll_ready(&mut self, context: &mut Context<'_>, with_replay: bool) -> Poll<()> {
         let replay = self.replay.as_ref().filter(|_| with_replay);
-        let is_ready = self.lookup.as_mut().is_some_and(|lookup| lookup.poll_unpin(context).is_ready())
+        let is_ready = self
+            .lookup
+            .as_mut()
+            .is_some_and(|lookup| lookup.poll_unpin(context).is_ready())
             || self.subscription.has_message(context)
             || self.subscription.has_events(context)
             || replay.is_some_and(|replay| replay.has_message(context) || replay.get().was_cut());
-        if is_ready { Poll::Ready(()) } else { Poll::Pending }
+        if is_ready {
+            Poll::Ready(())
+        } else {
+            Poll::Pending
+        }
     }
 
     fn take_events(&mut self, now_ms: u64) -> io::Result<Vec<LinkEvent>> {
         let events = self.subscription.get().take_events()?.into_iter();
-        Ok(events.filter_map(|(event, value)| self.on_event(event, value, now_ms)).collect())
+        Ok(events
+            .filter_map(|(event, value)| self.on_event(event, value, now_ms))
+            .collect())
     }
 
     fn keep_connected(&mut self, now_ms: u64, has_unread: bool) -> io::Result<Option<String>> {
-        let failure =
-            catch_panic(|| self.resolve(now_ms, has_unread).and_then(|()| self.reconnect_if_due(now_ms)))??;
+        let failure = catch_panic(|| {
+            self.resolve(now_ms, has_unread)
+                .and_then(|()| self.reconnect_if_due(now_ms))
+        })??;
         Ok(failure.map(|failure| failure.to_string()))
     }
 
     fn next_message(&mut self) -> io::Result<LiveMessage> {
-        let Some(frames) = self.subscription.get().receive()? else { return Ok(LiveMessage::WouldBlock) };
-        let [_, seq, payload] = &frames[..] else { return Ok(LiveMessage::Malformed(frames.len())) };
+        let Some(frames) = self.subscription.get().receive()? else {
+            return Ok(LiveMessage::WouldBlock);
+        };
+        let [_, seq, payload] = &frames[..] else {
+            return Ok(LiveMessage::Malformed(frames.len()));
+        };
         Ok(match <[u8; 8]>::try_from(&**seq).map(u64::from_be_bytes) {
             // A copy, because a message keeps the properties of its peer's handshake alive, which may be large.
             Ok(seq) if seq != u64::MAX => LiveMessage::Batch(seq, Arc::from(&**payload)),
@@ -223,15 +263,21 @@ impl EngineLink for ZeroMqLink {
     }
 
     fn request_replay(&mut self, from: BatchSeq) -> io::Result<()> {
-        let endpoint =
-            self.replay_endpoint.as_deref().ok_or_else(|| io::Error::other("no replay endpoint"))?;
+        let endpoint = self
+            .replay_endpoint
+            .as_deref()
+            .ok_or_else(|| io::Error::other("no replay endpoint"))?;
         let endpoint = self.replay_address(endpoint);
-        self.replay = Some(catch_panic(|| replay::request(&self.context, &self.stream, &endpoint, from))??);
+        self.replay = Some(catch_panic(|| {
+            replay::request(&self.context, &self.stream, &endpoint, from)
+        })??);
         Ok(())
     }
 
     fn next_replayed(&mut self) -> io::Result<ReplayMessage> {
-        let Some(socket) = &self.replay else { return Ok(ReplayMessage::WouldBlock) };
+        let Some(socket) = &self.replay else {
+            return Ok(ReplayMessage::WouldBlock);
+        };
         Ok(replay::next_message(socket.get())?)
     }
 
@@ -313,10 +359,16 @@ mod tests {
     #[tokio::test]
     async fn slow_lookup_is_not_replaced_by_a_later_one() {
         let zeromq = ZeroMq::start(tokio::runtime::Handle::current(), 0, Arc::default()).unwrap();
-        let source = Subscription::new(&WorkerSpec::new(WorkerId::new("w").unwrap(), "m"), "tcp://engine:1");
-        let (context, endpoint) =
-            (zeromq.contexts.lock().acquire().unwrap(), Endpoint::parse(&source.endpoint).unwrap());
-        let socket = AsyncSocket::new(open_subscriber(&context, &source, &endpoint).unwrap()).unwrap();
+        let source = Subscription::new(
+            &WorkerSpec::new(WorkerId::new("w").unwrap(), "m"),
+            "tcp://engine:1",
+        );
+        let (context, endpoint) = (
+            zeromq.contexts.lock().acquire().unwrap(),
+            Endpoint::parse(&source.endpoint).unwrap(),
+        );
+        let socket =
+            AsyncSocket::new(open_subscriber(&context, &source, &endpoint).unwrap()).unwrap();
         let mut link = ZeroMqLink::open(context, socket, &source, &endpoint).unwrap();
         let (result, lookup) = tokio::sync::oneshot::channel();
         link.lookup = Some(maybe_done(lookup.map(Result::ok).boxed()));

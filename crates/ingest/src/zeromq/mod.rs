@@ -37,8 +37,15 @@ pub(crate) struct ZeroMq {
 
 impl ZeroMq {
     /// Starts the thread that keeps libzmq within what the streams leave of `budget` bytes.
-    pub(crate) fn start(runtime: Handle, budget: usize, counters: Arc<IngestCounters>) -> io::Result<Self> {
-        Ok(Self { runtime, contexts: Mutex::new(ContextPool::new(Watchdog::start(budget, counters)?)) })
+    pub(crate) fn start(
+        runtime: Handle,
+        budget: usize,
+        counters: Arc<IngestCounters>,
+    ) -> io::Result<Self> {
+        Ok(Self {
+            runtime,
+            contexts: Mutex::new(ContextPool::new(Watchdog::start(budget, counters)?)),
+        })
     }
 }
 
@@ -46,7 +53,11 @@ impl Environment for ZeroMq {
     fn open(&self, source: &Subscription) -> Result<Box<dyn EngineLink>, IngestError> {
         check_text("topic", &source.topic)?;
         let endpoint = check_endpoint("endpoint", &source.endpoint, Endpoint::parse)?;
-        let context = self.contexts.lock().acquire().map_err(IngestError::System)?;
+        let context = self
+            .contexts
+            .lock()
+            .acquire()
+            .map_err(IngestError::System)?;
         if let Some(replay) = &source.replay_endpoint {
             check_endpoint("replay_endpoint", replay, Endpoint::parse_replay)?;
             // Opened once, to validate the endpoint.
@@ -57,12 +68,17 @@ impl Environment for ZeroMq {
         }
         let socket = catch_panic(|| link::open_subscriber(&context, source, &endpoint));
         let _runtime = self.runtime.enter();
-        let socket = AsyncSocket::new(socket.map_err(IngestError::System)??).map_err(IngestError::System)?;
+        let socket =
+            AsyncSocket::new(socket.map_err(IngestError::System)??).map_err(IngestError::System)?;
         let opened = catch_panic(|| ZeroMqLink::open(context, socket, source, &endpoint));
         match opened.map_err(IngestError::System)? {
             Ok(link) => Ok(Box::new(link)),
             Err(source) if endpoint.binds() && !is_internal_error(source) => {
-                Err(IngestError::NotBound { field: "endpoint", endpoint: endpoint.to_string(), source })
+                Err(IngestError::NotBound {
+                    field: "endpoint",
+                    endpoint: endpoint.to_string(),
+                    source,
+                })
             }
             Err(error) => Err(bad_endpoint("endpoint", &source.endpoint, error)),
         }
@@ -73,7 +89,9 @@ impl Environment for ZeroMq {
     }
 
     fn unix_ms(&self) -> u64 {
-        let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        let since = SystemTime::now()
+            .duration_since(UNIX_EPOCH)
+            .unwrap_or_default();
         u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
     }
 }
@@ -81,7 +99,11 @@ impl Environment for ZeroMq {
 fn bad_endpoint(field: &'static str, endpoint: &str, source: zmq::Error) -> IngestError {
     match source {
         zmq::Error::EINVAL | zmq::Error::EPROTONOSUPPORT | zmq::Error::ENOCOMPATPROTO => {
-            IngestError::BadEndpoint { field, endpoint: endpoint.into(), source }
+            IngestError::BadEndpoint {
+                field,
+                endpoint: endpoint.into(),
+                source,
+            }
         }
         other => IngestError::Socket(other),
     }
@@ -90,14 +112,19 @@ fn bad_endpoint(field: &'static str, endpoint: &str, source: zmq::Error) -> Inge
 /// Returns true if a bind failed for a reason other than the address: no sockets are left, or the service is shutting
 /// down.
 fn is_internal_error(error: zmq::Error) -> bool {
-    matches!(error, zmq::Error::EMFILE | zmq::Error::ETERM | zmq::Error::ENOTSOCK | zmq::Error::EMTHREAD)
+    matches!(
+        error,
+        zmq::Error::EMFILE | zmq::Error::ETERM | zmq::Error::ENOTSOCK | zmq::Error::EMTHREAD
+    )
 }
 
 fn check_text(field: &'static str, text: &str) -> Result<(), IngestError> {
     match text.len() {
-        len if len > MAX_ENDPOINT_BYTES => {
-            Err(IngestError::TooLong { field, len, limit: MAX_ENDPOINT_BYTES })
-        }
+        len if len > MAX_ENDPOINT_BYTES => Err(IngestError::TooLong {
+            field,
+            len,
+            limit: MAX_ENDPOINT_BYTES,
+        }),
         _ => Ok(()),
     }
 }

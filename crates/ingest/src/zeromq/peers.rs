@@ -36,17 +36,26 @@ pub(super) struct PublisherTracker {
 impl PublisherTracker {
     /// Returns the number of connected publishers.
     pub(super) fn publishers(&self) -> usize {
-        self.connections.iter().filter(|connection| connection.publisher).count()
+        self.connections
+            .iter()
+            .filter(|connection| connection.publisher)
+            .count()
     }
 
     /// Processes a monitor event.
     pub(super) fn on_event(&mut self, change: MonitorEvent) {
         match change {
             MonitorEvent::Accepted(descriptor) => {
-                self.connections.push(OpenConnection { descriptor, publisher: false });
+                self.connections.push(OpenConnection {
+                    descriptor,
+                    publisher: false,
+                });
             }
             MonitorEvent::Connected(descriptor) => {
-                self.connections = vec![OpenConnection { descriptor, publisher: false }];
+                self.connections = vec![OpenConnection {
+                    descriptor,
+                    publisher: false,
+                }];
             }
             MonitorEvent::Connecting => self.connections.clear(),
             MonitorEvent::HandshakeSucceeded => self.mark_publisher(),
@@ -58,7 +67,11 @@ impl PublisherTracker {
     /// Marks the newest connection with an open handshake as a publisher. Handshakes are short, so it is the most
     /// likely one.
     fn mark_publisher(&mut self) {
-        let waiting = self.connections.iter_mut().rev().find(|connection| !connection.publisher);
+        let waiting = self
+            .connections
+            .iter_mut()
+            .rev()
+            .find(|connection| !connection.publisher);
         if let Some(connection) = waiting {
             connection.publisher = true;
         }
@@ -66,7 +79,11 @@ impl PublisherTracker {
 
     fn close(&mut self, descriptor: u32) {
         let handshake_failed = std::mem::take(&mut self.handshake_failed);
-        let Some(at) = self.connections.iter().position(|c| c.descriptor == descriptor) else {
+        let Some(at) = self
+            .connections
+            .iter()
+            .position(|c| c.descriptor == descriptor)
+        else {
             return;
         };
         let closed = self.connections.remove(at);
@@ -79,7 +96,9 @@ impl PublisherTracker {
 
 #[cfg(test)]
 mod tests {
-    use super::MonitorEvent::{Accepted, Closed, Connected, Connecting, HandshakeFailed, HandshakeSucceeded};
+    use super::MonitorEvent::{
+        Accepted, Closed, Connected, Connecting, HandshakeFailed, HandshakeSucceeded,
+    };
     use super::*;
 
     fn after(changes: &[MonitorEvent]) -> usize {
@@ -93,8 +112,25 @@ mod tests {
         assert_eq!(after(&[Accepted(7)]), 0);
         assert_eq!(after(&[Accepted(7), HandshakeSucceeded]), 1);
         assert_eq!(after(&[Accepted(7), HandshakeSucceeded, Closed(7)]), 0);
-        assert_eq!(after(&[Accepted(7), HandshakeSucceeded, Accepted(8), HandshakeSucceeded]), 2);
-        assert_eq!(after(&[Accepted(7), HandshakeSucceeded, Accepted(8), HandshakeSucceeded, Closed(7)]), 1);
+        assert_eq!(
+            after(&[
+                Accepted(7),
+                HandshakeSucceeded,
+                Accepted(8),
+                HandshakeSucceeded
+            ]),
+            2
+        );
+        assert_eq!(
+            after(&[
+                Accepted(7),
+                HandshakeSucceeded,
+                Accepted(8),
+                HandshakeSucceeded,
+                Closed(7)
+            ]),
+            1
+        );
     }
 
     #[test]
@@ -102,25 +138,49 @@ mod tests {
         let first = [Connected(7), HandshakeSucceeded];
         assert_eq!(after(&first), 1);
         assert_eq!(after(&[&first[..], &[Connected(8)]].concat()), 0);
-        assert_eq!(after(&[&first[..], &[Connected(8), HandshakeSucceeded]].concat()), 1);
+        assert_eq!(
+            after(&[&first[..], &[Connected(8), HandshakeSucceeded]].concat()),
+            1
+        );
         assert_eq!(after(&[&first[..], &[Connecting]].concat()), 0);
     }
 
     #[test]
     fn refused_peer_does_not_change_the_publisher_count() {
-        assert_eq!(after(&[Accepted(7), HandshakeSucceeded, Accepted(8), HandshakeFailed, Closed(8)]), 1);
+        assert_eq!(
+            after(&[
+                Accepted(7),
+                HandshakeSucceeded,
+                Accepted(8),
+                HandshakeFailed,
+                Closed(8)
+            ]),
+            1
+        );
         // A socket of the wrong type is disconnected without a handshake event.
-        assert_eq!(after(&[Accepted(7), HandshakeSucceeded, Accepted(8), Closed(8)]), 1);
+        assert_eq!(
+            after(&[Accepted(7), HandshakeSucceeded, Accepted(8), Closed(8)]),
+            1
+        );
     }
 
     #[test]
     fn silent_peer_is_not_counted_as_a_publisher() {
         let both = [Accepted(7), Accepted(8), HandshakeSucceeded];
         assert_eq!(after(&both), 1);
-        assert_eq!(after(&[&both[..], &[HandshakeFailed, Closed(7)]].concat()), 1);
+        assert_eq!(
+            after(&[&both[..], &[HandshakeFailed, Closed(7)]].concat()),
+            1
+        );
         assert_eq!(after(&[&both[..], &[Closed(8)]].concat()), 0);
         // In the opposite order the guess is wrong, until the other connection is closed.
-        let other = [Accepted(8), Accepted(7), HandshakeSucceeded, HandshakeFailed, Closed(7)];
+        let other = [
+            Accepted(8),
+            Accepted(7),
+            HandshakeSucceeded,
+            HandshakeFailed,
+            Closed(7),
+        ];
         assert_eq!(after(&other), 1);
         assert_eq!(after(&[&other[..], &[Closed(8)]].concat()), 0);
     }

@@ -26,7 +26,11 @@ impl AsyncSocket {
         // SAFETY: libzmq keeps both descriptors open until `socket` is dropped, which happens after their registrations.
         let register =
             |descriptor| unsafe { AsyncFd::register_with_interest(descriptor, Interest::READABLE) };
-        Ok(Self { signal: register(descriptor)?, monitor_signal: register(socket.monitor_signal())?, socket })
+        Ok(Self {
+            signal: register(descriptor)?,
+            monitor_signal: register(socket.monitor_signal())?,
+            socket,
+        })
     }
 
     pub(super) fn get(&self) -> &MeteredSocket {
@@ -39,7 +43,12 @@ impl AsyncSocket {
         self.socket.reader.register(context.waker());
         loop {
             // The next read reports an error.
-            if !self.socket.lock().get_events().is_ok_and(|events| !events.contains(zmq::POLLIN)) {
+            if !self
+                .socket
+                .lock()
+                .get_events()
+                .is_ok_and(|events| !events.contains(zmq::POLLIN))
+            {
                 return true;
             }
             if !take_signal(&self.signal, context) {
@@ -57,7 +66,9 @@ impl AsyncSocket {
 
 fn take_signal(signal: &AsyncFd<RawFd>, context: &mut Context<'_>) -> bool {
     // An error means that the runtime shuts down.
-    let Poll::Ready(Ok(mut ready)) = signal.poll_read_ready(context) else { return false };
+    let Poll::Ready(Ok(mut ready)) = signal.poll_read_ready(context) else {
+        return false;
+    };
     ready.clear_ready();
     true
 }

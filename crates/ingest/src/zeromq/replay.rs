@@ -23,14 +23,20 @@ pub(super) fn request(
     from: BatchSeq,
 ) -> io::Result<AsyncSocket> {
     let socket = open_dealer(context, stream, endpoint)?;
-    socket.lock().send_multipart([&b""[..], &from.0.to_be_bytes()], zmq::DONTWAIT)?;
+    socket
+        .lock()
+        .send_multipart([&b""[..], &from.0.to_be_bytes()], zmq::DONTWAIT)?;
     AsyncSocket::new(socket)
 }
 
 /// Returns the next message without blocking.
 pub(super) fn next_message(socket: &MeteredSocket) -> zmq::Result<ReplayMessage> {
     let Some(frames) = socket.receive()?.filter(|_| !socket.has_discarded()) else {
-        return Ok(if socket.was_cut() { ReplayMessage::Cut } else { ReplayMessage::WouldBlock });
+        return Ok(if socket.was_cut() {
+            ReplayMessage::Cut
+        } else {
+            ReplayMessage::WouldBlock
+        });
     };
     // The empty delimiter is followed by 2 or 3 frames; the sequence number is always the last but one.
     let ([delimiter, seq, payload] | [delimiter, _, seq, payload]) = &frames[..] else {

@@ -27,7 +27,9 @@ pub(super) async fn find_reachable(host: HostPort) -> Option<SocketAddr> {
         }
         Err(error) => Err(error),
     };
-    found.inspect_err(|error| tracing::debug!(%host, %error, "engine host lookup failed; retrying")).ok()
+    found
+        .inspect_err(|error| tracing::debug!(%host, %error, "engine host lookup failed; retrying"))
+        .ok()
 }
 
 /// The resolved address of one engine, and the schedule of its lookups.
@@ -42,7 +44,12 @@ pub(super) struct ResolvedEndpoint {
 
 impl ResolvedEndpoint {
     pub(super) fn new(host: HostPort) -> Self {
-        Self { host, address: None, next_ms: 0, backoff_ms: BACKOFF_MS.0 }
+        Self {
+            host,
+            address: None,
+            next_ms: 0,
+            backoff_ms: BACKOFF_MS.0,
+        }
     }
 
     /// Returns the host to look up, if a lookup is due. None is due while the engine is connected.
@@ -108,7 +115,11 @@ mod tests {
         let mut resolved = resolved();
         let (a, b) = (address("10.0.0.1:5557"), address("[fd00::1]:5557"));
         assert_eq!(resolved.set_resolved(Some(a)), Some(a));
-        assert_eq!(resolved.set_resolved(Some(a)), None, "ZeroMQ connects again by itself");
+        assert_eq!(
+            resolved.set_resolved(Some(a)),
+            None,
+            "ZeroMQ connects again by itself"
+        );
         assert_eq!(resolved.set_resolved(None), None);
         assert_eq!(resolved.set_resolved(Some(b)), Some(b));
         let replay = |text: &str| resolved.same_host_address(&HostPort::parse(text).unwrap());
@@ -122,7 +133,10 @@ mod tests {
         let port = listener.local_addr().unwrap().port();
         // `localhost` may also resolve to ::1, where no socket listens.
         let host = HostPort::parse(&format!("localhost:{port}")).unwrap();
-        assert_eq!(find_reachable(host.clone()).await, Some(listener.local_addr().unwrap()));
+        assert_eq!(
+            find_reachable(host.clone()).await,
+            Some(listener.local_addr().unwrap())
+        );
         drop(listener);
         assert_eq!(find_reachable(host).await, None);
     }

@@ -65,7 +65,11 @@ impl KubeClient {
 
     /// Returns the server's version, such as `v1.36.2`.
     pub(crate) async fn version(&self) -> Result<String, DiscoveryFailure> {
-        let info = self.client.apiserver_version().await.map_err(|error| failure("version", &error))?;
+        let info = self
+            .client
+            .apiserver_version()
+            .await
+            .map_err(|error| failure("version", &error))?;
         Ok(info.git_version)
     }
 
@@ -95,26 +99,33 @@ impl KubeClient {
 pub async fn connect(settings: &DiscoveryConfig) -> Result<KubeClient, DiscoveryFailure> {
     let not_configured = |message: String| DiscoveryFailure::new(Condition::NotConfigured, message);
     let mut config = match &settings.kubeconfig {
-        Some(path) => from_file(path)
-            .await
-            .map_err(|error| not_configured(format!("{} cannot be used: {error}", path.display())))?,
-        None => Config::infer()
-            .await
-            .map_err(|error| not_configured(format!("no Kubernetes API server is configured: {error}")))?,
+        Some(path) => from_file(path).await.map_err(|error| {
+            not_configured(format!("{} cannot be used: {error}", path.display()))
+        })?,
+        None => Config::infer().await.map_err(|error| {
+            not_configured(format!("no Kubernetes API server is configured: {error}"))
+        })?,
     };
     config.connect_timeout = Some(CONNECT_TIMEOUT);
     // The watches retry themselves, so that failures are reported.
     config.default_retry = false;
     let server = config.cluster_url.to_string();
     let own = config.default_namespace.clone();
-    let client = limited_client(config)
-        .map_err(|error| not_configured(format!("the configuration for {server} cannot be used: {error}")))?;
+    let client = limited_client(config).map_err(|error| {
+        not_configured(format!(
+            "the configuration for {server} cannot be used: {error}"
+        ))
+    })?;
     let namespace = match settings.namespace.as_deref() {
         Some(ALL_NAMESPACES) => None,
         Some(named) => Some(named.to_owned()),
         None => Some(own),
     };
-    Ok(KubeClient { client, server, namespace })
+    Ok(KubeClient {
+        client,
+        server,
+        namespace,
+    })
 }
 
 fn limited_client(config: Config) -> kube::Result<Client> {
@@ -122,20 +133,26 @@ fn limited_client(config: Config) -> kube::Result<Client> {
         response.map(|body| Limited::new(body, MAX_RESPONSE_BYTES))
     });
     let rate = RateLimitLayer::new(MAX_REQUESTS_PER_SECOND, Duration::from_secs(1));
-    Ok(ClientBuilder::try_from(config)?.with_layer(&size).with_layer(&rate).build())
+    Ok(ClientBuilder::try_from(config)?
+        .with_layer(&size)
+        .with_layer(&rate)
+        .build())
 }
 
 /// Returns the failure for a list that has more than [`MAX_PAGES`] pages.
 pub(super) fn endless_list(resource: &str) -> DiscoveryFailure {
     DiscoveryFailure {
         condition: Condition::Unreachable,
-        message: format!("{resource}: the list has more than {MAX_PAGES} pages of {PAGE_SIZE} objects"),
+        message: format!(
+            "{resource}: the list has more than {MAX_PAGES} pages of {PAGE_SIZE} objects"
+        ),
         advice: "set discovery.namespace, or check the proxy in front of the API server",
     }
 }
 
 async fn from_file(path: &Path) -> Result<Config, KubeconfigError> {
-    Config::from_custom_kubeconfig(Kubeconfig::read_from(path)?, &KubeConfigOptions::default()).await
+    Config::from_custom_kubeconfig(Kubeconfig::read_from(path)?, &KubeConfigOptions::default())
+        .await
 }
 
 /// Converts the error of a request into a condition with a remedy.
@@ -144,9 +161,11 @@ pub(super) fn failure(resource: &str, error: &kube::Error) -> DiscoveryFailure {
     match error {
         kube::Error::Api(status) => status_failure(resource, status),
         kube::Error::Auth(_) => DiscoveryFailure::new(Condition::Unauthorized, message),
-        _ => {
-            DiscoveryFailure { condition: Condition::Unreachable, message, advice: unreachable_advice(error) }
-        }
+        _ => DiscoveryFailure {
+            condition: Condition::Unreachable,
+            message,
+            advice: unreachable_advice(error),
+        },
     }
 }
 
@@ -154,8 +173,12 @@ pub(super) fn failure(resource: &str, error: &kube::Error) -> DiscoveryFailure {
 fn unreachable_advice(error: &kube::Error) -> &'static str {
     use io::ErrorKind::{ConnectionRefused, HostUnreachable, NetworkUnreachable, TimedOut};
     let causes =
-        std::iter::successors(Some(error as &(dyn std::error::Error + 'static)), |error| error.source());
-    let mut kinds = causes.filter_map(|cause| cause.downcast_ref::<io::Error>()).map(io::Error::kind);
+        std::iter::successors(Some(error as &(dyn std::error::Error + 'static)), |error| {
+            error.source()
+        });
+    let mut kinds = causes
+        .filter_map(|cause| cause.downcast_ref::<io::Error>())
+        .map(io::Error::kind);
     match kinds.next() {
         Some(ConnectionRefused) => "start the API server, or correct its address",
         Some(TimedOut | HostUnreachable | NetworkUnreachable) => {
@@ -175,10 +198,13 @@ pub(super) fn watch_failure(resource: &str, error: &watcher::Error) -> Option<Di
             let expired = matches!(error, kube::Error::Api(status) if status.code == 410);
             (!expired).then(|| failure(resource, error))
         }
-        watcher::Error::WatchError(status) => (status.code != 410).then(|| status_failure(resource, status)),
-        watcher::Error::NoResourceVersion => {
-            Some(DiscoveryFailure::new(Condition::Unreachable, format!("{resource}: {error}")))
+        watcher::Error::WatchError(status) => {
+            (status.code != 410).then(|| status_failure(resource, status))
         }
+        watcher::Error::NoResourceVersion => Some(DiscoveryFailure::new(
+            Condition::Unreachable,
+            format!("{resource}: {error}"),
+        )),
     }
 }
 
@@ -241,13 +267,18 @@ mod tests {
         });
         let events = watcher(Api::<Pod>::all(client.await), watcher::Config::default());
         assert!(events.any(async |event| event.is_err()).await);
-        assert_eq!(requests.load(Ordering::Relaxed), MAX_REQUESTS_PER_SECOND + 1);
+        assert_eq!(
+            requests.load(Ordering::Relaxed),
+            MAX_REQUESTS_PER_SECOND + 1
+        );
         assert!(began.elapsed() >= Duration::from_secs(1));
     }
 
     #[tokio::test]
     async fn oversized_response_is_an_error() {
-        let chunks = || stream::repeat(Bytes::from(vec![b' '; 1 << 20])).take(2 * (MAX_RESPONSE_BYTES >> 20));
+        let chunks = || {
+            stream::repeat(Bytes::from(vec![b' '; 1 << 20])).take(2 * (MAX_RESPONSE_BYTES >> 20))
+        };
         let client = client_of(move || Body::from_stream(chunks().map(io::Result::Ok))).await;
         let error = with_causes(&client.apiserver_version().await.unwrap_err());
         assert!(error.contains("length limit exceeded"), "{error}");

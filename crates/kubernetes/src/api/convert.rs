@@ -22,10 +22,20 @@ pub(super) fn name(metadata: &ObjectMeta) -> ObjectName {
 }
 
 pub(super) fn pod(pod: core::Pod, keys: &LabelKeys) -> Pod {
-    let core::Pod { metadata, spec, status } = pod;
+    let core::Pod {
+        metadata,
+        spec,
+        status,
+    } = pod;
     let (spec, status) = (spec.unwrap_or_default(), status.unwrap_or_default());
-    let addresses = status.pod_ips.iter().flatten().map(|address| address.ip.as_str());
-    let addresses = addresses.chain(status.pod_ip.as_deref()).filter_map(|text| text.parse().ok());
+    let addresses = status
+        .pod_ips
+        .iter()
+        .flatten()
+        .map(|address| address.ip.as_str());
+    let addresses = addresses
+        .chain(status.pod_ip.as_deref())
+        .filter_map(|text| text.parse().ok());
     let mut unique = Vec::new();
     for address in addresses {
         if !unique.contains(&address) {
@@ -36,14 +46,29 @@ pub(super) fn pod(pod: core::Pod, keys: &LabelKeys) -> Pod {
         let mut conditions = status.conditions.iter().flatten();
         conditions.any(|condition| condition.type_ == kind && condition.status == "True")
     };
-    let named = [&keys.engine, &keys.model, &keys.role, &keys.group, &keys.dp_size];
+    let named = [
+        &keys.engine,
+        &keys.model,
+        &keys.role,
+        &keys.group,
+        &keys.dp_size,
+    ];
     let annotations: BTreeMap<String, String> = named
         .into_iter()
-        .filter_map(|key| Some((key.clone(), metadata.annotations.as_ref()?.get(key)?.clone())))
+        .filter_map(|key| {
+            Some((
+                key.clone(),
+                metadata.annotations.as_ref()?.get(key)?.clone(),
+            ))
+        })
         .collect();
     let mut converted = Pod {
         name: name(&metadata),
-        host_name: spec.hostname.clone().or_else(|| metadata.name.clone()).unwrap_or_default(),
+        host_name: spec
+            .hostname
+            .clone()
+            .or_else(|| metadata.name.clone())
+            .unwrap_or_default(),
         ready: is_true("Ready"),
         uid: metadata.uid.unwrap_or_default(),
         labels: metadata.labels.unwrap_or_default(),
@@ -54,7 +79,12 @@ pub(super) fn pod(pod: core::Pod, keys: &LabelKeys) -> Pod {
         containers: Vec::new(),
         phase: status.phase.clone().unwrap_or_default(),
     };
-    converted.containers = containers(&converted, &metadata.annotations.unwrap_or_default(), &spec, &status);
+    converted.containers = containers(
+        &converted,
+        &metadata.annotations.unwrap_or_default(),
+        &spec,
+        &status,
+    );
     converted
 }
 
@@ -65,13 +95,20 @@ fn containers(
     spec: &core::PodSpec,
     status: &core::PodStatus,
 ) -> Vec<Container> {
-    let own = spec.containers.iter().map(|container| (container, &status.container_statuses));
-    let restarted = |container: &&core::Container| container.restart_policy.as_deref() == Some("Always");
+    let own = spec
+        .containers
+        .iter()
+        .map(|container| (container, &status.container_statuses));
+    let restarted =
+        |container: &&core::Container| container.restart_policy.as_deref() == Some("Always");
     let sidecars = spec.init_containers.iter().flatten().filter(restarted);
     let sidecars = sidecars.map(|container| (container, &status.init_container_statuses));
     own.chain(sidecars)
         .map(|(container, statuses)| {
-            let status = statuses.iter().flatten().find(|status| status.name == container.name);
+            let status = statuses
+                .iter()
+                .flatten()
+                .find(|status| status.name == container.name);
             Container {
                 name: container.name.clone(),
                 ports: container.ports.iter().flatten().filter_map(port).collect(),
@@ -98,21 +135,27 @@ fn flags(
     variables.set("HOSTNAME", Some(pod.host_name.clone()));
     for variable in container.env.iter().flatten() {
         let value = match &variable.value_from {
-            Some(source) => {
-                source.field_ref.as_ref().and_then(|field| pod_field(&field.field_path, pod, annotations))
-            }
+            Some(source) => source
+                .field_ref
+                .as_ref()
+                .and_then(|field| pod_field(&field.field_path, pod, annotations)),
             None => Some(variables.substitute(variable.value.as_deref().unwrap_or_default())),
         };
         variables.set(&variable.name, value);
     }
     let arguments = container.command.iter().chain(&container.args).flatten();
-    let arguments = arguments.map(|argument| variables.substitute(argument)).collect();
+    let arguments = arguments
+        .map(|argument| variables.substitute(argument))
+        .collect();
     EngineFlags::parse(arguments, variables, pod.group_index())
 }
 
 /// Returns the value of a `fieldRef`; `None` if it is unknown.
 fn pod_field(path: &str, pod: &Pod, annotations: &BTreeMap<String, String>) -> Option<String> {
-    let (field, key) = path.strip_suffix("']").and_then(|path| path.split_once("['")).unwrap_or((path, ""));
+    let (field, key) = path
+        .strip_suffix("']")
+        .and_then(|path| path.split_once("['"))
+        .unwrap_or((path, ""));
     match field {
         "metadata.name" => Some(pod.name.name.clone()),
         "metadata.namespace" => Some(pod.name.namespace.clone()),
@@ -124,9 +167,17 @@ fn pod_field(path: &str, pod: &Pod, annotations: &BTreeMap<String, String>) -> O
 }
 
 fn port(port: &core::ContainerPort) -> Option<Port> {
-    let is_tcp = port.protocol.as_deref().is_none_or(|protocol| protocol == "TCP");
-    let number = u16::try_from(port.container_port).ok().filter(|number| *number > 0 && is_tcp)?;
-    Some(Port { name: port.name.clone().unwrap_or_default(), number })
+    let is_tcp = port
+        .protocol
+        .as_deref()
+        .is_none_or(|protocol| protocol == "TCP");
+    let number = u16::try_from(port.container_port)
+        .ok()
+        .filter(|number| *number > 0 && is_tcp)?;
+    Some(Port {
+        name: port.name.clone().unwrap_or_default(),
+        number,
+    })
 }
 
 fn current_run(status: &core::ContainerStatus) -> Option<ContainerRun> {
@@ -144,7 +195,11 @@ fn waiting_reason(status: &core::ContainerStatus) -> Option<String> {
         return waiting.reason.clone();
     }
     let ended = state.terminated.as_ref()?;
-    Some(format!("{}, exit code {}", ended.reason.as_deref().unwrap_or("terminated"), ended.exit_code))
+    Some(format!(
+        "{}, exit code {}",
+        ended.reason.as_deref().unwrap_or("terminated"),
+        ended.exit_code
+    ))
 }
 
 fn seconds(time: Option<&Time>) -> i64 {
@@ -152,20 +207,29 @@ fn seconds(time: Option<&Time>) -> i64 {
 }
 
 pub(super) fn service(service: &core::Service) -> KubeService {
-    KubeService { name: name(&service.metadata) }
+    KubeService {
+        name: name(&service.metadata),
+    }
 }
 
 pub(super) fn slice(slice: EndpointSlice) -> Option<Slice> {
     let service = slice.metadata.labels.as_ref()?.get(SERVICE_NAME)?.clone();
     let (mut pods, mut others) = (Vec::new(), 0);
     for endpoint in slice.endpoints {
-        let target = endpoint.target_ref.filter(|target| target.kind.as_deref() == Some("Pod"));
+        let target = endpoint
+            .target_ref
+            .filter(|target| target.kind.as_deref() == Some("Pod"));
         match target.and_then(|target| target.uid) {
             Some(uid) => pods.push(uid),
             None => others += 1,
         }
     }
-    Some(Slice { name: name(&slice.metadata), service, pods, other_endpoints: others })
+    Some(Slice {
+        name: name(&slice.metadata),
+        service,
+        pods,
+        other_endpoints: others,
+    })
 }
 
 #[cfg(test)]

@@ -5,7 +5,10 @@ use crate::config::DiscoveryConfig;
 use serde_json::json;
 
 fn read(pod: serde_json::Value) -> Pod {
-    super::pod(serde_json::from_value(pod).unwrap(), &DiscoveryConfig::default().labels)
+    super::pod(
+        serde_json::from_value(pod).unwrap(),
+        &DiscoveryConfig::default().labels,
+    )
 }
 
 #[test]
@@ -33,15 +36,34 @@ fn running_pod_is_converted() {
         },
     }));
     assert_eq!(pod.name.to_string(), "ns/vllm-0");
-    assert_eq!(pod.addresses, ["10.0.0.1".parse::<std::net::IpAddr>().unwrap(), "fd00::1".parse().unwrap()]);
+    assert_eq!(
+        pod.addresses,
+        [
+            "10.0.0.1".parse::<std::net::IpAddr>().unwrap(),
+            "fd00::1".parse().unwrap()
+        ]
+    );
     assert!(pod.ready && !pod.terminating && pod.phase == "Running");
     assert_eq!(pod.annotations.len(), 1);
     let names: Vec<&str> = pod.containers.iter().map(|c| c.name.as_str()).collect();
-    assert_eq!(names, ["engine", "side"], "init containers that end are skipped");
+    assert_eq!(
+        names,
+        ["engine", "side"],
+        "init containers that end are skipped"
+    );
     let engine = &pod.containers[0];
-    assert_eq!(engine.ports, [Port { name: "zmq-pub".into(), number: 5557 }]);
+    assert_eq!(
+        engine.ports,
+        [Port {
+            name: "zmq-pub".into(),
+            number: 5557
+        }]
+    );
     let run = engine.run.as_ref().unwrap();
-    assert_eq!((run.started - pod.created, run.restarts, run.id.as_str()), (10, 2, "containerd://c"));
+    assert_eq!(
+        (run.started - pod.created, run.restarts, run.id.as_str()),
+        (10, 2, "containerd://c")
+    );
 }
 
 #[test]
@@ -58,7 +80,10 @@ fn stopped_container_has_a_reason_instead_of_a_run() {
         assert_eq!(pod.containers[0].run, None);
         pod.containers[0].waiting_reason.clone()
     };
-    assert_eq!(status(json!({"waiting": {"reason": "CrashLoopBackOff"}})), "CrashLoopBackOff");
+    assert_eq!(
+        status(json!({"waiting": {"reason": "CrashLoopBackOff"}})),
+        "CrashLoopBackOff"
+    );
     assert_eq!(
         status(json!({"terminated": {"exitCode": 137, "reason": "OOMKilled"}})),
         "OOMKilled, exit code 137"
@@ -79,10 +104,19 @@ fn slice_contains_its_service_and_pod_uids() {
     }))
     .unwrap();
     let slice = super::slice(slice).unwrap();
-    assert_eq!((slice.service.as_str(), slice.pods, slice.other_endpoints), ("s", vec!["u".to_owned()], 2));
+    assert_eq!(
+        (slice.service.as_str(), slice.pods, slice.other_endpoints),
+        ("s", vec!["u".to_owned()], 2)
+    );
     let empty = json!({"metadata": {"name": "s-1", "labels": {"kubernetes.io/service-name": "s"}},
         "addressType": "IPv4", "endpoints": null});
     let empty: EndpointSlice = serde_json::from_value(empty).unwrap();
-    assert!(super::slice(empty).unwrap().pods.is_empty(), "a Service without pods has no endpoints");
-    assert!(super::slice(EndpointSlice::default()).is_none(), "it belongs to no Service");
+    assert!(
+        super::slice(empty).unwrap().pods.is_empty(),
+        "a Service without pods has no endpoints"
+    );
+    assert!(
+        super::slice(EndpointSlice::default()).is_none(),
+        "it belongs to no Service"
+    );
 }

@@ -28,16 +28,29 @@ pub(crate) async fn list_all(
 ) -> Result<(KubeObjects, Vec<Labels>), DiscoveryFailure> {
     let mut objects = KubeObjects::default();
     for pod in list::<core::Pod>(connection, "pods").await? {
-        objects.pods.push(Arc::new(convert::pod(pod, &config.labels)));
+        objects
+            .pods
+            .push(Arc::new(convert::pod(pod, &config.labels)));
     }
-    let Some(selector) = &config.service_selector else { return Ok((objects, Vec::new())) };
+    let Some(selector) = &config.service_selector else {
+        return Ok((objects, Vec::new()));
+    };
     let services = list::<core::Service>(connection, "services").await?;
     let labels = |service: &core::Service| service.metadata.labels.clone().unwrap_or_default();
     let all: Vec<Labels> = services.iter().map(labels).collect();
-    let selected = services.iter().zip(&all).filter(|(_, labels)| selector.matches(labels));
-    objects.services = selected.map(|(service, _)| Arc::new(convert::service(service))).collect();
+    let selected = services
+        .iter()
+        .zip(&all)
+        .filter(|(_, labels)| selector.matches(labels));
+    objects.services = selected
+        .map(|(service, _)| Arc::new(convert::service(service)))
+        .collect();
     let slices = list::<EndpointSlice>(connection, "endpointslices").await?;
-    objects.slices = slices.into_iter().filter_map(convert::slice).map(Arc::new).collect();
+    objects.slices = slices
+        .into_iter()
+        .filter_map(convert::slice)
+        .map(Arc::new)
+        .collect();
     Ok((objects, all))
 }
 
@@ -55,14 +68,24 @@ pub(crate) async fn sample_labels(
     Ok((pods, services))
 }
 
-async fn labels_page<K>(connection: &KubeClient, resource: &str) -> Result<Vec<Labels>, DiscoveryFailure>
+async fn labels_page<K>(
+    connection: &KubeClient,
+    resource: &str,
+) -> Result<Vec<Labels>, DiscoveryFailure>
 where
     K: Resource<Scope = NamespaceResourceScope> + Clone + DeserializeOwned + Debug,
     K::DynamicType: Default,
 {
-    let page = connection.api::<K>().list(&ListParams::default().limit(PAGE_SIZE)).await;
+    let page = connection
+        .api::<K>()
+        .list(&ListParams::default().limit(PAGE_SIZE))
+        .await;
     let page = page.map_err(|error| failure(resource, &error))?;
-    Ok(page.items.into_iter().map(|item| item.meta().labels.clone().unwrap_or_default()).collect())
+    Ok(page
+        .items
+        .into_iter()
+        .map(|item| item.meta().labels.clone().unwrap_or_default())
+        .collect())
 }
 
 async fn list<K>(connection: &KubeClient, resource: &str) -> Result<Vec<K>, DiscoveryFailure>
@@ -73,14 +96,21 @@ where
     let api = connection.api::<K>();
     let (mut all, mut params) = (Vec::new(), ListParams::default().limit(PAGE_SIZE));
     for _ in 0..MAX_PAGES {
-        let page = api.list(&params).await.map_err(|error| failure(resource, &error))?;
+        let page = api
+            .list(&params)
+            .await
+            .map_err(|error| failure(resource, &error))?;
         all.extend(page.items);
         match page.metadata.continue_.filter(|token| !token.is_empty()) {
             Some(token) => params.continue_token = Some(token),
             None => {
                 let version = page.metadata.resource_version.unwrap_or_default();
-                let watched = api.watch(&WatchParams::default().timeout(1), &version).await;
-                return watched.map(|_| all).map_err(|error| failure(resource, &error));
+                let watched = api
+                    .watch(&WatchParams::default().timeout(1), &version)
+                    .await;
+                return watched
+                    .map(|_| all)
+                    .map_err(|error| failure(resource, &error));
             }
         }
     }

@@ -79,7 +79,11 @@ impl KubeWatches {
     /// Returns the failures that have lasted longer than [`DiscoveryTimers::grace`].
     pub fn failures(&self) -> Vec<DiscoveryFailure> {
         let failing = self.shared.failing.lock();
-        failing.values().filter(|watch| watch.persistent).map(|watch| watch.failure.clone()).collect()
+        failing
+            .values()
+            .filter(|watch| watch.persistent)
+            .map(|watch| watch.failure.clone())
+            .collect()
     }
 }
 
@@ -88,8 +92,13 @@ pub fn watch(connection: &KubeClient, config: &DiscoveryConfig) -> KubeWatches {
     let shared = Arc::new(SharedView::default());
     let mut tasks = JoinSet::new();
     let keys = config.labels.clone();
-    let resync_s = u32::try_from(config.resync.min(MAX_WATCH_DURATION).as_secs()).unwrap_or(u32::MAX);
-    let all = || watcher::Config::default().timeout(resync_s).page_size(PAGE_SIZE);
+    let resync_s =
+        u32::try_from(config.resync.min(MAX_WATCH_DURATION).as_secs()).unwrap_or(u32::MAX);
+    let all = || {
+        watcher::Config::default()
+            .timeout(resync_s)
+            .page_size(PAGE_SIZE)
+    };
     let pods = ResourceWatch {
         resource: "pods",
         shared: Arc::clone(&shared),
@@ -150,7 +159,12 @@ where
     K::DynamicType: Default,
     T: Send + Sync + 'static,
 {
-    async fn run(self, mut connection: KubeClient, settings: DiscoveryConfig, config: watcher::Config) {
+    async fn run(
+        self,
+        mut connection: KubeClient,
+        settings: DiscoveryConfig,
+        config: watcher::Config,
+    ) {
         let mut since = Instant::now();
         loop {
             let (healthy, end) = self.list_and_watch(&connection.api(), &config).await;
@@ -158,7 +172,11 @@ where
                 since = Instant::now();
             }
             if let WatchEnd::Failed(failure) = end {
-                tracing::debug!(what = self.resource, message = failure.message, "watch failed; retrying");
+                tracing::debug!(
+                    what = self.resource,
+                    message = failure.message,
+                    "watch failed; retrying"
+                );
                 (self.kind)(&mut self.shared.view.lock()).mark_failing(Instant::now());
                 self.record_failure(failure);
                 self.shared.changed.notify_one();
@@ -194,7 +212,9 @@ where
                 }
                 Some(Ok(event)) => {
                     listed += u32::from(matches!(event, Event::InitApply(_)));
-                    if synced_at.is_some() && !healthy && matches!(event, Event::Apply(_) | Event::Delete(_))
+                    if synced_at.is_some()
+                        && !healthy
+                        && matches!(event, Event::Apply(_) | Event::Delete(_))
                     {
                         healthy = true;
                         self.clear_failure();
@@ -214,11 +234,19 @@ where
 
     fn record_failure(&self, failure: DiscoveryFailure) {
         let mut failing = self.shared.failing.lock();
-        let before =
-            failing.remove(self.resource).filter(|before| before.failure.condition == failure.condition);
+        let before = failing
+            .remove(self.resource)
+            .filter(|before| before.failure.condition == failure.condition);
         let since = before.map_or_else(Instant::now, |before| before.since);
         let persistent = since.elapsed() >= self.timers.grace;
-        failing.insert(self.resource, WatchFailure { failure, since, persistent });
+        failing.insert(
+            self.resource,
+            WatchFailure {
+                failure,
+                since,
+                persistent,
+            },
+        );
     }
 
     /// Removes the failure of this watch.
@@ -259,8 +287,11 @@ where
     }
 
     fn list_timeout(&self) -> DiscoveryFailure {
-        let message =
-            format!("{}: the list made no progress for {} s", self.resource, LIST_TIMEOUT.as_secs());
+        let message = format!(
+            "{}: the list made no progress for {} s",
+            self.resource,
+            LIST_TIMEOUT.as_secs()
+        );
         DiscoveryFailure::new(Condition::Unreachable, message)
     }
 }

@@ -5,8 +5,13 @@ use super::{MAX_DEPTH, Variables};
 
 /// Returns the value of an expression; `None` if it has another operator or an unknown value, or overflows.
 pub(super) fn evaluate(text: &str, variables: &mut Variables) -> Option<i64> {
-    let mut expression = Expression { rest: text, variables };
-    expression.sum(0).filter(|_| expression.rest.trim().is_empty())
+    let mut expression = Expression {
+        rest: text,
+        variables,
+    };
+    expression
+        .sum(0)
+        .filter(|_| expression.rest.trim().is_empty())
 }
 
 struct Expression<'a> {
@@ -19,7 +24,11 @@ impl Expression<'_> {
         let mut value = self.product(depth)?;
         while let Some(operator) = self.take("+-") {
             let right = self.product(depth)?;
-            value = if operator == '+' { value.checked_add(right)? } else { value.checked_sub(right)? };
+            value = if operator == '+' {
+                value.checked_add(right)?
+            } else {
+                value.checked_sub(right)?
+            };
         }
         Some(value)
     }
@@ -44,7 +53,9 @@ impl Expression<'_> {
         }
         let (word, rest) = split_name(self.rest.trim_start());
         self.rest = rest;
-        word.parse().ok().or_else(|| self.variables.get(word)?.trim().parse().ok())
+        word.parse()
+            .ok()
+            .or_else(|| self.variables.get(word)?.trim().parse().ok())
     }
 
     /// Consumes the next character if it is one of `wanted`.

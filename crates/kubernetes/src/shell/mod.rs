@@ -29,14 +29,19 @@ impl Variables {
     /// Sets a variable; `None` is an unknown value.
     pub(crate) fn set(&mut self, name: &str, value: Option<String>) {
         let value = value.filter(|value| value.strip_prefix(UNKNOWN) != Some(""));
-        self.values.insert(name.to_owned(), value.unwrap_or_else(|| unknown(name)));
+        self.values
+            .insert(name.to_owned(), value.unwrap_or_else(|| unknown(name)));
     }
 
     /// Returns the value of a variable that is set.
     pub(crate) fn get(&mut self, name: &str) -> Option<String> {
         let value = self.values.get(name)?;
         self.expanded_bytes = self.expanded_bytes.saturating_add(value.len());
-        Some(if self.expanded_bytes > MAX_EXPANDED_BYTES { unknown(name) } else { value.clone() })
+        Some(if self.expanded_bytes > MAX_EXPANDED_BYTES {
+            unknown(name)
+        } else {
+            value.clone()
+        })
     }
 
     /// Returns a variable's value. One that is not set is unknown, because the image or `envFrom` may set it.
@@ -78,7 +83,11 @@ pub(crate) struct ShellCommand {
 
 /// Returns the commands that a container with these arguments may run, in order.
 pub(crate) fn commands(arguments: Vec<String>, variables: &mut Variables) -> Vec<ShellCommand> {
-    let mut shell = Shell { variables, commands: Vec::new(), depth: 0 };
+    let mut shell = Shell {
+        variables,
+        commands: Vec::new(),
+        depth: 0,
+    };
     match arguments.as_slice() {
         // The image's entry point is a shell.
         [script] if script.contains(char::is_whitespace) => shell.run_script(script, Some(true)),
@@ -91,7 +100,11 @@ pub(crate) fn commands(arguments: Vec<String>, variables: &mut Variables) -> Vec
 type Truth = Option<bool>;
 
 fn both(a: Truth, b: Truth) -> Truth {
-    if a == Some(false) || b == Some(false) { Some(false) } else { a.and(b) }
+    if a == Some(false) || b == Some(false) {
+        Some(false)
+    } else {
+        a.and(b)
+    }
 }
 
 fn not(a: Truth) -> Truth {
@@ -115,7 +128,12 @@ impl Shell<'_> {
         }
         self.depth += 1;
         let mut scanner = Scanner::new(script);
-        let mut flow = ControlFlow { runs, blocks: Vec::new(), status: None, is_reached: Some(true) };
+        let mut flow = ControlFlow {
+            runs,
+            blocks: Vec::new(),
+            status: None,
+            is_reached: Some(true),
+        };
         while let Some((words, separator)) = scanner.next_command(self.variables) {
             if words.is_empty() && separator == Separator::Sequence {
                 continue;
@@ -131,17 +149,22 @@ impl Shell<'_> {
     }
 
     fn run_builtin(&mut self, words: &[String], runs: Truth) {
-        let Some((first, arguments)) = words.split_first().filter(|_| runs != Some(false)) else { return };
+        let Some((first, arguments)) = words.split_first().filter(|_| runs != Some(false)) else {
+            return;
+        };
         match first.as_str() {
             "eval" => self.run_script(&arguments.join(" "), runs),
             "export" | "declare" | "local" | "readonly" => self.assign(arguments, runs),
             "set" if arguments.first().is_some_and(|word| word == "--") => {
-                self.variables.set("@", runs.map(|_| arguments[1..].join(LIST_SEPARATOR)));
+                self.variables
+                    .set("@", runs.map(|_| arguments[1..].join(LIST_SEPARATOR)));
             }
             "echo" | "printf" | "cat" | "grep" => {}
             _ => {
                 self.assign(words, runs);
-                let program = words.iter().skip_while(|word| split_assignment(word).is_some());
+                let program = words
+                    .iter()
+                    .skip_while(|word| split_assignment(word).is_some());
                 self.run_program(program.cloned().collect(), runs);
             }
         }
@@ -150,7 +173,11 @@ impl Shell<'_> {
     fn assign(&mut self, words: &[String], runs: Truth) {
         let words = words.iter().skip_while(|word| word.starts_with('-'));
         for (name, appends, value) in words.map_while(|word| split_assignment(word)) {
-            let before = if appends { self.variables.get(name).unwrap_or_default() } else { String::new() };
+            let before = if appends {
+                self.variables.get(name).unwrap_or_default()
+            } else {
+                String::new()
+            };
             self.variables.set(name, runs.map(|_| before + value));
         }
     }
@@ -159,23 +186,35 @@ impl Shell<'_> {
         match script_of(&words) {
             Some([script, parameters @ ..]) => {
                 let parameters = parameters.get(1..).unwrap_or_default();
-                self.variables.set("@", Some(parameters.join(LIST_SEPARATOR)));
+                self.variables
+                    .set("@", Some(parameters.join(LIST_SEPARATOR)));
                 self.run_script(script, runs);
             }
             _ if words.is_empty() => {}
-            _ => self.commands.push(ShellCommand { words, is_certain: runs.is_some() }),
+            _ => self.commands.push(ShellCommand {
+                words,
+                is_certain: runs.is_some(),
+            }),
         }
     }
 }
 
 /// Returns the script of `sh -c SCRIPT`, followed by its parameters from `$0` on.
 fn script_of(words: &[String]) -> Option<&[String]> {
-    let is_shell =
-        |word: &String| matches!(word.rsplit('/').next(), Some("sh" | "bash" | "ash" | "dash" | "zsh"));
+    let is_shell = |word: &String| {
+        matches!(
+            word.rsplit('/').next(),
+            Some("sh" | "bash" | "ash" | "dash" | "zsh")
+        )
+    };
     let is_script_option =
         |word: &String| word.starts_with('-') && !word.starts_with("--") && word.contains('c');
     // Without the shell's name, the shell is the image's entry point.
-    let shell = if words.first()? == "-c" { 0 } else { words.iter().position(is_shell)? };
+    let shell = if words.first()? == "-c" {
+        0
+    } else {
+        words.iter().position(is_shell)?
+    };
     let mut options = words[shell..].iter().take_while(|word| !word.contains('.'));
     let rest = &words[shell + options.position(is_script_option)?..];
     Some(&rest[rest.iter().position(|word| !word.starts_with('-'))?..])
@@ -202,7 +241,11 @@ struct ShellBlock {
 
 impl ControlFlow {
     /// Applies the keyword with which `words` begin, and returns the words after it. Returns `None` without a keyword.
-    fn take_keyword<'a>(&mut self, words: &'a [String], variables: &mut Variables) -> Option<&'a [String]> {
+    fn take_keyword<'a>(
+        &mut self,
+        words: &'a [String],
+        variables: &mut Variables,
+    ) -> Option<&'a [String]> {
         let (keyword, rest) = words.split_first()?;
         match keyword.as_str() {
             "if" | "{" => self.open(self.is_reached),
@@ -222,12 +265,17 @@ impl ControlFlow {
     }
 
     fn open(&mut self, runs: Truth) {
-        self.blocks.push(ShellBlock { outer: self.runs, is_taken: not(runs) });
+        self.blocks.push(ShellBlock {
+            outer: self.runs,
+            is_taken: not(runs),
+        });
         self.runs = both(self.runs, runs);
     }
 
     fn branch(&mut self, condition: Truth) {
-        let Some(block) = self.blocks.last_mut() else { return };
+        let Some(block) = self.blocks.last_mut() else {
+            return;
+        };
         self.runs = both(block.outer, both(not(block.is_taken), condition));
         block.is_taken = either(block.is_taken, condition);
     }
@@ -264,8 +312,9 @@ enum CommandResult {
 fn test(words: &[String]) -> CommandResult {
     let words: Vec<&str> = words.iter().map(String::as_str).collect();
     // `&&` and `||` split `[[ … ]]` into several commands.
-    let (["[" | "[[", operands @ .., "]" | "]]"] | ["test" | "[[", operands @ ..] | [operands @ .., "]]"]) =
-        words.as_slice()
+    let (["[" | "[[", operands @ .., "]" | "]]"]
+    | ["test" | "[[", operands @ ..]
+    | [operands @ .., "]]"]) = words.as_slice()
     else {
         return CommandResult::Program;
     };
@@ -273,7 +322,10 @@ fn test(words: &[String]) -> CommandResult {
 }
 
 fn compare(operands: &[&str]) -> Truth {
-    if operands.iter().any(|operand| operand.contains([UNKNOWN, '*'])) {
+    if operands
+        .iter()
+        .any(|operand| operand.contains([UNKNOWN, '*']))
+    {
         return None;
     }
     match *operands {

@@ -2,7 +2,12 @@
 #![allow(clippy::unwrap_used)]
 use super::*;
 
-const ENV: [(&str, &str); 4] = [("N", "2"), ("EMPTY", ""), ("POD", "llm-3"), ("MORE", "--a '{\"b\": 1}'")];
+const ENV: [(&str, &str); 4] = [
+    ("N", "2"),
+    ("EMPTY", ""),
+    ("POD", "llm-3"),
+    ("MORE", "--a '{\"b\": 1}'"),
+];
 
 /// Returns the commands named `run`, with `|` between words, `?` for unknown values, and `~` if they may not run.
 fn runs(arguments: &[&str]) -> String {
@@ -10,9 +15,15 @@ fn runs(arguments: &[&str]) -> String {
     for (name, value) in ENV {
         variables.set(name, Some(value.into()));
     }
-    let arguments = arguments.iter().map(|argument| variables.substitute(argument)).collect();
-    let found = commands(arguments, &mut variables).into_iter().filter(|command| command.words[0] == "run");
-    let shown = found.map(|command| command.words[1..].join("|") + if command.is_certain { "" } else { "~" });
+    let arguments = arguments
+        .iter()
+        .map(|argument| variables.substitute(argument))
+        .collect();
+    let found = commands(arguments, &mut variables)
+        .into_iter()
+        .filter(|command| command.words[0] == "run");
+    let shown = found
+        .map(|command| command.words[1..].join("|") + if command.is_certain { "" } else { "~" });
     shown.collect::<Vec<_>>().join("\n").replace(UNKNOWN, "?")
 }
 
@@ -32,9 +43,17 @@ fn scripts_give_the_words_that_bash_gives() {
         "cat > /dev/null <<'END'\nrun a's\nEND\nset -- b 'c d'; run \"$@\"",
     ] {
         let program = format!("run() {{ local IFS='|'; echo \"$*\"; }}\n{script}");
-        let output = std::process::Command::new("bash").args(["-c", &program]).envs(ENV).output().unwrap();
+        let output = std::process::Command::new("bash")
+            .args(["-c", &program])
+            .envs(ENV)
+            .output()
+            .unwrap();
         let expected = String::from_utf8(output.stdout).unwrap();
-        assert_eq!(runs(&["bash", "-c", script]), expected.trim_end(), "{script}");
+        assert_eq!(
+            runs(&["bash", "-c", script]),
+            expected.trim_end(),
+            "{script}"
+        );
     }
 }
 
@@ -45,9 +64,15 @@ fn values_that_need_a_running_shell_are_unknown() {
             "A=$(hostname -i | cut -d' ' -f1); run $A `date` $UNSET $((UNSET + 1)) $((1 / 0))",
             "?A|?|?UNSET|?|?",
         ),
-        ("A=1; if [ -f /x ]; then A=2; run a; else run b; fi; run $A", "a~\nb~\n?A"),
+        (
+            "A=1; if [ -f /x ]; then A=2; run a; else run b; fi; run $A",
+            "a~\nb~\n?A",
+        ),
         ("for R in 0 1; do run $R & done; run ${N/2/3}", "?R~\n?"),
-        ("A=1; grep -q x /y || A=2; case $N in 2) B=1;; esac; run $A $B", "?A|?B"),
+        (
+            "A=1; grep -q x /y || A=2; case $N in 2) B=1;; esac; run $A $B",
+            "?A|?B",
+        ),
     ] {
         assert_eq!(runs(&["sh", "-c", script]), expected, "{script}");
     }
@@ -59,7 +84,16 @@ fn scripts_are_found_behind_wrappers() {
         &["run", "$(N)"][..],
         &["run $N"],
         &["-c", "run $$N"],
-        &["tini", "--", "/bin/bash", "-euo", "pipefail", "-lc", "--", "run $(N)"],
+        &[
+            "tini",
+            "--",
+            "/bin/bash",
+            "-euo",
+            "pipefail",
+            "-lc",
+            "--",
+            "run $(N)",
+        ],
         &["sh", "-c", "exec bash -c 'run \"$@\"' name $N"],
     ] {
         assert_eq!(runs(arguments), "2", "{arguments:?}");
@@ -72,10 +106,14 @@ fn scripts_are_found_behind_wrappers() {
 fn hostile_scripts_end() {
     let doubled = format!("A=x; {} run ${{A##*x}}", "A=$A$A; ".repeat(100));
     assert_eq!(runs(&["sh", "-c", &doubled]), "?");
-    assert_eq!(runs(&["sh", "-c", "A='eval $A; eval $A'; eval $A; run a"]), "a");
-    for piece in
-        ["${A:-", "$((", "(", "if ", "eval ", "A=(", "\"", "'", "<<", "\\", "fi;", "${é", "${A:é}", "$("]
-    {
+    assert_eq!(
+        runs(&["sh", "-c", "A='eval $A; eval $A'; eval $A; run a"]),
+        "a"
+    );
+    for piece in [
+        "${A:-", "$((", "(", "if ", "eval ", "A=(", "\"", "'", "<<", "\\", "fi;", "${é", "${A:é}",
+        "$(",
+    ] {
         runs(&["sh", "-c", &piece.repeat(20_000)]);
     }
 }

@@ -25,11 +25,18 @@ pub(super) struct Scanner<'a> {
 
 impl<'a> Scanner<'a> {
     pub(super) fn new(script: &'a str) -> Self {
-        Self { rest: script, document_end: None, depth: 0 }
+        Self {
+            rest: script,
+            document_end: None,
+            depth: 0,
+        }
     }
 
     /// Returns the words of the next command, without redirections. Returns `None` at the end of the script.
-    pub(super) fn next_command(&mut self, variables: &mut Variables) -> Option<(Vec<String>, Separator)> {
+    pub(super) fn next_command(
+        &mut self,
+        variables: &mut Variables,
+    ) -> Option<(Vec<String>, Separator)> {
         self.peek()?;
         let mut words = Vec::new();
         loop {
@@ -57,7 +64,10 @@ impl<'a> Scanner<'a> {
     }
 
     fn take(&mut self, prefix: &str) -> bool {
-        self.rest.strip_prefix(prefix).inspect(|rest| self.rest = rest).is_some()
+        self.rest
+            .strip_prefix(prefix)
+            .inspect(|rest| self.rest = rest)
+            .is_some()
     }
 
     /// Returns the text before `end`, and consumes both.
@@ -134,7 +144,10 @@ impl<'a> Scanner<'a> {
         if text.is_empty() && is_quoted {
             return vec![text];
         }
-        text.split(LIST_SEPARATOR).filter(|field| !field.is_empty()).map(str::to_owned).collect()
+        text.split(LIST_SEPARATOR)
+            .filter(|field| !field.is_empty())
+            .map(str::to_owned)
+            .collect()
     }
 
     fn array(&mut self, variables: &mut Variables) -> Vec<String> {
@@ -150,21 +163,32 @@ impl<'a> Scanner<'a> {
     }
 
     /// Reads up to an unquoted character for which `is_end` holds. `blank` replaces white space in unquoted expansions.
-    fn unquote(&mut self, variables: &mut Variables, is_end: fn(char) -> bool, blank: &str) -> String {
+    fn unquote(
+        &mut self,
+        variables: &mut Variables,
+        is_end: fn(char) -> bool,
+        blank: &str,
+    ) -> String {
         let (mut text, mut is_quoted) = (String::new(), false);
         while let Some(next) = self.peek().filter(|next| is_quoted || !is_end(*next)) {
             self.advance();
             match next {
                 '"' => is_quoted = !is_quoted,
                 '\'' if !is_quoted => text.push_str(self.take_until('\'')),
-                '\\' if is_quoted && !self.rest.starts_with(['"', '\\', '$', '`', '\n']) => text.push(next),
+                '\\' if is_quoted && !self.rest.starts_with(['"', '\\', '$', '`', '\n']) => {
+                    text.push(next)
+                }
                 '\\' => text.extend(self.advance().filter(|escaped| *escaped != '\n')),
                 '`' => {
                     self.take_until('`');
                     text.push(UNKNOWN);
                 }
                 '$' if is_quoted => text.push_str(&self.expansion(variables)),
-                '$' => text.push_str(&self.expansion(variables).replace(char::is_whitespace, blank)),
+                '$' => text.push_str(
+                    &self
+                        .expansion(variables)
+                        .replace(char::is_whitespace, blank),
+                ),
                 _ => text.push(next),
             }
         }
@@ -175,9 +199,13 @@ impl<'a> Scanner<'a> {
     fn expansion(&mut self, variables: &mut Variables) -> String {
         let value = if self.take("(") {
             let inner = self.take_bracketed('(', ')');
-            let expression = inner.strip_prefix('(').and_then(|inner| inner.strip_suffix(')'));
+            let expression = inner
+                .strip_prefix('(')
+                .and_then(|inner| inner.strip_suffix(')'));
             let expression = expression.and_then(|expression| self.nested(expression, variables));
-            expression.and_then(|text| arithmetic::evaluate(&text, variables)).map(|value| value.to_string())
+            expression
+                .and_then(|text| arithmetic::evaluate(&text, variables))
+                .map(|value| value.to_string())
         } else if self.take("{") {
             let inner = self.take_bracketed('{', '}');
             self.parameter(inner, variables)
@@ -186,42 +214,68 @@ impl<'a> Scanner<'a> {
         } else {
             let (name, rest) = split_name(self.rest);
             self.rest = rest;
-            Some(if name.is_empty() { "$".into() } else { variables.value(name) })
+            Some(if name.is_empty() {
+                "$".into()
+            } else {
+                variables.value(name)
+            })
         };
         value.unwrap_or_else(|| UNKNOWN.into())
     }
 
     /// Returns the value of `${inner}`; `None` if its operator is not supported.
     fn parameter(&self, inner: &str, variables: &mut Variables) -> Option<String> {
-        let (name, operation) = inner.strip_prefix('@').map_or_else(|| split_name(inner), |rest| ("@", rest));
-        let operation = operation.trim_start_matches("[@]").trim_start_matches("[*]");
+        let (name, operation) = inner
+            .strip_prefix('@')
+            .map_or_else(|| split_name(inner), |rest| ("@", rest));
+        let operation = operation
+            .trim_start_matches("[@]")
+            .trim_start_matches("[*]");
         if operation.is_empty() {
             return Some(variables.value(name));
         }
         // `${HOSTNAME##*-}` is the ordinal of a StatefulSet's pod, and `${HOSTNAME%-*}` the set's name.
         if let Some(separator) = operation.strip_prefix("##*") {
-            return Some(known(variables.get(name)?)?.rsplit(separator).next()?.to_owned());
+            return Some(
+                known(variables.get(name)?)?
+                    .rsplit(separator)
+                    .next()?
+                    .to_owned(),
+            );
         }
-        if let Some(separator) = operation.strip_prefix('%').and_then(|pattern| pattern.strip_suffix('*')) {
-            return Some(known(variables.get(name)?)?.rsplit_once(separator)?.0.to_owned());
+        if let Some(separator) = operation
+            .strip_prefix('%')
+            .and_then(|pattern| pattern.strip_suffix('*'))
+        {
+            return Some(
+                known(variables.get(name)?)?
+                    .rsplit_once(separator)?
+                    .0
+                    .to_owned(),
+            );
         }
-        let value = variables.get(name).filter(|value| !(value.is_empty() && operation.starts_with(':')));
+        let value = variables
+            .get(name)
+            .filter(|value| !(value.is_empty() && operation.starts_with(':')));
         let (operator, operand) = operation.trim_start_matches(':').split_at_checked(1)?;
         match (operator, value) {
             ("-" | "=" | "?", Some(value)) => Some(value),
             ("+", None) => Some(String::new()),
             ("+", Some(value)) => known(value).and_then(|_| self.nested(operand, variables)),
             ("-", None) => self.nested(operand, variables),
-            ("=", None) => {
-                self.nested(operand, variables).inspect(|value| variables.set(name, Some(value.clone())))
-            }
+            ("=", None) => self
+                .nested(operand, variables)
+                .inspect(|value| variables.set(name, Some(value.clone()))),
             _ => None,
         }
     }
 
     /// Expands text inside an expansion.
     fn nested(&self, text: &str, variables: &mut Variables) -> Option<String> {
-        let mut scanner = Scanner { depth: self.depth + 1, ..Scanner::new(text) };
+        let mut scanner = Scanner {
+            depth: self.depth + 1,
+            ..Scanner::new(text)
+        };
         (self.depth < MAX_DEPTH).then(|| scanner.unquote(variables, |_| false, " "))
     }
 }
@@ -236,12 +290,18 @@ fn ends_word(next: char) -> bool {
 
 /// Splits text after the letters, digits and underscores with which it begins.
 pub(super) fn split_name(text: &str) -> (&str, &str) {
-    text.split_at(text.find(|next: char| !next.is_ascii_alphanumeric() && next != '_').unwrap_or(text.len()))
+    text.split_at(
+        text.find(|next: char| !next.is_ascii_alphanumeric() && next != '_')
+            .unwrap_or(text.len()),
+    )
 }
 
 /// Splits `NAME=VALUE` or `NAME+=VALUE` into the name, whether the value is appended, and the value.
 pub(super) fn split_assignment(text: &str) -> Option<(&str, bool, &str)> {
     let (name, rest) = split_name(text);
-    let value = rest.strip_prefix("+=").or(rest.strip_prefix('=')).filter(|_| !name.is_empty())?;
+    let value = rest
+        .strip_prefix("+=")
+        .or(rest.strip_prefix('='))
+        .filter(|_| !name.is_empty())?;
     Some((name, rest.starts_with('+'), value))
 }

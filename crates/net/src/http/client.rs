@@ -15,7 +15,11 @@ impl Default for HttpClient {
     fn default() -> Self {
         let mut connector = HttpConnector::new();
         connector.set_nodelay(true);
-        Self(Client::builder(TokioExecutor::new()).pool_timer(TokioTimer::new()).build(connector))
+        Self(
+            Client::builder(TokioExecutor::new())
+                .pool_timer(TokioTimer::new())
+                .build(connector),
+        )
     }
 }
 
@@ -26,9 +30,15 @@ impl HttpClient {
         request: Request<Body>,
         max_bytes: usize,
     ) -> Result<(StatusCode, Bytes), String> {
-        let (head, body) = self.0.request(request).await.map_err(|error| root_cause(&error))?.into_parts();
-        let body =
-            axum::body::to_bytes(Body::new(body), max_bytes).await.map_err(|error| root_cause(&error))?;
+        let (head, body) = self
+            .0
+            .request(request)
+            .await
+            .map_err(|error| root_cause(&error))?
+            .into_parts();
+        let body = axum::body::to_bytes(Body::new(body), max_bytes)
+            .await
+            .map_err(|error| root_cause(&error))?;
         Ok((head.status, body))
     }
 }

@@ -39,8 +39,19 @@ struct WriteBuffer<S> {
 
 /// Splits a stream into its buffered side and the sender of the buffer.
 pub(super) fn coalesce_writes<S>(stream: S) -> (CoalescingStream<S>, Flusher<S>) {
-    let inner = Arc::new(Mutex::new(WriteBuffer { stream, buffer: Vec::new(), sent: 0, error: None }));
-    (CoalescingStream(Arc::clone(&inner)), Flusher { inner, has_yielded: false })
+    let inner = Arc::new(Mutex::new(WriteBuffer {
+        stream,
+        buffer: Vec::new(),
+        sent: 0,
+        error: None,
+    }));
+    (
+        CoalescingStream(Arc::clone(&inner)),
+        Flusher {
+            inner,
+            has_yielded: false,
+        },
+    )
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Flusher<S> {
@@ -56,7 +67,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Flusher<S> {
                 return Poll::Ready(ended);
             }
             let mut inner = self.inner.lock();
-            self.has_yielded = !self.has_yielded && inner.sent < inner.buffer.len() && expects_more();
+            self.has_yielded =
+                !self.has_yielded && inner.sent < inner.buffer.len() && expects_more();
             if self.has_yielded {
                 // Wakes this task after the others.
                 let _ = pin!(yield_now()).poll(cx);
@@ -64,7 +76,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Flusher<S> {
             }
             match inner.poll_send(cx) {
                 // The connection gets the error when it is polled again.
-                Poll::Ready(Err(error)) if inner.error.is_none() => inner.error = Some(error.kind()),
+                Poll::Ready(Err(error)) if inner.error.is_none() => {
+                    inner.error = Some(error.kind())
+                }
                 _ => return Poll::Pending,
             }
         }
@@ -92,7 +106,11 @@ impl<S: AsyncWrite + Unpin> WriteBuffer<S> {
 
     fn poll_send(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.check()?;
-        while let Some(unsent) = self.buffer.get(self.sent..).filter(|unsent| !unsent.is_empty()) {
+        while let Some(unsent) = self
+            .buffer
+            .get(self.sent..)
+            .filter(|unsent| !unsent.is_empty())
+        {
             match ready!(Pin::new(&mut self.stream).poll_write(cx, unsent))? {
                 0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
                 sent => self.sent += sent,
@@ -107,7 +125,11 @@ impl<S: AsyncWrite + Unpin> WriteBuffer<S> {
 }
 
 impl<S: AsyncRead + Unpin> AsyncRead for CoalescingStream<S> {
-    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         let mut inner = self.0.lock();
         if let Some(kind) = inner.error {
             return Poll::Ready(Err(kind.into()));
@@ -117,7 +139,11 @@ impl<S: AsyncRead + Unpin> AsyncRead for CoalescingStream<S> {
 }
 
 impl<S: AsyncWrite + Unpin> AsyncWrite for CoalescingStream<S> {
-    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &[u8],
+    ) -> Poll<io::Result<usize>> {
         self.poll_write_vectored(cx, &[IoSlice::new(buf)])
     }
 
@@ -180,7 +206,10 @@ mod tests {
             assert_eq!(&answer[..length], b"head body trailers");
             client.write_u8(7).await.unwrap();
         };
-        let (ended, ()) = tokio::join!(poll_fn(|cx| sender.poll(connection.as_mut(), || true, cx)), client);
+        let (ended, ()) = tokio::join!(
+            poll_fn(|cx| sender.poll(connection.as_mut(), || true, cx)),
+            client
+        );
         assert_eq!(ended.unwrap(), 7);
     }
 
@@ -201,7 +230,13 @@ mod tests {
             client.read_exact(&mut taken).await.unwrap();
             assert!(taken.iter().all(|byte| *byte == 7));
         };
-        let (written, ()) = tokio::join!(poll_fn(|cx| sender.poll(connection.as_mut(), || true, cx)), client);
-        assert!((500_000..500_000 + MAX_BUFFER_BYTES + 4000).contains(&written), "{written}");
+        let (written, ()) = tokio::join!(
+            poll_fn(|cx| sender.poll(connection.as_mut(), || true, cx)),
+            client
+        );
+        assert!(
+            (500_000..500_000 + MAX_BUFFER_BYTES + 4000).contains(&written),
+            "{written}"
+        );
     }
 }

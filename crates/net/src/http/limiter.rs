@@ -58,11 +58,21 @@ impl ConnectionLimiter {
     /// Creates a limiter for the listener named `listener`.
     pub fn new(listener: &'static str, limit: usize, metrics: NetMetrics) -> Self {
         let (refusals, failures) = (LogThrottle::default(), LogThrottle::default());
-        Self { listener, limit, open: Arc::default(), metrics, refusals, failures }
+        Self {
+            listener,
+            limit,
+            open: Arc::default(),
+            metrics,
+            refusals,
+            failures,
+        }
     }
 
     /// Returns the next connection within the limit, and the address of its client. Cancel safe.
-    pub(crate) async fn accept(&self, listener: &TcpListener) -> (TcpStream, SocketAddr, ConnectionPermit) {
+    pub(crate) async fn accept(
+        &self,
+        listener: &TcpListener,
+    ) -> (TcpStream, SocketAddr, ConnectionPermit) {
         loop {
             match listener.accept().await {
                 Ok((stream, from)) => {
@@ -167,7 +177,9 @@ mod tests {
     use std::time::Instant;
 
     fn admitted(limiter: &ConnectionLimiter, from: &str, tries: usize) -> Vec<ConnectionPermit> {
-        (0..tries).filter_map(|_| limiter.admit(from.parse().unwrap())).collect()
+        (0..tries)
+            .filter_map(|_| limiter.admit(from.parse().unwrap()))
+            .collect()
     }
 
     #[test]
@@ -180,7 +192,11 @@ mod tests {
             assert_eq!(second.len(), other, "of {limit}");
             drop(second);
             drop(first);
-            assert_eq!(admitted(&limiter, "192.0.2.2", limit).len(), one, "closed connections are free");
+            assert_eq!(
+                admitted(&limiter, "192.0.2.2", limit).len(),
+                one,
+                "closed connections are free"
+            );
             let open = limiter.open.lock();
             assert!(open.total == 0 && open.by_address.is_empty(), "{open:?}");
         }
@@ -190,8 +206,9 @@ mod tests {
     fn many_addresses_can_connect_beside_a_greedy_one() {
         let limiter = ConnectionLimiter::new("public", 4096, NetMetrics::default());
         let _greedy = admitted(&limiter, "192.0.2.1", 4096);
-        let others: Vec<ConnectionPermit> =
-            (0..200).flat_map(|n| admitted(&limiter, &format!("198.51.100.{n}"), 2)).collect();
+        let others: Vec<ConnectionPermit> = (0..200)
+            .flat_map(|n| admitted(&limiter, &format!("198.51.100.{n}"), 2))
+            .collect();
         assert_eq!(others.len(), 400);
     }
 
@@ -209,16 +226,23 @@ mod tests {
         let listener = crate::listen("127.0.0.1:0".parse().unwrap()).unwrap();
         let limiter = ConnectionLimiter::new("public", 8, NetMetrics::default());
         // After a shutdown, each accept fails until the socket listens again.
-        SockRef::from(&listener).shutdown(std::net::Shutdown::Both).unwrap();
+        SockRef::from(&listener)
+            .shutdown(std::net::Shutdown::Both)
+            .unwrap();
         let began = Instant::now();
-        let accepted = tokio::time::timeout(Duration::from_millis(300), limiter.accept(&listener)).await;
+        let accepted =
+            tokio::time::timeout(Duration::from_millis(300), limiter.accept(&listener)).await;
         assert!(accepted.is_err());
         let failures = limiter.metrics.accept_failures("public");
         let most = began.elapsed().as_millis() / ACCEPT_RETRY_DELAY.as_millis() + 1;
-        assert!((1..=most).contains(&failures.into()), "{failures} failures, at most {most} expected");
+        assert!(
+            (1..=most).contains(&failures.into()),
+            "{failures} failures, at most {most} expected"
+        );
         SockRef::from(&listener).listen(8).unwrap();
         let address = listener.local_addr().unwrap();
-        let (client, (_, from, _pass)) = tokio::join!(TcpStream::connect(address), limiter.accept(&listener));
+        let (client, (_, from, _pass)) =
+            tokio::join!(TcpStream::connect(address), limiter.accept(&listener));
         assert_eq!(client.unwrap().local_addr().unwrap(), from);
     }
 

@@ -49,7 +49,11 @@ const STATES: [PathState; 3] = [PathState::Normal, PathState::Limited, PathState
 impl NetMetrics {
     /// Registers the metrics.
     pub fn register(&self, registry: &mut Registry) {
-        registry.register("connections", "Open connections by listener", self.connections.clone());
+        registry.register(
+            "connections",
+            "Open connections by listener",
+            self.connections.clone(),
+        );
         registry.register(
             "connections_refused",
             "Connections closed immediately because too many were open",
@@ -83,59 +87,97 @@ impl NetMetrics {
     }
 
     pub(super) fn opened(&self, listener: &'static str) {
-        self.connections.get_or_create(&ListenerLabels { listener }).inc();
+        self.connections
+            .get_or_create(&ListenerLabels { listener })
+            .inc();
     }
 
     pub(super) fn closed(&self, listener: &'static str) {
-        self.connections.get_or_create(&ListenerLabels { listener }).dec();
+        self.connections
+            .get_or_create(&ListenerLabels { listener })
+            .dec();
     }
 
     pub(super) fn refused(&self, listener: &'static str) {
-        self.refused.get_or_create(&ListenerLabels { listener }).inc();
+        self.refused
+            .get_or_create(&ListenerLabels { listener })
+            .inc();
     }
 
     pub(super) fn accept_failed(&self, listener: &'static str) {
-        self.accept_failures.get_or_create(&ListenerLabels { listener }).inc();
+        self.accept_failures
+            .get_or_create(&ListenerLabels { listener })
+            .inc();
     }
 
     #[cfg(test)]
     pub(super) fn accept_failures(&self, listener: &'static str) -> u64 {
-        self.accept_failures.get_or_create(&ListenerLabels { listener }).get()
+        self.accept_failures
+            .get_or_create(&ListenerLabels { listener })
+            .get()
     }
 
     pub(super) fn set_certificate_expiry(&self, listener: &'static str, at: i64) {
-        self.expiry.get_or_create(&ListenerLabels { listener }).set(at);
+        self.expiry
+            .get_or_create(&ListenerLabels { listener })
+            .set(at);
     }
 
     pub(super) fn reloaded(&self, listener: &'static str, accepted: bool) {
         let result = if accepted { "taken" } else { "refused" };
-        self.reloads.get_or_create(&ReloadLabels { listener, result }).inc();
+        self.reloads
+            .get_or_create(&ReloadLabels { listener, result })
+            .inc();
     }
 
     /// Returns the numbers of new certificates that were taken and refused.
     #[cfg(test)]
     pub(super) fn reloads(&self, listener: &'static str) -> [u64; 2] {
-        ["taken", "refused"]
-            .map(|result| self.reloads.get_or_create(&ReloadLabels { listener, result }).get())
+        ["taken", "refused"].map(|result| {
+            self.reloads
+                .get_or_create(&ReloadLabels { listener, result })
+                .get()
+        })
     }
 
     /// Adds a peer to which a link was opened.
     pub fn add_path(&self, peer: &str) {
-        self.paths.get_or_create(&PeerLabels { peer: peer.to_owned() }).set(0);
+        self.paths
+            .get_or_create(&PeerLabels {
+                peer: peer.to_owned(),
+            })
+            .set(0);
     }
 
     /// Records that the path to a peer has changed its state.
     pub fn record_path_transition(&self, peer: &str, (from, to): (PathState, PathState)) {
-        self.paths.get_or_create(&PeerLabels { peer: peer.to_owned() }).set(to as i64);
-        let labels = TransitionLabels { peer: peer.to_owned(), from: from.name(), to: to.name() };
+        self.paths
+            .get_or_create(&PeerLabels {
+                peer: peer.to_owned(),
+            })
+            .set(to as i64);
+        let labels = TransitionLabels {
+            peer: peer.to_owned(),
+            from: from.name(),
+            to: to.name(),
+        };
         self.transitions.get_or_create(&labels).inc();
     }
 
     /// Removes a peer whose link was dropped, so that old addresses do not accumulate.
     pub fn remove_path(&self, peer: &str) {
-        self.paths.remove(&PeerLabels { peer: peer.to_owned() });
-        for (from, to) in STATES.into_iter().flat_map(|from| STATES.map(|to| (from.name(), to.name()))) {
-            self.transitions.remove(&TransitionLabels { peer: peer.to_owned(), from, to });
+        self.paths.remove(&PeerLabels {
+            peer: peer.to_owned(),
+        });
+        for (from, to) in STATES
+            .into_iter()
+            .flat_map(|from| STATES.map(|to| (from.name(), to.name())))
+        {
+            self.transitions.remove(&TransitionLabels {
+                peer: peer.to_owned(),
+                from,
+                to,
+            });
         }
     }
 }

@@ -22,8 +22,12 @@ pub use eager::detach;
 pub use limiter::{ConnectionLimiter, is_within_fair_share};
 pub use metrics::NetMetrics;
 pub use response_body::size_hint_with;
-pub use server::{ConnectionInfo, RequestHandler, Server, Timeouts, TlsMode, mark_authorized, serve};
-pub use tls::{CertificateReload, ClientAuth, PeerTls, TlsError, TlsFile, TlsFiles, examine_certificates};
+pub use server::{
+    ConnectionInfo, RequestHandler, Server, Timeouts, TlsMode, mark_authorized, serve,
+};
+pub use tls::{
+    CertificateReload, ClientAuth, PeerTls, TlsError, TlsFile, TlsFiles, examine_certificates,
+};
 pub use tls::{PublicTls, explain_tls_error};
 
 /// The style sheet that the status pages of node and gateway share.

@@ -58,7 +58,11 @@ fn classify(head: &[u8]) -> Option<ClientProtocol> {
 }
 
 /// Sends `reason` to a client in its protocol, and closes the connection.
-pub(crate) async fn reject_connection(mut stream: TcpStream, protocol: ClientProtocol, reason: &str) {
+pub(crate) async fn reject_connection(
+    mut stream: TcpStream,
+    protocol: ClientProtocol,
+    reason: &str,
+) {
     let response = match protocol {
         ClientProtocol::Http2 => {
             // Clients report the reason only for requests that they have already sent.
@@ -68,7 +72,8 @@ pub(crate) async fn reject_connection(mut stream: TcpStream, protocol: ClientPro
         // A TLS client reports that the response is not TLS, which is the reason.
         ClientProtocol::Http1 | ClientProtocol::Tls => {
             let length = reason.len() + 1;
-            let head = "HTTP/1.1 400 Bad Request\r\ncontent-type: text/plain\r\nconnection: close\r\n";
+            let head =
+                "HTTP/1.1 400 Bad Request\r\ncontent-type: text/plain\r\nconnection: close\r\n";
             format!("{head}content-length: {length}\r\n\r\n{reason}\n").into_bytes()
         }
     };

@@ -68,7 +68,10 @@ impl StallDetector {
             // Responses that began to wait before the last `ROUNDS_PER_TIMEOUT` whole rounds. Their counter is
             // reused in the next round.
             let old = round.wrapping_sub(ROUNDS_PER_TIMEOUT as usize + 1);
-            if self.count(old).is_some_and(|count| count.load(Ordering::Relaxed) > 0) {
+            if self
+                .count(old)
+                .is_some_and(|count| count.load(Ordering::Relaxed) > 0)
+            {
                 return;
             }
         }
@@ -89,7 +92,14 @@ pub(super) struct ResponseBody {
 
 impl ResponseBody {
     pub(super) fn new(body: Body, http2: bool, stalls: Arc<StallDetector>) -> Self {
-        Self { body, rest: Bytes::new(), large: false, http2, stalls, since: None }
+        Self {
+            body,
+            rest: Bytes::new(),
+            large: false,
+            http2,
+            stalls,
+            since: None,
+        }
     }
 
     fn end_wait(&mut self) {
@@ -107,7 +117,11 @@ impl ResponseBody {
         let piece = self.rest.split_to(length);
         self.since = Some(self.stalls.begin());
         // A piece keeps the whole chunk in memory for as long as it exists.
-        if self.large && self.rest.len() <= 1 { Bytes::copy_from_slice(&piece) } else { piece }
+        if self.large && self.rest.len() <= 1 {
+            Bytes::copy_from_slice(&piece)
+        } else {
+            piece
+        }
     }
 }
 
@@ -123,7 +137,9 @@ impl HttpBody for ResponseBody {
         this.end_wait();
         if this.rest.is_empty() {
             let frame = std::task::ready!(Pin::new(&mut this.body).poll_frame(cx));
-            let Some(Ok(frame)) = frame else { return Poll::Ready(frame) };
+            let Some(Ok(frame)) = frame else {
+                return Poll::Ready(frame);
+            };
             let chunk = match frame.into_data() {
                 Ok(chunk) => chunk,
                 Err(other) => return Poll::Ready(Some(Ok(other))),

@@ -63,7 +63,11 @@ impl ConnectionInfo {
     /// Describes a connection from a client to a local address.
     pub fn new(from: SocketAddr, to: SocketAddr, is_tls: bool) -> Self {
         let [from, to] = [from, to].map(|address| address.ip().to_canonical());
-        Self { client: counted_address(from), is_loopback: from.is_loopback() && to.is_loopback(), is_tls }
+        Self {
+            client: counted_address(from),
+            is_loopback: from.is_loopback() && to.is_loopback(),
+            is_tls,
+        }
     }
 }
 
@@ -101,7 +105,11 @@ pub struct Timeouts {
 
 impl Default for Timeouts {
     fn default() -> Self {
-        Self { handshake: HANDSHAKE_TIMEOUT, idle: IDLE_TIMEOUT, write: WRITE_TIMEOUT }
+        Self {
+            handshake: HANDSHAKE_TIMEOUT,
+            idle: IDLE_TIMEOUT,
+            write: WRITE_TIMEOUT,
+        }
     }
 }
 
@@ -132,9 +140,19 @@ impl TlsMode {
 
 /// Serves requests until `stopping` is true or its sender is dropped, then waits until open calls have ended. Dropping
 /// the future aborts them.
-pub async fn serve(server: Server, handler: impl RequestHandler, mut stopping: watch::Receiver<bool>) {
+pub async fn serve(
+    server: Server,
+    handler: impl RequestHandler,
+    mut stopping: watch::Receiver<bool>,
+) {
     let handler = Arc::new(handler);
-    let Server { listener, remote, limiter, tls_mode, timeouts } = server;
+    let Server {
+        listener,
+        remote,
+        limiter,
+        tls_mode,
+        timeouts,
+    } = server;
     let mut connections = JoinSet::new();
     loop {
         tokio::select! {
@@ -176,7 +194,12 @@ struct ClientConnection<H> {
 }
 
 impl<H: RequestHandler> ClientConnection<H> {
-    async fn serve(self, stream: TcpStream, tls_mode: TlsMode, mut stopping: watch::Receiver<bool>) {
+    async fn serve(
+        self,
+        stream: TcpStream,
+        tls_mode: TlsMode,
+        mut stopping: watch::Receiver<bool>,
+    ) {
         if self.remote.tune(&(&stream).into()).is_err() {
             return; // already closed
         }
@@ -197,7 +220,8 @@ impl<H: RequestHandler> ClientConnection<H> {
         } else if self.info.is_tls {
             self.handshake(&tls_mode, stream, stopping).await;
         } else {
-            self.drive(stream, protocol == ClientProtocol::Http2, stopping).await;
+            self.drive(stream, protocol == ClientProtocol::Http2, stopping)
+                .await;
         }
     }
 
@@ -205,11 +229,18 @@ impl<H: RequestHandler> ClientConnection<H> {
     fn log_refusal(&self, reason: &str) {
         match self.remote {
             Remote::Client => tracing::debug!(from = %self.from, reason, "refused connection"),
-            Remote::Peer => tracing::info!(from = %self.from, reason, "refused connection to the peer port"),
+            Remote::Peer => {
+                tracing::info!(from = %self.from, reason, "refused connection to the peer port")
+            }
         }
     }
 
-    async fn handshake(self, tls_mode: &TlsMode, stream: TcpStream, mut stopping: watch::Receiver<bool>) {
+    async fn handshake(
+        self,
+        tls_mode: &TlsMode,
+        stream: TcpStream,
+        mut stopping: watch::Receiver<bool>,
+    ) {
         let from = self.from;
         let accepted = tokio::select! {
             accepted = tokio::time::timeout(self.timeouts.handshake, tls_mode.accept(stream)) => accepted,
@@ -236,8 +267,12 @@ impl<H: RequestHandler> ClientConnection<H> {
         let http2 = http2 || self.remote == Remote::Peer;
         let has_request = Arc::new(AtomicBool::new(http2));
         let (authorized, stalls) = (Authorized::default(), Arc::new(StallDetector::default()));
-        let (handler, service_has_request, service_authorized, service_stalls) =
-            (Arc::clone(&self.handler), Arc::clone(&has_request), authorized.clone(), Arc::clone(&stalls));
+        let (handler, service_has_request, service_authorized, service_stalls) = (
+            Arc::clone(&self.handler),
+            Arc::clone(&has_request),
+            authorized.clone(),
+            Arc::clone(&stalls),
+        );
         let service = service_fn(move |mut request: Request<Incoming>| {
             service_has_request.store(true, Ordering::Relaxed);
             request.extensions_mut().insert(service_authorized.clone());
@@ -259,8 +294,10 @@ impl<H: RequestHandler> ClientConnection<H> {
         let (stream, mut flusher) = coalesce_writes(stream);
         let connection = http.serve_connection(TokioIo::new(stream), service);
         tokio::pin!(connection);
-        let (request_deadline, stalled) =
-            (tokio::time::sleep(self.timeouts.handshake), stalls.stalled(self.timeouts.write));
+        let (request_deadline, stalled) = (
+            tokio::time::sleep(self.timeouts.handshake),
+            stalls.stalled(self.timeouts.write),
+        );
         let auth_deadline = tokio::time::sleep(self.timeouts.idle);
         tokio::pin!(request_deadline, stalled, auth_deadline);
         let (mut draining, mut awaits_request, mut awaits_auth) = (false, true, http2);
@@ -306,7 +343,9 @@ fn http(
     idle: Duration,
 ) -> auto::Builder<EagerExecutor> {
     let (mut http, settings) = (auto::Builder::new(executor), remote.http2());
-    http.http1().timer(TokioTimer::new()).header_read_timeout(idle);
+    http.http1()
+        .timer(TokioTimer::new())
+        .header_read_timeout(idle);
     http.http2()
         .timer(TokioTimer::new())
         .keep_alive_interval(settings.ping_interval)
@@ -316,7 +355,11 @@ fn http(
         .max_frame_size(settings.max_frame)
         .max_concurrent_streams(settings.max_streams)
         .max_pending_accept_reset_streams(settings.max_streams as usize);
-    if http2 { http.http2_only() } else { http.http1_only() }
+    if http2 {
+        http.http2_only()
+    } else {
+        http.http1_only()
+    }
 }
 
 #[cfg(test)]

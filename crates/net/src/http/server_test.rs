@@ -17,9 +17,16 @@ const LARGE: usize = 100_000;
 /// Time limit for anything on a busy machine.
 const SOON: Duration = Duration::from_secs(60);
 const NEVER: Duration = Duration::from_secs(3_600);
-const NO_TIMEOUTS: Timeouts = Timeouts { handshake: NEVER, idle: NEVER, write: NEVER };
-const SHORT_TIMEOUTS: Timeouts =
-    Timeouts { handshake: Duration::from_millis(300), idle: Duration::from_millis(600), write: NEVER };
+const NO_TIMEOUTS: Timeouts = Timeouts {
+    handshake: NEVER,
+    idle: NEVER,
+    write: NEVER,
+};
+const SHORT_TIMEOUTS: Timeouts = Timeouts {
+    handshake: Duration::from_millis(300),
+    idle: Duration::from_millis(600),
+    write: NEVER,
+};
 const GET: &[u8] = b"GET / HTTP/1.1\r\nhost: x\r\n\r\n";
 
 impl RequestHandler for axum::Router {
@@ -54,9 +61,16 @@ fn open_with(listen: &str, limit: usize, tls: bool, timeouts: Timeouts) -> Serve
     });
     let tls_mode = folder.as_ref().map_or(TlsMode::Plaintext, |folder| {
         let named = |key, file| TlsFile::new(key, folder.path(file));
-        let files =
-            TlsFiles { cert: named("tls.cert", "cert.pem"), key: named("tls.key", "key.pem"), ca: None };
-        TlsMode::Public(PublicTls::load(&files, ClientAuth::Require, &metrics).map(|(tls, _)| tls).unwrap())
+        let files = TlsFiles {
+            cert: named("tls.cert", "cert.pem"),
+            key: named("tls.key", "key.pem"),
+            ca: None,
+        };
+        TlsMode::Public(
+            PublicTls::load(&files, ClientAuth::Require, &metrics)
+                .map(|(tls, _)| tls)
+                .unwrap(),
+        )
     });
     let limiter = ConnectionLimiter::new("public", limit, metrics.clone());
     let (begin, slow_call_began) = watch::channel(false);
@@ -75,23 +89,43 @@ fn open_with(listen: &str, limit: usize, tls: bool, timeouts: Timeouts) -> Serve
         .route("/known", get(known))
         .route("/large", get(|| async { vec![7u8; LARGE] }));
     let task = tokio::spawn(serve(
-        Server { listener, remote: Remote::Client, limiter, tls_mode, timeouts },
+        Server {
+            listener,
+            remote: Remote::Client,
+            limiter,
+            tls_mode,
+            timeouts,
+        },
         router,
         stopping,
     ));
-    Served { address, metrics, stop, slow_call_began, task, _folder: folder }
+    Served {
+        address,
+        metrics,
+        stop,
+        slow_call_began,
+        task,
+        _folder: folder,
+    }
 }
 
 impl Served {
     /// Sends `words`. Returns the response until the server closes the connection, and how long that took.
     async fn exchange(&self, words: &[u8]) -> (String, Duration) {
         let began = Instant::now();
-        let mut stream = TcpStream::connect(("127.0.0.1", self.address.port())).await.unwrap();
+        let mut stream = TcpStream::connect(("127.0.0.1", self.address.port()))
+            .await
+            .unwrap();
         // The server may have closed the connection already.
         let _ = stream.write_all(words).await;
         let mut answer = Vec::new();
-        let _ = tokio::time::timeout(SOON, stream.read_to_end(&mut answer)).await.unwrap();
-        (String::from_utf8_lossy(&answer).into_owned(), began.elapsed())
+        let _ = tokio::time::timeout(SOON, stream.read_to_end(&mut answer))
+            .await
+            .unwrap();
+        (
+            String::from_utf8_lossy(&answer).into_owned(),
+            began.elapsed(),
+        )
     }
 
     fn shows(&self, line: &str) -> bool {
@@ -106,8 +140,12 @@ impl Served {
 #[tokio::test]
 async fn dual_stack_listener_reports_ipv4_addresses_of_ipv4_clients() {
     let listener = crate::listen("[::]:0".parse().unwrap()).unwrap();
-    let client = TcpStream::connect(("127.0.0.1", listener.local_addr().unwrap().port())).await.unwrap();
-    let (_, from, _) = ConnectionLimiter::new("public", 1, NetMetrics::default()).accept(&listener).await;
+    let client = TcpStream::connect(("127.0.0.1", listener.local_addr().unwrap().port()))
+        .await
+        .unwrap();
+    let (_, from, _) = ConnectionLimiter::new("public", 1, NetMetrics::default())
+        .accept(&listener)
+        .await;
     assert_eq!(from, client.local_addr().unwrap());
 }
 
@@ -115,12 +153,21 @@ async fn dual_stack_listener_reports_ipv4_addresses_of_ipv4_clients() {
 async fn wrong_protocol_gets_an_error() {
     let plain = open("127.0.0.1:0", 10, false);
     let (answer, _) = plain.exchange(&[0x16, 3, 1, 0, 5, 1, 0, 0, 1, 0]).await;
-    assert!(answer.contains("400") && answer.contains("does not use TLS: use http://"), "{answer}");
+    assert!(
+        answer.contains("400") && answer.contains("does not use TLS: use http://"),
+        "{answer}"
+    );
     let tls = open("127.0.0.1:0", 10, true);
     let (answer, _) = tls.exchange(GET).await;
-    assert!(answer.contains("400") && answer.contains("requires TLS: use https://"), "{answer}");
+    assert!(
+        answer.contains("400") && answer.contains("requires TLS: use https://"),
+        "{answer}"
+    );
     let (answer, _) = tls.exchange(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").await;
-    assert!(answer.contains("requires TLS: use https://"), "GOAWAY says why: {answer:?}");
+    assert!(
+        answer.contains("requires TLS: use https://"),
+        "GOAWAY says why: {answer:?}"
+    );
 }
 
 #[tokio::test]
@@ -148,8 +195,13 @@ async fn only_idle_connections_are_closed() {
     let (answer, took) = server.exchange(GET).await;
     assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
     assert!(took >= Duration::from_millis(550), "{took:?}");
-    let (answer, _) = server.exchange(b"GET /slow HTTP/1.1\r\nhost: x\r\n\r\n").await;
-    assert!(answer.ends_with("slow"), "a call may take longer than the opening timeout: {answer}");
+    let (answer, _) = server
+        .exchange(b"GET /slow HTTP/1.1\r\nhost: x\r\n\r\n")
+        .await;
+    assert!(
+        answer.ends_with("slow"),
+        "a call may take longer than the opening timeout: {answer}"
+    );
 }
 
 #[tokio::test]
@@ -172,10 +224,19 @@ async fn full_listener_refuses_connections() {
     kept.clear();
     let deadline = Instant::now() + SOON;
     while !server.shows("connections{listener=\"public\"} 0") {
-        assert!(Instant::now() < deadline, "closed connections are still counted");
+        assert!(
+            Instant::now() < deadline,
+            "closed connections are still counted"
+        );
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    assert!(server.exchange(b"GET / HTTP/1.0\r\n\r\n").await.0.contains(" 200 "));
+    assert!(
+        server
+            .exchange(b"GET / HTTP/1.0\r\n\r\n")
+            .await
+            .0
+            .contains(" 200 ")
+    );
 }
 
 #[tokio::test]
@@ -193,7 +254,11 @@ async fn one_address_cannot_use_all_connections() {
     };
     let mut kept = Vec::new();
     for _ in 0..18 {
-        kept.push(connect([127, 0, 0, 2]).await.expect("one address can use nine tenths"));
+        kept.push(
+            connect([127, 0, 0, 2])
+                .await
+                .expect("one address can use nine tenths"),
+        );
     }
     assert!(connect([127, 0, 0, 2]).await.is_none(), "and no more");
     assert!(server.shows("connections_refused_total{listener=\"public\"} 1"));
@@ -205,14 +270,17 @@ type Sender = hyper::client::conn::http2::SendRequest<Body>;
 /// Connects an HTTP/2 client with this flow-control window. The returned task ends with the connection.
 async fn http2(server: &Served, window: u32) -> (Sender, tokio::task::JoinHandle<()>) {
     let socket = TcpStream::connect(server.address).await.unwrap();
-    let mut builder = hyper::client::conn::http2::Builder::new(hyper_util::rt::TokioExecutor::new());
+    let mut builder =
+        hyper::client::conn::http2::Builder::new(hyper_util::rt::TokioExecutor::new());
     builder.initial_stream_window_size(window);
     let (sender, connection) = builder.handshake(TokioIo::new(socket)).await.unwrap();
     (sender, tokio::spawn(async move { drop(connection.await) }))
 }
 
 async fn fetch(sender: &mut Sender, path: &str) -> Incoming {
-    let request = Request::get(format!("http://x{path}")).body(Body::empty()).unwrap();
+    let request = Request::get(format!("http://x{path}"))
+        .body(Body::empty())
+        .unwrap();
     let response = tokio::time::timeout(SOON, sender.send_request(request)).await;
     let response = response.unwrap().unwrap();
     assert_eq!(response.status(), 200);
@@ -224,21 +292,35 @@ async fn http2_client_that_stops_reading_is_disconnected() {
     ignore_stalls();
     // The client reads nothing of a small and of a large response, one byte, or all but slightly more than may wait
     // undetected.
-    for (path, window) in [("/known", 0), ("/large", 0), ("/large", 1), ("/large", LARGE as u32 - 5_000)] {
+    for (path, window) in [
+        ("/known", 0),
+        ("/large", 0),
+        ("/large", 1),
+        ("/large", LARGE as u32 - 5_000),
+    ] {
         let server = open_with(
             "127.0.0.1:0",
             10,
             false,
-            Timeouts { write: Duration::from_millis(400), ..NO_TIMEOUTS },
+            Timeouts {
+                write: Duration::from_millis(400),
+                ..NO_TIMEOUTS
+            },
         );
         let (mut sender, connection) = http2(&server, window).await;
         let began = Instant::now();
         // Authenticated, so that only the unread response closes the connection.
         let known = fetch(&mut sender, "/known").await;
         let unread = fetch(&mut sender, path).await;
-        tokio::time::timeout(SOON, connection).await.expect("the connection is closed").unwrap();
+        tokio::time::timeout(SOON, connection)
+            .await
+            .expect("the connection is closed")
+            .unwrap();
         let took = began.elapsed();
-        assert!(took >= Duration::from_millis(390), "{path} {window}: {took:?}");
+        assert!(
+            took >= Duration::from_millis(390),
+            "{path} {window}: {took:?}"
+        );
         let deadline = Instant::now() + SOON;
         while !server.shows("connections{listener=\"public\"} 0") {
             assert!(Instant::now() < deadline, "the connection is still counted");
@@ -253,14 +335,20 @@ async fn http2_client_that_stops_reading_is_disconnected() {
 async fn http2_settings_contain_the_maximum_frame_size() {
     let server = open("127.0.0.1:0", 10, false);
     let mut stream = TcpStream::connect(server.address).await.unwrap();
-    stream.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").await.unwrap();
+    stream
+        .write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0")
+        .await
+        .unwrap();
     let mut head = [0; 9];
     stream.read_exact(&mut head).await.unwrap();
     assert_eq!(head[3], 4, "settings: {head:?}");
     let mut settings = vec![0; u32::from_be_bytes([0, head[0], head[1], head[2]]) as usize];
     stream.read_exact(&mut settings).await.unwrap();
     let longest = [0, 5, 0, 1, 0, 0]; // SETTINGS_MAX_FRAME_SIZE: 64 KiB
-    assert!(settings.chunks(6).any(|setting| setting == longest), "{settings:?}");
+    assert!(
+        settings.chunks(6).any(|setting| setting == longest),
+        "{settings:?}"
+    );
 }
 
 /// Simulates a client whose calls have the same deadline. Found with 1,536 callers that gave up at once.
@@ -272,7 +360,11 @@ async fn many_cancelled_calls_do_not_close_their_connection() {
         let length = u32::try_from(payload.len()).unwrap().to_be_bytes();
         [&length[1..], &[kind, flags], &id.to_be_bytes(), payload].concat()
     };
-    let mut frames = [&b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"[..], &frame(4, 0, 0, &[])].concat();
+    let mut frames = [
+        &b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"[..],
+        &frame(4, 0, 0, &[]),
+    ]
+    .concat();
     for id in (1..2 * Remote::Client.http2().max_streams).step_by(2) {
         // GET http://x/, then CANCEL.
         frames.extend(frame(1, 5, id, &[0x82, 0x86, 0x84, 0x41, 1, b'x']));
@@ -296,20 +388,33 @@ async fn many_cancelled_calls_do_not_close_their_connection() {
 async fn slow_http2_client_gets_the_complete_response() {
     use hyper::body::Body as _;
     ignore_stalls();
-    let server =
-        open_with("127.0.0.1:0", 10, false, Timeouts { write: Duration::from_secs(2), ..NO_TIMEOUTS });
+    let server = open_with(
+        "127.0.0.1:0",
+        10,
+        false,
+        Timeouts {
+            write: Duration::from_secs(2),
+            ..NO_TIMEOUTS
+        },
+    );
     let (mut sender, _connection) = http2(&server, 16 << 10).await;
     drop(fetch(&mut sender, "/known").await);
     let (mut body, mut taken, began) = (fetch(&mut sender, "/large").await, 0, Instant::now());
     assert_eq!(body.size_hint().exact(), Some(LARGE as u64));
-    while let Some(frame) =
-        std::future::poll_fn(|cx| std::pin::Pin::new(&mut body).poll_frame(cx)).await.transpose().unwrap()
+    while let Some(frame) = std::future::poll_fn(|cx| std::pin::Pin::new(&mut body).poll_frame(cx))
+        .await
+        .transpose()
+        .unwrap()
     {
         taken += frame.into_data().unwrap().len();
         tokio::time::sleep(Duration::from_millis(500)).await;
     }
     assert_eq!(taken, LARGE);
-    assert!(began.elapsed() > Duration::from_secs(3), "{:?}", began.elapsed());
+    assert!(
+        began.elapsed() > Duration::from_secs(3),
+        "{:?}",
+        began.elapsed()
+    );
 }
 
 #[tokio::test]
@@ -320,9 +425,14 @@ async fn unauthenticated_http2_client_is_disconnected() {
     let (mut known, mut stays) = http2(&server, 65_535).await;
     drop(fetch(&mut unauthenticated, "/").await);
     drop(fetch(&mut known, "/known").await);
-    tokio::time::timeout(SOON, gone).await.expect("the connection is closed").unwrap();
+    tokio::time::timeout(SOON, gone)
+        .await
+        .expect("the connection is closed")
+        .unwrap();
     assert!(
-        tokio::time::timeout(Duration::from_millis(900), &mut stays).await.is_err(),
+        tokio::time::timeout(Duration::from_millis(900), &mut stays)
+            .await
+            .is_err(),
         "the authenticated connection stays open"
     );
     drop(fetch(&mut known, "/").await);
@@ -333,7 +443,8 @@ async fn unauthenticated_http2_client_is_disconnected() {
 async fn response_is_complete_before_the_connection_closes() {
     let server = open("127.0.0.1:0", 10, false);
     for header in ["", "upgrade: h2c\r\n"] {
-        let request = format!("GET /large HTTP/1.1\r\nhost: x\r\nconnection: close\r\n{header}\r\n");
+        let request =
+            format!("GET /large HTTP/1.1\r\nhost: x\r\nconnection: close\r\n{header}\r\n");
         let (answer, _) = server.exchange(request.as_bytes()).await;
         assert!(
             answer.starts_with("HTTP/1.1 200") && answer.len() > LARGE,
@@ -352,6 +463,9 @@ async fn shutdown_finishes_open_calls_and_accepts_no_new_ones() {
         server.stop.send_replace(true);
     });
     assert!(ended.0.ends_with("slow"), "{}", ended.0);
-    tokio::time::timeout(SOON, server.task).await.unwrap().unwrap();
+    tokio::time::timeout(SOON, server.task)
+        .await
+        .unwrap()
+        .unwrap();
     assert!(TcpStream::connect(server.address).await.is_err());
 }

@@ -2,15 +2,26 @@
 
 use super::*;
 
-const PLAIN: OutputStyle = OutputStyle { width: 80, colours: false };
+const PLAIN: OutputStyle = OutputStyle {
+    width: 80,
+    colours: false,
+};
 
 fn tier(tier: &str, blocks: u64, prefix_blocks: u64) -> v1::TierMatch {
-    v1::TierMatch { tier: tier.into(), blocks, prefix_blocks, prefix_tokens: prefix_blocks * 16 }
+    v1::TierMatch {
+        tier: tier.into(),
+        blocks,
+        prefix_blocks,
+        prefix_tokens: prefix_blocks * 16,
+    }
 }
 
 /// Returns a worker's match with a prompt of 100 tokens, which has 6 full blocks of 16.
 fn worker(id: &str, blocks: u64, tiers: Vec<v1::TierMatch>, detail: &str) -> v1::WorkerExplanation {
-    let live = v1::Trust { state: TrustState::Live.into(), ..v1::Trust::default() };
+    let live = v1::Trust {
+        state: TrustState::Live.into(),
+        ..v1::Trust::default()
+    };
     v1::WorkerExplanation {
         matched: Some(v1::WorkerMatch {
             worker_id: id.into(),
@@ -29,7 +40,13 @@ fn worker(id: &str, blocks: u64, tiers: Vec<v1::TierMatch>, detail: &str) -> v1:
 }
 
 fn answer(workers: Vec<v1::WorkerExplanation>) -> v1::ExplainResponse {
-    v1::ExplainResponse { pool: None, workers, prompt_tokens: 100, timing: None, no_match: None }
+    v1::ExplainResponse {
+        pool: None,
+        workers,
+        prompt_tokens: 100,
+        timing: None,
+        no_match: None,
+    }
 }
 
 #[test]
@@ -48,7 +65,11 @@ fn workers_branch_off_where_their_match_ends() {
     });
     let none = |id| worker(id, 0, Vec::new(), "never stored");
     // Not sorted by match length, unlike a node's response.
-    let picture = draw(&answer(vec![none("d"), behind, deep, none("c")]), &PLAIN, 1_090_000);
+    let picture = draw(
+        &answer(vec![none("d"), behind, deep, none("c")]),
+        &PLAIN,
+        1_090_000,
+    );
     let expected = "\
 prompt of 100 tokens
 left: tokens, D device, H host, . not cached
@@ -81,24 +102,48 @@ left: tokens, D device, H host, . not cached
 fn no_line_is_wider_than_the_terminal() {
     let long = "w".repeat(300);
     let many = (0..200).map(|n| worker(&format!("worker-{n}"), 0, Vec::new(), "never stored"));
-    let workers =
-        many.chain([worker(&long, 3, vec![tier("device", 3, 3)], &"word ".repeat(100))]).collect::<Vec<_>>();
+    let workers = many
+        .chain([worker(
+            &long,
+            3,
+            vec![tier("device", 3, 3)],
+            &"word ".repeat(100),
+        )])
+        .collect::<Vec<_>>();
     for width in [40, 80, 160] {
         let picture = draw(&answer(workers.clone()), &OutputStyle { width, ..PLAIN }, 0);
         let widest = picture.lines().map(UnicodeWidthStr::width).max().unwrap();
         assert!(widest <= width, "{width}: {widest}\n{picture}");
-        assert!(picture.contains("200 workers and ranks in all"), "{picture}");
+        assert!(
+            picture.contains("200 workers and ranks in all"),
+            "{picture}"
+        );
     }
 }
 
 #[test]
 fn only_own_colour_codes_reach_the_terminal() {
-    let mut evil = worker("a\u{1b}[2Jb\nc", 1, vec![tier("dev\u{7}ice", 1, 1)], "detail\u{1b}]0;title\u{7}");
+    let mut evil = worker(
+        "a\u{1b}[2Jb\nc",
+        1,
+        vec![tier("dev\u{7}ice", 1, 1)],
+        "detail\u{1b}]0;title\u{7}",
+    );
     evil.matched.as_mut().unwrap().address = Some("\u{9b}2J".into());
     let plain = draw(&answer(vec![evil.clone()]), &PLAIN, 0);
-    assert!(!plain.contains(|c: char| c.is_control() && c != '\n'), "{plain:?}");
+    assert!(
+        !plain.contains(|c: char| c.is_control() && c != '\n'),
+        "{plain:?}"
+    );
     assert!(plain.contains("a\\u{1b}[2Jb\\u{a}c rank 0"), "{plain}");
-    let coloured = draw(&answer(vec![evil]), &OutputStyle { colours: true, ..PLAIN }, 0);
+    let coloured = draw(
+        &answer(vec![evil]),
+        &OutputStyle {
+            colours: true,
+            ..PLAIN
+        },
+        0,
+    );
     let mut stripped = coloured.clone();
     for code in ["0", "1", "2", "31", "32", "33"] {
         stripped = stripped.replace(&format!("\u{1b}[{code}m"), "");

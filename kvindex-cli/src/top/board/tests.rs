@@ -13,11 +13,19 @@ fn stream(generation: u64, applied_seq: Option<u64>) -> v1::WorkerStream {
         lag_ms: 3,
         ..v1::Trust::default()
     };
-    v1::WorkerStream { trust: Some(trust), blocks: 100, ..v1::WorkerStream::default() }
+    v1::WorkerStream {
+        trust: Some(trust),
+        blocks: 100,
+        ..v1::WorkerStream::default()
+    }
 }
 
 fn shard(applied: Option<u64>) -> v1::ShardState {
-    let member = |node_id| v1::ShardMember { node_id, voter: node_id < 3, matched: None };
+    let member = |node_id| v1::ShardMember {
+        node_id,
+        voter: node_id < 3,
+        matched: None,
+    };
     let members = vec![member(1), member(2), member(3)];
     v1::ShardState {
         role: v1::ShardRole::Leader.into(),
@@ -40,8 +48,7 @@ fn sample(at: Instant, streams: &[(&str, u64, Option<u64>)], applied: Option<u64
         shards: vec![shard(applied)],
         ..v1::ClusterStatusResponse::default()
     };
-    let page =
-        "kvindex_api_call_seconds_bucket{le=\"+Inf\",method=\"match\"} 0\nprocess_cpu_seconds_total 1.0\n";
+    let page = "kvindex_api_call_seconds_bucket{le=\"+Inf\",method=\"match\"} 0\nprocess_cpu_seconds_total 1.0\n";
     let workers = streams.iter().map(worker).collect();
     Sample {
         schedule: Vec::new(),
@@ -56,8 +63,17 @@ fn sample(at: Instant, streams: &[(&str, u64, Option<u64>)], applied: Option<u64
 #[test]
 fn rates_cover_the_time_between_two_samples() {
     let start = Instant::now();
-    let before = sample(start, &[("a", 1, None), ("b", 1, Some(9)), ("c", 1, Some(9))], Some(100));
-    let streams = [("a", 1, Some(3)), ("b", 2, Some(11)), ("c", 1, Some(9)), ("d", 1, Some(5))];
+    let before = sample(
+        start,
+        &[("a", 1, None), ("b", 1, Some(9)), ("c", 1, Some(9))],
+        Some(100),
+    );
+    let streams = [
+        ("a", 1, Some(3)),
+        ("b", 2, Some(11)),
+        ("c", 1, Some(9)),
+        ("d", 1, Some(5)),
+    ];
     let mut now = sample(start + Duration::from_secs(2), &streams, Some(150));
     now.page = Ok(MetricsPage::parse(
         "kvindex_api_call_seconds_bucket{le=\"+Inf\",method=\"match\"} 40\nprocess_cpu_seconds_total 1.5\n",
@@ -69,7 +85,10 @@ fn rates_cover_the_time_between_two_samples() {
     assert_eq!(board.shards[0].entries_per_s, Some(25.0));
     assert_eq!((board.shards[0].voters, board.shards[0].members), (2, 3));
     let node = &board.node;
-    assert_eq!((node.workers, node.live, node.blocks, node.leads), (4, 4, 400, 1));
+    assert_eq!(
+        (node.workers, node.live, node.blocks, node.leads),
+        (4, 4, 400, 1)
+    );
     assert_eq!(
         (node.batches_per_s, node.queries_per_s, node.cpu_percent),
         (Some(2.0), Some(20.0), Some(25.0))
@@ -79,21 +98,47 @@ fn rates_cover_the_time_between_two_samples() {
 
 #[test]
 fn first_sample_has_no_rates() {
-    let board = Dashboard::new("http://n", &sample(Instant::now(), &[("a", 1, Some(3))], Some(1)), None);
-    assert_eq!((board.workers[0].batches_per_s, board.node.batches_per_s), (None, None));
-    assert_eq!((board.shards[0].entries_per_s, board.node.queries_per_s), (None, None));
+    let board = Dashboard::new(
+        "http://n",
+        &sample(Instant::now(), &[("a", 1, Some(3))], Some(1)),
+        None,
+    );
+    assert_eq!(
+        (board.workers[0].batches_per_s, board.node.batches_per_s),
+        (None, None)
+    );
+    assert_eq!(
+        (board.shards[0].entries_per_s, board.node.queries_per_s),
+        (None, None)
+    );
 }
 
 #[test]
 fn missing_data_is_noted_and_the_rest_is_shown() {
     let mut now = sample(Instant::now(), &[("a", 1, Some(3))], Some(1));
     (now.cluster, now.page) = (Err("no right".into()), Err("no metrics".into()));
-    now.workers.push(v1::Worker { worker_id: "silent".into(), ..v1::Worker::default() });
+    now.workers.push(v1::Worker {
+        worker_id: "silent".into(),
+        ..v1::Worker::default()
+    });
     let board = Dashboard::new("http://n", &now, Some(&now.clone()));
     assert_eq!(board.notes, ["no right", "no metrics"]);
-    assert_eq!((board.shards.len(), board.node.cluster_id.clone(), board.node.bytes), (0, None, None));
-    assert_eq!((board.node.workers, board.node.streams, board.workers.len()), (2, 1, 2));
-    assert_eq!((board.workers[1].dp_rank, board.workers[1].trust), (None, "-"));
+    assert_eq!(
+        (
+            board.shards.len(),
+            board.node.cluster_id.clone(),
+            board.node.bytes
+        ),
+        (0, None, None)
+    );
+    assert_eq!(
+        (board.node.workers, board.node.streams, board.workers.len()),
+        (2, 1, 2)
+    );
+    assert_eq!(
+        (board.workers[1].dp_rank, board.workers[1].trust),
+        (None, "-")
+    );
 }
 
 #[test]
@@ -109,9 +154,15 @@ fn hot_prefixes_and_query_rate_come_from_the_node() {
         held_by: 2,
         ..v1::HotPrefix::default()
     };
-    now.hot = Some(v1::HotPrefixesResponse { prefixes: vec![prefix], queries_per_s: 30.0 });
+    now.hot = Some(v1::HotPrefixesResponse {
+        prefixes: vec![prefix],
+        queries_per_s: 30.0,
+    });
     let board = Dashboard::new("http://n", &now, None);
     assert_eq!(board.node.queries_per_s, Some(30.0));
     let hot = &board.hot[0];
-    assert_eq!((hot.sequence_hash.as_str(), hot.blocks, hot.held_by), ("00000000000000ab", 3, 2));
+    assert_eq!(
+        (hot.sequence_hash.as_str(), hot.blocks, hot.held_by),
+        ("00000000000000ab", 3, 2)
+    );
 }

@@ -27,7 +27,12 @@ const DIM: Style = Style::new().add_modifier(Modifier::DIM);
 const BAD: Style = Style::new().fg(Color::Red);
 
 /// Draws the whole screen. `error` is the error to show while the node does not respond.
-pub(super) fn screen(frame: &mut Frame<'_>, board: &Dashboard, view: &mut View, error: Option<&str>) {
+pub(super) fn screen(
+    frame: &mut Frame<'_>,
+    board: &Dashboard,
+    view: &mut View,
+    error: Option<&str>,
+) {
     let error = error.or(board.warning.as_deref());
     let rows = view.rows(board).len();
     let notes = u16::try_from(board.notes.len() + usize::from(error.is_some())).unwrap_or(u16::MAX);
@@ -35,7 +40,9 @@ pub(super) fn screen(frame: &mut Frame<'_>, board: &Dashboard, view: &mut View, 
     let most = (frame.area().height / sections).max(3);
     // Two more lines for the title and the headings.
     let height = |shown: bool, rows: usize| match rows {
-        1.. if shown => u16::try_from(rows.min(SECTION_ROWS) + 2).map_or(most, |rows| rows.min(most)),
+        1.. if shown => {
+            u16::try_from(rows.min(SECTION_ROWS) + 2).map_or(most, |rows| rows.min(most))
+        }
         _ => 0,
     };
     let shards = height(view.shows_shards, board.shards.len());
@@ -54,9 +61,13 @@ pub(super) fn screen(frame: &mut Frame<'_>, board: &Dashboard, view: &mut View, 
     frame.render_widget(Paragraph::new(node_lines(&board.node)), header);
     frame.render_widget(Paragraph::new(note_lines(board, error)), notes_area);
     if view.shows_workers {
-        let [table, details] = Layout::vertical([Constraint::Fill(1), Constraint::Length(1)]).areas(middle);
+        let [table, details] =
+            Layout::vertical([Constraint::Fill(1), Constraint::Length(1)]).areas(middle);
         workers(frame, table, board, view);
-        let chosen = view.cursor.selected().map(|at| at.min(rows.saturating_sub(1)));
+        let chosen = view
+            .cursor
+            .selected()
+            .map(|at| at.min(rows.saturating_sub(1)));
         if let Some(row) = chosen.and_then(|at| view.rows(board).get(at).copied()) {
             frame.render_widget(Paragraph::new(Line::styled(details_of(row), DIM)), details);
         }
@@ -85,8 +96,17 @@ pub(super) fn as_text(board: &Dashboard, view: &View, width: usize) -> anyhow::R
         + board.notes.len()
         + view.rows(board).len()
         + 3
-        + (board.shards.len().max(board.hot.len()).max(board.schedule.len()) + 4) * 5;
-    let (width, height) = (u16::try_from(width)?.max(MIN_TEXT_WIDTH), u16::try_from(lines.min(20_000))?);
+        + (board
+            .shards
+            .len()
+            .max(board.hot.len())
+            .max(board.schedule.len())
+            + 4)
+            * 5;
+    let (width, height) = (
+        u16::try_from(width)?.max(MIN_TEXT_WIDTH),
+        u16::try_from(lines.min(20_000))?,
+    );
     let mut terminal = Terminal::new(TestBackend::new(width, height))?;
     terminal.draw(|frame| screen(frame, board, &mut view, None))?;
     let buffer = terminal.backend().buffer();
@@ -119,7 +139,9 @@ fn node_lines(node: &NodeLine) -> Text<'static> {
         (Some(size), None) => bytes(size),
         _ => "-".into(),
     };
-    let cpu = node.cpu_percent.map_or_else(|| "-".into(), |percent| format!("{percent:.1} %"));
+    let cpu = node
+        .cpu_percent
+        .map_or_else(|| "-".into(), |percent| format!("{percent:.1} %"));
     Text::from(vec![
         Line::from(vec![
             Span::styled(format!("kvindex {}", printable::name(version)), BOLD),
@@ -143,9 +165,16 @@ fn node_lines(node: &NodeLine) -> Text<'static> {
 }
 
 fn note_lines(board: &Dashboard, error: Option<&str>) -> Text<'static> {
-    let error =
-        error.map(|why| Line::styled(printable::name(why).into_owned(), BAD.add_modifier(Modifier::BOLD)));
-    let notes = board.notes.iter().map(|note| Line::styled(printable::name(note).into_owned(), DIM));
+    let error = error.map(|why| {
+        Line::styled(
+            printable::name(why).into_owned(),
+            BAD.add_modifier(Modifier::BOLD),
+        )
+    });
+    let notes = board
+        .notes
+        .iter()
+        .map(|note| Line::styled(printable::name(note).into_owned(), DIM));
     Text::from(error.into_iter().chain(notes).collect::<Vec<_>>())
 }
 
@@ -154,18 +183,36 @@ fn right(text: impl Into<String>) -> Cell<'static> {
 }
 
 fn heading(names: &[&'static str], left: &[&str]) -> Row<'static> {
-    let cell = |name: &&'static str| if left.contains(name) { Cell::from(*name) } else { right(*name) };
+    let cell = |name: &&'static str| {
+        if left.contains(name) {
+            Cell::from(*name)
+        } else {
+            right(*name)
+        }
+    };
     Row::new(names.iter().map(cell).collect::<Vec<_>>()).style(BOLD)
 }
 
 fn section(title: String) -> Block<'static> {
-    Block::new().borders(Borders::TOP).border_style(DIM).title(Line::styled(title, BOLD))
+    Block::new()
+        .borders(Borders::TOP)
+        .border_style(DIM)
+        .title(Line::styled(title, BOLD))
 }
 
 fn workers(frame: &mut Frame<'_>, area: Rect, board: &Dashboard, view: &mut View) {
     let wide = area.width >= WIDE;
     let rows = view.rows(board);
-    let mut names = vec!["worker", "rank", "model", "trust", "lag ms", "gen", "blocks", "batches/s"];
+    let mut names = vec![
+        "worker",
+        "rank",
+        "model",
+        "trust",
+        "lag ms",
+        "gen",
+        "blocks",
+        "batches/s",
+    ];
     let mut widths = vec![
         Constraint::Fill(2),
         Constraint::Length(4),
@@ -188,11 +235,18 @@ fn workers(frame: &mut Frame<'_>, area: Rect, board: &Dashboard, view: &mut View
         view.sort.name()
     );
     if !view.filter.is_empty() || view.typing {
-        title += &format!("filter /{}{} ", printable::name(&view.filter), if view.typing { "_" } else { "" });
+        title += &format!(
+            "filter /{}{} ",
+            printable::name(&view.filter),
+            if view.typing { "_" } else { "" }
+        );
     }
     let columns = Layout::horizontal(&widths).spacing(1).split(area);
     let name_widths = [0, 2].map(|column| usize::from(columns[column].width));
-    let cells = rows.iter().map(|row| worker_row(row, name_widths, wide)).collect::<Vec<_>>();
+    let cells = rows
+        .iter()
+        .map(|row| worker_row(row, name_widths, wide))
+        .collect::<Vec<_>>();
     let table = Table::new(cells, widths)
         .header(heading(&names, &["worker", "model", "trust", "why"]))
         .block(section(title))
@@ -201,9 +255,22 @@ fn workers(frame: &mut Frame<'_>, area: Rect, board: &Dashboard, view: &mut View
 }
 
 fn schedule_table(frame: &mut Frame<'_>, area: Rect, rows: &[ScheduleRow]) {
-    let names = ["worker", "rank", "in flight", "held", "backlog", "first token", "last request"];
-    let widths = [Constraint::Fill(1)].into_iter().chain([4, 9, 5, 9, 11, 17].map(Constraint::Length));
-    let row = |ScheduleRow { engine, last_reason }: &ScheduleRow| {
+    let names = [
+        "worker",
+        "rank",
+        "in flight",
+        "held",
+        "backlog",
+        "first token",
+        "last request",
+    ];
+    let widths = [Constraint::Fill(1)]
+        .into_iter()
+        .chain([4, 9, 5, 9, 11, 17].map(Constraint::Length));
+    let row = |ScheduleRow {
+                   engine,
+                   last_reason,
+               }: &ScheduleRow| {
         Row::new([
             Cell::from(printable::name(&engine.worker_id).into_owned()),
             right(engine.dp_rank.to_string()),
@@ -216,7 +283,12 @@ fn schedule_table(frame: &mut Frame<'_>, area: Rect, rows: &[ScheduleRow]) {
     };
     let table = Table::new(rows.iter().take(SECTION_ROWS).map(row), widths)
         .header(heading(&names, &["worker", "last request"]));
-    frame.render_widget(table.block(section(" scheduler: longest backlog first, in tokens ".into())), area);
+    frame.render_widget(
+        table.block(section(
+            " scheduler: longest backlog first, in tokens ".into(),
+        )),
+        area,
+    );
 }
 
 fn worker_row(row: &WorkerRow, [id_width, model_width]: [usize; 2], wide: bool) -> Row<'static> {
@@ -228,7 +300,10 @@ fn worker_row(row: &WorkerRow, [id_width, model_width]: [usize; 2], wide: bool) 
     };
     let mut cells = vec![
         Cell::from(printable::shortened(&row.worker_id, id_width)),
-        right(row.dp_rank.map_or_else(|| "-".into(), |rank| rank.to_string())),
+        right(
+            row.dp_rank
+                .map_or_else(|| "-".into(), |rank| rank.to_string()),
+        ),
         Cell::from(printable::shortened(&row.model, model_width)),
         Cell::from(Span::styled(row.trust, style)),
         right(count(row.lag_ms)),
@@ -244,8 +319,14 @@ fn worker_row(row: &WorkerRow, [id_width, model_width]: [usize; 2], wide: bool) 
 
 /// Returns the values of a row that have no column.
 fn details_of(row: &WorkerRow) -> String {
-    let batch = row.applied_seq.map_or_else(|| "none".into(), |seq| seq.to_string());
-    let why = if row.reason.is_empty() { String::new() } else { format!("; {}", row.reason) };
+    let batch = row
+        .applied_seq
+        .map_or_else(|| "none".into(), |seq| seq.to_string());
+    let why = if row.reason.is_empty() {
+        String::new()
+    } else {
+        format!("; {}", row.reason)
+    };
     let text = format!(
         "{}: {}, tenant {}, events from {}, last batch {batch}{why}",
         row.worker_id, row.engine, row.tenant, row.events_from
@@ -254,8 +335,17 @@ fn details_of(row: &WorkerRow) -> String {
 }
 
 fn shard_table(frame: &mut Frame<'_>, area: Rect, shards: &[ShardRow]) {
-    let names =
-        ["shard", "role here", "leader", "term", "applied", "behind", "age ms", "voters", "entries/s"];
+    let names = [
+        "shard",
+        "role here",
+        "leader",
+        "term",
+        "applied",
+        "behind",
+        "age ms",
+        "voters",
+        "entries/s",
+    ];
     let widths = [
         Constraint::Length(5),
         Constraint::Fill(1),
@@ -270,7 +360,9 @@ fn shard_table(frame: &mut Frame<'_>, area: Rect, shards: &[ShardRow]) {
     let rows = shards.iter().map(shard_row).collect::<Vec<_>>();
     let led = shards.iter().filter(|shard| shard.leader != 0).count();
     let title = format!(" shards: {}, {led} with a leader ", shards.len());
-    let table = Table::new(rows, widths).header(heading(&names, &["role here"])).block(section(title));
+    let table = Table::new(rows, widths)
+        .header(heading(&names, &["role here"]))
+        .block(section(title));
     frame.render_widget(table, area);
 }
 
@@ -286,12 +378,19 @@ fn shard_row(shard: &ShardRow) -> Row<'static> {
         _ => Style::new(),
     };
     let learners = shard.members.saturating_sub(shard.voters);
-    let voters =
-        if learners == 0 { shard.voters.to_string() } else { format!("{}+{learners}", shard.voters) };
+    let voters = if learners == 0 {
+        shard.voters.to_string()
+    } else {
+        format!("{}+{learners}", shard.voters)
+    };
     Row::new(vec![
         right(shard.shard.to_string()),
         Cell::from(Span::styled(printable::name(&role).into_owned(), style)),
-        right(if shard.leader == 0 { "-".into() } else { shard.leader.to_string() }),
+        right(if shard.leader == 0 {
+            "-".into()
+        } else {
+            shard.leader.to_string()
+        }),
         right(count(shard.term)),
         right(or_dash(shard.applied)),
         right(count(shard.entries_behind)),
@@ -302,7 +401,16 @@ fn shard_row(shard: &ShardRow) -> Row<'static> {
 }
 
 fn hot_table(frame: &mut Frame<'_>, area: Rect, hot: &[HotRow]) {
-    let names = ["per s", "share", "tokens", "blocks", "held by", "model", "tenant", "ends with"];
+    let names = [
+        "per s",
+        "share",
+        "tokens",
+        "blocks",
+        "held by",
+        "model",
+        "tenant",
+        "ends with",
+    ];
     let widths = [
         Constraint::Length(8),
         Constraint::Length(6),
@@ -341,7 +449,10 @@ fn footer_line(view: &View) -> Line<'static> {
     if view.typing {
         return Line::from("type a filter; Enter keeps it, Esc clears it");
     }
-    let keys = Span::styled("q quit  s sort  / filter  p pause  1 2 3 sections  ? help", DIM);
+    let keys = Span::styled(
+        "q quit  s sort  / filter  p pause  1 2 3 sections  ? help",
+        DIM,
+    );
     if view.paused {
         return Line::from(vec![Span::styled("PAUSED  ", BOLD.fg(Color::Yellow)), keys]);
     }
@@ -349,11 +460,18 @@ fn footer_line(view: &View) -> Line<'static> {
 }
 
 fn help(frame: &mut Frame<'_>) {
-    let lines = keys::HELP.iter().map(|(key, does)| Line::from(format!(" {key:<15} {does}")));
+    let lines = keys::HELP
+        .iter()
+        .map(|(key, does)| Line::from(format!(" {key:<15} {does}")));
     let height = u16::try_from(keys::HELP.len() + 2).unwrap_or(u16::MAX);
     let area = frame.area();
     let (width, height) = (area.width.min(78), area.height.min(height));
-    let popup = Rect::new((area.width - width) / 2, (area.height - height) / 2, width, height);
+    let popup = Rect::new(
+        (area.width - width) / 2,
+        (area.height - height) / 2,
+        width,
+        height,
+    );
     frame.render_widget(Clear, popup);
     let text = Paragraph::new(lines.collect::<Vec<_>>()).block(Block::bordered().title(" keys "));
     frame.render_widget(text, popup);

@@ -12,14 +12,24 @@ fn board(workers: usize) -> Dashboard {
         engine: "vllm".into(),
         events_from: "tcp://10.0.0.1:5557".into(),
         trust: if n == 1 { "suspect" } else { "live" },
-        reason: if n == 1 { "the engine is disconnected".into() } else { String::new() },
+        reason: if n == 1 {
+            "the engine is disconnected".into()
+        } else {
+            String::new()
+        },
         lag_ms: 0,
         generation: 1,
         applied_seq: Some(41),
         blocks: 1000 + n as u64,
         batches_per_s: Some(2.5),
     };
-    let shard = ShardRow { role: "leader".into(), leader: 1, voters: 3, members: 4, ..ShardRow::default() };
+    let shard = ShardRow {
+        role: "leader".into(),
+        leader: 1,
+        voters: 3,
+        members: 4,
+        ..ShardRow::default()
+    };
     let node = NodeLine {
         server: "http://127.0.0.1:9590".into(),
         version: Some("0.1.0".into()),
@@ -46,12 +56,26 @@ fn board(workers: usize) -> Dashboard {
 }
 
 /// Returns the lines that a terminal of this size shows.
-fn shown(board: &Dashboard, view: &mut View, gone: Option<&str>, width: u16, height: u16) -> Vec<String> {
+fn shown(
+    board: &Dashboard,
+    view: &mut View,
+    gone: Option<&str>,
+    width: u16,
+    height: u16,
+) -> Vec<String> {
     let mut terminal = Terminal::new(TestBackend::new(width, height)).unwrap();
-    terminal.draw(|frame| screen(frame, board, view, gone)).unwrap();
+    terminal
+        .draw(|frame| screen(frame, board, view, gone))
+        .unwrap();
     let buffer = terminal.backend().buffer();
-    let line = |row| (0..width).map(|column| buffer[(column, row)].symbol()).collect::<String>();
-    (0..height).map(|row| line(row).trim_end().to_owned()).collect()
+    let line = |row| {
+        (0..width)
+            .map(|column| buffer[(column, row)].symbol())
+            .collect::<String>()
+    };
+    (0..height)
+        .map(|row| line(row).trim_end().to_owned())
+        .collect()
 }
 
 #[test]
@@ -71,10 +95,15 @@ shard role here              leader   term   applied   behind   age ms voters en
     0 leader                      1      0         -        0        - 3+1            -";
     // The library chooses the widths of the columns.
     let squeezed = |text: &str| {
-        text.lines().map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")).collect::<Vec<_>>()
+        text.lines()
+            .map(|line| line.split_whitespace().collect::<Vec<_>>().join(" "))
+            .collect::<Vec<_>>()
     };
     assert_eq!(squeezed(&text), squeezed(expected), "{text}");
-    assert!(text.lines().all(|line| line.chars().count() <= 80), "{text}");
+    assert!(
+        text.lines().all(|line| line.chars().count() <= 80),
+        "{text}"
+    );
 }
 
 #[test]
@@ -94,8 +123,17 @@ fn hot_prefixes_have_their_own_section() {
     board.hot = vec![hot];
     let mut view = View::new(Column::Worker, String::new());
     let text = as_text(&board, &view, 80).unwrap();
-    let row = text.lines().last().unwrap().split_whitespace().collect::<Vec<_>>().join(" ");
-    assert_eq!(row, "7.5 25 % 48 3 2 llama + sql acme 00000000000000ab", "{text}");
+    let row = text
+        .lines()
+        .last()
+        .unwrap()
+        .split_whitespace()
+        .collect::<Vec<_>>()
+        .join(" ");
+    assert_eq!(
+        row, "7.5 25 % 48 3 2 llama + sql acme 00000000000000ab",
+        "{text}"
+    );
     view.shows_hot = false;
     assert!(!as_text(&board, &view, 80).unwrap().contains("hot prefixes"));
 }
@@ -104,21 +142,52 @@ fn hot_prefixes_have_their_own_section() {
 fn text_shows_all_workers_and_the_screen_those_that_fit() {
     let (board, mut view) = (board(200), View::new(Column::Worker, String::new()));
     let text = as_text(&board, &view, 80).unwrap();
-    assert_eq!(text.lines().filter(|line| line.starts_with("worker-")).count(), 200);
+    assert_eq!(
+        text.lines()
+            .filter(|line| line.starts_with("worker-"))
+            .count(),
+        200
+    );
     let lines = shown(&board, &mut view, None, 80, 24);
-    assert!(lines.iter().filter(|line| line.starts_with("worker-")).count() < 20);
+    assert!(
+        lines
+            .iter()
+            .filter(|line| line.starts_with("worker-"))
+            .count()
+            < 20
+    );
     view.cursor.select_last();
     let lines = shown(&board, &mut view, None, 80, 24);
-    assert!(lines.iter().any(|line| line.starts_with("worker-99 ")), "{lines:#?}");
-    assert!(lines.iter().any(|line| line.contains("worker-99: vllm, tenant default, events from tcp")));
+    assert!(
+        lines.iter().any(|line| line.starts_with("worker-99 ")),
+        "{lines:#?}"
+    );
+    assert!(
+        lines
+            .iter()
+            .any(|line| line.contains("worker-99: vllm, tenant default, events from tcp"))
+    );
 }
 
 #[test]
 fn screen_shows_filter_pause_help_and_selected_sections() {
     let (board, mut view) = (board(3), View::new(Column::Trust, "susp".into()));
-    let lines = shown(&board, &mut view, Some("the node does not answer, 3 s: refused"), 120, 24).join("\n");
-    assert!(lines.contains("1 of 3 streams, by trust") && lines.contains("/susp"), "{lines}");
-    assert!(lines.contains("does not answer, 3 s") && lines.contains("shards: 1"), "{lines}");
+    let lines = shown(
+        &board,
+        &mut view,
+        Some("the node does not answer, 3 s: refused"),
+        120,
+        24,
+    )
+    .join("\n");
+    assert!(
+        lines.contains("1 of 3 streams, by trust") && lines.contains("/susp"),
+        "{lines}"
+    );
+    assert!(
+        lines.contains("does not answer, 3 s") && lines.contains("shards: 1"),
+        "{lines}"
+    );
     assert!(
         lines.contains("the engine is disconnected"),
         "the reason has a column at a width of 120: {lines}"
@@ -131,7 +200,10 @@ fn screen_shows_filter_pause_help_and_selected_sections() {
     );
     view.help = true;
     let lines = shown(&board, &mut view, None, 80, 24).join("\n");
-    assert!(keys::HELP.iter().all(|(key, _)| lines.contains(key)), "{lines}");
+    assert!(
+        keys::HELP.iter().all(|(key, _)| lines.contains(key)),
+        "{lines}"
+    );
 }
 
 #[test]
@@ -144,8 +216,14 @@ fn control_characters_are_escaped_at_any_screen_size() {
     for (width, height) in [(1, 1), (3, 2), (10, 5), (40, 12), (300, 100)] {
         view.help = !view.help;
         let lines = shown(&board, &mut view, Some("gone\u{1b}"), width, height);
-        assert!(!lines.join("").contains(|c: char| c.is_control()), "{lines:?}");
+        assert!(
+            !lines.join("").contains(|c: char| c.is_control()),
+            "{lines:?}"
+        );
     }
     let text = as_text(&board, &view, 80).unwrap();
-    assert!(text.contains("a\\u{1b}[2J") && !text.contains('\u{7}'), "{text}");
+    assert!(
+        text.contains("a\\u{1b}[2J") && !text.contains('\u{7}'),
+        "{text}"
+    );
 }

@@ -36,11 +36,22 @@ pub(super) struct Origin {
 #[derive(Debug)]
 pub(super) enum Task {
     /// Removes a closed owner from its runs. `serial` is that of its stream, which may be gone.
-    Release { owner: ClosedOwner, tier: Tier, serial: u32, cause: RemovalCause },
+    Release {
+        owner: ClosedOwner,
+        tier: Tier,
+        serial: u32,
+        cause: RemovalCause,
+    },
     /// Places the blocks that waited for a block which `owner` now holds at a known position.
-    PlaceWaiting { owner: OwnerSlot, block: EngineBlockHash, at: Position },
+    PlaceWaiting {
+        owner: OwnerSlot,
+        block: EngineBlockHash,
+        at: Position,
+    },
     /// Removes this many copies of each block, last blocks first.
-    UndoCopies { copies: Vec<(Group, EngineBlockHash, u32)> },
+    UndoCopies {
+        copies: Vec<(Group, EngineBlockHash, u32)>,
+    },
 }
 
 /// An index during one step.
@@ -60,7 +71,13 @@ impl<'a> Applier<'a> {
         work_done: &'a mut usize,
         on_change: Option<OnChange<'a>>,
     ) -> Self {
-        Self { index, backlog, work_done, on_change, origin: Origin::default() }
+        Self {
+            index,
+            backlog,
+            work_done,
+            on_change,
+            origin: Origin::default(),
+        }
     }
 
     /// Returns true while the step may do more work.
@@ -100,8 +117,15 @@ impl<'a> Applier<'a> {
     }
 
     /// Reports that an owner now holds these blocks, which are below `parent`.
-    pub(super) fn notify_stored(&mut self, slot: OwnerSlot, range: RunRange, parent: Option<Position>) {
-        let Some(on_change) = &mut self.on_change else { return };
+    pub(super) fn notify_stored(
+        &mut self,
+        slot: OwnerSlot,
+        range: RunRange,
+        parent: Option<Position>,
+    ) {
+        let Some(on_change) = &mut self.on_change else {
+            return;
+        };
         let (stream, blocks) = (&self.index.workers[self.origin.cache], &self.index.blocks);
         let up_to = |at: Position| blocks.tree().blocks(RunRange::of(at.run, 0..at.offset + 1));
         let owner = stream.owner(slot);
@@ -123,6 +147,9 @@ impl<'a> Applier<'a> {
         local: &[LocalBlockHash],
     ) -> C {
         let mut before = parent.map(|at| self.index.blocks.tree().hash_at(at));
-        local.iter().map(|local| *before.insert(SequenceHash::chain(before, *local))).collect()
+        local
+            .iter()
+            .map(|local| *before.insert(SequenceHash::chain(before, *local)))
+            .collect()
     }
 }

@@ -17,15 +17,20 @@ pub(super) fn store(
     stored: &StoredChain,
     is_new: &[bool],
 ) {
-    let (max, blocks) = (applier.index.limits.max_orphans_per_owner, &mut applier.index.blocks);
+    let (max, blocks) = (
+        applier.index.limits.max_orphans_per_owner,
+        &mut applier.index.blocks,
+    );
     // `None` at the start of a prompt, `Some(None)` after unknown content.
-    let mut before = stored.parent.map(|parent| blocks.owner(owner).contents.get(parent).map(|it| it.local));
+    let mut before = stored
+        .parent
+        .map(|parent| blocks.owner(owner).contents.get(parent).map(|it| it.local));
     let mut held = Vec::new();
     for (i, block) in stored.engine_hashes.iter().copied().enumerate() {
         if let Some(namespace) = namespace {
             let (local, contents) = (stored.local_hashes[i], &blocks.owner(owner).contents);
-            let position =
-                (before != Some(None)).then(|| (namespace, content_position(before.flatten(), local)));
+            let position = (before != Some(None))
+                .then(|| (namespace, content_position(before.flatten(), local)));
             before = Some(Some(local));
             if contents.get(block).is_none() && contents.len() >= max {
                 applier.backlog.outcome.unjoinable += 1;
@@ -37,7 +42,8 @@ pub(super) fn store(
             held.extend(blocks.owner(owner).contents.positions(block));
         }
     }
-    held.into_iter().for_each(|position| blocks.store_content(owner, position));
+    held.into_iter()
+        .for_each(|position| blocks.store_content(owner, position));
     if let Some(namespace) = namespace {
         record_parents(blocks, namespace, owner, stored);
     }
@@ -48,10 +54,19 @@ pub(super) fn store(
 
 /// Records the predecessor of each stored block, for the order of eviction. The event does not show which position of
 /// its parent it continues; the newest one is used.
-fn record_parents(blocks: &mut Blocks, namespace: NamespaceId, owner: OwnerSlot, stored: &StoredChain) {
-    let parent = stored.parent.and_then(|parent| blocks.owner(owner).contents.get(parent));
+fn record_parents(
+    blocks: &mut Blocks,
+    namespace: NamespaceId,
+    owner: OwnerSlot,
+    stored: &StoredChain,
+) {
+    let parent = stored
+        .parent
+        .and_then(|parent| blocks.owner(owner).contents.get(parent));
     let mut before = parent.map(|parent| parent.local);
-    let mut previous = parent.and_then(|parent| parent.positions.last()).map(|(_, hash)| *hash);
+    let mut previous = parent
+        .and_then(|parent| parent.positions.last())
+        .map(|(_, hash)| *hash);
     for local in &stored.local_hashes {
         let hash = content_position(before, *local);
         if let Some((at, previous)) = blocks.tree().head(namespace, hash).zip(previous) {

@@ -21,25 +21,37 @@ pub(super) fn place(
     let parent_hash = parent.map(|at| applier.index.blocks.tree().hash_at(at));
     let chain: Vec<SequenceHash> = applier.chain_below(parent, &stored.local_hashes);
     let mut unplaced = Vec::new();
-    for (block, last_hash) in
-        stored.engine_hashes.iter().zip(last_hashes(applier, namespace, owner, stored, &chain))
+    for (block, last_hash) in stored
+        .engine_hashes
+        .iter()
+        .zip(last_hashes(applier, namespace, owner, stored, &chain))
     {
         let is_next = |index: &usize| unplaced.last().is_none_or(|(_, last)| last < index);
-        let last_hash = last_hash.filter(|index| is_next(index) && applier.position(owner, *block).is_none());
+        let last_hash =
+            last_hash.filter(|index| is_next(index) && applier.position(owner, *block).is_none());
         unplaced.extend(last_hash.map(|index| (*block, index)));
     }
-    let end = unplaced.last().map_or(0, |(_, last)| last + 1).min(chain.len());
+    let end = unplaced
+        .last()
+        .map_or(0, |(_, last)| last + 1)
+        .min(chain.len());
     let (mut unplaced, mut at) = (unplaced.into_iter().peekable(), 0);
     let (mut placed, mut touched) = (Vec::new(), Vec::new());
     while at < end {
-        let range = applier.index.blocks.extend_chain(namespace, parent, &chain[at..end]).range;
+        let range = applier
+            .index
+            .blocks
+            .extend_chain(namespace, parent, &chain[at..end])
+            .range;
         if range.start.offset == 0
             && let Some(block) = large_block_before(stored, parent_hash, &chain[..at])
         {
             applier
                 .index
                 .blocks
-                .change_ancestors(range.start.run, |ancestors| ancestors.with_large_block(block));
+                .change_ancestors(range.start.run, |ancestors| {
+                    ancestors.with_large_block(block)
+                });
         }
         while let Some((block, index)) = unplaced.next_if(|(_, index)| *index < at + range.len) {
             // If an event lists an engine hash twice, the first position counts.
@@ -51,7 +63,9 @@ pub(super) fn place(
         touched.push(range.start.run);
         (parent, at) = (Some(range.last()), at + range.len);
     }
-    touched.into_iter().for_each(|run| applier.index.blocks.trim(run));
+    touched
+        .into_iter()
+        .for_each(|run| applier.index.blocks.trim(run));
     applier.queue_waiting(owner, placed);
     // An event does not show the extra keys of the blocks that it leaves out, so from such a block on, its chain is not
     // that of the prompt. The remaining blocks are placed where the stream holds the same engine hashes.
@@ -77,27 +91,47 @@ fn last_hashes(
     let hashes_per_block = stored.hashes_per_block.max(1) as usize;
     let (blocks, total) = (stored.engine_hashes.len(), chain.len() / hashes_per_block);
     if total == blocks {
-        return (0..blocks).map(|i| Some((i + 1) * hashes_per_block - 1)).collect();
+        return (0..blocks)
+            .map(|i| Some((i + 1) * hashes_per_block - 1))
+            .collect();
     }
-    let ends = chain.iter().skip(hashes_per_block - 1).step_by(hashes_per_block);
-    let numbers: Map<SequenceHash, usize> = ends.enumerate().map(|(number, hash)| (*hash, number)).collect();
+    let ends = chain
+        .iter()
+        .skip(hashes_per_block - 1)
+        .step_by(hashes_per_block);
+    let numbers: Map<SequenceHash, usize> = ends
+        .enumerate()
+        .map(|(number, hash)| (*hash, number))
+        .collect();
     let mut from = 0;
     let mut found: Vec<Option<usize>> = Vec::with_capacity(blocks);
     for block in &stored.engine_hashes {
         let at = applier.position_within(namespace, owner, *block);
         let hash = at.map(|at| applier.index.blocks.tree().hash_at(at));
-        let number = hash.and_then(|hash| numbers.get(&hash).copied()).filter(|number| *number >= from);
+        let number = hash
+            .and_then(|hash| numbers.get(&hash).copied())
+            .filter(|number| *number >= from);
         from = number.map_or(from, |number| number + 1);
         found.push(number);
     }
-    let window = stored.sliding_window.filter(|_| stored.kind == Some(GroupKind::SlidingWindow));
-    let block_size = stored.block_size.saturating_mul(stored.hashes_per_block).max(1);
+    let window = stored
+        .sliding_window
+        .filter(|_| stored.kind == Some(GroupKind::SlidingWindow));
+    let block_size = stored
+        .block_size
+        .saturating_mul(stored.hashes_per_block)
+        .max(1);
     fill_gaps(
         &mut found,
         total,
-        window.map_or(0, |tokens| tokens.saturating_sub(1).div_ceil(block_size) as usize),
+        window.map_or(0, |tokens| {
+            tokens.saturating_sub(1).div_ceil(block_size) as usize
+        }),
     );
-    found.into_iter().map(|number| number.map(|n| (n + 1) * hashes_per_block - 1)).collect()
+    found
+        .into_iter()
+        .map(|number| number.map(|n| (n + 1) * hashes_per_block - 1))
+        .collect()
 }
 
 /// Returns the last complete block of an event's first `hashes`, or its `parent` if there is none. Returns `None` if
@@ -108,10 +142,18 @@ fn large_block_before(
     hashes: &[SequenceHash],
 ) -> Option<SequenceHash> {
     let incomplete = hashes.len() % stored.hashes_per_block.max(1) as usize;
-    if incomplete == 0 || matches!(stored.kind, Some(GroupKind::SlidingWindow | GroupKind::Mamba)) {
+    if incomplete == 0
+        || matches!(
+            stored.kind,
+            Some(GroupKind::SlidingWindow | GroupKind::Mamba)
+        )
+    {
         return None;
     }
-    hashes[..hashes.len() - incomplete].last().copied().or(parent)
+    hashes[..hashes.len() - incomplete]
+        .last()
+        .copied()
+        .or(parent)
 }
 
 /// Numbers the blocks between found ones (and after the last one) if exactly as many numbers are free as there are
@@ -121,13 +163,19 @@ fn fill_gaps(found: &mut [Option<usize>], total: usize, window: usize) {
     for by_window in [false, true] {
         let (mut start, mut free_from) = (0, 0);
         while start < found.len() {
-            let end = found[start..].iter().position(Option::is_some).map_or(found.len(), |n| start + n);
+            let end = found[start..]
+                .iter()
+                .position(Option::is_some)
+                .map_or(found.len(), |n| start + n);
             let next = found.get(end).copied().flatten();
             let (free_to, blocks) = (next.unwrap_or(total), end - start);
             let free = free_to.saturating_sub(free_from);
             let fits = if by_window {
-                let after =
-                    next.map(|next| (next..).zip(&found[end..]).take_while(|(n, at)| **at == Some(*n)));
+                let after = next.map(|next| {
+                    (next..)
+                        .zip(&found[end..])
+                        .take_while(|(n, at)| **at == Some(*n))
+                });
                 blocks < free && after.is_some_and(|after| blocks + after.count() == window)
             } else {
                 blocks == free
@@ -155,18 +203,50 @@ mod tests {
     fn blocks_are_numbered_only_if_unambiguous() {
         let all = |numbers: &[usize]| numbers.iter().copied().map(Some).collect::<Vec<_>>();
         assert_eq!(filled(vec![Some(3), None, Some(5)], 6), all(&[3, 4, 5]));
-        assert_eq!(filled(vec![None, Some(1), None, None], 4), all(&[0, 1, 2, 3]));
+        assert_eq!(
+            filled(vec![None, Some(1), None, None], 4),
+            all(&[0, 1, 2, 3])
+        );
         assert_eq!(filled(vec![None, None], 2), all(&[0, 1]));
-        assert_eq!(filled(vec![None, Some(3), None], 6), [None, Some(3), None], "ambiguous");
+        assert_eq!(
+            filled(vec![None, Some(3), None], 6),
+            [None, Some(3), None],
+            "ambiguous"
+        );
         assert_eq!(filled(vec![Some(2), Some(3)], 6), all(&[2, 3]));
         assert_eq!(filled(Vec::new(), 6), []);
     }
 
     #[test]
     fn blocks_of_a_complete_window_are_numbered_consecutively() {
-        let mut found = vec![None, None, Some(7), None, Some(15), None, Some(22), None, Some(24), None];
+        let mut found = vec![
+            None,
+            None,
+            Some(7),
+            None,
+            Some(15),
+            None,
+            Some(22),
+            None,
+            Some(24),
+            None,
+        ];
         fill_gaps(&mut found, 32, 3);
-        let whole = [Some(5), Some(6), Some(7), None, Some(15), None, Some(22), Some(23), Some(24), None];
-        assert_eq!(found, whole, "blocks outside a complete window get no number");
+        let whole = [
+            Some(5),
+            Some(6),
+            Some(7),
+            None,
+            Some(15),
+            None,
+            Some(22),
+            Some(23),
+            Some(24),
+            None,
+        ];
+        assert_eq!(
+            found, whole,
+            "blocks outside a complete window get no number"
+        );
     }
 }

@@ -66,8 +66,17 @@ enum Stage {
 
 impl<'c> Progress<'c> {
     pub(crate) fn new(command: &'c Command) -> Self {
-        let cursor = Cursor { command, cache: None, batch: 0, change: 0, stage: Stage::Begin };
-        Self { cursor, backlog: Backlog::default() }
+        let cursor = Cursor {
+            command,
+            cache: None,
+            batch: 0,
+            change: 0,
+            stage: Stage::Begin,
+        };
+        Self {
+            cursor,
+            backlog: Backlog::default(),
+        }
     }
 
     /// Returns the counts of all steps so far.
@@ -106,10 +115,17 @@ pub(crate) fn apply_at_once(index: &mut Index, command: &Command) {
 
 /// Does the next queued task, or some of it. Returns false if there is none.
 pub(crate) fn run_task(applier: &mut Applier<'_>) -> bool {
-    let Some((origin, task)) = applier.backlog.tasks.pop() else { return false };
+    let Some((origin, task)) = applier.backlog.tasks.pop() else {
+        return false;
+    };
     applier.origin = origin;
     match task {
-        Task::Release { owner, tier, serial, cause } => remove::release(applier, owner, tier, serial, cause),
+        Task::Release {
+            owner,
+            tier,
+            serial,
+            cause,
+        } => remove::release(applier, owner, tier, serial, cause),
         Task::PlaceWaiting { owner, block, at } => applier.place_waiting(owner, block, at),
         Task::UndoCopies { copies } => remove::undo_copies(applier, copies),
     }
@@ -126,13 +142,30 @@ impl Cursor<'_> {
                 self.stage = advance_eviction(applier, blocks, self.stage);
                 return true;
             }
-            Command::Register(spec, registration) => streams::register(applier, spec, *registration),
+            Command::Register(spec, registration) => {
+                streams::register(applier, spec, *registration)
+            }
             Command::Unregister { worker } => streams::unregister(applier, worker),
-            Command::NewGeneration { stream, generation, at_ms, registration } => {
+            Command::NewGeneration {
+                stream,
+                generation,
+                at_ms,
+                registration,
+            } => {
                 streams::enter_generation(applier, stream, *registration, *generation, *at_ms);
             }
-            Command::Gap { stream, generation, first, last, policy, at_ms, registration } => {
-                if streams::enter_generation(applier, stream, *registration, *generation, *at_ms).is_some() {
+            Command::Gap {
+                stream,
+                generation,
+                first,
+                last,
+                policy,
+                at_ms,
+                registration,
+            } => {
+                if streams::enter_generation(applier, stream, *registration, *generation, *at_ms)
+                    .is_some()
+                {
                     streams::record_gap(applier, *first, *last, *policy);
                 }
             }
@@ -143,13 +176,26 @@ impl Cursor<'_> {
     }
 
     fn advance_events(&mut self, applier: &mut Applier<'_>, events: &StreamEvents) -> bool {
-        let StreamEvents { stream, registration, generation, at_ms, .. } = events;
+        let StreamEvents {
+            stream,
+            registration,
+            generation,
+            at_ms,
+            ..
+        } = events;
         let Some(cache) = self.cache else {
-            self.cache = streams::enter_generation(applier, stream, *registration, *generation, *at_ms);
+            self.cache =
+                streams::enter_generation(applier, stream, *registration, *generation, *at_ms);
             return self.cache.is_some();
         };
-        let Some(batch) = events.batches.get(self.batch) else { return false };
-        applier.origin = Origin { cache, batch: batch.seq, at_ms: *at_ms };
+        let Some(batch) = events.batches.get(self.batch) else {
+            return false;
+        };
+        applier.origin = Origin {
+            cache,
+            batch: batch.seq,
+            at_ms: *at_ms,
+        };
         if (self.change, self.stage) == (0, Stage::Begin) && !self.begin_batch(applier, batch) {
             return true;
         }
@@ -184,7 +230,12 @@ impl Cursor<'_> {
         let expected = applied.map_or(BatchSeq(0), |applied| BatchSeq(applied.0.saturating_add(1)));
         if batch.seq > expected {
             applier.outcome().jumps += 1;
-            streams::record_gap(applier, expected, BatchSeq(batch.seq.0 - 1), GapPolicy::Purge);
+            streams::record_gap(
+                applier,
+                expected,
+                BatchSeq(batch.seq.0 - 1),
+                GapPolicy::Purge,
+            );
             return false;
         }
         if applier.stream().panics >= MAX_PANICS_PER_GENERATION {
@@ -197,13 +248,26 @@ impl Cursor<'_> {
 
 /// Returns the next blocks of a list of `len`, and the stage after them.
 fn next_blocks(stage: Stage, len: usize, max: usize) -> (Range<usize>, Stage) {
-    let from = if let Stage::Blocks(from) = stage { from } else { 0 };
+    let from = if let Stage::Blocks(from) = stage {
+        from
+    } else {
+        0
+    };
     let to = len.min(from + max);
-    (from..to, if to < len { Stage::Blocks(to) } else { Stage::Done })
+    (
+        from..to,
+        if to < len {
+            Stage::Blocks(to)
+        } else {
+            Stage::Done
+        },
+    )
 }
 
 fn advance_eviction(applier: &mut Applier<'_>, evicted: &EvictedBlocks, stage: Stage) -> Stage {
-    let Some(slot) = streams::find_evicted_owner(applier, evicted) else { return Stage::Done };
+    let Some(slot) = streams::find_evicted_owner(applier, evicted) else {
+        return Stage::Done;
+    };
     let (blocks, next) = next_blocks(stage, evicted.hashes.len(), STEP_BUDGET);
     remove::evict(applier, slot, &evicted.hashes[blocks]);
     next
@@ -214,12 +278,25 @@ fn advance_change(applier: &mut Applier<'_>, change: &Change, stage: Stage) -> S
     match change {
         Change::Stored(stored) if stage == Stage::Begin => {
             let is_compared = stored.engine_hashes.len() <= MAX_COMPARED;
-            *applier.work_done += if is_compared { stored.engine_hashes.len() / 8 } else { 0 };
-            let has_blocks = applier.begin_store(stored) && !(is_compared && applier.is_repeated_hit(stored));
-            if has_blocks { Stage::Blocks(0) } else { Stage::Done }
+            *applier.work_done += if is_compared {
+                stored.engine_hashes.len() / 8
+            } else {
+                0
+            };
+            let has_blocks =
+                applier.begin_store(stored) && !(is_compared && applier.is_repeated_hit(stored));
+            if has_blocks {
+                Stage::Blocks(0)
+            } else {
+                Stage::Done
+            }
         }
         Change::Stored(stored) => advance_store(applier, stored, stage),
-        Change::Removed { tier, group, hashes } => {
+        Change::Removed {
+            tier,
+            group,
+            hashes,
+        } => {
             let (blocks, next) = next_blocks(stage, hashes.len(), STEP_BUDGET);
             remove::remove(applier, tier, *group, &hashes[blocks]);
             next
@@ -239,9 +316,16 @@ fn advance_change(applier: &mut Applier<'_>, change: &Change, stage: Stage) -> S
 /// Stores the next blocks of a chain as a chain of their own, below the previous ones. A chain that does not assign its
 /// tokens to blocks is stored as a whole; if it is too long for that, only its engine hashes are kept.
 fn advance_store(applier: &mut Applier<'_>, stored: &StoredChain, stage: Stage) -> Stage {
-    let (all, locals, hashes_per_block) =
-        (stored.engine_hashes.len(), stored.local_hashes.len(), stored.hashes_per_block.max(1) as usize);
-    let max = if stored.scheme.content_only { STEP_BUDGET / TYPICAL_POSITIONS } else { STEP_BUDGET };
+    let (all, locals, hashes_per_block) = (
+        stored.engine_hashes.len(),
+        stored.local_hashes.len(),
+        stored.hashes_per_block.max(1) as usize,
+    );
+    let max = if stored.scheme.content_only {
+        STEP_BUDGET / TYPICAL_POSITIONS
+    } else {
+        STEP_BUDGET
+    };
     let is_numbered = locals == all * hashes_per_block;
     let is_short = match locals {
         _ if is_numbered || locals == 0 => locals.max(all) <= max,
@@ -252,10 +336,17 @@ fn advance_store(applier: &mut Applier<'_>, stored: &StoredChain, stage: Stage) 
         return Stage::Done;
     }
     let (blocks, next) = next_blocks(stage, all, max.div_ceil(hashes_per_block));
-    let locals =
-        if is_numbered { blocks.start * hashes_per_block..blocks.end * hashes_per_block } else { 0..0 };
+    let locals = if is_numbered {
+        blocks.start * hashes_per_block..blocks.end * hashes_per_block
+    } else {
+        0..0
+    };
     let next_chain = StoredChain {
-        parent: blocks.start.checked_sub(1).map(|last| stored.engine_hashes[last]).or(stored.parent),
+        parent: blocks
+            .start
+            .checked_sub(1)
+            .map(|last| stored.engine_hashes[last])
+            .or(stored.parent),
         engine_hashes: stored.engine_hashes[blocks].into(),
         local_hashes: stored.local_hashes[locals].into(),
         lora: stored.lora.clone(),

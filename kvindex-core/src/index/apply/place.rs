@@ -25,9 +25,21 @@ impl Applier<'_> {
 
     /// Returns the positions that the stream has for a block, that of `owner` first. An engine hash identifies the same
     /// prefix on all tiers and in all groups.
-    fn positions(&self, owner: OwnerSlot, block: EngineBlockHash) -> impl Iterator<Item = Position> {
-        let others = self.stream().owners.iter().map(|other| other.slot).filter(move |slot| *slot != owner);
-        [owner].into_iter().chain(others).filter_map(move |slot| self.position(slot, block))
+    fn positions(
+        &self,
+        owner: OwnerSlot,
+        block: EngineBlockHash,
+    ) -> impl Iterator<Item = Position> {
+        let others = self
+            .stream()
+            .owners
+            .iter()
+            .map(|other| other.slot)
+            .filter(move |slot| *slot != owner);
+        [owner]
+            .into_iter()
+            .chain(others)
+            .filter_map(move |slot| self.position(slot, block))
     }
 
     /// Returns the first position that the stream has for a block within a namespace.
@@ -37,7 +49,8 @@ impl Applier<'_> {
         owner: OwnerSlot,
         block: EngineBlockHash,
     ) -> Option<Position> {
-        self.positions(owner, block).find(|at| self.index.blocks.namespace_at(*at) == namespace)
+        self.positions(owner, block)
+            .find(|at| self.index.blocks.namespace_at(*at) == namespace)
     }
 
     /// Places blocks without tokens where the stream holds the same engine hashes. The others wait until the stream
@@ -45,7 +58,10 @@ impl Applier<'_> {
     pub(super) fn place_by_hash(&mut self, owner: OwnerSlot, blocks: &[EngineBlockHash]) {
         for block in blocks {
             let is_unplaced = self.position(owner, *block).is_none();
-            if let Some(at) = is_unplaced.then(|| self.positions(owner, *block).next()).flatten() {
+            if let Some(at) = is_unplaced
+                .then(|| self.positions(owner, *block).next())
+                .flatten()
+            {
                 self.place_like_sibling(owner, *block, at);
             }
         }
@@ -60,13 +76,23 @@ impl Applier<'_> {
 
     /// Places a block at a position that another owner of the stream has for it. Once the owner holds two neighbouring
     /// blocks, its engine hashes are known to stand for single blocks, not for chunks.
-    pub(super) fn place_like_sibling(&mut self, slot: OwnerSlot, block: EngineBlockHash, at: Position) {
+    pub(super) fn place_like_sibling(
+        &mut self,
+        slot: OwnerSlot,
+        block: EngineBlockHash,
+        at: Position,
+    ) {
         self.place(slot, block, at);
         let (stream, blocks) = (self.stream(), &self.index.blocks);
         let owner = stream.owner(slot);
         if owner.block_size == 0 && !owner.has_neighbours {
             let hashed = blocks.namespaces()[blocks.namespace_at(at)].block_size;
-            let distance = stream.groups.block_size(owner.group).checked_div(hashed).unwrap_or(1).max(1);
+            let distance = stream
+                .groups
+                .block_size(owner.group)
+                .checked_div(hashed)
+                .unwrap_or(1)
+                .max(1);
             let holds = |offset| blocks.tree().holds(Position { offset, ..at }, slot);
             let has_neighbours =
                 at.offset.checked_sub(distance).is_some_and(holds) || holds(at.offset + distance);
@@ -78,7 +104,8 @@ impl Applier<'_> {
     pub(super) fn has_waiting(&self, owner: OwnerSlot) -> bool {
         self.stream().owners.iter().any(|other| {
             let held = self.index.blocks.owner(other.slot);
-            let by_engine_hash = other.slot != owner && (held.hashes.unplaced_count() > 0 || other.by_tokens);
+            let by_engine_hash =
+                other.slot != owner && (held.hashes.unplaced_count() > 0 || other.by_tokens);
             by_engine_hash || held.orphans.len() > 0
         })
     }
@@ -86,7 +113,9 @@ impl Applier<'_> {
     /// Queues the placement of all blocks that waited for one of these blocks of `owner`.
     pub(super) fn queue_waiting(&mut self, owner: OwnerSlot, placed: Placed) {
         if !placed.is_empty() && self.has_waiting(owner) {
-            placed.into_iter().for_each(|(block, at)| self.defer(Task::PlaceWaiting { owner, block, at }));
+            placed
+                .into_iter()
+                .for_each(|(block, at)| self.defer(Task::PlaceWaiting { owner, block, at }));
         }
     }
 
@@ -94,7 +123,8 @@ impl Applier<'_> {
     /// other owners. This includes blocks of `owner` itself, which may get a position when children of other owners are
     /// placed.
     pub(super) fn place_waiting(&mut self, owner: OwnerSlot, block: EngineBlockHash, at: Position) {
-        let siblings: SmallVec<[OwnerSlot; 8]> = self.stream().owners.iter().map(|it| it.slot).collect();
+        let siblings: SmallVec<[OwnerSlot; 8]> =
+            self.stream().owners.iter().map(|it| it.slot).collect();
         *self.work_done += siblings.len();
         // A later task has corrected the position, and has placed the waiting blocks there.
         if self.position(owner, block) != Some(at) {
@@ -112,13 +142,18 @@ impl Applier<'_> {
             }
             let children = self.index.blocks.owner(slot).orphans.children(block);
             let children: Vec<Orphan> = children.take(STEP_BUDGET).collect();
-            children.iter().for_each(|child| self.index.blocks.stop_waiting(slot, child.block));
+            children
+                .iter()
+                .for_each(|child| self.index.blocks.stop_waiting(slot, child.block));
             *self.work_done += children.len();
             if children.len() == STEP_BUDGET {
                 // There may be more.
                 self.defer(Task::PlaceWaiting { owner, block, at });
             }
-            for child in children.into_iter().filter(|child| child.namespace == namespace) {
+            for child in children
+                .into_iter()
+                .filter(|child| child.namespace == namespace)
+            {
                 self.outcome().joined += 1;
                 let placed = self.place_chain(
                     namespace,
@@ -128,16 +163,22 @@ impl Applier<'_> {
                     &[child.local],
                     Set::default(),
                 );
-                placed
-                    .into_iter()
-                    .for_each(|(block, at)| self.defer(Task::PlaceWaiting { owner: slot, block, at }));
+                placed.into_iter().for_each(|(block, at)| {
+                    self.defer(Task::PlaceWaiting {
+                        owner: slot,
+                        block,
+                        at,
+                    })
+                });
             }
         }
     }
 
     /// Moves a block that was placed by tokens alone to the position that the device has for it.
     fn correct_position(&mut self, slot: OwnerSlot, engine_hash: EngineBlockHash, at: Position) {
-        let Some(old) = self.position(slot, engine_hash).filter(|old| *old != at) else { return };
+        let Some(old) = self.position(slot, engine_hash).filter(|old| *old != at) else {
+            return;
+        };
         let blocks = &mut self.index.blocks;
         let (namespace, block) = (blocks.namespace_at(old), blocks.tree().hash_at(old));
         if blocks.unplace(slot, engine_hash, old)
@@ -147,7 +188,14 @@ impl Applier<'_> {
             let (Owner { tier, group, .. }, namespace) =
                 (stream.owner(slot), &blocks.namespaces()[namespace]);
             let (stream, batch) = (&stream.id, self.origin.batch);
-            on_change(ChangeEvent::Removed { stream, batch, tier, group: *group, namespace, block });
+            on_change(ChangeEvent::Removed {
+                stream,
+                batch,
+                tier,
+                group: *group,
+                namespace,
+                block,
+            });
         }
         self.place_like_sibling(slot, engine_hash, at);
     }
@@ -165,8 +213,10 @@ impl Applier<'_> {
     ) -> Placed {
         let (mut placed, mut from) = (Vec::new(), 0);
         while from < blocks.len() {
-            let known =
-                |block: &EngineBlockHash| self.position(owner, *block).filter(|_| !fresh.contains(block));
+            let known = |block: &EngineBlockHash| {
+                self.position(owner, *block)
+                    .filter(|_| !fresh.contains(block))
+            };
             if let Some(at) = known(&blocks[from]) {
                 // A further copy of a placed block stays where it is, and the chain continues below it.
                 if self.index.blocks.namespace_at(at) != namespace {
@@ -175,14 +225,23 @@ impl Applier<'_> {
                 self.index.blocks.set_age(at.run, 0);
                 (parent, from) = (Some(at), from + 1);
             } else {
-                let to = from + blocks[from..].iter().take_while(|block| known(block).is_none()).count();
+                let to = from
+                    + blocks[from..]
+                        .iter()
+                        .take_while(|block| known(block).is_none())
+                        .count();
                 // Chained from the actual position of the previous block, so that a run contains only blocks that
                 // follow each other, whatever hashes an engine repeats.
-                let (blocks, chain): (_, Vec<_>) =
-                    (&blocks[from..to], self.chain_below(parent, &locals[from..to]));
+                let (blocks, chain): (_, Vec<_>) = (
+                    &blocks[from..to],
+                    self.chain_below(parent, &locals[from..to]),
+                );
                 self.place_on_chain(namespace, owner, parent, blocks, &chain);
-                placed
-                    .extend(blocks.iter().filter_map(|block| Some((*block, self.position(owner, *block)?))));
+                placed.extend(
+                    blocks
+                        .iter()
+                        .filter_map(|block| Some((*block, self.position(owner, *block)?))),
+                );
                 (parent, from) = (self.position(owner, blocks[blocks.len() - 1]), to);
             }
             fresh.clear();
@@ -201,7 +260,11 @@ impl Applier<'_> {
     ) {
         let mut from = 0;
         while from < chain.len() {
-            let range = self.index.blocks.extend_chain(namespace, parent, &chain[from..]).range;
+            let range = self
+                .index
+                .blocks
+                .extend_chain(namespace, parent, &chain[from..])
+                .range;
             for (i, block) in blocks[from..from + range.len].iter().enumerate() {
                 if self.position(owner, *block).is_none() {
                     self.place(owner, *block, range.start.plus(i));
@@ -214,23 +277,32 @@ impl Applier<'_> {
 
     /// Keeps a chain with an unknown parent. If the stream holds one of its blocks elsewhere, that block is placed
     /// there and the rest below it. Until then, every block waits for the previous one.
-    pub(super) fn store_orphans(&mut self, namespace: NamespaceId, owner: OwnerSlot, stored: &StoredChain) {
+    pub(super) fn store_orphans(
+        &mut self,
+        namespace: NamespaceId,
+        owner: OwnerSlot,
+        stored: &StoredChain,
+    ) {
         let (blocks, locals) = (&stored.engine_hashes, &stored.local_hashes);
-        let Some(mut parent) =
-            stored.parent.filter(|_| stored.hashes_per_block == 1 && locals.len() == blocks.len())
+        let Some(mut parent) = stored
+            .parent
+            .filter(|_| stored.hashes_per_block == 1 && locals.len() == blocks.len())
         else {
             return self.place_by_hash(owner, blocks);
         };
         let mut is_parent_elsewhere = self.positions(owner, parent).next().is_some();
         for (i, block) in blocks.iter().copied().enumerate() {
-            let (anywhere, is_unplaced) =
-                (self.positions(owner, block).next(), self.position(owner, block).is_none());
+            let (anywhere, is_unplaced) = (
+                self.positions(owner, block).next(),
+                self.position(owner, block).is_none(),
+            );
             if let Some(at) = anywhere.and_then(|_| self.position_within(namespace, owner, block)) {
                 if is_unplaced {
                     self.place_like_sibling(owner, block, at);
                 }
                 let (blocks, locals) = (&blocks[i + 1..], &locals[i + 1..]);
-                let placed = self.place_chain(namespace, owner, Some(at), blocks, locals, Set::default());
+                let placed =
+                    self.place_chain(namespace, owner, Some(at), blocks, locals, Set::default());
                 return self.queue_waiting(owner, placed);
             }
             // Blocks in another namespace, and those below them, cannot be joined here. But groups and tiers with
@@ -239,7 +311,15 @@ impl Applier<'_> {
                 self.place_like_sibling(owner, block, at);
             }
             if !is_parent_elsewhere && anywhere.is_none() {
-                self.wait_for_parent(owner, Orphan { parent, block, namespace, local: locals[i] });
+                self.wait_for_parent(
+                    owner,
+                    Orphan {
+                        parent,
+                        block,
+                        namespace,
+                        local: locals[i],
+                    },
+                );
             }
             (parent, is_parent_elsewhere) = (block, anywhere.is_some());
         }

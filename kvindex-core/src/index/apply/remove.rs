@@ -10,8 +10,17 @@ use crate::index::outcome::ChangeEvent;
 use crate::tree::owner_set::OwnerSlot;
 
 /// Removes one copy of each block, as the engine has announced.
-pub(super) fn remove(applier: &mut Applier<'_>, tier: &Tier, group: Group, blocks: &[EngineBlockHash]) {
-    let (removed, unknown) = match applier.stream().find_owner(tier, group).map(|owner| owner.slot) {
+pub(super) fn remove(
+    applier: &mut Applier<'_>,
+    tier: &Tier,
+    group: Group,
+    blocks: &[EngineBlockHash],
+) {
+    let (removed, unknown) = match applier
+        .stream()
+        .find_owner(tier, group)
+        .map(|owner| owner.slot)
+    {
         Some(slot) => remove_copies(applier, slot, blocks, RemovalCause::Removed),
         None => (0, blocks.len() as u64),
     };
@@ -21,7 +30,9 @@ pub(super) fn remove(applier: &mut Applier<'_>, tier: &Tier, group: Group, block
 
 /// Removes all copies of these blocks. The stream's coverage is no longer complete, because the engine still has them.
 pub(super) fn evict(applier: &mut Applier<'_>, slot: OwnerSlot, blocks: &[EngineBlockHash]) {
-    blocks.iter().for_each(|block| applier.index.blocks.drop_extra_copies(slot, *block));
+    blocks
+        .iter()
+        .for_each(|block| applier.index.blocks.drop_extra_copies(slot, *block));
     let (evicted, _) = remove_copies(applier, slot, blocks, RemovalCause::Evicted);
     applier.outcome().evicted += evicted;
     if evicted > 0 {
@@ -32,7 +43,10 @@ pub(super) fn evict(applier: &mut Applier<'_>, slot: OwnerSlot, blocks: &[Engine
 }
 
 /// Removes copies that were counted for repeated hits, last ones first, up to the limit of a step.
-pub(super) fn undo_copies(applier: &mut Applier<'_>, mut copies: Vec<(Group, EngineBlockHash, u32)>) {
+pub(super) fn undo_copies(
+    applier: &mut Applier<'_>,
+    mut copies: Vec<(Group, EngineBlockHash, u32)>,
+) {
     while applier.has_budget()
         && let Some((group, block, times)) = copies.pop()
     {
@@ -55,7 +69,12 @@ pub(super) fn release(
     serial: u32,
     cause: RemovalCause,
 ) {
-    let (Index { blocks, journal, .. }, Origin { batch, at_ms, .. }) = (&mut *applier.index, applier.origin);
+    let (
+        Index {
+            blocks, journal, ..
+        },
+        Origin { batch, at_ms, .. },
+    ) = (&mut *applier.index, applier.origin);
     *applier.work_done += 1;
     let is_done = blocks.release(&mut owner, |removed| {
         for block in removed.iter().rev() {
@@ -63,7 +82,12 @@ pub(super) fn release(
         }
     });
     if !is_done {
-        applier.defer(Task::Release { owner, tier, serial, cause });
+        applier.defer(Task::Release {
+            owner,
+            tier,
+            serial,
+            cause,
+        });
     }
 }
 
@@ -75,22 +99,49 @@ fn remove_copies(
     cause: RemovalCause,
 ) -> (u64, u64) {
     *applier.work_done += hashes.len();
-    let (Index { workers, blocks, journal, .. }, Origin { cache, batch, at_ms }) =
-        (&mut *applier.index, applier.origin);
+    let (
+        Index {
+            workers,
+            blocks,
+            journal,
+            ..
+        },
+        Origin {
+            cache,
+            batch,
+            at_ms,
+        },
+    ) = (&mut *applier.index, applier.origin);
     let (mut removed, mut unknown) = (0, 0);
     blocks.owner(slot).hashes.prefetch(hashes);
     while !hashes.is_empty() {
         let stream = &workers[cache];
         let (tier, group) = (&stream.owner(slot).tier, stream.owner(slot).group);
         let result = blocks.remove(slot, hashes, |namespace, block| {
-            journal.record(Removal::new((block, batch, at_ms), stream.serial, cause), tier);
+            journal.record(
+                Removal::new((block, batch, at_ms), stream.serial, cause),
+                tier,
+            );
             if let Some(on_change) = &mut applier.on_change {
-                on_change(ChangeEvent::Removed { stream: &stream.id, batch, tier, group, namespace, block });
+                on_change(ChangeEvent::Removed {
+                    stream: &stream.id,
+                    batch,
+                    tier,
+                    group,
+                    namespace,
+                    block,
+                });
             }
         });
-        let last_copies = if let Removed::Blocks(len) = result { len } else { 0 };
+        let last_copies = if let Removed::Blocks(len) = result {
+            len
+        } else {
+            0
+        };
         let report_mode = &mut workers[cache].report_mode;
-        hashes[..last_copies].iter().for_each(|block| report_mode.record_removal(group, *block));
+        hashes[..last_copies]
+            .iter()
+            .for_each(|block| report_mode.record_removal(group, *block));
         removed += last_copies as u64;
         unknown += u64::from(result == Removed::Unknown);
         hashes = &hashes[last_copies.max(1)..];

@@ -49,15 +49,28 @@ impl Applier<'_> {
         if stored.tier != Tier::Device || !counted || self.may_be_requested_report(stored) {
             return false;
         }
-        let (batch, group, blocks) = (self.origin.batch, stored.group, stored.engine_hashes.as_slice());
-        let owner = stream.find_owner(&Tier::Device, group).map(|owner| owner.slot);
-        let on_device = |block: &EngineBlockHash| owner.is_some_and(|owner| held.holds(owner, *block));
+        let (batch, group, blocks) = (
+            self.origin.batch,
+            stored.group,
+            stored.engine_hashes.as_slice(),
+        );
+        let owner = stream
+            .find_owner(&Tier::Device, group)
+            .map(|owner| owner.slot);
+        let on_device =
+            |block: &EngineBlockHash| owner.is_some_and(|owner| held.holds(owner, *block));
         let repeats = stored.parent.is_none() && blocks.iter().all(on_device);
-        let continues = stored.parent.is_some() && stream.report_mode.expects_continuation(batch, group);
+        let continues =
+            stored.parent.is_some() && stream.report_mode.expects_continuation(batch, group);
         let new = continues && !on_device(&blocks[0]);
-        let copies =
-            |owner| blocks.iter().map(|block| (*block, held.owner(owner).hashes.copies(*block))).collect();
-        let copies: Vec<(EngineBlockHash, u32)> = owner.filter(|_| repeats).map(copies).unwrap_or_default();
+        let copies = |owner| {
+            blocks
+                .iter()
+                .map(|block| (*block, held.owner(owner).hashes.copies(*block)))
+                .collect()
+        };
+        let copies: Vec<(EngineBlockHash, u32)> =
+            owner.filter(|_| repeats).map(copies).unwrap_or_default();
         let report_mode = &mut self.stream_mut().report_mode;
         if stored.parent.is_none()
             && let Some(uncounted) = report_mode.record_confirmation(batch, group, blocks, repeats)
@@ -77,20 +90,24 @@ impl Applier<'_> {
     /// Stores `stored`, which has all or some blocks of the `announced` chain.
     pub(super) fn store(&mut self, stored: &StoredChain, announced: &StoredChain) {
         *self.work_done += stored.engine_hashes.len().max(stored.local_hashes.len());
-        let Some((namespace, owner)) = self.open_target(stored, announced.engine_hashes.len()) else {
+        let Some((namespace, owner)) = self.open_target(stored, announced.engine_hashes.len())
+        else {
             return self.refuse(stored);
         };
-        let counted =
-            self.stream().spec.copies == CopyPolicy::Count && !self.may_be_requested_report(announced);
+        let counted = self.stream().spec.copies == CopyPolicy::Count
+            && !self.may_be_requested_report(announced);
         // An owner has either content hashes or prefix hashes. Chains of the other kind are placed by engine hash only.
         let held = self.index.blocks.owner(owner);
         let by_content = !held.contents.is_empty() || held.len() == 0 && stored.scheme.content_only;
         let is_numbered = stored.local_hashes.len() == stored.engine_hashes.len();
-        let namespace =
-            namespace.filter(|_| stored.scheme.content_only == by_content && (is_numbered || !by_content));
+        let namespace = namespace
+            .filter(|_| stored.scheme.content_only == by_content && (is_numbered || !by_content));
         if by_content {
-            let is_new: Vec<bool> =
-                stored.engine_hashes.iter().map(|it| self.add_copy(owner, *it, counted)).collect();
+            let is_new: Vec<bool> = stored
+                .engine_hashes
+                .iter()
+                .map(|it| self.add_copy(owner, *it, counted))
+                .collect();
             content_hashes::store(self, namespace, owner, stored, &is_new);
         } else if let Some(namespace) = namespace {
             self.store_with_tokens(namespace, owner, stored, counted);
@@ -107,7 +124,9 @@ impl Applier<'_> {
         stored: &StoredChain,
         announced: usize,
     ) -> Option<(Option<NamespaceId>, OwnerSlot)> {
-        let Index { workers, blocks, .. } = &mut *self.index;
+        let Index {
+            workers, blocks, ..
+        } = &mut *self.index;
         let stream = &workers[self.origin.cache];
         let key = NamespaceKey {
             tenant: &stream.spec.tenant,
@@ -124,9 +143,13 @@ impl Applier<'_> {
             )?),
         };
         let in_chunks = stream.profile.offloads_in_chunks() && stored.tier != Tier::Device;
-        let slot = self.index.open_owner(self.origin.cache, &stored.tier, stored.group)?;
+        let slot = self
+            .index
+            .open_owner(self.origin.cache, &stored.tier, stored.group)?;
         let owner = self.stream_mut().owner_mut(slot);
-        owner.block_size = owner.block_size.max(stored.block_size.saturating_mul(stored.hashes_per_block));
+        owner.block_size = owner
+            .block_size
+            .max(stored.block_size.saturating_mul(stored.hashes_per_block));
         if in_chunks {
             owner.chunk = gcd(owner.chunk, u32::try_from(announced).unwrap_or(u32::MAX));
         }
@@ -145,8 +168,11 @@ impl Applier<'_> {
         let on_device = stored.tier == Tier::Device;
         let is_numbered =
             stored.hashes_per_block == 1 && stored.local_hashes.len() == stored.engine_hashes.len();
-        let find_parent =
-            |it: &Self| stored.parent.map(|parent| it.position_within(namespace, owner, parent));
+        let find_parent = |it: &Self| {
+            stored
+                .parent
+                .map(|parent| it.position_within(namespace, owner, parent))
+        };
         let parent = find_parent(self);
         if on_device && is_numbered && parent != Some(None) {
             return self.store_chain(namespace, owner, parent.flatten(), stored, counted);
@@ -167,8 +193,14 @@ impl Applier<'_> {
             Some(None) => self.store_orphans(namespace, owner, stored),
             parent if is_numbered => {
                 let (blocks, locals) = (&stored.engine_hashes, &stored.local_hashes);
-                let placed =
-                    self.place_chain(namespace, owner, parent.flatten(), blocks, locals, Set::default());
+                let placed = self.place_chain(
+                    namespace,
+                    owner,
+                    parent.flatten(),
+                    blocks,
+                    locals,
+                    Set::default(),
+                );
                 self.queue_waiting(owner, placed);
             }
             parent => hybrid::place(self, namespace, owner, parent.flatten(), stored),
@@ -189,18 +221,32 @@ impl Applier<'_> {
         // Blocks from index `fresh` on were not held before the event.
         let (mut done, mut fresh, mut placed) = (0, 0, Vec::new());
         while done < chain.len() {
-            let location = self.index.blocks.tree().locate(namespace, last, &chain[done..]);
-            let result = self.index.blocks.store(owner, location, &chain[done..], &blocks[done..]);
+            let location = self
+                .index
+                .blocks
+                .tree()
+                .locate(namespace, last, &chain[done..]);
+            let result = self
+                .index
+                .blocks
+                .store(owner, location, &chain[done..], &blocks[done..]);
             let Some((range, held)) = result else { break };
             let blocks = &blocks[done..done + range.len];
             done += range.len;
             if held == HeldBefore::ByTheseHashes {
-                blocks.iter().for_each(|block| self.count_copy(owner, *block, counted));
+                blocks
+                    .iter()
+                    .for_each(|block| self.count_copy(owner, *block, counted));
                 fresh = done;
             } else {
                 self.outcome().stored += range.len as u64;
                 if has_waiting {
-                    placed.extend(blocks.iter().enumerate().map(|(i, block)| (*block, range.start.plus(i))));
+                    placed.extend(
+                        blocks
+                            .iter()
+                            .enumerate()
+                            .map(|(i, block)| (*block, range.start.plus(i))),
+                    );
                 }
             }
             if held == HeldBefore::No {
@@ -211,8 +257,10 @@ impl Applier<'_> {
         }
         if done < blocks.len() {
             self.add_copies(owner, &blocks[done..], counted);
-            let (fresh, locals) =
-                (blocks[fresh..done].iter().copied().collect(), &stored.local_hashes[done..]);
+            let (fresh, locals) = (
+                blocks[fresh..done].iter().copied().collect(),
+                &stored.local_hashes[done..],
+            );
             placed.extend(self.place_chain(namespace, owner, last, &blocks[done..], locals, fresh));
         }
         self.queue_waiting(owner, placed);

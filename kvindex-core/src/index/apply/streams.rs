@@ -16,7 +16,11 @@ const REGISTRATION_WORK: usize = STEP_BUDGET / 16;
 
 /// Adds a worker or replaces its description. Drops its blocks if its tenant or model has changed.
 pub(super) fn register(applier: &mut Applier<'_>, spec: &WorkerSpec, registration: Registration) {
-    let known = applier.index.workers.get(&spec.id).map(|worker| &worker.spec);
+    let known = applier
+        .index
+        .workers
+        .get(&spec.id)
+        .map(|worker| &worker.spec);
     if known.is_some_and(|known| (&known.tenant, &known.model) != (&spec.tenant, &spec.model)) {
         unregister(applier, &spec.id);
     }
@@ -27,9 +31,14 @@ pub(super) fn register(applier: &mut Applier<'_>, spec: &WorkerSpec, registratio
 
 /// Removes a worker, and queues the release of its blocks.
 pub(crate) fn unregister(applier: &mut Applier<'_>, worker: &WorkerId) {
-    let Some(known) = applier.index.workers.get(worker) else { return };
+    let Some(known) = applier.index.workers.get(worker) else {
+        return;
+    };
     for cache in known.streams.values().copied().collect::<Vec<_>>() {
-        applier.origin = Origin { cache, ..Origin::default() };
+        applier.origin = Origin {
+            cache,
+            ..Origin::default()
+        };
         drop_blocks(applier, None, RemovalCause::Unregistered);
     }
     applier.index.workers.unregister(worker);
@@ -48,8 +57,14 @@ pub(super) fn enter_generation(
     at_ms: u64,
 ) -> Option<CacheId> {
     let opened = applier.index.workers.open_stream(id, registration);
-    let cache = opened.map_err(|rejected| count_rejected(applier, rejected)).ok()?;
-    applier.origin = Origin { cache, batch: BatchSeq(0), at_ms };
+    let cache = opened
+        .map_err(|rejected| count_rejected(applier, rejected))
+        .ok()?;
+    applier.origin = Origin {
+        cache,
+        batch: BatchSeq(0),
+        at_ms,
+    };
     let current = applier.stream().stamp.generation;
     if generation < current {
         applier.outcome().stale += 1;
@@ -60,25 +75,45 @@ pub(super) fn enter_generation(
         applier.stream_mut().start_generation(generation);
         record_incident(applier, Incident::Generation { generation, at_ms });
         applier.outcome().generations += 1;
-        applier.notify(ChangeEvent::Generation { stream: id, generation });
+        applier.notify(ChangeEvent::Generation {
+            stream: id,
+            generation,
+        });
     }
     Some(cache)
 }
 
 /// Makes the stream of an eviction the origin of the next changes, and returns the owner. Returns `None` if the stream
 /// has another generation or registration by now.
-pub(super) fn find_evicted_owner(applier: &mut Applier<'_>, evicted: &EvictedBlocks) -> Option<OwnerSlot> {
-    let stream = applier.index.workers.find_stream(&evicted.stream).ok_or(Rejected::UnknownWorker);
-    let stream = stream.and_then(|it| check_registration(evicted.registration, it.registration).map(|()| it));
-    let cache =
-        stream.map(|stream| stream.cache).map_err(|rejected| count_rejected(applier, rejected)).ok()?;
+pub(super) fn find_evicted_owner(
+    applier: &mut Applier<'_>,
+    evicted: &EvictedBlocks,
+) -> Option<OwnerSlot> {
+    let stream = applier
+        .index
+        .workers
+        .find_stream(&evicted.stream)
+        .ok_or(Rejected::UnknownWorker);
+    let stream = stream
+        .and_then(|it| check_registration(evicted.registration, it.registration).map(|()| it));
+    let cache = stream
+        .map(|stream| stream.cache)
+        .map_err(|rejected| count_rejected(applier, rejected))
+        .ok()?;
     let stamp = applier.index.workers[cache].stamp;
     if stamp.generation != evicted.generation {
         applier.outcome().stale += 1;
         return None;
     }
-    applier.origin = Origin { cache, batch: stamp.applied.unwrap_or_default(), at_ms: evicted.at_ms };
-    applier.stream().find_owner(&evicted.tier, evicted.group).map(|owner| owner.slot)
+    applier.origin = Origin {
+        cache,
+        batch: stamp.applied.unwrap_or_default(),
+        at_ms: evicted.at_ms,
+    };
+    applier
+        .stream()
+        .find_owner(&evicted.tier, evicted.group)
+        .map(|owner| owner.slot)
 }
 
 fn count_rejected(applier: &mut Applier<'_>, rejected: Rejected) {
@@ -94,20 +129,40 @@ fn record_incident(applier: &mut Applier<'_>, incident: Incident) {
 }
 
 /// Records that the batches `first` to `last` of the stream are lost.
-pub(super) fn record_gap(applier: &mut Applier<'_>, first: BatchSeq, last: BatchSeq, policy: GapPolicy) {
+pub(super) fn record_gap(
+    applier: &mut Applier<'_>,
+    first: BatchSeq,
+    last: BatchSeq,
+    policy: GapPolicy,
+) {
     let stream = applier.stream_mut();
     if stream.stamp.applied.is_some_and(|applied| last <= applied) || last < first {
         applier.outcome().duplicates += 1;
         return;
     }
-    (stream.stamp.applied, stream.stamp.payload_digest, stream.missed_events) = (Some(last), None, true);
+    (
+        stream.stamp.applied,
+        stream.stamp.payload_digest,
+        stream.missed_events,
+    ) = (Some(last), None, true);
     stream.stamp.coverage = match policy {
         GapPolicy::Purge => Coverage::Incomplete,
         GapPolicy::KeepAsSuspect => Coverage::Suspect,
     };
     let id = stream.id.clone();
-    record_incident(applier, Incident::Gap { first, last, at_ms: applier.origin.at_ms });
-    applier.notify(ChangeEvent::Gap { stream: &id, first, last });
+    record_incident(
+        applier,
+        Incident::Gap {
+            first,
+            last,
+            at_ms: applier.origin.at_ms,
+        },
+    );
+    applier.notify(ChangeEvent::Gap {
+        stream: &id,
+        first,
+        last,
+    });
     if policy == GapPolicy::Purge {
         applier.origin.batch = last;
         drop_blocks(applier, None, RemovalCause::Purged);
@@ -132,9 +187,17 @@ pub(super) fn clear(applier: &mut Applier<'_>, tier: Option<&Tier>) {
 
 /// Drops the blocks of a stream whose engine is said to have dropped them without an event.
 pub(super) fn clear_unannounced(applier: &mut Applier<'_>, id: &StreamId, at_ms: u64) {
-    let Some(stream) = applier.index.workers.find_stream(id) else { return };
-    let Some(batch) = stream.stamp.applied else { return };
-    applier.origin = Origin { cache: stream.cache, batch, at_ms };
+    let Some(stream) = applier.index.workers.find_stream(id) else {
+        return;
+    };
+    let Some(batch) = stream.stamp.applied else {
+        return;
+    };
+    applier.origin = Origin {
+        cache: stream.cache,
+        batch,
+        at_ms,
+    };
     applier.stream_mut().stamp.coverage = Coverage::Incomplete;
     drop_blocks(applier, None, RemovalCause::Cleared);
 }
@@ -142,10 +205,19 @@ pub(super) fn clear_unannounced(applier: &mut Applier<'_>, id: &StreamId, at_ms:
 /// Closes the stream's owners on one tier or on all. They hold no blocks from now on, and leave the tree later.
 fn drop_blocks(applier: &mut Applier<'_>, tier: Option<&Tier>, cause: RemovalCause) {
     let (id, serial, mut dropped) = (applier.stream().id.clone(), applier.stream().serial, 0);
-    for closed in applier.index.workers.close_owners(applier.origin.cache, tier) {
+    for closed in applier
+        .index
+        .workers
+        .close_owners(applier.origin.cache, tier)
+    {
         dropped += applier.index.blocks.owner(closed.slot).len() as u64;
         let owner = applier.index.blocks.close(closed.slot);
-        applier.defer(Task::Release { owner, tier: closed.tier, serial, cause });
+        applier.defer(Task::Release {
+            owner,
+            tier: closed.tier,
+            serial,
+            cause,
+        });
     }
     applier.outcome().dropped += dropped;
     if tier.is_none() {
@@ -153,6 +225,10 @@ fn drop_blocks(applier: &mut Applier<'_>, tier: Option<&Tier>, cause: RemovalCau
         (stream.report_mode, stream.silent_clear) = (ReportModeDetector::default(), false);
     }
     if dropped > 0 {
-        applier.notify(ChangeEvent::Cleared { stream: &id, tier, blocks: dropped });
+        applier.notify(ChangeEvent::Cleared {
+            stream: &id,
+            tier,
+            blocks: dropped,
+        });
     }
 }

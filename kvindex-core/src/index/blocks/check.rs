@@ -11,8 +11,13 @@ impl Blocks {
     pub(crate) fn check(&self) -> Result<(), String> {
         let in_runs = self.tree.check()?;
         self.hashes.check(&self.tree)?;
-        let owners = || self.owners.iter().map(|(slot, owner)| (OwnerSlot(slot), owner));
-        let uses = owners().flat_map(|(_, owner)| owner.namespaces().map(|id| (owner.uses.worker, id)));
+        let owners = || {
+            self.owners
+                .iter()
+                .map(|(slot, owner)| (OwnerSlot(slot), owner))
+        };
+        let uses =
+            owners().flat_map(|(_, owner)| owner.namespaces().map(|id| (owner.uses.worker, id)));
         self.namespaces.check(uses)?;
         let mut held = 0;
         for (slot, owner) in owners() {
@@ -31,15 +36,26 @@ impl Blocks {
     fn check_owner(&self, slot: OwnerSlot, owner: &OwnerBlocks) -> Result<usize, String> {
         let positions = self.hashes.check_owner(&self.tree, &owner.hashes)?;
         if !owner.orphans.is_consistent()
-            || !owner.orphans.iter().all(|it| owner.hashes.is_unplaced(it.block))
+            || !owner
+                .orphans
+                .iter()
+                .all(|it| owner.hashes.is_unplaced(it.block))
         {
             return Err(format!("{slot:?} has an orphan in an inconsistent state"));
         }
         let mut uses = Map::default();
-        let of_runs = self.tree.runs_of(slot).map(|run| self.tree.run(run).namespace());
-        let of_contents =
-            owner.contents.iter().flat_map(|(_, content)| &content.positions).map(|(id, _)| *id);
-        for namespace in of_runs.chain(of_contents).chain(owner.orphans.iter().map(|orphan| orphan.namespace))
+        let of_runs = self
+            .tree
+            .runs_of(slot)
+            .map(|run| self.tree.run(run).namespace());
+        let of_contents = owner
+            .contents
+            .iter()
+            .flat_map(|(_, content)| &content.positions)
+            .map(|(id, _)| *id);
+        for namespace in of_runs
+            .chain(of_contents)
+            .chain(owner.orphans.iter().map(|orphan| orphan.namespace))
         {
             increment(&mut uses, namespace);
         }
@@ -47,10 +63,18 @@ impl Blocks {
             return Err(format!("{slot:?} counts its uses of namespaces wrongly"));
         }
         if self.computed_digest(slot, owner) != owner.digest {
-            return Err(format!("the running digest of {slot:?} is not that of its blocks"));
+            return Err(format!(
+                "the running digest of {slot:?} is not that of its blocks"
+            ));
         }
-        let held_contents = owner.contents.iter().filter(|(block, _)| self.holds(slot, *block));
-        Ok(positions + held_contents.map(|(_, content)| content.positions.len()).sum::<usize>())
+        let held_contents = owner
+            .contents
+            .iter()
+            .filter(|(block, _)| self.holds(slot, *block));
+        Ok(positions
+            + held_contents
+                .map(|(_, content)| content.positions.len())
+                .sum::<usize>())
     }
 
     fn computed_digest(&self, slot: OwnerSlot, owner: &OwnerBlocks) -> RunningSum {
@@ -58,9 +82,24 @@ impl Blocks {
         ranges
             .map(|(start, blocks)| self.range_term(start, blocks.iter().copied()))
             .chain(owner.hashes.unplaced().map(unplaced_term))
-            .chain(owner.hashes.extra_copies().map(|(block, copies)| copies_term(block, copies)))
-            .chain(owner.orphans.iter().map(|orphan| orphan_term(orphan, &self.namespaces)))
-            .chain(owner.contents.iter().map(|(block, content)| content.term(block, &self.namespaces)))
+            .chain(
+                owner
+                    .hashes
+                    .extra_copies()
+                    .map(|(block, copies)| copies_term(block, copies)),
+            )
+            .chain(
+                owner
+                    .orphans
+                    .iter()
+                    .map(|orphan| orphan_term(orphan, &self.namespaces)),
+            )
+            .chain(
+                owner
+                    .contents
+                    .iter()
+                    .map(|(block, content)| content.term(block, &self.namespaces)),
+            )
             .collect()
     }
 }

@@ -80,7 +80,10 @@ impl Contents {
 impl Content {
     /// Returns its term in the owner's digest.
     pub(super) fn term(&self, block: EngineBlockHash, namespaces: &Namespaces) -> u64 {
-        let positions = self.positions.iter().map(|(id, hash)| hash.0 ^ namespaces.digest(*id));
+        let positions = self
+            .positions
+            .iter()
+            .map(|(id, hash)| hash.0 ^ namespaces.digest(*id));
         checksum::of_words([block.0, self.local.0].into_iter().chain(positions))
     }
 }
@@ -94,16 +97,34 @@ impl Blocks {
         local: LocalBlockHash,
         position: Option<ContentPosition>,
     ) -> bool {
-        let OwnerBlocks { hashes, contents, digest, uses, .. } = &mut self.owners[slot.0];
+        let OwnerBlocks {
+            hashes,
+            contents,
+            digest,
+            uses,
+            ..
+        } = &mut self.owners[slot.0];
         hashes.allow_positions_without_hash();
         match contents.get(block) {
             Some(before) => digest.subtract(before.term(block, &self.namespaces)),
-            None => _ = contents.by_block.insert(block, Content { local, positions: Vec::new() }),
+            None => {
+                _ = contents.by_block.insert(
+                    block,
+                    Content {
+                        local,
+                        positions: Vec::new(),
+                    },
+                )
+            }
         }
-        let content = contents.by_block.get_mut(block).expect("the content was just added");
+        let content = contents
+            .by_block
+            .get_mut(block)
+            .expect("the content was just added");
         content.local = local;
-        let new =
-            position.filter(|at| content.positions.len() < MAX_POSITIONS && contents.claimed.insert(*at, ()));
+        let new = position.filter(|at| {
+            content.positions.len() < MAX_POSITIONS && contents.claimed.insert(*at, ())
+        });
         if let Some(position) = new {
             content.positions.push(position);
             uses.add(position.0, &mut self.namespaces);
@@ -122,11 +143,16 @@ impl Blocks {
 
     /// Removes an owner from all positions of a block that it no longer holds. Returns their number.
     pub(super) fn remove_content(&mut self, slot: OwnerSlot, block: EngineBlockHash) -> usize {
-        let Some(Content { positions, .. }) = self.owners[slot.0].contents.get(block).cloned() else {
+        let Some(Content { positions, .. }) = self.owners[slot.0].contents.get(block).cloned()
+        else {
             return 0;
         };
         for (namespace, hash) in &positions {
-            if let Some(at) = self.tree.head(*namespace, *hash).filter(|at| self.tree.holds(*at, slot)) {
+            if let Some(at) = self
+                .tree
+                .head(*namespace, *hash)
+                .filter(|at| self.tree.holds(*at, slot))
+            {
                 self.remove_holder(slot, at.range(1));
             }
         }
@@ -137,16 +163,34 @@ impl Blocks {
     /// Drops contents of blocks that are no longer held, once there are more of them than held blocks plus a limit. So
     /// the cost of the search is spread over many removals.
     fn drop_stale_contents(&mut self, slot: OwnerSlot) {
-        let OwnerBlocks { hashes, contents, digest, uses, .. } = &mut self.owners[slot.0];
-        let max = if uses.len() > FEW_NAMESPACES { MAX_STALE_WITH_MANY_NAMESPACES } else { MAX_STALE };
+        let OwnerBlocks {
+            hashes,
+            contents,
+            digest,
+            uses,
+            ..
+        } = &mut self.owners[slot.0];
+        let max = if uses.len() > FEW_NAMESPACES {
+            MAX_STALE_WITH_MANY_NAMESPACES
+        } else {
+            MAX_STALE
+        };
         if contents.len() <= 2 * hashes.len() + max {
             return;
         }
-        let is_stale = |block: &EngineBlockHash| self.hashes.position(&self.tree, hashes, *block).is_none();
-        let stale: Vec<_> =
-            contents.iter().map(|(block, _)| block).filter(is_stale).take(MAX_DROPPED).collect();
+        let is_stale =
+            |block: &EngineBlockHash| self.hashes.position(&self.tree, hashes, *block).is_none();
+        let stale: Vec<_> = contents
+            .iter()
+            .map(|(block, _)| block)
+            .filter(is_stale)
+            .take(MAX_DROPPED)
+            .collect();
         for block in stale {
-            let content = contents.by_block.remove(block).expect("the content was just listed");
+            let content = contents
+                .by_block
+                .remove(block)
+                .expect("the content was just listed");
             digest.subtract(content.term(block, &self.namespaces));
             for position in content.positions {
                 contents.claimed.remove(position);

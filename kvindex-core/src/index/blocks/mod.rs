@@ -80,7 +80,12 @@ fn copies_term(block: EngineBlockHash, copies: u32) -> u64 {
 }
 
 fn orphan_term(orphan: Orphan, namespaces: &Namespaces) -> u64 {
-    checksum::of_words([orphan.parent.0, orphan.block.0, orphan.local.0, namespaces.digest(orphan.namespace)])
+    checksum::of_words([
+        orphan.parent.0,
+        orphan.block.0,
+        orphan.local.0,
+        namespaces.digest(orphan.namespace),
+    ])
 }
 
 impl OwnerBlocks {
@@ -132,12 +137,16 @@ impl Blocks {
 
     /// Returns true if the owner holds a block, with or without a known position.
     pub(crate) fn holds(&self, slot: OwnerSlot, block: EngineBlockHash) -> bool {
-        self.hashes.position(&self.tree, &self.owner(slot).hashes, block).is_some()
+        self.hashes
+            .position(&self.tree, &self.owner(slot).hashes, block)
+            .is_some()
     }
 
     /// Returns the position of a block if the owner holds it at a known one.
     pub(crate) fn position(&self, slot: OwnerSlot, block: EngineBlockHash) -> Option<Position> {
-        self.hashes.position(&self.tree, &self.owner(slot).hashes, block).flatten()
+        self.hashes
+            .position(&self.tree, &self.owner(slot).hashes, block)
+            .flatten()
     }
 
     /// Returns the engine hashes of an owner's blocks in the wanted runs; see [`EngineHashes::ranges`].
@@ -146,7 +155,8 @@ impl Blocks {
         slot: OwnerSlot,
         is_wanted: impl Fn(u32) -> bool + Copy + 'a,
     ) -> impl Iterator<Item = (Position, &'a [EngineBlockHash])> + 'a {
-        self.hashes.ranges(&self.tree, &self.owner(slot).hashes, is_wanted)
+        self.hashes
+            .ranges(&self.tree, &self.owner(slot).hashes, is_wanted)
     }
 
     pub(crate) fn namespace_at(&self, at: Position) -> NamespaceId {
@@ -167,11 +177,19 @@ impl Blocks {
     }
 
     /// Returns the sum of the terms of consecutive blocks.
-    fn range_term(&self, start: Position, blocks: impl ExactSizeIterator<Item = EngineBlockHash>) -> u64 {
+    fn range_term(
+        &self,
+        start: Position,
+        blocks: impl ExactSizeIterator<Item = EngineBlockHash>,
+    ) -> u64 {
         let run = self.tree.run(start.run);
         let namespace = self.namespaces.digest(run.namespace());
         let hashes = &run.blocks()[start.range(blocks.len()).indexes()];
-        blocks.zip(hashes).map(|(block, hash)| placed_term(block, namespace, *hash)).collect::<RunningSum>().0
+        blocks
+            .zip(hashes)
+            .map(|(block, hash)| placed_term(block, namespace, *hash))
+            .collect::<RunningSum>()
+            .0
     }
 }
 
@@ -207,7 +225,13 @@ impl Blocks {
             self.work += 1 + blocks.len() / 8;
             on_removed(blocks);
         });
-        let OwnerBlocks { hashes, orphans, contents, uses, .. } = &mut *closed.blocks;
+        let OwnerBlocks {
+            hashes,
+            orphans,
+            contents,
+            uses,
+            ..
+        } = &mut *closed.blocks;
         if let Some(change) = cleared {
             self.hashes.on_removed(&self.tree, closed.slot, change);
         } else if orphans.free_some() || contents.free_some() || hashes.free_some() {
@@ -240,8 +264,12 @@ impl Blocks {
         blocks: &[EngineBlockHash],
     ) -> Option<(RunRange, HeldBefore)> {
         let RunRange { start, len } = location.range;
-        let (range, held) =
-            self.hashes.insert(&self.tree, &mut self.owners[slot.0].hashes, start, &blocks[..len])?;
+        let (range, held) = self.hashes.insert(
+            &self.tree,
+            &mut self.owners[slot.0].hashes,
+            start,
+            &blocks[..len],
+        )?;
         self.tree.create(location, chain);
         self.on_inserted(slot, range, held, blocks);
         Some((range, held))
@@ -254,7 +282,9 @@ impl Blocks {
         start: Position,
         blocks: &[EngineBlockHash],
     ) -> Option<(RunRange, HeldBefore)> {
-        let (range, held) = self.hashes.insert(&self.tree, &mut self.owners[slot.0].hashes, start, blocks)?;
+        let (range, held) =
+            self.hashes
+                .insert(&self.tree, &mut self.owners[slot.0].hashes, start, blocks)?;
         self.on_inserted(slot, range, held, blocks);
         Some((range, held))
     }
@@ -306,7 +336,12 @@ impl Blocks {
     }
 
     /// Takes the position `at` from a block, which stays held. Returns true if the owner has left the position.
-    pub(crate) fn unplace(&mut self, slot: OwnerSlot, block: EngineBlockHash, at: Position) -> bool {
+    pub(crate) fn unplace(
+        &mut self,
+        slot: OwnerSlot,
+        block: EngineBlockHash,
+        at: Position,
+    ) -> bool {
         let term = self.range_term(at, [block].into_iter());
         let owner = &mut self.owners[slot.0];
         owner.digest.add(unplaced_term(block).wrapping_sub(term));
@@ -338,7 +373,9 @@ impl Blocks {
     fn add_holder(&mut self, slot: OwnerSlot, range: RunRange) {
         if self.tree.store(range, slot) {
             let namespace = self.namespace_at(range.start);
-            self.owners[slot.0].uses.add(namespace, &mut self.namespaces);
+            self.owners[slot.0]
+                .uses
+                .add(namespace, &mut self.namespaces);
         }
     }
 }
@@ -353,31 +390,40 @@ impl Blocks {
         blocks: &[EngineBlockHash],
         mut on_left: impl FnMut(&Namespace, SequenceHash),
     ) -> Removed {
-        let (len, term) = match self.hashes.remove(&self.tree, &mut self.owners[slot.0].hashes, blocks) {
-            HashRemoval::Unknown => return Removed::Unknown,
-            HashRemoval::Copy => {
-                self.owners[slot.0].digest.subtract(copies_term(blocks[0], 1));
-                return Removed::Copy;
-            }
-            HashRemoval::Unplaced => {
-                self.stop_waiting(slot, blocks[0]);
-                (1, unplaced_term(blocks[0]))
-            }
-            HashRemoval::Alias(at) => (1, self.range_term(at, [blocks[0]].into_iter())),
-            HashRemoval::Range { range, backwards } => {
-                let run = self.tree.run(range.start.run);
-                let (namespace, digest) =
-                    (&self.namespaces[run.namespace()], self.namespaces.digest(run.namespace()));
-                let (hashes, mut term) = (&run.blocks()[range.indexes()], RunningSum::default());
-                for (i, block) in blocks[..range.len].iter().enumerate() {
-                    let hash = hashes[if backwards { range.len - 1 - i } else { i }];
-                    term.add(placed_term(*block, digest, hash));
-                    on_left(namespace, hash);
+        let (len, term) =
+            match self
+                .hashes
+                .remove(&self.tree, &mut self.owners[slot.0].hashes, blocks)
+            {
+                HashRemoval::Unknown => return Removed::Unknown,
+                HashRemoval::Copy => {
+                    self.owners[slot.0]
+                        .digest
+                        .subtract(copies_term(blocks[0], 1));
+                    return Removed::Copy;
                 }
-                self.remove_holder(slot, range);
-                (range.len, term.0)
-            }
-        };
+                HashRemoval::Unplaced => {
+                    self.stop_waiting(slot, blocks[0]);
+                    (1, unplaced_term(blocks[0]))
+                }
+                HashRemoval::Alias(at) => (1, self.range_term(at, [blocks[0]].into_iter())),
+                HashRemoval::Range { range, backwards } => {
+                    let run = self.tree.run(range.start.run);
+                    let (namespace, digest) = (
+                        &self.namespaces[run.namespace()],
+                        self.namespaces.digest(run.namespace()),
+                    );
+                    let (hashes, mut term) =
+                        (&run.blocks()[range.indexes()], RunningSum::default());
+                    for (i, block) in blocks[..range.len].iter().enumerate() {
+                        let hash = hashes[if backwards { range.len - 1 - i } else { i }];
+                        term.add(placed_term(*block, digest, hash));
+                        on_left(namespace, hash);
+                    }
+                    self.remove_holder(slot, range);
+                    (range.len, term.0)
+                }
+            };
         self.entries -= len;
         let owner = &mut self.owners[slot.0];
         owner.digest.subtract(term);
@@ -390,7 +436,9 @@ impl Blocks {
     /// Removes all copies of a block except one.
     pub(crate) fn drop_extra_copies(&mut self, slot: OwnerSlot, block: EngineBlockHash) {
         let owner = &mut self.owners[slot.0];
-        owner.digest.subtract(copies_term(block, owner.hashes.drop_extra_copies(block)));
+        owner
+            .digest
+            .subtract(copies_term(block, owner.hashes.drop_extra_copies(block)));
     }
 
     /// Frees the memory of an owner's removed blocks if it is a significant part.
@@ -402,7 +450,9 @@ impl Blocks {
         let change = self.tree.remove(range, slot);
         self.hashes.on_removed(&self.tree, slot, change);
         if change.has_left {
-            self.owners[slot.0].uses.remove(change.namespace, &mut self.namespaces);
+            self.owners[slot.0]
+                .uses
+                .remove(change.namespace, &mut self.namespaces);
         }
     }
 }
@@ -449,7 +499,12 @@ impl Blocks {
     }
 
     /// Changes the blocks that eviction keeps for as long as a run.
-    pub(crate) fn change_ancestors(&mut self, run: u32, change: impl FnOnce(Ancestors) -> Ancestors) {
-        self.tree.set_ancestors(run, change(self.tree.ancestors(run)));
+    pub(crate) fn change_ancestors(
+        &mut self,
+        run: u32,
+        change: impl FnOnce(Ancestors) -> Ancestors,
+    ) {
+        self.tree
+            .set_ancestors(run, change(self.tree.ancestors(run)));
     }
 }

@@ -29,18 +29,25 @@ impl Orphans {
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = Orphan> {
-        self.by_parent.iter().flat_map(|(_, children)| children.values().copied())
+        self.by_parent
+            .iter()
+            .flat_map(|(_, children)| children.values().copied())
     }
 
     /// Returns the blocks that wait for `parent`, ordered by engine hash.
     pub(crate) fn children(&self, parent: EngineBlockHash) -> impl Iterator<Item = Orphan> {
-        self.by_parent.get(parent).into_iter().flat_map(|children| children.values().copied())
+        self.by_parent
+            .get(parent)
+            .into_iter()
+            .flat_map(|children| children.values().copied())
     }
 
     /// Adds a block that does not wait yet.
     pub(super) fn insert(&mut self, orphan: Orphan) {
         self.parent_of.insert(orphan.block, orphan.parent);
-        self.by_parent.get_or_default(orphan.parent).insert(orphan.block, orphan);
+        self.by_parent
+            .get_or_default(orphan.parent)
+            .insert(orphan.block, orphan);
     }
 
     pub(super) fn remove(&mut self, block: EngineBlockHash) -> Option<Orphan> {
@@ -48,7 +55,10 @@ impl Orphans {
             return None;
         }
         let parent = self.parent_of.remove(block)?;
-        let children = self.by_parent.get_mut(parent).expect("an orphan is not listed under its parent");
+        let children = self
+            .by_parent
+            .get_mut(parent)
+            .expect("an orphan is not listed under its parent");
         let orphan = children.remove(&block);
         if children.is_empty() {
             self.by_parent.remove(parent);
@@ -72,6 +82,8 @@ impl Orphans {
     /// Returns true if both tables list the same blocks.
     pub(super) fn is_consistent(&self) -> bool {
         self.iter().count() == self.len()
-            && self.iter().all(|it| self.parent_of.get(it.block) == Some(&it.parent))
+            && self
+                .iter()
+                .all(|it| self.parent_of.get(it.block) == Some(&it.parent))
     }
 }

@@ -15,7 +15,10 @@ pub(super) struct NamespaceUses {
 
 impl NamespaceUses {
     pub(super) fn new(worker: WorkerSerial) -> Self {
-        Self { worker, counts: Map::default() }
+        Self {
+            worker,
+            counts: Map::default(),
+        }
     }
 
     pub(super) fn len(&self) -> usize {
@@ -37,7 +40,9 @@ impl NamespaceUses {
     /// Ends all uses of up to `max` namespaces. Returns the number of these namespaces.
     pub(super) fn remove_some(&mut self, max: usize, namespaces: &mut Namespaces) -> usize {
         let removed = self.counts.extract_if(|_, _| true).take(max);
-        removed.map(|(id, _)| namespaces.remove_user(id, self.worker)).count()
+        removed
+            .map(|(id, _)| namespaces.remove_user(id, self.worker))
+            .count()
     }
 
     pub(super) fn heap_bytes(&self) -> usize {

@@ -111,7 +111,10 @@ impl OwnerHashes {
 
     /// Returns the held blocks whose position is unknown, in no particular order.
     pub(crate) fn unplaced(&self) -> impl Iterator<Item = EngineBlockHash> {
-        let all = (self.unplaced_count() > 0).then(|| self.private.iter()).into_iter().flatten();
+        let all = (self.unplaced_count() > 0)
+            .then(|| self.private.iter())
+            .into_iter()
+            .flatten();
         all.filter_map(|(block, position)| position.is_none().then_some(block))
     }
 
@@ -137,7 +140,9 @@ impl OwnerHashes {
 
     /// Returns the number of engine hashes beyond the first at a position that the owner holds.
     pub(crate) fn aliases_at(&self, position: Position) -> usize {
-        self.aliases.get(position).map_or(0, |count| *count as usize)
+        self.aliases
+            .get(position)
+            .map_or(0, |count| *count as usize)
     }
 
     pub(crate) fn has_aliases(&self) -> bool {
@@ -192,7 +197,11 @@ impl EngineHashes {
         owner: &OwnerHashes,
         block: EngineBlockHash,
     ) -> Option<Option<Position>> {
-        let private = if owner.private.len() > 0 { owner.private.position(block) } else { None };
+        let private = if owner.private.len() > 0 {
+            owner.private.position(block)
+        } else {
+            None
+        };
         private.or_else(|| self.shared_position(tree, owner, block).map(Some))
     }
 
@@ -206,8 +215,12 @@ impl EngineHashes {
             return None;
         }
         // Engines evict a chain from its end, so the block before the last removed one needs no search.
-        let before =
-            owner.last_removed.and_then(|at| Some(Position { offset: at.offset.checked_sub(1)?, ..at }));
+        let before = owner.last_removed.and_then(|at| {
+            Some(Position {
+                offset: at.offset.checked_sub(1)?,
+                ..at
+            })
+        });
         let before = before.filter(|at| self.shared.match_len(owner.domain, *at, &[block]) == 1);
         let at = before.or_else(|| self.shared.find(owner.domain, block))?;
         (tree.holds(at, owner.slot) && !self.shared.is_private(at.run, owner.slot)).then_some(at)
@@ -221,9 +234,14 @@ impl EngineHashes {
         owner: &'a OwnerHashes,
         is_wanted: impl Fn(u32) -> bool + Copy + 'a,
     ) -> impl Iterator<Item = (Position, &'a [EngineBlockHash])> + 'a {
-        let runs = tree.runs_of(owner.slot).filter(move |run| owner.shared_count > 0 && is_wanted(*run));
+        let runs = tree
+            .runs_of(owner.slot)
+            .filter(move |run| owner.shared_count > 0 && is_wanted(*run));
         let shared = runs.flat_map(move |run| self.shared_ranges(tree, owner, run));
-        let private = owner.private.ranges().filter_map(|(start, hashes)| Some((start?, hashes)));
+        let private = owner
+            .private
+            .ranges()
+            .filter_map(|(start, hashes)| Some((start?, hashes)));
         shared.chain(private.filter(move |(start, _)| is_wanted(start.run)))
     }
 
@@ -235,10 +253,19 @@ impl EngineHashes {
     ) -> impl Iterator<Item = (Position, &'a [EngineBlockHash])> + use<'a> {
         let (slot, domain) = (owner.slot, owner.domain);
         let run_if_shared = tree.get(run).filter(|_| !self.shared.is_private(run, slot));
-        run_if_shared.into_iter().flat_map(move |run| run.held_by(slot)).map(move |offsets| {
-            let start = Position { run, offset: offsets.start };
-            (start, &self.shared.hashes_from(domain, start)[..offsets.len()])
-        })
+        run_if_shared
+            .into_iter()
+            .flat_map(move |run| run.held_by(slot))
+            .map(move |offsets| {
+                let start = Position {
+                    run,
+                    offset: offsets.start,
+                };
+                (
+                    start,
+                    &self.shared.hashes_from(domain, start)[..offsets.len()],
+                )
+            })
     }
 
     /// Fills `path` with the positions of a prompt's engine hashes. It applies to all owners of the domain except
@@ -307,7 +334,10 @@ impl EngineHashes {
         start: Position,
         hashes: &[EngineBlockHash],
     ) -> Option<()> {
-        if hashes.iter().any(|block| self.shared_position(tree, owner, *block).is_some()) {
+        if hashes
+            .iter()
+            .any(|block| self.shared_position(tree, owner, *block).is_some())
+        {
             return None;
         }
         let had_private = owner.private.len() > 0;
@@ -359,7 +389,12 @@ impl EngineHashes {
 
     /// Takes the position `at` from a block, which stays held. Returns true if the caller must remove the owner from
     /// its holders.
-    pub(crate) fn unplace(&mut self, owner: &mut OwnerHashes, block: EngineBlockHash, at: Position) -> bool {
+    pub(crate) fn unplace(
+        &mut self,
+        owner: &mut OwnerHashes,
+        block: EngineBlockHash,
+        at: Position,
+    ) -> bool {
         if self.remove_private(owner, block).is_none() {
             owner.shared_count -= 1;
         }
@@ -380,12 +415,20 @@ impl EngineHashes {
         match self.remove_private(owner, hashes[0]) {
             Some(None) => return HashRemoval::Unplaced,
             Some(Some(at)) if decrement(&mut owner.aliases, at) => return HashRemoval::Alias(at),
-            Some(Some(at)) => return HashRemoval::Range { range: at.range(1), backwards: false },
+            Some(Some(at)) => {
+                return HashRemoval::Range {
+                    range: at.range(1),
+                    backwards: false,
+                };
+            }
             None => {}
         }
-        let Some(first) = self.shared_position(tree, owner, hashes[0]) else { return HashRemoval::Unknown };
-        let (range, backwards) =
-            self.removable_range(tree, owner, first, hashes).unwrap_or((first.range(1), false));
+        let Some(first) = self.shared_position(tree, owner, hashes[0]) else {
+            return HashRemoval::Unknown;
+        };
+        let (range, backwards) = self
+            .removable_range(tree, owner, first, hashes)
+            .unwrap_or((first.range(1), false));
         owner.shared_count -= range.len;
         owner.last_removed = Some(range.start);
         HashRemoval::Range { range, backwards }
@@ -404,8 +447,18 @@ impl EngineHashes {
             return None;
         }
         let (range, backwards) = match self.shared.match_len_back(first, hashes) {
-            len @ 2.. => (Position { offset: first.offset + 1 - len as u32, ..first }.range(len), true),
-            _ => (first.range(self.shared.match_len(owner.domain, first, hashes)), false),
+            len @ 2.. => (
+                Position {
+                    offset: first.offset + 1 - len as u32,
+                    ..first
+                }
+                .range(len),
+                true,
+            ),
+            _ => (
+                first.range(self.shared.match_len(owner.domain, first, hashes)),
+                false,
+            ),
         };
         (tree.uniform_start(range, owner.slot) == (range, true)).then_some((range, backwards))
     }
@@ -431,7 +484,10 @@ impl EngineHashes {
         if owner.shared_count > 0 {
             let mut moved = 0;
             for (start, hashes) in self.shared_ranges(tree, owner, run) {
-                assert!(owner.private.insert_all(hashes, start), "a hash is both shared and private");
+                assert!(
+                    owner.private.insert_all(hashes, start),
+                    "a hash is both shared and private"
+                );
                 moved += hashes.len();
             }
             owner.shared_count -= moved;
@@ -486,19 +542,29 @@ impl EngineHashes {
     }
 
     pub(crate) fn check(&self, tree: &PrefixTree) -> Result<(), String> {
-        self.shared.check(|run| tree.get(run).map_or(0, |run| run.blocks().len()))
+        self.shared
+            .check(|run| tree.get(run).map_or(0, |run| run.blocks().len()))
     }
 
     /// Checks that an owner's tables agree with each other and with the tree. Returns the number of its positions.
-    pub(crate) fn check_owner(&self, tree: &PrefixTree, owner: &OwnerHashes) -> Result<usize, String> {
+    pub(crate) fn check_owner(
+        &self,
+        tree: &PrefixTree,
+        owner: &OwnerHashes,
+    ) -> Result<usize, String> {
         let slot = owner.slot;
         owner.private.check()?;
         if self.with_private.contains(slot) != (owner.private.len() > 0) {
-            return Err(format!("{slot:?} is wrongly listed as having or lacking private hashes"));
+            return Err(format!(
+                "{slot:?} is wrongly listed as having or lacking private hashes"
+            ));
         }
-        let is_stray = |(block, more): &(_, u32)| *more == 0 || self.position(tree, owner, *block).is_none();
+        let is_stray =
+            |(block, more): &(_, u32)| *more == 0 || self.position(tree, owner, *block).is_none();
         if let Some((block, more)) = owner.extra_copies().find(is_stray) {
-            return Err(format!("{more} additional copies of {block}, which is not held"));
+            return Err(format!(
+                "{more} additional copies of {block}, which is not held"
+            ));
         }
         let mut hashes_at: Map<Position, usize> = Map::default();
         for (start, hashes) in self.ranges(tree, owner, |_| true) {
@@ -506,11 +572,16 @@ impl EngineHashes {
         }
         let held = hashes_at.values().sum::<usize>() + owner.unplaced_count();
         if held != owner.len() {
-            return Err(format!("{slot:?} holds {held} blocks, counted {}", owner.len()));
+            return Err(format!(
+                "{slot:?} holds {held} blocks, counted {}",
+                owner.len()
+            ));
         }
         for (at, hashes) in &hashes_at {
             if !tree.holds(*at, slot) {
-                return Err(format!("{slot:?} holds {at:?}, but the run does not list it as a holder"));
+                return Err(format!(
+                    "{slot:?} holds {at:?}, but the run does not list it as a holder"
+                ));
             }
             if hashes - 1 != owner.aliases_at(*at) {
                 return Err(format!("wrong count of the {hashes} hashes at {at:?}"));

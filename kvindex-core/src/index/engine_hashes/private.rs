@@ -49,7 +49,10 @@ struct HashColumn {
 
 /// Returns the column of a hash's number, and the index in its column.
 fn split(number: u64) -> (usize, usize) {
-    ((number >> COLUMN_BITS) as usize, number as usize & (COLUMN - 1))
+    (
+        (number >> COLUMN_BITS) as usize,
+        number as usize & (COLUMN - 1),
+    )
 }
 
 fn hash_at(columns: &[HashColumn], number: u64) -> EngineBlockHash {
@@ -71,7 +74,8 @@ impl PrivateHashes {
     }
 
     fn find(&self, block: EngineBlockHash) -> Option<u64> {
-        self.table.find(block, |number| hash_at(&self.columns, number))
+        self.table
+            .find(block, |number| hash_at(&self.columns, number))
     }
 
     /// Returns the position of a held block: `None` if it is not held, `Some(None)` if the position is unknown.
@@ -87,7 +91,9 @@ impl PrivateHashes {
     /// Adds a block. Returns false if it is held already.
     pub(super) fn insert(&mut self, block: EngineBlockHash, position: Option<Position>) -> bool {
         let number = self.next_number();
-        let new = self.table.insert(block, number, |number| hash_at(&self.columns, number));
+        let new = self
+            .table
+            .insert(block, number, |number| hash_at(&self.columns, number));
         if new {
             self.columns[split(number).0].push(block, position);
             self.without_position += usize::from(position.is_none());
@@ -100,7 +106,10 @@ impl PrivateHashes {
     pub(super) fn insert_all(&mut self, blocks: &[EngineBlockHash], position: Position) -> bool {
         self.table.prefetch(blocks.iter());
         for (i, block) in blocks.iter().enumerate() {
-            let here = Position { run: position.run, offset: position.offset + i as u32 };
+            let here = Position {
+                run: position.run,
+                offset: position.offset + i as u32,
+            };
             if !self.insert(*block, Some(here)) {
                 for block in blocks[..i].iter().rev() {
                     self.remove(*block);
@@ -113,14 +122,19 @@ impl PrivateHashes {
 
     /// Returns the number that the next new hash will have.
     fn next_number(&mut self) -> u64 {
-        if self.columns.get(self.newest as usize).is_none_or(|column| column.hashes.len() == COLUMN) {
+        if self
+            .columns
+            .get(self.newest as usize)
+            .is_none_or(|column| column.hashes.len() == COLUMN)
+        {
             self.newest = self.free.pop().unwrap_or(self.columns.len() as u32);
             if self.columns.len() == self.newest as usize {
                 self.columns.reserve_exact(self.columns.len() / 4 + 1);
                 self.columns.push(HashColumn::default());
             }
         }
-        u64::from(self.newest) << COLUMN_BITS | self.columns[self.newest as usize].hashes.len() as u64
+        u64::from(self.newest) << COLUMN_BITS
+            | self.columns[self.newest as usize].hashes.len() as u64
     }
 
     /// Loads the table entries of these blocks into the CPU cache.
@@ -132,7 +146,8 @@ impl PrivateHashes {
     pub(super) fn remove(&mut self, block: EngineBlockHash) -> Option<Option<Position>> {
         let number = self.find(block)?;
         let position = self.position_of(number);
-        self.table.remove(block, number, |number| hash_at(&self.columns, number));
+        self.table
+            .remove(block, number, |number| hash_at(&self.columns, number));
         self.without_position -= usize::from(position.is_none());
         if self.table.is_empty() {
             *self = Self::default();
@@ -154,7 +169,9 @@ impl PrivateHashes {
 
     /// Records the position of a held block.
     pub(super) fn set_position(&mut self, block: EngineBlockHash, position: Position) {
-        let Some(number) = self.find(block) else { return };
+        let Some(number) = self.find(block) else {
+            return;
+        };
         self.without_position -= usize::from(self.position_of(number).is_none());
         let (column, at) = split(number);
         if at + 1 == self.columns[column].hashes.len() {
@@ -186,7 +203,8 @@ impl PrivateHashes {
 
     /// Removes the holes of up to four columns that have many. Further calls continue with the others.
     pub(super) fn compact(&mut self) {
-        let has_holes = |column: &HashColumn| column.hashes.len() > column.live + column.live / 16 + 64;
+        let has_holes =
+            |column: &HashColumn| column.hashes.len() > column.live + column.live / 16 + 64;
         let columns = (0..self.columns.len()).filter(|number| has_holes(&self.columns[*number]));
         for number in columns.take(4).collect::<Vec<_>>() {
             self.compact_column(number);
@@ -195,7 +213,10 @@ impl PrivateHashes {
 
     /// Returns all held blocks with their positions.
     pub(super) fn iter(&self) -> impl Iterator<Item = (EngineBlockHash, Option<Position>)> {
-        self.columns.iter().flat_map(HashColumn::iter).map(|(_, block, position)| (block, position))
+        self.columns
+            .iter()
+            .flat_map(HashColumn::iter)
+            .map(|(_, block, position)| (block, position))
     }
 
     /// Returns the hashes of consecutive blocks, each list with the position of its first block if that is known.
@@ -207,7 +228,11 @@ impl PrivateHashes {
         vec_bytes::<HashColumn>(self.columns.capacity())
             + vec_bytes::<u32>(self.free.capacity())
             + self.table.heap_bytes()
-            + self.columns.iter().map(HashColumn::heap_bytes).sum::<usize>()
+            + self
+                .columns
+                .iter()
+                .map(HashColumn::heap_bytes)
+                .sum::<usize>()
     }
 
     /// Checks that table, columns, ranges and counts agree.
@@ -224,8 +249,12 @@ impl PrivateHashes {
             }
         }
         let counted: usize = self.columns.iter().map(|column| column.live).sum();
-        let ascending =
-            |column: &HashColumn| column.ranges.windows(2).all(|pair| pair[0].first < pair[1].first);
+        let ascending = |column: &HashColumn| {
+            column
+                .ranges
+                .windows(2)
+                .all(|pair| pair[0].first < pair[1].first)
+        };
         if (live, live, without_position) != (self.len(), counted, self.without_position)
             || !self.columns.iter().all(ascending)
         {
@@ -242,7 +271,8 @@ impl PrivateHashes {
 impl HashColumn {
     fn push(&mut self, block: EngineBlockHash, position: Option<Position>) {
         let at = self.hashes.len() as u32;
-        let (run, offset) = position.map_or((NO_RUN, 0), |position| (position.run, position.offset));
+        let (run, offset) =
+            position.map_or((NO_RUN, 0), |position| (position.run, position.offset));
         let continues = self.ranges.last().is_some_and(|last| {
             last.run == run && (run == NO_RUN || last.offset + (at - last.first) == offset)
         });
@@ -250,10 +280,15 @@ impl HashColumn {
             if self.ranges.len() == self.ranges.capacity() {
                 self.ranges.reserve_exact(self.ranges.len() / 4 + 4);
             }
-            self.ranges.push(HashRange { first: at, run, offset });
+            self.ranges.push(HashRange {
+                first: at,
+                run,
+                offset,
+            });
         }
         if self.hashes.len() == self.hashes.capacity() {
-            self.hashes.reserve_exact((self.hashes.len() / 2 + 16).min(COLUMN - self.hashes.len()));
+            self.hashes
+                .reserve_exact((self.hashes.len() / 2 + 16).min(COLUMN - self.hashes.len()));
         }
         self.hashes.push(block);
         self.live += 1;
@@ -263,18 +298,26 @@ impl HashColumn {
     fn pop(&mut self) {
         self.hashes.pop();
         self.live -= 1;
-        if self.ranges.last().is_some_and(|last| last.first as usize == self.hashes.len()) {
+        if self
+            .ranges
+            .last()
+            .is_some_and(|last| last.first as usize == self.hashes.len())
+        {
             self.ranges.pop();
         }
     }
 
     fn position(&self, at: usize) -> Option<Position> {
-        let after = self.ranges.partition_point(|range| range.first as usize <= at);
+        let after = self
+            .ranges
+            .partition_point(|range| range.first as usize <= at);
         self.ranges.get(after.checked_sub(1)?)?.position(at)
     }
 
     fn is_hole(&self, at: usize) -> bool {
-        self.holes.get(at / 64).is_some_and(|word| word >> (at % 64) & 1 == 1)
+        self.holes
+            .get(at / 64)
+            .is_some_and(|word| word >> (at % 64) & 1 == 1)
     }
 
     fn mark_removed(&mut self, at: usize) {
@@ -287,7 +330,12 @@ impl HashColumn {
 
     /// Returns the ranges, each with the index at which it ends.
     fn ranges(&self) -> impl Iterator<Item = (&HashRange, usize)> {
-        let ends = self.ranges.iter().skip(1).map(|next| next.first as usize).chain([self.hashes.len()]);
+        let ends = self
+            .ranges
+            .iter()
+            .skip(1)
+            .map(|next| next.first as usize)
+            .chain([self.hashes.len()]);
         self.ranges.iter().zip(ends)
     }
 
@@ -321,7 +369,10 @@ impl HashColumn {
 impl HashRange {
     fn position(&self, at: usize) -> Option<Position> {
         let offset = self.offset + (at as u32 - self.first);
-        (self.run != NO_RUN).then_some(Position { run: self.run, offset })
+        (self.run != NO_RUN).then_some(Position {
+            run: self.run,
+            offset,
+        })
     }
 }
 

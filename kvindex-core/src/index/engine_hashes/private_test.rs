@@ -76,11 +76,17 @@ proptest! {
 fn removing_all_hashes_frees_all_memory() {
     let mut names = PrivateHashes::default();
     let blocks: Vec<EngineBlockHash> = (0..50_000).map(|n| EngineBlockHash(n * 7919)).collect();
-    blocks.iter().for_each(|block| assert!(names.insert(*block, None)));
+    blocks
+        .iter()
+        .for_each(|block| assert!(names.insert(*block, None)));
     let full = names.heap_bytes();
     assert!(full / blocks.len() < 20, "{full} bytes");
-    blocks[1000..].iter().for_each(|block| assert!(names.remove(*block).is_some()));
+    blocks[1000..]
+        .iter()
+        .for_each(|block| assert!(names.remove(*block).is_some()));
     assert!(names.heap_bytes() < full / 10);
-    blocks[..1000].iter().for_each(|block| assert!(names.remove(*block).is_some()));
+    blocks[..1000]
+        .iter()
+        .for_each(|block| assert!(names.remove(*block).is_some()));
     assert_eq!(names.heap_bytes(), 0);
 }

@@ -55,7 +55,10 @@ fn number(at: Position) -> u64 {
 }
 
 fn position(number: u64) -> Position {
-    Position { run: (number >> OFFSET_BITS) as u32, offset: number as u32 & ((1 << OFFSET_BITS) - 1) }
+    Position {
+        run: (number >> OFFSET_BITS) as u32,
+        offset: number as u32 & ((1 << OFFSET_BITS) - 1),
+    }
 }
 
 /// Returns the key of a number in the table.
@@ -99,13 +102,19 @@ impl SharedHashes {
     /// Returns the memory of a domain's hashes, with a proportional share of the table, in bytes.
     pub(super) fn domain_bytes(&self, domain: HashDomain) -> usize {
         let bytes = self.domain_bytes.get(&domain).copied().unwrap_or(0);
-        bytes + (self.table.heap_bytes() as u128 * bytes as u128 / self.all_bytes.max(1) as u128) as usize
+        bytes
+            + (self.table.heap_bytes() as u128 * bytes as u128 / self.all_bytes.max(1) as u128)
+                as usize
     }
 
     /// Returns the shared hashes from a position on, up to the last one of the run. Some may be [`NONE`].
     pub(super) fn hashes_from(&self, domain: HashDomain, position: Position) -> &[EngineBlockHash] {
-        let run = self.runs.get(position.run).filter(|run| run.domain == domain);
-        run.and_then(|run| run.hashes.get(position.offset as usize..)).unwrap_or(&[])
+        let run = self
+            .runs
+            .get(position.run)
+            .filter(|run| run.domain == domain);
+        run.and_then(|run| run.hashes.get(position.offset as usize..))
+            .unwrap_or(&[])
     }
 
     /// Returns the position of the block with this shared hash.
@@ -113,7 +122,9 @@ impl SharedHashes {
         if block == NONE {
             return None;
         }
-        self.table.find((domain, block), |number| key_at(&self.runs, number)).map(position)
+        self.table
+            .find((domain, block), |number| key_at(&self.runs, number))
+            .map(position)
     }
 
     /// Returns how many of `blocks` equal the shared hashes from a position on.
@@ -128,14 +139,27 @@ impl SharedHashes {
         if hashes[..n] == blocks[..n] && !blocks[..n].contains(&NONE) {
             return n;
         }
-        hashes.iter().zip(blocks).take_while(|(hash, block)| hash == block && **hash != NONE).count()
+        hashes
+            .iter()
+            .zip(blocks)
+            .take_while(|(hash, block)| hash == block && **hash != NONE)
+            .count()
     }
 
     /// Returns how many of `blocks` equal the shared hashes from a position backwards.
     pub(super) fn match_len_back(&self, position: Position, blocks: &[EngineBlockHash]) -> usize {
-        let hashes = self.runs.get(position.run).map_or(&[][..], |run| &run.hashes);
-        let back = hashes.get(..=position.offset as usize).unwrap_or_default().iter().rev();
-        back.zip(blocks).take_while(|(hash, block)| hash == block && **hash != NONE).count()
+        let hashes = self
+            .runs
+            .get(position.run)
+            .map_or(&[][..], |run| &run.hashes);
+        let back = hashes
+            .get(..=position.offset as usize)
+            .unwrap_or_default()
+            .iter()
+            .rev();
+        back.zip(blocks)
+            .take_while(|(hash, block)| hash == block && **hash != NONE)
+            .count()
     }
 
     /// Makes `blocks` the shared hashes from a position on. Returns false and changes nothing if one of the positions
@@ -146,7 +170,10 @@ impl SharedHashes {
         position: Position,
         blocks: &[EngineBlockHash],
     ) -> bool {
-        let (from, to) = (position.offset as usize, position.offset as usize + blocks.len());
+        let (from, to) = (
+            position.offset as usize,
+            position.offset as usize + blocks.len(),
+        );
         let run = self.runs.get_or_default(position.run);
         let has_hash = run
             .hashes
@@ -161,10 +188,16 @@ impl SharedHashes {
             run.grow_to(to);
             run.hashes[from..to].copy_from_slice(blocks);
         });
-        self.table.prefetch(blocks.iter().map(|block| (domain, *block)));
+        self.table
+            .prefetch(blocks.iter().map(|block| (domain, *block)));
         for (i, block) in blocks.iter().enumerate() {
-            let at = Position { run: position.run, offset: position.offset + i as u32 };
-            if !self.table.insert((domain, *block), number(at), |number| key_at(&self.runs, number)) {
+            let at = Position {
+                run: position.run,
+                offset: position.offset + i as u32,
+            };
+            if !self.table.insert((domain, *block), number(at), |number| {
+                key_at(&self.runs, number)
+            }) {
                 self.remove_from_table(position.run, from..from + i);
                 self.runs[position.run].hashes[from..to].fill(NONE);
                 self.runs[position.run].trim();
@@ -180,21 +213,32 @@ impl SharedHashes {
         let Self { runs, table, .. } = self;
         let (domain, hashes) = (runs[run].domain, &runs[run].hashes[offsets.clone()]);
         table.prefetch(hashes.iter().map(|hash| (domain, *hash)));
-        for (offset, hash) in (offsets.start as u32..).zip(hashes).filter(|(_, hash)| **hash != NONE) {
-            table.remove((domain, *hash), number(Position { run, offset }), |number| key_at(runs, number));
+        for (offset, hash) in (offsets.start as u32..)
+            .zip(hashes)
+            .filter(|(_, hash)| **hash != NONE)
+        {
+            table.remove(
+                (domain, *hash),
+                number(Position { run, offset }),
+                |number| key_at(runs, number),
+            );
         }
     }
 
     /// Drops the shared hashes of blocks that are no longer in a run, which now has `len` blocks.
     pub(super) fn truncate_run(&mut self, run: u32, len: usize) {
-        let Some(old_len) = self.runs.get(run).map(|run| run.hashes.len()) else { return };
+        let Some(old_len) = self.runs.get(run).map(|run| run.hashes.len()) else {
+            return;
+        };
         self.remove_from_table(run, len.min(old_len)..old_len);
         self.change_run(run, |run| run.truncate(len));
     }
 
     /// Returns true if the owner keeps its own hashes of this run.
     pub(super) fn is_private(&self, run: u32, owner: OwnerSlot) -> bool {
-        self.runs.get(run).is_some_and(|run| run.private_owners.contains(owner))
+        self.runs
+            .get(run)
+            .is_some_and(|run| run.private_owners.contains(owner))
     }
 
     pub(super) fn mark_private(&mut self, run: u32, owner: OwnerSlot) {
@@ -231,17 +275,26 @@ impl SharedHashes {
         let mut hashes = 0;
         for (number, run) in self.runs.iter() {
             if run.hashes.len() > len_of(number) || run.hashes.last() == Some(&NONE) {
-                return Err(format!("run {number} has more hashes than blocks, or none for its last block"));
+                return Err(format!(
+                    "run {number} has more hashes than blocks, or none for its last block"
+                ));
             }
             for (offset, hash) in (0u32..).zip(&run.hashes).filter(|(_, hash)| **hash != NONE) {
                 hashes += 1;
-                if self.find(run.domain, *hash) != Some(Position { run: number, offset }) {
+                if self.find(run.domain, *hash)
+                    != Some(Position {
+                        run: number,
+                        offset,
+                    })
+                {
                     return Err(format!("{hash} of run {number} is not found"));
                 }
             }
         }
         self.check_bytes()?;
-        (hashes == self.table.len()).then_some(()).ok_or_else(|| "hashes without blocks".to_owned())
+        (hashes == self.table.len())
+            .then_some(())
+            .ok_or_else(|| "hashes without blocks".to_owned())
     }
 
     fn check_bytes(&self) -> Result<(), String> {
@@ -250,9 +303,12 @@ impl SharedHashes {
             *found.entry(run.domain).or_default() += run.heap_bytes();
         }
         let agree = found == self.domain_bytes && self.all_bytes == found.values().sum::<usize>();
-        agree
-            .then_some(())
-            .ok_or_else(|| format!("hashes take {found:?} bytes, counted {:?}", self.domain_bytes))
+        agree.then_some(()).ok_or_else(|| {
+            format!(
+                "hashes take {found:?} bytes, counted {:?}",
+                self.domain_bytes
+            )
+        })
     }
 }
 

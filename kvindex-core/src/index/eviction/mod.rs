@@ -16,9 +16,16 @@ const BLOCKS_PER_COMMAND: usize = 16_384;
 pub type EvictionBudget = BTreeMap<String, usize>;
 
 /// Returns the number of entries that the selected workers of each tenant hold, if they hold any. O(owners).
-pub(crate) fn evictable_entries(index: &Index, filter: impl Fn(&WorkerId) -> bool) -> EvictionBudget {
+pub(crate) fn evictable_entries(
+    index: &Index,
+    filter: impl Fn(&WorkerId) -> bool,
+) -> EvictionBudget {
     let mut tenants: BTreeMap<&str, usize> = BTreeMap::new();
-    for stream in index.workers.streams().filter(|stream| filter(&stream.id.worker)) {
+    for stream in index
+        .workers
+        .streams()
+        .filter(|stream| filter(&stream.id.worker))
+    {
         *tenants.entry(&stream.spec.tenant).or_default() += index.entries_of(stream);
     }
     tenants

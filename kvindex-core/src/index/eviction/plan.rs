@@ -42,7 +42,11 @@ struct Cut {
 
 impl Cut {
     fn victim(self, offset: u32, block: EngineBlockHash) -> Victim {
-        Victim { rank: self.rank, offset: Reverse(offset), block }
+        Victim {
+            rank: self.rank,
+            offset: Reverse(offset),
+            block,
+        }
     }
 }
 
@@ -71,30 +75,62 @@ pub(super) struct EvictionPlan<'a> {
 }
 
 impl<'a> EvictionPlan<'a> {
-    pub(super) fn new(index: &'a Index, budget: &EvictionBudget, filter: impl Fn(&WorkerId) -> bool) -> Self {
+    pub(super) fn new(
+        index: &'a Index,
+        budget: &EvictionBudget,
+        filter: impl Fn(&WorkerId) -> bool,
+    ) -> Self {
         let (tenants, left): (Vec<&String>, Vec<usize>) =
             budget.iter().filter(|(_, left)| **left > 0).unzip();
         let (mut owners, mut with_holes) = (Vec::new(), Set::default());
-        for stream in index.workers.iter().flat_map(|worker| index.workers.streams_of(worker)) {
-            let Ok(tenant) = tenants.binary_search(&&stream.spec.tenant) else { continue };
+        for stream in index
+            .workers
+            .iter()
+            .flat_map(|worker| index.workers.streams_of(worker))
+        {
+            let Ok(tenant) = tenants.binary_search(&&stream.spec.tenant) else {
+                continue;
+            };
             if stream.has_holes() {
-                with_holes
-                    .extend(stream.owners.iter().flat_map(|it| index.blocks.owner(it.slot).namespaces()));
+                with_holes.extend(
+                    stream
+                        .owners
+                        .iter()
+                        .flat_map(|it| index.blocks.owner(it.slot).namespaces()),
+                );
             }
             if filter(&stream.id.worker) {
-                let evicted = |owner| EvictedOwner { stream, owner, tenant, victims: Vec::new() };
+                let evicted = |owner| EvictedOwner {
+                    stream,
+                    owner,
+                    tenant,
+                    victims: Vec::new(),
+                };
                 owners.extend(stream.owners.iter().map(evicted));
             }
         }
         let namespaces = index.blocks.namespaces().iter();
-        let mut namespaces: Vec<_> =
-            namespaces.filter(|(_, it)| budget.get(&*it.tenant) > Some(&0)).collect();
+        let mut namespaces: Vec<_> = namespaces
+            .filter(|(_, it)| budget.get(&*it.tenant) > Some(&0))
+            .collect();
         namespaces.sort_unstable_by_key(|(_, namespace)| *namespace);
-        let evicted = |(rank, (id, _))| (id, EvictedNamespace { rank, has_holes: with_holes.contains(&id) });
+        let evicted = |(rank, (id, _))| {
+            (
+                id,
+                EvictedNamespace {
+                    rank,
+                    has_holes: with_holes.contains(&id),
+                },
+            )
+        };
         Self {
             blocks: &index.blocks,
             left,
-            number_of: owners.iter().enumerate().map(|(number, it)| (it.owner.slot, number)).collect(),
+            number_of: owners
+                .iter()
+                .enumerate()
+                .map(|(number, it)| (it.owner.slot, number))
+                .collect(),
             owners,
             namespaces: namespaces.into_iter().enumerate().map(evicted).collect(),
             cuts: Map::default(),
@@ -104,16 +140,29 @@ impl<'a> EvictionPlan<'a> {
 
     /// Returns the blocks to evict by owner, each one before its prefix. So a partly applied plan leaves an owner's
     /// blocks connected too.
-    pub(super) fn victims(mut self) -> impl Iterator<Item = (&'a Stream, &'a Owner, Vec<EngineBlockHash>)> {
+    pub(super) fn victims(
+        mut self,
+    ) -> impl Iterator<Item = (&'a Stream, &'a Owner, Vec<EngineBlockHash>)> {
         self.take_unplaced();
         if self.has_entries_left() {
             self.take_runs();
             self.collect_cut_blocks();
         }
-        self.owners.into_iter().map(|EvictedOwner { stream, owner, mut victims, .. }| {
-            victims.sort_unstable();
-            (stream, owner, victims.into_iter().map(|victim| victim.block).collect())
-        })
+        self.owners.into_iter().map(
+            |EvictedOwner {
+                 stream,
+                 owner,
+                 mut victims,
+                 ..
+             }| {
+                victims.sort_unstable();
+                (
+                    stream,
+                    owner,
+                    victims.into_iter().map(|victim| victim.block).collect(),
+                )
+            },
+        )
     }
 
     fn has_entries_left(&self) -> bool {
@@ -122,18 +171,32 @@ impl<'a> EvictionPlan<'a> {
 
     /// Selects blocks without a position, ordered by engine hash, and records the positions of content hashes.
     fn take_unplaced(&mut self) {
-        for EvictedOwner { owner, tenant, victims, .. } in &mut self.owners {
+        for EvictedOwner {
+            owner,
+            tenant,
+            victims,
+            ..
+        } in &mut self.owners
+        {
             let held = self.blocks.owner(owner.slot);
             let mut unplaced: Vec<EngineBlockHash> = held.hashes.unplaced().collect();
             unplaced.retain(|block| {
                 let positions = held.contents.positions(*block);
-                self.contents.extend(positions.iter().map(|position| ((owner.slot, *position), *block)));
+                self.contents.extend(
+                    positions
+                        .iter()
+                        .map(|position| ((owner.slot, *position), *block)),
+                );
                 positions.is_empty()
             });
             unplaced.sort_unstable();
             unplaced.truncate(self.left[*tenant]);
             self.left[*tenant] -= unplaced.len();
-            victims.extend(unplaced.into_iter().map(|block| Victim { rank: 0, offset: Reverse(0), block }));
+            victims.extend(unplaced.into_iter().map(|block| Victim {
+                rank: 0,
+                offset: Reverse(0),
+                block,
+            }));
         }
     }
 
@@ -157,11 +220,16 @@ impl<'a> EvictionPlan<'a> {
         for (i, segment) in segments.iter().enumerate().take(last + 1).skip(first).rev() {
             let start = i.checked_sub(1).map_or(0, |before| segments[before].end);
             let offsets = start.max(offsets.start)..segment.end.min(offsets.end);
-            let mut numbers: Vec<usize> =
-                segment.owners.iter().filter_map(|it| self.number_of.get(&it).copied()).collect();
+            let mut numbers: Vec<usize> = segment
+                .owners
+                .iter()
+                .filter_map(|it| self.number_of.get(&it).copied())
+                .collect();
             numbers.sort_unstable();
             // A run belongs to one tenant.
-            let Some(tenant) = numbers.first().map(|number| self.owners[*number].tenant) else { continue };
+            let Some(tenant) = numbers.first().map(|number| self.owners[*number].tenant) else {
+                continue;
+            };
             let mut slots = Vec::new();
             for number in numbers {
                 let slot = self.owners[number].owner.slot;
@@ -178,14 +246,22 @@ impl<'a> EvictionPlan<'a> {
     }
 
     /// Selects blocks of a segment from its end.
-    fn take_segment(&mut self, run: u32, offsets: Range<u32>, tenant: usize, slots: &[OwnerSlot], rank: u32) {
+    fn take_segment(
+        &mut self,
+        run: u32,
+        offsets: Range<u32>,
+        tenant: usize,
+        slots: &[OwnerSlot],
+        rank: u32,
+    ) {
         let owners = || slots.iter().map(|slot| &self.blocks.owner(*slot).hashes);
         let (left, mut cut) = (&mut self.left[tenant], offsets.end);
         if owners().any(|owner| owner.has_aliases()) {
             while *left > 0 && cut > offsets.start {
                 cut -= 1;
-                let entries: usize =
-                    owners().map(|owner| 1 + owner.aliases_at(Position { run, offset: cut })).sum();
+                let entries: usize = owners()
+                    .map(|owner| 1 + owner.aliases_at(Position { run, offset: cut }))
+                    .sum();
                 *left = left.saturating_sub(entries);
             }
         } else {
@@ -200,24 +276,50 @@ impl<'a> EvictionPlan<'a> {
 
     /// Selects a run's only block. The content that an owner holds there is evicted if it has no other position left.
     fn take_content(&mut self, number: usize, run: &Run, rank: u32) {
-        let EvictedOwner { owner, tenant, victims, .. } = &mut self.owners[number];
-        let Some(block) = self.contents.remove(&(owner.slot, (run.namespace(), run.blocks()[0]))) else {
+        let EvictedOwner {
+            owner,
+            tenant,
+            victims,
+            ..
+        } = &mut self.owners[number];
+        let Some(block) = self
+            .contents
+            .remove(&(owner.slot, (run.namespace(), run.blocks()[0])))
+        else {
             return;
         };
         let positions = self.blocks.owner(owner.slot).contents.positions(block);
-        if !positions.iter().any(|position| self.contents.contains_key(&(owner.slot, *position))) {
-            victims.push(Victim { rank, offset: Reverse(0), block });
+        if !positions
+            .iter()
+            .any(|position| self.contents.contains_key(&(owner.slot, *position)))
+        {
+            victims.push(Victim {
+                rank,
+                offset: Reverse(0),
+                block,
+            });
             self.left[*tenant] -= 1;
         }
     }
 
     /// Adds the engine hashes of all blocks selected in runs.
     fn collect_cut_blocks(&mut self) {
-        for EvictedOwner { owner, tenant, victims, .. } in &mut self.owners {
+        for EvictedOwner {
+            owner,
+            tenant,
+            victims,
+            ..
+        } in &mut self.owners
+        {
             let (cuts, tenant) = (&self.cuts, *tenant);
-            for (start, hashes) in self.blocks.ranges(owner.slot, |run| cuts.contains_key(&(run, tenant))) {
+            for (start, hashes) in self
+                .blocks
+                .ranges(owner.slot, |run| cuts.contains_key(&(run, tenant)))
+            {
                 let cut = cuts[&(start.run, tenant)];
-                let selected = (start.offset..).zip(hashes).filter(|(offset, _)| *offset >= cut.offset);
+                let selected = (start.offset..)
+                    .zip(hashes)
+                    .filter(|(offset, _)| *offset >= cut.offset);
                 victims.extend(selected.map(|(offset, block)| cut.victim(offset, *block)));
             }
         }

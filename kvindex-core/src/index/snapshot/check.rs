@@ -28,14 +28,19 @@ impl Snapshot {
         let mut all = Vec::new();
         while all.is_empty() || !bytes.is_empty() {
             let body = ENVELOPE.open_next(&mut bytes)?;
-            all.push(rmp_serde::from_slice(body).map_err(|error| SnapshotError::Damaged(error.to_string()))?);
+            all.push(
+                rmp_serde::from_slice(body)
+                    .map_err(|error| SnapshotError::Damaged(error.to_string()))?,
+            );
         }
         Ok(all)
     }
 
     /// Returns the first block of each run.
     pub(crate) fn first_blocks(&self) -> impl Iterator<Item = SequenceHash> {
-        self.runs().flatten().filter_map(|run| run.blocks.first().copied())
+        self.runs()
+            .flatten()
+            .filter_map(|run| run.blocks.first().copied())
     }
 
     pub(crate) fn worker_ids(&self) -> impl Iterator<Item = &WorkerId> {
@@ -51,8 +56,11 @@ impl Snapshot {
         if held.iter_mut().any(|hashes| has_duplicates(hashes)) {
             return Err("duplicate engine hash of an owner");
         }
-        let content_only: Vec<bool> =
-            self.namespaces.iter().map(|namespace| namespace.scheme.content_only).collect();
+        let content_only: Vec<bool> = self
+            .namespaces
+            .iter()
+            .map(|namespace| namespace.scheme.content_only)
+            .collect();
         for (owner, held) in self.owners_mut().zip(held) {
             check_owner(owner, &held, &content_only)?;
         }
@@ -60,35 +68,56 @@ impl Snapshot {
     }
 
     pub(crate) fn owners_mut(&mut self) -> impl Iterator<Item = &mut OwnerRecord> {
-        let streams = self.workers.iter_mut().flat_map(|worker| &mut worker.streams);
+        let streams = self
+            .workers
+            .iter_mut()
+            .flat_map(|worker| &mut worker.streams);
         streams.flat_map(|stream| &mut stream.owners)
     }
 
     fn check_workers(&self) -> Result<(), CheckError> {
         let streams = || self.workers.iter().flat_map(|worker| &worker.streams);
         let unique = distinct(self.workers.iter().map(|worker| &worker.spec.id))
-            && self.workers.iter().all(|worker| distinct(worker.streams.iter().map(|stream| stream.dp_rank)))
+            && self
+                .workers
+                .iter()
+                .all(|worker| distinct(worker.streams.iter().map(|stream| stream.dp_rank)))
             && streams().all(|stream| distinct(stream.owners.iter().map(|o| (&o.tier, o.group))));
         if !unique {
             return Err("duplicate worker, stream or owner");
         }
         let within_limit = streams().all(|stream| stream.owners.len() <= MAX_OWNERS_PER_STREAM);
-        if within_limit { Ok(()) } else { Err("a stream has too many owners") }
+        if within_limit {
+            Ok(())
+        } else {
+            Err("a stream has too many owners")
+        }
     }
 
     /// Checks every run. Returns the engine hashes that each owner holds, including those without a position.
     fn check_runs(&self) -> Result<Vec<Vec<EngineBlockHash>>, CheckError> {
-        let owners = self.workers.iter().flat_map(|worker| &worker.streams).flat_map(|stream| &stream.owners);
-        let mut held: Vec<Vec<EngineBlockHash>> = owners.map(|owner| owner.hashes.clone()).collect();
+        let owners = self
+            .workers
+            .iter()
+            .flat_map(|worker| &worker.streams)
+            .flat_map(|stream| &stream.owners);
+        let mut held: Vec<Vec<EngineBlockHash>> =
+            owners.map(|owner| owner.hashes.clone()).collect();
         let mut blocks: Vec<(u32, SequenceHash)> = Vec::with_capacity(self.blocks.len());
         for run in self.runs() {
             let run = run.ok_or("columns have wrong lengths")?;
-            let namespace =
-                self.namespaces.get(run.namespace_number as usize).ok_or("a run has an unknown namespace")?;
+            let namespace = self
+                .namespaces
+                .get(run.namespace_number as usize)
+                .ok_or("a run has an unknown namespace")?;
             if namespace.scheme.content_only || !(1..=MAX_RUN_BLOCKS).contains(&run.blocks.len()) {
                 return Err("a run is empty or too long, or has content hashes");
             }
-            blocks.extend(run.blocks.iter().map(|block| (run.namespace_number, *block)));
+            blocks.extend(
+                run.blocks
+                    .iter()
+                    .map(|block| (run.namespace_number, *block)),
+            );
             check_ranges(run, &mut held)?;
         }
         if has_duplicates(&mut blocks) {
@@ -100,16 +129,24 @@ impl Snapshot {
 
 fn check_ranges(run: RunRecord<'_>, held: &mut [Vec<EngineBlockHash>]) -> Result<(), CheckError> {
     let within = |range: HeldRange, len: usize| {
-        range.n > 0 && range.start.checked_add(range.n).is_some_and(|end| end as usize <= len)
+        range.n > 0
+            && range
+                .start
+                .checked_add(range.n)
+                .is_some_and(|end| end as usize <= len)
     };
     let in_bounds = run.common.len() <= run.blocks.len()
-        && run.common().all(|(range, _)| within(range, run.common.len()))
+        && run
+            .common()
+            .all(|(range, _)| within(range, run.common.len()))
         && run.own().all(|(range, _)| within(range, run.blocks.len()));
     if !in_bounds {
         return Err("a range exceeds its run");
     }
     for (range, hashes) in run.common().chain(run.own()) {
-        held.get_mut(range.owner as usize).ok_or("a range has an unknown owner")?.extend_from_slice(hashes);
+        held.get_mut(range.owner as usize)
+            .ok_or("a range has an unknown owner")?
+            .extend_from_slice(hashes);
     }
     Ok(())
 }
@@ -121,7 +158,11 @@ fn check_owner(
     content_only: &[bool],
 ) -> Result<(), CheckError> {
     let is_held = |block: &EngineBlockHash| held.binary_search(block).is_ok();
-    if !owner.copies.iter().all(|(block, copies)| *copies > 1 && is_held(block)) {
+    if !owner
+        .copies
+        .iter()
+        .all(|(block, copies)| *copies > 1 && is_held(block))
+    {
         return Err("an owner has a copy count for a block that it does not hold");
     }
     owner.hashes.sort_unstable();
@@ -132,13 +173,23 @@ fn check_owner(
     if !owner.orphans.iter().all(waits) || !distinct(owner.orphans.iter().map(|orphan| orphan.1)) {
         return Err("invalid orphan block");
     }
-    let positions = || owner.contents.iter().flat_map(|(_, _, positions)| positions);
-    let is_short = owner.contents.iter().all(|(_, _, positions)| positions.len() <= MAX_POSITIONS);
-    let unique =
-        is_short && distinct(positions()) && distinct(owner.contents.iter().map(|content| content.0));
+    let positions = || {
+        owner
+            .contents
+            .iter()
+            .flat_map(|(_, _, positions)| positions)
+    };
+    let is_short = owner
+        .contents
+        .iter()
+        .all(|(_, _, positions)| positions.len() <= MAX_POSITIONS);
+    let unique = is_short
+        && distinct(positions())
+        && distinct(owner.contents.iter().map(|content| content.0));
     if !unique
-        || !positions()
-            .all(|(namespace_number, _)| content_only.get(*namespace_number as usize) == Some(&true))
+        || !positions().all(|(namespace_number, _)| {
+            content_only.get(*namespace_number as usize) == Some(&true)
+        })
     {
         return Err("invalid position of a content hash");
     }

@@ -37,18 +37,27 @@ impl EnvelopeFormat {
     pub(crate) fn open_next<'a>(self, rest: &mut &'a [u8]) -> Result<&'a [u8], SnapshotError> {
         let bytes = *rest;
         let damaged = |what: &str| SnapshotError::Damaged(what.to_owned());
-        let header = bytes.first_chunk::<HEADER>().ok_or(SnapshotError::NotASnapshot)?;
+        let header = bytes
+            .first_chunk::<HEADER>()
+            .ok_or(SnapshotError::NotASnapshot)?;
         if !header.starts_with(self.magic) {
             return Err(SnapshotError::NotASnapshot);
         }
         let version = u16::from_le_bytes([header[8], header[9]]);
         if version != self.version {
-            return Err(SnapshotError::Version { found: version, read: self.version });
+            return Err(SnapshotError::Version {
+                found: version,
+                read: self.version,
+            });
         }
-        let length = header.last_chunk::<8>().and_then(|len| usize::try_from(u64::from_le_bytes(*len)).ok());
+        let length = header
+            .last_chunk::<8>()
+            .and_then(|len| usize::try_from(u64::from_le_bytes(*len)).ok());
         let split = length.and_then(|length| bytes.split_at_checked(length.checked_add(HEADER)?));
         let (content, after) = split.ok_or_else(|| damaged("wrong length"))?;
-        let (digest, after) = after.split_first_chunk::<8>().ok_or_else(|| damaged("truncated"))?;
+        let (digest, after) = after
+            .split_first_chunk::<8>()
+            .ok_or_else(|| damaged("truncated"))?;
         if u64::from_le_bytes(*digest) != xxh3_64(content) {
             return Err(damaged("wrong checksum"));
         }

@@ -29,7 +29,10 @@ struct Export<'a> {
 
 /// Returns a snapshot of these workers, which must be distinct: their registrations, their streams with stamps, and all
 /// their blocks. Skips unknown workers. O(entries of the workers).
-pub(crate) fn export<'w>(index: &Index, workers: impl IntoIterator<Item = &'w WorkerId>) -> Vec<u8> {
+pub(crate) fn export<'w>(
+    index: &Index,
+    workers: impl IntoIterator<Item = &'w WorkerId>,
+) -> Vec<u8> {
     let mut export = Export {
         index,
         snapshot: Snapshot::default(),
@@ -39,15 +42,28 @@ pub(crate) fn export<'w>(index: &Index, workers: impl IntoIterator<Item = &'w Wo
     };
     for worker in workers.into_iter().filter_map(|id| index.workers.get(id)) {
         let streams = index.workers.streams_of(worker).map(|stream| {
-            StreamRecord::of(stream, stream.owners.iter().map(|owner| export.add_owner(owner)).collect())
+            StreamRecord::of(
+                stream,
+                stream
+                    .owners
+                    .iter()
+                    .map(|owner| export.add_owner(owner))
+                    .collect(),
+            )
         });
         let (spec, registration) = ((*worker.spec).clone(), worker.registration);
-        let record = WorkerRecord { spec, streams: streams.collect(), registration };
+        let record = WorkerRecord {
+            spec,
+            streams: streams.collect(),
+            registration,
+        };
         export.snapshot.workers.push(record);
     }
     let mut ranges = std::mem::take(&mut export.ranges);
     ranges.sort_by_key(|held| held.range.start.run);
-    ranges.chunk_by(|a, b| a.range.start.run == b.range.start.run).for_each(|ranges| export.add_run(ranges));
+    ranges
+        .chunk_by(|a, b| a.range.start.run == b.range.start.run)
+        .for_each(|ranges| export.add_run(ranges));
     ENVELOPE.encode(&export.snapshot)
 }
 
@@ -61,12 +77,16 @@ impl Export<'_> {
             owner: number,
             hashes,
         }));
-        OwnerRecord::of(owner, blocks.owner(owner.slot), |namespace| self.number_of(namespace))
+        OwnerRecord::of(owner, blocks.owner(owner.slot), |namespace| {
+            self.number_of(namespace)
+        })
     }
 
     fn number_of(&mut self, namespace: NamespaceId) -> u32 {
         *self.numbers.entry(namespace).or_insert_with(|| {
-            self.snapshot.namespaces.push(self.index.blocks.namespaces()[namespace].clone());
+            self.snapshot
+                .namespaces
+                .push(self.index.blocks.namespaces()[namespace].clone());
             self.snapshot.namespaces.len() as u32 - 1
         })
     }
@@ -75,17 +95,32 @@ impl Export<'_> {
     fn add_run(&mut self, ranges: &[OwnerRange<'_>]) {
         let (tree, number) = (self.index.blocks.tree(), ranges[0].range.start.run);
         let majority = majority_hashes(ranges);
-        let (common, own): (Vec<_>, Vec<_>) =
-            ranges.iter().partition(|it| *it.hashes == majority[it.range.indexes()]);
-        let common_len = common.iter().map(|held| held.range.indexes().end).max().unwrap_or(0);
+        let (common, own): (Vec<_>, Vec<_>) = ranges
+            .iter()
+            .partition(|it| *it.hashes == majority[it.range.indexes()]);
+        let common_len = common
+            .iter()
+            .map(|held| held.range.indexes().end)
+            .max()
+            .unwrap_or(0);
         let namespace = self.number_of(tree.run(number).namespace());
-        let counts = [majority.len(), common_len, common.len(), own.len()].map(|count| count as u32);
+        let counts =
+            [majority.len(), common_len, common.len(), own.len()].map(|count| count as u32);
         let snapshot = &mut self.snapshot;
-        snapshot.layout.extend([namespace].into_iter().chain(counts).chain([tree.age(number)]));
+        snapshot.layout.extend(
+            [namespace]
+                .into_iter()
+                .chain(counts)
+                .chain([tree.age(number)]),
+        );
         for held in common.iter().chain(&own) {
-            snapshot.layout.extend([held.owner, held.range.start.offset, held.range.len as u32]);
+            snapshot
+                .layout
+                .extend([held.owner, held.range.start.offset, held.range.len as u32]);
         }
-        snapshot.blocks.extend(&tree.run(number).blocks()[..majority.len()]);
+        snapshot
+            .blocks
+            .extend(&tree.run(number).blocks()[..majority.len()]);
         snapshot.common.extend(&majority[..common_len]);
         snapshot.own.extend(own.iter().flat_map(|held| held.hashes));
         snapshot.ancestors.extend(tree.ancestors(number).0);
@@ -95,7 +130,11 @@ impl Export<'_> {
 /// Returns for each block of a run the engine hash that most owners use, or any one if there is no majority
 /// (Boyer-Moore vote).
 fn majority_hashes(ranges: &[OwnerRange<'_>]) -> Vec<EngineBlockHash> {
-    let len = ranges.iter().map(|held| held.range.indexes().end).max().unwrap_or(0);
+    let len = ranges
+        .iter()
+        .map(|held| held.range.indexes().end)
+        .max()
+        .unwrap_or(0);
     let (mut leaders, mut leads) = (vec![EngineBlockHash(0); len], vec![0; len]);
     for held in ranges {
         for (offset, hash) in held.range.indexes().zip(held.hashes) {

@@ -67,7 +67,10 @@ impl<'a> Import<'a> {
             slots: Vec::new(),
             coverage: Vec::new(),
         };
-        Self { backlog: Backlog::default(), importer }
+        Self {
+            backlog: Backlog::default(),
+            importer,
+        }
     }
 
     /// Continues until the import is done, which returns true, or until `work_done` reaches a step's budget. Only
@@ -75,7 +78,11 @@ impl<'a> Import<'a> {
     ///
     /// # Errors
     /// Returns an error if the blocks cannot be added; the index then holds nothing of the selected workers.
-    pub(crate) fn step(&mut self, index: &mut Index, work_done: &mut usize) -> Result<bool, SnapshotError> {
+    pub(crate) fn step(
+        &mut self,
+        index: &mut Index,
+        work_done: &mut usize,
+    ) -> Result<bool, SnapshotError> {
         let mut applier = Applier::new(index, &mut self.backlog, work_done, None);
         let mut is_done = false;
         while !is_done && applier.has_budget() {
@@ -87,9 +94,9 @@ impl<'a> Import<'a> {
             index.free_namespaces();
         }
         match self.importer.stage {
-            ImportStage::Failed if is_done => {
-                Err(SnapshotError::Damaged("an owner holds a block twice".to_owned()))
-            }
+            ImportStage::Failed if is_done => Err(SnapshotError::Damaged(
+                "an owner holds a block twice".to_owned(),
+            )),
             _ => Ok(is_done),
         }
     }
@@ -108,8 +115,9 @@ impl Importer<'_> {
             ImportStage::Replace(_) => {
                 let namespaces = applier.index.blocks.namespaces_mut();
                 let all = self.snapshot.namespaces.iter();
-                self.namespaces =
-                    all.map(|it| namespaces.intern(NamespaceKey::of(it), it.block_size, it.scheme)).collect();
+                self.namespaces = all
+                    .map(|it| namespaces.intern(NamespaceKey::of(it), it.block_size, it.scheme))
+                    .collect();
                 ImportStage::Register(0)
             }
             ImportStage::Register(next) if next < workers.len() => {
@@ -132,9 +140,18 @@ impl Importer<'_> {
     /// Registers a worker with its streams, its owners, and their blocks without a known position.
     fn register(&mut self, applier: &mut Applier<'_>, worker: &WorkerRecord, is_selected: bool) {
         if !is_selected {
-            return self.slots.extend(worker.streams.iter().flat_map(|stream| &stream.owners).map(|_| None));
+            return self.slots.extend(
+                worker
+                    .streams
+                    .iter()
+                    .flat_map(|stream| &stream.owners)
+                    .map(|_| None),
+            );
         }
-        applier.index.workers.register(worker.spec.clone(), worker.registration);
+        applier
+            .index
+            .workers
+            .register(worker.spec.clone(), worker.registration);
         for stream in &worker.streams {
             let cache = stream.restore(applier.index, &worker.spec.id);
             let coverage = &mut applier.index.workers[cache].stamp.coverage;
@@ -144,7 +161,8 @@ impl Importer<'_> {
             }
             for owner in &stream.owners {
                 *applier.work_done += 1 + owner.hashes.len();
-                self.slots.push(Some(owner.restore(applier.index, cache, &self.namespaces)));
+                self.slots
+                    .push(Some(owner.restore(applier.index, cache, &self.namespaces)));
             }
         }
     }
@@ -167,11 +185,19 @@ impl Importer<'_> {
     fn import_run(&self, blocks: &mut Blocks, run: RunRecord<'_>) -> Option<()> {
         let held = || {
             let all = run.common().chain(run.own());
-            all.filter_map(|(range, hashes)| Some((self.slots[range.owner as usize]?, range, hashes)))
+            all.filter_map(|(range, hashes)| {
+                Some((self.slots[range.owner as usize]?, range, hashes))
+            })
         };
-        let len = held().map(|(_, range, _)| range.end() as usize).max().unwrap_or(0);
-        let located =
-            extend_chain(blocks, self.namespaces[run.namespace_number as usize], &run.blocks[..len]);
+        let len = held()
+            .map(|(_, range, _)| range.end() as usize)
+            .max()
+            .unwrap_or(0);
+        let located = extend_chain(
+            blocks,
+            self.namespaces[run.namespace_number as usize],
+            &run.blocks[..len],
+        );
         if let Some((first, false)) = located.first() {
             blocks.change_ancestors(first.start.run, |_| run.ancestors);
         }
@@ -180,9 +206,12 @@ impl Importer<'_> {
                 blocks.set_age(start.run, run.age);
             }
         }
-        let result =
-            held().try_for_each(|(slot, range, hashes)| import_range(blocks, slot, &located, range, hashes));
-        located.iter().for_each(|(range, _)| blocks.trim(range.start.run));
+        let result = held().try_for_each(|(slot, range, hashes)| {
+            import_range(blocks, slot, &located, range, hashes)
+        });
+        located
+            .iter()
+            .for_each(|(range, _)| blocks.trim(range.start.run));
         result
     }
 }
@@ -193,8 +222,11 @@ fn extend_chain(
     namespace: NamespaceId,
     chain: &[SequenceHash],
 ) -> Vec<(RunRange, bool)> {
-    let found = chain.first().and_then(|first| blocks.tree().tracked_position(namespace, *first));
-    let mut located = Vec::from_iter(found.map(|at| (at.range(blocks.tree().match_len(at, chain)), true)));
+    let found = chain
+        .first()
+        .and_then(|first| blocks.tree().tracked_position(namespace, *first));
+    let mut located =
+        Vec::from_iter(found.map(|at| (at.range(blocks.tree().match_len(at, chain)), true)));
     let mut from = located.first().map_or(0, |(range, _)| range.len);
     while from < chain.len() {
         let parent = located.last().map(|(range, _)| range.last());
@@ -221,7 +253,9 @@ fn import_range(
             let (RunRange { len, .. }, _) =
                 stored.filter(|(_, before)| *before != HeldBefore::ByTheseHashes)?;
             if !blocks.owner(slot).contents.is_empty() {
-                hashes[..len].iter().for_each(|block| restore_content_positions(blocks, slot, *block));
+                hashes[..len]
+                    .iter()
+                    .for_each(|block| restore_content_positions(blocks, slot, *block));
             }
             (skipped, hashes) = (skipped + len, &hashes[len..]);
         }

@@ -20,7 +20,10 @@ use crate::worker::Namespace;
 use envelope::EnvelopeFormat;
 use records::WorkerRecord;
 
-const ENVELOPE: EnvelopeFormat = EnvelopeFormat { magic: b"KVXSNAP\0", version: 1 };
+const ENVELOPE: EnvelopeFormat = EnvelopeFormat {
+    magic: b"KVXSNAP\0",
+    version: 1,
+};
 
 /// Why bytes cannot be read as a snapshot.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -97,11 +100,15 @@ impl HeldRange {
 }
 
 fn ranges(numbers: &[u32]) -> impl Iterator<Item = HeldRange> {
-    numbers.as_chunks::<3>().0.iter().map(|[owner, start, n]| HeldRange {
-        owner: *owner,
-        start: *start,
-        n: *n,
-    })
+    numbers
+        .as_chunks::<3>()
+        .0
+        .iter()
+        .map(|[owner, start, n]| HeldRange {
+            owner: *owner,
+            start: *start,
+            n: *n,
+        })
 }
 
 impl<'a> RunRecord<'a> {
@@ -143,11 +150,18 @@ impl Snapshot {
     /// Returns a run, and where the next one begins, or `None` if the columns do not agree.
     fn run_at(&self, at: ColumnOffsets) -> Option<(RunRecord<'_>, ColumnOffsets)> {
         let mut layout = self.layout.get(at.layout..)?;
-        let [namespace_number, len, common_len, common_ranges, own_ranges, age] =
-            *take(&mut layout, 6)?.first_chunk()?;
+        let [
+            namespace_number,
+            len,
+            common_len,
+            common_ranges,
+            own_ranges,
+            age,
+        ] = *take(&mut layout, 6)?.first_chunk()?;
         let common_ranges = take(&mut layout, (common_ranges as usize).checked_mul(3)?)?;
         let own_ranges = take(&mut layout, (own_ranges as usize).checked_mul(3)?)?;
-        let own = ranges(own_ranges).try_fold(0usize, |sum, range| sum.checked_add(range.n as usize))?;
+        let own =
+            ranges(own_ranges).try_fold(0usize, |sum, range| sum.checked_add(range.n as usize))?;
         let next = ColumnOffsets {
             layout: self.layout.len() - layout.len(),
             blocks: at.blocks.checked_add(len as usize)?,
@@ -175,7 +189,12 @@ impl Snapshot {
             let at = next.take()?;
             if at.layout == self.layout.len() {
                 // Data that belongs to no run is damage too.
-                let ends = (self.blocks.len(), self.common.len(), self.own.len(), self.ancestors.len());
+                let ends = (
+                    self.blocks.len(),
+                    self.common.len(),
+                    self.own.len(),
+                    self.ancestors.len(),
+                );
                 return ((at.blocks, at.common, at.own, at.ancestors) != ends).then_some(None);
             }
             let run = self.run_at(at);

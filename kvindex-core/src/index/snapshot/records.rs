@@ -83,10 +83,19 @@ impl StreamRecord {
 
     /// Restores the stream without its owners, and returns its cache. Its worker must be registered.
     pub(crate) fn restore(&self, index: &mut Index, worker: &WorkerId) -> CacheId {
-        let id = StreamId { worker: worker.clone(), dp_rank: self.dp_rank };
-        let cache = index.workers.open_stream(&id, Registration(0)).expect("the worker was just registered");
+        let id = StreamId {
+            worker: worker.clone(),
+            dp_rank: self.dp_rank,
+        };
+        let cache = index
+            .workers
+            .open_stream(&id, Registration(0))
+            .expect("the worker was just registered");
         // The journal has no removals from before the snapshot.
-        index.journal.discarded_until_ms = index.journal.discarded_until_ms.max(Some(self.applied_at_ms));
+        index.journal.discarded_until_ms = index
+            .journal
+            .discarded_until_ms
+            .max(Some(self.applied_at_ms));
         let stream = &mut index.workers[cache];
         stream.other_tiers = self.other_tiers;
         stream.silent_clear = self.silent_clear;
@@ -114,17 +123,26 @@ impl OwnerRecord {
     ) -> Self {
         let mut hashes: Vec<_> = held.hashes.unplaced().collect();
         hashes.sort_unstable();
-        let mut copies: Vec<_> = held.hashes.extra_copies().map(|(block, more)| (block, more + 1)).collect();
+        let mut copies: Vec<_> = held
+            .hashes
+            .extra_copies()
+            .map(|(block, more)| (block, more + 1))
+            .collect();
         copies.sort_unstable();
         let mut orphans: Vec<Orphan> = held.orphans.iter().collect();
         orphans.sort_unstable_by_key(|orphan| (orphan.parent, orphan.block));
-        let orphans =
-            orphans.iter().map(|it| (it.parent, it.block, number_of(it.namespace), it.local)).collect();
+        let orphans = orphans
+            .iter()
+            .map(|it| (it.parent, it.block, number_of(it.namespace), it.local))
+            .collect();
         let content = |(block, Content { local, positions }): (_, &Content)| {
             (
                 block,
                 *local,
-                positions.iter().map(|(namespace, hash)| (number_of(*namespace), *hash)).collect(),
+                positions
+                    .iter()
+                    .map(|(namespace, hash)| (number_of(*namespace), *hash))
+                    .collect(),
             )
         };
         Self {
@@ -142,8 +160,15 @@ impl OwnerRecord {
     }
 
     /// Restores the owner and its blocks without a known position. `namespaces` are those of the snapshot.
-    pub(super) fn restore(&self, index: &mut Index, cache: CacheId, namespaces: &[NamespaceId]) -> OwnerSlot {
-        let slot = index.open_owner(cache, &self.tier, self.group).expect("the number of owners was checked");
+    pub(super) fn restore(
+        &self,
+        index: &mut Index,
+        cache: CacheId,
+        namespaces: &[NamespaceId],
+    ) -> OwnerSlot {
+        let slot = index
+            .open_owner(cache, &self.tier, self.group)
+            .expect("the number of owners was checked");
         let owner = index.workers[cache].owner_mut(slot);
         (owner.chunk, owner.block_size) = (self.chunk, self.block_size);
         (owner.has_neighbours, owner.by_tokens) = (self.has_neighbours, self.by_tokens);
@@ -151,7 +176,12 @@ impl OwnerRecord {
         for (block, local, positions) in &self.contents {
             blocks.learn_content(slot, *block, *local, None);
             for (namespace, hash) in positions {
-                blocks.learn_content(slot, *block, *local, Some((namespaces[*namespace as usize], *hash)));
+                blocks.learn_content(
+                    slot,
+                    *block,
+                    *local,
+                    Some((namespaces[*namespace as usize], *hash)),
+                );
             }
         }
         for block in &self.hashes {
@@ -164,7 +194,12 @@ impl OwnerRecord {
         for (parent, block, namespace, local) in self.orphans.iter().copied() {
             blocks.wait_for_parent(
                 slot,
-                Orphan { parent, block, namespace: namespaces[namespace as usize], local },
+                Orphan {
+                    parent,
+                    block,
+                    namespace: namespaces[namespace as usize],
+                    local,
+                },
             );
         }
         slot
@@ -172,7 +207,13 @@ impl OwnerRecord {
 }
 
 /// Adds an owner to the holders of all positions of a block, if that is hashed by content only.
-pub(super) fn restore_content_positions(blocks: &mut Blocks, slot: OwnerSlot, block: EngineBlockHash) {
+pub(super) fn restore_content_positions(
+    blocks: &mut Blocks,
+    slot: OwnerSlot,
+    block: EngineBlockHash,
+) {
     let positions = blocks.owner(slot).contents.positions(block).to_vec();
-    positions.into_iter().for_each(|position| blocks.store_content(slot, position));
+    positions
+        .into_iter()
+        .for_each(|position| blocks.store_content(slot, position));
 }

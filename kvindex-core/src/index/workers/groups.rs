@@ -62,8 +62,13 @@ impl Groups {
     /// Updates the properties of a stored chain's group. Learning a sequence of runs again has no further effect, which
     /// the recovery from a panic relies on.
     pub(crate) fn learn(&mut self, stored: &StoredChain) {
-        let size = stored.block_size.saturating_mul(stored.hashes_per_block.max(1));
-        let at = match self.0.binary_search_by_key(&stored.group, |known| known.group) {
+        let size = stored
+            .block_size
+            .saturating_mul(stored.hashes_per_block.max(1));
+        let at = match self
+            .0
+            .binary_search_by_key(&stored.group, |known| known.group)
+        {
             Ok(at) => at,
             Err(_) if self.0.len() >= MAX_OWNERS_PER_STREAM => return,
             Err(at) => {
@@ -74,9 +79,15 @@ impl Groups {
         let known = &mut self.0[at];
         // A group's kind does not change within a generation, so the first announced value counts.
         known.kind = known.kind.or(stored.kind);
-        known.sliding_window = known.sliding_window.or(stored.sliding_window).filter(|window| *window > 0);
-        let largest =
-            if stored.tier == Tier::Device { &mut known.device_size } else { &mut known.other_size };
+        known.sliding_window = known
+            .sliding_window
+            .or(stored.sliding_window)
+            .filter(|window| *window > 0);
+        let largest = if stored.tier == Tier::Device {
+            &mut known.device_size
+        } else {
+            &mut known.other_size
+        };
         *largest = size.max(*largest);
         known.common_size = gcd(known.common_size, size);
         if !stored.local_hashes.is_empty() {
@@ -94,38 +105,59 @@ impl Groups {
     /// Returns the greatest common divisor of all block sizes, in tokens; 0 if none is known.
     pub(crate) fn common_block_size(&self, configured: &[GroupSpec]) -> u32 {
         let common = |common_size, group: &AnnouncedGroup| {
-            if common_size == group.common_size { common_size } else { gcd(group.common_size, common_size) }
+            if common_size == group.common_size {
+                common_size
+            } else {
+                gcd(group.common_size, common_size)
+            }
         };
         let announced = self.0.iter().fold(0, common);
-        configured.iter().fold(announced, |common_size, group| gcd(common_size, group.block_size))
+        configured.iter().fold(announced, |common_size, group| {
+            gcd(common_size, group.block_size)
+        })
     }
 
     /// Returns the tokens per block of a group in device memory, or on the other tiers if it has none there; 0 if
     /// unknown.
     pub(crate) fn block_size(&self, group: Group) -> u32 {
         let at = self.0.binary_search_by_key(&group, |known| known.group);
-        at.ok().and_then(|at| self.0.get(at)).map_or(0, AnnouncedGroup::block_size)
+        at.ok()
+            .and_then(|at| self.0.get(at))
+            .map_or(0, AnnouncedGroup::block_size)
     }
 
     /// Returns true if every sequence hash covers this many tokens.
     pub(crate) fn has_hash_block_size(&self, tokens: u32) -> bool {
-        self.0
-            .iter()
-            .all(|known| !known.mixed_hash_block_sizes && [0, tokens].contains(&known.hash_block_size))
+        self.0.iter().all(|known| {
+            !known.mixed_hash_block_sizes && [0, tokens].contains(&known.hash_block_size)
+        })
     }
 
     /// Returns every announced or configured group. Configured properties take precedence.
     pub(crate) fn shapes(&self, configured: &[GroupSpec]) -> Vec<GroupShape> {
         let several = self.0.len() > 1 || !configured.is_empty();
-        let is_announced = |known: &&AnnouncedGroup| configured.iter().all(|spec| spec.group != known.group);
-        let announced = self.0.iter().filter(is_announced).map(|known| known.shape(several));
-        let mut shapes: Vec<GroupShape> = configured.iter().map(GroupShape::of).chain(announced).collect();
+        let is_announced =
+            |known: &&AnnouncedGroup| configured.iter().all(|spec| spec.group != known.group);
+        let announced = self
+            .0
+            .iter()
+            .filter(is_announced)
+            .map(|known| known.shape(several));
+        let mut shapes: Vec<GroupShape> = configured
+            .iter()
+            .map(GroupShape::of)
+            .chain(announced)
+            .collect();
         shapes.sort_by_key(|shape| shape.group);
         shapes
     }
 
     /// Returns true if `predicate` returns true for one of the groups.
-    pub(crate) fn any(&self, configured: &[GroupSpec], predicate: impl Fn(&GroupShape) -> bool) -> bool {
+    pub(crate) fn any(
+        &self,
+        configured: &[GroupSpec],
+        predicate: impl Fn(&GroupShape) -> bool,
+    ) -> bool {
         if !configured.is_empty() {
             return self.shapes(configured).iter().any(predicate);
         }
@@ -157,8 +189,9 @@ impl AnnouncedGroup {
     }
 
     fn is_hybrid(&self) -> bool {
-        let one_size =
-            [self.device_size, self.other_size].iter().all(|size| [0, self.common_size].contains(size));
+        let one_size = [self.device_size, self.other_size]
+            .iter()
+            .all(|size| [0, self.common_size].contains(size));
         !one_size || matches!(self.kind, Some(GroupKind::SlidingWindow | GroupKind::Mamba))
     }
 
@@ -170,11 +203,21 @@ impl AnnouncedGroup {
             None => !several,
         };
         let required = required(self.kind, self.sliding_window);
-        GroupShape { group: self.group, required, block_size: self.block_size(), known, learned: true }
+        GroupShape {
+            group: self.group,
+            required,
+            block_size: self.block_size(),
+            known,
+            learned: true,
+        }
     }
 
     fn block_size(&self) -> u32 {
-        if self.device_size > 0 { self.device_size } else { self.other_size }
+        if self.device_size > 0 {
+            self.device_size
+        } else {
+            self.other_size
+        }
     }
 }
 
@@ -182,7 +225,13 @@ impl GroupShape {
     fn of(spec: &GroupSpec) -> Self {
         let required = required(Some(spec.kind), spec.sliding_window);
         let known = spec.kind != GroupKind::Other;
-        Self { group: spec.group, required, block_size: spec.block_size, known, learned: false }
+        Self {
+            group: spec.group,
+            required,
+            block_size: spec.block_size,
+            known,
+            learned: false,
+        }
     }
 }
 

@@ -69,10 +69,22 @@ impl Worker {
     /// Returns the memory of the worker without its streams, in bytes.
     pub(crate) fn heap_bytes(&self) -> usize {
         let spec = &*self.spec;
-        let optional = [&spec.engine_version, &spec.address, &spec.service, &spec.role, &spec.pd_group];
-        let pod = spec.pod.iter().flat_map(|pod| [&pod.namespace, &pod.name, &pod.uid]);
+        let optional = [
+            &spec.engine_version,
+            &spec.address,
+            &spec.service,
+            &spec.role,
+            &spec.pd_group,
+        ];
+        let pod = spec
+            .pod
+            .iter()
+            .flat_map(|pod| [&pod.namespace, &pod.name, &pod.uid]);
         let labels = spec.labels.iter().flat_map(|(key, value)| [key, value]);
-        let texts = [&spec.model, &spec.tenant].into_iter().chain(pod).chain(labels);
+        let texts = [&spec.model, &spec.tenant]
+            .into_iter()
+            .chain(pod)
+            .chain(labels);
         allocated(16 + size_of_val(spec))
             + allocated(16 + spec.id.as_str().len())
             + texts
@@ -116,7 +128,9 @@ impl Workers {
 
     /// Returns the id of a cache's stream or placeholder.
     pub(crate) fn id_of(&self, cache: CacheId) -> &StreamId {
-        self.ids[cache.0 as usize].as_ref().expect("the cache belongs to no stream")
+        self.ids[cache.0 as usize]
+            .as_ref()
+            .expect("the cache belongs to no stream")
     }
 
     pub(crate) fn ids(&self) -> &Arc<StreamIds> {
@@ -142,11 +156,15 @@ impl Workers {
     pub(crate) fn check(&self) -> Result<(), String> {
         let is_current = |stream: &Stream| {
             let model = self.models.get(&stream.spec.tenant, &stream.spec.model);
-            let owners = model.map(|model| model.word_of(stream.cache).owners & stream.cache.word().bits);
-            stream.selection == stream.compute_selection() && owners == Some(stream.selection.owners)
+            let owners =
+                model.map(|model| model.word_of(stream.cache).owners & stream.cache.word().bits);
+            stream.selection == stream.compute_selection()
+                && owners == Some(stream.selection.owners)
         };
         let outdated = self.streams().find(|stream| !is_current(stream));
-        outdated.map_or(Ok(()), |stream| Err(format!("the masks of {} are outdated", stream.id)))
+        outdated.map_or(Ok(()), |stream| {
+            Err(format!("the masks of {} are outdated", stream.id))
+        })
     }
 }
 
@@ -159,7 +177,17 @@ impl Workers {
             let placeholder = Some(self.add_cache(&spec, DpRank(0)));
             let (serial, streams) = (WorkerSerial(self.take_serial()), BTreeMap::new());
             let id = spec.id.clone();
-            self.by_id.insert(id, Worker { spec, spec_digest, registration, serial, streams, placeholder });
+            self.by_id.insert(
+                id,
+                Worker {
+                    spec,
+                    spec_digest,
+                    registration,
+                    serial,
+                    streams,
+                    placeholder,
+                },
+            );
             return;
         };
         for cache in worker.caches() {
@@ -176,20 +204,31 @@ impl Workers {
 
     /// Removes a worker, whose streams must have no owners. Returns false if it is not registered.
     pub(crate) fn unregister(&mut self, id: &WorkerId) -> bool {
-        let Some(worker) = self.by_id.remove(id) else { return false };
+        let Some(worker) = self.by_id.remove(id) else {
+            return false;
+        };
         for cache in worker.streams.values() {
             self.cache_of.remove(&self.streams.remove(cache.0).id);
         }
-        worker.caches().for_each(|cache| self.remove_cache(cache, &worker.spec));
+        worker
+            .caches()
+            .for_each(|cache| self.remove_cache(cache, &worker.spec));
         true
     }
 
     /// Returns the cache of a stream, and creates the stream if it is new. `made_for` is the command's registration.
-    pub(crate) fn open_stream(&mut self, id: &StreamId, made_for: Registration) -> Result<CacheId, Rejected> {
+    pub(crate) fn open_stream(
+        &mut self,
+        id: &StreamId,
+        made_for: Registration,
+    ) -> Result<CacheId, Rejected> {
         if let Some(stream) = self.find_stream(id) {
             return check_registration(made_for, stream.registration).map(|()| stream.cache);
         }
-        let worker = self.by_id.get_mut(&id.worker).ok_or(Rejected::UnknownWorker)?;
+        let worker = self
+            .by_id
+            .get_mut(&id.worker)
+            .ok_or(Rejected::UnknownWorker)?;
         check_registration(made_for, worker.registration)?;
         let (spec, registration, worker_serial) =
             (Arc::clone(&worker.spec), worker.registration, worker.serial);
@@ -219,25 +258,40 @@ impl Workers {
         self.streams.insert(cache.0, stream);
         self.changed.push(cache);
         self.cache_of.insert(id.clone(), cache);
-        self.by_id.entry(id.worker.clone()).and_modify(|worker| _ = worker.streams.insert(id.dp_rank, cache));
+        self.by_id
+            .entry(id.worker.clone())
+            .and_modify(|worker| _ = worker.streams.insert(id.dp_rank, cache));
         Ok(cache)
     }
 
     /// Creates an owner and returns its slot, or `None` if the stream has too many. All closed owners must have left
     /// the tree.
-    pub(super) fn open_owner(&mut self, cache: CacheId, tier: &Tier, group: Group) -> Option<OwnerSlot> {
+    pub(super) fn open_owner(
+        &mut self,
+        cache: CacheId,
+        tier: &Tier,
+        group: Group,
+    ) -> Option<OwnerSlot> {
         let owners = &self[cache].owners;
         if owners.len() >= MAX_OWNERS_PER_STREAM {
             return None;
         }
         let at = owners.partition_point(|other| (&other.tier, other.group) < (tier, group));
-        let level = level_of(cache, tier).filter(|slot| owners.iter().all(|other| other.slot != *slot));
+        let level =
+            level_of(cache, tier).filter(|slot| owners.iter().all(|other| other.slot != *slot));
         let slot = level.unwrap_or_else(|| self.take_spare_slot());
         let stream = &mut self[cache];
         let tier = tier.clone();
         stream.other_tiers |= tier != Tier::Device;
-        let owner =
-            Owner { slot, tier, group, chunk: 0, block_size: 0, has_neighbours: false, by_tokens: false };
+        let owner = Owner {
+            slot,
+            tier,
+            group,
+            chunk: 0,
+            block_size: 0,
+            has_neighbours: false,
+            by_tokens: false,
+        };
         stream.owners.insert(at, owner);
         Some(slot)
     }
@@ -246,7 +300,12 @@ impl Workers {
     pub(crate) fn close_owners(&mut self, cache: CacheId, tier: Option<&Tier>) -> Vec<Owner> {
         let is_closed = |owner: &mut Owner| tier.is_none_or(|tier| owner.tier == *tier);
         let closed: Vec<Owner> = self[cache].owners.extract_if(.., is_closed).collect();
-        self.spare_slots.extend(closed.iter().map(|owner| owner.slot).filter(|slot| slot.cache() != cache));
+        self.spare_slots.extend(
+            closed
+                .iter()
+                .map(|owner| owner.slot)
+                .filter(|slot| slot.cache() != cache),
+        );
         closed
     }
 
@@ -254,7 +313,9 @@ impl Workers {
     #[inline]
     pub(crate) fn update_masks(&mut self) {
         while let Some(cache) = self.changed.pop() {
-            let Some(stream) = self.streams.get_mut(cache.0) else { continue };
+            let Some(stream) = self.streams.get_mut(cache.0) else {
+                continue;
+            };
             let selection = stream.compute_selection();
             if selection != stream.selection {
                 stream.selection = selection;
@@ -268,7 +329,10 @@ impl Workers {
     pub(crate) fn reset_if_empty(&mut self) {
         if self.by_id.is_empty() && !self.ids.is_empty() {
             // Serial numbers continue, because the journal still refers to the old streams.
-            *self = Self { next_serial: self.next_serial, ..Self::default() };
+            *self = Self {
+                next_serial: self.next_serial,
+                ..Self::default()
+            };
         }
     }
 
@@ -294,7 +358,10 @@ impl Workers {
 
     fn add_cache(&mut self, spec: &WorkerSpec, dp_rank: DpRank) -> CacheId {
         let cache = self.take_cache();
-        Arc::make_mut(&mut self.ids)[cache.0 as usize] = Some(StreamId { worker: spec.id.clone(), dp_rank });
+        Arc::make_mut(&mut self.ids)[cache.0 as usize] = Some(StreamId {
+            worker: spec.id.clone(),
+            dp_rank,
+        });
         self.models.insert(cache, spec, &self.ids);
         cache
     }
@@ -327,6 +394,13 @@ impl std::ops::IndexMut<CacheId> for Workers {
 }
 
 /// Checks that a command made for one registration applies to the present one. 0 applies to any.
-pub(crate) fn check_registration(made_for: Registration, current: Registration) -> Result<(), Rejected> {
-    if made_for == current || made_for == Registration(0) { Ok(()) } else { Err(Rejected::OtherRegistration) }
+pub(crate) fn check_registration(
+    made_for: Registration,
+    current: Registration,
+) -> Result<(), Rejected> {
+    if made_for == current || made_for == Registration(0) {
+        Ok(())
+    } else {
+        Err(Rejected::OtherRegistration)
+    }
 }

@@ -74,7 +74,10 @@ fn attributes(spec: &WorkerSpec) -> impl Iterator<Item = Attribute<&str>> {
         spec.role.as_deref().map(Attribute::Role),
         spec.pd_group.as_deref().map(Attribute::PdGroup),
     ];
-    let labels = spec.labels.iter().map(|(key, value)| Attribute::Label(key.as_str(), value.as_str()));
+    let labels = spec
+        .labels
+        .iter()
+        .map(|(key, value)| Attribute::Label(key.as_str(), value.as_str()));
     single.into_iter().flatten().chain(labels)
 }
 
@@ -95,7 +98,10 @@ impl Model {
 
     /// Returns the streams whose blocks have this many tokens.
     pub(crate) fn with_block_size(&self, tokens: u32) -> Option<&OwnerSet> {
-        self.by_block_size.iter().find(|(size, _)| *size == tokens).map(|(_, streams)| streams)
+        self.by_block_size
+            .iter()
+            .find(|(size, _)| *size == tokens)
+            .map(|(_, streams)| streams)
     }
 
     /// Returns the masks that contain a stream of the model.
@@ -104,11 +110,13 @@ impl Model {
     }
 
     fn word_number(&self, cache: CacheId) -> usize {
-        self.words.partition_point(|word| word.streams.index < cache.word().index)
+        self.words
+            .partition_point(|word| word.streams.index < cache.word().index)
     }
 
     fn order_of(&self, cache: CacheId, ids: &StreamIds) -> usize {
-        self.ordered.partition_point(|other| ids[other.0 as usize] < ids[cache.0 as usize])
+        self.ordered
+            .partition_point(|other| ids[other.0 as usize] < ids[cache.0 as usize])
     }
 
     fn set_selection(&mut self, cache: CacheId, selection: Selection) {
@@ -118,11 +126,18 @@ impl Model {
         word.owners = word.owners & !bits | selection.owners;
         word.whole_chunks = word.whole_chunks & !bits | if_rule(MatchRule::WholeChunks);
         word.hybrid = word.hybrid & !bits | if_rule(MatchRule::Hybrid);
-        self.by_block_size.retain(|(_, streams)| !(streams.remove(cache.word()) && streams.is_empty()));
-        match self.by_block_size.iter_mut().find(|(size, _)| *size == selection.block_size) {
+        self.by_block_size
+            .retain(|(_, streams)| !(streams.remove(cache.word()) && streams.is_empty()));
+        match self
+            .by_block_size
+            .iter_mut()
+            .find(|(size, _)| *size == selection.block_size)
+        {
             Some((_, streams)) => _ = streams.insert(cache.word()),
             None if selection.block_size == 0 => {}
-            None => self.by_block_size.push((selection.block_size, OwnerSet::of(cache.word()))),
+            None => self
+                .by_block_size
+                .push((selection.block_size, OwnerSet::of(cache.word()))),
         }
     }
 
@@ -144,15 +159,36 @@ impl Model {
 impl Models {
     /// Adds a stream with the default [`Selection`]. O(streams of its model).
     pub(super) fn insert(&mut self, cache: CacheId, spec: &WorkerSpec, ids: &StreamIds) {
-        let model = self.0.entry(spec.tenant.clone()).or_default().entry(spec.model.clone()).or_default();
+        let model = self
+            .0
+            .entry(spec.tenant.clone())
+            .or_default()
+            .entry(spec.model.clone())
+            .or_default();
         model.ordered.insert(model.order_of(cache, ids), cache);
         let (at, streams) = (model.word_number(cache), cache.word());
-        match model.words.get_mut(at).filter(|word| word.streams.index == streams.index) {
+        match model
+            .words
+            .get_mut(at)
+            .filter(|word| word.streams.index == streams.index)
+        {
             Some(word) => word.streams.bits |= streams.bits,
-            None => model.words.insert(at, ModelWord { streams, owners: 0, whole_chunks: 0, hybrid: 0 }),
+            None => model.words.insert(
+                at,
+                ModelWord {
+                    streams,
+                    owners: 0,
+                    whole_chunks: 0,
+                    hybrid: 0,
+                },
+            ),
         }
         for attribute in attributes(spec) {
-            model.by_attribute.entry(attribute.map(|name| (*name).to_owned())).or_default().insert(streams);
+            model
+                .by_attribute
+                .entry(attribute.map(|name| (*name).to_owned()))
+                .or_default()
+                .insert(streams);
         }
     }
 
@@ -182,12 +218,20 @@ impl Models {
         }
     }
 
-    pub(super) fn set_selection(&mut self, cache: CacheId, spec: &WorkerSpec, selection: Selection) {
+    pub(super) fn set_selection(
+        &mut self,
+        cache: CacheId,
+        spec: &WorkerSpec,
+        selection: Selection,
+    ) {
         self.model_mut(spec).set_selection(cache, selection);
     }
 
     fn model_mut(&mut self, spec: &WorkerSpec) -> &mut Model {
-        let model = self.0.get_mut(&spec.tenant).and_then(|models| models.get_mut(&spec.model));
+        let model = self
+            .0
+            .get_mut(&spec.tenant)
+            .and_then(|models| models.get_mut(&spec.model));
         model.expect("a registered worker has no model")
     }
 
@@ -201,8 +245,9 @@ impl Models {
     }
 
     pub(super) fn heap_bytes(&self) -> usize {
-        let bytes =
-            |(name, model): (&String, &Model)| name.len() + 2 * size_of::<Model>() + model.heap_bytes();
+        let bytes = |(name, model): (&String, &Model)| {
+            name.len() + 2 * size_of::<Model>() + model.heap_bytes()
+        };
         self.0.values().flatten().map(bytes).sum()
     }
 }

@@ -55,7 +55,15 @@ impl ReportModeDetector {
 
     /// Returns a digest of its state. O(1).
     pub(crate) fn digest(&self) -> u64 {
-        let Self { weight, suspected, certain, last, confirmed, counted: _, counted_sum } = self;
+        let Self {
+            weight,
+            suspected,
+            certain,
+            last,
+            confirmed,
+            counted: _,
+            counted_sum,
+        } = self;
         checksum::of_record(&(weight, suspected, certain, last, confirmed, counted_sum))
     }
 
@@ -72,7 +80,9 @@ impl ReportModeDetector {
         group: Group,
         blocks: &[(EngineBlockHash, u32)],
     ) -> bool {
-        let Some((last, _)) = blocks.last() else { return self.certain };
+        let Some((last, _)) = blocks.last() else {
+            return self.certain;
+        };
         (self.last, self.confirmed) = (Some((batch, group, *last)), false);
         for (block, copies) in if self.certain { &[] } else { blocks } {
             // If this is a hit, one of the copies is real.
@@ -91,7 +101,9 @@ impl ReportModeDetector {
         blocks: &[EngineBlockHash],
         held: bool,
     ) -> Option<bool> {
-        let repeated = self.last.filter(|(at, other, _)| *at == batch && *other != group);
+        let repeated = self
+            .last
+            .filter(|(at, other, _)| *at == batch && *other != group);
         if repeated.is_none_or(|(_, _, last)| blocks.last() != Some(&last)) {
             return None;
         }
@@ -111,7 +123,9 @@ impl ReportModeDetector {
         let times = self.counted.entry((group, block)).or_default();
         let before = std::mem::replace(times, (*times).min(max_before) + 1);
         let added = u64::from(*times).wrapping_sub(before.into());
-        self.counted_sum = self.counted_sum.wrapping_add(term(group, block).wrapping_mul(added));
+        self.counted_sum = self
+            .counted_sum
+            .wrapping_add(term(group, block).wrapping_mul(added));
     }
 
     fn clear_if_over_limit(&mut self) {
@@ -122,13 +136,16 @@ impl ReportModeDetector {
 
     /// Returns true if the next event of this group and batch may be a sign.
     pub(crate) fn expects_continuation(&self, batch: BatchSeq, group: Group) -> bool {
-        self.last.is_some_and(|(at, of, _)| at == batch && of == group)
+        self.last
+            .is_some_and(|(at, of, _)| at == batch && of == group)
     }
 
     /// Forgets the counted copies of a block whose last copy was removed.
     pub(crate) fn record_removal(&mut self, group: Group, block: EngineBlockHash) {
         if let Some(times) = self.counted.remove(&(group, block)) {
-            self.counted_sum = self.counted_sum.wrapping_sub(term(group, block).wrapping_mul(times.into()));
+            self.counted_sum = self
+                .counted_sum
+                .wrapping_sub(term(group, block).wrapping_mul(times.into()));
         }
     }
 
@@ -153,14 +170,20 @@ impl ReportModeDetector {
             return Vec::new();
         }
         self.suspected |= self.weight > 0;
-        self.weight += if self.confirmed { 2 * SIGN_WEIGHT } else { SIGN_WEIGHT };
+        self.weight += if self.confirmed {
+            2 * SIGN_WEIGHT
+        } else {
+            SIGN_WEIGHT
+        };
         self.certain = self.weight > CERTAIN_WEIGHT;
         if !self.certain {
             return Vec::new();
         }
         self.counted_sum = 0;
         let counted = std::mem::take(&mut self.counted).into_iter();
-        counted.map(|((group, block), times)| (group, block, times)).collect()
+        counted
+            .map(|((group, block), times)| (group, block, times))
+            .collect()
     }
 }
 
@@ -190,8 +213,15 @@ mod tests {
         assert_eq!((pair(&mut reports, 1, 1), reports.suspected()), (0, false));
         assert_eq!((pair(&mut reports, 2, 2), reports.suspected()), (0, true));
         assert_eq!(pair(&mut reports, 3, 3), 0);
-        assert_eq!(pair(&mut reports, 4, 4), 8, "copies counted twice are removed");
-        assert!(reports.record_repeat(BatchSeq(5), G, &[(X, 1)]), "later repeats are not counted");
+        assert_eq!(
+            pair(&mut reports, 4, 4),
+            8,
+            "copies counted twice are removed"
+        );
+        assert!(
+            reports.record_repeat(BatchSeq(5), G, &[(X, 1)]),
+            "later repeats are not counted"
+        );
     }
 
     #[test]
@@ -211,8 +241,14 @@ mod tests {
     fn one_copy_of_a_repeated_block_is_always_kept() {
         let mut reports = ReportModeDetector::default();
         reports.record_repeat(BatchSeq(0), G, &[(X, 1), (Y, 1)]);
-        let taken: Vec<u32> = (1..5).map(|batch| pair(&mut reports, batch, batch as u32)).collect();
-        assert_eq!(taken, [0, 0, 0, 8], "one of five copies of each block is kept");
+        let taken: Vec<u32> = (1..5)
+            .map(|batch| pair(&mut reports, batch, batch as u32))
+            .collect();
+        assert_eq!(
+            taken,
+            [0, 0, 0, 8],
+            "one of five copies of each block is kept"
+        );
     }
 
     #[test]
@@ -223,7 +259,11 @@ mod tests {
             reports.record_confirmation(BatchSeq(batch), Group(1), &[X, Y], false);
             copies(&reports.record_store(BatchSeq(batch), G, Some(Y), true))
         };
-        assert_eq!([step(1), step(2), step(3)], [0, 8, 0], "a confirmation doubles the weight of a sign");
+        assert_eq!(
+            [step(1), step(2), step(3)],
+            [0, 8, 0],
+            "a confirmation doubles the weight of a sign"
+        );
         assert_eq!(
             reports.record_confirmation(BatchSeq(3), Group(1), &[X, Y], false),
             None,

@@ -147,22 +147,33 @@ pub(crate) struct Selection {
 
 /// Returns the slot that a tier has in a cache, if it has one.
 pub(super) fn level_of(cache: CacheId, tier: &Tier) -> Option<OwnerSlot> {
-    LEVEL_TIERS.iter().position(|known| known == tier).map(|level| cache.level(level as u32))
+    LEVEL_TIERS
+        .iter()
+        .position(|known| known == tier)
+        .map(|level| cache.level(level as u32))
 }
 
 impl Stream {
     #[inline]
     pub(crate) fn find_owner(&self, tier: &Tier, group: Group) -> Option<&Owner> {
-        self.owners.iter().find(|owner| owner.group == group && owner.tier == *tier)
+        self.owners
+            .iter()
+            .find(|owner| owner.group == group && owner.tier == *tier)
     }
 
     /// Returns one of the stream's owners. Panics for another slot.
     pub(crate) fn owner(&self, slot: OwnerSlot) -> &Owner {
-        self.owners.iter().find(|owner| owner.slot == slot).expect("the owner belongs to another stream")
+        self.owners
+            .iter()
+            .find(|owner| owner.slot == slot)
+            .expect("the owner belongs to another stream")
     }
 
     pub(crate) fn owner_mut(&mut self, slot: OwnerSlot) -> &mut Owner {
-        self.owners.iter_mut().find(|owner| owner.slot == slot).expect("the owner belongs to another stream")
+        self.owners
+            .iter_mut()
+            .find(|owner| owner.slot == slot)
+            .expect("the owner belongs to another stream")
     }
 
     /// Returns true unless the model has one group, which needs every block, and one block size.
@@ -195,7 +206,11 @@ impl Stream {
     pub(super) fn compute_selection(&self) -> Selection {
         let (rule, block_size) = (self.match_rule(), self.block_size());
         let owners = self.owners.iter().filter(|_| rule != MatchRule::Hybrid);
-        Selection { rule, owners: owners.fold(0, |bits, owner| bits | owner.slot.word().bits), block_size }
+        Selection {
+            rule,
+            owners: owners.fold(0, |bits, owner| bits | owner.slot.word().bits),
+            block_size,
+        }
     }
 
     fn match_rule(&self) -> MatchRule {
@@ -206,7 +221,9 @@ impl Stream {
         if self.owners.iter().all(|owner| owner.tier == Tier::Device) {
             return MatchRule::Blocks;
         }
-        let needs_less = self.groups.any(&self.spec.groups, |shape| shape.required != Required::All);
+        let needs_less = self
+            .groups
+            .any(&self.spec.groups, |shape| shape.required != Required::All);
         if needs_less || !self.groups.has_hash_block_size(self.block_size()) {
             return MatchRule::Hybrid;
         }
@@ -230,7 +247,8 @@ impl Stream {
 
     /// Returns true if the stream may serve a prefix whose first block it does not hold.
     pub(crate) fn has_holes(&self) -> bool {
-        let in_chunks = self.other_tiers && self.spec.offload_chunk.is_some_and(|blocks| blocks > 1);
+        let in_chunks =
+            self.other_tiers && self.spec.offload_chunk.is_some_and(|blocks| blocks > 1);
         in_chunks || self.is_hybrid()
     }
 
@@ -242,7 +260,10 @@ impl Stream {
 
     /// Starts a new generation, and discards what was learned from the previous one.
     pub(crate) fn start_generation(&mut self, generation: Generation) {
-        self.stamp = StreamStamp { generation, ..StreamStamp::default() };
+        self.stamp = StreamStamp {
+            generation,
+            ..StreamStamp::default()
+        };
         self.other_tiers = false;
         self.silent_clear = false;
         self.missed_events = false;

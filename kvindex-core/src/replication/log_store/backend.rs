@@ -25,8 +25,11 @@ pub enum BackendKind {
 
 impl BackendKind {
     /// All engines, with their names in the configuration.
-    pub const ALL: [(Self, &'static str); 3] =
-        [(Self::Segments, "segments"), (Self::Sled, "sled"), (Self::Memory, "memory")];
+    pub const ALL: [(Self, &'static str); 3] = [
+        (Self::Segments, "segments"),
+        (Self::Sled, "sled"),
+        (Self::Memory, "memory"),
+    ];
 
     /// Returns the name used in the configuration.
     #[must_use]
@@ -50,9 +53,9 @@ impl FromStr for BackendKind {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let found = Self::ALL.iter().find(|(_, name)| *name == text);
-        found
-            .map(|(kind, _)| *kind)
-            .ok_or_else(|| format!("unknown log store \"{text}\", must be segments, sled or memory"))
+        found.map(|(kind, _)| *kind).ok_or_else(|| {
+            format!("unknown log store \"{text}\", must be segments, sled or memory")
+        })
     }
 }
 

@@ -11,6 +11,10 @@ pub(super) async fn blocking<T: Send + 'static>(
 ) -> Result<T, LogError> {
     match tokio::task::spawn_blocking(work).await {
         Ok(result) => result,
-        Err(panic) => Err(LogError::Engine { doing, place, why: panic.to_string() }),
+        Err(panic) => Err(LogError::Engine {
+            doing,
+            place,
+            why: panic.to_string(),
+        }),
     }
 }

@@ -27,7 +27,10 @@ pub(super) struct CommitCounter {
 impl CommitCounter {
     /// Starts with a new log.
     pub(super) fn create(folder: &Path) -> io::Result<Self> {
-        Ok(Self { commit_file: CommitFile::create(&folder.join(NAME))?, last: 0 })
+        Ok(Self {
+            commit_file: CommitFile::create(&folder.join(NAME))?,
+            last: 0,
+        })
     }
 
     /// Continues an existing log whose last commit has the number `last`. The caller must flush the log before the next
@@ -74,8 +77,17 @@ struct CommitFile {
 impl CommitFile {
     /// Creates the file with the number 0. Its name is durable only after the directory is synced.
     fn create(path: &Path) -> io::Result<Self> {
-        let file = OpenOptions::new().read(true).write(true).create(true).truncate(true).open(path)?;
-        let mut commit_file = Self { file, number: u64::MAX, slot: 0 };
+        let file = OpenOptions::new()
+            .read(true)
+            .write(true)
+            .create(true)
+            .truncate(true)
+            .open(path)?;
+        let mut commit_file = Self {
+            file,
+            number: u64::MAX,
+            slot: 0,
+        };
         commit_file.write(0)?;
         commit_file.file.sync_all()?;
         Ok(commit_file)
@@ -97,13 +109,21 @@ impl CommitFile {
         let number = first.max(second);
         // The next write replaces the older number.
         let slot = u64::from(first > second);
-        Ok((Self { file, number: number.unwrap_or(u64::MAX), slot }, number))
+        Ok((
+            Self {
+                file,
+                number: number.unwrap_or(u64::MAX),
+                slot,
+            },
+            number,
+        ))
     }
 
     /// Writes the number of the last flushed commit. It is durable after the next flush of the file system.
     fn write(&mut self, flushed: u64) -> io::Result<()> {
         if self.number != flushed {
-            self.file.write_all_at(&encode(flushed), self.slot * SLOT_DISTANCE)?;
+            self.file
+                .write_all_at(&encode(flushed), self.slot * SLOT_DISTANCE)?;
             self.number = flushed;
             self.slot = 1 - self.slot;
         }

@@ -85,7 +85,12 @@ impl LogStore {
             lazy_until: None,
         };
         tokio::spawn(committer.run());
-        Self { backend, messages, failure, counters }
+        Self {
+            backend,
+            messages,
+            failure,
+            counters,
+        }
     }
 
     /// Writes changes, and waits until they are as durable as `mode` requires. Intended for tests of the store; only
@@ -96,7 +101,11 @@ impl LogStore {
     pub async fn write(&self, changes: Vec<LogChange>, mode: WriteMode) -> Result<(), LogError> {
         let (sender, receiver) = oneshot::channel();
         let done = Box::new(move |result| drop(sender.send(result)));
-        self.reserve().await?.send(WriteRequest { changes, mode, done });
+        self.reserve().await?.send(WriteRequest {
+            changes,
+            mode,
+            done,
+        });
         receiver.await.unwrap_or_else(|_| Err(self.stopped()))
     }
 
@@ -137,7 +146,11 @@ impl LogStore {
 
     pub(super) async fn reserve(&self) -> Result<QueuePermit<'_>, LogError> {
         self.check()?;
-        self.messages.reserve().await.map(QueuePermit).map_err(|_| self.stopped())
+        self.messages
+            .reserve()
+            .await
+            .map(QueuePermit)
+            .map_err(|_| self.stopped())
     }
 
     /// Returns an error if a write has failed, because the stored state is then unknown.
@@ -234,12 +247,21 @@ impl Committer {
         match message {
             Message::Close(sender) => batch.close = Some(sender),
             Message::Write(request) if self.failure.get().is_some() => self.refuse_one(request),
-            Message::Write(WriteRequest { changes, mode: WriteMode::Lazy, done }) => {
+            Message::Write(WriteRequest {
+                changes,
+                mode: WriteMode::Lazy,
+                done,
+            }) => {
                 changes.into_iter().for_each(|change| self.put_lazy(change));
-                self.lazy_until.get_or_insert_with(|| Instant::now() + MAX_LAZY_DELAY);
+                self.lazy_until
+                    .get_or_insert_with(|| Instant::now() + MAX_LAZY_DELAY);
                 done(Ok(()));
             }
-            Message::Write(WriteRequest { changes, mode: WriteMode::Flushed, done }) => {
+            Message::Write(WriteRequest {
+                changes,
+                mode: WriteMode::Flushed,
+                done,
+            }) => {
                 batch.bytes += changes.iter().map(LogChange::weight).sum::<usize>();
                 batch.changes.extend(changes);
                 batch.done.push(done);
@@ -253,9 +275,14 @@ impl Committer {
 
     fn put_lazy(&mut self, change: LogChange) {
         let same = |old: &LogChange| match (old, &change) {
-            (LogChange::SetField { shard, field, .. }, LogChange::SetField { shard: of, field: new, .. }) => {
-                (shard, field) == (of, new)
-            }
+            (
+                LogChange::SetField { shard, field, .. },
+                LogChange::SetField {
+                    shard: of,
+                    field: new,
+                    ..
+                },
+            ) => (shard, field) == (of, new),
             _ => false,
         };
         match self.lazy.iter_mut().find(|old| same(old)) {
@@ -267,7 +294,10 @@ impl Committer {
     /// Commits a batch and all lazy changes, and notifies the senders.
     async fn commit(&mut self, batch: CommitBatch) {
         if let Some(failure) = self.failure.get() {
-            batch.done.into_iter().for_each(|done| done(Err(failure.clone())));
+            batch
+                .done
+                .into_iter()
+                .for_each(|done| done(Err(failure.clone())));
             // There are no more writes. A timer that stays expired would fire again immediately.
             self.lazy_until = None;
             return;
@@ -293,7 +323,11 @@ impl Committer {
             return Err(failure.clone());
         }
         let lazy = std::mem::take(&mut self.lazy);
-        let mut result = if lazy.is_empty() { Ok(()) } else { self.backend.commit(lazy).await };
+        let mut result = if lazy.is_empty() {
+            Ok(())
+        } else {
+            self.backend.commit(lazy).await
+        };
         if result.is_ok() {
             result = self.backend.close().await;
         }

@@ -13,10 +13,15 @@ use std::time::Duration;
 
 use super::super::ids::{NodeId, ShardId};
 use super::super::raft::{LogEntry, LogId, Vote};
-use super::{LogBackend, LogChange, LogError, LogStore, MemoryBackend, StateField, StoredShard, WriteMode};
+use super::{
+    LogBackend, LogChange, LogError, LogStore, MemoryBackend, StateField, StoredShard, WriteMode,
+};
 
 fn blank(index: u64) -> LogEntry {
-    LogEntry { log_id: LogId::new_term_index(1, index), payload: EntryPayload::Blank }
+    LogEntry {
+        log_id: LogId::new_term_index(1, index),
+        payload: EntryPayload::Blank,
+    }
 }
 
 /// After the first failure there are no more writes, and every call returns that failure.
@@ -25,9 +30,15 @@ async fn first_failure_stops_the_store() {
     let backend = FailsOnce::default();
     let store = LogStore::start(Arc::new(backend));
     let mut log = store.shard_log(ShardId(0)).await.unwrap();
-    let failed = store.write(vec![commit_field()], WriteMode::Flushed).await.unwrap_err();
+    let failed = store
+        .write(vec![commit_field()], WriteMode::Flushed)
+        .await
+        .unwrap_err();
     assert!(matches!(failed, LogError::Engine { .. }));
-    assert_eq!(store.write(vec![commit_field()], WriteMode::Flushed).await, Err(failed.clone()));
+    assert_eq!(
+        store.write(vec![commit_field()], WriteMode::Flushed).await,
+        Err(failed.clone())
+    );
     assert!(log.append(vec![blank(0)], IOFlushed::noop()).await.is_err());
     assert!(log.try_get_log_entries(..).await.is_err());
     assert!(log.save_vote(&Vote::new(1, NodeId(1))).await.is_err());
@@ -37,8 +48,14 @@ async fn first_failure_stops_the_store() {
 
 #[tokio::test]
 async fn panic_of_the_writing_task_is_a_failure() {
-    let store = LogStore::start(Arc::new(FailsOnce { panics: true, ..FailsOnce::default() }));
-    store.write(vec![commit_field()], WriteMode::Flushed).await.unwrap_err();
+    let store = LogStore::start(Arc::new(FailsOnce {
+        panics: true,
+        ..FailsOnce::default()
+    }));
+    store
+        .write(vec![commit_field()], WriteMode::Flushed)
+        .await
+        .unwrap_err();
     assert_eq!(store.failure(), Some(LogError::Panicked));
 }
 
@@ -48,20 +65,32 @@ fn failed_log_does_not_busy_loop() {
     let (done, finished) = std::sync::mpsc::sync_channel(1);
     std::thread::spawn(move || {
         let mut runtime = tokio::runtime::Builder::new_current_thread();
-        runtime.enable_time().start_paused(true).build().unwrap().block_on(async {
-            let store = LogStore::start(Arc::new(FailsOnce::default()));
-            store.write(vec![commit_field()], WriteMode::Lazy).await.unwrap();
-            store.fail(&LogError::Panicked);
-            // A paused clock advances only while all tasks are idle.
-            tokio::time::sleep(Duration::from_secs(10)).await;
-        });
+        runtime
+            .enable_time()
+            .start_paused(true)
+            .build()
+            .unwrap()
+            .block_on(async {
+                let store = LogStore::start(Arc::new(FailsOnce::default()));
+                store
+                    .write(vec![commit_field()], WriteMode::Lazy)
+                    .await
+                    .unwrap();
+                store.fail(&LogError::Panicked);
+                // A paused clock advances only while all tasks are idle.
+                tokio::time::sleep(Duration::from_secs(10)).await;
+            });
         done.send(()).unwrap();
     });
     assert!(finished.recv_timeout(Duration::from_secs(30)).is_ok());
 }
 
 fn commit_field() -> LogChange {
-    LogChange::SetField { shard: ShardId(0), field: StateField::Committed, record: Bytes::new() }
+    LogChange::SetField {
+        shard: ShardId(0),
+        field: StateField::Committed,
+        record: Bytes::new(),
+    }
 }
 
 /// A backend that fails its first write and would accept the next one.
@@ -79,7 +108,11 @@ impl LogBackend for FailsOnce {
             return self.memory.commit(changes);
         }
         assert!(!self.panics, "a bug");
-        let error = LogError::Engine { doing: "writing", place: self.location(), why: "no space".into() };
+        let error = LogError::Engine {
+            doing: "writing",
+            place: self.location(),
+            why: "no space".into(),
+        };
         futures_util::future::ready(Err(error)).boxed()
     }
 
@@ -147,7 +180,11 @@ impl LogBackend for Slow {
 }
 
 fn append(shard: u16) -> Vec<LogChange> {
-    vec![LogChange::Append { shard: ShardId(shard), index: 0, record: Bytes::new() }]
+    vec![LogChange::Append {
+        shard: ShardId(shard),
+        index: 0,
+        record: Bytes::new(),
+    }]
 }
 
 /// Writes that several shards queue during a commit share the next one.
@@ -157,7 +194,12 @@ async fn shards_share_a_flush() {
     let store = LogStore::start(Arc::new(disk.clone()));
     let shards = (0..9).map(|shard| {
         let store = store.clone();
-        async move { store.write(append(shard), WriteMode::Flushed).await.unwrap() }
+        async move {
+            store
+                .write(append(shard), WriteMode::Flushed)
+                .await
+                .unwrap()
+        }
     });
     futures_util::future::join_all(shards).await;
     let sizes: usize = disk.commits.lock().iter().sum();
@@ -171,12 +213,18 @@ async fn lazy_fields_are_written_with_the_next_commit() {
     let disk = Slow::default();
     let store = LogStore::start(Arc::new(disk.clone()));
     for _ in 0..5 {
-        store.write(vec![commit_field()], WriteMode::Lazy).await.unwrap();
+        store
+            .write(vec![commit_field()], WriteMode::Lazy)
+            .await
+            .unwrap();
     }
     assert!(disk.commits.lock().is_empty());
     store.write(append(0), WriteMode::Flushed).await.unwrap();
     assert_eq!(*disk.commits.lock(), [2]);
-    store.write(vec![commit_field()], WriteMode::Lazy).await.unwrap();
+    store
+        .write(vec![commit_field()], WriteMode::Lazy)
+        .await
+        .unwrap();
     tokio::time::sleep(Duration::from_millis(300)).await;
     assert_eq!(*disk.commits.lock(), [2, 1]);
 }
@@ -190,5 +238,8 @@ async fn closing_writes_queued_requests() {
     let (early, closed) = tokio::join!(early, store.close());
     assert_eq!((early, closed), (Ok(()), Ok(())));
     assert_eq!(*disk.commits.lock(), [1]);
-    assert_eq!(store.write(append(1), WriteMode::Flushed).await, Err(LogError::Closed));
+    assert_eq!(
+        store.write(append(1), WriteMode::Flushed).await,
+        Err(LogError::Closed)
+    );
 }

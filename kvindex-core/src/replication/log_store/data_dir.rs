@@ -38,16 +38,22 @@ impl Marker {
             return Err(format!("{MARKER} does not begin with \"{TITLE}\""));
         }
         let mut value = |name: &str| {
-            let line = lines.next().and_then(|line| line.strip_prefix(name)?.strip_prefix(' '));
-            line.map(str::to_owned).ok_or_else(|| format!("{MARKER} has no line \"{name}\""))
+            let line = lines
+                .next()
+                .and_then(|line| line.strip_prefix(name)?.strip_prefix(' '));
+            line.map(str::to_owned)
+                .ok_or_else(|| format!("{MARKER} has no line \"{name}\""))
         };
         let format = value("format")?;
         if format != FORMAT {
-            return Err(format!("{MARKER} has format {format}, this program reads format {FORMAT}"));
+            return Err(format!(
+                "{MARKER} has format {format}, this program reads format {FORMAT}"
+            ));
         }
         let backend = value("backend")?;
-        let created =
-            value("created")?.parse().map_err(|_| format!("{MARKER} has an invalid line \"created\""))?;
+        let created = value("created")?
+            .parse()
+            .map_err(|_| format!("{MARKER} has an invalid line \"created\""))?;
         if lines.next() != Some(END) {
             return Err(format!("{MARKER} is truncated"));
         }
@@ -80,8 +86,15 @@ impl DataDir {
             // Left by an interrupted creation.
             fs::remove_dir_all(&engine).map_err(io)?;
         }
-        let marker = Marker { backend: backend.name().into(), created: !fresh };
-        let dir = Self { path: path.to_owned(), marker, _lock: lock };
+        let marker = Marker {
+            backend: backend.name().into(),
+            created: !fresh,
+        };
+        let dir = Self {
+            path: path.to_owned(),
+            marker,
+            _lock: lock,
+        };
         dir.write_marker()?;
         fs::create_dir_all(&engine).map_err(io)?;
         Ok(dir)
@@ -107,23 +120,29 @@ impl DataDir {
     }
 
     fn write_marker(&self) -> Result<(), LogError> {
-        replace_file(&self.path.join(MARKER), |file| file.write_all(self.marker.text().as_bytes()))
-            .map_err(|error| refused(&self.path, format!("{MARKER} cannot be written: {error}")))
+        replace_file(&self.path.join(MARKER), |file| {
+            file.write_all(self.marker.text().as_bytes())
+        })
+        .map_err(|error| refused(&self.path, format!("{MARKER} cannot be written: {error}")))
     }
 }
 
 fn refused(path: &Path, why: String) -> LogError {
-    LogError::Directory { path: path.to_owned(), why }
+    LogError::Directory {
+        path: path.to_owned(),
+        why,
+    }
 }
 
 fn lock(path: &Path) -> Result<File, LogError> {
-    let file =
-        File::create(path.join(LOCK)).map_err(|error| refused(path, format!("cannot be used: {error}")))?;
+    let file = File::create(path.join(LOCK))
+        .map_err(|error| refused(path, format!("cannot be used: {error}")))?;
     match file.try_lock() {
         Ok(()) => Ok(file),
         Err(TryLockError::WouldBlock) => Err(refused(
             path,
-            "another process has this log open: stop it, or give this node its own directory".into(),
+            "another process has this log open: stop it, or give this node its own directory"
+                .into(),
         )),
         Err(TryLockError::Error(error)) => Err(refused(path, format!("cannot be locked: {error}"))),
     }
@@ -131,15 +150,14 @@ fn lock(path: &Path) -> Result<File, LogError> {
 
 /// Returns the marker, or `None` if the directory contains at most the files of an interrupted creation.
 fn read_marker(path: &Path) -> Result<Option<Marker>, LogError> {
-    const REMEDY: &str =
-        "Move this directory aside so that the node rejoins with a new id, or configure another directory";
+    const REMEDY: &str = "Move this directory aside so that the node rejoins with a new id, or configure another directory";
     match fs::read_to_string(path.join(MARKER)) {
         Ok(text) => Marker::parse(&text)
             .map(Some)
             .map_err(|why| refused(path, format!("not a usable log: {why}. {REMEDY}"))),
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            let entries =
-                fs::read_dir(path).map_err(|error| refused(path, format!("cannot be read: {error}")))?;
+            let entries = fs::read_dir(path)
+                .map_err(|error| refused(path, format!("cannot be read: {error}")))?;
             let foreign = entries
                 .flatten()
                 .map(|entry| entry.file_name())
@@ -148,15 +166,26 @@ fn read_marker(path: &Path) -> Result<Option<Marker>, LogError> {
                 None => Ok(None),
                 Some(name) => Err(refused(
                     path,
-                    format!("not a log: it contains {}, but no file {MARKER}. {REMEDY}", name.display()),
+                    format!(
+                        "not a log: it contains {}, but no file {MARKER}. {REMEDY}",
+                        name.display()
+                    ),
                 )),
             }
         }
-        Err(error) => Err(refused(path, format!("{MARKER} cannot be read: {error}. {REMEDY}"))),
+        Err(error) => Err(refused(
+            path,
+            format!("{MARKER} cannot be read: {error}. {REMEDY}"),
+        )),
     }
 }
 
-fn check_existing(path: &Path, old: &Marker, backend: BackendKind, engine: &Path) -> Result<(), LogError> {
+fn check_existing(
+    path: &Path,
+    old: &Marker,
+    backend: BackendKind,
+    engine: &Path,
+) -> Result<(), LogError> {
     if old.backend != backend.name() {
         let why = format!(
             "this log was written by {}, and {backend} cannot read it: set the log store to {}, or move this directory \

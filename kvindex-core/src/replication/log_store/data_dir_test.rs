@@ -25,19 +25,29 @@ fn directory_of_another_engine_is_refused() {
     drop(SledBackend::open(folder.path()).unwrap());
     assert_contains(
         &open_error(folder.path()),
-        &["written by sled", "set the log store to sled", "move this directory aside"],
+        &[
+            "written by sled",
+            "set the log store to sled",
+            "move this directory aside",
+        ],
     );
     let folder = TempDir::new().unwrap();
     drop(SegmentBackend::open(folder.path()).unwrap());
     let error = SledBackend::open(folder.path()).unwrap_err().to_string();
-    assert_contains(&error, &["written by segments", "set the log store to segments"]);
+    assert_contains(
+        &error,
+        &["written by segments", "set the log store to segments"],
+    );
 }
 
 #[test]
 fn foreign_directories_are_refused_and_not_changed() {
     let folder = TempDir::new().unwrap();
     fs::write(folder.path().join("letters"), "dear").unwrap();
-    assert_contains(&open_error(folder.path()), &["not a log", "letters", "Move this directory aside"]);
+    assert_contains(
+        &open_error(folder.path()),
+        &["not a log", "letters", "Move this directory aside"],
+    );
     assert_eq!(fs::read(folder.path().join("letters")).unwrap(), b"dear");
     let file = folder.path().join("letters");
     assert_contains(&open_error(&file), &["cannot be used"]);
@@ -51,7 +61,10 @@ fn truncated_directories_are_refused() {
     let whole = fs::read_to_string(&marker).unwrap();
     for length in 0..whole.len() - 1 {
         fs::write(&marker, &whole[..length]).unwrap();
-        assert_contains(&open_error(folder.path()), &["not a usable log", "Move this directory aside"]);
+        assert_contains(
+            &open_error(folder.path()),
+            &["not a usable log", "Move this directory aside"],
+        );
     }
     fs::write(&marker, whole.replace("format 1", "format 2")).unwrap();
     assert_contains(&open_error(folder.path()), &["has format 2"]);
@@ -60,7 +73,10 @@ fn truncated_directories_are_refused() {
     fs::remove_dir_all(folder.path().join("segments")).unwrap();
     assert_contains(
         &open_error(folder.path()),
-        &["the folder segments is missing", "Move this directory aside"],
+        &[
+            "the folder segments is missing",
+            "Move this directory aside",
+        ],
     );
 }
 
@@ -68,7 +84,10 @@ fn truncated_directories_are_refused() {
 fn second_process_cannot_open_the_log() {
     let folder = TempDir::new().unwrap();
     let first = SegmentBackend::open(folder.path()).unwrap();
-    assert_contains(&open_error(folder.path()), &["another process has this log open"]);
+    assert_contains(
+        &open_error(folder.path()),
+        &["another process has this log open"],
+    );
     drop(first);
     drop(SegmentBackend::open(folder.path()).unwrap());
 }

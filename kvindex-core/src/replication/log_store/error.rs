@@ -117,7 +117,10 @@ impl LogError {
     /// a new id. Other errors, such as a full disk, may be temporary.
     #[must_use]
     pub fn is_damage(&self) -> bool {
-        matches!(self, Self::Damaged { .. } | Self::Hole { .. } | Self::Broken { .. } | Self::LogLoss { .. })
+        matches!(
+            self,
+            Self::Damaged { .. } | Self::Hole { .. } | Self::Broken { .. } | Self::LogLoss { .. }
+        )
     }
 }
 
@@ -139,9 +142,10 @@ impl From<LogError> for io::Error {
             | LogError::Broken { .. }
             | LogError::LogLoss { .. } => io::ErrorKind::InvalidData,
             LogError::NotNext { .. } => io::ErrorKind::InvalidInput,
-            LogError::Directory { .. } | LogError::Engine { .. } | LogError::Panicked | LogError::Closed => {
-                io::ErrorKind::Other
-            }
+            LogError::Directory { .. }
+            | LogError::Engine { .. }
+            | LogError::Panicked
+            | LogError::Closed => io::ErrorKind::Other,
         };
         Self::new(kind, error)
     }

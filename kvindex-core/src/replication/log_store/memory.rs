@@ -31,7 +31,11 @@ impl MemoryLog {
 
     fn change(&mut self, change: LogChange) {
         match change {
-            LogChange::Append { shard, index, record } => {
+            LogChange::Append {
+                shard,
+                index,
+                record,
+            } => {
                 self.entries.insert((shard, index), record);
             }
             LogChange::Remove { shard, first, last } => {
@@ -39,7 +43,11 @@ impl MemoryLog {
                     self.entries.remove(&key);
                 }
             }
-            LogChange::SetField { shard, field, record } => {
+            LogChange::SetField {
+                shard,
+                field,
+                record,
+            } => {
                 self.fields.insert((shard, field), record);
             }
         }
@@ -77,9 +85,16 @@ impl LogBackend for MemoryBackend {
 
     fn shard(&self, shard: ShardId) -> BoxFuture<'_, Result<StoredShard, LogError>> {
         let log = self.log.lock();
-        let mut entries = log.entries.range((shard, 0)..=(shard, u64::MAX)).map(|((_, index), _)| *index);
+        let mut entries = log
+            .entries
+            .range((shard, 0)..=(shard, u64::MAX))
+            .map(|((_, index), _)| *index);
         let first = entries.next();
-        let mut stored = StoredShard { first, last: entries.next_back().or(first), ..StoredShard::default() };
+        let mut stored = StoredShard {
+            first,
+            last: entries.next_back().or(first),
+            ..StoredShard::default()
+        };
         for field in StateField::ALL {
             *stored.field_mut(field) = log.fields.get(&(shard, field)).cloned();
         }

@@ -47,14 +47,22 @@ impl RaftLogReader<Raft> for ShardLog {
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
-        let read = futures_util::stream::try_unfold((self.clone(), bounds(&range)), async |(log, left)| {
-            let Some((first, last)) = left else { return Ok(None) };
-            let entries = log.entries(first, last, READ_BYTES).await?;
-            let Some(next) = entries.last().map(|entry| entry.log_id.index + 1) else { return Ok(None) };
-            let left = (next <= last).then_some((next, last));
-            let entries = futures_util::stream::iter(entries.into_iter().map(Ok::<_, io::Error>));
-            Ok::<_, io::Error>(Some((entries, (log, left))))
-        });
+        let read = futures_util::stream::try_unfold(
+            (self.clone(), bounds(&range)),
+            async |(log, left)| {
+                let Some((first, last)) = left else {
+                    return Ok(None);
+                };
+                let entries = log.entries(first, last, READ_BYTES).await?;
+                let Some(next) = entries.last().map(|entry| entry.log_id.index + 1) else {
+                    return Ok(None);
+                };
+                let left = (next <= last).then_some((next, last));
+                let entries =
+                    futures_util::stream::iter(entries.into_iter().map(Ok::<_, io::Error>));
+                Ok::<_, io::Error>(Some((entries, (log, left))))
+            },
+        );
         Box::pin(read.try_flatten())
     }
 
@@ -62,7 +70,11 @@ impl RaftLogReader<Raft> for ShardLog {
         Ok(self.state.lock().vote)
     }
 
-    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<LogEntry>, io::Error> {
+    async fn limited_get_log_entries(
+        &mut self,
+        start: u64,
+        end: u64,
+    ) -> Result<Vec<LogEntry>, io::Error> {
         match end.checked_sub(1) {
             Some(last) => Ok(self.entries(start, last, READ_BYTES).await?),
             None => Ok(Vec::new()),
@@ -75,7 +87,10 @@ impl RaftLogStorage<Raft> for ShardLog {
 
     async fn get_log_state(&mut self) -> Result<LogState<Raft>, io::Error> {
         let state = self.state.lock();
-        Ok(LogState { last_purged_log_id: state.purged, last_log_id: state.last })
+        Ok(LogState {
+            last_purged_log_id: state.purged,
+            last_log_id: state.last,
+        })
     }
 
     async fn get_log_reader(&mut self) -> Self {

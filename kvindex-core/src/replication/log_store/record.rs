@@ -84,7 +84,10 @@ impl RecordContext<'_> {
 
     /// Returns the record without its checksum, after verifying checksum and version.
     fn open(&self, record: &Bytes, at_least: usize) -> Result<Bytes, LogError> {
-        let found = record.first().copied().ok_or_else(|| self.damaged("the record is empty"))?;
+        let found = record
+            .first()
+            .copied()
+            .ok_or_else(|| self.damaged("the record is empty"))?;
         if record.len() < at_least + CHECKSUM_BYTES {
             return Err(self.damaged(format!("the record has only {} bytes", record.len())));
         }
@@ -107,7 +110,9 @@ impl RecordContext<'_> {
 
 /// Returns 0 if there are too few bytes, which callers exclude by checking the length.
 fn read_u64(bytes: &[u8], at: usize) -> u64 {
-    let eight = bytes.get(at..at + 8).and_then(|slice| slice.try_into().ok());
+    let eight = bytes
+        .get(at..at + 8)
+        .and_then(|slice| slice.try_into().ok());
     u64::from_le_bytes(eight.unwrap_or_default())
 }
 
@@ -126,15 +131,30 @@ pub(super) struct StoredEntry {
 }
 
 /// Encodes an entry as a record.
-pub(super) fn encode_entry(shard: ShardId, entry: &LogEntry, position: u64) -> Result<Bytes, LogError> {
-    let at = RecordContext { shard, key: RecordKey::Entry(entry.log_id.index), place: "memory" };
+pub(super) fn encode_entry(
+    shard: ShardId,
+    entry: &LogEntry,
+    position: u64,
+) -> Result<Bytes, LogError> {
+    let at = RecordContext {
+        shard,
+        key: RecordKey::Entry(entry.log_id.index),
+        place: "memory",
+    };
     let (kind, payload) = match &entry.payload {
         EntryPayload::Blank => (BLANK, Bytes::new()),
         EntryPayload::Normal(Payload(bytes)) => (COMMANDS, bytes.clone()),
         EntryPayload::Membership(members) => {
-            let nodes = members.nodes().map(|(id, node)| (*id, node.clone())).collect();
-            let stored = StoredMembers { voters: members.get_joint_config().clone(), nodes };
-            let bytes = rmp_serde::to_vec(&stored).map_err(|error| at.damaged(error.to_string()))?;
+            let nodes = members
+                .nodes()
+                .map(|(id, node)| (*id, node.clone()))
+                .collect();
+            let stored = StoredMembers {
+                voters: members.get_joint_config().clone(),
+                nodes,
+            };
+            let bytes =
+                rmp_serde::to_vec(&stored).map_err(|error| at.damaged(error.to_string()))?;
             (MEMBERSHIP, bytes.into())
         }
     };
@@ -154,7 +174,11 @@ pub(super) fn decode_entry(
     record: &Bytes,
     place: &str,
 ) -> Result<StoredEntry, LogError> {
-    let at = RecordContext { shard, key: RecordKey::Entry(index), place };
+    let at = RecordContext {
+        shard,
+        key: RecordKey::Entry(index),
+        place,
+    };
     let body = at.open(record, ENTRY_HEADER_BYTES)?;
     let payload = body.slice(ENTRY_HEADER_BYTES..);
     let payload = match body.get(1) {
@@ -163,21 +187,29 @@ pub(super) fn decode_entry(
         Some(&MEMBERSHIP) => {
             let StoredMembers { voters, nodes } =
                 rmp_serde::from_slice(&payload).map_err(|error| at.damaged(error.to_string()))?;
-            let members =
-                openraft::Membership::new(voters, nodes).map_err(|error| at.damaged(error.to_string()))?;
+            let members = openraft::Membership::new(voters, nodes)
+                .map_err(|error| at.damaged(error.to_string()))?;
             EntryPayload::Membership(members)
         }
         kind => return Err(at.damaged(format!("unknown kind {kind:?}"))),
     };
     let log_id = LogId::new_term_index(read_u64(&body, 2), index);
-    Ok(StoredEntry { entry: LogEntry { log_id, payload }, position: read_u64(&body, 10) })
+    Ok(StoredEntry {
+        entry: LogEntry { log_id, payload },
+        position: read_u64(&body, 10),
+    })
 }
 
 fn encode_field(shard: ShardId, field: StateField, numbers: [u64; 3]) -> Bytes {
     let mut bytes = BytesMut::with_capacity(FIELD_BYTES);
     bytes.put_u8(VERSION);
     numbers.iter().for_each(|number| bytes.put_u64_le(*number));
-    RecordContext { shard, key: RecordKey::Field(field), place: "memory" }.add_checksum(bytes)
+    RecordContext {
+        shard,
+        key: RecordKey::Field(field),
+        place: "memory",
+    }
+    .add_checksum(bytes)
 }
 
 fn decode_field(
@@ -186,21 +218,33 @@ fn decode_field(
     record: &Bytes,
     place: &str,
 ) -> Result<[u64; 3], LogError> {
-    let body = RecordContext { shard, key: RecordKey::Field(field), place }
-        .open(record, FIELD_BYTES - CHECKSUM_BYTES)?;
+    let body = RecordContext {
+        shard,
+        key: RecordKey::Field(field),
+        place,
+    }
+    .open(record, FIELD_BYTES - CHECKSUM_BYTES)?;
     Ok([read_u64(&body, 1), read_u64(&body, 9), read_u64(&body, 17)])
 }
 
 /// Encodes a vote as a field.
 pub(super) fn encode_vote(shard: ShardId, vote: &Vote) -> Bytes {
-    let numbers = [vote.leader_id.term, vote.leader_id.voted_for.0, u64::from(vote.committed)];
+    let numbers = [
+        vote.leader_id.term,
+        vote.leader_id.voted_for.0,
+        u64::from(vote.committed),
+    ];
     encode_field(shard, StateField::Vote, numbers)
 }
 
 /// Decodes a vote from a field.
 pub(super) fn decode_vote(shard: ShardId, record: &Bytes, place: &str) -> Result<Vote, LogError> {
     let [term, node, committed] = decode_field(shard, StateField::Vote, record, place)?;
-    Ok(if committed == 0 { Vote::new(term, NodeId(node)) } else { Vote::new_committed(term, NodeId(node)) })
+    Ok(if committed == 0 {
+        Vote::new(term, NodeId(node))
+    } else {
+        Vote::new_committed(term, NodeId(node))
+    })
 }
 
 /// Encodes a log id and a byte position as a field.

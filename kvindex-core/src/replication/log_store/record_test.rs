@@ -9,7 +9,9 @@ use super::super::ids::{NodeAddress, NodeId, ShardId};
 use super::super::raft::{LogEntry, LogId, Payload, Vote};
 use super::backend::StateField;
 use super::error::LogError;
-use super::record::{decode_entry, decode_log_id, decode_vote, encode_entry, encode_log_id, encode_vote};
+use super::record::{
+    decode_entry, decode_log_id, decode_vote, encode_entry, encode_log_id, encode_vote,
+};
 
 /// Records of version 1, each after its length.
 const GOLDEN: &[u8] = include_bytes!("../../../tests/golden/log-records-v1.bin");
@@ -17,18 +19,30 @@ const SHARD: ShardId = ShardId(0x0102);
 
 fn entries() -> Vec<LogEntry> {
     let id = |term, index| LogId::new_term_index(term, index);
-    let address = |n: u16| NodeAddress { peer: format!("node-{n}:7000"), public: format!("node-{n}:8000") };
+    let address = |n: u16| NodeAddress {
+        peer: format!("node-{n}:7000"),
+        public: format!("node-{n}:8000"),
+    };
     let nodes: BTreeMap<_, _> = (1..=4).map(|n| (NodeId(n.into()), address(n))).collect();
     let voters = |ids: [u64; 3]| ids.map(NodeId).into_iter().collect::<BTreeSet<_>>();
     let changing = Membership::new(vec![voters([1, 2, 3]), voters([2, 3, 4])], nodes).unwrap();
     vec![
-        LogEntry { log_id: id(1, 0), payload: EntryPayload::Blank },
+        LogEntry {
+            log_id: id(1, 0),
+            payload: EntryPayload::Blank,
+        },
         LogEntry {
             log_id: id(1, 1),
             payload: EntryPayload::Normal(Payload(Bytes::from_static(b"some commands"))),
         },
-        LogEntry { log_id: id(3, 2), payload: EntryPayload::Membership(changing) },
-        LogEntry { log_id: id(u64::MAX, u64::MAX - 1), payload: EntryPayload::Normal(Payload(Bytes::new())) },
+        LogEntry {
+            log_id: id(3, 2),
+            payload: EntryPayload::Membership(changing),
+        },
+        LogEntry {
+            log_id: id(u64::MAX, u64::MAX - 1),
+            payload: EntryPayload::Normal(Payload(Bytes::new())),
+        },
     ]
 }
 
@@ -44,7 +58,10 @@ fn fields() -> [Bytes; 4] {
 
 fn written() -> Vec<Bytes> {
     let entries = entries();
-    let records = entries.iter().zip(0..).map(|(entry, at)| encode_entry(SHARD, entry, 1000 * at).unwrap());
+    let records = entries
+        .iter()
+        .zip(0..)
+        .map(|(entry, at)| encode_entry(SHARD, entry, 1000 * at).unwrap());
     records.chain(fields()).collect()
 }
 
@@ -65,8 +82,14 @@ fn encoded_records_match_the_golden_file() {
         .flat_map(|record| [&[u8::try_from(record.len()).unwrap()], record.as_ref()].concat())
         .collect();
     if std::env::var_os("KVINDEX_WRITE_GOLDEN").is_some() {
-        std::fs::write(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden/log-records-v1.bin"), &bytes)
-            .unwrap();
+        std::fs::write(
+            concat!(
+                env!("CARGO_MANIFEST_DIR"),
+                "/tests/golden/log-records-v1.bin"
+            ),
+            &bytes,
+        )
+        .unwrap();
         return;
     }
     assert_eq!(bytes, GOLDEN);
@@ -79,12 +102,25 @@ fn golden_records_are_decoded() {
         let stored = decode_entry(SHARD, entry.log_id.index, record, "here").unwrap();
         assert_eq!((stored.entry, stored.position), (entry, 1000 * at));
     }
-    let [granted, quorum, committed, purged] = <[Bytes; 4]>::try_from(golden[4..].to_vec()).unwrap();
-    assert_eq!(decode_vote(SHARD, &granted, "here"), Ok(Vote::new(5, NodeId(9))));
-    assert_eq!(decode_vote(SHARD, &quorum, "here"), Ok(Vote::new_committed(6, NodeId(8))));
+    let [granted, quorum, committed, purged] =
+        <[Bytes; 4]>::try_from(golden[4..].to_vec()).unwrap();
+    assert_eq!(
+        decode_vote(SHARD, &granted, "here"),
+        Ok(Vote::new(5, NodeId(9)))
+    );
+    assert_eq!(
+        decode_vote(SHARD, &quorum, "here"),
+        Ok(Vote::new_committed(6, NodeId(8)))
+    );
     let at = LogId::new_term_index(4, 77);
-    assert_eq!(decode_log_id(SHARD, StateField::Committed, &committed, "here"), Ok((at, 0)));
-    assert_eq!(decode_log_id(SHARD, StateField::Purged, &purged, "here"), Ok((at, 123_456)));
+    assert_eq!(
+        decode_log_id(SHARD, StateField::Committed, &committed, "here"),
+        Ok((at, 0))
+    );
+    assert_eq!(
+        decode_log_id(SHARD, StateField::Purged, &purged, "here"),
+        Ok((at, 123_456))
+    );
 }
 
 #[test]
@@ -95,7 +131,10 @@ fn changed_and_misplaced_fields_are_refused() {
         let mut record = record.to_vec();
         record[bit / 8] ^= 1 << (bit % 8);
         assert!(
-            matches!(read(SHARD, StateField::Purged, record), Err(LogError::Damaged { .. })),
+            matches!(
+                read(SHARD, StateField::Purged, record),
+                Err(LogError::Damaged { .. })
+            ),
             "bit {bit}"
         );
     }
@@ -114,7 +153,8 @@ fn newer_version_asks_for_an_upgrade() {
     hasher.update(b"c");
     hasher.update(&record[..body]);
     record[body..].copy_from_slice(&hasher.digest().to_le_bytes());
-    let error = decode_log_id(SHARD, StateField::Committed, &record.into(), "/data/log").unwrap_err();
+    let error =
+        decode_log_id(SHARD, StateField::Committed, &record.into(), "/data/log").unwrap_err();
     assert_eq!(
         error.to_string(),
         "shard 258, field committed, in /data/log has version 2, this program reads up to 1: upgrade this node"

@@ -66,10 +66,21 @@ impl ShardLog {
         let place = store.backend().location();
         let stored = store.backend().shard(shard).await?;
         let read = |bytes, field| record::decode_log_id(shard, field, bytes, &place);
-        let vote = stored.vote.as_ref().map(|bytes| record::decode_vote(shard, bytes, &place)).transpose()?;
-        let committed =
-            stored.committed.as_ref().map(|bytes| read(bytes, StateField::Committed)).transpose()?;
-        let purged = stored.purged.as_ref().map(|bytes| read(bytes, StateField::Purged)).transpose()?;
+        let vote = stored
+            .vote
+            .as_ref()
+            .map(|bytes| record::decode_vote(shard, bytes, &place))
+            .transpose()?;
+        let committed = stored
+            .committed
+            .as_ref()
+            .map(|bytes| read(bytes, StateField::Committed))
+            .transpose()?;
+        let purged = stored
+            .purged
+            .as_ref()
+            .map(|bytes| read(bytes, StateField::Purged))
+            .transpose()?;
         let mut state = ShardLogState {
             vote,
             committed: committed.map(|(id, _)| id),
@@ -82,7 +93,12 @@ impl ShardLog {
             queued: 0,
             truncations: 0,
         };
-        let log = |state| Self { shard, store, state: Arc::new(Mutex::new(state)), written: Arc::default() };
+        let log = |state| Self {
+            shard,
+            store,
+            state: Arc::new(Mutex::new(state)),
+            written: Arc::default(),
+        };
         let Some((first, last)) = stored.first.zip(stored.last) else {
             return Ok(log(state));
         };
@@ -94,7 +110,11 @@ impl ShardLog {
             return Ok(log);
         }
         if state.purged.is_some() && first > state.first {
-            return Err(LogError::Hole { shard, missing: state.first, place });
+            return Err(LogError::Hole {
+                shard,
+                missing: state.first,
+                place,
+            });
         }
         state.first = state.first.max(first);
         let log = log(state);
@@ -129,17 +149,33 @@ impl ShardLog {
             return;
         }
         let place = self.store.backend().location();
-        self.store.fail(&LogError::LogLoss { shard: self.shard, leader, had: had.index, place });
+        self.store.fail(&LogError::LogLoss {
+            shard: self.shard,
+            leader,
+            had: had.index,
+            place,
+        });
     }
 
     /// Reads an entry from the store. Returns it with its stored size in bytes.
     async fn read_one(&self, index: u64) -> Result<(StoredEntry, u64), LogError> {
-        let found = self.store.backend().read(self.shard, index, index, 0).await?;
+        let found = self
+            .store
+            .backend()
+            .read(self.shard, index, index, 0)
+            .await?;
         let place = self.store.backend().location();
         let Some((_, bytes)) = found.first() else {
-            return Err(LogError::Hole { shard: self.shard, missing: index, place });
+            return Err(LogError::Hole {
+                shard: self.shard,
+                missing: index,
+                place,
+            });
         };
-        Ok((record::decode_entry(self.shard, index, bytes, &place)?, bytes.len() as u64))
+        Ok((
+            record::decode_entry(self.shard, index, bytes, &place)?,
+            bytes.len() as u64,
+        ))
     }
 
     /// Reads entries from the store, possibly fewer than requested because of `max_bytes`. Returns them with their
@@ -153,10 +189,18 @@ impl ShardLog {
         let place = self.store.backend().location();
         let mut entries = Vec::new();
         let mut size = 0;
-        let found = self.store.backend().read(self.shard, first, last, max_bytes).await?;
+        let found = self
+            .store
+            .backend()
+            .read(self.shard, first, last, max_bytes)
+            .await?;
         for (expected, (index, bytes)) in (first..).zip(&found) {
             if expected != *index {
-                return Err(LogError::Hole { shard: self.shard, missing: expected, place });
+                return Err(LogError::Hole {
+                    shard: self.shard,
+                    missing: expected,
+                    place,
+                });
             }
             size += bytes.len();
             entries.push(record::decode_entry(self.shard, *index, bytes, &place)?.entry);
@@ -181,7 +225,12 @@ impl ShardLog {
         found
     }
 
-    async fn try_entries(&self, first: u64, last: u64, max_bytes: usize) -> Result<Vec<LogEntry>, LogError> {
+    async fn try_entries(
+        &self,
+        first: u64,
+        last: u64,
+        max_bytes: usize,
+    ) -> Result<Vec<LogEntry>, LogError> {
         self.store.check()?;
         loop {
             let (stored, tail, truncations) = {
@@ -189,10 +238,19 @@ impl ShardLog {
                 let Some((first, last)) = state.clip(first, last) else {
                     return Ok(Vec::new());
                 };
-                let tail: Vec<_> =
-                    state.tail.range(first, last).map(|(entry, bytes)| (entry.clone(), bytes)).collect();
-                let until = tail.first().map_or(last + 1, |(entry, _)| entry.log_id.index);
-                ((first < until).then(|| (first, until - 1)), tail, state.truncations)
+                let tail: Vec<_> = state
+                    .tail
+                    .range(first, last)
+                    .map(|(entry, bytes)| (entry.clone(), bytes))
+                    .collect();
+                let until = tail
+                    .first()
+                    .map_or(last + 1, |(entry, _)| entry.log_id.index);
+                (
+                    (first < until).then(|| (first, until - 1)),
+                    tail,
+                    state.truncations,
+                )
             };
             let (mut entries, mut size) = (Vec::new(), 0);
             if let Some((first, last)) = stored {
@@ -229,13 +287,21 @@ impl ShardLog {
         if purged || max_bytes != usize::MAX && !entries.is_empty() {
             return Ok(entries);
         }
-        Err(LogError::Hole { shard: self.shard, missing, place: self.store.backend().location() })
+        Err(LogError::Hole {
+            shard: self.shard,
+            missing,
+            place: self.store.backend().location(),
+        })
     }
 
     /// Queues a write without waiting for it. After a failure, the next call returns the error.
     async fn queue(&self, changes: Vec<LogChange>, mode: WriteMode) -> Result<(), LogError> {
         let done = Box::new(|_| ());
-        self.store.reserve().await?.send(WriteRequest { changes, mode, done });
+        self.store.reserve().await?.send(WriteRequest {
+            changes,
+            mode,
+            done,
+        });
         Ok(())
     }
 
@@ -245,7 +311,15 @@ impl ShardLog {
         let mut from = first;
         while from <= last {
             let to = last.min(from.saturating_add(PURGE_STEP - 1));
-            self.queue(vec![LogChange::Remove { shard, first: from, last: to }], WriteMode::Flushed).await?;
+            self.queue(
+                vec![LogChange::Remove {
+                    shard,
+                    first: from,
+                    last: to,
+                }],
+                WriteMode::Flushed,
+            )
+            .await?;
             from = to + 1;
         }
         Ok(())
@@ -255,7 +329,10 @@ impl ShardLog {
     async fn position(&self, index: u64) -> Result<u64, LogError> {
         let known = {
             let state = self.state.lock();
-            let end = state.last.is_none_or(|last| index > last.index).then_some(state.end);
+            let end = state
+                .last
+                .is_none_or(|last| index > last.index)
+                .then_some(state.end);
             let begin = (index <= state.first).then_some(state.begin);
             end.or(begin).or_else(|| state.tail.position(index))
         };
@@ -277,17 +354,26 @@ impl ShardLog {
         let write = state.queued + 1;
         let mut changes = Vec::with_capacity(entries.len());
         // If an entry is rejected, the log stays unchanged.
-        let (mut end, mut last, mut appended) = (state.end, state.last, Vec::with_capacity(entries.len()));
+        let (mut end, mut last, mut appended) =
+            (state.end, state.last, Vec::with_capacity(entries.len()));
         for entry in entries {
             let index = entry.log_id.index;
             if let Some(last) = last.filter(|last| last.index.checked_add(1) != Some(index)) {
-                return Err(LogError::NotNext { shard: self.shard, found: index, last: last.index });
+                return Err(LogError::NotNext {
+                    shard: self.shard,
+                    found: index,
+                    last: last.index,
+                });
             }
             let record = record::encode_entry(self.shard, &entry, end)?;
             let (position, bytes) = (end, record.len());
             end += bytes as u64;
             last = Some(entry.log_id);
-            changes.push(LogChange::Append { shard: self.shard, index, record });
+            changes.push(LogChange::Append {
+                shard: self.shard,
+                index,
+                record,
+            });
             appended.push((entry, position, bytes));
         }
         if let Some((first, ..)) = appended.first().filter(|_| state.last.is_none()) {
@@ -305,14 +391,20 @@ impl ShardLog {
             callback.io_completed(result.map_err(Into::into));
         });
         // Sent while the lock is held, so that writes are queued in the order of their numbers.
-        permit.send(WriteRequest { changes, mode: WriteMode::Flushed, done });
+        permit.send(WriteRequest {
+            changes,
+            mode: WriteMode::Flushed,
+            done,
+        });
         Ok(())
     }
 
     /// Removes the entries after `keep`, or all entries if it is `None`.
     pub(super) async fn truncate(&self, keep: Option<LogId>) -> Result<(), LogError> {
         let (shard, keep_until) = (self.shard, keep.map(|id| id.index));
-        let from = keep_until.map_or(0, |index| index + 1).max(self.state.lock().first);
+        let from = keep_until
+            .map_or(0, |index| index + 1)
+            .max(self.state.lock().first);
         let position = self.position(from).await?;
         let permit = self.store.reserve().await?;
         let mut state = self.state.lock();
@@ -326,15 +418,28 @@ impl ShardLog {
         state.last = keep.or(state.purged);
         state.end = position;
         state.truncations += 1;
-        let changes = vec![LogChange::Remove { shard, first: from, last: last.index }];
-        permit.send(WriteRequest { changes, mode: WriteMode::Flushed, done: Box::new(|_| ()) });
+        let changes = vec![LogChange::Remove {
+            shard,
+            first: from,
+            last: last.index,
+        }];
+        permit.send(WriteRequest {
+            changes,
+            mode: WriteMode::Flushed,
+            done: Box::new(|_| ()),
+        });
         Ok(())
     }
 
     /// Removes the entries up to and including `upto`, which a snapshot contains.
     pub(super) async fn purge_until(&self, upto: LogId) -> Result<(), LogError> {
         let shard = self.shard;
-        if self.state.lock().purged.is_some_and(|purged| purged.index >= upto.index) {
+        if self
+            .state
+            .lock()
+            .purged
+            .is_some_and(|purged| purged.index >= upto.index)
+        {
             return Ok(());
         }
         let position = self.position(upto.index + 1).await?;
@@ -354,7 +459,11 @@ impl ShardLog {
         // purged.
         let record = record::encode_log_id(shard, StateField::Purged, &upto, position);
         self.queue(
-            vec![LogChange::SetField { shard, field: StateField::Purged, record }],
+            vec![LogChange::SetField {
+                shard,
+                field: StateField::Purged,
+                record,
+            }],
             WriteMode::Flushed,
         )
         .await?;
@@ -368,7 +477,11 @@ impl ShardLog {
     pub(super) async fn vote(&self, vote: &Vote) -> Result<(), LogError> {
         let shard = self.shard;
         let record = record::encode_vote(shard, vote);
-        let change = LogChange::SetField { shard, field: StateField::Vote, record };
+        let change = LogChange::SetField {
+            shard,
+            field: StateField::Vote,
+            record,
+        };
         self.store.write(vec![change], WriteMode::Flushed).await?;
         self.state.lock().vote = Some(*vote);
         Ok(())
@@ -382,7 +495,14 @@ impl ShardLog {
         };
         self.state.lock().committed = committed;
         let record = record::encode_log_id(shard, StateField::Committed, &id, 0);
-        self.queue(vec![LogChange::SetField { shard, field: StateField::Committed, record }], WriteMode::Lazy)
-            .await
+        self.queue(
+            vec![LogChange::SetField {
+                shard,
+                field: StateField::Committed,
+                record,
+            }],
+            WriteMode::Lazy,
+        )
+        .await
     }
 }

@@ -13,8 +13,8 @@ use super::super::ids::{NodeAddress, NodeId, ShardId};
 use super::super::raft::{LogEntry, LogId, Payload, Raft, Vote};
 use super::record;
 use super::{
-    BackendKind, LogBackend, LogChange, LogError, LogStore, MemoryBackend, SegmentBackend, ShardLog,
-    SledBackend, WriteMode,
+    BackendKind, LogBackend, LogChange, LogError, LogStore, MemoryBackend, SegmentBackend,
+    ShardLog, SledBackend, WriteMode,
 };
 
 /// Storage for a log that can be closed and reopened.
@@ -26,7 +26,11 @@ struct Storage {
 
 impl Storage {
     fn new(kind: BackendKind) -> Self {
-        Self { kind, folder: TempDir::new().unwrap(), memory: MemoryBackend::default() }
+        Self {
+            kind,
+            folder: TempDir::new().unwrap(),
+            memory: MemoryBackend::default(),
+        }
     }
 
     fn backend(&self) -> Result<Arc<dyn LogBackend>, LogError> {
@@ -55,10 +59,17 @@ impl Storage {
     }
 }
 
-const ALL: [BackendKind; 3] = [BackendKind::Segments, BackendKind::Sled, BackendKind::Memory];
+const ALL: [BackendKind; 3] = [
+    BackendKind::Segments,
+    BackendKind::Sled,
+    BackendKind::Memory,
+];
 
 fn entry(term: u64, index: u64, payload: EntryPayload<Payload, NodeId, NodeAddress>) -> LogEntry {
-    LogEntry { log_id: LogId::new_term_index(term, index), payload }
+    LogEntry {
+        log_id: LogId::new_term_index(term, index),
+        payload,
+    }
 }
 
 fn commands(term: u64, index: u64, bytes: usize) -> LogEntry {
@@ -68,7 +79,9 @@ fn commands(term: u64, index: u64, bytes: usize) -> LogEntry {
 
 async fn append(log: &mut ShardLog, entries: Vec<LogEntry>) {
     let (sender, receiver) = Raft::oneshot();
-    log.append(entries, IOFlushed::signal(sender)).await.unwrap();
+    log.append(entries, IOFlushed::signal(sender))
+        .await
+        .unwrap();
     receiver.await.unwrap().unwrap();
 }
 
@@ -86,7 +99,10 @@ struct Model {
 
 impl Model {
     fn last(&self) -> Option<LogId> {
-        self.entries.last().map(|entry| entry.log_id).or(self.purged)
+        self.entries
+            .last()
+            .map(|entry| entry.log_id)
+            .or(self.purged)
     }
 
     fn next(&self) -> u64 {
@@ -94,13 +110,19 @@ impl Model {
     }
 
     fn bytes(&self, shard: ShardId) -> u64 {
-        self.entries.iter().map(|entry| record::encode_entry(shard, entry, 0).unwrap().len() as u64).sum()
+        self.entries
+            .iter()
+            .map(|entry| record::encode_entry(shard, entry, 0).unwrap().len() as u64)
+            .sum()
     }
 
     async fn check(&self, log: &mut ShardLog, shard: ShardId) {
         assert_eq!(all(log).await, self.entries);
         let state = log.get_log_state().await.unwrap();
-        assert_eq!((state.last_purged_log_id, state.last_log_id), (self.purged, self.last()));
+        assert_eq!(
+            (state.last_purged_log_id, state.last_log_id),
+            (self.purged, self.last())
+        );
         assert_eq!(log.read_vote().await.unwrap(), self.vote);
         assert_eq!(log.log_bytes(), self.bytes(shard));
     }
@@ -175,12 +197,20 @@ impl Pair {
             }
             Step::PurgeBeyond { by } => {
                 let upto = LogId::new_term_index(term, model.next() + u64::from(by));
-                *model = Model { purged: Some(upto), vote: model.vote, ..Model::default() };
+                *model = Model {
+                    purged: Some(upto),
+                    vote: model.vote,
+                    ..Model::default()
+                };
                 log.purge(upto).await.unwrap();
             }
             Step::Vote { term, committed } => {
                 let node = NodeId(7);
-                let vote = if committed { Vote::new_committed(term, node) } else { Vote::new(term, node) };
+                let vote = if committed {
+                    Vote::new_committed(term, node)
+                } else {
+                    Vote::new(term, node)
+                };
                 model.vote = Some(vote);
                 log.save_vote(&vote).await.unwrap();
             }
@@ -194,7 +224,11 @@ async fn follows_the_model(storage: &Storage, steps: &[Step]) {
     let mut pairs = Vec::new();
     for shard in [ShardId(0), ShardId(1)] {
         let log = store.shard_log(shard).await.unwrap();
-        pairs.push(Pair { shard, log, model: Model::default() });
+        pairs.push(Pair {
+            shard,
+            log,
+            model: Model::default(),
+        });
     }
     for (at, step) in steps.iter().enumerate() {
         let term = at as u64 + 1;
@@ -205,7 +239,10 @@ async fn follows_the_model(storage: &Storage, steps: &[Step]) {
             step => pairs[at % 2].step(step, term).await,
         }
         if matches!(step, Step::Reopen | Step::Drop) {
-            let models = pairs.drain(..).map(|pair| (pair.shard, pair.model)).collect::<Vec<_>>();
+            let models = pairs
+                .drain(..)
+                .map(|pair| (pair.shard, pair.model))
+                .collect::<Vec<_>>();
             drop(store);
             store = storage.open_once_free().await;
             for (shard, model) in models {
@@ -251,15 +288,24 @@ async fn long_logs_are_read_from_the_store() {
         let mut log = store.shard_log(shard).await.unwrap();
         let mut model = Model::default();
         for from in (0..400).step_by(20) {
-            let new: Vec<_> = (from..from + 20).map(|index| commands(1, index, 32 << 10)).collect();
+            let new: Vec<_> = (from..from + 20)
+                .map(|index| commands(1, index, 32 << 10))
+                .collect();
             model.entries.extend(new.iter().cloned());
             append(&mut log, new).await;
         }
         // The last 20 entries may not be stored yet when the tail is trimmed, so it can exceed its limit by these.
-        assert!(log.state.lock().tail.range(0, 400).count() < 200, "the tail is bounded");
+        assert!(
+            log.state.lock().tail.range(0, 400).count() < 200,
+            "the tail is bounded"
+        );
         model.check(&mut log, shard).await;
         let piece = log.limited_get_log_entries(0, 400).await.unwrap();
-        assert_eq!(piece, model.entries[..31], "32 entries with their heads are over a MiB");
+        assert_eq!(
+            piece,
+            model.entries[..31],
+            "32 entries with their heads are over a MiB"
+        );
         let piece = log.limited_get_log_entries(390, 400).await.unwrap();
         assert_eq!(piece, model.entries[390..]);
         store.close().await.unwrap();
@@ -282,10 +328,28 @@ async fn oversized_entry_is_read_alone() {
 async fn append_with_a_missing_index_is_refused() {
     let storage = Storage::new(BackendKind::Memory);
     let log = storage.open().shard_log(ShardId(0)).await.unwrap();
-    log.append_entries(vec![commands(1, 0, 1)], IOFlushed::noop()).await.unwrap();
-    let refused = log.append_entries(vec![commands(1, 1, 1), commands(1, 3, 1)], IOFlushed::noop()).await;
-    assert_eq!(refused, Err(LogError::NotNext { shard: ShardId(0), found: 3, last: 1 }));
-    assert_eq!(log.entries(0, 9, usize::MAX).await.unwrap().len(), 1, "no new entry is stored");
+    log.append_entries(vec![commands(1, 0, 1)], IOFlushed::noop())
+        .await
+        .unwrap();
+    let refused = log
+        .append_entries(
+            vec![commands(1, 1, 1), commands(1, 3, 1)],
+            IOFlushed::noop(),
+        )
+        .await;
+    assert_eq!(
+        refused,
+        Err(LogError::NotNext {
+            shard: ShardId(0),
+            found: 3,
+            last: 1
+        })
+    );
+    assert_eq!(
+        log.entries(0, 9, usize::MAX).await.unwrap().len(),
+        1,
+        "no new entry is stored"
+    );
 }
 
 #[tokio::test]
@@ -310,8 +374,15 @@ async fn damaged_records_are_reported_with_their_index() {
     for kind in ALL {
         let storage = Storage::new(kind);
         let (store, shard) = (storage.backend().unwrap(), ShardId(5));
-        let mut log = LogStore::start(Arc::clone(&store)).shard_log(shard).await.unwrap();
-        append(&mut log, (0..5).map(|index| commands(1, index, 100)).collect()).await;
+        let mut log = LogStore::start(Arc::clone(&store))
+            .shard_log(shard)
+            .await
+            .unwrap();
+        append(
+            &mut log,
+            (0..5).map(|index| commands(1, index, 100)).collect(),
+        )
+        .await;
         let sound = record::encode_entry(shard, &commands(1, 3, 100), 0).unwrap();
         for at in 0..sound.len() {
             let mut record = sound.to_vec();
@@ -332,7 +403,11 @@ async fn damage(
     index: u64,
     record: Vec<u8>,
 ) {
-    let change = LogChange::Append { shard, index, record: record.into() };
+    let change = LogChange::Append {
+        shard,
+        index,
+        record: record.into(),
+    };
     // Damage stops a store. Each case uses a new one, which has no entries in memory.
     let store = LogStore::start(Arc::clone(backend));
     store.write(vec![change], WriteMode::Flushed).await.unwrap();
@@ -345,7 +420,12 @@ async fn damage(
     let text = error.to_string();
     assert!(matches!(error, LogError::Damaged { .. }), "{text}");
     assert_eq!(store.failure(), Some(error), "the store must stop");
-    for part in ["shard 5", &format!("entry {index}"), &place, "empty data directory"] {
+    for part in [
+        "shard 5",
+        &format!("entry {index}"),
+        &place,
+        "empty data directory",
+    ] {
         assert!(text.contains(part), "{text}");
     }
 }

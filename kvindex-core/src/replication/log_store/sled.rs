@@ -62,10 +62,21 @@ impl SledBackend {
     pub fn open(folder: &Path) -> Result<Self, LogError> {
         let dir = DataDir::open(folder, BackendKind::Sled)?;
         let why = |error: &dyn fmt::Display| format!("sled cannot open this log: {error}");
-        let broken = |error: &dyn fmt::Display| LogError::Broken { path: folder.to_owned(), why: why(error) };
-        let refused =
-            |error: &dyn fmt::Display| LogError::Directory { path: folder.to_owned(), why: why(error) };
-        let failed = |error: ::sled::Error| if is_damage(&error) { broken(&error) } else { refused(&error) };
+        let broken = |error: &dyn fmt::Display| LogError::Broken {
+            path: folder.to_owned(),
+            why: why(error),
+        };
+        let refused = |error: &dyn fmt::Display| LogError::Directory {
+            path: folder.to_owned(),
+            why: why(error),
+        };
+        let failed = |error: ::sled::Error| {
+            if is_damage(&error) {
+                broken(&error)
+            } else {
+                refused(&error)
+            }
+        };
         let engine = dir.engine_folder();
         // Only explicit flushes make data durable; sled's timer would interfere with them.
         let config = ::sled::Config::new()
@@ -80,7 +91,9 @@ impl SledBackend {
             CommitCounter::create(folder)
         } else {
             let stored = db.get(COMMIT_KEY).map_err(failed)?;
-            let last = stored.and_then(|bytes| bytes.as_ref().try_into().ok()).map_or(0, u64::from_be_bytes);
+            let last = stored
+                .and_then(|bytes| bytes.as_ref().try_into().ok())
+                .map_or(0, u64::from_be_bytes);
             CommitCounter::resume(folder, last)
         };
         let commits = commits.map_err(|error| failed(error.into()))?;
@@ -93,7 +106,9 @@ impl SledBackend {
         };
         inner.flush()?;
         inner.dir.mark_created()?;
-        Ok(Self { inner: Arc::new(inner) })
+        Ok(Self {
+            inner: Arc::new(inner),
+        })
     }
 }
 
@@ -129,7 +144,11 @@ impl SledInner {
     }
 
     fn failed(&self, doing: &'static str, error: &dyn fmt::Display) -> LogError {
-        LogError::Engine { doing, place: self.location.clone(), why: error.to_string() }
+        LogError::Engine {
+            doing,
+            place: self.location.clone(),
+            why: error.to_string(),
+        }
     }
 
     fn flush(&self) -> Result<(), LogError> {
@@ -140,20 +159,27 @@ impl SledInner {
     fn commit(&self, changes: Vec<LogChange>) -> Result<(), LogError> {
         let failed = |error: ::sled::Error| self.failed("writing the log", &error);
         let mut commits = self.commits.lock();
-        let number = commits.next().map_err(|error| self.failed("writing the log", &error))?;
+        let number = commits
+            .next()
+            .map_err(|error| self.failed("writing the log", &error))?;
         let db = self.db()?;
         for change in changes {
             Self::change(db, change).map_err(failed)?;
         }
         // Written last, so that the number is stored only if the whole commit is.
-        db.insert(COMMIT_KEY, &number.to_be_bytes()).map_err(failed)?;
+        db.insert(COMMIT_KEY, &number.to_be_bytes())
+            .map_err(failed)?;
         self.flush()
     }
 
     /// Applies one change. Does not use sled's batches, because they take a lock that all databases of a process share.
     fn change(db: &Db, change: LogChange) -> ::sled::Result<()> {
         match change {
-            LogChange::Append { shard, index, record } => {
+            LogChange::Append {
+                shard,
+                index,
+                record,
+            } => {
                 db.insert(keys::entry(shard, index), record.as_ref())?;
             }
             // In reverse order, so that a crash leaves no gap in the log.
@@ -162,7 +188,11 @@ impl SledInner {
                     db.remove(keys::entry(shard, index))?;
                 }
             }
-            LogChange::SetField { shard, field, record } => {
+            LogChange::SetField {
+                shard,
+                field,
+                record,
+            } => {
                 db.insert(keys::field(shard, field), record.as_ref())?;
             }
         }
@@ -178,7 +208,10 @@ impl SledInner {
     ) -> Result<Vec<(u64, Bytes)>, LogError> {
         let mut found = Vec::new();
         let mut bytes = 0;
-        for item in self.db()?.range(keys::entry(shard, first)..=keys::entry(shard, last)) {
+        for item in self
+            .db()?
+            .range(keys::entry(shard, first)..=keys::entry(shard, last))
+        {
             let (key, record) = item.map_err(|error| self.failed("reading the log", &error))?;
             bytes += record.len();
             if bytes > max_bytes && !found.is_empty() {
@@ -190,19 +223,26 @@ impl SledInner {
     }
 
     fn index(&self, key: &[u8]) -> Result<u64, LogError> {
-        keys::index(key).ok_or_else(|| self.failed("reading the log", &"a key does not belong to an entry"))
+        keys::index(key)
+            .ok_or_else(|| self.failed("reading the log", &"a key does not belong to an entry"))
     }
 
     fn shard(&self, shard: ShardId) -> Result<StoredShard, LogError> {
         let failed = |error: ::sled::Error| self.failed("reading the log", &error);
-        let mut entries = self.db()?.range(keys::entry(shard, 0)..=keys::entry(shard, u64::MAX));
+        let mut entries = self
+            .db()?
+            .range(keys::entry(shard, 0)..=keys::entry(shard, u64::MAX));
         let index = |item: Option<::sled::Result<(IVec, IVec)>>| match item {
             Some(item) => self.index(&item.map_err(failed)?.0).map(Some),
             None => Ok(None),
         };
         let first = index(entries.next())?;
         let last = index(entries.next_back())?.or(first);
-        let mut stored = StoredShard { first, last, ..StoredShard::default() };
+        let mut stored = StoredShard {
+            first,
+            last,
+            ..StoredShard::default()
+        };
         for field in StateField::ALL {
             let value = self.db()?.get(keys::field(shard, field)).map_err(failed)?;
             *stored.field_mut(field) = value.map(|value| Bytes::copy_from_slice(&value));
@@ -211,7 +251,10 @@ impl SledInner {
     }
 
     fn close(&self) -> Result<(), LogError> {
-        self.commits.lock().close().map_err(|error| self.failed("closing the log", &error))
+        self.commits
+            .lock()
+            .close()
+            .map_err(|error| self.failed("closing the log", &error))
     }
 }
 
@@ -226,7 +269,10 @@ impl Drop for SledInner {
 impl LogBackend for SledBackend {
     fn commit(&self, changes: Vec<LogChange>) -> BoxFuture<'_, Result<(), LogError>> {
         let inner = self.inner.clone();
-        blocking(self.location(), "writing the log", move || inner.commit(changes)).boxed()
+        blocking(self.location(), "writing the log", move || {
+            inner.commit(changes)
+        })
+        .boxed()
     }
 
     fn read(
@@ -237,13 +283,18 @@ impl LogBackend for SledBackend {
         max_bytes: usize,
     ) -> BoxFuture<'_, Result<Vec<(u64, Bytes)>, LogError>> {
         let inner = self.inner.clone();
-        blocking(self.location(), "reading the log", move || inner.read(shard, first, last, max_bytes))
-            .boxed()
+        blocking(self.location(), "reading the log", move || {
+            inner.read(shard, first, last, max_bytes)
+        })
+        .boxed()
     }
 
     fn shard(&self, shard: ShardId) -> BoxFuture<'_, Result<StoredShard, LogError>> {
         let inner = self.inner.clone();
-        blocking(self.location(), "reading the log", move || inner.shard(shard)).boxed()
+        blocking(self.location(), "reading the log", move || {
+            inner.shard(shard)
+        })
+        .boxed()
     }
 
     fn close(&self) -> BoxFuture<'_, Result<(), LogError>> {

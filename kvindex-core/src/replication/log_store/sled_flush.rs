@@ -29,15 +29,21 @@ pub(super) fn flush(db: &Db) -> Result<usize, String> {
                 wait(&results, running - 1)?;
                 return result.map_err(|error| error.to_string());
             }
-            Err(RecvTimeoutError::Disconnected) => return Err("a flush thread ended without a result".into()),
+            Err(RecvTimeoutError::Disconnected) => {
+                return Err("a flush thread ended without a result".into());
+            }
             Err(RecvTimeoutError::Timeout) => {
-                db.insert(KEY, vec![0; length]).map_err(|error| error.to_string())?;
+                db.insert(KEY, vec![0; length])
+                    .map_err(|error| error.to_string())?;
                 spawn_flush(db, &sender)?;
                 running += 1;
             }
         }
     }
-    Err(format!("the flush did not finish within {} s", STUCK_AFTER.as_secs_f64() * 300.0))
+    Err(format!(
+        "the flush did not finish within {} s",
+        STUCK_AFTER.as_secs_f64() * 300.0
+    ))
 }
 
 /// Drops the database once a flush has nothing to do.
@@ -62,7 +68,9 @@ fn spawn_flush(db: &Db, sender: &SyncSender<sled::Result<usize>>) -> Result<(), 
         drop(db);
         let _ = sender.send(result);
     };
-    let thread = thread::Builder::new().name("sled-flush".into()).spawn(flush);
+    let thread = thread::Builder::new()
+        .name("sled-flush".into())
+        .spawn(flush);
     thread.map(drop).map_err(|error| error.to_string())
 }
 

@@ -11,7 +11,9 @@ use tempfile::TempDir;
 
 use super::super::ids::{NodeAddress, NodeId, ShardId};
 use super::super::raft::{Answer, LogId, Raft, SnapshotMeta, StoredMembership};
-use super::{BackendKind, LogBackend, LogStore, MemoryBackend, SegmentBackend, ShardLog, SledBackend};
+use super::{
+    BackendKind, LogBackend, LogStore, MemoryBackend, SegmentBackend, ShardLog, SledBackend,
+};
 
 impl From<u64> for NodeId {
     fn from(id: u64) -> Self {
@@ -33,7 +35,10 @@ impl RaftSnapshotBuilder<Raft> for Machine {
     async fn build_snapshot(&mut self) -> Result<StoredSnapshot, io::Error> {
         let mut machine = self.0.lock().unwrap();
         let (last_log_id, last_membership) = machine.0.clone();
-        let meta = SnapshotMeta { last_log_id, last_membership };
+        let meta = SnapshotMeta {
+            last_log_id,
+            last_membership,
+        };
         machine.1 = Some(meta.clone());
         Ok(Snapshot { meta, snapshot: () })
     }
@@ -71,7 +76,10 @@ impl RaftStateMachine<Raft> for Machine {
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, (): ()) -> Result<(), io::Error> {
         let mut machine = self.0.lock().unwrap();
-        *machine = ((meta.last_log_id, meta.last_membership.clone()), Some(meta.clone()));
+        *machine = (
+            (meta.last_log_id, meta.last_membership.clone()),
+            Some(meta.clone()),
+        );
         Ok(())
     }
 
@@ -91,14 +99,19 @@ impl StoreBuilder<Raft, ShardLog, Machine, TempDir> for Builder {
             BackendKind::Sled => Arc::new(SledBackend::open(folder.path()).unwrap()),
             BackendKind::Memory => Arc::new(MemoryBackend::default()),
         };
-        let log = LogStore::start(backend).shard_log(ShardId(3)).await.unwrap();
+        let log = LogStore::start(backend)
+            .shard_log(ShardId(3))
+            .await
+            .unwrap();
         Ok((folder, log, Machine::default()))
     }
 }
 
 #[tokio::test]
 async fn segments_pass() {
-    Suite::test_all(Builder(BackendKind::Segments)).await.unwrap();
+    Suite::test_all(Builder(BackendKind::Segments))
+        .await
+        .unwrap();
 }
 
 #[tokio::test]

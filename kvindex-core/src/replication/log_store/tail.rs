@@ -33,20 +33,34 @@ impl Tail {
     /// Adds the next entry. `write` is the number of the write that stores it.
     pub(super) fn push(&mut self, entry: LogEntry, position: u64, bytes: usize, write: u64) {
         self.bytes += bytes;
-        self.entries.push_back(TailEntry { entry, position, bytes, write });
+        self.entries.push_back(TailEntry {
+            entry,
+            position,
+            bytes,
+            write,
+        });
     }
 
     /// Removes old entries above the size limit, unless they are not stored yet. `written` is the number of the last
     /// completed write.
     pub(super) fn trim(&mut self, written: u64) {
-        while self.bytes > TAIL_BYTES && self.entries.front().is_some_and(|cached| cached.write <= written) {
+        while self.bytes > TAIL_BYTES
+            && self
+                .entries
+                .front()
+                .is_some_and(|cached| cached.write <= written)
+        {
             self.pop_front();
         }
     }
 
     /// Removes the entries after `index`.
     pub(super) fn truncate_after(&mut self, index: u64) {
-        while self.entries.back().is_some_and(|cached| cached.entry.log_id.index > index) {
+        while self
+            .entries
+            .back()
+            .is_some_and(|cached| cached.entry.log_id.index > index)
+        {
             self.bytes -= self.entries.pop_back().map_or(0, |cached| cached.bytes);
         }
     }
@@ -58,7 +72,11 @@ impl Tail {
 
     /// Removes the entries up to and including `index`.
     pub(super) fn purge(&mut self, index: u64) {
-        while self.entries.front().is_some_and(|cached| cached.entry.log_id.index <= index) {
+        while self
+            .entries
+            .front()
+            .is_some_and(|cached| cached.entry.log_id.index <= index)
+        {
             self.pop_front();
         }
     }
@@ -77,8 +95,11 @@ impl Tail {
     pub(super) fn range(&self, first: u64, last: u64) -> impl Iterator<Item = (&LogEntry, usize)> {
         let from = self.first().map_or(0, |start| first.saturating_sub(start));
         let skipped = usize::try_from(from).unwrap_or(usize::MAX);
-        let cached =
-            self.entries.iter().skip(skipped).take_while(move |cached| cached.entry.log_id.index <= last);
+        let cached = self
+            .entries
+            .iter()
+            .skip(skipped)
+            .take_while(move |cached| cached.entry.log_id.index <= last);
         cached.map(|cached| (&cached.entry, cached.bytes))
     }
 }

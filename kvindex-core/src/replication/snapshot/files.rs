@@ -38,7 +38,9 @@ impl FileSnapshotStore {
                 fs::remove_file(path)?;
             }
         }
-        Ok(Self { folder: folder.to_path_buf() })
+        Ok(Self {
+            folder: folder.to_path_buf(),
+        })
     }
 
     /// Returns the path of a shard's snapshot file.
@@ -51,8 +53,10 @@ impl FileSnapshotStore {
 impl SnapshotStore for FileSnapshotStore {
     fn create(&self, shard: ShardId) -> BoxFuture<'_, io::Result<Arc<dyn SnapshotFile>>> {
         let path = self.file(shard);
-        let temporary =
-            path.with_extension(format!("{}.tmp", NEXT_TEMPORARY.fetch_add(1, Ordering::Relaxed)));
+        let temporary = path.with_extension(format!(
+            "{}.tmp",
+            NEXT_TEMPORARY.fetch_add(1, Ordering::Relaxed)
+        ));
         blocking(move || DiskFile::wrap(File::create_new(&temporary)?, path, Some(temporary)))
     }
 
@@ -77,9 +81,18 @@ struct DiskFile {
 }
 
 impl DiskFile {
-    fn wrap(file: File, path: PathBuf, temporary: Option<PathBuf>) -> io::Result<Arc<dyn SnapshotFile>> {
+    fn wrap(
+        file: File,
+        path: PathBuf,
+        temporary: Option<PathBuf>,
+    ) -> io::Result<Arc<dyn SnapshotFile>> {
         let size = AtomicU64::new(file.metadata()?.len());
-        Ok(Arc::new(Self { file: Arc::new(file), size, path, temporary }))
+        Ok(Arc::new(Self {
+            file: Arc::new(file),
+            size,
+            path,
+            temporary,
+        }))
     }
 }
 
@@ -102,14 +115,24 @@ impl SnapshotFile for DiskFile {
         let offset = self.size.fetch_add(len, Ordering::Relaxed);
         blocking(move || {
             file.write_all_at(&bytes, offset)?;
-            if offset % FLUSH_BYTES + len >= FLUSH_BYTES { file.sync_data() } else { Ok(()) }
+            if offset % FLUSH_BYTES + len >= FLUSH_BYTES {
+                file.sync_data()
+            } else {
+                Ok(())
+            }
         })
     }
 
     fn commit(&self) -> BoxFuture<'_, io::Result<()>> {
-        let (file, path, temporary) = (Arc::clone(&self.file), self.path.clone(), self.temporary.clone());
+        let (file, path, temporary) = (
+            Arc::clone(&self.file),
+            self.path.clone(),
+            self.temporary.clone(),
+        );
         blocking(move || {
-            let Some(temporary) = temporary else { return Ok(()) };
+            let Some(temporary) = temporary else {
+                return Ok(());
+            };
             file.sync_all()?;
             fs::rename(temporary, &path)?;
             // The rename is durable only after the folder is synced.

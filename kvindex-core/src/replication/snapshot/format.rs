@@ -28,7 +28,9 @@ const MAX_RATIO: usize = 255;
 pub(crate) enum SnapshotFileError {
     #[error("not a snapshot of a shard")]
     NotASnapshot,
-    #[error("it has format version {0}, this program reads up to {VERSION}: upgrade this node first")]
+    #[error(
+        "it has format version {0}, this program reads up to {VERSION}: upgrade this node first"
+    )]
     Version(u16),
     #[error("it belongs to {0}")]
     OtherShard(ShardId),
@@ -79,8 +81,16 @@ pub(crate) struct Writer<'a> {
 
 impl<'a> Writer<'a> {
     pub(crate) async fn start(shard: ShardId, file: &'a dyn SnapshotFile) -> io::Result<Self> {
-        file.append([&MAGIC[..], &VERSION.to_le_bytes(), &shard.0.to_le_bytes()].concat().into()).await?;
-        Ok(Self { file, checksum: shard.0.into() })
+        file.append(
+            [&MAGIC[..], &VERSION.to_le_bytes(), &shard.0.to_le_bytes()]
+                .concat()
+                .into(),
+        )
+        .await?;
+        Ok(Self {
+            file,
+            checksum: shard.0.into(),
+        })
     }
 
     pub(crate) async fn write(&mut self, frame: &Frame) -> io::Result<()> {
@@ -91,11 +101,19 @@ impl<'a> Writer<'a> {
     fn encode(&mut self, frame: &Frame) -> io::Result<Bytes> {
         let bytes = rmp_serde::to_vec(frame).map_err(io::Error::other)?;
         if bytes.len() > i32::MAX as usize {
-            return Err(io::Error::other("one worker takes more than 2 GiB; lower limits.max_index"));
+            return Err(io::Error::other(
+                "one worker takes more than 2 GiB; lower limits.max_index",
+            ));
         }
         let block = lz4_flex::block::compress_prepend_size(&bytes);
         self.checksum = xxh3_64_with_seed(&block, self.checksum);
-        Ok([&(block.len() as u32).to_le_bytes()[..], &self.checksum.to_le_bytes(), &block].concat().into())
+        Ok([
+            &(block.len() as u32).to_le_bytes()[..],
+            &self.checksum.to_le_bytes(),
+            &block,
+        ]
+        .concat()
+        .into())
     }
 }
 
@@ -107,8 +125,15 @@ pub(crate) struct Reader<'a> {
 }
 
 impl<'a> Reader<'a> {
-    pub(crate) async fn start(shard: ShardId, file: &'a dyn SnapshotFile) -> Result<Self, SnapshotFileError> {
-        let mut reader = Self { file, offset: 0, checksum: shard.0.into() };
+    pub(crate) async fn start(
+        shard: ShardId,
+        file: &'a dyn SnapshotFile,
+    ) -> Result<Self, SnapshotFileError> {
+        let mut reader = Self {
+            file,
+            offset: 0,
+            checksum: shard.0.into(),
+        };
         let mut header = reader.take(HEADER_BYTES).await?;
         if header.split_to(MAGIC.len()) != MAGIC[..] {
             return Err(SnapshotFileError::NotASnapshot);
@@ -171,5 +196,9 @@ pub(crate) async fn verify(
         block = reader.next_block().await?;
     }
     let frame = run_blocking(|| Frame::decode(&block))?;
-    if frame.last.is_some() { Err(SnapshotFileError::Damaged("truncated")) } else { Ok(frame.meta()) }
+    if frame.last.is_some() {
+        Err(SnapshotFileError::Damaged("truncated"))
+    } else {
+        Ok(frame.meta())
+    }
 }

@@ -38,7 +38,11 @@ pub(crate) struct IncomingSnapshot {
 
 impl IncomingSnapshot {
     pub(crate) fn new(shard: ShardId, store: Arc<dyn SnapshotStore>) -> Self {
-        Self { shard, store, current: Mutex::default() }
+        Self {
+            shard,
+            store,
+            current: Mutex::default(),
+        }
     }
 
     pub(crate) async fn add_part(
@@ -58,7 +62,9 @@ impl IncomingSnapshot {
         let file = match &*current {
             Some((known, file)) if *known == transfer && offset == file.size() => Arc::clone(file),
             // Received before: the response was lost, or the network duplicated the request.
-            Some((known, file)) if *known == transfer && end <= file.size() => return Ok(Received::Partial),
+            Some((known, file)) if *known == transfer && end <= file.size() => {
+                return Ok(Received::Partial);
+            }
             _ => return Ok(Received::OutOfOrder),
         };
         // If the write fails or the caller leaves, the file is discarded.

@@ -51,7 +51,10 @@ enum Build {
     /// No piece is exported yet.
     Requested,
     /// Holds the entries since the last piece, and their size.
-    Running { entries: Vec<(WirePosition, Bytes)>, bytes: usize },
+    Running {
+        entries: Vec<(WirePosition, Bytes)>,
+        bytes: usize,
+    },
 }
 
 impl Applied {
@@ -144,12 +147,18 @@ impl Snapshots {
         while let Some(frame) = self.next_frame(after.as_ref()).await {
             writer.write(&frame).await?;
             if frame.last.is_none() {
-                return Ok(Snapshot { meta: frame.meta(), snapshot: file });
+                return Ok(Snapshot {
+                    meta: frame.meta(),
+                    snapshot: file,
+                });
             }
             after = frame.last;
             tokio::task::yield_now().await;
         }
-        Ok(Snapshot { meta: SnapshotMeta::default(), snapshot: file })
+        Ok(Snapshot {
+            meta: SnapshotMeta::default(),
+            snapshot: file,
+        })
     }
 
     /// Exports the next piece. Returns `None` if the build is cancelled.
@@ -164,7 +173,10 @@ impl Snapshots {
         self.backlog_taken.notify_one();
         let piece = run_blocking(|| self.machine.export(self.shard, after, self.piece_entries));
         if piece.last.is_some() {
-            applied.build = Build::Running { entries: Vec::new(), bytes: 0 };
+            applied.build = Build::Running {
+                entries: Vec::new(),
+                bytes: 0,
+            };
         }
         Some(Frame {
             entries,
@@ -181,7 +193,10 @@ impl Snapshots {
         if self.closed.load(Ordering::Relaxed) {
             return Err(io::Error::other("the shard has stopped"));
         }
-        if self.current().is_none_or(|current| current.meta.last_log_id < snapshot.meta.last_log_id) {
+        if self
+            .current()
+            .is_none_or(|current| current.meta.last_log_id < snapshot.meta.last_log_id)
+        {
             snapshot.snapshot.commit().await?;
             let replaced = self.current.lock().replace(snapshot);
             // Closing a large deleted file takes long.
@@ -192,10 +207,15 @@ impl Snapshots {
 
     /// Imports the stored snapshot, if there is one, and returns its position.
     pub(crate) async fn load(&self) -> Result<SnapshotMeta, SnapshotFileError> {
-        let Some(file) = self.store.load(self.shard).await? else { return Ok(SnapshotMeta::default()) };
+        let Some(file) = self.store.load(self.shard).await? else {
+            return Ok(SnapshotMeta::default());
+        };
         let meta = format::verify(self.shard, &*file).await?;
         self.import(&meta, &*file).await?;
-        *self.current.lock() = Some(Snapshot { meta: meta.clone(), snapshot: file });
+        *self.current.lock() = Some(Snapshot {
+            meta: meta.clone(),
+            snapshot: file,
+        });
         Ok(meta)
     }
 
@@ -217,21 +237,41 @@ impl Snapshots {
         format::for_each_frame(self.shard, file, prepare).await?;
         let mut workers = WorkerRange::default();
         let import = |frame: Frame| {
-            workers = WorkerRange { after: workers.last.take(), last: frame.last.clone() };
-            self.import_frame(&frame, &workers, own).map_err(SnapshotFileError::Rejected)
+            workers = WorkerRange {
+                after: workers.last.take(),
+                last: frame.last.clone(),
+            };
+            self.import_frame(&frame, &workers, own)
+                .map_err(SnapshotFileError::Rejected)
         };
         format::for_each_frame(self.shard, file, import).await?;
-        self.machine.imported(self.shard, meta.last_log_id.map(position).unwrap_or_default());
+        self.machine.imported(
+            self.shard,
+            meta.last_log_id.map(position).unwrap_or_default(),
+        );
         applied.meta = meta.clone();
         Ok(())
     }
 
     /// Skips what is not later than `own`, this node's position: no worker may go back in time.
-    fn import_frame(&self, frame: &Frame, workers: &WorkerRange, own: Option<LogId>) -> Result<(), String> {
-        for (at, entry) in frame.entries.iter().filter(|(at, _)| is_new(Some(*at), own)) {
-            let last = workers.after.as_ref().ok_or("an entry precedes the first piece")?;
+    fn import_frame(
+        &self,
+        frame: &Frame,
+        workers: &WorkerRange,
+        own: Option<LogId>,
+    ) -> Result<(), String> {
+        for (at, entry) in frame
+            .entries
+            .iter()
+            .filter(|(at, _)| is_new(Some(*at), own))
+        {
+            let last = workers
+                .after
+                .as_ref()
+                .ok_or("an entry precedes the first piece")?;
             let entry = entry::decode(entry).map_err(|error| error.to_string())?;
-            self.machine.replay(self.shard, position((*at).into()), entry, last)?;
+            self.machine
+                .replay(self.shard, position((*at).into()), entry, last)?;
         }
         if is_new(frame.applied, own) {
             self.machine.import(self.shard, workers, &frame.piece)

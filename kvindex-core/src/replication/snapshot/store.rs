@@ -45,7 +45,11 @@ pub struct MemorySnapshotStore {
 
 impl MemorySnapshotStore {
     fn file(&self, shard: ShardId, content: Content) -> Arc<dyn SnapshotFile> {
-        Arc::new(MemoryFile { store: self.clone(), shard, content })
+        Arc::new(MemoryFile {
+            store: self.clone(),
+            shard,
+            content,
+        })
     }
 }
 
@@ -74,8 +78,14 @@ impl SnapshotFile for MemoryFile {
 
     fn read(&self, offset: u64, len: usize) -> BoxFuture<'_, io::Result<Bytes>> {
         let content = self.content.lock();
-        let part = content.get(offset as usize..).and_then(|rest| rest.get(..len));
-        ready(part.map(Bytes::copy_from_slice).ok_or_else(|| io::ErrorKind::UnexpectedEof.into())).boxed()
+        let part = content
+            .get(offset as usize..)
+            .and_then(|rest| rest.get(..len));
+        ready(
+            part.map(Bytes::copy_from_slice)
+                .ok_or_else(|| io::ErrorKind::UnexpectedEof.into()),
+        )
+        .boxed()
     }
 
     fn append(&self, bytes: Bytes) -> BoxFuture<'_, io::Result<()>> {
@@ -84,7 +94,10 @@ impl SnapshotFile for MemoryFile {
     }
 
     fn commit(&self) -> BoxFuture<'_, io::Result<()>> {
-        self.store.committed.lock().insert(self.shard, Arc::clone(&self.content));
+        self.store
+            .committed
+            .lock()
+            .insert(self.shard, Arc::clone(&self.content));
         ready(Ok(())).boxed()
     }
 }

@@ -45,11 +45,24 @@ impl Asking<'_> {
     fn ask(&self, path: usize) -> Result<Depths, String> {
         let query = by_hashes(&self.paths[path], BLOCK).with_min_blocks(1);
         let found = self.index.find(&query).map_err(|error| error.to_string())?;
-        if !found.workers.is_sorted_by(|one, next| one.matched_blocks >= next.matched_blocks) {
+        if !found
+            .workers
+            .is_sorted_by(|one, next| one.matched_blocks >= next.matched_blocks)
+        {
             return Err(format!("out of order: {found:?}"));
         }
-        let described = depths(found.workers.iter().map(|it| (&it.worker.id, it.matched_tokens)));
-        let measured = depths(found.lengths.iter().map(|(id, tokens)| (&id.worker, tokens)));
+        let described = depths(
+            found
+                .workers
+                .iter()
+                .map(|it| (&it.worker.id, it.matched_tokens)),
+        );
+        let measured = depths(
+            found
+                .lengths
+                .iter()
+                .map(|(id, tokens)| (&id.worker, tokens)),
+        );
         let depths = described.filter(|_| described == measured);
         depths.ok_or_else(|| format!("unknown or repeated worker, or other lengths: {found:?}"))
     }
@@ -62,7 +75,12 @@ impl Asking<'_> {
             let ended = progress.ended.load(Ordering::SeqCst);
             let depths = self.ask(path)?;
             let begun = progress.begun.load(Ordering::SeqCst);
-            answers.push(Answer { path, ended, begun, depths });
+            answers.push(Answer {
+                path,
+                ended,
+                begun,
+                depths,
+            });
             if over {
                 break;
             }
@@ -91,8 +109,10 @@ fn begin(plan: &Plan) -> KvIndex {
 fn depths<'a>(matches: impl Iterator<Item = (&'a WorkerId, usize)>) -> Option<Depths> {
     let mut depths = Depths::default();
     for (id, tokens) in matches {
-        let worker =
-            WORKERS.iter().position(|worker| *worker == id.as_str()).filter(|it| depths[*it] == 0)?;
+        let worker = WORKERS
+            .iter()
+            .position(|worker| *worker == id.as_str())
+            .filter(|it| depths[*it] == 0)?;
         depths[worker] = (tokens / BLOCK as usize) as u16;
     }
     Some(depths)
@@ -101,12 +121,17 @@ fn depths<'a>(matches: impl Iterator<Item = (&'a WorkerId, usize)>) -> Option<De
 /// Runs without concurrency: an error found here is not caused by locking.
 fn alone(plan: &Plan, moments: &Moments, paths: &[Vec<SequenceHash>]) -> Result<(), String> {
     let index = begin(plan);
-    let asking = Asking { index: &index, paths };
+    let asking = Asking {
+        index: &index,
+        paths,
+    };
     for ended in 0..=plan.moves.len() {
         for path in 0..paths.len() {
             let (seen, held) = (asking.ask(path)?, moments.at_rest(path, ended));
             if seen != held {
-                return Err(format!("without threads, {ended} commands: path {path}, {seen:?} not {held:?}"));
+                return Err(format!(
+                    "without threads, {ended} commands: path {path}, {seen:?} not {held:?}"
+                ));
             }
         }
         if let Some(next) = plan.moves.get(ended) {
@@ -123,7 +148,10 @@ fn round(seed: u64) -> Result<Proof, String> {
     let paths: Vec<Vec<SequenceHash>> = plan.paths.iter().map(|path| chain(path)).collect();
     alone(&plan, &moments, &paths)?;
     let index = begin(&plan);
-    let asking = Asking { index: &index, paths: &paths };
+    let asking = Asking {
+        index: &index,
+        paths: &paths,
+    };
     let (progress, start) = (Progress::default(), Barrier::new(READERS + 1));
     let results = thread::scope(|scope| {
         let readers = [0, paths.len() / READERS].map(|first| {
@@ -140,7 +168,11 @@ fn round(seed: u64) -> Result<Proof, String> {
             progress.ended.store(number + 1, Ordering::SeqCst);
         }
         progress.over.store(true, Ordering::SeqCst);
-        readers.map(|reader| reader.join().unwrap_or_else(|_| Err("a reader panicked, see above".into())))
+        readers.map(|reader| {
+            reader
+                .join()
+                .unwrap_or_else(|_| Err("a reader panicked, see above".into()))
+        })
     });
     let mut proof = Proof::default();
     for answers in results {
@@ -155,7 +187,8 @@ fn concurrent_queries_are_linearizable() {
     let wanted = kvindex_tiers::count(50, 20_000);
     let mut all = Proof::default();
     for (number, seed) in (1..=wanted + EXTRA_ROUNDS).zip(kvindex_tiers::seed()..) {
-        all += round(seed).unwrap_or_else(|error| panic!("{error}\nrun again with TEST_SEED={seed}"));
+        all +=
+            round(seed).unwrap_or_else(|error| panic!("{error}\nrun again with TEST_SEED={seed}"));
         if number >= wanted && all.beside >= BESIDE {
             break;
         }
@@ -171,22 +204,42 @@ fn checker_refuses_impossible_and_outdated_results() {
     let (mut impossible, mut outdated) = (0, 0);
     for path in 0..plan.paths.len() {
         for ended in 1..=plan.moves.len() {
-            let (before, now) = (moments.at_rest(path, ended - 1), moments.at_rest(path, ended));
-            let answer = |depths| Answer { path, ended, begun: ended, depths };
+            let (before, now) = (
+                moments.at_rest(path, ended - 1),
+                moments.at_rest(path, ended),
+            );
+            let answer = |depths| Answer {
+                path,
+                ended,
+                begun: ended,
+                depths,
+            };
             assert!(moments.explain(&[answer(now)]).is_ok());
             let mut more = now;
             more[ended % WORKERS.len()] += 1;
             assert!(moments.explain(&[answer(more)]).is_err());
             impossible += 1;
             if before != now {
-                assert!(moments.explain(&[answer(before)]).is_err(), "outdated before the query");
+                assert!(
+                    moments.explain(&[answer(before)]).is_err(),
+                    "outdated before the query"
+                );
                 // Both results are valid while the command runs, but only in this order.
-                let amid = |depths| Answer { ended: ended - 1, ..answer(depths) };
+                let amid = |depths| Answer {
+                    ended: ended - 1,
+                    ..answer(depths)
+                };
                 assert!(moments.explain(&[amid(before), amid(now)]).is_ok());
-                assert!(moments.explain(&[answer(now), amid(before)]).is_err(), "out of order");
+                assert!(
+                    moments.explain(&[answer(now), amid(before)]).is_err(),
+                    "out of order"
+                );
                 outdated += 1;
             }
         }
     }
-    assert!(impossible > 1000 && outdated > 100, "{impossible} {outdated}");
+    assert!(
+        impossible > 1000 && outdated > 100,
+        "{impossible} {outdated}"
+    );
 }

@@ -58,7 +58,9 @@ impl std::ops::AddAssign for Proof {
 impl State {
     fn allows(&self, depths: &Depths) -> bool {
         let mut workers = self.depths.iter().zip(depths).enumerate();
-        workers.all(|(worker, (held, seen))| held == seen || self.clearing == Some(worker) && seen <= held)
+        workers.all(|(worker, (held, seen))| {
+            held == seen || self.clearing == Some(worker) && seen <= held
+        })
     }
 }
 
@@ -70,8 +72,15 @@ impl Moments {
                 on.entry(path[..end].to_vec()).or_default().push(number);
             }
         }
-        let first = State { from: 0, depths: Depths::default(), clearing: None };
-        let mut all = Self { states: vec![vec![first]; plan.paths.len()], ends: Vec::new() };
+        let first = State {
+            from: 0,
+            depths: Depths::default(),
+            clearing: None,
+        };
+        let mut all = Self {
+            states: vec![vec![first]; plan.paths.len()],
+            ends: Vec::new(),
+        };
         let mut held: Vec<BTreeSet<Block>> = vec![BTreeSet::new(); WORKERS.len()];
         let mut now = 0;
         for (number, step) in plan.before.iter().chain(&plan.moves).enumerate() {
@@ -93,7 +102,9 @@ impl Moments {
                 };
                 for path in block.and_then(|block| on.get(block)).into_iter().flatten() {
                     let blocks = &plan.paths[*path];
-                    let depth = (1..=blocks.len()).take_while(|end| held.contains(&blocks[..*end])).count();
+                    let depth = (1..=blocks.len())
+                        .take_while(|end| held.contains(&blocks[..*end]))
+                        .count();
                     all.note(*path, worker, depth as u16, now);
                 }
             }
@@ -107,7 +118,11 @@ impl Moments {
         let mut depths = states[states.len() - 1].depths;
         if depths[worker] != depth {
             depths[worker] = depth;
-            states.push(State { from: now, depths, clearing: None });
+            states.push(State {
+                from: now,
+                depths,
+                clearing: None,
+            });
         }
     }
 
@@ -116,9 +131,16 @@ impl Moments {
         for states in &mut self.states {
             let mut last = states[states.len() - 1];
             if last.depths[worker] > 0 {
-                states.push(State { from: now, clearing: Some(worker), ..last });
+                states.push(State {
+                    from: now,
+                    clearing: Some(worker),
+                    ..last
+                });
                 last.depths[worker] = 0;
-                states.push(State { from: now + 1, ..last });
+                states.push(State {
+                    from: now + 1,
+                    ..last
+                });
             }
         }
     }
@@ -138,19 +160,32 @@ impl Moments {
     pub(super) fn explain(&self, answers: &[Answer]) -> Result<Proof, String> {
         let (mut proof, mut last) = (Proof::default(), 0);
         for answer in answers {
-            let Answer { path, ended, begun, depths } = *answer;
+            let Answer {
+                path,
+                ended,
+                begun,
+                depths,
+            } = *answer;
             let (from, to) = (self.ends[ended].max(last), self.ends[begun]);
             let states = &self.states[path];
             let range = self.state_at(path, from)..=self.state_at(path, to);
-            let Some(state) = states[range.clone()].iter().find(|state| state.allows(&depths)) else {
-                let allowed: Vec<_> =
-                    states[range].iter().map(|state| (state.depths, state.clearing)).collect();
-                return Err(format!("{answer:?} is never valid; valid since the previous one: {allowed:?}"));
+            let Some(state) = states[range.clone()]
+                .iter()
+                .find(|state| state.allows(&depths))
+            else {
+                let allowed: Vec<_> = states[range]
+                    .iter()
+                    .map(|state| (state.depths, state.clearing))
+                    .collect();
+                return Err(format!(
+                    "{answer:?} is never valid; valid since the previous one: {allowed:?}"
+                ));
             };
             last = from.max(state.from);
             proof.answers += 1;
             proof.beside += usize::from(begun > ended);
-            proof.amid += usize::from((ended..=begun).all(|ended| self.at_rest(path, ended) != depths));
+            proof.amid +=
+                usize::from((ended..=begun).all(|ended| self.at_rest(path, ended) != depths));
         }
         Ok(proof)
     }

@@ -7,7 +7,9 @@ use kvindex_core::command::{Batch, StreamEvents};
 use kvindex_core::engine::EngineProfile;
 use kvindex_core::hash::BlockHasher;
 use kvindex_core::ids::{Generation, Registration};
-use kvindex_core::{BatchSeq, BlockRemoved, Command, EngineBlockHash, EventBatch, KvEvent, SequenceHash};
+use kvindex_core::{
+    BatchSeq, BlockRemoved, Command, EngineBlockHash, EventBatch, KvEvent, SequenceHash,
+};
 
 use crate::history::Dice;
 use crate::rig::{engine_hash, spec, stored, stream, tokens};
@@ -67,9 +69,16 @@ struct Generator {
 /// Returns the plan of a seed, with this many commands.
 pub(super) fn plan(seed: u64, commands: usize) -> Plan {
     let mut dice = Dice::new(seed);
-    let chains: Vec<Vec<u8>> = [b'a', b'A'].iter().flat_map(|first| family(&mut dice, *first)).collect();
+    let chains: Vec<Vec<u8>> = [b'a', b'A']
+        .iter()
+        .flat_map(|first| family(&mut dice, *first))
+        .collect();
     let engines = WORKERS.map(|_| Engine::default()).into();
-    let mut generator = Generator { dice, chains, engines };
+    let mut generator = Generator {
+        dice,
+        chains,
+        engines,
+    };
     let mut before = Vec::new();
     for number in 0..CHAINS {
         let chain = generator.chains[number].clone();
@@ -85,8 +94,18 @@ pub(super) fn plan(seed: u64, commands: usize) -> Plan {
     let moves = moves.collect();
     let mut paths = generator.chains.clone();
     // Paths that continue with blocks which were never stored.
-    paths.extend(generator.chains.iter().step_by(3).map(|chain| [&chain[..chain.len() / 2], b"??"].concat()));
-    Plan { before, moves, paths }
+    paths.extend(
+        generator
+            .chains
+            .iter()
+            .step_by(3)
+            .map(|chain| [&chain[..chain.len() / 2], b"??"].concat()),
+    );
+    Plan {
+        before,
+        moves,
+        paths,
+    }
 }
 
 /// Returns chains with a common start. From where it branches off, each chain has its own letter.
@@ -176,7 +195,11 @@ impl Generator {
             at_ms: 5,
             registration: Registration::default(),
         };
-        Move { worker, command, steps: batches.steps }
+        Move {
+            worker,
+            command,
+            steps: batches.steps,
+        }
     }
 
     /// Returns one command with all batches created by `fill`.
@@ -188,7 +211,10 @@ impl Generator {
             engine.next += 1;
             let changes = EventBatch::new(events);
             let changes = changes.hash_tokens(&EngineProfile::default(), &mut BlockHasher::new());
-            Batch { seq: BatchSeq(engine.next - 1), changes }
+            Batch {
+                seq: BatchSeq(engine.next - 1),
+                changes,
+            }
         };
         let hashed = batches.events.into_iter().map(&mut hash).collect();
         let (stream, generation) = (stream(WORKERS[worker]), Generation(engine.generation));
@@ -200,7 +226,11 @@ impl Generator {
             registration: Registration::default(),
             batches: hashed,
         });
-        Move { worker, command, steps: batches.steps }
+        Move {
+            worker,
+            command,
+            steps: batches.steps,
+        }
     }
 
     fn forget(&mut self, worker: usize, batches: &mut Batches) {
@@ -210,7 +240,11 @@ impl Generator {
 
     fn store_some(&mut self, worker: usize, batches: &mut Batches) {
         let chain = self.dice.pick(&self.chains);
-        let end = if self.dice.chance(60) { chain.len() } else { 1 + self.dice.below(chain.len()) };
+        let end = if self.dice.chance(60) {
+            chain.len()
+        } else {
+            1 + self.dice.below(chain.len())
+        };
         self.store(worker, &chain[..end], batches);
     }
 
@@ -219,8 +253,14 @@ impl Generator {
     fn store(&mut self, worker: usize, path: &[u8], batches: &mut Batches) {
         let salt = SALTS[worker];
         let held = &mut self.engine(worker).held;
-        let missing: Vec<usize> = (1..=path.len()).filter(|end| held.insert(path[..*end].to_vec())).collect();
-        batches.steps.extend(missing.iter().map(|end| Step::Stored(path[..*end].to_vec())));
+        let missing: Vec<usize> = (1..=path.len())
+            .filter(|end| held.insert(path[..*end].to_vec()))
+            .collect();
+        batches.steps.extend(
+            missing
+                .iter()
+                .map(|end| Step::Stored(path[..*end].to_vec())),
+        );
         let gaps = missing.chunk_by(|end, next| end + 1 == *next);
         let events = gaps.map(|gap| {
             let (from, end) = (gap[0] - 1, gap[gap.len() - 1]);
@@ -228,7 +268,9 @@ impl Generator {
         });
         let events: Vec<KvEvent> = events.collect();
         if self.dice.chance(50) {
-            batches.events.extend(events.into_iter().map(|event| vec![event]));
+            batches
+                .events
+                .extend(events.into_iter().map(|event| vec![event]));
         } else {
             batches.events.push(events);
         }
@@ -251,6 +293,8 @@ impl Generator {
         let name = |block: &Block| engine_hash(SALTS[worker], block);
         let block_hashes: Vec<EngineBlockHash> = gone.iter().map(name).collect();
         batches.steps.extend(gone.into_iter().map(Step::Removed));
-        batches.events.push(vec![KvEvent::BlockRemoved(BlockRemoved::new(block_hashes))]);
+        batches
+            .events
+            .push(vec![KvEvent::BlockRemoved(BlockRemoved::new(block_hashes))]);
     }
 }

@@ -19,7 +19,10 @@ fn worker(name: &str) -> WorkerId {
 }
 
 fn stream(name: &str, rank: u32) -> StreamId {
-    StreamId { worker: worker(name), dp_rank: DpRank(rank) }
+    StreamId {
+        worker: worker(name),
+        dp_rank: DpRank(rank),
+    }
 }
 
 fn registration() -> impl Strategy<Value = Registration> {
@@ -42,13 +45,28 @@ fn hash() -> impl Strategy<Value = u64> {
 
 fn streams() -> impl Strategy<Value = StreamId> {
     let rank = prop_oneof![3 => 0u32..2, 1 => any::<u32>()];
-    (prop::sample::select(vec!["a", "b", "a-much-longer-name", "a-much-longer-one", "ü", "û"]), rank)
+    (
+        prop::sample::select(vec![
+            "a",
+            "b",
+            "a-much-longer-name",
+            "a-much-longer-one",
+            "ü",
+            "û",
+        ]),
+        rank,
+    )
         .prop_map(|(w, r)| stream(w, r))
 }
 
 fn tier() -> impl Strategy<Value = Tier> {
-    let known =
-        prop::sample::select(vec![Tier::Device, Tier::Device, Tier::Host, Tier::Disk, Tier::External]);
+    let known = prop::sample::select(vec![
+        Tier::Device,
+        Tier::Device,
+        Tier::Host,
+        Tier::Disk,
+        Tier::External,
+    ]);
     prop_oneof![5 => known, 1 => "[a-zü]{0,9}".prop_map(Tier::Other)]
 }
 
@@ -63,9 +81,14 @@ fn kind() -> impl Strategy<Value = GroupKind> {
 
 fn scheme() -> impl Strategy<Value = HashScheme> {
     let items = prop::sample::select(vec![ItemForm::Hidden, ItemForm::Bare, ItemForm::WithOffset]);
-    (any::<bool>(), items, any::<u8>(), any::<bool>()).prop_map(|(salt, items, lookahead, content_only)| {
-        HashScheme { salt, items, lookahead, content_only }
-    })
+    (any::<bool>(), items, any::<u8>(), any::<bool>()).prop_map(
+        |(salt, items, lookahead, content_only)| HashScheme {
+            salt,
+            items,
+            lookahead,
+            content_only,
+        },
+    )
 }
 
 /// Columns of matching lengths, and others.
@@ -90,8 +113,8 @@ fn stored() -> impl Strategy<Value = Change> {
         prop::option::of(kind()),
         prop::option::of(small()),
     );
-    let shape =
-        shape.prop_map(|(lora, block_size, hashes_per_block, scheme, tier, group, kind, sliding_window)| {
+    let shape = shape.prop_map(
+        |(lora, block_size, hashes_per_block, scheme, tier, group, kind, sliding_window)| {
             StoredChain {
                 lora: lora.map(Arc::from),
                 block_size,
@@ -105,7 +128,8 @@ fn stored() -> impl Strategy<Value = Change> {
                 engine_hashes: Vec::new().into(),
                 local_hashes: Vec::new().into(),
             }
-        });
+        },
+    );
     let with_columns = shape.prop_flat_map(|run| {
         let columns = columns(run.hashes_per_block);
         (Just(run), prop::option::of(hash()), columns)
@@ -121,28 +145,50 @@ fn stored() -> impl Strategy<Value = Change> {
 }
 
 fn change() -> impl Strategy<Value = Change> {
-    let removed = (tier(), group(), prop::collection::vec(hash(), 0..5)).prop_map(|(tier, group, hashes)| {
-        Change::Removed { tier, group, hashes: hashes.into_iter().map(EngineBlockHash).collect() }
-    });
+    let removed =
+        (tier(), group(), prop::collection::vec(hash(), 0..5)).prop_map(|(tier, group, hashes)| {
+            Change::Removed {
+                tier,
+                group,
+                hashes: hashes.into_iter().map(EngineBlockHash).collect(),
+            }
+        });
     let cleared = prop::option::of(tier()).prop_map(|tier| Change::Cleared { tier });
     prop_oneof![6 => stored(), 3 => removed, 1 => cleared, 1 => Just(Change::Unreadable)]
 }
 
 fn events_of_any_kind() -> impl Strategy<Value = Command> {
     let batch = || {
-        (number(), prop::collection::vec(change(), 0..5))
-            .prop_map(|(seq, changes)| Batch { seq: BatchSeq(seq), changes: changes.into() })
+        (number(), prop::collection::vec(change(), 0..5)).prop_map(|(seq, changes)| Batch {
+            seq: BatchSeq(seq),
+            changes: changes.into(),
+        })
     };
     let batches = prop_oneof![
         2 => prop::collection::vec(batch(), 1..=1),
         1 => prop::collection::vec(batch(), 0..4),
     ];
-    (streams(), number(), number(), batches, prop::option::of(any::<u64>()), registration()).prop_map(
-        |(stream, generation, at_ms, batches, payload_digest, registration)| {
-            let (generation, batches) = (Generation(generation), batches.into());
-            Command::Events(StreamEvents { stream, generation, at_ms, batches, payload_digest, registration })
-        },
+    (
+        streams(),
+        number(),
+        number(),
+        batches,
+        prop::option::of(any::<u64>()),
+        registration(),
     )
+        .prop_map(
+            |(stream, generation, at_ms, batches, payload_digest, registration)| {
+                let (generation, batches) = (Generation(generation), batches.into());
+                Command::Events(StreamEvents {
+                    stream,
+                    generation,
+                    at_ms,
+                    batches,
+                    payload_digest,
+                    registration,
+                })
+            },
+        )
 }
 
 /// Generates any command.
@@ -150,21 +196,46 @@ pub(super) fn command() -> impl Strategy<Value = ShardCommand> {
     let new_generation = (streams(), number(), number(), registration()).prop_map(
         |(stream, generation, at_ms, registration)| {
             let generation = Generation(generation);
-            Command::NewGeneration { stream, generation, at_ms, registration }
+            Command::NewGeneration {
+                stream,
+                generation,
+                at_ms,
+                registration,
+            }
         },
     );
-    let gap = (streams(), number(), number(), number(), any::<bool>(), number(), registration()).prop_map(
-        |(stream, generation, first, last, keep, at_ms, registration)| Command::Gap {
-            stream,
-            generation: Generation(generation),
-            first: BatchSeq(first),
-            last: BatchSeq(last),
-            policy: if keep { GapPolicy::KeepAsSuspect } else { GapPolicy::Purge },
-            at_ms,
-            registration,
-        },
-    );
-    let evict = (streams(), number(), tier(), group(), prop::collection::vec(hash(), 0..5), number())
+    let gap = (
+        streams(),
+        number(),
+        number(),
+        number(),
+        any::<bool>(),
+        number(),
+        registration(),
+    )
+        .prop_map(
+            |(stream, generation, first, last, keep, at_ms, registration)| Command::Gap {
+                stream,
+                generation: Generation(generation),
+                first: BatchSeq(first),
+                last: BatchSeq(last),
+                policy: if keep {
+                    GapPolicy::KeepAsSuspect
+                } else {
+                    GapPolicy::Purge
+                },
+                at_ms,
+                registration,
+            },
+        );
+    let evict = (
+        streams(),
+        number(),
+        tier(),
+        group(),
+        prop::collection::vec(hash(), 0..5),
+        number(),
+    )
         .prop_map(|(stream, generation, tier, group, hashes, at_ms)| {
             let hashes = hashes.into_iter().map(EngineBlockHash).collect();
             Command::Evict(EvictedBlocks {
@@ -177,7 +248,8 @@ pub(super) fn command() -> impl Strategy<Value = ShardCommand> {
                 registration: Registration(at_ms / 2),
             })
         });
-    let host = prop::collection::vec(any::<u8>(), 0..20).prop_map(|bytes| ShardCommand::Host(bytes.into()));
+    let host = prop::collection::vec(any::<u8>(), 0..20)
+        .prop_map(|bytes| ShardCommand::Host(bytes.into()));
     prop_oneof![
         8 => events_of_any_kind().prop_map(ShardCommand::Index),
         1 => new_generation.prop_map(ShardCommand::Index),
@@ -198,7 +270,11 @@ fn described(name: &str) -> WorkerSpec {
         .with_engine(EngineKind::Sglang)
         .with_engine_version(text("0.5.23"))
         .with_address(text("[::1]:8000"))
-        .with_pod(Some(PodRef { namespace: "n".into(), name: "p-0".into(), uid: "u-1".into() }))
+        .with_pod(Some(PodRef {
+            namespace: "n".into(),
+            name: "p-0".into(),
+            uid: "u-1".into(),
+        }))
         .with_service(text("s"))
         .with_role(text("decode"))
         .with_pd_group(text("g"))
@@ -231,15 +307,31 @@ pub(super) fn run(blocks: u64) -> StoredChain {
 
 fn removal(hashes: impl IntoIterator<Item = u64>) -> Change {
     let hashes = hashes.into_iter().map(EngineBlockHash).collect();
-    Change::Removed { tier: Tier::Device, group: Group(0), hashes }
+    Change::Removed {
+        tier: Tier::Device,
+        group: Group(0),
+        hashes,
+    }
 }
 
 /// Returns one batch of one stream with these changes.
 pub(super) fn events(changes: Vec<Change>) -> ShardCommand {
-    let batches = vec![Batch { seq: BatchSeq(7), changes: changes.into() }].into();
+    let batches = vec![Batch {
+        seq: BatchSeq(7),
+        changes: changes.into(),
+    }]
+    .into();
     let (stream, generation, at_ms) = (stream("a", 0), Generation(3), 1_760_000_000_000);
     let (payload_digest, registration) = (Some(u64::MAX), Registration(300));
-    Command::Events(StreamEvents { stream, generation, at_ms, batches, payload_digest, registration }).into()
+    Command::Events(StreamEvents {
+        stream,
+        generation,
+        at_ms,
+        batches,
+        payload_digest,
+        registration,
+    })
+    .into()
 }
 
 /// Returns a removal of these hashes.
@@ -249,13 +341,21 @@ pub(super) fn removed(hashes: Vec<u64>) -> ShardCommand {
 
 /// Returns commands that cover every branch of the format.
 pub(super) fn every_form() -> Vec<ShardCommand> {
-    let below = |parent: u64, run: StoredChain| StoredChain { parent: Some(EngineBlockHash(parent)), ..run };
+    let below = |parent: u64, run: StoredChain| StoredChain {
+        parent: Some(EngineBlockHash(parent)),
+        ..run
+    };
     let full = run(5);
     let odd = StoredChain {
         lora: Some(Arc::from("adapter")),
         block_size: 64,
         hashes_per_block: 2,
-        scheme: HashScheme { salt: true, items: ItemForm::WithOffset, lookahead: 3, content_only: true },
+        scheme: HashScheme {
+            salt: true,
+            items: ItemForm::WithOffset,
+            lookahead: 3,
+            content_only: true,
+        },
         tier: Tier::Other("tape".into()),
         group: Group(300),
         kind: Some(GroupKind::SlidingWindow),
@@ -264,12 +364,21 @@ pub(super) fn every_form() -> Vec<ShardCommand> {
         local_hashes: (0..2).map(LocalBlockHash).collect(),
         engine_hashes: vec![EngineBlockHash(77)].into(),
     };
-    let empty =
-        StoredChain { engine_hashes: Vec::new().into(), local_hashes: Vec::new().into(), ..odd.clone() };
+    let empty = StoredChain {
+        engine_hashes: Vec::new().into(),
+        local_hashes: Vec::new().into(),
+        ..odd.clone()
+    };
     let changes = vec![
         Change::Stored(full.clone()),
         Change::Stored(below(1004, run(1))),
-        Change::Stored(below(1002, StoredChain { tier: Tier::Host, ..full })),
+        Change::Stored(below(
+            1002,
+            StoredChain {
+                tier: Tier::Host,
+                ..full
+            },
+        )),
         Change::Stored(odd),
         Change::Stored(empty),
         removal([9]),
@@ -280,11 +389,20 @@ pub(super) fn every_form() -> Vec<ShardCommand> {
         removal([1001, 1002]),
         removal([]),
         Change::Cleared { tier: None },
-        Change::Cleared { tier: Some(Tier::Disk) },
+        Change::Cleared {
+            tier: Some(Tier::Disk),
+        },
         Change::Unreadable,
     ];
-    let batches = [(7, vec![]), (8, vec![Change::Unreadable]), (20, vec![removal([1])])];
-    let batches = batches.map(|(seq, changes)| Batch { seq: BatchSeq(seq), changes: changes.into() });
+    let batches = [
+        (7, vec![]),
+        (8, vec![Change::Unreadable]),
+        (20, vec![removal([1])]),
+    ];
+    let batches = batches.map(|(seq, changes)| Batch {
+        seq: BatchSeq(seq),
+        changes: changes.into(),
+    });
     let (b, at_ms, registration) = (stream("ab", 1), 1_760_000_000_001, Registration(290));
     let several = StreamEvents {
         stream: b.clone(),
@@ -308,8 +426,13 @@ pub(super) fn every_form() -> Vec<ShardCommand> {
         events(changes),
         events(vec![removal([13])]),
         Command::Events(several).into(),
-        Command::NewGeneration { stream: b.clone(), generation: Generation(1), at_ms: 5, registration }
-            .into(),
+        Command::NewGeneration {
+            stream: b.clone(),
+            generation: Generation(1),
+            at_ms: 5,
+            registration,
+        }
+        .into(),
         Command::NewGeneration {
             stream: b.clone(),
             generation: Generation(1),
@@ -330,6 +453,9 @@ pub(super) fn every_form() -> Vec<ShardCommand> {
         })
         .into(),
         ShardCommand::Host(Bytes::from_static(b"of the host")),
-        Command::Unregister { worker: worker("b") }.into(),
+        Command::Unregister {
+            worker: worker("b"),
+        }
+        .into(),
     ]
 }

@@ -79,7 +79,11 @@ proptest! {
 fn entry_version_1() {
     let commands = arbitrary::every_form();
     golden("entry-v1.bin", &encode(&commands).unwrap());
-    let kept = std::fs::read(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden/entry-v1.bin")).unwrap();
+    let kept = std::fs::read(concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/tests/golden/entry-v1.bin"
+    ))
+    .unwrap();
     assert_eq!(decode(&kept).unwrap(), commands);
 }
 
@@ -91,7 +95,10 @@ fn truncated_entries_are_refused() {
         assert!(matches!(error, CodecError::Invalid(_)), "{end}: {error}");
     }
     let longer = [&entry[..], &[0; 8]].concat();
-    assert_eq!(decode(&longer).unwrap_err().to_string(), "invalid log entry: 8 bytes follow its end");
+    assert_eq!(
+        decode(&longer).unwrap_err().to_string(),
+        "invalid log entry: 8 bytes follow its end"
+    );
 }
 
 #[test]
@@ -116,7 +123,10 @@ fn unsupported_versions_are_refused() {
         "this node is too old: its cluster has version 7, it speaks up to 1; upgrade this node"
     );
     for entry in [&[0, 0][..], &[]] {
-        assert_eq!(decode(entry).unwrap_err().to_string(), "invalid log entry: no format version");
+        assert_eq!(
+            decode(entry).unwrap_err().to_string(),
+            "invalid log entry: no format version"
+        );
     }
 }
 
@@ -130,7 +140,10 @@ fn repeated_hashes_are_bounded() {
     assert_eq!(decode(&entry).unwrap(), commands);
     // Version, compressed, a size of 2^35 bytes, a block of one byte.
     let error = decode(&[1, 1, 0x80, 0x80, 0x80, 0x80, 0x80, 1, 1, 0]).unwrap_err();
-    assert_eq!(error.to_string(), "invalid log entry: 1 compressed bytes cannot contain 34359738368 bytes");
+    assert_eq!(
+        error.to_string(),
+        "invalid log entry: 1 compressed bytes cannot contain 34359738368 bytes"
+    );
 }
 
 /// A length in an entry must not be allocated before the items are there.
@@ -138,12 +151,15 @@ fn repeated_hashes_are_bounded() {
 fn huge_lengths_are_refused() {
     // Too short to be compressed, so every length is in the entry as it is.
     let entry = encode(&[arbitrary::removed(vec![0x0102_0304_0506_0708])]).unwrap();
-    let [1, 0, _, commands @ ..] = &entry[..] else { panic!("the entry is compressed: {entry:?}") };
+    let [1, 0, _, commands @ ..] = &entry[..] else {
+        panic!("the entry is compressed: {entry:?}")
+    };
     let huge = [0xff, 0xff, 0xff, 0xff, 0xff, 0x7f];
     let mut refused = 0;
     for at in 0..commands.len() {
         let changed = [&commands[..at], &huge, &commands[at + 1..]].concat();
-        refused += usize::from(decode(&[&[1, 0, changed.len() as u8], &changed[..]].concat()).is_err());
+        refused +=
+            usize::from(decode(&[&[1, 0, changed.len() as u8], &changed[..]].concat()).is_err());
     }
     assert!(refused > 10, "{refused} refused");
 }
@@ -159,16 +175,39 @@ fn encoder_reports_the_entry_size() {
     let size = encoder.size();
     assert!(!encoder.is_empty());
     let entry = encoder.finish(Version(1)).unwrap();
-    assert!(entry.len() <= size + 12, "{size} reported, {} bytes", entry.len());
+    assert!(
+        entry.len() <= size + 12,
+        "{size} reported, {} bytes",
+        entry.len()
+    );
     assert_eq!(entry, encode(&commands).unwrap());
 }
 
 /// Random histories, also hostile ones: the commands decoded from the log equal the proposed ones.
 #[test]
 fn index_rebuilt_from_log_entries_is_identical() {
-    let some = Plan { sparse: true, tiers: true, groups: true, sizes: true, ..Plan::default() };
-    let odd = Plan { adapters: true, content: true, reregistered: true, repeated: true, ..some };
-    for plan in [some, odd, Plan { hostile: true, ..odd }] {
+    let some = Plan {
+        sparse: true,
+        tiers: true,
+        groups: true,
+        sizes: true,
+        ..Plan::default()
+    };
+    let odd = Plan {
+        adapters: true,
+        content: true,
+        reregistered: true,
+        repeated: true,
+        ..some
+    };
+    for plan in [
+        some,
+        odd,
+        Plan {
+            hostile: true,
+            ..odd
+        },
+    ] {
         for seed in 1..60 {
             let (index, mut commands) = (KvIndex::default(), Vec::new());
             commands.extend(WORKERS.map(registration));
@@ -176,13 +215,16 @@ fn index_rebuilt_from_log_entries_is_identical() {
                 index.apply(command);
             }
             for step in history(plan, seed).0 {
-                let Some(command) = step.command(&index) else { continue };
+                let Some(command) = step.command(&index) else {
+                    continue;
+                };
                 index.apply(&command);
                 commands.push(command);
             }
             let mut dice = Dice::new(seed);
             let replica = KvIndex::default();
-            let mut rest: Vec<ShardCommand> = commands.into_iter().map(ShardCommand::from).collect();
+            let mut rest: Vec<ShardCommand> =
+                commands.into_iter().map(ShardCommand::from).collect();
             while !rest.is_empty() {
                 let later = rest.split_off(rest.len().min(1 + dice.below(9)));
                 for command in decode(&encode(&rest).unwrap()).unwrap() {
@@ -206,6 +248,9 @@ fn apply(index: &KvIndex, command: &ShardCommand) {
 
 #[test]
 fn ordinary_run_has_little_overhead() {
-    let entry = encode(&[arbitrary::events(vec![Change::Stored(arbitrary::run(1000))])]).unwrap();
+    let entry = encode(&[arbitrary::events(vec![Change::Stored(arbitrary::run(
+        1000,
+    ))])])
+    .unwrap();
     assert!(entry.len() < 16 * 1000 + 48, "{} bytes", entry.len());
 }

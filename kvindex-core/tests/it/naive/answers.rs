@@ -16,7 +16,14 @@ pub(crate) type Served = (usize, Vec<(Tier, usize, usize)>);
 pub(crate) type Answer = ((WorkerId, DpRank), Vec<Served>);
 
 /// A held block with known position, as worker, rank, tier, namespace, sequence hash and number of copies.
-pub(crate) type Entry<'a> = (&'a WorkerId, DpRank, &'a Tier, &'a Namespace, SequenceHash, u32);
+pub(crate) type Entry<'a> = (
+    &'a WorkerId,
+    DpRank,
+    &'a Tier,
+    &'a Namespace,
+    SequenceHash,
+    u32,
+);
 
 /// Blocks known to a consumer of the index's change events, by stream and tier.
 pub(crate) type Followed = BTreeMap<(StreamId, Tier), BTreeSet<(Namespace, SequenceHash)>>;
@@ -46,13 +53,26 @@ impl<'a> View<'a> {
         let streams = naive.streams().map(|(spec, rank, stream)| {
             let held = stream.tiers.iter().map(|(tier, held)| {
                 let places = held.names.values().filter_map(|name| name.place).collect();
-                Held { tier, names: &held.names, places }
+                Held {
+                    tier,
+                    names: &held.names,
+                    places,
+                }
             });
             let (tiers, size_known) = (held.collect(), stream.size_known);
             let model = (spec.tenant.as_str(), spec.model.as_str());
-            Stream { worker: &spec.id, rank, model, size_known, tiers }
+            Stream {
+                worker: &spec.id,
+                rank,
+                model,
+                size_known,
+                tiers,
+            }
         });
-        Self { naive, streams: streams.collect() }
+        Self {
+            naive,
+            streams: streams.collect(),
+        }
     }
 
     /// Returns all held blocks with known position, sorted.
@@ -60,9 +80,19 @@ impl<'a> View<'a> {
         let mut all: Vec<Entry<'a>> = Vec::new();
         for stream in &self.streams {
             for held in &stream.tiers {
-                let names = held.names.values().filter_map(|name| Some((name.place?, name.copies)));
+                let names = held
+                    .names
+                    .values()
+                    .filter_map(|name| Some((name.place?, name.copies)));
                 all.extend(names.map(|((space, hash), copies)| {
-                    (stream.worker, stream.rank, held.tier, &self.naive.spaces[space], hash, copies)
+                    (
+                        stream.worker,
+                        stream.rank,
+                        held.tier,
+                        &self.naive.spaces[space],
+                        hash,
+                        copies,
+                    )
                 }));
             }
         }
@@ -72,12 +102,16 @@ impl<'a> View<'a> {
 
     /// Returns the namespaces with held blocks or orphans, sorted.
     pub(crate) fn namespaces(&self) -> Vec<&'a Namespace> {
-        let tiers = self.naive.streams().flat_map(|(_, _, stream)| stream.tiers.values());
+        let tiers = self
+            .naive
+            .streams()
+            .flat_map(|(_, _, stream)| stream.tiers.values());
         let numbers = tiers.flat_map(|held| {
             let places = held.names.values().filter_map(|name| Some(name.place?.0));
             places.chain(held.orphans.values().map(|waiting| waiting.space))
         });
-        let namespaces: BTreeSet<&Namespace> = numbers.map(|number| &self.naive.spaces[number]).collect();
+        let namespaces: BTreeSet<&Namespace> =
+            numbers.map(|number| &self.naive.spaces[number]).collect();
         namespaces.into_iter().collect()
     }
 
@@ -87,10 +121,16 @@ impl<'a> View<'a> {
         let mut held = 0;
         for stream in &self.streams {
             for Held { tier, places, .. } in &stream.tiers {
-                let id = StreamId { worker: stream.worker.clone(), dp_rank: stream.rank };
+                let id = StreamId {
+                    worker: stream.worker.clone(),
+                    dp_rank: stream.rank,
+                };
                 let known = followed.get(&(id, (*tier).clone())).unwrap_or(&nothing);
                 let place = |(space, hash): &Place| (self.naive.spaces[*space].clone(), *hash);
-                let missed = places.iter().map(place).find(|place| !known.contains(place));
+                let missed = places
+                    .iter()
+                    .map(place)
+                    .find(|place| !known.contains(place));
                 let (worker, rank) = (stream.worker, stream.rank);
                 hold(missed.is_none(), || {
                     format!("no change event reported {missed:?} of {worker}/{rank} {tier}")
@@ -99,7 +139,9 @@ impl<'a> View<'a> {
             }
         }
         let known: usize = followed.values().map(BTreeSet::len).sum();
-        hold(known == held, || format!("change events reported {known} blocks, {held} are held"))
+        hold(known == held, || {
+            format!("change events reported {known} blocks, {held} are held")
+        })
     }
 
     /// Returns what each stream of a tenant's model serves of a chain of sequence hashes: the best result over the
@@ -110,27 +152,45 @@ impl<'a> View<'a> {
         lora: Option<&str>,
         chain: &[SequenceHash],
     ) -> Vec<Answer> {
-        let asked =
-            |space: &Namespace| (&*space.tenant, &*space.model) == model && space.lora.as_deref() == lora;
+        let asked = |space: &Namespace| {
+            (&*space.tenant, &*space.model) == model && space.lora.as_deref() == lora
+        };
         let numbers = 0..self.naive.spaces.len();
-        let spaces: Vec<usize> = numbers.filter(|number| asked(&self.naive.spaces[*number])).collect();
+        let spaces: Vec<usize> = numbers
+            .filter(|number| asked(&self.naive.spaces[*number]))
+            .collect();
         let answer = |stream: &Stream<'_>| {
-            let one =
-                |space: &usize| stream.serves(chain, |held, hash| held.places.contains(&(*space, hash)));
+            let one = |space: &usize| {
+                stream.serves(chain, |held, hash| held.places.contains(&(*space, hash)))
+            };
             let all: Vec<Served> = spaces.iter().map(one).collect();
             let best = all.iter().map(|served| served.0).max().unwrap_or(0);
-            (stream.id(), all.into_iter().filter(|served| served.0 == best).collect())
+            (
+                stream.id(),
+                all.into_iter().filter(|served| served.0 == best).collect(),
+            )
         };
-        self.streams.iter().filter(|stream| stream.model == model).map(answer).collect()
+        self.streams
+            .iter()
+            .filter(|stream| stream.model == model)
+            .map(answer)
+            .collect()
     }
 
     /// Like [`Self::by_hashes`] for engine hashes. A stream matches nothing until its block size is known.
     pub(crate) fn by_names(&self, model: (&str, &str), chain: &[EngineBlockHash]) -> Vec<Answer> {
         let answer = |stream: &Stream<'_>| {
             let chain = if stream.size_known { chain } else { &[] };
-            (stream.id(), vec![stream.serves(chain, |held, name| held.names.contains_key(&name))])
+            (
+                stream.id(),
+                vec![stream.serves(chain, |held, name| held.names.contains_key(&name))],
+            )
         };
-        self.streams.iter().filter(|stream| stream.model == model).map(answer).collect()
+        self.streams
+            .iter()
+            .filter(|stream| stream.model == model)
+            .map(answer)
+            .collect()
     }
 }
 
@@ -142,14 +202,20 @@ impl Stream<'_> {
     /// Returns the longest prefix of which every block is held on some tier.
     fn serves<T: Copy>(&self, chain: &[T], holds: impl Fn(&Held<'_>, T) -> bool) -> Served {
         let prefix = |tiers: &[Held<'_>]| {
-            chain.iter().take_while(|block| tiers.iter().any(|held| holds(held, **block))).count()
+            chain
+                .iter()
+                .take_while(|block| tiers.iter().any(|held| holds(held, **block)))
+                .count()
         };
         let whole = prefix(&self.tiers);
         if whole == 0 {
             return (0, Vec::new());
         }
         let tiers = self.tiers.iter().enumerate().map(|(i, held)| {
-            let here = chain[..whole].iter().filter(|block| holds(held, **block)).count();
+            let here = chain[..whole]
+                .iter()
+                .filter(|block| holds(held, **block))
+                .count();
             (held.tier.clone(), here, prefix(&self.tiers[..=i]))
         });
         (whole, tiers.collect())

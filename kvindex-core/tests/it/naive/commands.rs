@@ -34,15 +34,26 @@ impl Step {
             })
         };
         Some(match self {
-            Step::Batches(stream, batches) => events(*stream, progress(*stream).0, next(*stream), batches),
-            Step::Again { stream, back, changes } => {
+            Step::Batches(stream, batches) => {
+                events(*stream, progress(*stream).0, next(*stream), batches)
+            }
+            Step::Again {
+                stream,
+                back,
+                changes,
+            } => {
                 let (generation, applied) = progress(*stream);
                 let seq = applied.map_or(0, |applied| applied.0.saturating_sub(*back));
                 events(*stream, generation, seq, std::slice::from_ref(changes))
             }
             Step::Stale { stream, changes } => {
                 let before = Generation(progress(*stream).0.0.checked_sub(1)?);
-                events(*stream, before, next(*stream), std::slice::from_ref(changes))
+                events(
+                    *stream,
+                    before,
+                    next(*stream),
+                    std::slice::from_ref(changes),
+                )
             }
             Step::Restart { stream, first } => {
                 let generation = Generation(progress(*stream).0.0 + 1);
@@ -51,21 +62,51 @@ impl Step {
                     None => {
                         let stream = streams[*stream].clone();
                         let registration = Registration::default();
-                        Command::NewGeneration { stream, generation, at_ms: 6, registration }
+                        Command::NewGeneration {
+                            stream,
+                            generation,
+                            at_ms: 6,
+                            registration,
+                        }
                     }
                 }
             }
-            Step::Gap { stream, lost, purge } => {
+            Step::Gap {
+                stream,
+                lost,
+                purge,
+            } => {
                 let (generation, next) = (progress(*stream).0, next(*stream));
-                let first = BatchSeq(if *lost == 0 { next.saturating_sub(1) } else { next });
+                let first = BatchSeq(if *lost == 0 {
+                    next.saturating_sub(1)
+                } else {
+                    next
+                });
                 let last = BatchSeq(first.0 + lost.saturating_sub(1));
-                let policy = if *purge { GapPolicy::Purge } else { GapPolicy::KeepAsSuspect };
+                let policy = if *purge {
+                    GapPolicy::Purge
+                } else {
+                    GapPolicy::KeepAsSuspect
+                };
                 let (stream, registration) = (streams[*stream].clone(), Registration::default());
-                Command::Gap { stream, generation, first, last, policy, at_ms: 7, registration }
+                Command::Gap {
+                    stream,
+                    generation,
+                    first,
+                    last,
+                    policy,
+                    at_ms: 7,
+                    registration,
+                }
             }
             Step::Register(spec) => Command::Register(spec.clone(), Registration::default()),
-            Step::Unregister(worker) => Command::Unregister { worker: worker.clone() },
-            Step::Clear(stream) => Command::Clear { stream: streams[*stream].clone(), at_ms: 7 },
+            Step::Unregister(worker) => Command::Unregister {
+                worker: worker.clone(),
+            },
+            Step::Clear(stream) => Command::Clear {
+                stream: streams[*stream].clone(),
+                at_ms: 7,
+            },
             Step::Evict { .. } | Step::Fork => return None,
         })
     }

@@ -25,23 +25,37 @@ pub(crate) fn compare(index: &KvIndex, view: &View<'_>, history: &History) -> Re
                 asking.by_hashes(model, lora, path)?;
             }
         }
-        history.names.iter().try_for_each(|names| asking.by_names(model, names))?;
+        history
+            .names
+            .iter()
+            .try_for_each(|names| asking.by_names(model, names))?;
     }
     Ok(())
 }
 
 fn compare_entries(index: &KvIndex, view: &View<'_>) -> Result<(), String> {
     let held: Vec<_> = placed(index).collect();
-    let entries = held.iter().map(|(stream, tier, _, namespace, hash, copies)| {
-        (&stream.worker, stream.dp_rank, tier, namespace, *hash, *copies)
-    });
+    let entries = held
+        .iter()
+        .map(|(stream, tier, _, namespace, hash, copies)| {
+            (
+                &stream.worker,
+                stream.dp_rank,
+                tier,
+                namespace,
+                *hash,
+                *copies,
+            )
+        });
     let mut entries: Vec<_> = entries.collect();
     entries.sort_unstable();
     let expected = view.placed();
     let differ = || {
         let more = entries.iter().find(|entry| !expected.contains(entry));
         let fewer = expected.iter().find(|entry| !entries.contains(entry));
-        format!("held but not expected: {more:?}; expected but not held: {fewer:?}; or their number differs")
+        format!(
+            "held but not expected: {more:?}; expected but not held: {fewer:?}; or their number differs"
+        )
     };
     hold(entries == expected, differ)
 }
@@ -62,7 +76,12 @@ struct Asking<'a> {
 }
 
 impl Asking<'_> {
-    fn by_hashes(&self, (tenant, model): TenantModel, lora: Option<&str>, path: &[u8]) -> Result<(), String> {
+    fn by_hashes(
+        &self,
+        (tenant, model): TenantModel,
+        lora: Option<&str>,
+        path: &[u8],
+    ) -> Result<(), String> {
         let mut before = None;
         let chained = path.iter().map(|unit| {
             before = Some(SequenceHash::chain(before, local(&[*unit])));
@@ -70,7 +89,12 @@ impl Asking<'_> {
         });
         let hashes: Vec<SequenceHash> = chained.collect();
         let expected = self.view.by_hashes((tenant, model), lora, &hashes);
-        let at = || format!("{tenant}/{model}, {lora:?}, {}", String::from_utf8_lossy(path));
+        let at = || {
+            format!(
+                "{tenant}/{model}, {lora:?}, {}",
+                String::from_utf8_lossy(path)
+            )
+        };
         let query = Query::new(model, Prompt::SequenceHashes(&hashes))
             .with_tenant(tenant)
             .with_lora(lora)
@@ -79,9 +103,14 @@ impl Asking<'_> {
         agree(&found, &expected).map_err(|error| format!("{error} on {}", at()))
     }
 
-    fn by_names(&self, (tenant, model): TenantModel, names: &[EngineBlockHash]) -> Result<(), String> {
-        let query =
-            Query::new(model, Prompt::EngineHashes(names)).with_tenant(tenant).with_block_size(Some(BLOCK));
+    fn by_names(
+        &self,
+        (tenant, model): TenantModel,
+        names: &[EngineBlockHash],
+    ) -> Result<(), String> {
+        let query = Query::new(model, Prompt::EngineHashes(names))
+            .with_tenant(tenant)
+            .with_block_size(Some(BLOCK));
         let found = find_checked(self.index, &query);
         let expected = self.view.by_names((tenant, model), names);
         agree(&found, &expected).map_err(|error| format!("{error} on {tenant}/{model}, {names:?}"))
@@ -91,22 +120,45 @@ impl Asking<'_> {
 /// Checks that every stream serves what the model expects, tier by tier.
 fn agree(found: &Matches, expected: &[Answer]) -> Result<(), String> {
     for ((worker, rank), served) in expected {
-        let it = found.workers.iter().find(|found| found.worker.id == *worker && found.dp_rank == *rank);
-        let Some(it) = it else { return Err(format!("{worker}/{rank} is not found")) };
-        let tiers = it.tiers.iter().map(|tier| (tier.tier.clone(), tier.blocks, tier.prefix_blocks));
-        let tiers = if it.matched_blocks == 0 { Vec::new() } else { tiers.collect() };
+        let it = found
+            .workers
+            .iter()
+            .find(|found| found.worker.id == *worker && found.dp_rank == *rank);
+        let Some(it) = it else {
+            return Err(format!("{worker}/{rank} is not found"));
+        };
+        let tiers = it
+            .tiers
+            .iter()
+            .map(|tier| (tier.tier.clone(), tier.blocks, tier.prefix_blocks));
+        let tiers = if it.matched_blocks == 0 {
+            Vec::new()
+        } else {
+            tiers.collect()
+        };
         let answer = (it.matched_blocks, tiers);
         let nothing = served.is_empty() && answer.0 == 0;
         hold(nothing || served.contains(&answer), || {
             format!("{worker}/{rank} serves {answer:?}, expected {served:?}")
         })?;
-        hold(it.matched_tokens == it.matched_blocks * BLOCK as usize, || "tokens and blocks differ".into())?;
+        hold(
+            it.matched_tokens == it.matched_blocks * BLOCK as usize,
+            || "tokens and blocks differ".into(),
+        )?;
         let reports = it.doubts.contains(Doubt::RepeatedReports);
-        hold(!reports, || format!("{worker}/{rank} is in report mode, which the model does not support"))?;
+        hold(!reports, || {
+            format!("{worker}/{rank} is in report mode, which the model does not support")
+        })?;
     }
     let serving = |blocks: usize| blocks > 0;
-    let found = found.workers.iter().filter(|found| serving(found.matched_blocks)).count();
+    let found = found
+        .workers
+        .iter()
+        .filter(|found| serving(found.matched_blocks))
+        .count();
     let expected = expected.iter().filter_map(|(_, served)| served.first());
     let expected = expected.filter(|served| serving(served.0)).count();
-    hold(found == expected, || format!("{found} streams serve something, expected {expected}"))
+    hold(found == expected, || {
+        format!("{found} streams serve something, expected {expected}")
+    })
 }

@@ -31,16 +31,32 @@ pub(crate) enum Naming {
 impl Naming {
     /// Returns the engine hashes of all prefixes of a path.
     pub(crate) fn names(self, path: &[u8]) -> Vec<EngineBlockHash> {
-        let letter = |letter: u8| if self == Self::Twisted { letter ^ 1 } else { letter };
-        let mut before = if let Self::Salted(salt) = self { u64::from(salt) + 1 } else { 0 };
-        let path = path.get(usize::from(self == Self::Shifted)..).unwrap_or(path);
+        let letter = |letter: u8| {
+            if self == Self::Twisted {
+                letter ^ 1
+            } else {
+                letter
+            }
+        };
+        let mut before = if let Self::Salted(salt) = self {
+            u64::from(salt) + 1
+        } else {
+            0
+        };
+        let path = path
+            .get(usize::from(self == Self::Shifted)..)
+            .unwrap_or(path);
         let mut names: Vec<EngineBlockHash> = Vec::new();
         for unit in path {
             let mut bytes = [letter(*unit); 9];
             bytes[..8].copy_from_slice(&before.to_le_bytes());
             before = xxh3_64(&bytes);
             let few = (before % 14).wrapping_sub(1);
-            names.push(EngineBlockHash(if self == Self::Few { few } else { before }));
+            names.push(EngineBlockHash(if self == Self::Few {
+                few
+            } else {
+                before
+            }));
         }
         if self == Self::Shifted {
             names.push(EngineBlockHash(before ^ 1));
@@ -83,10 +99,17 @@ impl Fleet {
         for number in 0..count {
             if number == 0 || !ranks || dice.chance(50) {
                 let mut spec = spec(&format!("w{}", workers.len()));
-                spec.copies =
-                    if set { dice.pick(&[CopyPolicy::Count, CopyPolicy::Set]) } else { spec.copies };
+                spec.copies = if set {
+                    dice.pick(&[CopyPolicy::Count, CopyPolicy::Set])
+                } else {
+                    spec.copies
+                };
                 assign(&mut spec, dice.pick(&models));
-                spec.engine = if sglang { EngineKind::Sglang } else { EngineKind::Vllm };
+                spec.engine = if sglang {
+                    EngineKind::Sglang
+                } else {
+                    EngineKind::Vllm
+                };
                 workers.push(spec);
                 streams.extend(workers.last().map(|spec| id(spec, 0)));
             } else {
@@ -130,5 +153,8 @@ pub(super) fn assign(spec: &mut WorkerSpec, (tenant, model): TenantModel) {
 }
 
 fn id(spec: &WorkerSpec, rank: u32) -> StreamId {
-    StreamId { worker: spec.id.clone(), dp_rank: DpRank(rank) }
+    StreamId {
+        worker: spec.id.clone(),
+        dp_rank: DpRank(rank),
+    }
 }

@@ -93,13 +93,32 @@ pub(crate) fn history(seed: u64) -> History {
     let fleet = Fleet::random(&mut dice);
     let (long, kept) = (dice.chance(10), vec![Vec::new(); fleet.streams.len()]);
     let stems = [220, 140].map(|length| (0..length).map(|_| b'x' ^ dice.below(2) as u8).collect());
-    let mut generator = Generator { dice, fleet, kept, long, stems };
-    let length = if generator.dice.chance(5) { 150 } else { 6 + generator.dice.below(50) };
+    let mut generator = Generator {
+        dice,
+        fleet,
+        kept,
+        long,
+        stems,
+    };
+    let length = if generator.dice.chance(5) {
+        150
+    } else {
+        6 + generator.dice.below(50)
+    };
     let steps = (0..length).map(|_| generator.step()).collect();
     let paths: Vec<Vec<u8>> = (0..5).map(|_| generator.asked()).collect();
-    let names = paths.iter().map(|path| generator.asked_names(path)).collect();
+    let names = paths
+        .iter()
+        .map(|path| generator.asked_names(path))
+        .collect();
     let every = generator.dice.pick(&[2, 5, 9]);
-    History { fleet: generator.fleet, steps, paths, names, every }
+    History {
+        fleet: generator.fleet,
+        steps,
+        paths,
+        names,
+        every,
+    }
 }
 
 impl Generator {
@@ -114,17 +133,32 @@ impl Generator {
                 assign(&mut spec, self.dice.pick(&self.fleet.models));
                 Step::Register(Box::new(spec))
             }
-            6 => Step::Restart { stream, first: None },
-            7 => Step::Restart { stream, first: self.batches(stream).pop() },
-            8..=9 => Step::Gap { stream, lost: self.dice.below(3) as u64, purge: self.dice.chance(50) },
+            6 => Step::Restart {
+                stream,
+                first: None,
+            },
+            7 => Step::Restart {
+                stream,
+                first: self.batches(stream).pop(),
+            },
+            8..=9 => Step::Gap {
+                stream,
+                lost: self.dice.below(3) as u64,
+                purge: self.dice.chance(50),
+            },
             10..=11 => Step::Again {
                 stream,
                 back: self.dice.below(3) as u64,
                 changes: self.batches(stream).pop().unwrap_or_default(),
             },
-            12 => Step::Stale { stream, changes: self.batches(stream).pop().unwrap_or_default() },
+            12 => Step::Stale {
+                stream,
+                changes: self.batches(stream).pop().unwrap_or_default(),
+            },
             13..=16 => Step::Fork,
-            17..=18 => Step::Evict { percent: self.dice.pick(&[1, 10, 40, 100]) },
+            17..=18 => Step::Evict {
+                percent: self.dice.pick(&[1, 10, 40, 100]),
+            },
             _ => Step::Batches(stream, self.batches(stream)),
         }
     }
@@ -155,14 +189,20 @@ impl Generator {
     fn naming(&mut self, stream: usize) -> Naming {
         if self.dice.chance(self.fleet.lapses) {
             let salted = Naming::Salted(stream as u8 + 10);
-            return self.dice.pick(&[salted, Naming::Twisted, Naming::Shifted, Naming::Few]);
+            return self
+                .dice
+                .pick(&[salted, Naming::Twisted, Naming::Shifted, Naming::Few]);
         }
         self.dice.pick(&self.fleet.habits[stream])
     }
 
     fn recent(&mut self, stream: usize) -> Option<Kept> {
         // Sometimes a path of another stream, so that several streams hold and remove the same blocks.
-        let from = if self.dice.chance(30) { self.dice.below(self.kept.len()) } else { stream };
+        let from = if self.dice.chance(30) {
+            self.dice.below(self.kept.len())
+        } else {
+            stream
+        };
         (!self.kept[from].is_empty()).then(|| self.dice.pick(&self.kept[from]))
     }
 
@@ -182,14 +222,21 @@ impl Generator {
             for change in self.changes(stream) {
                 let mut cut = self.dice.chance(10);
                 if let Change::Stored(run) = &change {
-                    let sign = run.parent.is_some_and(|parent| from_start.contains(&parent));
+                    let sign = run
+                        .parent
+                        .is_some_and(|parent| from_start.contains(&parent));
                     cut |= sign && run.tier == Tier::Device;
                 }
                 if cut && batches.last().is_some_and(|batch| !batch.is_empty()) {
                     batches.push(Vec::new());
                     from_start.clear();
                 }
-                if let Change::Stored(StoredChain { parent: None, engine_hashes, .. }) = &change {
+                if let Change::Stored(StoredChain {
+                    parent: None,
+                    engine_hashes,
+                    ..
+                }) = &change
+                {
                     from_start.extend(engine_hashes.last());
                 }
                 batches.last_mut().unwrap().push(change);
@@ -202,12 +249,18 @@ impl Generator {
     fn changes(&mut self, stream: usize) -> Vec<Change> {
         let kept = self.recent(stream);
         match (self.dice.below(100), kept) {
-            (0, _) => vec![Change::Cleared { tier: self.dice.chance(70).then(|| self.tier()) }],
+            (0, _) => vec![Change::Cleared {
+                tier: self.dice.chance(70).then(|| self.tier()),
+            }],
             (1..=36, Some(kept)) => self.removals(kept),
             (37..=50, Some(kept)) => self.appends(stream, kept),
             (51..=60, Some(kept)) => {
                 // Another copy with other engine hashes, or the same ones.
-                let naming = if self.dice.chance(70) { kept.naming } else { self.naming(stream) };
+                let naming = if self.dice.chance(70) {
+                    kept.naming
+                } else {
+                    self.naming(stream)
+                };
                 let path = kept.path.clone();
                 self.stored(stream, Kept { naming, ..kept }, &path)
             }
@@ -223,7 +276,11 @@ impl Generator {
     }
 
     fn tier(&mut self) -> Tier {
-        if self.fleet.tiers && self.dice.chance(40) { Tier::Host } else { Tier::Device }
+        if self.fleet.tiers && self.dice.chance(40) {
+            Tier::Host
+        } else {
+            Tier::Device
+        }
     }
 
     fn fresh(&mut self, stream: usize, path: &[u8]) -> Kept {
@@ -233,8 +290,17 @@ impl Generator {
             naming = Naming::Salted(100);
         }
         let salt = self.fleet.schemes && self.dice.chance(40);
-        let scheme = HashScheme { salt, ..HashScheme::default() };
-        Kept { path: path.to_vec(), naming, tier, lora, scheme }
+        let scheme = HashScheme {
+            salt,
+            ..HashScheme::default()
+        };
+        Kept {
+            path: path.to_vec(),
+            naming,
+            tier,
+            lora,
+            scheme,
+        }
     }
 
     /// Returns the adapter that is queried, or one of many temporary ones.
@@ -256,7 +322,13 @@ impl Generator {
             8 => vec![run(cut, path.len()), run(0, cut)],
             _ => (0..path.len()).rev().map(|at| run(at, at + 1)).collect(),
         };
-        self.keep(stream, Kept { path: path.to_vec(), ..kept });
+        self.keep(
+            stream,
+            Kept {
+                path: path.to_vec(),
+                ..kept
+            },
+        );
         changes
     }
 
@@ -264,7 +336,8 @@ impl Generator {
     fn appends(&mut self, stream: usize, mut kept: Kept) -> Vec<Change> {
         let from = kept.path.len();
         kept.path.extend(self.dice.path());
-        let changes = (from..kept.path.len()).map(|at| Change::Stored(kept.run(&kept.path, at, at + 1)));
+        let changes =
+            (from..kept.path.len()).map(|at| Change::Stored(kept.run(&kept.path, at, at + 1)));
         let changes = changes.collect();
         self.keep(stream, kept);
         changes
@@ -273,7 +346,10 @@ impl Generator {
     /// Removes the end, the start, the middle or all of a path, in one event or block by block.
     fn removals(&mut self, kept: Kept) -> Vec<Change> {
         let mut names = kept.naming.names(&kept.path);
-        let (from, to) = (self.dice.below(names.len()), 1 + self.dice.below(names.len()));
+        let (from, to) = (
+            self.dice.below(names.len()),
+            1 + self.dice.below(names.len()),
+        );
         match self.dice.below(8) {
             0..=2 => names.drain(..from).for_each(drop),
             3 => names.truncate(to),
@@ -283,38 +359,75 @@ impl Generator {
         if self.dice.chance(60) {
             names.reverse();
         }
-        let (tier, group) = (if self.dice.chance(90) { kept.tier } else { self.tier() }, Group(0));
+        let (tier, group) = (
+            if self.dice.chance(90) {
+                kept.tier
+            } else {
+                self.tier()
+            },
+            Group(0),
+        );
         if self.dice.chance(50) {
-            return vec![Change::Removed { tier, group, hashes: names.into() }];
+            return vec![Change::Removed {
+                tier,
+                group,
+                hashes: names.into(),
+            }];
         }
-        let one = |name| Change::Removed { tier: tier.clone(), group, hashes: vec![name].into() };
+        let one = |name| Change::Removed {
+            tier: tier.clone(),
+            group,
+            hashes: vec![name].into(),
+        };
         names.into_iter().map(one).collect()
     }
 
     /// Removes a path's engine hashes, and reuses some of them for another path.
     fn moved(&mut self, stream: usize, kept: &Kept) -> Vec<Change> {
         let names = kept.naming.names(&kept.path);
-        let removed =
-            Change::Removed { tier: kept.tier.clone(), group: Group(0), hashes: names.clone().into() };
+        let removed = Change::Removed {
+            tier: kept.tier.clone(),
+            group: Group(0),
+            hashes: names.clone().into(),
+        };
         let (mut path, from) = (self.dice.path(), self.dice.below(3));
         path.resize(kept.path.len(), b'y');
-        let other = Kept { path, ..kept.clone() };
+        let other = Kept {
+            path,
+            ..kept.clone()
+        };
         let mut run = other.run(&other.path, from.min(names.len() - 1), names.len());
-        run.engine_hashes = names[names.len() - run.engine_hashes.len()..].to_vec().into();
+        run.engine_hashes = names[names.len() - run.engine_hashes.len()..]
+            .to_vec()
+            .into();
         if self.dice.chance(50) {
-            run.parent = kept.run(&kept.path, from.min(names.len() - 1), names.len()).parent;
+            run.parent = kept
+                .run(&kept.path, from.min(names.len() - 1), names.len())
+                .parent;
         }
         self.keep(stream, other);
         let whole = self.dice.chance(70);
-        [removed].into_iter().filter(|_| whole).chain([Change::Stored(run)]).collect()
+        [removed]
+            .into_iter()
+            .filter(|_| whole)
+            .chain([Change::Stored(run)])
+            .collect()
     }
 
     /// Returns a placeholder event: engine hashes without tokens, mostly of an offload tier.
     fn by_name(&mut self, kept: &Kept) -> Change {
-        let mut run = kept.run(&kept.path, self.dice.below(kept.path.len()), kept.path.len());
+        let mut run = kept.run(
+            &kept.path,
+            self.dice.below(kept.path.len()),
+            kept.path.len(),
+        );
         (run.local_hashes, run.parent) = (Column::new(), None);
         run.block_size = self.dice.pick(&[0, 0, BLOCK]);
-        run.tier = if self.fleet.tiers && self.dice.chance(80) { Tier::Host } else { Tier::Device };
+        run.tier = if self.fleet.tiers && self.dice.chance(80) {
+            Tier::Host
+        } else {
+            Tier::Device
+        };
         Change::Stored(run)
     }
 
@@ -327,9 +440,14 @@ impl Generator {
         }
         let kept = self.fresh(stream, &path);
         let piece = self.dice.pick(&[1, 7, 64, 300]);
-        let from = if self.dice.chance(70) { 0 } else { self.dice.below(path.len()) };
+        let from = if self.dice.chance(70) {
+            0
+        } else {
+            self.dice.below(path.len())
+        };
         let starts = (from..path.len()).step_by(piece);
-        let runs = starts.map(|at| Change::Stored(kept.run(&path, at, (at + piece).min(path.len()))));
+        let runs =
+            starts.map(|at| Change::Stored(kept.run(&path, at, (at + piece).min(path.len()))));
         let runs = runs.collect();
         self.keep(stream, kept);
         runs

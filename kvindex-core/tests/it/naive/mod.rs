@@ -19,7 +19,8 @@ use kvindex_core::hash::LocalBlockHash;
 use kvindex_core::ids::{Generation, Registration};
 use kvindex_core::worker::Namespace;
 use kvindex_core::{
-    BatchSeq, Command, DpRank, EngineBlockHash, Outcome, SequenceHash, StreamId, Tier, WorkerId, WorkerSpec,
+    BatchSeq, Command, DpRank, EngineBlockHash, Outcome, SequenceHash, StreamId, Tier, WorkerId,
+    WorkerSpec,
 };
 
 pub(crate) use answers::{Followed, View};
@@ -82,7 +83,11 @@ pub(crate) struct Naive {
 impl Naive {
     pub(crate) fn new(max_orphans: usize) -> Self {
         let (spaces, workers) = (Vec::new(), BTreeMap::new());
-        Self { max_orphans, spaces, workers }
+        Self {
+            max_orphans,
+            spaces,
+            workers,
+        }
     }
 
     /// Applies a command and returns the expected outcome.
@@ -91,32 +96,58 @@ impl Naive {
         match command {
             Command::Register(spec, registration) => {
                 // A worker that changes its tenant or model loses its blocks.
-                let same =
-                    |known: &Worker| (&known.spec.tenant, &known.spec.model) == (&spec.tenant, &spec.model);
+                let same = |known: &Worker| {
+                    (&known.spec.tenant, &known.spec.model) == (&spec.tenant, &spec.model)
+                };
                 if !self.workers.get(&spec.id).is_none_or(same) {
-                    outcome = self.apply(&Command::Unregister { worker: spec.id.clone() });
+                    outcome = self.apply(&Command::Unregister {
+                        worker: spec.id.clone(),
+                    });
                 }
                 let (registration, streams) = (*registration, BTreeMap::new());
-                let new = || Worker { spec: (**spec).clone(), registration, streams };
+                let new = || Worker {
+                    spec: (**spec).clone(),
+                    registration,
+                    streams,
+                };
                 self.workers.entry(spec.id.clone()).or_insert_with(new).spec = (**spec).clone();
             }
             Command::Unregister { worker } => {
                 let gone = self.workers.remove(worker);
-                let streams = gone.into_iter().flat_map(|worker| worker.streams.into_values());
+                let streams = gone
+                    .into_iter()
+                    .flat_map(|worker| worker.streams.into_values());
                 outcome.dropped = streams.map(|stream| stream.entries() as u64).sum();
             }
             Command::Events(events) => self.events(events, &mut outcome),
-            Command::NewGeneration { stream, generation, registration, .. } => {
+            Command::NewGeneration {
+                stream,
+                generation,
+                registration,
+                ..
+            } => {
                 self.enter(stream, (*registration, *generation), &mut outcome);
             }
-            Command::Gap { stream, generation, first, last, policy, registration, .. } => {
-                if let Some((_, stream)) = self.enter(stream, (*registration, *generation), &mut outcome) {
+            Command::Gap {
+                stream,
+                generation,
+                first,
+                last,
+                policy,
+                registration,
+                ..
+            } => {
+                if let Some((_, stream)) =
+                    self.enter(stream, (*registration, *generation), &mut outcome)
+                {
                     stream.gap(*first, *last, *policy, &mut outcome);
                 }
             }
             Command::Clear { stream: id, .. } => {
-                let stream =
-                    self.workers.get_mut(&id.worker).and_then(|worker| worker.streams.get_mut(&id.dp_rank));
+                let stream = self
+                    .workers
+                    .get_mut(&id.worker)
+                    .and_then(|worker| worker.streams.get_mut(&id.dp_rank));
                 if let Some(stream) = stream.filter(|stream| stream.applied.is_some()) {
                     stream.clear(None, &mut outcome);
                 }
@@ -133,7 +164,12 @@ impl Naive {
         (made_for, generation): (Registration, Generation),
         outcome: &mut Outcome,
     ) -> Option<(&WorkerSpec, &mut Stream)> {
-        let Some(Worker { spec, registration, streams }) = self.workers.get_mut(&id.worker) else {
+        let Some(Worker {
+            spec,
+            registration,
+            streams,
+        }) = self.workers.get_mut(&id.worker)
+        else {
             outcome.unknown_worker += 1;
             return None;
         };
@@ -148,7 +184,10 @@ impl Naive {
         }
         if generation > stream.generation {
             stream.clear(None, outcome);
-            *stream = Stream { generation, ..Stream::default() };
+            *stream = Stream {
+                generation,
+                ..Stream::default()
+            };
             outcome.generations += 1;
         }
         Some((spec, stream))
@@ -166,8 +205,17 @@ impl Naive {
                 stream.applied = Some(batch.seq);
                 outcome.batches += 1;
                 let spaces = &mut spaces;
-                let mut applying = Applying { spec, max_orphans, spaces, stream, outcome };
-                batch.changes.iter().for_each(|change| applying.change(change));
+                let mut applying = Applying {
+                    spec,
+                    max_orphans,
+                    spaces,
+                    stream,
+                    outcome,
+                };
+                batch
+                    .changes
+                    .iter()
+                    .for_each(|change| applying.change(change));
             }
         }
         self.spaces = spaces;
@@ -191,7 +239,9 @@ impl Naive {
             outcome.stale += 1;
             return;
         }
-        let Some(held) = stream.tiers.get_mut(&blocks.tier) else { return };
+        let Some(held) = stream.tiers.get_mut(&blocks.tier) else {
+            return;
+        };
         for block in &blocks.hashes {
             held.orphans.remove(block);
             outcome.evicted += u64::from(held.names.remove(block).is_some());
@@ -205,9 +255,12 @@ impl Naive {
     }
 
     fn streams(&self) -> impl Iterator<Item = (&WorkerSpec, DpRank, &Stream)> {
-        self.workers
-            .values()
-            .flat_map(|worker| worker.streams.iter().map(|(rank, stream)| (&worker.spec, *rank, stream)))
+        self.workers.values().flat_map(|worker| {
+            worker
+                .streams
+                .iter()
+                .map(|(rank, stream)| (&worker.spec, *rank, stream))
+        })
     }
 
     /// Returns the number of held blocks, with or without known position.
@@ -220,7 +273,11 @@ impl Naive {
         let mut tenants: BTreeMap<String, (usize, BTreeMap<Place, usize>)> = BTreeMap::new();
         for worker in self.workers.values() {
             let (entries, at) = tenants.entry(worker.spec.tenant.clone()).or_default();
-            for held in worker.streams.values().flat_map(|stream| stream.tiers.values()) {
+            for held in worker
+                .streams
+                .values()
+                .flat_map(|stream| stream.tiers.values())
+            {
                 *entries += held.names.len();
                 for place in held.names.values().filter_map(|name| name.place) {
                     *at.entry(place).or_default() += 1;
@@ -228,12 +285,17 @@ impl Naive {
             }
         }
         let most = |at: BTreeMap<Place, usize>| at.into_values().max().unwrap_or(0);
-        tenants.into_iter().map(|(name, (entries, at))| (name, (entries, most(at)))).collect()
+        tenants
+            .into_iter()
+            .map(|(name, (entries, at))| (name, (entries, most(at))))
+            .collect()
     }
 
     /// Returns the number of blocks with an unknown parent.
     pub(crate) fn orphans(&self) -> usize {
-        let tiers = self.streams().flat_map(|(_, _, stream)| stream.tiers.values());
+        let tiers = self
+            .streams()
+            .flat_map(|(_, _, stream)| stream.tiers.values());
         tiers.map(|held| held.orphans.len()).sum()
     }
 }
@@ -246,7 +308,8 @@ impl Stream {
     /// Removes the blocks of one tier, or of all.
     fn clear(&mut self, tier: Option<&Tier>, outcome: &mut Outcome) {
         let before = self.entries();
-        self.tiers.retain(|other, _| tier.is_some_and(|tier| other != tier));
+        self.tiers
+            .retain(|other, _| tier.is_some_and(|tier| other != tier));
         outcome.dropped += (before - self.entries()) as u64;
     }
 

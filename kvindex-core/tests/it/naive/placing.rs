@@ -46,12 +46,23 @@ impl Applying<'_> {
         if run.engine_hashes.is_empty() {
             return;
         }
-        let (tier, engine, local) = (&run.tier, run.engine_hashes.as_slice(), run.local_hashes.as_slice());
+        let (tier, engine, local) = (
+            &run.tier,
+            run.engine_hashes.as_slice(),
+            run.local_hashes.as_slice(),
+        );
         let can_report = self.spec.engine == kvindex_core::EngineKind::Vllm
-            && self.spec.version().is_none_or(|version| version >= (0, 26, 0));
-        let is_report =
-            can_report && self.stream.missed_events && run.parent.is_none() && *tier == Tier::Device;
-        engine.iter().for_each(|name| self.add_copy(tier, *name, is_report));
+            && self
+                .spec
+                .version()
+                .is_none_or(|version| version >= (0, 26, 0));
+        let is_report = can_report
+            && self.stream.missed_events
+            && run.parent.is_none()
+            && *tier == Tier::Device;
+        engine
+            .iter()
+            .for_each(|name| self.add_copy(tier, *name, is_report));
         if local.is_empty() {
             return self.place_by_name(tier, engine);
         }
@@ -63,7 +74,10 @@ impl Applying<'_> {
             let unplaced = engine.iter().any(|name| self.place(tier, *name).is_none());
             self.held(tier).by_tokens |= unplaced;
         }
-        match run.parent.map(|parent| self.place_within(space, tier, parent)) {
+        match run
+            .parent
+            .map(|parent| self.place_within(space, tier, parent))
+        {
             None => self.chain(space, None, tier, engine, local),
             Some(Some((_, parent))) => self.chain(space, Some(parent), tier, engine, local),
             Some(None) => self.orphan(space, run),
@@ -78,14 +92,24 @@ impl Applying<'_> {
                 self.outcome.copies += 1;
             }
             None => {
-                self.held(tier).names.insert(name, Name { copies: 1, place: None });
+                self.held(tier).names.insert(
+                    name,
+                    Name {
+                        copies: 1,
+                        place: None,
+                    },
+                );
                 self.outcome.stored += 1;
             }
         }
     }
 
     fn remove(&mut self, tier: &Tier, name: EngineBlockHash) {
-        let held = self.stream.tiers.get_mut(tier).filter(|held| held.names.contains_key(&name));
+        let held = self
+            .stream
+            .tiers
+            .get_mut(tier)
+            .filter(|held| held.names.contains_key(&name));
         let Some(Held { names, orphans, .. }) = held else {
             self.outcome.removed_unknown += 1;
             return;
@@ -111,13 +135,20 @@ impl Applying<'_> {
     fn space_of(&mut self, run: &StoredChain) -> usize {
         let (tenant, model) = (self.spec.tenant.as_str(), self.spec.model.as_str());
         let is_it = |space: &Namespace| {
-            let family = *space.tenant == *tenant && *space.model == *model && space.lora == run.lora;
+            let family =
+                *space.tenant == *tenant && *space.model == *model && space.lora == run.lora;
             family && space.block_size == run.block_size && space.scheme == run.scheme
         };
         self.spaces.iter().position(is_it).unwrap_or_else(|| {
             let (tenant, model, lora) = (tenant.into(), model.into(), run.lora.clone());
             let (block_size, scheme) = (run.block_size, run.scheme);
-            self.spaces.push(Namespace { tenant, model, lora, block_size, scheme });
+            self.spaces.push(Namespace {
+                tenant,
+                model,
+                lora,
+                block_size,
+                scheme,
+            });
             self.spaces.len() - 1
         })
     }
@@ -135,7 +166,9 @@ impl Applying<'_> {
         wanted: impl Fn(&Place) -> bool,
     ) -> Option<Place> {
         let everywhere = [tier].into_iter().chain(self.stream.tiers.keys());
-        everywhere.filter_map(|tier| self.place(tier, name)).find(wanted)
+        everywhere
+            .filter_map(|tier| self.place(tier, name))
+            .find(wanted)
     }
 
     fn place_anywhere(&self, tier: &Tier, name: EngineBlockHash) -> Option<Place> {
@@ -149,7 +182,9 @@ impl Applying<'_> {
     fn put(&mut self, tier: &Tier, name: EngineBlockHash, place: Place) {
         let held = self.held(tier);
         held.orphans.remove(&name);
-        held.names.entry(name).and_modify(|known| known.place = Some(place));
+        held.names
+            .entry(name)
+            .and_modify(|known| known.place = Some(place));
     }
 
     fn place_by_name(&mut self, tier: &Tier, names: &[EngineBlockHash]) {
@@ -194,7 +229,9 @@ impl Applying<'_> {
                 (before, at) = (Some(hash), at + 1);
                 continue;
             }
-            let without = engine[at..].iter().take_while(|name| self.place(tier, **name).is_none());
+            let without = engine[at..]
+                .iter()
+                .take_while(|name| self.place(tier, **name).is_none());
             let end = at + without.count();
             for i in at..end {
                 let hash = SequenceHash::chain(before, local[i]);
@@ -203,7 +240,11 @@ impl Applying<'_> {
                     self.put(tier, engine[i], (space, hash));
                 }
                 let name = engine[i];
-                placed.extend(self.place(tier, name).map(|at| Found { name, at, on_device }));
+                placed.extend(self.place(tier, name).map(|at| Found {
+                    name,
+                    at,
+                    on_device,
+                }));
             }
             // Continue from the actual position of the last block.
             before = self.place(tier, engine[end - 1]).map(|(_, hash)| hash);
@@ -230,7 +271,14 @@ impl Applying<'_> {
                 let (limit, local) = (self.max_orphans, local[i]);
                 let orphans = &mut self.held(tier).orphans;
                 if orphans.len() < limit {
-                    orphans.insert(*name, Waiting { parent, space, local });
+                    orphans.insert(
+                        *name,
+                        Waiting {
+                            parent,
+                            space,
+                            local,
+                        },
+                    );
                     self.outcome.orphaned += 1;
                 } else {
                     self.outcome.unjoinable += 1;
@@ -243,9 +291,16 @@ impl Applying<'_> {
     /// Places the blocks on all tiers that waited for the placed ones: the same engine hashes without position, and
     /// orphans below them. The most recently placed block comes first.
     fn place_waiting(&mut self, mut todo: Vec<Found>) {
-        while let Some(Found { name, at, on_device }) = todo.pop() {
+        while let Some(Found {
+            name,
+            at,
+            on_device,
+        }) = todo.pop()
+        {
             for tier in self.tiers() {
-                let Held { names, by_tokens, .. } = self.held(&tier);
+                let Held {
+                    names, by_tokens, ..
+                } = self.held(&tier);
                 let (known, by_tokens) = (names.get(&name).map(|known| known.place), *by_tokens);
                 match known {
                     Some(None) => {
@@ -253,14 +308,22 @@ impl Applying<'_> {
                         self.outcome.joined += 1;
                     }
                     // A position known from device memory replaces one determined by tokens alone.
-                    Some(Some(old)) if by_tokens && old != at && on_device => self.put(&tier, name, at),
+                    Some(Some(old)) if by_tokens && old != at && on_device => {
+                        self.put(&tier, name, at)
+                    }
                     _ => {}
                 }
                 for (orphan, waiting) in self.take_waiting(&tier, name) {
                     if waiting.space == at.0 {
                         self.outcome.joined += 1;
                         let (engine, local) = ([orphan], [waiting.local]);
-                        todo.extend(self.place_chain(waiting.space, Some(at.1), &tier, &engine, &local));
+                        todo.extend(self.place_chain(
+                            waiting.space,
+                            Some(at.1),
+                            &tier,
+                            &engine,
+                            &local,
+                        ));
                     }
                 }
             }
@@ -268,12 +331,18 @@ impl Applying<'_> {
     }
 
     /// Removes and returns the blocks that wait for this parent.
-    fn take_waiting(&mut self, tier: &Tier, parent: EngineBlockHash) -> BTreeMap<EngineBlockHash, Waiting> {
+    fn take_waiting(
+        &mut self,
+        tier: &Tier,
+        parent: EngineBlockHash,
+    ) -> BTreeMap<EngineBlockHash, Waiting> {
         let orphans = &mut self.held(tier).orphans;
         if orphans.is_empty() {
             return BTreeMap::new();
         }
-        let (taken, left) = std::mem::take(orphans).into_iter().partition(|(_, w)| w.parent == parent);
+        let (taken, left) = std::mem::take(orphans)
+            .into_iter()
+            .partition(|(_, w)| w.parent == parent);
         *orphans = left;
         taken
     }

@@ -13,7 +13,8 @@ use crate::config::PoolConfig;
 use crate::hits::{HotPrefix, HotTenant};
 use crate::node::Trust;
 use crate::node::{
-    EngineProblem, EngineReport, ExplainResult, FeedEvent, FindResult, GroupBest, ListedWorker, TrustedMatch,
+    EngineProblem, EngineReport, ExplainResult, FeedEvent, FindResult, GroupBest, ListedWorker,
+    TrustedMatch,
 };
 use crate::pool::{PoolAnswer, PoolState};
 use kvindex_engines::workers::WorkerDefinition;
@@ -32,8 +33,16 @@ pub(crate) struct MatchAnswer {
 
 impl MatchAnswer {
     pub(crate) fn message(mut self) -> v1::MatchResponse {
-        let workers = self.found.workers.iter().map(|worker| self.worker(worker)).collect();
-        v1::MatchResponse { workers, ..self.take_all_but_workers() }
+        let workers = self
+            .found
+            .workers
+            .iter()
+            .map(|worker| self.worker(worker))
+            .collect();
+        v1::MatchResponse {
+            workers,
+            ..self.take_all_but_workers()
+        }
     }
 
     fn worker(&self, found: &TrustedMatch) -> v1::WorkerMatch {
@@ -82,7 +91,11 @@ impl MatchAnswer {
             no_match: found.no_match.as_ref().map(no_match),
             prompt_tokens: found.prompt_tokens as u64,
             groups: found.groups.iter().map(group).collect(),
-            timing: Some(v1::Timing { decode_us, hash_us: found.hash_us, search_us: found.search_us }),
+            timing: Some(v1::Timing {
+                decode_us,
+                hash_us: found.hash_us,
+                search_us: found.search_us,
+            }),
         }
     }
 }
@@ -93,7 +106,11 @@ pub(crate) fn explain_response(
     pool: Option<&PoolAnswer>,
     decode_us: u64,
 ) -> v1::ExplainResponse {
-    let timing = v1::Timing { decode_us, hash_us: explained.hash_us, search_us: explained.search_us };
+    let timing = v1::Timing {
+        decode_us,
+        hash_us: explained.hash_us,
+        search_us: explained.search_us,
+    };
     let tokens = explained.prompt_tokens;
     let worker = |(worker, trust): (kvindex_core::query::WorkerExplanation, Trust)| {
         let (at_ms, seq, tier) = reason_details(&worker.reason);
@@ -106,7 +123,14 @@ pub(crate) fn explain_response(
             at_ms,
             seq,
             tier,
-            matched: Some(worker_match(&TrustedMatch { matched: worker.matched, trust }, tokens, pool)),
+            matched: Some(worker_match(
+                &TrustedMatch {
+                    matched: worker.matched,
+                    trust,
+                },
+                tokens,
+                pool,
+            )),
         }
     };
     v1::ExplainResponse {
@@ -127,7 +151,9 @@ fn pool_match(answer: &PoolAnswer) -> v1::PoolMatch {
         reason: answer.state.reason().into(),
         matched_tokens: content.map(|content| content.end_from(0) as u64),
         age_ms: content.map_or(0, |content| content.age.as_millis() as u64),
-        hosts: hosts.map(|(host, tokens)| (host.to_string(), *tokens as u64)).collect(),
+        hosts: hosts
+            .map(|(host, tokens)| (host.to_string(), *tokens as u64))
+            .collect(),
     }
 }
 
@@ -155,7 +181,10 @@ pub(crate) fn pool((config, state): (&PoolConfig, PoolState)) -> v1::Pool {
 }
 
 fn no_match(reason: &NoMatch) -> v1::NoMatch {
-    v1::NoMatch { reason: v1::NoMatchReason::named(reason.name()).into(), message: reason.to_string() }
+    v1::NoMatch {
+        reason: v1::NoMatchReason::named(reason.name()).into(),
+        message: reason.to_string(),
+    }
 }
 
 /// Returns the most frequently queried prefixes of all these tenants together, in descending order.
@@ -165,11 +194,19 @@ pub(crate) fn hot_response(
     limit: usize,
 ) -> v1::HotPrefixesResponse {
     let queries_per_s = tenants.iter().map(|tenant| tenant.per_s).sum();
-    let all =
-        tenants.iter().flat_map(|of| of.prefixes.iter().map(move |prefix| (of.tenant.as_str(), prefix)));
+    let all = tenants.iter().flat_map(|of| {
+        of.prefixes
+            .iter()
+            .map(move |prefix| (of.tenant.as_str(), prefix))
+    });
     let matching = all.filter(|(_, prefix)| {
-        request.model.as_deref().is_none_or(|model| *model == *prefix.model)
-            && request.sequence_hash.is_none_or(|hash| hash == prefix.hash.0)
+        request
+            .model
+            .as_deref()
+            .is_none_or(|model| *model == *prefix.model)
+            && request
+                .sequence_hash
+                .is_none_or(|hash| hash == prefix.hash.0)
     });
     let mut hottest: Vec<(&str, &HotPrefix)> = matching.collect();
     // Stable: equally frequent prefixes keep their order.
@@ -193,7 +230,10 @@ pub(crate) fn hot_response(
         },
     });
     let prefixes = encoded.collect();
-    v1::HotPrefixesResponse { prefixes, queries_per_s }
+    v1::HotPrefixesResponse {
+        prefixes,
+        queries_per_s,
+    }
 }
 
 fn end_reason(reason: &Reason) -> v1::EndReason {
@@ -215,10 +255,14 @@ fn end_reason(reason: &Reason) -> v1::EndReason {
 /// Returns when the reason occurred, and the batch and tier involved.
 fn reason_details(reason: &Reason) -> (Option<u64>, Option<u64>, Option<String>) {
     match reason {
-        Reason::Removed { tier, at_ms, batch } => (Some(*at_ms), Some(batch.0), Some(tier.name().to_owned())),
+        Reason::Removed { tier, at_ms, batch } => {
+            (Some(*at_ms), Some(batch.0), Some(tier.name().to_owned()))
+        }
         Reason::Cleared { at_ms, batch } => (Some(*at_ms), Some(batch.0), None),
         Reason::LostInGap { at_ms, first, .. } => (Some(*at_ms), Some(first.0), None),
-        Reason::Evicted { at_ms } | Reason::GenerationChanged { at_ms } => (Some(*at_ms), None, None),
+        Reason::Evicted { at_ms } | Reason::GenerationChanged { at_ms } => {
+            (Some(*at_ms), None, None)
+        }
         Reason::Complete
         | Reason::NeverStored
         | Reason::OtherNamespace { .. }
@@ -228,9 +272,20 @@ fn reason_details(reason: &Reason) -> (Option<u64>, Option<u64>, Option<String>)
     }
 }
 
-fn worker_match(found: &TrustedMatch, prompt_tokens: usize, pool: Option<&PoolAnswer>) -> v1::WorkerMatch {
-    let WorkerMatch { dp_rank, block_size, matched_blocks, matched_tokens, tiers, doubts, .. } =
-        &found.matched;
+fn worker_match(
+    found: &TrustedMatch,
+    prompt_tokens: usize,
+    pool: Option<&PoolAnswer>,
+) -> v1::WorkerMatch {
+    let WorkerMatch {
+        dp_rank,
+        block_size,
+        matched_blocks,
+        matched_tokens,
+        tiers,
+        doubts,
+        ..
+    } = &found.matched;
     let tier = |tier: &TierMatch| v1::TierMatch {
         blocks: tier.blocks as u64,
         prefix_blocks: tier.prefix_blocks as u64,
@@ -247,7 +302,10 @@ fn worker_match(found: &TrustedMatch, prompt_tokens: usize, pool: Option<&PoolAn
         trust: Some(trust(&found.trust)),
         drained: found.trust.drained,
         ambiguous: !doubts.is_empty(),
-        doubts: doubts.iter().map(|doubt| v1::Doubt::named(doubt.name()).into()).collect(),
+        doubts: doubts
+            .iter()
+            .map(|doubt| v1::Doubt::named(doubt.name()).into())
+            .collect(),
         with_pool_tokens: pool
             .and_then(|pool| pool.reachable_tokens(&found.matched))
             .map(|tokens| tokens as u64),
@@ -273,14 +331,26 @@ pub(super) fn description(worker: &WorkerSpec) -> v1::WorkerMatch {
 /// Writes the fields of a `WorkerMatch` that are not part of the worker's [`description`]. A test compares them with
 /// [`worker_match`].
 fn write_match_fields(worker: &mut FieldWriter<'_>, found: &TrustedMatch, prompt_tokens: usize) {
-    let WorkerMatch { dp_rank, block_size, matched_blocks, matched_tokens, tiers, doubts, .. } =
-        &found.matched;
+    let WorkerMatch {
+        dp_rank,
+        block_size,
+        matched_blocks,
+        matched_tokens,
+        tiers,
+        doubts,
+        ..
+    } = &found.matched;
     worker.number(8, dp_rank.0.into());
     worker.number(9, (*block_size).into());
     worker.number(10, *matched_blocks as u64);
     worker.number(11, *matched_tokens as u64);
     worker.number(12, prompt_tokens.saturating_sub(*matched_tokens) as u64); // uncached_tokens
-    for TierMatch { tier, blocks, prefix_blocks } in tiers {
+    for TierMatch {
+        tier,
+        blocks,
+        prefix_blocks,
+    } in tiers
+    {
         worker.message(13, |fields| {
             fields.text(1, tier.name());
             fields.number(2, *blocks as u64);
@@ -289,7 +359,14 @@ fn write_match_fields(worker: &mut FieldWriter<'_>, found: &TrustedMatch, prompt
         });
     }
     worker.message(14, |fields| {
-        let Trust { state, generation, applied, lag_ms, reason, .. } = &found.trust;
+        let Trust {
+            state,
+            generation,
+            applied,
+            lag_ms,
+            reason,
+            ..
+        } = &found.trust;
         fields.number(6, v1::TrustState::from(*state) as u64);
         fields.number(2, generation.0);
         fields.optional(3, applied.map(|seq| seq.0));
@@ -297,12 +374,18 @@ fn write_match_fields(worker: &mut FieldWriter<'_>, found: &TrustedMatch, prompt
         fields.text(5, reason);
     });
     worker.number(15, (!doubts.is_empty()).into()); // ambiguous
-    doubts.iter().for_each(|doubt| worker.number(17, v1::Doubt::named(doubt.name()) as u64));
+    doubts
+        .iter()
+        .for_each(|doubt| worker.number(17, v1::Doubt::named(doubt.name()) as u64));
     worker.number(20, found.trust.drained.into());
 }
 
 fn pod(pod: &kvindex_core::worker::PodRef) -> v1::Pod {
-    v1::Pod { namespace: pod.namespace.clone(), name: pod.name.clone(), uid: pod.uid.clone() }
+    v1::Pod {
+        namespace: pod.namespace.clone(),
+        name: pod.name.clone(),
+        uid: pod.uid.clone(),
+    }
 }
 
 fn trust(trust: &Trust) -> v1::Trust {
@@ -336,7 +419,10 @@ pub(crate) fn worker(listed: ListedWorker) -> v1::Worker {
     let stream = |stream: crate::node::ListedStream| v1::WorkerStream {
         dp_rank: stream.dp_rank.0,
         endpoint: stream.source.as_ref().map(|source| source.endpoint.clone()),
-        replay_endpoint: stream.source.as_ref().and_then(|source| source.replay_endpoint.clone()),
+        replay_endpoint: stream
+            .source
+            .as_ref()
+            .and_then(|source| source.replay_endpoint.clone()),
         topic: stream.source.map(|source| source.topic).unwrap_or_default(),
         trust: Some(trust(&stream.trust)),
         blocks: stream.blocks as u64,
@@ -346,7 +432,13 @@ pub(crate) fn worker(listed: ListedWorker) -> v1::Worker {
         rank_header: listed.definition.rank_header(stream.dp_rank),
     };
     let streams = listed.streams.into_iter().map(stream).collect();
-    let WorkerDefinition { spec, gap_policy, hash_profile, https, .. } = listed.definition;
+    let WorkerDefinition {
+        spec,
+        gap_policy,
+        hash_profile,
+        https,
+        ..
+    } = listed.definition;
     v1::Worker {
         worker_id: spec.id.as_str().to_owned(),
         engine: v1::EngineKind::named(spec.engine.name()).into(),
@@ -390,7 +482,12 @@ pub(crate) fn worker(listed: ListedWorker) -> v1::Worker {
         https,
         drained: listed.drained,
         served: listed.report.as_deref().and_then(served),
-        problems: listed.report.iter().flat_map(|report| &report.problems).map(engine_problem).collect(),
+        problems: listed
+            .report
+            .iter()
+            .flat_map(|report| &report.problems)
+            .map(engine_problem)
+            .collect(),
     }
 }
 
@@ -399,14 +496,30 @@ fn served(report: &EngineReport) -> Option<v1::Served> {
     Some(v1::Served {
         names: models.names,
         adapters: models.adapters,
-        block_size: report.description.as_ref().and_then(|told| told.block_size).unwrap_or(0),
-        cache_tokens: report.description.as_ref().and_then(|told| told.cache_tokens).unwrap_or(0),
+        block_size: report
+            .description
+            .as_ref()
+            .and_then(|told| told.block_size)
+            .unwrap_or(0),
+        cache_tokens: report
+            .description
+            .as_ref()
+            .and_then(|told| told.cache_tokens)
+            .unwrap_or(0),
     })
 }
 
 fn engine_problem(problem: &EngineProblem) -> v1::EngineProblem {
-    let EngineProblem { message, remedy, alarm } = problem.clone();
-    v1::EngineProblem { message, remedy, alarm }
+    let EngineProblem {
+        message,
+        remedy,
+        alarm,
+    } = problem.clone();
+    v1::EngineProblem {
+        message,
+        remedy,
+        alarm,
+    }
 }
 
 /// Converts a change of the index.
@@ -418,7 +531,11 @@ pub(crate) fn watch_event(event: &FeedEvent) -> v1::WatchResponse {
         seq: event.seq.map(|seq| seq.0),
         at_ms: event.at_ms,
         kind: v1::ChangeKind::named(event.kind.name()).into(),
-        tier: event.tier.as_ref().map(|tier| tier.name().to_owned()).unwrap_or_default(),
+        tier: event
+            .tier
+            .as_ref()
+            .map(|tier| tier.name().to_owned())
+            .unwrap_or_default(),
         lora_name: event.lora.as_deref().map(str::to_owned),
         block_size: event.block_size,
         sequence_hashes: event.blocks.iter().map(|hash| hash.0).collect(),
@@ -440,16 +557,33 @@ mod tests {
     fn found(name: &str, blocks: usize) -> TrustedMatch {
         let mut worker = WorkerSpec::new(WorkerId::new(name).unwrap(), "llama");
         worker.address = (blocks > 1).then(|| "10.0.0.1:8000".to_owned());
-        worker.pod = Some(PodRef { namespace: "n".into(), name: name.into(), uid: String::new() });
+        worker.pod = Some(PodRef {
+            namespace: "n".into(),
+            name: name.into(),
+            uid: String::new(),
+        });
         worker.labels = [("zone".to_owned(), "a".to_owned())].into();
         let index = KvIndex::default();
         index.apply(&Command::register(worker));
-        let mut matched = index.find(&Query::tokens("llama", &[])).unwrap().workers.remove(0);
+        let mut matched = index
+            .find(&Query::tokens("llama", &[]))
+            .unwrap()
+            .workers
+            .remove(0);
         (matched.dp_rank, matched.block_size) = (DpRank(blocks as u32), 16);
         (matched.matched_blocks, matched.matched_tokens) = (blocks, 16 * blocks);
         let tiers = [Tier::Device, Tier::Host].into_iter().take(blocks);
-        matched.tiers = tiers.map(|tier| TierMatch { tier, blocks, prefix_blocks: blocks }).collect();
-        matched.doubts = [Doubt::SilentClear, Doubt::GuessedChunk].into_iter().take(blocks).collect();
+        matched.tiers = tiers
+            .map(|tier| TierMatch {
+                tier,
+                blocks,
+                prefix_blocks: blocks,
+            })
+            .collect();
+        matched.doubts = [Doubt::SilentClear, Doubt::GuessedChunk]
+            .into_iter()
+            .take(blocks)
+            .collect();
         let (generation, applied) = (Generation(3), Some(BatchSeq(0)));
         let trust = Trust {
             state: TrustState::Live,
@@ -464,19 +598,35 @@ mod tests {
 
     fn answer() -> MatchAnswer {
         let workers = vec![found("a", 2), found("b", 1), found("c", 0)];
-        let best = GroupBest { pd_group: "g".into(), prefill: Some(workers[0].clone()), decode: None };
+        let best = GroupBest {
+            pd_group: "g".into(),
+            prefill: Some(workers[0].clone()),
+            decode: None,
+        };
         let found = FindResult {
             prompt_tokens: 40,
             workers,
-            lengths: vec![v1::MatchLength { worker_ids: vec!["a".into()], ..Default::default() }],
+            lengths: vec![v1::MatchLength {
+                worker_ids: vec!["a".into()],
+                ..Default::default()
+            }],
             groups: vec![best],
             sample: None,
             no_match: Some(NoMatch::FilteredOut),
             hash_us: 1,
             search_us: 2,
         };
-        let freshness = v1::Freshness { age_ms: Some(1), ..Default::default() };
-        MatchAnswer { found, pool: None, freshness, decode_us: 3, sample_id: 0 }
+        let freshness = v1::Freshness {
+            age_ms: Some(1),
+            ..Default::default()
+        };
+        MatchAnswer {
+            found,
+            pool: None,
+            freshness,
+            decode_us: 3,
+            sample_id: 0,
+        }
     }
 
     #[test]
@@ -484,7 +634,10 @@ mod tests {
         let descriptions = DescriptionCache::default();
         for _ in 0..2 {
             let Encoded(bytes) = answer().encode(&descriptions);
-            assert_eq!(v1::MatchResponse::decode(bytes).unwrap(), answer().message());
+            assert_eq!(
+                v1::MatchResponse::decode(bytes).unwrap(),
+                answer().message()
+            );
         }
     }
 }

@@ -30,7 +30,11 @@ pub(crate) fn raw_worker(request: v1::RegisterRequest) -> RawWorker {
         engine: v1::EngineKind::word(request.engine),
         engine_version: request.engine_version,
         address: request.address,
-        pod: request.pod.map(|pod| PodRef { namespace: pod.namespace, name: pod.name, uid: pod.uid }),
+        pod: request.pod.map(|pod| PodRef {
+            namespace: pod.namespace,
+            name: pod.name,
+            uid: pod.uid,
+        }),
         service: request.service,
         role: request.role,
         pd_group: request.pd_group,
@@ -51,6 +55,14 @@ pub(crate) fn raw_worker(request: v1::RegisterRequest) -> RawWorker {
 }
 
 fn hash_profile(profile: v1::HashProfile) -> RawHashProfile {
-    let v1::HashProfile { algorithm, hash_seed, none_hash } = profile;
-    RawHashProfile { algorithm, hash_seed, none_hash }
+    let v1::HashProfile {
+        algorithm,
+        hash_seed,
+        none_hash,
+    } = profile;
+    RawHashProfile {
+        algorithm,
+        hash_seed,
+        none_hash,
+    }
 }

@@ -39,9 +39,13 @@ impl DescriptionCache {
     fn insert(&self, worker: &Arc<WorkerSpec>, encoded: Vec<u8>) {
         let mut cache = self.0.write();
         if cache.workers.len() >= cache.limit {
-            cache.workers.retain(|_, (worker, _)| Arc::strong_count(worker) > 1);
+            cache
+                .workers
+                .retain(|_, (worker, _)| Arc::strong_count(worker) > 1);
             cache.limit = 2 * cache.workers.len() + 64;
         }
-        cache.workers.insert(Arc::as_ptr(worker).addr(), (Arc::clone(worker), encoded));
+        cache
+            .workers
+            .insert(Arc::as_ptr(worker).addr(), (Arc::clone(worker), encoded));
     }
 }

@@ -7,8 +7,8 @@ use kvindex_core::limits::{
     MAX_BLOCK_SIZE, MAX_BLOCKS_PER_EVENT, MAX_DP_RANKS, MAX_NAME_BYTES, MAX_SALT_BYTES,
 };
 use kvindex_core::{
-    BatchSeq, BlockRemoved, BlockStored, DpRank, EngineBlockHash, EventBatch, KvEvent, StreamId, Tier,
-    WorkerId,
+    BatchSeq, BlockRemoved, BlockStored, DpRank, EngineBlockHash, EventBatch, KvEvent, StreamId,
+    Tier, WorkerId,
 };
 use kvindex_proto::v1;
 
@@ -24,16 +24,23 @@ pub(crate) fn publication(request: v1::PublishRequest) -> Result<PushedBatch, Ap
         return Err(ApiError::invalid("dp_rank", message));
     }
     if request.generation == 0 {
-        return Err(ApiError::invalid("generation", "must start at 1 and count up at every restart"));
+        return Err(ApiError::invalid(
+            "generation",
+            "must start at 1 and count up at every restart",
+        ));
     }
     let content = match (request.payload.is_empty(), request.events.is_empty()) {
         (false, false) => {
-            return Err(ApiError::invalid("events", "give either payload or events, not both"));
+            return Err(ApiError::invalid(
+                "events",
+                "give either payload or events, not both",
+            ));
         }
         (false, true) => PushedContent::Payload(request.payload),
         (true, _) => {
             let events = request.events.into_iter().enumerate();
-            let events = events.map(|(i, e)| event(e).map_err(|error| error.within(&format!("events[{i}]"))));
+            let events = events
+                .map(|(i, e)| event(e).map_err(|error| error.within(&format!("events[{i}]"))));
             PushedContent::Events(
                 EventBatch::new(events.collect::<Result<_, _>>()?)
                     .with_engine_time_ms(0)
@@ -42,7 +49,10 @@ pub(crate) fn publication(request: v1::PublishRequest) -> Result<PushedBatch, Ap
         }
     };
     Ok(PushedBatch {
-        stream: StreamId { worker, dp_rank: DpRank(request.dp_rank) },
+        stream: StreamId {
+            worker,
+            dp_rank: DpRank(request.dp_rank),
+        },
         generation: Generation(request.generation),
         seq: BatchSeq(request.seq),
         content,
@@ -52,46 +62,78 @@ pub(crate) fn publication(request: v1::PublishRequest) -> Result<PushedBatch, Ap
 fn event(event: v1::PublishEvent) -> Result<KvEvent, ApiError> {
     if event.block_hashes.len() > MAX_BLOCKS_PER_EVENT {
         let found = event.block_hashes.len();
-        return Err(ApiError::over_limit("block_hashes", "blocks", found, MAX_BLOCKS_PER_EVENT));
+        return Err(ApiError::over_limit(
+            "block_hashes",
+            "blocks",
+            found,
+            MAX_BLOCKS_PER_EVENT,
+        ));
     }
-    let group = u16::try_from(event.group_idx)
-        .map_err(|_| ApiError::invalid("group_idx", format!("is {}, the limit is 65535", event.group_idx)))?;
+    let group = u16::try_from(event.group_idx).map_err(|_| {
+        ApiError::invalid(
+            "group_idx",
+            format!("is {}, the limit is 65535", event.group_idx),
+        )
+    })?;
     match event.r#type() {
         v1::EventType::Stored => stored(event, Group(group)).map(KvEvent::BlockStored),
         v1::EventType::Removed => Ok(KvEvent::BlockRemoved(
-            BlockRemoved::new(event.block_hashes.iter().map(|hash| EngineBlockHash(*hash)).collect())
-                .with_tier(tier(&event.medium))
-                .with_group(Group(group)),
+            BlockRemoved::new(
+                event
+                    .block_hashes
+                    .iter()
+                    .map(|hash| EngineBlockHash(*hash))
+                    .collect(),
+            )
+            .with_tier(tier(&event.medium))
+            .with_group(Group(group)),
         )),
         v1::EventType::Cleared => Ok(KvEvent::AllBlocksCleared),
-        v1::EventType::Unspecified => {
-            Err(ApiError::invalid("type", "must be one of stored, removed, cleared"))
-        }
+        v1::EventType::Unspecified => Err(ApiError::invalid(
+            "type",
+            "must be one of stored, removed, cleared",
+        )),
     }
 }
 
 fn stored(event: v1::PublishEvent, group: Group) -> Result<BlockStored, ApiError> {
     let token_ids = tokens(&event)?;
     if event.block_size == 0 || event.block_size > MAX_BLOCK_SIZE {
-        let message = format!("is {}, must be from 1 to {MAX_BLOCK_SIZE}", event.block_size);
+        let message = format!(
+            "is {}, must be from 1 to {MAX_BLOCK_SIZE}",
+            event.block_size
+        );
         return Err(ApiError::invalid("block_size", message));
     }
     let (blocks, size) = (event.block_hashes.len(), event.block_size as usize);
     if token_ids.len() != blocks * size {
-        let message = format!("{} tokens, expected {blocks} blocks of {size} tokens", token_ids.len());
+        let message = format!(
+            "{} tokens, expected {blocks} blocks of {size} tokens",
+            token_ids.len()
+        );
         return Err(ApiError::invalid("token_ids", message));
     }
     if !event.extra_keys.is_empty() && event.extra_keys.len() != blocks {
-        let message =
-            format!("{} entries for {blocks} blocks; give one per block, or none", event.extra_keys.len());
+        let message = format!(
+            "{} entries for {blocks} blocks; give one per block, or none",
+            event.extra_keys.len()
+        );
         return Err(ApiError::invalid("extra_keys", message));
     }
-    let name = |field: &str, name: Option<String>, limit: usize| match name.filter(|name| !name.is_empty()) {
-        Some(name) if name.len() > limit => Err(ApiError::over_limit(field, "bytes", name.len(), limit)),
+    let name = |field: &str, name: Option<String>, limit: usize| match name
+        .filter(|name| !name.is_empty())
+    {
+        Some(name) if name.len() > limit => {
+            Err(ApiError::over_limit(field, "bytes", name.len(), limit))
+        }
         name => Ok(name),
     };
     Ok(BlockStored::new(
-        event.block_hashes.iter().map(|hash| EngineBlockHash(*hash)).collect(),
+        event
+            .block_hashes
+            .iter()
+            .map(|hash| EngineBlockHash(*hash))
+            .collect(),
         token_ids,
         event.block_size,
     )
@@ -101,19 +143,30 @@ fn stored(event: v1::PublishEvent, group: Group) -> Result<BlockStored, ApiError
     .with_lora_id(None)
     // The message has a field for every key, so missing keys are known to be absent.
     .with_carries_extra_keys(true)
-    .with_extra_keys(event.extra_keys.into_iter().map(extra_keys).collect::<Result<_, _>>()?)
+    .with_extra_keys(
+        event
+            .extra_keys
+            .into_iter()
+            .map(extra_keys)
+            .collect::<Result<_, _>>()?,
+    )
     .with_cache_salt(name("cache_salt", event.cache_salt, MAX_SALT_BYTES)?)
     .with_lookahead(Vec::new())
     .with_group(group)
     .with_kind(
-        Some(event.kv_cache_spec_kind.as_str()).filter(|kind| !kind.is_empty()).map(GroupKind::from_wire),
+        Some(event.kv_cache_spec_kind.as_str())
+            .filter(|kind| !kind.is_empty())
+            .map(GroupKind::from_wire),
     )
     .with_sliding_window(event.kv_cache_spec_sliding_window))
 }
 
 fn tokens(event: &v1::PublishEvent) -> Result<Vec<u32>, ApiError> {
     if !event.token_ids.is_empty() && !event.token_ids_le.is_empty() {
-        return Err(ApiError::invalid("token_ids_le", "give either token_ids or token_ids_le, not both"));
+        return Err(ApiError::invalid(
+            "token_ids_le",
+            "give either token_ids or token_ids_le, not both",
+        ));
     }
     let (words, rest) = event.token_ids_le.as_chunks::<4>();
     if !rest.is_empty() {
@@ -127,13 +180,22 @@ fn tokens(event: &v1::PublishEvent) -> Result<Vec<u32>, ApiError> {
 }
 
 fn extra_keys(block: v1::BlockExtraKeys) -> Result<Vec<ExtraKey>, ApiError> {
-    let key =
-        |key: v1::ExtraKey| match (key.text.is_empty(), key.identifier.is_empty(), key.digest.is_empty()) {
-            (false, true, true) => Ok(ExtraKey::Text(key.text)),
-            (true, false, true) => Ok(ExtraKey::Item { identifier: key.identifier, offset: key.offset }),
-            (true, true, false) => Ok(ExtraKey::Bytes(key.digest.to_vec())),
-            _ => Err(ApiError::invalid("extra_keys", "give each key one of text, identifier, digest")),
-        };
+    let key = |key: v1::ExtraKey| match (
+        key.text.is_empty(),
+        key.identifier.is_empty(),
+        key.digest.is_empty(),
+    ) {
+        (false, true, true) => Ok(ExtraKey::Text(key.text)),
+        (true, false, true) => Ok(ExtraKey::Item {
+            identifier: key.identifier,
+            offset: key.offset,
+        }),
+        (true, true, false) => Ok(ExtraKey::Bytes(key.digest.to_vec())),
+        _ => Err(ApiError::invalid(
+            "extra_keys",
+            "give each key one of text, identifier, digest",
+        )),
+    };
     block.keys.into_iter().map(key).collect()
 }
 

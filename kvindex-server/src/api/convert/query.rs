@@ -60,7 +60,8 @@ impl<'a> ValidatedQuery<'a> {
         caller: &'a Caller,
     ) -> Result<Self, ApiError> {
         let prompt = request.prompt.as_ref();
-        let mut validated = Self::new(prompt, &request.candidates, &request.labels, limits, caller)?;
+        let mut validated =
+            Self::new(prompt, &request.candidates, &request.labels, limits, caller)?;
         validated.role = checked_name("role", request.role.as_deref())?;
         validated.pd_group = checked_name("pd_group", request.pd_group.as_deref())?;
         validated.tier = checked_name("tier", request.tier.as_deref())?;
@@ -77,7 +78,8 @@ impl<'a> ValidatedQuery<'a> {
         caller: &'a Caller,
     ) -> Result<Self, ApiError> {
         let prompt = request.prompt.as_ref();
-        let mut validated = Self::new(prompt, &request.candidates, &request.labels, limits, caller)?;
+        let mut validated =
+            Self::new(prompt, &request.candidates, &request.labels, limits, caller)?;
         validated.role = checked_name("role", request.role.as_deref())?;
         validated.pd_group = checked_name("pd_group", request.pd_group.as_deref())?;
         validated.tier = checked_name("tier", request.tier.as_deref())?;
@@ -91,7 +93,13 @@ impl<'a> ValidatedQuery<'a> {
         limits: &ApiLimits,
         caller: &'a Caller,
     ) -> Result<Self, ApiError> {
-        Self::new(Some(prompt), &[], const { &BTreeMap::new() }, limits, caller)
+        Self::new(
+            Some(prompt),
+            &[],
+            const { &BTreeMap::new() },
+            limits,
+            caller,
+        )
     }
 
     fn new(
@@ -105,10 +113,20 @@ impl<'a> ValidatedQuery<'a> {
         let tenant = caller.tenant(Right::Read, &prompt.tenant)?;
         if candidates.len() > limits.candidates {
             let (found, limit) = (candidates.len(), limits.candidates);
-            return Err(ApiError::over_limit("candidates", "candidates", found, limit));
+            return Err(ApiError::over_limit(
+                "candidates",
+                "candidates",
+                found,
+                limit,
+            ));
         }
         if labels.len() > limits.candidates {
-            return Err(ApiError::over_limit("labels", "labels", labels.len(), limits.candidates));
+            return Err(ApiError::over_limit(
+                "labels",
+                "labels",
+                labels.len(),
+                limits.candidates,
+            ));
         }
         let form = form_of(prompt, limits).map_err(|error| error.within("prompt"))?;
         let items = items_of(prompt, &form).map_err(|error| error.within("prompt"))?;
@@ -119,7 +137,10 @@ impl<'a> ValidatedQuery<'a> {
             form,
             items,
             candidates: candidates.iter().map(String::as_str).collect(),
-            labels: labels.iter().map(|(key, value)| (key.as_str(), value.as_str())).collect(),
+            labels: labels
+                .iter()
+                .map(|(key, value)| (key.as_str(), value.as_str()))
+                .collect(),
             role: None,
             pd_group: None,
             tier: None,
@@ -132,7 +153,10 @@ impl<'a> ValidatedQuery<'a> {
 
     /// Makes a query with a second name of a model match that model's workers.
     pub(crate) fn with_first_name(self, node: &Node) -> Self {
-        Self { first_name: node.model_of_second_name(self.tenant, &self.prompt.model), ..self }
+        Self {
+            first_name: node.model_of_second_name(self.tenant, &self.prompt.model),
+            ..self
+        }
     }
 
     /// Returns the query for the index.
@@ -143,24 +167,31 @@ impl<'a> ValidatedQuery<'a> {
             PromptForm::Sequence(hashes) => Prompt::SequenceHashes(hashes),
             PromptForm::Engine(hashes) => Prompt::EngineHashes(hashes),
         };
-        Query::new(self.first_name.as_deref().unwrap_or(&self.prompt.model), prompt)
-            .with_tenant(self.tenant)
-            .with_lora(not_empty(self.prompt.lora_name.as_deref()))
-            .with_block_size((self.prompt.block_size > 0).then_some(self.prompt.block_size))
-            .with_filter(Filter {
-                candidates: &self.candidates,
-                role: self.role,
-                pd_group: self.pd_group,
-                labels: &self.labels,
-                tier: self.tier,
-            })
-            .with_top_k(self.top_k)
-            .with_min_blocks(self.min_blocks)
-            .with_stamp_lengths(self.lengths)
+        Query::new(
+            self.first_name.as_deref().unwrap_or(&self.prompt.model),
+            prompt,
+        )
+        .with_tenant(self.tenant)
+        .with_lora(not_empty(self.prompt.lora_name.as_deref()))
+        .with_block_size((self.prompt.block_size > 0).then_some(self.prompt.block_size))
+        .with_filter(Filter {
+            candidates: &self.candidates,
+            role: self.role,
+            pd_group: self.pd_group,
+            labels: &self.labels,
+            tier: self.tier,
+        })
+        .with_top_k(self.top_k)
+        .with_min_blocks(self.min_blocks)
+        .with_stamp_lengths(self.lengths)
     }
 
     fn tokens<'b>(&'b self, tokens: Tokens<'b>) -> Prompt<'b> {
-        Prompt::Tokens { tokens, salt: not_empty(self.prompt.cache_salt.as_deref()), items: &self.items }
+        Prompt::Tokens {
+            tokens,
+            salt: not_empty(self.prompt.cache_salt.as_deref()),
+            items: &self.items,
+        }
     }
 }
 
@@ -188,7 +219,8 @@ fn form_of<'a>(prompt: &'a v1::Prompt, limits: &ApiLimits) -> Result<PromptForm<
     let (field, len) = match (given.next(), given.next()) {
         (Some(form), None) => *form,
         (None, _) => {
-            let message = "give one of token_ids, token_ids_le, sequence_hashes, engine_block_hashes";
+            let message =
+                "give one of token_ids, token_ids_le, sequence_hashes, engine_block_hashes";
             return Err(ApiError::new(ApiErrorKind::Invalid, message));
         }
         (Some((first, _)), Some((second, _))) => {
@@ -199,30 +231,54 @@ fn form_of<'a>(prompt: &'a v1::Prompt, limits: &ApiLimits) -> Result<PromptForm<
     let form = match field {
         "token_ids" => PromptForm::Ids(&prompt.token_ids),
         "token_ids_le" => PromptForm::LeBytes(&prompt.token_ids_le),
-        "sequence_hashes" => {
-            PromptForm::Sequence(prompt.sequence_hashes.iter().map(|h| SequenceHash(*h)).collect())
-        }
-        _ => PromptForm::Engine(prompt.engine_block_hashes.iter().map(|h| EngineBlockHash(*h)).collect()),
+        "sequence_hashes" => PromptForm::Sequence(
+            prompt
+                .sequence_hashes
+                .iter()
+                .map(|h| SequenceHash(*h))
+                .collect(),
+        ),
+        _ => PromptForm::Engine(
+            prompt
+                .engine_block_hashes
+                .iter()
+                .map(|h| EngineBlockHash(*h))
+                .collect(),
+        ),
     };
     let tokens = match &form {
         PromptForm::Ids(_) => len,
         PromptForm::LeBytes(_) if len % 4 != 0 => {
-            let message = format!("{len} bytes is not a multiple of 4; each token is a little-endian u32");
+            let message =
+                format!("{len} bytes is not a multiple of 4; each token is a little-endian u32");
             return Err(ApiError::invalid(field, message));
         }
         PromptForm::LeBytes(_) => len / 4,
         PromptForm::Sequence(_) | PromptForm::Engine(_) if prompt.block_size == 0 => {
-            return Err(ApiError::invalid("block_size", format!("is required with {field}")));
+            return Err(ApiError::invalid(
+                "block_size",
+                format!("is required with {field}"),
+            ));
         }
-        PromptForm::Sequence(_) | PromptForm::Engine(_) => len.saturating_mul(prompt.block_size as usize),
+        PromptForm::Sequence(_) | PromptForm::Engine(_) => {
+            len.saturating_mul(prompt.block_size as usize)
+        }
     };
     if tokens > limits.prompt_tokens {
-        return Err(ApiError::over_limit(field, "tokens", tokens, limits.prompt_tokens));
+        return Err(ApiError::over_limit(
+            field,
+            "tokens",
+            tokens,
+            limits.prompt_tokens,
+        ));
     }
     Ok(form)
 }
 
-fn items_of<'a>(prompt: &'a v1::Prompt, form: &PromptForm<'_>) -> Result<Vec<PromptItem<'a>>, ApiError> {
+fn items_of<'a>(
+    prompt: &'a v1::Prompt,
+    form: &PromptForm<'_>,
+) -> Result<Vec<PromptItem<'a>>, ApiError> {
     if matches!(form, PromptForm::Sequence(_) | PromptForm::Engine(_)) {
         if !prompt.items.is_empty() {
             return Err(ApiError::invalid(
@@ -238,18 +294,29 @@ fn items_of<'a>(prompt: &'a v1::Prompt, form: &PromptForm<'_>) -> Result<Vec<Pro
         }
     }
     if prompt.items.len() > MAX_ITEMS {
-        return Err(ApiError::over_limit("items", "items", prompt.items.len(), MAX_ITEMS));
+        return Err(ApiError::over_limit(
+            "items",
+            "items",
+            prompt.items.len(),
+            MAX_ITEMS,
+        ));
     }
     for (i, item) in prompt.items.iter().enumerate() {
         if item.identifier.is_empty() {
-            return Err(ApiError::invalid(format!("items[{i}].identifier"), "is required"));
+            return Err(ApiError::invalid(
+                format!("items[{i}].identifier"),
+                "is required",
+            ));
         }
         if item.identifier.len() > MAX_NAME_BYTES {
             let (field, found) = (format!("items[{i}].identifier"), item.identifier.len());
             return Err(ApiError::over_limit(field, "bytes", found, MAX_NAME_BYTES));
         }
         if item.length == 0 || item.offset.checked_add(item.length).is_none() {
-            let message = format!("offset {} and length {} are not a valid range", item.offset, item.length);
+            let message = format!(
+                "offset {} and length {} are not a valid range",
+                item.offset, item.length
+            );
             return Err(ApiError::invalid(format!("items[{i}].length"), message));
         }
     }
@@ -277,7 +344,12 @@ fn check_item_coverage(prompt: &v1::Prompt, form: &PromptForm<'_>) -> Result<(),
     let limit = tokens.saturating_mul(MAX_ITEM_COVERAGE);
     if covered > limit {
         let to_usize = |value: u64| usize::try_from(value).unwrap_or(usize::MAX);
-        return Err(ApiError::over_limit("items", "tokens covered", to_usize(covered), to_usize(limit)));
+        return Err(ApiError::over_limit(
+            "items",
+            "tokens covered",
+            to_usize(covered),
+            to_usize(limit),
+        ));
     }
     Ok(())
 }
@@ -286,9 +358,15 @@ fn checked_name<'a>(field: &str, name: Option<&'a str>) -> Result<Option<&'a str
     checked_text(field, name, MAX_NAME_BYTES)
 }
 
-fn checked_text<'a>(field: &str, text: Option<&'a str>, limit: usize) -> Result<Option<&'a str>, ApiError> {
+fn checked_text<'a>(
+    field: &str,
+    text: Option<&'a str>,
+    limit: usize,
+) -> Result<Option<&'a str>, ApiError> {
     match not_empty(text) {
-        Some(text) if text.len() > limit => Err(ApiError::over_limit(field, "bytes", text.len(), limit)),
+        Some(text) if text.len() > limit => {
+            Err(ApiError::over_limit(field, "bytes", text.len(), limit))
+        }
         text => Ok(text),
     }
 }

@@ -5,8 +5,8 @@ use kvindex_core::limits::{MAX_NAME_BYTES, MAX_PROMPT_TOKENS};
 use kvindex_core::query::NoMatch;
 use kvindex_proto::v1;
 use kvindex_scheduler::{
-    Assignment, Cached, Candidate, DEFAULT_MAX_HOLD, Ending, EngineId, Hint, Placement, Policy, Prefix,
-    Request, RequestId, Role, Target,
+    Assignment, Cached, Candidate, DEFAULT_MAX_HOLD, Ending, EngineId, Hint, Placement, Policy,
+    Prefix, Request, RequestId, Role, Target,
 };
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,7 +16,9 @@ use crate::api::error::{ApiError, ApiErrorKind};
 use crate::config::ApiLimits;
 use crate::node::{EngineMatches, TrustState};
 use crate::pool::PoolAnswer;
-use crate::schedule::{FleetEngine, ModelFleet, ModelKey, PromptBlocks, Report, RequestState, Submission};
+use crate::schedule::{
+    FleetEngine, ModelFleet, ModelKey, PromptBlocks, Report, RequestState, Submission,
+};
 
 /// Maximum number of reports in one call.
 pub(crate) const MAX_REPORTS: usize = 1024;
@@ -49,12 +51,22 @@ fn at_most(field: &str, value: u32, limit: u32) -> Result<(), ApiError> {
     if value <= limit {
         Ok(())
     } else {
-        Err(ApiError::invalid(field, format!("is {value}, the limit is {limit}")))
+        Err(ApiError::invalid(
+            field,
+            format!("is {value}, the limit is {limit}"),
+        ))
     }
 }
 
 fn lease(lease_ms: u32) -> Duration {
-    Duration::from_millis(if lease_ms == 0 { DEFAULT_LEASE_MS } else { lease_ms }.into())
+    Duration::from_millis(
+        if lease_ms == 0 {
+            DEFAULT_LEASE_MS
+        } else {
+            lease_ms
+        }
+        .into(),
+    )
 }
 
 fn capped(tokens: u64) -> u32 {
@@ -66,15 +78,23 @@ fn check_candidates(sets: &[v1::CandidateSet], limits: &ApiLimits) -> Result<usi
     let count = sets.iter().map(|set| set.names.len()).sum();
     if count > limits.candidates {
         let rule = format!("{count} names, the limit is {}", limits.candidates);
-        return Err(ApiError::for_field(ApiErrorKind::TooLarge, "candidates", rule));
+        return Err(ApiError::for_field(
+            ApiErrorKind::TooLarge,
+            "candidates",
+            rule,
+        ));
     }
     let is_valid = |set: &v1::CandidateSet| {
         !set.names.is_empty()
-            && set.names.iter().all(|name| (1..=MAX_NAME_BYTES).contains(&name.len()))
+            && set
+                .names
+                .iter()
+                .all(|name| (1..=MAX_NAME_BYTES).contains(&name.len()))
             && set.pd_group().len() <= MAX_NAME_BYTES
     };
     if let Some(position) = sets.iter().position(|set| !is_valid(set)) {
-        let rule = format!("needs names of 1 to {MAX_NAME_BYTES} bytes; pd_group has the same limit");
+        let rule =
+            format!("needs names of 1 to {MAX_NAME_BYTES} bytes; pd_group has the same limit");
         return Err(ApiError::invalid(format!("candidates[{position}]"), rule));
     }
     Ok(count)
@@ -102,16 +122,30 @@ impl<'a> ValidatedSchedule<'a> {
             message.request_id
         });
         let policy = policy.map_err(|rule| ApiError::invalid("policy", rule))?;
-        Ok(Self { message, prompt, id, policy, name_count })
+        Ok(Self {
+            message,
+            prompt,
+            id,
+            policy,
+            name_count,
+        })
     }
 
     fn adapter(&self) -> Option<&str> {
-        self.prompt.lora_name.as_deref().filter(|name| !name.is_empty())
+        self.prompt
+            .lora_name
+            .as_deref()
+            .filter(|name| !name.is_empty())
     }
 
     fn conversation(&self) -> Option<u64> {
-        let v1::ScheduleRequest { conversation, scope, .. } = self.message;
-        (!conversation.is_empty()).then(|| xxh3_64_with_seed(conversation.as_bytes(), *scope) & MAX_EXACT)
+        let v1::ScheduleRequest {
+            conversation,
+            scope,
+            ..
+        } = self.message;
+        (!conversation.is_empty())
+            .then(|| xxh3_64_with_seed(conversation.as_bytes(), *scope) & MAX_EXACT)
     }
 
     fn tokens(&self, matches: &EngineMatches) -> u32 {
@@ -121,15 +155,18 @@ impl<'a> ValidatedSchedule<'a> {
     /// Returns the engines to choose from, with their matches.
     pub(crate) fn candidates(&self, known: &MatchedFleet<'_>) -> Vec<Candidate> {
         let mut all = if self.message.candidates.is_empty() {
-            known.fleet.usable().map(|engine| (engine.candidate.clone(), Some(engine))).collect()
+            known
+                .fleet
+                .usable()
+                .map(|engine| (engine.candidate.clone(), Some(engine)))
+                .collect()
         } else {
             self.named_candidates(known.fleet)
         };
         let mut avoid = |is_bad: &dyn Fn(&FleetEngine) -> bool| {
-            if all
-                .iter()
-                .any(|(candidate, engine)| candidate.role != Role::Prefill && !engine.is_some_and(is_bad))
-            {
+            if all.iter().any(|(candidate, engine)| {
+                candidate.role != Role::Prefill && !engine.is_some_and(is_bad)
+            }) {
                 all.retain(|(_, engine)| !engine.is_some_and(is_bad));
             }
         };
@@ -138,21 +175,38 @@ impl<'a> ValidatedSchedule<'a> {
             avoid(&|engine| engine.lacks_adapter(adapter));
         }
         all.into_iter()
-            .map(|(candidate, _)| Candidate { cached: known.cached(&candidate), ..candidate })
+            .map(|(candidate, _)| Candidate {
+                cached: known.cached(&candidate),
+                ..candidate
+            })
             .collect()
     }
 
-    fn named_candidates<'f>(&self, fleet: &'f ModelFleet) -> Vec<(Candidate, Option<&'f FleetEngine>)> {
-        let (mut all, mut seen) =
-            (Vec::with_capacity(self.name_count), HashSet::with_capacity(self.name_count));
+    fn named_candidates<'f>(
+        &self,
+        fleet: &'f ModelFleet,
+    ) -> Vec<(Candidate, Option<&'f FleetEngine>)> {
+        let (mut all, mut seen) = (
+            Vec::with_capacity(self.name_count),
+            HashSet::with_capacity(self.name_count),
+        );
         for set in &self.message.candidates {
             let role = set.role.as_deref().map(|label| Role::of_label(Some(label)));
             let group = set.pd_group.as_deref().map(Arc::<str>::from);
             let mut add = |own: &Candidate, engine| {
                 if seen.insert(own.engine) {
-                    let (role, group) =
-                        (role.unwrap_or(own.role), group.as_ref().or(own.group.as_ref()).cloned());
-                    all.push((Candidate { role, group, ..*own }, engine));
+                    let (role, group) = (
+                        role.unwrap_or(own.role),
+                        group.as_ref().or(own.group.as_ref()).cloned(),
+                    );
+                    all.push((
+                        Candidate {
+                            role,
+                            group,
+                            ..*own
+                        },
+                        engine,
+                    ));
                 }
             };
             for name in &set.names {
@@ -169,7 +223,10 @@ impl<'a> ValidatedSchedule<'a> {
     /// Returns the name and the rank of a candidate that is no worker.
     fn name_of(&self, id: EngineId) -> Option<(String, u32)> {
         self.message.candidates.iter().find_map(|set| {
-            let name = set.names.iter().find(|name| EngineId::new(name, set.dp_rank()) == id)?;
+            let name = set
+                .names
+                .iter()
+                .find(|name| EngineId::new(name, set.dp_rank()) == id)?;
             Some((name.clone(), set.dp_rank()))
         })
     }
@@ -180,17 +237,24 @@ impl<'a> ValidatedSchedule<'a> {
         matches: &EngineMatches,
         candidates: &[Candidate],
     ) -> Option<v1::BlindReason> {
-        let states =
-            candidates.iter().filter_map(|candidate| Some(matches.engines.get(&candidate.engine)?.state));
-        let mut states = states.filter(|state| *state != TrustState::Pending).peekable();
-        let cannot_match =
-            matches.no_match.as_ref().is_some_and(|why| !matches!(why, NoMatch::ShortPrompt { .. }));
+        let states = candidates
+            .iter()
+            .filter_map(|candidate| Some(matches.engines.get(&candidate.engine)?.state));
+        let mut states = states
+            .filter(|state| *state != TrustState::Pending)
+            .peekable();
+        let cannot_match = matches
+            .no_match
+            .as_ref()
+            .is_some_and(|why| !matches!(why, NoMatch::ShortPrompt { .. }));
         if !self.message.unmatched.is_empty() {
             None
         } else if cannot_match || states.peek().is_none() {
             Some(v1::BlindReason::NotIndexed)
         } else {
-            states.all(|state| state == TrustState::Suspect).then_some(v1::BlindReason::Suspect)
+            states
+                .all(|state| state == TrustState::Suspect)
+                .then_some(v1::BlindReason::Suspect)
         }
     }
 
@@ -203,7 +267,9 @@ impl<'a> ValidatedSchedule<'a> {
     ) -> Submission {
         let (message, matches) = (self.message, &mut known.matches);
         let adapter = self.adapter().map(|name| xxh3_64(name.as_bytes()));
-        let max_hold = message.max_hold_ms.map_or(DEFAULT_MAX_HOLD, |ms| f64::from(ms) / 1e3);
+        let max_hold = message
+            .max_hold_ms
+            .map_or(DEFAULT_MAX_HOLD, |ms| f64::from(ms) / 1e3);
         let request = Request {
             tokens: self.tokens(matches),
             known_tokens: if self.blind_reason(matches, &candidates).is_some() {
@@ -211,7 +277,11 @@ impl<'a> ValidatedSchedule<'a> {
             } else {
                 matches.prompt_tokens as u32
             },
-            prefix: Prefix::new(&matches.hashes, matches.block_size, message.scope ^ adapter.unwrap_or(0)),
+            prefix: Prefix::new(
+                &matches.hashes,
+                matches.block_size,
+                message.scope ^ adapter.unwrap_or(0),
+            ),
             conversation: self.conversation(),
             adapter,
             hint: message
@@ -225,8 +295,15 @@ impl<'a> ValidatedSchedule<'a> {
             policy: self.policy,
         };
         let hashes = std::mem::take(&mut matches.hashes);
-        let lora = self.adapter().filter(|_| !hashes.is_empty()).map(str::to_owned);
-        let blocks = PromptBlocks { hashes, block_size: matches.block_size, lora };
+        let lora = self
+            .adapter()
+            .filter(|_| !hashes.is_empty())
+            .map(str::to_owned);
+        let blocks = PromptBlocks {
+            hashes,
+            block_size: matches.block_size,
+            lora,
+        };
         let wait = Duration::from_millis(message.wait_ms.unwrap_or(MAX_WAIT_MS).into());
         Submission {
             id: self.id,
@@ -262,12 +339,19 @@ impl<'a> ValidatedSchedule<'a> {
                 ..v1::ScheduleResponse::default()
             };
         };
-        let describe = |Target { engine, cached, backlog_tokens }| v1::ScheduledEngine {
+        let describe = |Target {
+                            engine,
+                            cached,
+                            backlog_tokens,
+                        }| v1::ScheduledEngine {
             cached_tokens: cached.all.into(),
             backlog_tokens,
             ..self.describe(known, engine)
         };
-        let (engine, decode) = (describe(assignment.prefill), assignment.decode.map(describe));
+        let (engine, decode) = (
+            describe(assignment.prefill),
+            assignment.decode.map(describe),
+        );
         (reservation.worker_id, reservation.dp_rank) = (engine.worker_id.clone(), engine.dp_rank);
         (reservation.cached_tokens, reservation.sample_id) = (engine.cached_tokens, sample_id);
         if let Some(decode) = &decode {
@@ -277,7 +361,11 @@ impl<'a> ValidatedSchedule<'a> {
         v1::ScheduleResponse {
             engine: Some(engine),
             decode,
-            fallbacks: assignment.fallbacks.iter().map(|engine| self.describe(known, *engine)).collect(),
+            fallbacks: assignment
+                .fallbacks
+                .iter()
+                .map(|engine| self.describe(known, *engine))
+                .collect(),
             reason: v1::ScheduleReason::named(assignment.reason.name()).into(),
             best_match_tokens: assignment.best_match.into(),
             held_ms: (assignment.held * 1e3) as u32,
@@ -316,8 +404,10 @@ impl MatchedFleet<'_> {
             Some(matched) => (matched.cached, matched.local),
             None => (Cached::default(), 0),
         };
-        if let Some(tokens) =
-            self.pool.as_ref().and_then(|pool| pool.reachable_from(candidate.role.name(), local as usize))
+        if let Some(tokens) = self
+            .pool
+            .as_ref()
+            .and_then(|pool| pool.reachable_from(candidate.role.name(), local as usize))
         {
             cached.all = tokens as u32;
         }
@@ -326,7 +416,10 @@ impl MatchedFleet<'_> {
 }
 
 /// Checks and converts the state of one request.
-pub(crate) fn report(progress: &v1::Progress, reservation: &v1::Reservation) -> Result<Report, ApiError> {
+pub(crate) fn report(
+    progress: &v1::Progress,
+    reservation: &v1::Reservation,
+) -> Result<Report, ApiError> {
     let state = match progress.state() {
         v1::ProgressState::Sent => RequestState::Sent,
         v1::ProgressState::Prefilled => RequestState::Prefilled,
@@ -345,7 +438,9 @@ pub(crate) fn report(progress: &v1::Progress, reservation: &v1::Reservation) -> 
     }
     at_most("reservation.lease_ms", reservation.lease_ms, MAX_LEASE_MS)?;
     let time = |field, ms: Option<f64>| {
-        let time = ms.map(|ms| Duration::try_from_secs_f64(ms / 1e3)).transpose();
+        let time = ms
+            .map(|ms| Duration::try_from_secs_f64(ms / 1e3))
+            .transpose();
         time.map_err(|_| ApiError::invalid(field, "must be a finite number, 0 or greater"))
     };
     let engine = |name: &str, dp_rank| (!name.is_empty()).then(|| EngineId::new(name, dp_rank));

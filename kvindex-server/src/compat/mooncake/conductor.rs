@@ -33,7 +33,11 @@ struct ConductorRankMatch {
 
 impl ConductorRankMatch {
     fn of(rank: &RankMatch) -> Self {
-        Self { gpu: rank.device, cpu: rank.host, disk: rank.matched }
+        Self {
+            gpu: rank.device,
+            cpu: rank.host,
+            disk: rank.matched,
+        }
     }
 }
 
@@ -41,21 +45,31 @@ impl ConductorInstanceMatch {
     fn of(ranks: &RankMatches) -> Self {
         let max_of = |tokens: fn(&RankMatch) -> u64| ranks.values().map(tokens).max().unwrap_or(0);
         // Keys are strings as in the conductor, although MessagePack also allows numbers.
-        let each = || ranks.iter().map(|(number, rank)| (number.to_string(), rank));
+        let each = || {
+            ranks
+                .iter()
+                .map(|(number, rank)| (number.to_string(), rank))
+        };
         Self {
             longest_matched: max_of(|rank| rank.matched),
             gpu: max_of(|rank| rank.device),
             dp: each().map(|(number, rank)| (number, rank.device)).collect(),
             cpu: max_of(|rank| rank.host),
             disk: max_of(|rank| rank.matched),
-            rank_matches: each().map(|(number, rank)| (number, ConductorRankMatch::of(rank))).collect(),
+            rank_matches: each()
+                .map(|(number, rank)| (number, ConductorRankMatch::of(rank)))
+                .collect(),
         }
     }
 }
 
 /// Converts the result of a query into an answer.
 pub(in crate::compat) fn answer(result: MooncakeResult) -> ConductorAnswer {
-    let instances =
-        result.instances.into_iter().map(|(name, ranks)| (name, ConductorInstanceMatch::of(&ranks)));
-    ConductorAnswer { instances: instances.collect() }
+    let instances = result
+        .instances
+        .into_iter()
+        .map(|(name, ranks)| (name, ConductorInstanceMatch::of(&ranks)));
+    ConductorAnswer {
+        instances: instances.collect(),
+    }
 }

@@ -67,8 +67,15 @@ struct ListedHashProfile {
 #[derive(Debug, Serialize)]
 #[serde(untagged)]
 pub(in crate::compat) enum GlobalView {
-    Rfc { context_count: usize, model_contexts: Vec<ModelContext>, hashmap: [(); 0] },
-    Conductor { context_count: usize, contexts: Vec<ConductorContext> },
+    Rfc {
+        context_count: usize,
+        model_contexts: Vec<ModelContext>,
+        hashmap: [(); 0],
+    },
+    Conductor {
+        context_count: usize,
+        contexts: Vec<ConductorContext>,
+    },
 }
 
 /// A model of one instance.
@@ -101,7 +108,11 @@ fn label(worker: &v1::Worker, name: &str) -> String {
 
 /// Returns the name of a worker's instance. A worker that was registered natively has its id as the name.
 fn instance(worker: &v1::Worker) -> String {
-    worker.labels.get(INSTANCE_LABEL).unwrap_or(&worker.worker_id).clone()
+    worker
+        .labels
+        .get(INSTANCE_LABEL)
+        .unwrap_or(&worker.worker_id)
+        .clone()
 }
 
 /// Returns the registered block size, or 0 if there is none.
@@ -131,7 +142,11 @@ pub(in crate::compat) async fn services(
             services.push(ServiceEntry {
                 endpoint: stream.endpoint.clone().unwrap_or_default(),
                 replay_endpoint: stream.replay_endpoint.clone().unwrap_or_default(),
-                r#type: if worker.engine() == v1::EngineKind::Sglang { "SGLang" } else { "vLLM" },
+                r#type: if worker.engine() == v1::EngineKind::Sglang {
+                    "SGLang"
+                } else {
+                    "vLLM"
+                },
                 model_name: worker.model.clone(),
                 lora_name: label(worker, LORA_LABEL),
                 tenant_id: worker.tenant.clone(),
@@ -139,15 +154,21 @@ pub(in crate::compat) async fn services(
                 block_size: block_size(worker),
                 dp_rank: stream.dp_rank,
                 more: match form {
-                    MooncakeJson::Rfc => FormatFields::Rfc { additional_salt: "" },
-                    MooncakeJson::Conductor => {
-                        FormatFields::Conductor { cache_group: None, hash_profile: profile(worker) }
-                    }
+                    MooncakeJson::Rfc => FormatFields::Rfc {
+                        additional_salt: "",
+                    },
+                    MooncakeJson::Conductor => FormatFields::Conductor {
+                        cache_group: None,
+                        hash_profile: profile(worker),
+                    },
                 },
             });
         }
     }
-    Ok(ServicesAnswer { count: services.len(), services })
+    Ok(ServicesAnswer {
+        count: services.len(),
+        services,
+    })
 }
 
 /// Lists the models of all tenants that the caller may see.
@@ -159,11 +180,18 @@ pub(in crate::compat) async fn global_view(
     Ok(match form {
         MooncakeJson::Rfc => {
             let model_contexts = model_contexts(&workers);
-            GlobalView::Rfc { context_count: model_contexts.len(), model_contexts, hashmap: [] }
+            GlobalView::Rfc {
+                context_count: model_contexts.len(),
+                model_contexts,
+                hashmap: [],
+            }
         }
         MooncakeJson::Conductor => {
             let contexts = contexts(&workers);
-            GlobalView::Conductor { context_count: contexts.len(), contexts }
+            GlobalView::Conductor {
+                context_count: contexts.len(),
+                contexts,
+            }
         }
     })
 }
@@ -187,7 +215,11 @@ fn model_contexts(workers: &[v1::Worker]) -> Vec<ModelContext> {
 fn contexts(workers: &[v1::Worker]) -> Vec<ConductorContext> {
     let mut contexts: BTreeMap<(String, String, String, u32), ConductorContext> = BTreeMap::new();
     for worker in workers {
-        let (model, lora, size) = (worker.model.clone(), label(worker, LORA_LABEL), block_size(worker));
+        let (model, lora, size) = (
+            worker.model.clone(),
+            label(worker, LORA_LABEL),
+            block_size(worker),
+        );
         let key = (worker.tenant.clone(), model.clone(), lora.clone(), size);
         let context = contexts.entry(key).or_insert_with(|| ConductorContext {
             model_name: model,
@@ -198,7 +230,11 @@ fn contexts(workers: &[v1::Worker]) -> Vec<ConductorContext> {
             hash_profile: profile(worker),
             instances: BTreeMap::new(),
         });
-        context.prefix_count += worker.streams.iter().map(|stream| stream.blocks).sum::<u64>();
+        context.prefix_count += worker
+            .streams
+            .iter()
+            .map(|stream| stream.blocks)
+            .sum::<u64>();
         let ranks = context.instances.entry(instance(worker)).or_default();
         ranks.extend(worker.streams.iter().map(|stream| stream.dp_rank));
         ranks.sort_unstable();

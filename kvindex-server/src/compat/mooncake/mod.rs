@@ -19,12 +19,36 @@ use kvindex_core::limits::MAX_BLOCK_SIZE;
 
 /// Routes, for all formats.
 pub(super) const ROUTES: [DialectCall; 6] = [
-    ("POST", "/query", CallSpec::new("mooncake_query", CallKind::Query)),
-    ("POST", "/query_by_hash", CallSpec::new("mooncake_query_by_hash", CallKind::Query)),
-    ("POST", "/register", CallSpec::new("mooncake_register", CallKind::Change)),
-    ("POST", "/unregister", CallSpec::new("mooncake_unregister", CallKind::Change)),
-    ("GET", "/services", CallSpec::new("mooncake_services", CallKind::Query)),
-    ("GET", "/global_view", CallSpec::new("mooncake_global_view", CallKind::Query)),
+    (
+        "POST",
+        "/query",
+        CallSpec::new("mooncake_query", CallKind::Query),
+    ),
+    (
+        "POST",
+        "/query_by_hash",
+        CallSpec::new("mooncake_query_by_hash", CallKind::Query),
+    ),
+    (
+        "POST",
+        "/register",
+        CallSpec::new("mooncake_register", CallKind::Change),
+    ),
+    (
+        "POST",
+        "/unregister",
+        CallSpec::new("mooncake_unregister", CallKind::Change),
+    ),
+    (
+        "GET",
+        "/services",
+        CallSpec::new("mooncake_services", CallKind::Query),
+    ),
+    (
+        "GET",
+        "/global_view",
+        CallSpec::new("mooncake_global_view", CallKind::Query),
+    ),
 ];
 
 #[derive(Deserialize)]
@@ -58,7 +82,9 @@ impl OptionalName {
     /// Returns the name in `field`; empty for none. The conductor refuses null.
     fn get(&self, field: &str, wire: WireFormat) -> Result<&str, Refusal> {
         let name = self.0.as_deref().or((!wire.is_conductor()).then_some(""));
-        name.ok_or_else(|| Refusal::of_field(field, "invalid_type", "must be a string; omit it for none"))
+        name.ok_or_else(|| {
+            Refusal::of_field(field, "invalid_type", "must be a string; omit it for none")
+        })
     }
 }
 
@@ -72,7 +98,10 @@ impl MooncakeQueryBody {
             ("seq_hashes", !by_hash && self.seq_hashes.is_some()),
             ("block_hash", !by_hash && self.block_hash.is_some()),
         ];
-        if let Some((name, _)) = foreign.into_iter().find(|(_, is_set)| *is_set && wire.is_conductor()) {
+        if let Some((name, _)) = foreign
+            .into_iter()
+            .find(|(_, is_set)| *is_set && wire.is_conductor())
+        {
             return Err(Refusal::unknown_field(name));
         }
         if self.lora_id.is_some_and(|id| id >= 0) {
@@ -106,11 +135,19 @@ impl MooncakeQuery {
         let query: MooncakeQueryBody = body.parse()?;
         query.check_fields(body.wire, by_hash)?;
         let content = if by_hash {
-            let hashes =
-                query.seq_hashes.or(query.block_hash).ok_or_else(|| Refusal::missing("seq_hashes"))?;
-            v1::Prompt { sequence_hashes: hashes.list("seq_hashes", body.limits)?, ..v1::Prompt::default() }
+            let hashes = query
+                .seq_hashes
+                .or(query.block_hash)
+                .ok_or_else(|| Refusal::missing("seq_hashes"))?;
+            v1::Prompt {
+                sequence_hashes: hashes.list("seq_hashes", body.limits)?,
+                ..v1::Prompt::default()
+            }
         } else {
-            query.token_ids.ok_or_else(|| Refusal::missing("token_ids"))?.into_prompt(body.limits)?
+            query
+                .token_ids
+                .ok_or_else(|| Refusal::missing("token_ids"))?
+                .into_prompt(body.limits)?
         };
         let lora_name = query.lora_name.get("lora_name", body.wire)?;
         let prompt = v1::Prompt {
@@ -121,7 +158,10 @@ impl MooncakeQuery {
             block_size: in_range("block_size", query.block_size, 1..=MAX_BLOCK_SIZE)?,
             ..content
         };
-        Ok(Self { prompt, instance: query.instance_id.filter(|instance| !instance.is_empty()) })
+        Ok(Self {
+            prompt,
+            instance: query.instance_id.filter(|instance| !instance.is_empty()),
+        })
     }
 
     /// Runs the query and groups the result by instance.
@@ -131,9 +171,15 @@ impl MooncakeQuery {
         // All workers of the model were queried, so those with another block size are listed without a match.
         found.workers.retain(|worker| {
             !has_other_block_size(worker, block_size)
-                && instance_filter.as_ref().is_none_or(|instance_filter| instance_filter == instance(worker))
+                && instance_filter
+                    .as_ref()
+                    .is_none_or(|instance_filter| instance_filter == instance(worker))
         });
         let instances = fold(&found.workers);
-        Ok(MooncakeResult { found, instances, instance_filter })
+        Ok(MooncakeResult {
+            found,
+            instances,
+            instance_filter,
+        })
     }
 }

@@ -82,7 +82,11 @@ pub(in crate::compat) async fn register(
             .map(|size| in_range("block_size", size, 1..=MAX_BLOCK_SIZE))
             .transpose()?,
         lora: body.lora_name.get("lora_name", wire)?,
-        hash_profile: body.hash_profile.map(hash_profile).transpose()?.filter(|_| engine == "vllm"),
+        hash_profile: body
+            .hash_profile
+            .map(hash_profile)
+            .transpose()?
+            .filter(|_| engine == "vllm"),
     };
     if wire.is_conductor() {
         check_endpoint_unused(ctx, &rank)?;
@@ -90,9 +94,19 @@ pub(in crate::compat) async fn register(
     let instance_id = rank.instance.to_owned();
     // Registering the same rank again is no error. Another definition is an error in both formats.
     ctx.register(rank).await.map_err(|refusal| {
-        if refusal.is_conflict() { Refusal { status: StatusCode::BAD_REQUEST, ..refusal } } else { refusal }
+        if refusal.is_conflict() {
+            Refusal {
+                status: StatusCode::BAD_REQUEST,
+                ..refusal
+            }
+        } else {
+            refusal
+        }
     })?;
-    Ok(RegisterAnswer { status: "registered successfully", instance_id })
+    Ok(RegisterAnswer {
+        status: "registered successfully",
+        instance_id,
+    })
 }
 
 /// Handles `/unregister`.
@@ -101,13 +115,19 @@ pub(in crate::compat) async fn unregister(
     body: MooncakeUnregisterBody,
     wire: WireFormat,
 ) -> Result<UnregisterAnswer, Refusal> {
-    let (instance, rank) = (non_empty("instance_id", &body.instance_id)?, rank(body.dp_rank)?);
+    let (instance, rank) = (
+        non_empty("instance_id", &body.instance_id)?,
+        rank(body.dp_rank)?,
+    );
     let tenant = ctx.tenant(Right::Admin, body.tenant_id.get("tenant_id", wire)?)?;
     let name = format!("{instance}|{tenant}|{rank}");
     if !ctx.unregister(&tenant, instance, rank).await? {
         return Err(Refusal::not_found(format!("service not found: {name}")));
     }
-    Ok(UnregisterAnswer { status: "unregistered successfully", removed_instances: vec![name] })
+    Ok(UnregisterAnswer {
+        status: "unregistered successfully",
+        removed_instances: vec![name],
+    })
 }
 
 impl MooncakeRegisterBody {
@@ -118,7 +138,11 @@ impl MooncakeRegisterBody {
         if wire.is_conductor() && self.additionalsalt.is_some() {
             return Err(Refusal::unknown_field("additionalsalt"));
         }
-        if self.additionalsalt.as_ref().is_some_and(|salt| !salt.is_empty()) {
+        if self
+            .additionalsalt
+            .as_ref()
+            .is_some_and(|salt| !salt.is_empty())
+        {
             let message = "is not supported; register another model name or tenant instead";
             return Err(Refusal::of_field("additionalsalt", "unsupported", message));
         }
@@ -140,22 +164,40 @@ fn check_endpoint_unused(ctx: &RequestContext, rank: &RankRegistration<'_>) -> R
     match ctx.other_worker_at(rank.endpoint, &worker) {
         None => Ok(()),
         Some(holder) => {
-            let message = format!("{:?} is already registered as worker {holder}", rank.endpoint);
-            Err(Refusal::of_field("endpoint", "invalid_registration", message))
+            let message = format!(
+                "{:?} is already registered as worker {holder}",
+                rank.endpoint
+            );
+            Err(Refusal::of_field(
+                "endpoint",
+                "invalid_registration",
+                message,
+            ))
         }
     }
 }
 
 /// Reads the engine's hash profile. It is only checked, because queries by tokens do not need it.
 fn hash_profile(body: HashProfileBody) -> Result<v1::HashProfile, Refusal> {
-    for (name, value, supported) in
-        [("strategy", body.strategy, "vllm_v1"), ("index_projection", body.index_projection, "low64_be")]
-    {
+    for (name, value, supported) in [
+        ("strategy", body.strategy, "vllm_v1"),
+        ("index_projection", body.index_projection, "low64_be"),
+    ] {
         if let Some(other) = value.filter(|value| value != supported) {
             let message = format!("is {other:?}, must be {supported}");
-            return Err(Refusal::of_field(&format!("hash_profile.{name}"), "unsupported", message));
+            return Err(Refusal::of_field(
+                &format!("hash_profile.{name}"),
+                "unsupported",
+                message,
+            ));
         }
     }
-    let algorithm = body.algorithm.ok_or_else(|| Refusal::missing("hash_profile.algorithm"))?;
-    Ok(v1::HashProfile { algorithm, hash_seed: body.python_hash_seed, none_hash: None })
+    let algorithm = body
+        .algorithm
+        .ok_or_else(|| Refusal::missing("hash_profile.algorithm"))?;
+    Ok(v1::HashProfile {
+        algorithm,
+        hash_seed: body.python_hash_seed,
+        none_hash: None,
+    })
 }

@@ -39,7 +39,9 @@ impl RfcInstanceMatch {
         let cached = ranks.iter().filter(|(_, rank)| rank.on_device > 0);
         Self {
             longest_matched: max_of(|rank| rank.matched),
-            ranks: cached.map(|(number, rank)| (*number, rank.on_device)).collect(),
+            ranks: cached
+                .map(|(number, rank)| (*number, rank.on_device))
+                .collect(),
             gpu: max_of(|rank| rank.on_device),
             cpu: max_of(|rank| rank.on_host),
             disk: max_of(|rank| rank.on_disk),
@@ -50,12 +52,24 @@ impl RfcInstanceMatch {
 
 /// Converts the result of a query into an answer.
 pub(in crate::compat) fn answer(held: MooncakeResult) -> RfcAnswer {
-    let MooncakeResult { found, instances, instance_filter } = held;
-    let mut matched: BTreeMap<String, RfcInstanceMatch> =
-        instances.iter().map(|(name, ranks)| (name.clone(), RfcInstanceMatch::of(ranks))).collect();
+    let MooncakeResult {
+        found,
+        instances,
+        instance_filter,
+    } = held;
+    let mut matched: BTreeMap<String, RfcInstanceMatch> = instances
+        .iter()
+        .map(|(name, ranks)| (name.clone(), RfcInstanceMatch::of(ranks)))
+        .collect();
     if let Some(instance_filter) = instance_filter {
         // A requested instance is always listed.
-        matched.entry(instance_filter).or_insert_with(|| RfcInstanceMatch::of(&RankMatches::new()));
+        matched
+            .entry(instance_filter)
+            .or_insert_with(|| RfcInstanceMatch::of(&RankMatches::new()));
     }
-    if matched.is_empty() { RfcAnswer::new() } else { [(found.tenant, matched)].into() }
+    if matched.is_empty() {
+        RfcAnswer::new()
+    } else {
+        [(found.tenant, matched)].into()
+    }
 }

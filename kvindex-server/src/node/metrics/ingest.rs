@@ -28,9 +28,16 @@ pub(crate) struct HistogramSnapshot(pub(crate) DurationCounts);
 
 impl EncodeMetric for HistogramSnapshot {
     fn encode(&self, mut encoder: MetricEncoder<'_>) -> Result<(), std::fmt::Error> {
-        let DurationCounts { buckets, sum, count } = &self.0;
+        let DurationCounts {
+            buckets,
+            sum,
+            count,
+        } = &self.0;
         // The library writes its largest number as "+Inf".
-        let buckets: Vec<_> = buckets.iter().map(|(end, count)| (end.min(f64::MAX), *count)).collect();
+        let buckets: Vec<_> = buckets
+            .iter()
+            .map(|(end, count)| (end.min(f64::MAX), *count))
+            .collect();
         encoder.encode_histogram::<NoLabelSet>(*sum, *count, &buckets, None)
     }
 
@@ -40,17 +47,48 @@ impl EncodeMetric for HistogramSnapshot {
 }
 
 /// Returns the current ingest metrics. `checks` yields the result of each stream's hash check.
-pub(crate) fn registry(counters: &IngestCounters, checks: impl Iterator<Item = HashCheck>) -> Registry {
+pub(crate) fn registry(
+    counters: &IngestCounters,
+    checks: impl Iterator<Item = HashCheck>,
+) -> Registry {
     let mut registry = Registry::with_prefix("kvindex_ingest");
     let rows = [
-        ("batches_received", "Batches received live", &counters.received),
-        ("batches_replayed", "Batches received by replay", &counters.replayed),
-        ("payload_bytes", "Payload bytes received, live and by replay", &counters.bytes),
-        ("batches_applied", "Batches passed on to the index", &counters.applied),
-        ("batches_duplicate", "Duplicate batches, which were ignored", &counters.duplicates),
-        ("gaps", "Gaps in event streams that could not be recovered", &counters.gaps),
+        (
+            "batches_received",
+            "Batches received live",
+            &counters.received,
+        ),
+        (
+            "batches_replayed",
+            "Batches received by replay",
+            &counters.replayed,
+        ),
+        (
+            "payload_bytes",
+            "Payload bytes received, live and by replay",
+            &counters.bytes,
+        ),
+        (
+            "batches_applied",
+            "Batches passed on to the index",
+            &counters.applied,
+        ),
+        (
+            "batches_duplicate",
+            "Duplicate batches, which were ignored",
+            &counters.duplicates,
+        ),
+        (
+            "gaps",
+            "Gaps in event streams that could not be recovered",
+            &counters.gaps,
+        ),
         ("gap_batches", "Batches lost in gaps", &counters.gap_batches),
-        ("replays_requested", "Replays requested", &counters.replays_requested),
+        (
+            "replays_requested",
+            "Replays requested",
+            &counters.replays_requested,
+        ),
         (
             "replays_failed",
             "Replays that timed out, were interrupted or sent invalid data",
@@ -71,15 +109,31 @@ pub(crate) fn registry(counters: &IngestCounters, checks: impl Iterator<Item = H
             "Connections to engines that were closed because their unread data exceeded the ingest budget",
             &counters.connections_closed,
         ),
-        ("batches_too_large", "Batches too large for a log entry, which are lost", &counters.too_large),
+        (
+            "batches_too_large",
+            "Batches too large for a log entry, which are lost",
+            &counters.too_large,
+        ),
         (
             "streams_fallen_back",
             "Times a stream moved to standby because its commands were rejected",
             &counters.fallen_back,
         ),
-        ("streams_reopened", "Times a stream was reopened after a panic", &counters.reopened),
-        ("generations", "Detected engine restarts", &counters.new_generations),
-        ("bad_frames", "Messages with invalid framing", &counters.bad_frames),
+        (
+            "streams_reopened",
+            "Times a stream was reopened after a panic",
+            &counters.reopened,
+        ),
+        (
+            "generations",
+            "Detected engine restarts",
+            &counters.new_generations,
+        ),
+        (
+            "bad_frames",
+            "Messages with invalid framing",
+            &counters.bad_frames,
+        ),
         ("socket_errors", "Socket errors", &counters.socket_errors),
         (
             "extra_publishers",
@@ -91,7 +145,11 @@ pub(crate) fn registry(counters: &IngestCounters, checks: impl Iterator<Item = H
             "Batches whose data-parallel rank differs from that of their stream",
             &counters.another_rank,
         ),
-        ("events_unknown", "Events with an unknown tag, which were skipped", &counters.unknown_events),
+        (
+            "events_unknown",
+            "Events with an unknown tag, which were skipped",
+            &counters.unknown_events,
+        ),
         (
             "events_without_tokens",
             "Stored events indexed only by engine hash, because their tokens are unreadable",
@@ -102,7 +160,11 @@ pub(crate) fn registry(counters: &IngestCounters, checks: impl Iterator<Item = H
         registry.register(name, help, counter_with(counter.get()));
     }
     let held = gauge_with(counters.held_bytes.get());
-    registry.register("backlog_bytes", "Bytes of batches that wait to be applied to the index", held);
+    registry.register(
+        "backlog_bytes",
+        "Bytes of batches that wait to be applied to the index",
+        held,
+    );
     let unread = gauge_with(counters.zeromq_bytes.get());
     registry.register(
         "zeromq_bytes",
@@ -114,14 +176,22 @@ pub(crate) fn registry(counters: &IngestCounters, checks: impl Iterator<Item = H
         ("block_size", counters.skipped_block_size.get()),
         ("malformed", counters.skipped_malformed.get()),
     ];
-    registry.register("events_skipped", "Skipped events by reason", by_reason(skipped));
+    registry.register(
+        "events_skipped",
+        "Skipped events by reason",
+        by_reason(skipped),
+    );
     registry.register(
         "hash_checks",
         "Streams by whether their engine's hashes match its hash profile; unchecked without a profile",
         by_state(checks),
     );
     let help = "Time to commit and apply one proposal of a stream's batches";
-    registry.register("apply_seconds", help, HistogramSnapshot(counters.sink_durations.counts()));
+    registry.register(
+        "apply_seconds",
+        help,
+        HistogramSnapshot(counters.sink_durations.counts()),
+    );
     let errors = by_reason(counters.decode_errors());
     registry.register("decode_errors", "Undecodable payloads by reason", errors);
     registry
@@ -130,10 +200,18 @@ pub(crate) fn registry(counters: &IngestCounters, checks: impl Iterator<Item = H
 fn by_state(checks: impl Iterator<Item = HashCheck>) -> Family<HashCheckLabels, Gauge> {
     let family = Family::<HashCheckLabels, Gauge>::default();
     for state in HashCheck::ALL {
-        family.get_or_create(&HashCheckLabels { state: state.name() }).set(0);
+        family
+            .get_or_create(&HashCheckLabels {
+                state: state.name(),
+            })
+            .set(0);
     }
     for state in checks {
-        family.get_or_create(&HashCheckLabels { state: state.name() }).inc();
+        family
+            .get_or_create(&HashCheckLabels {
+                state: state.name(),
+            })
+            .inc();
     }
     family
 }

@@ -117,8 +117,9 @@ struct MetricsInner {
 const MAX_TENANTS: usize = 20;
 
 /// Histogram buckets, from a short query in memory to a large body on a slow connection.
-const CALL_SECONDS: [f64; 14] =
-    [5e-5, 1e-4, 2.5e-4, 5e-4, 1e-3, 2.5e-3, 5e-3, 0.01, 0.025, 0.05, 0.1, 0.5, 1.0, 10.0];
+const CALL_SECONDS: [f64; 14] = [
+    5e-5, 1e-4, 2.5e-4, 5e-4, 1e-3, 2.5e-3, 5e-3, 0.01, 0.025, 0.05, 0.1, 0.5, 1.0, 10.0,
+];
 
 impl Default for Metrics {
     fn default() -> Self {
@@ -163,7 +164,9 @@ impl Metrics {
             net: NetMetrics::default(),
         };
         inner.register_all();
-        Self { inner: Arc::new(inner) }
+        Self {
+            inner: Arc::new(inner),
+        }
     }
 
     /// Registers the metrics of an optional module.
@@ -179,19 +182,27 @@ impl Metrics {
     pub(crate) fn record_call(&self, labels: CallLabels, took: Duration) {
         let (method, transport) = (labels.method, labels.transport);
         self.inner.calls.get_or_create(&labels).inc();
-        let seconds = self.inner.call_seconds.get_or_create(&MethodLabels { method, transport });
+        let seconds = self
+            .inner
+            .call_seconds
+            .get_or_create(&MethodLabels { method, transport });
         seconds.observe(took.as_secs_f64());
     }
 
     /// Counts a reload of the configuration. `accepted` is false if it was rejected.
     pub fn config_loaded(&self, accepted: bool) {
         let result = if accepted { "taken" } else { "refused" };
-        self.inner.config_reloads.get_or_create(&ConfigReloadLabels { result }).inc();
+        self.inner
+            .config_reloads
+            .get_or_create(&ConfigReloadLabels { result })
+            .inc();
     }
 
     /// Sets the number of changed keys that need a restart.
     pub fn config_waiting(&self, keys: usize) {
-        self.inner.config_waiting.set(i64::try_from(keys).unwrap_or(i64::MAX));
+        self.inner
+            .config_waiting
+            .set(i64::try_from(keys).unwrap_or(i64::MAX));
     }
 
     /// Counts an answer: the tokens of its prompt, the tokens of its best match, and the trust state of each worker.
@@ -201,7 +212,9 @@ impl Metrics {
         matched_tokens: u64,
         states: impl Iterator<Item = TrustState>,
     ) {
-        self.inner.queries.record(prompt_tokens, matched_tokens, states);
+        self.inner
+            .queries
+            .record(prompt_tokens, matched_tokens, states);
     }
 
     /// Counts a query that cannot match.
@@ -243,7 +256,10 @@ impl Metrics {
             ("evicted", outcome.evicted),
         ];
         for (effect, count) in effects.into_iter().filter(|(_, count)| *count > 0) {
-            self.inner.effects.get_or_create(&EffectLabels { effect }).inc_by(count);
+            self.inner
+                .effects
+                .get_or_create(&EffectLabels { effect })
+                .inc_by(count);
         }
     }
 
@@ -258,10 +274,17 @@ impl Metrics {
         if !named.contains(tenant) && named.len() < MAX_TENANTS {
             named.insert(tenant.to_owned());
         }
-        let tenant = if named.contains(tenant) { tenant } else { "other" }.to_owned();
+        let tenant = if named.contains(tenant) {
+            tenant
+        } else {
+            "other"
+        }
+        .to_owned();
         self.inner
             .tenant_evicted
-            .get_or_create(&TenantLabels { tenant: escape_label(&tenant) })
+            .get_or_create(&TenantLabels {
+                tenant: escape_label(&tenant),
+            })
             .inc_by(entries);
     }
 
@@ -269,7 +292,9 @@ impl Metrics {
     pub(crate) fn forget_tenant(&self, tenant: &str) {
         let mut named = self.inner.eviction_tenants.lock();
         if named.remove(tenant) {
-            self.inner.tenant_evicted.remove(&TenantLabels { tenant: escape_label(tenant) });
+            self.inner.tenant_evicted.remove(&TenantLabels {
+                tenant: escape_label(tenant),
+            });
         }
     }
 
@@ -308,7 +333,11 @@ impl Metrics {
                 }
                 None => Ok(()),
             })
-            .and_then(|()| others.iter().try_for_each(|other| text::encode_registry(&mut out, other)))
+            .and_then(|()| {
+                others
+                    .iter()
+                    .try_for_each(|other| text::encode_registry(&mut out, other))
+            })
             .and_then(|()| text::encode_eof(&mut out));
         written.map_or_else(|_| String::new(), |()| out) // writing to a string cannot fail
     }
@@ -322,9 +351,17 @@ impl MetricsInner {
         let mut tenants: Vec<&TenantUsage> = tenants.iter().collect();
         tenants.sort_by_key(|tenant| std::cmp::Reverse(tenant.bytes));
         for (number, usage) in tenants.into_iter().enumerate() {
-            let tenant = if number < MAX_TENANTS { usage.tenant.clone() } else { "other".to_owned() };
+            let tenant = if number < MAX_TENANTS {
+                usage.tenant.clone()
+            } else {
+                "other".to_owned()
+            };
             let bytes = i64::try_from(usage.bytes).unwrap_or(i64::MAX);
-            self.tenant_bytes.get_or_create(&TenantLabels { tenant: escape_label(&tenant) }).inc_by(bytes);
+            self.tenant_bytes
+                .get_or_create(&TenantLabels {
+                    tenant: escape_label(&tenant),
+                })
+                .inc_by(bytes);
         }
     }
 
@@ -334,14 +371,27 @@ impl MetricsInner {
         self.stream_generation.clear();
         self.stream_state.clear();
         for stream in streams {
-            let labels = StreamLabels { worker: stream.worker.clone(), dp_rank: stream.dp_rank };
+            let labels = StreamLabels {
+                worker: stream.worker.clone(),
+                dp_rank: stream.dp_rank,
+            };
             let clamp = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
-            self.stream_lag.get_or_create(&labels).set(clamp(stream.trust.lag_ms));
-            self.stream_generation.get_or_create(&labels).set(clamp(stream.trust.generation.0));
+            self.stream_lag
+                .get_or_create(&labels)
+                .set(clamp(stream.trust.lag_ms));
+            self.stream_generation
+                .get_or_create(&labels)
+                .set(clamp(stream.trust.generation.0));
             for state in TrustState::ALL {
                 let (worker, dp_rank) = (stream.worker.clone(), stream.dp_rank);
-                let labels = StreamStateLabels { worker, dp_rank, state: state.name() };
-                self.stream_state.get_or_create(&labels).set(i64::from(state == stream.trust.state));
+                let labels = StreamStateLabels {
+                    worker,
+                    dp_rank,
+                    state: state.name(),
+                };
+                self.stream_state
+                    .get_or_create(&labels)
+                    .set(i64::from(state == stream.trust.state));
             }
         }
     }
@@ -350,14 +400,22 @@ impl MetricsInner {
         let mut registry = self.registry.lock();
         let r = &mut *registry;
         self.net.register(r);
-        r.register("api_calls", "Finished calls by method, transport and code", self.calls.clone());
+        r.register(
+            "api_calls",
+            "Finished calls by method, transport and code",
+            self.calls.clone(),
+        );
         r.register(
             "api_call_seconds",
             "Time from a call's headers to the response's headers, including the receipt of the request",
             self.call_seconds.clone(),
         );
         self.queries.register(r);
-        r.register("api_open_streams", "Open match streams and watchers", self.open_streams.clone());
+        r.register(
+            "api_open_streams",
+            "Open match streams and watchers",
+            self.open_streams.clone(),
+        );
         r.register(
             "watch_dropped_events",
             "Changes dropped because a watcher was too slow",
@@ -374,17 +432,41 @@ impl MetricsInner {
             self.panics.clone(),
         );
         r.register("index_workers", "Registered workers", self.workers.clone());
-        r.register("index_streams", "Event streams in the index", self.streams.clone());
-        r.register("index_entries", "(Block, owner) entries", self.entries.clone());
-        r.register("index_blocks", "Distinct blocks at known positions", self.blocks.clone());
+        r.register(
+            "index_streams",
+            "Event streams in the index",
+            self.streams.clone(),
+        );
+        r.register(
+            "index_entries",
+            "(Block, owner) entries",
+            self.entries.clone(),
+        );
+        r.register(
+            "index_blocks",
+            "Distinct blocks at known positions",
+            self.blocks.clone(),
+        );
         r.register(
             "index_runs",
             "Runs of consecutive blocks, in which the index stores them",
             self.runs.clone(),
         );
-        r.register("index_orphans", "Blocks whose parent is unknown", self.orphans.clone());
-        r.register("index_bytes", "Memory used by the index", self.bytes.clone());
-        r.register("index_max_bytes", "Maximum memory of the index, 0 for no limit", self.cap.clone());
+        r.register(
+            "index_orphans",
+            "Blocks whose parent is unknown",
+            self.orphans.clone(),
+        );
+        r.register(
+            "index_bytes",
+            "Memory used by the index",
+            self.bytes.clone(),
+        );
+        r.register(
+            "index_max_bytes",
+            "Maximum memory of the index, 0 for no limit",
+            self.cap.clone(),
+        );
         r.register(
             "index_tenant_evicted",
             "(Block, owner) entries evicted by tenant; the first tenants by name, all others as \"other\"",

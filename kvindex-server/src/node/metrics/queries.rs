@@ -38,19 +38,31 @@ pub(super) struct QueryMetrics {
 
 impl Default for QueryMetrics {
     fn default() -> Self {
-        let (tokens, answers) =
-            (Family::<KindLabels, Counter>::default(), Family::<TrustLabels, Counter>::default());
+        let (tokens, answers) = (
+            Family::<KindLabels, Counter>::default(),
+            Family::<TrustLabels, Counter>::default(),
+        );
         let (queried, matched) = (
             tokens.get_or_create_owned(&KindLabels { kind: "asked" }),
             tokens.get_or_create_owned(&KindLabels { kind: "matched" }),
         );
-        let by_state =
-            TrustState::ALL.map(|state| answers.get_or_create_owned(&TrustLabels { state: state.name() }));
+        let by_state = TrustState::ALL.map(|state| {
+            answers.get_or_create_owned(&TrustLabels {
+                state: state.name(),
+            })
+        });
         let no_match = Family::<NoMatchLabels, Counter>::default();
         for reason in NoMatch::NAMES {
             drop(no_match.get_or_create(&NoMatchLabels { reason }));
         }
-        Self { tokens, answers, no_match, queried, matched, by_state }
+        Self {
+            tokens,
+            answers,
+            no_match,
+            queried,
+            matched,
+            by_state,
+        }
     }
 }
 
@@ -60,22 +72,38 @@ impl QueryMetrics {
         self.matched.inc_by(best);
         let mut counts = [0; TrustState::ALL.len()];
         for state in states {
-            let entry = TrustState::ALL.iter().zip(&mut counts).find(|(known, _)| **known == state);
+            let entry = TrustState::ALL
+                .iter()
+                .zip(&mut counts)
+                .find(|(known, _)| **known == state);
             if let Some((_, count)) = entry {
                 *count += 1;
             }
         }
-        for (counter, count) in self.by_state.iter().zip(counts).filter(|(_, count)| *count > 0) {
+        for (counter, count) in self
+            .by_state
+            .iter()
+            .zip(counts)
+            .filter(|(_, count)| *count > 0)
+        {
             counter.inc_by(count);
         }
     }
 
     pub(super) fn record_no_match(&self, reason: &NoMatch) {
-        self.no_match.get_or_create(&NoMatchLabels { reason: reason.name() }).inc();
+        self.no_match
+            .get_or_create(&NoMatchLabels {
+                reason: reason.name(),
+            })
+            .inc();
     }
 
     pub(super) fn register(&self, registry: &mut Registry) {
-        registry.register("query_no_match", "Queries that cannot match, by reason", self.no_match.clone());
+        registry.register(
+            "query_no_match",
+            "Queries that cannot match, by reason",
+            self.no_match.clone(),
+        );
         registry.register(
             "query_tokens",
             "Tokens of queried prompts (asked), and those cached by the best worker of each answer (matched)",

@@ -56,18 +56,35 @@ impl Call {
         let message = message.encode_to_vec();
         let body = [&[0][..], &(message.len() as u32).to_be_bytes(), &message].concat();
         let headers = vec![("content-type", "application/grpc")];
-        Self { is_http2: true, path, headers, body, is_refused: false }
+        Self {
+            is_http2: true,
+            path,
+            headers,
+            body,
+            is_refused: false,
+        }
     }
 
     fn json(is_http2: bool) -> Self {
         let body = br#"{"prompt": {"model": "m", "token_ids": [1]}}"#.to_vec();
-        Self { is_http2, path: "/v1/match", headers: Vec::new(), body, is_refused: false }
+        Self {
+            is_http2,
+            path: "/v1/match",
+            headers: Vec::new(),
+            body,
+            is_refused: false,
+        }
     }
 
     /// Makes the call once for each point and ending. Returns the connections that are still open.
     fn end_in_every_way(&self, address: SocketAddr) -> Vec<TcpStream> {
         let mut open = Vec::new();
-        for point in [Point::BeforeBody, Point::InBody, Point::BeforeAnswer, Point::InAnswer] {
+        for point in [
+            Point::BeforeBody,
+            Point::InBody,
+            Point::BeforeAnswer,
+            Point::InAnswer,
+        ] {
             for ending in [Ending::Reset, Ending::Close, Ending::Silence] {
                 let mut socket = TcpStream::connect(address).unwrap();
                 socket.set_read_timeout(Some(PATIENCE)).unwrap();
@@ -88,23 +105,52 @@ impl Call {
             Point::BeforeAnswer | Point::InAnswer => &self.body[..],
         };
         if !self.is_http2 {
-            let lines: String =
-                self.headers.iter().map(|(name, value)| format!("{name}: {value}\r\n")).collect();
+            let lines: String = self
+                .headers
+                .iter()
+                .map(|(name, value)| format!("{name}: {value}\r\n"))
+                .collect();
             let (path, length) = (self.path, self.body.len());
-            let head =
-                format!("POST {path} HTTP/1.1\r\nhost: node\r\ncontent-length: {length}\r\n{lines}\r\n");
+            let head = format!(
+                "POST {path} HTTP/1.1\r\nhost: node\r\ncontent-length: {length}\r\n{lines}\r\n"
+            );
             return [head.as_bytes(), body].concat();
         }
-        let pseudo = [(":method", "POST"), (":scheme", "http"), (":path", self.path), (":authority", "node")];
+        let pseudo = [
+            (":method", "POST"),
+            (":scheme", "http"),
+            (":path", self.path),
+            (":authority", "node"),
+        ];
         let literal = |(name, value): &(&str, &str)| {
-            [&[0, name.len() as u8], name.as_bytes(), &[value.len() as u8], value.as_bytes()].concat()
+            [
+                &[0, name.len() as u8],
+                name.as_bytes(),
+                &[value.len() as u8],
+                value.as_bytes(),
+            ]
+            .concat()
         };
-        let headers: Vec<u8> = pseudo.iter().chain(&self.headers).flat_map(literal).collect();
+        let headers: Vec<u8> = pseudo
+            .iter()
+            .chain(&self.headers)
+            .flat_map(literal)
+            .collect();
         // With a window of one byte, no answer can be sent completely.
         let settings = frame(SETTINGS, 0, 0, &[0, 4, 0, 0, 0, 1]);
-        let mut bytes = [HTTP2_PREFACE, &settings, &frame(HEADERS, END_HEADERS, 1, &headers)].concat();
+        let mut bytes = [
+            HTTP2_PREFACE,
+            &settings,
+            &frame(HEADERS, END_HEADERS, 1, &headers),
+        ]
+        .concat();
         if !body.is_empty() {
-            bytes.extend(frame(DATA, if body == self.body { END_STREAM } else { 0 }, 1, body));
+            bytes.extend(frame(
+                DATA,
+                if body == self.body { END_STREAM } else { 0 },
+                1,
+                body,
+            ));
         }
         bytes
     }
@@ -134,7 +180,9 @@ impl Call {
                 Some(socket)
             }
             Ending::Reset => {
-                socket2::SockRef::from(&socket).set_linger(Some(Duration::ZERO)).unwrap();
+                socket2::SockRef::from(&socket)
+                    .set_linger(Some(Duration::ZERO))
+                    .unwrap();
                 None
             }
             Ending::Close => None,
@@ -144,13 +192,22 @@ impl Call {
 }
 
 fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
-    [&(payload.len() as u32).to_be_bytes()[1..], &[kind, flags], &stream.to_be_bytes(), payload].concat()
+    [
+        &(payload.len() as u32).to_be_bytes()[1..],
+        &[kind, flags],
+        &stream.to_be_bytes(),
+        payload,
+    ]
+    .concat()
 }
 
 /// A runtime for the server alone, so that its tasks can be counted. Leaked, because dropping it would wait for a task
 /// that never yields.
 fn server_runtime() -> &'static Runtime {
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(2)
+        .enable_all()
+        .build();
     Box::leak(Box::new(runtime.unwrap()))
 }
 
@@ -165,19 +222,41 @@ fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
 /// Waits until at most `tasks` tasks exist and all threads sleep.
 fn wait_until_idle(runtime: &Runtime, tasks: usize) {
     let metrics = runtime.metrics();
-    wait_until("the tasks of all calls have ended", || metrics.num_alive_tasks() <= tasks);
+    wait_until("the tasks of all calls have ended", || {
+        metrics.num_alive_tasks() <= tasks
+    });
     let sleeps = |thread| metrics.worker_park_unpark_count(thread) % 2 == 1;
-    wait_until("all threads sleep", || (0..metrics.num_workers()).all(sleeps));
+    wait_until("all threads sleep", || {
+        (0..metrics.num_workers()).all(sleeps)
+    });
 }
 
 fn public_calls() -> Vec<Call> {
-    let prompt = v1::Prompt { model: "m".into(), token_ids: vec![1], ..v1::Prompt::default() };
-    let query = v1::MatchRequest { prompt: Some(prompt), ..v1::MatchRequest::default() };
-    let streamed = v1::MatchStreamRequest { id: 1, request: Some(query.clone()), timeout_ms: 0 };
-    let queries = [Call::grpc("/kvindex.v1.QueryService/Match", &query), Call::json(true), Call::json(false)];
+    let prompt = v1::Prompt {
+        model: "m".into(),
+        token_ids: vec![1],
+        ..v1::Prompt::default()
+    };
+    let query = v1::MatchRequest {
+        prompt: Some(prompt),
+        ..v1::MatchRequest::default()
+    };
+    let streamed = v1::MatchStreamRequest {
+        id: 1,
+        request: Some(query.clone()),
+        timeout_ms: 0,
+    };
+    let queries = [
+        Call::grpc("/kvindex.v1.QueryService/Match", &query),
+        Call::json(true),
+        Call::json(false),
+    ];
     let streams = [
         Call::grpc("/kvindex.v1.QueryService/MatchStream", &streamed),
-        Call::grpc("/kvindex.v1.QueryService/Watch", &v1::WatchRequest::default()),
+        Call::grpc(
+            "/kvindex.v1.QueryService/Watch",
+            &v1::WatchRequest::default(),
+        ),
     ];
     let with = |call: &Call, headers: &[(&'static str, &'static str)], is_refused| Call {
         headers: [&call.headers, headers].concat(),
@@ -210,13 +289,24 @@ fn node_is_idle_after_calls_were_ended_at_any_point() {
     let node = runtime.block_on(Guarded::with(&tokens.concat(), |config| {
         config.access.body_timeout = Duration::from_millis(500);
     }));
-    let (address, tasks) = (node.server.running.local_addr(), runtime.metrics().num_alive_tasks());
+    let (address, tasks) = (
+        node.server.running.local_addr(),
+        runtime.metrics().num_alive_tasks(),
+    );
     // Scrapes run on this thread, because the server's threads may be stuck.
-    let client = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let client = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .unwrap();
     let metric = |name| client.block_on(node.metric("root", name));
 
-    let open: Vec<_> = public_calls().iter().flat_map(|call| call.end_in_every_way(address)).collect();
-    wait_until("only the scrape is in flight", || metric("kvindex_api_in_flight") == 1);
+    let open: Vec<_> = public_calls()
+        .iter()
+        .flat_map(|call| call.end_in_every_way(address))
+        .collect();
+    wait_until("only the scrape is in flight", || {
+        metric("kvindex_api_in_flight") == 1
+    });
     drop(open);
     // The rig's own connection may have been accepted after the tasks were counted.
     wait_until_idle(runtime, tasks + 1);
@@ -235,14 +325,26 @@ impl PeerHandler for Echo {
 #[test]
 fn peer_port_is_idle_after_calls_were_ended_at_any_point() {
     let runtime = server_runtime();
-    let listener = runtime.block_on(tokio::net::TcpListener::bind("127.0.0.1:0")).unwrap();
+    let listener = runtime
+        .block_on(tokio::net::TcpListener::bind("127.0.0.1:0"))
+        .unwrap();
     let address = listener.local_addr().unwrap();
     let (_stop, stopping) = tokio::sync::watch::channel(false);
-    runtime.spawn(serve_peers(listener, PeerListener::default(), Arc::new(Echo), stopping));
+    runtime.spawn(serve_peers(
+        listener,
+        PeerListener::default(),
+        Arc::new(Echo),
+        stopping,
+    ));
 
-    let request = kvindex_proto::peer::v1::PeerRequest { body: vec![7; 1000].into() };
+    let request = kvindex_proto::peer::v1::PeerRequest {
+        body: vec![7; 1000].into(),
+    };
     let accepted = Call::grpc("/kvindex.peer.v1.Peer/Call", &request);
-    let unknown = Call { is_refused: true, ..Call::grpc("/kvindex.peer.v1.Peer/Other", &request) };
+    let unknown = Call {
+        is_refused: true,
+        ..Call::grpc("/kvindex.peer.v1.Peer/Other", &request)
+    };
     drop([accepted, unknown].map(|call| call.end_in_every_way(address)));
     wait_until_idle(runtime, 1);
 }

@@ -5,8 +5,12 @@ use serde_json::{Value, json};
 use super::rig::{ALL, Guarded, WAYS, token};
 
 fn registration(tenant: &str, more: &Value) -> Value {
-    let mut request = json!({"worker_id": format!("{tenant}/w"), "model": "llama", "replace": true});
-    request.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
+    let mut request =
+        json!({"worker_id": format!("{tenant}/w"), "model": "llama", "replace": true});
+    request
+        .as_object_mut()
+        .unwrap()
+        .extend(more.as_object().unwrap().clone());
     request
 }
 
@@ -14,26 +18,37 @@ fn registration(tenant: &str, more: &Value) -> Value {
 async fn tenant_tokens_can_register_only_allowed_engines() {
     let tenants = "[[tenants]]\nname = \"a\"\nengines = [\"192.0.2.0/28\", \"*.a.invalid\"]\n\
                    [[tenants]]\nname = \"any\"\nengines = [\"*\"]\n";
-    let tokens = ["a", "any", "none"].map(|name| token(name, ALL, name, "")).concat();
+    let tokens = ["a", "any", "none"]
+        .map(|name| token(name, ALL, name, ""))
+        .concat();
     let node = Guarded::start(&[tenants, &tokens, &token("root", ALL, "*", "")].concat()).await;
     let at = |host: &str| json!({"endpoint": format!("tcp://{host}:5557")});
-    let replayed = json!({"endpoint": "tcp://192.0.2.1:5557", "replay_endpoint": "tcp://192.0.2.99:5558"});
+    let replayed =
+        json!({"endpoint": "tcp://192.0.2.1:5557", "replay_endpoint": "tcp://192.0.2.99:5558"});
     for way in WAYS {
         let register = async |tenant: &str, more: Value| {
-            node.call(way, tenant, "register", registration(tenant, &more)).await.map_err(|refusal| {
-                assert_eq!(refusal.code, "permission_denied", "{refusal:?}");
-                refusal.message
-            })
+            node.call(way, tenant, "register", registration(tenant, &more))
+                .await
+                .map_err(|refusal| {
+                    assert_eq!(refusal.code, "permission_denied", "{refusal:?}");
+                    refusal.message
+                })
         };
         for host in ["192.0.2.1", "w0.a.invalid"] {
             register("a", at(host)).await.unwrap();
             let refused = register("none", at(host)).await.unwrap_err();
-            assert!(refused.contains("tenant \"none\"") && refused.contains("`engines`"), "{refused}");
+            assert!(
+                refused.contains("tenant \"none\"") && refused.contains("`engines`"),
+                "{refused}"
+            );
             register("any", at(host)).await.unwrap();
         }
         for more in [at("192.0.2.16"), at("w0.b.invalid"), replayed.clone()] {
             let refused = register("a", more.clone()).await.unwrap_err();
-            assert!(refused.contains("not among the tenant's engines"), "{refused}");
+            assert!(
+                refused.contains("not among the tenant's engines"),
+                "{refused}"
+            );
             register("any", more).await.unwrap();
         }
         for host in ["127.0.0.1", "localhost", "[::1]", "169.254.169.254"] {
@@ -42,7 +57,9 @@ async fn tenant_tokens_can_register_only_allowed_engines() {
                 assert!(refused.contains("is a loopback"), "{refused}");
             }
             // Refused before the node asks that address, which would fail with another code.
-            register("any", json!({"model": "", "address": format!("{host}:1")})).await.unwrap_err();
+            register("any", json!({"model": "", "address": format!("{host}:1")}))
+                .await
+                .unwrap_err();
             register("root", at(host)).await.unwrap();
         }
         for tenant in ["a", "any", "none"] {
@@ -62,13 +79,27 @@ async fn address_is_checked_like_an_endpoint() {
     let node = Guarded::start(&[tenants, &tokens].concat()).await;
     for way in WAYS {
         let register = async |token: &str, address: &str| {
-            node.call(way, token, "register", registration("a", &json!({"tenant": "a", "address": address})))
-                .await
+            node.call(
+                way,
+                token,
+                "register",
+                registration("a", &json!({"tenant": "a", "address": address})),
+            )
+            .await
         };
         register("a", "192.0.2.1:8000").await.unwrap();
-        for address in ["192.0.2.16:8000", "127.0.0.1:9", "localhost:9", "169.254.169.254:80", "b.invalid:80"]
-        {
-            assert_eq!(register("a", address).await.unwrap_err().code, "permission_denied", "{address}");
+        for address in [
+            "192.0.2.16:8000",
+            "127.0.0.1:9",
+            "localhost:9",
+            "169.254.169.254:80",
+            "b.invalid:80",
+        ] {
+            assert_eq!(
+                register("a", address).await.unwrap_err().code,
+                "permission_denied",
+                "{address}"
+            );
             register("root", address).await.unwrap();
         }
         for address in [
@@ -94,13 +125,20 @@ async fn address_is_checked_like_an_endpoint() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn only_an_admin_of_its_tenant_clears_a_worker() {
-    let tokens =
-        [token("a", ALL, "a", ""), token("b", ALL, "b", ""), token("router", "read publish", "a", "")];
+    let tokens = [
+        token("a", ALL, "a", ""),
+        token("b", ALL, "b", ""),
+        token("router", "read publish", "a", ""),
+    ];
     let node = Guarded::start(&tokens.concat()).await;
-    node.call(WAYS[0], "a", "register", registration("a", &json!({}))).await.unwrap();
+    node.call(WAYS[0], "a", "register", registration("a", &json!({})))
+        .await
+        .unwrap();
     for (caller, status) in [("", 401), ("router", 403), ("b", 404), ("a", 200)] {
         assert_eq!(
-            node.raw(caller, "POST", "/v1/clear", r#"{"worker_id": "a/w"}"#).await.0,
+            node.raw(caller, "POST", "/v1/clear", r#"{"worker_id": "a/w"}"#)
+                .await
+                .0,
             status,
             "{caller}"
         );

@@ -36,8 +36,14 @@ async fn without_refill<T>(file: &str, attempt: impl AsyncFn(&Guarded) -> T) -> 
 async fn token_rate_limit_does_not_affect_other_tokens() {
     for way in WAYS {
         let brief = "queries_per_s = 1\nburst = 5";
-        let node =
-            Guarded::start(&[token("root", ALL, "*", ""), token("brief", "read", "*", brief)].concat()).await;
+        let node = Guarded::start(
+            &[
+                token("root", ALL, "*", ""),
+                token("brief", "read", "*", brief),
+            ]
+            .concat(),
+        )
+        .await;
         let calls = [
             ("match", question()),
             ("explain", question()),
@@ -47,7 +53,9 @@ async fn token_rate_limit_does_not_affect_other_tokens() {
         ];
         let (began, mut refilled) = (std::time::Instant::now(), 0);
         for (call, request) in &calls {
-            node.call(way, "brief", call, request.clone()).await.unwrap();
+            node.call(way, "brief", call, request.clone())
+                .await
+                .unwrap();
         }
         for (call, request) in &calls {
             let refusal = loop {
@@ -55,14 +63,23 @@ async fn token_rate_limit_does_not_affect_other_tokens() {
                     break refusal;
                 }
                 refilled += 1;
-                assert!(refilled <= began.elapsed().as_secs(), "more calls than the rate allows");
+                assert!(
+                    refilled <= began.elapsed().as_secs(),
+                    "more calls than the rate allows"
+                );
             };
             is_limited(&refusal, "token \"brief\"");
             node.call(way, "root", call, request.clone()).await.unwrap();
         }
-        let limited =
-            node.metric("root", "kvindex_access_calls_total{token=\"brief\",outcome=\"limited\"}").await;
-        let refused = node.metric("root", "kvindex_api_refused_total{reason=\"rate_token\"}").await;
+        let limited = node
+            .metric(
+                "root",
+                "kvindex_access_calls_total{token=\"brief\",outcome=\"limited\"}",
+            )
+            .await;
+        let refused = node
+            .metric("root", "kvindex_api_refused_total{reason=\"rate_token\"}")
+            .await;
         assert_eq!((limited, refused), (5, 5));
         // One second refills one query.
         for poll in 0.. {
@@ -92,8 +109,15 @@ async fn rate_limit_counts_each_query_of_a_batch() {
             })
             .await;
         let never = never.unwrap_err();
-        assert_eq!((never.code.as_str(), never.retry_after), ("resource_exhausted", None));
-        assert!(never.message.contains("11 in one call exceed the burst"), "{}", never.message);
+        assert_eq!(
+            (never.code.as_str(), never.retry_after),
+            ("resource_exhausted", None)
+        );
+        assert!(
+            never.message.contains("11 in one call exceed the burst"),
+            "{}",
+            never.message
+        );
         seven.and(three).unwrap();
         is_limited(&seven_more.unwrap_err(), "token \"t\"");
         is_limited(&one.unwrap_err(), "token \"t\"");
@@ -104,7 +128,9 @@ async fn rate_limit_counts_each_query_of_a_batch() {
 async fn tokens_of_one_tenant_share_its_rate_limit() {
     for way in WAYS {
         let tenants = "[[tenants]]\nname = \"a\"\nqueries_per_s = 1\nburst = 2\n";
-        let tokens = ["a1", "a2"].map(|name| token(name, "read", "a", "")).concat();
+        let tokens = ["a1", "a2"]
+            .map(|name| token(name, "read", "a", ""))
+            .concat();
         let file = [tenants, &tokens, &token("b", "read", "b", "")].concat();
         let (third, answer) = without_refill(&file, async |node| {
             node.call(way, "a1", "match", question()).await.unwrap();
@@ -127,19 +153,37 @@ async fn tokens_of_one_tenant_share_its_rate_limit() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn rate_limit_rejects_stream_queries_without_closing_the_stream() {
-    let prompt = v1::Prompt { model: "llama".into(), token_ids: vec![1], ..v1::Prompt::default() };
-    let request = v1::MatchRequest { prompt: Some(prompt), ..v1::MatchRequest::default() };
-    let ask = |id| v1::MatchStreamRequest { id, request: Some(request.clone()), timeout_ms: 0 };
-    let limited = without_refill(&token("t", "read", "*", "queries_per_s = 1\nburst = 2"), async |node| {
-        let mut client = query(node.channel().await, "t");
-        let questions = tokio_stream::iter((0..4).map(ask).collect::<Vec<_>>());
-        let mut answers = client.match_stream(questions).await.unwrap().into_inner();
-        let mut limited = Vec::new();
-        while let Some(answer) = answers.message().await.unwrap() {
-            limited.push(answer.error.map(|error| (error.code, error.message.contains("retry after"))));
-        }
-        limited
-    })
+    let prompt = v1::Prompt {
+        model: "llama".into(),
+        token_ids: vec![1],
+        ..v1::Prompt::default()
+    };
+    let request = v1::MatchRequest {
+        prompt: Some(prompt),
+        ..v1::MatchRequest::default()
+    };
+    let ask = |id| v1::MatchStreamRequest {
+        id,
+        request: Some(request.clone()),
+        timeout_ms: 0,
+    };
+    let limited = without_refill(
+        &token("t", "read", "*", "queries_per_s = 1\nburst = 2"),
+        async |node| {
+            let mut client = query(node.channel().await, "t");
+            let questions = tokio_stream::iter((0..4).map(ask).collect::<Vec<_>>());
+            let mut answers = client.match_stream(questions).await.unwrap().into_inner();
+            let mut limited = Vec::new();
+            while let Some(answer) = answers.message().await.unwrap() {
+                limited.push(
+                    answer
+                        .error
+                        .map(|error| (error.code, error.message.contains("retry after"))),
+                );
+            }
+            limited
+        },
+    )
     .await;
     let refused = Some(("resource_exhausted".to_owned(), true));
     assert_eq!(limited, [None, None, refused.clone(), refused]);
@@ -149,12 +193,19 @@ async fn rate_limit_rejects_stream_queries_without_closing_the_stream() {
 async fn tenant_limits_apply_to_workers_and_streams() {
     for way in WAYS {
         let tenants = "[[tenants]]\nname = \"a\"\nmax_workers = 2\nmax_streams = 1\n";
-        let tokens =
-            [token("root", ALL, "*", ""), token("a", ALL, "a", ""), token("b", ALL, "b", "")].concat();
+        let tokens = [
+            token("root", ALL, "*", ""),
+            token("a", ALL, "a", ""),
+            token("b", ALL, "b", ""),
+        ]
+        .concat();
         let node = Guarded::start(&[tenants, &tokens].concat()).await;
         let register = async |token: &str, worker: &str, more: Value| {
             let mut request = json!({"worker_id": worker, "model": "llama"});
-            request.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
+            request
+                .as_object_mut()
+                .unwrap()
+                .extend(more.as_object().unwrap().clone());
             node.call(way, token, "register", request).await
         };
         register("a", "a/1", json!({})).await.unwrap();
@@ -164,21 +215,35 @@ async fn tenant_limits_apply_to_workers_and_streams() {
             refusal.code == "resource_exhausted" && refusal.message.contains("limit is 2"),
             "{refusal:?}"
         );
-        let refusal = register("root", "w", json!({"tenant": "a"})).await.unwrap_err();
+        let refusal = register("root", "w", json!({"tenant": "a"}))
+            .await
+            .unwrap_err();
         assert_eq!(refusal.code, "resource_exhausted");
-        register("a", "a/1", json!({"role": "prefill", "replace": true})).await.unwrap();
+        register("a", "a/1", json!({"role": "prefill", "replace": true}))
+            .await
+            .unwrap();
         register("b", "b/1", json!({})).await.unwrap();
-        node.call(way, "a", "unregister", json!({"worker_id": "a/2"})).await.unwrap();
+        node.call(way, "a", "unregister", json!({"worker_id": "a/2"}))
+            .await
+            .unwrap();
         register("a", "a/3", json!({})).await.unwrap();
 
         let mut client = query(node.channel().await, "a");
         let open = client.watch(v1::WatchRequest::default()).await.unwrap();
         let status = match way {
-            Way::Grpc => client.match_stream(tokio_stream::pending()).await.unwrap_err().message().to_owned(),
+            Way::Grpc => client
+                .match_stream(tokio_stream::pending())
+                .await
+                .unwrap_err()
+                .message()
+                .to_owned(),
             Way::Http => node.raw("a", "GET", "/v1/watch", "").await.2,
         };
         assert!(status.contains("max_streams"), "{status}");
-        query(node.channel().await, "b").watch(v1::WatchRequest::default()).await.unwrap();
+        query(node.channel().await, "b")
+            .watch(v1::WatchRequest::default())
+            .await
+            .unwrap();
         drop(open);
         for attempt in 0.. {
             let again = client.watch(v1::WatchRequest::default()).await;
@@ -220,45 +285,96 @@ async fn size_limit_errors_name_the_field_and_limit() {
     let long = "n".repeat(5000);
     let labels = json!({"a": "", "b": "", "c": ""});
     let cases = [
-        ("match", json!({"prompt": prompt(101)}), "token_ids", "limit is 100"),
-        ("explain", json!({"prompt": prompt(101)}), "token_ids", "limit is 100"),
-        ("match_batch", json!({"requests": vec![json!({"prompt": prompt(1)}); 3]}), "requests", "limit is 2"),
-        ("match", json!({"prompt": prompt(1), "candidates": ["a", "b", "c"]}), "candidates", "limit is 2"),
+        (
+            "match",
+            json!({"prompt": prompt(101)}),
+            "token_ids",
+            "limit is 100",
+        ),
+        (
+            "explain",
+            json!({"prompt": prompt(101)}),
+            "token_ids",
+            "limit is 100",
+        ),
+        (
+            "match_batch",
+            json!({"requests": vec![json!({"prompt": prompt(1)}); 3]}),
+            "requests",
+            "limit is 2",
+        ),
+        (
+            "match",
+            json!({"prompt": prompt(1), "candidates": ["a", "b", "c"]}),
+            "candidates",
+            "limit is 2",
+        ),
         (
             "schedule",
             json!({"prompt": prompt(1), "candidates": [{"names": ["a", "b"]}, {"names": ["c"]}]}),
             "candidates",
             "limit is 2",
         ),
-        ("explain", json!({"prompt": prompt(1), "labels": labels}), "labels", "limit is 2"),
-        ("match", json!({"prompt": prompt(1), "role": long}), "role", "limit is"),
-        ("match", json!({"prompt": with_items(vec![item(&long, 9)])}), "items[0].identifier", "limit is"),
+        (
+            "explain",
+            json!({"prompt": prompt(1), "labels": labels}),
+            "labels",
+            "limit is 2",
+        ),
+        (
+            "match",
+            json!({"prompt": prompt(1), "role": long}),
+            "role",
+            "limit is",
+        ),
+        (
+            "match",
+            json!({"prompt": with_items(vec![item(&long, 9)])}),
+            "items[0].identifier",
+            "limit is",
+        ),
         (
             "explain",
             json!({"prompt": with_items(vec![item("i", u64::MAX >> 1); 5])}),
             "items",
             "limit is 400",
         ),
-        ("register", json!({"worker_id": "w", "model": "m", "role": "r".repeat(2 << 20)}), "", "1048576"),
+        (
+            "register",
+            json!({"worker_id": "w", "model": "m", "role": "r".repeat(2 << 20)}),
+            "",
+            "1048576",
+        ),
     ];
     for way in WAYS {
         for (call, request, field, limit) in &cases {
-            let refusal = node.call(way, "root", call, request.clone()).await.unwrap_err();
+            let refusal = node
+                .call(way, "root", call, request.clone())
+                .await
+                .unwrap_err();
             let what = format!("{way:?} {call} {field}: {:?}", refusal.message);
             assert_eq!(refusal.code, "resource_exhausted", "{what}");
-            assert!(refusal.message.contains(field) && refusal.message.contains(limit), "{what}");
+            assert!(
+                refusal.message.contains(field) && refusal.message.contains(limit),
+                "{what}"
+            );
         }
     }
     let path = "/v1/watch?worker_ids=a,b,c";
     let (status, _, body) = node.raw("root", "GET", path, "").await;
-    assert!(status == 413 && body.contains("worker_ids") && body.contains("limit is 2"), "{status} {body}");
+    assert!(
+        status == 413 && body.contains("worker_ids") && body.contains("limit is 2"),
+        "{status} {body}"
+    );
 }
 
 /// A rate limit must not be bypassed by another HTTP method for the same call.
 #[tokio::test(flavor = "multi_thread")]
 async fn grpc_calls_accept_only_post() {
-    let node =
-        Guarded::with(&token("root", ALL, "*", ""), |config| config.dialects.served.sglang = true).await;
+    let node = Guarded::with(&token("root", ALL, "*", ""), |config| {
+        config.dialects.served.sglang = true
+    })
+    .await;
     for (method, path) in [
         ("PUT", "/kvindex.v1.QueryService/Match"),
         ("GET", "/kvindex.v1.QueryService/MatchStream"),

@@ -36,18 +36,33 @@ const READS: [(&str, &str); 7] = [
 const REMOTE: [(&str, &str); 2] = [("host", "localhost"), ("x-forwarded-for", "192.0.2.1")];
 
 async fn server(settings: &str) -> Server {
-    Server::with(Config::from_toml(&format!("compat.dialects = 'dynamo'\n{settings}")).unwrap()).await
+    Server::with(Config::from_toml(&format!("compat.dialects = 'dynamo'\n{settings}")).unwrap())
+        .await
 }
 
 /// Returns the error if the call is denied.
-async fn denial(server: &Server, (method, path): (&str, &str), headers: &[(&str, &str)]) -> Option<String> {
-    let socket = TcpStream::connect(server.running.local_addr()).await.unwrap();
+async fn denial(
+    server: &Server,
+    (method, path): (&str, &str),
+    headers: &[(&str, &str)],
+) -> Option<String> {
+    let socket = TcpStream::connect(server.running.local_addr())
+        .await
+        .unwrap();
     let (mut sender, connection) = http1::handshake(TokioIo::new(socket)).await.unwrap();
     tokio::spawn(connection);
     let request = Request::builder().method(method).uri(path);
-    let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
-    let (head, body) = sender.send_request(request.body(Body::empty()).unwrap()).await.unwrap().into_parts();
-    let body = axum::body::to_bytes(Body::new(body), usize::MAX).await.unwrap();
+    let request = headers.iter().fold(request, |request, (name, value)| {
+        request.header(*name, *value)
+    });
+    let (head, body) = sender
+        .send_request(request.body(Body::empty()).unwrap())
+        .await
+        .unwrap()
+        .into_parts();
+    let body = axum::body::to_bytes(Body::new(body), usize::MAX)
+        .await
+        .unwrap();
     (head.status == 403).then(|| String::from_utf8_lossy(&body).into_owned())
 }
 
@@ -83,33 +98,63 @@ async fn web_pages_of_other_origins_are_refused() {
         &[host, ("sec-fetch-site", "cross-site")],
         &[host, ("sec-fetch-site", "same-site")],
         // DNS rebinding: the page's own name now resolves to the node.
-        &[("host", "evil.example:9590"), ("origin", "http://evil.example:9590")],
+        &[
+            ("host", "evil.example:9590"),
+            ("origin", "http://evil.example:9590"),
+        ],
         &[("host", "evil.example:9590")],
         &[("host", "evil.local"), ("origin", "http://evil.local")],
     ];
     let own: [&[(&str, &str)]; 4] = [
         &[host, ("origin", "http://127.0.0.1:9590")],
-        &[("host", "localhost:1"), ("origin", "http://localhost:1"), ("sec-fetch-site", "same-origin")],
+        &[
+            ("host", "localhost:1"),
+            ("origin", "http://localhost:1"),
+            ("sec-fetch-site", "same-origin"),
+        ],
         &[("host", "[::1]:9590"), ("sec-fetch-site", "none")],
         // A proxy has replaced the host.
-        &[host, ("origin", "https://kvindex.example"), ("sec-fetch-site", "same-origin")],
+        &[
+            host,
+            ("origin", "https://kvindex.example"),
+            ("sec-fetch-site", "same-origin"),
+        ],
     ];
     for call in CHANGES.into_iter().chain(READS) {
         for headers in foreign {
-            assert!(denial(&server, call, headers).await.is_some(), "{call:?} {headers:?}");
+            assert!(
+                denial(&server, call, headers).await.is_some(),
+                "{call:?} {headers:?}"
+            );
         }
         for headers in own {
-            assert_eq!(denial(&server, call, headers).await, None, "{call:?} {headers:?}");
+            assert_eq!(
+                denial(&server, call, headers).await,
+                None,
+                "{call:?} {headers:?}"
+            );
         }
     }
-    assert_eq!(denial(&server, ("GET", "/ui"), foreign[3]).await, None, "a link to the status page");
+    assert_eq!(
+        denial(&server, ("GET", "/ui"), foreign[3]).await,
+        None,
+        "a link to the status page"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn listed_host_names_are_accepted() {
     let server = server("access.hosts = \"kvindex.example\"").await;
-    let page = [("host", "KVINDEX.example:9590"), ("origin", "http://kvindex.example:9590")];
+    let page = [
+        ("host", "KVINDEX.example:9590"),
+        ("origin", "http://kvindex.example:9590"),
+    ];
     assert_eq!(denial(&server, READS[0], &page).await, None);
-    let error = denial(&server, READS[0], &[("host", "other.example")]).await.unwrap();
-    assert!(error.contains("other.example") && error.contains("access.hosts"), "{error}");
+    let error = denial(&server, READS[0], &[("host", "other.example")])
+        .await
+        .unwrap();
+    assert!(
+        error.contains("other.example") && error.contains("access.hosts"),
+        "{error}"
+    );
 }

@@ -28,19 +28,30 @@ async fn node_with_one_slot() -> Guarded {
 }
 
 fn question(bytes: usize) -> v1::MatchRequest {
-    let prompt =
-        v1::Prompt { model: "llama".into(), token_ids_le: vec![7; bytes].into(), ..v1::Prompt::default() };
-    v1::MatchRequest { prompt: Some(prompt), ..v1::MatchRequest::default() }
+    let prompt = v1::Prompt {
+        model: "llama".into(),
+        token_ids_le: vec![7; bytes].into(),
+        ..v1::Prompt::default()
+    };
+    v1::MatchRequest {
+        prompt: Some(prompt),
+        ..v1::MatchRequest::default()
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn overload_rejects_queries_but_not_health_checks_or_events() {
     let node = node_with_one_slot().await;
     let worker = json!({"worker_id": "w", "model": "llama"});
-    node.call(Way::Grpc, "root", "register", worker).await.unwrap();
-    let event = json!({"type": "stored", "block_hashes": [1], "token_ids": [1, 2, 3, 4], "block_size": 4});
+    node.call(Way::Grpc, "root", "register", worker)
+        .await
+        .unwrap();
+    let event =
+        json!({"type": "stored", "block_hashes": [1], "token_ids": [1, 2, 3, 4], "block_size": 4});
     let batch = json!({"worker_id": "w", "generation": 1, "seq": 0, "events": [event]});
-    node.call(Way::Grpc, "root", "publish", batch).await.unwrap();
+    node.call(Way::Grpc, "root", "publish", batch)
+        .await
+        .unwrap();
 
     let mut asking = JoinSet::new();
     for _ in 0..32 {
@@ -59,7 +70,9 @@ async fn overload_rejects_queries_but_not_health_checks_or_events() {
             assert_eq!(node.raw("", "GET", "/healthz", "").await.0, 200);
             assert_eq!(node.raw("", "GET", "/readyz", "").await.0, 200);
             let batch = json!({"worker_id": "w", "generation": 1, "seq": seq, "events": []});
-            node.call(Way::Http, "root", "publish", batch).await.unwrap();
+            node.call(Way::Http, "root", "publish", batch)
+                .await
+                .unwrap();
             while let Some(status) = asking.try_join_next() {
                 let status = status.unwrap();
                 assert_eq!(status.code(), Code::ResourceExhausted, "{status}");
@@ -71,16 +84,34 @@ async fn overload_rejects_queries_but_not_health_checks_or_events() {
             }
         }
     };
-    tokio::time::timeout(PATIENCE, others).await.expect("one query slot must reject some queries");
+    tokio::time::timeout(PATIENCE, others)
+        .await
+        .expect("one query slot must reject some queries");
     asking.shutdown().await;
-    assert!(node.metric("root", "kvindex_api_refused_total{reason=\"overload\"}").await >= 4);
-    assert_eq!(connect(&node).await.send_request(json_question("60S")).await.unwrap().status(), 200);
+    assert!(
+        node.metric("root", "kvindex_api_refused_total{reason=\"overload\"}")
+            .await
+            >= 4
+    );
+    assert_eq!(
+        connect(&node)
+            .await
+            .send_request(json_question("60S"))
+            .await
+            .unwrap()
+            .status(),
+        200
+    );
 }
 
 /// Opens an HTTP/2 connection for JSON calls.
 async fn connect(node: &Guarded) -> http2::SendRequest<Body> {
-    let socket = TcpStream::connect(node.server.running.local_addr()).await.unwrap();
-    let (sender, connection) = http2::handshake(TokioExecutor::new(), TokioIo::new(socket)).await.unwrap();
+    let socket = TcpStream::connect(node.server.running.local_addr())
+        .await
+        .unwrap();
+    let (sender, connection) = http2::handshake(TokioExecutor::new(), TokioIo::new(socket))
+        .await
+        .unwrap();
     tokio::spawn(connection);
     sender
 }
@@ -88,7 +119,10 @@ async fn connect(node: &Guarded) -> http2::SendRequest<Body> {
 fn json_question(timeout: &str) -> Request<Body> {
     let body = json!({"prompt": {"model": "llama", "token_ids": vec![7; 2000]}}).to_string();
     let request = Request::post("http://node/v1/match").header("authorization", "Bearer root");
-    request.header("grpc-timeout", timeout).body(Body::from(body)).unwrap()
+    request
+        .header("grpc-timeout", timeout)
+        .body(Body::from(body))
+        .unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
@@ -113,17 +147,32 @@ async fn queries_with_long_deadlines_all_succeed() {
         let mut client = client.clone();
         asking.spawn(async move {
             let timeout_ms = u32::try_from(PATIENCE.as_millis()).unwrap();
-            let ask = move |id| v1::MatchStreamRequest { id, request: Some(question(32 << 10)), timeout_ms };
-            let answers = client.match_stream(tokio_stream::iter((0..64).map(ask))).await.unwrap();
+            let ask = move |id| v1::MatchStreamRequest {
+                id,
+                request: Some(question(32 << 10)),
+                timeout_ms,
+            };
+            let answers = client
+                .match_stream(tokio_stream::iter((0..64).map(ask)))
+                .await
+                .unwrap();
             let answers: Vec<_> = answers.into_inner().collect().await;
             assert_eq!(answers.len(), 64);
-            assert!(answers.into_iter().all(|answer| answer.unwrap().error.is_none()));
+            assert!(
+                answers
+                    .into_iter()
+                    .all(|answer| answer.unwrap().error.is_none())
+            );
         });
     }
     while let Some(answered) = asking.join_next().await {
         answered.unwrap();
     }
-    assert_eq!(node.metric("root", "kvindex_api_refused_total{reason=\"overload\"}").await, 0);
+    assert_eq!(
+        node.metric("root", "kvindex_api_refused_total{reason=\"overload\"}")
+            .await,
+        0
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -131,9 +180,20 @@ async fn query_with_expired_deadline_is_rejected() {
     let node = node_with_one_slot().await;
     let mut json = connect(&node).await;
     for (timeout, status) in [("0n", 408), ("60S", 200), ("soon", 200)] {
-        assert_eq!(json.send_request(json_question(timeout)).await.unwrap().status(), status, "{timeout}");
+        assert_eq!(
+            json.send_request(json_question(timeout))
+                .await
+                .unwrap()
+                .status(),
+            status,
+            "{timeout}"
+        );
     }
-    assert_eq!(node.metric("root", "kvindex_api_refused_total{reason=\"deadline\"}").await, 1);
+    assert_eq!(
+        node.metric("root", "kvindex_api_refused_total{reason=\"deadline\"}")
+            .await,
+        1
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -147,5 +207,12 @@ async fn nightly_rejected_queries_keep_the_connection_open() {
             assert_eq!(response.unwrap().status(), 408);
         }
     }
-    assert_eq!(json.clone().send_request(json_question("60S")).await.unwrap().status(), 200);
+    assert_eq!(
+        json.clone()
+            .send_request(json_question("60S"))
+            .await
+            .unwrap()
+            .status(),
+        200
+    );
 }

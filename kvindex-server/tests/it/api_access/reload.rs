@@ -22,33 +22,54 @@ async fn status(node: &Guarded, token: &str) -> u16 {
 }
 
 async fn reloads(node: &Guarded, result: &str) -> u64 {
-    node.metric("root", &format!("kvindex_access_reloads_total{{result=\"{result}\"}}")).await
+    node.metric(
+        "root",
+        &format!("kvindex_access_reloads_total{{result=\"{result}\"}}"),
+    )
+    .await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn valid_access_file_is_reloaded_and_invalid_one_ignored() {
     let root = token("root", ALL, "*", "");
     let node = Guarded::start(&[root.clone(), token("old", "read", "*", "")].concat()).await;
-    assert_eq!((status(&node, "old").await, status(&node, "new").await), (200, 401));
-    assert_eq!(reloads(&node, "taken").await, 0, "reading the file at startup is not a reload");
+    assert_eq!(
+        (status(&node, "old").await, status(&node, "new").await),
+        (200, 401)
+    );
+    assert_eq!(
+        reloads(&node, "taken").await,
+        0,
+        "reading the file at startup is not a reload"
+    );
 
-    node.file.write(&[root.clone(), token("new", "read", "*", "")].concat());
+    node.file
+        .write(&[root.clone(), token("new", "read", "*", "")].concat());
     until(200, async || status(&node, "new").await).await;
-    assert_eq!((status(&node, "old").await, reloads(&node, "taken").await), (401, 1));
+    assert_eq!(
+        (status(&node, "old").await, reloads(&node, "taken").await),
+        (401, 1)
+    );
     let (_, _, text) = node.raw("root", "GET", "/metrics", "").await;
     assert!(
         text.contains("token=\"new\"") && !text.contains("token=\"old\""),
         "metrics of a removed token must be removed:\n{text}"
     );
 
-    for (wrongs, wrong) in ["[[tokens]]\nname = 1\n", "no toml", ""].into_iter().enumerate() {
+    for (wrongs, wrong) in ["[[tokens]]\nname = 1\n", "no toml", ""]
+        .into_iter()
+        .enumerate()
+    {
         // An empty file is valid: it has no tokens, so no caller can use this node until the file is changed.
         if wrong.is_empty() {
             continue;
         }
         node.file.write(wrong);
         until(wrongs as u64 + 1, async || reloads(&node, "refused").await).await;
-        assert_eq!((status(&node, "new").await, status(&node, "root").await), (200, 200));
+        assert_eq!(
+            (status(&node, "new").await, status(&node, "root").await),
+            (200, 200)
+        );
     }
     std::fs::remove_file(&node.file.path).unwrap();
     until(3, async || reloads(&node, "refused").await).await;
@@ -64,10 +85,16 @@ async fn reload_does_not_reset_rate_limits() {
     let node = Guarded::start(&[root.clone(), limited.clone()].concat()).await;
     let batch = |questions: usize| json!({"requests": vec![json!({"prompt": {"model": "m", "token_ids": [1]}}); questions]});
     for _ in 0..4 {
-        node.call(Way::Grpc, "limited", "match_batch", batch(250)).await.unwrap();
+        node.call(Way::Grpc, "limited", "match_batch", batch(250))
+            .await
+            .unwrap();
     }
-    node.file.write(&[root, limited, token("new", "read", "*", "")].concat());
+    node.file
+        .write(&[root, limited, token("new", "read", "*", "")].concat());
     until(200, async || status(&node, "new").await).await;
-    let refusal = node.call(Way::Grpc, "limited", "match_batch", batch(250)).await.unwrap_err();
+    let refusal = node
+        .call(Way::Grpc, "limited", "match_batch", batch(250))
+        .await
+        .unwrap_err();
     assert_eq!(refusal.code, "resource_exhausted");
 }

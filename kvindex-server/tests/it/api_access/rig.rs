@@ -46,7 +46,10 @@ pub(super) struct AccessFile {
 impl AccessFile {
     pub(super) fn new(text: &str) -> Self {
         let folder = tempfile::tempdir().unwrap();
-        let file = Self { path: folder.path().join("access.toml"), _folder: folder };
+        let file = Self {
+            path: folder.path().join("access.toml"),
+            _folder: folder,
+        };
         file.write(text);
         file
     }
@@ -61,7 +64,10 @@ impl AccessFile {
 
 /// Returns the access file's entry of a token whose secret is its name.
 pub(super) fn token(name: &str, rights: &str, tenants: &str, more: &str) -> String {
-    let digest: String = Sha256::digest(name.as_bytes()).iter().map(|byte| format!("{byte:02x}")).collect();
+    let digest: String = Sha256::digest(name.as_bytes())
+        .iter()
+        .map(|byte| format!("{byte:02x}"))
+        .collect();
     let list = |words: &str| json!(words.split(' ').collect::<Vec<_>>());
     let (rights, tenants) = (list(rights), list(tenants));
     format!(
@@ -87,7 +93,10 @@ impl Guarded {
             config.access.file = Some(file.path.clone());
             change(config);
         });
-        Self { server: Server::with(config).await, file }
+        Self {
+            server: Server::with(config).await,
+            file,
+        }
     }
 
     pub(super) async fn channel(&self) -> Channel {
@@ -119,19 +128,35 @@ impl Guarded {
             "schedule_status" => ("GET", query("/v1/schedule")),
             "cluster_status" => ("GET", query("/v1/cluster")),
             "register" => ("POST", "/v1/workers".into()),
-            "unregister" => ("DELETE", format!("/v1/workers/{}", request["worker_id"].as_str().unwrap())),
+            "unregister" => (
+                "DELETE",
+                format!("/v1/workers/{}", request["worker_id"].as_str().unwrap()),
+            ),
             "match" | "match_batch" | "explain" | "publish" | "report_route" | "schedule"
             | "report_progress" => ("POST", format!("/v1/{name}")),
             _ => ("POST", format!("/v1/cluster/{name}")),
         };
-        let body = if method == "POST" { request.to_string() } else { String::new() };
+        let body = if method == "POST" {
+            request.to_string()
+        } else {
+            String::new()
+        };
         let (status, headers, text) = self.raw(token, method, &path, body).await;
         let answer: Value = serde_json::from_str(&text).unwrap_or(Value::Null);
         if status == 200 {
             return Ok(answer);
         }
-        let header = |name: &str| headers.get(name).map(|value| value.to_str().unwrap().to_owned());
-        let error = |field: &str| answer["error"][field].as_str().unwrap_or_default().to_owned();
+        let header = |name: &str| {
+            headers
+                .get(name)
+                .map(|value| value.to_str().unwrap().to_owned())
+        };
+        let error = |field: &str| {
+            answer["error"][field]
+                .as_str()
+                .unwrap_or_default()
+                .to_owned()
+        };
         let expected = match error("code").as_str() {
             "unauthenticated" => 401,
             "permission_denied" => 403,
@@ -139,8 +164,16 @@ impl Guarded {
             _ => status,
         };
         assert!(status == expected || status == 413, "{status} {answer}");
-        assert_eq!(header("www-authenticate").is_some(), status == 401, "{status} {headers:?}");
-        Err(Refusal { code: error("code"), message: error("message"), retry_after: header("retry-after") })
+        assert_eq!(
+            header("www-authenticate").is_some(),
+            status == 401,
+            "{status} {headers:?}"
+        );
+        Err(Refusal {
+            code: error("code"),
+            message: error("message"),
+            retry_after: header("retry-after"),
+        })
     }
 
     /// Sends an HTTP request with a token. Returns status, headers and body.
@@ -162,7 +195,11 @@ impl Guarded {
             }
             let mut response = agent.run(request.body(body).unwrap()).unwrap();
             let headers = response.headers().clone();
-            (response.status().as_u16(), headers, response.body_mut().read_to_string().unwrap())
+            (
+                response.status().as_u16(),
+                headers,
+                response.body_mut().read_to_string().unwrap(),
+            )
         })
         .await
         .unwrap()
@@ -172,7 +209,9 @@ impl Guarded {
     pub(super) async fn metric(&self, token: &str, series: &str) -> u64 {
         let (status, _, text) = self.raw(token, "GET", "/metrics", "").await;
         assert_eq!(status, 200, "{text}");
-        let line = text.lines().find_map(|line| line.strip_prefix(series)?.strip_prefix(' '));
+        let line = text
+            .lines()
+            .find_map(|line| line.strip_prefix(series)?.strip_prefix(' '));
         line.map_or(0, |value| value.parse().unwrap())
     }
 }
@@ -184,7 +223,10 @@ pub(super) struct Bearer(String);
 impl tonic::service::Interceptor for Bearer {
     fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
         if !self.0.is_empty() {
-            request.metadata_mut().insert("authorization", format!("Bearer {}", self.0).parse().unwrap());
+            request.metadata_mut().insert(
+                "authorization",
+                format!("Bearer {}", self.0).parse().unwrap(),
+            );
         }
         Ok(request)
     }
@@ -211,26 +253,70 @@ async fn grpc(channel: Channel, token: &str, name: &str, request: Value) -> Answ
     let mut cluster = ClusterServiceClient::with_interceptor(channel, bearer);
     match name {
         "match" => reply(query.r#match(read::<v1::MatchRequest>(request)).await),
-        "match_batch" => reply(query.match_batch(read::<v1::MatchBatchRequest>(request)).await),
+        "match_batch" => reply(
+            query
+                .match_batch(read::<v1::MatchBatchRequest>(request))
+                .await,
+        ),
         "explain" => reply(query.explain(read::<v1::ExplainRequest>(request)).await),
-        "list_workers" => reply(query.list_workers(read::<v1::ListWorkersRequest>(request)).await),
-        "hot_prefixes" => reply(query.hot_prefixes(read::<v1::HotPrefixesRequest>(request)).await),
+        "list_workers" => reply(
+            query
+                .list_workers(read::<v1::ListWorkersRequest>(request))
+                .await,
+        ),
+        "hot_prefixes" => reply(
+            query
+                .hot_prefixes(read::<v1::HotPrefixesRequest>(request))
+                .await,
+        ),
         "hits" => reply(query.hits(read::<v1::HitsRequest>(request)).await),
-        "report_route" => reply(query.report_route(read::<v1::ReportRouteRequest>(request)).await),
-        "schedule" => reply(scheduler.schedule(read::<v1::ScheduleRequest>(request)).await),
-        "report_progress" => {
-            reply(scheduler.report_progress(read::<v1::ReportProgressRequest>(request)).await)
-        }
-        "schedule_status" => {
-            reply(scheduler.schedule_status(read::<v1::ScheduleStatusRequest>(request)).await)
-        }
+        "report_route" => reply(
+            query
+                .report_route(read::<v1::ReportRouteRequest>(request))
+                .await,
+        ),
+        "schedule" => reply(
+            scheduler
+                .schedule(read::<v1::ScheduleRequest>(request))
+                .await,
+        ),
+        "report_progress" => reply(
+            scheduler
+                .report_progress(read::<v1::ReportProgressRequest>(request))
+                .await,
+        ),
+        "schedule_status" => reply(
+            scheduler
+                .schedule_status(read::<v1::ScheduleStatusRequest>(request))
+                .await,
+        ),
         "register" => reply(ingest.register(read::<v1::RegisterRequest>(request)).await),
-        "unregister" => reply(ingest.unregister(read::<v1::UnregisterRequest>(request)).await),
+        "unregister" => reply(
+            ingest
+                .unregister(read::<v1::UnregisterRequest>(request))
+                .await,
+        ),
         "publish" => reply(ingest.publish(read::<v1::PublishRequest>(request)).await),
-        "cluster_status" => reply(cluster.cluster_status(read::<v1::ClusterStatusRequest>(request)).await),
-        "remove_node" => reply(cluster.remove_node(read::<v1::RemoveNodeRequest>(request)).await),
-        "set_voter" => reply(cluster.set_voter(read::<v1::SetVoterRequest>(request)).await),
-        "hand_over" => reply(cluster.hand_over(read::<v1::HandOverRequest>(request)).await),
+        "cluster_status" => reply(
+            cluster
+                .cluster_status(read::<v1::ClusterStatusRequest>(request))
+                .await,
+        ),
+        "remove_node" => reply(
+            cluster
+                .remove_node(read::<v1::RemoveNodeRequest>(request))
+                .await,
+        ),
+        "set_voter" => reply(
+            cluster
+                .set_voter(read::<v1::SetVoterRequest>(request))
+                .await,
+        ),
+        "hand_over" => reply(
+            cluster
+                .hand_over(read::<v1::HandOverRequest>(request))
+                .await,
+        ),
         other => panic!("unknown call {other}"),
     }
 }
@@ -243,9 +329,19 @@ pub(super) fn refusal(status: &Status) -> Refusal {
         }
         code.push(letter.to_ascii_lowercase());
     }
-    let retry_after = status.metadata().get("retry-after").map(|value| value.to_str().unwrap().to_owned());
-    assert_eq!(retry_after.is_some(), status.metadata().contains_key("grpc-retry-pushback-ms"));
-    Refusal { code, message: status.message().to_owned(), retry_after }
+    let retry_after = status
+        .metadata()
+        .get("retry-after")
+        .map(|value| value.to_str().unwrap().to_owned());
+    assert_eq!(
+        retry_after.is_some(),
+        status.metadata().contains_key("grpc-retry-pushback-ms")
+    );
+    Refusal {
+        code,
+        message: status.message().to_owned(),
+        retry_after,
+    }
 }
 
 /// Returns every call with a valid request.
@@ -259,8 +355,14 @@ pub(super) fn every_call() -> Vec<(&'static str, Value)> {
         ("hot_prefixes", json!({})),
         ("hits", json!({})),
         ("report_route", json!({"sample_id": 1, "worker_id": "a/w"})),
-        ("register", json!({"worker_id": "a/w", "model": "llama", "tenant": "a"})),
-        ("publish", json!({"worker_id": "a/w", "generation": 1, "seq": 0})),
+        (
+            "register",
+            json!({"worker_id": "a/w", "model": "llama", "tenant": "a"}),
+        ),
+        (
+            "publish",
+            json!({"worker_id": "a/w", "generation": 1, "seq": 0}),
+        ),
         ("schedule", json!({"prompt": prompt})),
         ("report_progress", json!({})),
         ("schedule_status", json!({})),
@@ -276,7 +378,15 @@ pub(super) fn every_call() -> Vec<(&'static str, Value)> {
 pub(super) fn without_times(mut answer: Value) -> Value {
     match &mut answer {
         Value::Object(fields) => {
-            for gone in ["timing", "process_id", "at_ms", "lag_ms", "share", "per_s", "queries_per_s"] {
+            for gone in [
+                "timing",
+                "process_id",
+                "at_ms",
+                "lag_ms",
+                "share",
+                "per_s",
+                "queries_per_s",
+            ] {
                 fields.remove(gone);
             }
             for value in fields.values_mut() {

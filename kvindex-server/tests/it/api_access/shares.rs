@@ -17,23 +17,37 @@ use crate::patience::PATIENCE;
 /// Starts a node with the tokens `a` and `a2` of tenant a, `b` of tenant b, and `root`.
 async fn node(limits_of_a: &str, change: impl FnOnce(&mut Config)) -> Guarded {
     let tokens = [("a", "a"), ("a2", "a"), ("b", "b"), ("root", "*")];
-    let tokens = tokens.map(|(name, tenant)| token(name, ALL, tenant, "")).concat();
-    Guarded::with(&format!("{tokens}[[tenants]]\nname = \"a\"\n{limits_of_a}\n"), |config| {
-        config.access.body_timeout = PATIENCE * 2;
-        change(config);
-    })
+    let tokens = tokens
+        .map(|(name, tenant)| token(name, ALL, tenant, ""))
+        .concat();
+    Guarded::with(
+        &format!("{tokens}[[tenants]]\nname = \"a\"\n{limits_of_a}\n"),
+        |config| {
+            config.access.body_timeout = PATIENCE * 2;
+            change(config);
+        },
+    )
     .await
 }
 
 /// Registers a worker of model `m` with one rank for each of `block_sizes`.
 async fn add_worker(node: &Guarded, tenant: &str, block_sizes: impl IntoIterator<Item = usize>) {
     let id = format!("{tenant}/w");
-    node.call(Way::Grpc, tenant, "register", json!({"worker_id": id, "model": "m"})).await.unwrap();
+    node.call(
+        Way::Grpc,
+        tenant,
+        "register",
+        json!({"worker_id": id, "model": "m"}),
+    )
+    .await
+    .unwrap();
     for (rank, size) in block_sizes.into_iter().enumerate() {
-        let event =
-            json!({"type": "stored", "block_hashes": [1], "token_ids": vec![7; size], "block_size": size});
-        let batch = json!({"worker_id": id, "dp_rank": rank, "generation": 1, "seq": 0, "events": [event]});
-        node.call(Way::Grpc, tenant, "publish", batch).await.unwrap();
+        let event = json!({"type": "stored", "block_hashes": [1], "token_ids": vec![7; size], "block_size": size});
+        let batch =
+            json!({"worker_id": id, "dp_rank": rank, "generation": 1, "seq": 0, "events": [event]});
+        node.call(Way::Grpc, tenant, "publish", batch)
+            .await
+            .unwrap();
     }
 }
 
@@ -43,13 +57,25 @@ fn short_query() -> Value {
 
 fn long_query(tokens: usize) -> v1::MatchRequest {
     let token_ids_le = vec![7; 4 * tokens].into();
-    let prompt = v1::Prompt { model: "m".into(), token_ids_le, ..v1::Prompt::default() };
-    v1::MatchRequest { prompt: Some(prompt), ..v1::MatchRequest::default() }
+    let prompt = v1::Prompt {
+        model: "m".into(),
+        token_ids_le,
+        ..v1::Prompt::default()
+    };
+    v1::MatchRequest {
+        prompt: Some(prompt),
+        ..v1::MatchRequest::default()
+    }
 }
 
 fn request(token: &str, method: &str, path: &str, body: Body) -> Request<Body> {
-    let request = Request::builder().method(method).uri(format!("http://node{path}"));
-    request.header("authorization", format!("Bearer {token}")).body(body).unwrap()
+    let request = Request::builder()
+        .method(method)
+        .uri(format!("http://node{path}"));
+    request
+        .header("authorization", format!("Bearer {token}"))
+        .body(body)
+        .unwrap()
 }
 
 /// Repeats a request with both tokens of tenant a until it is refused. Returns the responses, unread.
@@ -62,7 +88,8 @@ async fn fill_share_of_a(
     let mut unread = Vec::new();
     for token in ["a", "a2"] {
         loop {
-            let sent = connection.send_request(request(token, method, path, body.to_owned().into()));
+            let sent =
+                connection.send_request(request(token, method, path, body.to_owned().into()));
             let response = timeout(PATIENCE, sent).await.unwrap().unwrap();
             if response.status() == StatusCode::TOO_MANY_REQUESTS {
                 break;
@@ -121,14 +148,26 @@ async fn answer_above_the_share_is_refused_before_it_is_built() {
     let mut best = short_query();
     best["top_k"] = json!(4);
     for way in WAYS {
-        let refused = node.call(way, "a", "match_batch", batch(short_query())).await.unwrap_err();
+        let refused = node
+            .call(way, "a", "match_batch", batch(short_query()))
+            .await
+            .unwrap_err();
         assert!(
             refused.message.contains("top_k") && refused.message.contains("limits.max_body"),
             "{refused:?}"
         );
         assert_eq!(refused.retry_after, None, "a retry cannot succeed");
-        let answer = node.call(way, "a", "match_batch", batch(best.clone())).await.unwrap();
-        assert_eq!(answer["results"][63]["response"]["workers"].as_array().unwrap().len(), 4);
+        let answer = node
+            .call(way, "a", "match_batch", batch(best.clone()))
+            .await
+            .unwrap();
+        assert_eq!(
+            answer["results"][63]["response"]["workers"]
+                .as_array()
+                .unwrap()
+                .len(),
+            4
+        );
     }
 }
 
@@ -137,16 +176,32 @@ async fn open_bodies_of_one_tenant_leave_memory_for_another() {
     let node = node("", |config| config.access.held_bytes = 256 << 10).await;
     let (connection, mut uploads) = (connect(&node, 65_535).await, JoinSet::new());
     for token in ["a", "a2"].repeat(40) {
-        let begin = futures_util::stream::iter([Ok::<_, std::io::Error>(Bytes::from(vec![b' '; 4 << 10]))]);
-        let body = Body::from_stream(futures_util::StreamExt::chain(begin, futures_util::stream::pending()));
-        uploads.spawn(connection.clone().send_request(request(token, "POST", "/v1/match", body)));
+        let begin =
+            futures_util::stream::iter([Ok::<_, std::io::Error>(Bytes::from(vec![b' '; 4 << 10]))]);
+        let body = Body::from_stream(futures_util::StreamExt::chain(
+            begin,
+            futures_util::stream::pending(),
+        ));
+        uploads.spawn(
+            connection
+                .clone()
+                .send_request(request(token, "POST", "/v1/match", body)),
+        );
     }
     // At most 64 of the 80 fit into the whole limit.
     for _ in 0..16 {
-        let refused = timeout(PATIENCE, uploads.join_next()).await.unwrap().unwrap().unwrap().unwrap();
+        let refused = timeout(PATIENCE, uploads.join_next())
+            .await
+            .unwrap()
+            .unwrap()
+            .unwrap()
+            .unwrap();
         assert_eq!(refused.status(), StatusCode::TOO_MANY_REQUESTS);
     }
-    query(node.channel().await, "b").r#match(long_query(8 << 10)).await.unwrap();
+    query(node.channel().await, "b")
+        .r#match(long_query(8 << 10))
+        .await
+        .unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -156,7 +211,13 @@ async fn unread_answers_of_one_tenant_leave_memory_for_another() {
         add_worker(&node, tenant, [16; 64]).await;
     }
     let mut stalled = connect(&node, 0).await;
-    let _unread = fill_share_of_a(&mut stalled, "POST", "/v1/match", &short_query().to_string()).await;
+    let _unread = fill_share_of_a(
+        &mut stalled,
+        "POST",
+        "/v1/match",
+        &short_query().to_string(),
+    )
+    .await;
     for way in WAYS {
         node.call(way, "b", "match", short_query()).await.unwrap();
     }
@@ -166,14 +227,27 @@ async fn unread_answers_of_one_tenant_leave_memory_for_another() {
 async fn unread_answers_of_a_match_stream_count_toward_the_share() {
     let node = node("", |config| config.access.held_bytes = 1 << 20).await;
     add_worker(&node, "a", [16; 64]).await;
-    let query = v1::MatchStreamRequest { id: 1, request: Some(long_query(16)), timeout_ms: 0 };
+    let query = v1::MatchStreamRequest {
+        id: 1,
+        request: Some(long_query(16)),
+        timeout_ms: 0,
+    };
     let message = prost::Message::encode_to_vec(&query);
     let framed = [&[0][..], &(message.len() as u32).to_be_bytes(), &message].concat();
-    let request = request("a", "POST", "/kvindex.v1.QueryService/MatchStream", framed.repeat(200).into());
+    let request = request(
+        "a",
+        "POST",
+        "/kvindex.v1.QueryService/MatchStream",
+        framed.repeat(200).into(),
+    );
     let mut stalled = connect(&node, 0).await;
     let _unread = stalled.send_request(request).await.unwrap();
     let refused = async {
-        while node.metric("root", "kvindex_api_refused_total{reason=\"overload\"}").await == 0 {
+        while node
+            .metric("root", "kvindex_api_refused_total{reason=\"overload\"}")
+            .await
+            == 0
+        {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
@@ -182,11 +256,17 @@ async fn unread_answers_of_a_match_stream_count_toward_the_share() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn streams_and_open_calls_of_one_tenant_leave_some_for_another() {
-    let node = node("", |config| (config.limits.streams, config.access.open_calls) = (20, 20)).await;
+    let node = node("", |config| {
+        (config.limits.streams, config.access.open_calls) = (20, 20)
+    })
+    .await;
     let mut stalled = connect(&node, 0).await;
     let _watchers = fill_share_of_a(&mut stalled, "GET", "/v1/watch", "").await;
     let _calls = fill_share_of_a(&mut stalled, "GET", "/v1/workers", "").await;
-    query(node.channel().await, "b").watch(v1::WatchRequest::default()).await.unwrap();
+    query(node.channel().await, "b")
+        .watch(v1::WatchRequest::default())
+        .await
+        .unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -195,9 +275,15 @@ async fn tokenize_calls_of_one_tenant_leave_some_for_another() {
     let silent_engine = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let address = silent_engine.local_addr().unwrap().to_string();
     let worker = json!({"worker_id": "w", "tenant": "a", "model": "m", "address": address});
-    node.call(Way::Grpc, "root", "register", worker).await.unwrap();
+    node.call(Way::Grpc, "root", "register", worker)
+        .await
+        .unwrap();
     add_worker(&node, "b", []).await;
-    let text = || v1::TokenizeRequest { model: "m".into(), text: "x".into(), ..Default::default() };
+    let text = || v1::TokenizeRequest {
+        model: "m".into(),
+        text: "x".into(),
+        ..Default::default()
+    };
     let (channel, mut calls) = (node.channel().await, JoinSet::new());
     for token in ["a", "a2"].repeat(32) {
         let mut client = query(channel.clone(), token);
@@ -205,7 +291,11 @@ async fn tokenize_calls_of_one_tenant_leave_some_for_another() {
     }
     while calls.join_next().await.unwrap().unwrap() != tonic::Code::ResourceExhausted {}
     let of_b = query(channel, "b").tokenize(text()).await.unwrap_err();
-    assert!(of_b.message().contains("no worker of this model has an HTTP address"), "{of_b}");
+    assert!(
+        of_b.message()
+            .contains("no worker of this model has an HTTP address"),
+        "{of_b}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -214,15 +304,27 @@ async fn idle_streams_count_with_their_largest_request() {
     let mut client = query(node.channel().await, "a");
     let (mut open, size) = (Vec::new(), 200 << 10);
     for fits in [true, true, false] {
-        let query = v1::MatchStreamRequest { id: 1, request: Some(long_query(size / 4)), timeout_ms: 0 };
-        let queries =
-            futures_util::StreamExt::chain(tokio_stream::once(query), futures_util::stream::pending());
+        let query = v1::MatchStreamRequest {
+            id: 1,
+            request: Some(long_query(size / 4)),
+            timeout_ms: 0,
+        };
+        let queries = futures_util::StreamExt::chain(
+            tokio_stream::once(query),
+            futures_util::stream::pending(),
+        );
         let mut answers = client.match_stream(queries).await.unwrap().into_inner();
         assert_eq!(answers.message().await.is_ok(), fits);
         open.push(answers);
     }
-    let watch = v1::WatchRequest { model: Some("m".repeat(size)), ..Default::default() };
-    assert_eq!(client.watch(watch).await.unwrap_err().code(), tonic::Code::ResourceExhausted);
+    let watch = v1::WatchRequest {
+        model: Some("m".repeat(size)),
+        ..Default::default()
+    };
+    assert_eq!(
+        client.watch(watch).await.unwrap_err().code(),
+        tonic::Code::ResourceExhausted
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -232,11 +334,20 @@ async fn errors_do_not_repeat_a_large_request() {
         for call in ["match", "explain"] {
             let request = json!({"prompt": {"model": "m", "tenant": long, "token_ids": [1]}});
             let refused = node.call(way, "a", call, request).await.unwrap_err();
-            assert!(refused.message.len() < 3000 && refused.message.ends_with("(tenants)"), "{call}");
+            assert!(
+                refused.message.len() < 3000 && refused.message.ends_with("(tenants)"),
+                "{call}"
+            );
         }
     }
-    let (status, _, text) = node.raw("a", "POST", "/v1/match", json!({long: 1}).to_string()).await;
-    assert!(status == 400 && text.len() < 6000, "{status}, {} bytes", text.len());
+    let (status, _, text) = node
+        .raw("a", "POST", "/v1/match", json!({long: 1}).to_string())
+        .await;
+    assert!(
+        status == 400 && text.len() < 6000,
+        "{status}, {} bytes",
+        text.len()
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -245,32 +356,47 @@ async fn clients_without_a_token_share_one_account() {
     let mut stalled = connect(&node, 0).await;
     let _unread = fill_share_of_a(&mut stalled, "GET", "/ui", "").await;
     let (status, _, text) = node.raw("", "GET", "/ui", "").await;
-    assert!(status == 429 && text.contains("clients without a token"), "{status} {text}");
-    node.call(Way::Grpc, "b", "match", short_query()).await.unwrap();
+    assert!(
+        status == 429 && text.contains("clients without a token"),
+        "{status} {text}"
+    );
+    node.call(Way::Grpc, "b", "match", short_query())
+        .await
+        .unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn cancelled_registrations_do_not_exceed_max_workers() {
     let node = node("max_workers = 2", |_| {}).await;
-    let (running, (resume, is_resumed)) = (&node.server.running, std::sync::mpsc::sync_channel::<()>(0));
+    let (running, (resume, is_resumed)) =
+        (&node.server.running, std::sync::mpsc::sync_channel::<()>(0));
     let (index, (locked, is_locked)) = (running.node().clone(), tokio::sync::oneshot::channel());
     // Registrations wait while the shards have other writers.
     std::thread::spawn(move || {
         let index = index.index();
-        let _writers: Vec<_> = (0..index.shard_count()).map(|shard| index.writer(shard)).collect();
+        let _writers: Vec<_> = (0..index.shard_count())
+            .map(|shard| index.writer(shard))
+            .collect();
         (locked.send(()), is_resumed.recv())
     });
     is_locked.await.unwrap();
     let mut connection = connect(&node, 65_535).await;
     let worker = |number: u32| json!({"worker_id": format!("a/{number}"), "model": "m"});
     for number in 0..10 {
-        let sent =
-            connection.send_request(request("a", "POST", "/v1/workers", worker(number).to_string().into()));
+        let sent = connection.send_request(request(
+            "a",
+            "POST",
+            "/v1/workers",
+            worker(number).to_string().into(),
+        ));
         assert!(timeout(Duration::from_millis(20), sent).await.is_err());
     }
     drop(resume);
     // Waits for the earlier registrations.
     let _ = node.call(Way::Grpc, "a", "register", worker(10)).await;
-    let listed = node.call(Way::Grpc, "a", "list_workers", json!({})).await.unwrap();
+    let listed = node
+        .call(Way::Grpc, "a", "list_workers", json!({}))
+        .await
+        .unwrap();
     assert!(listed["workers"].as_array().unwrap().len() <= 2, "{listed}");
 }

@@ -26,7 +26,9 @@ async fn node(change: impl FnOnce(&mut Config)) -> Guarded {
 
 /// Opens an HTTP/2 connection with a receive window of `window` bytes per response.
 pub(super) async fn connect(node: &Guarded, window: u32) -> http2::SendRequest<Body> {
-    let socket = TcpStream::connect(node.server.running.local_addr()).await.unwrap();
+    let socket = TcpStream::connect(node.server.running.local_addr())
+        .await
+        .unwrap();
     let mut builder = http2::Builder::new(TokioExecutor::new());
     builder.initial_stream_window_size(window);
     let (sender, connection) = builder.handshake(TokioIo::new(socket)).await.unwrap();
@@ -35,12 +37,20 @@ pub(super) async fn connect(node: &Guarded, window: u32) -> http2::SendRequest<B
 }
 
 fn post(path: &str, content_type: &str, body: Body) -> Request<Body> {
-    let request = Request::post(format!("http://node{path}")).header("authorization", "Bearer root");
-    request.header("content-type", content_type).header("te", "trailers").body(body).unwrap()
+    let request =
+        Request::post(format!("http://node{path}")).header("authorization", "Bearer root");
+    request
+        .header("content-type", content_type)
+        .header("te", "trailers")
+        .body(body)
+        .unwrap()
 }
 
 fn grpc_status<T>(response: &Response<T>) -> Option<&str> {
-    response.headers().get("grpc-status").map(|value| value.to_str().unwrap())
+    response
+        .headers()
+        .get("grpc-status")
+        .map(|value| value.to_str().unwrap())
 }
 
 /// Returns a body that sends a byte from time to time and never ends.
@@ -58,9 +68,10 @@ fn slow_body() -> Body {
 #[tokio::test(flavor = "multi_thread")]
 async fn slow_request_body_times_out_over_http1() {
     let node = node(|_| {}).await;
-    let mut socket = TcpStream::connect(node.server.running.local_addr()).await.unwrap();
-    let head =
-        "POST /v1/match HTTP/1.1\r\nhost: x\r\nauthorization: Bearer root\r\ncontent-length: 1000\r\n\r\n";
+    let mut socket = TcpStream::connect(node.server.running.local_addr())
+        .await
+        .unwrap();
+    let head = "POST /v1/match HTTP/1.1\r\nhost: x\r\nauthorization: Bearer root\r\ncontent-length: 1000\r\n\r\n";
     let began = Instant::now();
     socket.write_all(head.as_bytes()).await.unwrap();
     let (mut reader, mut writer) = socket.into_split();
@@ -72,12 +83,18 @@ async fn slow_request_body_times_out_over_http1() {
     let mut answer = Vec::new();
     let mut chunk = [0; 1024];
     while !String::from_utf8_lossy(&answer).contains("did not arrive within") {
-        let read = timeout(PATIENCE, reader.read(&mut chunk)).await.unwrap().unwrap();
+        let read = timeout(PATIENCE, reader.read(&mut chunk))
+            .await
+            .unwrap()
+            .unwrap();
         assert!(read > 0, "{}", String::from_utf8_lossy(&answer));
         answer.extend_from_slice(&chunk[..read]);
     }
     let answer = String::from_utf8_lossy(&answer).into_owned();
-    assert!(answer.starts_with("HTTP/1.1 408") && answer.contains("deadline_exceeded"), "{answer}");
+    assert!(
+        answer.starts_with("HTTP/1.1 408") && answer.contains("deadline_exceeded"),
+        "{answer}"
+    );
     assert!(began.elapsed() >= BODY_TIMEOUT, "{:?}", began.elapsed());
     slow_body.abort();
 }
@@ -87,13 +104,34 @@ async fn slow_request_body_times_out_over_http2_and_grpc() {
     let node = node(|_| {}).await;
     let mut connection = connect(&node, 65_535).await;
     let request = post("/v1/match", "application/json", slow_body());
-    let response = timeout(PATIENCE, connection.send_request(request)).await.unwrap().unwrap();
+    let response = timeout(PATIENCE, connection.send_request(request))
+        .await
+        .unwrap()
+        .unwrap();
     assert_eq!(response.status(), StatusCode::REQUEST_TIMEOUT);
-    let request = post("/kvindex.v1.QueryService/Match", "application/grpc", slow_body());
-    let response = timeout(PATIENCE, connection.send_request(request)).await.unwrap().unwrap();
-    assert_eq!((response.status(), grpc_status(&response)), (StatusCode::OK, Some("4")), "{response:?}");
-    let request = post("/kvindex.v1.QueryService/MatchStream", "application/grpc", slow_body());
-    let response = timeout(PATIENCE, connection.send_request(request)).await.unwrap().unwrap();
+    let request = post(
+        "/kvindex.v1.QueryService/Match",
+        "application/grpc",
+        slow_body(),
+    );
+    let response = timeout(PATIENCE, connection.send_request(request))
+        .await
+        .unwrap()
+        .unwrap();
+    assert_eq!(
+        (response.status(), grpc_status(&response)),
+        (StatusCode::OK, Some("4")),
+        "{response:?}"
+    );
+    let request = post(
+        "/kvindex.v1.QueryService/MatchStream",
+        "application/grpc",
+        slow_body(),
+    );
+    let response = timeout(PATIENCE, connection.send_request(request))
+        .await
+        .unwrap()
+        .unwrap();
     // The response headers arrive first; the trailers contain the reason.
     let mut body = Body::new(response.into_body());
     let trailers = loop {
@@ -109,32 +147,65 @@ async fn slow_request_body_times_out_over_http2_and_grpc() {
 async fn answers_to_head_requests_have_no_body() {
     let node = node(|_| {}).await;
     let mut connection = connect(&node, 65_535).await;
-    for (path, status) in [("/v1/workers", 401), ("/kvindex.v1.QueryService/Match", 405), ("/healthz", 200)] {
-        let request = Request::head(format!("http://node{path}")).body(Body::empty()).unwrap();
+    for (path, status) in [
+        ("/v1/workers", 401),
+        ("/kvindex.v1.QueryService/Match", 405),
+        ("/healthz", 200),
+    ] {
+        let request = Request::head(format!("http://node{path}"))
+            .body(Body::empty())
+            .unwrap();
         let response = connection.send_request(request).await.unwrap();
         assert_eq!(response.status(), status, "{path}");
-        assert_eq!(axum::body::to_bytes(Body::new(response.into_body()), 1000).await.unwrap(), "", "{path}");
+        assert_eq!(
+            axum::body::to_bytes(Body::new(response.into_body()), 1000)
+                .await
+                .unwrap(),
+            "",
+            "{path}"
+        );
     }
 }
 
 async fn http_frame(body: &mut Body) -> Option<hyper::body::Frame<Bytes>> {
     use hyper::body::Body as _;
-    std::future::poll_fn(|cx| std::pin::Pin::new(&mut *body).poll_frame(cx)).await.map(Result::unwrap)
+    std::future::poll_fn(|cx| std::pin::Pin::new(&mut *body).poll_frame(cx))
+        .await
+        .map(Result::unwrap)
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn match_stream_may_pause_longer_than_the_body_timeout() {
     use kvindex_proto::v1;
     let node = node(|_| {}).await;
-    let prompt = v1::Prompt { model: "llama".into(), token_ids: vec![1], ..v1::Prompt::default() };
-    let request = v1::MatchRequest { prompt: Some(prompt), ..v1::MatchRequest::default() };
-    let ask = move |id| v1::MatchStreamRequest { id, request: Some(request.clone()), timeout_ms: 0 };
+    let prompt = v1::Prompt {
+        model: "llama".into(),
+        token_ids: vec![1],
+        ..v1::Prompt::default()
+    };
+    let request = v1::MatchRequest {
+        prompt: Some(prompt),
+        ..v1::MatchRequest::default()
+    };
+    let ask = move |id| v1::MatchStreamRequest {
+        id,
+        request: Some(request.clone()),
+        timeout_ms: 0,
+    };
     let rest = BODY_TIMEOUT * 2;
     let questions = async_stream(rest, ask);
     let mut client = super::rig::query(node.channel().await, "root");
     let mut answers = client.match_stream(questions).await.unwrap().into_inner();
     for id in 0..3 {
-        assert_eq!(timeout(PATIENCE, answers.message()).await.unwrap().unwrap().unwrap().id, id);
+        assert_eq!(
+            timeout(PATIENCE, answers.message())
+                .await
+                .unwrap()
+                .unwrap()
+                .unwrap()
+                .id,
+            id
+        );
     }
 }
 
@@ -170,21 +241,42 @@ async fn unfinished_request_bodies_share_a_memory_limit() {
             // One more client sends a part of its request and then stops.
             let mut socket = TcpStream::connect(address).await.unwrap();
             let head = "POST /v1/match HTTP/1.1\r\nhost: x\r\nauthorization: Bearer root\r\ncontent-length: 9000\r\n\r\n";
-            socket.write_all(format!("{head}{}", " ".repeat(limit * 2 / 9)).as_bytes()).await.unwrap();
+            socket
+                .write_all(format!("{head}{}", " ".repeat(limit * 2 / 9)).as_bytes())
+                .await
+                .unwrap();
             open.push(socket);
             let (status, _, text) = node.raw("root", "POST", "/v1/match", body.clone()).await;
             if status != 400 {
-                assert!(status == 429 && text.contains("limits.max_body"), "{status} {text}");
+                assert!(
+                    status == 429 && text.contains("limits.max_body"),
+                    "{status} {text}"
+                );
                 return open;
             }
         }
     };
     let open = timeout(PATIENCE, fill).await.unwrap();
-    assert!(open.len() >= 4, "three unfinished bodies leave enough memory");
+    assert!(
+        open.len() >= 4,
+        "three unfinished bodies leave enough memory"
+    );
     let mut connection = connect(&node, 65_535).await;
-    let message = [&[0u8][..], &(body.len() as u32).to_be_bytes(), body.as_bytes()].concat();
-    let request = post("/kvindex.v1.QueryService/Match", "application/grpc", Body::from(message));
-    let response = timeout(PATIENCE, connection.send_request(request)).await.unwrap().unwrap();
+    let message = [
+        &[0u8][..],
+        &(body.len() as u32).to_be_bytes(),
+        body.as_bytes(),
+    ]
+    .concat();
+    let request = post(
+        "/kvindex.v1.QueryService/Match",
+        "application/grpc",
+        Body::from(message),
+    );
+    let response = timeout(PATIENCE, connection.send_request(request))
+        .await
+        .unwrap()
+        .unwrap();
     assert_eq!(grpc_status(&response), Some("8"), "{response:?}");
     let small = json!({"prompt": {"model": "m", "token_ids": [1]}});
     node.call(Way::Http, "root", "match", small).await.unwrap();
@@ -200,7 +292,9 @@ async fn unfinished_request_bodies_share_a_memory_limit() {
 
 /// Starts a node with three more tokens, and timeouts long enough to observe responses that are not read.
 async fn node_of_many(change: impl FnOnce(&mut Config)) -> Guarded {
-    let tokens: String = ["root", "a", "b", "c"].map(|name| token(name, ALL, "*", "")).concat();
+    let tokens: String = ["root", "a", "b", "c"]
+        .map(|name| token(name, ALL, "*", ""))
+        .concat();
     Guarded::with(&tokens, |config| {
         config.access.body_timeout = PATIENCE;
         change(config);
@@ -213,7 +307,10 @@ fn question() -> serde_json::Value {
 }
 
 /// Sends a call and leaves the response body unread.
-async fn unread(stalled: &mut http2::SendRequest<Body>, token: &str) -> Response<hyper::body::Incoming> {
+async fn unread(
+    stalled: &mut http2::SendRequest<Body>,
+    token: &str,
+) -> Response<hyper::body::Incoming> {
     try_unread(stalled, token).await.unwrap()
 }
 
@@ -221,14 +318,26 @@ async fn try_unread(
     stalled: &mut http2::SendRequest<Body>,
     token: &str,
 ) -> hyper::Result<Response<hyper::body::Incoming>> {
-    let mut request = post("/v1/match", "application/json", Body::from(question().to_string()));
-    request.headers_mut().insert("authorization", format!("Bearer {token}").parse().unwrap());
-    timeout(PATIENCE, stalled.send_request(request)).await.unwrap()
+    let mut request = post(
+        "/v1/match",
+        "application/json",
+        Body::from(question().to_string()),
+    );
+    request
+        .headers_mut()
+        .insert("authorization", format!("Bearer {token}").parse().unwrap());
+    timeout(PATIENCE, stalled.send_request(request))
+        .await
+        .unwrap()
 }
 
 async fn until_answered(node: &Guarded, token: &str) {
     let freed = async {
-        while node.call(Way::Grpc, token, "match", question()).await.is_err() {
+        while node
+            .call(Way::Grpc, token, "match", question())
+            .await
+            .is_err()
+        {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
@@ -246,9 +355,15 @@ async fn unread_responses_count_toward_the_open_call_limit() {
         kept.push(response);
     }
     for way in super::rig::WAYS {
-        let refusal = node.call(way, "root", "match", question()).await.unwrap_err();
+        let refusal = node
+            .call(way, "root", "match", question())
+            .await
+            .unwrap_err();
         assert_eq!(refusal.code, "resource_exhausted");
-        assert!(refusal.message.contains("the node's 3 open calls"), "{refusal:?}");
+        assert!(
+            refusal.message.contains("the node's 3 open calls"),
+            "{refusal:?}"
+        );
     }
     assert_eq!(node.raw("", "GET", "/healthz", "").await.0, 200);
     drop((kept, stalled));
@@ -264,13 +379,17 @@ async fn one_token_cannot_use_all_open_calls() {
         kept.push(unread(&mut stalled, "a").await);
     }
     assert!(
-        kept.iter().all(|response| response.status() == StatusCode::OK),
+        kept.iter()
+            .all(|response| response.status() == StatusCode::OK),
         "many connections may share one token"
     );
     for way in super::rig::WAYS {
         let refusal = node.call(way, "a", "match", question()).await.unwrap_err();
         assert_eq!(refusal.code, "resource_exhausted");
-        assert!(refusal.message.contains("token \"a\" holds 18"), "{refusal:?}");
+        assert!(
+            refusal.message.contains("token \"a\" holds 18"),
+            "{refusal:?}"
+        );
         node.call(way, "b", "match", question()).await.unwrap();
     }
     drop((kept, stalled));
@@ -283,13 +402,19 @@ async fn calls_with_unread_responses_time_out() {
         let node = node(|config| config.access.open_calls = 2).await;
         let mut stalled = connect(&node, 0).await;
         let began = Instant::now();
-        let kept = [try_unread(&mut stalled, "root").await, try_unread(&mut stalled, "root").await];
+        let kept = [
+            try_unread(&mut stalled, "root").await,
+            try_unread(&mut stalled, "root").await,
+        ];
         let third = node.call(Way::Grpc, "root", "match", question()).await;
         // After a stall, the first calls may have timed out before the third.
         if began.elapsed() >= BODY_TIMEOUT {
             continue;
         }
-        assert!(kept.iter().all(|response| response.as_ref().unwrap().status() == StatusCode::OK));
+        assert!(
+            kept.iter()
+                .all(|response| response.as_ref().unwrap().status() == StatusCode::OK)
+        );
         assert!(third.is_err());
         until_answered(&node, "root").await;
         drop((kept, stalled));
@@ -307,8 +432,11 @@ async fn unread_responses_share_a_memory_limit() {
     })
     .await;
     for number in 0..150 {
-        let worker = json!({"worker_id": format!("w{number}"), "model": "m", "address": "10.0.0.1:8000"});
-        node.call(Way::Grpc, "root", "register", worker).await.unwrap();
+        let worker =
+            json!({"worker_id": format!("w{number}"), "model": "m", "address": "10.0.0.1:8000"});
+        node.call(Way::Grpc, "root", "register", worker)
+            .await
+            .unwrap();
     }
     let mut stalled = connect(&node, 0).await;
     let list = |grpc: bool| {
@@ -324,8 +452,12 @@ async fn unread_responses_share_a_memory_limit() {
     };
     let (mut kept, mut refused) = (Vec::new(), 0);
     for number in 0..60 {
-        let response = timeout(PATIENCE, stalled.send_request(list(number % 2 == 0))).await.unwrap().unwrap();
-        let full = response.status() == StatusCode::TOO_MANY_REQUESTS || grpc_status(&response) == Some("8");
+        let response = timeout(PATIENCE, stalled.send_request(list(number % 2 == 0)))
+            .await
+            .unwrap()
+            .unwrap();
+        let full = response.status() == StatusCode::TOO_MANY_REQUESTS
+            || grpc_status(&response) == Some("8");
         refused += usize::from(full);
         kept.push(response);
     }
@@ -350,17 +482,29 @@ async fn unread_watch_stream_blocks_neither_events_nor_cleanup() {
     let node = node_of_many(|config| config.limits.watch_buffer = 64).await;
     let mut stalled = connect(&node, 0).await;
     let request = Request::get("http://node/v1/watch").header("authorization", "Bearer root");
-    let response = timeout(PATIENCE, stalled.send_request(request.body(Body::empty()).unwrap())).await;
+    let response = timeout(
+        PATIENCE,
+        stalled.send_request(request.body(Body::empty()).unwrap()),
+    )
+    .await;
     let unread = response.unwrap().unwrap();
     let worker = json!({"worker_id": "w", "model": "llama"});
-    node.call(Way::Grpc, "root", "register", worker).await.unwrap();
+    node.call(Way::Grpc, "root", "register", worker)
+        .await
+        .unwrap();
     for seq in 0..40u64 {
         let event = |i: u64| json!({"type": "stored", "block_hashes": [seq * 100 + i + 1], "token_ids": [seq, i, 2, 3], "block_size": 4});
         let events: Vec<_> = (0..100).map(event).collect();
         let batch = json!({"worker_id": "w", "generation": 1, "seq": seq, "events": events});
-        node.call(Way::Grpc, "root", "publish", batch).await.unwrap();
+        node.call(Way::Grpc, "root", "publish", batch)
+            .await
+            .unwrap();
     }
-    assert_eq!(node.metric("root", "kvindex_index_entries").await, 4000, "every event was applied");
+    assert_eq!(
+        node.metric("root", "kvindex_index_entries").await,
+        4000,
+        "every event was applied"
+    );
     assert_eq!(node.metric("root", "kvindex_api_open_streams").await, 1);
     drop((unread, stalled));
     let left = async {

@@ -22,18 +22,29 @@ fn tokens() -> String {
 
 async fn register(node: &Guarded, token: &str, worker: &str) {
     let request = json!({"worker_id": worker, "model": "llama"});
-    node.call(Way::Grpc, token, "register", request).await.unwrap();
+    node.call(Way::Grpc, token, "register", request)
+        .await
+        .unwrap();
 }
 
 async fn publish(node: &Guarded, token: &str, worker: &str, seq: u64) {
-    let event =
-        json!({"type": "stored", "block_hashes": [seq + 1], "token_ids": [seq, 1, 2, 3], "block_size": 4});
+    let event = json!({"type": "stored", "block_hashes": [seq + 1], "token_ids": [seq, 1, 2, 3], "block_size": 4});
     let request = json!({"worker_id": worker, "generation": 1, "seq": seq, "events": [event]});
-    node.call(Way::Grpc, token, "publish", request).await.unwrap();
+    node.call(Way::Grpc, token, "publish", request)
+        .await
+        .unwrap();
 }
 
-async fn watch(node: &Guarded, token: &str, request: v1::WatchRequest) -> Streaming<v1::WatchResponse> {
-    query(node.channel().await, token).watch(request).await.unwrap().into_inner()
+async fn watch(
+    node: &Guarded,
+    token: &str,
+    request: v1::WatchRequest,
+) -> Streaming<v1::WatchResponse> {
+    query(node.channel().await, token)
+        .watch(request)
+        .await
+        .unwrap()
+        .into_inner()
 }
 
 /// Returns the kind and worker of the events that a watcher receives, up to the first of this kind whose worker starts
@@ -44,8 +55,15 @@ async fn received(
     worker: &str,
 ) -> Vec<(String, String)> {
     let mut events: Vec<(String, String)> = Vec::new();
-    while !events.last().is_some_and(|last| last.0 == kind && last.1.starts_with(worker)) {
-        let event = timeout(PATIENCE, changes.message()).await.expect(kind).unwrap().unwrap();
+    while !events
+        .last()
+        .is_some_and(|last| last.0 == kind && last.1.starts_with(worker))
+    {
+        let event = timeout(PATIENCE, changes.message())
+            .await
+            .expect(kind)
+            .unwrap()
+            .unwrap();
         events.push((event.kind().to_string(), event.worker_id));
     }
     events
@@ -54,7 +72,10 @@ async fn received(
 #[tokio::test(flavor = "multi_thread")]
 async fn watch_reports_only_permitted_tenants() {
     let node = Guarded::start(&tokens()).await;
-    let asked_for = v1::WatchRequest { worker_ids: vec!["b/w".into(), "a/w".into()], model: None };
+    let asked_for = v1::WatchRequest {
+        worker_ids: vec!["b/w".into(), "a/w".into()],
+        model: None,
+    };
     let mut of_a = watch(&node, "a", v1::WatchRequest::default()).await;
     let mut of_a_asking = watch(&node, "a", asked_for).await;
     let mut of_both = watch(&node, "both", v1::WatchRequest::default()).await;
@@ -63,25 +84,43 @@ async fn watch_reports_only_permitted_tenants() {
         register(&node, token, worker).await;
         publish(&node, token, worker, 0).await;
     }
-    node.call(Way::Grpc, "b", "unregister", json!({"worker_id": "b/w"})).await.unwrap();
-    node.call(Way::Grpc, "a", "unregister", json!({"worker_id": "a/w"})).await.unwrap();
-    let of = |worker: &str, events: &[(String, String)]| events.iter().filter(|(_, id)| id == worker).count();
+    node.call(Way::Grpc, "b", "unregister", json!({"worker_id": "b/w"}))
+        .await
+        .unwrap();
+    node.call(Way::Grpc, "a", "unregister", json!({"worker_id": "a/w"}))
+        .await
+        .unwrap();
+    let of = |worker: &str, events: &[(String, String)]| {
+        events.iter().filter(|(_, id)| id == worker).count()
+    };
     let (a, asking) = (
         received(&mut of_a, "unregistered", "a/w").await,
         received(&mut of_a_asking, "unregistered", "a/w").await,
     );
-    assert!(a.iter().all(|(_, worker)| worker == "a/w") && a == asking, "{a:?} {asking:?}");
+    assert!(
+        a.iter().all(|(_, worker)| worker == "a/w") && a == asking,
+        "{a:?} {asking:?}"
+    );
     let kinds: Vec<&str> = a.iter().map(|(kind, _)| kind.as_str()).collect();
     assert!(
-        kinds.contains(&"registered") && kinds.contains(&"stored") && kinds.contains(&"unregistered"),
+        kinds.contains(&"registered")
+            && kinds.contains(&"stored")
+            && kinds.contains(&"unregistered"),
         "{a:?}"
     );
     let (both, all) = (
         received(&mut of_both, "unregistered", "a/w").await,
         received(&mut of_all, "unregistered", "a/w").await,
     );
-    assert_eq!((of("a/w", &both), of("b/w", &both), of("default", &both)), (a.len(), a.len(), 0), "{both:?}");
-    assert!(of("a/w", &all) == a.len() && of("b/w", &all) == a.len() && of("default", &all) > 0, "{all:?}");
+    assert_eq!(
+        (of("a/w", &both), of("b/w", &both), of("default", &both)),
+        (a.len(), a.len(), 0),
+        "{both:?}"
+    );
+    assert!(
+        of("a/w", &all) == a.len() && of("b/w", &all) == a.len() && of("default", &all) > 0,
+        "{all:?}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -99,7 +138,12 @@ async fn other_tenants_events_do_not_overflow_a_watcher() {
     publish(&node, "a", "a/w", 0).await;
     received(&mut of_b, "dropped", "").await;
     let a = received(&mut of_a, "stored", "a/w").await;
-    assert!(a.iter().all(|(kind, worker)| kind != "dropped" && worker == "a/w") && !a.is_empty(), "{a:?}");
+    assert!(
+        a.iter()
+            .all(|(kind, worker)| kind != "dropped" && worker == "a/w")
+            && !a.is_empty(),
+        "{a:?}"
+    );
 }
 
 fn streamed(id: u64, tenant: &str) -> v1::MatchStreamRequest {
@@ -109,8 +153,15 @@ fn streamed(id: u64, tenant: &str) -> v1::MatchStreamRequest {
         token_ids: vec![0, 1, 2, 3],
         ..v1::Prompt::default()
     };
-    let request = v1::MatchRequest { prompt: Some(prompt), ..v1::MatchRequest::default() };
-    v1::MatchStreamRequest { id, request: Some(request), timeout_ms: 0 }
+    let request = v1::MatchRequest {
+        prompt: Some(prompt),
+        ..v1::MatchRequest::default()
+    };
+    v1::MatchStreamRequest {
+        id,
+        request: Some(request),
+        timeout_ms: 0,
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -120,18 +171,38 @@ async fn match_stream_rejects_other_tenants_and_continues() {
         register(&node, token, worker).await;
         publish(&node, token, worker, 0).await;
     }
-    let questions = vec![streamed(1, ""), streamed(2, "b"), streamed(3, "a"), streamed(4, "no-such")];
+    let questions = vec![
+        streamed(1, ""),
+        streamed(2, "b"),
+        streamed(3, "a"),
+        streamed(4, "no-such"),
+    ];
     let mut client = query(node.channel().await, "a");
-    let mut answers = client.match_stream(tokio_stream::iter(questions)).await.unwrap().into_inner();
+    let mut answers = client
+        .match_stream(tokio_stream::iter(questions))
+        .await
+        .unwrap()
+        .into_inner();
     let mut seen = Vec::new();
     while let Some(answer) = answers.message().await.unwrap() {
         let workers = answer.response.map(|response| response.workers.len());
         seen.push((answer.id, workers, answer.error.map(|error| error.code)));
     }
     let denied = Some("permission_denied".to_owned());
-    assert_eq!(seen, [(1, Some(1), None), (2, None, denied.clone()), (3, Some(1), None), (4, None, denied)]);
+    assert_eq!(
+        seen,
+        [
+            (1, Some(1), None),
+            (2, None, denied.clone()),
+            (3, Some(1), None),
+            (4, None, denied)
+        ]
+    );
     let mut publisher = query(node.channel().await, "");
-    let status = publisher.match_stream(tokio_stream::pending()).await.unwrap_err();
+    let status = publisher
+        .match_stream(tokio_stream::pending())
+        .await
+        .unwrap_err();
     assert_eq!(status.code(), Code::Unauthenticated);
 }
 
@@ -141,14 +212,29 @@ async fn removing_a_token_ends_only_its_streams() {
     let mut of_a = watch(&node, "a", v1::WatchRequest::default()).await;
     let mut of_b = watch(&node, "b", v1::WatchRequest::default()).await;
     let mut client = query(node.channel().await, "a");
-    let mut answers = client.match_stream(tokio_stream::pending()).await.unwrap().into_inner();
-    node.file.write(&[token("root", ALL, "*", ""), token("b", ALL, "b", "")].concat());
-    let ended = timeout(PATIENCE, of_a.message()).await.unwrap().unwrap_err();
+    let mut answers = client
+        .match_stream(tokio_stream::pending())
+        .await
+        .unwrap()
+        .into_inner();
+    node.file
+        .write(&[token("root", ALL, "*", ""), token("b", ALL, "b", "")].concat());
+    let ended = timeout(PATIENCE, of_a.message())
+        .await
+        .unwrap()
+        .unwrap_err();
     assert_eq!(ended.code(), Code::Unauthenticated, "{ended}");
-    let ended = timeout(PATIENCE, answers.message()).await.unwrap().unwrap_err();
+    let ended = timeout(PATIENCE, answers.message())
+        .await
+        .unwrap()
+        .unwrap_err();
     assert_eq!(ended.code(), Code::Unauthenticated, "{ended}");
     register(&node, "b", "b/w").await;
-    let event = timeout(PATIENCE, of_b.message()).await.unwrap().unwrap().unwrap();
+    let event = timeout(PATIENCE, of_b.message())
+        .await
+        .unwrap()
+        .unwrap()
+        .unwrap();
     assert_eq!(event.kind().name(), "registered");
 }
 
@@ -156,14 +242,24 @@ async fn removing_a_token_ends_only_its_streams() {
 async fn a_stream_ends_when_its_token_expires_or_loses_the_right() {
     let soon = jiff::Timestamp::now() + Duration::from_secs(8);
     let expires = format!("expires = \"{soon}\"");
-    let file = [token("root", ALL, "*", ""), token("brief", "read", "a", &expires)].concat();
+    let file = [
+        token("root", ALL, "*", ""),
+        token("brief", "read", "a", &expires),
+    ]
+    .concat();
     let node = Guarded::start(&file).await;
     let mut brief = watch(&node, "brief", v1::WatchRequest::default()).await;
     let mut of_root = watch(&node, "root", v1::WatchRequest::default()).await;
-    let ended = timeout(PATIENCE, brief.message()).await.unwrap().unwrap_err();
+    let ended = timeout(PATIENCE, brief.message())
+        .await
+        .unwrap()
+        .unwrap_err();
     assert_eq!(ended.code(), Code::Unauthenticated, "{ended}");
     node.file.write(&token("root", "admin", "*", ""));
-    let ended = timeout(PATIENCE, of_root.message()).await.unwrap().unwrap_err();
+    let ended = timeout(PATIENCE, of_root.message())
+        .await
+        .unwrap()
+        .unwrap_err();
     assert_eq!(ended.code(), Code::PermissionDenied, "{ended}");
 }
 
@@ -189,14 +285,21 @@ async fn unread_stream_ends_when_its_token_is_removed() {
     let node = Guarded::with(&tokens(), |config| config.limits.streams = 1).await;
     let url = format!("http://{}", node.server.running.local_addr());
     // A small window, so that few answers fill it.
-    let narrow = Channel::from_shared(url).unwrap().initial_stream_window_size(1024);
+    let narrow = Channel::from_shared(url)
+        .unwrap()
+        .initial_stream_window_size(1024);
     let mut client = query(narrow.connect().await.unwrap(), "a");
     let questions = tokio_stream::iter((0..).map(|id| streamed(id, "a")));
     let unread = client.match_stream(questions).await.unwrap().into_inner();
-    let open = async || query(node.channel().await, "b").watch(v1::WatchRequest::default()).await;
+    let open = async || {
+        query(node.channel().await, "b")
+            .watch(v1::WatchRequest::default())
+            .await
+    };
     until_answers_stop(&node).await;
     assert_eq!(open().await.unwrap_err().code(), Code::ResourceExhausted);
-    node.file.write(&[token("root", ALL, "*", ""), token("b", ALL, "b", "")].concat());
+    node.file
+        .write(&[token("root", ALL, "*", ""), token("b", ALL, "b", "")].concat());
     let freed = timeout(PATIENCE, async {
         while open().await.is_err() {
             tokio::time::sleep(Duration::from_millis(50)).await;
@@ -212,15 +315,23 @@ async fn http_watch_reports_only_permitted_tenants() {
     let node = Guarded::start(&tokens()).await;
     let url = format!("http://{}/v1/watch", node.server.running.local_addr());
     let lines = tokio::task::spawn_blocking(move || {
-        let response = ureq::get(url).header("authorization", "Bearer a").call().unwrap();
+        let response = ureq::get(url)
+            .header("authorization", "Bearer a")
+            .call()
+            .unwrap();
         BufReader::new(response.into_body().into_reader()).lines()
     });
     let mut lines = lines.await.unwrap();
     register(&node, "b", "b/w").await;
     register(&node, "a", "a/w").await;
     let first = tokio::task::spawn_blocking(move || {
-        lines.find_map(|line| line.unwrap().strip_prefix("data: ").map(str::to_owned)).unwrap()
+        lines
+            .find_map(|line| line.unwrap().strip_prefix("data: ").map(str::to_owned))
+            .unwrap()
     });
     let first = timeout(PATIENCE, first).await.unwrap().unwrap();
-    assert!(first.contains("\"a/w\"") && !first.contains("b/w"), "{first}");
+    assert!(
+        first.contains("\"a/w\"") && !first.contains("b/w"),
+        "{first}"
+    );
 }

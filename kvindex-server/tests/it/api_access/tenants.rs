@@ -60,7 +60,10 @@ async fn node(b_is_there: bool) -> Guarded {
 
 fn prompt(more: &Value) -> Value {
     let mut prompt = json!({"model": "llama", "token_ids": tokens_of(48)});
-    prompt.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
+    prompt
+        .as_object_mut()
+        .unwrap()
+        .extend(more.as_object().unwrap().clone());
     prompt
 }
 
@@ -68,11 +71,15 @@ fn prompt(more: &Value) -> Value {
 fn attempts() -> Vec<(&'static str, Value)> {
     let ours = prompt(&json!({}));
     let theirs = prompt(&json!({"tenant": "b"}));
-    let hashes = json!({"model": "llama", "engine_block_hashes": [100, 101, 102], "block_size": 16});
+    let hashes =
+        json!({"model": "llama", "engine_block_hashes": [100, 101, 102], "block_size": 16});
     let question = |prompt: &Value| json!({"prompt": prompt});
     let with = |more: Value| {
         let mut question = json!({"prompt": ours, "group_rollup": true});
-        question.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
+        question
+            .as_object_mut()
+            .unwrap()
+            .extend(more.as_object().unwrap().clone());
         question
     };
     vec![
@@ -80,13 +87,25 @@ fn attempts() -> Vec<(&'static str, Value)> {
         ("match", question(&theirs)),
         ("match", question(&prompt(&json!({"tenant": "no-such"})))),
         ("match", question(&hashes)),
-        ("match", with(json!({"candidates": ["b/w", "w-of-b", "10.0.0.1:8000"]}))),
+        (
+            "match",
+            with(json!({"candidates": ["b/w", "w-of-b", "10.0.0.1:8000"]})),
+        ),
         ("match", with(json!({"labels": {"rack": "b"}}))),
         ("match", with(json!({"report_applied": true}))),
-        ("match_batch", json!({"requests": [question(&ours), question(&theirs), with(json!({"top_k": 9}))]})),
+        (
+            "match_batch",
+            json!({"requests": [question(&ours), question(&theirs), with(json!({"top_k": 9}))]}),
+        ),
         ("explain", question(&ours)),
         ("explain", question(&theirs)),
-        ("explain", with(json!({})).as_object().map(|_| question(&hashes)).unwrap()),
+        (
+            "explain",
+            with(json!({}))
+                .as_object()
+                .map(|_| question(&hashes))
+                .unwrap(),
+        ),
         ("hot_prefixes", json!({})),
         ("hot_prefixes", json!({"tenant": "a"})),
         ("hot_prefixes", json!({"tenant": "b"})),
@@ -98,13 +117,31 @@ fn attempts() -> Vec<(&'static str, Value)> {
         ("publish", stored("w-of-b", 0)),
         ("publish", stored("no-such", 0)),
         ("register", json!({"worker_id": "b/w", "model": "llama"})),
-        ("register", json!({"worker_id": "b/w", "model": "llama", "replace": true})),
+        (
+            "register",
+            json!({"worker_id": "b/w", "model": "llama", "replace": true}),
+        ),
         ("register", json!({"worker_id": "b/new", "model": "llama"})),
-        ("register", json!({"worker_id": "w-of-b", "model": "llama", "replace": true})),
-        ("register", json!({"worker_id": "no-such", "model": "llama", "replace": true})),
-        ("register", json!({"worker_id": "a/x", "model": "llama", "tenant": "b"})),
-        ("register", json!({"worker_id": "a/y", "model": "llama", "endpoint": "tcp://*:1"})),
-        ("register", json!({"worker_id": "a/y", "model": "llama", "endpoint": "ipc:///tmp/x"})),
+        (
+            "register",
+            json!({"worker_id": "w-of-b", "model": "llama", "replace": true}),
+        ),
+        (
+            "register",
+            json!({"worker_id": "no-such", "model": "llama", "replace": true}),
+        ),
+        (
+            "register",
+            json!({"worker_id": "a/x", "model": "llama", "tenant": "b"}),
+        ),
+        (
+            "register",
+            json!({"worker_id": "a/y", "model": "llama", "endpoint": "tcp://*:1"}),
+        ),
+        (
+            "register",
+            json!({"worker_id": "a/y", "model": "llama", "endpoint": "ipc:///tmp/x"}),
+        ),
         ("register", json!({"worker_id": "a/x", "model": "llama"})),
         ("unregister", json!({"worker_id": "b/w"})),
         ("unregister", json!({"worker_id": "w-of-b"})),
@@ -123,11 +160,22 @@ async fn other_tenants_do_not_change_answers() {
             let actual = node_answer(&with_b, way, call, &request).await;
             let expected = node_answer(&without_b, way, call, &request).await;
             assert_eq!(actual, expected, "{way:?} {call} {request}");
-            let text = format!("{actual:?}").replace("token \\\"a\\\" has no access to tenant \\\"b\\\"", "");
-            assert!(!text.contains("w-of-b\"") || call == "publish", "{way:?} {call} {request}: {text}");
+            let text = format!("{actual:?}")
+                .replace("token \\\"a\\\" has no access to tenant \\\"b\\\"", "");
+            assert!(
+                !text.contains("w-of-b\"") || call == "publish",
+                "{way:?} {call} {request}: {text}"
+            );
         }
-        let mine = with_b.call(way, "b", "match", json!({"prompt": prompt(&json!({}))})).await.unwrap();
-        assert_eq!(mine["workers"].as_array().unwrap().len(), 2, "b's workers are unchanged: {mine}");
+        let mine = with_b
+            .call(way, "b", "match", json!({"prompt": prompt(&json!({}))}))
+            .await
+            .unwrap();
+        assert_eq!(
+            mine["workers"].as_array().unwrap().len(),
+            2,
+            "b's workers are unchanged: {mine}"
+        );
         assert_eq!(mine["workers"][0]["matched_blocks"], 3, "{mine}");
     }
 }
@@ -136,30 +184,50 @@ async fn other_tenants_do_not_change_answers() {
 async fn tenants_see_and_change_only_their_own_hit_rate() {
     for way in WAYS {
         let node = node(true).await;
-        let found =
-            node.call(way, "a", "match", json!({"prompt": prompt(&json!({})), "will_report": true})).await;
+        let found = node
+            .call(
+                way,
+                "a",
+                "match",
+                json!({"prompt": prompt(&json!({})), "will_report": true}),
+            )
+            .await;
         let report = json!({"sample_id": found.unwrap()["workers"][0]["sample_id"], "worker_id": "a/w", "cached_tokens": 24});
         for (reporter, hit_rate) in [("b", Value::Null), ("a", json!(0.5))] {
-            node.call(way, reporter, "report_route", report.clone()).await.unwrap();
+            node.call(way, reporter, "report_route", report.clone())
+                .await
+                .unwrap();
             let hits = node.call(way, "a", "hits", json!({})).await.unwrap();
-            let [own] = &hits["models"].as_array().unwrap()[..] else { panic!("{hits}") };
-            assert_eq!((&own["prompt_tokens"], &own["hit_rate"]), (&json!(48), &hit_rate));
+            let [own] = &hits["models"].as_array().unwrap()[..] else {
+                panic!("{hits}")
+            };
+            assert_eq!(
+                (&own["prompt_tokens"], &own["hit_rate"]),
+                (&json!(48), &hit_rate)
+            );
         }
         let report = json!({"unmatched": "multimodal", "worker_id": "a/w", "prompt_tokens": 2});
         for (reporter, tokens) in [("b", 48), ("a", 50)] {
-            node.call(way, reporter, "report_route", report.clone()).await.unwrap();
+            node.call(way, reporter, "report_route", report.clone())
+                .await
+                .unwrap();
             assert_eq!(
                 node.call(way, "a", "hits", json!({})).await.unwrap()["models"][0]["prompt_tokens"],
                 tokens
             );
         }
-        let refusal = node.call(way, "a", "hits", json!({"tenant": "b"})).await.unwrap_err();
+        let refusal = node
+            .call(way, "a", "hits", json!({"tenant": "b"}))
+            .await
+            .unwrap_err();
         assert_eq!(refusal.code, "permission_denied");
     }
 }
 
 async fn node_answer(node: &Guarded, way: Way, call: &str, request: &Value) -> Answer {
-    node.call(way, "a", call, request.clone()).await.map(without_times)
+    node.call(way, "a", call, request.clone())
+        .await
+        .map(without_times)
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -173,7 +241,10 @@ async fn foreign_and_unknown_workers_get_the_same_answers() {
         };
         assert_eq!(refused("b/w").await, refused("never-was").await);
         for worker in ["b/w", "never-was"] {
-            let answer = node.call(way, "a", "unregister", json!({"worker_id": worker})).await.unwrap();
+            let answer = node
+                .call(way, "a", "unregister", json!({"worker_id": worker}))
+                .await
+                .unwrap();
             assert_eq!(answer, json!({"removed": false}));
             let question = json!({"worker_id": worker, "model": "llama", "replace": true});
             let refusal = node.call(way, "a", "register", question).await.unwrap_err();
@@ -195,10 +266,16 @@ async fn name_prefix_gives_no_access_to_another_tenants_worker() {
             (refusal.code.as_str(), refusal.message.as_str()),
             ("already_exists", "worker_id: is in use")
         );
-        let gone = node.call(way, "a", "unregister", json!({"worker_id": "a/odd"})).await.unwrap();
+        let gone = node
+            .call(way, "a", "unregister", json!({"worker_id": "a/odd"}))
+            .await
+            .unwrap();
         assert_eq!(gone, json!({"removed": false}));
     }
-    let listed = node.call(Way::Grpc, "b", "list_workers", json!({})).await.unwrap();
+    let listed = node
+        .call(Way::Grpc, "b", "list_workers", json!({}))
+        .await
+        .unwrap();
     assert_eq!(listed["workers"][0]["worker_id"], "a/odd");
 }
 
@@ -206,21 +283,38 @@ async fn name_prefix_gives_no_access_to_another_tenants_worker() {
 async fn queries_default_to_the_tokens_only_tenant() {
     let node = node(true).await;
     let found = async |way, token: &str| {
-        let answer = node.call(way, token, "match", json!({"prompt": prompt(&json!({}))})).await?;
+        let answer = node
+            .call(way, token, "match", json!({"prompt": prompt(&json!({}))}))
+            .await?;
         let workers = answer["workers"].as_array().unwrap().iter();
-        Ok(workers.map(|worker| worker["worker_id"].as_str().unwrap().to_owned()).collect::<Vec<_>>())
+        Ok(workers
+            .map(|worker| worker["worker_id"].as_str().unwrap().to_owned())
+            .collect::<Vec<_>>())
     };
     for way in WAYS {
         assert_eq!(found(way, "a").await, Ok(vec!["a/w".to_owned()]));
-        assert_eq!(found(way, "b").await, Ok(vec!["b/w".to_owned(), "w-of-b".to_owned()]));
-        assert_eq!(found(way, "root").await, Ok(vec![]), "the default tenant has no workers");
+        assert_eq!(
+            found(way, "b").await,
+            Ok(vec!["b/w".to_owned(), "w-of-b".to_owned()])
+        );
+        assert_eq!(
+            found(way, "root").await,
+            Ok(vec![]),
+            "the default tenant has no workers"
+        );
         assert_eq!(found(way, "default-and-a").await, Ok(vec![]));
         let refused: super::rig::Refusal = found(way, "a-and-b").await.unwrap_err();
         assert_eq!(refused.code, "permission_denied");
         assert!(refused.message.contains("name one"), "{refused:?}");
-        let listed = node.call(way, "a-and-b", "list_workers", json!({})).await.unwrap();
+        let listed = node
+            .call(way, "a-and-b", "list_workers", json!({}))
+            .await
+            .unwrap();
         assert_eq!(listed["workers"].as_array().unwrap().len(), 3);
-        let listed = node.call(way, "a", "list_workers", json!({})).await.unwrap();
+        let listed = node
+            .call(way, "a", "list_workers", json!({}))
+            .await
+            .unwrap();
         assert_eq!(listed["workers"].as_array().unwrap().len(), 1);
     }
 }
@@ -230,19 +324,38 @@ async fn tenants_see_and_end_only_their_own_reservations() {
     for way in WAYS {
         let node = node(true).await;
         let request = json!({"prompt": prompt(&json!({})), "candidates": [{"names": ["a/w"], "role": "aggregate"}], "lease_ms": 600_000});
-        let own = node.call(way, "a", "schedule", request.clone()).await.unwrap();
+        let own = node
+            .call(way, "a", "schedule", request.clone())
+            .await
+            .unwrap();
         assert_ne!(own["engine"]["cached_tokens"], 0, "{own}");
-        assert_eq!(node.call(way, "b", "schedule_status", json!({})).await.unwrap()["models"], json!([]));
+        assert_eq!(
+            node.call(way, "b", "schedule_status", json!({}))
+                .await
+                .unwrap()["models"],
+            json!([])
+        );
         let other = node.call(way, "b", "schedule", request).await.unwrap();
-        assert_eq!((&other["engine"]["cached_tokens"], &other["blind"]), (&json!(0), &json!("not_indexed")));
+        assert_eq!(
+            (&other["engine"]["cached_tokens"], &other["blind"]),
+            (&json!(0), &json!("not_indexed"))
+        );
         let end = json!({"requests": [{"reservation": own["reservation"], "state": "ended"}]});
         for (reporter, requests) in [("b", 1), ("a", 0)] {
             assert_eq!(
-                node.call(way, reporter, "report_progress", end.clone()).await.is_ok(),
+                node.call(way, reporter, "report_progress", end.clone())
+                    .await
+                    .is_ok(),
                 reporter == "a"
             );
-            let status = node.call(way, "a", "schedule_status", json!({})).await.unwrap();
-            assert_eq!(status["models"][0]["engines"][0]["requests"], requests, "{status}");
+            let status = node
+                .call(way, "a", "schedule_status", json!({}))
+                .await
+                .unwrap();
+            assert_eq!(
+                status["models"][0]["engines"][0]["requests"], requests,
+                "{status}"
+            );
         }
     }
 }

@@ -20,7 +20,9 @@ fn tokens() -> String {
 }
 
 fn code(answer: &Answer) -> &str {
-    answer.as_ref().map_or_else(|refusal| refusal.code.as_str(), |_| "ok")
+    answer
+        .as_ref()
+        .map_or_else(|refusal| refusal.code.as_str(), |_| "ok")
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -29,12 +31,25 @@ async fn calls_without_a_valid_token_are_rejected() {
     for way in WAYS {
         for (call, request) in every_call() {
             for unknown in ["", "guess", "late", "root2", "roo"] {
-                let refused = node.call(way, unknown, call, request.clone()).await.unwrap_err();
-                assert_eq!(refused.code, "unauthenticated", "{way:?} {call} {unknown}: {refused:?}");
+                let refused = node
+                    .call(way, unknown, call, request.clone())
+                    .await
+                    .unwrap_err();
+                assert_eq!(
+                    refused.code, "unauthenticated",
+                    "{way:?} {call} {unknown}: {refused:?}"
+                );
             }
         }
     }
-    assert!(node.metric("root", "kvindex_api_refused_total{reason=\"unauthenticated\"}").await >= 120);
+    assert!(
+        node.metric(
+            "root",
+            "kvindex_api_refused_total{reason=\"unauthenticated\"}"
+        )
+        .await
+            >= 120
+    );
     for path in ["/openapi.json", "/metrics", "/no/such/route", "/v1/watch"] {
         assert_eq!(node.raw("", "GET", path, "").await.0, 401, "{path}");
     }
@@ -62,8 +77,9 @@ async fn each_call_needs_its_own_right() {
                 } else {
                     let refused = answer.unwrap_err();
                     assert_eq!(refused.code, "permission_denied", "{what}");
-                    let right =
-                        ["read", "publish", "admin"].into_iter().find(|right| needs.starts_with(right));
+                    let right = ["read", "publish", "admin"]
+                        .into_iter()
+                        .find(|right| needs.starts_with(right));
                     assert!(
                         refused.message.contains(right.unwrap()) && refused.message.contains(name),
                         "{what}"
@@ -79,19 +95,38 @@ async fn cluster_calls_and_metrics_need_rights_over_all_tenants() {
     let node = Guarded::start(&tokens()).await;
     for way in WAYS {
         for call in ["cluster_status", "remove_node", "set_voter", "hand_over"] {
-            let request = every_call().into_iter().find(|(name, _)| *name == call).unwrap().1;
-            let refused = node.call(way, "all-of-a", call, request.clone()).await.unwrap_err();
+            let request = every_call()
+                .into_iter()
+                .find(|(name, _)| *name == call)
+                .unwrap()
+                .1;
+            let refused = node
+                .call(way, "all-of-a", call, request.clone())
+                .await
+                .unwrap_err();
             assert_eq!(refused.code, "permission_denied", "{refused:?}");
             assert!(refused.message.contains("every tenant"), "{refused:?}");
             if let Err(error) = node.call(way, "admin", call, request).await {
-                assert!(error.message.contains("voter") || error.code == "not_found", "{call}: {error:?}");
+                assert!(
+                    error.message.contains("voter") || error.code == "not_found",
+                    "{call}: {error:?}"
+                );
             }
         }
     }
-    for (name, status) in
-        [("root", 200), ("scraper", 200), ("admin", 403), ("reader", 403), ("all-of-a", 403), ("", 401)]
-    {
-        assert_eq!(node.raw(name, "GET", "/metrics", "").await.0, status, "{name:?}");
+    for (name, status) in [
+        ("root", 200),
+        ("scraper", 200),
+        ("admin", 403),
+        ("reader", 403),
+        ("all-of-a", 403),
+        ("", 401),
+    ] {
+        assert_eq!(
+            node.raw(name, "GET", "/metrics", "").await.0,
+            status,
+            "{name:?}"
+        );
     }
     assert_eq!(node.raw("scraper", "GET", "/v1/workers", "").await.0, 403);
 }
@@ -107,12 +142,19 @@ async fn without_an_access_file_no_token_is_needed() {
 async fn calls_are_counted_per_configured_token() {
     let node = Guarded::start(&tokens()).await;
     for way in WAYS {
-        node.call(way, "reader", "list_workers", json!({})).await.unwrap();
-        node.call(way, "reader", "cluster_status", json!({})).await.unwrap_err();
-        node.call(way, "made-up", "list_workers", json!({})).await.unwrap_err();
+        node.call(way, "reader", "list_workers", json!({}))
+            .await
+            .unwrap();
+        node.call(way, "reader", "cluster_status", json!({}))
+            .await
+            .unwrap_err();
+        node.call(way, "made-up", "list_workers", json!({}))
+            .await
+            .unwrap_err();
     }
     let count = async |outcome: &str| {
-        let series = format!("kvindex_access_calls_total{{token=\"reader\",outcome=\"{outcome}\"}}");
+        let series =
+            format!("kvindex_access_calls_total{{token=\"reader\",outcome=\"{outcome}\"}}");
         node.metric("root", &series).await
     };
     assert_eq!((count("answered").await, count("denied").await), (2, 2));

@@ -51,8 +51,15 @@ async fn conductor_counts_cumulatively_in_json_and_msgpack() {
     let list = rmp_serde::to_vec_named(&query(&tokens, 16)).unwrap();
     let mut packed = Vec::new();
     rmp::encode::write_map_len(&mut packed, 4).unwrap();
-    let words: Vec<u8> = tokens.iter().flat_map(|token| token.to_le_bytes()).collect();
-    for (name, text) in [("model", Some("llama")), ("token_ids", None), ("cache_salt", Some(""))] {
+    let words: Vec<u8> = tokens
+        .iter()
+        .flat_map(|token| token.to_le_bytes())
+        .collect();
+    for (name, text) in [
+        ("model", Some("llama")),
+        ("token_ids", None),
+        ("cache_salt", Some("")),
+    ] {
         rmp::encode::write_str(&mut packed, name).unwrap();
         match text {
             Some(text) => rmp::encode::write_str(&mut packed, text).unwrap(),
@@ -69,15 +76,25 @@ async fn conductor_counts_cumulatively_in_json_and_msgpack() {
         assert_eq!(reply.msgpack(), conducted_answer());
     }
     // Unknown names and contexts give an empty answer.
-    for (name, value) in
-        [("instance_id", "nobody"), ("model", "other"), ("tenant_id", "t"), ("lora_name", "l")]
-    {
+    for (name, value) in [
+        ("instance_id", "nobody"),
+        ("model", "other"),
+        ("tenant_id", "t"),
+        ("lora_name", "l"),
+    ] {
         let mut other = query(&tokens, 16);
         other[name] = value.into();
         let (status, answer) = server.post("/query", &other).await;
-        let has_none = answer["instances"].as_object().unwrap().values().all(|i| i["longest_matched"] == 0);
+        let has_none = answer["instances"]
+            .as_object()
+            .unwrap()
+            .values()
+            .all(|i| i["longest_matched"] == 0);
         assert!(status == 200 && has_none, "{name}: {answer}");
-        assert!(name == "lora_name" || answer == json!({"instances": {}}), "{name}: {answer}");
+        assert!(
+            name == "lora_name" || answer == json!({"instances": {}}),
+            "{name}: {answer}"
+        );
     }
     let zeros = json!({"instances": {"vllm-1": {"longest_matched": 0, "gpu": 0, "dp": {"0": 0, "1": 0},
         "cpu": 0, "disk": 0, "rank_matches": {"0": {"gpu": 0, "cpu": 0, "disk": 0},
@@ -90,7 +107,14 @@ async fn conductor_accepts_the_proxys_calls_in_msgpack() {
     let server = server(Some(MooncakeJson::Conductor), false).await;
     let mut engine = Engine::start(0);
     let post = async |path: &'static str, body: Value| {
-        let reply = call(&server, "POST", path, (MSGPACK, ""), rmp_serde::to_vec_named(&body).unwrap()).await;
+        let reply = call(
+            &server,
+            "POST",
+            path,
+            (MSGPACK, ""),
+            rmp_serde::to_vec_named(&body).unwrap(),
+        )
+        .await;
         assert_eq!(reply.content_type, MSGPACK, "{path}");
         (reply.status, reply.msgpack())
     };
@@ -110,11 +134,19 @@ async fn conductor_accepts_the_proxys_calls_in_msgpack() {
     // A different definition, and an endpoint that belongs to another rank.
     body["block_size"] = 32.into();
     let (status, refused) = post("/register", body.clone()).await;
-    assert_eq!((status, &refused["reason"]), (400, &json!("invalid_registration")), "{refused}");
+    assert_eq!(
+        (status, &refused["reason"]),
+        (400, &json!("invalid_registration")),
+        "{refused}"
+    );
     (body["block_size"], body["instance_id"]) = (16.into(), "p1".into());
     let (status, refused) = post("/register", body).await;
     let reported = (&refused["reason"], &refused["field"]);
-    assert_eq!((status, reported), (400, (&json!("invalid_registration"), &json!("endpoint"))), "{refused}");
+    assert_eq!(
+        (status, reported),
+        (400, (&json!("invalid_registration"), &json!("endpoint"))),
+        "{refused}"
+    );
     let reply = call(&server, "GET", "/services", (MSGPACK, ""), Vec::new()).await;
     let services = reply.msgpack();
     assert_eq!(
@@ -133,15 +165,24 @@ async fn conductor_accepts_the_proxys_calls_in_msgpack() {
             "Type"
         ]
     );
-    let view = call(&server, "GET", "/global_view", (MSGPACK, ""), Vec::new()).await.msgpack();
+    let view = call(&server, "GET", "/global_view", (MSGPACK, ""), Vec::new())
+        .await
+        .msgpack();
     assert_eq!(view["context_count"], 1);
     let context = &view["contexts"][0];
-    assert_eq!((&context["prefix_count"], &context["instances"]), (&json!(1), &json!({"p0": [0]})));
+    assert_eq!(
+        (&context["prefix_count"], &context["instances"]),
+        (&json!(1), &json!({"p0": [0]}))
+    );
     let leave = json!({"instance_id": "p0", "tenant_id": "default", "dp_rank": 0});
-    let wanted = json!({"status": "unregistered successfully", "removed_instances": ["p0|default|0"]});
+    let wanted =
+        json!({"status": "unregistered successfully", "removed_instances": ["p0|default|0"]});
     assert_eq!(post("/unregister", leave.clone()).await, (200, wanted));
     let (status, refused) = post("/unregister", leave).await;
-    assert_eq!((status, &refused["error"]), (404, &json!("service not found: p0|default|0")));
+    assert_eq!(
+        (status, &refused["error"]),
+        (404, &json!("service not found: p0|default|0"))
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -159,26 +200,100 @@ async fn conductor_rejects_invalid_requests_with_reason_and_field() {
         body
     };
     for (path, body, reason, field) in [
-        ("/query", query_with("lora_id", json!(1)), "unknown_field", "lora_id"),
-        ("/query", query_with("surprise", json!(1)), "unknown_field", "surprise"),
-        ("/query", query_with("tenant_id", json!(null)), "invalid_type", "tenant_id"),
-        ("/query", query_with("block_size", json!(0)), "out_of_range", "block_size"),
-        ("/query", query_with("block_size", json!("2")), "invalid_type", "block_size"),
-        ("/query", query_with("token_ids", json!({})), "not_array", "token_ids"),
-        ("/query", json!({"block_size": 2, "token_ids": []}), "missing", "model"),
-        ("/register", with("additionalsalt", json!("")), "unknown_field", "additionalsalt"),
-        ("/register", with("lora_name", json!(null)), "invalid_type", "lora_name"),
-        ("/register", with("instance_id", json!("")), "invalid_value", "instance_id"),
-        ("/register", with("hash_profile", json!({"strategy": "x"})), "unsupported", "hash_profile.strategy"),
-        ("/register", with("cache_group", json!(1)), "unsupported", "cache_group"),
-        ("/unregister", json!({"instance_id": "a", "modelname": "m"}), "unknown_field", "modelname"),
+        (
+            "/query",
+            query_with("lora_id", json!(1)),
+            "unknown_field",
+            "lora_id",
+        ),
+        (
+            "/query",
+            query_with("surprise", json!(1)),
+            "unknown_field",
+            "surprise",
+        ),
+        (
+            "/query",
+            query_with("tenant_id", json!(null)),
+            "invalid_type",
+            "tenant_id",
+        ),
+        (
+            "/query",
+            query_with("block_size", json!(0)),
+            "out_of_range",
+            "block_size",
+        ),
+        (
+            "/query",
+            query_with("block_size", json!("2")),
+            "invalid_type",
+            "block_size",
+        ),
+        (
+            "/query",
+            query_with("token_ids", json!({})),
+            "not_array",
+            "token_ids",
+        ),
+        (
+            "/query",
+            json!({"block_size": 2, "token_ids": []}),
+            "missing",
+            "model",
+        ),
+        (
+            "/register",
+            with("additionalsalt", json!("")),
+            "unknown_field",
+            "additionalsalt",
+        ),
+        (
+            "/register",
+            with("lora_name", json!(null)),
+            "invalid_type",
+            "lora_name",
+        ),
+        (
+            "/register",
+            with("instance_id", json!("")),
+            "invalid_value",
+            "instance_id",
+        ),
+        (
+            "/register",
+            with("hash_profile", json!({"strategy": "x"})),
+            "unsupported",
+            "hash_profile.strategy",
+        ),
+        (
+            "/register",
+            with("cache_group", json!(1)),
+            "unsupported",
+            "cache_group",
+        ),
+        (
+            "/unregister",
+            json!({"instance_id": "a", "modelname": "m"}),
+            "unknown_field",
+            "modelname",
+        ),
     ] {
         let (status, answer) = server.post(path, &body).await;
         let reported = (answer["reason"].as_str(), answer["field"].as_str());
-        assert_eq!((status, reported), (400, (Some(reason), Some(field))), "{path} {body}: {answer}");
+        assert_eq!(
+            (status, reported),
+            (400, (Some(reason), Some(field))),
+            "{path} {body}: {answer}"
+        );
     }
-    let (_, answer) = server.post("/query", &query_with("token_ids", json!([1, 2, "3"]))).await;
-    assert_eq!((&answer["reason"], &answer["index"]), (&json!("invalid_type"), &json!(2)));
+    let (_, answer) = server
+        .post("/query", &query_with("token_ids", json!([1, 2, "3"])))
+        .await;
+    assert_eq!(
+        (&answer["reason"], &answer["index"]),
+        (&json!("invalid_type"), &json!(2))
+    );
     let reasons = [
         (MSGPACK, b"\xc1".to_vec(), "invalid_msgpack"),
         (MSGPACK, b"\x80\x80".to_vec(), "invalid_msgpack"),
@@ -187,8 +302,16 @@ async fn conductor_rejects_invalid_requests_with_reason_and_field() {
     ];
     for (content_type, body, reason) in reasons {
         let reply = call(&server, "POST", "/query", (content_type, ""), body).await;
-        let answer = if content_type == MSGPACK { reply.msgpack() } else { reply.json() };
-        assert_eq!((reply.status, answer["reason"].as_str()), (400, Some(reason)), "{answer}");
+        let answer = if content_type == MSGPACK {
+            reply.msgpack()
+        } else {
+            reply.json()
+        };
+        assert_eq!(
+            (reply.status, answer["reason"].as_str()),
+            (400, Some(reason)),
+            "{answer}"
+        );
     }
     // Three bytes are not a complete token.
     let mut odd = Vec::new();
@@ -205,5 +328,9 @@ async fn conductor_rejects_invalid_requests_with_reason_and_field() {
     }
     let reply = call(&server, "POST", "/query", (MSGPACK, ""), odd).await;
     let answer = reply.msgpack();
-    assert_eq!((reply.status, &answer["field"]), (400, &json!("token_ids")), "{answer}");
+    assert_eq!(
+        (reply.status, &answer["field"]),
+        (400, &json!("token_ids")),
+        "{answer}"
+    );
 }

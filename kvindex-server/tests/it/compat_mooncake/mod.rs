@@ -20,7 +20,10 @@ pub(super) async fn registered(server: &Server, engine: &Engine, body: &Value) {
     let instance = &body["instance_id"];
     assert_eq!(
         (status, answer),
-        (200, json!({"status": "registered successfully", "instance_id": instance}))
+        (
+            200,
+            json!({"status": "registered successfully", "instance_id": instance})
+        )
     );
     engine.wait_for_listener();
 }
@@ -32,7 +35,14 @@ pub(super) fn stored<'a>(
     tokens: &'a [u32],
 ) -> Stored<'a> {
     let block_size = u32::try_from(tokens.len() / hashes.len()).unwrap();
-    Stored { medium, hashes, parent, tokens, block_size, lora: None }
+    Stored {
+        medium,
+        hashes,
+        parent,
+        tokens,
+        block_size,
+        lora: None,
+    }
 }
 
 pub(super) fn query(tokens: &[u32], block_size: u32) -> Value {

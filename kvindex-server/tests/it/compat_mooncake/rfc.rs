@@ -14,8 +14,18 @@ use crate::compat_rig::{Engine, Stored, call, keys, server, server_with, until};
 async fn worked_example() -> (Server, Vec<Engine>) {
     let server = server(Some(MooncakeJson::Rfc), false).await;
     let mut engines = vec![Engine::start(0), Engine::start(1)];
-    registered(&server, &engines[0], &registration(&engines[0], "vllm-1", 0, 2)).await;
-    registered(&server, &engines[1], &registration(&engines[1], "vllm-1", 1, 2)).await;
+    registered(
+        &server,
+        &engines[0],
+        &registration(&engines[0], "vllm-1", 0, 2),
+    )
+    .await;
+    registered(
+        &server,
+        &engines[1],
+        &registration(&engines[1], "vllm-1", 1, 2),
+    )
+    .await;
     engines[0].publish(&[
         stored("GPU", &[1, 2], None, &[1, 2, 3, 4]),
         // Stored one by one: blocks that an offload tier receives together are treated as a chunk.
@@ -36,18 +46,30 @@ fn worked_answer() -> Value {
 #[tokio::test(flavor = "multi_thread")]
 async fn rfc_counts_match_the_documented_example() {
     let (server, _engines) = worked_example().await;
-    until(&server, "/query", &query(&[1, 2, 3, 4, 5, 6], 2), &worked_answer()).await;
+    until(
+        &server,
+        "/query",
+        &query(&[1, 2, 3, 4, 5, 6], 2),
+        &worked_answer(),
+    )
+    .await;
     // A partial last block is not counted, and the response includes its trust level.
     let partial = query(&[1, 2, 3, 4, 5, 6, 7], 2);
     until(&server, "/query", &partial, &worked_answer()).await;
-    let reply = call(&server, "POST", "/query", ("application/json", ""), partial.to_string().into()).await;
+    let reply = call(
+        &server,
+        "POST",
+        "/query",
+        ("application/json", ""),
+        partial.to_string().into(),
+    )
+    .await;
     assert_eq!((reply.status, reply.trust.as_str()), (200, "live"));
     // A shorter prompt, and one without a match: the instance is listed with zeros and without ranks.
     let one = json!({"default": {"vllm-1":
         {"longest_matched": 2, "GPU": 2, "DP": {"0": 2, "1": 2}, "CPU": 2, "DISK": 2}}});
     until(&server, "/query", &query(&[1, 2, 9], 2), &one).await;
-    let none =
-        json!({"default": {"vllm-1": {"longest_matched": 0, "GPU": 0, "DP": {}, "CPU": 0, "DISK": 0}}});
+    let none = json!({"default": {"vllm-1": {"longest_matched": 0, "GPU": 0, "DP": {}, "CPU": 0, "DISK": 0}}});
     for prompt in [&[9, 9][..], &[1], &[]] {
         until(&server, "/query", &query(prompt, 2), &none).await;
     }
@@ -68,8 +90,7 @@ async fn rfc_queries_one_instance_and_by_hash() {
     named["instance_id"] = "vllm-1".into();
     until(&server, "/query", &named, &worked_answer()).await;
     named["instance_id"] = "nobody".into();
-    let no_match =
-        json!({"default": {"nobody": {"longest_matched": 0, "GPU": 0, "DP": {}, "CPU": 0, "DISK": 0}}});
+    let no_match = json!({"default": {"nobody": {"longest_matched": 0, "GPU": 0, "DP": {}, "CPU": 0, "DISK": 0}}});
     until(&server, "/query", &named, &no_match).await;
     // Null values are treated as missing.
     let nulls = json!({"model": "llama", "token_ids": prompt, "block_size": 2, "tenant_id": null,
@@ -86,8 +107,16 @@ async fn rfc_queries_one_instance_and_by_hash() {
         by_hash[name] = json!(hashes);
         until(&server, "/query_by_hash", &by_hash, &worked_answer()).await;
     }
-    let (status, answer) = server.post("/query_by_hash", &json!({"model": "llama", "block_size": 2})).await;
-    assert_eq!((status, answer), (400, json!({"error": "seq_hashes: is required"})));
+    let (status, answer) = server
+        .post(
+            "/query_by_hash",
+            &json!({"model": "llama", "block_size": 2}),
+        )
+        .await;
+    assert_eq!(
+        (status, answer),
+        (400, json!({"error": "seq_hashes: is required"}))
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -95,9 +124,16 @@ async fn rfc_matches_only_the_same_adapter_and_salt() {
     let server = server(Some(MooncakeJson::Rfc), false).await;
     let mut engine = Engine::start(0);
     registered(&server, &engine, &registration(&engine, "a", 0, 2)).await;
-    engine.publish(&[Stored { lora: Some("fr"), ..stored("GPU", &[1], None, &[1, 2]) }]);
+    engine.publish(&[Stored {
+        lora: Some("fr"),
+        ..stored("GPU", &[1], None, &[1, 2])
+    }]);
     let answer = |tokens: u64| {
-        let ranks = if tokens > 0 { json!({"0": tokens}) } else { json!({}) };
+        let ranks = if tokens > 0 {
+            json!({"0": tokens})
+        } else {
+            json!({})
+        };
         json!({"default": {"a": {"longest_matched": tokens, "GPU": tokens, "DP": ranks, "CPU": 0, "DISK": 0}}})
     };
     let mut question = query(&[1, 2], 2);
@@ -137,13 +173,16 @@ async fn rfc_registers_lists_and_unregisters_an_instance() {
             "block_size": 16, "additional_salt": "", "tenant_id": "default", "instance_id": "a"}]})
     );
     // An unregister request with all fields of the documents. The second one finds nothing.
-    let leave =
-        json!({"type": "vLLM", "modelname": "llama", "instance_id": "a", "block_size": 16, "dp_rank": 3});
+    let leave = json!({"type": "vLLM", "modelname": "llama", "instance_id": "a", "block_size": 16, "dp_rank": 3});
     let (status, answer) = server.post("/unregister", &leave).await;
-    let wanted = json!({"status": "unregistered successfully", "removed_instances": ["a|default|3"]});
+    let wanted =
+        json!({"status": "unregistered successfully", "removed_instances": ["a|default|3"]});
     assert_eq!((status, answer), (200, wanted));
     let (status, answer) = server.post("/unregister", &leave).await;
-    assert_eq!((status, answer), (404, json!({"error": "service not found: a|default|3"})));
+    assert_eq!(
+        (status, answer),
+        (404, json!({"error": "service not found: a|default|3"}))
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -153,7 +192,10 @@ async fn dialects_cannot_unregister_native_workers() {
     server.register("default/7/0").await;
     let mooncakes = json!({"instance_id": "7", "dp_rank": 0});
     let (status, answer) = server.post("/unregister", &mooncakes).await;
-    assert_eq!((status, answer), (404, json!({"error": "service not found: 7|default|0"})));
+    assert_eq!(
+        (status, answer),
+        (404, json!({"error": "service not found: 7|default|0"}))
+    );
     let dynamos = json!({"instance_id": 7, "model_name": "llama"});
     assert_eq!(server.post("/unregister", &dynamos).await.0, 404);
     let (_, listed) = server.http("GET", "/v1/workers", "").await;
@@ -176,29 +218,79 @@ async fn rfc_rejects_invalid_requests_with_the_documented_codes() {
     };
     for (path, body, word) in [
         ("/register", with("type", "Mooncake".into()), "type: "),
-        ("/register", with("endpoint", "tcp://*:5557".into()), "endpoint: "),
-        ("/register", with("endpoint", "nonsense".into()), "endpoint: "),
-        ("/register", with("additionalsalt", "s".into()), "additionalsalt: "),
+        (
+            "/register",
+            with("endpoint", "tcp://*:5557".into()),
+            "endpoint: ",
+        ),
+        (
+            "/register",
+            with("endpoint", "nonsense".into()),
+            "endpoint: ",
+        ),
+        (
+            "/register",
+            with("additionalsalt", "s".into()),
+            "additionalsalt: ",
+        ),
         ("/register", with("dp_rank", json!(-1)), "dp_rank: "),
-        ("/register", with("instance_id", json!("\u{7}")), "instance_id: "),
+        (
+            "/register",
+            with("instance_id", json!("\u{7}")),
+            "instance_id: ",
+        ),
         ("/register", without("instance_id"), "instance_id: "),
         ("/register", without("modelname"), "modelname: "),
-        ("/query", json!({"model": "llama", "token_ids": [1]}), "block_size: "),
-        ("/query", json!({"model": "llama", "block_size": 2}), "token_ids: "),
-        ("/query", json!({"model": "llama", "block_size": 2, "token_ids": [1, -1]}), "token_ids: value 1 "),
-        ("/query", json!({"model": "llama", "block_size": 2, "token_ids": [0.5]}), "token_ids: value 0 "),
-        ("/query", json!({"model": "llama", "block_size": 2, "token_ids": "1"}), "token_ids: "),
-        ("/query", json!({"model": "llama", "block_size": 2, "token_ids": [1], "lora_id": 3}), "lora_id: "),
-        ("/query", json!({"token_ids": [1], "block_size": 2}), "model: "),
+        (
+            "/query",
+            json!({"model": "llama", "token_ids": [1]}),
+            "block_size: ",
+        ),
+        (
+            "/query",
+            json!({"model": "llama", "block_size": 2}),
+            "token_ids: ",
+        ),
+        (
+            "/query",
+            json!({"model": "llama", "block_size": 2, "token_ids": [1, -1]}),
+            "token_ids: value 1 ",
+        ),
+        (
+            "/query",
+            json!({"model": "llama", "block_size": 2, "token_ids": [0.5]}),
+            "token_ids: value 0 ",
+        ),
+        (
+            "/query",
+            json!({"model": "llama", "block_size": 2, "token_ids": "1"}),
+            "token_ids: ",
+        ),
+        (
+            "/query",
+            json!({"model": "llama", "block_size": 2, "token_ids": [1], "lora_id": 3}),
+            "lora_id: ",
+        ),
+        (
+            "/query",
+            json!({"token_ids": [1], "block_size": 2}),
+            "model: ",
+        ),
     ] {
         let (status, answer) = server.post(path, &body).await;
         let error = answer["error"].as_str().unwrap_or_default();
-        assert!(status == 400 && error.starts_with(word), "{path} {body}: {status} {answer}");
+        assert!(
+            status == 400 && error.starts_with(word),
+            "{path} {body}: {status} {answer}"
+        );
         assert_eq!(keys(&answer), ["error"]);
     }
     for body in ["{", "[]", "{} x", r#"{"model":"a","model":"b"}"#] {
         let (status, answer) = server.http("POST", "/query", body).await;
-        assert!(status == 400 && answer.contains("Invalid JSON"), "{body}: {status} {answer}");
+        assert!(
+            status == 400 && answer.contains("Invalid JSON"),
+            "{body}: {status} {answer}"
+        );
     }
     assert_eq!(server.http("GET", "/query", "").await.0, 405);
     assert_eq!(server.http("POST", "/services", "").await.0, 405);
@@ -219,7 +311,10 @@ async fn dialects_are_off_by_default_and_have_limits() {
     .await;
     let (status, answer) = small.post("/query", &query(&[1; 9], 2)).await;
     assert_eq!(
-        (status, answer["error"].as_str().unwrap().contains("the limit is 8")),
+        (
+            status,
+            answer["error"].as_str().unwrap().contains("the limit is 8")
+        ),
         (413, true),
         "{answer}"
     );
@@ -227,7 +322,9 @@ async fn dialects_are_off_by_default_and_have_limits() {
     assert_eq!((status, keys(&answer)), (413, vec!["error"]), "{answer}");
     // Each call has its own metric label.
     let (_, metrics) = small.http("GET", "/metrics", "").await;
-    let line =
-        r#"kvindex_api_calls_total{method="mooncake_query",transport="http",code="resource_exhausted"} 2"#;
-    assert!(metrics.lines().any(|l| l == line), "{line} not in\n{metrics}");
+    let line = r#"kvindex_api_calls_total{method="mooncake_query",transport="http",code="resource_exhausted"} 2"#;
+    assert!(
+        metrics.lines().any(|l| l == line),
+        "{line} not in\n{metrics}"
+    );
 }

@@ -7,7 +7,11 @@ use kvindex_demo::recording::{Answer, EngineHeader, EngineKind, Header, Version}
 use super::replay::MODEL;
 
 /// SGLang's events contain the adapter's name since this release. Before, a query with an adapter would match nothing.
-const SGLANG_NAMES_LORA: Version = Version { major: 0, minor: 5, patch: 22 };
+const SGLANG_NAMES_LORA: Version = Version {
+    major: 0,
+    minor: 5,
+    patch: 22,
+};
 
 /// How a prompt is queried.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -53,13 +57,21 @@ impl View {
     /// blocks that are present (in chunked cases: usable), so the result is the run of these from the prompt's start.
     pub(super) fn expected(self, answer: &Answer, engine: &EngineHeader) -> usize {
         let unit = engine.hash_block_size() as usize;
-        let on_host = answer.present_cpu.as_deref().unwrap_or("").bytes().map(|bit| bit == b'1');
+        let on_host = answer
+            .present_cpu
+            .as_deref()
+            .unwrap_or("")
+            .bytes()
+            .map(|bit| bit == b'1');
         match self {
             Self::Device => answer.expected_tokens() as usize,
             Self::Host => answer.host_prefix().unwrap() as usize * unit,
             Self::Both => {
                 let on_device = answer.present[0].bytes().map(|bit| bit == b'1');
-                unit * on_device.zip(on_host).take_while(|(device, host)| *device || *host).count()
+                unit * on_device
+                    .zip(on_host)
+                    .take_while(|(device, host)| *device || *host)
+                    .count()
             }
         }
     }
@@ -89,8 +101,14 @@ impl RecordedQuery<'_> {
     ) -> Option<IndexResult> {
         let found = self.matches((way, view), index, stream)?;
         let ours = found.workers.iter().find(|w| w.dp_rank == stream.dp_rank);
-        let ours = ours.map(|w| IndexResult { tokens: w.matched_tokens, doubts: w.doubts });
-        Some(ours.unwrap_or(IndexResult { tokens: 0, doubts: Doubts::default() }))
+        let ours = ours.map(|w| IndexResult {
+            tokens: w.matched_tokens,
+            doubts: w.doubts,
+        });
+        Some(ours.unwrap_or(IndexResult {
+            tokens: 0,
+            doubts: Doubts::default(),
+        }))
     }
 
     /// Returns the complete answer for this engine's worker.
@@ -112,11 +130,19 @@ impl RecordedQuery<'_> {
             .collect();
         let size = self.header.engines[self.engine].hash_block_size();
         let hashes = self.query.block_hashes_for(size).unwrap_or(&[]);
-        let hashes: Vec<EngineBlockHash> = hashes.iter().map(|hash| EngineBlockHash(*hash)).collect();
+        let hashes: Vec<EngineBlockHash> =
+            hashes.iter().map(|hash| EngineBlockHash(*hash)).collect();
         let (prompt, block_size) = match way {
             Way::Tokens => {
                 let (tokens, salt) = (Tokens::Ids(&self.query.tokens), self.query.salt.as_deref());
-                (Prompt::Tokens { tokens, salt, items: &items }, None)
+                (
+                    Prompt::Tokens {
+                        tokens,
+                        salt,
+                        items: &items,
+                    },
+                    None,
+                )
             }
             Way::Hashes => {
                 self.query.block_hashes_for(size)?;
@@ -125,9 +151,16 @@ impl RecordedQuery<'_> {
         };
         let worker = [stream.worker.as_str()];
         let tier = view.tier(&self.query.engines[self.engine]);
-        let filter = Filter { candidates: &worker, tier, ..Filter::default() };
+        let filter = Filter {
+            candidates: &worker,
+            tier,
+            ..Filter::default()
+        };
         let lora = self.lora().filter(|_| way == Way::Tokens);
-        let query = Query::new(MODEL, prompt).with_lora(lora).with_block_size(block_size).with_filter(filter);
+        let query = Query::new(MODEL, prompt)
+            .with_lora(lora)
+            .with_block_size(block_size)
+            .with_filter(filter);
         Some(index.find(&query).unwrap())
     }
 
@@ -136,9 +169,15 @@ impl RecordedQuery<'_> {
         match self.header.engine {
             EngineKind::Vllm => self.query.lora.as_ref().map(|lora| lora.name.as_str()),
             EngineKind::Sglang => {
-                let key =
-                    self.query.extra_key.as_ref().filter(|_| self.header.version >= SGLANG_NAMES_LORA)?;
-                self.header.engines[self.engine].lora_names.get(key).map(String::as_str)
+                let key = self
+                    .query
+                    .extra_key
+                    .as_ref()
+                    .filter(|_| self.header.version >= SGLANG_NAMES_LORA)?;
+                self.header.engines[self.engine]
+                    .lora_names
+                    .get(key)
+                    .map(String::as_str)
             }
         }
     }

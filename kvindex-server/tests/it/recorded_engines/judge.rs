@@ -22,10 +22,19 @@ pub(super) fn check(case: &str, tokens: (usize, usize), hashes: (usize, usize)) 
             ClearPolicy::AllTiers if bar.clearing_all.is_some() => bar.clearing_all,
             ClearPolicy::AllTiers => continue,
         };
-        for (view, row) in replay(case, Setting { cleared, ..Setting::default() }) {
+        for (view, row) in replay(
+            case,
+            Setting {
+                cleared,
+                ..Setting::default()
+            },
+        ) {
             let name = name_of(case, view, cleared);
             println!("{name} by tokens: {}", row.tokens.text());
-            println!("{name} by hashes: {}", row.hashes.as_ref().map_or("-".into(), Score::text));
+            println!(
+                "{name} by hashes: {}",
+                row.hashes.as_ref().map_or("-".into(), Score::text)
+            );
             assert_eq!(row.wrong(), 0, "{name}: answers differ without a mark");
             match view {
                 View::Device => check_device(&name, &row, (tokens, hashes), line, bar.by_tokens),
@@ -60,12 +69,16 @@ fn check_device(
     by_hash: Option<BaselineCounts>,
     by_tokens: Option<BaselineCounts>,
 ) {
-    for (way, score, pinned, line) in
-        [("tokens", Some(&row.tokens), tokens, by_tokens), ("hashes", row.hashes.as_ref(), hashes, by_hash)]
-    {
+    for (way, score, pinned, line) in [
+        ("tokens", Some(&row.tokens), tokens, by_tokens),
+        ("hashes", row.hashes.as_ref(), hashes, by_hash),
+    ] {
         if let (Some(score), Some(line)) = (score, line) {
             assert_eq!(score.answers as u64, line.answers, "{name} by {way}");
-            assert!(score.differing() as u64 <= line.mismatches, "{name} by {way}: worse than {line:?}");
+            assert!(
+                score.differing() as u64 <= line.mismatches,
+                "{name} by {way}: worse than {line:?}"
+            );
         }
         // Differences that the events cannot resolve are pinned, so that a regression within the reference model's
         // limit is detected.
@@ -78,7 +91,14 @@ fn check_device(
 fn check_host(name: &str, row: &Row, by_hash: Option<BaselineCounts>) {
     let (score, line) = (row.hashes.as_ref().unwrap(), by_hash.unwrap());
     assert_eq!(score.answers as u64, line.answers, "{name}");
-    assert!(score.differing() as u64 <= line.host_mismatches, "{name}: worse than {line:?}");
-    let silent = score.doubts.get(Doubt::SilentClear.name()).copied().unwrap_or(0);
+    assert!(
+        score.differing() as u64 <= line.host_mismatches,
+        "{name}: worse than {line:?}"
+    );
+    let silent = score
+        .doubts
+        .get(Doubt::SilentClear.name())
+        .copied()
+        .unwrap_or(0);
     assert_eq!(silent, score.differing(), "{name}: {}", score.text());
 }

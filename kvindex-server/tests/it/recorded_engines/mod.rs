@@ -89,9 +89,12 @@ cases! {
 
 #[test]
 fn every_recorded_case_has_a_test_and_a_row() {
-    let files = std::fs::read_dir(cases_dir()).unwrap().map(|file| file.unwrap().file_name());
-    let mut recorded: Vec<String> =
-        files.filter_map(|file| Some(file.to_str()?.strip_suffix(".kvrec.gz")?.to_owned())).collect();
+    let files = std::fs::read_dir(cases_dir())
+        .unwrap()
+        .map(|file| file.unwrap().file_name());
+    let mut recorded: Vec<String> = files
+        .filter_map(|file| Some(file.to_str()?.strip_suffix(".kvrec.gz")?.to_owned()))
+        .collect();
     recorded.sort();
     let mut tested = TESTED.to_vec();
     tested.sort_unstable();
@@ -104,11 +107,20 @@ fn every_recorded_case_has_a_test_and_a_row() {
 #[test]
 fn unused_hidden_identity_removes_its_mark() {
     let case = "dynamo-sglang-v0.5.23";
-    let setting = Setting { hidden_identity: HiddenIdentity::Unused, ..Setting::default() };
-    let (marked, silenced) = (&replay(case, Setting::default())[0].1, &replay(case, setting)[0].1);
+    let setting = Setting {
+        hidden_identity: HiddenIdentity::Unused,
+        ..Setting::default()
+    };
+    let (marked, silenced) = (
+        &replay(case, Setting::default())[0].1,
+        &replay(case, setting)[0].1,
+    );
     assert!(marked.tokens.marked > 0, "{}", marked.tokens.text());
     assert_eq!(silenced.tokens.marked, 0, "{}", silenced.tokens.text());
-    assert_eq!((silenced.tokens.high, silenced.tokens.low), (marked.tokens.high, marked.tokens.low));
+    assert_eq!(
+        (silenced.tokens.high, silenced.tokens.low),
+        (marked.tokens.high, marked.tokens.low)
+    );
 }
 
 /// Events report a drafter's layers as a sliding window. If the registration names them, every answer equals the
@@ -116,10 +128,26 @@ fn unused_hidden_identity_removes_its_mark() {
 #[test]
 fn registered_drafter_window_gives_exact_answers() {
     for case in ["hybrid-dflash-small-v0.35.0", "hybrid-dflash-v0.35.0"] {
-        let rows = replay(case, Setting { register_groups: true, ..Setting::default() });
+        let rows = replay(
+            case,
+            Setting {
+                register_groups: true,
+                ..Setting::default()
+            },
+        );
         let (tokens, hashes) = (&rows[0].1.tokens, rows[0].1.hashes.as_ref().unwrap());
-        assert_eq!((tokens.differing(), tokens.marked), (0, 0), "{case}: {}", tokens.text());
-        assert_eq!((hashes.high, hashes.wrong), (0, 0), "{case}: {}", hashes.text());
+        assert_eq!(
+            (tokens.differing(), tokens.marked),
+            (0, 0),
+            "{case}: {}",
+            tokens.text()
+        );
+        assert_eq!(
+            (hashes.high, hashes.wrong),
+            (0, 0),
+            "{case}: {}",
+            hashes.text()
+        );
     }
 }
 
@@ -127,15 +155,24 @@ fn registered_drafter_window_gives_exact_answers() {
 /// Answers that an overestimated size may have shortened are marked.
 #[test]
 fn learned_offload_chunk_gives_the_same_answers() {
-    let setting = Setting { learn_chunk: true, ..Setting::default() };
-    let (registered, learned) =
-        (replay("offload-cpu-chunk4", Setting::default()), replay("offload-cpu-chunk4", setting));
+    let setting = Setting {
+        learn_chunk: true,
+        ..Setting::default()
+    };
+    let (registered, learned) = (
+        replay("offload-cpu-chunk4", Setting::default()),
+        replay("offload-cpu-chunk4", setting),
+    );
     let numbers = |rows: &[(View, Row)]| -> Vec<(usize, usize, usize)> {
-        rows.iter().map(|(_, row)| (row.tokens.high, row.tokens.low, row.tokens.wrong)).collect()
+        rows.iter()
+            .map(|(_, row)| (row.tokens.high, row.tokens.low, row.tokens.wrong))
+            .collect()
     };
     assert_eq!(numbers(&learned), numbers(&registered));
     assert_eq!(registered.len(), 3);
-    let marked =
-        |rows: &[(View, Row)]| rows.iter().any(|(_, row)| row.tokens.marks.contains("guessed_chunk"));
+    let marked = |rows: &[(View, Row)]| {
+        rows.iter()
+            .any(|(_, row)| row.tokens.marks.contains("guessed_chunk"))
+    };
     assert!(marked(&learned) && !marked(&registered));
 }

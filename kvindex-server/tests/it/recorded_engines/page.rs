@@ -27,16 +27,24 @@ impl Row {
     }
 
     fn line(&self, name: &str) -> String {
-        let by_hash =
-            |number: fn(&Score) -> usize| self.hashes.as_ref().map_or("-".into(), |s| number(s).to_string());
+        let by_hash = |number: fn(&Score) -> usize| {
+            self.hashes
+                .as_ref()
+                .map_or("-".into(), |s| number(s).to_string())
+        };
         let mut differences = Vec::new();
-        let ways = [("by tokens", Some(&self.tokens)), ("by engine hash", self.hashes.as_ref())];
+        let ways = [
+            ("by tokens", Some(&self.tokens)),
+            ("by engine hash", self.hashes.as_ref()),
+        ];
         for (way, score) in ways {
             let text = score.map(Score::differences).unwrap_or_default();
             differences.extend((!text.is_empty()).then(|| format!("{way}: {text}")));
         }
         let scores = std::iter::once(&self.tokens).chain(&self.hashes);
-        let marks: BTreeSet<&str> = scores.flat_map(|score| score.marks.iter().copied()).collect();
+        let marks: BTreeSet<&str> = scores
+            .flat_map(|score| score.marks.iter().copied())
+            .collect();
         let marks: Vec<String> = marks.iter().map(|name| format!("`{name}`")).collect();
         let cells = [
             name.to_owned(),
@@ -70,18 +78,32 @@ impl Page {
         let text = std::fs::read_to_string(Self::path()).unwrap();
         let rule = text.find("\n| ---").expect("the page has a table") + 1;
         let start = rule + text[rule..].find('\n').unwrap() + 1;
-        let end = text[start..].lines().take_while(|line| line.starts_with('|')).map(|line| line.len() + 1);
+        let end = text[start..]
+            .lines()
+            .take_while(|line| line.starts_with('|'))
+            .map(|line| line.len() + 1);
         let end = start + end.sum::<usize>();
         let lines = text[start..end].lines();
-        let mut rows: BTreeMap<String, String> =
-            lines.map(|line| (cells(line)[0].clone(), line.to_owned())).collect();
+        let mut rows: BTreeMap<String, String> = lines
+            .map(|line| (cells(line)[0].clone(), line.to_owned()))
+            .collect();
         let total = rows.remove(TOTAL).unwrap_or_default();
-        Self { head: text[..start].to_owned(), rows, total, tail: text[end..].to_owned() }
+        Self {
+            head: text[..start].to_owned(),
+            rows,
+            total,
+            tail: text[end..].to_owned(),
+        }
     }
 
     fn write(mut self) {
         self.total = self.added_up();
-        let Self { head, rows, total, tail } = &self;
+        let Self {
+            head,
+            rows,
+            total,
+            tail,
+        } = &self;
         let rows: String = rows.values().map(|row| format!("{row}\n")).collect();
         std::fs::write(Self::path(), format!("{head}{rows}{total}\n{tail}")).unwrap();
     }
@@ -95,7 +117,11 @@ impl Page {
             for (sum, cell) in sums.iter_mut().zip(&cells[1..]) {
                 *sum += cell.parse::<usize>().unwrap_or(0);
             }
-            with_hashes += if cells[3] == "-" { 0 } else { cells[1].parse().unwrap_or(0) };
+            with_hashes += if cells[3] == "-" {
+                0
+            } else {
+                cells[1].parse().unwrap_or(0)
+            };
         }
         let [answers, tokens, hashes, marked_tokens, marked_hashes, wrong] = sums;
         format!(
@@ -105,7 +131,10 @@ impl Page {
 }
 
 fn cells(line: &str) -> Vec<String> {
-    line.trim_matches('|').split(" | ").map(|cell| cell.trim().to_owned()).collect()
+    line.trim_matches('|')
+        .split(" | ")
+        .map(|cell| cell.trim().to_owned())
+        .collect()
 }
 
 fn writing() -> bool {
@@ -136,7 +165,8 @@ pub(super) fn check_rows_are_of(cases: &[&str]) {
     let mut page = Page::read();
     let case_of = |name: &str| name.split(',').next().unwrap_or_default().to_owned();
     if writing() {
-        page.rows.retain(|name, _| cases.contains(&case_of(name).as_str()));
+        page.rows
+            .retain(|name, _| cases.contains(&case_of(name).as_str()));
         page.write();
         return;
     }

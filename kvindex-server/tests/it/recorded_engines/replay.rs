@@ -36,13 +36,18 @@ pub(super) struct Replayed {
 
 impl Replayed {
     pub(super) fn new(header: &Header, setting: Setting) -> Self {
-        let specs: Vec<WorkerSpec> = (0..header.engines.len()).map(|e| spec_of(header, e, setting)).collect();
+        let specs: Vec<WorkerSpec> = (0..header.engines.len())
+            .map(|e| spec_of(header, e, setting))
+            .collect();
         let index = KvIndex::new(IndexLimits::default());
         for spec in &specs {
             index.apply(&Command::register(spec.clone()));
         }
         let rank = |e: usize| DpRank(header.engines[e].dp_rank);
-        let streams = (0..specs.len()).map(|e| StreamId { worker: specs[e].id.clone(), dp_rank: rank(e) });
+        let streams = (0..specs.len()).map(|e| StreamId {
+            worker: specs[e].id.clone(),
+            dp_rank: rank(e),
+        });
         Self {
             streams: streams.collect(),
             generations: vec![0; specs.len()],
@@ -68,7 +73,11 @@ impl Replayed {
             at_ms: record.t_us / 1000,
             payload_digest: None,
             registration: Registration::default(),
-            batches: vec![Batch { seq: BatchSeq(record.seq), changes }].into(),
+            batches: vec![Batch {
+                seq: BatchSeq(record.seq),
+                changes,
+            }]
+            .into(),
         };
         let outcome = self.index.apply(&Command::Events(events));
         assert_eq!((outcome.batches, outcome.duplicates), (1, 0));
@@ -90,16 +99,23 @@ fn spec_of(header: &Header, engine: usize, setting: Setting) -> WorkerSpec {
     spec.engine_version = Some(header.version.to_string());
     // The events of all other engines contain the groups, so the index must learn them from there.
     if header.lacks_group_kinds() || setting.register_groups {
-        spec.groups = (0..).zip(&recorded.groups).map(|(at, group)| group_of(at, group)).collect();
+        spec.groups = (0..)
+            .zip(&recorded.groups)
+            .map(|(at, group)| group_of(at, group))
+            .collect();
     }
     spec.cleared = setting.cleared;
     spec.hidden_identity = setting.hidden_identity;
-    spec.offload_chunk = header.offload_chunk().filter(|blocks| *blocks > 1 && !setting.learn_chunk);
+    spec.offload_chunk = header
+        .offload_chunk()
+        .filter(|blocks| *blocks > 1 && !setting.learn_chunk);
     spec
 }
 
 fn group_of(at: u16, group: &GroupHeader) -> GroupSpec {
     // Only the layers of a DFlash drafter have a kind that events do not contain.
-    let kind = group.event_kind().map_or(GroupKind::DrafterWindow, GroupKind::from_wire);
+    let kind = group
+        .event_kind()
+        .map_or(GroupKind::DrafterWindow, GroupKind::from_wire);
     GroupSpec::new(Group(at), kind, group.block_size).with_sliding_window(group.sliding_window)
 }

@@ -24,7 +24,13 @@ pub(super) fn replay(case: &str, setting: Setting) -> Vec<(View, Row)> {
         engines.index.check_invariants().unwrap();
         let restored = (checkpoint.checkpoint % 16 == 0).then(|| restored(&engines.index));
         for place in 0..checkpoint.queries.len() {
-            ask_all(&recording, &engines, (&checkpoint, place), restored.as_ref(), &mut scores);
+            ask_all(
+                &recording,
+                &engines,
+                (&checkpoint, place),
+                restored.as_ref(),
+                &mut scores,
+            );
         }
     }
     rows(scores)
@@ -50,24 +56,37 @@ fn ask_all(
 ) {
     let (header, query) = (&recording.header, &checkpoint.queries[place]);
     for (engine, truth) in query.engines.iter().enumerate() {
-        let recorded = RecordedQuery { header, engine, query };
+        let recorded = RecordedQuery {
+            header,
+            engine,
+            query,
+        };
         let stream = engines.stream(engine);
         let ways = |view: &View| [(*view, Way::Tokens), (*view, Way::Hashes)];
         for (view, way) in View::of(truth).iter().flat_map(ways) {
-            let Some(ours) = recorded.ask((way, view), &engines.index, stream) else { continue };
+            let Some(ours) = recorded.ask((way, view), &engines.index, stream) else {
+                continue;
+            };
             if let Some(restored) = restored {
                 let before = recorded.matches((way, view), &engines.index, stream);
                 assert_eq!(recorded.matches((way, view), restored, stream), before);
             }
             let theirs = view.expected(truth, &header.engines[engine]);
-            let found = scores.iter().position(|(of, _)| *of == (view, way)).unwrap_or_else(|| {
-                scores.push(((view, way), Score::default()));
-                scores.len() - 1
-            });
+            let found = scores
+                .iter()
+                .position(|(of, _)| *of == (view, way))
+                .unwrap_or_else(|| {
+                    scores.push(((view, way), Score::default()));
+                    scores.len() - 1
+                });
             scores[found].1.add(ours, theirs, || {
-                let Checkpoint { checkpoint, label, .. } = checkpoint;
+                let Checkpoint {
+                    checkpoint, label, ..
+                } = checkpoint;
                 let worker = &stream.worker;
-                format!("checkpoint {checkpoint} ({label}), query {place}, {worker}, {way:?} {view:?}")
+                format!(
+                    "checkpoint {checkpoint} ({label}), query {place}, {worker}, {way:?} {view:?}"
+                )
             });
         }
     }
@@ -77,10 +96,19 @@ fn rows(scores: Scores) -> Vec<(View, Row)> {
     let mut rows: Vec<(View, Row)> = Vec::new();
     for ((view, way), score) in scores {
         match way {
-            Way::Tokens => rows.push((view, Row { tokens: score, hashes: None })),
-            Way::Hashes => rows.iter_mut().filter(|(of, _)| *of == view).for_each(|(_, row)| {
-                row.hashes = Some(score.clone());
-            }),
+            Way::Tokens => rows.push((
+                view,
+                Row {
+                    tokens: score,
+                    hashes: None,
+                },
+            )),
+            Way::Hashes => rows
+                .iter_mut()
+                .filter(|(of, _)| *of == view)
+                .for_each(|(_, row)| {
+                    row.hashes = Some(score.clone());
+                }),
         }
     }
     rows

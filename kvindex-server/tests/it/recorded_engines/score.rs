@@ -41,7 +41,13 @@ impl Score {
         self.high += usize::from(ours.tokens > theirs);
         self.low += usize::from(ours.tokens < theirs);
         let high = ours.tokens > theirs;
-        let allows = |doubt: &Doubt| if high { doubt.may_be_too_long() } else { doubt.may_be_too_short() };
+        let allows = |doubt: &Doubt| {
+            if high {
+                doubt.may_be_too_long()
+            } else {
+                doubt.may_be_too_short()
+            }
+        };
         let mut allowed = false;
         for doubt in ours.doubts.iter().filter(allows) {
             allowed = true;
@@ -50,7 +56,11 @@ impl Score {
         if !allowed {
             self.wrong += 1;
             if self.first_wrong.len() < SHOWN {
-                self.first_wrong.push(format!("{}: {} tokens, the engine {theirs}", place(), ours.tokens));
+                self.first_wrong.push(format!(
+                    "{}: {} tokens, the engine {theirs}",
+                    place(),
+                    ours.tokens
+                ));
             }
         }
     }
@@ -65,8 +75,18 @@ impl Score {
 
     /// Returns the counts in one line, followed by the first unmarked differences.
     pub(super) fn text(&self) -> String {
-        let Self { answers, high, low, marked, wrong, marks, doubts, first_wrong } = self;
-        let mut text = format!("{answers} answers, {high} high, {low} low, {marked} marked, {wrong} wrong");
+        let Self {
+            answers,
+            high,
+            low,
+            marked,
+            wrong,
+            marks,
+            doubts,
+            first_wrong,
+        } = self;
+        let mut text =
+            format!("{answers} answers, {high} high, {low} low, {marked} marked, {wrong} wrong");
         let _ = write!(text, ", marks {marks:?}, differing {doubts:?}");
         for line in first_wrong {
             let _ = write!(text, "\n    {line}");
@@ -77,8 +97,11 @@ impl Score {
     /// Returns the differences in the page's wording, or an empty text if there are none.
     pub(super) fn differences(&self) -> String {
         let counts = [(self.high, "too high"), (self.low, "too low")];
-        let counts: Vec<String> =
-            counts.iter().filter(|(n, _)| *n > 0).map(|(n, word)| format!("{n} {word}")).collect();
+        let counts: Vec<String> = counts
+            .iter()
+            .filter(|(n, _)| *n > 0)
+            .map(|(n, word)| format!("{n} {word}"))
+            .collect();
         let doubts: Vec<String> = self.doubts.keys().map(|name| format!("`{name}`")).collect();
         if counts.is_empty() {
             String::new()

@@ -32,11 +32,21 @@ impl<'a> Hosts<'a> {
     ) -> anyhow::Result<Self> {
         let folder = std::env::temp_dir().join(format!("kvindex-networks-{}", std::process::id()));
         std::fs::create_dir_all(&folder).context("cannot create the nodes' folder")?;
-        let mut hosts = Self { wires, program: program.to_owned(), folder, children: Vec::new() };
+        let mut hosts = Self {
+            wires,
+            program: program.to_owned(),
+            folder,
+            children: Vec::new(),
+        };
         for (host, name) in [(1, "one.test"), (2, "two.test")] {
             let log = File::create(hosts.log(host)).context("cannot create the node's log file")?;
             let mut command = wires.command(host, program);
-            command.args(["serve", "--listen", &format!("{listen}:9590"), "--cluster-listen"]);
+            command.args([
+                "serve",
+                "--listen",
+                &format!("{listen}:9590"),
+                "--cluster-listen",
+            ]);
             command.arg(format!("{listen}:9591"));
             command.args(["--access-remote-changes", "true"]);
             command.args(["--cluster-size", "2", "--cluster-shards", "1"]);
@@ -44,8 +54,13 @@ impl<'a> Hosts<'a> {
             if by_name {
                 command.args(["--cluster-advertise", name]);
             }
-            command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
-            hosts.children.push(command.spawn().context("cannot start the node")?);
+            command
+                .stdin(Stdio::null())
+                .stdout(Stdio::null())
+                .stderr(log);
+            hosts
+                .children
+                .push(command.spawn().context("cannot start the node")?);
         }
         Ok(hosts)
     }
@@ -59,8 +74,17 @@ impl<'a> Hosts<'a> {
     /// # Errors
     /// Returns an error if the command fails.
     fn run(&self, host: usize, arguments: &[&str]) -> anyhow::Result<String> {
-        let done = self.wires.command(host, &self.program).args(arguments).output().context("kvindex")?;
-        ensure!(done.status.success(), "{arguments:?}: {}", String::from_utf8_lossy(&done.stderr).trim());
+        let done = self
+            .wires
+            .command(host, &self.program)
+            .args(arguments)
+            .output()
+            .context("kvindex")?;
+        ensure!(
+            done.status.success(),
+            "{arguments:?}: {}",
+            String::from_utf8_lossy(&done.stderr).trim()
+        );
         Ok(String::from_utf8_lossy(&done.stdout).into_owned())
     }
 
@@ -77,17 +101,29 @@ impl<'a> Hosts<'a> {
     pub(crate) fn until_bootstrapped(&mut self) -> anyhow::Result<Duration> {
         let began = Instant::now();
         for host in [1, 2] {
-            let own = if self.wires.families.v4 { v4(host) } else { format!("[{}]", v6(host)) };
+            let own = if self.wires.families.v4 {
+                v4(host)
+            } else {
+                format!("[{}]", v6(host))
+            };
             let url = format!("http://{own}:9590");
             // Each node is queried from its own host, independent of the tested network.
             loop {
-                let status = self.run(host, &["cluster", "status", "--server", &url, "--output", "json"]);
-                let members = status.as_ref().map_or(0, |status| status.matches("\"peer_address\"").count());
+                let status = self.run(
+                    host,
+                    &["cluster", "status", "--server", &url, "--output", "json"],
+                );
+                let members = status
+                    .as_ref()
+                    .map_or(0, |status| status.matches("\"peer_address\"").count());
                 if members == 2 && self.is_ready(host)? {
                     break;
                 }
                 if began.elapsed() > BOOTSTRAP_TIMEOUT {
-                    bail!("the nodes did not form a cluster: {status:?}; {}", self.log_tails());
+                    bail!(
+                        "the nodes did not form a cluster: {status:?}; {}",
+                        self.log_tails()
+                    );
                 }
                 std::thread::sleep(POLL * 5);
             }
@@ -98,13 +134,21 @@ impl<'a> Hosts<'a> {
     /// Sends a GET request to a node from its own host.
     fn get(&self, host: usize, path: &str) -> anyhow::Result<String> {
         // bash can open sockets, so curl is not required.
-        let own = if self.wires.families.v4 { v4(host) } else { v6(host) };
+        let own = if self.wires.families.v4 {
+            v4(host)
+        } else {
+            v6(host)
+        };
         let script = format!(
             "exec 3<>/dev/tcp/{own}/9590; printf 'GET {path} HTTP/1.1\\r\\nhost: x\\r\\nconnection: close\\r\\n\\r\\n' >&3; \
              cat <&3"
         );
-        let done =
-            self.wires.command(host, Path::new("bash")).args(["-c", &script]).output().context("bash")?;
+        let done = self
+            .wires
+            .command(host, Path::new("bash"))
+            .args(["-c", &script])
+            .output()
+            .context("bash")?;
         Ok(String::from_utf8_lossy(&done.stdout).into_owned())
     }
 
@@ -115,7 +159,8 @@ impl<'a> Hosts<'a> {
     /// Queries the node on host 1 by name from host 2. Returns the time it took.
     pub(crate) fn query_by_name(&self) -> anyhow::Result<Duration> {
         let began = Instant::now();
-        self.run(2, &["workers", "--server", "http://one.test:9590"]).with_context(|| self.log_tails())?;
+        self.run(2, &["workers", "--server", "http://one.test:9590"])
+            .with_context(|| self.log_tails())?;
         Ok(began.elapsed())
     }
 
@@ -124,9 +169,19 @@ impl<'a> Hosts<'a> {
     pub(crate) fn engine_by_name(&mut self, listens: &str) -> anyhow::Result<Duration> {
         let case = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../crates/demo/cases/conv-a");
         let mut engine = self.wires.command(2, &self.program);
-        engine.arg("replay").arg(case).args(["--host", listens, "--port", &ENGINE_PORT.to_string()]);
-        engine.args(["--wait", "60s"]).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-        self.children.push(engine.spawn().context("cannot start the engine")?);
+        engine.arg("replay").arg(case).args([
+            "--host",
+            listens,
+            "--port",
+            &ENGINE_PORT.to_string(),
+        ]);
+        engine
+            .args(["--wait", "60s"])
+            .stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .stderr(Stdio::null());
+        self.children
+            .push(engine.spawn().context("cannot start the engine")?);
         // Give the engine time to open its socket; not part of the measurement.
         std::thread::sleep(Duration::from_millis(700));
         let endpoint = format!("tcp://two.test:{ENGINE_PORT}");
@@ -148,7 +203,11 @@ impl<'a> Hosts<'a> {
         // The engine only publishes once it has a subscriber.
         while self.state(1)?.contains("not connected to the engine") {
             if began.elapsed() > BOOTSTRAP_TIMEOUT {
-                bail!("the node did not connect to the engine: {}; {}", self.state(1)?, self.log_tails());
+                bail!(
+                    "the node did not connect to the engine: {}; {}",
+                    self.state(1)?,
+                    self.log_tails()
+                );
             }
             std::thread::sleep(POLL);
         }
@@ -170,16 +229,24 @@ impl<'a> Hosts<'a> {
             let mut states = Vec::new();
             for (host, other) in [(1, v4(2)), (2, v4(1))] {
                 let metrics = self.get(host, "/metrics")?;
-                let lines = metrics.lines().filter(|line| line.starts_with("kvindex_degrade_state_current{"));
+                let lines = metrics
+                    .lines()
+                    .filter(|line| line.starts_with("kvindex_degrade_state_current{"));
                 // Select the path to the peer's advertised address; its name is only used for the first contact.
                 let of_other = lines.filter(|line| line.contains(&other));
-                states.extend(of_other.filter_map(|line| line.rsplit(' ').next()?.parse::<u64>().ok()));
+                states.extend(
+                    of_other.filter_map(|line| line.rsplit(' ').next()?.parse::<u64>().ok()),
+                );
             }
             if wanted(&states) {
                 return Ok(began.elapsed());
             }
             if began.elapsed() > within {
-                bail!("path states after {} s: {states:?}; {}", within.as_secs(), self.log_tails());
+                bail!(
+                    "path states after {} s: {states:?}; {}",
+                    within.as_secs(),
+                    self.log_tails()
+                );
             }
             std::thread::sleep(POLL * 5);
         }

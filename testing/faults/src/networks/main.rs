@@ -45,20 +45,46 @@ const BOTH: Families = Families { v4: true, v6: true };
 const NETWORKS: [NetworkCase; 6] = [
     NetworkCase {
         name: "IPv4 only",
-        families: Families { v4: true, v6: false },
+        families: Families {
+            v4: true,
+            v6: false,
+        },
         swallowed: None,
         listen: "[::]",
     },
     NetworkCase {
         name: "IPv6 only",
-        families: Families { v4: false, v6: true },
+        families: Families {
+            v4: false,
+            v6: true,
+        },
         swallowed: None,
         listen: "[::]",
     },
-    NetworkCase { name: "both", families: BOTH, swallowed: None, listen: "[::]" },
-    NetworkCase { name: "both, nodes on IPv4 only", families: BOTH, swallowed: None, listen: "0.0.0.0" },
-    NetworkCase { name: "both, AAAA unreachable", families: BOTH, swallowed: Some("AAAA"), listen: "[::]" },
-    NetworkCase { name: "both, A unreachable", families: BOTH, swallowed: Some("A"), listen: "[::]" },
+    NetworkCase {
+        name: "both",
+        families: BOTH,
+        swallowed: None,
+        listen: "[::]",
+    },
+    NetworkCase {
+        name: "both, nodes on IPv4 only",
+        families: BOTH,
+        swallowed: None,
+        listen: "0.0.0.0",
+    },
+    NetworkCase {
+        name: "both, AAAA unreachable",
+        families: BOTH,
+        swallowed: Some("AAAA"),
+        listen: "[::]",
+    },
+    NetworkCase {
+        name: "both, A unreachable",
+        families: BOTH,
+        swallowed: Some("A"),
+        listen: "[::]",
+    },
 ];
 
 impl NetworkCase {
@@ -67,7 +93,11 @@ impl NetworkCase {
         let mut names = Vec::new();
         for (host, name) in [(1, "one.test"), (2, "two.test")] {
             let address = |swallowed, own: String, nowhere: &str| {
-                if self.swallowed == Some(swallowed) { nowhere.to_owned() } else { own }
+                if self.swallowed == Some(swallowed) {
+                    nowhere.to_owned()
+                } else {
+                    own
+                }
             };
             if self.families.v6 {
                 names.push((address("AAAA", v6(host), BLACKHOLED[1]), name.to_owned()));
@@ -81,8 +111,13 @@ impl NetworkCase {
 
     /// Returns the engine's listen address, from the reachable address family.
     fn engine(&self) -> String {
-        let prefers_v6 = self.families.v6 && self.swallowed != Some("AAAA") && self.listen == "[::]";
-        if prefers_v6 { format!("[{}]", v6(2)) } else { v4(2) }
+        let prefers_v6 =
+            self.families.v6 && self.swallowed != Some("AAAA") && self.listen == "[::]";
+        if prefers_v6 {
+            format!("[{}]", v6(2))
+        } else {
+            v4(2)
+        }
     }
 
     fn measure(&self, program: &std::path::Path) -> anyhow::Result<Timings> {
@@ -105,12 +140,18 @@ struct Timings {
 
 fn main() -> anyhow::Result<ExitCode> {
     let args = Args::parse();
-    let program = args.program.map_or_else(|| program::build().and_then(|()| program::find()), Ok)?;
+    let program = args
+        .program
+        .map_or_else(|| program::build().and_then(|()| program::find()), Ok)?;
     if let Err(why) = NetNamespaces::make(BOTH, &[]) {
         println!("SKIPPED: cannot create network namespaces: {why:#}");
         return Ok(ExitCode::SUCCESS);
     }
-    let wanted = |name: &str| args.only.as_ref().is_none_or(|only| name.contains(only.as_str()));
+    let wanted = |name: &str| {
+        args.only
+            .as_ref()
+            .is_none_or(|only| name.contains(only.as_str()))
+    };
     let mut good = true;
     println!("| network | cluster formed after | client by name | engine by name |");
     println!("| --- | --- | --- | --- |");
@@ -143,7 +184,11 @@ fn main() -> anyhow::Result<ExitCode> {
             }
         }
     }
-    Ok(if good { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if good {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    })
 }
 
 /// Drops what one node sends to the other. Requests in both directions then time out, both paths are blocked, and both

@@ -34,10 +34,16 @@ pub(crate) fn v6(host: usize) -> String {
 }
 
 pub(crate) fn ip(arguments: &str) -> anyhow::Result<()> {
-    let done = Command::new("ip").args(arguments.split_whitespace()).stdin(Stdio::null()).output();
+    let done = Command::new("ip")
+        .args(arguments.split_whitespace())
+        .stdin(Stdio::null())
+        .output();
     let done = done.context("ip")?;
     if !done.status.success() {
-        bail!("ip {arguments}: {}", String::from_utf8_lossy(&done.stderr).trim());
+        bail!(
+            "ip {arguments}: {}",
+            String::from_utf8_lossy(&done.stderr).trim()
+        );
     }
     Ok(())
 }
@@ -45,7 +51,10 @@ pub(crate) fn ip(arguments: &str) -> anyhow::Result<()> {
 impl NetNamespaces {
     /// Creates two hosts with these address families. `names` becomes `/etc/hosts` on both.
     pub(crate) fn make(families: Families, names: &[(String, String)]) -> anyhow::Result<Self> {
-        let wires = Self { prefix: format!("kvn{}", std::process::id() % 100_000), families };
+        let wires = Self {
+            prefix: format!("kvn{}", std::process::id() % 100_000),
+            families,
+        };
         let hub = wires.hub();
         ip(&format!("netns add {hub}"))?;
         ip(&format!("-n {hub} link set lo up"))?;
@@ -54,15 +63,20 @@ impl NetNamespaces {
         }
         // The router silently drops packets to these networks.
         ip(&format!("-n {hub} route add blackhole 10.232.99.0/24"))?;
-        ip(&format!("-n {hub} -6 route add blackhole 2001:db8:dead::/48"))?;
+        ip(&format!(
+            "-n {hub} -6 route add blackhole 2001:db8:dead::/48"
+        ))?;
         for host in [1, 2] {
             wires.make_host(host)?;
             let folder = wires.names_folder(host);
             std::fs::create_dir_all(&folder)
                 .with_context(|| format!("cannot create {}", folder.display()))?;
-            let lines = names.iter().map(|(address, name)| format!("{address} {name}\n"));
-            let text: String =
-                std::iter::once("127.0.0.1 localhost\n::1 localhost\n".to_owned()).chain(lines).collect();
+            let lines = names
+                .iter()
+                .map(|(address, name)| format!("{address} {name}\n"));
+            let text: String = std::iter::once("127.0.0.1 localhost\n::1 localhost\n".to_owned())
+                .chain(lines)
+                .collect();
             std::fs::write(folder.join("hosts"), text).context("cannot write the hosts file")?;
         }
         Ok(wires)
@@ -72,22 +86,37 @@ impl NetNamespaces {
         let (hub, name, link) = (self.hub(), self.name(host), format!("to{host}"));
         ip(&format!("netns add {name}"))?;
         if !self.families.v6 {
-            ip(&format!("netns exec {name} sysctl -q -w net.ipv6.conf.all.disable_ipv6=1"))?;
+            ip(&format!(
+                "netns exec {name} sysctl -q -w net.ipv6.conf.all.disable_ipv6=1"
+            ))?;
         }
         ip(&format!("-n {name} link set lo up"))?;
-        ip(&format!("link add {link} netns {hub} type veth peer name eth0 netns {name}"))?;
+        ip(&format!(
+            "link add {link} netns {hub} type veth peer name eth0 netns {name}"
+        ))?;
         ip(&format!("-n {hub} link set {link} up"))?;
         ip(&format!("-n {name} link set eth0 up"))?;
         if self.families.v4 {
-            ip(&format!("-n {hub} addr add 10.232.{host}.254/24 dev {link}"))?;
+            ip(&format!(
+                "-n {hub} addr add 10.232.{host}.254/24 dev {link}"
+            ))?;
             ip(&format!("-n {name} addr add {}/24 dev eth0", v4(host)))?;
-            ip(&format!("-n {name} route add default via 10.232.{host}.254"))?;
+            ip(&format!(
+                "-n {name} route add default via 10.232.{host}.254"
+            ))?;
         }
         if self.families.v6 {
             // `nodad` skips duplicate address detection, which would delay the start.
-            ip(&format!("-n {hub} addr add 2001:db8:{host}::254/64 dev {link} nodad"))?;
-            ip(&format!("-n {name} addr add {}/64 dev eth0 nodad", v6(host)))?;
-            ip(&format!("-n {name} -6 route add default via 2001:db8:{host}::254"))?;
+            ip(&format!(
+                "-n {hub} addr add 2001:db8:{host}::254/64 dev {link} nodad"
+            ))?;
+            ip(&format!(
+                "-n {name} addr add {}/64 dev eth0 nodad",
+                v6(host)
+            ))?;
+            ip(&format!(
+                "-n {name} -6 route add default via 2001:db8:{host}::254"
+            ))?;
         }
         Ok(())
     }
@@ -107,7 +136,9 @@ impl NetNamespaces {
     /// Returns a command that runs on a host and uses its `/etc/hosts`.
     pub(crate) fn command(&self, host: usize, program: &std::path::Path) -> Command {
         let mut command = Command::new("ip");
-        command.args(["netns", "exec", &self.name(host)]).arg(program);
+        command
+            .args(["netns", "exec", &self.name(host)])
+            .arg(program);
         command
     }
 
@@ -115,10 +146,20 @@ impl NetNamespaces {
     pub(crate) fn cut(&self, cut: bool, from: usize, to: usize) -> anyhow::Result<()> {
         let what = if cut { "add" } else { "del" };
         if self.families.v4 {
-            ip(&format!("-n {} rule {what} from {} to {} blackhole", self.hub(), v4(from), v4(to)))?;
+            ip(&format!(
+                "-n {} rule {what} from {} to {} blackhole",
+                self.hub(),
+                v4(from),
+                v4(to)
+            ))?;
         }
         if self.families.v6 {
-            ip(&format!("-n {} -6 rule {what} from {} to {} blackhole", self.hub(), v6(from), v6(to)))?;
+            ip(&format!(
+                "-n {} -6 rule {what} from {} to {} blackhole",
+                self.hub(),
+                v6(from),
+                v6(to)
+            ))?;
         }
         Ok(())
     }

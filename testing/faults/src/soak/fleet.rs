@@ -56,7 +56,13 @@ impl FleetResults {
     }
 
     pub(crate) fn text(&self) -> String {
-        let Self { lives, batches, answers, differ, notes } = self;
+        let Self {
+            lives,
+            batches,
+            answers,
+            differ,
+            notes,
+        } = self;
         let notes: String = notes.iter().map(|note| format!("\n{note}")).collect();
         format!(
             "fleets: {lives} rounds, {batches} batches; {answers} answers compared, {differ} wrong{notes}"
@@ -80,27 +86,41 @@ impl Fleet {
         let turn = self.slot + played.lives as usize;
         let checkpoints = &self.case.checkpoints;
         // Vary the position at which the round ends.
-        let some = checkpoints.len().saturating_sub(1 + turn % checkpoints.len().div_ceil(4).max(1));
-        let checkpoint = checkpoints.get(some).context("the recording has no checkpoint")?;
+        let some = checkpoints
+            .len()
+            .saturating_sub(1 + turn % checkpoints.len().div_ceil(4).max(1));
+        let checkpoint = checkpoints
+            .get(some)
+            .context("the recording has no checkpoint")?;
         let nodes = self.nodes.len();
         let engines = Engines::start(&self.case, &self.host, f64::INFINITY, nodes, true)?;
         let through = turn % nodes;
         engines.register(self.nodes[through].clone()).await?;
         let said = engines.play_until(checkpoint.pos);
-        tokio::task::spawn_blocking(move || said.recv()).await?.context("the engines ended")??;
+        tokio::task::spawn_blocking(move || said.recv())
+            .await?
+            .context("the engines ended")??;
         let last = engines.last_batches(checkpoint.pos);
         progress::until_applied(&self.nodes, &last, Instant::now(), APPLY_TIMEOUT).await?;
         for (number, node) in self.nodes.iter().enumerate() {
-            let verdict = truth::compare(node.clone(), &self.case.recording.header, checkpoint).await?;
+            let verdict =
+                truth::compare(node.clone(), &self.case.recording.header, checkpoint).await?;
             played.answers += verdict.answers;
             if !verdict.is_good() || verdict.answers == 0 {
                 played.differ += verdict.wrong + verdict.excess;
-                played.notes.push(format!("fleet {}, node {}: {}", self.slot, number + 1, verdict.summary()));
+                played.notes.push(format!(
+                    "fleet {}, node {}: {}",
+                    self.slot,
+                    number + 1,
+                    verdict.summary()
+                ));
             }
         }
         let mut client = IngestServiceClient::new(self.nodes[through].clone());
         for engine in &self.case.recording.header.engines {
-            let gone = v1::UnregisterRequest { worker_id: engine.name.clone() };
+            let gone = v1::UnregisterRequest {
+                worker_id: engine.name.clone(),
+            };
             ensure!(
                 client.unregister(gone).await?.into_inner().removed,
                 "{} was not registered",

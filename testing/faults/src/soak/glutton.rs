@@ -38,7 +38,12 @@ impl IndexFiller {
     }
 
     fn client(&self, turn: usize) -> anyhow::Result<IngestServiceClient<Channel>> {
-        Ok(IngestServiceClient::new(self.nodes.get(turn % self.nodes.len()).context("no node")?.clone()))
+        Ok(IngestServiceClient::new(
+            self.nodes
+                .get(turn % self.nodes.len())
+                .context("no node")?
+                .clone(),
+        ))
     }
 
     /// Stores blocks until the end of the test. Returns their number.

@@ -45,20 +45,27 @@ pub(crate) struct MemoryCheck {
 /// Returns the resident memory of a process in bytes.
 fn resident(pid: u32) -> Option<u64> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
+    let line = status
+        .lines()
+        .find_map(|line| line.strip_prefix("VmRSS:"))?;
     Some(line.split_ascii_whitespace().next()?.parse::<u64>().ok()? << 10)
 }
 
 fn median(looks: &[Sample], of: fn(&Sample) -> u64) -> f64 {
     let mut values: Vec<u64> = looks.iter().map(of).collect();
     values.sort_unstable();
-    values.get(values.len() / 2).map_or(f64::NAN, |value| *value as f64)
+    values
+        .get(values.len() / 2)
+        .map_or(f64::NAN, |value| *value as f64)
 }
 
 /// Returns the largest relative deviation from the first median.
 fn drift(medians: &[f64]) -> f64 {
     let first = medians.first().copied().unwrap_or(f64::NAN);
-    medians.iter().map(|median| (median / first - 1.0).abs()).fold(0.0, f64::max)
+    medians
+        .iter()
+        .map(|median| (median / first - 1.0).abs())
+        .fold(0.0, f64::max)
 }
 
 /// Samples of one node after the warm-up, divided into parts.
@@ -74,17 +81,30 @@ impl Parts {
     fn of(warm: &[Sample]) -> Self {
         let size = warm.len() / PARTS;
         let parts = || warm.chunks_exact(size.max(1)).take(PARTS);
-        let time = |number| parts().nth(number).and_then(|part| part.get(part.len() / 2)).map(|look| look.at);
+        let time = |number| {
+            parts()
+                .nth(number)
+                .and_then(|part| part.get(part.len() / 2))
+                .map(|look| look.at)
+        };
         Self {
-            resident: parts().map(|part| median(part, |look| look.resident)).collect(),
-            index: parts().map(|part| median(part, |look| look.index)).collect(),
-            time: time(PARTS - 1).unwrap_or_default().saturating_sub(time(0).unwrap_or_default()),
+            resident: parts()
+                .map(|part| median(part, |look| look.resident))
+                .collect(),
+            index: parts()
+                .map(|part| median(part, |look| look.index))
+                .collect(),
+            time: time(PARTS - 1)
+                .unwrap_or_default()
+                .saturating_sub(time(0).unwrap_or_default()),
             enough: size >= MIN_PART_SAMPLES,
         }
     }
 
     fn is_good(&self) -> bool {
-        self.enough && drift(&self.resident) <= MAX_RSS_DRIFT && drift(&self.index) <= MAX_INDEX_DRIFT
+        self.enough
+            && drift(&self.resident) <= MAX_RSS_DRIFT
+            && drift(&self.index) <= MAX_INDEX_DRIFT
     }
 
     /// Returns the growth of resident memory in MiB per hour.
@@ -97,15 +117,25 @@ impl Parts {
 
 impl Memory {
     pub(crate) fn new(cluster: &Cluster) -> anyhow::Result<Self> {
-        let pids = cluster.all().map(|number| cluster.pid(number)).collect::<anyhow::Result<Vec<_>>>();
+        let pids = cluster
+            .all()
+            .map(|number| cluster.pid(number))
+            .collect::<anyhow::Result<Vec<_>>>();
         let pids = pids.context("the nodes")?;
-        Ok(Self { looks: vec![Vec::new(); pids.len()], pids })
+        Ok(Self {
+            looks: vec![Vec::new(); pids.len()],
+            pids,
+        })
     }
 
     pub(crate) fn sample(&mut self, at: Duration, cluster: &Cluster) {
         for (number, (pid, looks)) in self.pids.iter().zip(&mut self.looks).enumerate() {
             let index = cluster.metric(number, "kvindex_index_bytes");
-            looks.extend(resident(*pid).zip(index).map(|(resident, index)| Sample { at, resident, index }));
+            looks.extend(resident(*pid).zip(index).map(|(resident, index)| Sample {
+                at,
+                resident,
+                index,
+            }));
         }
     }
 
@@ -113,7 +143,12 @@ impl Memory {
     /// nodes evict the same blocks; their index sizes differ, so some may never reach their cap.
     fn warm(&self, warm_up: Duration, cap: u64) -> Option<Duration> {
         let full = |look: &&Sample| look.index >= cap / 10 * 9;
-        let first = self.looks.iter().filter_map(|looks| looks.iter().find(full)).map(|look| look.at).min();
+        let first = self
+            .looks
+            .iter()
+            .filter_map(|looks| looks.iter().find(full))
+            .map(|look| look.at)
+            .min();
         first.map(|at| at.max(warm_up))
     }
 
@@ -133,17 +168,23 @@ impl Memory {
         let mut good = true;
         let from = self.warm(warm_up, cap).unwrap_or(Duration::MAX);
         for (number, looks) in self.looks.iter().enumerate() {
-            let warm = looks.get(looks.partition_point(|look| look.at < from)..).unwrap_or_default();
+            let warm = looks
+                .get(looks.partition_point(|look| look.at < from)..)
+                .unwrap_or_default();
             let parts = Parts::of(warm);
             let most = looks.iter().map(|look| look.index).max().unwrap_or(0) as f64;
             good &= parts.is_good() && most <= cap as f64 * MAX_CAP_RATIO;
             let row = |medians: &[f64], digits: usize| {
-                let texts: Vec<String> = medians.iter().map(|b| format!("{:.digits$}", b / MIB)).collect();
+                let texts: Vec<String> = medians
+                    .iter()
+                    .map(|b| format!("{:.digits$}", b / MIB))
+                    .collect();
                 texts.join(" ")
             };
             table.add_row([
                 (number + 1).to_string(),
-                warm.first().map_or_else(|| "never".to_owned(), |look| look.at.as_secs().to_string()),
+                warm.first()
+                    .map_or_else(|| "never".to_owned(), |look| look.at.as_secs().to_string()),
                 row(&parts.resident, 0),
                 format!("{:.1}", drift(&parts.resident) * 100.0),
                 format!("{:+.0}", parts.growth_per_hour()),
@@ -152,7 +193,10 @@ impl Memory {
                 format!("{:.1}", most / MIB),
             ]);
         }
-        MemoryCheck { table: table.to_string(), good: good && !self.looks.is_empty() }
+        MemoryCheck {
+            table: table.to_string(),
+            good: good && !self.looks.is_empty(),
+        }
     }
 }
 
@@ -169,7 +213,10 @@ mod tests {
             resident: (resident(second as f64) * MIB) as u64,
             index: (index(second as f64) * MIB) as u64,
         };
-        let memory = Memory { pids: vec![1], looks: vec![(0..600).map(look).collect()] };
+        let memory = Memory {
+            pids: vec![1],
+            looks: vec![(0..600).map(look).collect()],
+        };
         memory.evaluate(Duration::from_secs(warm_up), CAP).good
     }
 
@@ -177,19 +224,35 @@ mod tests {
     fn memory_must_be_constant_after_the_warm_up() {
         let full = |_: f64| 15.5;
         assert!(judged(|_| 200.0, full, 180));
-        assert!(judged(|second| if second % 30.0 < 5.0 { 300.0 } else { 200.0 }, full, 180), "peaks");
+        assert!(
+            judged(
+                |second| if second % 30.0 < 5.0 { 300.0 } else { 200.0 },
+                full,
+                180
+            ),
+            "peaks"
+        );
         assert!(
             judged(|second| 200.0 + second.min(150.0), full, 180),
             "growth during the warm-up is allowed"
         );
         // 8 % in total, but never more than 5 % from the mean.
-        assert!(!judged(|second| 200.0 + second / 600.0 * 24.0, full, 180), "growth");
-        assert!(!judged(|second| 200.0 - second / 600.0 * 24.0, full, 180), "shrinking");
+        assert!(
+            !judged(|second| 200.0 + second / 600.0 * 24.0, full, 180),
+            "growth"
+        );
+        assert!(
+            !judged(|second| 200.0 - second / 600.0 * 24.0, full, 180),
+            "shrinking"
+        );
     }
 
     #[test]
     fn memory_is_judged_only_with_a_full_constant_index() {
-        assert!(!judged(|_| 200.0, |second| 14.5 + second / 300.0, 180), "it grows");
+        assert!(
+            !judged(|_| 200.0, |second| 14.5 + second / 300.0, 180),
+            "it grows"
+        );
         assert!(!judged(|_| 200.0, |_| 10.0, 180), "never full");
         assert!(!judged(|_| 200.0, |_| 18.0, 180), "above its cap");
         assert!(!judged(|_| 200.0, |_| 15.5, 570), "too little time");

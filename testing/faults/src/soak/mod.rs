@@ -47,11 +47,19 @@ impl RunFlag {
 }
 
 /// Runs the soak test. Returns the report and whether the test passed.
-pub(crate) async fn run(play: &TestSettings, minutes: f64, locked: bool) -> anyhow::Result<(String, bool)> {
+pub(crate) async fn run(
+    play: &TestSettings,
+    minutes: f64,
+    locked: bool,
+) -> anyhow::Result<(String, bool)> {
     let length = Duration::from_secs_f64(minutes * 60.0);
     let mut cluster = started(play, locked).await?;
     let (going, begun) = (RunFlag::default(), Instant::now());
-    let checkpoint = play.case.checkpoints.last().context("the recording has no checkpoint")?;
+    let checkpoint = play
+        .case
+        .checkpoints
+        .last()
+        .context("the recording has no checkpoint")?;
     let channels = |role| {
         let of = |number| cluster.channel_of(number, role);
         cluster.all().map(of).collect::<anyhow::Result<Vec<_>>>()
@@ -60,11 +68,24 @@ pub(crate) async fn run(play: &TestSettings, minutes: f64, locked: bool) -> anyh
     let host = cluster.network().engines().to_owned();
     let case_of = |slot: usize| Arc::new(Case::renamed(&play.case, &format!("-{slot}")));
     let first = case_of(0);
-    let clients = Clients::start(channels(Role::Router)?, &sample(&first, checkpoint)?, play.every);
+    let clients = Clients::start(
+        channels(Role::Router)?,
+        &sample(&first, checkpoint)?,
+        play.every,
+    );
     let fleets: Vec<_> = (0..FLEETS)
         .map(|slot| {
-            let case = if slot == 0 { Arc::clone(&first) } else { case_of(slot) };
-            Fleet { slot, case, host: host.clone(), nodes: operator.clone() }
+            let case = if slot == 0 {
+                Arc::clone(&first)
+            } else {
+                case_of(slot)
+            };
+            Fleet {
+                slot,
+                case,
+                host: host.clone(),
+                nodes: operator.clone(),
+            }
         })
         .map(|fleet| tokio::spawn(fleet.run_rounds(going.clone())))
         .collect();
@@ -76,7 +97,10 @@ pub(crate) async fn run(play: &TestSettings, minutes: f64, locked: bool) -> anyh
         memory.sample(begun.elapsed(), &cluster);
         if !renewed && begun.elapsed() > length / 2 {
             renewed = true;
-            cluster.secrets().map_or(Ok(()), Secrets::renew).context("cannot renew the certificates")?;
+            cluster
+                .secrets()
+                .map_or(Ok(()), Secrets::renew)
+                .context("cannot renew the certificates")?;
         }
         for number in cluster.all() {
             anyhow::ensure!(
@@ -92,13 +116,20 @@ pub(crate) async fn run(play: &TestSettings, minutes: f64, locked: bool) -> anyh
     for fleet in fleets {
         played.add(fleet.await.context("a fleet's task failed")??);
     }
-    let stored = glutton.await.context("the storing tenant's task failed")??;
+    let stored = glutton
+        .await
+        .context("the storing tenant's task failed")??;
     let equal = cluster.until_equal().await;
     let seen = clients.stop().await;
-    let warm_up = MIN_WARM_UP.max(length.mul_f64(WARM_UP)).min(length.mul_f64(MAX_WARM_UP_SHARE));
+    let warm_up = MIN_WARM_UP
+        .max(length.mul_f64(WARM_UP))
+        .min(length.mul_f64(MAX_WARM_UP_SHARE));
     let flat = memory.evaluate(warm_up, CAP_BYTES);
     let (listeners, taken) = tls_status(&cluster);
-    let evicted: Vec<u64> = cluster.all().map(|number| evicted(&cluster, number)).collect();
+    let evicted: Vec<u64> = cluster
+        .all()
+        .map(|number| evicted(&cluster, number))
+        .collect();
     let memory_good = if flat.good { "flat" } else { "NOT FLAT" };
     let good = flat.good
         && played.is_good()
@@ -106,7 +137,10 @@ pub(crate) async fn run(play: &TestSettings, minutes: f64, locked: bool) -> anyh
         && seen.failed == 0
         && evicted.iter().all(|n| *n > 0)
         && taken;
-    let mut page = format!("{minutes} minutes, {FLEETS} fleets, a cap of {} MiB\n\n", CAP_BYTES >> 20);
+    let mut page = format!(
+        "{minutes} minutes, {FLEETS} fleets, a cap of {} MiB\n\n",
+        CAP_BYTES >> 20
+    );
     page += &flat.table;
     page += &format!(
         "\nother tenant: {stored} blocks stored; evicted on each node: {evicted:?}\n{}\nqueries: {}, rejected by overloaded nodes {}, failed {}, longest \
@@ -119,7 +153,9 @@ pub(crate) async fn run(play: &TestSettings, minutes: f64, locked: bool) -> anyh
         played.wrong(),
         equal.map_or_else(|error| format!("{error:#}"), |()| "equal".to_owned()),
     );
-    seen.reasons.iter().for_each(|reason| page += &format!("{reason}\n"));
+    seen.reasons
+        .iter()
+        .for_each(|reason| page += &format!("{reason}\n"));
     cluster.keep |= !good;
     page += if good { "passed" } else { "FAILED" };
     if cluster.keep {
@@ -135,7 +171,10 @@ fn tls_status(cluster: &Cluster) -> (String, bool) {
     }
     let taken = |listener: &str| {
         let name = format!("kvindex_tls_reloads_total{{listener=\"{listener}\",result=\"taken\"}}");
-        cluster.all().map(|number| cluster.metric(number, &name).unwrap_or(0)).collect::<Vec<_>>()
+        cluster
+            .all()
+            .map(|number| cluster.metric(number, &name).unwrap_or(0))
+            .collect::<Vec<_>>()
     };
     let (public, peer) = (taken("public"), taken("peer"));
     let all = public.iter().chain(&peer).all(|count| *count > 0);
@@ -149,13 +188,27 @@ fn tls_status(cluster: &Cluster) -> (String, bool) {
 async fn started(play: &TestSettings, locked: bool) -> anyhow::Result<Cluster> {
     let mut flags = vec!["--max-index".to_owned(), format!("{CAP_BYTES}B")];
     flags.extend(play.options.flags.iter().cloned());
-    let start = if locked { Cluster::start_secured } else { Cluster::start };
-    let mut cluster = start(Options { flags, ..play.options.clone() }, "soak", NODES)?;
+    let start = if locked {
+        Cluster::start_secured
+    } else {
+        Cluster::start
+    };
+    let mut cluster = start(
+        Options {
+            flags,
+            ..play.options.clone()
+        },
+        "soak",
+        NODES,
+    )?;
     cluster.keep = play.keep;
     for number in cluster.all() {
         cluster.run(number)?;
     }
-    cluster.until_ready().await.context("cannot bootstrap the cluster")?;
+    cluster
+        .until_ready()
+        .await
+        .context("cannot bootstrap the cluster")?;
     cluster.until_balanced().await?;
     Ok(cluster)
 }

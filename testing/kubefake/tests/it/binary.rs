@@ -39,7 +39,10 @@ fn replace(path: &Path, text: impl AsRef<[u8]>) {
 /// Returns the name and container id of each pod.
 async fn pods(api: &Api<Pod>) -> Vec<(String, String)> {
     let listed = api.list(&ListParams::default()).await.unwrap();
-    let running = listed.items.iter().filter(|pod| pod.metadata.deletion_timestamp.is_none());
+    let running = listed
+        .items
+        .iter()
+        .filter(|pod| pod.metadata.deletion_timestamp.is_none());
     let id = |pod: &Pod| {
         let statuses = pod.status.clone().unwrap().container_statuses.unwrap();
         statuses[0].container_id.clone().unwrap()
@@ -50,7 +53,11 @@ async fn pods(api: &Api<Pod>) -> Vec<(String, String)> {
 async fn until(api: &Api<Pod>, names: &[&str]) -> Vec<(String, String)> {
     for round in 0.. {
         let found = pods(api).await;
-        if found.iter().map(|(name, _)| name.as_str()).eq(names.iter().copied()) {
+        if found
+            .iter()
+            .map(|(name, _)| name.as_str())
+            .eq(names.iter().copied())
+        {
             return found;
         }
         assert!(round < 600, "{found:?}, not {names:?}");
@@ -65,13 +72,29 @@ async fn changes_of_the_manifest_are_served() {
     let (file, kubeconfig) = (folder.join("pods.yaml"), folder.join("kubefake.kubeconfig"));
     replace(&file, manifest(&[("a", 0), ("b", 0)]));
     let mut command = Command::new(env!("CARGO_BIN_EXE_kubefake"));
-    command.arg("--manifest").arg(&file).arg("--kubeconfig").arg(&kubeconfig).stdout(Stdio::piped());
+    command
+        .arg("--manifest")
+        .arg(&file)
+        .arg("--kubeconfig")
+        .arg(&kubeconfig)
+        .stdout(Stdio::piped());
     let mut running = Running(command.spawn().unwrap());
     let mut lines = BufReader::new(running.0.stdout.take().unwrap()).lines();
-    assert!(lines.next().unwrap().unwrap().starts_with("serving 2 objects on http://127.0.0.1:"));
-    assert_eq!(lines.next().unwrap().unwrap(), format!("export KUBECONFIG={}", kubeconfig.display()));
+    assert!(
+        lines
+            .next()
+            .unwrap()
+            .unwrap()
+            .starts_with("serving 2 objects on http://127.0.0.1:")
+    );
+    assert_eq!(
+        lines.next().unwrap().unwrap(),
+        format!("export KUBECONFIG={}", kubeconfig.display())
+    );
     let read = Kubeconfig::read_from(&kubeconfig).unwrap();
-    let config = Config::from_custom_kubeconfig(read, &KubeConfigOptions::default()).await.unwrap();
+    let config = Config::from_custom_kubeconfig(read, &KubeConfigOptions::default())
+        .await
+        .unwrap();
     let api: Api<Pod> = Api::default_namespaced(Client::try_from(config).unwrap());
     let before = until(&api, &["a", "b"]).await;
     // An invalid file changes nothing. Then one container restarts, one pod is removed and one is added.

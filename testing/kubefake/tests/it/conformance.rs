@@ -4,7 +4,9 @@ use futures_util::StreamExt;
 use k8s_openapi::api::core::v1::{Pod, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::ResourceExt;
-use kube::api::{Api, DeleteParams, ListParams, Patch, PatchParams, PostParams, WatchEvent, WatchParams};
+use kube::api::{
+    Api, DeleteParams, ListParams, Patch, PatchParams, PostParams, WatchEvent, WatchParams,
+};
 use kube::runtime::watcher;
 use serde_json::json;
 use std::time::Duration;
@@ -13,7 +15,14 @@ use crate::rig::Rig;
 
 async fn label(rig: &Rig, name: &str, value: &str) -> Pod {
     let patch = json!({"metadata": {"labels": {"app": value}}});
-    rig.pods().patch(&rig.name(name), &PatchParams::default(), &Patch::Merge(&patch)).await.unwrap()
+    rig.pods()
+        .patch(
+            &rig.name(name),
+            &PatchParams::default(),
+            &Patch::Merge(&patch),
+        )
+        .await
+        .unwrap()
 }
 
 fn watched(selector: &str) -> watcher::Config {
@@ -27,12 +36,18 @@ async fn paged_list_is_followed_by_changes() {
         rig.create(name).await;
     }
     let mut watch = rig.watch(watched(&rig.selector()).page_size(2));
-    assert_eq!(watch.take(5).await, ["begin", "listed a", "listed b", "listed c", "whole"]);
+    assert_eq!(
+        watch.take(5).await,
+        ["begin", "listed a", "listed b", "listed c", "whole"]
+    );
     rig.create("d").await;
     assert_eq!(watch.next().await, "changed d");
     label(&rig, "a", "b").await;
     assert_eq!(watch.next().await, "changed a");
-    rig.pods().delete(&rig.name("b"), &DeleteParams::default().grace_period(0)).await.unwrap();
+    rig.pods()
+        .delete(&rig.name("b"), &DeleteParams::default().grace_period(0))
+        .await
+        .unwrap();
     // A real server may report the pod's last states first.
     while watch.next().await != "gone b" {}
 }
@@ -48,7 +63,8 @@ async fn object_that_leaves_the_selector_is_reported_as_deleted() {
     let again = label(&rig, "a", "a").await;
     assert_eq!(watch.next().await, "changed a");
     assert_eq!(first.uid(), again.uid());
-    let versions = [&first, &again].map(|pod| pod.resource_version().unwrap().parse::<u64>().unwrap());
+    let versions =
+        [&first, &again].map(|pod| pod.resource_version().unwrap().parse::<u64>().unwrap());
     assert!(versions[0] < versions[1], "{versions:?}");
 }
 
@@ -77,8 +93,15 @@ async fn selectors_filter_objects() {
     }
     let named = ListParams::default().fields(&format!("metadata.name={}", rig.name("a")));
     assert_eq!(rig.pods().list(&named).await.unwrap().items.len(), 1);
-    let wrong = rig.pods().list(&ListParams::default().labels("a=b=c,(")).await.unwrap_err();
-    assert!(matches!(&wrong, kube::Error::Api(status) if status.code == 400), "{wrong}");
+    let wrong = rig
+        .pods()
+        .list(&ListParams::default().labels("a=b=c,("))
+        .await
+        .unwrap_err();
+    assert!(
+        matches!(&wrong, kube::Error::Api(status) if status.code == 400),
+        "{wrong}"
+    );
 }
 
 #[tokio::test]
@@ -93,7 +116,10 @@ async fn all_pages_have_the_version_of_the_first() {
     params.continue_token = first.metadata.continue_.clone();
     let rest = rig.pods().list(&params).await.unwrap();
     assert_eq!((first.items.len(), rest.items.len()), (2, 1));
-    assert_eq!(first.metadata.resource_version, rest.metadata.resource_version);
+    assert_eq!(
+        first.metadata.resource_version,
+        rest.metadata.resource_version
+    );
     assert!(rest.metadata.continue_.is_none_or(|token| token.is_empty()));
 }
 
@@ -113,16 +139,28 @@ async fn a_streamed_list_ends_with_a_bookmark() {
 #[tokio::test]
 async fn watch_ends_with_a_bookmark_after_its_timeout() {
     let rig = Rig::any().await;
-    let version = rig.pods().list(&ListParams::default()).await.unwrap().metadata.resource_version.unwrap();
+    let version = rig
+        .pods()
+        .list(&ListParams::default())
+        .await
+        .unwrap()
+        .metadata
+        .resource_version
+        .unwrap();
     // On a real server, shorter watches end without a bookmark.
     let params = WatchParams::default().labels(&rig.selector()).timeout(4);
     let events = rig.pods().watch(&params, &version).await.unwrap();
     // Not selected by this watch, but increases the version.
-    rig.create_as("other", &json!({"metadata": {"labels": {"run": "other"}}})).await;
+    rig.create_as("other", &json!({"metadata": {"labels": {"run": "other"}}}))
+        .await;
     let events = events.map(Result::unwrap).collect::<Vec<_>>();
-    let events = tokio::time::timeout(Duration::from_secs(60), events).await.unwrap();
+    let events = tokio::time::timeout(Duration::from_secs(60), events)
+        .await
+        .unwrap();
     let bookmarked = |event: &WatchEvent<Pod>| match event {
-        WatchEvent::Bookmark(bookmark) => bookmark.metadata.resource_version.parse::<u64>().unwrap(),
+        WatchEvent::Bookmark(bookmark) => {
+            bookmark.metadata.resource_version.parse::<u64>().unwrap()
+        }
         event => panic!("{event:?}"),
     };
     let last = events.last().map(bookmarked);
@@ -148,13 +186,28 @@ fn code(error: kube::Error) -> (u16, String) {
 async fn invalid_requests_get_the_right_status_code() {
     let rig = Rig::any().await;
     let made = rig.create("a").await;
-    let twice = rig.pods().create(&PostParams::default(), &rig.pod("a")).await.unwrap_err();
+    let twice = rig
+        .pods()
+        .create(&PostParams::default(), &rig.pod("a"))
+        .await
+        .unwrap_err();
     assert_eq!(code(twice), (409, "AlreadyExists".into()));
     label(&rig, "a", "b").await;
-    let stale = rig.pods().replace(&rig.name("a"), &PostParams::default(), &made).await.unwrap_err();
+    let stale = rig
+        .pods()
+        .replace(&rig.name("a"), &PostParams::default(), &made)
+        .await
+        .unwrap_err();
     assert_eq!(code(stale), (409, "Conflict".into()));
-    assert_eq!(code(rig.pods().get(&rig.name("none")).await.unwrap_err()), (404, "NotFound".into()));
-    let missing = rig.pods().delete(&rig.name("none"), &DeleteParams::default()).await.unwrap_err();
+    assert_eq!(
+        code(rig.pods().get(&rig.name("none")).await.unwrap_err()),
+        (404, "NotFound".into())
+    );
+    let missing = rig
+        .pods()
+        .delete(&rig.name("none"), &DeleteParams::default())
+        .await
+        .unwrap_err();
     assert_eq!(code(missing), (404, "NotFound".into()));
 }
 
@@ -179,12 +232,24 @@ async fn invalid_labels_are_rejected() {
         let refused = rig.try_create("a", &labels).await.unwrap_err();
         assert_eq!(code(refused), invalid(), "{key}={value}");
     }
-    for (key, value) in [("example.com/model", "Qwen3-8B_x.y"), ("model", ""), ("m", &long[1..])] {
-        rig.create_as(&format!("p{}", value.len()), &json!({"metadata": {"labels": {key: value}}})).await;
+    for (key, value) in [
+        ("example.com/model", "Qwen3-8B_x.y"),
+        ("model", ""),
+        ("m", &long[1..]),
+    ] {
+        rig.create_as(
+            &format!("p{}", value.len()),
+            &json!({"metadata": {"labels": {key: value}}}),
+        )
+        .await;
     }
     rig.create("a").await;
     let patch = Patch::Merge(json!({"metadata": {"labels": {"model": "a/b"}}}));
-    let refused = rig.pods().patch(&rig.name("a"), &PatchParams::default(), &patch).await.unwrap_err();
+    let refused = rig
+        .pods()
+        .patch(&rig.name("a"), &PatchParams::default(), &patch)
+        .await
+        .unwrap_err();
     assert_eq!(code(refused), invalid());
 }
 
@@ -192,15 +257,28 @@ async fn invalid_labels_are_rejected() {
 async fn status_changes_only_through_its_subresource() {
     let rig = Rig::any().await;
     let mut made = rig.create("a").await;
-    assert_eq!(made.status.as_ref().unwrap().phase.as_deref(), Some("Pending"));
+    assert_eq!(
+        made.status.as_ref().unwrap().phase.as_deref(),
+        Some("Pending")
+    );
     set_address(&rig, "a", "10.9.9.9").await;
     let with_status = rig.pods().get(&rig.name("a")).await.unwrap();
-    assert_eq!(with_status.status.as_ref().unwrap().pod_ip.as_deref(), Some("10.9.9.9"));
+    assert_eq!(
+        with_status.status.as_ref().unwrap().pod_ip.as_deref(),
+        Some("10.9.9.9")
+    );
     // Replacing the object does not change its status.
     made.metadata.resource_version = None;
     made.labels_mut().insert("more".into(), "labels".into());
-    let replaced = rig.pods().replace(&rig.name("a"), &PostParams::default(), &made).await.unwrap();
-    assert_eq!(replaced.status.as_ref().unwrap().pod_ip.as_deref(), Some("10.9.9.9"));
+    let replaced = rig
+        .pods()
+        .replace(&rig.name("a"), &PostParams::default(), &made)
+        .await
+        .unwrap();
+    assert_eq!(
+        replaced.status.as_ref().unwrap().pod_ip.as_deref(),
+        Some("10.9.9.9")
+    );
 }
 
 async fn set_address(rig: &Rig, name: &str, address: &str) {
@@ -209,7 +287,10 @@ async fn set_address(rig: &Rig, name: &str, address: &str) {
         "conditions": [{"type": "Ready", "status": "True"}],
     }});
     let params = PatchParams::default();
-    rig.pods().patch_status(&rig.name(name), &params, &Patch::Merge(&status)).await.unwrap();
+    rig.pods()
+        .patch_status(&rig.name(name), &params, &Patch::Merge(&status))
+        .await
+        .unwrap();
 }
 
 #[tokio::test]
@@ -220,12 +301,25 @@ async fn endpoint_slices_contain_the_pods_of_a_service() {
     let name = rig.name("svc");
     let service = json!({"metadata": {"name": name},
         "spec": {"clusterIP": "None", "selector": {"run": rig.run}, "ports": [{"port": 80}]}});
-    services.create(&PostParams::default(), &serde_json::from_value(service).unwrap()).await.unwrap();
+    services
+        .create(
+            &PostParams::default(),
+            &serde_json::from_value(service).unwrap(),
+        )
+        .await
+        .unwrap();
     // Both have an address, but the first one's node does not exist and the second has none.
-    rig.create_as("lost", &json!({"spec": {"nodeName": "no-such-node"}})).await;
+    rig.create_as("lost", &json!({"spec": {"nodeName": "no-such-node"}}))
+        .await;
     rig.create("unplaced").await;
-    let pod = rig.create_as("a", &json!({"spec": {"nodeName": rig.node().await}})).await;
-    for (name, address) in [("lost", "10.9.9.7"), ("unplaced", "10.9.9.8"), ("a", "10.9.9.9")] {
+    let pod = rig
+        .create_as("a", &json!({"spec": {"nodeName": rig.node().await}}))
+        .await;
+    for (name, address) in [
+        ("lost", "10.9.9.7"),
+        ("unplaced", "10.9.9.8"),
+        ("a", "10.9.9.9"),
+    ] {
         set_address(&rig, name, address).await;
     }
     let params = ListParams::default().labels(&format!("kubernetes.io/service-name={name}"));
@@ -235,7 +329,10 @@ async fn endpoint_slices_contain_the_pods_of_a_service() {
         let found = endpoints.find(|endpoint| endpoint.addresses == ["10.9.9.9"]);
         if let Some(endpoint) = found {
             let target = endpoint.target_ref.as_ref().unwrap();
-            assert_eq!((target.kind.as_deref(), target.uid.clone()), (Some("Pod"), pod.uid()));
+            assert_eq!(
+                (target.kind.as_deref(), target.uid.clone()),
+                (Some("Pod"), pod.uid())
+            );
             assert_eq!(endpoint.conditions.as_ref().unwrap().ready, Some(true));
             let all: usize = listed.items.iter().map(|slice| slice.endpoints.len()).sum();
             assert_eq!(all, 1, "{listed:?}");

@@ -18,7 +18,10 @@ async fn watching() -> (Rig, Watched) {
     // The list is complete before the watch is open.
     let (listed, began) = (rig.the_fake().requests(), Instant::now());
     while rig.the_fake().requests() == listed {
-        assert!(began.elapsed() < Duration::from_secs(60), "the watch is not opened");
+        assert!(
+            began.elapsed() < Duration::from_secs(60),
+            "the watch is not opened"
+        );
         assert!(watch.is_quiet(Duration::from_millis(20)).await);
     }
     let quiet = watch.is_quiet(Duration::from_millis(200)).await;
@@ -40,7 +43,10 @@ async fn interrupted_watch_resumes_without_a_new_list() {
         while events.last().is_none_or(|event| event != "changed b") {
             events.push(watch.next().await);
         }
-        assert!(events.len() <= 3 && !events.contains(&"begin".to_owned()), "{half}: {events:?}");
+        assert!(
+            events.len() <= 3 && !events.contains(&"begin".to_owned()),
+            "{half}: {events:?}"
+        );
     }
 }
 
@@ -48,15 +54,25 @@ async fn interrupted_watch_resumes_without_a_new_list() {
 async fn expired_version_is_reported_in_stream_or_status() {
     for in_stream in [false, true] {
         let (mut rig, _) = watching().await;
-        let version =
-            rig.pods().list(&ListParams::default()).await.unwrap().metadata.resource_version.unwrap();
+        let version = rig
+            .pods()
+            .list(&ListParams::default())
+            .await
+            .unwrap()
+            .metadata
+            .resource_version
+            .unwrap();
         rig.create("b").await;
         rig.the_fake().compact();
-        rig.the_fake().fail(|faults| faults.expire_in_stream = in_stream);
+        rig.the_fake()
+            .fail(|faults| faults.expire_in_stream = in_stream);
         let watch = rig.pods().watch(&WatchParams::default(), &version).await;
         assert_eq!(watch.is_err(), !in_stream);
         if let Err(error) = watch {
-            assert!(matches!(&error, kube::Error::Api(status) if status.code == 410), "{error}");
+            assert!(
+                matches!(&error, kube::Error::Api(status) if status.code == 410),
+                "{error}"
+            );
         }
     }
     let (mut rig, mut watch) = watching().await;
@@ -75,7 +91,10 @@ async fn expired_page_token_gets_status_410() {
     params.continue_token = rig.pods().list(&params).await.unwrap().metadata.continue_;
     rig.the_fake().compact();
     let error = rig.pods().list(&params).await.unwrap_err();
-    assert!(matches!(&error, kube::Error::Api(status) if status.code == 410), "{error}");
+    assert!(
+        matches!(&error, kube::Error::Api(status) if status.code == 410),
+        "{error}"
+    );
 }
 
 #[tokio::test]
@@ -93,13 +112,22 @@ async fn restarted_server_keeps_its_objects() {
 async fn bookmarks_contain_the_current_version() {
     let mut rig = Rig::fake().await;
     rig.create("a").await;
-    rig.the_fake().fail(|faults| faults.bookmark_every = Duration::from_millis(50));
+    rig.the_fake()
+        .fail(|faults| faults.bookmark_every = Duration::from_millis(50));
     let params = WatchParams::default().labels("none=none").timeout(60);
     let mut events = Box::pin(rig.pods().watch(&params, "0").await.unwrap());
-    let bookmark = futures_util::StreamExt::next(&mut events).await.unwrap().unwrap();
-    let kube::api::WatchEvent::Bookmark(bookmark) = bookmark else { panic!("{bookmark:?}") };
+    let bookmark = futures_util::StreamExt::next(&mut events)
+        .await
+        .unwrap()
+        .unwrap();
+    let kube::api::WatchEvent::Bookmark(bookmark) = bookmark else {
+        panic!("{bookmark:?}")
+    };
     let listed = rig.pods().list(&ListParams::default()).await.unwrap();
-    assert_eq!(Some(bookmark.metadata.resource_version), listed.metadata.resource_version);
+    assert_eq!(
+        Some(bookmark.metadata.resource_version),
+        listed.metadata.resource_version
+    );
 }
 
 #[tokio::test]
@@ -110,11 +138,20 @@ async fn access_rules_and_injected_errors_apply() {
         Ok(_) => 200,
         Err(other) => panic!("{other}"),
     };
-    rig.the_fake().allow(Access { token: Some("secret".into()), ..Access::default() });
+    rig.the_fake().allow(Access {
+        token: Some("secret".into()),
+        ..Access::default()
+    });
     assert_eq!(code(&rig).await, 401);
-    rig.the_fake().allow(Access { forbidden: vec![("list", Resource::Pods)], ..Access::default() });
+    rig.the_fake().allow(Access {
+        forbidden: vec![("list", Resource::Pods)],
+        ..Access::default()
+    });
     assert_eq!(code(&rig).await, 403);
-    rig.the_fake().allow(Access { namespace: Some("test".into()), ..Access::default() });
+    rig.the_fake().allow(Access {
+        namespace: Some("test".into()),
+        ..Access::default()
+    });
     assert_eq!(code(&rig).await, 200);
     let everywhere: Api<Pod> = Api::all(rig.client.clone());
     assert!(everywhere.list(&ListParams::default()).await.is_err());
@@ -130,15 +167,26 @@ async fn access_rules_and_injected_errors_apply() {
 async fn deleted_pod_terminates_for_its_grace_period() {
     let mut rig = Rig::fake().await;
     let key = Key::new(Resource::Pods, "test", "p");
-    let pod = json!({"metadata": {"name": "p"}, "spec": {"containers": [{"name": "c", "ports": []}]}});
+    let pod =
+        json!({"metadata": {"name": "p"}, "spec": {"containers": [{"name": "c", "ports": []}]}});
     let grace = Duration::from_secs(1);
     let terminating = loop {
         rig.the_fake().run(&key, &pod);
         let running = rig.pods().get("p").await.unwrap();
         let status = running.status.unwrap();
-        assert!(status.container_statuses.unwrap()[0].state.as_ref().unwrap().running.is_some());
+        assert!(
+            status.container_statuses.unwrap()[0]
+                .state
+                .as_ref()
+                .unwrap()
+                .running
+                .is_some()
+        );
         let began = Instant::now();
-        rig.pods().delete("p", &DeleteParams::default().grace_period(1)).await.unwrap();
+        rig.pods()
+            .delete("p", &DeleteParams::default().grace_period(1))
+            .await
+            .unwrap();
         match rig.pods().get("p").await {
             Ok(terminating) => break terminating,
             // Repeat if a stall took the whole grace period.

@@ -42,12 +42,22 @@ impl Rig {
 
     async fn at(fake: Option<Fake>, kubeconfig: Kubeconfig) -> Self {
         static NEXT: AtomicU32 = AtomicU32::new(0);
-        let mut config =
-            Config::from_custom_kubeconfig(kubeconfig, &KubeConfigOptions::default()).await.unwrap();
+        let mut config = Config::from_custom_kubeconfig(kubeconfig, &KubeConfigOptions::default())
+            .await
+            .unwrap();
         config.default_retry = false;
         let namespace = config.default_namespace.clone();
-        let run = format!("r{}-{}", std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
-        Self { fake, client: Client::try_from(config).unwrap(), namespace, run }
+        let run = format!(
+            "r{}-{}",
+            std::process::id(),
+            NEXT.fetch_add(1, Ordering::Relaxed)
+        );
+        Self {
+            fake,
+            client: Client::try_from(config).unwrap(),
+            namespace,
+            run,
+        }
     }
 
     pub(crate) fn the_fake(&mut self) -> &mut Fake {
@@ -96,7 +106,9 @@ impl Rig {
     }
 
     pub(crate) async fn try_create(&self, name: &str, change: &Value) -> kube::Result<Pod> {
-        self.pods().create(&PostParams::default(), &self.pod_as(name, change)).await
+        self.pods()
+            .create(&PostParams::default(), &self.pod_as(name, change))
+            .await
     }
 
     /// Returns the name of an existing node. Creates one on a real server without nodes.
@@ -105,15 +117,28 @@ impl Rig {
             return kubefake::NODE.into();
         }
         let nodes: Api<Node> = Api::all(self.client.clone());
-        if let Some(node) = nodes.list(&ListParams::default().limit(1)).await.unwrap().items.first() {
+        if let Some(node) = nodes
+            .list(&ListParams::default().limit(1))
+            .await
+            .unwrap()
+            .items
+            .first()
+        {
             return node.name_any();
         }
         let node = serde_json::from_value(json!({"metadata": {"name": "conformance"}})).unwrap();
-        nodes.create(&PostParams::default(), &node).await.unwrap().name_any()
+        nodes
+            .create(&PostParams::default(), &node)
+            .await
+            .unwrap()
+            .name_any()
     }
 
     pub(crate) fn watch(&self, config: watcher::Config) -> Watched {
-        Watched { events: watcher::watcher(self.pods(), config).boxed(), prefix: format!("{}-", self.run) }
+        Watched {
+            events: watcher::watcher(self.pods(), config).boxed(),
+            prefix: format!("{}-", self.run),
+        }
     }
 }
 
@@ -126,7 +151,10 @@ pub(crate) struct Watched {
 impl Watched {
     /// Returns the next event as `begin`, `listed a`, `whole`, `changed a`, `gone a` or `error: …`.
     pub(crate) async fn next(&mut self) -> String {
-        let event = tokio::time::timeout(PATIENCE, self.events.next()).await.expect("no event").unwrap();
+        let event = tokio::time::timeout(PATIENCE, self.events.next())
+            .await
+            .expect("no event")
+            .unwrap();
         let name = |pod: &Pod| pod.name_any().trim_start_matches(&self.prefix).to_owned();
         match event {
             Ok(Event::Init) => "begin".into(),
@@ -149,6 +177,8 @@ impl Watched {
 
     /// Returns true if there is no event within `time`.
     pub(crate) async fn is_quiet(&mut self, time: Duration) -> bool {
-        tokio::time::timeout(time, self.events.next()).await.is_err()
+        tokio::time::timeout(time, self.events.next())
+            .await
+            .is_err()
     }
 }

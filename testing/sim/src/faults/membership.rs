@@ -28,13 +28,23 @@ pub(super) async fn inject(mut fault: ActiveFault) {
 async fn transfer_leadership(fault: &mut ActiveFault) {
     for shard in fault.world.shards() {
         let members = fault.world.members();
-        let (target, successor) = (fault.rng.pick(&members).cloned(), fault.rng.pick(&members).cloned());
-        let Some((target, to)) = target.zip(successor.and_then(|successor| successor.id())) else { continue };
-        fault.log(target.process.node, format!("transfers leadership of {shard} to {to}"));
+        let (target, successor) = (
+            fault.rng.pick(&members).cloned(),
+            fault.rng.pick(&members).cloned(),
+        );
+        let Some((target, to)) = target.zip(successor.and_then(|successor| successor.id())) else {
+            continue;
+        };
+        fault.log(
+            target.process.node,
+            format!("transfers leadership of {shard} to {to}"),
+        );
         let remote = Arc::clone(&target);
         // Transfers that make no sense are refused, which is fine.
-        let _ =
-            target.process.spawn(async move { remote.cluster.transfer_leadership(shard, to).await }).await;
+        let _ = target
+            .process
+            .spawn(async move { remote.cluster.transfer_leadership(shard, to).await })
+            .await;
     }
 }
 
@@ -46,7 +56,11 @@ async fn join(fault: &mut ActiveFault) {
     let number = fault.world.add_node();
     fault.log(number, "starts empty");
     sleep(fault.duration / 2).await;
-    let id = fault.world.network.running(number).and_then(|running| running.id());
+    let id = fault
+        .world
+        .network
+        .running(number)
+        .and_then(|running| running.id());
     if let Some(node) = id.filter(|_| fault.rng.percent(70)) {
         fault.log(number, "is promoted to voter");
         change(fault, DirectoryChange::Vote { node, voter: true }).await;
@@ -62,9 +76,10 @@ async fn leave(fault: &mut ActiveFault) {
     if members.len() < 4 || world.engines_stopped() || world.incomplete().is_some() {
         return;
     }
-    let (Some(target), Some(leaving)) =
-        (fault.rng.pick(&members).cloned(), fault.rng.pick(&members).cloned())
-    else {
+    let (Some(target), Some(leaving)) = (
+        fault.rng.pick(&members).cloned(),
+        fault.rng.pick(&members).cloned(),
+    ) else {
         return;
     };
     let Some(node) = leaving.id() else { return };
@@ -81,7 +96,9 @@ async fn leave(fault: &mut ActiveFault) {
 
 async fn can_lose(target: &Arc<Running>, node: NodeId) -> bool {
     let remote = Arc::clone(target);
-    let can = target.process.spawn(async move { remote.cluster.check_quorum_without(node).await.is_ok() });
+    let can = target
+        .process
+        .spawn(async move { remote.cluster.check_quorum_without(node).await.is_ok() });
     can.await.unwrap_or(false)
 }
 
@@ -90,10 +107,15 @@ async fn change(fault: &mut ActiveFault, change: DirectoryChange) -> bool {
     for _ in 0..TRIES {
         if let Some(target) = fault.rng.pick(&fault.world.members()).cloned() {
             let (remote, change) = (Arc::clone(&target), change.clone());
-            let changed =
-                target.process.spawn(async move { remote.cluster.change_directory(change).await }).await;
+            let changed = target
+                .process
+                .spawn(async move { remote.cluster.change_directory(change).await })
+                .await;
             fault.log(target.process.node, format!("replies {changed:?}"));
-            if matches!(changed, Ok(Ok(DirectoryAnswer::Done | DirectoryAnswer::Unknown))) {
+            if matches!(
+                changed,
+                Ok(Ok(DirectoryAnswer::Done | DirectoryAnswer::Unknown))
+            ) {
                 return true;
             }
         }

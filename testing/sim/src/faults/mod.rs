@@ -88,7 +88,10 @@ impl Kind {
     /// Returns the name used on the command line.
     #[must_use]
     pub fn name(self) -> &'static str {
-        Self::ALL.iter().find(|(kind, _)| *kind == self).map_or("", |(_, name)| name)
+        Self::ALL
+            .iter()
+            .find(|(kind, _)| *kind == self)
+            .map_or("", |(_, name)| name)
     }
 }
 
@@ -154,9 +157,20 @@ impl ActiveFault {
 pub(crate) async fn inject(world: Arc<World>, planned: PlannedFault) {
     let wait = planned.at_ms.saturating_sub(world.trace.now_ms());
     sleep(Duration::from_millis(wait)).await;
-    let (rng, duration) = (Rng::new(planned.seed), Duration::from_millis(planned.duration_ms));
-    world.trace.log("FAULT", 0, format!("{} for {} ms", planned.kind.name(), planned.duration_ms));
-    let fault = ActiveFault { world, rng, duration };
+    let (rng, duration) = (
+        Rng::new(planned.seed),
+        Duration::from_millis(planned.duration_ms),
+    );
+    world.trace.log(
+        "FAULT",
+        0,
+        format!("{} for {} ms", planned.kind.name(), planned.duration_ms),
+    );
+    let fault = ActiveFault {
+        world,
+        rng,
+        duration,
+    };
     match planned.kind {
         Kind::Partition => partition::inject(fault).await,
         Kind::OneWay => one_way::inject(fault).await,

@@ -15,10 +15,24 @@ fn set(fault: &ActiveFault, side: &[bool], cut: bool) {
     for (from, left) in nodes.iter().zip(side) {
         for (to, right) in nodes.iter().zip(side) {
             if left != right {
-                fault.world.network.change(from.number, to.number, |link| link.cut = cut);
+                fault
+                    .world
+                    .network
+                    .change(from.number, to.number, |link| link.cut = cut);
             }
         }
     }
-    let here: Vec<u64> = nodes.iter().zip(side).filter(|(_, side)| **side).map(|(n, _)| n.number).collect();
-    fault.log(0, format!("{here:?} {}", if cut { "disconnected" } else { "reconnected" }));
+    let here: Vec<u64> = nodes
+        .iter()
+        .zip(side)
+        .filter(|(_, side)| **side)
+        .map(|(n, _)| n.number)
+        .collect();
+    fault.log(
+        0,
+        format!(
+            "{here:?} {}",
+            if cut { "disconnected" } else { "reconnected" }
+        ),
+    );
 }

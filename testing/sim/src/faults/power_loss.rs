@@ -7,7 +7,10 @@ pub(super) async fn inject(mut fault: ActiveFault) {
     for node in &nodes {
         node.kill(&fault.world);
         let lost = node.disk.lose_power();
-        fault.log(node.number, format!("power lost, {lost} unflushed writes lost"));
+        fault.log(
+            node.number,
+            format!("power lost, {lost} unflushed writes lost"),
+        );
     }
     fault.wait().await;
     nodes.iter().for_each(|node| node.start(&fault.world));

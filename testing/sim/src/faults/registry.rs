@@ -9,13 +9,23 @@ use crate::engine::EnginePlan;
 use crate::workers;
 
 pub(super) async fn inject(mut fault: ActiveFault) {
-    let engines: Vec<EnginePlan> = fault.world.engines.iter().map(|engine| engine.plan.clone()).collect();
-    let Some(worker) = fault.rng.pick(&workers::all(&engines)).cloned() else { return };
+    let engines: Vec<EnginePlan> = fault
+        .world
+        .engines
+        .iter()
+        .map(|engine| engine.plan.clone())
+        .collect();
+    let Some(worker) = fault.rng.pick(&workers::all(&engines)).cloned() else {
+        return;
+    };
     let id = worker.spec.id.clone();
     fault.log(0, format!("{id} is unregistered"));
     if let Some(target) = fault.rng.pick(&fault.world.members()).cloned() {
         let (remote, id) = (Arc::clone(&target), id.clone());
-        let gone = target.process.spawn(async move { remote.cluster.unregister(id).await }).await;
+        let gone = target
+            .process
+            .spawn(async move { remote.cluster.unregister(id).await })
+            .await;
         fault.log(target.process.node, format!("replies {gone:?}"));
     }
     fault.wait().await;

@@ -17,7 +17,9 @@ pub(super) async fn inject(mut fault: ActiveFault) {
         let directory = running.cluster.directory();
         directory.nodes().filter(|(_, known)| known.voter).count()
     });
-    let Some(node) = fault.any_node().filter(|_| voters >= Some(3)) else { return };
+    let Some(node) = fault.any_node().filter(|_| voters >= Some(3)) else {
+        return;
+    };
     node.kill(&world);
     node.disk.wipe();
     fault.log(node.number, "disk wiped");

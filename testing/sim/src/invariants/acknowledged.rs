@@ -20,7 +20,9 @@ impl Invariant for NothingAcknowledgedLost {
     fn acknowledged(&mut self, acknowledged: &Acknowledged, ledger: &Ledger) -> CheckResult {
         let (shard, node) = (acknowledged.shard, acknowledged.node);
         let Some(at) = ledger.position_of(shard, acknowledged.entry) else {
-            return Err(format!("node {node} acknowledged an entry of {shard} that no node has applied"));
+            return Err(format!(
+                "node {node} acknowledged an entry of {shard} that no node has applied"
+            ));
         };
         let last = self.last.entry(shard).or_default();
         *last = at.max(*last);
@@ -28,7 +30,11 @@ impl Invariant for NothingAcknowledgedLost {
     }
 
     fn settled(&mut self, replica: &ShardReplica<'_>, _: &Ledger) -> CheckResult {
-        let (shard, node, applied) = (replica.shard, replica.node, replica.progress.at.map(|at| at.index));
+        let (shard, node, applied) = (
+            replica.shard,
+            replica.node,
+            replica.progress.at.map(|at| at.index),
+        );
         match self.last.get(&shard).filter(|last| applied < Some(**last)) {
             Some(last) => Err(format!(
                 "{shard} entry {last} was acknowledged, but node {node} has applied only {applied:?}"

@@ -27,10 +27,17 @@ impl Invariant for BelowCap {
     /// it lacks entries of other shards.
     fn applied(&mut self, applied: &Applied<'_>, ledger: &Ledger) -> CheckResult {
         let (replica, at) = (applied.replica, applied.at.index);
-        let Some(lowest) = self.caps.lowest() else { return Ok(()) };
+        let Some(lowest) = self.caps.lowest() else {
+            return Ok(());
+        };
         let evicts = |command: &Command| matches!(command, Command::Evict(_));
         let left = replica.index.bytes();
-        let is_current = |shard| applied.positions.get(shard).is_some_and(|at| ledger.is_latest(*shard, *at));
+        let is_current = |shard| {
+            applied
+                .positions
+                .get(shard)
+                .is_some_and(|at| ledger.is_latest(*shard, *at))
+        };
         if left < lowest / 2
             && ledger.logs.keys().all(is_current)
             && ledger.commands(replica.shard, at).iter().any(evicts)
@@ -46,9 +53,9 @@ impl Invariant for BelowCap {
     fn settled(&mut self, replica: &ShardReplica<'_>, _: &Ledger) -> CheckResult {
         let (node, bytes) = (replica.node, replica.index.bytes());
         match self.caps.of_node(node) {
-            Some(cap) if bytes > cap && replica.index.entry_count() > 0 => {
-                Err(format!("node {node} has {bytes} bytes at rest, its cap is {cap}"))
-            }
+            Some(cap) if bytes > cap && replica.index.entry_count() > 0 => Err(format!(
+                "node {node} has {bytes} bytes at rest, its cap is {cap}"
+            )),
             _ => Ok(()),
         }
     }

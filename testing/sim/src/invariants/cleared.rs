@@ -14,17 +14,35 @@ impl Invariant for ClearedIsEmpty {
     }
 
     fn applied(&mut self, applied: &Applied<'_>, ledger: &Ledger) -> CheckResult {
-        let Some(entry) = ledger.entry(applied.replica.shard, applied.at.index) else { return Ok(()) };
+        let Some(entry) = ledger.entry(applied.replica.shard, applied.at.index) else {
+            return Ok(());
+        };
         for (at, effect) in entry.effects.iter().enumerate() {
-            let Effect::Batch { stream, changes, seq, .. } = effect else { continue };
-            let Some(clear) = changes.iter().rposition(|change| matches!(change, ChangeKind::Clears(_)))
+            let Effect::Batch {
+                stream,
+                changes,
+                seq,
+                ..
+            } = effect
             else {
                 continue;
             };
-            let later = entry.effects[at + 1..].iter().filter_map(|effect| match effect {
-                Effect::Batch { stream: of, changes, .. } if of == stream => Some(&changes[..]),
-                _ => None,
-            });
+            let Some(clear) = changes
+                .iter()
+                .rposition(|change| matches!(change, ChangeKind::Clears(_)))
+            else {
+                continue;
+            };
+            let later = entry.effects[at + 1..]
+                .iter()
+                .filter_map(|effect| match effect {
+                    Effect::Batch {
+                        stream: of,
+                        changes,
+                        ..
+                    } if of == stream => Some(&changes[..]),
+                    _ => None,
+                });
             let since = [&changes[clear..]].into_iter().chain(later).flatten();
             let mut stored = BTreeSet::new();
             for change in since {
@@ -32,12 +50,15 @@ impl Invariant for ClearedIsEmpty {
                     stored.extend(names.iter().map(|name| (tier.clone(), *name)));
                 }
             }
-            let ChangeKind::Clears(cleared) = &changes[clear] else { continue };
+            let ChangeKind::Clears(cleared) = &changes[clear] else {
+                continue;
+            };
             let allowed = |tier: &_, name| {
                 cleared.as_ref().is_some_and(|cleared| cleared != tier)
                     || stored.contains(&(tier.clone(), name))
             };
-            if let Some(block) = held::unexpected(&held::of(applied.replica.index, stream), allowed) {
+            if let Some(block) = held::unexpected(&held::of(applied.replica.index, stream), allowed)
+            {
                 let node = applied.replica.node;
                 return Err(format!(
                     "batch {seq} of {stream} clears {cleared:?}, but node {node} still has {block:?}"

@@ -18,18 +18,26 @@ pub(super) struct EqualDigests {
 
 impl EqualDigests {
     pub(super) fn new(shards: u16) -> Self {
-        Self { shards, seen: BTreeMap::new() }
+        Self {
+            shards,
+            seen: BTreeMap::new(),
+        }
     }
 
     fn check(&mut self, replica: &ShardReplica<'_>) -> CheckResult {
         let (node, shard) = (replica.node, replica.shard);
-        let Some(at) = replica.progress.at else { return Ok(()) };
+        let Some(at) = replica.progress.at else {
+            return Ok(());
+        };
         let digest = replica_digest(replica, self.shards);
         let (first, before) = *self.seen.entry((shard, at.index)).or_insert((node, digest));
         if before == digest {
             return Ok(());
         }
-        Err(format!("nodes {first} and {node} have {shard} at entry {} and differ", at.index))
+        Err(format!(
+            "nodes {first} and {node} have {shard} at entry {} and differ",
+            at.index
+        ))
     }
 }
 
@@ -43,7 +51,11 @@ fn replica_digest(replica: &ShardReplica<'_>, shards: u16) -> u64 {
         .collect();
     let directory = (shard == ShardId(0)).then(|| replica.machine.directory());
     let mut bytes = format!("{registered:?} {directory:?}").into_bytes();
-    for worker in index.workers().iter().filter(|worker| shard_of(&worker.worker.id, shards) == shard) {
+    for worker in index
+        .workers()
+        .iter()
+        .filter(|worker| shard_of(&worker.worker.id, shards) == shard)
+    {
         bytes.extend_from_slice(format!("{:?}", (&worker.worker, &worker.streams)).as_bytes());
         for held in index.held_blocks_of(&worker.worker.id) {
             bytes.extend_from_slice(&held.stream.dp_rank.0.to_le_bytes());

@@ -76,8 +76,15 @@ pub(crate) fn acknowledgements(node: u64, commands: &[Command], shards: u16) -> 
                 let last = events.batches.last().map(|batch| batch.seq);
                 (&events.stream, (events.generation, last))
             }
-            Command::Gap { stream, generation, last, .. } => (stream, (*generation, Some(*last))),
-            Command::NewGeneration { stream, generation, .. } => (stream, (*generation, None)),
+            Command::Gap {
+                stream,
+                generation,
+                last,
+                ..
+            } => (stream, (*generation, Some(*last))),
+            Command::NewGeneration {
+                stream, generation, ..
+            } => (stream, (*generation, None)),
             _ => return None,
         };
         Some(Acknowledged {
@@ -161,7 +168,10 @@ pub(super) fn describe(command: &ShardCommand) -> String {
     match command {
         ShardCommand::Index(Command::Events(events)) => {
             let numbers: Vec<u64> = events.batches.iter().map(|batch| batch.seq.0).collect();
-            format!("{} generation {}: batches {numbers:?}", events.stream, events.generation)
+            format!(
+                "{} generation {}: batches {numbers:?}",
+                events.stream, events.generation
+            )
         }
         ShardCommand::Index(command) => format!("{command:?}"),
         ShardCommand::Host(bytes) => format!("{:?}", HostCommand::from_bytes(bytes)),

@@ -16,28 +16,42 @@ fn check(replica: &ShardReplica<'_>, ledger: &Ledger) -> CheckResult {
     let (node, shard, index) = (replica.node, replica.shard, replica.index);
     let mut all = held::by_stream(index);
     for (stream, state) in &ledger.stream_states {
-        let Some((seq, runs)) = state.applied.zip(state.runs.as_ref()) else { continue };
-        if state.mixed || ledger.shard_of(stream) != shard || index.worker(&stream.worker).is_none() {
+        let Some((seq, runs)) = state.applied.zip(state.runs.as_ref()) else {
+            continue;
+        };
+        if state.mixed || ledger.shard_of(stream) != shard || index.worker(&stream.worker).is_none()
+        {
             continue;
         }
         let held = all.remove(stream).unwrap_or_default();
-        let claims = index.stream(stream).is_some_and(|stamp| stamp.coverage == Coverage::Complete);
+        let claims = index
+            .stream(stream)
+            .is_some_and(|stamp| stamp.coverage == Coverage::Complete);
         let exact = state.complete || claims;
-        let truths = || runs.iter().filter_map(|run| ledger.truth(stream, *run, seq));
+        let truths = || {
+            runs.iter()
+                .filter_map(|run| ledger.truth(stream, *run, seq))
+        };
         let agrees = |truth: &Truth| match exact {
             true => held == *truth,
-            false => held.iter().all(|(block, copies)| truth.get(block).is_some_and(|most| copies <= most)),
+            false => held
+                .iter()
+                .all(|(block, copies)| truth.get(block).is_some_and(|most| copies <= most)),
         };
         // If the last batch was declared lost, the engine's content after it is unknown.
         if !truths().any(|truth| agrees(truth)) && (exact || truths().next().is_some()) {
             let counts = truths().map(|truth| truth.len()).collect::<Vec<_>>();
-            let more = truths()
-                .next()
-                .and_then(|t| held::unexpected(&held, |tier, n| t.contains_key(&(tier.clone(), n))));
+            let more = truths().next().and_then(|t| {
+                held::unexpected(&held, |tier, n| t.contains_key(&(tier.clone(), n)))
+            });
             return Err(format!(
                 "node {node} holds {} blocks of {stream} at {state:?}{}, the engine {counts:?}; extra: {more:?}",
                 held.len(),
-                if claims { " with complete coverage" } else { "" }
+                if claims {
+                    " with complete coverage"
+                } else {
+                    ""
+                }
             ));
         }
     }

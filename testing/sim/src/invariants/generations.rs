@@ -14,10 +14,18 @@ impl Invariant for GenerationFence {
     }
 
     fn applied(&mut self, applied: &Applied<'_>, ledger: &Ledger) -> CheckResult {
-        let Some(entry) = ledger.entry(applied.replica.shard, applied.at.index) else { return Ok(()) };
+        let Some(entry) = ledger.entry(applied.replica.shard, applied.at.index) else {
+            return Ok(());
+        };
         for (at, effect) in entry.effects.iter().enumerate() {
             match effect {
-                Effect::Batch { stream, generation, seq, runs, .. } if runs.is_empty() => {
+                Effect::Batch {
+                    stream,
+                    generation,
+                    seq,
+                    runs,
+                    ..
+                } if runs.is_empty() => {
                     return Err(format!(
                         "{stream} generation {generation}, batch {seq}: no single run of the engine sent this batch \
                          and the previous ones"
@@ -26,7 +34,11 @@ impl Invariant for GenerationFence {
                 Effect::Generation { stream, generation } => {
                     let mut stored = BTreeSet::new();
                     for effect in &entry.effects[at..] {
-                        if let Effect::Batch { stream: of, changes, .. } = effect
+                        if let Effect::Batch {
+                            stream: of,
+                            changes,
+                            ..
+                        } = effect
                             && of == stream
                         {
                             for change in changes.iter() {

@@ -9,7 +9,9 @@ use crate::cache::Truth;
 pub(super) fn by_stream(index: &KvIndex) -> BTreeMap<StreamId, Truth> {
     let mut all: BTreeMap<StreamId, Truth> = BTreeMap::new();
     for held in index.held_blocks() {
-        all.entry(held.stream).or_default().insert((held.tier, held.engine_hash), held.copies);
+        all.entry(held.stream)
+            .or_default()
+            .insert((held.tier, held.engine_hash), held.copies);
     }
     all
 }
@@ -17,8 +19,13 @@ pub(super) fn by_stream(index: &KvIndex) -> BTreeMap<StreamId, Truth> {
 /// Returns the blocks of one stream.
 #[must_use]
 pub(crate) fn of(index: &KvIndex, stream: &StreamId) -> Truth {
-    let blocks = index.held_blocks_of(&stream.worker).into_iter().filter(|held| held.stream == *stream);
-    blocks.map(|held| ((held.tier, held.engine_hash), held.copies)).collect()
+    let blocks = index
+        .held_blocks_of(&stream.worker)
+        .into_iter()
+        .filter(|held| held.stream == *stream);
+    blocks
+        .map(|held| ((held.tier, held.engine_hash), held.copies))
+        .collect()
 }
 
 /// Returns the first block that is held but not allowed.
@@ -26,5 +33,7 @@ pub(super) fn unexpected(
     held: &Truth,
     allowed: impl Fn(&Tier, EngineBlockHash) -> bool,
 ) -> Option<(Tier, EngineBlockHash)> {
-    held.keys().find(|(tier, name)| !allowed(tier, *name)).cloned()
+    held.keys()
+        .find(|(tier, name)| !allowed(tier, *name))
+        .cloned()
 }

@@ -32,12 +32,18 @@ pub(super) struct IndexOracle {
 
 impl IndexOracle {
     pub(super) fn new(shards: u16) -> Self {
-        Self { shards, answers: Vec::new() }
+        Self {
+            shards,
+            answers: Vec::new(),
+        }
     }
 
     fn replay(&self, shard: ShardId, ledger: &Ledger) -> CheckResult {
-        let mut answers: Vec<_> =
-            self.answers.iter().map(|recorded| (recorded.positions.get(&shard), recorded)).collect();
+        let mut answers: Vec<_> = self
+            .answers
+            .iter()
+            .map(|recorded| (recorded.positions.get(&shard), recorded))
+            .collect();
         answers.sort_by_key(|(position, _)| *position);
         let mut naive = Naive::new(MAX_ORPHANS);
         let empty = BTreeMap::new();
@@ -54,8 +60,17 @@ impl IndexOracle {
     }
 }
 
-fn compare(naive: &Naive, shard: ShardId, recorded: &RecordedAnswer, ledger: &Ledger) -> CheckResult {
-    let expected = View::of(naive).by_hashes((DEFAULT_TENANT, MODEL), None, &sequence_hashes(&recorded.path));
+fn compare(
+    naive: &Naive,
+    shard: ShardId,
+    recorded: &RecordedAnswer,
+    ledger: &Ledger,
+) -> CheckResult {
+    let expected = View::of(naive).by_hashes(
+        (DEFAULT_TENANT, MODEL),
+        None,
+        &sequence_hashes(&recorded.path),
+    );
     let mut served = recorded.served.clone();
     served.retain(|stream, _| ledger.shard_of(stream) == shard);
     for ((worker, dp_rank), choices) in expected {
@@ -72,9 +87,10 @@ fn compare(naive: &Naive, shard: ShardId, recorded: &RecordedAnswer, ledger: &Le
     }
     match served.pop_first() {
         None => Ok(()),
-        Some((stream, _)) => {
-            Err(format!("node {} returned a match for {stream}, which is not in the log", recorded.by))
-        }
+        Some((stream, _)) => Err(format!(
+            "node {} returned a match for {stream}, which is not in the log",
+            recorded.by
+        )),
     }
 }
 
@@ -88,7 +104,9 @@ impl Invariant for IndexOracle {
         self.answers.push(RecordedAnswer {
             positions: answered.answer.positions.clone(),
             path: answered.path.to_vec(),
-            served: served.map(|(stream, blocks, tiers)| (stream, (blocks, tiers))).collect(),
+            served: served
+                .map(|(stream, blocks, tiers)| (stream, (blocks, tiers)))
+                .collect(),
             by: answered.node,
         });
         Ok(())

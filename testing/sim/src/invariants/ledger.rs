@@ -33,10 +33,29 @@ pub(crate) struct Committed {
 /// Effect of an entry on a stream.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Effect {
-    Batch { stream: StreamId, generation: Generation, seq: u64, changes: BlockChanges, runs: BTreeSet<u64> },
-    Generation { stream: StreamId, generation: Generation },
-    Gap { stream: StreamId, generation: Generation, first: u64, last: u64 },
-    Hole { stream: StreamId, generation: Generation, expected: u64, found: u64 },
+    Batch {
+        stream: StreamId,
+        generation: Generation,
+        seq: u64,
+        changes: BlockChanges,
+        runs: BTreeSet<u64>,
+    },
+    Generation {
+        stream: StreamId,
+        generation: Generation,
+    },
+    Gap {
+        stream: StreamId,
+        generation: Generation,
+        first: u64,
+        last: u64,
+    },
+    Hole {
+        stream: StreamId,
+        generation: Generation,
+        expected: u64,
+        found: u64,
+    },
 }
 
 /// Shared block changes of a batch.
@@ -85,12 +104,18 @@ impl Ledger {
     pub(crate) fn of(shards: u16, engines: &[EnginePlan]) -> Self {
         let without = engines.iter().filter(|engine| engine.buffer == 0);
         let without_replay = without.map(|engine| engine.stream.clone()).collect();
-        Self { shards, without_replay, ..Self::default() }
+        Self {
+            shards,
+            without_replay,
+            ..Self::default()
+        }
     }
 
     /// Returns true if the stream mixes two runs of its engine that cannot be distinguished.
     pub(crate) fn is_mixed(&self, stream: &StreamId) -> bool {
-        self.stream_states.get(stream).is_some_and(|state| state.mixed)
+        self.stream_states
+            .get(stream)
+            .is_some_and(|state| state.mixed)
     }
 
     pub(crate) fn shard_of(&self, stream: &StreamId) -> ShardId {
@@ -103,15 +128,28 @@ impl Ledger {
             seq: BatchSeq(publication.seq),
             changes: publication.batch.hash_tokens(&profile, &mut self.hasher),
         };
-        let stored = self.stored.entry((stream.clone(), publication.run)).or_default();
+        let stored = self
+            .stored
+            .entry((stream.clone(), publication.run))
+            .or_default();
         for change in &batch.changes {
             if let Change::Stored(run) = change {
-                stored.extend(run.engine_hashes.iter().map(|name| (run.tier.clone(), *name)));
+                stored.extend(
+                    run.engine_hashes
+                        .iter()
+                        .map(|name| (run.tier.clone(), *name)),
+                );
             }
         }
         let content = content(stream, batch);
-        self.contents.entry((stream.clone(), content)).or_default().insert(publication.run);
-        self.truths.insert((stream.clone(), publication.run, publication.seq), Arc::new(truth));
+        self.contents
+            .entry((stream.clone(), content))
+            .or_default()
+            .insert(publication.run);
+        self.truths.insert(
+            (stream.clone(), publication.run, publication.seq),
+            Arc::new(truth),
+        );
     }
 
     /// Returns the engine's cache content after a batch.
@@ -126,7 +164,11 @@ impl Ledger {
         runs: &BTreeSet<u64>,
         block: &(Tier, EngineBlockHash),
     ) -> bool {
-        let stored = |run: &u64| self.stored.get(&(stream.clone(), *run)).is_some_and(|s| s.contains(block));
+        let stored = |run: &u64| {
+            self.stored
+                .get(&(stream.clone(), *run))
+                .is_some_and(|s| s.contains(block))
+        };
         runs.iter().any(stored)
     }
 
@@ -136,12 +178,17 @@ impl Ledger {
 
     /// Returns true if the entry is the latest of its log, so that [`Self::stream_states`] describe the state after it.
     pub(crate) fn is_latest(&self, shard: ShardId, index: u64) -> bool {
-        self.logs.get(&shard).and_then(|log| log.last_key_value()).is_some_and(|(last, _)| *last == index)
+        self.logs
+            .get(&shard)
+            .and_then(|log| log.last_key_value())
+            .is_some_and(|(last, _)| *last == index)
     }
 
     /// Returns the index commands of an entry.
     pub(crate) fn commands(&self, shard: ShardId, index: u64) -> &[Command] {
-        self.entry(shard, index).map(|entry| &entry.commands[..]).unwrap_or_default()
+        self.entry(shard, index)
+            .map(|entry| &entry.commands[..])
+            .unwrap_or_default()
     }
 
     /// Returns the log index of the command with this digest.
@@ -151,14 +198,25 @@ impl Ledger {
 
     /// Returns the state of a node that has applied everything up to this entry.
     pub(crate) fn progress(&self, shard: ShardId, at: LogPosition) -> ShardProgress {
-        let log = self.logs.get(&shard).and_then(|log| log.range(..=at.index).next_back());
-        log.map(|(_, entry)| ShardProgress { at: Some(entry.at), chain: entry.chain }).unwrap_or_default()
+        let log = self
+            .logs
+            .get(&shard)
+            .and_then(|log| log.range(..=at.index).next_back());
+        log.map(|(_, entry)| ShardProgress {
+            at: Some(entry.at),
+            chain: entry.chain,
+        })
+        .unwrap_or_default()
     }
 
     /// Records an entry unless a node applied it before.
     pub(crate) fn record(&mut self, applied: &Applied<'_>) -> Result<(), String> {
         let (shard, at) = (applied.replica.shard, applied.at);
-        let latest = self.logs.get(&shard).and_then(|log| log.last_key_value()).map(|(last, _)| *last);
+        let latest = self
+            .logs
+            .get(&shard)
+            .and_then(|log| log.last_key_value())
+            .map(|(last, _)| *last);
         if latest.is_some_and(|latest| at.index <= latest) {
             return Ok(());
         }
@@ -168,12 +226,27 @@ impl Ledger {
                 ShardCommand::Index(command) => vec![command.clone()],
                 ShardCommand::Host(bytes) => self.resolve(HostCommand::from_bytes(bytes)?, at),
             };
-            resolved.iter().for_each(|command| self.follow(command, &mut effects));
+            resolved
+                .iter()
+                .for_each(|command| self.follow(command, &mut effects));
             commands.extend(resolved);
         }
-        let committed = Committed { at, chain: applied.replica.progress.chain, commands, effects };
-        self.logs.entry(shard).or_default().insert(at.index, committed);
-        self.positions.extend(applied.commands.chunks(1).map(|command| ((shard, digest(command)), at.index)));
+        let committed = Committed {
+            at,
+            chain: applied.replica.progress.chain,
+            commands,
+            effects,
+        };
+        self.logs
+            .entry(shard)
+            .or_default()
+            .insert(at.index, committed);
+        self.positions.extend(
+            applied
+                .commands
+                .chunks(1)
+                .map(|command| ((shard, digest(command)), at.index)),
+        );
         Ok(())
     }
 
@@ -181,13 +254,18 @@ impl Ledger {
     /// cleared.
     fn resolve(&mut self, change: HostCommand, at: LogPosition) -> Vec<Command> {
         match change {
-            HostCommand::Worker(WorkerChange::Register { definition, replace, .. }) => {
+            HostCommand::Worker(WorkerChange::Register {
+                definition,
+                replace,
+                ..
+            }) => {
                 let id = definition.spec.id.clone();
                 let known = self.registered.get(&id);
                 if known.is_some_and(|(_, known)| !replace || *known == *definition) {
                     return Vec::new();
                 }
-                let registration = known.map_or(Registration(at.index), |(registration, _)| *registration);
+                let registration =
+                    known.map_or(Registration(at.index), |(registration, _)| *registration);
                 let spec = Box::new(definition.spec.clone());
                 self.registered.insert(id, (registration, *definition));
                 vec![Command::Register(spec, registration)]
@@ -215,10 +293,22 @@ impl Ledger {
                 let batches = events.batches.iter().filter(|_| current);
                 batches.for_each(|batch| self.follow_batch(events, batch, effects));
             }
-            Command::NewGeneration { stream, generation, registration, .. } => {
+            Command::NewGeneration {
+                stream,
+                generation,
+                registration,
+                ..
+            } => {
                 self.enter(stream, (*registration, *generation), effects);
             }
-            Command::Gap { stream, generation, first, last, registration, .. } => {
+            Command::Gap {
+                stream,
+                generation,
+                first,
+                last,
+                registration,
+                ..
+            } => {
                 let (first, last) = (first.0, last.0);
                 if self.enter(stream, (*registration, *generation), effects)
                     && let Some(state) = self.stream_states.get_mut(stream)
@@ -234,18 +324,23 @@ impl Ledger {
                 }
             }
             Command::Evict(blocks) => {
-                let present = self.registered.get(&blocks.stream.worker).map(|(number, _)| *number);
+                let present = self
+                    .registered
+                    .get(&blocks.stream.worker)
+                    .map(|(number, _)| *number);
                 if let Some(state) = self.stream_states.get_mut(&blocks.stream)
                     && state.generation == blocks.generation
-                    && present
-                        .is_some_and(|present| [present, Registration(0)].contains(&blocks.registration))
+                    && present.is_some_and(|present| {
+                        [present, Registration(0)].contains(&blocks.registration)
+                    })
                 {
                     // After an eviction the engine holds more than the index.
                     state.complete = false;
                 }
             }
             Command::Unregister { worker } => {
-                self.stream_states.retain(|stream, _| stream.worker != *worker);
+                self.stream_states
+                    .retain(|stream, _| stream.worker != *worker);
             }
             _ => {}
         }
@@ -262,11 +357,23 @@ impl Ledger {
             Some((present, _)) if [*present, Registration(0)].contains(&made_for) => {}
             _ => return false,
         }
-        let fresh = || StreamState { complete: true, ..StreamState::default() };
-        let state = self.stream_states.entry(stream.clone()).or_insert_with(fresh);
+        let fresh = || StreamState {
+            complete: true,
+            ..StreamState::default()
+        };
+        let state = self
+            .stream_states
+            .entry(stream.clone())
+            .or_insert_with(fresh);
         if generation > state.generation {
-            *state = StreamState { generation, ..fresh() };
-            effects.push(Effect::Generation { stream: stream.clone(), generation });
+            *state = StreamState {
+                generation,
+                ..fresh()
+            };
+            effects.push(Effect::Generation {
+                stream: stream.clone(),
+                generation,
+            });
         }
         generation == state.generation
     }
@@ -274,8 +381,14 @@ impl Ledger {
     fn follow_batch(&mut self, events: &StreamEvents, batch: &Batch, effects: &mut Vec<Effect>) {
         let stream = &events.stream;
         let content = content(stream, batch.clone());
-        let runs = self.contents.get(&(stream.clone(), content)).cloned().unwrap_or_default();
-        let Some(state) = self.stream_states.get_mut(stream) else { return };
+        let runs = self
+            .contents
+            .get(&(stream.clone(), content))
+            .cloned()
+            .unwrap_or_default();
+        let Some(state) = self.stream_states.get_mut(stream) else {
+            return;
+        };
         let expected = state.applied.map_or(0, |applied| applied + 1);
         let (generation, seq) = (events.generation, batch.seq.0);
         if seq < expected {
@@ -283,7 +396,12 @@ impl Ledger {
         }
         if seq > expected {
             state.complete = false;
-            effects.push(Effect::Hole { stream: stream.clone(), generation, expected, found: seq });
+            effects.push(Effect::Hole {
+                stream: stream.clone(),
+                generation,
+                expected,
+                found: seq,
+            });
         }
         state.applied = Some(seq);
         let runs: BTreeSet<u64> = match state.runs.take() {
@@ -297,7 +415,13 @@ impl Ledger {
         state.runs = Some(runs.clone());
         let changes = Arc::new(batch.changes.iter().map(kind_of).collect());
         let stream = stream.clone();
-        effects.push(Effect::Batch { stream, generation, seq, changes, runs });
+        effects.push(Effect::Batch {
+            stream,
+            generation,
+            seq,
+            changes,
+            runs,
+        });
     }
 }
 
@@ -324,6 +448,9 @@ fn content(stream: &StreamId, batch: Batch) -> u64 {
         payload_digest: None,
         registration: Registration(0),
     };
-    encode(Versions::OWN.oldest, &[ShardCommand::Index(Command::Events(events))])
-        .map_or(0, |bytes| xxh3_64(&bytes))
+    encode(
+        Versions::OWN.oldest,
+        &[ShardCommand::Index(Command::Events(events))],
+    )
+    .map_or(0, |bytes| xxh3_64(&bytes))
 }

@@ -8,7 +8,9 @@ use kvindex_core::replication::{ReadLevel, ShardId};
 use kvindex_core::{Command, StreamId, WorkerId};
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Acknowledged, Answered, Applied, CheckResult, ClientQuery, Invariant, Ledger, StreamPosition};
+use super::{
+    Acknowledged, Answered, Applied, CheckResult, ClientQuery, Invariant, Ledger, StreamPosition,
+};
 
 /// Minimum state that a read starting now must see.
 #[derive(Debug, Clone, Default)]
@@ -69,7 +71,9 @@ impl Invariant for Linearizable {
     }
 
     fn answered(&mut self, answered: &Answered<'_>, _: &Ledger) -> CheckResult {
-        let Some(floor) = self.pending.remove(&answered.query.number) else { return Ok(()) };
+        let Some(floor) = self.pending.remove(&answered.query.number) else {
+            return Ok(());
+        };
         let (query, node) = (answered.query, answered.node);
         for (shard, due) in floor.shards {
             let seen = answered.answer.positions.get(&shard).copied();
@@ -80,7 +84,11 @@ impl Invariant for Linearizable {
                 ));
             }
         }
-        answered.answer.positions.iter().for_each(|(shard, index)| self.floor.raise_shard(*shard, *index));
+        answered
+            .answer
+            .positions
+            .iter()
+            .for_each(|(shard, index)| self.floor.raise_shard(*shard, *index));
         for (stream, stamp) in &answered.answer.stamps {
             if self.unregistered.contains(&stream.worker) {
                 continue;

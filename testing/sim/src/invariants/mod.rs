@@ -136,8 +136,15 @@ impl Checker {
             Box::new(registers::Registers::default()),
             Box::new(index_oracle::IndexOracle::new(shards)),
         ];
-        let state = CheckerState { ledger: Ledger::of(shards, engines), invariants, violation: None };
-        Arc::new(Self { trace, state: Mutex::new(state) })
+        let state = CheckerState {
+            ledger: Ledger::of(shards, engines),
+            invariants,
+            violation: None,
+        };
+        Arc::new(Self {
+            trace,
+            state: Mutex::new(state),
+        })
     }
 
     /// Returns the first violation.
@@ -152,8 +159,13 @@ impl Checker {
 
     fn record_violation(&self, state: &mut CheckerState, invariant: &'static str, detail: String) {
         if state.violation.is_none() {
-            self.trace.log("VIOLATION", 0, format!("{invariant}: {detail}"));
-            state.violation = Some(Violation { invariant, detail, at_ms: self.trace.now_ms() });
+            self.trace
+                .log("VIOLATION", 0, format!("{invariant}: {detail}"));
+            state.violation = Some(Violation {
+                invariant,
+                detail,
+                at_ms: self.trace.now_ms(),
+            });
         }
     }
 
@@ -175,8 +187,10 @@ impl Checker {
 
     /// An engine publishes a batch. `truth` is its cache content afterwards.
     pub(crate) fn published(&self, stream: &StreamId, publication: &Publication, truth: Truth) {
-        let text =
-            format!("{stream} run {} batch {} {:x}", publication.run, publication.seq, publication.digest);
+        let text = format!(
+            "{stream} run {} batch {} {:x}",
+            publication.run, publication.seq, publication.digest
+        );
         self.trace.log("publishes", 0, text);
         self.state.lock().ledger.publish(stream, publication, truth);
     }
@@ -184,12 +198,17 @@ impl Checker {
     /// A process started with empty state.
     pub(crate) fn process_started(&self, node: u64, run: u64) {
         self.trace.log_numbers("began", node, [run, 0, 0]);
-        self.state.lock().invariants.iter_mut().for_each(|invariant| invariant.process_started((node, run)));
+        self.state
+            .lock()
+            .invariants
+            .iter_mut()
+            .for_each(|invariant| invariant.process_started((node, run)));
     }
 
     /// A node stored its id in this incarnation of its disk.
     pub(crate) fn id_stored(&self, node: u64, incarnation: u64, id: NodeId) {
-        self.trace.log_numbers("keeps", node, [id.0, incarnation, 0]);
+        self.trace
+            .log_numbers("keeps", node, [id.0, incarnation, 0]);
         self.each(|invariant, _| invariant.id_stored((node, incarnation), id));
     }
 
@@ -199,11 +218,23 @@ impl Checker {
         self.trace.log_numbers(
             "applies",
             replica.node,
-            [u64::from(replica.shard.0), applied.at.index, replica.progress.chain],
+            [
+                u64::from(replica.shard.0),
+                applied.at.index,
+                replica.progress.chain,
+            ],
         );
-        let new = self.state.lock().ledger.entry(replica.shard, applied.at.index).is_none();
+        let new = self
+            .state
+            .lock()
+            .ledger
+            .entry(replica.shard, applied.at.index)
+            .is_none();
         if new && self.trace.is_verbose() {
-            applied.commands.iter().for_each(|command| println!("{:>19}{}", "", describe(command)));
+            applied
+                .commands
+                .iter()
+                .for_each(|command| println!("{:>19}{}", "", describe(command)));
         }
         let recorded = self.state.lock().ledger.record(applied);
         if let Err(reason) = recorded {
@@ -250,20 +281,37 @@ impl Checker {
 
     /// See [`ClientQuery`].
     pub(crate) fn query_sent(&self, query: &ClientQuery) {
-        self.state.lock().invariants.iter_mut().for_each(|invariant| invariant.query_sent(query));
+        self.state
+            .lock()
+            .invariants
+            .iter_mut()
+            .for_each(|invariant| invariant.query_sent(query));
     }
 
     /// See [`Answered`].
     pub(crate) fn answered(&self, answered: &Answered<'_>) {
-        let served: usize = answered.answer.matches.iter().map(|matched| matched.1).sum();
-        let words = [answered.query.number, answered.query.level as u64, served as u64];
+        let served: usize = answered
+            .answer
+            .matches
+            .iter()
+            .map(|matched| matched.1)
+            .sum();
+        let words = [
+            answered.query.number,
+            answered.query.level as u64,
+            served as u64,
+        ];
         self.trace.log_numbers("answers", answered.node, words);
         self.each(|invariant, ledger| invariant.answered(answered, ledger));
     }
 
     /// See [`RegisterEvent`].
     pub(crate) fn register(&self, event: RegisterEvent) {
-        self.state.lock().invariants.iter_mut().for_each(|invariant| invariant.register(event));
+        self.state
+            .lock()
+            .invariants
+            .iter_mut()
+            .for_each(|invariant| invariant.register(event));
     }
 
     /// Checks a shard on one node at the end of the run, when the cluster is idle.
@@ -283,11 +331,22 @@ impl Checker {
 
     /// Returns true if every batch of the stream's current generation is in the log.
     pub(crate) fn is_complete(&self, stream: &StreamId) -> bool {
-        self.state.lock().ledger.stream_states.get(stream).is_none_or(|state| state.complete)
+        self.state
+            .lock()
+            .ledger
+            .stream_states
+            .get(stream)
+            .is_none_or(|state| state.complete)
     }
 
     /// Returns the number of committed entries of each shard.
     pub(crate) fn committed(&self) -> Vec<usize> {
-        self.state.lock().ledger.logs.values().map(std::collections::BTreeMap::len).collect()
+        self.state
+            .lock()
+            .ledger
+            .logs
+            .values()
+            .map(std::collections::BTreeMap::len)
+            .collect()
     }
 }

@@ -13,9 +13,16 @@ impl Invariant for OneLog {
     }
 
     fn applied(&mut self, applied: &Applied<'_>, ledger: &Ledger) -> CheckResult {
-        let (node, shard, index) = (applied.replica.node, applied.replica.shard, applied.at.index);
+        let (node, shard, index) = (
+            applied.replica.node,
+            applied.replica.shard,
+            applied.at.index,
+        );
         if applied.before.is_some_and(|before| before.index >= index) {
-            return Err(format!("node {node} applies {shard} entry {index} after {:?}", applied.before));
+            return Err(format!(
+                "node {node} applies {shard} entry {index} after {:?}",
+                applied.before
+            ));
         }
         let Some(committed) = ledger.entry(shard, index) else {
             return Err(format!(
@@ -32,9 +39,17 @@ impl Invariant for OneLog {
         Ok(())
     }
 
-    fn installed(&mut self, replica: &ShardReplica<'_>, at: LogPosition, ledger: &Ledger) -> CheckResult {
+    fn installed(
+        &mut self,
+        replica: &ShardReplica<'_>,
+        at: LogPosition,
+        ledger: &Ledger,
+    ) -> CheckResult {
         let (node, shard) = (replica.node, replica.shard);
-        match ledger.entry(shard, at.index).filter(|committed| committed.at != at) {
+        match ledger
+            .entry(shard, at.index)
+            .filter(|committed| committed.at != at)
+        {
             Some(committed) => Err(format!(
                 "node {node} installs a snapshot of {shard} that ends at {at:?}, but the log has {:?}",
                 committed.at

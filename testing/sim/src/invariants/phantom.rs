@@ -14,11 +14,14 @@ fn check(replica: &ShardReplica<'_>, ledger: &Ledger) -> CheckResult {
         if ledger.shard_of(&stream) != shard || ledger.is_mixed(&stream) {
             continue;
         }
-        let runs = ledger.stream_states.get(&stream).and_then(|state| state.runs.clone());
+        let runs = ledger
+            .stream_states
+            .get(&stream)
+            .and_then(|state| state.runs.clone());
         let runs = runs.unwrap_or_default();
-        if let Some(block) =
-            held::unexpected(&held, |tier, name| ledger.ever_stored(&stream, &runs, &(tier.clone(), name)))
-        {
+        if let Some(block) = held::unexpected(&held, |tier, name| {
+            ledger.ever_stored(&stream, &runs, &(tier.clone(), name))
+        }) {
             return Err(format!(
                 "node {node} has {block:?} of {stream}, which was never stored in runs {runs:?}"
             ));

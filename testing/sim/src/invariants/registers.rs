@@ -41,12 +41,19 @@ impl Invariant for Registers {
         let now = self.now;
         match event {
             RegisterEvent::WriteStarted { register, value } => {
-                let write = Operation { begin: now, end: u64::MAX, writes: true, value };
+                let write = Operation {
+                    begin: now,
+                    end: u64::MAX,
+                    writes: true,
+                    value,
+                };
                 self.histories.entry(register).or_default().push(write);
             }
             RegisterEvent::WriteDone { register, value } => {
                 let history = self.histories.entry(register).or_default();
-                let write = history.iter_mut().find(|operation| operation.writes && operation.value == value);
+                let write = history
+                    .iter_mut()
+                    .find(|operation| operation.writes && operation.value == value);
                 write.into_iter().for_each(|write| write.end = now);
             }
             // A rejected write must never be visible. A read that returns its value finds no valid order.
@@ -57,10 +64,19 @@ impl Invariant for Registers {
             RegisterEvent::ReadStarted { number } => {
                 self.reading.insert(number, now);
             }
-            RegisterEvent::ReadDone { number, register, value } => {
+            RegisterEvent::ReadDone {
+                number,
+                register,
+                value,
+            } => {
                 if let Some(begin) = self.reading.remove(&number) {
                     // Written values start at 1; 0 means that the register was never written.
-                    let read = Operation { begin, end: now, writes: false, value: value.unwrap_or(0) };
+                    let read = Operation {
+                        begin,
+                        end: now,
+                        writes: false,
+                        value: value.unwrap_or(0),
+                    };
                     self.histories.entry(register).or_default().push(read);
                 }
             }
@@ -93,15 +109,27 @@ fn linearizable(history: &[Operation]) -> Option<bool> {
         if steps > MAX_STEPS {
             return None;
         }
-        let left = || history.iter().enumerate().filter(|(at, _)| !is_done(&done, *at));
-        let horizon = left().map(|(_, operation)| operation.end).min().unwrap_or(u64::MAX);
+        let left = || {
+            history
+                .iter()
+                .enumerate()
+                .filter(|(at, _)| !is_done(&done, *at))
+        };
+        let horizon = left()
+            .map(|(_, operation)| operation.end)
+            .min()
+            .unwrap_or(u64::MAX);
         if horizon == u64::MAX {
             return Some(true);
         }
         for (at, operation) in left() {
             let next = match operation {
                 Operation { begin, .. } if *begin > horizon => break,
-                Operation { writes: true, value, .. } => *value,
+                Operation {
+                    writes: true,
+                    value,
+                    ..
+                } => *value,
                 read if read.value == value => value,
                 _ => continue,
             };
@@ -121,11 +149,21 @@ mod tests {
     use super::*;
 
     fn write(begin: u64, end: u64, value: u64) -> Operation {
-        Operation { begin, end, writes: true, value }
+        Operation {
+            begin,
+            end,
+            writes: true,
+            value,
+        }
     }
 
     fn read(begin: u64, end: u64, value: u64) -> Operation {
-        Operation { begin, end, writes: false, value }
+        Operation {
+            begin,
+            end,
+            writes: false,
+            value,
+        }
     }
 
     #[test]
@@ -136,17 +174,35 @@ mod tests {
             vec![read(1, 2, 0), write(3, 4, 1), read(5, 6, 1)],
             vec![write(1, 9, 1), read(2, 3, 0), read(4, 5, 1), read(6, 7, 1)],
             vec![write(1, unknown, 1), read(2, 3, 0), read(4, 5, 1)],
-            vec![write(1, unknown, 1), read(2, 3, 0), write(4, 5, 2), read(6, 7, 2)],
-            vec![write(1, unknown, 1), write(2, 3, 2), read(4, 5, 2), read(6, 7, 1)],
+            vec![
+                write(1, unknown, 1),
+                read(2, 3, 0),
+                write(4, 5, 2),
+                read(6, 7, 2),
+            ],
+            vec![
+                write(1, unknown, 1),
+                write(2, 3, 2),
+                read(4, 5, 2),
+                read(6, 7, 1),
+            ],
         ];
         let broken = [
             vec![write(1, 2, 1), read(3, 4, 0)],
             vec![write(1, 9, 1), read(2, 3, 1), read(4, 5, 0)],
             vec![write(1, 2, 1), write(3, 4, 2), read(5, 6, 1)],
             vec![read(1, 2, 1), write(3, 4, 1)],
-            vec![write(1, unknown, 1), write(2, 3, 2), read(4, 5, 1), read(6, 7, 2)],
+            vec![
+                write(1, unknown, 1),
+                write(2, 3, 2),
+                read(4, 5, 1),
+                read(6, 7, 2),
+            ],
         ];
-        fine.iter().for_each(|history| assert_eq!(linearizable(history), Some(true), "{history:?}"));
-        broken.iter().for_each(|history| assert_eq!(linearizable(history), Some(false), "{history:?}"));
+        fine.iter()
+            .for_each(|history| assert_eq!(linearizable(history), Some(true), "{history:?}"));
+        broken
+            .iter()
+            .for_each(|history| assert_eq!(linearizable(history), Some(false), "{history:?}"));
     }
 }

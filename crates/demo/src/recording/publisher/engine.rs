@@ -33,8 +33,15 @@ pub(super) struct RecordedEngine {
 }
 
 /// Adds the engine and the failed operation to a socket error.
-pub(super) fn socket_error(engine: u32, operation: &'static str) -> impl Fn(zmq::Error) -> PublisherError {
-    move |source| PublisherError::Socket { engine, doing: operation, source }
+pub(super) fn socket_error(
+    engine: u32,
+    operation: &'static str,
+) -> impl Fn(zmq::Error) -> PublisherError {
+    move |source| PublisherError::Socket {
+        engine,
+        doing: operation,
+        source,
+    }
 }
 
 impl RecordedEngine {
@@ -75,7 +82,12 @@ impl RecordedEngine {
             },
             history: Vec::new(),
             needs_republish: false,
-            replay_fault: options.faults.replay.get(&header.index).copied().unwrap_or_default(),
+            replay_fault: options
+                .faults
+                .replay
+                .get(&header.index)
+                .copied()
+                .unwrap_or_default(),
             subscriptions: 0,
             buffer: VecDeque::new(),
             connects: publish_to.is_some(),
@@ -111,7 +123,11 @@ impl RecordedEngine {
         self.subscriptions = 0;
     }
 
-    fn open_publish(&mut self, context: &Context, options: &PublisherOptions) -> Result<(), PublisherError> {
+    fn open_publish(
+        &mut self,
+        context: &Context,
+        options: &PublisherOptions,
+    ) -> Result<(), PublisherError> {
         let setup_error = socket_error(self.index, "set up the publish socket");
         let socket = context.socket(SocketType::XPUB).map_err(&setup_error)?;
         // Report every subscription, not only the first one of a topic.
@@ -126,7 +142,11 @@ impl RecordedEngine {
         Ok(())
     }
 
-    fn open_router(&mut self, context: &Context, options: &PublisherOptions) -> Result<(), PublisherError> {
+    fn open_router(
+        &mut self,
+        context: &Context,
+        options: &PublisherOptions,
+    ) -> Result<(), PublisherError> {
         let setup_error = socket_error(self.index, "set up the replay socket");
         let socket = context.socket(SocketType::ROUTER).map_err(&setup_error)?;
         // No limit: a replay may be as long as the buffer, and a full queue would truncate it.
@@ -144,7 +164,9 @@ impl RecordedEngine {
         };
         let seq = record.seq.to_be_bytes();
         let frames: [&[u8]; 3] = [&record.topic, &seq, &record.payload];
-        socket.send_multipart(frames, 0).map_err(socket_error(self.index, "publish"))
+        socket
+            .send_multipart(frames, 0)
+            .map_err(socket_error(self.index, "publish"))
     }
 
     /// Adds a record to the replay buffer. Drops the oldest one if the buffer is full.
@@ -188,8 +210,15 @@ fn connect(socket: &Socket, endpoint: &str, options: &PublisherOptions) -> Resul
 }
 
 /// Binds the socket and returns the resulting endpoint.
-fn bind(socket: &Socket, endpoint: &str, options: &PublisherOptions) -> Result<String, PublisherError> {
-    let bad = |source| PublisherError::Bind { endpoint: endpoint.to_owned(), source };
+fn bind(
+    socket: &Socket,
+    endpoint: &str,
+    options: &PublisherOptions,
+) -> Result<String, PublisherError> {
+    let bad = |source| PublisherError::Bind {
+        endpoint: endpoint.to_owned(),
+        source,
+    };
     prepare(socket, endpoint, options).map_err(bad)?;
     socket.bind(endpoint).map_err(bad)?;
     let bound = socket.get_last_endpoint().map_err(bad)?;

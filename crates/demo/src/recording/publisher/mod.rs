@@ -149,7 +149,13 @@ impl Publisher {
             .name("recording-publisher".into())
             .spawn(move || player.run(&receiver))
             .map_err(|source| PublisherError::Thread { source })?;
-        Ok(Self { recording, endpoints, commands, shared, thread: Some(thread) })
+        Ok(Self {
+            recording,
+            endpoints,
+            commands,
+            shared,
+            thread: Some(thread),
+        })
     }
 
     /// Returns the recording.
@@ -165,7 +171,8 @@ impl Publisher {
     /// Waits until every engine has its [`subscribers`](PublisherOptions::subscribers). Returns false after the timeout
     /// or if the publisher has stopped. Without subscribers, the first messages are lost and must be replayed.
     pub fn wait_for_subscribers(&self, timeout: Duration) -> bool {
-        self.request(|reply| Command::WaitForSubscribers(timeout, reply)).unwrap_or(false)
+        self.request(|reply| Command::WaitForSubscribers(timeout, reply))
+            .unwrap_or(false)
     }
 
     /// Publishes until `pos` records of the recording are published (the `pos` of a checkpoint), and returns their
@@ -261,7 +268,9 @@ impl Publisher {
     }
 
     fn send(&self, command: Command) -> Result<(), PublisherError> {
-        self.commands.send(command).map_err(|_| PublisherError::Stopped)
+        self.commands
+            .send(command)
+            .map_err(|_| PublisherError::Stopped)
     }
 
     fn request<T>(

@@ -156,16 +156,25 @@ impl Faults {
 
     /// Returns true if the record at `position` is dropped at random.
     pub(super) fn drops_randomly(&self, position: usize) -> bool {
-        let random = crate::recording::splitmix64(self.seed ^ crate::recording::splitmix64(position as u64));
+        let random =
+            crate::recording::splitmix64(self.seed ^ crate::recording::splitmix64(position as u64));
         // The upper 53 bits, which an f64 represents exactly, scaled to 0..1.
         ((random >> 11) as f64) / ((1u64 << 53) as f64) < self.drop_fraction
     }
 
     fn engines(&self) -> impl Iterator<Item = (&'static str, u32)> + '_ {
-        let ranges = [("faults.drop", &self.drop), ("faults.lose", &self.lose), ("faults.dup", &self.dup)];
-        let ranges =
-            ranges.into_iter().flat_map(|(name, list)| list.iter().map(move |range| (name, range.engine)));
-        let restarts = self.restart_after.iter().map(|&(engine, _)| ("faults.restart_after", engine));
+        let ranges = [
+            ("faults.drop", &self.drop),
+            ("faults.lose", &self.lose),
+            ("faults.dup", &self.dup),
+        ];
+        let ranges = ranges
+            .into_iter()
+            .flat_map(|(name, list)| list.iter().map(move |range| (name, range.engine)));
+        let restarts = self
+            .restart_after
+            .iter()
+            .map(|&(engine, _)| ("faults.restart_after", engine));
         let replay = self.replay.keys().map(|&engine| ("faults.replay", engine));
         ranges.chain(restarts).chain(replay)
     }
@@ -182,19 +191,31 @@ impl PublisherOptions {
         }
         let fraction = self.faults.drop_fraction;
         if !(0.0..=1.0).contains(&fraction) {
-            return bad("faults.drop_fraction", format!("{fraction} is not within 0 to 1"));
+            return bad(
+                "faults.drop_fraction",
+                format!("{fraction} is not within 0 to 1"),
+            );
         }
         for (field, engine) in self.faults.engines() {
             if engine as usize >= engines {
-                return bad(field, format!("engine {engine}, the recording has {engines}"));
+                return bad(
+                    field,
+                    format!("engine {engine}, the recording has {engines}"),
+                );
             }
         }
         for (&engine, endpoint) in &self.publish_to {
             if engine as usize >= engines {
-                return bad("publish_to", format!("engine {engine}, the recording has {engines}"));
+                return bad(
+                    "publish_to",
+                    format!("engine {engine}, the recording has {engines}"),
+                );
             }
             if !endpoint.starts_with("tcp://") && !endpoint.starts_with("ipc://") {
-                return bad("publish_to", format!("{endpoint:?} is neither tcp://host:port nor ipc://path"));
+                return bad(
+                    "publish_to",
+                    format!("{endpoint:?} is neither tcp://host:port nor ipc://path"),
+                );
             }
         }
         for (field, port) in [("port", self.port), ("replay_port", self.replay_port)] {
@@ -203,14 +224,19 @@ impl PublisherOptions {
             {
                 return bad(
                     field,
-                    format!("{port} is out of range: {engines} consecutive ports from 1 to 65535 are needed"),
+                    format!(
+                        "{port} is out of range: {engines} consecutive ports from 1 to 65535 are needed"
+                    ),
                 );
             }
         }
         if let (Some(publish), Some(replay)) = (self.port, self.replay_port)
             && usize::from(publish.abs_diff(replay)) < engines
         {
-            return bad("replay_port", format!("{replay} overlaps the {engines} ports from {publish}"));
+            return bad(
+                "replay_port",
+                format!("{replay} overlaps the {engines} ports from {publish}"),
+            );
         }
         if self.hwm < 0 {
             return bad("hwm", format!("{} is below 0 (0 is no limit)", self.hwm));

@@ -126,7 +126,11 @@ impl Player {
             }
         }
         let mut clock = Clock::start(self.options.pace);
-        while let Some(record) = recording.records.get(self.position).filter(|_| self.position < until) {
+        while let Some(record) = recording
+            .records
+            .get(self.position)
+            .filter(|_| self.position < until)
+        {
             if record.seq == 0 {
                 // Seq 0 after other records: the engine restarted in the recording.
                 if !self.engine(record.engine)?.history.is_empty() {
@@ -157,7 +161,10 @@ impl Player {
         let position = self.position;
         let faults = &self.options.faults;
         // The loss can only be detected by a later message of the engine; see `Faults::drop_fraction`.
-        let has_successor = self.next_of_engine.get(position).is_some_and(|&next| next < until);
+        let has_successor = self
+            .next_of_engine
+            .get(position)
+            .is_some_and(|&next| next < until);
         let lost = faults.loses(record.engine, record.seq);
         let dropped = !lost
             && (faults.drops(record.engine, record.seq)
@@ -165,7 +172,11 @@ impl Player {
         let duplicated = !lost && !dropped && faults.duplicates(record.engine, record.seq);
         let limit = self.options.buffer_steps;
         let engine = self.engine(record.engine)?;
-        for _ in 0..if lost || dropped { 0 } else { 1 + u8::from(duplicated) } {
+        for _ in 0..if lost || dropped {
+            0
+        } else {
+            1 + u8::from(duplicated)
+        } {
             engine.send(record)?;
         }
         if !lost {
@@ -275,7 +286,11 @@ impl Player {
     }
 
     /// Handles the sockets until `done` returns true or the time is over. Returns whether `done` did.
-    fn pump_until(&mut self, time: Duration, done: impl Fn(&Self) -> bool) -> Result<bool, PublisherError> {
+    fn pump_until(
+        &mut self,
+        time: Duration,
+        done: impl Fn(&Self) -> bool,
+    ) -> Result<bool, PublisherError> {
         let start = Instant::now();
         loop {
             self.pump(Duration::ZERO)?;
@@ -308,7 +323,8 @@ impl Player {
         }
         for engine in &mut self.engines {
             engine.take_subscriptions()?;
-            let served = replay::serve(engine, &self.recording.records, self.options.replay_frames)?;
+            let served =
+                replay::serve(engine, &self.recording.records, self.options.replay_frames)?;
             self.shared.count(|stats| {
                 stats.replay_requests += served.requests;
                 stats.replayed += served.messages;
@@ -320,7 +336,12 @@ impl Player {
 
     fn engine(&mut self, index: u32) -> Result<&mut RecordedEngine, PublisherError> {
         let engines = self.engines.len();
-        self.engines.get_mut(index as usize).ok_or(PublisherError::UnknownEngine { engine: index, engines })
+        self.engines
+            .get_mut(index as usize)
+            .ok_or(PublisherError::UnknownEngine {
+                engine: index,
+                engines,
+            })
     }
 
     fn stopped(&self) -> bool {
@@ -347,7 +368,12 @@ struct Clock {
 
 impl Clock {
     fn start(pace: Pace) -> Self {
-        Self { pace, start: Instant::now(), played: 0, first_t_us: None }
+        Self {
+            pace,
+            start: Instant::now(),
+            played: 0,
+            first_t_us: None,
+        }
     }
 
     /// Returns the time after the start at which the record is due, or `None` for immediately.

@@ -42,7 +42,11 @@ pub(super) fn serve(
             continue;
         };
         served.requests += 1;
-        let writer = ReplayWriter { router, peer, frames };
+        let writer = ReplayWriter {
+            router,
+            peer,
+            frames,
+        };
         let wanted = engine
             .buffer
             .iter()

@@ -192,7 +192,9 @@ impl Truth {
     fn read(&mut self) -> Result<Option<Checkpoint>, TruthError> {
         self.line += 1;
         let mut line = Vec::new();
-        let got = (&mut self.input).take(MAX_LINE_BYTES).read_until(b'\n', &mut line);
+        let got = (&mut self.input)
+            .take(MAX_LINE_BYTES)
+            .read_until(b'\n', &mut line);
         if let Err(source) = got {
             return Err(self.corrupt(source));
         }
@@ -202,7 +204,8 @@ impl Truth {
         if line.len() as u64 == MAX_LINE_BYTES && !line.ends_with(b"\n") {
             return Err(self.bad(format!("longer than {MAX_LINE_BYTES} bytes")));
         }
-        let raw: RawCheckpoint = serde_json::from_slice(&line).map_err(|e| self.bad(e.to_string()))?;
+        let raw: RawCheckpoint =
+            serde_json::from_slice(&line).map_err(|e| self.bad(e.to_string()))?;
         self.checkpoint(raw).map(Some)
     }
 
@@ -219,7 +222,8 @@ impl Truth {
                         query.engines.len()
                     )));
                 }
-                self.query(query).map_err(|problem| self.bad(format!("query {at}: {problem}")))
+                self.query(query)
+                    .map_err(|problem| self.bad(format!("query {at}: {problem}")))
             })
             .collect::<Result<_, _>>()?;
         if raw.next_seq.len() != engines {
@@ -258,7 +262,8 @@ impl Truth {
     fn regenerate(&self, spec: &PromptSpec) -> Result<Vec<u32>, String> {
         let (Some(seed), Some(chunk)) = (self.header.seed, self.header.chunk) else {
             return Err(
-                "the prompt cannot be regenerated, because the recording has no seed and chunk".into()
+                "the prompt cannot be regenerated, because the recording has no seed and chunk"
+                    .into(),
             );
         };
         TokenRule { seed, chunk }
@@ -273,12 +278,16 @@ impl Truth {
             Some(RawHashes::List(hashes)) => {
                 // A plain list uses the block size that all engines of the case share.
                 let size = self.header.engines.first().map(|e| e.hash_block_size());
-                out.insert(size.ok_or("block_hashes without engines")?, fold_all(hashes)?);
+                out.insert(
+                    size.ok_or("block_hashes without engines")?,
+                    fold_all(hashes)?,
+                );
             }
             Some(RawHashes::ByBlockSize(map)) => {
                 for (size, hashes) in map {
-                    let size =
-                        size.parse().map_err(|_| format!("block_hashes: {size:?} is not a block size"))?;
+                    let size = size
+                        .parse()
+                        .map_err(|_| format!("block_hashes: {size:?} is not a block size"))?;
                     out.insert(size, fold_all(hashes)?);
                 }
             }
@@ -291,14 +300,20 @@ impl Truth {
             path: self.path.clone(),
             line: self.line,
             source: match source.kind() {
-                ErrorKind::UnexpectedEof => io::Error::new(ErrorKind::UnexpectedEof, "the file is truncated"),
+                ErrorKind::UnexpectedEof => {
+                    io::Error::new(ErrorKind::UnexpectedEof, "the file is truncated")
+                }
                 _ => source,
             },
         }
     }
 
     fn bad(&self, problem: String) -> TruthError {
-        TruthError::BadLine { path: self.path.clone(), line: self.line, problem }
+        TruthError::BadLine {
+            path: self.path.clone(),
+            line: self.line,
+            problem,
+        }
     }
 }
 

@@ -66,7 +66,10 @@ fn fold(hash: RawHash) -> Result<u64, String> {
         RawHash::Hex(text) => decode_hex(&text)
             .filter(|bytes| bytes.len() >= 8)
             .map(|bytes| {
-                bytes.iter().skip(bytes.len() - 8).fold(0, |value, &byte| value << 8 | u64::from(byte))
+                bytes
+                    .iter()
+                    .skip(bytes.len() - 8)
+                    .fold(0, |value, &byte| value << 8 | u64::from(byte))
             })
             .ok_or_else(|| format!("block_hashes: {text:?} is not 8 or more bytes in hexadecimal")),
     }
@@ -86,7 +89,10 @@ mod tests {
         assert_eq!(folded("18446744073709551615"), Ok(u64::MAX));
         assert_eq!(folded("-1"), Ok(u64::MAX));
         assert_eq!(folded("-9223372036854775808"), Ok(1 << 63));
-        assert_eq!(folded(r#""ffffffffffffffff0102030405060708""#), Ok(0x0102_0304_0506_0708));
+        assert_eq!(
+            folded(r#""ffffffffffffffff0102030405060708""#),
+            Ok(0x0102_0304_0506_0708)
+        );
         assert!(folded(r#""010203""#).is_err());
         assert!(folded(r#""+102030405060708""#).is_err());
     }

@@ -46,11 +46,17 @@ impl CopyingContext {
 impl Drop for CopyingContext {
     fn drop(&mut self) {
         // SAFETY: the context stays valid until this call succeeds, and is not used afterwards.
-        while unsafe { zmq_sys::zmq_ctx_term(self.0.as_ptr()) } != 0 && last_error() == zmq::Error::EINTR {}
+        while unsafe { zmq_sys::zmq_ctx_term(self.0.as_ptr()) } != 0
+            && last_error() == zmq::Error::EINTR
+        {}
     }
 }
 
 /// Panics on an error number that the `zmq` crate does not know, as all its calls do.
 fn last_error() -> zmq::Error {
-    zmq::Error::from_raw(std::io::Error::last_os_error().raw_os_error().unwrap_or_default())
+    zmq::Error::from_raw(
+        std::io::Error::last_os_error()
+            .raw_os_error()
+            .unwrap_or_default(),
+    )
 }

@@ -39,7 +39,9 @@ impl Descriptor {
     /// Returns the bytes that libzmq has read, or `None` if the connection has ended.
     pub(super) fn bytes_read(&mut self) -> Option<u64> {
         #[cfg(target_os = "linux")]
-        let read = linux::tcp_bytes_read(self.fd).or_else(|| self.unix_bytes_read()).unwrap_or(0);
+        let read = linux::tcp_bytes_read(self.fd)
+            .or_else(|| self.unix_bytes_read())
+            .unwrap_or(0);
         #[cfg(not(target_os = "linux"))]
         let read = 0;
         self.is(self.fd).then_some(read)
@@ -50,7 +52,12 @@ impl Descriptor {
     #[cfg(target_os = "linux")]
     fn unix_bytes_read(&mut self) -> Option<u64> {
         let offset = linux::peek_offset(self.fd)?;
-        let read = self.read_before + if offset < 0 { 0 } else { u64::from(i32::MAX.abs_diff(offset)) };
+        let read = self.read_before
+            + if offset < 0 {
+                0
+            } else {
+                u64::from(i32::MAX.abs_diff(offset))
+            };
         if offset < i32::MAX / 2 && self.is(self.fd) && linux::set_peek_offset(self.fd, i32::MAX) {
             self.read_before = read;
         }
@@ -101,23 +108,47 @@ mod linux {
     pub(super) fn set_peek_offset(fd: BorrowedFd<'_>, offset: c_int) -> bool {
         let (value, len) = ((&raw const offset).cast(), size_of::<c_int>() as socklen_t);
         // SAFETY: the kernel reads `len` bytes of `offset`.
-        unsafe { libc::setsockopt(fd.as_raw_fd(), libc::SOL_SOCKET, libc::SO_PEEK_OFF, value, len) == 0 }
+        unsafe {
+            libc::setsockopt(
+                fd.as_raw_fd(),
+                libc::SOL_SOCKET,
+                libc::SO_PEEK_OFF,
+                value,
+                len,
+            ) == 0
+        }
     }
 
     /// Resets a TCP connection and discards the kernel's buffer, which libzmq would still read after a shutdown. Does
     /// nothing to a Unix socket.
     pub(super) fn abort_tcp(fd: BorrowedFd<'_>) {
-        let address = libc::sockaddr { sa_family: libc::AF_UNSPEC as libc::sa_family_t, sa_data: [0; 14] };
+        let address = libc::sockaddr {
+            sa_family: libc::AF_UNSPEC as libc::sa_family_t,
+            sa_data: [0; 14],
+        };
         // SAFETY: the kernel reads `address`, with its true length.
-        unsafe { libc::connect(fd.as_raw_fd(), &raw const address, size_of_val(&address) as socklen_t) };
+        unsafe {
+            libc::connect(
+                fd.as_raw_fd(),
+                &raw const address,
+                size_of_val(&address) as socklen_t,
+            )
+        };
     }
 
     /// Returns the first `N` bytes of a socket option.
     fn option<const N: usize>(fd: BorrowedFd<'_>, level: c_int, name: c_int) -> Option<[u8; N]> {
         let (mut value, mut len) = ([0; N], N as socklen_t);
         // SAFETY: the kernel writes at most `len` bytes to `value`.
-        let code =
-            unsafe { libc::getsockopt(fd.as_raw_fd(), level, name, value.as_mut_ptr().cast(), &raw mut len) };
+        let code = unsafe {
+            libc::getsockopt(
+                fd.as_raw_fd(),
+                level,
+                name,
+                value.as_mut_ptr().cast(),
+                &raw mut len,
+            )
+        };
         (code == 0).then_some(value)
     }
 }
@@ -136,10 +167,17 @@ impl ThreadMemory {
         static STARTED: AtomicU32 = AtomicU32::new(0);
         let name = format!("zmq-{}", STARTED.fetch_add(1, Ordering::Relaxed));
         std::thread::scope(|scope| {
-            let starter = std::thread::Builder::new().name(name.clone()).spawn_scoped(scope, start)?;
-            starter.join().map_err(|_| io::Error::other("cannot start the threads of ZeroMQ"))?
+            let starter = std::thread::Builder::new()
+                .name(name.clone())
+                .spawn_scoped(scope, start)?;
+            starter
+                .join()
+                .map_err(|_| io::Error::other("cannot start the threads of ZeroMQ"))?
         })?;
-        let tasks = std::fs::read_dir("/proc/self/task").into_iter().flatten().flatten();
+        let tasks = std::fs::read_dir("/proc/self/task")
+            .into_iter()
+            .flatten()
+            .flatten();
         let comm = |task: &std::fs::DirEntry| std::fs::read_to_string(task.path().join("comm"));
         let started = tasks.filter(|task| comm(task).is_ok_and(|comm| comm.trim_end() == name));
         let stats = started.filter_map(|task| File::open(task.path().join("stat")).ok());
@@ -155,13 +193,19 @@ impl ThreadMemory {
     /// Returns the bytes that the thread has touched since the last call.
     pub(super) fn newly_touched(&mut self) -> u64 {
         let faults = self.minor_faults().unwrap_or(self.faults);
-        faults.saturating_sub(std::mem::replace(&mut self.faults, faults)) * rustix::param::page_size() as u64
+        faults.saturating_sub(std::mem::replace(&mut self.faults, faults))
+            * rustix::param::page_size() as u64
     }
 
     /// Returns the tenth field of `stat`, see proc_pid_stat(5). The thread's name has no spaces.
     fn minor_faults(&self) -> Option<u64> {
         let mut text = [0; 256];
         let len = self.stat.read_at(&mut text, 0).ok()?;
-        std::str::from_utf8(text.get(..len)?).ok()?.split(' ').nth(9)?.parse().ok()
+        std::str::from_utf8(text.get(..len)?)
+            .ok()?
+            .split(' ')
+            .nth(9)?
+            .parse()
+            .ok()
     }
 }

@@ -73,9 +73,16 @@ impl Watchdog {
     /// the backlog.
     pub(super) fn start(budget: usize, counters: Arc<IngestCounters>) -> io::Result<Arc<Self>> {
         let (sockets, threads) = Default::default();
-        let watchdog = Arc::new(Self { budget: budget as u64, counters, sockets, threads });
+        let watchdog = Arc::new(Self {
+            budget: budget as u64,
+            counters,
+            sockets,
+            threads,
+        });
         let weak = Arc::downgrade(&watchdog);
-        std::thread::Builder::new().name("ingest-memory".into()).spawn(move || run(&weak))?;
+        std::thread::Builder::new()
+            .name("ingest-memory".into())
+            .spawn(move || run(&weak))?;
         Ok(watchdog)
     }
 
@@ -83,9 +90,13 @@ impl Watchdog {
     pub(super) fn new_context(self: &Arc<Self>) -> io::Result<MeteredContext> {
         let context = Arc::new(catch_panic(CopyingContext::new)??);
         // libzmq starts its threads with the first socket.
-        let threads = ThreadMemory::of_threads_started_by(|| Ok(context.socket(zmq::PAIR).map(drop)?))?;
+        let threads =
+            ThreadMemory::of_threads_started_by(|| Ok(context.socket(zmq::PAIR).map(drop)?))?;
         self.threads.lock().extend(threads);
-        Ok(MeteredContext { context, watchdog: Arc::clone(self) })
+        Ok(MeteredContext {
+            context,
+            watchdog: Arc::clone(self),
+        })
     }
 
     /// Measures all sockets and enforces the limit. `growth` is the new memory of libzmq's threads since the last
@@ -95,7 +106,9 @@ impl Watchdog {
         let samples: Vec<_> = sockets.iter().map(|socket| socket.sample()).collect();
         let overheads = usage::share_overhead(growth, &samples);
         let charged = sockets.iter().zip(overheads);
-        let mut holders: Vec<_> = charged.map(|(socket, bytes)| (socket.charge(bytes), socket)).collect();
+        let mut holders: Vec<_> = charged
+            .map(|(socket, bytes)| (socket.charge(bytes), socket))
+            .collect();
         holders.sort_unstable_by_key(|(held, _)| Reverse(*held));
         self.enforce_limit(&holders);
         samples.iter().map(|sample| sample.increase).sum()
@@ -105,13 +118,20 @@ impl Watchdog {
     fn enforce_limit(&self, holders: &[(u64, &Arc<MeteredSocket>)]) {
         let total: u64 = holders.iter().map(|(held, _)| held).sum();
         self.counters.zeromq_bytes.set(total);
-        let limit = self.budget.saturating_sub(self.counters.held_bytes.get()).max(MIN_LIMIT_BYTES);
+        let limit = self
+            .budget
+            .saturating_sub(self.counters.held_bytes.get())
+            .max(MIN_LIMIT_BYTES);
         let mut rest = total;
         for (held, socket) in holders {
             if rest <= limit {
                 break;
             }
-            let closed = if rest > 2 * limit { socket.discard() } else { socket.close_largest(rest - limit) };
+            let closed = if rest > 2 * limit {
+                socket.discard()
+            } else {
+                socket.close_largest(rest - limit)
+            };
             self.counters.connections_closed.add(closed);
             rest -= held;
         }
@@ -129,8 +149,15 @@ fn run(watchdog: &Weak<Watchdog>) {
     let mut checked_at = Instant::now();
     loop {
         std::thread::sleep(POLL_INTERVAL);
-        let Some(watchdog) = watchdog.upgrade() else { return };
-        touched += watchdog.threads.lock().iter_mut().map(ThreadMemory::newly_touched).sum::<u64>();
+        let Some(watchdog) = watchdog.upgrade() else {
+            return;
+        };
+        touched += watchdog
+            .threads
+            .lock()
+            .iter_mut()
+            .map(ThreadMemory::newly_touched)
+            .sum::<u64>();
         if touched < CHECK_AFTER_BYTES && checked_at.elapsed() < CHECK_INTERVAL {
             continue;
         }

@@ -17,8 +17,12 @@ use super::usage::{Reading, Usage, wire_bytes};
 use crate::error::catch_panic;
 
 /// Monitor events that open or end a connection.
-const CONNECTION_EVENTS: [SocketEvent; 4] =
-    [SocketEvent::CONNECTED, SocketEvent::CONNECT_RETRIED, SocketEvent::ACCEPTED, SocketEvent::DISCONNECTED];
+const CONNECTION_EVENTS: [SocketEvent; 4] = [
+    SocketEvent::CONNECTED,
+    SocketEvent::CONNECT_RETRIED,
+    SocketEvent::ACCEPTED,
+    SocketEvent::DISCONNECTED,
+];
 
 /// Most monitor events that wait for the reader. Further ones wait in libzmq, which stops reading after 2,000.
 const MAX_EVENTS: usize = 65_536;
@@ -79,8 +83,14 @@ impl MeteredSocket {
     ) -> zmq::Result<Self> {
         let socket = context.socket(kind)?;
         socket.set_linger(0)?;
-        let monitor_address = format!("inproc://monitor-{}", MONITORS.fetch_add(1, Ordering::Relaxed));
-        let mask = events.iter().chain(&CONNECTION_EVENTS).fold(0, |mask, event| mask | event.to_raw());
+        let monitor_address = format!(
+            "inproc://monitor-{}",
+            MONITORS.fetch_add(1, Ordering::Relaxed)
+        );
+        let mask = events
+            .iter()
+            .chain(&CONNECTION_EVENTS)
+            .fold(0, |mask, event| mask | event.to_raw());
         socket.monitor(&monitor_address, mask.into())?;
         let monitor = context.socket(zmq::PAIR)?;
         monitor.set_linger(0)?;
@@ -170,7 +180,9 @@ impl MeteredSocket {
         }
         let mut total = Reading::default();
         meter.end_connections(|connection| {
-            let Some(read) = connection.descriptor.bytes_read() else { return true };
+            let Some(read) = connection.descriptor.bytes_read() else {
+                return true;
+            };
             let sample = connection.usage.sample(read);
             total.increase += sample.increase;
             total.max_overhead += sample.max_overhead;
@@ -188,14 +200,19 @@ impl MeteredSocket {
         if std::mem::take(&mut meter.has_uncounted_bytes) {
             meter.ended_bytes += overhead;
         }
-        meter.connections.iter_mut().for_each(|connection| connection.usage.charge(overhead));
+        meter
+            .connections
+            .iter_mut()
+            .for_each(|connection| connection.usage.charge(overhead));
         meter.held()
     }
 
     /// Closes the connections that hold most, until they held `excess` bytes together. Returns their number.
     pub(super) fn close_largest(&self, mut excess: u64) -> u64 {
         let mut meter = self.meter.lock();
-        meter.connections.sort_unstable_by_key(|connection| Reverse(connection.usage.held()));
+        meter
+            .connections
+            .sort_unstable_by_key(|connection| Reverse(connection.usage.held()));
         let closed = meter.close(|held| {
             let closes = excess > 0 && held > 0;
             excess = excess.saturating_sub(held);
@@ -244,7 +261,12 @@ impl Drop for MeteredSocket {
 
 impl Meter {
     fn held(&self) -> u64 {
-        self.ended_bytes + self.connections.iter().map(|connection| connection.usage.held()).sum::<u64>()
+        self.ended_bytes
+            + self
+                .connections
+                .iter()
+                .map(|connection| connection.usage.held())
+                .sum::<u64>()
     }
 
     /// Updates the connections from the monitor. libzmq reports a disconnect before it closes the descriptor, so a
@@ -253,11 +275,15 @@ impl Meter {
         while self.events.len() < MAX_EVENTS
             && let Some((frames, _)) = receive(&self.monitor)?
         {
-            let Some((event, value)) = frames.first().and_then(|frame| parse_event(frame)) else { continue };
+            let Some((event, value)) = frames.first().and_then(|frame| parse_event(frame)) else {
+                continue;
+            };
             let fd = value.cast_signed();
             match event {
                 // A connecting socket has one connection at most, and does not report an end that kvindex requested.
-                SocketEvent::CONNECTED | SocketEvent::CONNECT_RETRIED => self.end_connections(|_| true),
+                SocketEvent::CONNECTED | SocketEvent::CONNECT_RETRIED => {
+                    self.end_connections(|_| true)
+                }
                 SocketEvent::DISCONNECTED => {
                     self.end_connections(|connection| connection.descriptor.number() == fd);
                     self.has_uncounted_bytes = true;
@@ -268,7 +294,10 @@ impl Meter {
             if matches!(event, SocketEvent::CONNECTED | SocketEvent::ACCEPTED)
                 && let Some(descriptor) = Descriptor::new(fd)
             {
-                self.connections.push(Connection { descriptor, usage: Usage::default() });
+                self.connections.push(Connection {
+                    descriptor,
+                    usage: Usage::default(),
+                });
             }
             if self.wanted.contains(&event) {
                 self.events.push((event, value));
@@ -300,7 +329,11 @@ impl Meter {
         if self.cut_at.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
             self.cut_at = Some(Instant::now());
             let bytes = self.held();
-            tracing::warn!(socket, bytes, "unread data of an engine exceeds the ingest budget; {outcome}");
+            tracing::warn!(
+                socket,
+                bytes,
+                "unread data of an engine exceeds the ingest budget; {outcome}"
+            );
         }
     }
 
@@ -312,11 +345,16 @@ impl Meter {
         // libzmq sets this property for `ZMQ_SRCFD`, and a peer cannot replace it. ZMTP 1 and 2 have no properties.
         let source = |frame: Option<&mut zmq::Message>| frame?.gets("__fd")?.parse::<RawFd>().ok();
         let fd = self.accepts.then(|| source(frame).unwrap_or(-1));
-        let is_source = |connection: &Connection| fd.is_none_or(|fd| fd == connection.descriptor.number());
+        let is_source =
+            |connection: &Connection| fd.is_none_or(|fd| fd == connection.descriptor.number());
         if !self.connections.iter().any(is_source) {
             self.read_monitor()?;
         }
-        match self.connections.iter_mut().find(|connection| is_source(connection)) {
+        match self
+            .connections
+            .iter_mut()
+            .find(|connection| is_source(connection))
+        {
             Some(connection) => connection.usage.deliver(bytes),
             None => self.ended_bytes = self.ended_bytes.saturating_sub(bytes),
         }
@@ -325,13 +363,18 @@ impl Meter {
 
     fn drained(&mut self) {
         (self.ended_bytes, self.has_uncounted_bytes) = (0, false);
-        self.connections.iter_mut().for_each(|connection| connection.usage.drained());
+        self.connections
+            .iter_mut()
+            .for_each(|connection| connection.usage.drained());
     }
 }
 
 fn parse_event(frame: &[u8]) -> Option<(SocketEvent, u32)> {
     let (number, value) = frame.split_first_chunk::<2>()?;
-    Some((SocketEvent::from_raw(u16::from_ne_bytes(*number)), u32::from_ne_bytes(*value.first_chunk::<4>()?)))
+    Some((
+        SocketEvent::from_raw(u16::from_ne_bytes(*number)),
+        u32::from_ne_bytes(*value.first_chunk::<4>()?),
+    ))
 }
 
 /// Returns the first frames of the next message without blocking, and the bytes that all its frames had on the wire.

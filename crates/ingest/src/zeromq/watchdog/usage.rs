@@ -46,7 +46,9 @@ impl Usage {
         // This message ends after all bytes that were read when the queue was empty. So bytes that libzmq drops
         // (heartbeats, other topics) do not add up.
         self.released += wire_bytes;
-        let skipped = self.read_when_drained.saturating_sub(self.released + self.handshake);
+        let skipped = self
+            .read_when_drained
+            .saturating_sub(self.released + self.handshake);
         if skipped > 0 && self.handshake_skips < HANDSHAKE_SKIPS {
             self.handshake += skipped;
             self.handshake_skips += 1;
@@ -64,12 +66,19 @@ impl Usage {
     pub(super) fn sample(&mut self, read: u64) -> Reading {
         self.released = self.released.min(read);
         // The overhead shrinks with the bytes that caused it.
-        let remaining = self.read.saturating_sub(self.released + HANDSHAKE_BYTES).min(self.unread);
-        self.overhead = (self.overhead as f64 * remaining as f64 / self.unread.max(1) as f64) as u64;
+        let remaining = self
+            .read
+            .saturating_sub(self.released + HANDSHAKE_BYTES)
+            .min(self.unread);
+        self.overhead =
+            (self.overhead as f64 * remaining as f64 / self.unread.max(1) as f64) as u64;
         self.read = read;
         self.unread = read.saturating_sub(self.released + HANDSHAKE_BYTES);
         self.increase = self.unread.saturating_sub(remaining);
-        Reading { increase: self.increase, max_overhead: self.max_overhead() }
+        Reading {
+            increase: self.increase,
+            max_overhead: self.max_overhead(),
+        }
     }
 
     fn max_overhead(&self) -> u64 {
@@ -100,11 +109,15 @@ pub(super) struct Reading {
 /// shares. The kernel counts bytes and not parts, so only this growth reveals very many small parts.
 pub(super) fn share_overhead(growth: u64, samples: &[Reading]) -> Vec<u64> {
     let mut rest = growth.saturating_sub(samples.iter().map(|sample| sample.increase).sum());
-    let mut order: Vec<_> = (0..samples.len()).filter(|at| samples[*at].max_overhead > 0).collect();
+    let mut order: Vec<_> = (0..samples.len())
+        .filter(|at| samples[*at].max_overhead > 0)
+        .collect();
     order.sort_unstable_by_key(|at| samples[*at].max_overhead);
     let mut shares = vec![0; samples.len()];
     for (done, at) in order.iter().enumerate() {
-        shares[*at] = samples[*at].max_overhead.min(rest / (order.len() - done) as u64);
+        shares[*at] = samples[*at]
+            .max_overhead
+            .min(rest / (order.len() - done) as u64);
         rest -= shares[*at];
     }
     shares
@@ -122,7 +135,10 @@ mod tests {
             usage.deliver(wire_bytes(100));
             usage.sample(read);
             usage.drained();
-            assert!(usage.held() <= 5_000 * (1 + u64::from(HANDSHAKE_SKIPS)), "{usage:?}");
+            assert!(
+                usage.held() <= 5_000 * (1 + u64::from(HANDSHAKE_SKIPS)),
+                "{usage:?}"
+            );
         }
     }
 
@@ -176,6 +192,9 @@ mod tests {
             .map(|bytes| Usage::default().sample(HANDSHAKE_BYTES + bytes));
         let wire: u64 = samples.iter().map(|sample| sample.increase).sum();
         assert_eq!(share_overhead(wire, &samples), [0; 5]);
-        assert_eq!(share_overhead(wire + 2_000_064, &samples), [0, 0, 64, 1_000_000, 1_000_000]);
+        assert_eq!(
+            share_overhead(wire + 2_000_064, &samples),
+            [0, 0, 64, 1_000_000, 1_000_000]
+        );
     }
 }

@@ -9,9 +9,13 @@ use tokio_rustls::rustls::{self, AlertDescription, CertificateError, InvalidMess
 pub fn explain_tls_error(error: &(dyn Error + 'static)) -> Option<String> {
     let (mut next, mut texts) = (Some(error), String::new());
     while let Some(error) = next {
-        let inner = error.downcast_ref::<io::Error>().and_then(io::Error::get_ref);
+        let inner = error
+            .downcast_ref::<io::Error>()
+            .and_then(io::Error::get_ref);
         let inner = inner.map(|inner| inner as &(dyn Error + 'static));
-        let tls = error.downcast_ref().or_else(|| inner.and_then(|inner| inner.downcast_ref()));
+        let tls = error
+            .downcast_ref()
+            .or_else(|| inner.and_then(|inner| inner.downcast_ref()));
         if let Some(tls) = tls {
             return Some(describe(tls));
         }
@@ -26,7 +30,9 @@ fn describe(error: &rustls::Error) -> String {
     use AlertDescription as Alert;
     match error {
         rustls::Error::InvalidCertificate(error) => describe_certificate_error(error),
-        rustls::Error::NoCertificatesPresented => "the peer sent no certificate, but one is required".into(),
+        rustls::Error::NoCertificatesPresented => {
+            "the peer sent no certificate, but one is required".into()
+        }
         rustls::Error::InvalidMessage(InvalidMessage::InvalidContentType) => {
             "the peer does not use TLS".into()
         }
@@ -34,7 +40,8 @@ fn describe(error: &rustls::Error) -> String {
             "the peer requires a client certificate".into()
         }
         rustls::Error::AlertReceived(Alert::UnknownCA) => {
-            "the peer rejected this node's certificate: not signed by a CA that the peer trusts".into()
+            "the peer rejected this node's certificate: not signed by a CA that the peer trusts"
+                .into()
         }
         rustls::Error::AlertReceived(Alert::CertificateExpired) => {
             "the peer rejected this node's certificate: it has expired".into()
@@ -52,7 +59,9 @@ fn describe(error: &rustls::Error) -> String {
 /// Finds the cause in the error text: HTTP/2 errors only keep the text of the error that broke the connection.
 fn describe_from_text(texts: &str) -> Option<String> {
     if texts.contains("minimum requirements") {
-        return Some("the peer requires TLS: set tls.peer_cert, tls.peer_key and tls.peer_ca".into());
+        return Some(
+            "the peer requires TLS: set tls.peer_cert, tls.peer_key and tls.peer_ca".into(),
+        );
     }
     let alerts = [
         ("CertificateRequired", AlertDescription::CertificateRequired),
@@ -60,7 +69,9 @@ fn describe_from_text(texts: &str) -> Option<String> {
         ("CertificateExpired", AlertDescription::CertificateExpired),
         ("BadCertificate", AlertDescription::BadCertificate),
     ];
-    let found = alerts.iter().find(|(word, _)| texts.contains(&format!("fatal alert: {word}")));
+    let found = alerts
+        .iter()
+        .find(|(word, _)| texts.contains(&format!("fatal alert: {word}")));
     found.map(|(_, alert)| describe(&rustls::Error::AlertReceived(*alert)))
 }
 
@@ -68,7 +79,9 @@ fn describe_certificate_error(error: &CertificateError) -> String {
     use CertificateError as Bad;
     match error {
         Bad::UnknownIssuer => "the peer's certificate is not signed by the configured CA".into(),
-        Bad::Expired | Bad::ExpiredContext { .. } => format!("the peer's certificate has expired ({error})"),
+        Bad::Expired | Bad::ExpiredContext { .. } => {
+            format!("the peer's certificate has expired ({error})")
+        }
         Bad::NotValidYet | Bad::NotValidYetContext { .. } => {
             format!("the peer's certificate is not valid yet; check the clocks ({error})")
         }

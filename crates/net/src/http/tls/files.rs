@@ -62,16 +62,23 @@ impl TlsFile {
     /// Creates a reference to a file.
     #[must_use]
     pub fn new(key: &'static str, path: impl AsRef<Path>) -> Self {
-        Self { key, path: path.as_ref().to_owned() }
+        Self {
+            key,
+            path: path.as_ref().to_owned(),
+        }
     }
 
     pub(super) fn error(&self, reason: impl Into<String>) -> TlsError {
-        TlsError { key: self.key, path: self.path.clone(), reason: reason.into() }
+        TlsError {
+            key: self.key,
+            path: self.path.clone(),
+            reason: reason.into(),
+        }
     }
 
     fn read(&self) -> Result<(Self, Vec<u8>), TlsError> {
-        let bytes =
-            std::fs::read(&self.path).map_err(|error| self.error(format!("cannot read it: {error}")))?;
+        let bytes = std::fs::read(&self.path)
+            .map_err(|error| self.error(format!("cannot read it: {error}")))?;
         Ok((self.clone(), bytes))
     }
 }
@@ -96,8 +103,17 @@ impl PemContents {
         let key = PrivateKeyDer::from_pem_slice(bytes).map_err(|_| {
             file.error("contains no private key in PEM (PKCS#8, PKCS#1 or SEC1, not encrypted)")
         })?;
-        let roots = self.ca.as_ref().map(|(file, bytes)| roots(file, bytes)).transpose()?;
-        Ok(KeyMaterial { chain, key, roots, expires_at })
+        let roots = self
+            .ca
+            .as_ref()
+            .map(|(file, bytes)| roots(file, bytes))
+            .transpose()?;
+        Ok(KeyMaterial {
+            chain,
+            key,
+            roots,
+            expires_at,
+        })
     }
 
     pub(super) fn cert_file(&self) -> &TlsFile {
@@ -125,13 +141,17 @@ fn check_validity(file: &TlsFile, chain: &[CertificateDer<'_>]) -> Result<i64, T
         .map_err(|error| file.error(format!("contains no valid certificate: {error}")))?;
     let valid = leaf.validity();
     let (not_before, not_after) = (valid.not_before, valid.not_after);
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let now = SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .unwrap_or_default();
     let now = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
     if not_after.timestamp() < now {
         return Err(file.error(format!("the certificate expired on {not_after}")));
     }
     if not_before.timestamp() > now {
-        return Err(file.error(format!("the certificate is not valid before {not_before}; check the clock")));
+        return Err(file.error(format!(
+            "the certificate is not valid before {not_before}; check the clock"
+        )));
     }
     Ok(not_after.timestamp())
 }

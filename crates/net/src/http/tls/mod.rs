@@ -37,7 +37,8 @@ pub enum ClientAuth {
 
 impl ClientAuth {
     /// All values with their names in the configuration; the default first.
-    pub const ALL: [(&'static str, Self); 2] = [("require", Self::Require), ("optional", Self::Optional)];
+    pub const ALL: [(&'static str, Self); 2] =
+        [("require", Self::Require), ("optional", Self::Optional)];
 
     /// Returns the name of the value, as in the configuration.
     #[must_use]
@@ -70,7 +71,9 @@ pub fn examine_certificates(
 ) -> Vec<(&'static str, Result<SystemTime, TlsError>)> {
     let time = |seconds: i64| UNIX_EPOCH + Duration::from_secs(u64::try_from(seconds).unwrap_or(0));
     let public = public.map(|(files, client_auth)| {
-        let expiry = files.read().and_then(|contents| listener_configs(&contents, client_auth));
+        let expiry = files
+            .read()
+            .and_then(|contents| listener_configs(&contents, client_auth));
         ("public", expiry.map(|(_, expiry)| time(expiry)))
     });
     let peer = peer.map(|files| {
@@ -117,7 +120,10 @@ impl PublicTls {
     }
 }
 
-fn listener_configs(contents: &PemContents, auth: ClientAuth) -> Result<(ListenerConfigs, i64), TlsError> {
+fn listener_configs(
+    contents: &PemContents,
+    auth: ClientAuth,
+) -> Result<(ListenerConfigs, i64), TlsError> {
     let material = contents.material()?;
     let public = server_config(contents, &material, auth, &PUBLIC_ALPN)?;
     let metrics = server_config(contents, &material, ClientAuth::Optional, &PUBLIC_ALPN)?;
@@ -130,17 +136,21 @@ fn server_config(
     auth: ClientAuth,
     alpn: &[&[u8]],
 ) -> Result<Arc<ServerConfig>, TlsError> {
-    let builder = ServerConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
+    let builder =
+        ServerConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
     let builder = builder.map_err(|error| contents.cert_file().error(error.to_string()))?;
     let builder = match &material.roots {
         None => builder.with_no_client_auth(),
         Some(roots) => {
-            let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots.clone()), provider());
+            let verifier =
+                WebPkiClientVerifier::builder_with_provider(Arc::new(roots.clone()), provider());
             let verifier = match auth {
                 ClientAuth::Require => verifier,
                 ClientAuth::Optional => verifier.allow_unauthenticated(),
             };
-            let verifier = verifier.build().map_err(|error| contents.ca_file().error(error.to_string()))?;
+            let verifier = verifier
+                .build()
+                .map_err(|error| contents.ca_file().error(error.to_string()))?;
             builder.with_client_cert_verifier(verifier)
         }
     };
@@ -153,7 +163,9 @@ fn server_config(
 
 fn describe_key_error(error: &rustls::Error) -> String {
     match error {
-        rustls::Error::InconsistentKeys(_) => "the private key does not belong to this certificate".into(),
+        rustls::Error::InconsistentKeys(_) => {
+            "the private key does not belong to this certificate".into()
+        }
         other => format!("the certificate and its key cannot be used: {other}"),
     }
 }
@@ -204,12 +216,20 @@ impl PeerTls {
     }
 
     /// Starts TLS on an incoming connection and verifies the certificate of the other node.
-    pub(crate) async fn accept(&self, stream: TcpStream) -> io::Result<server::TlsStream<TcpStream>> {
+    pub(crate) async fn accept(
+        &self,
+        stream: TcpStream,
+    ) -> io::Result<server::TlsStream<TcpStream>> {
         let acceptor = TlsAcceptor::from(Arc::clone(&self.configs.current().server));
         let stream = acceptor.accept(stream).await?;
         if let Some(name) = &self.name {
-            let presented = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
-            check_name(presented, name).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
+            let presented = stream
+                .get_ref()
+                .1
+                .peer_certificates()
+                .and_then(|chain| chain.first());
+            check_name(presented, name)
+                .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
         }
         Ok(stream)
     }
@@ -218,20 +238,31 @@ impl PeerTls {
 fn peer_configs(contents: &PemContents) -> Result<(PeerConfigs, i64), TlsError> {
     let material = contents.material()?;
     let server = server_config(contents, &material, ClientAuth::Require, &PEER_ALPN)?;
-    let roots = material.roots.clone().unwrap_or_else(rustls::RootCertStore::empty);
-    let builder = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
+    let roots = material
+        .roots
+        .clone()
+        .unwrap_or_else(rustls::RootCertStore::empty);
+    let builder =
+        ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
     let builder = builder.map_err(|error| contents.cert_file().error(error.to_string()))?;
     let mut client = builder
         .with_root_certificates(roots)
         .with_client_auth_cert(material.chain.clone(), material.key.clone_key())
         .map_err(|error| contents.cert_file().error(describe_key_error(&error)))?;
     client.alpn_protocols = PEER_ALPN.iter().map(|protocol| protocol.to_vec()).collect();
-    Ok((PeerConfigs { server, client: Arc::new(client) }, material.expires_at))
+    Ok((
+        PeerConfigs {
+            server,
+            client: Arc::new(client),
+        },
+        material.expires_at,
+    ))
 }
 
 /// Parses a name that certificates can contain. Unlike host names, it cannot have an underscore.
 fn server_name(name: &str) -> Result<ServerName<'static>, TlsError> {
-    let invalid = |error: InvalidDnsNameError| TlsFile::new("tls.peer_name", name).error(error.to_string());
+    let invalid =
+        |error: InvalidDnsNameError| TlsFile::new("tls.peer_name", name).error(error.to_string());
     ServerName::try_from(name.to_owned()).map_err(invalid)
 }
 
@@ -239,11 +270,16 @@ fn server_name(name: &str) -> Result<ServerName<'static>, TlsError> {
 /// dot.
 fn name_of(address: &str) -> Option<ServerName<'static>> {
     let host = HostPort::parse(address).ok()?.host;
-    let text = host.ip().map_or_else(|| host.lookup_name(), |ip| ip.to_string());
+    let text = host
+        .ip()
+        .map_or_else(|| host.lookup_name(), |ip| ip.to_string());
     ServerName::try_from(text.trim_end_matches('.').to_owned()).ok()
 }
 
-fn check_name(presented: Option<&CertificateDer<'_>>, name: &ServerName<'_>) -> Result<(), rustls::Error> {
+fn check_name(
+    presented: Option<&CertificateDer<'_>>,
+    name: &ServerName<'_>,
+) -> Result<(), rustls::Error> {
     let presented = presented.ok_or(rustls::Error::NoCertificatesPresented)?;
     verify_server_name(&ParsedCertificate::try_from(presented)?, name)
 }

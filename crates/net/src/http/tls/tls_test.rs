@@ -20,18 +20,28 @@ fn files(folder: &Folder, with_ca: bool) -> TlsFiles {
 
 fn public(folder: &Folder, auth: Option<ClientAuth>) -> Result<PublicTls, TlsError> {
     let auth_or = auth.unwrap_or_default();
-    PublicTls::load(&files(folder, auth.is_some()), auth_or, &NetMetrics::default()).map(|(tls, _)| tls)
+    PublicTls::load(
+        &files(folder, auth.is_some()),
+        auth_or,
+        &NetMetrics::default(),
+    )
+    .map(|(tls, _)| tls)
 }
 
 fn peer(folder: &Folder, name: Option<&str>) -> PeerTls {
-    PeerTls::load(&files(folder, true), name, &NetMetrics::default()).unwrap().0
+    PeerTls::load(&files(folder, true), name, &NetMetrics::default())
+        .unwrap()
+        .0
 }
 
 /// Returns a connector that trusts `ca` and sends the certificate `identity`.
 fn client(ca: &Authority, identity: Option<&Signed>) -> TlsConnector {
     let mut roots = RootCertStore::empty();
-    roots.add(CertificateDer::from_pem_slice(ca.pem.as_bytes()).unwrap()).unwrap();
-    let builder = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
+    roots
+        .add(CertificateDer::from_pem_slice(ca.pem.as_bytes()).unwrap())
+        .unwrap();
+    let builder =
+        ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
     let builder = builder.unwrap().with_root_certificates(roots);
     let config = match identity {
         None => builder.with_no_client_auth(),
@@ -79,7 +89,11 @@ async fn clients_with_the_right_ca_and_name_are_served() {
     let folder = Folder::of(&ca.sign(&["index.test", "127.0.0.1"]), &ca);
     let tls = public(&folder, None).unwrap();
     for name in ["index.test", "127.0.0.1"] {
-        assert_eq!(exchange(tls.public(), client(&ca, None), name).await, (Ok(()), Ok(())), "{name}");
+        assert_eq!(
+            exchange(tls.public(), client(&ca, None), name).await,
+            (Ok(()), Ok(())),
+            "{name}"
+        );
     }
 }
 
@@ -89,11 +103,21 @@ async fn client_errors_explain_untrusted_certificates() {
     let folder = Folder::of(&ca.sign(&["index.test"]), &ca);
     let tls = public(&folder, None).unwrap();
     let (_, asked) = exchange(tls.public(), client(&other, None), "index.test").await;
-    assert_eq!(asked.unwrap_err(), "the peer's certificate is not signed by the configured CA");
+    assert_eq!(
+        asked.unwrap_err(),
+        "the peer's certificate is not signed by the configured CA"
+    );
     let (served, asked) = exchange(tls.public(), client(&ca, None), "elsewhere.test").await;
     let asked = asked.unwrap_err();
-    assert!(asked.contains("another name") && asked.contains("index.test"), "{asked}");
-    assert!(served.unwrap_err().contains("rejected this node's certificate"));
+    assert!(
+        asked.contains("another name") && asked.contains("index.test"),
+        "{asked}"
+    );
+    assert!(
+        served
+            .unwrap_err()
+            .contains("rejected this node's certificate")
+    );
 }
 
 #[tokio::test]
@@ -104,17 +128,30 @@ async fn only_certificates_of_the_configured_ca_are_accepted() {
     let foreign = other.sign(&["router"]);
     let old = ca.sign_until(&["router"], (2021, 1, 1));
     let required = public(&folder, Some(ClientAuth::Require)).unwrap();
-    let asks = |tls: TlsAcceptor, shown: Option<&Signed>| exchange(tls, client(&ca, shown), "index.test");
+    let asks =
+        |tls: TlsAcceptor, shown: Option<&Signed>| exchange(tls, client(&ca, shown), "index.test");
     assert_eq!(asks(required.public(), Some(&own)).await, (Ok(()), Ok(())));
     let (served, asked) = asks(required.public(), None).await;
     assert!(served.unwrap_err().contains("sent no certificate"));
     assert_eq!(asked.unwrap_err(), "the peer requires a client certificate");
     let (served, asked) = asks(required.public(), Some(&foreign)).await;
-    assert!(served.unwrap_err().contains("not signed by the configured CA"));
-    assert!(asked.unwrap_err().contains("rejected this node's certificate"));
+    assert!(
+        served
+            .unwrap_err()
+            .contains("not signed by the configured CA")
+    );
+    assert!(
+        asked
+            .unwrap_err()
+            .contains("rejected this node's certificate")
+    );
     let (served, asked) = asks(required.public(), Some(&old)).await;
     assert!(served.unwrap_err().contains("expired"));
-    assert!(asked.unwrap_err().contains("this node's certificate: it has expired"));
+    assert!(
+        asked
+            .unwrap_err()
+            .contains("this node's certificate: it has expired")
+    );
     // If certificates are optional, none is accepted but a foreign one is not. The metrics listener is always like
     // this.
     let optional = public(&folder, Some(ClientAuth::Optional)).unwrap();
@@ -132,17 +169,33 @@ async fn errors_name_the_invalid_file_and_the_reason() {
     let refused = |change: &dyn Fn(&Folder), expected: &[&str]| {
         let folder = Folder::of(&good, &ca);
         change(&folder);
-        let error = public(&folder, Some(ClientAuth::Require)).unwrap_err().to_string();
-        expected.iter().for_each(|part| assert!(error.contains(part), "{part:?} in {error}"));
+        let error = public(&folder, Some(ClientAuth::Require))
+            .unwrap_err()
+            .to_string();
+        expected
+            .iter()
+            .for_each(|part| assert!(error.contains(part), "{part:?} in {error}"));
     };
-    refused(&|f| f.write("cert.pem", "no"), &["tls.cert", "cert.pem", "no certificate in PEM"]);
-    refused(&|f| f.write("key.pem", &good.cert), &["tls.key", "key.pem", "no private key in PEM"]);
-    refused(&|f| f.write("ca.pem", ""), &["tls.client_ca", "no certificate in PEM"]);
+    refused(
+        &|f| f.write("cert.pem", "no"),
+        &["tls.cert", "cert.pem", "no certificate in PEM"],
+    );
+    refused(
+        &|f| f.write("key.pem", &good.cert),
+        &["tls.key", "key.pem", "no private key in PEM"],
+    );
+    refused(
+        &|f| f.write("ca.pem", ""),
+        &["tls.client_ca", "no certificate in PEM"],
+    );
     refused(
         &|f| f.write("key.pem", &ca.sign(&["x"]).key),
         &["tls.cert", "does not belong to this certificate"],
     );
-    refused(&|f| std::fs::remove_file(f.path("key.pem")).unwrap(), &["tls.key", "cannot read it"]);
+    refused(
+        &|f| std::fs::remove_file(f.path("key.pem")).unwrap(),
+        &["tls.key", "cannot read it"],
+    );
     let old = ca.sign_until(&["index.test"], (2021, 1, 1));
     refused(&|f| f.put(&old), &["tls.cert", "expired on", "2021"]);
 }
@@ -152,9 +205,15 @@ async fn valid_certificates_are_reloaded_and_invalid_ones_rejected() {
     let (ca, next) = (Authority::new("ca"), Authority::new("next"));
     let folder = Folder::of(&ca.sign(&["index.test"]), &ca);
     let metrics = NetMetrics::default();
-    let (tls, reload) = PublicTls::load(&files(&folder, false), ClientAuth::default(), &metrics).unwrap();
+    let (tls, reload) =
+        PublicTls::load(&files(&folder, false), ClientAuth::default(), &metrics).unwrap();
     tokio::spawn(reload);
-    let works = async |ca: &Authority| exchange(tls.public(), client(ca, None), "index.test").await.1.is_ok();
+    let works = async |ca: &Authority| {
+        exchange(tls.public(), client(ca, None), "index.test")
+            .await
+            .1
+            .is_ok()
+    };
     // Returns the numbers of taken and refused certificates after several checks. The clock only advances while no
     // check is running, so the files are not changed during one.
     let reloads = async || {
@@ -199,7 +258,9 @@ async fn between(
     };
     let asks = async {
         let stream = TcpStream::connect(address).await?;
-        let mut stream = dialler.connect(&format!("{host}:{}", address.port()), stream).await?;
+        let mut stream = dialler
+            .connect(&format!("{host}:{}", address.port()), stream)
+            .await?;
         stream.write_u8(7).await?;
         stream.read_u8().await.map(|_| ())
     };
@@ -214,7 +275,11 @@ async fn nodes_verify_each_others_certificates() {
     let by_address = folder(&ca.sign(&["127.0.0.1", "node-1.test"]));
     let node = peer(&by_address, None);
     for host in ["127.0.0.1", "node-1.test", "node-1.test."] {
-        assert_eq!(between(&node, &node, host).await, (Ok(()), Ok(())), "{host}");
+        assert_eq!(
+            between(&node, &node, host).await,
+            (Ok(()), Ok(())),
+            "{host}"
+        );
     }
     let (_, asked) = between(&node, &node, "node-2.test").await;
     assert!(asked.unwrap_err().contains("another name"));
@@ -222,10 +287,18 @@ async fn nodes_verify_each_others_certificates() {
     let foreign = Folder::of(&other.sign(&["127.0.0.1"]), &ca);
     let foreign = peer(&foreign, None);
     let (served, asked) = between(&node, &foreign, "127.0.0.1").await;
-    assert!(served.unwrap_err().contains("not signed by the configured CA"));
+    assert!(
+        served
+            .unwrap_err()
+            .contains("not signed by the configured CA")
+    );
     assert!(asked.is_err());
     let (_, asked) = between(&foreign, &node, "127.0.0.1").await;
-    assert!(asked.unwrap_err().contains("not signed by the configured CA"));
+    assert!(
+        asked
+            .unwrap_err()
+            .contains("not signed by the configured CA")
+    );
 }
 
 #[tokio::test]

@@ -33,9 +33,20 @@ impl Catalog {
         self.segments.entry(segment).or_default().total += frame.length as u64;
         for item in &frame.items {
             match *item {
-                Item::Put { key, offset, length } => {
+                Item::Put {
+                    key,
+                    offset,
+                    length,
+                } => {
                     self.remove(key);
-                    self.records.insert(key, RecordLocation { segment, offset, length });
+                    self.records.insert(
+                        key,
+                        RecordLocation {
+                            segment,
+                            offset,
+                            length,
+                        },
+                    );
                     self.segments.entry(segment).or_default().live += ITEM_BYTES as u64 + length;
                 }
                 Item::Remove { first, last } => {
@@ -59,16 +70,25 @@ impl Catalog {
         last: FrameKey,
     ) -> impl DoubleEndedIterator<Item = (FrameKey, RecordLocation)> {
         let records = (first <= last).then(|| self.records.range(first..=last));
-        records.into_iter().flatten().map(|(key, location)| (*key, *location))
+        records
+            .into_iter()
+            .flatten()
+            .map(|(key, location)| (*key, *location))
     }
 
     /// Returns the live records of a segment. O(all records), unless there are none.
     pub(super) fn records_in(&self, segment: u64) -> Vec<(FrameKey, RecordLocation)> {
-        if self.segments.get(&segment).is_none_or(|usage| usage.live == 0) {
+        if self
+            .segments
+            .get(&segment)
+            .is_none_or(|usage| usage.live == 0)
+        {
             return Vec::new();
         }
         let records = self.records.iter().map(|(key, location)| (*key, *location));
-        records.filter(|(_, location)| location.segment == segment).collect()
+        records
+            .filter(|(_, location)| location.segment == segment)
+            .collect()
     }
 
     /// Returns the segments that have frames, oldest first.
@@ -89,6 +109,9 @@ impl Catalog {
     /// Forgets a segment that has no live records.
     pub(super) fn remove_segment(&mut self, segment: u64) {
         let usage = self.segments.remove(&segment);
-        debug_assert!(usage.is_some_and(|usage| usage.live == 0), "segment {segment}: {usage:?}");
+        debug_assert!(
+            usage.is_some_and(|usage| usage.live == 0),
+            "segment {segment}: {usage:?}"
+        );
     }
 }

@@ -39,7 +39,10 @@ impl SegmentFiles {
     /// Opens a segment for appending after its first `length` bytes, and creates it if necessary. Flushes the file and
     /// its name, because a killed process may not have done that.
     pub(super) fn open_for_append(&self, segment: u64, length: u64) -> io::Result<File> {
-        let file = File::options().append(true).create(true).open(self.path(segment))?;
+        let file = File::options()
+            .append(true)
+            .create(true)
+            .open(self.path(segment))?;
         file.set_len(length)?;
         file.sync_data()?;
         self.sync()?;

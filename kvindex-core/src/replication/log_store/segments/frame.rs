@@ -33,11 +33,19 @@ pub(super) struct FrameKey {
 
 impl FrameKey {
     pub(super) fn entry(shard: ShardId, index: u64) -> Self {
-        Self { shard, kind: ENTRY, index }
+        Self {
+            shard,
+            kind: ENTRY,
+            index,
+        }
     }
 
     pub(super) fn field(shard: ShardId, field: StateField) -> Self {
-        Self { shard, kind: field.byte(), index: 0 }
+        Self {
+            shard,
+            kind: field.byte(),
+            index: 0,
+        }
     }
 }
 
@@ -45,7 +53,11 @@ impl FrameKey {
 #[derive(Debug)]
 pub(super) enum Item {
     /// Stores the record of `length` bytes at `offset` in the frame's segment.
-    Put { key: FrameKey, offset: u64, length: u64 },
+    Put {
+        key: FrameKey,
+        offset: u64,
+        length: u64,
+    },
     /// Removes the entries from `first` to `last` (inclusive).
     Remove { first: FrameKey, last: FrameKey },
 }
@@ -73,19 +85,38 @@ pub(super) struct FrameWriter {
 impl FrameWriter {
     /// Starts a frame that will be written at `offset` in its segment.
     pub(super) fn new(offset: u64) -> Self {
-        Self { bytes: vec![0; HEADER_BYTES], offset, items: Vec::new() }
+        Self {
+            bytes: vec![0; HEADER_BYTES],
+            offset,
+            items: Vec::new(),
+        }
     }
 
     pub(super) fn change(&mut self, change: &LogChange) {
         match *change {
-            LogChange::Append { shard, index, ref record } => {
+            LogChange::Append {
+                shard,
+                index,
+                ref record,
+            } => {
                 self.put(FrameKey::entry(shard, index), record);
             }
-            LogChange::SetField { shard, field, ref record } => {
+            LogChange::SetField {
+                shard,
+                field,
+                ref record,
+            } => {
                 self.put(FrameKey::field(shard, field), record);
             }
             LogChange::Remove { shard, first, last } => {
-                self.item_header(FrameKey { shard, kind: REMOVE, index: first }, last);
+                self.item_header(
+                    FrameKey {
+                        shard,
+                        kind: REMOVE,
+                        index: first,
+                    },
+                    last,
+                );
                 self.items.push(Item::Remove {
                     first: FrameKey::entry(shard, first),
                     last: FrameKey::entry(shard, last),
@@ -97,7 +128,11 @@ impl FrameWriter {
     pub(super) fn put(&mut self, key: FrameKey, record: &[u8]) {
         let length = record.len() as u64;
         self.item_header(key, length);
-        self.items.push(Item::Put { key, offset: self.offset + self.bytes.len() as u64, length });
+        self.items.push(Item::Put {
+            key,
+            offset: self.offset + self.bytes.len() as u64,
+            length,
+        });
         self.bytes.put_slice(record);
     }
 
@@ -117,7 +152,15 @@ impl FrameWriter {
         }
         header.put_u64_le(xxh3_64_with_seed(&header, self.offset));
         self.bytes[..HEADER_BYTES].copy_from_slice(&header);
-        (CommitFrame { commit, oldest_segment, length: self.bytes.len(), items: self.items }, self.bytes)
+        (
+            CommitFrame {
+                commit,
+                oldest_segment,
+                length: self.bytes.len(),
+                items: self.items,
+            },
+            self.bytes,
+        )
     }
 }
 
@@ -137,7 +180,9 @@ pub(super) fn any_frame_after(segment: &[u8], offset: usize) -> bool {
 pub(super) fn frame_at(segment: &[u8], offset: usize) -> Option<CommitFrame> {
     let mut header = header_at(segment, offset)?;
     let [commit, oldest_segment, body_length, checksum] = [(); 4].map(|()| header.get_u64_le());
-    let mut body = segment.get(offset + HEADER_BYTES..)?.get(..usize::try_from(body_length).ok()?)?;
+    let mut body = segment
+        .get(offset + HEADER_BYTES..)?
+        .get(..usize::try_from(body_length).ok()?)?;
     if xxh3_64(body) != checksum {
         return None;
     }
@@ -146,7 +191,12 @@ pub(super) fn frame_at(segment: &[u8], offset: usize) -> Option<CommitFrame> {
     while !body.is_empty() {
         items.push(next_item(&mut body, offset + length)?);
     }
-    Some(CommitFrame { commit, oldest_segment, length, items })
+    Some(CommitFrame {
+        commit,
+        oldest_segment,
+        length,
+        items,
+    })
 }
 
 /// Takes the first item from `body`, which ends at the offset `end` in its segment.
@@ -162,5 +212,9 @@ fn next_item(body: &mut &[u8], end: usize) -> Option<Item> {
     }
     let offset = (end - body.len()) as u64;
     body.split_off(..usize::try_from(number).ok()?)?;
-    Some(Item::Put { key: FrameKey { shard, kind, index }, offset, length: number })
+    Some(Item::Put {
+        key: FrameKey { shard, kind, index },
+        offset,
+        length: number,
+    })
 }

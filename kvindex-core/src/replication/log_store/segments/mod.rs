@@ -79,17 +79,29 @@ impl SegmentBackend {
     }
 
     fn with_segment_bytes(folder: &Path, segment_bytes: u64) -> Result<Self, LogError> {
-        let broken = |why: String| LogError::Broken { path: folder.to_owned(), why };
+        let broken = |why: String| LogError::Broken {
+            path: folder.to_owned(),
+            why,
+        };
         let refused = |error: io::Error| LogError::Directory {
             path: folder.to_owned(),
             why: format!("cannot open the log: {error}"),
         };
         let failed = |error: io::Error| {
-            if indicates_damage(&error) { broken(error.to_string()) } else { refused(error) }
+            if indicates_damage(&error) {
+                broken(error.to_string())
+            } else {
+                refused(error)
+            }
         };
         let mut dir = DataDir::open(folder, BackendKind::Segments)?;
         let files = SegmentFiles(dir.engine_folder());
-        let Recovered { catalog, last_commit, segment, length } = recover(&files).map_err(failed)?;
+        let Recovered {
+            catalog,
+            last_commit,
+            segment,
+            length,
+        } = recover(&files).map_err(failed)?;
         let commits = if dir.is_fresh() {
             CommitCounter::create(folder).map_err(refused)?
         } else {
@@ -101,7 +113,12 @@ impl SegmentBackend {
             location: folder.display().to_string(),
             segment_bytes,
             files,
-            appender: Mutex::new(Appender { commits, segment, file, length }),
+            appender: Mutex::new(Appender {
+                commits,
+                segment,
+                file,
+                length,
+            }),
             catalog: RwLock::new(catalog),
             _dir: dir,
         };
@@ -115,8 +132,10 @@ impl SegmentBackend {
         work: impl FnOnce(&SegmentLog) -> io::Result<T> + Send + 'static,
     ) -> BoxFuture<'_, Result<T, LogError>> {
         let log = Arc::clone(&self.log);
-        blocking(self.location(), doing, move || work(&log).map_err(|error| log.failed(doing, &error)))
-            .boxed()
+        blocking(self.location(), doing, move || {
+            work(&log).map_err(|error| log.failed(doing, &error))
+        })
+        .boxed()
     }
 }
 
@@ -128,7 +147,11 @@ impl SegmentLog {
                 why: format!("{doing} failed: {error}"),
             };
         }
-        LogError::Engine { doing, place: self.location.clone(), why: error.to_string() }
+        LogError::Engine {
+            doing,
+            place: self.location.clone(),
+            why: error.to_string(),
+        }
     }
 
     fn commit(&self, changes: &[LogChange]) -> io::Result<()> {
@@ -142,7 +165,11 @@ impl SegmentLog {
         // The copies come first, so that the changes replace or remove them.
         let reclaimed = self.copy_oldest_segment(&mut writer)?;
         changes.iter().for_each(|change| writer.change(change));
-        let oldest = self.catalog.read().segments().find(|segment| Some(*segment) != reclaimed);
+        let oldest = self
+            .catalog
+            .read()
+            .segments()
+            .find(|segment| Some(*segment) != reclaimed);
         let (frame, bytes) = writer.finish(commit, oldest.unwrap_or(appender.segment));
 
         appender.file.write_all(&bytes)?;
@@ -159,7 +186,9 @@ impl SegmentLog {
     /// If the oldest segment should be deleted, copies its live records to `writer` and returns the segment.
     fn copy_oldest_segment(&self, writer: &mut FrameWriter) -> io::Result<Option<u64>> {
         let catalog = self.catalog.read();
-        let Some(segment) = catalog.reclaimable(SPARE_SEGMENTS * self.segment_bytes) else { return Ok(None) };
+        let Some(segment) = catalog.reclaimable(SPARE_SEGMENTS * self.segment_bytes) else {
+            return Ok(None);
+        };
         let (keys, locations): (Vec<_>, Vec<_>) = catalog.records_in(segment).into_iter().unzip();
         for (key, record) in keys.into_iter().zip(self.files.read(&locations)?) {
             writer.put(key, &record);
@@ -167,7 +196,12 @@ impl SegmentLog {
         Ok(Some(segment))
     }
 
-    fn read(&self, first: FrameKey, last: FrameKey, max_bytes: usize) -> io::Result<Vec<(u64, Bytes)>> {
+    fn read(
+        &self,
+        first: FrameKey,
+        last: FrameKey,
+        max_bytes: usize,
+    ) -> io::Result<Vec<(u64, Bytes)>> {
         let catalog = self.catalog.read();
         let (mut indexes, mut locations, mut bytes) = (Vec::new(), Vec::new(), 0);
         for (key, location) in catalog.range(first, last) {
@@ -178,7 +212,10 @@ impl SegmentLog {
             indexes.push(key.index);
             locations.push(location);
         }
-        Ok(indexes.into_iter().zip(self.files.read(&locations)?).collect())
+        Ok(indexes
+            .into_iter()
+            .zip(self.files.read(&locations)?)
+            .collect())
     }
 
     fn shard(&self, shard: ShardId) -> io::Result<StoredShard> {
@@ -210,7 +247,11 @@ impl LogBackend for SegmentBackend {
         max_bytes: usize,
     ) -> BoxFuture<'_, Result<Vec<(u64, Bytes)>, LogError>> {
         self.run("reading the log", move |log| {
-            log.read(FrameKey::entry(shard, first), FrameKey::entry(shard, last), max_bytes)
+            log.read(
+                FrameKey::entry(shard, first),
+                FrameKey::entry(shard, last),
+                max_bytes,
+            )
         })
     }
 

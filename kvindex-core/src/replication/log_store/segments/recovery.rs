@@ -26,15 +26,25 @@ pub(super) fn recover(files: &SegmentFiles) -> io::Result<Recovered> {
     let segments = files.list()?;
     let first = segments.first().copied().unwrap_or(1);
     let last_commit = first.saturating_sub(1);
-    let mut log = Recovered { catalog: Catalog::default(), last_commit, segment: first, length: 0 };
+    let mut log = Recovered {
+        catalog: Catalog::default(),
+        last_commit,
+        segment: first,
+        length: 0,
+    };
     let mut oldest_needed = 1;
     for &segment in &segments {
         if segment != log.last_commit + 1 {
-            return Err(damage(format!("the commits before {} are missing", name(segment))));
+            return Err(damage(format!(
+                "the commits before {} are missing",
+                name(segment)
+            )));
         }
         let bytes = fs::read(files.path(segment))?;
         let mut offset = 0;
-        while let Some(frame) = frame_at(&bytes, offset).filter(|frame| frame.commit == log.last_commit + 1) {
+        while let Some(frame) =
+            frame_at(&bytes, offset).filter(|frame| frame.commit == log.last_commit + 1)
+        {
             log.catalog.apply(segment, &frame);
             log.last_commit = frame.commit;
             oldest_needed = frame.oldest_segment;

@@ -21,12 +21,18 @@ fn open(folder: &Path) -> Result<SegmentBackend, LogError> {
 }
 
 fn append(shard: ShardId, index: u64) -> LogChange {
-    LogChange::Append { shard, index, record: Bytes::from(vec![index as u8; 200]) }
+    LogChange::Append {
+        shard,
+        index,
+        record: Bytes::from(vec![index as u8; 200]),
+    }
 }
 
 fn disk_bytes(log: &SegmentLog) -> u64 {
     let segments = log.files.list().unwrap().into_iter();
-    segments.map(|segment| fs::metadata(log.files.path(segment)).unwrap().len()).sum()
+    segments
+        .map(|segment| fs::metadata(log.files.path(segment)).unwrap().len())
+        .sum()
 }
 
 async fn assert_same(backend: &SegmentBackend, model: &MemoryBackend) {
@@ -43,10 +49,21 @@ async fn assert_same(backend: &SegmentBackend, model: &MemoryBackend) {
 async fn idle_shard_does_not_keep_old_segments() {
     let (folder, model) = (TempDir::new().unwrap(), MemoryBackend::default());
     let backend = open(folder.path()).unwrap();
-    let vote =
-        LogChange::SetField { shard: IDLE, field: StateField::Vote, record: Bytes::from_static(b"vote") };
-    let busy = (1..200)
-        .map(|index| vec![append(BUSY, index), LogChange::Remove { shard: BUSY, first: 0, last: index - 1 }]);
+    let vote = LogChange::SetField {
+        shard: IDLE,
+        field: StateField::Vote,
+        record: Bytes::from_static(b"vote"),
+    };
+    let busy = (1..200).map(|index| {
+        vec![
+            append(BUSY, index),
+            LogChange::Remove {
+                shard: BUSY,
+                first: 0,
+                last: index - 1,
+            },
+        ]
+    });
     for changes in [vec![vote, append(IDLE, 0)]].into_iter().chain(busy) {
         model.commit(changes.clone()).await.unwrap();
         backend.commit(changes).await.unwrap();
@@ -76,11 +93,17 @@ async fn missing_or_shortened_segment_is_damage() {
         let path = folder.path().join("segments").join(name(segment));
         let intact = fs::read(&path).unwrap();
         fs::remove_file(&path).unwrap();
-        assert!(open(folder.path()).unwrap_err().is_damage(), "segment {segment} is missing");
+        assert!(
+            open(folder.path()).unwrap_err().is_damage(),
+            "segment {segment} is missing"
+        );
         // With 259 bytes, the file ends exactly after its first frame.
         for length in [0, 100, 259] {
             fs::write(&path, &intact[..length]).unwrap();
-            assert!(open(folder.path()).unwrap_err().is_damage(), "segment {segment} has {length} bytes");
+            assert!(
+                open(folder.path()).unwrap_err().is_damage(),
+                "segment {segment} has {length} bytes"
+            );
         }
         fs::write(&path, intact).unwrap();
         drop(open(folder.path()).unwrap());
@@ -100,8 +123,16 @@ async fn segment_that_disappears_while_the_log_is_open_is_damage() {
 async fn empty_last_segment_is_continued() {
     let (folder, _) = several_segments().await;
     fs::write(folder.path().join("segments").join(name(16)), "").unwrap();
-    open(folder.path()).unwrap().commit(vec![append(BUSY, 15)]).await.unwrap();
-    let entries = open(folder.path()).unwrap().read(BUSY, 0, 99, usize::MAX).await.unwrap();
+    open(folder.path())
+        .unwrap()
+        .commit(vec![append(BUSY, 15)])
+        .await
+        .unwrap();
+    let entries = open(folder.path())
+        .unwrap()
+        .read(BUSY, 0, 99, usize::MAX)
+        .await
+        .unwrap();
     assert_eq!(entries.len(), 16);
 }
 
@@ -112,7 +143,14 @@ async fn segment_that_was_not_deleted_brings_no_entry_back() {
     let backend = open(folder.path()).unwrap();
     let oldest = backend.log.files.path(1);
     let content = fs::read(&oldest).unwrap();
-    backend.commit(vec![LogChange::Remove { shard: BUSY, first: 0, last: 5 }]).await.unwrap();
+    backend
+        .commit(vec![LogChange::Remove {
+            shard: BUSY,
+            first: 0,
+            last: 5,
+        }])
+        .await
+        .unwrap();
     backend.commit(vec![append(BUSY, 15)]).await.unwrap();
     drop(backend);
     assert!(!oldest.exists());
