@@ -28,13 +28,20 @@ def ids(length):
 
 # Four bytes for each token, as in English text. Prepared, so that tokenizing takes no time.
 SIZES = [16_000, 220_000]
-TOKENIZED = {size: json.dumps({"tokens": ids(size // 4)}, separators=(",", ":")) for size in SIZES}
-EchoEngine.tokenize = lambda _, request: TOKENIZED[len(request["messages"][0]["content"])]
+TOKENIZED = {
+    size: json.dumps({"tokens": ids(size // 4)}, separators=(",", ":"))
+    for size in SIZES
+}
+EchoEngine.tokenize = lambda _, request: TOKENIZED[
+    len(request["messages"][0]["content"])
+]
 
 
 def chat(size, number=0):
     text = f"{number} " + ("lorem ipsum " * 8 + "\n") * (size // 90)
-    return json.dumps({"model": "m", "messages": [{"role": "user", "content": text[:size]}]}).encode()
+    return json.dumps(
+        {"model": "m", "messages": [{"role": "user", "content": text[:size]}]}
+    ).encode()
 
 
 def timer(envoy):
@@ -81,17 +88,23 @@ def cpu_ms_per_request(picker, envoy, request):
     before = cpu_ms(picker), cpu_ms(envoy)
     with ThreadPoolExecutor(CALLERS) as threads:
         list(threads.map(caller, [timer(envoy) for _ in range(CALLERS)]))
-    return (cpu_ms(picker) - before[0]) / REQUESTS, (cpu_ms(envoy) - before[1]) / REQUESTS
+    return (cpu_ms(picker) - before[0]) / REQUESTS, (
+        cpu_ms(envoy) - before[1]
+    ) / REQUESTS
 
 
 def measure_requests(*flags):
     # A slow index or engine must not make picks blind, which would be cheaper.
-    engines, picker = pool(8, "--match-timeout", "5s", "--tokenize-timeout", "5s", *flags)
+    engines, picker = pool(
+        8, "--match-timeout", "5s", "--tokenize-timeout", "5s", *flags
+    )
     envoy = Envoy([picker], engines)
     alone, picked = timer(Envoy([], engines)), timer(envoy)
     for size in SIZES:
         for source, request in SOURCES.items():
-            times = [(alone(*request(size)), picked(*request(size))) for _ in range(REQUESTS)]
+            times = [
+                (alone(*request(size)), picked(*request(size))) for _ in range(REQUESTS)
+            ]
             base, total = map(median, zip(*times, strict=True))
             cpu = cpu_ms_per_request(picker, envoy, lambda: request(size))
             yield {
@@ -110,7 +123,9 @@ def measure_hanging_tokenizers():
     picked = timer(Envoy([picker], engines))
     for engine in engines:
         engine.tokenizer_hangs = True
-    first, *others = [time.sleep(0.03) or picked(chat(SIZES[0], next(numbers))) for _ in range(101)]
+    first, *others = [
+        time.sleep(0.03) or picked(chat(SIZES[0], next(numbers))) for _ in range(101)
+    ]
     yield {"first request, ms": first, "longest of the next 100, ms": max(others)}
 
 

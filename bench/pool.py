@@ -12,7 +12,15 @@ from statistics import median
 from report import print_results
 
 from rig import processes, tools
-from rig.pool import Master, StoreClient, ascend_keys, node_with_pools, pool_config, vllm_hashes, vllm_keys
+from rig.pool import (
+    Master,
+    StoreClient,
+    ascend_keys,
+    node_with_pools,
+    pool_config,
+    vllm_hashes,
+    vllm_keys,
+)
 
 TOKENS, PROMPTS, KEYS = 32_000, 40, 1_000_000
 PODS = [f"10.0.0.{i}" for i in range(1, 101)]
@@ -23,13 +31,18 @@ stored, absent = prompts[:PROMPTS], prompts[PROMPTS:]
 def fleet(pools=""):
     node = node_with_pools("compat.dialects = 'infernex'" + pools)
     for i, pod in enumerate(PODS):
-        node.add_worker(pod, "m", stored[i % PROMPTS][: 256 * (i + 1)], 128, address=f"{pod}:8000")
+        node.add_worker(
+            pod, "m", stored[i % PROMPTS][: 256 * (i + 1)], 128, address=f"{pod}:8000"
+        )
     return node
 
 
 def timed(node, path, body):
     """Returns the milliseconds of a call on an open connection, and the answer."""
-    connection, body = http.client.HTTPConnection(node.address), json.dumps(body, separators=(",", ":")).encode()
+    connection, body = (
+        http.client.HTTPConnection(node.address),
+        json.dumps(body, separators=(",", ":")).encode(),
+    )
     connection.request("GET", "/healthz")
     connection.getresponse().read()
     began = time.perf_counter()
@@ -43,13 +56,20 @@ def hit_rate(node, tokens):
     ms, answer = timed(
         node,
         "/kv-cache/hit-rate",
-        {"server_ip": PODS, "body": {"token_ids": tokens, "cache_salt": "", "block_size": 128}},
+        {
+            "server_ip": PODS,
+            "body": {"token_ids": tokens, "cache_salt": "", "block_size": 128},
+        },
     )
     return ms, answer["server_score_list"][0]["l3_hit_ratio"]
 
 
 def match(node, tokens):
-    ms, answer = timed(node, "/v1/match", {"prompt": {"model": "m", "token_ids": tokens}, "candidates": PODS})
+    ms, answer = timed(
+        node,
+        "/v1/match",
+        {"prompt": {"model": "m", "token_ids": tokens}, "candidates": PODS},
+    )
     assert len(answer["workers"]) == len(PODS)
     return ms
 
@@ -57,13 +77,25 @@ def match(node, tokens):
 def main():
     plain = fleet()
     ours, native = map(
-        median, zip(*[(hit_rate(plain, tokens)[0], match(plain, tokens)) for tokens in stored * 10], strict=True)
+        median,
+        zip(
+            *[
+                (hit_rate(plain, tokens)[0], match(plain, tokens))
+                for tokens in stored * 10
+            ],
+            strict=True,
+        ),
     )
-    without_pool = [{"hit-rate call, ms": ours, "/v1/match, ms": native, "ratio": ours / native}]
+    without_pool = [
+        {"hit-rate call, ms": ours, "/v1/match, ms": native, "ratio": ours / native}
+    ]
 
     master = Master()
     client, _ = StoreClient(master, "127.0.0.7"), StoreClient(master, "127.0.0.8")
-    forms = {"vllm": ("Llama-3.1-8B", vllm_keys), "vllm-ascend": ("Qwen3-8B", ascend_keys)}
+    forms = {
+        "vllm": ("Llama-3.1-8B", vllm_keys),
+        "vllm-ascend": ("Qwen3-8B", ascend_keys),
+    }
     cases = [
         ("vllm-ascend", 128, 1),
         ("vllm-ascend", 128, 2),
@@ -91,25 +123,58 @@ def main():
             )
         )
         rows = [
-            [hit_rate(plain, hit), hit_rate(node, hit), hit_rate(node, hit), hit_rate(node, miss)]
+            [
+                hit_rate(plain, hit),
+                hit_rate(node, hit),
+                hit_rate(node, hit),
+                hit_rate(node, miss),
+            ]
             for hit, miss in zip(stored, absent, strict=True)
         ]
         added = {
             column: median(row[i][0] - row[0][0] for row in rows)
-            for i, column in enumerate(["whole prompt in the pool, ms", "the same again, ms", "not in the pool, ms"], 1)
+            for i, column in enumerate(
+                [
+                    "whole prompt in the pool, ms",
+                    "the same again, ms",
+                    "not in the pool, ms",
+                ],
+                1,
+            )
         }
         timed_out = sum(row[1][1] != 1 for row in rows)
-        lookups.append({"key form": form, "block size": size, "tp": tp, **added, "timed out": timed_out})
+        lookups.append(
+            {
+                "key form": form,
+                "block size": size,
+                "tp": tp,
+                **added,
+                "timed out": timed_out,
+            }
+        )
 
-    for what, sign, node in [("frozen", signal.SIGSTOP, nodes[0]), ("killed", signal.SIGKILL, nodes[1])]:
+    for what, sign, node in [
+        ("frozen", signal.SIGSTOP, nodes[0]),
+        ("killed", signal.SIGKILL, nodes[1]),
+    ]:
         time.sleep(3)
         master.process.send_signal(sign)
         times = [hit_rate(node, tokens)[0] for tokens in stored]
         master.process.send_signal(signal.SIGCONT)
-        failures.append({"master": what, "median, ms": median(times), "longest, ms": max(times)})
+        failures.append(
+            {"master": what, "median, ms": median(times), "longest, ms": max(times)}
+        )
 
-    conditions = {"tokens": TOKENS, "candidates": len(PODS), "keys in the pool": count, "prompts": PROMPTS}
-    print_results(conditions, {"without a pool": without_pool, "lookups": lookups, "failures": failures})
+    conditions = {
+        "tokens": TOKENS,
+        "candidates": len(PODS),
+        "keys in the pool": count,
+        "prompts": PROMPTS,
+    }
+    print_results(
+        conditions,
+        {"without a pool": without_pool, "lookups": lookups, "failures": failures},
+    )
 
 
 tools.MOONCAKE.install()

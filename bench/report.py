@@ -10,13 +10,18 @@ from itertools import groupby
 from pathlib import Path
 
 RESULTS = Path(__file__).parent / "results"
-MARKED = re.compile(r"(?P<mark><!-- (?P<file>\S+\.json): (?P<name>[^\n]+) -->).*?<!-- end -->", re.S)
+MARKED = re.compile(
+    r"(?P<mark><!-- (?P<file>\S+\.json): (?P<name>[^\n]+) -->).*?<!-- end -->", re.S
+)
 
 
 def print_results(conditions, tables):
     """Prints the results of a script as the crate in output/ does, with one row per line."""
     encode = json.JSONEncoder(ensure_ascii=False, allow_nan=False).encode
-    body = ",\n".join(f"{encode(name)}: [\n" + ",\n".join(map(encode, rows)) + "\n]" for name, rows in tables.items())
+    body = ",\n".join(
+        f"{encode(name)}: [\n" + ",\n".join(map(encode, rows)) + "\n]"
+        for name, rows in tables.items()
+    )
     print(f'{{"conditions": {encode(conditions)}, "tables": {{\n{body}\n}}}}')
 
 
@@ -49,7 +54,9 @@ def cells(row):
 
 def table(rows):
     """Returns a Markdown table without the columns that have no values."""
-    columns = [column for column in rows[0] if any(row[column] is not None for row in rows)]
+    columns = [
+        column for column in rows[0] if any(row[column] is not None for row in rows)
+    ]
     texts = [dict(cells({column: row[column] for column in columns})) for row in rows]
     lines = [texts[0].keys(), ["---"] * len(texts[0]), *(row.values() for row in texts)]
     return "\n".join(f"| {' | '.join(line)} |" for line in lines)
@@ -57,7 +64,9 @@ def table(rows):
 
 def render(results, name):
     if name == "conditions":
-        return table([{"condition": key, "value": text} for key, text in cells(results[name])])
+        return table(
+            [{"condition": key, "value": text} for key, text in cells(results[name])]
+        )
     return table(results["tables"][name])
 
 
@@ -84,14 +93,27 @@ def arena_plot(rows):
     """Returns an SVG with a column of bars for each load."""
     loads = [list(routers) for _, routers in groupby(rows, lambda row: row["load"])]
     parts = [label(10, 22, "Mean time to first token, four vLLM servers")]
-    parts += [label(140, 74 + 24 * line, row["router"], "end") for line, row in enumerate(loads[0])]
+    parts += [
+        label(140, 74 + 24 * line, row["router"], "end")
+        for line, row in enumerate(loads[0])
+    ]
     for column, routers in enumerate(loads):
         x, longest = 150 + 220 * column, max(row["mean, s"] for row in routers)
         parts.append(label(x, 50, routers[0]["load"]))
         for line, row in enumerate(routers):
             width = round(155 * row["mean, s"] / longest)
-            parts.append(box(x, 60 + 24 * line, width, 18, "#0969da" if "kvindex" in row["router"] else "#afb8c1"))
-            parts.append(label(x + width + 5, 74 + 24 * line, f"{row['mean, s']:.2f} s"))
+            parts.append(
+                box(
+                    x,
+                    60 + 24 * line,
+                    width,
+                    18,
+                    "#0969da" if "kvindex" in row["router"] else "#afb8c1",
+                )
+            )
+            parts.append(
+                label(x + width + 5, 74 + 24 * line, f"{row['mean, s']:.2f} s")
+            )
     return svg(150 + 220 * len(loads), 66 + 24 * len(loads[0]), 13, parts)
 
 
@@ -103,10 +125,31 @@ def ratios_plot(rows):
         return round(680 + 50 * min(max(math.log2(ratio), powers[0]), powers[-1]))
 
     rows = [row for row in rows if row["ratio"]]
-    parts = [label(8, 20, "kvindex ÷ best peer: below 1×, kvindex is better. Black lines are targets: green meets one, red misses it.")]
+    parts = [
+        label(
+            8,
+            20,
+            "kvindex ÷ best peer: below 1×, kvindex is better. Black lines are targets: green meets one, red misses it.",
+        )
+    ]
     for power in powers:
-        parts.append(box(x(2**power), 58, 1, 18 * len(rows) + 10, "#d8dee4" if power else "#1f2328"))
-        parts.append(label(x(2**power), 52, f"1/{2**-power}×" if power < 0 else f"{2**power}×", "middle"))
+        parts.append(
+            box(
+                x(2**power),
+                58,
+                1,
+                18 * len(rows) + 10,
+                "#d8dee4" if power else "#1f2328",
+            )
+        )
+        parts.append(
+            label(
+                x(2**power),
+                52,
+                f"1/{2**-power}×" if power < 0 else f"{2**power}×",
+                "middle",
+            )
+        )
     for line, row in enumerate(rows):
         y, (left, right) = 73 + 18 * line, sorted([x(1), x(row["ratio"])])
         colour = {True: "#1a7f37", False: "#cf222e", None: "#57606a"}[row["reached"]]
@@ -115,7 +158,9 @@ def ratios_plot(rows):
         parts.append(label(895, y + 4, f"{show(row['ratio'])}×"))
         if target := row["target"]:
             peer = row[row["best peer"]]
-            ratio = {"ratio ≤": target, "≤": target / peer, "≥": peer / target}[row["bound"]]
+            ratio = {"ratio ≤": target, "≤": target / peer, "≥": peer / target}[
+                row["bound"]
+            ]
             parts.append(box(x(ratio) - 1, y - 7, 2, 14, "#1f2328"))
     return svg(960, 80 + 18 * len(rows), 11, parts)
 
@@ -130,9 +175,13 @@ def rendered_files():
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("file", nargs="?", help="results to print as tables; - reads stdin")
+    parser.add_argument(
+        "file", nargs="?", help="results to print as tables; - reads stdin"
+    )
     if file := parser.parse_args().file:
-        results = json.loads(sys.stdin.read() if file == "-" else Path(file).read_text())
+        results = json.loads(
+            sys.stdin.read() if file == "-" else Path(file).read_text()
+        )
         if results["conditions"]:
             print(render(results, "conditions"))
         for name, rows in results["tables"].items():

@@ -31,7 +31,10 @@ numbers = count(1)
 
 
 def prompt(tokens):
-    return prompt_of_tokens("m", PACKED + next(numbers).to_bytes(4, "little") * (tokens - len(SYSTEM_PROMPT)))
+    return prompt_of_tokens(
+        "m",
+        PACKED + next(numbers).to_bytes(4, "little") * (tokens - len(SYSTEM_PROMPT)),
+    )
 
 
 def microseconds(node, call, *arguments):
@@ -56,7 +59,9 @@ def main(node):
         return bool(client.match(question(prompt(tokens), top_k=16, lengths=lengths)))
 
     def schedule(tokens, candidates=()):
-        reservation = client.schedule(prompt(tokens), candidates, conversation=str(next(numbers)), max_hold_ms=0)
+        reservation = client.schedule(
+            prompt(tokens), candidates, conversation=str(next(numbers)), max_hold_ms=0
+        )
         reservation.first_token()
         in_flight.append(reservation)
         if len(in_flight) > IN_FLIGHT:
@@ -64,19 +69,32 @@ def main(node):
         return bool(reservation)
 
     # First, so that they do not pay for the scheduler's background work.
-    matches = {tokens: [microseconds(node, match, tokens, it) for it in (False, True)] for tokens in (4000, 100_000)}
+    matches = {
+        tokens: [microseconds(node, match, tokens, it) for it in (False, True)]
+        for tokens in (4000, 100_000)
+    }
     assert all(schedule(4000) for _ in range(IN_FLIGHT))
     time.sleep(3)
     rows = []
     for tokens, (best, lengths) in matches.items():
-        row = {"tokens": tokens, "Match, best 16, µs": best, "Match with all lengths, µs": lengths}
-        for column, candidates in [("Schedule, µs", ()), ("Schedule with named candidates, µs", named)]:
+        row = {
+            "tokens": tokens,
+            "Match, best 16, µs": best,
+            "Match with all lengths, µs": lengths,
+        }
+        for column, candidates in [
+            ("Schedule, µs", ()),
+            ("Schedule with named candidates, µs", named),
+        ]:
             row[column] = microseconds(node, schedule, tokens, candidates)
             row[f"{column} (ratio)"] = row[column] / lengths
         rows.append(row)
     (model,) = node.call("/v1/schedule")["models"]
     at_end = sum(engine["requests"] for engine in model["engines"])
-    print_results({"engines": ENGINES, "in flight": IN_FLIGHT, "in flight at the end": at_end}, {"calls": rows})
+    print_results(
+        {"engines": ENGINES, "in flight": IN_FLIGHT, "in flight at the end": at_end},
+        {"calls": rows},
+    )
 
 
 processes.isolate_network()

@@ -26,12 +26,19 @@ def play(engines, node, batches):
         time.sleep(max(0, began + number / BATCHES_PER_S - time.monotonic()))
         engines.publish()
     spent = cpu_seconds(node.process) - before
-    until("all are applied", lambda: node.metric("index_entries") == engines.batches * BLOCKS_PER_BATCH)
+    until(
+        "all are applied",
+        lambda: node.metric("index_entries") == engines.batches * BLOCKS_PER_BATCH,
+    )
     return spent
 
 
 def microseconds_per_batch(streams):
-    with processes.scope("bench-streams"), Publisher(streams) as engines, repeating(engines.answer_replays, 0.1):
+    with (
+        processes.scope("bench-streams"),
+        Publisher(streams) as engines,
+        repeating(engines.answer_replays, 0.1),
+    ):
         node = Node()
         engines.register(node, "m")
         play(engines, node, 2 * BATCHES_PER_S)
@@ -40,10 +47,19 @@ def microseconds_per_batch(streams):
 
 
 processes.isolate_network()
-rounds = [[microseconds_per_batch(streams) for streams in STREAMS] for _ in range(ROUNDS)]
+rounds = [
+    [microseconds_per_batch(streams) for streams in STREAMS] for _ in range(ROUNDS)
+]
 rows = [
-    {"streams": streams, "µs/batch": median(times), "µs/batch (min)": min(times), "µs/batch (max)": max(times)}
+    {
+        "streams": streams,
+        "µs/batch": median(times),
+        "µs/batch (min)": min(times),
+        "µs/batch (max)": max(times),
+    }
     for streams, times in zip(STREAMS, zip(*rounds, strict=True), strict=True)
 ]
 ratio = {"many ÷ few streams": median(many / few for few, many in rounds)}
-print_results({"batches/s": BATCHES_PER_S, "rounds": ROUNDS}, {"streams": rows, "ratio": [ratio]})
+print_results(
+    {"batches/s": BATCHES_PER_S, "rounds": ROUNDS}, {"streams": rows, "ratio": [ratio]}
+)

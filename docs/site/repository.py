@@ -21,7 +21,10 @@ def as_markdown(path):
     if path.suffix == ".md":
         return path.read_text()
     if path.is_dir():
-        body = "".join(f"- [{file.name}]({path.name}/{file.name})\n" for file in sorted(path.glob("*.md")))
+        body = "".join(
+            f"- [{file.name}]({path.name}/{file.name})\n"
+            for file in sorted(path.glob("*.md"))
+        )
         body = body or "".join(f"- `{file.name}`\n" for file in sorted(path.iterdir()))
     else:
         body = f"`````{path.suffix[1:]}\n{path.read_text()}\n`````"
@@ -29,15 +32,28 @@ def as_markdown(path):
 
 
 def add_linked_files(items):
-    chapters = {DOCS / item["Chapter"]["source_path"]: item["Chapter"] for item in items if "Chapter" in item}
+    chapters = {
+        DOCS / item["Chapter"]["source_path"]: item["Chapter"]
+        for item in items
+        if "Chapter" in item
+    }
     pending = list(chapters)
 
     def page_of(path):
         if path not in chapters:
             name = str(path.relative_to(ROOT))
             page = f"repository/{name.removesuffix('.md')}.md"
-            chapter = {"name": name, "content": as_markdown(path), "path": page, "source_path": page}
-            chapters[path] = chapter | {"number": None, "sub_items": [], "parent_names": []}
+            chapter = {
+                "name": name,
+                "content": as_markdown(path),
+                "path": page,
+                "source_path": page,
+            }
+            chapters[path] = chapter | {
+                "number": None,
+                "sub_items": [],
+                "parent_names": [],
+            }
             items.append({"Chapter": chapters[path]})
             pending.append(path)
         return DOCS / chapters[path]["path"]
@@ -54,7 +70,9 @@ def add_linked_files(items):
 
     while pending:
         source = pending.pop()
-        chapters[source]["content"] = CODE_OR_LINK.sub(rewrite, chapters[source]["content"])
+        chapters[source]["content"] = CODE_OR_LINK.sub(
+            rewrite, chapters[source]["content"]
+        )
 
 
 if sys.argv[1:2] != ["supports"]:

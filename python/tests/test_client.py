@@ -19,7 +19,19 @@ from unittest import mock
 
 import grpc
 
-from kvindex import AsyncClient, CallError, Client, Known, Settings, Unknown, prompt_of_tokens, question, v1, word, words
+from kvindex import (
+    AsyncClient,
+    CallError,
+    Client,
+    Known,
+    Settings,
+    Unknown,
+    prompt_of_tokens,
+    question,
+    v1,
+    word,
+    words,
+)
 from kvindex._schedule import Reporter
 from kvindex.v1.schedule_pb2 import Progress
 
@@ -36,7 +48,9 @@ class Node:
     def __init__(self, *more: str) -> None:
         command = [os.environ["KVINDEX_BIN"], "serve", "--listen", "127.0.0.1:0", *more]
         self.log = tempfile.TemporaryFile("w+")
-        self.process = subprocess.Popen(command, stdout=self.log, stderr=subprocess.STDOUT)
+        self.process = subprocess.Popen(
+            command, stdout=self.log, stderr=subprocess.STDOUT
+        )
         self.address = self._address()
 
     def _address(self) -> str:
@@ -82,46 +96,82 @@ class WithANode(unittest.TestCase):
     def setUp(self) -> None:
         self.node = Node()
         self.addCleanup(self.node.stop)
-        self.client = Client(self.node.address, routing_timeout=SOON, admin_timeout=SOON)
+        self.client = Client(
+            self.node.address, routing_timeout=SOON, admin_timeout=SOON
+        )
         self.addCleanup(self.client.close)
         for worker, blocks in (("a", 1), ("b", 3)):
-            self.assertEqual(self.client.register(v1.RegisterRequest(worker_id=worker, model="llama")), "created")
+            self.assertEqual(
+                self.client.register(
+                    v1.RegisterRequest(worker_id=worker, model="llama")
+                ),
+                "created",
+            )
             self.assertEqual(self.client.publish(stored(worker, blocks)).applied_seq, 0)
 
     def test_both_clients_report_routes_from_their_second_query_on(self) -> None:
         async def route() -> None:
             async with AsyncClient(self.client.settings) as client:
                 for _ in range(2):
-                    self.client.served(self.client.match_tokens("llama", range(4 * BLOCK)).workers[0], 2 * BLOCK)
-                    client.routed((await client.match_tokens("llama", range(4 * BLOCK))).workers[1])
+                    self.client.served(
+                        self.client.match_tokens("llama", range(4 * BLOCK)).workers[0],
+                        2 * BLOCK,
+                    )
+                    client.routed(
+                        (await client.match_tokens("llama", range(4 * BLOCK))).workers[
+                            1
+                        ]
+                    )
                 # Reused, unused, at the chosen worker, elsewhere, unreported.
-                while [b.tokens // BLOCK for b in (await client.hits()).models[0].bins[:5]] != [2, 1, 1, 2, 6]:
+                while [
+                    b.tokens // BLOCK for b in (await client.hits()).models[0].bins[:5]
+                ] != [2, 1, 1, 2, 6]:
                     await asyncio.sleep(0.02)
 
         asyncio.run(asyncio.wait_for(route(), 60))
-        self.assertEqual(self.client.hits(model="llama").models[0].prompt_tokens, 16 * BLOCK)
+        self.assertEqual(
+            self.client.hits(model="llama").models[0].prompt_tokens, 16 * BLOCK
+        )
 
-    def test_schedule_holds_a_long_prompt_until_the_first_token_of_another(self) -> None:
+    def test_schedule_holds_a_long_prompt_until_the_first_token_of_another(
+        self,
+    ) -> None:
         long = {"total_tokens": 500_000, "streamed": True, "max_hold_ms": 300_000}
 
         async def follow(first: Any) -> None:
             async with AsyncClient(self.client.settings) as client:
-                held = asyncio.ensure_future(client.schedule(prompt_of_tokens("llama", [7] * BLOCK), ["b"], **long))
+                held = asyncio.ensure_future(
+                    client.schedule(
+                        prompt_of_tokens("llama", [7] * BLOCK), ["b"], **long
+                    )
+                )
                 # Longer than a lease, so the first request must have been renewed.
                 await asyncio.wait([held], timeout=4)
                 self.assertFalse(held.done())
                 first.first_token()
                 with await held as second:
-                    self.assertEqual((second.engine.worker_id, second.engine.backlog_tokens), ("b", 0))
+                    self.assertEqual(
+                        (second.engine.worker_id, second.engine.backlog_tokens),
+                        ("b", 0),
+                    )
 
-        with self.client.schedule(prompt_of_tokens("llama", range(4 * BLOCK)), **long) as first:
-            self.assertEqual((first.engine.worker_id, first.engine.cached_tokens), ("b", 3 * BLOCK))
+        with self.client.schedule(
+            prompt_of_tokens("llama", range(4 * BLOCK)), **long
+        ) as first:
+            self.assertEqual(
+                (first.engine.worker_id, first.engine.cached_tokens), ("b", 3 * BLOCK)
+            )
             asyncio.run(asyncio.wait_for(follow(first), 60))
 
     def test_announced_request_counts_as_backlog(self) -> None:
         deadline = time.monotonic() + 60
         with self.client.announce("llama", "a", 500_000):
-            while self.client.schedule(prompt_of_tokens("llama", [1]), ["a"], max_hold_ms=0).engine.backlog_tokens < 1e5:
+            while (
+                self.client.schedule(
+                    prompt_of_tokens("llama", [1]), ["a"], max_hold_ms=0
+                ).engine.backlog_tokens
+                < 1e5
+            ):
                 self.assertLess(time.monotonic(), deadline)
                 time.sleep(0.05)
 
@@ -135,11 +185,18 @@ class WithANode(unittest.TestCase):
         while send.call_count < 2:
             self.assertLess(time.monotonic(), deadline)
             time.sleep(0.01)
-        self.assertEqual(send.call_args.args[0].requests[0].state, v1.PROGRESS_STATE_ENDED)
+        self.assertEqual(
+            send.call_args.args[0].requests[0].state, v1.PROGRESS_STATE_ENDED
+        )
 
     def test_schedule_never_raises(self) -> None:
-        self.assertEqual(self.client.schedule(prompt_of_tokens("other", [1])).unknown.code, "not_found")
-        self.assertFalse(self.client.schedule(prompt_of_tokens("llama", [1]), no_such_field=1))
+        self.assertEqual(
+            self.client.schedule(prompt_of_tokens("other", [1])).unknown.code,
+            "not_found",
+        )
+        self.assertFalse(
+            self.client.schedule(prompt_of_tokens("llama", [1]), no_such_field=1)
+        )
         self.node.stop()
         with self.client.schedule(prompt_of_tokens("llama", [1])) as reservation:
             reservation.first_token()
@@ -150,7 +207,10 @@ class WithANode(unittest.TestCase):
         for form in (tokens, list(tokens), array("I", tokens).tobytes()):
             answer = self.client.match_tokens("llama", form)
             assert isinstance(answer, Known), answer
-            self.assertEqual([(w.worker_id, w.matched_blocks) for w in answer.workers], [("b", 3), ("a", 1)])
+            self.assertEqual(
+                [(w.worker_id, w.matched_blocks) for w in answer.workers],
+                [("b", 3), ("a", 1)],
+            )
         by_engine = self.client.match_hashes("llama", BLOCK, engine=[100, 101])
         self.assertEqual([w.matched_blocks for w in by_engine.workers], [2, 1])
         salted = self.client.match_tokens("llama", tokens, cache_salt="s")
@@ -159,29 +219,54 @@ class WithANode(unittest.TestCase):
         self.assertEqual([w.worker_id for w in best.workers], ["b"])
 
     def test_lengths_have_the_workers_beyond_top_k(self) -> None:
-        answer = self.client.match(question(prompt_of_tokens("llama", range(64)), top_k=1, lengths=True))
-        lengths = {stream: length.matched_tokens for stream, length in answer.lengths.items()}
+        answer = self.client.match(
+            question(prompt_of_tokens("llama", range(64)), top_k=1, lengths=True)
+        )
+        lengths = {
+            stream: length.matched_tokens for stream, length in answer.lengths.items()
+        }
         self.assertEqual(lengths, {("b", 0): 3 * BLOCK, ("a", 0): BLOCK})
-        self.assertEqual([answer.match_of(name).matched_tokens for name in "abc"], [BLOCK, 3 * BLOCK, 0])
-        self.assertEqual(self.client.match_tokens("llama", range(64)).lengths.keys(), lengths.keys())
+        self.assertEqual(
+            [answer.match_of(name).matched_tokens for name in "abc"],
+            [BLOCK, 3 * BLOCK, 0],
+        )
+        self.assertEqual(
+            self.client.match_tokens("llama", range(64)).lengths.keys(), lengths.keys()
+        )
 
     def test_first_failure_of_each_kind_is_logged(self) -> None:
-        with mock.patch.dict("kvindex._answer._last_warnings", clear=True), self.assertLogs("kvindex") as logs:
+        with (
+            mock.patch.dict("kvindex._answer._last_warnings", clear=True),
+            self.assertLogs("kvindex") as logs,
+        ):
             for _ in range(3):
                 self.assertIsNone(self.client.match_tokens("llama", range(64)).no_match)
-                self.assertEqual(self.client.match_tokens("llama", [1]).no_match.reason, v1.NO_MATCH_REASON_SHORT_PROMPT)
-                self.assertEqual(self.client.match_tokens("lama", [1]).no_match.reason, v1.NO_MATCH_REASON_UNKNOWN_MODEL)
+                self.assertEqual(
+                    self.client.match_tokens("llama", [1]).no_match.reason,
+                    v1.NO_MATCH_REASON_SHORT_PROMPT,
+                )
+                self.assertEqual(
+                    self.client.match_tokens("lama", [1]).no_match.reason,
+                    v1.NO_MATCH_REASON_UNKNOWN_MODEL,
+                )
                 self.assertFalse(self.client.match_tokens("", [1]))
         cannot_match, no_answer = logs.output
         self.assertIn("known models: llama", cannot_match)
         self.assertIn("routing without it", no_answer)
 
     def test_clear_removes_the_blocks_of_one_worker(self) -> None:
-        changes = [self.client.drain("b"), self.client.drain("b"), self.client.undrain("b")]
+        changes = [
+            self.client.drain("b"),
+            self.client.drain("b"),
+            self.client.undrain("b"),
+        ]
         self.assertEqual(changes, [True, False, True])
         self.assertEqual(self.client.clear("b"), 3)
         workers = self.client.match_tokens("llama", range(64)).workers
-        self.assertEqual([(w.matched_blocks, word(w.trust, "state")) for w in workers], [(1, "live"), (0, "rebuilding")])
+        self.assertEqual(
+            [(w.matched_blocks, word(w.trust, "state")) for w in workers],
+            [(1, "live"), (0, "rebuilding")],
+        )
 
     def test_server_can_be_a_url(self) -> None:
         url = f"http://{self.node.address}"
@@ -200,12 +285,22 @@ class WithANode(unittest.TestCase):
         self.assertIn("model", answers[1].reason)
 
     def test_admin_calls_return_results_and_raise_call_errors(self) -> None:
-        self.assertEqual([worker.worker_id for worker in self.client.list_workers()], ["a", "b"])
+        self.assertEqual(
+            [worker.worker_id for worker in self.client.list_workers()], ["a", "b"]
+        )
         explained = self.client.explain(prompt_of_tokens("llama", range(64)))
-        self.assertEqual([(w.matched.worker_id, word(w, "reason")) for w in explained.workers][0], ("b", "never_stored"))
+        self.assertEqual(
+            [(w.matched.worker_id, word(w, "reason")) for w in explained.workers][0],
+            ("b", "never_stored"),
+        )
         with self.assertRaises(CallError) as raised:
-            self.client.register(v1.RegisterRequest(worker_id="a", model="llama", role="decode"))
-        self.assertEqual((raised.exception.code, raised.exception.retryable), ("already_exists", False))
+            self.client.register(
+                v1.RegisterRequest(worker_id="a", model="llama", role="decode")
+            )
+        self.assertEqual(
+            (raised.exception.code, raised.exception.retryable),
+            ("already_exists", False),
+        )
         self.assertEqual(len(self.client.cluster_status().nodes), 1)
         self.assertTrue(self.client.unregister("a"))
         self.assertFalse(self.client.unregister("a"))
@@ -232,13 +327,20 @@ class WithANode(unittest.TestCase):
     def test_async_client_gives_the_same_answers(self) -> None:
         async def ask() -> None:
             async with AsyncClient(self.node.address, routing_timeout=SOON) as client:
-                answers = await asyncio.gather(*(client.match_tokens("llama", range(64)) for _ in range(20)))
-                self.assertTrue(all(answer.workers[0].worker_id == "b" for answer in answers), answers)
+                answers = await asyncio.gather(
+                    *(client.match_tokens("llama", range(64)) for _ in range(20))
+                )
+                self.assertTrue(
+                    all(answer.workers[0].worker_id == "b" for answer in answers),
+                    answers,
+                )
                 self.assertEqual(len(await client.list_workers()), 2)
                 self.assertFalse(await client.match_tokens("", [1]))
                 with self.assertRaises(CallError):
                     await client.publish(v1.PublishRequest(worker_id="nobody"))
-                batch = await client.match_batch([question(prompt_of_tokens("llama", range(16)))])
+                batch = await client.match_batch(
+                    [question(prompt_of_tokens("llama", range(16)))]
+                )
                 self.assertEqual([bool(answer) for answer in batch], [True])
 
         asyncio.run(ask())
@@ -259,8 +361,16 @@ class WithANode(unittest.TestCase):
 
 class Words(unittest.TestCase):
     def test_enums_are_written_and_read_as_words(self) -> None:
-        self.assertEqual(word(question(prompt_of_tokens("m", [1]), consistency="lease"), "consistency"), "lease")
-        self.assertEqual(words(v1.WorkerMatch(doubts=[v1.DOUBT_SILENT_CLEAR]), "doubts"), ["silent_clear"])
+        self.assertEqual(
+            word(
+                question(prompt_of_tokens("m", [1]), consistency="lease"), "consistency"
+            ),
+            "lease",
+        )
+        self.assertEqual(
+            words(v1.WorkerMatch(doubts=[v1.DOUBT_SILENT_CLEAR]), "doubts"),
+            ["silent_clear"],
+        )
 
 
 class WithoutANode(unittest.TestCase):
@@ -273,7 +383,9 @@ class WithoutANode(unittest.TestCase):
             self.assertFalse(client.match_tokens("\ud800", [1]))
             self.assertFalse(client.match_hashes("llama", 16, engine=[b"\x01" * 8]))
             wrong: list[Any] = [None, "words"]
-            self.assertEqual([bool(one) for one in client.match_batch(wrong)], [False, False])
+            self.assertEqual(
+                [bool(one) for one in client.match_batch(wrong)], [False, False]
+            )
 
     def test_routing_calls_fail_open_in_time(self) -> None:
         held = silent()
@@ -288,7 +400,9 @@ class WithoutANode(unittest.TestCase):
                 self.assertFalse(answer)
                 self.assertEqual(list(answer.workers), [])
                 batch = [question(prompt_of_tokens("llama", [1]))] * 3
-                self.assertEqual([bool(one) for one in client.match_batch(batch)], [False] * 3)
+                self.assertEqual(
+                    [bool(one) for one in client.match_batch(batch)], [False] * 3
+                )
             self.assertFalse(client.match_tokens("llama", [1]), "closed")
 
     def test_async_client_fails_open(self) -> None:
@@ -311,9 +425,16 @@ class WithoutANode(unittest.TestCase):
                 pass
 
         async def ask() -> None:
-            client = AsyncClient(f"127.0.0.1:{held.getsockname()[1]}", routing_timeout=SOON, admin_timeout=SOON)
+            client = AsyncClient(
+                f"127.0.0.1:{held.getsockname()[1]}",
+                routing_timeout=SOON,
+                admin_timeout=SOON,
+            )
             routing = asyncio.create_task(client.match_tokens("llama", [1]))
-            admin = [asyncio.create_task(client.list_workers()), asyncio.create_task(watch(client))]
+            admin = [
+                asyncio.create_task(client.list_workers()),
+                asyncio.create_task(watch(client)),
+            ]
             cancelled = asyncio.create_task(client.match_tokens("llama", [1]))
             await asyncio.sleep(0.3)
             cancelled.cancel()
@@ -358,7 +479,10 @@ class WithoutANode(unittest.TestCase):
         for call in (client.list_workers, lambda: next(client.watch())):
             with self.assertRaises(CallError) as raised:
                 call()
-            self.assertEqual((raised.exception.code, raised.exception.retryable), ("cancelled", False))
+            self.assertEqual(
+                (raised.exception.code, raised.exception.retryable),
+                ("cancelled", False),
+            )
         with Client(nowhere(), admin_timeout=0.1) as client:
             wrong: Any = "no request"
             with self.assertRaises(CallError):
@@ -377,12 +501,17 @@ class WithoutANode(unittest.TestCase):
 
     def test_blocked_token_file_does_not_block_the_event_loop(self) -> None:
         """Regression test: the file was read on the event loop."""
-        with tempfile.TemporaryDirectory() as folder, mock.patch("kvindex._settings._REREAD_S", 0.0):
+        with (
+            tempfile.TemporaryDirectory() as folder,
+            mock.patch("kvindex._settings._REREAD_S", 0.0),
+        ):
             file = Path(folder, "token")
             file.write_text("abc")
 
             async def ask() -> float:
-                async with AsyncClient(nowhere(), token_file=str(file), routing_timeout=0.1) as client:
+                async with AsyncClient(
+                    nowhere(), token_file=str(file), routing_timeout=0.1
+                ) as client:
                     file.unlink()
                     # Opening a FIFO blocks until another process writes to it.
                     os.mkfifo(file)
@@ -401,19 +530,29 @@ class WithoutANode(unittest.TestCase):
             self.assertFalse(writes.is_alive(), "the file was not read again")
 
     def test_invalid_settings_are_rejected(self) -> None:
-        for servers, part in ((["a:1", "b:2"], "one name"), ("index:x", "must look like"), ([], "servers is empty")):
+        for servers, part in (
+            (["a:1", "b:2"], "one name"),
+            ("index:x", "must look like"),
+            ([], "servers is empty"),
+        ):
             with self.assertRaisesRegex(ValueError, part):
                 Client(servers)
         with self.assertRaisesRegex(ValueError, "ca: needed"):
             Client("127.0.0.1:1", server_name="index")
-        self.assertEqual(Settings(["[::1]:1", "[::2]:1"]).target(), "ipv6:[::1]:1,[::2]:1")
+        self.assertEqual(
+            Settings(["[::1]:1", "[::2]:1"]).target(), "ipv6:[::1]:1,[::2]:1"
+        )
         self.assertEqual(Settings("index.svc:9590").target(), "dns:///index.svc:9590")
-        for line in Path(__file__).with_name("addresses.txt").read_text().splitlines()[1:]:
+        for line in (
+            Path(__file__).with_name("addresses.txt").read_text().splitlines()[1:]
+        ):
             server, expected = line.split(" | ")
             if expected == "-":
                 self.assertRaisesRegex(ValueError, "servers: ", Client, server)
             else:
-                self.assertEqual(re.sub("^(dns:///|ipv.:)", "", Settings(server).target()), expected)
+                self.assertEqual(
+                    re.sub("^(dns:///|ipv.:)", "", Settings(server).target()), expected
+                )
         with self.assertRaisesRegex(ValueError, "ca"):
             Client("http://index:1", ca=b"")
         with self.assertRaises(OSError):
@@ -434,14 +573,18 @@ class WithTokens(unittest.TestCase):
             with Client(node.address, routing_timeout=SOON, token="abc\n") as client:
                 self.assertTrue(client.match_tokens("llama", [1]))
             file.write_text("wrong\n")
-            with Client(node.address, routing_timeout=SOON, token_file=str(file)) as client:
+            with Client(
+                node.address, routing_timeout=SOON, token_file=str(file)
+            ) as client:
                 refused = client.match_tokens("llama", [1])
                 assert isinstance(refused, Unknown), refused
                 self.assertEqual(refused.code, "unauthenticated")
                 file.write_text("abc\n")
                 until = time.monotonic() + SOON
                 while not client.match_tokens("llama", [1]):
-                    self.assertLess(time.monotonic(), until, "the new token is not used")
+                    self.assertLess(
+                        time.monotonic(), until, "the new token is not used"
+                    )
                     time.sleep(0.1)
 
 

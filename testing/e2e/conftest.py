@@ -14,7 +14,11 @@ IS_CI = os.environ.get("CI") == "true"
 
 
 def pytest_addoption(parser):
-    parser.addoption("--write", action="store_true", help="write golden files and screenshots into the repository")
+    parser.addoption(
+        "--write",
+        action="store_true",
+        help="write golden files and screenshots into the repository",
+    )
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -49,21 +53,45 @@ def pytest_runtest_makereport():
     """Turns skips into failures in CI, and adds the end of each process's log to a failure."""
     report = yield
     if IS_CI and report.skipped and not hasattr(report, "wasxfail"):
-        report.outcome, report.longrepr = "failed", f"with CI=true no test is skipped: {report.longrepr}"
+        report.outcome, report.longrepr = (
+            "failed",
+            f"with CI=true no test is skipped: {report.longrepr}",
+        )
     if report.failed:
-        for log in (log for scope in processes.scopes for log in sorted(scope.folder.glob("*.log"))):
+        for log in (
+            log
+            for scope in processes.scopes
+            for log in sorted(scope.folder.glob("*.log"))
+        ):
             report.sections.append((str(log), log.read_text(errors="replace")[-1500:]))
     return report
 
 
 def pytest_terminal_summary(terminalreporter):
     """Prints what tests have recorded: the rows of the truth table, and measurements."""
-    reports = [report for outcome in ("passed", "failed") for report in terminalreporter.getreports(outcome)]
-    if rows := [row for report in reports for name, row in report.user_properties if name == "truth"]:
+    reports = [
+        report
+        for outcome in ("passed", "failed")
+        for report in terminalreporter.getreports(outcome)
+    ]
+    if rows := [
+        row
+        for report in reports
+        for name, row in report.user_properties
+        if name == "truth"
+    ]:
         terminalreporter.section("the index's match against the engine's cached_tokens")
-        for row in [("engine", "requests", "hits", "equal", "too low", "too high"), *rows]:
+        for row in [
+            ("engine", "requests", "hits", "equal", "too low", "too high"),
+            *rows,
+        ]:
             terminalreporter.line("{:32}{:>10}{:>10}{:>10}{:>10}{:>10}".format(*row))
-    if lines := [line for report in reports for name, line in report.user_properties if name == "measured"]:
+    if lines := [
+        line
+        for report in reports
+        for name, line in report.user_properties
+        if name == "measured"
+    ]:
         terminalreporter.section("measurements")
         terminalreporter.line("\n".join(lines))
 

@@ -12,7 +12,12 @@ BASELINE = PROTO / "baseline.binpb"
 
 
 def buf(*words, **options):
-    return processes.run(tools.BUF / "bin/buf", *words, env={"BUF_CACHE_DIR": processes.folder()}, **options)
+    return processes.run(
+        tools.BUF / "bin/buf",
+        *words,
+        env={"BUF_CACHE_DIR": processes.folder()},
+        **options,
+    )
 
 
 @pytest.mark.needs(tools.BUF)
@@ -31,21 +36,49 @@ def test_protocol_breaks_no_client(request):
 def test_a_tool_calls_a_node_by_reflection(node):
     node.add_worker("engine-0", "m", list(range(16)))
     call = ["curl", "--protocol", "grpc", "--http2-prior-knowledge"]
-    assert "engine-0" in buf(*call, f"http://{node.address}/kvindex.v1.QueryService/ListWorkers").stdout
-    assert '"SERVING"' in buf(*call, f"http://{node.address}/grpc.health.v1.Health/Check").stdout
+    assert (
+        "engine-0"
+        in buf(
+            *call, f"http://{node.address}/kvindex.v1.QueryService/ListWorkers"
+        ).stdout
+    )
+    assert (
+        '"SERVING"'
+        in buf(*call, f"http://{node.address}/grpc.health.v1.Health/Check").stdout
+    )
 
 
 @pytest.mark.needs(tools.SCHEMATHESIS)
 def test_node_follows_its_openapi_document(node, folder):
     node.add_worker("engine-0", "m", list(range(16)))
     flags = [
-        *("--phases", "coverage,fuzzing", "--max-examples", 10, "--generation-deterministic"),
+        *(
+            "--phases",
+            "coverage,fuzzing",
+            "--max-examples",
+            10,
+            "--generation-deterministic",
+        ),
         # Neither the node nor the generator may fail because the machine is busy.
-        *("--header", "grpc-timeout: 60S", "--request-timeout", 60, "--suppress-health-check", "all"),
+        *(
+            "--header",
+            "grpc-timeout: 60S",
+            "--request-timeout",
+            60,
+            "--suppress-health-check",
+            "all",
+        ),
         # Its response never ends.
         *("--exclude-path", "/v1/watch"),
         # The schemas have types. Rules on values, between fields and on the node's state refuse more, with 400 or 412.
         *("--exclude-checks", "positive_data_acceptance"),
     ]
-    program = [sys.executable, tools.SCHEMATHESIS / "bin/schemathesis", "run", f"http://{node.address}/openapi.json"]
-    processes.run(*program, *flags, env={"PYTHONPATH": tools.SCHEMATHESIS.folder}, cwd=folder)
+    program = [
+        sys.executable,
+        tools.SCHEMATHESIS / "bin/schemathesis",
+        "run",
+        f"http://{node.address}/openapi.json",
+    ]
+    processes.run(
+        *program, *flags, env={"PYTHONPATH": tools.SCHEMATHESIS.folder}, cwd=folder
+    )

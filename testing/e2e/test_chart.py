@@ -18,7 +18,13 @@ WRITE = "testing/e2e/run test_chart.py --write"
 # The oldest Kubernetes that the chart supports, and the newest one with available schemas.
 OLDEST, NEWEST = "1.33", "1.37"
 # Kinds of other projects, for which there is no schema.
-FOREIGN_KINDS = {"ServiceMonitor", "PrometheusRule", "Certificate", "InferencePool", "HTTPRoute"}
+FOREIGN_KINDS = {
+    "ServiceMonitor",
+    "PrometheusRule",
+    "Certificate",
+    "InferencePool",
+    "HTTPRoute",
+}
 
 
 @functools.cache
@@ -40,7 +46,12 @@ def compare(path, text, write):
 def validate(object_as_json):
     """Validates each object once, because the examples have most objects in common."""
     for version in OLDEST, NEWEST:
-        assert kubernetes_validate.validate(json.loads(object_as_json), version, strict=True) == version
+        assert (
+            kubernetes_validate.validate(
+                json.loads(object_as_json), version, strict=True
+            )
+            == version
+        )
 
 
 @each_example
@@ -52,7 +63,9 @@ def test_passes_lint(example):
 @each_example
 def test_is_valid_for_the_oldest_and_the_newest_kubernetes(example):
     for version in OLDEST, NEWEST:
-        assert chart.template(*chart.examples()[example], version=version).stdout == chart.rendered(example)
+        assert chart.template(
+            *chart.examples()[example], version=version
+        ).stdout == chart.rendered(example)
     assert ("StatefulSet", "kvindex") in objects(example)
     for item in objects(example).values():
         if item["kind"] not in FOREIGN_KINDS:
@@ -61,8 +74,14 @@ def test_is_valid_for_the_oldest_and_the_newest_kubernetes(example):
 
 @each_example
 def test_renders_the_golden_file(example, write):
-    dashboard = textwrap.indent((chart.CHART / "files/dashboard.json").read_text(), "    ").rstrip("\n")
-    compare(GOLDEN / f"{example}.yaml", chart.rendered(example).replace(dashboard, "    (dashboard.json)"), write)
+    dashboard = textwrap.indent(
+        (chart.CHART / "files/dashboard.json").read_text(), "    "
+    ).rstrip("\n")
+    compare(
+        GOLDEN / f"{example}.yaml",
+        chart.rendered(example).replace(dashboard, "    (dashboard.json)"),
+        write,
+    )
 
 
 def test_each_golden_file_has_a_values_file():
@@ -73,15 +92,25 @@ def test_plain_manifests_are_the_defaults(write):
     head = f"# Rendered from the chart's defaults by {WRITE}.\n"
     head += "# Set the image, then: kubectl apply -f deploy/manifests/kvindex.yaml\n"
     head += f"apiVersion: v1\nkind: Namespace\nmetadata:\n  name: {chart.NAMESPACE}\n"
-    helm_lines = r"(?m)^( *(helm\.sh/chart|app\.kubernetes\.io/managed-by)|# Source):.*\n"
-    compare(ROOT / "deploy/manifests/kvindex.yaml", head + re.sub(helm_lines, "", chart.rendered("default")), write)
+    helm_lines = (
+        r"(?m)^( *(helm\.sh/chart|app\.kubernetes\.io/managed-by)|# Source):.*\n"
+    )
+    compare(
+        ROOT / "deploy/manifests/kvindex.yaml",
+        head + re.sub(helm_lines, "", chart.rendered("default")),
+        write,
+    )
 
 
-@pytest.mark.parametrize("file", sorted(ROOT.glob("deploy/helm/bad/*.yaml")), ids=lambda file: file.stem)
+@pytest.mark.parametrize(
+    "file", sorted(ROOT.glob("deploy/helm/bad/*.yaml")), ids=lambda file: file.stem
+)
 def test_rejects_bad_values_with_the_reason(file):
     done = chart.template("--values", file, check=False)
     assert done.returncode != 0
-    assert file.read_text().splitlines()[0].removeprefix("# refused with: ") in done.stderr
+    assert (
+        file.read_text().splitlines()[0].removeprefix("# refused with: ") in done.stderr
+    )
 
 
 def test_requires_an_image():
@@ -118,7 +147,10 @@ def test_nodes_have_no_privileges_and_time_to_stop(example):
     assert pod["securityContext"]["runAsNonRoot"]
     assert pod["securityContext"]["seccompProfile"]["type"] == "RuntimeDefault"
     # A node drains its calls and transfers its shards.
-    assert pod["terminationGracePeriodSeconds"] > container["lifecycle"]["preStop"]["sleep"]["seconds"] + 10
+    assert (
+        pod["terminationGracePeriodSeconds"]
+        > container["lifecycle"]["preStop"]["sleep"]["seconds"] + 10
+    )
 
 
 @each_example
@@ -132,14 +164,23 @@ def test_only_nodes_reach_the_peer_port(example):
 def test_pickers_connect_to_every_ready_node():
     """A Service with a cluster IP would give each picker one connection."""
     found = objects("picker")
-    picker = found["Deployment", "kvindex-picker"]["spec"]["template"]["spec"]["containers"][0]
-    name, port = re.search(r"--server=https?://([\w-]+)\S*:(\d+)", " ".join(picker["args"])).groups()
-    service, nodes = found["Service", name]["spec"], found["StatefulSet", "kvindex"]["spec"]
+    picker = found["Deployment", "kvindex-picker"]["spec"]["template"]["spec"][
+        "containers"
+    ][0]
+    name, port = re.search(
+        r"--server=https?://([\w-]+)\S*:(\d+)", " ".join(picker["args"])
+    ).groups()
+    service, nodes = (
+        found["Service", name]["spec"],
+        found["StatefulSet", "kvindex"]["spec"],
+    )
     assert service.get("clusterIP") == "None"
     assert not service.get("publishNotReadyAddresses")
     assert service["selector"] == nodes["selector"]["matchLabels"]
     # A headless Service does not translate ports.
-    assert {"name": "http", "containerPort": int(port)} in nodes["template"]["spec"]["containers"][0]["ports"]
+    assert {"name": "http", "containerPort": int(port)} in nodes["template"]["spec"][
+        "containers"
+    ][0]["ports"]
 
 
 def with_picker(*settings):
@@ -158,7 +199,11 @@ def picker_selector():
 
 def peers_by_port(rules):
     """Returns the peers of a NetworkPolicy's rules. None stands for any port or any peer."""
-    return {port.get("port"): rule.get("from", rule.get("to")) for rule in rules for port in rule["ports"]}
+    return {
+        port.get("port"): rule.get("from", rule.get("to"))
+        for rule in rules
+        for port in rule["ports"]
+    }
 
 
 def test_pickers_are_evicted_one_at_a_time():
@@ -167,43 +212,86 @@ def test_pickers_are_evicted_one_at_a_time():
 
 
 def test_pickers_avoid_only_the_pickers_of_their_revision():
-    pod = with_picker('podAntiAffinity="hard"')["Deployment", "kvindex-picker"]["template"]["spec"]
-    [machines] = pod["affinity"]["podAntiAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"]
+    pod = with_picker('podAntiAffinity="hard"')["Deployment", "kvindex-picker"][
+        "template"
+    ]["spec"]
+    [machines] = pod["affinity"]["podAntiAffinity"][
+        "requiredDuringSchedulingIgnoredDuringExecution"
+    ]
     [zones] = pod["topologySpreadConstraints"]
     for term in machines, zones:
-        assert (term["labelSelector"], term["matchLabelKeys"]) == (picker_selector(), ["pod-template-hash"])
+        assert (term["labelSelector"], term["matchLabelKeys"]) == (
+            picker_selector(),
+            ["pod-template-hash"],
+        )
 
 
 def test_network_policies_allow_exactly_the_connections_of_a_picker():
-    gateways, prometheus = ([{"podSelector": {"matchLabels": {"app": app}}}] for app in ("gateway", "prometheus"))
-    found = with_picker(f"networkPolicy={json.dumps({'gateways': gateways, 'monitoring': prometheus, 'clients': []})}")
-    pickers, nodes = found["NetworkPolicy", "kvindex-picker"], found["NetworkPolicy", "kvindex"]
+    gateways, prometheus = (
+        [{"podSelector": {"matchLabels": {"app": app}}}]
+        for app in ("gateway", "prometheus")
+    )
+    found = with_picker(
+        f"networkPolicy={json.dumps({'gateways': gateways, 'monitoring': prometheus, 'clients': []})}"
+    )
+    pickers, nodes = (
+        found["NetworkPolicy", "kvindex-picker"],
+        found["NetworkPolicy", "kvindex"],
+    )
     assert pickers["podSelector"] == picker_selector()
-    assert peers_by_port(pickers["ingress"]) == {"ext-proc": gateways, "admin": prometheus}
+    assert peers_by_port(pickers["ingress"]) == {
+        "ext-proc": gateways,
+        "admin": prometheus,
+    }
     index, engines = [{"podSelector": nodes["podSelector"]}], [{"podSelector": {}}]
-    assert peers_by_port(pickers["egress"]) == {53: None, 9590: index, 8000: engines, 443: None, 6443: None}
-    from_pickers = {"from": [{"podSelector": picker_selector()}], "ports": [{"port": "http", "protocol": "TCP"}]}
+    assert peers_by_port(pickers["egress"]) == {
+        53: None,
+        9590: index,
+        8000: engines,
+        443: None,
+        6443: None,
+    }
+    from_pickers = {
+        "from": [{"podSelector": picker_selector()}],
+        "ports": [{"port": "http", "protocol": "TCP"}],
+    }
     assert from_pickers in nodes["ingress"]
 
 
 def test_pickers_reach_the_engines_of_an_existing_pool_on_any_port():
-    policy = with_picker("picker.inferencePool.selector=null")["NetworkPolicy", "kvindex-picker"]
+    policy = with_picker("picker.inferencePool.selector=null")[
+        "NetworkPolicy", "kvindex-picker"
+    ]
     assert peers_by_port(policy["egress"])[None] == [{"podSelector": {}}]
 
 
-@pytest.mark.parametrize("monitor, job", [("kvindex", "kvindex-peers"), ("kvindex-picker", "kvindex-picker")])
+@pytest.mark.parametrize(
+    "monitor, job", [("kvindex", "kvindex-peers"), ("kvindex-picker", "kvindex-picker")]
+)
 def test_each_service_monitor_selects_one_service_and_a_port_of_it(monitor, job):
-    spec = with_picker("monitoring.serviceMonitor.enabled=true")["ServiceMonitor", monitor]
+    spec = with_picker("monitoring.serviceMonitor.enabled=true")[
+        "ServiceMonitor", monitor
+    ]
     wanted = spec["selector"]["matchLabels"].items()
-    [service] = [item for item in of_kind("picker", "Service") if wanted <= item["metadata"]["labels"].items()]
+    [service] = [
+        item
+        for item in of_kind("picker", "Service")
+        if wanted <= item["metadata"]["labels"].items()
+    ]
     assert service["metadata"]["name"] == job
-    assert spec["endpoints"][0]["port"] in [port["name"] for port in service["spec"]["ports"]]
+    assert spec["endpoints"][0]["port"] in [
+        port["name"] for port in service["spec"]["ports"]
+    ]
 
 
 def test_switches_of_the_nodes_apply_to_the_pickers():
     switches = ["networkPolicy.enabled=false", "podDisruptionBudget.enabled=false"]
     found = with_picker(*switches, "topologySpread=false", 'podAntiAffinity="none"')
-    assert not {kind for kind, _ in found} & {"NetworkPolicy", "PodDisruptionBudget", "ServiceMonitor"}
+    assert not {kind for kind, _ in found} & {
+        "NetworkPolicy",
+        "PodDisruptionBudget",
+        "ServiceMonitor",
+    }
     assert not {"affinity", "topologySpreadConstraints"} & set(
         found["Deployment", "kvindex-picker"]["template"]["spec"]
     )

@@ -16,37 +16,57 @@ DEPLOY = ROOT / "deploy"
 # Settings that the chart derives from other values, so they cannot be set under `config`.
 DERIVED_KEYS = {
     *("server.listen", "server.advertise", "server.data_dir", "server.metrics_listen"),
-    *("cluster.listen", "cluster.advertise", "cluster.peers", "cluster.size", "access.file"),
+    *(
+        "cluster.listen",
+        "cluster.advertise",
+        "cluster.peers",
+        "cluster.size",
+        "access.file",
+    ),
     *("tls.cert", "tls.key", "tls.client_ca", "tls.client_auth"),
     *("tls.peer_cert", "tls.peer_key", "tls.peer_ca", "tls.peer_name"),
 }
 # Variables that are no settings of a node.
-OTHER_VARIABLES = {"KVINDEX_CONFIG", "KVINDEX_SERVER", "KVINDEX_CA", "KVINDEX_SERVER_NAME"}
+OTHER_VARIABLES = {
+    "KVINDEX_CONFIG",
+    "KVINDEX_SERVER",
+    "KVINDEX_CA",
+    "KVINDEX_SERVER_NAME",
+}
 
 
 @pytest.fixture(scope="module")
 def keys():
     """The binary's settings, each with True if a running node applies a change."""
     table = processes.run(KVINDEX, "config", "keys").stdout
-    return {key: bool(star) for key, star in re.findall(r"^\| `(\w+\.\w+)`( \*)? \|", table, re.M)}
+    return {
+        key: bool(star)
+        for key, star in re.findall(r"^\| `(\w+\.\w+)`( \*)? \|", table, re.M)
+    }
 
 
 def assert_accepted(variables):
     """Asserts that a node accepts this environment, and that each of its variables sets a key."""
     printed = processes.run(KVINDEX, "serve", "--print-config", env=variables).stdout
     origins = set(re.findall(r"^\w+ = .*  # (\w+)$", printed, re.M))
-    assert {name for name in variables if name.startswith("KVINDEX_")} - OTHER_VARIABLES <= origins
+    assert {
+        name for name in variables if name.startswith("KVINDEX_")
+    } - OTHER_VARIABLES <= origins
 
 
 def config_schema():
     """Returns the schema of the chart's `config`: the binary's, without the keys that the chart derives."""
-    sections = json.loads(processes.run(KVINDEX, "config", "schema").stdout)["properties"]
+    sections = json.loads(processes.run(KVINDEX, "config", "schema").stdout)[
+        "properties"
+    ]
     for key in DERIVED_KEYS:
         section, name = key.split(".")
         del sections[section]["properties"][name]
     # YAML parses an unquoted off as false.
     sections["discovery"]["properties"]["source"]["enum"].append(False)
-    offered = {name: section for name, section in sections.items() if section["properties"]}
+    offered = {
+        name: section for name, section in sections.items() if section["properties"]
+    }
     return {"type": "object", "additionalProperties": False, "properties": offered}
 
 
@@ -54,14 +74,24 @@ def test_charts_schema_is_generated_from_the_settings(request):
     path = chart.CHART / "values.schema.json"
     if request.config.getoption("--write"):
         generated = json.dumps(config_schema(), indent=2).replace("\n", "\n    ")
-        path.write_text(re.sub(r'(?s)(?<=\n    "config": ).*?\n    }', lambda _: generated, path.read_text()))
+        path.write_text(
+            re.sub(
+                r'(?s)(?<=\n    "config": ).*?\n    }',
+                lambda _: generated,
+                path.read_text(),
+            )
+        )
     written = json.loads(path.read_text())["properties"]["config"]
-    assert written == config_schema(), "run `testing/e2e/run test_deploy_settings.py --write`"
+    assert written == config_schema(), (
+        "run `testing/e2e/run test_deploy_settings.py --write`"
+    )
 
 
 def test_chart_knows_which_settings_need_no_restart(keys):
     template = (chart.CHART / "templates/_config.tpl").read_text()
-    listed = json.loads(re.search(r'define "kvindex.liveKeys" -}}\n(.*)\n', template)[1])
+    listed = json.loads(
+        re.search(r'define "kvindex.liveKeys" -}}\n(.*)\n', template)[1]
+    )
     assert {key: key in listed or key.startswith("discovery.") for key in keys} == keys
 
 
@@ -69,71 +99,146 @@ def test_chart_knows_which_settings_need_no_restart(keys):
 @pytest.mark.parametrize("example", chart.examples())
 def test_node_accepts_the_charts_settings(example, folder):
     (folder / "kvindex.toml").write_text(chart.node_config(example))
-    pod = chart.objects(chart.rendered(example))["StatefulSet", "kvindex"]["spec"]["template"]["spec"]
+    pod = chart.objects(chart.rendered(example))["StatefulSet", "kvindex"]["spec"][
+        "template"
+    ]["spec"]
     given = [item for item in pod["containers"][0]["env"] if item["name"] != "POD_NAME"]
-    variables = {item["name"]: item["value"].replace("$(POD_NAME)", "kvindex-0") for item in given}
+    variables = {
+        item["name"]: item["value"].replace("$(POD_NAME)", "kvindex-0")
+        for item in given
+    }
     assert_accepted(variables | {"KVINDEX_CONFIG": folder / "kvindex.toml"})
 
 
 @pytest.mark.needs(tools.HELM)
-@pytest.mark.parametrize("file", sorted(DEPLOY.glob("helm/pods/*.yaml")), ids=lambda file: file.stem)
+@pytest.mark.parametrize(
+    "file", sorted(DEPLOY.glob("helm/pods/*.yaml")), ids=lambda file: file.stem
+)
 def test_values_of_a_serving_stack_find_its_engine_and_allow_its_ports(file):
     api = Kubefake([yaml.safe_load(file.read_text())])
-    discovery = re.search(r"^\[discovery\]\n(?:\w.*\n?)*", chart.node_config(file.stem), re.M)[0]
-    [worker] = until("a worker is found", Node(config=discovery, env={"KUBECONFIG": api.kubeconfig}).workers)
-    assert (worker["model"], worker["address"], worker["role"]) == ("Qwen3-8B", "127.0.0.7:8000", "aggregate")
+    discovery = re.search(
+        r"^\[discovery\]\n(?:\w.*\n?)*", chart.node_config(file.stem), re.M
+    )[0]
+    [worker] = until(
+        "a worker is found",
+        Node(config=discovery, env={"KUBECONFIG": api.kubeconfig}).workers,
+    )
+    assert (worker["model"], worker["address"], worker["role"]) == (
+        "Qwen3-8B",
+        "127.0.0.7:8000",
+        "aggregate",
+    )
 
-    egress = chart.objects(chart.rendered(file.stem))["NetworkPolicy", "kvindex"]["spec"]["egress"]
-    ranges = [(port["port"], port["endPort"]) for rule in egress for port in rule["ports"] if "endPort" in port]
-    for address in worker["address"], worker["streams"][0]["endpoint"], worker["streams"][0]["replay_endpoint"]:
-        assert any(first <= int(address.split(":")[-1]) <= last for first, last in ranges), address
+    egress = chart.objects(chart.rendered(file.stem))["NetworkPolicy", "kvindex"][
+        "spec"
+    ]["egress"]
+    ranges = [
+        (port["port"], port["endPort"])
+        for rule in egress
+        for port in rule["ports"]
+        if "endPort" in port
+    ]
+    for address in (
+        worker["address"],
+        worker["streams"][0]["endpoint"],
+        worker["streams"][0]["replay_endpoint"],
+    ):
+        assert any(
+            first <= int(address.split(":")[-1]) <= last for first, last in ranges
+        ), address
 
 
 def infernex_pod(number, events, replay):
     labels = {"openfuyao.com/engine": "vllm", "openfuyao.com/model": "demo-model"}
     named = {"http": 8000 + number, "zmq-pub": events, "zmq-replay": replay}
-    container = {"name": "engine", "ports": [{"name": name, "containerPort": port} for name, port in named.items()]}
-    metadata = {"name": f"engine-{number}", "namespace": chart.NAMESPACE, "labels": labels}
-    return {"kind": "Pod", "metadata": metadata, "spec": {"containers": [container]}, "status": {"podIP": "127.0.0.1"}}
+    container = {
+        "name": "engine",
+        "ports": [
+            {"name": name, "containerPort": port} for name, port in named.items()
+        ],
+    }
+    metadata = {
+        "name": f"engine-{number}",
+        "namespace": chart.NAMESPACE,
+        "labels": labels,
+    }
+    return {
+        "kind": "Pod",
+        "metadata": metadata,
+        "spec": {"containers": [container]},
+        "status": {"podIP": "127.0.0.1"},
+    }
 
 
 @pytest.mark.needs(tools.HELM)
 def test_cluster_with_the_charts_file_follows_the_engines_of_pods():
     events, replays = [next(ports), next(ports)], [next(ports), next(ports)]
-    api = Kubefake([infernex_pod(number, events[number], replays[number]) for number in range(2)])
+    api = Kubefake(
+        [infernex_pod(number, events[number], replays[number]) for number in range(2)]
+    )
     recording = ROOT / "crates/demo/cases/basic"
     flags = ["--port", events[0], "--replay-port", replays[0], "--linger", "600s"]
     processes.start("engines", KVINDEX, "replay", recording, *flags)
     with gzip.open(f"{recording}.requests.jsonl.gz") as lines:
-        prompt = [row["tokens"] for row in map(json.loads, lines) if len(row.get("tokens", [])) > 64][-1]
+        prompt = [
+            row["tokens"]
+            for row in map(json.loads, lines)
+            if len(row.get("tokens", [])) > 64
+        ][-1]
     env = {"KUBECONFIG": api.kubeconfig}
     nodes = start_cluster(config=chart.node_config("infernex"), env=env)
 
     def matches(node):
-        return len(node.workers()) == 2 and any(row["matched_blocks"] for row in node.match("demo-model", prompt))
+        return len(node.workers()) == 2 and any(
+            row["matched_blocks"] for row in node.match("demo-model", prompt)
+        )
 
-    until("all nodes know both workers and the last long prompt", lambda: all(map(matches, nodes)))
+    until(
+        "all nodes know both workers and the last long prompt",
+        lambda: all(map(matches, nodes)),
+    )
     nodes[1].command("cluster", "status")
-    in_pod = env | {"KVINDEX_CLUSTER_ADVERTISE": f"kvindex-0.kvindex-peers.{chart.NAMESPACE}.svc:9591"}
-    assert "engine-1" in processes.run(KVINDEX, "discover", "--config", nodes[0].config, "--explain", env=in_pod).stdout
+    in_pod = env | {
+        "KVINDEX_CLUSTER_ADVERTISE": f"kvindex-0.kvindex-peers.{chart.NAMESPACE}.svc:9591"
+    }
+    assert (
+        "engine-1"
+        in processes.run(
+            KVINDEX, "discover", "--config", nodes[0].config, "--explain", env=in_pod
+        ).stdout
+    )
 
     api.delete(f"/api/v1/namespaces/{chart.NAMESPACE}/pods/engine-0")
-    until("all nodes have removed the worker", lambda: all(len(node.workers()) == 1 for node in nodes))
+    until(
+        "all nodes have removed the worker",
+        lambda: all(len(node.workers()) == 1 for node in nodes),
+    )
 
 
 def test_nodes_accept_the_settings_of_the_compose_file():
-    for service in yaml.safe_load((DEPLOY / "compose/compose.yaml").read_text())["services"].values():
+    for service in yaml.safe_load((DEPLOY / "compose/compose.yaml").read_text())[
+        "services"
+    ].values():
         assert_accepted(service.get("environment", {}))
 
 
 @pytest.mark.needs(tools.SYSTEMD)
 def test_systemd_accepts_the_unit_and_the_node_its_settings(folder):
     unit = folder / "kvindex.service"
-    unit.write_text((DEPLOY / "systemd/kvindex.service").read_text().replace("/usr/local/bin/kvindex", str(KVINDEX)))
+    unit.write_text(
+        (DEPLOY / "systemd/kvindex.service")
+        .read_text()
+        .replace("/usr/local/bin/kvindex", str(KVINDEX))
+    )
     [library] = tools.SYSTEMD.folder.glob("usr/lib/**/libsystemd-shared-*.so")
     [target] = tools.SYSTEMD.folder.glob("**/systemd/system/sysinit.target")
-    env = {"LD_LIBRARY_PATH": f"{library.parent}:{tools.SYSTEMD.library_path}", "SYSTEMD_UNIT_PATH": target.parent}
-    done = processes.run(tools.SYSTEMD / "usr/bin/systemd-analyze", "verify", "--man=no", unit, env=env)
+    env = {
+        "LD_LIBRARY_PATH": f"{library.parent}:{tools.SYSTEMD.library_path}",
+        "SYSTEMD_UNIT_PATH": target.parent,
+    }
+    done = processes.run(
+        tools.SYSTEMD / "usr/bin/systemd-analyze", "verify", "--man=no", unit, env=env
+    )
     # An unknown key is only a warning.
     assert unit.name not in done.stderr
     assert_accepted({"KVINDEX_CONFIG": DEPLOY / "systemd/kvindex.toml"})

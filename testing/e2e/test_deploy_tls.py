@@ -18,17 +18,36 @@ pytestmark = pytest.mark.needs(tools.HELM)
 
 # Installed with the tests' Python.
 OPENSSL = Path(sys.executable).with_name("openssl")
-PUBLIC_HOST, PEERS_HOST = f"kvindex.{chart.NAMESPACE}.svc", f"kvindex-peers.{chart.NAMESPACE}.svc"
+PUBLIC_HOST, PEERS_HOST = (
+    f"kvindex.{chart.NAMESPACE}.svc",
+    f"kvindex-peers.{chart.NAMESPACE}.svc",
+)
 
 
 def issue(secret, *hosts):
     """Writes tls.crt, tls.key and ca.crt into a folder, as cert-manager does. Each folder has its own authority."""
     secret.mkdir(parents=True, exist_ok=True)
-    new = [OPENSSL, *"req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 30".split()]
+    new = [
+        OPENSSL,
+        *"req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 30".split(),
+    ]
     if not (secret / "ca.crt").exists():
-        processes.run(*new, "-subj", f"/CN={secret.name}-ca", "-keyout", "ca.key", "-out", "ca.crt", cwd=secret)
+        processes.run(
+            *new,
+            "-subj",
+            f"/CN={secret.name}-ca",
+            "-keyout",
+            "ca.key",
+            "-out",
+            "ca.crt",
+            cwd=secret,
+        )
     names = ",".join(f"DNS:{host}" for host in hosts)
-    for extension in f"subjectAltName={names}", "extendedKeyUsage=serverAuth,clientAuth", "basicConstraints=CA:FALSE":
+    for extension in (
+        f"subjectAltName={names}",
+        "extendedKeyUsage=serverAuth,clientAuth",
+        "basicConstraints=CA:FALSE",
+    ):
         new += ["-addext", extension]
     files = "-CA ca.crt -CAkey ca.key -keyout tls.key -out tls.crt".split()
     processes.run(*new, "-subj", f"/CN={secret.name}", *files, cwd=secret)
@@ -48,23 +67,54 @@ class TlsCluster:
         (folder / "access").mkdir()
         (folder / "access/access.toml").write_text(made["entry"])
 
-        config = re.sub(r"\[discovery\]\n(\w.*\n)*", "", chart.node_config("tls")).replace("/etc/kvindex", str(folder))
-        peers, metrics, nodes = [next(ports) for _ in range(3)], [next(ports) for _ in range(3)], []
+        config = re.sub(
+            r"\[discovery\]\n(\w.*\n)*", "", chart.node_config("tls")
+        ).replace("/etc/kvindex", str(folder))
+        peers, metrics, nodes = (
+            [next(ports) for _ in range(3)],
+            [next(ports) for _ in range(3)],
+            [],
+        )
         for peer, metrics_port in zip(peers, metrics, strict=True):
             flags = ["--cluster-peers", ",".join(f"127.0.0.1:{port}" for port in peers)]
-            flags += ["--cluster-listen", f"127.0.0.1:{peer}", "--metrics-listen", f"127.0.0.1:{metrics_port}"]
-            nodes.append(Node(*flags, "--data-dir", folder / f"data-{peer}", config=config, wait=False))
+            flags += [
+                "--cluster-listen",
+                f"127.0.0.1:{peer}",
+                "--metrics-listen",
+                f"127.0.0.1:{metrics_port}",
+            ]
+            nodes.append(
+                Node(
+                    *flags,
+                    "--data-dir",
+                    folder / f"data-{peer}",
+                    config=config,
+                    wait=False,
+                )
+            )
         for node, port in zip(nodes, metrics, strict=True):
-            until("the node is ready", lambda port=port: self.probe(port, "/readyz")[0] == 200, process=node.process)
-        self.address, self.peer_port, self.metrics_port = nodes[0].address, peers[0], metrics[0]
+            until(
+                "the node is ready",
+                lambda port=port: self.probe(port, "/readyz")[0] == 200,
+                process=node.process,
+            )
+        self.address, self.peer_port, self.metrics_port = (
+            nodes[0].address,
+            peers[0],
+            metrics[0],
+        )
 
     def connect(self, port, host=PUBLIC_HOST, trusted="public", own=None):
         """Opens a connection that trusts the authority of one secret, and shows the certificate of another."""
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.load_verify_locations(self.secrets / trusted / "ca.crt")
         if own:
-            context.load_cert_chain(self.secrets / own / "tls.crt", self.secrets / own / "tls.key")
-        return context.wrap_socket(socket.create_connection(("127.0.0.1", port), 60), server_hostname=host)
+            context.load_cert_chain(
+                self.secrets / own / "tls.crt", self.secrets / own / "tls.key"
+            )
+        return context.wrap_socket(
+            socket.create_connection(("127.0.0.1", port), 60), server_hostname=host
+        )
 
     def probe(self, port, path, headers=None):
         """Returns the status and the text of a response."""
@@ -91,7 +141,11 @@ def tls(module_scope):
 
 
 def test_prometheus_needs_no_client_certificate(tls):
-    status, text = tls.probe(tls.metrics_port, "/metrics", {"authorization": f"Bearer {tls.token.read_text()}"})
+    status, text = tls.probe(
+        tls.metrics_port,
+        "/metrics",
+        {"authorization": f"Bearer {tls.token.read_text()}"},
+    )
     assert status == 200
     assert "\nkvindex_tls_certificate_expiry_seconds" in text
 
@@ -108,7 +162,9 @@ def test_clients_need_tls_a_certificate_and_a_token(tls):
 def test_peer_port_rejects_the_certificate_of_a_client(tls):
     def first_byte(secret):
         """A node that accepts the certificate sends its HTTP/2 settings."""
-        with tls.connect(tls.peer_port, host=PEERS_HOST, trusted="peer", own=secret) as connection:
+        with tls.connect(
+            tls.peer_port, host=PEERS_HOST, trusted="peer", own=secret
+        ) as connection:
             return connection.recv(1)
 
     assert first_byte("peer")

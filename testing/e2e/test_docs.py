@@ -14,12 +14,20 @@ from rig import KVINDEX, ROOT, processes, reference, tools
 DOCS = ROOT / "docs"
 PAGES = re.findall(r"\]\((.*)\)", (DOCS / "SUMMARY.md").read_text())
 # A block of code, and the quotation before it.
-BLOCK = re.compile(r"(?:^ *> (?P<mark>[^\n]*)\n\n)?^ *```(?P<language>[^\n]*)\n(?P<code>.*?)^ *```$", re.M | re.S)
-START_NODE = "kvindex serve &\nuntil curl -fs 127.0.0.1:9590/readyz; do sleep 0.1; done\n"
+BLOCK = re.compile(
+    r"(?:^ *> (?P<mark>[^\n]*)\n\n)?^ *```(?P<language>[^\n]*)\n(?P<code>.*?)^ *```$",
+    re.M | re.S,
+)
+START_NODE = (
+    "kvindex serve &\nuntil curl -fs 127.0.0.1:9590/readyz; do sleep 0.1; done\n"
+)
 PUSH_EVENTS = "how-to/push-events.md"
 
 
-@pytest.mark.parametrize("generate", [reference.settings, reference.commands, reference.api, reference.metrics])
+@pytest.mark.parametrize(
+    "generate",
+    [reference.settings, reference.commands, reference.api, reference.metrics],
+)
 def test_reference_is_current(generate, write):
     path, text = DOCS / f"reference/{generate.__name__}.md", generate()
     if write:
@@ -29,7 +37,11 @@ def test_reference_is_current(generate, write):
 
 def markdown_files():
     for folder, folders, files in os.walk(ROOT):
-        folders[:] = [name for name in folders if name not in ("target", "build") and not name.startswith(".")]
+        folders[:] = [
+            name
+            for name in folders
+            if name not in ("target", "build") and not name.startswith(".")
+        ]
         yield from (ROOT / folder / name for name in files if name.endswith(".md"))
 
 
@@ -37,7 +49,10 @@ def markdown_files():
 def read_markdown(path):
     """Returns the links and the anchors of a file."""
     text = BLOCK.sub("", path.read_text())
-    anchors = {re.sub(r"[^\w -]", "", it.lower()).replace(" ", "-") for it in re.findall(r"^#+ (.*)", text, re.M)}
+    anchors = {
+        re.sub(r"[^\w -]", "", it.lower()).replace(" ", "-")
+        for it in re.findall(r"^#+ (.*)", text, re.M)
+    }
     return re.findall(r"\]\(([^)\s]+)\)", re.sub(r"`.*?`", "", text)), anchors
 
 
@@ -47,7 +62,9 @@ def read_html(path):
     parser, attributes = HTMLParser(), []
     parser.handle_starttag = lambda _, found: attributes.extend(found)
     parser.feed(path.read_text())
-    return [it for key, it in attributes if key in ("href", "src")], {it for key, it in attributes if key == "id"}
+    return [it for key, it in attributes if key in ("href", "src")], {
+        it for key, it in attributes if key == "id"
+    }
 
 
 def dead_links(files, read, root):
@@ -56,12 +73,16 @@ def dead_links(files, read, root):
         for url in (url for url in map(urlsplit, read(file)[0]) if not url.scheme):
             target = (file.parent / unquote(url.path)).resolve() if url.path else file
             exists = target.exists() and target.is_relative_to(root)
-            if not exists or (url.fragment and unquote(url.fragment) not in read(target)[1]):
+            if not exists or (
+                url.fragment and unquote(url.fragment) not in read(target)[1]
+            ):
                 yield f"{file.relative_to(root)}: {url.geturl()}"
 
 
 def test_links_in_markdown_files():
-    assert not (dead := list(dead_links(markdown_files(), read_markdown, ROOT))), "\n".join(dead)
+    assert not (dead := list(dead_links(markdown_files(), read_markdown, ROOT))), (
+        "\n".join(dead)
+    )
 
 
 @pytest.mark.needs(tools.MDBOOK)
@@ -75,15 +96,25 @@ def test_site_builds_with_search_and_without_dead_links():
 
 
 def test_navigation_has_every_page_except_decisions():
-    pages = {str(path.relative_to(DOCS)) for path in DOCS.rglob("*.md") if path.parent.name != "decisions"}
+    pages = {
+        str(path.relative_to(DOCS))
+        for path in DOCS.rglob("*.md")
+        if path.parent.name != "decisions"
+    }
     assert pages == {*PAGES, "SUMMARY.md"}
 
 
 def test_pages_name_only_existing_settings_and_metrics():
-    known = "".join((DOCS / f"reference/{name}.md").read_text() for name in ("settings", "metrics"))
+    known = "".join(
+        (DOCS / f"reference/{name}.md").read_text() for name in ("settings", "metrics")
+    )
     name = r"`(?:(?:server|limits|cluster|ingest|discovery|compat|access|tls)\.|kvindex_)\w*[a-z0-9](?=[` {])"
     for page in [*PAGES, "../README.md", "../SECURITY.md", "../deploy/README.md"]:
-        assert [it for it in re.findall(name, (DOCS / page).read_text()) if f"{it}`" not in known] == [], page
+        assert [
+            it
+            for it in re.findall(name, (DOCS / page).read_text())
+            if f"{it}`" not in known
+        ] == [], page
 
 
 def blocks(page):
@@ -91,14 +122,25 @@ def blocks(page):
 
 
 def script(page):
-    return "".join(block["code"] for block in blocks(page) if block["language"] == "sh" and not block["mark"])
+    return "".join(
+        block["code"]
+        for block in blocks(page)
+        if block["language"] == "sh" and not block["mark"]
+    )
 
 
 def test_commands_that_do_not_run_here_are_marked():
-    tested_section = (ROOT / "README.md").read_text().split("## Connect your engines")[1].split("\n## ")[0]
+    tested_section = (
+        (ROOT / "README.md")
+        .read_text()
+        .split("## Connect your engines")[1]
+        .split("\n## ")[0]
+    )
     for page in PAGES:
         for block in blocks(page):
-            assert block["language"] not in ("", "bash", "shell", "console"), f"{page}: use sh or text"
+            assert block["language"] not in ("", "bash", "shell", "console"), (
+                f"{page}: use sh or text"
+            )
             if block["mark"] == "Run in CI by `test_readme.py`.":
                 assert block["code"] in tested_section, page
             elif block["mark"]:
@@ -111,14 +153,28 @@ def test_commands_succeed(page, own_network, folder):
     """Runs a page's blocks in one shell. A page that starts no node gets one with pushed events."""
     commands = script(page)
     if "kvindex serve" not in commands:
-        commands = START_NODE + ("" if page == PUSH_EVENTS else script(PUSH_EVENTS)) + commands
+        commands = (
+            START_NODE + ("" if page == PUSH_EVENTS else script(PUSH_EVENTS)) + commands
+        )
     (folder / "kvindex").symlink_to(KVINDEX)
     # The long deadline keeps a busy node from rejecting a query.
-    (folder / ".curlrc").write_text('fail\nnoproxy = "*"\nheader = "grpc-timeout: 60S"\n')
-    env = {"PATH": f"{folder}:{tools.SHELL / 'bin'}:{os.environ['PATH']}", "CURL_HOME": folder}
-    assert processes.start("shell", "bash", "-exo", "pipefail", "-c", commands, env=env).wait(timeout=300) == 0
+    (folder / ".curlrc").write_text(
+        'fail\nnoproxy = "*"\nheader = "grpc-timeout: 60S"\n'
+    )
+    env = {
+        "PATH": f"{folder}:{tools.SHELL / 'bin'}:{os.environ['PATH']}",
+        "CURL_HOME": folder,
+    }
+    assert (
+        processes.start(
+            "shell", "bash", "-exo", "pipefail", "-c", commands, env=env
+        ).wait(timeout=300)
+        == 0
+    )
 
 
 def test_benchmark_tables_and_plots_are_current():
     files = runpy.run_path(str(ROOT / "bench/report.py"))["rendered_files"]()
-    assert [path.name for path, text in files if path.read_text() != text] == [], "run `python3 bench/report.py`"
+    assert [path.name for path, text in files if path.read_text() != text] == [], (
+        "run `python3 bench/report.py`"
+    )

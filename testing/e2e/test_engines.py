@@ -18,14 +18,23 @@ from rig.kubefake import Kubefake
 from rig.node import Node
 from rig.processes import until
 from rig.requests import chat, completion, image, message, text
-from rig.truth import LossyRelay, Observer, cached_tokens, hits_compared, prompt_tokens, usable
+from rig.truth import (
+    LossyRelay,
+    Observer,
+    cached_tokens,
+    hits_compared,
+    prompt_tokens,
+    usable,
+)
 
 ENGINES = {
     "vllm": Vllm,
     "sglang": Sglang,
     # vLLM's default: `/tokenize` is its only way to token ids.
     "vllm_without_render": lambda: Vllm("--no-enable-scale-out"),
-    "vllm_with_images": lambda: VisionVllm("--mm-processor-kwargs", '{"do_image_splitting": false}'),
+    "vllm_with_images": lambda: VisionVllm(
+        "--mm-processor-kwargs", '{"do_image_splitting": false}'
+    ),
 }
 NEEDS = {
     "vllm": pytest.mark.needs(tools.VLLM, tools.MODEL_FILES),
@@ -41,7 +50,9 @@ NOT_SERVED = {
 }
 # Kinds whose token ids an engine does not tell, with the reason that kvindex must give.
 # `/tokenize` reads neither Responses nor Messages, and does not truncate.
-ONLY_BY_RENDER = dict.fromkeys(["responses", "responses_tools", "messages", "messages_tools"], "no_render_route")
+ONLY_BY_RENDER = dict.fromkeys(
+    ["responses", "responses_tools", "messages", "messages_tools"], "no_render_route"
+)
 NO_TOKEN_IDS = {
     "vllm": {},
     "sglang": ONLY_BY_RENDER,
@@ -49,13 +60,21 @@ NO_TOKEN_IDS = {
 }
 # Kinds for which every prediction must be exact.
 KINDS = {
-    name: [kind for kind in requests.all_kinds() if kind not in [*NOT_SERVED[name], *NO_TOKEN_IDS[name]]]
+    name: [
+        kind
+        for kind in requests.all_kinds()
+        if kind not in [*NOT_SERVED[name], *NO_TOKEN_IDS[name]]
+    ]
     for name in NOT_SERVED
 }
 
 
 def on_engines(*names):
-    return pytest.mark.parametrize("engine", [pytest.param(name, marks=NEEDS[name]) for name in names], indirect=True)
+    return pytest.mark.parametrize(
+        "engine",
+        [pytest.param(name, marks=NEEDS[name]) for name in names],
+        indirect=True,
+    )
 
 
 both_engines = on_engines("vllm", "sglang")
@@ -87,13 +106,36 @@ def observe(engine, node):
 @both_engines
 def test_the_node_learns_the_worker_from_its_address(engine, node):
     engine.register(node)
-    until("the node has asked the engine", lambda: (node.workers()[0]["served"] or {}).get("block_size"))
+    until(
+        "the node has asked the engine",
+        lambda: (node.workers()[0]["served"] or {}).get("block_size"),
+    )
     (worker,) = node.workers()
-    assert (worker["model"], worker["engine"], worker["engine_version"]) == ("smol", engine.kind, engine.version())
-    sockets = [(stream["endpoint"], stream["replay_endpoint"]) for stream in worker["streams"]]
-    assert sockets == [(f"tcp://127.0.0.1:{engine.event_port}", f"tcp://127.0.0.1:{engine.replay_port}")]
-    names, adapters = (["smol", "smol-latest"], ["adapter"]) if engine.kind == "vllm" else (["smol"], [])
-    assert worker["served"] == {"names": names, "adapters": adapters, "block_size": 16, "cache_tokens": 512 * 16}
+    assert (worker["model"], worker["engine"], worker["engine_version"]) == (
+        "smol",
+        engine.kind,
+        engine.version(),
+    )
+    sockets = [
+        (stream["endpoint"], stream["replay_endpoint"]) for stream in worker["streams"]
+    ]
+    assert sockets == [
+        (
+            f"tcp://127.0.0.1:{engine.event_port}",
+            f"tcp://127.0.0.1:{engine.replay_port}",
+        )
+    ]
+    names, adapters = (
+        (["smol", "smol-latest"], ["adapter"])
+        if engine.kind == "vllm"
+        else (["smol"], [])
+    )
+    assert worker["served"] == {
+        "names": names,
+        "adapters": adapters,
+        "block_size": 16,
+        "cache_tokens": 512 * 16,
+    }
     assert worker["problems"] == []
 
 
@@ -102,13 +144,26 @@ def test_discovery_learns_the_worker_of_a_pod_whose_flags_are_in_a_file(engine):
     container = {"name": "engine", "image": engine.kind, "command": ["/start.sh"]}
     container["ports"] = [{"containerPort": engine.port}]
     pod = {"kind": "Pod", "metadata": {"name": "engine", "labels": {"app": "engine"}}}
-    api = Kubefake([pod | {"spec": {"containers": [container]}, "status": {"podIP": engine.host}}])
+    api = Kubefake(
+        [pod | {"spec": {"containers": [container]}, "status": {"podIP": engine.host}}]
+    )
     flags = "--discovery-source", "kubernetes", "--discovery-pod-selector", "app=engine"
     node = Node(*flags, env={"KUBECONFIG": api.kubeconfig})
     (worker,) = until("the pod is a worker", node.workers)
-    assert (worker["model"], worker["engine"], worker["engine_version"]) == ("smol", engine.kind, engine.version())
-    sockets = [(stream["endpoint"], stream["replay_endpoint"]) for stream in worker["streams"]]
-    assert sockets == [(f"tcp://127.0.0.1:{engine.event_port}", f"tcp://127.0.0.1:{engine.replay_port}")]
+    assert (worker["model"], worker["engine"], worker["engine_version"]) == (
+        "smol",
+        engine.kind,
+        engine.version(),
+    )
+    sockets = [
+        (stream["endpoint"], stream["replay_endpoint"]) for stream in worker["streams"]
+    ]
+    assert sockets == [
+        (
+            f"tcp://127.0.0.1:{engine.event_port}",
+            f"tcp://127.0.0.1:{engine.replay_port}",
+        )
+    ]
 
 
 # The index, by the engine's own token ids
@@ -123,7 +178,13 @@ def mixed_traffic(observer, rounds):
 
     for _ in range(rounds):
         for kind in KINDS[observer.engine.kind]:
-            earlier.append((kind, dice.randrange(observer.engine.ranks), text(dice.random(), dice.randrange(200, 400))))
+            earlier.append(
+                (
+                    kind,
+                    dice.randrange(observer.engine.ranks),
+                    text(dice.random(), dice.randrange(200, 400)),
+                )
+            )
             # A miss, a hit, and a new question about a prefix that may be evicted in whole or in part.
             yield check(*earlier[-1], "Why?")
             yield check(*earlier[-1], "Why?")
@@ -134,27 +195,47 @@ def mixed_traffic(observer, rounds):
             answer = json.loads(outcome.response)["choices"][0]["message"]["content"]
             conversations[user].append(message("assistant", answer or ""))
             yield "conversation", outcome
-        yield "after an aborted stream", check_after_abort(observer, message("user", text(dice.random(), 200)))
+        yield (
+            "after an aborted stream",
+            check_after_abort(observer, message("user", text(dice.random(), 200))),
+        )
 
 
 def check_after_abort(observer, prompt):
     path, body = chat(prompt, stream=True, max_tokens=500, ignore_eos=True)
-    with web.send(observer.engine.address, path, body, observer.rank_header(0)) as response:
+    with web.send(
+        observer.engine.address, path, body, observer.rank_header(0)
+    ) as response:
         assert response.readline()
-    until("the engine has ended the request", lambda: observer.engine.running_requests() == 0)
+    until(
+        "the engine has ended the request",
+        lambda: observer.engine.running_requests() == 0,
+    )
     return observer.check(*chat(prompt))
 
 
 def assert_exact(name, observer, record_property, rounds=2):
     outcomes = list(mixed_traffic(observer, rounds))
-    low = [(kind, it.predicted, it.cached) for kind, it in outcomes if it.predicted < it.cached]
-    high = [(kind, it.predicted, it.cached) for kind, it in outcomes if it.predicted > it.cached]
+    low = [
+        (kind, it.predicted, it.cached)
+        for kind, it in outcomes
+        if it.predicted < it.cached
+    ]
+    high = [
+        (kind, it.predicted, it.cached)
+        for kind, it in outcomes
+        if it.predicted > it.cached
+    ]
     hits = [kind for kind, outcome in outcomes if outcome.cached]
     equal = len(outcomes) - len(low) - len(high)
     title = f"{observer.engine.kind} {observer.engine.version()}, {name}"
-    record_property("truth", (title, len(outcomes), len(hits), equal, len(low), len(high)))
+    record_property(
+        "truth", (title, len(outcomes), len(hits), equal, len(low), len(high))
+    )
     assert not low + high, "kind, predicted and cached tokens"
-    assert set(hits) >= set(KINDS[observer.engine.kind]), "each kind must be tested with a hit"
+    assert set(hits) >= set(KINDS[observer.engine.kind]), (
+        "each kind must be tested with a hit"
+    )
 
 
 @both_engines
@@ -165,7 +246,10 @@ def test_the_match_equals_cached_tokens(engine, node, record_property):
 OFFLOADING = {
     "kv_connector": "OffloadingConnector",
     "kv_role": "kv_both",
-    "kv_connector_extra_config": {"cpu_bytes_to_use": 16 << 20, "self_describing_kv_events": True},
+    "kv_connector_extra_config": {
+        "cpu_bytes_to_use": 16 << 20,
+        "self_describing_kv_events": True,
+    },
 }
 SETUPS = {
     "two_ranks": lambda: Vllm(ranks=2),
@@ -180,13 +264,17 @@ def test_the_match_equals_cached_tokens_of_vllm_with(setup, node, record_propert
     engine = SETUPS[setup]().wait_until_ready()
     assert_exact(setup.replace("_", " "), observe(engine, node), record_property)
     if setup == "offloading":
-        assert web.metric(engine.address, "vllm:external_prefix_cache_hits_total") > 0, "some hits came from the host"
+        assert (
+            web.metric(engine.address, "vllm:external_prefix_cache_hits_total") > 0
+        ), "some hits came from the host"
 
 
 @pytest.fixture
 def prompt(request):
     """Returns a function that makes a request which no other test sends."""
-    return lambda name="", **fields: completion(text((request.node.name, name), 300), **fields)
+    return lambda name="", **fields: completion(
+        text((request.node.name, name), 300), **fields
+    )
 
 
 def assert_hit(outcome):
@@ -236,7 +324,10 @@ def test_hits_has_the_engines_counts_since_the_registration(engine, node, prompt
     assert (hits()["computed_tokens"], hits()["engines"]) == (0, None)
     answer = observer.send(*prompt())
     counted = until("the node has read them again", lambda: hits()["engines"])
-    assert (counted["prompt_tokens"], counted["cached_tokens"]) == (prompt_tokens(answer), cached_tokens(answer))
+    assert (counted["prompt_tokens"], counted["cached_tokens"]) == (
+        prompt_tokens(answer),
+        cached_tokens(answer),
+    )
 
 
 @both_engines
@@ -249,7 +340,9 @@ def test_a_cleared_cache_has_no_matches(engine, node, prompt):
 
 @both_engines
 @pytest.mark.parametrize("replay", [True, False], ids=["with_replay", "without_replay"])
-def test_lost_batches_never_make_a_match_too_long(engine, node, prompt, replay, request):
+def test_lost_batches_never_make_a_match_too_long(
+    engine, node, prompt, replay, request
+):
     relay, witness = LossyRelay(engine), observe(engine, Node())
     request.addfinalizer(relay.close)
     engine.register(node, relay.port, replay)
@@ -272,7 +365,9 @@ def test_lost_batches_never_make_a_match_too_long(engine, node, prompt, replay, 
 
 
 @both_engines
-def test_a_restarted_engine_has_a_new_generation_without_old_blocks(engine, node, prompt):
+def test_a_restarted_engine_has_a_new_generation_without_old_blocks(
+    engine, node, prompt
+):
     observer = observe(engine, node)
     observer.send(*prompt())
     assert_hit(observer.check(*prompt()))
@@ -292,7 +387,9 @@ def test_a_restarted_engine_has_a_new_generation_without_old_blocks(engine, node
 
 @NEEDS["vllm"]
 @pytest.mark.needs(tools.ENVOY)
-def test_a_node_that_starts_after_the_replay_buffer_has_overflowed_learns_from_the_picker(node, prompt):
+def test_a_node_that_starts_after_the_replay_buffer_has_overflowed_learns_from_the_picker(
+    node, prompt
+):
     engine = Vllm(events={"buffer_steps": 5}).wait_until_ready()
     observer, tokens = Observer(engine, node), engine.token_ids(*prompt())
     observer.send(*prompt())
@@ -305,7 +402,10 @@ def test_a_node_that_starts_after_the_replay_buffer_has_overflowed_learns_from_t
     fronts = Fronts(node, [engine], *PATIENT)
 
     def has_learned():
-        return fronts.send("picker", *prompt()).read() and observer.match(tokens)["matched_tokens"]
+        return (
+            fronts.send("picker", *prompt()).read()
+            and observer.match(tokens)["matched_tokens"]
+        )
 
     until("the node has the prompt", has_learned)
     assert_hit(observer.check(*prompt()))
@@ -319,7 +419,11 @@ both_fronts = pytest.mark.parametrize("front", ["picker", "router"])
 
 def each_kind(kinds):
     """Runs a test for each engine with each of its kinds of requests."""
-    cases = [pytest.param(name, kind, marks=NEEDS[name]) for name in kinds for kind in kinds[name]]
+    cases = [
+        pytest.param(name, kind, marks=NEEDS[name])
+        for name in kinds
+        for kind in kinds[name]
+    ]
     return pytest.mark.parametrize(("engine", "kind"), cases, indirect=["engine"])
 
 
@@ -372,7 +476,9 @@ def deployment(engine, deployments):
 @pytest.fixture
 def new_request(request):
     """Returns a function that makes a request of some kind, with a prompt that no other test sends."""
-    return lambda kind, name="": requests.all_kinds(text((request.node.name, name), 200), "Why?")[kind]
+    return lambda kind, name="": requests.all_kinds(
+        text((request.node.name, name), 200), "Why?"
+    )[kind]
 
 
 def assert_equals_cached_tokens(matched, answer):
@@ -384,8 +490,12 @@ def assert_equals_cached_tokens(matched, answer):
 @needs_envoy
 @both_fronts
 @each_kind(KINDS)
-def test_the_match_of_a_front_equals_cached_tokens(deployment, new_request, kind, front):
-    outcome, matched, answer = deployment.ask(front, *deployment.cache(*new_request(kind)))
+def test_the_match_of_a_front_equals_cached_tokens(
+    deployment, new_request, kind, front
+):
+    outcome, matched, answer = deployment.ask(
+        front, *deployment.cache(*new_request(kind))
+    )
     assert outcome == "matched"
     assert_equals_cached_tokens(matched, answer)
 
@@ -396,7 +506,9 @@ def test_match_request_equals_cached_tokens(deployment, new_request, kind):
     path, body = deployment.cache(*new_request(kind))
     output = json.loads(deployment.match_request(body).stdout)
     assert "estimate" not in output
-    assert_equals_cached_tokens(output["workers"][0]["matched_tokens"], deployment.observer.send(path, body))
+    assert_equals_cached_tokens(
+        output["workers"][0]["matched_tokens"], deployment.observer.send(path, body)
+    )
 
 
 @needs_envoy
@@ -404,13 +516,17 @@ def test_match_request_equals_cached_tokens(deployment, new_request, kind):
 @both_fronts
 def test_a_front_finds_no_match_under_another_salt(deployment, new_request, front):
     path, body = deployment.cache(*new_request("salt"))
-    outcome, matched, answer = deployment.ask(front, path, body | {"cache_salt": text(front, 8)})
+    outcome, matched, answer = deployment.ask(
+        front, path, body | {"cache_salt": text(front, 8)}
+    )
     assert (outcome, matched, cached_tokens(answer)) == ("matched", 0, 0)
 
 
 @needs_envoy
 @each_kind(NO_TOKEN_IDS)
-def test_a_request_without_token_ids_is_an_estimate(deployment, new_request, kind, request):
+def test_a_request_without_token_ids_is_an_estimate(
+    deployment, new_request, kind, request
+):
     reason = NO_TOKEN_IDS[request.node.callspec.params["engine"]][kind]
     path, body = deployment.cache(*new_request(kind))
     for front in "picker", "router":
@@ -421,10 +537,16 @@ def test_a_request_without_token_ids_is_an_estimate(deployment, new_request, kin
 
 @needs_envoy
 @on_engines("vllm_without_render")
-def test_a_render_service_gives_the_token_ids_that_the_engine_does_not(engine, engines, new_request):
+def test_a_render_service_gives_the_token_ids_that_the_engine_does_not(
+    engine, engines, new_request
+):
     deployment = Deployment(engine, "--render-service", engines("vllm").address)
-    for kind, front in itertools.product(NO_TOKEN_IDS["vllm_without_render"], ["picker", "router"]):
-        outcome, matched, answer = deployment.ask(front, *deployment.cache(*new_request(kind, (kind, front))))
+    for kind, front in itertools.product(
+        NO_TOKEN_IDS["vllm_without_render"], ["picker", "router"]
+    ):
+        outcome, matched, answer = deployment.ask(
+            front, *deployment.cache(*new_request(kind, (kind, front)))
+        )
         assert outcome == "matched", (kind, front)
         assert_equals_cached_tokens(matched, answer)
 
@@ -447,24 +569,33 @@ def test_a_batch_is_estimated_by_its_first_prompt(deployment, new_request, kind,
 @pytest.mark.parametrize("front", ["picker", "router", "command"])
 def test_the_text_before_an_image_matches(deployment, front):
     def question(shade):
-        return chat(message("user", [{"type": "text", "text": text(front, 200)}, image(shade)]))
+        return chat(
+            message("user", [{"type": "text", "text": text(front, 200)}, image(shade)])
+        )
 
     deployment.cache(*question(0))
     path, body = question(255)
     if front == "command":
         output = json.loads(deployment.match_request(body).stdout)
         assert "image" in output["estimate"]
-        matched, answer = output["workers"][0]["matched_tokens"], deployment.observer.send(path, body)
+        matched, answer = (
+            output["workers"][0]["matched_tokens"],
+            deployment.observer.send(path, body),
+        )
     else:
         outcome, matched, answer = deployment.ask(front, path, body)
         assert outcome == "estimated: before_media"
     assert_equals_cached_tokens(matched, answer)
-    assert matched < prompt_tokens(answer) - 3 * BLOCK_SIZE, "the engine has read the image"
+    assert matched < prompt_tokens(answer) - 3 * BLOCK_SIZE, (
+        "the engine has read the image"
+    )
 
 
 @needs_envoy
 @on_engines(*KINDS)
-def test_hits_equals_the_engines_counters_with_all_kinds_of_requests(engine, new_request, record, request):
+def test_hits_equals_the_engines_counters_with_all_kinds_of_requests(
+    engine, new_request, record, request
+):
     deployment, name = Deployment(engine), request.node.callspec.params["engine"]
     with hits_compared(deployment.node, [engine], record):
         # Requests without token ids hit more often, so leaving them out would change the rate.

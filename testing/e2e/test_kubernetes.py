@@ -27,7 +27,11 @@ needs_installation = pytest.mark.needs(tools.ENVOY, *release.TOOLS)
 MANIFESTS = Path(__file__).with_name("manifests")
 TIMEOUT = f"--timeout={PATIENCE}s"
 # Label selectors.
-NODES, PICKERS, ENGINES = "app.kubernetes.io/name=kvindex", "app.kubernetes.io/name=kvindex-picker", "app=vllm-llama"
+NODES, PICKERS, ENGINES = (
+    "app.kubernetes.io/name=kvindex",
+    "app.kubernetes.io/name=kvindex-picker",
+    "app=vllm-llama",
+)
 # The simulated engine has one token per byte, and 16 tokens per block. It always computes a prompt's last token.
 CACHED_TOKENS = 128
 PROMPT_TOKENS = CACHED_TOKENS + 1
@@ -46,15 +50,30 @@ def kubernetes(release_files):
     (image,) = release_files.glob(f"kvindex-*-image-{release.ARCH}.tar")
     kubernetes.import_image(image)
     version = image.name.removeprefix("kvindex-").partition("-image-")[0]
-    engines = (MANIFESTS / "engines.yaml").read_text().replace("IMAGE", f"kvindex:{version}")
+    engines = (
+        (MANIFESTS / "engines.yaml").read_text().replace("IMAGE", f"kvindex:{version}")
+    )
     kubernetes.kubectl("apply", "--filename=-", input=engines)
 
-    values = {"image": {"repository": "kvindex"}, "picker": {"extraArgs": ["--explain-headers", *map(str, PATIENT)]}}
-    install = [HELM, "install", "kvindex", CHART, "--values", CHART / "values-picker.yaml", "--values=-"]
+    values = {
+        "image": {"repository": "kvindex"},
+        "picker": {"extraArgs": ["--explain-headers", *map(str, PATIENT)]},
+    }
+    install = [
+        HELM,
+        "install",
+        "kvindex",
+        CHART,
+        "--values",
+        CHART / "values-picker.yaml",
+        "--values=-",
+    ]
     try:
         kubernetes.run_client(*install, "--wait", TIMEOUT, input=json.dumps(values))
     finally:
-        (processes.folder() / "installation.log").write_text(kubernetes.kubectl("get", "events,pods"))
+        (processes.folder() / "installation.log").write_text(
+            kubernetes.kubectl("get", "events,pods")
+        )
     wait_for_engines(kubernetes, 1)
     return kubernetes
 
@@ -74,7 +93,9 @@ def wait_for_pods(kubernetes, selector, number):
     """Waits until exactly this number of pods exists, and all are ready."""
 
     def are_ready():
-        return [has_condition(pod, "Ready") for pod in kubernetes.pods(selector)] == [True] * number
+        return [has_condition(pod, "Ready") for pod in kubernetes.pods(selector)] == [
+            True
+        ] * number
 
     until(f"{number} pods with {selector} are ready", are_ready, PATIENCE)
 
@@ -90,12 +111,16 @@ def wait_for_engines(kubernetes, number):
     for node in addresses(kubernetes, NODES, 9590):
         until(
             f"{node} has the workers {engines}",
-            lambda node=node: sorted(worker["address"] for worker in workers(node)) == engines,
+            lambda node=node: (
+                sorted(worker["address"] for worker in workers(node)) == engines
+            ),
         )
     for picker in addresses(kubernetes, PICKERS, 9003):
         until(
             f"{picker} has {number} endpoints",
-            lambda picker=picker: web.metric(picker, "kvindex_picker_indexed_endpoints") == number,
+            lambda picker=picker: (
+                web.metric(picker, "kvindex_picker_indexed_endpoints") == number
+            ),
         )
     for engine in engines:
         cache_prompt(kubernetes, engine)
@@ -108,7 +133,10 @@ def wait_until_pickers_know_all_nodes(kubernetes):
         log = kubernetes.kubectl("logs", picker["metadata"]["name"])
         return [node for node in addresses(kubernetes, NODES, 9590) if node not in log]
 
-    until("each picker has logged all nodes", lambda: not any(map(unknown_nodes, kubernetes.pods(PICKERS))))
+    until(
+        "each picker has logged all nodes",
+        lambda: not any(map(unknown_nodes, kubernetes.pods(PICKERS))),
+    )
 
 
 def scale_engines(kubernetes, number):
@@ -126,7 +154,11 @@ def restart(kubernetes, workload, selector):
 
 
 def new_request():
-    return {"model": "simulated", "prompt": secrets.token_hex(PROMPT_TOKENS)[:PROMPT_TOKENS], "max_tokens": 20}
+    return {
+        "model": "simulated",
+        "prompt": secrets.token_hex(PROMPT_TOKENS)[:PROMPT_TOKENS],
+        "max_tokens": 20,
+    }
 
 
 def cache_prompt(kubernetes, engine):
@@ -138,7 +170,10 @@ def cache_prompt(kubernetes, engine):
 
     def has_prompt(node):
         rows = json.loads(web.call(node, "/v1/match", query))["workers"]
-        return any((row["matched_tokens"], row["trust"]["state"]) == (CACHED_TOKENS, "live") for row in rows)
+        return any(
+            (row["matched_tokens"], row["trust"]["state"]) == (CACHED_TOKENS, "live")
+            for row in rows
+        )
 
     for node in addresses(kubernetes, NODES, 9590):
         until(f"{node} has the prompt of {engine}", lambda node=node: has_prompt(node))
@@ -162,13 +197,17 @@ def ask(envoy, request):
         engine=response.headers["x-kvindex-endpoint"],
         blind=response.headers["x-kvindex-unknown"],
         matched_tokens=int(response.headers.get("x-kvindex-matched-tokens", 0)),
-        cached_tokens=json.loads(body)["usage"]["prompt_tokens_details"]["cached_tokens"],
+        cached_tokens=json.loads(body)["usage"]["prompt_tokens_details"][
+            "cached_tokens"
+        ],
     )
 
 
 def assert_picks_follow_the_index(kubernetes, envoy):
     for engine in addresses(kubernetes, ENGINES, 8000):
-        assert ask(envoy, cache_prompt(kubernetes, engine)) == Answer(engine, None, CACHED_TOKENS, CACHED_TOKENS)
+        assert ask(envoy, cache_prompt(kubernetes, engine)) == Answer(
+            engine, None, CACHED_TOKENS, CACHED_TOKENS
+        )
 
 
 @contextlib.contextmanager
@@ -180,11 +219,15 @@ def requests_flowing(envoy):
         wanted = len(answers) + 10
         until("requests are answered", lambda: len(answers) >= wanted)
 
-    with repeating(lambda: answers.append(ask(envoy, new_request())), pause=0.05, threads=3):
+    with repeating(
+        lambda: answers.append(ask(envoy, new_request())), pause=0.05, threads=3
+    ):
         wait_for_answers()
         yield answers
         wait_for_answers()
-    blind = Counter(answer.blind for answer in answers if answer.blind not in (None, NEW_LEADER))
+    blind = Counter(
+        answer.blind for answer in answers if answer.blind not in (None, NEW_LEADER)
+    )
     assert not blind, f"blind picks among {len(answers)}: {dict(blind)}"
 
 
@@ -204,8 +247,12 @@ def passed_conformance_tests(name, api_server_flags, filters):
 def test_kubefake_conformance_tests_pass_on_a_real_api_server():
     # With conda-forge's etcd, which is older than 3.4.31, only a server without its cache can stream lists.
     streaming = "conformance::a_streamed_list_ends_with_a_bookmark"
-    passed = passed_conformance_tests("conformance", [], ["conformance::", "--skip", streaming])
-    passed += passed_conformance_tests("conformance-without-cache", ["--watch-cache=false"], [streaming])
+    passed = passed_conformance_tests(
+        "conformance", [], ["conformance::", "--skip", streaming]
+    )
+    passed += passed_conformance_tests(
+        "conformance-without-cache", ["--watch-cache=false"], [streaming]
+    )
     source = (ROOT / "testing/kubefake/tests/it/conformance.rs").read_text()
     assert len(set(passed)) == source.count("#[tokio::test]") > 0, passed
 
@@ -213,7 +260,9 @@ def test_kubefake_conformance_tests_pass_on_a_real_api_server():
 @needs_installation
 def test_trial_values_install_on_one_node_with_two_cores(kubernetes):
     for selector, number in (NODES, 3), (PICKERS, 2):
-        statuses = [pod["status"]["containerStatuses"][0] for pod in kubernetes.pods(selector)]
+        statuses = [
+            pod["status"]["containerStatuses"][0] for pod in kubernetes.pods(selector)
+        ]
         assert [status["ready"] for status in statuses] == [True] * number
     assert kubernetes.get("/api/v1/nodes/node")["status"]["allocatable"]["cpu"] == "1"
     kubernetes.kubectl("exec", "kvindex-0", "--", "kvindex", "cluster", "status")
@@ -225,7 +274,11 @@ def test_repeated_prompt_hits_the_cache_of_a_discovered_engine(kubernetes, envoy
     (worker,) = workers(addresses(kubernetes, NODES, 9590)[0])
     assert worker["worker_id"].startswith(f"default.{pod['metadata']['name']}.")
     request = new_request()
-    assert [ask(envoy, request).cached_tokens for _ in range(3)] == [0, CACHED_TOKENS, CACHED_TOKENS]
+    assert [ask(envoy, request).cached_tokens for _ in range(3)] == [
+        0,
+        CACHED_TOKENS,
+        CACHED_TOKENS,
+    ]
     assert_picks_follow_the_index(kubernetes, envoy)
 
 
@@ -235,7 +288,10 @@ def test_pickers_query_every_node(kubernetes, envoy):
     before = {node: queries(node) for node in addresses(kubernetes, NODES, 9590)}
     with requests_flowing(envoy):
         for node, number in before.items():
-            until(f"a picker queries {node}", lambda node=node, number=number: queries(node) > number)
+            until(
+                f"a picker queries {node}",
+                lambda node=node, number=number: queries(node) > number,
+            )
 
 
 @needs_installation
@@ -255,16 +311,30 @@ def test_killed_index_pod_fails_no_request_and_no_query(kubernetes, envoy):
         return queries(f"{pod['status']['podIP']}:9590")
 
     def restarts():
-        return sum(pod["status"]["containerStatuses"][0]["restartCount"] for pod in kubernetes.pods(NODES))
+        return sum(
+            pod["status"]["containerStatuses"][0]["restartCount"]
+            for pod in kubernetes.pods(NODES)
+        )
 
-    before = {pod["metadata"]["name"]: queries_of(pod) for pod in kubernetes.pods(NODES)}
+    before = {
+        pod["metadata"]["name"]: queries_of(pod) for pod in kubernetes.pods(NODES)
+    }
     restarts_before = restarts()
     wait_until_pickers_know_all_nodes(kubernetes)
     with requests_flowing(envoy):
-        busiest = max(kubernetes.pods(NODES), key=lambda pod: queries_of(pod) - before[pod["metadata"]["name"]])
+        busiest = max(
+            kubernetes.pods(NODES),
+            key=lambda pod: queries_of(pod) - before[pod["metadata"]["name"]],
+        )
         kubernetes.signal(busiest, "SIGKILL")
-        until("the container is restarted", lambda: restarts() > restarts_before, PATIENCE)
-        until("the node is ready", lambda: web.call(f"{busiest['status']['podIP']}:9590", "/readyz"), PATIENCE)
+        until(
+            "the container is restarted", lambda: restarts() > restarts_before, PATIENCE
+        )
+        until(
+            "the node is ready",
+            lambda: web.call(f"{busiest['status']['podIP']}:9590", "/readyz"),
+            PATIENCE,
+        )
         wait_for_pods(kubernetes, NODES, 3)
     assert_picks_follow_the_index(kubernetes, envoy)
 
@@ -280,7 +350,10 @@ def test_rolling_update_of_the_pickers_fails_no_request_and_no_query(kubernetes,
 def test_engines_scale_to_three_and_back_without_a_failed_request(kubernetes, envoy):
     with requests_flowing(envoy) as answers:
         scale_engines(kubernetes, 3)
-        until("all engines get requests", lambda: len({answer.engine for answer in answers}) == 3)
+        until(
+            "all engines get requests",
+            lambda: len({answer.engine for answer in answers}) == 3,
+        )
     # Without other requests, no engine is too busy for its own prompt.
     assert_picks_follow_the_index(kubernetes, envoy)
     with requests_flowing(envoy):

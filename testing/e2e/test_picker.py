@@ -21,12 +21,21 @@ pytestmark = pytest.mark.needs(tools.ENVOY)
 both_ways = pytest.mark.parametrize("by", ["metadata", "header"])
 
 STORY = "Once upon a time" * 32
-PAIR_HEADERS = ["x-prefiller-host-port", "x-openfuyao-prefill-pod-address-port", "x-openfuyao-decode-pod-address-port"]
+PAIR_HEADERS = [
+    "x-prefiller-host-port",
+    "x-openfuyao-prefill-pod-address-port",
+    "x-openfuyao-decode-pod-address-port",
+]
 HOLD = {"x-hold": "during"}
 
 
 def chat(text=STORY, **fields):
-    return {"model": "simulated", "messages": [{"role": "user", "content": text}], "max_tokens": 2, **fields}
+    return {
+        "model": "simulated",
+        "messages": [{"role": "user", "content": text}],
+        "max_tokens": 2,
+        **fields,
+    }
 
 
 CHAT = chat()
@@ -35,18 +44,26 @@ CHAT = chat()
 class Gateway:
     """Node, pool, pickers and Envoy. Unless a node is given, the last engine has cached STORY."""
 
-    def __init__(self, engines=None, node=None, by="metadata", flags=PATIENT, replicas=1, **envoy):
+    def __init__(
+        self, engines=None, node=None, by="metadata", flags=PATIENT, replicas=1, **envoy
+    ):
         self.engines = [EchoEngine(), EchoEngine()] if engines is None else engines
         self.node = node or Node()
         for engine in [] if node else self.engines:
             cached = list(STORY.encode()) if engine is self.engines[-1] else [0] * 16
-            self.node.add_worker(engine.address, "simulated", cached, address=engine.address)
+            self.node.add_worker(
+                engine.address, "simulated", cached, address=engine.address
+            )
         self.pool = InferencePool(self.engines)
-        self.pickers = [Picker(self.node, *flags, pool=self.pool) for _ in range(replicas)]
+        self.pickers = [
+            Picker(self.node, *flags, pool=self.pool) for _ in range(replicas)
+        ]
         self.picker = self.pickers[0]
         for picker in self.pickers:
             picker.wait("indexed_endpoints", len(self.engines))
-        self.envoy = Envoy(self.pickers, self.engines if by == "metadata" else None, **envoy)
+        self.envoy = Envoy(
+            self.pickers, self.engines if by == "metadata" else None, **envoy
+        )
 
     def send(self, body=CHAT, **options):
         return self.envoy.send(body, **options)
@@ -59,13 +76,18 @@ class Gateway:
 
     def served(self, body=CHAT, **options):
         """Returns the position of the echo engine that served a request."""
-        return [engine.address for engine in self.engines].index(self.json(body, **options)["engine"])
+        return [engine.address for engine in self.engines].index(
+            self.json(body, **options)["engine"]
+        )
 
     def wait_at_node(self, field, total):
         """Waits for a sum over the engines' load. The node learns it later than the client gets its response."""
 
         def load():
-            return sum(engine[field] for engine in self.node.call("/v1/schedule")["models"][0]["engines"])
+            return sum(
+                engine[field]
+                for engine in self.node.call("/v1/schedule")["models"][0]["engines"]
+            )
 
         until(f"the node counts {total} {field}", lambda: load() == total)
 
@@ -79,7 +101,9 @@ class Gateway:
         """Returns the reason for a pick, and the reason why it was blind."""
         response = self.send(body)
         assert response.status == 200 and response.read()
-        return response.headers["x-kvindex-reason"], response.headers["x-kvindex-unknown"]
+        return response.headers["x-kvindex-reason"], response.headers[
+            "x-kvindex-unknown"
+        ]
 
 
 def matched(node, text):
@@ -119,7 +143,9 @@ def test_a_prompt_returns_to_its_engine_until_the_queue_there_is_long():
         engines.add(gateway.served(prompt))
         gateway.wait_at_node("requests", 0)
     assert len(engines) == 1
-    assert gateway.served() == gateway.served({"input": STORY}, path="/v1/responses") == 1
+    assert (
+        gateway.served() == gateway.served({"input": STORY}, path="/v1/responses") == 1
+    )
     assert gateway.explain() == ("best_match", None)
     gateway.engines[1].waiting = 20
     gateway.wait_at_node("other_requests", 20)
@@ -134,8 +160,12 @@ def test_header_and_metadata_have_the_same_address(by):
     gateway = Gateway(by=by)
     for _ in range(4):
         echo = gateway.json()
-        assert echo["engine"] == echo["headers"][DESTINATION] == gateway.engines[1].address
-    assert gateway.picker.metric('served_total{by="pick"}') == (4 if by == "metadata" else 0)
+        assert (
+            echo["engine"] == echo["headers"][DESTINATION] == gateway.engines[1].address
+        )
+    assert gateway.picker.metric('served_total{by="pick"}') == (
+        4 if by == "metadata" else 0
+    )
 
 
 def test_a_subset_limits_the_pick_and_an_unknown_one_is_refused():
@@ -145,21 +175,34 @@ def test_a_subset_limits_the_pick_and_an_unknown_one_is_refused():
         assert gateway.served(headers={"x-subset": subset}) == 0, subset
     assert gateway.served(headers={"x-subset": f"{first}, {second}"}) == 1
     for subset in ["10.0.0.1:1", ";", ""]:
-        assert gateway.refusal(headers={"x-subset": subset}) == (503, "empty_subset"), subset
+        assert gateway.refusal(headers={"x-subset": subset}) == (503, "empty_subset"), (
+            subset
+        )
 
 
 def test_the_rank_with_the_prefix_is_picked(node):
     first = EchoEngine()
     node.add_worker("w", "simulated", list(b"0" * 512), address=first.address)
-    event = {"type": "stored", "block_hashes": list(range(100, 132)), "token_ids": list(b"1" * 512), "block_size": 16}
-    node.call("/v1/publish", {"worker_id": "w", "dp_rank": 1, "generation": 1, "seq": 0, "events": [event]})
+    event = {
+        "type": "stored",
+        "block_hashes": list(range(100, 132)),
+        "token_ids": list(b"1" * 512),
+        "block_size": 16,
+    }
+    node.call(
+        "/v1/publish",
+        {"worker_id": "w", "dp_rank": 1, "generation": 1, "seq": 0, "events": [event]},
+    )
     # Two ports of a pod are two endpoints.
     gateway = Gateway([first, EchoEngine(first.host, 8001)], node)
     assert [gateway.served(chat(rank * 512)) for rank in "1100"] == [1, 1, 0, 0]
     # Behind one port, a header names the rank, until that rank is busy.
     gateway = Gateway([first], node)
     held = [gateway.send(chat("1" * 512), headers=HOLD) for _ in range(30)]
-    ranks = [json.loads(response.readline())["headers"].get("x-data-parallel-rank") for response in held]
+    ranks = [
+        json.loads(response.readline())["headers"].get("x-data-parallel-rank")
+        for response in held
+    ]
     assert (ranks[:3], set(ranks)) == (["1"] * 3, {"0", "1"})
 
 
@@ -171,7 +214,10 @@ def test_requests_without_a_body_are_spread(by):
 
 def test_bodies_of_every_shape_arrive_unchanged():
     gateway = Gateway()
-    text, large = json.dumps(CHAT).encode(), json.dumps(chat(user="x" * (12 << 20))).encode()
+    text, large = (
+        json.dumps(CHAT).encode(),
+        json.dumps(chat(user="x" * (12 << 20))).encode(),
+    )
 
     def in_pieces():
         for start in range(0, len(text), 7):
@@ -191,15 +237,22 @@ def test_bodies_of_every_shape_arrive_unchanged():
 
 def test_bodies_that_cannot_be_matched_have_a_reason():
     gateway = Gateway()
-    assert {gateway.refusal(body) for body in [b"", b"{", b"[]"]} == {(400, "invalid_body")}
-    assert gateway.explain({"messages": CHAT["messages"]}) == ("best_match", None), "no model"
+    assert {gateway.refusal(body) for body in [b"", b"{", b"[]"]} == {
+        (400, "invalid_body")
+    }
+    assert gateway.explain({"messages": CHAT["messages"]}) == ("best_match", None), (
+        "no model"
+    )
     image = {"type": "image_url", "image_url": {"url": "http://a"}}
     assert gateway.explain(chat([image])) == ("least_loaded", "multimodal")
     assert gateway.explain(chat("x" * (9 << 20))) == ("least_loaded", "too_large")
 
 
 def test_sheddable_requests_get_429_while_all_engines_are_busy():
-    gateway, batch = Gateway(flags=[*PATIENT, "--sheddable", "batch"]), {"x-llm-d-inference-objective": "batch"}
+    gateway, batch = (
+        Gateway(flags=[*PATIENT, "--sheddable", "batch"]),
+        {"x-llm-d-inference-objective": "batch"},
+    )
     for busy, engine in enumerate(gateway.engines, 1):
         gateway.json(headers=batch)
         engine.waiting = 5
@@ -211,7 +264,9 @@ def test_sheddable_requests_get_429_while_all_engines_are_busy():
 def test_an_empty_or_deleted_pool_gives_503():
     assert Gateway([]).refusal() == (503, "no_endpoints")
     gateway = Gateway()
-    gateway.pool.delete("/apis/inference.networking.k8s.io/v1/namespaces/ai-inference/inferencepools/pool")
+    gateway.pool.delete(
+        "/apis/inference.networking.k8s.io/v1/namespaces/ai-inference/inferencepools/pool"
+    )
     gateway.picker.wait("endpoints", 0)
     assert gateway.refusal() == (503, "no_endpoints")
 
@@ -231,22 +286,34 @@ def test_the_second_address_serves_if_the_first_is_dead():
 @pytest.mark.parametrize("fault", ["500", "reset"])
 @pytest.mark.parametrize("padding", [0, 12 << 20], ids=["small", "12_MiB"])
 def test_envoy_sends_a_failed_request_to_the_fallbacks(fault, padding):
-    gateway = Gateway([EchoEngine() for _ in range(3)], flags=[*PATIENT, "--fallbacks", 2])
+    gateway = Gateway(
+        [EchoEngine() for _ in range(3)], flags=[*PATIENT, "--fallbacks", 2]
+    )
     body = json.dumps({"prompt": list(STORY.encode()), "user": "x" * padding}).encode()
     healthy, *failing = gateway.engines
     for engine in failing:
         engine.fault = fault
     echo = gateway.json(body, path="/v1/completions")
-    assert (echo["engine"], echo["body"]) == (healthy.address, hashlib.sha1(body).hexdigest())
+    assert (echo["engine"], echo["body"]) == (
+        healthy.address,
+        hashlib.sha1(body).hexdigest(),
+    )
     assert gateway.picker.metric('served_total{by="fallback"}') == 1
 
 
 def test_envoy_retries_only_at_the_engines_of_the_pick():
-    gateway = Gateway([EchoEngine() for _ in range(3)], flags=[*PATIENT, "--fallbacks", 2], subsets=True)
+    gateway = Gateway(
+        [EchoEngine() for _ in range(3)],
+        flags=[*PATIENT, "--fallbacks", 2],
+        subsets=True,
+    )
     for engine in gateway.engines[1:]:
         engine.fault = "500"
     for subset in gateway.engines[1:], gateway.engines[2:]:
-        headers = {"x-subset": ",".join(engine.address for engine in subset), "x-envoy-max-retries": 9}
+        headers = {
+            "x-subset": ",".join(engine.address for engine in subset),
+            "x-envoy-max-retries": 9,
+        }
         response = gateway.send(headers=headers)
         assert (response.status, response.read()) == (500, b"the engine has failed")
 
@@ -254,7 +321,10 @@ def test_envoy_retries_only_at_the_engines_of_the_pick():
 def test_a_dead_engine_is_avoided():
     gateway = Gateway([EchoEngine(), Endpoint()])
     alive = gateway.engines[0].address
-    until("the picker avoids the dead engine", lambda: gateway.send().headers["x-kvindex-endpoint"] == alive)
+    until(
+        "the picker avoids the dead engine",
+        lambda: gateway.send().headers["x-kvindex-endpoint"] == alive,
+    )
 
 
 def test_a_pick_that_envoy_ignores_is_counted_and_logged():
@@ -289,9 +359,13 @@ def test_no_response_of_a_fast_engine_is_cut(by):
 
 
 def test_a_second_picker_takes_over_after_sigterm_without_a_failed_request():
-    gateway = Gateway([EchoEngine()], flags=[*PATIENT, "--drain-delay", "1s"], replicas=2)
+    gateway = Gateway(
+        [EchoEngine()], flags=[*PATIENT, "--drain-delay", "1s"], replicas=2
+    )
     held = [gateway.send(headers=HOLD) for _ in range(4)]
-    leaving = max(gateway.pickers, key=lambda picker: picker.metric("running_requests")).process
+    leaving = max(
+        gateway.pickers, key=lambda picker: picker.metric("running_requests")
+    ).process
     deadline = time.monotonic() + 60
 
     def load():
@@ -320,22 +394,35 @@ def test_without_a_picker_only_fail_open_serves():
         envoy.wait_for_pickers(0)
     assert gateway.send().status == 500
     # Round robin, whatever the client's own header says.
-    echoes = [json.load(fail_open.send(CHAT, headers={DESTINATION: gateway.engines[0].address})) for _ in range(2)]
-    assert {echo["engine"] for echo in echoes} == {engine.address for engine in gateway.engines}
+    echoes = [
+        json.load(
+            fail_open.send(CHAT, headers={DESTINATION: gateway.engines[0].address})
+        )
+        for _ in range(2)
+    ]
+    assert {echo["engine"] for echo in echoes} == {
+        engine.address for engine in gateway.engines
+    }
 
 
 def test_picks_go_on_blind_while_the_index_is_frozen_or_gone():
     gateway = Gateway(flags=["--tokenize-timeout", "30s", "--match-timeout", "500ms"])
     for fault in [signal.SIGSTOP, signal.SIGKILL]:
         gateway.node.process.send_signal(fault)
-        until("a pick is blind", lambda: gateway.explain() == ("same_conversation", "index_unavailable"))
+        until(
+            "a pick is blind",
+            lambda: gateway.explain() == ("same_conversation", "index_unavailable"),
+        )
     assert gateway.served() == gateway.served()
     assert gateway.picker.metric('blind_total{reason="index_unavailable"}') >= 4
 
 
 def test_an_engine_that_serves_without_events_is_suspect(node):
     engine = SimulatedEngine(node)
-    until("the index has the prompt", lambda: send_directly(engine, STORY) and matched(node, STORY))
+    until(
+        "the index has the prompt",
+        lambda: send_directly(engine, STORY) and matched(node, STORY),
+    )
     processes.kill(engine.process)
     gateway = Gateway([EchoEngine(engine.host)], node)
     until("a pick is suspect", lambda: gateway.explain()[1] == "suspect")
@@ -351,22 +438,36 @@ def test_only_one_request_waits_for_each_tokenizer_that_hangs():
     began = time.monotonic()
     reasons += [gateway.explain(next(prompts))[1] for _ in range(12)]
     assert time.monotonic() < began + 14
-    assert [reason for reason in reasons if reason][:3] == ["tokenizer_late", "tokenizer_late", "tokenizer_skipped"]
+    assert [reason for reason in reasons if reason][:3] == [
+        "tokenizer_late",
+        "tokenizer_late",
+        "tokenizer_skipped",
+    ]
     assert set(reasons[-10:]) == {"tokenizer_skipped"}
     for engine in gateway.engines:
         engine.release.set()
-    until("the tokenizers are used again", lambda: gateway.explain(next(prompts))[1] is None)
+    until(
+        "the tokenizers are used again",
+        lambda: gateway.explain(next(prompts))[1] is None,
+    )
 
 
 @both_ways
 def test_a_clients_own_routing_headers_and_transfer_fields_have_no_effect(by):
     gateway = Gateway(by=by)
-    names = [DESTINATION, *PAIR_HEADERS, "x-data-parallel-rank", "x-data-parallel-host-port"]
+    names = [
+        DESTINATION,
+        *PAIR_HEADERS,
+        "x-data-parallel-rank",
+        "x-data-parallel-host-port",
+    ]
     echo = gateway.json(headers=dict.fromkeys(names, gateway.engines[0].address))
     assert echo["engine"] == gateway.engines[1].address
     assert gateway.engines[0].address not in echo["headers"].values()
     for path in ["/v1/completions", "/v1/completion%73", "/invocations"]:
-        echo = gateway.json({"prompt": [1], "kv_transfer_params": {"remote_host": "a"}}, path=path)
+        echo = gateway.json(
+            {"prompt": [1], "kv_transfer_params": {"remote_host": "a"}}, path=path
+        )
         assert echo["body"] == hashlib.sha1(b'{"prompt":[1]}').hexdigest()
 
 
@@ -374,7 +475,9 @@ def test_a_clients_own_routing_headers_and_transfer_fields_have_no_effect(by):
 def test_a_client_that_leaves_releases_the_engines_load(when):
     gateway = Gateway()
     connection = http.client.HTTPConnection(gateway.envoy.address)
-    connection.request("POST", "/v1/chat/completions", json.dumps(CHAT), {"x-hold": when})
+    connection.request(
+        "POST", "/v1/chat/completions", json.dumps(CHAT), {"x-hold": when}
+    )
     if when == "during":
         connection.getresponse().readline()
     gateway.picker.wait("running_requests", 1)
@@ -385,18 +488,30 @@ def test_a_client_that_leaves_releases_the_engines_load(when):
 LLM_D_PODS = [{"llm-d.ai/role": role} for role in ["decode", "prefill", "prefill"]]
 INFERNEX_PODS = [
     {"openfuyao.com/pdRole": role, "openfuyao.com/pdGroupID": group}
-    for role, group in [("decode", "b"), ("decode", "a"), ("prefill", "a"), ("prefill", "b")]
+    for role, group in [
+        ("decode", "b"),
+        ("decode", "a"),
+        ("prefill", "a"),
+        ("prefill", "b"),
+    ]
 ]
 
 
 @pytest.mark.parametrize("pods", [LLM_D_PODS, INFERNEX_PODS], ids=["llm-d", "infernex"])
 def test_the_decode_pod_is_the_destination_and_headers_name_the_pair(pods):
-    gateway = Gateway([EchoEngine(labels=labels) for labels in pods], flags=[*PATIENT, "--always-split"])
+    gateway = Gateway(
+        [EchoEngine(labels=labels) for labels in pods],
+        flags=[*PATIENT, "--always-split"],
+    )
     decode, prefill = gateway.engines[0].address, gateway.engines[-1].address
     for _ in range(2):
         echo = gateway.json()
         assert echo["engine"] == decode
-        assert [echo["headers"].get(name) for name in PAIR_HEADERS] == [prefill, prefill, decode]
+        assert [echo["headers"].get(name) for name in PAIR_HEADERS] == [
+            prefill,
+            prefill,
+            decode,
+        ]
     assert PAIR_HEADERS[0] not in gateway.json(None, path="/v1/models")["headers"]
 
 
@@ -411,17 +526,25 @@ def test_without_response_bodies_the_pickers_stream_ends_before_the_response():
 @pytest.mark.parametrize("flags", [[], ["--test-headers"]], ids=["off", "on"])
 def test_the_headers_of_the_conformance_tests_need_their_flag(flags):
     gateway = Gateway(flags=[*PATIENT, *flags])
-    response = gateway.send(headers={"test-epp-endpoint-selection": gateway.engines[0].host})
+    response = gateway.send(
+        headers={"test-epp-endpoint-selection": gateway.engines[0].host}
+    )
     expected = gateway.engines[0 if flags else 1].address
     assert json.load(response)["engine"] == expected
-    assert response.headers["x-conformance-test-served-endpoint"] == (expected if flags else None)
+    assert response.headers["x-conformance-test-served-endpoint"] == (
+        expected if flags else None
+    )
 
 
 @pytest.mark.parametrize("replicas", [1, 3])
 def test_every_turn_hits_with_any_number_of_replicas(node, replicas):
-    gateway = Gateway([SimulatedEngine(node) for _ in range(3)], node, replicas=replicas)
+    gateway = Gateway(
+        [SimulatedEngine(node) for _ in range(3)], node, replicas=replicas
+    )
     hits = 0
-    for text in [f"{user}{STORY * 4 * turn}" for turn in (1, 2, 3) for user in range(7)]:
+    for text in [
+        f"{user}{STORY * 4 * turn}" for turn in (1, 2, 3) for user in range(7)
+    ]:
         hits += cached_tokens(gateway.json(chat(text)))
         until("the index has the prompt", lambda: matched(node, text) >= len(text) - 16)
     assert hits == 7 * (2048 + 4096)
@@ -433,7 +556,15 @@ def test_one_report_teaches_a_late_index_a_hot_prefix(node):
     engine = SimulatedEngine(earlier)
     send_directly(engine, STORY)
     endpoint = earlier.workers()[0]["streams"][0]["endpoint"]
-    node.call("/v1/workers", {"worker_id": "w", "model": "simulated", "address": engine.address, "endpoint": endpoint})
+    node.call(
+        "/v1/workers",
+        {
+            "worker_id": "w",
+            "model": "simulated",
+            "address": engine.address,
+            "endpoint": endpoint,
+        },
+    )
     prompts = (f"{STORY}{i}" + "." * 32 for i in count())
 
     def accepts_reports():
@@ -450,11 +581,16 @@ def test_one_report_teaches_a_late_index_a_hot_prefix(node):
 
 
 def test_picker_try():
-    assert "saved 98 %" in processes.run(KVINDEX, "picker", "try", "--envoy", ENVOY).stdout
+    assert (
+        "saved 98 %" in processes.run(KVINDEX, "picker", "try", "--envoy", ENVOY).stdout
+    )
 
 
 def test_the_index_gets_the_engines_cached_tokens(node):
     gateway = Gateway([SimulatedEngine(node) for _ in range(2)], node)
     cached = sum(cached_tokens(gateway.json()) for _ in range(3))
     assert cached > 0
-    until("all reports count", lambda: node.call("/v1/hits")["models"][0]["bins"][0]["tokens"] == cached)
+    until(
+        "all reports count",
+        lambda: node.call("/v1/hits")["models"][0]["bins"][0]["tokens"] == cached,
+    )

@@ -12,7 +12,16 @@ import pytest
 
 from rig import KVINDEX, ROOT, chart, processes, tools
 from rig.kubefake import Kubefake
-from rig.pool import Master, StoreClient, ascend_keys, node_with_pools, pool_config, sglang_keys, vllm_hashes, vllm_keys
+from rig.pool import (
+    Master,
+    StoreClient,
+    ascend_keys,
+    node_with_pools,
+    pool_config,
+    sglang_keys,
+    vllm_hashes,
+    vllm_keys,
+)
 from rig.processes import ports, until
 
 pytestmark = pytest.mark.needs(tools.MOONCAKE)
@@ -27,7 +36,10 @@ def prompt(first, blocks):
 
 
 def match(node, model, tokens, **fields):
-    return node.call("/v1/match", {"prompt": {"model": model, "token_ids": tokens, **fields}, "pool": True})
+    return node.call(
+        "/v1/match",
+        {"prompt": {"model": model, "token_ids": tokens, **fields}, "pool": True},
+    )
 
 
 def hit_rates(node, pods, tokens):
@@ -35,17 +47,25 @@ def hit_rates(node, pods, tokens):
     body = {"token_ids": tokens, "cache_salt": "", "block_size": 128}
     answer = node.call("/kv-cache/hit-rate", {"server_ip": pods, "body": body})
     assert answer["status"] == 0
-    return {pod["server_ip"]: (pod["l1_hit_ratio"], pod["l3_hit_ratio"]) for pod in answer["server_score_list"]}
+    return {
+        pod["server_ip"]: (pod["l1_hit_ratio"], pod["l3_hit_ratio"])
+        for pod in answer["server_score_list"]
+    }
 
 
 def stored_tokens(client, blocks):
     """Returns the prefix that a store client finds. This takes leases."""
-    return 16 * len(list(takewhile(lambda keys: set(client.batch_is_exist(keys)) == {1}, blocks)))
+    return 16 * len(
+        list(takewhile(lambda keys: set(client.batch_is_exist(keys)) == {1}, blocks))
+    )
 
 
 def test_after_each_change_of_the_store_the_node_finds_what_a_client_finds():
     master = Master(client_ttl_s=5)
-    client, node = StoreClient(master, "127.0.0.7"), node_with_pools(pool_config(master, "m", VLLM))
+    client, node = (
+        StoreClient(master, "127.0.0.7"),
+        node_with_pools(pool_config(master, "m", VLLM)),
+    )
     prompts = [prompt(1000, 700), prompt(2000, 40), prompt(3000, 40)]
     blocks = [vllm_keys(vllm_hashes(tokens), tp=2) for tokens in prompts]
     hash_from_vllm = "9d9c413731095d0ee811a14814414907cafccd751ce2052f659e8e1f547aeb68"
@@ -85,20 +105,28 @@ def test_after_each_change_of_the_store_the_node_finds_what_a_client_finds():
     processes.kill(master.process)
     master.start()
     time.sleep(CACHE_SECONDS)
-    until("the node has found the master", lambda: match(node, "m", prompts[1])["pool"]["state"] == "live")
+    until(
+        "the node has found the master",
+        lambda: match(node, "m", prompts[1])["pool"]["state"] == "live",
+    )
     client = StoreClient(master, "127.0.0.9")
     assert compare() == [0, 0, 0]
 
 
 def test_a_frozen_or_killed_master_makes_only_the_pool_unknown():
     master, tokens = Master(), prompt(2000, 40)
-    node = node_with_pools("compat.dialects = 'infernex'" + pool_config(master, "m", VLLM, timeout="20ms"))
+    node = node_with_pools(
+        "compat.dialects = 'infernex'" + pool_config(master, "m", VLLM, timeout="20ms")
+    )
     node.add_worker("w", "m", tokens[:128], address="127.0.0.7:8000")
 
     def assert_unknown(reasons):
         answer = match(node, "m", tokens)
         assert re.search(reasons, answer["pool"]["reason"])
-        assert (answer["pool"]["state"], answer["pool"]["matched_tokens"]) == ("unknown", None)
+        assert (answer["pool"]["state"], answer["pool"]["matched_tokens"]) == (
+            "unknown",
+            None,
+        )
         assert answer["workers"][0]["matched_tokens"] == 128
         assert hit_rates(node, ["127.0.0.7"], tokens) == {"127.0.0.7": (0.2, 0)}
 
@@ -110,7 +138,10 @@ def test_a_frozen_or_killed_master_makes_only_the_pool_unknown():
     assert node.metric('pool_lookups_total{pool="m",state="unknown"}') == 4
     until(
         "doctor shows the failed health check",
-        lambda: "pool m is unknown" in node.command("doctor", "--config", node.config, check=False).stdout,
+        lambda: (
+            "pool m is unknown"
+            in node.command("doctor", "--config", node.config, check=False).stdout
+        ),
     )
 
 
@@ -121,13 +152,21 @@ TOKENS = prompt(1000, 40)
     ("engine", "config", "blocks", "expected"),
     [
         ("vllm", [VLLM], vllm_keys(vllm_hashes(TOKENS), tp=2), [48, 48, 80, None]),
-        ("sglang", ['form = "sglang", model = "org-M"', "sglang"], sglang_keys(TOKENS), [48, 48, 480, 480]),
+        (
+            "sglang",
+            ['form = "sglang", model = "org-M"', "sglang"],
+            sglang_keys(TOKENS),
+            [48, 48, 480, 480],
+        ),
     ],
     ids=["vllm", "sglang"],
 )
 def test_workers_reach_the_pool_as_their_engines_do(engine, config, blocks, expected):
     master = Master()
-    node = node_with_pools(pool_config(master, "m", *config) + ('roles = ["aggregate"]' if engine == "vllm" else ""))
+    node = node_with_pools(
+        pool_config(master, "m", *config)
+        + ('roles = ["aggregate"]' if engine == "vllm" else "")
+    )
     # The pool lacks tokens 48 to 63.
     StoreClient(master, "127.0.0.7").store(blocks[:3] + blocks[4:30])
     node.add_worker("1", "m", TOKENS, medium="EXTERNAL", engine=engine)
@@ -143,16 +182,28 @@ def test_workers_reach_the_pool_as_their_engines_do(engine, config, blocks, expe
         assert "pool m holds 48 tokens" in text
         assert engine == "vllm" or "(480 tokens with" in text
     salted = match(node, "m", TOKENS, cache_salt="s")["pool"]
-    assert salted["matched_tokens"] == 0 if engine == "vllm" else salted["state"] == "unknown"
+    assert (
+        salted["matched_tokens"] == 0
+        if engine == "vllm"
+        else salted["state"] == "unknown"
+    )
     assert match(node, "m", TOKENS, tenant="other")["pool"] is None
-    scheduled = node.call("/v1/schedule", {"prompt": {"model": "m", "token_ids": TOKENS}, "fallbacks": 3})
-    cached = {it["worker_id"]: it["cached_tokens"] for it in [scheduled["engine"], *scheduled["fallbacks"]]}
+    scheduled = node.call(
+        "/v1/schedule", {"prompt": {"model": "m", "token_ids": TOKENS}, "fallbacks": 3}
+    )
+    cached = {
+        it["worker_id"]: it["cached_tokens"]
+        for it in [scheduled["engine"], *scheduled["fallbacks"]]
+    }
     assert [cached[worker] for worker in "123"] == expected[:3]
 
 
 def test_keys_that_cannot_be_computed_are_unknown():
     node = node_with_pools(pool_config(Master(), "m", VLLM))
-    assert match(node, "m", [], sequence_hashes=[1], block_size=16)["pool"]["state"] == "unknown"
+    assert (
+        match(node, "m", [], sequence_hashes=[1], block_size=16)["pool"]["state"]
+        == "unknown"
+    )
     assert match(node, "m", TOKENS, lora_name="a")["pool"]["state"] == "unknown"
 
 
@@ -165,18 +216,29 @@ def test_lookups_escape_keys_are_cached_and_take_no_lease():
     client.store(blocks + [[f"a b+é&%/{it}"] for it in vllm_hashes(TOKENS)])
 
     asked = [("odd", True), ("odd", False), ("none", True), ("vllm", True)]
-    batch = [{"prompt": {"model": model, "token_ids": TOKENS}, "pool": pool} for model, pool in asked]
-    pools = [result["response"]["pool"] for result in node.call("/v1/match_batch", {"requests": batch})["results"]]
+    batch = [
+        {"prompt": {"model": model, "token_ids": TOKENS}, "pool": pool}
+        for model, pool in asked
+    ]
+    pools = [
+        result["response"]["pool"]
+        for result in node.call("/v1/match_batch", {"requests": batch})["results"]
+    ]
     assert [pool and pool["matched_tokens"] for pool in pools] == [640, None, None, 48]
 
     def keys_sent():
         match(node, "odd", TOKENS)
         return node.metric('pool_keys_total{pool="odd"}')
 
-    until("a repeated query is answered from the cache", lambda: keys_sent() == keys_sent() > 0)
+    until(
+        "a repeated query is answered from the cache",
+        lambda: keys_sent() == keys_sent() > 0,
+    )
     client.is_exist(blocks[0][0])
     client.remove_all()
-    assert master.metric("key_count") == 1, "only the key that a store client has read has a lease"
+    assert master.metric("key_count") == 1, (
+        "only the key that a store client has read has a lease"
+    )
 
 
 def test_pool_check_names_the_settings_that_differ(folder):
@@ -185,19 +247,45 @@ def test_pool_check_names_the_settings_that_differ(folder):
     (folder / "pool.toml").write_text(pool_config(master, "m", VLLM))
 
     def pool_check(first_token, *flags):
-        words = ["pool", "check", "--config", folder / "pool.toml", "--tokens", prompt(first_token, 8), *flags]
+        words = [
+            "pool",
+            "check",
+            "--config",
+            folder / "pool.toml",
+            "--tokens",
+            prompt(first_token, 8),
+            *flags,
+        ]
         return processes.run(KVINDEX, *words, check=False)
 
-    sglang_mla = {"hash_profile.algorithm": "sglang", "keys.form": "sglang-mla", "keys.model": "org-M", "keys.tp": 1}
-    template = {"keys.form": None, "keys.model": None, "keys.tp": 1, "keys.templates": ["Q@dcp:0@{hash}"]}
+    sglang_mla = {
+        "hash_profile.algorithm": "sglang",
+        "keys.form": "sglang-mla",
+        "keys.model": "org-M",
+        "keys.tp": 1,
+    }
+    template = {
+        "keys.form": None,
+        "keys.model": None,
+        "keys.tp": 1,
+        "keys.templates": ["Q@dcp:0@{hash}"],
+    }
     cases = [
-        (lambda tokens: vllm_keys(vllm_hashes(tokens), 2) + ascend_keys(vllm_hashes(tokens)), {}),
+        (
+            lambda tokens: (
+                vllm_keys(vllm_hashes(tokens), 2) + ascend_keys(vllm_hashes(tokens))
+            ),
+            {},
+        ),
         (lambda tokens: vllm_keys(vllm_hashes(tokens), 4), {"keys.tp": 4}),
         (
             lambda tokens: vllm_keys(vllm_hashes(tokens, 128, "0"), 2),
             {"block_size": 128, "hash_profile.hash_seed": "0"},
         ),
-        (lambda tokens: ascend_keys(vllm_hashes(tokens), 2), {"keys.form": "vllm-ascend", "keys.model": "Qwen3-8B"}),
+        (
+            lambda tokens: ascend_keys(vllm_hashes(tokens), 2),
+            {"keys.form": "vllm-ascend", "keys.model": "Qwen3-8B"},
+        ),
         (lambda tokens: sglang_keys(tokens, ["_k"]), sglang_mla),
         (lambda tokens: [[f"Q@dcp:0@{it}"] for it in vllm_hashes(tokens)], template),
     ]
@@ -205,7 +293,9 @@ def test_pool_check_names_the_settings_that_differ(folder):
         client.store(keys(prompt(first_token, 8)))
         done = pool_check(first_token, "--output", "json")
         assert done.returncode == bool(expected)
-        assert {it["setting"]: it["actual"] for it in json.loads(done.stdout)["differences"]} == expected
+        assert {
+            it["setting"]: it["actual"] for it in json.loads(done.stdout)["differences"]
+        } == expected
     for done, expected in [
         (pool_check(1), "keys.tp is 2, must be 4"),
         (pool_check(99), "No key has"),
@@ -220,16 +310,42 @@ POOL_HOST = "127.0.0.12"
 
 def infernex_config(master, l3):
     """Returns the chart's configuration for InferNex, after checking that its Service leads to the node's port."""
-    none_hash = re.search(rb'"none_hash":"(\w+)"', gzip.open(f"{RECORDING}.kvrec.gz").read())[1].decode()
-    pool = {"id": "mooncake", "model": "qwen", "masters": [master.address], "block_size": 16, "timeout": "10s"}
+    none_hash = re.search(
+        rb'"none_hash":"(\w+)"', gzip.open(f"{RECORDING}.kvrec.gz").read()
+    )[1].decode()
+    pool = {
+        "id": "mooncake",
+        "model": "qwen",
+        "masters": [master.address],
+        "block_size": 16,
+        "timeout": "10s",
+    }
     pool["keys"] = {"form": "vllm-ascend", "model": "Qwen3-8B"}
     pool["hash_profile"] = {"algorithm": "sha256_cbor", "none_hash": none_hash}
-    values = {"pools": [pool], "config": {"compat": {"infernex_l3": l3}}, "replicaCount": 1}
+    values = {
+        "pools": [pool],
+        "config": {"compat": {"infernex_l3": l3}},
+        "replicaCount": 1,
+    }
     values["cluster"] = {"enabled": False}
-    objects = chart.objects(chart.template("--values", chart.CHART / "values-infernex.yaml", values=values).stdout)
-    (service_port,) = (it for it in objects["Service", "cache-indexer-service"]["spec"]["ports"] if it["port"] == 8080)
-    container = objects["StatefulSet", "kvindex"]["spec"]["template"]["spec"]["containers"][0]
-    (port,) = (it["containerPort"] for it in container["ports"] if it["name"] == service_port["targetPort"])
+    objects = chart.objects(
+        chart.template(
+            "--values", chart.CHART / "values-infernex.yaml", values=values
+        ).stdout
+    )
+    (service_port,) = (
+        it
+        for it in objects["Service", "cache-indexer-service"]["spec"]["ports"]
+        if it["port"] == 8080
+    )
+    container = objects["StatefulSet", "kvindex"]["spec"]["template"]["spec"][
+        "containers"
+    ][0]
+    (port,) = (
+        it["containerPort"]
+        for it in container["ports"]
+        if it["name"] == service_port["targetPort"]
+    )
     config = objects["ConfigMap", "kvindex"]["data"]["kvindex.toml"]
     assert f'listen = "[::]:{port}"' in config
     return config
@@ -238,10 +354,18 @@ def infernex_config(master, l3):
 def infernex_pod(ip, role, engine, event_port, replay_port):
     labels = {"engine": "vllm", "model": "qwen", "pdRole": role, "pdGroupID": "g"}
     named_ports = {"zmq-pub": event_port + engine, "zmq-replay": replay_port + engine}
-    container = {"name": "vllm", "ports": [{"name": name, "containerPort": it} for name, it in named_ports.items()]}
+    container = {
+        "name": "vllm",
+        "ports": [
+            {"name": name, "containerPort": it} for name, it in named_ports.items()
+        ],
+    }
     return {
         "kind": "Pod",
-        "metadata": {"name": f"{role}-{engine}", "labels": {f"openfuyao.com/{key}": it for key, it in labels.items()}},
+        "metadata": {
+            "name": f"{role}-{engine}",
+            "labels": {f"openfuyao.com/{key}": it for key, it in labels.items()},
+        },
         "spec": {"containers": [container]},
         "status": {"podIP": ip},
     }
@@ -249,39 +373,83 @@ def infernex_pod(ip, role, engine, event_port, replay_port):
 
 @pytest.mark.needs(tools.HELM)
 @pytest.mark.parametrize(
-    ("l3", "roles"), [("segment", ["aggregate"]), ("pool", ["prefill", "decode"])], ids=["one", "pair"]
+    ("l3", "roles"),
+    [("segment", ["aggregate"]), ("pool", ["prefill", "decode"])],
+    ids=["one", "pair"],
 )
-def test_hermes_routers_scores_equal_the_engines_and_the_stores_answers(l3, roles, folder):
+def test_hermes_routers_scores_equal_the_engines_and_the_stores_answers(
+    l3, roles, folder
+):
     """A node with the chart's InferNex values discovers two recorded engines. The pool's keys have their hashes."""
     truth = json.loads(gzip.open(f"{RECORDING}.truth.jsonl.gz").readlines()[-1])
-    queries = [it for it in truth["queries"] if len(it["tokens"]) >= 128 and not it.keys() & {"salt", "lora", "mm"}]
+    queries = [
+        it
+        for it in truth["queries"]
+        if len(it["tokens"]) >= 128 and not it.keys() & {"salt", "lora", "mm"}
+    ]
     event_port, _, replay_port, _ = (next(ports) for _ in range(4))
     sockets = ["--host", "0.0.0.0", "--port", event_port, "--replay-port", replay_port]
-    processes.start("engines", KVINDEX, "replay", RECORDING, *sockets, "--wait", 0, "--linger", "600s")
+    processes.start(
+        "engines",
+        KVINDEX,
+        "replay",
+        RECORDING,
+        *sockets,
+        "--wait",
+        0,
+        "--linger",
+        "600s",
+    )
     master = Master()
     client = StoreClient(master, POOL_HOST)
     for query in queries[::2]:
         client.store(ascend_keys(query["block_hashes"]))
     # Role and recorded engine by address.
-    pods = {f"127.0.0.{11 + 2 * i + engine}": (role, engine) for i, role in enumerate(roles) for engine in (0, 1)}
-    api = Kubefake([infernex_pod(ip, *pod, event_port, replay_port) for ip, pod in pods.items()])
+    pods = {
+        f"127.0.0.{11 + 2 * i + engine}": (role, engine)
+        for i, role in enumerate(roles)
+        for engine in (0, 1)
+    }
+    api = Kubefake(
+        [infernex_pod(ip, *pod, event_port, replay_port) for ip, pod in pods.items()]
+    )
     env = {"KUBECONFIG": api.kubeconfig}
-    node = node_with_pools(infernex_config(master, l3), "--data-dir", folder / "data", env=env)
-    last_batches = {f"{role}-{engine}": truth["next_seq"][engine] - 1 for role, engine in pods.values()}
+    node = node_with_pools(
+        infernex_config(master, l3), "--data-dir", folder / "data", env=env
+    )
+    last_batches = {
+        f"{role}-{engine}": truth["next_seq"][engine] - 1
+        for role, engine in pods.values()
+    }
     until(
         "all events are applied",
-        lambda: {it["pod"]["name"]: it["streams"][0]["trust"]["applied_seq"] for it in node.workers()} == last_batches,
+        lambda: (
+            {
+                it["pod"]["name"]: it["streams"][0]["trust"]["applied_seq"]
+                for it in node.workers()
+            }
+            == last_batches
+        ),
     )
 
     chosen = set()
     for query in queries:
         blocks = len(query["tokens"]) // 128
-        in_pool = stored_tokens(client, ascend_keys(query["block_hashes"])) // 128 / blocks
+        in_pool = (
+            stored_tokens(client, ascend_keys(query["block_hashes"])) // 128 / blocks
+        )
         rates = hit_rates(node, list(pods), query["tokens"])
         for ip, (_, engine) in pods.items():
             on_device = query["engines"][engine]["raw_hit_tokens"] // 128 / blocks
-            assert rates[ip] == (on_device, in_pool if l3 == "pool" or ip == POOL_HOST else 0)
-        scores = {ip: 0.7 * device + 0.3 * shared for ip, (device, shared) in rates.items() if pods[ip][0] != "decode"}
+            assert rates[ip] == (
+                on_device,
+                in_pool if l3 == "pool" or ip == POOL_HOST else 0,
+            )
+        scores = {
+            ip: 0.7 * device + 0.3 * shared
+            for ip, (device, shared) in rates.items()
+            if pods[ip][0] != "decode"
+        }
         if len(set(scores.values())) > 1:
             chosen.add(max(scores, key=scores.get))
     assert len(chosen) == 2, "each engine is the best for some prompt"

@@ -26,7 +26,10 @@ def venv(release_files):
     """The `bin` folder of a new Python environment with the release's wheels."""
     folder = processes.folder() / "venv"
     processes.run(sys.executable, "-m", "venv", folder)
-    wheels = [only(release_files, pattern) for pattern in (f"kvindex-*{platform.machine()}.whl", "kvindex_client-*")]
+    wheels = [
+        only(release_files, pattern)
+        for pattern in (f"kvindex-*{platform.machine()}.whl", "kvindex_client-*")
+    ]
     processes.run(folder / "bin/pip", "install", *wheels, env=release.OFFLINE_PIP)
     return folder / "bin"
 
@@ -35,25 +38,39 @@ def venv(release_files):
 def server(release_files, venv):
     """The address of a node from the release's image, to which the how-to page has pushed events."""
     image, address = processes.folder() / "image", f"127.0.0.1:{next(ports)}"
-    with tarfile.open(only(release_files, f"kvindex-*-image-{release.ARCH}.tar")) as archive:
-        tarfile.open(fileobj=archive.extractfile("layer.tar")).extractall(image, filter="data")
-    process = processes.start("node", image / "usr/local/bin/kvindex", "serve", "--listen", address)
+    with tarfile.open(
+        only(release_files, f"kvindex-*-image-{release.ARCH}.tar")
+    ) as archive:
+        tarfile.open(fileobj=archive.extractfile("layer.tar")).extractall(
+            image, filter="data"
+        )
+    process = processes.start(
+        "node", image / "usr/local/bin/kvindex", "serve", "--listen", address
+    )
     until("the node is ready", lambda: web.call(address, "/readyz"), process=process)
     env = {"KVINDEX_SERVER": address, "PATH": f"{venv}:{os.environ['PATH']}"}
     script = code_blocks("docs/how-to/push-events.md", "sh", address)
-    assert '"matched_tokens":8,' in processes.run("bash", "-ec", script, env=env, cwd=processes.folder()).stdout
+    assert (
+        '"matched_tokens":8,'
+        in processes.run("bash", "-ec", script, env=env, cwd=processes.folder()).stdout
+    )
     return address
 
 
 def code_blocks(page, language, address):
-    blocks = re.findall(rf"^```{language}\n(.*?)^```$", (ROOT / page).read_text(), re.M | re.S)
+    blocks = re.findall(
+        rf"^```{language}\n(.*?)^```$", (ROOT / page).read_text(), re.M | re.S
+    )
     return "".join(blocks).replace("127.0.0.1:9590", address)
 
 
 def assert_prints_the_match(*command):
     # The examples use the clients' deadline of 20 ms, which a busy machine may miss.
     def prints_match():
-        return "engine-0: 8 tokens cached, live" in processes.run(*command, check=False).stdout.splitlines()
+        return (
+            "engine-0: 8 tokens cached, live"
+            in processes.run(*command, check=False).stdout.splitlines()
+        )
 
     until("the example prints the match", prints_match)
 
@@ -61,7 +78,10 @@ def assert_prints_the_match(*command):
 def test_each_file_has_its_checksum(release_files):
     lines = (release_files / "SHA256SUMS").read_text().splitlines()
     files = (path for path in release_files.iterdir() if path.name != "SHA256SUMS")
-    assert set(lines) == {f"{hashlib.sha256(path.read_bytes()).hexdigest()}  {path.name}" for path in files}
+    assert set(lines) == {
+        f"{hashlib.sha256(path.read_bytes()).hexdigest()}  {path.name}"
+        for path in files
+    }
 
 
 def test_the_binary_needs_no_environment(release_files):
@@ -72,17 +92,27 @@ def test_the_binary_needs_no_environment(release_files):
 def test_the_bill_of_materials_describes_the_binary(release_files):
     bill = json.loads(only(release_files, f"*-{release.ARCH}.cdx.json").read_text())
     binary = only(release_files, f"kvindex-*-linux-{release.ARCH}").read_bytes()
-    assert bill["metadata"]["component"]["hashes"][0]["content"] == hashlib.sha256(binary).hexdigest()
-    licences = {component["name"]: component["licenses"] for component in bill["components"]}
+    assert (
+        bill["metadata"]["component"]["hashes"][0]["content"]
+        == hashlib.sha256(binary).hexdigest()
+    )
+    licences = {
+        component["name"]: component["licenses"] for component in bill["components"]
+    }
     assert licences["tokio"] == [{"expression": "MIT"}]
     assert "zeromq-src" in licences and "proptest" not in licences
 
 
 def test_the_images_user_can_run_the_binary_and_write_its_data(release_files):
-    with tarfile.open(only(release_files, f"kvindex-*-image-{release.ARCH}.tar")) as archive:
+    with tarfile.open(
+        only(release_files, f"kvindex-*-image-{release.ARCH}.tar")
+    ) as archive:
         (manifest,) = json.load(archive.extractfile("manifest.json"))
         user = json.load(archive.extractfile(manifest["Config"]))["config"]["User"]
-        files = {file.name: file for file in tarfile.open(fileobj=archive.extractfile("layer.tar"))}
+        files = {
+            file.name: file
+            for file in tarfile.open(fileobj=archive.extractfile("layer.tar"))
+        }
     data = files["var/lib/kvindex"]
     assert f"{data.uid}:{data.gid}" == user != "0:0"
     assert {file.mode for file in files.values()} == {0o755}
@@ -94,12 +124,16 @@ def test_the_wheel_runs_the_demo_in_an_empty_folder(venv, folder):
 
 def test_the_packaged_chart_renders(release_files):
     flags = ["--kube-version", "1.33.0", "--set", "image.repository=example/kvindex"]
-    rendered = processes.run(chart.HELM, "template", "kvindex", only(release_files, "kvindex-*.tgz"), *flags).stdout
+    rendered = processes.run(
+        chart.HELM, "template", "kvindex", only(release_files, "kvindex-*.tgz"), *flags
+    ).stdout
     assert ("StatefulSet", "kvindex") in chart.objects(rendered)
 
 
 def test_the_python_example(venv, server):
-    assert_prints_the_match(venv / "python", ROOT / "python/examples/quick_start.py", server)
+    assert_prints_the_match(
+        venv / "python", ROOT / "python/examples/quick_start.py", server
+    )
 
 
 def test_the_rust_example(server):
@@ -108,7 +142,11 @@ def test_the_rust_example(server):
 
 @pytest.mark.needs(tools.GO)
 def test_the_go_example(server, folder):
-    (folder / "main.go").write_text(code_blocks("docs/how-to/query-from-go.md", "go", server))
+    (folder / "main.go").write_text(
+        code_blocks("docs/how-to/query-from-go.md", "go", server)
+    )
     env = {"CGO_ENABLED": 0, "GOCACHE": tools.GO / "cache", "HOME": folder}
-    processes.run(tools.GO / "bin/go", "build", "-o", "example", "main.go", env=env, cwd=folder)
+    processes.run(
+        tools.GO / "bin/go", "build", "-o", "example", "main.go", env=env, cwd=folder
+    )
     assert_prints_the_match(folder / "example", server)

@@ -50,7 +50,10 @@ class Fleet:
 
     def cache_prefix(self, engine):
         """Returns a new message of about 250 tokens that only this engine has cached."""
-        prefix, observer = message("system", text(next(seeds), 200)), Observer(engine, self.node)
+        prefix, observer = (
+            message("system", text(next(seeds), 200)),
+            Observer(engine, self.node),
+        )
         observer.send(*question(prefix))
         observer.catch_up()
         return prefix
@@ -59,7 +62,14 @@ class Fleet:
 @pytest.fixture(scope="module")
 def engines():
     """Four engines with room for 640,000 tokens each. They replay only a little of the earlier tests."""
-    sizes = ["--max-model-len", 262_144, "--num-gpu-blocks-override", 40_000, "--max-num-batched-tokens", 512]
+    sizes = [
+        "--max-model-len",
+        262_144,
+        "--num-gpu-blocks-override",
+        40_000,
+        "--max-num-batched-tokens",
+        512,
+    ]
     env = {"VLLM_ALLOW_LONG_MAX_MODEL_LEN": 1, "VLLM_ENABLE_RESPONSES_API_STORE": 1}
     return [Vllm(*sizes, events={"buffer_steps": 100}, env=env) for _ in range(4)]
 
@@ -105,7 +115,10 @@ def hits(fronts, front, prefix):
 
 def wait_until_used(fleet, fronts, engine):
     for front in FRONTS:
-        until(f"the {front} uses the engine", lambda: hits(fronts, front, fleet.cache_prefix(engine)))
+        until(
+            f"the {front} uses the engine",
+            lambda: hits(fronts, front, fleet.cache_prefix(engine)),
+        )
 
 
 # Long conversations
@@ -120,17 +133,31 @@ class Conversation:
 
     def __init__(self, path):
         self.path, self.tokens = path, 0
-        self.system, self.messages = text(next(seeds), 500), [message("user", text(next(seeds), 500))]
+        self.system, self.messages = (
+            text(next(seeds), 500),
+            [message("user", text(next(seeds), 500))],
+        )
 
     def request(self):
         if self.path == CHAT:
-            return chat(message("system", self.system), *self.messages, tools=TOOLS, **STREAMED)[1]
-        return chat(*self.messages, system=self.system, tools=MESSAGES_TOOLS, stream=True)[1]
+            return chat(
+                message("system", self.system), *self.messages, tools=TOOLS, **STREAMED
+            )[1]
+        return chat(
+            *self.messages, system=self.system, tools=MESSAGES_TOOLS, stream=True
+        )[1]
 
     def grow(self, tokens):
-        call, result = f"call-{len(self.messages)}", text(next(seeds), int(tokens / TOKENS_PER_WORD))
+        call, result = (
+            f"call-{len(self.messages)}",
+            text(next(seeds), int(tokens / TOKENS_PER_WORD)),
+        )
         if self.path == CHAT:
-            use = {"id": call, "type": "function", "function": {"name": "weather", "arguments": "{}"}}
+            use = {
+                "id": call,
+                "type": "function",
+                "function": {"name": "weather", "arguments": "{}"},
+            }
             self.messages += [
                 message("assistant", "Next.", tool_calls=[use]),
                 message("tool", result, tool_call_id=call),
@@ -172,14 +199,19 @@ def take_turn(conversation, picker, envoy):
 
 def converse(fleet, path, replicas):
     """Returns the turns of all conversations, round by round. The rounds alternate between the pickers."""
-    pickers = [Picker(fleet.node, "--plaintext", "--fallbacks", 2, *DEADLINES) for _ in range(replicas)]
+    pickers = [
+        Picker(fleet.node, "--plaintext", "--fallbacks", 2, *DEADLINES)
+        for _ in range(replicas)
+    ]
     envoys = [Envoy([picker], fleet.engines) for picker in pickers]
     for picker in pickers:
         picker.wait("indexed_endpoints", len(fleet.engines))
     conversations, rounds = [Conversation(path) for _ in range(CONVERSATIONS)], []
     while min(it.tokens for it in conversations) < FINAL_TOKENS:
         replica = len(rounds) % replicas
-        rounds.append([take_turn(it, pickers[replica], envoys[replica]) for it in conversations])
+        rounds.append(
+            [take_turn(it, pickers[replica], envoys[replica]) for it in conversations]
+        )
         for conversation in conversations:
             conversation.grow(FINAL_TOKENS / (TURNS - 1))
         # The time in which an agent runs its tool.
@@ -204,7 +236,9 @@ def test_a_long_conversation_stays_on_its_engine(fleet, path, replicas, record):
     with hits_compared(fleet.node, fleet.engines, record):
         rounds = converse(fleet, path, replicas)
         assert_turns_hit([turn for turns in rounds[1:] for turn in turns], record)
-    assert {turn.reason for turn in rounds[-1]} == {"known_beginning"}, "a long turn does not wait for a tokenizer"
+    assert {turn.reason for turn in rounds[-1]} == {"known_beginning"}, (
+        "a long turn does not wait for a tokenizer"
+    )
 
 
 def test_a_long_conversation_stays_on_its_engine_without_token_ids(fleet, record):
@@ -223,9 +257,17 @@ def test_a_long_conversation_stays_on_its_engine_without_token_ids(fleet, record
 @pytest.mark.parametrize("stream", [False, True], ids=["whole", "streamed"])
 def test_previous_response_id_reaches_the_engine_that_has_the_response(fronts, stream):
     def respond(front, **fields):
-        body = {"model": MODEL, "input": text(next(seeds), 50), "max_output_tokens": 16, "stream": stream, **fields}
+        body = {
+            "model": MODEL,
+            "input": text(next(seeds), 50),
+            "max_output_tokens": 16,
+            "stream": stream,
+            **fields,
+        }
         response = fronts.send(front, RESPONSES, body)
-        return re.search(r'"id": ?"(resp_\w+)"', read(response))[1], response.headers["x-kvindex-worker"]
+        return re.search(r'"id": ?"(resp_\w+)"', read(response))[1], response.headers[
+            "x-kvindex-worker"
+        ]
 
     chains = [(front, *respond(front)) for front in FRONTS for _ in range(6)]
     assert len({worker for *_, worker in chains}) > 1
@@ -250,8 +292,13 @@ def test_a_sleeping_engine_gets_no_requests(fleet, fronts):
 
 def test_a_drained_engine_finishes_its_answers_and_keeps_its_blocks(fleet, fronts):
     engine, observer = fleet.engines[0], Observer(fleet.engines[0], fleet.node)
-    before, during, after = ({front: fleet.cache_prefix(engine) for front in FRONTS} for _ in range(3))
-    running = [fronts.send(front, *question(before[front], max_tokens=3000, ignore_eos=True)) for front in FRONTS]
+    before, during, after = (
+        {front: fleet.cache_prefix(engine) for front in FRONTS} for _ in range(3)
+    )
+    running = [
+        fronts.send(front, *question(before[front], max_tokens=3000, ignore_eos=True))
+        for front in FRONTS
+    ]
     assert all(response.readline() for response in running)
     engine.set_token_seconds(0.1)
     fleet.node.command("drain", engine.worker_id)
@@ -272,17 +319,25 @@ def test_a_long_prefill_ejects_nothing(fleet, fronts, record):
         assert response.readline()
         seconds = time.monotonic() - began
         # Without progress, an engine is probed after 2 s and 0.5 ms for each token. The probe has 3 s.
-        assert seconds > 2 + 0.0005 * prompt_tokens(read(response)) + 3 + 2 * SCRAPE_SECONDS, (
-            "the prefill is long enough"
-        )
+        assert (
+            seconds
+            > 2 + 0.0005 * prompt_tokens(read(response)) + 3 + 2 * SCRAPE_SECONDS
+        ), "the prefill is long enough"
 
     prompts = []
     for engine in fleet.engines[:2]:
         start = fleet.cache_prefix(engine)["content"]
-        prompts.append(message("system", f"{start} {text(next(seeds), int(8000 / TOKENS_PER_WORD))}"))
+        prompts.append(
+            message(
+                "system", f"{start} {text(next(seeds), int(8000 / TOKENS_PER_WORD))}"
+            )
+        )
     for engine in fleet.engines:
         engine.set_token_seconds(0.0018)
-    with hits_compared(fleet.node, fleet.engines, record), ThreadPoolExecutor() as threads:
+    with (
+        hits_compared(fleet.node, fleet.engines, record),
+        ThreadPoolExecutor() as threads,
+    ):
         list(threads.map(wait_for_first_token, FRONTS, prompts))
     assert fronts.metric("ejections_total") == {"picker": 0, "router": 0}
 
@@ -310,7 +365,11 @@ def failure(fronts, front, prefix):
             answer = response.read().decode()
     except (OSError, http.client.HTTPException) as error:
         return repr(error)
-    is_complete = response.status == 200 and prompt_tokens(answer) and answer.endswith("data: [DONE]\n\n")
+    is_complete = (
+        response.status == 200
+        and prompt_tokens(answer)
+        and answer.endswith("data: [DONE]\n\n")
+    )
     return None if is_complete else f"{response.status} {answer[-200:]}"
 
 
@@ -321,8 +380,16 @@ def send_load(fronts, prefixes, seconds):
         for number in range(seconds * RATE):
             time.sleep(max(0, began + number / RATE - time.monotonic()))
             for front in FRONTS:
-                sent[front].append((number / RATE, threads.submit(failure, fronts, front, next(prefixes[front]))))
-    return {front: [(start, request.result()) for start, request in sent[front]] for front in FRONTS}
+                sent[front].append(
+                    (
+                        number / RATE,
+                        threads.submit(failure, fronts, front, next(prefixes[front])),
+                    )
+                )
+    return {
+        front: [(start, request.result()) for start, request in sent[front]]
+        for front in FRONTS
+    }
 
 
 def mixed_prefixes(fleet, faulty, seconds):

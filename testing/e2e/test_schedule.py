@@ -39,22 +39,33 @@ def start_engines(node, number):
 def begin(address, tokens, hold):
     """Sends a request that its engine does not finish. Returns the connection."""
     connection = http.client.HTTPConnection(address, timeout=120)
-    connection.request("POST", COMPLETIONS, json.dumps(completion(tokens)), {"x-hold": hold, **EXPLAIN})
+    connection.request(
+        "POST", COMPLETIONS, json.dumps(completion(tokens)), {"x-hold": hold, **EXPLAIN}
+    )
     return connection
 
 
 def status(node):
     """Returns the scheduling node, and its numbers of requests in flight and of held requests."""
     for model in node.call("/v1/schedule")["models"]:
-        return model["node_id"], sum(engine["requests"] for engine in model["engines"]), model["held_requests"]
+        return (
+            model["node_id"],
+            sum(engine["requests"] for engine in model["engines"]),
+            model["held_requests"],
+        )
     return None, 0, 0
 
 
 def until_requests(node, *expected):
-    until(f"requests in flight and held are {expected}", lambda: status(node)[1:] == expected)
+    until(
+        f"requests in flight and held are {expected}",
+        lambda: status(node)[1:] == expected,
+    )
 
 
-@pytest.mark.parametrize(("first", "second"), [("picker", "router"), ("router", "picker")])
+@pytest.mark.parametrize(
+    ("first", "second"), [("picker", "router"), ("router", "picker")]
+)
 def test_long_prompt_waits_for_that_of_another_replica(node, first, second):
     (engine,) = start_engines(node, 1)
     fronts = Fronts(node, [engine], *PATIENT, "--hold-timeout", "300s")
@@ -76,7 +87,10 @@ def test_long_prompt_waits_for_that_of_another_replica(node, first, second):
     assert running.getresponse().status == 200
     assert int(held.getresponse().headers["x-kvindex-held-ms"]) > 0
     # The alert for slow queries must not see the time of a held call.
-    assert node.metric('api_calls_total{method="schedule",transport="grpc",code="ok"}') == 2
+    assert (
+        node.metric('api_calls_total{method="schedule",transport="grpc",code="ok"}')
+        == 2
+    )
 
 
 def test_plain_http_call_waits_until_other_clients_turn_holding_off(node):
@@ -84,7 +98,10 @@ def test_plain_http_call_waits_until_other_clients_turn_holding_off(node):
 
     def schedule():
         prompt = {"model": "m", "token_ids": [next(numbers)] * LONG}
-        return node.call("/v1/schedule", {"prompt": prompt, "max_hold_ms": 300_000, "lease_ms": 600_000})
+        return node.call(
+            "/v1/schedule",
+            {"prompt": prompt, "max_hold_ms": 300_000, "lease_ms": 600_000},
+        )
 
     schedule()
     with ThreadPoolExecutor() as pool:
@@ -94,13 +111,21 @@ def test_plain_http_call_waits_until_other_clients_turn_holding_off(node):
         assert held.result(60)["engine"]["address"] == engine.address
 
 
-@pytest.mark.parametrize("fault", [signal.SIGKILL, signal.SIGSTOP], ids=["killed", "frozen"])
+@pytest.mark.parametrize(
+    "fault", [signal.SIGKILL, signal.SIGSTOP], ids=["killed", "frozen"]
+)
 def test_no_request_fails_when_the_scheduling_node_is_lost(cluster, fault, record):
     engines, seconds = start_engines(cluster[0], 2), []
     fronts = Fronts(
-        SimpleNamespace(address=",".join(node.address for node in cluster)), engines, "--match-timeout", "200ms"
+        SimpleNamespace(address=",".join(node.address for node in cluster)),
+        engines,
+        "--match-timeout",
+        "200ms",
     )
-    streams = [begin(address, 100, "during").getresponse() for address in [*fronts.addresses.values()] * 10]
+    streams = [
+        begin(address, 100, "during").getresponse()
+        for address in [*fronts.addresses.values()] * 10
+    ]
     until_requests(cluster[0], len(streams), 0)
 
     def send():
@@ -115,7 +140,9 @@ def test_no_request_fails_when_the_scheduling_node_is_lost(cluster, fault, recor
     with repeating(send, 0.02, threads=4):
         until("requests flow", lambda: len(seconds) > 50)
         lost_id = until("a node schedules", lambda: status(cluster[0])[0])
-        *others, lost = sorted(cluster, key=lambda node: node.call("/v1/cluster")["node_id"] == lost_id)
+        *others, lost = sorted(
+            cluster, key=lambda node: node.call("/v1/cluster")["node_id"] == lost_id
+        )
         lost.process.send_signal(fault)
         began = time.monotonic()
 
@@ -125,7 +152,10 @@ def test_no_request_fails_when_the_scheduling_node_is_lost(cluster, fault, recor
 
         until("another node knows the open requests", has_successor)
         took, before = time.monotonic() - began, matched()
-        until("both fronts use it", lambda: all(now > before[front] + 20 for front, now in matched().items()))
+        until(
+            "both fronts use it",
+            lambda: all(now > before[front] + 20 for front, now in matched().items()),
+        )
     for engine in engines:
         engine.release.set()
     assert all(stream.read().endswith(b"done") for stream in streams)

@@ -19,7 +19,10 @@ pytestmark = pytest.mark.needs(tools.CHROMIUM)
 MARKUP_ID = "<img src=x onerror=\"document.title='pwned'\">"
 MARKUP_MODEL = "</td><script>document.title='pwned'</script>"
 STORY = "Once upon a time there was a cache that knew where it was."
-RECORDINGS = {"chat": ROOT / "crates/demo/cases/hot-a", "offload": ROOT / "crates/demo/cases/offload-cpu"}
+RECORDINGS = {
+    "chat": ROOT / "crates/demo/cases/hot-a",
+    "offload": ROOT / "crates/demo/cases/offload-cpu",
+}
 BACKGROUND = "return getComputedStyle(document.body).backgroundColor"
 
 
@@ -42,12 +45,20 @@ def recorded_prompts(model):
         if "tokens" in request:
             yield request["tokens"]
         elif prompt := request.get("prompt"):
-            numbers = [(splitmix64((seed << 40) + chunk * 64 + i), i) for chunk in prompt["h"] for i in range(16)]
-            yield [number % (128 if i else 128_256) for number, i in numbers][: prompt["n"]]
+            numbers = [
+                (splitmix64((seed << 40) + chunk * 64 + i), i)
+                for chunk in prompt["h"]
+                for i in range(16)
+            ]
+            yield [number % (128 if i else 128_256) for number, i in numbers][
+                : prompt["n"]
+            ]
 
 
 def explanation(node, model, tokens):
-    return node.call("/v1/explain", {"prompt": {"model": model, "token_ids": tokens}})["workers"]
+    return node.call("/v1/explain", {"prompt": {"model": model, "token_ids": tokens}})[
+        "workers"
+    ]
 
 
 def tiers(worker):
@@ -67,7 +78,12 @@ def most_varied_prompt(node, model):
         workers = explanation(node, model, tokens)
         reasons = {worker["reason"] for worker in workers}
         depths = {worker["matched"]["matched_blocks"] for worker in workers}
-        return max(map(len, map(tiers, workers))), len(reasons), min(len(tokens), 800), len(depths)
+        return (
+            max(map(len, map(tiers, workers))),
+            len(reasons),
+            min(len(tokens), 800),
+            len(depths),
+        )
 
     return max(list(recorded_prompts(model))[:300], key=variety)
 
@@ -77,16 +93,45 @@ def fleet():
     """Three nodes with recorded engines, a simulated one and one that is unreachable, and with hot prefixes."""
     nodes = node, *_ = start_cluster()
     for model, pace in [("chat", ["--rate", 5]), ("offload", [])]:
-        flags = ["--register", f"http://{node.address}", "--model", model, "--linger", "3600s", *pace]
+        flags = [
+            "--register",
+            f"http://{node.address}",
+            "--model",
+            model,
+            "--linger",
+            "3600s",
+            *pace,
+        ]
         processes.start(f"replay-{model}", KVINDEX, "replay", RECORDINGS[model], *flags)
-    node.call("/v1/workers", {"worker_id": "not-there", "model": "chat", "endpoint": "tcp://127.0.0.1:9"})
-    until("events arrive", lambda: sum(stream["blocks"] for it in node.workers() for stream in it["streams"]) > 600)
-    web.call(SimulatedEngine(node).address, "/v1/completions", {"model": "simulated", "prompt": STORY})
-    until("the story is cached", lambda: node.call("/v1/workers?model=simulated")["workers"][0]["streams"][0]["blocks"])
+    node.call(
+        "/v1/workers",
+        {"worker_id": "not-there", "model": "chat", "endpoint": "tcp://127.0.0.1:9"},
+    )
+    until(
+        "events arrive",
+        lambda: (
+            sum(stream["blocks"] for it in node.workers() for stream in it["streams"])
+            > 600
+        ),
+    )
+    web.call(
+        SimulatedEngine(node).address,
+        "/v1/completions",
+        {"model": "simulated", "prompt": STORY},
+    )
+    until(
+        "the story is cached",
+        lambda: node.call("/v1/workers?model=simulated")["workers"][0]["streams"][0][
+            "blocks"
+        ],
+    )
     # Fleets query a few prompts often and many rarely.
     prompts = list(recorded_prompts("chat"))[:120]
     cached = until(
-        "prompts are cached", lambda: [it for it in prompts if node.match("chat", it)[0]["matched_blocks"] > 3]
+        "prompts are cached",
+        lambda: [
+            it for it in prompts if node.match("chat", it)[0]["matched_blocks"] > 3
+        ],
     )
     for place, tokens in enumerate(cached[:30], 1):
         for _ in range(60 // place):
@@ -111,7 +156,9 @@ def screenshot(browser, folder, write):
     def take(name, selector, max_height):
         picture = browser.screenshot(selector, max_height)
         assert len(picture) > 10_000
-        ((ROOT / "docs/images" if write else folder) / f"{name}.png").write_bytes(picture)
+        ((ROOT / "docs/images" if write else folder) / f"{name}.png").write_bytes(
+            picture
+        )
 
     return take
 
@@ -120,9 +167,19 @@ def explain(page, model, prompt, form="token_ids", block_size=""):
     """Submits the form, and returns the text of its result or of its error."""
     prompt = prompt if isinstance(prompt, str) else ", ".join(map(str, prompt))
     page.run("document.getElementById('explain-result').replaceChildren()")
-    fields = {"model": model, "prompt": prompt, "format": form, "block-size": block_size}
-    page.submit("explain-form", {f"explain-{name}": value for name, value in fields.items()})
-    return until("the form has a result", lambda: page.text("#explain-result") or page.text("#explain-status.bad"))
+    fields = {
+        "model": model,
+        "prompt": prompt,
+        "format": form,
+        "block-size": block_size,
+    }
+    page.submit(
+        "explain-form", {f"explain-{name}": value for name, value in fields.items()}
+    )
+    return until(
+        "the form has a result",
+        lambda: page.text("#explain-result") or page.text("#explain-status.bad"),
+    )
 
 
 def test_workers_prefixes_shards_and_rates_are_shown(page):
@@ -135,7 +192,9 @@ def test_workers_prefixes_shards_and_rates_are_shown(page):
 
 
 def test_markup_in_names_is_shown_as_text(page, fleet):
-    fleet[0].add_worker(MARKUP_ID, MARKUP_MODEL, [1, 2, 3, 4], block_size=4, role="<b>decode</b>")
+    fleet[0].add_worker(
+        MARKUP_ID, MARKUP_MODEL, [1, 2, 3, 4], block_size=4, role="<b>decode</b>"
+    )
     page.wait_for("#worker-rows", MARKUP_ID)
     assert MARKUP_MODEL in page.text("#worker-rows")
     assert MARKUP_ID in explain(page, MARKUP_MODEL, "1 2 3 4 5 6 7 8")
@@ -149,7 +208,13 @@ def test_explain_takes_token_ids_text_and_hashes(page):
     assert "whole blocks of 16" in explain(page, "chat", "1 2 3")
     assert f"48 of {len(STORY)} tokens" in explain(page, "simulated", STORY, "text")
     assert "three" in explain(page, "chat", "1, 2, three")
-    result = explain(page, "chat", f"[{0xFEDCBA9876543211}] 0xfedcba9876543211", "sequence_hashes", "16")
+    result = explain(
+        page,
+        "chat",
+        f"[{0xFEDCBA9876543211}] 0xfedcba9876543211",
+        "sequence_hashes",
+        "16",
+    )
     assert "never stored" in result
     assert ", vllm-" in result, "equal workers are grouped"
 
@@ -158,8 +223,12 @@ def test_explain_takes_a_request_and_marks_an_estimate(page):
     request = {"model": "simulated", "prompt": [STORY]}
     result = explain(page, "", json.dumps(request), "request")
     assert f"48 of {len(STORY)} tokens" in result and "estimate" not in result
-    assert "This is an estimate" in explain(page, "", json.dumps(request | {"prompt": [STORY, "b"]}), "request")
-    assert f"0 of {len(STORY)} tokens" in explain(page, "", json.dumps(request | {"cache_salt": "s"}), "request")
+    assert "This is an estimate" in explain(
+        page, "", json.dumps(request | {"prompt": [STORY, "b"]}), "request"
+    )
+    assert f"0 of {len(STORY)} tokens" in explain(
+        page, "", json.dumps(request | {"cache_salt": "s"}), "request"
+    )
 
 
 def test_a_hot_prefix_can_be_explained(page):
@@ -171,8 +240,14 @@ def test_a_hot_prefix_can_be_explained(page):
 def test_tiers_have_their_colors(page, fleet, screenshot):
     tokens = most_varied_prompt(fleet[0], "offload")
     explain(page, "offload", tokens)
-    drawn = page.run("return [...document.querySelectorAll('.match rect')].map(rect => rect.getAttribute('class'))")
-    expected = {f"t-{tier}" for worker in explanation(fleet[0], "offload", tokens) for tier in tiers(worker)}
+    drawn = page.run(
+        "return [...document.querySelectorAll('.match rect')].map(rect => rect.getAttribute('class'))"
+    )
+    expected = {
+        f"t-{tier}"
+        for worker in explanation(fleet[0], "offload", tokens)
+        for tier in tiers(worker)
+    }
     assert "t-host" in expected and expected <= set(drawn)
     screenshot("ui-tiers", "#explain-result", 600)
 
@@ -180,7 +255,10 @@ def test_tiers_have_their_colors(page, fleet, screenshot):
 def test_explanations_have_reasons_and_clock_times(page, fleet, screenshot):
     tokens = most_varied_prompt(fleet[0], "chat")
     # Whether blocks have been removed yet depends on the machine's speed.
-    has_removals = any(worker["reason"] == "removed" for worker in explanation(fleet[0], "chat", tokens))
+    has_removals = any(
+        worker["reason"] == "removed"
+        for worker in explanation(fleet[0], "chat", tokens)
+    )
     result = explain(page, "chat", tokens)
     assert "never stored" in result
     assert "by batch" in result or not has_removals
@@ -189,7 +267,10 @@ def test_explanations_have_reasons_and_clock_times(page, fleet, screenshot):
 
 
 def test_a_scheduled_request_is_shown_with_its_reason(page, fleet, screenshot):
-    fleet[0].call("/v1/schedule", {"prompt": {"model": "simulated", "token_ids": [7] * 500}, "skip_hits": True})
+    fleet[0].call(
+        "/v1/schedule",
+        {"prompt": {"model": "simulated", "token_ids": [7] * 500}, "skip_hits": True},
+    )
     panel = "return document.getElementById('schedule').innerText"
     until("the page shows the decision", lambda: "least loaded" in page.run(panel))
     screenshot("ui-schedule", "#schedule", 600)
@@ -211,24 +292,55 @@ def test_colors_follow_the_system_unless_the_switch_overrides_them(page, screens
 def test_a_narrow_screen_needs_no_horizontal_scrolling(page, fleet, screenshot):
     explain(page, "offload", most_varied_prompt(fleet[0], "offload"))
     page.set_size(390, 844)
-    until("the page fits", lambda: page.run("return document.documentElement.scrollWidth") <= 390)
+    until(
+        "the page fits",
+        lambda: page.run("return document.documentElement.scrollWidth") <= 390,
+    )
     screenshot("ui-narrow", "html", 1500)
     screenshot("ui-narrow-explain", "#explain", 1100)
 
 
-def test_a_prompt_that_the_engine_renders_differently_causes_a_notice(page, fleet, screenshot):
+def test_a_prompt_that_the_engine_renders_differently_causes_a_notice(
+    page, fleet, screenshot
+):
     node = fleet[0]
     node.call("/v1/workers", {"worker_id": "support-0", "model": "support"})
     for number in range(30):
         tokens = list(range(320)) + [1000 + number] * 40
-        found = node.call("/v1/match", {"prompt": {"model": "support", "token_ids": tokens}, "will_report": True})
+        found = node.call(
+            "/v1/match",
+            {"prompt": {"model": "support", "token_ids": tokens}, "will_report": True},
+        )
         tokens[50] += 1
         hashes = [*range(1, 21), 100 + 2 * number, 101 + 2 * number]
-        event = {"type": "stored", "block_hashes": hashes, "token_ids": tokens[:352], "block_size": 16}
-        node.call("/v1/publish", {"worker_id": "support-0", "generation": 1, "seq": number, "events": [event]})
+        event = {
+            "type": "stored",
+            "block_hashes": hashes,
+            "token_ids": tokens[:352],
+            "block_size": 16,
+        }
+        node.call(
+            "/v1/publish",
+            {
+                "worker_id": "support-0",
+                "generation": 1,
+                "seq": number,
+                "events": [event],
+            },
+        )
         for worker in found["workers"]:
-            node.call("/v1/report_route", {"sample_id": worker["sample_id"], "worker_id": "support-0", "served": True})
-    node.call("/v1/report_route", {"unmatched": "multimodal", "worker_id": "support-0", "prompt_tokens": 400})
+            node.call(
+                "/v1/report_route",
+                {
+                    "sample_id": worker["sample_id"],
+                    "worker_id": "support-0",
+                    "served": True,
+                },
+            )
+    node.call(
+        "/v1/report_route",
+        {"unmatched": "multimodal", "worker_id": "support-0", "prompt_tokens": 400},
+    )
     page.wait_for("#notices", "from token 48 on")
     page.wait_for("#hit-models", "unmatched (multimodal): 3")
     page.wait_for("#hit-models", "cached at the chosen worker")
@@ -249,7 +361,9 @@ def test_the_page_asks_for_a_token_and_keeps_it_only_for_the_tab(browser, folder
     token = "kvx_status-page"
     digest = hashlib.sha256(token.encode()).hexdigest()
     access = folder / "access.toml"
-    access.write_text(f'[[tokens]]\nname = "page"\nsha256 = "{digest}"\nrights = ["read"]\ntenants = ["*"]\n')
+    access.write_text(
+        f'[[tokens]]\nname = "page"\nsha256 = "{digest}"\nrights = ["read"]\ntenants = ["*"]\n'
+    )
     browser.open(Node("--access-file", access))
     until("the page asks for a token", lambda: browser.count("#sign-in[open]"))
     browser.submit("sign-in-form", {"sign-in-token": "wrong"})
@@ -263,7 +377,12 @@ def test_the_page_asks_for_a_token_and_keeps_it_only_for_the_tab(browser, folder
     browser.click("#sign-out")
     until("the page asks again", lambda: browser.count("#sign-in[open]"))
     assert token not in browser.run("return Object.values(sessionStorage)")
-    assert browser.console_errors(*(f"status of {status}" for status in (401, 403, 429, 503))) == []
+    assert (
+        browser.console_errors(
+            *(f"status of {status}" for status in (401, 403, 429, 503))
+        )
+        == []
+    )
 
 
 def test_a_paused_node_causes_a_notice_until_it_continues(browser, node):
@@ -272,7 +391,10 @@ def test_a_paused_node_causes_a_notice_until_it_continues(browser, node):
     node.process.send_signal(signal.SIGSTOP)
     browser.wait_for("#notices", "no response within")
     node.process.send_signal(signal.SIGCONT)
-    until("the notice disappears", lambda: "no response within" not in browser.text("#notices"))
+    until(
+        "the notice disappears",
+        lambda: "no response within" not in browser.text("#notices"),
+    )
 
 
 def test_an_open_page_polls_rarely_and_a_hidden_one_never(browser, node):
@@ -280,8 +402,14 @@ def test_an_open_page_polls_rarely_and_a_hidden_one_never(browser, node):
         node.add_worker(f"worker-{number}", "m", list(range(32)))
 
     def calls(path=""):
-        entries = browser.run("return performance.getEntriesByType('resource').map(entry => entry.toJSON())")
-        return [entry for entry in entries if entry["initiatorType"] == "fetch" and entry["name"].endswith(path)]
+        entries = browser.run(
+            "return performance.getEntriesByType('resource').map(entry => entry.toJSON())"
+        )
+        return [
+            entry
+            for entry in entries
+            if entry["initiatorType"] == "fetch" and entry["name"].endswith(path)
+        ]
 
     def listings():
         return node.metric('api_calls_total{method="list_workers",transport="http"}')

@@ -21,7 +21,9 @@ def next_program():
     # With an example among the targets, the dependencies have the features of the tests' build, and are reused.
     build = "cargo build --offline --workspace --locked --profile test --bin kvindex --example follow".split()
     try:
-        processes.run(*build, "--features", "kvindex-server/next-version", cwd=ROOT, timeout=3600)
+        processes.run(
+            *build, "--features", "kvindex-server/next-version", cwd=ROOT, timeout=3600
+        )
         return shutil.copy(ROOT / "target/debug/kvindex", TARGET / "kvindex-next")
     finally:
         processes.run(*build, cwd=ROOT, timeout=3600)
@@ -49,7 +51,10 @@ class Clients:
 
 
 def has_first_batch(node):
-    return any(row["matched_blocks"] == BLOCKS_PER_BATCH for row in node.match("m", prompt(0, 0))[:1])
+    return any(
+        row["matched_blocks"] == BLOCKS_PER_BATCH
+        for row in node.match("m", prompt(0, 0))[:1]
+    )
 
 
 def stop(node):
@@ -70,7 +75,10 @@ def have_equal_digests(nodes):
 def until_all_apply_more(nodes):
     before = max(metrics(nodes, "index_entries"))
     wanted = before + 4 * ENGINES * BLOCKS_PER_BATCH
-    until("every node applies new events", lambda: min(metrics(nodes, "index_entries")) >= wanted)
+    until(
+        "every node applies new events",
+        lambda: min(metrics(nodes, "index_entries")) >= wanted,
+    )
 
 
 def test_rolling_upgrade_with_a_rollback_loses_nothing(next_program, cluster, record):
@@ -79,7 +87,9 @@ def test_rolling_upgrade_with_a_rollback_loses_nothing(next_program, cluster, re
     with Publisher(ENGINES) as engines, repeating(engines.answer_replays, 0.01):
         workers = engines.register(first, "m")
         with repeating(engines.publish, 0.01):
-            until("the first batch is applied", lambda: all(map(has_first_batch, cluster)))
+            until(
+                "the first batch is applied", lambda: all(map(has_first_batch, cluster))
+            )
             until_all_apply_more(cluster)
             with repeating(clients.query, 0.01):
                 clients.replace(first, next_program)
@@ -106,15 +116,26 @@ def test_rolling_upgrade_with_a_rollback_loses_nothing(next_program, cluster, re
                 assert metrics(cluster, "cluster_version") == [1, 1, 1]
 
                 clients.replace(first, next_program)
-                until("the cluster has version 2", lambda: metrics(cluster, "cluster_version") == [2, 2, 2])
+                until(
+                    "the cluster has version 2",
+                    lambda: metrics(cluster, "cluster_version") == [2, 2, 2],
+                )
                 until_all_apply_more(cluster)
         entries = engines.batches * BLOCKS_PER_BATCH
-        until("every batch is applied", lambda: metrics(cluster, "index_entries") == [entries] * 3)
+        until(
+            "every batch is applied",
+            lambda: metrics(cluster, "index_entries") == [entries] * 3,
+        )
         assert have_equal_digests(cluster)
-        record(f"{clients.answers} queries, none failed; {engines.batches} batches, none lost; equal digests")
+        record(
+            f"{clients.answers} queries, none failed; {engines.batches} batches, none lost; equal digests"
+        )
 
         first.change("/v1/drain", {"worker_id": workers[0]})
-        until("the new rule applies", lambda: max(metrics(cluster, "index_entries")) < entries)
+        until(
+            "the new rule applies",
+            lambda: max(metrics(cluster, "index_entries")) < entries,
+        )
         assert have_equal_digests(cluster)
 
 
@@ -123,12 +144,23 @@ def test_node_that_is_too_old_says_so_and_does_not_join(next_program, cluster):
     for node in cluster:
         stop(node)
         node.start(program=next_program)
-    until("the cluster has version 2", lambda: metrics(cluster, "cluster_version") == [2, 2, 2])
+    until(
+        "the cluster has version 2",
+        lambda: metrics(cluster, "cluster_version") == [2, 2, 2],
+    )
     members = first.call("/v1/cluster")["nodes"]
 
-    peers = ["--cluster-listen", f"127.0.0.1:{next(ports)}", "--cluster-peers", members[0]["peer_address"]]
+    peers = [
+        "--cluster-listen",
+        f"127.0.0.1:{next(ports)}",
+        "--cluster-peers",
+        members[0]["peer_address"],
+    ]
     new = Node(*peers, wait=False)
-    until("the new node gives the reason", lambda: TOO_OLD in new.call("/v1/cluster")["waits_for"])
+    until(
+        "the new node gives the reason",
+        lambda: TOO_OLD in new.call("/v1/cluster")["waits_for"],
+    )
     assert web.send(new.address, "/readyz").status == 503
 
     # A member learns it from the others, and without them from its own log.

@@ -11,7 +11,16 @@ import grpc
 import grpc.aio
 
 from . import _calls
-from ._answer import Answer, CallError, Known, Unknown, call_error, closed, of_result, unknown
+from ._answer import (
+    Answer,
+    CallError,
+    Known,
+    Unknown,
+    call_error,
+    closed,
+    of_result,
+    unknown,
+)
 from ._question import Tokens, best_and_lengths, prompt_of_hashes, prompt_of_tokens
 from ._reports import RouteReports
 from ._retries import Retries
@@ -24,33 +33,57 @@ from .v1 import cluster_pb2, ingest_pb2, query_pb2
 class AsyncClient(RouteReports):
     """A client of one node or of several nodes of a cluster. Create one per event loop and share it there."""
 
-    def __init__(self, servers: Union[str, Sequence[str], Settings] = "127.0.0.1:9590", **more: Any) -> None:
+    def __init__(
+        self,
+        servers: Union[str, Sequence[str], Settings] = "127.0.0.1:9590",
+        **more: Any,
+    ) -> None:
         """`AsyncClient("10.0.0.1:9590")`, with the fields of `Settings` as keywords; or `AsyncClient(Settings(...))`."""
         super().__init__()
-        self.settings = servers if isinstance(servers, Settings) else Settings(servers=servers, **more)
+        self.settings = (
+            servers
+            if isinstance(servers, Settings)
+            else Settings(servers=servers, **more)
+        )
         self._token = Token(self.settings)
         self._closed = False
         self._retries = Retries()
         self._reporter = Reporter(self.settings, self._token)
-        target, options, credentials = self.settings.target(), self.settings.options(), self.settings.credentials()
+        target, options, credentials = (
+            self.settings.target(),
+            self.settings.options(),
+            self.settings.credentials(),
+        )
         if credentials is None:
             self._channel = grpc.aio.insecure_channel(target, options)
         else:
             self._channel = grpc.aio.secure_channel(target, credentials, options)
 
-    async def schedule(self, prompt: query_pb2.Prompt, candidates: Candidates = (), **more: Any) -> Reservation:
+    async def schedule(
+        self, prompt: query_pb2.Prompt, candidates: Candidates = (), **more: Any
+    ) -> Reservation:
         """Chooses and reserves an engine. Waits while the request is held, and never raises. `more`: fields of
         `ScheduleRequest`, such as `conversation` and `streamed`."""
         with ScheduleCall(self._reporter, self.settings.routing_timeout) as call:
             call.begin(prompt, candidates, more)
-            while not call.receive(await self._call(_calls.SCHEDULE, call.request, call.timeout)):
+            while not call.receive(
+                await self._call(_calls.SCHEDULE, call.request, call.timeout)
+            ):
                 pass
         return call.reservation
 
-    def announce(self, model: str, worker_id: str, prompt_tokens: int, **more: Any) -> Reservation:
+    def announce(
+        self, model: str, worker_id: str, prompt_tokens: int, **more: Any
+    ) -> Reservation:
         """Tells the scheduler about a request whose engine the caller has chosen. Does not wait. `more`: fields of
         the message `Reservation`."""
-        return announce(self._reporter, model=model, worker_id=worker_id, prompt_tokens=prompt_tokens, **more)
+        return announce(
+            self._reporter,
+            model=model,
+            worker_id=worker_id,
+            prompt_tokens=prompt_tokens,
+            **more,
+        )
 
     async def match_tokens(self, model: str, tokens: Tokens, **more: Any) -> Answer:
         """Returns the length of the cached prefix of these tokens: in `workers` for the best 16, and in `lengths` for
@@ -72,15 +105,23 @@ class AsyncClient(RouteReports):
     async def match(self, request: query_pb2.MatchRequest) -> Answer:
         """Like `match_tokens`, with all options of a query; see `question`."""
         try:
-            return Known(await self._call(_calls.MATCH, self._announce(request), self.settings.routing_timeout))
+            return Known(
+                await self._call(
+                    _calls.MATCH, self._announce(request), self.settings.routing_timeout
+                )
+            )
         except Exception as error:  # noqa: BLE001: routing calls never raise
             return unknown(error)
 
-    async def match_batch(self, requests: Sequence[query_pb2.MatchRequest]) -> list[Answer]:
+    async def match_batch(
+        self, requests: Sequence[query_pb2.MatchRequest]
+    ) -> list[Answer]:
         """Sends many queries in one call. Returns one answer for each, in the same order."""
         try:
             batch = query_pb2.MatchBatchRequest(requests=map(self._announce, requests))
-            response = await self._call(_calls.MATCH_BATCH, batch, self.settings.routing_timeout)
+            response = await self._call(
+                _calls.MATCH_BATCH, batch, self.settings.routing_timeout
+            )
         except Exception as error:  # noqa: BLE001
             return [unknown(error)] * len(requests)
         if len(response.results) != len(requests):
@@ -88,7 +129,9 @@ class AsyncClient(RouteReports):
             return [Unknown("internal", message)] * len(requests)
         return [of_result(result) for result in response.results]
 
-    async def explain(self, prompt: query_pb2.Prompt, **more: Any) -> query_pb2.ExplainResponse:
+    async def explain(
+        self, prompt: query_pb2.Prompt, **more: Any
+    ) -> query_pb2.ExplainResponse:
         """Returns where each worker's match ends, and why. `more`: fields of `ExplainRequest`."""
         request = query_pb2.ExplainRequest(prompt=prompt, **more)
         response: query_pb2.ExplainResponse = await self._admin(_calls.EXPLAIN, request)
@@ -96,10 +139,14 @@ class AsyncClient(RouteReports):
 
     async def hits(self, **more: Any) -> query_pb2.HitsResponse:
         """Explains the hit rate of each model. `more`: fields of `HitsRequest`."""
-        response: query_pb2.HitsResponse = await self._admin(_calls.HITS, query_pb2.HitsRequest(**more))
+        response: query_pb2.HitsResponse = await self._admin(
+            _calls.HITS, query_pb2.HitsRequest(**more)
+        )
         return response
 
-    async def list_workers(self, *, model: Optional[str] = None, tenant: Optional[str] = None) -> list[query_pb2.Worker]:
+    async def list_workers(
+        self, *, model: Optional[str] = None, tenant: Optional[str] = None
+    ) -> list[query_pb2.Worker]:
         """Returns the registered workers with their event streams."""
         request = query_pb2.ListWorkersRequest(model=model, tenant=tenant)
         return list((await self._admin(_calls.LIST_WORKERS, request)).workers)
@@ -110,11 +157,23 @@ class AsyncClient(RouteReports):
 
     async def unregister(self, worker_id: str) -> bool:
         """Removes a worker and all its blocks. Returns False if it was not registered."""
-        return bool((await self._admin(_calls.UNREGISTER, ingest_pb2.UnregisterRequest(worker_id=worker_id))).removed)
+        return bool(
+            (
+                await self._admin(
+                    _calls.UNREGISTER, ingest_pb2.UnregisterRequest(worker_id=worker_id)
+                )
+            ).removed
+        )
 
     async def clear(self, worker_id: str) -> int:
         """Removes all blocks of a worker whose engine dropped its cache without an event. Returns their number."""
-        return int((await self._admin(_calls.CLEAR, ingest_pb2.ClearRequest(worker_id=worker_id))).blocks)
+        return int(
+            (
+                await self._admin(
+                    _calls.CLEAR, ingest_pb2.ClearRequest(worker_id=worker_id)
+                )
+            ).blocks
+        )
 
     async def drain(self, worker_id: str) -> bool:
         """Tells routers to send no new requests to a worker. Returns False if it was drained already."""
@@ -126,7 +185,9 @@ class AsyncClient(RouteReports):
         request = ingest_pb2.DrainRequest(worker_id=worker_id, undrain=True)
         return bool((await self._admin(_calls.DRAIN, request)).changed)
 
-    async def publish(self, batch: ingest_pb2.PublishRequest) -> ingest_pb2.PublishResponse:
+    async def publish(
+        self, batch: ingest_pb2.PublishRequest
+    ) -> ingest_pb2.PublishResponse:
         """Publishes one event batch of an engine that has no ZeroMQ publisher. Idempotent."""
         response: ingest_pb2.PublishResponse = await self._admin(_calls.PUBLISH, batch)
         return response
@@ -153,10 +214,14 @@ class AsyncClient(RouteReports):
         finally:
             events.cancel()
 
-    async def cluster_status(self, digests: bool = False) -> cluster_pb2.ClusterStatusResponse:
+    async def cluster_status(
+        self, digests: bool = False
+    ) -> cluster_pb2.ClusterStatusResponse:
         """Returns the nodes and shards of the cluster, as seen by one node."""
         request = cluster_pb2.ClusterStatusRequest(digests=digests)
-        response: cluster_pb2.ClusterStatusResponse = await self._admin(_calls.CLUSTER_STATUS, request)
+        response: cluster_pb2.ClusterStatusResponse = await self._admin(
+            _calls.CLUSTER_STATUS, request
+        )
         return response
 
     async def close(self) -> None:
@@ -179,7 +244,9 @@ class AsyncClient(RouteReports):
     def _start_report(self, report: query_pb2.ReportRouteRequest) -> Any:
         call = _calls.REPORT_ROUTE
         unary = self._channel.unary_unary(call.path, call.serialize, call.parse)
-        return unary(report, timeout=self.settings.admin_timeout, metadata=self._token.metadata())
+        return unary(
+            report, timeout=self.settings.admin_timeout, metadata=self._token.metadata()
+        )
 
     async def _call(self, call: _calls.Call, request: Any, timeout: float) -> Any:
         unary = self._channel.unary_unary(call.path, call.serialize, call.parse)
@@ -190,14 +257,18 @@ class AsyncClient(RouteReports):
         while True:
             left = max(until - time.monotonic(), 0.0)
             try:
-                return await unary(request, timeout=left, metadata=self._token.metadata())
+                return await unary(
+                    request, timeout=left, metadata=self._token.metadata()
+                )
             except asyncio.CancelledError:
                 # Raised by gRPC because the channel was closed; the caller's task was not cancelled.
                 if self._closed and not _is_cancelled():
                     raise closed() from None
                 raise
             except grpc.RpcError as error:
-                if not call.repeatable or not self._retries.may_retry(error, attempt, until):
+                if not call.repeatable or not self._retries.may_retry(
+                    error, attempt, until
+                ):
                     raise
             attempt += 1
 

@@ -36,7 +36,11 @@ class Known:
     def lengths(self) -> Mapping[tuple[str, int], query_pb2.MatchLength]:
         """The match of every worker in short form, by worker id and rank. Empty unless the query asked for lengths."""
         entries = self.response.lengths
-        return {stream: entry for entry in entries for stream in zip(entry.worker_ids, entry.dp_ranks)}
+        return {
+            stream: entry
+            for entry in entries
+            for stream in zip(entry.worker_ids, entry.dp_ranks)
+        }
 
     def match_of(self, worker_id: str, dp_rank: int = 0) -> query_pb2.WorkerMatch:
         """Returns a worker's row for `routed` and `served`. Outside `workers`, it has only the length of the match."""
@@ -45,7 +49,10 @@ class Known:
                 return row
         length = self.lengths.get((worker_id, dp_rank), query_pb2.MatchLength())
         return query_pb2.WorkerMatch(
-            worker_id=worker_id, dp_rank=dp_rank, matched_tokens=length.matched_tokens, sample_id=length.sample_id
+            worker_id=worker_id,
+            dp_rank=dp_rank,
+            matched_tokens=length.matched_tokens,
+            sample_id=length.sample_id,
         )
 
     @property
@@ -60,7 +67,10 @@ class Known:
 
     def __post_init__(self) -> None:
         # Short prompts and new adapters are part of normal traffic.
-        if self.no_match and word(self.no_match, "reason") not in ("short_prompt", "unknown_adapter"):
+        if self.no_match and word(self.no_match, "reason") not in (
+            "short_prompt",
+            "unknown_adapter",
+        ):
             _warn("query to kvindex cannot match: %s", self.response.no_match.message)
 
     def __bool__(self) -> bool:

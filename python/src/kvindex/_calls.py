@@ -24,13 +24,21 @@ class Call:
     repeatable: bool = True
 
 
-MATCH = Call(_QUERY + "Match", query_pb2.MatchRequest.SerializeToString, query_pb2.MatchResponse.FromString)
+MATCH = Call(
+    _QUERY + "Match",
+    query_pb2.MatchRequest.SerializeToString,
+    query_pb2.MatchResponse.FromString,
+)
 MATCH_BATCH = Call(
     _QUERY + "MatchBatch",
     query_pb2.MatchBatchRequest.SerializeToString,
     query_pb2.MatchBatchResponse.FromString,
 )
-EXPLAIN = Call(_QUERY + "Explain", query_pb2.ExplainRequest.SerializeToString, query_pb2.ExplainResponse.FromString)
+EXPLAIN = Call(
+    _QUERY + "Explain",
+    query_pb2.ExplainRequest.SerializeToString,
+    query_pb2.ExplainResponse.FromString,
+)
 LIST_WORKERS = Call(
     _QUERY + "ListWorkers",
     query_pb2.ListWorkersRequest.SerializeToString,
@@ -42,8 +50,16 @@ REPORT_ROUTE = Call(
     query_pb2.ReportRouteResponse.FromString,
     repeatable=False,
 )
-HITS = Call(_QUERY + "Hits", query_pb2.HitsRequest.SerializeToString, query_pb2.HitsResponse.FromString)
-WATCH = Call(_QUERY + "Watch", query_pb2.WatchRequest.SerializeToString, query_pb2.WatchResponse.FromString)
+HITS = Call(
+    _QUERY + "Hits",
+    query_pb2.HitsRequest.SerializeToString,
+    query_pb2.HitsResponse.FromString,
+)
+WATCH = Call(
+    _QUERY + "Watch",
+    query_pb2.WatchRequest.SerializeToString,
+    query_pb2.WatchResponse.FromString,
+)
 REGISTER = Call(
     _INGEST + "Register",
     ingest_pb2.RegisterRequest.SerializeToString,
@@ -70,7 +86,11 @@ CLEAR = Call(
     # A retry would also remove blocks that were stored in the meantime.
     repeatable=False,
 )
-PUBLISH = Call(_INGEST + "Publish", ingest_pb2.PublishRequest.SerializeToString, ingest_pb2.PublishResponse.FromString)
+PUBLISH = Call(
+    _INGEST + "Publish",
+    ingest_pb2.PublishRequest.SerializeToString,
+    ingest_pb2.PublishResponse.FromString,
+)
 CLUSTER_STATUS = Call(
     _CLUSTER + "ClusterStatus",
     cluster_pb2.ClusterStatusRequest.SerializeToString,

@@ -9,7 +9,16 @@ from typing import Any, Iterable, Iterator, Optional, Sequence, Union
 import grpc
 
 from . import _calls
-from ._answer import Answer, CallError, Known, Unknown, call_error, closed, of_result, unknown
+from ._answer import (
+    Answer,
+    CallError,
+    Known,
+    Unknown,
+    call_error,
+    closed,
+    of_result,
+    unknown,
+)
 from ._question import Tokens, best_and_lengths, prompt_of_hashes, prompt_of_tokens
 from ._reports import RouteReports
 from ._retries import Retries
@@ -22,29 +31,49 @@ from .v1 import cluster_pb2, ingest_pb2, query_pb2
 class Client(RouteReports):
     """A client of one node or of several nodes of a cluster. Thread-safe: create one and share it."""
 
-    def __init__(self, servers: Union[str, Sequence[str], Settings] = "127.0.0.1:9590", **more: Any) -> None:
+    def __init__(
+        self,
+        servers: Union[str, Sequence[str], Settings] = "127.0.0.1:9590",
+        **more: Any,
+    ) -> None:
         """`Client("10.0.0.1:9590")`, with the fields of `Settings` as keywords; or `Client(Settings(...))`."""
         super().__init__()
-        self.settings = servers if isinstance(servers, Settings) else Settings(servers=servers, **more)
+        self.settings = (
+            servers
+            if isinstance(servers, Settings)
+            else Settings(servers=servers, **more)
+        )
         self._token = Token(self.settings)
         self._closed = False
         self._retries = Retries()
         self._reporter = Reporter(self.settings, self._token)
         self._channel = self.settings.channel()
 
-    def schedule(self, prompt: query_pb2.Prompt, candidates: Candidates = (), **more: Any) -> Reservation:
+    def schedule(
+        self, prompt: query_pb2.Prompt, candidates: Candidates = (), **more: Any
+    ) -> Reservation:
         """Chooses and reserves an engine. Waits while the request is held, and never raises. `more`: fields of
         `ScheduleRequest`, such as `conversation` and `streamed`."""
         with ScheduleCall(self._reporter, self.settings.routing_timeout) as call:
             call.begin(prompt, candidates, more)
-            while not call.receive(self._call(_calls.SCHEDULE, call.request, call.timeout)):
+            while not call.receive(
+                self._call(_calls.SCHEDULE, call.request, call.timeout)
+            ):
                 pass
         return call.reservation
 
-    def announce(self, model: str, worker_id: str, prompt_tokens: int, **more: Any) -> Reservation:
+    def announce(
+        self, model: str, worker_id: str, prompt_tokens: int, **more: Any
+    ) -> Reservation:
         """Tells the scheduler about a request whose engine the caller has chosen. Does not wait. `more`: fields of
         the message `Reservation`."""
-        return announce(self._reporter, model=model, worker_id=worker_id, prompt_tokens=prompt_tokens, **more)
+        return announce(
+            self._reporter,
+            model=model,
+            worker_id=worker_id,
+            prompt_tokens=prompt_tokens,
+            **more,
+        )
 
     def match_tokens(self, model: str, tokens: Tokens, **more: Any) -> Answer:
         """Returns the length of the cached prefix of these tokens: in `workers` for the best 16, and in `lengths` for
@@ -66,7 +95,11 @@ class Client(RouteReports):
     def match(self, request: query_pb2.MatchRequest) -> Answer:
         """Like `match_tokens`, with all options of a query; see `question`."""
         try:
-            return Known(self._call(_calls.MATCH, self._announce(request), self.settings.routing_timeout))
+            return Known(
+                self._call(
+                    _calls.MATCH, self._announce(request), self.settings.routing_timeout
+                )
+            )
         except Exception as error:  # noqa: BLE001: routing calls never raise
             return unknown(error)
 
@@ -74,7 +107,9 @@ class Client(RouteReports):
         """Sends many queries in one call. Returns one answer for each, in the same order."""
         try:
             batch = query_pb2.MatchBatchRequest(requests=map(self._announce, requests))
-            response = self._call(_calls.MATCH_BATCH, batch, self.settings.routing_timeout)
+            response = self._call(
+                _calls.MATCH_BATCH, batch, self.settings.routing_timeout
+            )
         except Exception as error:  # noqa: BLE001
             return [unknown(error)] * len(requests)
         if len(response.results) != len(requests):
@@ -82,7 +117,9 @@ class Client(RouteReports):
             return [Unknown("internal", message)] * len(requests)
         return [of_result(result) for result in response.results]
 
-    def explain(self, prompt: query_pb2.Prompt, **more: Any) -> query_pb2.ExplainResponse:
+    def explain(
+        self, prompt: query_pb2.Prompt, **more: Any
+    ) -> query_pb2.ExplainResponse:
         """Returns where each worker's match ends, and why. `more`: fields of `ExplainRequest`."""
         request = query_pb2.ExplainRequest(prompt=prompt, **more)
         response: query_pb2.ExplainResponse = self._admin(_calls.EXPLAIN, request)
@@ -90,10 +127,14 @@ class Client(RouteReports):
 
     def hits(self, **more: Any) -> query_pb2.HitsResponse:
         """Explains the hit rate of each model. `more`: fields of `HitsRequest`."""
-        response: query_pb2.HitsResponse = self._admin(_calls.HITS, query_pb2.HitsRequest(**more))
+        response: query_pb2.HitsResponse = self._admin(
+            _calls.HITS, query_pb2.HitsRequest(**more)
+        )
         return response
 
-    def list_workers(self, *, model: Optional[str] = None, tenant: Optional[str] = None) -> list[query_pb2.Worker]:
+    def list_workers(
+        self, *, model: Optional[str] = None, tenant: Optional[str] = None
+    ) -> list[query_pb2.Worker]:
         """Returns the registered workers with their event streams."""
         request = query_pb2.ListWorkersRequest(model=model, tenant=tenant)
         return list(self._admin(_calls.LIST_WORKERS, request).workers)
@@ -104,11 +145,19 @@ class Client(RouteReports):
 
     def unregister(self, worker_id: str) -> bool:
         """Removes a worker and all its blocks. Returns False if it was not registered."""
-        return bool(self._admin(_calls.UNREGISTER, ingest_pb2.UnregisterRequest(worker_id=worker_id)).removed)
+        return bool(
+            self._admin(
+                _calls.UNREGISTER, ingest_pb2.UnregisterRequest(worker_id=worker_id)
+            ).removed
+        )
 
     def clear(self, worker_id: str) -> int:
         """Removes all blocks of a worker whose engine dropped its cache without an event. Returns their number."""
-        return int(self._admin(_calls.CLEAR, ingest_pb2.ClearRequest(worker_id=worker_id)).blocks)
+        return int(
+            self._admin(
+                _calls.CLEAR, ingest_pb2.ClearRequest(worker_id=worker_id)
+            ).blocks
+        )
 
     def drain(self, worker_id: str) -> bool:
         """Tells routers to send no new requests to a worker. Returns False if it was drained already."""
@@ -125,7 +174,9 @@ class Client(RouteReports):
         response: ingest_pb2.PublishResponse = self._admin(_calls.PUBLISH, batch)
         return response
 
-    def watch(self, worker_ids: Iterable[str] = (), model: Optional[str] = None) -> Iterator[query_pb2.WatchResponse]:
+    def watch(
+        self, worker_ids: Iterable[str] = (), model: Optional[str] = None
+    ) -> Iterator[query_pb2.WatchResponse]:
         """Yields changes until the node stops. Changes before the next watch starts are missed."""
         request = query_pb2.WatchRequest(worker_ids=worker_ids, model=model)
         call = _calls.WATCH
@@ -140,10 +191,14 @@ class Client(RouteReports):
         finally:
             events.cancel()
 
-    def cluster_status(self, digests: bool = False) -> cluster_pb2.ClusterStatusResponse:
+    def cluster_status(
+        self, digests: bool = False
+    ) -> cluster_pb2.ClusterStatusResponse:
         """Returns the nodes and shards of the cluster, as seen by one node."""
         request = cluster_pb2.ClusterStatusRequest(digests=digests)
-        response: cluster_pb2.ClusterStatusResponse = self._admin(_calls.CLUSTER_STATUS, request)
+        response: cluster_pb2.ClusterStatusResponse = self._admin(
+            _calls.CLUSTER_STATUS, request
+        )
         return response
 
     def close(self) -> None:
@@ -166,7 +221,9 @@ class Client(RouteReports):
     def _start_report(self, report: query_pb2.ReportRouteRequest) -> Any:
         call = _calls.REPORT_ROUTE
         unary = self._channel.unary_unary(call.path, call.serialize, call.parse)
-        return unary.future(report, timeout=self.settings.admin_timeout, metadata=self._token.metadata())
+        return unary.future(
+            report, timeout=self.settings.admin_timeout, metadata=self._token.metadata()
+        )
 
     def _call(self, call: _calls.Call, request: Any, timeout: float) -> Any:
         unary = self._channel.unary_unary(call.path, call.serialize, call.parse)
@@ -179,7 +236,9 @@ class Client(RouteReports):
             try:
                 return unary(request, timeout=left, metadata=self._token.metadata())
             except grpc.RpcError as error:
-                if not call.repeatable or not self._retries.may_retry(error, attempt, until):
+                if not call.repeatable or not self._retries.may_retry(
+                    error, attempt, until
+                ):
                     raise
             attempt += 1
 

@@ -20,7 +20,9 @@ def packed(tokens: Tokens) -> bytes:
     try:
         words = array("I" if array("I").itemsize == 4 else "L", tokens)
     except TypeError as error:
-        raise TypeError("tokens must be a flat sequence of token ids, not text or a batch") from error
+        raise TypeError(
+            "tokens must be a flat sequence of token ids, not text or a batch"
+        ) from error
     if sys.byteorder == "big":
         words.byteswap()
     return words.tobytes()
@@ -84,7 +86,12 @@ def question(
     lengths: bool = False,
 ) -> query_pb2.MatchRequest:
     """Returns a query with options. The parameters are the fields of `MatchRequest`."""
-    fields: dict[str, Any] = {"role": role, "pd_group": pd_group, "tier": tier, "top_k": top_k}
+    fields: dict[str, Any] = {
+        "role": role,
+        "pd_group": pd_group,
+        "tier": tier,
+        "top_k": top_k,
+    }
     return query_pb2.MatchRequest(
         prompt=prompt,
         candidates=candidates,

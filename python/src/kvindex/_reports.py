@@ -21,7 +21,9 @@ class RouteReports(abc.ABC):
         """Reports the chosen worker of an answer, if the query was sampled. Returns at once and never raises."""
         self._report(worker)
 
-    def served(self, worker: query_pb2.WorkerMatch, cached_tokens: Optional[int] = None) -> None:
+    def served(
+        self, worker: query_pb2.WorkerMatch, cached_tokens: Optional[int] = None
+    ) -> None:
         """Like `routed`, at the end of the response, with its `usage.prompt_tokens_details.cached_tokens`."""
         self._report(worker, served=True, cached_tokens=cached_tokens)
 
@@ -30,7 +32,10 @@ class RouteReports(abc.ABC):
         with contextlib.suppress(Exception):
             if worker.sample_id:
                 report = query_pb2.ReportRouteRequest(
-                    sample_id=worker.sample_id, worker_id=worker.worker_id, dp_rank=worker.dp_rank, **more
+                    sample_id=worker.sample_id,
+                    worker_id=worker.worker_id,
+                    dp_rank=worker.dp_rank,
+                    **more,
                 )
                 call = self._start_report(report)
                 self._open_reports.add(call)

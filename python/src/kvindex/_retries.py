@@ -33,8 +33,14 @@ class Retries:
 
     def may_retry(self, error: grpc.RpcError, attempt: int, until: float) -> bool:
         """Returns whether the call may be retried, and if so takes the retry from the budget."""
-        code: Optional[grpc.StatusCode] = error.code() if hasattr(error, "code") else None
-        if code is not grpc.StatusCode.UNAVAILABLE or attempt >= ATTEMPTS or time.monotonic() >= until:
+        code: Optional[grpc.StatusCode] = (
+            error.code() if hasattr(error, "code") else None
+        )
+        if (
+            code is not grpc.StatusCode.UNAVAILABLE
+            or attempt >= ATTEMPTS
+            or time.monotonic() >= until
+        ):
             return False
         with self._lock:
             if self._left < 1.0:

@@ -36,7 +36,9 @@ class Reporter:
         self._condition = threading.Condition()
         self._started = self._closed = False
 
-    def report(self, progress: schedule_pb2.Progress, is_open: bool, is_news: bool = True) -> None:
+    def report(
+        self, progress: schedule_pb2.Progress, is_open: bool, is_news: bool = True
+    ) -> None:
         request_id = progress.reservation.request_id
         with self._condition:
             if self._closed:
@@ -49,7 +51,9 @@ class Reporter:
                 self._condition.notify()
             if not self._started:
                 self._started = True
-                threading.Thread(target=self._run, name="kvindex-reports", daemon=True).start()
+                threading.Thread(
+                    target=self._run, name="kvindex-reports", daemon=True
+                ).start()
 
     def close(self) -> None:
         with self._condition:
@@ -57,25 +61,46 @@ class Reporter:
             self._condition.notify()
 
     def _run(self) -> None:
-        call, renew_at, is_last = _calls.REPORT_PROGRESS, time.monotonic() + _RENEW_S, False
+        call, renew_at, is_last = (
+            _calls.REPORT_PROGRESS,
+            time.monotonic() + _RENEW_S,
+            False,
+        )
         with self._settings.channel() as channel:
             send = channel.unary_unary(call.path, call.serialize, call.parse)
             while not is_last:
                 with self._condition:
-                    self._condition.wait_for(lambda: self._changed or self._closed, renew_at - time.monotonic())
+                    self._condition.wait_for(
+                        lambda: self._changed or self._closed,
+                        renew_at - time.monotonic(),
+                    )
                     if time.monotonic() >= renew_at:
                         renew_at = time.monotonic() + _RENEW_S
                         self._changed.update(self._open)
-                    due, self._changed, is_last = list(self._changed.values()), {}, self._closed
+                    due, self._changed, is_last = (
+                        list(self._changed.values()),
+                        {},
+                        self._closed,
+                    )
                 # After an error, the next renewal or the end of the lease does the work.
                 with contextlib.suppress(grpc.RpcError):
                     for start in range(0, len(due), _BATCH):
-                        batch = schedule_pb2.ReportProgressRequest(requests=due[start : start + _BATCH])
+                        batch = schedule_pb2.ReportProgressRequest(
+                            requests=due[start : start + _BATCH]
+                        )
                         try:
-                            send(batch, timeout=_TIMEOUT_S, metadata=self._token.metadata())
+                            send(
+                                batch,
+                                timeout=_TIMEOUT_S,
+                                metadata=self._token.metadata(),
+                            )
                         except grpc.RpcError:
                             # The channel takes the next node.
-                            send(batch, timeout=_TIMEOUT_S, metadata=self._token.metadata())
+                            send(
+                                batch,
+                                timeout=_TIMEOUT_S,
+                                metadata=self._token.metadata(),
+                            )
                 time.sleep(_PAUSE_S)
 
 
@@ -145,8 +170,12 @@ class Reservation:
         if record is not None:
             self._record = record if is_open else None
             name = f"PROGRESS_STATE_{state.upper()}"
-            progress = schedule_pb2.Progress(reservation=record, state=name, first_token_ms=first_token_ms, **more)
-            self._reporter.report(progress, is_open, is_news=state != "sent" or not self)
+            progress = schedule_pb2.Progress(
+                reservation=record, state=name, first_token_ms=first_token_ms, **more
+            )
+            self._reporter.report(
+                progress, is_open, is_news=state != "sent" or not self
+            )
 
 
 def _new_lease() -> dict[str, Any]:
@@ -155,7 +184,10 @@ def _new_lease() -> dict[str, Any]:
 
 def _candidate_sets(candidates: Candidates) -> list[schedule_pb2.CandidateSet]:
     given = list(candidates)
-    names, sets = [it for it in given if isinstance(it, str)], [it for it in given if not isinstance(it, str)]
+    names, sets = (
+        [it for it in given if isinstance(it, str)],
+        [it for it in given if not isinstance(it, str)],
+    )
     return [*sets, schedule_pb2.CandidateSet(names=names)] if names else sets
 
 
@@ -174,22 +206,39 @@ class ScheduleCall:
         # A heartbeat may be as late as any routing call.
         self._heartbeat_timeout = max(_TIMEOUT_S, _HEARTBEAT_MS / 1000 + timeout)
 
-    def begin(self, prompt: query_pb2.Prompt, candidates: Candidates, more: dict[str, Any]) -> None:
+    def begin(
+        self, prompt: query_pb2.Prompt, candidates: Candidates, more: dict[str, Any]
+    ) -> None:
         named = _candidate_sets(candidates)
         own = _new_lease()
         self._max_hold_ms = more.setdefault("max_hold_ms", _DEFAULT_MAX_HOLD_MS)
-        self.request = schedule_pb2.ScheduleRequest(prompt=prompt, candidates=named, wait_ms=0, **own, **more)
-        self.reservation._record = schedule_pb2.Reservation(model=prompt.model, tenant=prompt.tenant, **own)
+        self.request = schedule_pb2.ScheduleRequest(
+            prompt=prompt, candidates=named, wait_ms=0, **own, **more
+        )
+        self.reservation._record = schedule_pb2.Reservation(
+            model=prompt.model, tenant=prompt.tenant, **own
+        )
 
     def receive(self, response: schedule_pb2.ScheduleResponse) -> bool:
         if response.HasField("engine"):
-            self.reservation.choice, self.reservation._record = response, response.reservation
+            self.reservation.choice, self.reservation._record = (
+                response,
+                response.reservation,
+            )
             self.reservation._report("sent", is_open=True)
             return True
         left_ms = int(self._max_hold_ms - self.reservation._elapsed_ms())
         if left_ms < -1000 * self._heartbeat_timeout:
-            raise CallError("deadline_exceeded", "the node holds the request for longer than max_hold_ms", False)
-        self.request.wait_ms, self.request.max_hold_ms, self.request.skip_hits = _HEARTBEAT_MS, max(left_ms, 0), True
+            raise CallError(
+                "deadline_exceeded",
+                "the node holds the request for longer than max_hold_ms",
+                False,
+            )
+        self.request.wait_ms, self.request.max_hold_ms, self.request.skip_hits = (
+            _HEARTBEAT_MS,
+            max(left_ms, 0),
+            True,
+        )
         self.timeout = self._heartbeat_timeout
         return False
 

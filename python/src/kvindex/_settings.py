@@ -48,7 +48,9 @@ class Settings:
         """Returns the gRPC target."""
         servers = self._addresses()
         if not servers:
-            raise ValueError("servers is empty: give at least one address, such as 127.0.0.1:9590")
+            raise ValueError(
+                "servers is empty: give at least one address, such as 127.0.0.1:9590"
+            )
         families = {_family(server) for server in servers}
         if families == {4}:
             return "ipv4:" + ",".join(servers)
@@ -81,7 +83,9 @@ class Settings:
         ]
         if not isinstance(self.servers, str):
             # By default gRPC sends all addresses joined as the authority, which is invalid and rejected by the nodes.
-            options.append(("grpc.default_authority", self.server_name or self._addresses()[0]))
+            options.append(
+                ("grpc.default_authority", self.server_name or self._addresses()[0])
+            )
         if self.server_name is not None:
             options.append(("grpc.ssl_target_name_override", self.server_name))
         return options
@@ -122,7 +126,12 @@ class Token:
     def metadata(self) -> tuple[tuple[str, str], ...]:
         """Returns the metadata of a call."""
         if self._path is not None and self._is_due():
-            reading = threading.Thread(target=self._reread, args=(self._path,), name="kvindex-token", daemon=True)
+            reading = threading.Thread(
+                target=self._reread,
+                args=(self._path,),
+                name="kvindex-token",
+                daemon=True,
+            )
             try:
                 reading.start()
             except RuntimeError:
@@ -159,7 +168,9 @@ def _read(path: str) -> Optional[str]:
 
 
 #: Scheme, host and port.
-_SERVER = re.compile(r"(?:(https?)://)?(\[[\w:.%]+\]|[\w.-]+)(?::([0-9]{1,5}))?/?", re.ASCII)
+_SERVER = re.compile(
+    r"(?:(https?)://)?(\[[\w:.%]+\]|[\w.-]+)(?::([0-9]{1,5}))?/?", re.ASCII
+)
 
 #: Default port by scheme.
 _DEFAULT_PORTS = {None: 9590, "http": 80, "https": 443}
@@ -169,9 +180,13 @@ def _address(server: str, is_encrypted: bool) -> str:
     """Returns host and port of a server."""
     found = _SERVER.fullmatch(server)
     if found is None or not 0 < int(found[3] or 1) < 65536:
-        raise ValueError(f"servers: {server!r} must look like 127.0.0.1:9590, [::1]:9590 or http://index:9590")
+        raise ValueError(
+            f"servers: {server!r} must look like 127.0.0.1:9590, [::1]:9590 or http://index:9590"
+        )
     if found[1] is not None and (found[1] == "https") != is_encrypted:
-        raise ValueError(f"servers: {server!r}: https:// goes with ca, and http:// without")
+        raise ValueError(
+            f"servers: {server!r}: https:// goes with ca, and http:// without"
+        )
     return f"{found[2]}:{found[3] or _DEFAULT_PORTS[found[1]]}"
 
 

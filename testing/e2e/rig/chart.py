@@ -14,21 +14,44 @@ NAMESPACE = "ai-inference"
 
 def template(*arguments, values=None, version="1.33", check=True):
     """Runs `helm template` for a version of Kubernetes. `values` override the files among the arguments."""
-    command = [HELM, "template", "kvindex", CHART, "--namespace", NAMESPACE, "--kube-version", f"{version}.0"]
+    command = [
+        HELM,
+        "template",
+        "kvindex",
+        CHART,
+        "--namespace",
+        NAMESPACE,
+        "--kube-version",
+        f"{version}.0",
+    ]
     image = ["--set", "image.repository=registry.example/kvindex"]
-    return processes.run(*command, *image, *arguments, "--values", "-", input=json.dumps(values or {}), check=check)
+    return processes.run(
+        *command,
+        *image,
+        *arguments,
+        "--values",
+        "-",
+        input=json.dumps(values or {}),
+        check=check,
+    )
 
 
 def objects(text):
     """Returns the objects of a rendered chart by kind and name."""
-    return {(item["kind"], item["metadata"]["name"]): item for item in yaml.safe_load_all(text) if item}
+    return {
+        (item["kind"], item["metadata"]["name"]): item
+        for item in yaml.safe_load_all(text)
+        if item
+    }
 
 
 @functools.cache
 def examples():
     """Returns the helm arguments of the default values and of each file values-NAME.yaml, by name."""
     files = sorted(CHART.glob("values-*.yaml"))
-    return {"default": []} | {file.stem.removeprefix("values-"): ["--values", file] for file in files}
+    return {"default": []} | {
+        file.stem.removeprefix("values-"): ["--values", file] for file in files
+    }
 
 
 @functools.cache

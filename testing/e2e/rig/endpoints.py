@@ -27,7 +27,9 @@ class SimulatedEngine(Endpoint):
     def __init__(self, node):
         super().__init__()
         flags = ["--id", self.host, "--listen", self.address, "--index", node.address]
-        self.process = processes.start(f"engine-{self.host}", KVINDEX, "router", "engine", *flags)
+        self.process = processes.start(
+            f"engine-{self.host}", KVINDEX, "router", "engine", *flags
+        )
         processes.until(
             "the engine is registered",
             lambda: any(worker["address"] == self.address for worker in node.workers()),
@@ -52,7 +54,9 @@ class EchoEngine(Endpoint):
         self.server = EchoServer((self.host, self.port), EchoHandler)
         self.server.engine = self
         poll_seconds = 60
-        threading.Thread(target=self.server.serve_forever, args=[poll_seconds], daemon=True).start()
+        threading.Thread(
+            target=self.server.serve_forever, args=[poll_seconds], daemon=True
+        ).start()
 
     def refuse_connections(self):
         """Open connections keep working."""
@@ -81,7 +85,9 @@ class EchoHandler(http.server.BaseHTTPRequestHandler):
     def do_POST(self):
         engine, body = self.server.engine, self.read_body()
         if self.path == "/metrics":
-            self.reply(f'{engine.other_metrics}vllm:num_requests_waiting{{engine="0"}} {engine.waiting}.0\n')
+            self.reply(
+                f'{engine.other_metrics}vllm:num_requests_waiting{{engine="0"}} {engine.waiting}.0\n'
+            )
         elif self.path.endswith(("/tokenize", "/render")):
             if engine.tokenizer_hangs:
                 engine.release.wait()
@@ -107,14 +113,22 @@ class EchoHandler(http.server.BaseHTTPRequestHandler):
     def echo(self, engine, body):
         if self.headers["x-hold"] == "before":
             engine.release.wait()
-        request = {"engine": engine.address, "headers": dict(self.headers), "body": hashlib.sha1(body).hexdigest()}
+        request = {
+            "engine": engine.address,
+            "headers": dict(self.headers),
+            "body": hashlib.sha1(body).hexdigest(),
+        }
         line = json.dumps(request) + "\n"
         if not self.headers["x-hold"]:
             return self.reply(line)
-        self.wfile.write(f"HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n{len(line):x}\r\n{line}\r\n".encode())
+        self.wfile.write(
+            f"HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n{len(line):x}\r\n{line}\r\n".encode()
+        )
         engine.release.wait()
         for piece in [b"2\r\ndo\r\n", b"2\r\nne\r\n", b"0\r\n\r\n"]:
             self.wfile.write(piece)
 
     def reply(self, text, status=200):
-        self.wfile.write(f"HTTP/1.1 {status} -\r\ncontent-length: {len(text)}\r\n\r\n{text}".encode())
+        self.wfile.write(
+            f"HTTP/1.1 {status} -\r\ncontent-length: {len(text)}\r\n\r\n{text}".encode()
+        )

@@ -26,28 +26,48 @@ VLLM_ENV = {
 class Engine:
     """Starts an engine with further flags, fields of `--kv-events-config` and variables. Does not wait for it."""
 
-    model_files, template_flags = tools.MODEL_FILES, ("--chat-template", HERE / "chat_template.jinja")
+    model_files, template_flags = (
+        tools.MODEL_FILES,
+        ("--chat-template", HERE / "chat_template.jinja"),
+    )
 
     def __init__(self, *flags, ranks=1, events=None, env=None):
         self.host, self.port = "127.0.0.1", next(ports)
         self.address, self.ranks = f"{self.host}:{self.port}", ranks
         self.worker_id = f"{self.kind}-{self.port}"
         # Rank n adds n to both ports.
-        self.event_port, self.replay_port = ([next(ports) for _ in range(MAX_RANKS)][0] for _ in range(2))
-        sockets = {"endpoint": f"tcp://*:{self.event_port}", "replay_endpoint": f"tcp://*:{self.replay_port}"}
-        events = {"enable_kv_cache_events": True, "publisher": "zmq", **sockets, **(events or {})}
+        self.event_port, self.replay_port = (
+            [next(ports) for _ in range(MAX_RANKS)][0] for _ in range(2)
+        )
+        sockets = {
+            "endpoint": f"tcp://*:{self.event_port}",
+            "replay_endpoint": f"tcp://*:{self.replay_port}",
+        }
+        events = {
+            "enable_kv_cache_events": True,
+            "publisher": "zmq",
+            **sockets,
+            **(events or {}),
+        }
         self.flags = [
             *("--host", self.host, "--port", self.port, *self.template_flags),
             *("--kv-events-config", json.dumps(events), *flags),
         ]
         self.owner = processes.scopes[-1]
-        self.env = {"HF_HUB_OFFLINE": 1, "OMP_NUM_THREADS": 1, "HOME": self.tool / "home", **(env or {})}
+        self.env = {
+            "HF_HUB_OFFLINE": 1,
+            "OMP_NUM_THREADS": 1,
+            "HOME": self.tool / "home",
+            **(env or {}),
+        }
         self.start()
 
     def launch(self, *arguments, env):
         python = self.tool / "bin/python"
         with processes.within(self.owner):
-            self.process = processes.start(self.worker_id, python, *arguments, env=self.env | env)
+            self.process = processes.start(
+                self.worker_id, python, *arguments, env=self.env | env
+            )
 
     def wait_until_ready(self):
         def is_ready():
@@ -68,7 +88,11 @@ class Engine:
         sockets = []
         if event_port:
             sockets += ["--endpoint", f"tcp://127.0.0.1:{event_port}"]
-            sockets += ["--replay-endpoint", f"tcp://127.0.0.1:{self.replay_port}"] if replay else []
+            sockets += (
+                ["--replay-endpoint", f"tcp://127.0.0.1:{self.replay_port}"]
+                if replay
+                else []
+            )
         node.command("register", self.worker_id, "--address", self.address, *sockets)
 
 
@@ -81,18 +105,49 @@ class Vllm(Engine):
     def start(self):
         adapter = self.owner.folder / "adapter"
         adapter.mkdir(exist_ok=True)
-        (adapter / "adapter_config.json").write_text('{"r": 8, "lora_alpha": 8, "target_modules": ["q_proj"]}')
-        ranks = ["--data-parallel-size", self.ranks, "--api-server-count", 1, "--distributed-executor-backend", "uni"]
+        (adapter / "adapter_config.json").write_text(
+            '{"r": 8, "lora_alpha": 8, "target_modules": ["q_proj"]}'
+        )
+        ranks = [
+            "--data-parallel-size",
+            self.ranks,
+            "--api-server-count",
+            1,
+            "--distributed-executor-backend",
+            "uni",
+        ]
         self.launch(
-            *(self.tool / "bin/vllm", "serve", self.model_files / "files", "--served-model-name", MODEL, SECOND_NAME),
+            *(
+                self.tool / "bin/vllm",
+                "serve",
+                self.model_files / "files",
+                "--served-model-name",
+                MODEL,
+                SECOND_NAME,
+            ),
             *("--enforce-eager", "--max-model-len", 2048, "--block-size", BLOCK_SIZE),
-            *("--num-gpu-blocks-override", 512, "--enable-lora", "--lora-modules", f"{ADAPTER}={adapter}"),
-            *("--enable-auto-tool-choice", "--tool-call-parser", "hermes", "--middleware", "no_model.faults.Faults"),
+            *(
+                "--num-gpu-blocks-override",
+                512,
+                "--enable-lora",
+                "--lora-modules",
+                f"{ADAPTER}={adapter}",
+            ),
+            *(
+                "--enable-auto-tool-choice",
+                "--tool-call-parser",
+                "hermes",
+                "--middleware",
+                "no_model.faults.Faults",
+            ),
             # The first flag adds `cached_tokens` to responses, the second the `/render` routes.
             *("--enable-prompt-tokens-details", "--enable-scale-out"),
             *(ranks if self.ranks > 1 else []),
             *self.flags,
-            env=VLLM_ENV | {"VLLM_SERVER_DEV_MODE": 1},  # for /reset_prefix_cache, /sleep and /collective_rpc
+            env=VLLM_ENV
+            | {
+                "VLLM_SERVER_DEV_MODE": 1
+            },  # for /reset_prefix_cache, /sleep and /collective_rpc
         )
 
     def version(self):
@@ -117,7 +172,9 @@ class Vllm(Engine):
 
     def set_token_seconds(self, seconds):
         """Sets the time to compute one token of a prompt or a response."""
-        self.call("/collective_rpc", {"method": "set_token_seconds", "args": [str(seconds)]})
+        self.call(
+            "/collective_rpc", {"method": "set_token_seconds", "args": [str(seconds)]}
+        )
 
     def signal_core(self, signal):
         """Sends a signal to the processes behind the HTTP server."""
@@ -144,14 +201,48 @@ class Sglang(Engine):
         shim.parent.mkdir(parents=True, exist_ok=True)
         shim.write_text("rotary_embedding = None\n")
         self.launch(
-            *("-m", "sglang.launch_server", "--model-path", self.model_files / "files", "--served-model-name", MODEL),
-            *("--load-format", "dummy", "--json-model-override-args", '{"num_hidden_layers": 1}'),
-            *("--device", "cpu", "--attention-backend", "torch_native", "--dtype", "float32"),
+            *(
+                "-m",
+                "sglang.launch_server",
+                "--model-path",
+                self.model_files / "files",
+                "--served-model-name",
+                MODEL,
+            ),
+            *(
+                "--load-format",
+                "dummy",
+                "--json-model-override-args",
+                '{"num_hidden_layers": 1}',
+            ),
+            *(
+                "--device",
+                "cpu",
+                "--attention-backend",
+                "torch_native",
+                "--dtype",
+                "float32",
+            ),
             *("--disable-overlap-schedule", "--sleep-on-idle", "--skip-server-warmup"),
-            *("--context-length", 4096, "--page-size", BLOCK_SIZE, "--max-total-tokens", 512 * BLOCK_SIZE),
-            *("--tool-call-parser", "qwen", "--enable-cache-report", "--enable-metrics"),
+            *(
+                "--context-length",
+                4096,
+                "--page-size",
+                BLOCK_SIZE,
+                "--max-total-tokens",
+                512 * BLOCK_SIZE,
+            ),
+            *(
+                "--tool-call-parser",
+                "qwen",
+                "--enable-cache-report",
+                "--enable-metrics",
+            ),
             *self.flags,
-            env={"PYTHONPATH": shim.parents[1], "SGLANG_ENABLE_HEALTH_ENDPOINT_GENERATION": 0},
+            env={
+                "PYTHONPATH": shim.parents[1],
+                "SGLANG_ENABLE_HEALTH_ENDPOINT_GENERATION": 0,
+            },
         )
 
     def version(self):
@@ -169,7 +260,10 @@ class Sglang(Engine):
         return self.call("/tokenize", body | NOT_STREAMED | fields)["tokens"]
 
     def clear_cache(self):
-        until("the idle engine clears its cache", lambda: web.call(self.address, "/flush_cache", method="POST"))
+        until(
+            "the idle engine clears its cache",
+            lambda: web.call(self.address, "/flush_cache", method="POST"),
+        )
 
     def running_requests(self):
         return sum(rank["num_running_reqs"] for rank in self.call("/v1/loads")["loads"])

@@ -22,10 +22,21 @@ class InferencePool(Kubefake):
 
     def __init__(self, engines):
         self.engines = engines
-        target_ports = [{"number": port} for port in {engine.port for engine in engines} or [8000]]
-        spec = {"selector": {"matchLabels": {"app": "engine"}}, "targetPorts": target_ports}
-        pods = {engine.host: pod(engine.host, {"app": "engine", **engine.labels}) for engine in engines}
-        others = [pod("127.2.0.1", {"app": "other"}), pod("127.2.0.2", {"app": "engine"}, ready="False")]
+        target_ports = [
+            {"number": port} for port in {engine.port for engine in engines} or [8000]
+        ]
+        spec = {
+            "selector": {"matchLabels": {"app": "engine"}},
+            "targetPorts": target_ports,
+        }
+        pods = {
+            engine.host: pod(engine.host, {"app": "engine", **engine.labels})
+            for engine in engines
+        }
+        others = [
+            pod("127.2.0.1", {"app": "other"}),
+            pod("127.2.0.2", {"app": "engine"}, ready="False"),
+        ]
         pool = {"kind": "InferencePool", "metadata": {"name": "pool"}, "spec": spec}
         super().__init__([pool, *pods.values(), *others])
 
@@ -46,7 +57,11 @@ class Front:
         return web.metric(self.admin, f"kvindex_{self.kind}_{series}")
 
     def wait(self, series, value):
-        until(f"{series} is {value}", lambda: self.metric(series) == value, process=self.process)
+        until(
+            f"{series} is {value}",
+            lambda: self.metric(series) == value,
+            process=self.process,
+        )
 
 
 class Picker(Front):
@@ -57,7 +72,15 @@ class Picker(Front):
     def __init__(self, node, *flags, pool=None):
         self.port, self.admin = next(ports), f"127.0.0.1:{next(ports)}"
         self.uses_tls = "--plaintext" not in flags
-        flags = [*flags, "--server", node.address, "--listen", f"127.0.0.1:{self.port}", "--admin-listen", self.admin]
+        flags = [
+            *flags,
+            "--server",
+            node.address,
+            "--listen",
+            f"127.0.0.1:{self.port}",
+            "--admin-listen",
+            self.admin,
+        ]
         if pool:
             flags += ["--inference-pool", "pool"]
         env = pool and {"KUBECONFIG": pool.kubeconfig}
@@ -75,15 +98,28 @@ class Router(Front):
     def __init__(self, node, *flags):
         port = next(ports)
         self.address, self.admin = f"127.0.0.1:{port}", f"127.0.0.1:{next(ports)}"
-        flags = [*flags, "--server", node.address, "--listen", self.address, "--admin-listen", self.admin]
-        self.process = processes.start(f"router-{port}", KVINDEX, "router", "serve", "--explain-headers", *flags)
+        flags = [
+            *flags,
+            "--server",
+            node.address,
+            "--listen",
+            self.address,
+            "--admin-listen",
+            self.admin,
+        ]
+        self.process = processes.start(
+            f"router-{port}", KVINDEX, "router", "serve", "--explain-headers", *flags
+        )
 
 
 class Fronts:
     """Both ways to the node's engines: a router, and a picker behind the shipped Envoy."""
 
     def __init__(self, node, engines, *flags):
-        self.picker, self.router = Picker(node, "--plaintext", "--fallbacks", 2, *flags), Router(node, *flags)
+        self.picker, self.router = (
+            Picker(node, "--plaintext", "--fallbacks", 2, *flags),
+            Router(node, *flags),
+        )
         self.envoy = Envoy([self.picker], engines)
         self.addresses = {"picker": self.envoy.address, "router": self.router.address}
         self.wait("indexed_endpoints", len(engines))
@@ -93,7 +129,9 @@ class Fronts:
         return web.send(self.addresses[front], path, body, EXPLAIN, **options)
 
     def metric(self, series):
-        return {front.kind: front.metric(series) for front in (self.picker, self.router)}
+        return {
+            front.kind: front.metric(series) for front in (self.picker, self.router)
+        }
 
     def wait(self, series, value):
         for front in self.picker, self.router:
@@ -119,7 +157,10 @@ CLUSTER_SELECTED_BY_HEADER = {
     "name": "engines",
     "type": "ORIGINAL_DST",
     "lb_policy": "CLUSTER_PROVIDED",
-    "original_dst_lb_config": {"use_http_header": True, "http_header_name": DESTINATION},
+    "original_dst_lb_config": {
+        "use_http_header": True,
+        "http_header_name": DESTINATION,
+    },
 }
 
 
@@ -135,30 +176,48 @@ class Envoy:
         config = yaml.safe_load((ROOT / "deploy/envoy/envoy.yaml").read_text())
         config["admin"] = {"address": socket_address("127.0.0.1", admin_port)}
         config["node"] = {"id": "envoy", "cluster": "gateway"}
-        (listener,), clusters = config["static_resources"]["listeners"], config["static_resources"]["clusters"]
+        (listener,), clusters = (
+            config["static_resources"]["listeners"],
+            config["static_resources"]["clusters"],
+        )
         listener["address"] = socket_address("127.0.0.1", port)
         manager = listener["filter_chains"][0]["filters"][0]["typed_config"]
-        manager["http_filters"] = http_filters(*manager["http_filters"], bool(pickers), **filter_options)
-        forward_time = {"key": FORWARD_TIME, "value": "%COMMON_DURATION(DS_RX_BEG:US_TX_END:us)%"}
+        manager["http_filters"] = http_filters(
+            *manager["http_filters"], bool(pickers), **filter_options
+        )
+        forward_time = {
+            "key": FORWARD_TIME,
+            "value": "%COMMON_DURATION(DS_RX_BEG:US_TX_END:us)%",
+        }
         manager["route_config"]["response_headers_to_add"] = [{"header": forward_time}]
         if engines is None:
             clusters[0] = CLUSTER_SELECTED_BY_HEADER
         else:
-            clusters[0]["load_assignment"] = assignment("engines", [(engine.host, engine.port) for engine in engines])
+            clusters[0]["load_assignment"] = assignment(
+                "engines", [(engine.host, engine.port) for engine in engines]
+            )
         self._point_at(pickers, clusters[1])
         flags = ["--concurrency", 1, "--disable-hot-restart", "--log-level", "error"]
-        self.process = processes.start(f"envoy-{port}", ENVOY, "--config-yaml", json.dumps(config), *flags)
+        self.process = processes.start(
+            f"envoy-{port}", ENVOY, "--config-yaml", json.dumps(config), *flags
+        )
         self.wait_for_pickers(len(pickers))
 
     def _point_at(self, pickers, cluster):
-        cluster["load_assignment"] = assignment("picker", [("127.0.0.1", picker.port) for picker in pickers])
+        cluster["load_assignment"] = assignment(
+            "picker", [("127.0.0.1", picker.port) for picker in pickers]
+        )
         if any(picker.uses_tls for picker in pickers):
-            cluster["transport_socket"] = extension("transport_sockets.tls.v3.UpstreamTlsContext")
+            cluster["transport_socket"] = extension(
+                "transport_sockets.tls.v3.UpstreamTlsContext"
+            )
 
     def wait_for_pickers(self, number):
         def is_healthy():
             web.call(self.admin, "/ready")
-            return f"picker.membership_healthy: {number}\n" in web.call(self.admin, "/stats?filter=membership")
+            return f"picker.membership_healthy: {number}\n" in web.call(
+                self.admin, "/stats?filter=membership"
+            )
 
         until(f"Envoy has {number} healthy pickers", is_healthy, process=self.process)
 
@@ -167,21 +226,43 @@ class Envoy:
         return web.send(self.address, path, body, EXPLAIN | (headers or {}))
 
 
-def http_filters(ext_proc, limit_retries, router, has_pickers, fail_open=False, response_body=True, subsets=False):
+def http_filters(
+    ext_proc,
+    limit_retries,
+    router,
+    has_pickers,
+    fail_open=False,
+    response_body=True,
+    subsets=False,
+):
     """Adapts the shipped filters."""
     filters = []
     if subsets:
-        filters.append(extension("filters.http.lua.v3.Lua", default_source_code={"inline_string": SUBSET_FILTER}))
+        filters.append(
+            extension(
+                "filters.http.lua.v3.Lua",
+                default_source_code={"inline_string": SUBSET_FILTER},
+            )
+        )
     if has_pickers:
         filters += [ext_proc, limit_retries]
     ext_proc["typed_config"]["failure_mode_allow"] = fail_open
     if not response_body:
-        ext_proc["typed_config"]["processing_mode"] |= {"response_body_mode": "NONE", "response_trailer_mode": "SKIP"}
+        ext_proc["typed_config"]["processing_mode"] |= {
+            "response_body_mode": "NONE",
+            "response_trailer_mode": "SKIP",
+        }
     return [*filters, router]
 
 
 def extension(name, **fields):
-    return {"name": name, "typed_config": {"@type": f"type.googleapis.com/envoy.extensions.{name}", **fields}}
+    return {
+        "name": name,
+        "typed_config": {
+            "@type": f"type.googleapis.com/envoy.extensions.{name}",
+            **fields,
+        },
+    }
 
 
 def socket_address(host, port):
@@ -189,5 +270,7 @@ def socket_address(host, port):
 
 
 def assignment(name, addresses):
-    endpoints = [{"endpoint": {"address": socket_address(*address)}} for address in addresses]
+    endpoints = [
+        {"endpoint": {"address": socket_address(*address)}} for address in addresses
+    ]
     return {"cluster_name": name, "endpoints": [{"lb_endpoints": endpoints}]}

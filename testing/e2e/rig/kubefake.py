@@ -15,9 +15,19 @@ class Kubefake:
     def __init__(self, objects):
         port = next(ports)
         self.address = f"127.0.0.1:{port}"
-        self.kubeconfig, manifest = processes.folder() / f"{port}.kubeconfig", processes.folder() / f"{port}.json"
+        self.kubeconfig, manifest = (
+            processes.folder() / f"{port}.kubeconfig",
+            processes.folder() / f"{port}.json",
+        )
         manifest.write_text(json.dumps({"kind": "List", "items": objects}))
-        flags = ["--manifest", manifest, "--kubeconfig", self.kubeconfig, "--listen", self.address]
+        flags = [
+            "--manifest",
+            manifest,
+            "--kubeconfig",
+            self.kubeconfig,
+            "--listen",
+            self.address,
+        ]
         process = processes.start(f"kubefake-{port}", KUBEFAKE, *flags)
         until("the kubeconfig is written", self.kubeconfig.read_text, process=process)
 

@@ -21,7 +21,11 @@ POD_NETWORK = "10.244.0.0/24"
 CORES_FOR_PODS = 1
 # Paths in the sandbox.
 CONFIG = "/run/config"
-KUBECONFIG, CERTIFICATE, KEY = f"{CONFIG}/kubeconfig", f"{CONFIG}/api.crt", f"{CONFIG}/api.key"
+KUBECONFIG, CERTIFICATE, KEY = (
+    f"{CONFIG}/kubeconfig",
+    f"{CONFIG}/api.crt",
+    f"{CONFIG}/api.key",
+)
 PAUSE_IMAGE = "localhost/pause:1"
 # Time limit for anything on a starved machine, in seconds.
 PATIENCE = 300
@@ -31,13 +35,21 @@ class Kubernetes:
     """The control plane: etcd, the API server and the controllers. Pods run only after `add_node`."""
 
     def __init__(self, *api_server_flags):
-        self._config, pod_logs = processes.folder() / "config", processes.folder() / "pods"
+        self._config, pod_logs = (
+            processes.folder() / "config",
+            processes.folder() / "pods",
+        )
         for folder in self._config, pod_logs:
             folder.mkdir()
             os.chown(folder, sandbox.ROOT_ID, sandbox.ROOT_ID)
-        self.sandbox = sandbox.Sandbox({CONFIG: self._config, "/var/log/pods": pod_logs})
+        self.sandbox = sandbox.Sandbox(
+            {CONFIG: self._config, "/var/log/pods": pod_logs}
+        )
         self.kubeconfig = self._config / "kubeconfig"
-        self._server, self._token = f"https://{self.sandbox.address}:6443", secrets.token_hex()
+        self._server, self._token = (
+            f"https://{self.sandbox.address}:6443",
+            secrets.token_hex(),
+        )
         self._write_credentials()
         self._start_api_server(api_server_flags)
         self._start_controllers()
@@ -45,7 +57,12 @@ class Kubernetes:
     def add_node(self):
         """Starts the scheduler, DNS and the node's programs. Returns when pods can run."""
         self.sandbox.route(POD_NETWORK)
-        self.sandbox.start("kube-scheduler", f"--kubeconfig={KUBECONFIG}", "--leader-elect=false", "--secure-port=0")
+        self.sandbox.start(
+            "kube-scheduler",
+            f"--kubeconfig={KUBECONFIG}",
+            "--leader-elect=false",
+            "--secure-port=0",
+        )
         self._start_service_network()
         self._start_containerd()
         kubelet = self._start_kubelet()
@@ -53,20 +70,30 @@ class Kubernetes:
 
     def get(self, path):
         """Returns an object or a list. Much cheaper than kubectl, so conditions can poll it."""
-        request = urllib.request.Request(self._server + path, headers={"authorization": f"Bearer {self._token}"})
+        request = urllib.request.Request(
+            self._server + path, headers={"authorization": f"Bearer {self._token}"}
+        )
         with self._https.open(request, timeout=PATIENCE) as response:
             return json.load(response)
 
     def ready_addresses(self, service):
         """Returns the addresses of the ready endpoints of a Service."""
         slices = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices"
-        items = self.get(f"{slices}?labelSelector=kubernetes.io/service-name={service}")["items"]
+        items = self.get(
+            f"{slices}?labelSelector=kubernetes.io/service-name={service}"
+        )["items"]
         endpoints = [endpoint for item in items for endpoint in item["endpoints"] or []]
-        return sorted(endpoint["addresses"][0] for endpoint in endpoints if endpoint["conditions"]["ready"])
+        return sorted(
+            endpoint["addresses"][0]
+            for endpoint in endpoints
+            if endpoint["conditions"]["ready"]
+        )
 
     def pods(self, selector):
         """Returns the pods with these labels, including those that are starting or terminating."""
-        return self.get(f"/api/v1/namespaces/default/pods?labelSelector={selector}")["items"]
+        return self.get(f"/api/v1/namespaces/default/pods?labelSelector={selector}")[
+            "items"
+        ]
 
     def kubectl(self, *arguments, **options):
         return self.run_client(tools.KUBERNETES / "bin/kubectl", *arguments, **options)
@@ -77,16 +104,29 @@ class Kubernetes:
         return processes.run(*command, env=env, **options).stdout
 
     def apply(self, *objects):
-        self.kubectl("apply", "--filename=-", input=json.dumps({"apiVersion": "v1", "kind": "List", "items": objects}))
+        self.kubectl(
+            "apply",
+            "--filename=-",
+            input=json.dumps({"apiVersion": "v1", "kind": "List", "items": objects}),
+        )
 
     def import_image(self, path):
         """Loads an archive in the format of `docker save`."""
         with path.open("rb") as archive:
-            self._ctr("images", "import", "--snapshotter=native", "-", stdin=archive, input=None)
+            self._ctr(
+                "images",
+                "import",
+                "--snapshotter=native",
+                "-",
+                stdin=archive,
+                input=None,
+            )
 
     def signal(self, pod, name):
         """Sends a signal, such as KILL, to the first container of a pod."""
-        container = pod["status"]["containerStatuses"][0]["containerID"].removeprefix("containerd://")
+        container = pod["status"]["containerStatuses"][0]["containerID"].removeprefix(
+            "containerd://"
+        )
         self._ctr("tasks", "kill", f"--signal={name}", container)
 
     def add_volumes(self, count):
@@ -94,18 +134,33 @@ class Kubernetes:
         for name in (f"volume-{number}" for number in range(count)):
             path = f"/var/lib/{name}"
             self.sandbox.run("mkdir", path)
-            on_node = {"key": "kubernetes.io/hostname", "operator": "In", "values": [sandbox.HOST_NAME]}
+            on_node = {
+                "key": "kubernetes.io/hostname",
+                "operator": "In",
+                "values": [sandbox.HOST_NAME],
+            }
             spec = {
                 "accessModes": ["ReadWriteOnce"],
                 "capacity": {"storage": "100Gi"},
                 "local": {"path": path},
-                "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [on_node]}]}},
+                "nodeAffinity": {
+                    "required": {"nodeSelectorTerms": [{"matchExpressions": [on_node]}]}
+                },
             }
-            self.apply({"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": name}, "spec": spec})
+            self.apply(
+                {
+                    "apiVersion": "v1",
+                    "kind": "PersistentVolume",
+                    "metadata": {"name": name},
+                    "spec": spec,
+                }
+            )
 
     def _write(self, name, content):
         """Writes a configuration file, and returns its path in the sandbox."""
-        (self._config / name).write_text(content if isinstance(content, str) else json.dumps(content, indent=2))
+        (self._config / name).write_text(
+            content if isinstance(content, str) else json.dumps(content, indent=2)
+        )
         os.chown(self._config / name, sandbox.ROOT_ID, sandbox.ROOT_ID)
         return f"{CONFIG}/{name}"
 
@@ -113,24 +168,57 @@ class Kubernetes:
         """One key serves TLS and signs the tokens of service accounts. All system programs are administrators."""
         settings = self._write("openssl.cnf", "")
         names = f"subjectAltName=IP:{self.sandbox.address},IP:{API_SERVICE_ADDRESS}"
-        request = ["req", "-config", settings, "-x509", "-subj", "/CN=kubernetes", "-addext", names]
-        self.sandbox.run("openssl", *request, "-newkey", "rsa:2048", "-noenc", "-keyout", KEY, "-out", CERTIFICATE)
+        request = [
+            "req",
+            "-config",
+            settings,
+            "-x509",
+            "-subj",
+            "/CN=kubernetes",
+            "-addext",
+            names,
+        ]
+        self.sandbox.run(
+            "openssl",
+            *request,
+            "-newkey",
+            "rsa:2048",
+            "-noenc",
+            "-keyout",
+            KEY,
+            "-out",
+            CERTIFICATE,
+        )
         kubeconfig = {
             "apiVersion": "v1",
             "kind": "Config",
-            "clusters": [{"name": "test", "cluster": {"server": self._server, "certificate-authority": "api.crt"}}],
+            "clusters": [
+                {
+                    "name": "test",
+                    "cluster": {
+                        "server": self._server,
+                        "certificate-authority": "api.crt",
+                    },
+                }
+            ],
             "users": [{"name": "admin", "user": {"token": self._token}}],
-            "contexts": [{"name": "test", "context": {"cluster": "test", "user": "admin"}}],
+            "contexts": [
+                {"name": "test", "context": {"cluster": "test", "user": "admin"}}
+            ],
             "current-context": "test",
         }
         self._write("kubeconfig", kubeconfig)
         trust = ssl.create_default_context(cafile=self._config / "api.crt")
         no_proxy = urllib.request.ProxyHandler({})
-        self._https = urllib.request.build_opener(no_proxy, urllib.request.HTTPSHandler(context=trust))
+        self._https = urllib.request.build_opener(
+            no_proxy, urllib.request.HTTPSHandler(context=trust)
+        )
 
     def _start_api_server(self, flags):
         self.sandbox.start("etcd", "--data-dir=/var/lib/etcd")
-        tokens = self._write("tokens.csv", f"{self._token},admin,admin,system:masters\n")
+        tokens = self._write(
+            "tokens.csv", f"{self._token},admin,admin,system:masters\n"
+        )
         server = self.sandbox.start(
             "kube-apiserver",
             "--etcd-servers=http://127.0.0.1:2379",
@@ -181,11 +269,26 @@ class Kubernetes:
         self.sandbox.start("coredns", "-conf", self._write("Corefile", corefile))
 
     def _start_containerd(self):
-        addresses = {"type": "host-local", "subnet": POD_NETWORK, "routes": [{"dst": "0.0.0.0/0"}]}
-        network = {"cniVersion": "1.0.0", "name": "pods", "plugins": [{"type": "ptp", "ipam": addresses}]}
+        addresses = {
+            "type": "host-local",
+            "subnet": POD_NETWORK,
+            "routes": [{"dst": "0.0.0.0/0"}],
+        }
+        network = {
+            "cniVersion": "1.0.0",
+            "name": "pods",
+            "plugins": [{"type": "ptp", "ipam": addresses}],
+        }
         self._write("pods.conflist", network)
-        containerd = self.sandbox.start("containerd", "--config", self._write("containerd.toml", CONTAINERD))
-        until("containerd runs", lambda: self._ctr("version", check=False).returncode == 0, PATIENCE, containerd)
+        containerd = self.sandbox.start(
+            "containerd", "--config", self._write("containerd.toml", CONTAINERD)
+        )
+        until(
+            "containerd runs",
+            lambda: self._ctr("version", check=False).returncode == 0,
+            PATIENCE,
+            containerd,
+        )
         write_pause_image(self._config / "pause.tar")
         self.import_image(self._config / "pause.tar")
 
@@ -196,7 +299,10 @@ class Kubernetes:
         settings = {
             "apiVersion": "kubelet.config.k8s.io/v1beta1",
             "kind": "KubeletConfiguration",
-            "authentication": {"anonymous": {"enabled": True}, "webhook": {"enabled": False}},
+            "authentication": {
+                "anonymous": {"enabled": True},
+                "webhook": {"enabled": False},
+            },
             "authorization": {"mode": "AlwaysAllow"},
             "clusterDNS": [self.sandbox.address],
             "clusterDomain": "cluster.local",
@@ -215,7 +321,9 @@ class Kubernetes:
             "evictionHard": {"memory.available": "0%"},
         }
         flags = [f"--kubeconfig={KUBECONFIG}", f"--node-ip={self.sandbox.address}"]
-        return self.sandbox.start("kubelet", *flags, "--config", self._write("kubelet.yaml", settings))
+        return self.sandbox.start(
+            "kubelet", *flags, "--config", self._write("kubelet.yaml", settings)
+        )
 
     def _node_accepts_pods(self):
         node = self.get(f"/api/v1/nodes/{sandbox.HOST_NAME}")
@@ -240,7 +348,10 @@ containerd.snapshotter = "native"
 
 def has_condition(item, kind):
     conditions = item.get("status", {}).get("conditions") or []
-    return any(condition["type"] == kind and condition["status"] == "True" for condition in conditions)
+    return any(
+        condition["type"] == kind and condition["status"] == "True"
+        for condition in conditions
+    )
 
 
 def write_pause_image(path):
@@ -249,11 +360,19 @@ def write_pause_image(path):
     config = {
         "architecture": release.ARCH,
         "os": "linux",
-        "rootfs": {"type": "layers", "diff_ids": [f"sha256:{hashlib.sha256(layer).hexdigest()}"]},
+        "rootfs": {
+            "type": "layers",
+            "diff_ids": [f"sha256:{hashlib.sha256(layer).hexdigest()}"],
+        },
         "config": {"Entrypoint": ["/sleep", "365d"]},
     }
-    manifest = [{"Config": "config.json", "RepoTags": [PAUSE_IMAGE], "Layers": ["layer.tar"]}]
-    documents = {"manifest.json": json.dumps(manifest).encode(), "config.json": json.dumps(config).encode()}
+    manifest = [
+        {"Config": "config.json", "RepoTags": [PAUSE_IMAGE], "Layers": ["layer.tar"]}
+    ]
+    documents = {
+        "manifest.json": json.dumps(manifest).encode(),
+        "config.json": json.dumps(config).encode(),
+    }
     path.write_bytes(tar(documents | {"layer.tar": layer}))
 
 

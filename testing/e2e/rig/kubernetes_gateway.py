@@ -13,7 +13,10 @@ class ServiceEnvoy(Envoy):
 
     def __init__(self, kubernetes, service):
         self._kubernetes, self._service = kubernetes, service
-        self._file, self._addresses = processes.folder() / f"{service}-endpoints.json", None
+        self._file, self._addresses = (
+            processes.folder() / f"{service}-endpoints.json",
+            None,
+        )
         self.update()
         super().__init__(self._addresses)
 
@@ -22,8 +25,12 @@ class ServiceEnvoy(Envoy):
         if addresses == self._addresses:
             return
         self._addresses = addresses
-        resource = assignment("picker", [(address, PICKER_PORT) for address in addresses])
-        resource["@type"] = "type.googleapis.com/envoy.config.endpoint.v3.ClusterLoadAssignment"
+        resource = assignment(
+            "picker", [(address, PICKER_PORT) for address in addresses]
+        )
+        resource["@type"] = (
+            "type.googleapis.com/envoy.config.endpoint.v3.ClusterLoadAssignment"
+        )
         # Envoy notices only a file that is moved into place.
         draft = self._file.with_suffix(".new")
         draft.write_text(json.dumps({"resources": [resource]}))
@@ -32,5 +39,9 @@ class ServiceEnvoy(Envoy):
     def _point_at(self, pickers, cluster):
         del cluster["load_assignment"]
         cluster["type"] = "EDS"
-        cluster["eds_cluster_config"] = {"eds_config": {"path_config_source": {"path": str(self._file)}}}
-        cluster["transport_socket"] = extension("transport_sockets.tls.v3.UpstreamTlsContext")
+        cluster["eds_cluster_config"] = {
+            "eds_config": {"path_config_source": {"path": str(self._file)}}
+        }
+        cluster["transport_socket"] = extension(
+            "transport_sockets.tls.v3.UpstreamTlsContext"
+        )

@@ -25,7 +25,10 @@ while True:
 
 
 def start(name, *command, **options):
-    env = {"PYTHONPATH": tools.MOONCAKE.folder, "LD_LIBRARY_PATH": tools.MOONCAKE.library_path}
+    env = {
+        "PYTHONPATH": tools.MOONCAKE.folder,
+        "LD_LIBRARY_PATH": tools.MOONCAKE.library_path,
+    }
     return processes.start(name, *command, env=env, **options)
 
 
@@ -33,8 +36,15 @@ class Master:
     def __init__(self, lease_ms=500, client_ttl_s=60):
         self.rpc_port, port = next(ports), next(ports)
         self.address = f"127.0.0.1:{port}"
-        self.flags = [f"--rpc_port={self.rpc_port}", f"--metrics_port={port}", "--logtostderr"]
-        self.flags += [f"--default_kv_lease_ttl={lease_ms}", f"--client_ttl={client_ttl_s}"]
+        self.flags = [
+            f"--rpc_port={self.rpc_port}",
+            f"--metrics_port={port}",
+            "--logtostderr",
+        ]
+        self.flags += [
+            f"--default_kv_lease_ttl={lease_ms}",
+            f"--client_ttl={client_ttl_s}",
+        ]
         self.start()
 
     def start(self):
@@ -59,9 +69,19 @@ class StoreClient:
         self.pipe, other_end = Pipe()
         with other_end:
             descriptor = other_end.fileno()
-            self.process = start(f"store-{host}", sys.executable, "-c", SERVE_STORE, descriptor, pass_fds=[descriptor])
+            self.process = start(
+                f"store-{host}",
+                sys.executable,
+                "-c",
+                SERVE_STORE,
+                descriptor,
+                pass_fds=[descriptor],
+            )
         name, rpc = f"{host}:{next(ports)}", f"127.0.0.1:{master.rpc_port}"
-        assert self.setup(name, "P2PHANDSHAKE", megabytes << 20, 16 << 20, "tcp", "", rpc) == 0
+        assert (
+            self.setup(name, "P2PHANDSHAKE", megabytes << 20, 16 << 20, "tcp", "", rpc)
+            == 0
+        )
 
     def __getattr__(self, method):
         def forward(*arguments):
@@ -95,30 +115,46 @@ def node_with_pools(config, *flags, env=None):
     node = Node(*flags, config=config, env=env)
     until(
         "the node has found the masters",
-        lambda: all(pool["state"] != "unknown" for pool in node.call("/v1/workers")["pools"]),
+        lambda: all(
+            pool["state"] != "unknown" for pool in node.call("/v1/workers")["pools"]
+        ),
     )
     return node
 
 
 def full_blocks(tokens, block_size):
-    return (tuple(tokens[end - block_size : end]) for end in range(block_size, len(tokens) + 1, block_size))
+    return (
+        tuple(tokens[end - block_size : end])
+        for end in range(block_size, len(tokens) + 1, block_size)
+    )
 
 
 def vllm_hashes(tokens, block_size=16, seed="vllm-none-hash"):
     digest = hashlib.sha256(pickle.dumps(seed, protocol=5)).digest()
     for block in full_blocks(tokens, block_size):
-        digest = hashlib.sha256(pickle.dumps((digest, block, None), protocol=5)).digest()
+        digest = hashlib.sha256(
+            pickle.dumps((digest, block, None), protocol=5)
+        ).digest()
         yield digest.hex()
 
 
 def vllm_keys(hashes, tp=1):
     """Returns the keys of each block."""
-    return [[f"Llama-3.1-8B@tp_rank:{rank}@pcp0@dcp0@pp_rank:0@group:0@{it}" for rank in range(tp)] for it in hashes]
+    return [
+        [
+            f"Llama-3.1-8B@tp_rank:{rank}@pcp0@dcp0@pp_rank:0@group:0@{it}"
+            for rank in range(tp)
+        ]
+        for it in hashes
+    ]
 
 
 def ascend_keys(hashes, tp=1):
     tail = "pp_rank:0@group:0@cache_role:kv@cache_family:default"
-    return [[f"Qwen3-8B@pcp0@dcp0@head_or_tp_rank:{rank}@{tail}@{it}" for rank in range(tp)] for it in hashes]
+    return [
+        [f"Qwen3-8B@pcp0@dcp0@head_or_tp_rank:{rank}@{tail}@{it}" for rank in range(tp)]
+        for it in hashes
+    ]
 
 
 def sglang_keys(tokens, suffixes=("0_k", "0_v")):

@@ -73,7 +73,11 @@ def folder():
 
 def environment(extra=None):
     """Returns the environment for a child, without the variables that would change kvindex's settings."""
-    inherited = {name: value for name, value in os.environ.items() if not name.startswith("KVINDEX_")}
+    inherited = {
+        name: value
+        for name, value in os.environ.items()
+        if not name.startswith("KVINDEX_")
+    }
     return inherited | {name: str(value) for name, value in (extra or {}).items()}
 
 
@@ -82,8 +86,15 @@ def start(name, *command, env=None, **options):
     owner = scopes[-1]
     path = owner.folder / f"{name}.log"
     with path.open("a") as log:
-        options = {"stdin": subprocess.DEVNULL, "stdout": log, "stderr": log, "cwd": owner.folder} | options
-        process = subprocess.Popen(map(str, command), env=environment(env), start_new_session=True, **options)
+        options = {
+            "stdin": subprocess.DEVNULL,
+            "stdout": log,
+            "stderr": log,
+            "cwd": owner.folder,
+        } | options
+        process = subprocess.Popen(
+            map(str, command), env=environment(env), start_new_session=True, **options
+        )
     process.log = path
     owner.processes.append(process)
     return process
@@ -102,8 +113,17 @@ def run(*command, env=None, check=True, timeout=600, **options):
     """Runs a program to its end and returns the `CompletedProcess`. With `check`, the program must succeed."""
     words = [str(word) for word in command]
     options.setdefault("input", "")
-    done = subprocess.run(words, env=environment(env), capture_output=True, text=True, timeout=timeout, **options)
-    assert done.returncode == 0 or not check, f"{' '.join(words)} failed:\n{done.stdout[-4000:]}{done.stderr[-4000:]}"
+    done = subprocess.run(
+        words,
+        env=environment(env),
+        capture_output=True,
+        text=True,
+        timeout=timeout,
+        **options,
+    )
+    assert done.returncode == 0 or not check, (
+        f"{' '.join(words)} failed:\n{done.stdout[-4000:]}{done.stderr[-4000:]}"
+    )
     return done
 
 
@@ -117,6 +137,8 @@ def until(what, condition, seconds=60, process=None):
         except OSError as error:
             last = error
         if process and process.poll() is not None:
-            raise ChildProcessError(f"waiting until {what}: the process ended\n{process.log.read_text()[-4000:]}")
+            raise ChildProcessError(
+                f"waiting until {what}: the process ended\n{process.log.read_text()[-4000:]}"
+            )
         time.sleep(0.05)
     raise TimeoutError(f"waited {seconds} s until {what}; last result: {last!r}")

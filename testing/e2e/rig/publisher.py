@@ -39,16 +39,35 @@ class Publisher:
     def register(self, node, model):
         """Registers the engines as `engine-0`, `engine-1` and so on, and returns these ids."""
         ids = [f"engine-{number}" for number in range(len(self._events))]
-        for worker_id, events, replay in zip(ids, self._events, self._replays, strict=True):
-            stream = {"endpoint": events.last_endpoint.decode(), "replay_endpoint": replay.last_endpoint.decode()}
-            node.change("/v1/workers", {"worker_id": worker_id, "model": model, "streams": [stream]})
+        for worker_id, events, replay in zip(
+            ids, self._events, self._replays, strict=True
+        ):
+            stream = {
+                "endpoint": events.last_endpoint.decode(),
+                "replay_endpoint": replay.last_endpoint.decode(),
+            }
+            node.change(
+                "/v1/workers",
+                {"worker_id": worker_id, "model": model, "streams": [stream]},
+            )
         return ids
 
     def publish(self):
         """Sends one batch. The engines take turns."""
         seq, engine = divmod(self.batches, len(self._events))
-        hashes = [1 + self.batches * BLOCKS_PER_BATCH + block for block in range(BLOCKS_PER_BATCH)]
-        event = ["BlockStored", hashes, None, prompt(engine, seq), BLOCK_SIZE, None, "GPU"]
+        hashes = [
+            1 + self.batches * BLOCKS_PER_BATCH + block
+            for block in range(BLOCKS_PER_BATCH)
+        ]
+        event = [
+            "BlockStored",
+            hashes,
+            None,
+            prompt(engine, seq),
+            BLOCK_SIZE,
+            None,
+            "GPU",
+        ]
         payload = msgpack.packb([time.time(), [event]])
         self._payloads[self._replays[engine]].append(payload)
         self._events[engine].send_multipart([b"", seq.to_bytes(8), payload])

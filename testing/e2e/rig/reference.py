@@ -14,12 +14,17 @@ def page(title, *parts):
 
 def prose(text):
     """Returns a doc comment as one line of Markdown."""
-    return re.sub(r"(`.*?`)|<", lambda match: match[1] or "&lt;", " ".join(text.split()))
+    return re.sub(
+        r"(`.*?`)|<", lambda match: match[1] or "&lt;", " ".join(text.split())
+    )
 
 
 def table(heads, rows):
     lines = [heads, ["---"] * len(heads), *rows]
-    text = "\n".join("| " + " | ".join(prose(cell).replace("|", r"\|") for cell in line) + " |" for line in lines)
+    text = "\n".join(
+        "| " + " | ".join(prose(cell).replace("|", r"\|") for cell in line) + " |"
+        for line in lines
+    )
     return text if len(lines) > 2 else ""
 
 
@@ -35,7 +40,9 @@ def commands():
         text = processes.run("env", "-i", KVINDEX, *words, "--help").stdout
         text = re.sub(r" +$", "", text, flags=re.M)
         if "--cluster-peers <" in text:
-            text = re.sub(rf"^ +({setting_flags}) .*\n( {{10}}.*\n|\n)*", "", text, flags=re.M)
+            text = re.sub(
+                rf"^ +({setting_flags}) .*\n( {{10}}.*\n|\n)*", "", text, flags=re.M
+            )
             text = re.sub(r"^\S.*:\n(?=\S|\Z)", "", text, flags=re.M)
             note = "Also takes a flag for each [setting](settings.md).\n\n"
         else:
@@ -53,7 +60,9 @@ def type_of(schema):
         name = schema["$ref"].split("/")[-1]
         return f"[{name}](#{name.lower()})"
     if choices := schema.get("oneOf") or schema.get("anyOf") or schema.get("allOf"):
-        return " or ".join(type_of(choice) for choice in choices if choice.get("type") != "null")
+        return " or ".join(
+            type_of(choice) for choice in choices if choice.get("type") != "null"
+        )
     if "enum" in schema:
         return ", ".join(f"`{value}`" if value else "empty" for value in schema["enum"])
     if "items" in schema:
@@ -61,42 +70,71 @@ def type_of(schema):
     if isinstance(schema.get("additionalProperties"), dict):
         return f"map of {type_of(schema['additionalProperties'])}"
     kind = schema.get("type", "any")
-    return kind if isinstance(kind, str) else " or ".join(name for name in kind if name != "null")
+    return (
+        kind
+        if isinstance(kind, str)
+        else " or ".join(name for name in kind if name != "null")
+    )
 
 
 def description_of(schema):
-    return " ".join(part.get("description", "") for part in [schema, *schema.get("oneOf", [])])
+    return " ".join(
+        part.get("description", "") for part in [schema, *schema.get("oneOf", [])]
+    )
 
 
 def body_of(message):
     bodies = message.get("content", {}).items()
-    return ", ".join(type_of(body["schema"]) if "schema" in body else f"`{kind}`" for kind, body in bodies)
+    return ", ".join(
+        type_of(body["schema"]) if "schema" in body else f"`{kind}`"
+        for kind, body in bodies
+    )
 
 
 def describe_call(path, method, call):
     yield f"### `{method.upper()} {path}`"
     yield prose(f"{call.get('summary', '')} {call.get('description', '')}")
-    bodies = {"Request": body_of(call.get("requestBody", {})), "Response": body_of(call["responses"]["200"])}
+    bodies = {
+        "Request": body_of(call.get("requestBody", {})),
+        "Response": body_of(call["responses"]["200"]),
+    }
     yield " ".join(f"{name}: {body}." for name, body in bodies.items() if body)
-    rows = [(f"`{it['name']}`", type_of(it["schema"]), description_of(it)) for it in call.get("parameters", [])]
+    rows = [
+        (f"`{it['name']}`", type_of(it["schema"]), description_of(it))
+        for it in call.get("parameters", [])
+    ]
     yield table(["parameter", "type", "meaning"], rows)
 
 
 def api():
     document = Node().call("/openapi.json")
     files = sorted((ROOT / "proto/kvindex/v1").glob("*.proto"))
-    links = ", ".join(f"[{file.name}](../../{file.relative_to(ROOT)})" for file in files)
-    parts = [f"A node serves this as `/openapi.json`. gRPC has the same messages on the same port: {links}."]
+    links = ", ".join(
+        f"[{file.name}](../../{file.relative_to(ROOT)})" for file in files
+    )
+    parts = [
+        f"A node serves this as `/openapi.json`. gRPC has the same messages on the same port: {links}."
+    ]
     parts, errors = [*parts, "## Calls"], set()
     for path, calls in sorted(document["paths"].items()):
         for method, call in sorted(calls.items()):
             parts += describe_call(path, method, call)
-            errors |= {(code, it["description"], body_of(it)) for code, it in call["responses"].items() if code > "3"}
-    parts += ["## Errors", table(["status", "meaning", "body"], sorted(errors)), "## Messages"]
+            errors |= {
+                (code, it["description"], body_of(it))
+                for code, it in call["responses"].items()
+                if code > "3"
+            }
+    parts += [
+        "## Errors",
+        table(["status", "meaning", "body"], sorted(errors)),
+        "## Messages",
+    ]
     for name, schema in sorted(document["components"]["schemas"].items()):
         fields = sorted(schema.get("properties", {}).items())
         rows = [(f"`{field}`", type_of(it), description_of(it)) for field, it in fields]
-        content = table(["field", "type", "meaning"], rows) or f"Type: {type_of(schema)}."
+        content = (
+            table(["field", "type", "meaning"], rows) or f"Type: {type_of(schema)}."
+        )
         parts += [f"### {name}", prose(description_of(schema)), content]
     return page("API", *parts)
 
@@ -109,27 +147,48 @@ def registered_metrics():
             if "prometheus_client" not in code or file.stem.endswith("_test"):
                 continue
             prefix = re.search(r'with_prefix\("(?:kvindex_)?(?!kvindex)(\w+)"', code)
-            prefix = "picker_" if crate == "kvindex-gateway" else f"{prefix[1]}_" if prefix else ""
+            prefix = (
+                "picker_"
+                if crate == "kvindex-gateway"
+                else f"{prefix[1]}_"
+                if prefix
+                else ""
+            )
             inline = r'"(?P<name>[a-z_]+)",\s+"(?P<help>[A-Z1(][^"]* [^"]*)"'
-            by_variable = r'let help =\s+"(?P<help>[^"]+)";[^"]*"(?P<name>[a-z_]+)",\s+help'
+            by_variable = (
+                r'let help =\s+"(?P<help>[^"]+)";[^"]*"(?P<name>[a-z_]+)",\s+help'
+            )
             for match in (*re.finditer(inline, code), *re.finditer(by_variable, code)):
                 is_complete = match["name"].startswith(("kvindex_", "process_"))
-                yield ("" if is_complete else f"kvindex_{prefix}") + match["name"], match["help"].replace("\\\n", "")
+                yield (
+                    ("" if is_complete else f"kvindex_{prefix}") + match["name"],
+                    match["help"].replace("\\\n", ""),
+                )
 
 
 def metrics():
     """A metric that a new node does not show keeps the type that the page has for it."""
     helps = dict(registered_metrics())
-    shown = dict(re.findall(r"^# TYPE (\w+) (\w+)", web.call(Node().address, "/metrics"), re.M))
-    assert set(shown) <= set(helps), f"not found in the sources: {set(shown) - set(helps)}"
+    shown = dict(
+        re.findall(r"^# TYPE (\w+) (\w+)", web.call(Node().address, "/metrics"), re.M)
+    )
+    assert set(shown) <= set(helps), (
+        f"not found in the sources: {set(shown) - set(helps)}"
+    )
     previous = (ROOT / "docs/reference/metrics.md").read_text()
-    types = dict(re.findall(r"^\| `(\w+?)(?:_total)?` \| (\w+) ", previous, re.M)) | shown
+    types = (
+        dict(re.findall(r"^\| `(\w+?)(?:_total)?` \| (\w+) ", previous, re.M)) | shown
+    )
     missing = sorted(set(helps) - set(types))
-    assert not missing, f"add a row with name and type to docs/reference/metrics.md for {missing}"
+    assert not missing, (
+        f"add a row with name and type to docs/reference/metrics.md for {missing}"
+    )
     node, picker = [], []
     for name, text in sorted(helps.items()):
         series = f"{name}_total" if types[name] == "counter" else name
-        (picker if name.startswith("kvindex_picker_") else node).append((f"`{series}`", types[name], text))
+        (picker if name.startswith("kvindex_picker_") else node).append(
+            (f"`{series}`", types[name], text)
+        )
     heads = ["metric", "type", "meaning"]
     return page(
         "Metrics",

@@ -31,9 +31,14 @@ def files():
         return ROOT / os.environ["KVINDEX_RELEASE"]
     out = TARGET / "release"
     shutil.rmtree(out, ignore_errors=True)
-    env = OFFLINE_PIP | {"CARGO_NET_OFFLINE": "true", "PATH": f"{tools.HELM / 'bin'}:{os.environ['PATH']}"}
+    env = OFFLINE_PIP | {
+        "CARGO_NET_OFFLINE": "true",
+        "PATH": f"{tools.HELM / 'bin'}:{os.environ['PATH']}",
+    }
     recipe = [sys.executable, ROOT / "deploy/release"]
-    processes.run(*recipe, "--arch", ARCH, "--binary", link_statically(), "--out", out, env=env)
+    processes.run(
+        *recipe, "--arch", ARCH, "--binary", link_statically(), "--out", out, env=env
+    )
     return out
 
 
@@ -50,5 +55,10 @@ def link_statically():
         if output.samefile(debug / "kvindex"):
             output.unlink()
     build = "cargo build --offline --workspace --locked --profile test --bins --examples".split()
-    processes.run(*build, env={"RUSTC_WRAPPER": wrapper, "STATIC_FOLDER": folder}, cwd=ROOT, timeout=3600)
+    processes.run(
+        *build,
+        env={"RUSTC_WRAPPER": wrapper, "STATIC_FOLDER": folder},
+        cwd=ROOT,
+        timeout=3600,
+    )
     return next(path for path in folder.glob("kvindex-*") if not path.suffix)

@@ -18,10 +18,28 @@ from rig.engines import (
 
 WORDS = "cache block prefix engine router token river stone garden yellow quickly seven naïve 缓存 42".split()
 # The keys are not sorted, as in most clients' requests.
-PARAMETERS = {"type": "object", "properties": {"unit": {"type": "string"}, "city": {"type": "string"}}}
-TOOLS = [{"type": "function", "function": {"name": "weather", "description": "The weather.", "parameters": PARAMETERS}}]
-TOOL_CALL = {"id": "c1", "type": "function", "function": {"name": "weather", "arguments": '{"city": "Oslo"}'}}
-MESSAGES_TOOLS = [{"name": "weather", "description": "The weather.", "input_schema": PARAMETERS}]
+PARAMETERS = {
+    "type": "object",
+    "properties": {"unit": {"type": "string"}, "city": {"type": "string"}},
+}
+TOOLS = [
+    {
+        "type": "function",
+        "function": {
+            "name": "weather",
+            "description": "The weather.",
+            "parameters": PARAMETERS,
+        },
+    }
+]
+TOOL_CALL = {
+    "id": "c1",
+    "type": "function",
+    "function": {"name": "weather", "arguments": '{"city": "Oslo"}'},
+}
+MESSAGES_TOOLS = [
+    {"name": "weather", "description": "The weather.", "input_schema": PARAMETERS}
+]
 RESPONSES_TOOLS = [{"type": "function", **TOOLS[0]["function"]}]
 STREAMED = {"stream": True, "stream_options": {"include_usage": True}}
 
@@ -38,7 +56,10 @@ def message(role, content, **fields):
 def image(shade):
     """Returns a content part with a grey square."""
     data = base64.b64encode(b"P5 32 32 255\n" + bytes([shade]) * 32 * 32).decode()
-    return {"type": "image_url", "image_url": {"url": f"data:image/x-portable-graymap;base64,{data}"}}
+    return {
+        "type": "image_url",
+        "image_url": {"url": f"data:image/x-portable-graymap;base64,{data}"},
+    }
 
 
 def chat(*messages, **fields):
@@ -59,14 +80,34 @@ def all_kinds(prefix="", question=""):
     prompt = f"{prefix} {question}"
     ids = [100 + zlib.crc32(word.encode()) % 4000 for word in prompt.split()]
     parts = [{"type": "text", "text": prefix}, {"type": "text", "text": question}]
-    tool_turn = message("assistant", None, tool_calls=[TOOL_CALL]), message("tool", "rain", tool_call_id="c1")
-    thought = message("assistant", [{"type": "thinking", "thinking": "Hm."}, {"type": "text", "text": "Yes."}])
+    tool_turn = (
+        message("assistant", None, tool_calls=[TOOL_CALL]),
+        message("tool", "rain", tool_call_id="c1"),
+    )
+    thought = message(
+        "assistant",
+        [{"type": "thinking", "thinking": "Hm."}, {"type": "text", "text": "Yes."}],
+    )
     continued = {"continue_final_message": True, "add_generation_prompt": False}
-    responses = {"model": MODEL, "instructions": prefix, "input": question, "max_output_tokens": 16}
+    responses = {
+        "model": MODEL,
+        "instructions": prefix,
+        "input": question,
+        "max_output_tokens": 16,
+    }
     messages = chat(start[1], system=prefix)[1]
-    tool_use = {"type": "tool_use", "id": "c1", "name": "weather", "input": {"city": "Oslo"}}
+    tool_use = {
+        "type": "tool_use",
+        "id": "c1",
+        "name": "weather",
+        "input": {"city": "Oslo"},
+    }
     tool_result = {"type": "tool_result", "tool_use_id": "c1", "content": "rain"}
-    agent_turns = start[1], message("assistant", [tool_use]), message("user", [tool_result])
+    agent_turns = (
+        start[1],
+        message("assistant", [tool_use]),
+        message("user", [tool_result]),
+    )
     agent_system = [parts[0] | {"cache_control": {"type": "ephemeral"}}]
     return {
         "chat": chat(*start),
@@ -78,7 +119,9 @@ def all_kinds(prefix="", question=""):
         "tool_result": chat(*start, *tool_turn, tools=TOOLS),
         "template_kwargs": chat(*start, chat_template_kwargs={"enable_thinking": True}),
         "reasoning_effort": chat(*start, reasoning_effort="low"),
-        "documents": chat(*start, documents=[{"text": "A short document about rivers."}]),
+        "documents": chat(
+            *start, documents=[{"text": "A short document about rivers."}]
+        ),
         "continued": chat(*start, message("assistant", "Well,"), **continued),
         "truncated": chat(*reversed(start), truncate_prompt_tokens=136),
         "salt": chat(*start, cache_salt="tenant-1"),
@@ -90,10 +133,27 @@ def all_kinds(prefix="", question=""):
         "list_of_one_text": completion([prompt]),
         "list_of_one_id_list": completion([ids]),
         "responses": (RESPONSES, responses),
-        "responses_tools": (RESPONSES, responses | {"input": [start[1]], "tools": RESPONSES_TOOLS}),
+        "responses_tools": (
+            RESPONSES,
+            responses | {"input": [start[1]], "tools": RESPONSES_TOOLS},
+        ),
         "messages": (MESSAGES, messages),
-        "messages_tools": (MESSAGES, chat(*agent_turns, system=agent_system, tools=MESSAGES_TOOLS, stream=True)[1]),
-        "vllm_generate": (VLLM_GENERATE, {"model": MODEL, "token_ids": ids, "sampling_params": {"max_tokens": 3}}),
-        "sglang_generate": (SGLANG_GENERATE, {"text": prompt, "sampling_params": {"max_new_tokens": 3}}),
-        "sglang_generate_ids": (SGLANG_GENERATE, {"input_ids": ids, "sampling_params": {"max_new_tokens": 3}}),
+        "messages_tools": (
+            MESSAGES,
+            chat(*agent_turns, system=agent_system, tools=MESSAGES_TOOLS, stream=True)[
+                1
+            ],
+        ),
+        "vllm_generate": (
+            VLLM_GENERATE,
+            {"model": MODEL, "token_ids": ids, "sampling_params": {"max_tokens": 3}},
+        ),
+        "sglang_generate": (
+            SGLANG_GENERATE,
+            {"text": prompt, "sampling_params": {"max_new_tokens": 3}},
+        ),
+        "sglang_generate_ids": (
+            SGLANG_GENERATE,
+            {"input_ids": ids, "sampling_params": {"max_new_tokens": 3}},
+        ),
     }

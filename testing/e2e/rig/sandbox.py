@@ -25,7 +25,14 @@ SCRATCH = ["/run", "/tmp", "/var/lib", "/var/log"]
 TOOLS = "/run/tools"
 
 MS_BIND, MS_REC, MS_PRIVATE, MS_SHARED = 1 << 12, 1 << 14, 1 << 18, 1 << 20
-NAMESPACES = os.CLONE_NEWUSER | os.CLONE_NEWNET | os.CLONE_NEWNS | os.CLONE_NEWPID | os.CLONE_NEWUTS | os.CLONE_NEWIPC
+NAMESPACES = (
+    os.CLONE_NEWUSER
+    | os.CLONE_NEWNET
+    | os.CLONE_NEWNS
+    | os.CLONE_NEWPID
+    | os.CLONE_NEWUTS
+    | os.CLONE_NEWIPC
+)
 
 numbers = count(1)
 
@@ -36,7 +43,9 @@ class Sandbox:
     def __init__(self, folders):
         folders = json.dumps({TOOLS: tools.KUBERNETES.folder} | folders, default=str)
         command = [sys.executable, "-m", "rig.sandbox", folders]
-        self._process = processes.start("sandbox", *command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+        self._process = processes.start(
+            "sandbox", *command, stdin=subprocess.PIPE, stdout=subprocess.PIPE
+        )
         self._proc = Path(f"/proc/{self._process.pid}")
         self._expect("unshared")
         for name in "uid_map", "gid_map":
@@ -60,36 +69,79 @@ class Sandbox:
 
     def _expect(self, word):
         line = self._process.stdout.readline().decode()
-        assert line.strip() == word, f"cannot create the namespaces:\n{self._process.log.read_text()}"
+        assert line.strip() == word, (
+            f"cannot create the namespaces:\n{self._process.log.read_text()}"
+        )
 
     def _enter(self):
-        namespaces = ["--user", "--net", "--mount", "--uts", "--ipc", f"--pid={self._proc}/ns/pid_for_children"]
+        namespaces = [
+            "--user",
+            "--net",
+            "--mount",
+            "--uts",
+            "--ipc",
+            f"--pid={self._proc}/ns/pid_for_children",
+        ]
         path = f"{TOOLS}/bin:{TOOLS}/usr/bin:{TOOLS}/usr/sbin:/usr/bin:/usr/sbin"
-        libraries = tools.KUBERNETES.library_path.replace(str(tools.KUBERNETES.folder), TOOLS)
-        environment = ["/usr/bin/env", "-i", "HOME=/tmp", f"PATH={path}", f"LD_LIBRARY_PATH={libraries}"]
+        libraries = tools.KUBERNETES.library_path.replace(
+            str(tools.KUBERNETES.folder), TOOLS
+        )
+        environment = [
+            "/usr/bin/env",
+            "-i",
+            "HOME=/tmp",
+            f"PATH={path}",
+            f"LD_LIBRARY_PATH={libraries}",
+        ]
         return ["nsenter", "--target", self._process.pid, *namespaces, *environment]
 
     def _connect(self, number):
-        link, outside, self.address = f"sandbox{number}", f"198.18.{number}.1", f"198.18.{number}.2"
+        link, outside, self.address = (
+            f"sandbox{number}",
+            f"198.18.{number}.1",
+            f"198.18.{number}.2",
+        )
         ip_outside(
             f"link add {link} up type veth peer name eth0 netns {self._process.pid}",
             f"address add {outside}/24 dev {link}",
         )
-        inside = ["link set lo up", "link set eth0 up", f"address add {self.address}/24 dev eth0"]
-        self.run("ip", "-batch", "-", input="\n".join([*inside, f"route add default via {outside}"]))
+        inside = [
+            "link set lo up",
+            "link set eth0 up",
+            f"address add {self.address}/24 dev eth0",
+        ]
+        self.run(
+            "ip",
+            "-batch",
+            "-",
+            input="\n".join([*inside, f"route add default via {outside}"]),
+        )
 
 
 def ip_outside(*commands):
     """Changes the tests' network namespace."""
-    destinations = [line.split()[1] for line in Path("/proc/self/net/route").read_text().splitlines()]
-    assert "00000000" not in destinations, "this network has a default route; call processes.isolate_network() first"
+    destinations = [
+        line.split()[1]
+        for line in Path("/proc/self/net/route").read_text().splitlines()
+    ]
+    assert "00000000" not in destinations, (
+        "this network has a default route; call processes.isolate_network() first"
+    )
     env = {"LD_LIBRARY_PATH": tools.KUBERNETES.library_path}
-    processes.run(tools.KUBERNETES / "bin/ip", "-batch", "-", input="\n".join(commands), env=env)
+    processes.run(
+        tools.KUBERNETES / "bin/ip", "-batch", "-", input="\n".join(commands), env=env
+    )
 
 
 def mount(source, target, kind="", flags=0, options=""):
     libc = ctypes.CDLL(None, use_errno=True)
-    if libc.mount(source.encode(), target.encode(), kind.encode(), ctypes.c_ulong(flags), options.encode()):
+    if libc.mount(
+        source.encode(),
+        target.encode(),
+        kind.encode(),
+        ctypes.c_ulong(flags),
+        options.encode(),
+    ):
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()), target)
 
 
@@ -98,7 +150,9 @@ def mount_folders(folders):
     os.unshare(os.CLONE_NEWNS)
     mount("", "/", flags=MS_REC | MS_PRIVATE)
     # Opened first, because the checkout may lie below a scratch folder.
-    opened = {inside: os.open(outside, os.O_PATH) for inside, outside in folders.items()}
+    opened = {
+        inside: os.open(outside, os.O_PATH) for inside, outside in folders.items()
+    }
     for folder in SCRATCH:
         mount("tmpfs", folder, "tmpfs", options=f"uid={ROOT_ID},gid={ROOT_ID},mode=755")
     for inside, descriptor in opened.items():

@@ -38,7 +38,11 @@ class Observer:
     def match(self, tokens, rank=0, **prompt):
         """Returns the node's row for a rank. It has none before the rank's first event."""
         rows = self.node.match(MODEL, tokens, skip_hits=True, **prompt)
-        own = (row for row in rows if (row["worker_id"], row["dp_rank"]) == (self.engine.worker_id, rank))
+        own = (
+            row
+            for row in rows
+            if (row["worker_id"], row["dp_rank"]) == (self.engine.worker_id, rank)
+        )
         return next(own, {"matched_tokens": 0})
 
     def send_marker(self, rank=0):
@@ -50,7 +54,12 @@ class Observer:
     def wait_for_subscription(self):
         """Without a replay socket, events are lost until the subscription has reached the engine."""
         sent = []
-        until("an event arrives", lambda: any(arrived() for arrived in sent) or sent.append(self.send_marker()))
+        until(
+            "an event arrives",
+            lambda: (
+                any(arrived() for arrived in sent) or sent.append(self.send_marker())
+            ),
+        )
 
     def catch_up(self, rank=0):
         """Waits until the node has applied all events of earlier requests. They arrive before those of a marker."""
@@ -62,14 +71,21 @@ class Observer:
             "cache_salt": body.get("cache_salt"),
             "lora_name": ADAPTER if body.get("model") == ADAPTER else None,
         }
-        return self.match(self.engine.token_ids(path, body), rank, **identity)["matched_tokens"]
+        return self.match(self.engine.token_ids(path, body), rank, **identity)[
+            "matched_tokens"
+        ]
 
     def check(self, path, body, rank=0):
         """Predicts a request's hit, and then sends the request."""
         self.catch_up(rank)
-        predicted, length = self.predict(path, body, rank), len(self.engine.token_ids(path, body))
+        predicted, length = (
+            self.predict(path, body, rank),
+            len(self.engine.token_ids(path, body)),
+        )
         response = self.send(path, body, rank)
-        return Outcome(usable(predicted, length), usable(cached_tokens(response), length), response)
+        return Outcome(
+            usable(predicted, length), usable(cached_tokens(response), length), response
+        )
 
 
 def usable(matched_tokens, prompt_tokens):
@@ -91,7 +107,9 @@ def prompt_tokens(response):
     """Returns the length of the prompt in a response of any API. Messages count it in three parts."""
     last_usage = response[max(response.rfind('"input_tokens"'), 0) :]
     parts = "input_tokens", "cache_read_input_tokens", "cache_creation_input_tokens"
-    return usage(response, "prompt_tokens") or sum(usage(last_usage, part) for part in parts)
+    return usage(response, "prompt_tokens") or sum(
+        usage(last_usage, part) for part in parts
+    )
 
 
 @contextlib.contextmanager
@@ -99,7 +117,9 @@ def hits_compared(node, engines, record):
     """Checks that `hits` is within 3 points of the engines' counters, for a new node and the block's requests."""
 
     def counters():
-        return map(sum, zip(*(engine.counted_tokens() for engine in engines), strict=True))
+        return map(
+            sum, zip(*(engine.counted_tokens() for engine in engines), strict=True)
+        )
 
     cached_before, total_before = counters()
     yield
@@ -111,13 +131,20 @@ def hits_compared(node, engines, record):
         nonlocal model
         (model,) = node.call("/v1/hits")["models"]
         # Reports follow their responses.
-        return model["prompt_tokens"] >= 0.9 * total and abs(model.get("hit_rate", -1) - cached / total) <= 0.03
+        return (
+            model["prompt_tokens"] >= 0.9 * total
+            and abs(model.get("hit_rate", -1) - cached / total) <= 0.03
+        )
 
     try:
         until("the hit rates agree", agree)
     except TimeoutError:
-        raise AssertionError(f"the engines had cached {cached} of {total} tokens; hits: {model}") from None
-    record(f"hits {model['hit_rate']:.1%}, the engines' counters {cached / total:.1%} of {total:.0f} tokens")
+        raise AssertionError(
+            f"the engines had cached {cached} of {total} tokens; hits: {model}"
+        ) from None
+    record(
+        f"hits {model['hit_rate']:.1%}, the engines' counters {cached / total:.1%} of {total:.0f} tokens"
+    )
 
 
 class LossyRelay:
@@ -126,10 +153,15 @@ class LossyRelay:
     def __init__(self, engine):
         self.port, self.drops, self.last_seq = next(ports), False, -1
         self.context = zmq.Context()
-        threading.Thread(target=self.forward, args=[engine.event_port], daemon=True).start()
+        threading.Thread(
+            target=self.forward, args=[engine.event_port], daemon=True
+        ).start()
 
     def forward(self, engine_port):
-        with self.context.socket(zmq.SUB) as source, self.context.socket(zmq.PUB) as sink:
+        with (
+            self.context.socket(zmq.SUB) as source,
+            self.context.socket(zmq.PUB) as sink,
+        ):
             source.subscribe(b"")
             source.connect(f"tcp://127.0.0.1:{engine_port}")
             sink.linger = 0

@@ -9,7 +9,9 @@ def send(address, path, body=None, headers=None, method=None, timeout=120):
     connection = http.client.HTTPConnection(address, timeout=timeout)
     body = json.dumps(body).encode() if isinstance(body, dict) else body
     method = method or ("GET" if body is None else "POST")
-    connection.request(method, path, body, {"content-type": "application/json", **(headers or {})})
+    connection.request(
+        method, path, body, {"content-type": "application/json", **(headers or {})}
+    )
     return connection.getresponse()
 
 

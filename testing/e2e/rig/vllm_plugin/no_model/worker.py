@@ -4,8 +4,13 @@ import os
 import time
 
 import torch
-from vllm.distributed.kv_transfer.kv_connector.v1.offloading.common import OffloadingWorkerMetadata
-from vllm.v1.core.single_type_kv_cache_manager import FullAttentionManager, SlidingWindowManager
+from vllm.distributed.kv_transfer.kv_connector.v1.offloading.common import (
+    OffloadingWorkerMetadata,
+)
+from vllm.v1.core.single_type_kv_cache_manager import (
+    FullAttentionManager,
+    SlidingWindowManager,
+)
 from vllm.v1.kv_cache_interface import AttentionSpec
 from vllm.v1.outputs import KVConnectorOutput, ModelRunnerOutput
 from vllm.v1.worker.worker_base import CompilationTimes, WorkerBase
@@ -27,17 +32,28 @@ class NoModelWorker(WorkerBase):
         self.token_seconds = float(seconds)
 
     def get_kv_cache_layer_configs(self):
-        spec = AttentionSpec(block_size=self.cache_config.block_size, num_kv_heads=1, head_size=8, dtype=torch.float16)
+        spec = AttentionSpec(
+            block_size=self.cache_config.block_size,
+            num_kv_heads=1,
+            head_size=8,
+            dtype=torch.float16,
+        )
         layers = {"layers.0.attn": FullAttentionManager.layer_config(spec)}
         if window := os.environ.get("NO_MODEL_WINDOW"):
-            layers["layers.1.attn"] = SlidingWindowManager.layer_config(spec, sliding_window=int(window))
+            layers["layers.1.attn"] = SlidingWindowManager.layer_config(
+                spec, sliding_window=int(window)
+            )
         return layers
 
     def execute_model(self, step):
         """Returns the output of an empty step. For other steps, vLLM calls `sample_tokens` next."""
-        self.output = ModelRunnerOutput(req_ids=list(step.num_scheduled_tokens), sampled_token_ids=self.sample(step))
+        self.output = ModelRunnerOutput(
+            req_ids=list(step.num_scheduled_tokens), sampled_token_ids=self.sample(step)
+        )
         if step.kv_connector_metadata:
-            self.output.kv_connector_output = finish_transfers(step.kv_connector_metadata)
+            self.output.kv_connector_output = finish_transfers(
+                step.kv_connector_metadata
+            )
         if not step.num_scheduled_tokens:
             return self.output
         time.sleep(STEP_SECONDS + self.token_seconds * step.total_num_scheduled_tokens)
@@ -82,7 +98,9 @@ class NoModelWorker(WorkerBase):
         pass
 
     add_lora = remove_lora = pin_lora = succeed
-    load_model = initialize_from_config = update_max_model_len = reset_encoder_cache = ignore
+    load_model = initialize_from_config = update_max_model_len = reset_encoder_cache = (
+        ignore
+    )
     execute_dummy_batch = probe_forward = get_kv_connector_handshake_metadata = ignore
 
 
@@ -90,6 +108,10 @@ def finish_transfers(jobs):
     """Reports the copies of the `OffloadingConnector` as done."""
     completed = dict.fromkeys([*jobs.load_jobs, *jobs.store_jobs], 1)
     return KVConnectorOutput(
-        finished_recving={job.req_id for job in jobs.load_jobs.values() if not job.sync},
-        kv_connector_worker_meta=OffloadingWorkerMetadata(completed_jobs=completed) if completed else None,
+        finished_recving={
+            job.req_id for job in jobs.load_jobs.values() if not job.sync
+        },
+        kv_connector_worker_meta=OffloadingWorkerMetadata(completed_jobs=completed)
+        if completed
+        else None,
     )
