@@ -82,7 +82,8 @@ def start_engines(cache_tokens, tokens_per_second, step_tokens):
 
 
 def start_peer(engines, program, *arguments, ready="/health"):
-    port, urls = next(ports), [f"http://{engine.address}" for engine in engines]
+    port = next(ports)
+    urls = [f"http://{engine.address}" for engine in engines]
     flags = [
         "--host",
         "127.0.0.1",
@@ -165,11 +166,9 @@ def ask(address, messages):
 
 
 def converse(addresses, load, seed, client):
-    texts, replicas, results = (
-        random.Random(f"{seed} {client}"),
-        random.Random(client),
-        [],
-    )
+    texts = random.Random(f"{seed} {client}")
+    replicas = random.Random(client)
+    results = []
 
     def message(role, tokens, source=texts):
         return {"role": role, "content": " ".join(source.choices(WORDS, k=tokens))}
@@ -255,7 +254,8 @@ def main():
     parser.add_argument("--loads", nargs="+", choices=LOADS, default=list(LOADS))
     parser.add_argument("--routers", nargs="+", choices=ROUTERS, default=list(ROUTERS))
     parser.add_argument("--seeds", nargs="+", type=int, default=[1, 2, 3])
-    args, runs = parser.parse_args(), []
+    args = parser.parse_args()
+    runs = []
     for tool in tools.VLLM, tools.MODEL_FILES, PEERS:
         tool.install()
     processes.isolate_network()

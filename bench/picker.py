@@ -18,7 +18,8 @@ from rig.endpoints import EchoEngine
 from rig.gateway import Envoy, InferencePool, Picker
 from rig.node import Node
 
-REQUESTS, CALLERS = 400, 20
+REQUESTS = 400
+CALLERS = 20
 numbers = count()
 
 
@@ -63,7 +64,8 @@ def cpu_ms(owner):
 
 
 def pool(size, *flags):
-    index, engines = Node(), [EchoEngine() for _ in range(size)]
+    index = Node()
+    engines = [EchoEngine() for _ in range(size)]
     for engine in engines:
         index.add_worker(engine.host, "m", ids(2048), address=engine.address)
     picker = Picker(index, *flags, pool=InferencePool(engines))
@@ -99,7 +101,8 @@ def measure_requests(*flags):
         8, "--match-timeout", "5s", "--tokenize-timeout", "5s", *flags
     )
     envoy = Envoy([picker], engines)
-    alone, picked = timer(Envoy([], engines)), timer(envoy)
+    alone = timer(Envoy([], engines))
+    picked = timer(envoy)
     for size in SIZES:
         for source, request in SOURCES.items():
             times = [

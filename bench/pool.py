@@ -22,10 +22,13 @@ from rig.pool import (
     vllm_keys,
 )
 
-TOKENS, PROMPTS, KEYS = 32_000, 40, 1_000_000
+TOKENS = 32_000
+PROMPTS = 40
+KEYS = 1_000_000
 PODS = [f"10.0.0.{i}" for i in range(1, 101)]
 prompts = [list(range(10_000 + i, 10_000 + i + TOKENS)) for i in range(2 * PROMPTS)]
-stored, absent = prompts[:PROMPTS], prompts[PROMPTS:]
+stored = prompts[:PROMPTS]
+absent = prompts[PROMPTS:]
 
 
 def fleet(pools=""):
@@ -39,10 +42,8 @@ def fleet(pools=""):
 
 def timed(node, path, body):
     """Returns the milliseconds of a call on an open connection, and the answer."""
-    connection, body = (
-        http.client.HTTPConnection(node.address),
-        json.dumps(body, separators=(",", ":")).encode(),
-    )
+    connection = http.client.HTTPConnection(node.address)
+    body = json.dumps(body, separators=(",", ":")).encode()
     connection.request("GET", "/healthz")
     connection.getresponse().read()
     began = time.perf_counter()
@@ -91,7 +92,8 @@ def main():
     ]
 
     master = Master()
-    client, _ = StoreClient(master, "127.0.0.7"), StoreClient(master, "127.0.0.8")
+    client = StoreClient(master, "127.0.0.7")
+    _ = StoreClient(master, "127.0.0.8")
     forms = {
         "vllm": ("Llama-3.1-8B", vllm_keys),
         "vllm-ascend": ("Qwen3-8B", ascend_keys),
@@ -109,7 +111,9 @@ def main():
     while (count := int(master.metric("key_count"))) < KEYS:
         client.store(vllm_keys(f"{count + i:064x}" for i in range(2000)))
 
-    nodes, lookups, failures = [], [], []
+    nodes = []
+    lookups = []
+    failures = []
     for form, size, tp in cases:
         nodes.append(
             node := fleet(

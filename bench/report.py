@@ -44,7 +44,8 @@ def cells(row):
     """Yields headings and texts. The columns `x`, `x (a)` and `x (b)` share the cell `x (a, b)`."""
     for name, columns in groupby(row, lambda column: column.partition(" (")[0]):
         first, *details = columns
-        heading, text = first, show(row[first])
+        heading = first
+        text = show(row[first])
         if details:
             heading += f" ({', '.join(column.removeprefix(name).strip(' ()') for column in details)})"
         if details and row[first] is not None:
@@ -98,7 +99,8 @@ def arena_plot(rows):
         for line, row in enumerate(loads[0])
     ]
     for column, routers in enumerate(loads):
-        x, longest = 150 + 220 * column, max(row["mean, s"] for row in routers)
+        x = 150 + 220 * column
+        longest = max(row["mean, s"] for row in routers)
         parts.append(label(x, 50, routers[0]["load"]))
         for line, row in enumerate(routers):
             width = round(155 * row["mean, s"] / longest)
@@ -151,7 +153,8 @@ def ratios_plot(rows):
             )
         )
     for line, row in enumerate(rows):
-        y, (left, right) = 73 + 18 * line, sorted([x(1), x(row["ratio"])])
+        y = 73 + 18 * line
+        (left, right) = sorted([x(1), x(row["ratio"])])
         colour = {True: "#1a7f37", False: "#cf222e", None: "#57606a"}[row["reached"]]
         parts.append(label(320, y + 4, row["figure"], "end"))
         parts.append(box(left, y - 4, max(right - left, 3), 8, colour))

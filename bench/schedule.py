@@ -24,7 +24,11 @@ sys.path += [str(GRPC.folder), str(ROOT / "python/src")]
 from kvindex import Client, prompt_of_tokens, question  # noqa: E402
 from kvindex.v1.schedule_pb2 import CandidateSet  # noqa: E402
 
-ENGINES, IN_FLIGHT, CALLS, CALLERS, ROUNDS = 1000, 10_000, 2000, 2, 3
+ENGINES = 1000
+IN_FLIGHT = 10_000
+CALLS = 2000
+CALLERS = 2
+ROUNDS = 3
 SYSTEM_PROMPT = list(range(2048))
 PACKED = prompt_of_tokens("m", SYSTEM_PROMPT).token_ids_le
 numbers = count(1)
@@ -48,7 +52,8 @@ def microseconds(node, call, *arguments):
 
 
 def main(node):
-    client, in_flight = Client(node.address, routing_timeout=30), deque()
+    client = Client(node.address, routing_timeout=30)
+    in_flight = deque()
     workers = [f"engine-{number}" for number in range(ENGINES)]
     for worker in workers:
         node.add_worker(worker, "m", SYSTEM_PROMPT)

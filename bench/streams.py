@@ -15,13 +15,16 @@ from rig.node import Node
 from rig.processes import cpu_seconds, until
 from rig.publisher import BLOCKS_PER_BATCH, Publisher
 
-STREAMS, ROUNDS = (20, 2000), 3
-BATCHES_PER_S, SECONDS = 4000, 10
+STREAMS = (20, 2000)
+ROUNDS = 3
+BATCHES_PER_S = 4000
+SECONDS = 10
 
 
 def play(engines, node, batches):
     """Returns the node's CPU seconds for these batches, which arrive evenly."""
-    before, began = cpu_seconds(node.process), time.monotonic()
+    before = cpu_seconds(node.process)
+    began = time.monotonic()
     for number in range(batches):
         time.sleep(max(0, began + number / BATCHES_PER_S - time.monotonic()))
         engines.publish()

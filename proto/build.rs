@@ -79,10 +79,8 @@ fn request_messages(descriptors: &FileDescriptorSet) -> BTreeSet<String> {
         .iter()
         .flat_map(|file| &file.service)
         .flat_map(|service| &service.method);
-    let (mut open, mut found) = (
-        Vec::from_iter(methods.map(|method| method.input_type())),
-        BTreeSet::new(),
-    );
+    let mut open = Vec::from_iter(methods.map(|method| method.input_type()));
+    let mut found = BTreeSet::new();
     while let Some(name) = open.pop() {
         let mut messages = descriptors.file.iter().flat_map(|file| &file.message_type);
         if let Some(message) =

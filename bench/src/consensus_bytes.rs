@@ -135,7 +135,8 @@ fn add_sizes(
     case: &str,
     commands: &[(u64, ShardCommand)],
 ) -> anyhow::Result<usize> {
-    let (mut stored, mut removed) = (0, 0);
+    let mut stored = 0;
+    let mut removed = 0;
     for change in changes(commands) {
         match change {
             Change::Stored(run) => stored += run.engine_hashes.len(),
@@ -143,7 +144,8 @@ fn add_sizes(
             Change::Cleared { .. } | Change::Unreadable => {}
         }
     }
-    let (gathered, alone) = (Cost::of(commands, true)?, Cost::of(commands, false)?);
+    let gathered = Cost::of(commands, true)?;
+    let alone = Cost::of(commands, false)?;
     let [per_stored, per_removed, total] = gathered.shares(stored, removed);
     let [alone_per_stored, _, alone_total] = alone.shares(stored, removed);
     results
@@ -177,9 +179,11 @@ fn times(
         .iter()
         .map(|(_, command)| command.clone())
         .collect();
-    let (mut encoding, mut decoding) = (Vec::new(), Vec::new());
+    let mut encoding = Vec::new();
+    let mut decoding = Vec::new();
     for _ in 0..rounds {
-        let (mut writing, mut reading) = (Duration::ZERO, Duration::ZERO);
+        let mut writing = Duration::ZERO;
+        let mut reading = Duration::ZERO;
         for part in commands.chunks(BATCHES_PER_ENTRY) {
             let (time, entry) = timed(|| encode(Versions::OWN.newest, part));
             writing += time;

@@ -89,10 +89,8 @@ pub(crate) async fn run(results: &mut Results, args: &CpuArgs) -> anyhow::Result
     pin("0")?;
     let (_bare_process, bare) = start_bare()?;
     let (node, server) = start_node(&program, "kvindex", &tokens).await?;
-    let (mut nodes, mut servers) = (
-        vec![node],
-        vec![("bare tonic".into(), bare), ("kvindex".into(), server)],
-    );
+    let mut nodes = vec![node];
+    let mut servers = vec![("bare tonic".into(), bare), ("kvindex".into(), server)];
     for (number, baseline) in args.baseline.iter().enumerate() {
         let (node, server) = start_node(baseline, &format!("baseline-{number}"), &tokens).await?;
         nodes.push(node);
@@ -176,7 +174,9 @@ pub(crate) async fn run_load(
             QueryClient::connect(&server.address.parse()?, body.clone(), Some(TIMEOUT)).await?,
         );
     }
-    let (before, began, mut asking) = (cpu_seconds(server.pid)?, Instant::now(), JoinSet::new());
+    let before = cpu_seconds(server.pid)?;
+    let began = Instant::now();
+    let mut asking = JoinSet::new();
     for asker in askers
         .iter()
         .flat_map(|asker| std::iter::repeat_n(asker, IN_FLIGHT))
@@ -204,7 +204,8 @@ fn start_bare() -> anyhow::Result<(BareServer, Server)> {
     let mut command = Command::new(std::env::current_exe()?);
     let mut child = command.arg("bare-server").stdout(Stdio::piped()).spawn()?;
     let output = child.stdout.take().context("no output")?;
-    let (server, mut address) = (BareServer(child), String::new());
+    let server = BareServer(child);
+    let mut address = String::new();
     BufReader::new(output).read_line(&mut address)?;
     let pid = server.0.id();
     Ok((
@@ -267,7 +268,8 @@ pub(crate) fn queries(tokens: &[u32]) -> Vec<QueryCase> {
 }
 
 fn sequence_hashes(tokens: &[u32]) -> impl Iterator<Item = u64> {
-    let (mut hasher, mut parent) = (BlockHasher::new(), None);
+    let mut hasher = BlockHasher::new();
+    let mut parent = None;
     tokens.chunks_exact(BLOCK).map(move |block| {
         let hash = SequenceHash::chain(parent, hasher.local(block, &[]));
         parent = Some(hash);

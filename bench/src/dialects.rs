@@ -30,10 +30,8 @@ struct RequestFormat {
 /// Measures all formats.
 pub(crate) async fn run(results: &mut Results, tokens: usize, rounds: usize) -> anyhow::Result<()> {
     let mut config = Config::defaults();
-    (
-        config.dialects.served.mooncake,
-        config.dialects.served.dynamo,
-    ) = (Some(MooncakeJson::Rfc), true);
+    config.dialects.served.mooncake = Some(MooncakeJson::Rfc);
+    config.dialects.served.dynamo = true;
     let server = App::start(config, TcpListener::bind("127.0.0.1:0").await?).await?;
     let ids = some_tokens(tokens);
     fill(&server, &ids).await?;
@@ -152,7 +150,8 @@ fn call(connection: &mut TcpStream, form: &RequestFormat) -> anyhow::Result<Vec<
     );
     connection.write_all(head.as_bytes())?;
     connection.write_all(body)?;
-    let (mut answer, mut piece) = (Vec::new(), [0; 1 << 16]);
+    let mut answer = Vec::new();
+    let mut piece = [0; 1 << 16];
     loop {
         let count = connection.read(&mut piece)?;
         anyhow::ensure!(count > 0, "the server closed the connection");

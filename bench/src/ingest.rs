@@ -122,7 +122,9 @@ pub(crate) fn run(
     rounds: usize,
 ) -> anyhow::Result<()> {
     let workers = workers(recording)?;
-    let (mut decoding, mut hashing, mut applying) = (Vec::new(), Vec::new(), Vec::new());
+    let mut decoding = Vec::new();
+    let mut hashing = Vec::new();
+    let mut applying = Vec::new();
     let mut counted = (0, 0);
     for _ in 0..rounds {
         let (time, batches) = timed(|| decode_all(recording));

@@ -72,7 +72,8 @@ pub(crate) fn file_system(folder: &Path) -> String {
         .unwrap_or_else(|_| folder.to_path_buf());
     let mount = |line: &str| {
         let mut fields = line.split_ascii_whitespace().skip(1);
-        let (at, kind) = (fields.next()?.to_owned(), fields.next()?.to_owned());
+        let at = fields.next()?.to_owned();
+        let kind = fields.next()?.to_owned();
         folder.starts_with(&at).then_some((at.len(), kind))
     };
     let nearest = mounts.lines().filter_map(mount).max();

@@ -185,7 +185,8 @@ const TOKENS: usize = 100_000;
 const ROUNDS: usize = 7;
 
 fn main() -> anyhow::Result<()> {
-    let (cli, mut results) = (Cli::parse(), Results::default());
+    let cli = Cli::parse();
+    let mut results = Results::default();
     let outcome = match cli.command {
         Some(task) => run(&mut results, task),
         None => everything(&mut results, cli.smoke),

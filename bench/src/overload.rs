@@ -161,7 +161,8 @@ impl OverloadSetup {
         patience: Duration,
         time: Duration,
     ) -> anyhow::Result<Calls> {
-        let (began, mut asking) = (Instant::now(), JoinSet::new());
+        let began = Instant::now();
+        let mut asking = JoinSet::new();
         for number in 0..callers {
             let mut asker = self.client(number)?;
             asking.spawn(async move {
@@ -186,8 +187,10 @@ impl OverloadSetup {
 
     /// Sends `rate` queries per second on schedule.
     async fn run_open_loop(&self, rate: f64, time: Duration) -> anyhow::Result<Calls> {
-        let (began, mut calls, mut asking, mut asked) =
-            (Instant::now(), Calls::default(), JoinSet::new(), 0usize);
+        let began = Instant::now();
+        let mut calls = Calls::default();
+        let mut asking = JoinSet::new();
+        let mut asked = 0usize;
         while began.elapsed() < time {
             // A timer can be late by a millisecond. Busy waiting is fine, because the client has its own core.
             yield_now().await;
@@ -265,10 +268,8 @@ pub(crate) async fn run(results: &mut Results, program: PathBuf, plan: Plan) -> 
             let load = plan.load.unwrap_or(best);
             let calm = stage.run_open_loop(load / 10.0, plan.time).await?;
             let crowd = stage.run_open_loop(load * 2.0, plan.time).await?;
-            let (calm_p99, crowd_p99) = (
-                quantile_us(&calm.answered, 0.99),
-                quantile_us(&crowd.answered, 0.99),
-            );
+            let calm_p99 = quantile_us(&calm.answered, 0.99);
+            let crowd_p99 = quantile_us(&crowd.answered, 0.99);
             let asked = crowd.answered.len() + crowd.refused.len() + crowd.lost;
             results
                 .row("open loop")

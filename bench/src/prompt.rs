@@ -75,7 +75,8 @@ async fn measure_both(
     let mut client = QueryServiceClient::connect(format!("http://{}", server.local_addr()))
         .await?
         .max_encoding_message_size(64 << 20);
-    let (mut times, index) = (PromptTimes::default(), filled_index(&packed));
+    let mut times = PromptTimes::default();
+    let index = filled_index(&packed);
     for _ in 0..calls {
         let (time, answer) = measure(&mut client, packed.clone()).await?;
         let best = answer
@@ -147,11 +148,9 @@ fn in_process(index: &KvIndex, packed: &[u8], times: &mut PromptTimes) -> anyhow
 
 fn add_times(results: &mut Results, times: PromptTimes) {
     let p99_of = |times: &[Duration]| micros(p99(times.to_vec()));
-    let (whole, trip, inside) = (
-        p99_of(&times.whole),
-        p99_of(&times.round_trip),
-        p99_of(&times.in_process),
-    );
+    let whole = p99_of(&times.whole);
+    let trip = p99_of(&times.round_trip);
+    let inside = p99_of(&times.in_process);
     for (name, times) in [
         ("whole call", times.whole),
         ("server: decode", times.decode),

@@ -17,7 +17,8 @@ const MIN_WAIT: Duration = Duration::from_micros(5);
 
 /// Measures the waits for the lock.
 pub(crate) fn run(results: &mut Results, runs: u64, sequences: u64) {
-    let (index, is_done) = (crowded(runs), AtomicBool::new(false));
+    let index = crowded(runs);
+    let is_done = AtomicBool::new(false);
     let mut waits = std::thread::scope(|scope| {
         scope.spawn(|| {
             (1..=sequences).for_each(|seed| apply_sequence(&index, seed));

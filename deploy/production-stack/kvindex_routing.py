@@ -3,11 +3,12 @@
 import asyncio
 import os
 
-from kvindex import AsyncClient, prompt_of_tokens
 from vllm_router.routers.routing_logic import SessionRouter
 from vllm_router.services.callbacks_service.custom_callbacks import (
     CustomCallbackHandler,
 )
+
+from kvindex import AsyncClient, prompt_of_tokens
 
 
 class KvindexRouter(
@@ -17,10 +18,8 @@ class KvindexRouter(
         self, endpoints, engine_stats, request_stats, request, body
     ):
         urls = {endpoint.url.split("://")[-1]: endpoint.url for endpoint in endpoints}
-        fallback, http = (
-            self._qps_routing(endpoints, request_stats),
-            request.app.state.aiohttp_client_wrapper(),
-        )
+        fallback = self._qps_routing(endpoints, request_stats)
+        http = request.app.state.aiohttp_client_wrapper()
         headers = {"authorization": request.headers.get("authorization", "")}
         try:
             async with http.post(

@@ -119,7 +119,8 @@ fn schema() -> serde_json::Value {
     let mut sections = json!({});
     for key in Key::all() {
         let section = &mut sections[key.section()];
-        (section["type"], section["additionalProperties"]) = ("object".into(), false.into());
+        section["type"] = "object".into();
+        section["additionalProperties"] = false.into();
         section["properties"][key.key()] = key.schema.clone();
         section["properties"][key.key()]["description"] = key.help.into();
     }
@@ -140,8 +141,10 @@ fn keys() -> String {
         .into_iter()
         .filter_map(Key::find)
     {
-        let (section, name, flag, variable) =
-            (key.section(), key.key(), key.flag(), key.variable());
+        let section = key.section();
+        let name = key.key();
+        let flag = key.flag();
+        let variable = key.variable();
         let _ = writeln!(
             page,
             "| `{name}` in `[{section}]` | `{flag}` | `{variable}` |"

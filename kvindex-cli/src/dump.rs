@@ -73,11 +73,9 @@ fn print(
             let Some((namespace, hash)) = position else {
                 continue;
             };
-            let (worker, rank, hash) = (
-                stream.worker.as_str(),
-                stream.dp_rank,
-                format!("{:016x}", hash.0),
-            );
+            let worker = stream.worker.as_str();
+            let rank = stream.dp_rank;
+            let hash = format!("{:016x}", hash.0);
             if as_json {
                 let entry = json!({"worker_id": worker, "dp_rank": rank, "tier": tier.name(), "group": group,
                                    "namespace": namespace, "sequence_hash": hash, "copies": copies});

@@ -180,10 +180,8 @@ pub(crate) fn command() -> Command {
 
 /// Returns the list of commands in sections, which clap does not support, and the heading of the options.
 fn sections(command: &Command) -> String {
-    let (header, literal) = (
-        command.get_styles().get_header(),
-        command.get_styles().get_literal(),
-    );
+    let header = command.get_styles().get_header();
+    let literal = command.get_styles().get_literal();
     let mut text = String::new();
     for (title, names) in SECTIONS {
         text += &format!("\n{header}{title}:{header:#}\n");
@@ -293,7 +291,9 @@ mod tests {
             .iter()
             .flat_map(|folder| root.join(folder).read_dir().unwrap())
             .map(|file| file.unwrap().path());
-        let (mut cli, mut checked, mut wrong) = (command(), 0, Vec::new());
+        let mut cli = command();
+        let mut checked = 0;
+        let mut wrong = Vec::new();
         for file in files.filter(|file| {
             file.extension() == Some("md".as_ref()) && !file.ends_with("CHANGELOG.md")
         }) {

@@ -78,7 +78,8 @@ pub(crate) fn run(args: PickerArgs, format: Output) -> anyhow::Result<ExitCode> 
 
 async fn serve(args: PickerServeArgs, format: Output) -> anyhow::Result<()> {
     let _logs = args.gateway.start_logging("kvindex-picker", format)?;
-    let (mut stop, mut abort) = (ShutdownSignals::listen()?, ShutdownSignals::listen()?);
+    let mut stop = ShutdownSignals::listen()?;
+    let mut abort = ShutdownSignals::listen()?;
     let client = args.gateway.connect()?;
     let tls = match (&args.tls_cert, &args.tls_key) {
         (Some(cert), Some(key)) => Some(TlsIdentity {
@@ -91,10 +92,8 @@ async fn serve(args: PickerServeArgs, format: Output) -> anyhow::Result<()> {
     };
     let bind =
         |flag, address| kvindex_net::listen(address).with_context(|| format!("{flag} {address}"));
-    let (listener, admin) = (
-        bind("--listen", args.listen)?,
-        bind("--admin-listen", args.admin_listen)?,
-    );
+    let listener = bind("--listen", args.listen)?;
+    let admin = bind("--admin-listen", args.admin_listen)?;
     tracing::info!(listen = %listener.local_addr()?, admin = %admin.local_addr()?, tls = tls.is_some(), "serving");
     let options = PickerOptions {
         pool: args.inference_pool,

@@ -125,7 +125,9 @@ fn report(id: &str, check: &PoolCheck, matches: bool) -> String {
         });
         lines.collect::<Vec<_>>().join("\n")
     };
-    let (count, expected, found) = (check.key_count, keys(&check.expected), keys(&check.found));
+    let count = check.key_count;
+    let expected = keys(&check.expected);
+    let found = keys(&check.found);
     format!(
         "Pool {id} has {count} keys. Keys of the prompt's first block:\n  expected  {expected}\n  found     {found}\n{verdict}"
     )

@@ -278,7 +278,8 @@ impl PromptArgs {
 
 impl PromptConverter<'_> {
     pub(crate) async fn message(&self, input: PromptInput) -> anyhow::Result<QueryPrompt> {
-        let (args, block_size) = (self.args, self.args.block_size.unwrap_or(0));
+        let args = self.args;
+        let block_size = self.args.block_size.unwrap_or(0);
         let exact = |prompt: &v1::Prompt| QueryPrompt {
             prompt: prompt.clone(),
             estimate: None,
@@ -450,7 +451,9 @@ fn hashes_of(flag: &str, text: &str) -> anyhow::Result<Vec<u64>> {
 /// Parses `ID:OFFSET:LENGTH`. Splits from the end, because the ID may contain colons.
 fn parse_item(text: &str) -> Result<PromptItem, String> {
     let mut parts = text.rsplitn(3, ':');
-    let (length, offset, identifier) = (parts.next(), parts.next(), parts.next());
+    let length = parts.next();
+    let offset = parts.next();
+    let identifier = parts.next();
     let number = |name: &str, text: Option<&str>| {
         text.unwrap_or_default()
             .parse()

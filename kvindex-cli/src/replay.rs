@@ -148,7 +148,8 @@ async fn connect(server: &str) -> anyhow::Result<Channel> {
         ))
     })?;
     endpoint.connect().await.map_err(|error| {
-        let (server, reason) = (server.to_owned(), format!("cannot reach {server}: {error}"));
+        let reason = format!("cannot reach {server}: {error}");
+        let server = server.to_owned();
         Failure::Unreachable { server, reason }.into()
     })
 }

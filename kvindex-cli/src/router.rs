@@ -264,7 +264,9 @@ async fn engine(args: SimulatedEngineArgs) -> anyhow::Result<()> {
     let mut signals = ShutdownSignals::listen()?;
     let client = connect::nodes(&args.index).admin_timeout(Duration::from_secs(5));
     let client = Client::connect(client).context("--index")?;
-    let (model, blocks, ranks) = (args.model, args.blocks, args.ranks);
+    let model = args.model;
+    let blocks = args.blocks;
+    let ranks = args.ranks;
     let events = args.kv_events_config.unwrap_or_default();
     let options = EngineOptions {
         listen: args.listen,

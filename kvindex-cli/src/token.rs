@@ -84,11 +84,9 @@ pub(crate) fn run(args: TokenArgs, format: Output) -> anyhow::Result<ExitCode> {
 
 fn entry(args: &NewArgs, sha256: &str) -> anyhow::Result<String> {
     // JSON strings and arrays of strings are valid TOML.
-    let (name, rights, tenants) = (
-        serde_json::to_string(&args.name)?,
-        serde_json::to_string(&args.rights)?,
-        serde_json::to_string(&args.tenants)?,
-    );
+    let name = serde_json::to_string(&args.name)?;
+    let rights = serde_json::to_string(&args.rights)?;
+    let tenants = serde_json::to_string(&args.tenants)?;
     let mut entry = format!(
         "[[tokens]]\nname = {name}\nsha256 = \"{sha256}\"\nrights = {rights}\ntenants = {tenants}\n"
     );

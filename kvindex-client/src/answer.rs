@@ -172,7 +172,8 @@ mod tests {
 
     #[test]
     fn first_warning_is_logged_then_one_per_minute() {
-        let (last, start) = (Mutex::new(None), Instant::now());
+        let last = Mutex::new(None);
+        let start = Instant::now();
         let logged =
             [0, 1, 59, 60, 61].map(|seconds| is_due(&last, start + Duration::from_secs(seconds)));
         assert_eq!(logged, [true, false, false, true, false]);

@@ -60,10 +60,8 @@ impl Reports {
 
     fn take(&self, with_unchanged: bool) -> Vec<v1::Progress> {
         let mut table = self.table();
-        let (mut all, changed) = (
-            std::mem::take(&mut table.ended),
-            std::mem::take(&mut table.changed),
-        );
+        let mut all = std::mem::take(&mut table.ended);
+        let changed = std::mem::take(&mut table.changed);
         if with_unchanged {
             all.extend(table.open.values().cloned());
         } else {

@@ -71,10 +71,8 @@ impl Client {
         request.will_report |= self.will_report();
         let size = QuerySize::of([&request]);
         let call = |channel| {
-            let (mut query, request) = (
-                query_client(channel, self.config.max_answer_bytes),
-                request.clone(),
-            );
+            let mut query = query_client(channel, self.config.max_answer_bytes);
+            let request = request.clone();
             async move { query.r#match(request).await }
         };
         match self.routing_call(size, call, age_of).await {
@@ -92,10 +90,8 @@ impl Client {
         let size = QuerySize::of(&requests);
         let request = v1::MatchBatchRequest { requests };
         let call = |channel| {
-            let (mut query, request) = (
-                query_client(channel, self.config.max_answer_bytes),
-                request.clone(),
-            );
+            let mut query = query_client(channel, self.config.max_answer_bytes);
+            let request = request.clone();
             async move { query.match_batch(request).await }
         };
         let failed = match self.routing_call(size, call, oldest_of).await {

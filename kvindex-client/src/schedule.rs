@@ -114,7 +114,8 @@ impl Client {
         };
         let is_repeated = AtomicBool::new(request.skip_hits);
         let call = |channel| {
-            let (mut service, mut request) = (self.schedule_service(channel), request.clone());
+            let mut service = self.schedule_service(channel);
+            let mut request = request.clone();
             request.skip_hits = is_repeated.swap(true, Ordering::Relaxed);
             let request = tonic::Request::from_parts(
                 MetadataMap::from_headers(headers.clone()),
@@ -187,7 +188,8 @@ impl Client {
         request: v1::ScheduleStatusRequest,
     ) -> Result<v1::ScheduleStatusResponse, CallError> {
         let call = |channel| {
-            let (mut service, request) = (self.schedule_service(channel), request.clone());
+            let mut service = self.schedule_service(channel);
+            let request = request.clone();
             async move { service.schedule_status(request).await }
         };
         self.admin(Retry::Always, call).await

@@ -106,8 +106,10 @@ impl MatchStream {
     /// answered.
     pub async fn next(&mut self) -> Option<StreamAnswer> {
         let front = self.pending.front()?;
-        let (id, sent, deadline, failed) =
-            (front.id, front.sent, front.deadline, front.failed.clone());
+        let id = front.id;
+        let sent = front.sent;
+        let deadline = front.deadline;
+        let failed = front.failed.clone();
         let answer = match failed {
             Some(error) => Answer::unknown(error),
             None => self.receive(id, sent, deadline).await,

@@ -56,7 +56,8 @@ impl Tls {
 
 /// Returns a description with a remedy if the error or one of its causes comes from TLS.
 pub(crate) fn describe_error(error: &(dyn Error + 'static)) -> Option<String> {
-    let (mut next, mut texts) = (Some(error), String::new());
+    let mut next = Some(error);
+    let mut texts = String::new();
     while let Some(error) = next {
         let inner = error
             .downcast_ref::<io::Error>()

@@ -63,7 +63,9 @@ async fn batches(kind: BackendKind, folder: &Path) -> Result<f64, LogError> {
     let backend = open(kind, folder)?;
     let records: Vec<_> = (0..64).map(|seed| noise(4 << 10, seed)).collect();
     let (cpu, written) = used();
-    let (begin, mut times, mut index) = (Instant::now(), Vec::new(), 0);
+    let begin = Instant::now();
+    let mut times = Vec::new();
+    let mut index = 0;
     while begin.elapsed() < MEASURED {
         let started = Instant::now();
         let changes = records.iter().map(|record| {
@@ -109,7 +111,8 @@ async fn group_commit(kind: BackendKind, folder: &Path) -> Result<(), LogError> 
     let mut shards = tokio::task::JoinSet::new();
     let begin = Instant::now();
     for shard in (0..SHARDS).map(ShardId) {
-        let (store, record) = (store.clone(), noise(16 << 10, shard.0.into()));
+        let store = store.clone();
+        let record = noise(16 << 10, shard.0.into());
         shards.spawn(async move {
             let mut index = 0;
             while begin.elapsed() < MEASURED {
@@ -140,7 +143,8 @@ async fn purged(kind: BackendKind, folder: &Path) -> Result<(), LogError> {
     let begin = Instant::now();
     let backend = open(kind, folder)?;
     let record = noise(16 << 10, 1);
-    let (mut most, rounds) = (0, 8192 / 32);
+    let mut most = 0;
+    let rounds = 8192 / 32;
     for round in 0..rounds {
         for shard in (0..SHARDS).map(ShardId) {
             let from = round * 32;

@@ -292,7 +292,8 @@ impl BlockStored {
         salts: &Salts<'_>,
         hasher: &mut BlockHasher,
     ) -> Column<LocalBlockHash> {
-        let (size, hashes) = (self.block_size as usize, self.block_hashes.len());
+        let size = self.block_size as usize;
+        let hashes = self.block_hashes.len();
         let whole = size > 0 && self.token_ids.len().is_multiple_of(size);
         if hashes == 0 || !whole || self.token_ids.len() / size < hashes {
             return Column::new();

@@ -221,7 +221,8 @@ impl LeaseTable {
         self.bytes -= entry.bytes();
         if let Some(connection) = entry.connection.and_then(|id| self.entries.get_mut(&id)) {
             connection.streams -= 1;
-            (connection.wait, connection.since) = (Wait::NextRequest, Instant::now());
+            connection.wait = Wait::NextRequest;
+            connection.since = Instant::now();
         }
         Some(entry)
     }
@@ -258,7 +259,8 @@ impl LeaseTable {
                 }
             }
         }
-        (self.victims, self.scanned_at) = (self.choose_victims(max_bytes, now), Some(now));
+        self.victims = self.choose_victims(max_bytes, now);
+        self.scanned_at = Some(now);
         self.victims.pop_front()
     }
 
@@ -285,7 +287,8 @@ impl LeaseTable {
         leases.sort_by_cached_key(|(_, entry, bytes)| {
             (Reverse(entry.cost(*bytes, now)), entry.since)
         });
-        let (mut victims, mut freed) = (VecDeque::new(), 0);
+        let mut victims = VecDeque::new();
+        let mut freed = 0;
         for (id, _, bytes) in leases {
             victims.push_back(id);
             freed += bytes;
@@ -363,7 +366,10 @@ impl Lease {
 
     /// Starts a new waiting time.
     pub(crate) fn wait_for(&self, wait: Wait) {
-        self.update(|entry| (entry.wait, entry.since) = (wait, Instant::now()));
+        self.update(|entry| {
+            entry.wait = wait;
+            entry.since = Instant::now();
+        });
     }
 
     /// Adds a piece of the response. The lease waits for the client until [`Lease::remove_unread`], then for the engine.
@@ -372,12 +378,16 @@ impl Lease {
             if entry.unread == 0 {
                 entry.since = Instant::now();
             }
-            (entry.wait, entry.unread) = (Wait::Engine, entry.unread + bytes);
+            entry.wait = Wait::Engine;
+            entry.unread += bytes;
         });
     }
 
     pub(crate) fn remove_unread(&self, bytes: usize) {
-        self.update(|entry| (entry.unread, entry.since) = (entry.unread - bytes, Instant::now()));
+        self.update(|entry| {
+            entry.unread -= bytes;
+            entry.since = Instant::now();
+        });
     }
 
     /// Returns why the lease was ended; `None` while it is valid.
@@ -497,7 +507,8 @@ mod tests {
         running.wait_for(Wait::Engine);
         drop(connection.stream(1));
         let ends = || [&upload, &unread, &running, &connection].map(Lease::end);
-        let (slow, idle) = (Some(LeaseEnd::SlowClient), Some(LeaseEnd::Idle));
+        let slow = Some(LeaseEnd::SlowClient);
+        let idle = Some(LeaseEnd::Idle);
         budget.expire(Instant::now() + CLIENT_TIMEOUT);
         assert_eq!(ends(), [None; 4]);
         budget.expire(Instant::now() + CLIENT_TIMEOUT + SECOND);
@@ -536,7 +547,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn unused_connections_go_first_but_not_new_ones() {
         let budget = Budget::new(1000);
-        let (upload, unused) = (budget.lease(10), budget.lease(10));
+        let upload = budget.lease(10);
+        let unused = budget.lease(10);
         upload.hold(970);
         advance(SECOND).await;
         let new = [10; 2].map(|bytes| budget.lease(bytes));

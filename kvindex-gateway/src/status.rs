@@ -106,7 +106,8 @@ impl PickRecord {
             held,
             ..
         } = *self;
-        let (outcome, why) = (outcome.name(), outcome.reason());
+        let why = outcome.reason();
+        let outcome = outcome.name();
         tracing::info!(
             endpoint,
             decode,
@@ -309,7 +310,8 @@ pub(crate) fn admin_server(pipeline: &Arc<Pipeline>, routes: axum::Router) -> Se
 
 /// Returns the metrics in the OpenMetrics text format.
 async fn metrics(State(pipeline): State<Arc<Pipeline>>) -> impl IntoResponse {
-    let (mut registry, engines) = (pipeline.status.registry(), pipeline.fleet.all());
+    let mut registry = pipeline.status.registry();
+    let engines = pipeline.fleet.all();
     registry.register(
         "ejections",
         "Times that an endpoint began to fail",
@@ -425,7 +427,8 @@ async fn page(State(pipeline): State<Arc<Pipeline>>) -> Html<String> {
             .iter()
             .map(PickRecord::row),
     );
-    let (front, style) = (pipeline.status.front, kvindex_net::PAGE_STYLE);
+    let front = pipeline.status.front;
+    let style = kvindex_net::PAGE_STYLE;
     Html(format!(
         "<!doctype html><html lang=en data-theme=auto><meta charset=utf-8><meta http-equiv=refresh content=3>\
          <title>kvindex {front}</title><style>{style}</style><header class=top><h1>kvindex {front}</h1></header>\
@@ -440,7 +443,8 @@ fn panel<const N: usize>(
 ) -> String {
     let cell = |text: String| format!("<td>{}", text.replace('&', "&amp;").replace('<', "&lt;"));
     let rows: Vec<String> = rows.map(|row| row.map(cell).concat()).collect();
-    let (headings, rows) = (headings.join("<th>"), rows.join("<tr>"));
+    let headings = headings.join("<th>");
+    let rows = rows.join("<tr>");
     format!(
         "<section class=panel><h2>{title}</h2><table><thead><tr><th>{headings}<tbody><tr>{rows}</table></section>"
     )

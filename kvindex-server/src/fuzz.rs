@@ -99,7 +99,8 @@ pub fn dialect_body(input: &[u8]) -> bool {
     let Some((kind, body)) = input.split_first() else {
         return false;
     };
-    let (wire, by_hash) = (WIRES[usize::from(kind & 3)], kind & 4 == 4);
+    let wire = WIRES[usize::from(kind & 3)];
+    let by_hash = kind & 4 == 4;
     let prompt = match prompt_of(wire, by_hash, body, &LIMITS) {
         Ok(prompt) => prompt,
         Err(status) => {
@@ -232,7 +233,8 @@ fn protobuf<T: Message + Default>(body: &[u8]) -> Option<T> {
 }
 
 fn parse_request(kind: u8, body: &[u8], parsers: &Parsers) -> bool {
-    let (limits, caller) = (&*LIMITS, Caller::unrestricted());
+    let limits = &*LIMITS;
+    let caller = Caller::unrestricted();
     let is_valid = |request: &v1::MatchRequest| {
         ValidatedQuery::from_match(request, limits, &caller).is_ok_and(query_empty_index)
     };

@@ -114,7 +114,8 @@ mod tests {
 
     #[tokio::test]
     async fn stopping_is_no_failure_and_waits_for_graceful_tasks() {
-        let (mut tasks, (done, mut is_done)) = (Tasks::default(), tokio::sync::oneshot::channel());
+        let mut tasks = Tasks::default();
+        let (done, mut is_done) = tokio::sync::oneshot::channel();
         let mut stopping = tasks.stopping();
         tasks.spawn("endless", std::future::pending());
         tasks.spawn_graceful("graceful", async move {

@@ -11,6 +11,5 @@ client = Client(address)  # create one and share it
 answer = client.match_tokens("llama", token_ids)  # at most 20 ms, never raises
 # The best 16, best first; empty if the index does not answer.
 for worker in answer.workers:
-    print(
-        f"{worker.worker_id}: {worker.matched_tokens} tokens cached, {word(worker.trust, 'state')}"
-    )
+    trust = word(worker.trust, "state")
+    print(f"{worker.worker_id}: {worker.matched_tokens} tokens cached, {trust}")

@@ -176,7 +176,8 @@ class WithANode(unittest.TestCase):
                 time.sleep(0.05)
 
     def test_end_of_a_request_is_sent_again_after_an_error(self) -> None:
-        settings, deadline = mock.MagicMock(), time.monotonic() + SOON
+        settings = mock.MagicMock()
+        deadline = time.monotonic() + SOON
         send = settings.channel().__enter__().unary_unary()
         send.side_effect = [grpc.RpcError(), None]
         reporter = Reporter(settings, mock.Mock())
@@ -562,7 +563,8 @@ class WithoutANode(unittest.TestCase):
 class WithTokens(unittest.TestCase):
     def test_token_is_sent_and_its_file_read_again(self) -> None:
         with tempfile.TemporaryDirectory() as folder:
-            access, file = Path(folder, "access.toml"), Path(folder, "token")
+            access = Path(folder, "access.toml")
+            file = Path(folder, "token")
             access.write_text(
                 f'[[tokens]]\nname = "router"\nsha256 = "{ABC}"\nrights = ["read"]\ntenants = ["*"]\n'
             )

@@ -53,10 +53,8 @@ def pytest_runtest_makereport():
     """Turns skips into failures in CI, and adds the end of each process's log to a failure."""
     report = yield
     if IS_CI and report.skipped and not hasattr(report, "wasxfail"):
-        report.outcome, report.longrepr = (
-            "failed",
-            f"with CI=true no test is skipped: {report.longrepr}",
-        )
+        report.outcome = "failed"
+        report.longrepr = f"with CI=true no test is skipped: {report.longrepr}"
     if report.failed:
         for log in (
             log

@@ -16,7 +16,8 @@ each_example = pytest.mark.parametrize("example", chart.examples())
 GOLDEN = ROOT / "deploy/helm/golden"
 WRITE = "testing/e2e/run test_chart.py --write"
 # The oldest Kubernetes that the chart supports, and the newest one with available schemas.
-OLDEST, NEWEST = "1.33", "1.37"
+OLDEST = "1.33"
+NEWEST = "1.37"
 # Kinds of other projects, for which there is no schema.
 FOREIGN_KINDS = {
     "ServiceMonitor",
@@ -170,10 +171,8 @@ def test_pickers_connect_to_every_ready_node():
     name, port = re.search(
         r"--server=https?://([\w-]+)\S*:(\d+)", " ".join(picker["args"])
     ).groups()
-    service, nodes = (
-        found["Service", name]["spec"],
-        found["StatefulSet", "kvindex"]["spec"],
-    )
+    service = found["Service", name]["spec"]
+    nodes = found["StatefulSet", "kvindex"]["spec"]
     assert service.get("clusterIP") == "None"
     assert not service.get("publishNotReadyAddresses")
     assert service["selector"] == nodes["selector"]["matchLabels"]
@@ -234,16 +233,15 @@ def test_network_policies_allow_exactly_the_connections_of_a_picker():
     found = with_picker(
         f"networkPolicy={json.dumps({'gateways': gateways, 'monitoring': prometheus, 'clients': []})}"
     )
-    pickers, nodes = (
-        found["NetworkPolicy", "kvindex-picker"],
-        found["NetworkPolicy", "kvindex"],
-    )
+    pickers = found["NetworkPolicy", "kvindex-picker"]
+    nodes = found["NetworkPolicy", "kvindex"]
     assert pickers["podSelector"] == picker_selector()
     assert peers_by_port(pickers["ingress"]) == {
         "ext-proc": gateways,
         "admin": prometheus,
     }
-    index, engines = [{"podSelector": nodes["podSelector"]}], [{"podSelector": {}}]
+    index = [{"podSelector": nodes["podSelector"]}]
+    engines = [{"podSelector": {}}]
     assert peers_by_port(pickers["egress"]) == {
         53: None,
         9590: index,

@@ -172,7 +172,8 @@ def infernex_pod(number, events, replay):
 
 @pytest.mark.needs(tools.HELM)
 def test_cluster_with_the_charts_file_follows_the_engines_of_pods():
-    events, replays = [next(ports), next(ports)], [next(ports), next(ports)]
+    events = [next(ports), next(ports)]
+    replays = [next(ports), next(ports)]
     api = Kubefake(
         [infernex_pod(number, events[number], replays[number]) for number in range(2)]
     )

@@ -18,10 +18,8 @@ pytestmark = pytest.mark.needs(tools.HELM)
 
 # Installed with the tests' Python.
 OPENSSL = Path(sys.executable).with_name("openssl")
-PUBLIC_HOST, PEERS_HOST = (
-    f"kvindex.{chart.NAMESPACE}.svc",
-    f"kvindex-peers.{chart.NAMESPACE}.svc",
-)
+PUBLIC_HOST = f"kvindex.{chart.NAMESPACE}.svc"
+PEERS_HOST = f"kvindex-peers.{chart.NAMESPACE}.svc"
 
 
 def issue(secret, *hosts):
@@ -57,7 +55,8 @@ class TlsCluster:
     """The nodes, and the files that Kubernetes would mount. The ports are those of the first node."""
 
     def __init__(self, folder):
-        self.secrets, self.token = folder / "tls", folder / "token"
+        self.secrets = folder / "tls"
+        self.token = folder / "token"
         issue(self.secrets / "public", PUBLIC_HOST, f"*.{PEERS_HOST}")
         issue(self.secrets / "peer", PEERS_HOST, f"*.{PEERS_HOST}")
         issue(self.secrets / "clients", "router")
@@ -70,11 +69,9 @@ class TlsCluster:
         config = re.sub(
             r"\[discovery\]\n(\w.*\n)*", "", chart.node_config("tls")
         ).replace("/etc/kvindex", str(folder))
-        peers, metrics, nodes = (
-            [next(ports) for _ in range(3)],
-            [next(ports) for _ in range(3)],
-            [],
-        )
+        peers = [next(ports) for _ in range(3)]
+        metrics = [next(ports) for _ in range(3)]
+        nodes = []
         for peer, metrics_port in zip(peers, metrics, strict=True):
             flags = ["--cluster-peers", ",".join(f"127.0.0.1:{port}" for port in peers)]
             flags += [
@@ -98,11 +95,9 @@ class TlsCluster:
                 lambda port=port: self.probe(port, "/readyz")[0] == 200,
                 process=node.process,
             )
-        self.address, self.peer_port, self.metrics_port = (
-            nodes[0].address,
-            peers[0],
-            metrics[0],
-        )
+        self.address = nodes[0].address
+        self.peer_port = peers[0]
+        self.metrics_port = metrics[0]
 
     def connect(self, port, host=PUBLIC_HOST, trusted="public", own=None):
         """Opens a connection that trusts the authority of one secret, and shows the certificate of another."""

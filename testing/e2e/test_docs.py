@@ -29,7 +29,8 @@ PUSH_EVENTS = "how-to/push-events.md"
     [reference.settings, reference.commands, reference.api, reference.metrics],
 )
 def test_reference_is_current(generate, write):
-    path, text = DOCS / f"reference/{generate.__name__}.md", generate()
+    path = DOCS / f"reference/{generate.__name__}.md"
+    text = generate()
     if write:
         path.write_text(text)
     assert path.read_text() == text, "run `testing/e2e/run test_docs.py --write`"
@@ -59,7 +60,8 @@ def read_markdown(path):
 @functools.cache
 def read_html(path):
     """Returns the links and the anchors of a file."""
-    parser, attributes = HTMLParser(), []
+    parser = HTMLParser()
+    attributes = []
     parser.handle_starttag = lambda _, found: attributes.extend(found)
     parser.feed(path.read_text())
     return [it for key, it in attributes if key in ("href", "src")], {

@@ -171,7 +171,9 @@ def test_discovery_learns_the_worker_of_a_pod_whose_flags_are_in_a_file(engine):
 
 def mixed_traffic(observer, rounds):
     """Yields kind and outcome of requests whose prefixes repeat, and are more than the engine's cache holds."""
-    dice, conversations, earlier = random.Random(1), defaultdict(list), []
+    dice = random.Random(1)
+    conversations = defaultdict(list)
+    earlier = []
 
     def check(kind, rank, prefix, question):
         return kind, observer.check(*requests.all_kinds(prefix, question)[kind], rank)
@@ -312,7 +314,8 @@ def test_a_node_that_starts_late_or_restarts_replays_the_cache(engine, node, pro
 
 @both_engines
 def test_hits_has_the_engines_counts_since_the_registration(engine, node, prompt):
-    observer, tokens = Observer(engine, node), engine.token_ids(*prompt())
+    observer = Observer(engine, node)
+    tokens = engine.token_ids(*prompt())
     observer.send(*prompt())
     engine.register(node)
     until("the history is replayed", lambda: observer.match(tokens)["matched_tokens"])
@@ -343,7 +346,8 @@ def test_a_cleared_cache_has_no_matches(engine, node, prompt):
 def test_lost_batches_never_make_a_match_too_long(
     engine, node, prompt, replay, request
 ):
-    relay, witness = LossyRelay(engine), observe(engine, Node())
+    relay = LossyRelay(engine)
+    witness = observe(engine, Node())
     request.addfinalizer(relay.close)
     engine.register(node, relay.port, replay)
     observer = Observer(engine, node)
@@ -391,7 +395,8 @@ def test_a_node_that_starts_after_the_replay_buffer_has_overflowed_learns_from_t
     node, prompt
 ):
     engine = Vllm(events={"buffer_steps": 5}).wait_until_ready()
-    observer, tokens = Observer(engine, node), engine.token_ids(*prompt())
+    observer = Observer(engine, node)
+    tokens = engine.token_ids(*prompt())
     observer.send(*prompt())
     for _ in range(10):
         observer.send_marker()
@@ -578,10 +583,8 @@ def test_the_text_before_an_image_matches(deployment, front):
     if front == "command":
         output = json.loads(deployment.match_request(body).stdout)
         assert "image" in output["estimate"]
-        matched, answer = (
-            output["workers"][0]["matched_tokens"],
-            deployment.observer.send(path, body),
-        )
+        matched = output["workers"][0]["matched_tokens"]
+        answer = deployment.observer.send(path, body)
     else:
         outcome, matched, answer = deployment.ask(front, path, body)
         assert outcome == "estimated: before_media"
@@ -596,7 +599,8 @@ def test_the_text_before_an_image_matches(deployment, front):
 def test_hits_equals_the_engines_counters_with_all_kinds_of_requests(
     engine, new_request, record, request
 ):
-    deployment, name = Deployment(engine), request.node.callspec.params["engine"]
+    deployment = Deployment(engine)
+    name = request.node.callspec.params["engine"]
     with hits_compared(deployment.node, [engine], record):
         # Requests without token ids hit more often, so leaving them out would change the rate.
         for kind in [*KINDS[name], *list(NO_TOKEN_IDS[name]) * 4]:

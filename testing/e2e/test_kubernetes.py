@@ -27,11 +27,9 @@ needs_installation = pytest.mark.needs(tools.ENVOY, *release.TOOLS)
 MANIFESTS = Path(__file__).with_name("manifests")
 TIMEOUT = f"--timeout={PATIENCE}s"
 # Label selectors.
-NODES, PICKERS, ENGINES = (
-    "app.kubernetes.io/name=kvindex",
-    "app.kubernetes.io/name=kvindex-picker",
-    "app=vllm-llama",
-)
+NODES = "app.kubernetes.io/name=kvindex"
+PICKERS = "app.kubernetes.io/name=kvindex-picker"
+ENGINES = "app=vllm-llama"
 # The simulated engine has one token per byte, and 16 tokens per block. It always computes a prompt's last token.
 CACHED_TOKENS = 128
 PROMPT_TOKENS = CACHED_TOKENS + 1

@@ -16,10 +16,8 @@ from rig.node import start_cluster
 from rig.processes import ports, until
 
 PROMTOOL = tools.PROMETHEUS / "usr/bin/promtool"
-ALERTS_FILE, TESTS_FILE = (
-    chart.CHART / "files/alerts.yaml",
-    ROOT / "deploy/monitoring/alerts_test.yaml",
-)
+ALERTS_FILE = chart.CHART / "files/alerts.yaml"
+TESTS_FILE = ROOT / "deploy/monitoring/alerts_test.yaml"
 ALERTS = {
     rule["alert"]: rule
     for group in yaml.safe_load(ALERTS_FILE.read_text())["groups"]

@@ -137,7 +137,8 @@ def test_streamed_chat_goes_to_the_engine_with_the_prefix_and_is_not_buffered(no
 
 
 def test_a_prompt_returns_to_its_engine_until_the_queue_there_is_long():
-    gateway, prompt = Gateway(), chat("new " + STORY)
+    gateway = Gateway()
+    prompt = chat("new " + STORY)
     engines = set()
     for _ in range(3):
         engines.add(gateway.served(prompt))
@@ -214,10 +215,8 @@ def test_requests_without_a_body_are_spread(by):
 
 def test_bodies_of_every_shape_arrive_unchanged():
     gateway = Gateway()
-    text, large = (
-        json.dumps(CHAT).encode(),
-        json.dumps(chat(user="x" * (12 << 20))).encode(),
-    )
+    text = json.dumps(CHAT).encode()
+    large = json.dumps(chat(user="x" * (12 << 20))).encode()
 
     def in_pieces():
         for start in range(0, len(text), 7):
@@ -249,10 +248,8 @@ def test_bodies_that_cannot_be_matched_have_a_reason():
 
 
 def test_sheddable_requests_get_429_while_all_engines_are_busy():
-    gateway, batch = (
-        Gateway(flags=[*PATIENT, "--sheddable", "batch"]),
-        {"x-llm-d-inference-objective": "batch"},
-    )
+    gateway = Gateway(flags=[*PATIENT, "--sheddable", "batch"])
+    batch = {"x-llm-d-inference-objective": "batch"}
     for busy, engine in enumerate(gateway.engines, 1):
         gateway.json(headers=batch)
         engine.waiting = 5
@@ -337,7 +334,8 @@ def test_a_pick_that_envoy_ignores_is_counted_and_logged():
 
 def test_a_terminating_pod_gets_no_new_request_and_finishes_running_ones():
     gateway = Gateway()
-    running, engine = gateway.send(headers=HOLD), gateway.engines[1]
+    running = gateway.send(headers=HOLD)
+    engine = gateway.engines[1]
     assert json.loads(running.readline())["engine"] == engine.address
     pod = f"/api/v1/namespaces/ai-inference/pods/{engine.host}"
     gateway.pool.delete(pod + "?gracePeriodSeconds=600")
@@ -503,7 +501,8 @@ def test_the_decode_pod_is_the_destination_and_headers_name_the_pair(pods):
         [EchoEngine(labels=labels) for labels in pods],
         flags=[*PATIENT, "--always-split"],
     )
-    decode, prefill = gateway.engines[0].address, gateway.engines[-1].address
+    decode = gateway.engines[0].address
+    prefill = gateway.engines[-1].address
     for _ in range(2):
         echo = gateway.json()
         assert echo["engine"] == decode

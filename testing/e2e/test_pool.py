@@ -62,10 +62,8 @@ def stored_tokens(client, blocks):
 
 def test_after_each_change_of_the_store_the_node_finds_what_a_client_finds():
     master = Master(client_ttl_s=5)
-    client, node = (
-        StoreClient(master, "127.0.0.7"),
-        node_with_pools(pool_config(master, "m", VLLM)),
-    )
+    client = StoreClient(master, "127.0.0.7")
+    node = node_with_pools(pool_config(master, "m", VLLM))
     prompts = [prompt(1000, 700), prompt(2000, 40), prompt(3000, 40)]
     blocks = [vllm_keys(vllm_hashes(tokens), tp=2) for tokens in prompts]
     hash_from_vllm = "9d9c413731095d0ee811a14814414907cafccd751ce2052f659e8e1f547aeb68"
@@ -97,7 +95,8 @@ def test_after_each_change_of_the_store_the_node_finds_what_a_client_finds():
     client.store(blocks[0][:100] + blocks[1])
     other = StoreClient(master, "127.0.0.8")
     other.store(blocks[0][100:] + blocks[2])
-    on_two_hosts, keys = compare(), master.metric("key_count")
+    on_two_hosts = compare()
+    keys = master.metric("key_count")
     processes.kill(other.process)
     until("the master drops the segment", lambda: master.metric("key_count") < keys)
     assert compare() != on_two_hosts
@@ -114,7 +113,8 @@ def test_after_each_change_of_the_store_the_node_finds_what_a_client_finds():
 
 
 def test_a_frozen_or_killed_master_makes_only_the_pool_unknown():
-    master, tokens = Master(), prompt(2000, 40)
+    master = Master()
+    tokens = prompt(2000, 40)
     node = node_with_pools(
         "compat.dialects = 'infernex'" + pool_config(master, "m", VLLM, timeout="20ms")
     )

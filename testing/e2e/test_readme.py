@@ -16,7 +16,8 @@ from rig.processes import until
 from rig.requests import message, text
 
 README = Path(__file__).parents[2] / "README.md"
-MODEL, HOST = "Qwen/Qwen3-8B", "10.0.0.7"
+MODEL = "Qwen/Qwen3-8B"
+HOST = "10.0.0.7"
 
 
 def add_loopback_address(address):

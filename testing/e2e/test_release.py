@@ -37,7 +37,8 @@ def venv(release_files):
 @pytest.fixture(scope="module")
 def server(release_files, venv):
     """The address of a node from the release's image, to which the how-to page has pushed events."""
-    image, address = processes.folder() / "image", f"127.0.0.1:{next(ports)}"
+    image = processes.folder() / "image"
+    address = f"127.0.0.1:{next(ports)}"
     with tarfile.open(
         only(release_files, f"kvindex-*-image-{release.ARCH}.tar")
     ) as archive:

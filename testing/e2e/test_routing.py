@@ -37,7 +37,8 @@ class Fleet:
     """A new node that follows the engines, whose caches are empty."""
 
     def __init__(self, engines):
-        self.engines, self.node = engines, Node()
+        self.engines = engines
+        self.node = Node()
         for engine in engines:
             engine.register(self.node)
             # From this event on, the node has missed nothing.
@@ -50,10 +51,8 @@ class Fleet:
 
     def cache_prefix(self, engine):
         """Returns a new message of about 250 tokens that only this engine has cached."""
-        prefix, observer = (
-            message("system", text(next(seeds), 200)),
-            Observer(engine, self.node),
-        )
+        prefix = message("system", text(next(seeds), 200))
+        observer = Observer(engine, self.node)
         observer.send(*question(prefix))
         observer.catch_up()
         return prefix
@@ -132,11 +131,10 @@ class Conversation:
     """A coding agent: each turn adds the last answer and a long result of a tool."""
 
     def __init__(self, path):
-        self.path, self.tokens = path, 0
-        self.system, self.messages = (
-            text(next(seeds), 500),
-            [message("user", text(next(seeds), 500))],
-        )
+        self.path = path
+        self.tokens = 0
+        self.system = text(next(seeds), 500)
+        self.messages = [message("user", text(next(seeds), 500))]
 
     def request(self):
         if self.path == CHAT:
@@ -148,10 +146,8 @@ class Conversation:
         )[1]
 
     def grow(self, tokens):
-        call, result = (
-            f"call-{len(self.messages)}",
-            text(next(seeds), int(tokens / TOKENS_PER_WORD)),
-        )
+        call = f"call-{len(self.messages)}"
+        result = text(next(seeds), int(tokens / TOKENS_PER_WORD))
         if self.path == CHAT:
             use = {
                 "id": call,
@@ -182,7 +178,8 @@ class Turn:
 def take_turn(conversation, picker, envoy):
     seconds_before = picker.metric("pick_duration_seconds_sum")
     response = envoy.send(conversation.request(), conversation.path)
-    answer, headers = read(response), response.headers
+    answer = read(response)
+    headers = response.headers
     is_hit = cached_tokens(answer) > conversation.tokens - 2 * BLOCK_SIZE
     conversation.tokens = prompt_tokens(answer)
     pick_ms = 1000 * (picker.metric("pick_duration_seconds_sum") - seconds_before)
@@ -206,7 +203,8 @@ def converse(fleet, path, replicas):
     envoys = [Envoy([picker], fleet.engines) for picker in pickers]
     for picker in pickers:
         picker.wait("indexed_endpoints", len(fleet.engines))
-    conversations, rounds = [Conversation(path) for _ in range(CONVERSATIONS)], []
+    conversations = [Conversation(path) for _ in range(CONVERSATIONS)]
+    rounds = []
     while min(it.tokens for it in conversations) < FINAL_TOKENS:
         replica = len(rounds) % replicas
         rounds.append(
@@ -291,7 +289,8 @@ def test_a_sleeping_engine_gets_no_requests(fleet, fronts):
 
 
 def test_a_drained_engine_finishes_its_answers_and_keeps_its_blocks(fleet, fronts):
-    engine, observer = fleet.engines[0], Observer(fleet.engines[0], fleet.node)
+    engine = fleet.engines[0]
+    observer = Observer(fleet.engines[0], fleet.node)
     before, during, after = (
         {front: fleet.cache_prefix(engine) for front in FRONTS} for _ in range(3)
     )
@@ -315,7 +314,8 @@ def test_a_drained_engine_finishes_its_answers_and_keeps_its_blocks(fleet, front
 
 def test_a_long_prefill_ejects_nothing(fleet, fronts, record):
     def wait_for_first_token(front, prefix):
-        began, response = time.monotonic(), fronts.send(front, *question(prefix))
+        began = time.monotonic()
+        response = fronts.send(front, *question(prefix))
         assert response.readline()
         seconds = time.monotonic() - began
         # Without progress, an engine is probed after 2 s and 0.5 ms for each token. The probe has 3 s.
@@ -343,7 +343,8 @@ def test_a_long_prefill_ejects_nothing(fleet, fronts, record):
 
 
 # Requests per second at each front, and the seconds for which failures are counted.
-RATE, COUNTED_SECONDS = 10, 60 if IS_FULL else 10
+RATE = 10
+COUNTED_SECONDS = 60 if IS_FULL else 10
 # A client gives up after this many seconds of silence.
 CLIENT_SECONDS = 10
 # How to cause each fault, and the seconds after which failures count. `killed` is last, because a restart takes long.
@@ -375,7 +376,8 @@ def failure(fronts, front, prefix):
 
 def send_load(fronts, prefixes, seconds):
     """Asks about the prefixes at a fixed rate. Returns the start in seconds and the failure of each request."""
-    sent, began = {front: [] for front in FRONTS}, time.monotonic()
+    sent = {front: [] for front in FRONTS}
+    began = time.monotonic()
     with ThreadPoolExecutor(len(FRONTS) * RATE * CLIENT_SECONDS) as threads:
         for number in range(seconds * RATE):
             time.sleep(max(0, began + number / RATE - time.monotonic()))
@@ -403,7 +405,8 @@ def mixed_prefixes(fleet, faulty, seconds):
 def test_at_most_one_percent_fail_with_a_failing_engine(fleet, fault, record):
     # With the default deadlines, because a request must not wait long for a stopped tokenizer.
     fronts = Fronts(fleet.node, fleet.engines)
-    (cause, grace_seconds), (faulty, *healthy) = FAULTS[fault], fleet.engines
+    (cause, grace_seconds) = FAULTS[fault]
+    (faulty, *healthy) = fleet.engines
     seconds = grace_seconds + COUNTED_SECONDS
     prefixes = {front: mixed_prefixes(fleet, faulty, seconds) for front in FRONTS}
     cause(faulty)

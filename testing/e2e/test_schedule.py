@@ -115,7 +115,8 @@ def test_plain_http_call_waits_until_other_clients_turn_holding_off(node):
     "fault", [signal.SIGKILL, signal.SIGSTOP], ids=["killed", "frozen"]
 )
 def test_no_request_fails_when_the_scheduling_node_is_lost(cluster, fault, record):
-    engines, seconds = start_engines(cluster[0], 2), []
+    engines = start_engines(cluster[0], 2)
+    seconds = []
     fronts = Fronts(
         SimpleNamespace(address=",".join(node.address for node in cluster)),
         engines,
@@ -151,7 +152,8 @@ def test_no_request_fails_when_the_scheduling_node_is_lost(cluster, fault, recor
             return one == other != lost_id and requests >= len(streams)
 
         until("another node knows the open requests", has_successor)
-        took, before = time.monotonic() - began, matched()
+        took = time.monotonic() - began
+        before = matched()
         until(
             "both fronts use it",
             lambda: all(now > before[front] + 20 for front, now in matched().items()),

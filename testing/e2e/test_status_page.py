@@ -63,7 +63,8 @@ def explanation(node, model, tokens):
 
 def tiers(worker):
     """Returns the tiers that lengthen a worker's match."""
-    reached, found = 0, set()
+    reached = 0
+    found = set()
     for tier in worker["matched"]["tiers"]:
         if tier["prefix_blocks"] > reached:
             reached = tier["prefix_blocks"]

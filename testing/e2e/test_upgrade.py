@@ -33,7 +33,9 @@ class Clients:
     """Queries every node that is in service. A failed or wrong answer raises an exception."""
 
     def __init__(self, nodes):
-        self.serving, self.lock, self.answers = set(nodes), threading.Lock(), 0
+        self.serving = set(nodes)
+        self.lock = threading.Lock()
+        self.answers = 0
 
     def query(self):
         with self.lock:

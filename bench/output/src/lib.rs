@@ -27,7 +27,8 @@ impl Results {
             format!("{}: [\n{}\n]", Value::from(*name), rows.join(",\n"))
         }));
         if !tables.is_empty() {
-            let (conditions, tables) = (self.conditions.to_json(), tables.join(",\n"));
+            let conditions = self.conditions.to_json();
+            let tables = tables.join(",\n");
             println!("{{\"conditions\": {conditions}, \"tables\": {{\n{tables}\n}}}}");
         }
     }

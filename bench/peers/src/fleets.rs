@@ -87,14 +87,16 @@ impl Fleet {
 
     fn find(&self, hashes: &[SequenceHash], top_k: Option<usize>) -> Matches {
         let mut query = Query::tokens(MODEL, &[]);
-        (query.prompt, query.block_size, query.top_k) =
-            (Prompt::SequenceHashes(hashes), Some(BLOCK_SIZE), top_k);
+        query.prompt = Prompt::SequenceHashes(hashes);
+        query.block_size = Some(BLOCK_SIZE);
+        query.top_k = top_k;
         self.index.find(&query).expect("the query is valid")
     }
 
     /// Returns the median time of a query in microseconds.
     fn time(&self, prompts: &[Vec<SequenceHash>], top_k: Option<usize>, duration: Duration) -> f64 {
-        let (started, mut times) = (Instant::now(), Vec::new());
+        let started = Instant::now();
+        let mut times = Vec::new();
         for prompt in prompts.iter().cycle() {
             let began = Instant::now();
             black_box(self.find(prompt, top_k));
@@ -140,7 +142,9 @@ impl Fleet {
 
     /// Returns the blocks per second of one writer while other threads call `work` without pause.
     fn ingest_rate(&mut self, rounds: u64, work: impl Fn(&Self, usize) + Sync) -> f64 {
-        let (entries, is_done, fleet) = (self.entries(rounds), AtomicBool::new(false), &*self);
+        let entries = self.entries(rounds);
+        let is_done = AtomicBool::new(false);
+        let fleet = &*self;
         std::thread::scope(|scope| {
             for _ in 0..QUERY_THREADS {
                 scope.spawn(|| {
@@ -149,7 +153,8 @@ impl Fleet {
                         .for_each(|i| work(fleet, i))
                 });
             }
-            let (started, mut blocks) = (Instant::now(), 0);
+            let started = Instant::now();
+            let mut blocks = 0;
             for (shard, commands) in &entries {
                 let mut writer = fleet.index.writer(*shard);
                 let outcomes = commands.iter().map(|command| writer.apply(command, None));

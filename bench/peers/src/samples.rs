@@ -41,7 +41,8 @@ impl Samples {
         let disturbed = samples.last()?.1;
         let mut values: Vec<f64> = samples.iter().map(|sample| sample.0).collect();
         values.sort_by(f64::total_cmp);
-        let (least, greatest) = (*values.first()?, *values.last()?);
+        let least = *values.first()?;
+        let greatest = *values.last()?;
         let median = values[(values.len() - 1) / 2].midpoint(values[values.len() / 2]);
         Some(SampleSummary {
             median,

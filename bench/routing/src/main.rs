@@ -86,7 +86,8 @@ impl Cell<'_> {
                 .with(|setup| setup.load = load)
                 .run(routing);
             if figures.is_good() {
-                (low, rate) = (load, figures.rate)
+                low = load;
+                rate = figures.rate;
             } else {
                 high = load
             }
@@ -99,7 +100,8 @@ impl Cell<'_> {
         let (_, goodput) = self.goodput(Routing::Scheduler);
         let limit = goodputs.iter().map(|(load, _)| *load).fold(0.0, f64::max);
         let cell = self.with(|setup| setup.load = LOAD_SHARE * limit);
-        let (ours, peers) = (cell.run(Routing::Scheduler), cell.run_peers());
+        let ours = cell.run(Routing::Scheduler);
+        let peers = cell.run_peers();
         let ratio = |figure: fn(&Figures) -> f64| figure(&ours) / best(&peers, figure);
         let mean_ratio =
             |cell: Self| cell.run(Routing::Scheduler).mean / best(&cell.run_peers(), |it| it.mean);
@@ -119,9 +121,10 @@ impl Cell<'_> {
             // Every second engine has half the speed, so the fleet has three quarters.
             (
                 "mean, mixed speeds",
-                mean_ratio(
-                    cell.with(|setup| (setup.slowness, setup.load) = (2.0, 0.75 * setup.load)),
-                ),
+                mean_ratio(cell.with(|setup| {
+                    setup.slowness = 2.0;
+                    setup.load *= 0.75;
+                })),
             ),
         ];
         let by_router = |peers: [f64; 6], ours| {
@@ -230,13 +233,13 @@ fn add_table(results: &mut Results, table: usize, cells: &[(String, Rows)]) {
 }
 
 fn main() -> anyhow::Result<()> {
-    let (args, mut cells) = (Args::parse(), Vec::new());
+    let args = Args::parse();
+    let mut cells = Vec::new();
     for path in &args.traces {
-        let (name, requests) = (trace::name(path), trace::read(path)?);
-        let (largest, limit) = (
-            requests.iter().map(Request::all_blocks).max().unwrap_or(0),
-            Setup::default().cache_blocks,
-        );
+        let name = trace::name(path);
+        let requests = trace::read(path)?;
+        let largest = requests.iter().map(Request::all_blocks).max().unwrap_or(0);
+        let limit = Setup::default().cache_blocks;
         ensure!(
             largest <= limit,
             "{name}: a request needs {largest} blocks, the small cache has {limit}; remove it"

@@ -78,7 +78,8 @@ impl<'a> PeerRouter<'a> {
     }
 
     fn signals(&self, world: &World, replica: usize, engine: usize, request: &Request) -> Signals {
-        let (record, metrics) = (&self.records[replica][engine], self.metrics[engine]);
+        let record = &self.records[replica][engine];
+        let metrics = self.metrics[engine];
         let unfinished = || record.flights.iter().filter(|flight| !flight.is_finished);
         let common = |flight: &Flight<'_>| request.common_blocks(flight.request);
         let indexed = world.index.prefix(engine, &request.blocks);
@@ -120,7 +121,8 @@ impl<'a> PeerRouter<'a> {
             Peer::Dynamo if self.setup.decodes => prefill + own.active_tokens + own.own_tokens,
             Peer::Dynamo => prefill,
             Peer::Llmd => {
-                let (least, most) = (min(|it| it.waiting), max(|it| it.waiting));
+                let least = min(|it| it.waiting);
+                let most = max(|it| it.waiting);
                 2.0 * (own.waiting - least) / (most - least).max(1.0) + 2.0 * own.usage
                     - 3.0 * own.hit
             }
@@ -137,11 +139,9 @@ impl<'a> PeerRouter<'a> {
                 if is_excluded { f64::INFINITY } else { prefill }
             }
             Peer::Sglang => {
-                let (least, most, best_hit) = (
-                    min(|it| it.requests),
-                    max(|it| it.requests),
-                    max(|it| it.hit),
-                );
+                let least = min(|it| it.requests);
+                let most = max(|it| it.requests);
+                let best_hit = max(|it| it.hit);
                 let is_balanced = most - least <= 64.0 || most <= 1.5 * least;
                 if is_balanced && best_hit > 0.3 && own.hit < best_hit {
                     f64::INFINITY
@@ -175,14 +175,12 @@ impl Router for PeerRouter<'_> {
             .into_iter()
             .min_by(|one, other| one.1.total_cmp(&other.1))
             .unwrap_or_default();
-        let (
-            record,
-            Signals {
-                new_tokens,
-                own_tokens,
-                ..
-            },
-        ) = (&mut self.records[replica][engine], &all[engine]);
+        let record = &mut self.records[replica][engine];
+        let Signals {
+            new_tokens,
+            own_tokens,
+            ..
+        } = &all[engine];
         record
             .flights
             .retain(|it| !it.is_finished || it.first_token_at + EVENT_LAG_S > world.now);

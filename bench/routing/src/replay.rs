@@ -170,7 +170,8 @@ impl Replay<'_> {
     }
 
     fn arrive(&mut self, arrival: &Arrival) {
-        let (now, request) = (self.world.now, &self.requests[arrival.request]);
+        let now = self.world.now;
+        let request = &self.requests[arrival.request];
         if let Some(engine) = arrival.engine {
             return self.world.engines[engine].submit(now, request.job());
         }
@@ -223,7 +224,8 @@ mod tests {
     /// Returns 120 conversations that begin with a long prompt and grow by a block in each of ten turns.
     fn sessions() -> Vec<Request> {
         let request = |number: usize| {
-            let (session, turn) = (number as u64 / 10, number as u64 % 10);
+            let session = number as u64 / 10;
+            let turn = number as u64 % 10;
             let blocks =
                 Vec::from_iter((0..20 + session % 40 + turn).map(|block| 100 * session + block));
             let tokens = blocks.len() as u64 * BLOCK_TOKENS + 9;

@@ -127,7 +127,8 @@ impl<'a> ScheduledRouter<'a> {
 
     fn dispatch(&mut self, now: f64, replica: usize) {
         for (id, assignment) in self.scheduler_of(replica).dispatch(now) {
-            let (request, engine) = (&self.requests[id.0 as usize], assignment.prefill.engine);
+            let request = &self.requests[id.0 as usize];
+            let engine = assignment.prefill.engine;
             self.routed.push((request.number, engine.0 as usize));
             if self.has_node() {
                 self.prefills.push((request.number, engine.0 as usize));
@@ -189,10 +190,8 @@ fn indexed_tokens(world: &World, engine: usize, request: &Request) -> u32 {
 impl Router for ScheduledRouter<'_> {
     fn arrive(&mut self, world: &World, replica: usize, number: usize) {
         let request = &self.requests[number];
-        let (described, candidates) = (
-            self.describe(replica, request),
-            self.candidates(world, request),
-        );
+        let described = self.describe(replica, request);
+        let candidates = self.candidates(world, request);
         let submitted = self.scheduler_of(replica).submit(
             world.now,
             RequestId(number as u64),

@@ -211,7 +211,8 @@ fn find_conversations(requests: &mut [Request]) {
         .iter()
         .flat_map(|request| &request.blocks)
         .for_each(|block| counts[*block as usize] += 1);
-    let (most, mut seen) = ((requests.len() / SHARED).max(1), HashSet::default());
+    let most = (requests.len() / SHARED).max(1);
+    let mut seen = HashSet::default();
     for request in requests {
         let own = request
             .blocks
@@ -225,8 +226,10 @@ fn find_conversations(requests: &mut [Request]) {
 
 /// Appends copies of all sessions. Only blocks that several sessions have stay the same.
 fn copy_sessions(requests: &mut Vec<Request>) {
-    let (count, blocks) = (requests.len(), block_count(requests));
-    let (mut first_session, mut is_shared) = (vec![None; blocks], vec![false; blocks]);
+    let count = requests.len();
+    let blocks = block_count(requests);
+    let mut first_session = vec![None; blocks];
+    let mut is_shared = vec![false; blocks];
     for request in &*requests {
         for block in request.blocks.iter().map(|block| *block as usize) {
             is_shared[block] |=
@@ -234,13 +237,11 @@ fn copy_sessions(requests: &mut Vec<Request>) {
         }
     }
     for number in count..count * SESSION_COPIES {
-        let (mut request, copy) = (
-            Request {
-                number,
-                ..requests[number % count].clone()
-            },
-            (number / count) as u64,
-        );
+        let mut request = Request {
+            number,
+            ..requests[number % count].clone()
+        };
+        let copy = (number / count) as u64;
         let own = request
             .blocks
             .iter_mut()

@@ -102,7 +102,8 @@ impl Observer for HitObserver {
                 total_tokens: 0,
             };
             for (node, sample) in &mut samples {
-                let (hits, now_ms) = (&feed.nodes[*node].hits, feed.nodes[*node].clock_ms(now));
+                let hits = &feed.nodes[*node].hits;
+                let now_ms = feed.nodes[*node].clock_ms(now);
                 *sample = hits
                     .sample(&query, context)
                     .and_then(|weight| hits.record(weight, &query, &matches, context, now_ms));
@@ -304,7 +305,9 @@ impl Errors {
             row.set("trace", name)
                 .set("blocks", blocks)
                 .set("routing", router);
-            let (mut bins, mut routed, mut perfect) = (row.clone(), row.clone(), row);
+            let mut bins = row.clone();
+            let mut routed = row.clone();
+            let mut perfect = row;
             for (i, bin) in BINS.into_iter().enumerate() {
                 let truth = today.true_share(i + 1, 0) - today.true_share(i, 0);
                 let shares = estimates.each_ref().map(|counts| counts.share(bin));
@@ -422,7 +425,8 @@ mod tests {
             }
         };
         let requests = Vec::from_iter((0..3000).map(request));
-        let (mut errors, mut results) = (Errors::default(), Results::default());
+        let mut errors = Errors::default();
+        let mut results = Results::default();
         errors
             .add_trace(&mut results, "conversations", &requests, 200, 1000)
             .expect("all requests fit");

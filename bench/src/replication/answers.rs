@@ -205,7 +205,8 @@ fn times(mut times: Vec<Duration>) -> Latencies {
 
 /// Runs all rounds on one pair of nodes.
 pub(super) async fn rounds(bench: &Bench) -> anyhow::Result<Vec<QueryRound>> {
-    let (scale, stage) = (&bench.scale, QuerySetup::set_up(bench).await?);
+    let scale = &bench.scale;
+    let stage = QuerySetup::set_up(bench).await?;
     let (_, filled) = queries(bench, scale.asked_fleets)?;
     stage.engines.play_until(filled).await?;
     stage.until_applied(filled).await?;

@@ -77,7 +77,8 @@ impl Engines {
 
     /// Plays up to record `end`. Returns the time it took.
     pub(super) async fn play_until(&self, end: usize) -> anyhow::Result<Duration> {
-        let (publisher, started) = (Arc::clone(&self.publisher), Instant::now());
+        let publisher = Arc::clone(&self.publisher);
+        let started = Instant::now();
         tokio::task::spawn_blocking(move || publisher.play_until(end)).await??;
         Ok(started.elapsed())
     }

@@ -110,17 +110,21 @@ pub(super) async fn round(
     };
     // The leaders must notice the registrations first.
     tokio::time::sleep(bench.scale.settle).await;
-    let (idle_before, idle_since) = (cpu()?, Instant::now());
+    let idle_before = cpu()?;
+    let idle_since = Instant::now();
     tokio::time::sleep(bench.scale.settle).await;
     let idle = difference(&cpu()?, &idle_before).iter().sum::<f64>() / nodes as f64;
     let idle = idle / idle_since.elapsed().as_secs_f64();
     eprintln!("{takers:?}: playing the events");
-    let (before, own_before, start) = (cpu()?, cpu_seconds(std::process::id())?, Instant::now());
+    let before = cpu()?;
+    let own_before = cpu_seconds(std::process::id())?;
+    let start = Instant::now();
     let published = engines.play_until(usize::MAX).await?;
     engines
         .until_applied(&cluster, cluster.all(), engines.records())
         .await?;
-    let (whole, after) = (start.elapsed(), cpu()?);
+    let whole = start.elapsed();
+    let after = cpu()?;
     let publisher_cpu = cpu_seconds(std::process::id())? - own_before;
     let mut cpu = difference(&after, &before);
     if takers == Topology::OneShard {

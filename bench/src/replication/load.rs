@@ -129,8 +129,11 @@ pub(super) fn prefills(case: &RecordedCase, entries: usize, alike: bool) -> Even
         };
     };
     let engine = |index: u32| {
-        let (mut engine, name) = (pattern.clone(), format!("engine-{index}"));
-        (engine.index, engine.name, engine.block_size) = (index, name, BLOCK_TOKENS as u32);
+        let mut engine = pattern.clone();
+        let name = format!("engine-{index}");
+        engine.index = index;
+        engine.name = name;
+        engine.block_size = BLOCK_TOKENS as u32;
         engine
     };
     recording.header.engines = (0..ENGINES).map(engine).collect();
@@ -140,7 +143,8 @@ pub(super) fn prefills(case: &RecordedCase, entries: usize, alike: bool) -> Even
         alike,
     };
     let mut held = BTreeSet::new();
-    let (mut stored, mut conversation) = (0, 0);
+    let mut stored = 0;
+    let mut conversation = 0;
     while stored < entries {
         let prompt = conversation / CONVERSATIONS;
         let length = SYSTEM + 32 + splitmix64(conversation) % 480;

@@ -174,7 +174,8 @@ async fn join(
 pub(super) async fn rounds(bench: &Bench, alike: bool) -> anyhow::Result<RejoinResults> {
     let (mut cluster, engines, entries) = filled(bench, alike).await?;
     let snapshots = settled_snapshots(&cluster).await?;
-    let (mut restarts, mut joins) = (Vec::new(), Vec::new());
+    let mut restarts = Vec::new();
+    let mut joins = Vec::new();
     for _ in 0..bench.scale.rounds {
         restarts.push(restart(&mut cluster, entries).await?);
     }

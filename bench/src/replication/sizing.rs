@@ -68,7 +68,8 @@ async fn fleet_round(
 ) -> anyhow::Result<()> {
     const OWN_BLOCKS: u64 = 96;
     let cluster = started(Cluster::standalone(bench.options(&[]), "fleet")?, 1).await?;
-    let (pid, mut fleet) = (cluster.pid(0)?, Vec::new());
+    let pid = cluster.pid(0)?;
+    let mut fleet = Vec::new();
     for number in 0..engines {
         let mut engine = PushedEngine::register(cluster.channel(0)?, number, media).await?;
         engine
@@ -91,7 +92,9 @@ async fn fleet_round(
             lengths,
             ..fleet[5].query(0, OWN_BLOCKS)
         };
-        let (before, started, mut calls) = (cpu_seconds(pid)?, Instant::now(), 0.0);
+        let before = cpu_seconds(pid)?;
+        let started = Instant::now();
+        let mut calls = 0.0;
         while started.elapsed() < time {
             ensure!(
                 fleet[5].holds_all_of(client.r#match(query.clone()).await?.get_ref()),
@@ -133,32 +136,31 @@ async fn round(
             .map(|entries| entries as f64)
     };
 
-    let (empty, held_before) = (resident_bytes(server.pid)?, held()?);
+    let empty = resident_bytes(server.pid)?;
+    let held_before = held()?;
     let before = cpu_seconds(server.pid)?;
     engines.play_until(records / 2).await?;
     engines.until_applied(&cluster, [0], records / 2).await?;
     let cpu_of_half = cpu_seconds(server.pid)? - before;
     let half = held()? - held_before;
-    let (bytes, block) = (
-        (resident_bytes(server.pid)? - empty) / half,
-        cpu_of_half / half,
-    );
+    let bytes = (resident_bytes(server.pid)? - empty) / half;
+    let block = cpu_of_half / half;
 
     let (cpu, answered) = run_load(&server, query.clone(), time).await?;
     let per_query = cpu / f64::from(answered);
 
-    let (held_before, before) = (held()?, cpu_seconds(server.pid)?);
+    let held_before = held()?;
+    let before = cpu_seconds(server.pid)?;
     let (played, asked) = tokio::join!(
         engines.play_until(usize::MAX),
         run_load(&server, query, time)
     );
-    let (seconds, (_, answered)) = (played?.as_secs_f64(), asked?);
+    let seconds = played?.as_secs_f64();
+    let (_, answered) = asked?;
     engines.until_applied(&cluster, [0], records).await?;
     let measured = (cpu_seconds(server.pid)? - before) / seconds;
-    let (blocks, queries) = (
-        (held()? - held_before) / seconds,
-        f64::from(answered) / seconds,
-    );
+    let blocks = (held()? - held_before) / seconds;
+    let queries = f64::from(answered) / seconds;
     let predicted = blocks * block + queries * per_query;
     results
         .row("constants")

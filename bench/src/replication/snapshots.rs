@@ -54,7 +54,8 @@ impl Probe {
 
     /// Stores a block and queries it, again and again.
     async fn run_while(&mut self, mut goes_on: impl FnMut() -> bool) -> anyhow::Result<Waits> {
-        let (started, mut waits) = (Instant::now(), Waits::default());
+        let started = Instant::now();
+        let mut waits = Waits::default();
         while goes_on() {
             self.calls += 1;
             let engine = &mut self.engines[(self.calls % PROBE_ENGINES) as usize];
@@ -63,13 +64,11 @@ impl Probe {
                 .publish(&engine.stored(Some(self.calls), 1), &MEDIA)
                 .await?;
             waits.event = waits.event.max(began.elapsed());
-            let (query, began) = (
-                v1::MatchRequest {
-                    top_k: Some(16),
-                    ..engine.query(self.calls, 1)
-                },
-                Instant::now(),
-            );
+            let query = v1::MatchRequest {
+                top_k: Some(16),
+                ..engine.query(self.calls, 1)
+            };
+            let began = Instant::now();
             let answer = self.client.r#match(query).await?.into_inner();
             waits.query = waits.query.max(began.elapsed());
             ensure!(
@@ -104,15 +103,18 @@ pub(crate) async fn run(
     )?;
     cluster.run(0)?;
     cluster.until_ready().await?;
-    let (node, folder) = (cluster.channel(0)?, cluster.data(0).join("snapshots"));
-    let (mut probe, mut engines) = (Probe::new(node.clone()).await?, Vec::new());
+    let node = cluster.channel(0)?;
+    let folder = cluster.data(0).join("snapshots");
+    let mut probe = Probe::new(node.clone()).await?;
+    let mut engines = Vec::new();
     for number in 0..ENGINES {
         engines.push(PushedEngine::register(node.clone(), number, &MEDIA).await?);
     }
     let held = entries.div_ceil(ENGINES * BLOCKS * MEDIA.len() as u64);
     let mut rows = Vec::new();
     for turn in 0.. {
-        let (conversation, engine) = (turn / ENGINES, &mut engines[(turn % ENGINES) as usize]);
+        let conversation = turn / ENGINES;
+        let engine = &mut engines[(turn % ENGINES) as usize];
         engine
             .publish(&engine.stored(Some(conversation), BLOCKS), &MEDIA)
             .await?;
@@ -188,22 +190,16 @@ async fn memory_and_restart(
             .map(|value| value as f64)
             .context("no metrics")
     };
-    let (entries, index) = (
-        metric("kvindex_index_entries")?,
-        metric("kvindex_index_bytes")?,
-    );
-    let (peak, snapshots) = (
-        peak_resident_bytes(cluster.pid(0)?)?,
-        bytes_in(folder, ".snapshot")? as f64,
-    );
+    let entries = metric("kvindex_index_entries")?;
+    let index = metric("kvindex_index_bytes")?;
+    let peak = peak_resident_bytes(cluster.pid(0)?)?;
+    let snapshots = bytes_in(folder, ".snapshot")? as f64;
     cluster.kill(0)?;
     let started = Instant::now();
     cluster.run(0)?;
     cluster.until_serving(0, RESTART_TIMEOUT).await?;
-    let (restart, peak_of_restart) = (
-        started.elapsed().as_secs_f64(),
-        peak_resident_bytes(cluster.pid(0)?)?,
-    );
+    let restart = started.elapsed().as_secs_f64();
+    let peak_of_restart = peak_resident_bytes(cluster.pid(0)?)?;
     ensure!(
         cluster.metric(0, "kvindex_index_entries") == Some(entries as u64),
         "the restart changed the entries"

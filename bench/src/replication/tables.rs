@@ -121,7 +121,8 @@ pub(super) fn queries(results: &mut Results, rounds: &[QueryRound]) {
 
 pub(super) fn rejoin(results: &mut Results, rejoin: &RejoinResults) {
     let hashes = if rejoin.alike { "same" } else { "different" };
-    let (entries, joins) = (rejoin.entries as f64, || rejoin.joins.iter());
+    let entries = rejoin.entries as f64;
+    let joins = || rejoin.joins.iter();
     let restarts = rejoin.restarts.iter().map(Duration::as_secs_f64);
     let rates = joins().map(|join| entries / join.caught_up.as_secs_f64() / 1e6);
     results

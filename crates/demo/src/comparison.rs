@@ -74,7 +74,8 @@ async fn measure(
     let mut testbed = Testbed::start(&ENGINES.map(|id| (id, None, None)), options).await?;
     let began = Instant::now();
     let converse = async |conversation| {
-        let (mut chat, mut replies) = (testbed.chat("", true), Vec::new());
+        let mut chat = testbed.chat("", true);
+        let mut replies = Vec::new();
         for turn in 0..TURNS {
             sleep_until(began + INTERVAL * (turn * CONVERSATIONS + conversation)).await;
             chat["messages"] = (0..=2 * turn)

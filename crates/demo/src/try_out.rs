@@ -59,7 +59,9 @@ pub async fn prefill_decode() -> anyhow::Result<String> {
 pub async fn gateway(envoy: &Path) -> anyhow::Result<String> {
     let mut testbed = start(&TWO_ENGINES).await?;
     let bind = || TcpListener::bind("127.0.0.1:0");
-    let (listener, admin, gateway) = (bind().await?, bind().await?, bind().await?.local_addr()?);
+    let listener = bind().await?;
+    let admin = bind().await?;
+    let gateway = bind().await?.local_addr()?;
     let port_of = |engine: usize| {
         testbed.engines[engine]
             .1
@@ -153,7 +155,8 @@ async fn run(path: &str, mut testbed: Testbed) -> anyhow::Result<String> {
             reply.status,
             reply.text()
         );
-        let (worker, tokens) = (reply.header("x-kvindex-worker"), token_ids.len());
+        let worker = reply.header("x-kvindex-worker");
+        let tokens = token_ids.len();
         let cached: usize = reply
             .header("x-kvindex-matched-tokens")
             .parse()

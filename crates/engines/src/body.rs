@@ -256,7 +256,8 @@ mod tests {
 
     #[test]
     fn errors_do_not_repeat_the_input() {
-        let (text, number) = (format!("\"{}\"", "\x7f".repeat(10_000)), "1".repeat(10_000));
+        let text = format!("\"{}\"", "\x7f".repeat(10_000));
+        let number = "1".repeat(10_000);
         for value in [
             format!(" \n{text}"),
             format!("[{text}]"),

@@ -185,11 +185,9 @@ impl EngineClient {
             );
         }
         let mut request = Request::new(Full::new(body));
-        (
-            *request.method_mut(),
-            *request.uri_mut(),
-            *request.headers_mut(),
-        ) = (method, uri, headers);
+        *request.method_mut() = method;
+        *request.uri_mut() = uri;
+        *request.headers_mut() = headers;
         let connection = capture_connection(&mut request);
         let response = self.0.request(request).await.map_err(|error| {
             let kind = if error.is_connect() {
@@ -298,10 +296,8 @@ mod tests {
             (404, "{}", false),
             (503, "{}", false),
         ] {
-            let (client, call) = (
-                EngineClient::default(),
-                EngineCall::post(format!("/{status}"), body),
-            );
+            let client = EngineClient::default();
+            let call = EngineCall::post(format!("/{status}"), body);
             let (_, first) = client.fetch(&engine, call.clone(), 100).await.unwrap();
             let (_, second) = client.fetch(&engine, call, 100).await.unwrap();
             assert_eq!(first == second, is_reused, "status {status}, body {body:?}");

@@ -397,7 +397,8 @@ impl EngineDescription {
     }
 
     fn read_metrics(&mut self, page: &str) {
-        let (load, cache) = (EngineMetrics::parse(page), CacheConfig::parse(page));
+        let load = EngineMetrics::parse(page);
+        let cache = CacheConfig::parse(page);
         self.has_metrics = Some(load.waiting.is_some() || load.running.is_some());
         self.block_size = cache.block_size;
         self.cache_tokens = cache.tokens;

@@ -24,7 +24,8 @@ pub(crate) fn for_each_field<'a>(json: &'a str, visit: impl FnMut(&str, &'a str)
 
 /// Returns the text of an array's item.
 pub(crate) fn item_at(array: &str, position: usize) -> Option<&str> {
-    let (mut found, mut next) = (None, 0);
+    let mut found = None;
+    let mut next = 0;
     for_each_item(array, |item| {
         found = found.or((next == position).then_some(item));
         next += 1;
@@ -34,7 +35,8 @@ pub(crate) fn item_at(array: &str, position: usize) -> Option<&str> {
 
 /// Returns an array with the first `count` items of `array`, followed by `last`.
 pub(crate) fn first_items(array: &str, count: usize, last: Option<&str>) -> String {
-    let (mut items, mut left) = (String::new(), count);
+    let mut items = String::new();
+    let mut left = count;
     let mut push = |item: &str| items.extend([if items.is_empty() { "" } else { "," }, item]);
     for_each_item(array, |item| {
         if left > 0 {

@@ -123,15 +123,14 @@ impl PromptMemory {
         token_ids: &[u8],
         hashing: BlockHashing,
     ) {
-        let (outline, salt) = (&request.outline, request.cache_salt.as_deref());
+        let outline = &request.outline;
+        let salt = request.cache_salt.as_deref();
         // The index could not tell such a prompt from those of other salts.
         if salt.is_some() && !hashing.scheme.salt {
             return;
         }
-        let (end, hashes) = (
-            outline.rendered_end(),
-            hashing.hashes(token_ids, salt).into(),
-        );
+        let end = outline.rendered_end();
+        let hashes = hashing.hashes(token_ids, salt).into();
         let prompt = RenderedPrompt {
             hashing,
             hashes,
@@ -255,10 +254,8 @@ mod tests {
 
     #[test]
     fn each_turn_replaces_the_one_before() {
-        let (memory, texts) = (
-            PromptMemory::default(),
-            Vec::from_iter((0..40).map(|n| format!("{n:8}").repeat(200))),
-        );
+        let memory = PromptMemory::default();
+        let texts = Vec::from_iter((0..40).map(|n| format!("{n:8}").repeat(200)));
         let texts = Vec::from_iter(texts.iter().map(String::as_str));
         for count in (2..40).step_by(2) {
             remember(&memory, &texts[..count]);
@@ -289,11 +286,9 @@ mod tests {
 
     #[test]
     fn earlier_turn_is_conclusive_and_a_shared_opening_is_not() {
-        let (memory, opening, long) = (
-            PromptMemory::default(),
-            "o".repeat(4000),
-            "l".repeat(40_000),
-        );
+        let memory = PromptMemory::default();
+        let opening = "o".repeat(4000);
+        let long = "l".repeat(40_000);
         remember(
             &memory,
             &[&opening, "Example?", "Example.", &"1".repeat(2000)],
@@ -316,11 +311,9 @@ mod tests {
 
     #[test]
     fn document_is_conclusive_and_a_shared_system_prompt_is_not() {
-        let (memory, system, document) = (
-            PromptMemory::default(),
-            "s".repeat(8000),
-            "d".repeat(400_000),
-        );
+        let memory = PromptMemory::default();
+        let system = "s".repeat(8000);
+        let document = "d".repeat(400_000);
         remember(&memory, &[&system, &format!("{document} Why?")]);
         let (tokens, is_conclusive) =
             recall(&memory, &[&system, &format!("{document} Who?")]).unwrap();

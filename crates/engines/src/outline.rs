@@ -168,10 +168,12 @@ impl OutlineBuilder {
 
     fn add_message(&mut self, message: &str) {
         let start = self.outline.end;
-        (self.parts, self.text_end) = (0, start);
+        self.parts = 0;
+        self.text_end = start;
         match self.add_part(message, 0) {
             Some(r#""user""#) if self.user_start.is_none() => {
-                (self.user_start, self.user_end) = (Some(start.bytes), Some(self.outline.end));
+                self.user_start = Some(start.bytes);
+                self.user_end = Some(self.outline.end);
             }
             Some(r#""system""# | r#""developer""# | r#""user""#) => {}
             _ if !self.outline.has_history => {
@@ -186,8 +188,9 @@ impl OutlineBuilder {
 
     /// Adds a message or a part of one, and returns the JSON text of its role.
     fn add_part<'a>(&mut self, part: &'a str, depth: usize) -> Option<&'a str> {
-        let (mut role, mut contents, mut is_media) =
-            (None, [None; CONTENT_FIELDS.len()], depth > MAX_DEPTH);
+        let mut role = None;
+        let mut contents = [None; CONTENT_FIELDS.len()];
+        let mut is_media = depth > MAX_DEPTH;
         let names_media = |text: &str| MEDIA_WORDS.iter().any(|word| text.contains(word));
         let is_object = for_each_field(part, |name, value| match name {
             // Clients move this marker with every turn.
@@ -224,7 +227,8 @@ impl OutlineBuilder {
         for_each_item(content, |part| {
             self.add_part(part, depth);
             if depth == 1 {
-                (self.parts, self.text_end) = (self.parts + 1, self.outline.end);
+                self.parts += 1;
+                self.text_end = self.outline.end;
             }
         });
     }
@@ -312,10 +316,8 @@ mod tests {
     #[test]
     fn questions_after_one_document_share_its_pieces_unless_a_setting_differs() {
         let request = |question: &str| chat(&[("d".repeat(5 * PIECE_BYTES) + question).into()]);
-        let (one, other) = (
-            outline(&request("Why?")),
-            outline(&request("Who wrote it?")),
-        );
+        let one = outline(&request("Why?"));
+        let other = outline(&request("Who wrote it?"));
         let shared = |other: &Outline| {
             one.keys
                 .iter()

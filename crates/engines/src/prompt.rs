@@ -393,10 +393,8 @@ mod tests {
 
     #[test]
     fn engine_gets_only_the_text_before_the_first_media() {
-        let (text, image) = (
-            r#"{"type":"text","text":"a"}"#,
-            r#"{"image_url":"http://a"}"#,
-        );
+        let text = r#"{"type":"text","text":"a"}"#;
+        let image = r#"{"image_url":"http://a"}"#;
         let message = |parts: &str| format!(r#"{{"content":[{parts}],"role":"user"}}"#);
         let chat = |messages: &[String]| format!(r#"{{"messages":[{}]}}"#, messages.join(","));
         let mixed = message(&[text, image, text].join(","));

@@ -204,10 +204,8 @@ mod tests {
 
     #[tokio::test]
     async fn missing_render_route_is_tried_once() {
-        let ((engine, paths), renderer) = (
-            start_engine(false).await,
-            Renderer::new(EngineClient::default()),
-        );
+        let (engine, paths) = start_engine(false).await;
+        let renderer = Renderer::new(EngineClient::default());
         for _ in 0..2 {
             assert_eq!(
                 render(&renderer, &engine, r#"{"prompt": "a"}"#).await,
@@ -248,10 +246,8 @@ mod tests {
 
     #[tokio::test]
     async fn unknown_model_does_not_hide_the_render_route() {
-        let ((engine, _), renderer) = (
-            start_engine(true).await,
-            Renderer::new(EngineClient::default()),
-        );
+        let (engine, _) = start_engine(true).await;
+        let renderer = Renderer::new(EngineClient::default());
         let other = r#"{"model": "other", "prompt": "a"}"#;
         assert_eq!(
             render(&renderer, &engine, other).await,

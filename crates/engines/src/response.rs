@@ -160,10 +160,8 @@ impl ResponseReader {
     /// before the first token.
     #[must_use]
     pub fn usage(&self) -> Option<PromptUsage> {
-        let (head, tail) = (
-            String::from_utf8_lossy(&self.head),
-            String::from_utf8_lossy(&self.tail),
-        );
+        let head = String::from_utf8_lossy(&self.head);
+        let tail = String::from_utf8_lossy(&self.tail);
         let number = |key| number_after(&tail, key).or_else(|| number_after(&head, key));
         // Messages does not count these in `input_tokens`.
         let read = number(r#""cache_read_input_tokens":"#);
@@ -237,10 +235,8 @@ mod tests {
     #[test]
     fn only_output_counts_as_output() {
         let created = "event: response.created\ndata: {\"response\":{\"id\": \"resp_1\"}}\n\n";
-        let (token, comment) = (
-            "data: {\"text\":\"\\nevent: error\"}\n\n",
-            ": keep-alive\n\n",
-        );
+        let token = "data: {\"text\":\"\\nevent: error\"}\n\n";
+        let comment = ": keep-alive\n\n";
         let error = |code: u16| format!("data: {{\"error\": {{\"code\": {code}}}}}\n\n");
         for (pieces, expected) in [
             (&[token][..], Output),

@@ -6,10 +6,8 @@ use kvindex_ingest::{Ingest, IngestConfig, Subscription};
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let (index, ingest) = (
-        std::sync::Arc::new(KvIndex::default()),
-        Ingest::new(IngestConfig::default())?,
-    );
+    let index = std::sync::Arc::new(KvIndex::default());
+    let ingest = Ingest::new(IngestConfig::default())?;
     for (number, endpoints) in std::env::args().skip(1).enumerate() {
         let (publisher, replay) = endpoints
             .split_once(',')

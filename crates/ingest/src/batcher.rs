@@ -129,7 +129,8 @@ impl Batcher {
 
     /// Removes and returns all commands.
     pub(crate) fn take(&mut self) -> Vec<Command> {
-        (self.open, self.size) = (None, CommandSize::default());
+        self.open = None;
+        self.size = CommandSize::default();
         std::mem::take(&mut self.commands)
     }
 }
@@ -219,7 +220,8 @@ mod tests {
     #[test]
     fn batches_for_another_registration_do_not_share_a_command() {
         let mut batcher = Batcher::default();
-        let (stream, generation) = (stream("a"), Generation(0));
+        let stream = stream("a");
+        let generation = Generation(0);
         for (seq, registration) in [(0, 4), (0, 9), (1, 9)] {
             let batch = Batch {
                 seq: BatchSeq(seq),

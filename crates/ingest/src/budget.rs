@@ -112,16 +112,20 @@ impl Budget {
 
     /// Finds the highest level at which the larger backlogs lose the excess, and wakes their streams. O(streams).
     fn set_level(&self) {
-        let (backlogs, excess) = (self.backlogs.lock(), self.excess());
+        let backlogs = self.backlogs.lock();
+        let excess = self.excess();
         let mut sizes: Vec<usize> = backlogs
             .iter()
             .map(|backlog| backlog.bytes.load(Relaxed))
             .collect();
         sizes.retain(|bytes| *bytes > 0);
         sizes.sort_unstable();
-        let (mut level, mut count, mut sum) = (0, 0, 0);
+        let mut level = 0;
+        let mut count = 0;
+        let mut sum = 0;
         while let Some(largest) = sizes.pop_if(|largest| *largest > level) {
-            (count, sum) = (count + 1, sum + largest);
+            count += 1;
+            sum += largest;
             level = sum.saturating_sub(excess) / count;
         }
         for backlog in backlogs
@@ -273,7 +277,8 @@ mod tests {
                     prop_assert_eq!(counters.backlog_dropped.get(), dropped);
                 }
                 // Only streams that are at most the excess below the largest one lose batches, and at most one too many.
-                let (most, excess) = (before.iter().max().unwrap(), 60_000 + 256 + limit / HEADROOM);
+                let most = before.iter().max().unwrap();
+                let excess = 60_000 + 256 + limit / HEADROOM;
                 for (before, after) in before.iter().zip(&after).filter(|(before, after)| before != after) {
                     prop_assert!(before + excess >= *most && after + excess + 60_000 + 256 >= *most);
                 }

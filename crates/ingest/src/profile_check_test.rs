@@ -197,7 +197,8 @@ fn difference_is_reported_once_with_both_hashes() {
 
 #[test]
 fn restarted_engine_is_checked_again() {
-    let (first, second) = (recording("basic"), recording("basic-pyhashseed0"));
+    let first = recording("basic");
+    let second = recording("basic-pyhashseed0");
     let mut check = ProfileCheck::new(parse(&first.header, ("sha256", None, None)), true);
     let mut states = Vec::new();
     for recording in [first, second] {
@@ -215,7 +216,8 @@ fn restarted_engine_is_checked_again() {
 #[test]
 fn events_without_salts_need_several_differences() {
     let recording = recording("basic-v0.11.0");
-    let (right, wrong) = (("sha256", Some("0"), None), ("sha256", Some("1"), None));
+    let right = ("sha256", Some("0"), None);
+    let wrong = ("sha256", Some("1"), None);
     assert_eq!(
         last_states(&recording, parse(&recording.header, right)),
         [HashCheck::Matches; 2]

@@ -137,7 +137,8 @@ impl Ingest {
         mode: StartMode,
         sink: Arc<dyn CommandSink>,
     ) -> Result<(), IngestError> {
-        let (id, mut tasks) = (source.stream.clone(), self.tasks.lock());
+        let id = source.stream.clone();
+        let mut tasks = self.tasks.lock();
         let tasks = tasks.as_mut().ok_or(IngestError::ShutDown)?;
         if tasks.contains_key(&id) {
             return Err(IngestError::AlreadyFollowed(id));

@@ -64,7 +64,8 @@ impl StreamStatuses {
     /// Returns a function that looks up the status of many streams. While it exists, subscribing and unsubscribing
     /// block.
     pub fn lookup(&self) -> impl Fn(StreamRef<'_>) -> Option<StreamStatus> {
-        let (now_ms, table) = (self.clock.now_ms(), self.table.read());
+        let now_ms = self.clock.now_ms();
+        let table = self.table.read();
         move |stream| table.get(&stream).map(|status| status.read(now_ms))
     }
 

@@ -31,9 +31,8 @@ fn example() -> PathBuf {
 
 /// Returns an index with the first messages of a recording, applied from the file.
 fn index_of(recording: &Recording, messages: usize) -> KvIndex {
-    let (index, worker) = (KvIndex::default(), |number| {
-        WorkerId::new(format!("engine-{number}")).unwrap()
-    });
+    let index = KvIndex::default();
+    let worker = |number| WorkerId::new(format!("engine-{number}")).unwrap();
     for number in 0..recording.header.engines.len() {
         index.apply(&Command::register(WorkerSpec::new(worker(number), "model")));
     }
@@ -70,18 +69,14 @@ fn check(case: &Path) -> usize {
         .stdout(Stdio::piped())
         .spawn()
         .unwrap();
-    let (mut input, mut output) = (
-        child.stdin.take().unwrap(),
-        BufReader::new(child.stdout.take().unwrap()).lines(),
-    );
+    let mut input = child.stdin.take().unwrap();
+    let mut output = BufReader::new(child.stdout.take().unwrap()).lines();
     assert!(publisher.wait_for_subscribers(PATIENCE));
     publisher.play_until(checkpoint.pos).unwrap();
 
-    let (index, deadline, mut matches) = (
-        index_of(publisher.recording(), checkpoint.pos),
-        Instant::now() + PATIENCE,
-        0,
-    );
+    let index = index_of(publisher.recording(), checkpoint.pos);
+    let deadline = Instant::now() + PATIENCE;
+    let mut matches = 0;
     for query in &checkpoint.queries {
         let found = index
             .find(&Query::tokens("model", &query.tokens))

@@ -217,7 +217,8 @@ impl FromStr for LabelKeys {
 
 impl fmt::Display for LabelKeys {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (mut own, mut defaults) = (self.clone(), Self::default());
+        let mut own = self.clone();
+        let mut defaults = Self::default();
         let changed = own
             .by_name()
             .into_iter()

@@ -202,10 +202,8 @@ fn describe(
     context: &PodContext<'_>,
     notes: &mut Vec<String>,
 ) -> Result<RawWorker, Verdict> {
-    let (keys, facts) = (
-        &pod.config.labels,
-        context.facts_of(server).cloned().unwrap_or_default(),
-    );
+    let keys = &pod.config.labels;
+    let facts = context.facts_of(server).cloned().unwrap_or_default();
     let label = |key: &str| pod.label(key).or_else(|| server.label(key));
     let base_names = server
         .flags()

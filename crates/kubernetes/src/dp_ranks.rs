@@ -123,9 +123,11 @@ impl DpRanks {
             };
             let deployment = deployments.get(&engine.deployment()).copied().unwrap_or(0);
             if !engine.ready {
-                (state.ready_since, state.next_search) = (now, now);
+                state.ready_since = now;
+                state.next_search = now;
             } else if state.deployment != deployment {
-                (state.deployment, state.next_search) = (deployment, now);
+                state.deployment = deployment;
+                state.next_search = now;
             }
             let is_open = state.port == Some(PortState::Publishes);
             let is_due = engine.ready
@@ -164,7 +166,8 @@ impl DpRanks {
                     .filter(|rank| !is_known && is_free(rank))
                     .collect(),
             };
-            let (worker, assumed) = (worker.clone(), state.first);
+            let worker = worker.clone();
+            let assumed = state.first;
             self.searches.spawn(async move {
                 let (first, port) = search.run().await;
                 (worker, if is_known { assumed } else { first }, port)

@@ -162,11 +162,9 @@ impl<'a> EnginePod<'a> {
             restarts,
             id,
         } = self.container.run.as_ref()?;
-        let (uid, container, port) = (
-            &self.pod.uid,
-            &self.container.name,
-            self.declared_port.unwrap_or(0),
-        );
+        let uid = &self.pod.uid;
+        let container = &self.container.name;
+        let port = self.declared_port.unwrap_or(0);
         let digest =
             xxh3_64(format!("{uid}\0{container}\0{id}\0{started}\0{restarts}\0{port}").as_bytes())
                 >> 16;

@@ -54,7 +54,8 @@ pub fn evaluate(
     let by_pod = services_by_pod(objects);
     let mut evaluated: Vec<(PodReport, Option<FoundEngine>)> =
         Vec::with_capacity(objects.pods.len());
-    let (mut running_workers, mut candidates) = (BTreeSet::new(), BTreeMap::new());
+    let mut running_workers = BTreeSet::new();
+    let mut candidates = BTreeMap::new();
     for (pod, engine_pod) in objects.pods.iter().zip(engine_pods) {
         let mut report = selected_by(pod, by_pod.get(pod.uid.as_str()), config);
         let found = engine_pod
@@ -83,7 +84,8 @@ pub fn evaluate(
     }
     resolve_endpoint_conflicts(&mut evaluated);
     let selection = selection(objects, config, &evaluated);
-    let (mut pods, mut engines) = (Vec::with_capacity(evaluated.len()), BTreeMap::new());
+    let mut pods = Vec::with_capacity(evaluated.len());
+    let mut engines = BTreeMap::new();
     for (report, engine) in evaluated {
         pods.push(report);
         engines.extend(engine.map(|engine| (engine.definition.spec.id.clone(), engine)));
@@ -157,7 +159,8 @@ fn candidate(pod: &EnginePod<'_>, report: &mut PodReport) -> Option<WorkerDefini
             .notes
             .push(format!("a node also asks the engine at {address}"));
     }
-    let (worker_id, tenant) = (pod.worker_id()?, pod.config.tenant.clone());
+    let worker_id = pod.worker_id()?;
+    let tenant = pod.config.tenant.clone();
     let raw = RawWorker {
         worker_id,
         tenant,

@@ -97,7 +97,8 @@ fn found(pods: Vec<Pod>) -> Evaluation {
 
 /// Returns the verdict on one pod after changing the pod and the settings.
 fn verdict(change: impl FnOnce(&mut Pod, &mut DiscoveryConfig)) -> PodReport {
-    let (mut pod, mut settings) = (pod("p", "10.0.0.1"), settings());
+    let mut pod = pod("p", "10.0.0.1");
+    let mut settings = settings();
     change(&mut pod, &mut settings);
     evaluate(
         &seen(vec![pod]),
@@ -536,7 +537,8 @@ fn selection_has_no_error_while_pods_start_or_end() {
 
 #[test]
 fn shared_address_belongs_to_the_newest_pod() {
-    let (old, mut new) = (pod("old", "10.0.0.1"), pod("new", "10.0.0.1"));
+    let old = pod("old", "10.0.0.1");
+    let mut new = pod("new", "10.0.0.1");
     new.containers[0].run.as_mut().unwrap().started = 2000;
     for pods in [
         vec![old.clone(), new.clone()],

@@ -79,7 +79,8 @@ impl InferencePool {
 
     /// Calls `update` with the ready pods after every change, without end.
     pub async fn watch(&self, update: impl Fn(Vec<PoolPod>)) {
-        let (client, pool) = (&self.client, self.name.as_str());
+        let client = &self.client;
+        let pool = self.name.as_str();
         let (namespace, name) = pool
             .split_once('/')
             .unwrap_or((client.default_namespace(), pool));
@@ -90,7 +91,8 @@ impl InferencePool {
         ));
         let pools = Api::<DynamicObject>::namespaced_with(client.clone(), namespace, &kind);
         let mut pools = watcher::watch_object(pools, name).default_backoff().boxed();
-        let (mut current, mut pods) = (None, stream::pending().boxed());
+        let mut current = None;
+        let mut pods = stream::pending().boxed();
         loop {
             tokio::select! {
                 Some(ready) = pods.next() => update(ready),
@@ -98,7 +100,8 @@ impl InferencePool {
                     Err(error) => tracing::warn!(pool, %error, "cannot watch the InferencePool; retrying"),
                     Ok(None) => {
                         tracing::warn!(pool, "the InferencePool is missing or invalid; refusing all requests");
-                        (current, pods) = (None, stream::pending().boxed());
+                        current = None;
+                        pods = stream::pending().boxed();
                         update(Vec::new());
                     }
                     Ok(Some(spec)) if current.as_ref() != Some(&spec) => {
@@ -119,7 +122,10 @@ fn ready_pods(api: Api<Pod>, spec: PoolSpec) -> BoxStream<'static, Vec<PoolPod>>
     let events =
         watcher::watcher(api, watcher::Config::default().labels(&spec.selector)).default_backoff();
     let events = events
-        .modify(|pod| (pod.spec, pod.metadata.managed_fields) = (None, None))
+        .modify(|pod| {
+            pod.spec = None;
+            pod.metadata.managed_fields = None;
+        })
         .reflect(writer);
     let list = move |event| {
         std::future::ready(match event {

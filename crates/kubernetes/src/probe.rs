@@ -41,7 +41,10 @@ pub(crate) async fn probe(address: &str) -> PortState {
 async fn is_publisher(mut stream: TcpStream) -> io::Result<bool> {
     let mut greeting = [0; GREETING_BYTES];
     // Signature, version 3.1, mechanism.
-    (greeting[0], greeting[9], greeting[10], greeting[11]) = (0xff, 0x7f, 3, 1);
+    greeting[0] = 0xff;
+    greeting[9] = 0x7f;
+    greeting[10] = 3;
+    greeting[11] = 1;
     greeting[12..16].copy_from_slice(b"NULL");
     stream.write_all(&greeting).await?;
     stream.read_exact(&mut greeting).await?;

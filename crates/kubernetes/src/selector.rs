@@ -95,7 +95,9 @@ impl FromStr for Selector {
 
 /// Splits the text at commas outside parentheses.
 fn split(text: &str) -> Result<Vec<&str>, SelectorError> {
-    let (mut parts, mut start, mut inside) = (Vec::new(), 0, false);
+    let mut parts = Vec::new();
+    let mut start = 0;
+    let mut inside = false;
     for (at, character) in text.char_indices() {
         match (character, inside) {
             ('(', false) => inside = true,

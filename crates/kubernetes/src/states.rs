@@ -152,7 +152,8 @@ mod tests {
 
     /// Returns the state after each of `steps`, given as (seconds, ready, events applied).
     fn states(role: &str, steps: &[(u64, bool, bool)]) -> Vec<EngineState> {
-        let (mut states, start) = (EngineStates::default(), Instant::now());
+        let mut states = EngineStates::default();
+        let start = Instant::now();
         let mut reached = Vec::new();
         for (seconds, ready, applied) in steps {
             let (id, mut engine) = engine("p", role);

@@ -98,7 +98,8 @@ fn terms(selector: Option<&Selector>, labels: &[&Labels]) -> Vec<NearTerm> {
 pub async fn nearest_labels(config: &DiscoveryConfig) -> Result<String, DiscoveryFailure> {
     let connection = api::connect(config).await?;
     let (pods, services) = api::sample_labels(&connection, config).await?;
-    let (pods, services): (Vec<_>, Vec<_>) = (pods.iter().collect(), services.iter().collect());
+    let pods: Vec<_> = pods.iter().collect();
+    let services: Vec<_> = services.iter().collect();
     let pod_terms = terms(config.pod_selector.as_ref(), &pods);
     let service_terms = terms(config.service_selector.as_ref(), &services);
     Ok(format_suggestions(

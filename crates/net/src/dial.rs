@@ -88,7 +88,8 @@ fn interleaved(found: impl IntoIterator<Item = SocketAddr>) -> Vec<SocketAddr> {
         }
     }
     let [first, second] = families;
-    let (mut first, mut second) = (first.into_iter(), second.into_iter());
+    let mut first = first.into_iter();
+    let mut second = second.into_iter();
     let pairs = std::iter::from_fn(|| {
         let pair = [first.next(), second.next()];
         pair.iter().any(Option::is_some).then_some(pair)

@@ -98,7 +98,8 @@ impl PathWord {
             1 => PathState::Limited,
             _ => PathState::Blocked,
         };
-        let (good, probing) = (word & 4 != 0, word & 8 != 0);
+        let good = word & 4 != 0;
+        let probing = word & 8 != 0;
         Self {
             state,
             good,

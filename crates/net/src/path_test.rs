@@ -132,7 +132,8 @@ fn concurrent_calls_change_each_state_once() {
     let counts: [[AtomicUsize; 3]; 3] = Default::default();
     std::thread::scope(|scope| {
         for thread in 0..4_u64 {
-            let (path, counts) = (&path, &counts);
+            let path = &path;
+            let counts = &counts;
             scope.spawn(move || {
                 for n in 0..20_000_u64 {
                     // All threads use the same times. Long streaks of good and bad calls alternate.
@@ -146,10 +147,8 @@ fn concurrent_calls_change_each_state_once() {
     });
     let count =
         |from: PathState, to: PathState| counts[from as usize][to as usize].load(Ordering::Relaxed);
-    let (into, out) = (
-        |to| count(Normal, to) + count(Limited, to) + count(Blocked, to),
-        |from| count(from, Normal) + count(from, Limited) + count(from, Blocked),
-    );
+    let into = |to| count(Normal, to) + count(Limited, to) + count(Blocked, to);
+    let out = |from| count(from, Normal) + count(from, Limited) + count(from, Blocked);
     assert!(
         count(Normal, Limited) > 1 && count(Limited, Blocked) > 1,
         "{counts:?}"

@@ -5,7 +5,8 @@ use kvindex_scheduler::{
 };
 
 fn main() -> Result<(), NoEngine> {
-    let (cold, warm) = (EngineId::new("a", 0), EngineId::new("b", 0));
+    let cold = EngineId::new("a", 0);
+    let warm = EngineId::new("b", 0);
     let candidates = vec![
         Candidate::new(cold),
         Candidate {

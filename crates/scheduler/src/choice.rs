@@ -169,7 +169,8 @@ impl<'a> Choice<'a> {
             offer.cached = offer.cached.map(|tokens| tokens.saturating_add(extra));
             offer.estimate = Some(reason);
             if known_tokens == 0 {
-                (self.own_weight, self.context_weight) = (ESTIMATE_WEIGHT, 0.0);
+                self.own_weight = ESTIMATE_WEIGHT;
+                self.context_weight = 0.0;
             }
         }
     }

@@ -202,7 +202,8 @@ impl Engine {
         });
         self.peak_requests = self.peak_requests.max(self.requests.len());
         if !prefix.is_empty() {
-            let (prefix, known_tokens) = (prefix.clone(), *known_tokens);
+            let prefix = prefix.clone();
+            let known_tokens = *known_tokens;
             self.expected.push_front(ExpectedPrompt {
                 id,
                 prefix,
@@ -229,9 +230,11 @@ impl Engine {
             return;
         }
         if self.prefills.is_empty() {
-            (self.began_at, self.advanced_at) = (now, now);
+            self.began_at = now;
+            self.advanced_at = now;
         }
-        let (tokens, cached) = (request.tokens, placement.cached);
+        let tokens = request.tokens;
+        let cached = placement.cached;
         let total_work = work(tokens, cached);
         let complete_at = whole_blocks(tokens, &request.prefix);
         let is_observed = request.is_streamed
@@ -261,10 +264,8 @@ impl Engine {
         let Some(prefill) = self.prefills.iter_mut().find(|prefill| prefill.id == id) else {
             return wants_more;
         };
-        let (has_advanced, is_complete) = (
-            tokens > prefill.cached.device,
-            tokens >= prefill.complete_at,
-        );
+        let has_advanced = tokens > prefill.cached.device;
+        let is_complete = tokens >= prefill.complete_at;
         prefill.cached = prefill.cached.map(|before| before.max(tokens));
         wants_more = tokens < prefill.visible_tokens;
         match (has_advanced, is_complete) {
@@ -291,7 +292,8 @@ impl Engine {
             if prefill.is_observed {
                 self.speed.record(prefill.total_work, now - self.began_at);
             }
-            (self.began_at, self.advanced_at) = (now, now);
+            self.began_at = now;
+            self.advanced_at = now;
         }
         self.forget_prefill(now, id);
     }
@@ -315,7 +317,8 @@ impl Engine {
     pub(crate) fn remove_request(&mut self, now: f64, id: RequestId, is_cached: bool) {
         if self.prefills.first().is_some_and(|first| first.id == id) {
             // Its time must not count for the next prefill.
-            (self.began_at, self.advanced_at) = (now, now);
+            self.began_at = now;
+            self.advanced_at = now;
         }
         self.forget_prefill(now, id);
         self.expected

@@ -182,7 +182,8 @@ impl Scheduler {
         let mut assigned = Vec::new();
         for mut waiting in std::mem::take(&mut self.queue) {
             let assignment = waiting.best_assignment(&self.fleet);
-            let (tokens, target) = (waiting.request.tokens, assignment.prefill);
+            let tokens = waiting.request.tokens;
+            let target = assignment.prefill;
             let engine = self.fleet.engine_mut(target.engine);
             if waiting.may_wait(now) && is_long(tokens, target.cached) && engine.is_busy(now) {
                 engine.planned += work(tokens, target.cached);

@@ -101,18 +101,16 @@ fn match_is_weighed_against_the_backlog() {
 
 #[test]
 fn hit_counts_by_its_tier() {
-    let (host, disk) = (
-        Cached {
-            device: 0,
-            host: 8000,
-            all: 8000,
-        },
-        Cached {
-            device: 0,
-            host: 0,
-            all: 8000,
-        },
-    );
+    let host = Cached {
+        device: 0,
+        host: 8000,
+        all: 8000,
+    };
+    let disk = Cached {
+        device: 0,
+        host: 0,
+        all: 8000,
+    };
     let best_first = [Cached::on_device(7984), host, disk, Cached::on_device(4000)];
     let all = Vec::from_iter(
         engines(&[0; 4])
@@ -138,10 +136,13 @@ fn hit_counts_by_its_tier() {
 
 #[test]
 fn conversations_with_one_system_prompt_spread_and_stay() {
-    let (mut rig, mut cached, mut counts) = (Rig::default(), [0; 4], [0; 4]);
+    let mut rig = Rig::default();
+    let mut cached = [0; 4];
+    let mut counts = [0; 4];
     for text in 0..16 {
         let engine = rig.serve(prompt(text, 14_000), &engines(&cached)) as usize;
-        (cached[engine], counts[engine]) = (12_000, counts[engine] + 1);
+        cached[engine] = 12_000;
+        counts[engine] += 1;
         let mut next_turn = cached;
         next_turn[engine] = 14_000;
         assert_eq!(
@@ -154,7 +155,8 @@ fn conversations_with_one_system_prompt_spread_and_stay() {
 
 #[test]
 fn conversation_stays_in_a_large_idle_fleet() {
-    let (mut rig, mut cached) = (Rig::default(), [0; 1000]);
+    let mut rig = Rig::default();
+    let mut cached = [0; 1000];
     let engine = rig.serve(prompt(1, 50_000), &engines(&cached));
     cached[engine as usize] = 50_000;
     assert_eq!(rig.serve(prompt(1, 90_000), &engines(&cached)), engine);
@@ -186,7 +188,8 @@ fn prompt_in_flight_counts_as_cached_unless_it_is_refused_or_never_appears() {
 
 #[test]
 fn long_prompts_wait_for_any_free_engine_shortest_first() {
-    let (mut rig, all) = (Rig::default(), engines(&[0, 0]));
+    let mut rig = Rig::default();
+    let all = engines(&[0, 0]);
     assert_eq!(
         [1, 2].map(|text| rig.send(prompt(text, 50_000), &all)),
         [0, 1]
@@ -226,7 +229,8 @@ fn holding_has_limits() {
         assert_eq!(rig.submit(prompt(2, 9000), &one), None);
         rig
     };
-    let (mut rig, released) = (busy(200_000), vec![(2, 0)]);
+    let mut rig = busy(200_000);
+    let released = vec![(2, 0)];
     assert_eq!(
         [rig.after(29.0), rig.after(1.0)],
         [vec![], released.clone()],
@@ -303,7 +307,8 @@ fn time_of_a_cancelled_or_stalled_prefill_does_not_count_for_the_next() {
 
 #[test]
 fn engine_with_the_adapter_is_preferred_and_a_failing_one_avoided() {
-    let (mut rig, all) = (Rig::default(), engines(&[0, 0]));
+    let mut rig = Rig::default();
+    let all = engines(&[0, 0]);
     let chosen = [(1, 7), (2, 7), (3, 8), (4, 7), (5, 8)].map(|(text, adapter)| {
         rig.serve(
             Request {
@@ -400,10 +405,8 @@ fn request_that_must_be_split_avoids_a_group_without_a_prefill_engine() {
 
 #[test]
 fn index_ends_all_prefills_of_a_long_queue_and_frees_the_prefill_engine() {
-    let (mut rig, pair) = (
-        Rig::default(),
-        in_groups(&[(Role::Prefill, "a", 0), (Role::Decode, "a", 0)]),
-    );
+    let mut rig = Rig::default();
+    let pair = in_groups(&[(Role::Prefill, "a", 0), (Role::Decode, "a", 0)]);
     for text in 1..=200 {
         rig.send(
             Request {
@@ -426,7 +429,8 @@ fn index_ends_all_prefills_of_a_long_queue_and_frees_the_prefill_engine() {
 
 #[test]
 fn blind_request_follows_its_conversation_or_its_hint() {
-    let (mut rig, all) = (Rig::default(), engines(&[0; 3]));
+    let mut rig = Rig::default();
+    let all = engines(&[0; 3]);
     rig.serve(prompt(1, 8000), &all[1..]);
     for (hint, expected) in [
         (None, (1, 7000, Reason::SameConversation)),
@@ -455,10 +459,8 @@ fn blind_request_follows_its_conversation_or_its_hint() {
 
 #[test]
 fn other_policies_ignore_the_best_match() {
-    let (mut rig, all) = (
-        Rig::default(),
-        in_groups(&[(Role::Decode, "b-long", 0), (Role::Decode, "a-short", 9000)]),
-    );
+    let mut rig = Rig::default();
+    let all = in_groups(&[(Role::Decode, "b-long", 0), (Role::Decode, "a-short", 9000)]);
     let second: u64 = (0..200)
         .map(|text| {
             rig.serve(
@@ -494,11 +496,9 @@ fn other_policies_ignore_the_best_match() {
 #[test]
 fn random_calls_assign_each_request_once_and_in_time_and_leave_no_load() {
     for seed in 0..60 {
-        let (mut random, mut rig, mut waiting) = (
-            fastrand::Rng::with_seed(seed),
-            Rig::default(),
-            BTreeSet::new(),
-        );
+        let mut random = fastrand::Rng::with_seed(seed);
+        let mut rig = Rig::default();
+        let mut waiting = BTreeSet::new();
         let count = [1, 5, 90][seed as usize % 3];
         for id in 0..150 {
             let mut all = engines(&Vec::from_iter((0..count).map(|_| random.u32(..9000))));
@@ -513,11 +513,9 @@ fn random_calls_assign_each_request_once_and_in_time_and_leave_no_load() {
                 is_streamed: random.bool(),
                 ..prompt(random.u64(..50), random.u32(..40_000))
             };
-            let (scheduler, other, engine) = (
-                &mut rig.scheduler,
-                RequestId(random.u64(..=id)),
-                EngineId(random.u64(..count)),
-            );
+            let scheduler = &mut rig.scheduler;
+            let other = RequestId(random.u64(..=id));
+            let engine = EngineId(random.u64(..count));
             scheduler
                 .submit(rig.now, RequestId(id), request.clone(), all.clone())
                 .unwrap();

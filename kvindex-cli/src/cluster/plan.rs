@@ -381,7 +381,8 @@ mod tests {
     #[test]
     fn impossible_changes_are_rejected_in_advance() {
         let refused = |change, view: &ClusterView| Plan::new(change, view).unwrap_err();
-        let (alone, two) = (view(1, 1, &[1]), view(2, 1, &[1, 2]));
+        let alone = view(1, 1, &[1]);
+        let two = view(2, 1, &[1, 2]);
         assert!(
             refused(
                 Change::Remove {

@@ -89,8 +89,10 @@ fn table(findings: &[Finding], all: bool) -> String {
             .filter(|finding| finding.verdict == verdict)
             .count()
     };
-    let (failed, warnings) = (count(CheckStatus::Failed), count(CheckStatus::Warning));
-    let (skipped, ok) = (count(CheckStatus::Skipped), count(CheckStatus::Ok));
+    let failed = count(CheckStatus::Failed);
+    let warnings = count(CheckStatus::Warning);
+    let skipped = count(CheckStatus::Skipped);
+    let ok = count(CheckStatus::Ok);
     let summary = format!("{failed} failed, {warnings} with warnings, {skipped} skipped, {ok} ok");
     if shown.is_empty() {
         summary

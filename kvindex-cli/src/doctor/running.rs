@@ -136,7 +136,8 @@ async fn cluster(client: &Client, server: &ServerArgs, findings: &mut Vec<Findin
 
 /// Returns the node's response to a request without a token, or `None` if there is none or the node uses TLS.
 async fn http_get(server: &ServerArgs, path: &str) -> Option<Response<String>> {
-    let (url, timeout) = (format!("{}{path}", server.url()), server.timeout);
+    let url = format!("{}{path}", server.url());
+    let timeout = server.timeout;
     if !url.starts_with("http://") {
         return None;
     }

@@ -78,7 +78,8 @@ async fn summarize(
 ) -> anyhow::Result<ExitCode> {
     let lines = prompt::open("--prompts", path)?.lines();
     let converter = args.prompt.converter(client, &args.server);
-    let (mut summary, mut no_match) = (Summary::default(), None);
+    let mut summary = Summary::default();
+    let mut no_match = None;
     for (number, line) in (1u64..).zip(lines) {
         let place = || format!("--prompts: {path}, line {number}");
         let line = line.with_context(place)?;

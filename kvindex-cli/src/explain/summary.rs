@@ -66,7 +66,9 @@ impl Summary {
     }
 
     fn compare_with_earlier(&mut self, line: u64, token_ids: &[u8], block_size: u32) {
-        let (mut parent, mut repeated, mut new) = (None, 0, 0);
+        let mut parent = None;
+        let mut repeated = 0;
+        let mut new = 0;
         for block in token_ids.chunks_exact(4 * block_size as usize) {
             let hash = SequenceHash::chain(parent, local_hash_of_le_bytes(block));
             parent = Some(hash);
@@ -94,7 +96,8 @@ impl Summary {
             .iter()
             .filter(|(_, (_, lines))| lines.len() > 1);
         if let Some((position, (_, lines))) = frequent.max_by_key(|(_, (tokens, _))| tokens) {
-            let (count, examples) = (lines.len(), &lines[lines.len() - 2..]);
+            let count = lines.len();
+            let examples = &lines[lines.len() - 2..];
             text += &format!(
                 "\n{count} prompts differ from all earlier ones in the block at token {position}; compare lines {} and {}.",
                 examples[0], examples[1]

@@ -233,7 +233,8 @@ impl Tree<'_> {
             TrustState::Unspecified => Colour::Dim,
         };
         let trusted = self.paint.coloured(colour, word);
-        let (depth, margin) = (matched.matched_tokens, self.margin());
+        let depth = matched.matched_tokens;
+        let margin = self.margin();
         let heads = wrapped(
             &named.join("; "),
             self.text_width().saturating_sub(word.width() + 2),
@@ -267,7 +268,8 @@ impl Tree<'_> {
         let Some(past) = self.now_ms.checked_sub(at_ms) else {
             return worker.detail.clone();
         };
-        let (stamp, since) = (format!(" at {at_ms} ms"), format!(" since {at_ms} ms"));
+        let stamp = format!(" at {at_ms} ms");
+        let since = format!(" since {at_ms} ms");
         let detail = worker
             .detail
             .replace(&stamp, &format!(", {} ago", duration(past)));
@@ -297,7 +299,8 @@ fn match_summary(worker: &v1::WorkerExplanation, matched: &v1::WorkerMatch) -> S
         tables::tiers(matched)
     );
     if worker.broke_at.is_some() && worker.held_beyond > 0 {
-        let (more, missing) = (worker.held_beyond, matched.matched_tokens);
+        let more = worker.held_beyond;
+        let missing = matched.matched_tokens;
         text += &format!("; {more} more cached, but the block at token {missing} is missing");
     }
     text

@@ -60,7 +60,8 @@ impl State {
         match result {
             Ok(sample) => {
                 self.board = Dashboard::new(server, &sample, Some(&self.last));
-                (self.last, self.outage) = (sample, None);
+                self.last = sample;
+                self.outage = None;
             }
             Err(error) => {
                 let since = self

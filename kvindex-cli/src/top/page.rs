@@ -100,7 +100,8 @@ fn quantile(buckets: &[(f64, f64)], share: f64) -> Option<f64> {
         .map(|(_, calls)| *calls)
         .filter(|calls| *calls > 0.0)?
         * share;
-    let (mut below, mut counted) = (0.0, 0.0);
+    let mut below = 0.0;
+    let mut counted = 0.0;
     for (bound, calls) in buckets {
         if *calls >= rank {
             let part = if *calls > counted {
@@ -110,7 +111,8 @@ fn quantile(buckets: &[(f64, f64)], share: f64) -> Option<f64> {
             };
             return bound.is_finite().then_some(below + (bound - below) * part);
         }
-        (below, counted) = (*bound, *calls);
+        below = *bound;
+        counted = *calls;
     }
     None
 }

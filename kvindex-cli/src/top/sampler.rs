@@ -129,7 +129,8 @@ impl Sampler {
 
     async fn page(&self) -> Result<MetricsPage, String> {
         let (agent, url) = self.page.clone()?;
-        let (token, token_withheld) = (self.token.clone(), self.token_withheld);
+        let token = self.token.clone();
+        let token_withheld = self.token_withheld;
         let read = tokio::task::spawn_blocking(move || {
             let mut request = agent.get(&url);
             if let Some(token) = token {

@@ -144,7 +144,9 @@ mod tests {
         };
         let mut view = View::new(Column::Worker, String::new());
         let mut names = |sort, reversed, filter: &str| {
-            (view.sort, view.reversed, view.filter) = (sort, reversed, filter.into());
+            view.sort = sort;
+            view.reversed = reversed;
+            view.filter = filter.into();
             view.rows(&board)
                 .iter()
                 .map(|row| row.worker_id.as_str())

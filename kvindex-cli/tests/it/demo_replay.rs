@@ -129,10 +129,8 @@ fn matches_are_exact_after_losses_and_a_restart() {
             "llama",
         ];
         arguments.extend(["--tokens-file", "-"]);
-        let (lora, salt) = (
-            query.lora.as_ref().map(|lora| &lora.name),
-            query.salt.as_ref(),
-        );
+        let lora = query.lora.as_ref().map(|lora| &lora.name);
+        let salt = query.salt.as_ref();
         arguments.extend(lora.iter().flat_map(|lora| ["--lora", lora]));
         arguments.extend(salt.iter().flat_map(|salt| ["--salt", salt]));
         let (code, out, err) = run_with_input(&arguments, &tokens);

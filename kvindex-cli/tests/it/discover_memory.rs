@@ -90,7 +90,8 @@ fn memory_does_not_grow_over_100_rounds_of_pods() {
             );
         }
     }
-    let (first, last) = (resident[WARM - 1], resident[ROUNDS - 1]);
+    let first = resident[WARM - 1];
+    let last = resident[ROUNDS - 1];
     let growth = (last / first - 1.0) * 100.0;
     println!("0 to {PODS} to 0 pods, {ROUNDS} rounds: {growth:+.1} % since round {WARM}");
     assert!(

@@ -210,7 +210,8 @@ fn used_port_is_a_fault_unless_the_node_runs() {
     )
     .to_string();
     let folder = Folder::new("doctor-ports");
-    let (data, peer) = (folder.file("data"), reserved_address().to_string());
+    let data = folder.file("data");
+    let peer = reserved_address().to_string();
     let node = Node::start(&[
         "--cluster-listen",
         &peer,
@@ -335,8 +336,10 @@ fn wrong_clock_is_reported() {
                 continue;
             }
             let node = std::net::TcpStream::connect(&behind).unwrap();
-            let (mut up, mut down) = (node.try_clone().unwrap(), node);
-            let (mut from, mut to) = (caller.try_clone().unwrap(), caller);
+            let mut up = node.try_clone().unwrap();
+            let mut down = node;
+            let mut from = caller.try_clone().unwrap();
+            let mut to = caller;
             std::thread::spawn(move || std::io::copy(&mut from, &mut up));
             std::thread::spawn(move || std::io::copy(&mut down, &mut to));
         }
@@ -351,7 +354,8 @@ fn wrong_clock_is_reported() {
 fn certificate_and_access_file_faults_are_reported() {
     let ca = Authority::new("ca");
     let files = Files::of(&ca.sign_until(&["127.0.0.1"], (2020, 1, 1)), &ca);
-    let (cert, key) = (files.text("cert.pem"), files.text("key.pem"));
+    let cert = files.text("cert.pem");
+    let key = files.text("key.pem");
     let found = examined(
         &["--offline", "--tls-cert", &cert, "--tls-key", &key],
         as_is,
@@ -435,7 +439,8 @@ fn cluster_that_has_not_formed_fails() {
         crate::token::made(&["--name", "reader", "--rights", "read", "--tenants", "*"]);
     let access = folder.file("access.toml");
     std::fs::write(&access, format!("{admin_entry}\n{reader_entry}")).unwrap();
-    let (missing, data) = (reserved_address().to_string(), folder.file("data"));
+    let missing = reserved_address().to_string();
+    let data = folder.file("data");
     let flags = [
         "--cluster-listen",
         "127.0.0.1:0",

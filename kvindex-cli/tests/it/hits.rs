@@ -91,7 +91,8 @@ async fn run_fleet(client: &Client, fault: &str) -> (u64, u64) {
         cache: empty_cache(),
         next_seq: 0,
     });
-    let (mut queried, mut reused) = (0, 0);
+    let mut queried = 0;
+    let mut reused = 0;
     for worker in 0..WORKERS {
         let worker = v1::RegisterRequest {
             worker_id: format!("{fault}-{worker}"),
@@ -101,7 +102,8 @@ async fn run_fleet(client: &Client, fault: &str) -> (u64, u64) {
         client.register(worker).await.unwrap();
     }
     for request in 0..TURNS * CONVERSATIONS {
-        let (turn, conversation) = (request / CONVERSATIONS, request % CONVERSATIONS);
+        let turn = request / CONVERSATIONS;
+        let conversation = request % CONVERSATIONS;
         let mut tokens: Vec<u32> = text(0, 300)
             .chain(text(1 + conversation, 1 + 200 * (1 + turn)))
             .collect();
@@ -119,8 +121,9 @@ async fn run_fleet(client: &Client, fault: &str) -> (u64, u64) {
             conversation
         } as usize
             % WORKERS;
-        let (engine, worker_id, mut chosen) =
-            (&mut engines[number], format!("{fault}-{number}"), None);
+        let engine = &mut engines[number];
+        let worker_id = format!("{fault}-{number}");
+        let mut chosen = None;
         if fault != "no router" {
             let prompt = v1::Prompt {
                 model: fault.into(),
@@ -197,14 +200,12 @@ async fn check_findings(faults: &[(&str, &str, &str)]) {
     for (&(fault, cause, message), (queried, reused)) in faults.iter().zip(totals) {
         // The first query is not checked, because the block size is still unknown.
         let is_checked = matches!(cause, "" | "prompt_mismatch" | "stale_stream");
-        let (checks, deadline) = (
-            if is_checked {
-                TURNS * CONVERSATIONS - 1
-            } else {
-                0
-            },
-            Instant::now() + PATIENCE,
-        );
+        let checks = if is_checked {
+            TURNS * CONVERSATIONS - 1
+        } else {
+            0
+        };
+        let deadline = Instant::now() + PATIENCE;
         let hits = loop {
             let hits: v1::ModelHits =
                 serde_json::from_value(node.json(&["hits", "--model", fault])["models"][0].take())

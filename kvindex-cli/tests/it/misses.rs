@@ -9,7 +9,8 @@ use crate::round_trip::{filled, push, removed, stored, tokens};
 
 #[test]
 fn query_that_cannot_match_says_why_and_is_counted() {
-    let (node, tokens) = (filled(&[]), tokens(2));
+    let node = filled(&[]);
+    let tokens = tokens(2);
     node.ok(&["register", "c", "--model", "secret", "--tenant", "other"]);
     let cases: [(&[&str], &str, &str); 6] = [
         (

@@ -51,14 +51,14 @@ fn draw(svg: &mut String, screen: &Screen, row: u16, column: u16, run: u16) {
         return;
     };
     let text = screen.contents_between(row, column, row, column + run);
-    let (x, y) = (
-        MARGIN + f32::from(column) * CELL_WIDTH,
-        MARGIN + f32::from(row) * CELL_HEIGHT,
-    );
+    let x = MARGIN + f32::from(column) * CELL_WIDTH;
+    let y = MARGIN + f32::from(row) * CELL_HEIGHT;
     let length = f32::from(run) * CELL_WIDTH;
-    let (mut ink, mut paper) = (colour(cell.fgcolor()), None);
+    let mut ink = colour(cell.fgcolor());
+    let mut paper = None;
     if cell.inverse() {
-        (ink, paper) = (PAPER, Some(colour(cell.fgcolor())));
+        ink = PAPER;
+        paper = Some(colour(cell.fgcolor()));
     }
     if let Some(paper) = paper {
         let _ = writeln!(

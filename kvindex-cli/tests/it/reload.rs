@@ -83,7 +83,8 @@ fn valid_changes_apply_and_invalid_files_are_rejected() {
 #[test]
 fn log_filter_changes_at_runtime() {
     let folder = Folder::new("reload-filter");
-    let (path, log) = (folder.file("kvindex.toml"), folder.file("log"));
+    let path = folder.file("kvindex.toml");
+    let log = folder.file("log");
     replace(&path, "server.log_filter = \"error\"\n");
     let node = Node::start_logging(&["--config", &path], &log);
     let register = ["register", "--model", "m"];

@@ -91,7 +91,8 @@ fn held(answer: &serde_json::Value) -> Vec<(&str, u64)> {
 
 #[test]
 fn match_accepts_tokens_files_and_hashes() {
-    let (node, folder) = (filled(&[]), Folder::new("match"));
+    let node = filled(&[]);
+    let folder = Folder::new("match");
     let by_tokens = node.json(&["match", "--model", "llama", "--tokens", &tokens(4)]);
     assert_eq!(held(&by_tokens), [("a", 3), ("b", 1)]);
     assert_eq!(by_tokens["prompt_tokens"], 64);

@@ -115,7 +115,8 @@ async fn stage() -> Testbed {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn any_node_of_a_list_is_enough() {
-    let (stage, dead) = (stage().await, kvindex_demo::ReservedPort::new().unwrap());
+    let stage = stage().await;
+    let dead = kvindex_demo::ReservedPort::new().unwrap();
     let index = format!("{},{}", dead.address(), stage.index_url().unwrap());
     Program::with_index(&index, "1s").is_up(&stage).await;
 }

@@ -261,7 +261,8 @@ fn data_directory_is_created_or_the_node_does_not_start() {
 
 #[test]
 fn quotes_and_backslashes_in_names_are_escaped_in_metrics() {
-    let (node, name) = (Node::start(&[]), r#"odd"\"#);
+    let node = Node::start(&[]);
+    let name = r#"odd"\"#;
     node.ok(&[
         "register",
         name,

@@ -10,11 +10,9 @@ use certificates::{Authority, Files};
 fn commands_use_tls_with_a_client_certificate() {
     let ca = Authority::new("ca");
     let files = Files::of(&ca.sign(&["127.0.0.1"]), &ca);
-    let (cert, key, ca_file) = (
-        files.text("cert.pem"),
-        files.text("key.pem"),
-        files.text("ca.pem"),
-    );
+    let cert = files.text("cert.pem");
+    let key = files.text("key.pem");
+    let ca_file = files.text("ca.pem");
     let flags = [
         "--tls-cert",
         &cert,
@@ -68,7 +66,8 @@ fn commands_use_tls_with_a_client_certificate() {
 #[test]
 fn node_does_not_start_with_incomplete_tls_settings() {
     let folder = Folder::new("half-tls");
-    let (cert, key) = (folder.file("cert.pem"), folder.file("key.pem"));
+    let cert = folder.file("cert.pem");
+    let key = folder.file("key.pem");
     let (code, _, err) = run(&["serve", "--listen", "127.0.0.1:0", "--tls-cert", &cert]);
     assert!(
         code == 2 && err.contains("tls.cert = ") && err.contains("needs tls.key"),

@@ -17,7 +17,8 @@ pub(crate) fn made(arguments: &[&str]) -> (String, String) {
 #[test]
 fn new_token_grants_access() {
     let folder = Folder::new("token");
-    let (file, secret) = (folder.file("access.toml"), folder.file("secret"));
+    let file = folder.file("access.toml");
+    let secret = folder.file("secret");
     let (token, entry) = made(&[
         "--name",
         "ops",

@@ -64,7 +64,8 @@ impl Terminal {
             .spawn()
             .unwrap();
         let seen = Arc::new(Mutex::new(Vec::new()));
-        let (mut out, into) = (child.stdout.take().unwrap(), Arc::clone(&seen));
+        let mut out = child.stdout.take().unwrap();
+        let into = Arc::clone(&seen);
         std::thread::spawn(move || {
             let mut buffer = [0; 4096];
             while let Ok(read @ 1..) = out.read(&mut buffer) {

@@ -131,7 +131,9 @@ impl Breaker {
 
     fn count(&mut self, now: Instant, failed: bool) {
         if now.saturating_duration_since(self.since) > WINDOW {
-            (self.calls, self.failures, self.since) = (0, 0, now);
+            self.calls = 0;
+            self.failures = 0;
+            self.since = now;
         }
         self.calls = self.calls.saturating_add(1);
         self.failures = self.failures.saturating_add(u32::from(failed));

@@ -150,7 +150,8 @@ impl Balancer {
         let one = fastrand::usize(..ranked.len());
         // A different index, if there is more than one.
         let other = (one + 1 + fastrand::usize(..ranked.len().max(2) - 1)) % ranked.len();
-        let (one, other) = (ranked.get(one)?.1, ranked.get(other)?.1);
+        let one = ranked.get(one)?.1;
+        let other = ranked.get(other)?.1;
         Some(Arc::clone(if other.cost(now) < one.cost(now) {
             other
         } else {

@@ -72,7 +72,8 @@ async fn open_breaker_fails_fast_and_closes_after_recovery() {
     );
     let timed_out = stats.endpoints[0].timed_out;
     assert!(timed_out >= 5, "{stats:#?}");
-    let (before, began) = (matches_at(&nodes[0]).await, Instant::now());
+    let before = matches_at(&nodes[0]).await;
+    let began = Instant::now();
     for _ in 0..1_000 {
         client.match_tokens(&prompt()).await;
     }
@@ -138,10 +139,8 @@ async fn hedged_calls_are_bounded() {
     );
     assert!(after.hedges_refused > before.hedges_refused);
     // Totals since the start: nodes update the counter some time after the answer.
-    let (deadline, expected) = (
-        Instant::now() + SOON,
-        after.routing_calls + after.hedges + after.retries,
-    );
+    let deadline = Instant::now() + SOON;
+    let expected = after.routing_calls + after.hedges + after.retries;
     // A cancelled call may finish at the node a little later, or never start there.
     loop {
         let arrived = matches_at_all(&nodes).await;

@@ -147,7 +147,9 @@ async fn stale_node_is_excluded_with_max_age() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn any_node_takes_reports_and_sums_the_hits_of_all() {
-    let (data, peers, mut cluster) = (tempfile::tempdir().unwrap(), peers(), Vec::new());
+    let data = tempfile::tempdir().unwrap();
+    let peers = peers();
+    let mut cluster = Vec::new();
     for number in 0..3 {
         cluster.push(start(&data, &peers, number).await);
     }

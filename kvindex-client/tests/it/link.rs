@@ -89,7 +89,8 @@ async fn carry(mut near: TcpStream, node: SocketAddr, mut way: watch::Receiver<W
         return;
     };
     let _ = (near.set_nodelay(true), far.set_nodelay(true));
-    let ((mut from_near, mut to_near), (mut from_far, mut to_far)) = (near.split(), far.split());
+    let (mut from_near, mut to_near) = near.split();
+    let (mut from_far, mut to_far) = far.split();
     let back = async {
         let mut bytes = vec![0; 64 << 10];
         while let Ok(count @ 1..) = from_far.read(&mut bytes).await {

@@ -312,17 +312,16 @@ async fn backlog_shrinks_as_the_index_receives_blocks() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn next_node_learns_the_open_requests() {
-    let (data, peers, mut nodes) = (
-        tempfile::tempdir().unwrap(),
-        crate::clustered::peers(),
-        Vec::new(),
-    );
+    let data = tempfile::tempdir().unwrap();
+    let peers = crate::clustered::peers();
+    let mut nodes = Vec::new();
     for number in 0..3 {
         nodes.push(crate::clustered::start(&data, &peers, number).await);
     }
     let config = ClientConfig::of(nodes.iter().map(|node| node.local_addr().to_string()));
     let client = Client::connect(config.routing_timeout(PATIENT).admin_timeout(PATIENT)).unwrap();
-    let (deadline, mut open) = (Instant::now() + SOON, Vec::new());
+    let deadline = Instant::now() + SOON;
+    let mut open = Vec::new();
     while open.len() < 9 {
         assert!(Instant::now() < deadline, "the cluster does not form");
         // Both calls fail until it has.

@@ -18,7 +18,8 @@ const LATENCY_DECAY: Duration = Duration::from_secs(180);
 
 /// Starts independent real nodes with the same content, each behind a [`Link`].
 pub(crate) async fn nodes(count: usize) -> (Vec<RunningApp>, Vec<Link>) {
-    let (mut nodes, mut links) = (Vec::new(), Vec::new());
+    let mut nodes = Vec::new();
+    let mut links = Vec::new();
     for _ in 0..count {
         let (running, direct) = node::start().await;
         store(&direct, "a", 2).await;
@@ -145,7 +146,8 @@ async fn slow_node_gets_few_calls() {
         stats.endpoints.iter().all(|e| e.answered > 0)
     })
     .await;
-    let (deadline, mut asked) = (Instant::now() + LATENCY_DECAY, [0, 0]);
+    let deadline = Instant::now() + LATENCY_DECAY;
+    let mut asked = [0, 0];
     while asked[0] + asked[1] < 200 {
         let before = client.stats();
         assert!(Instant::now() < deadline, "{asked:?}: {before:#?}");

@@ -137,8 +137,8 @@ async fn proxy(node: SocketAddr) -> (watch::Sender<bool>, SocketAddr) {
     tokio::spawn(async move {
         let (mut near, _) = listener.accept().await.unwrap();
         let mut far = TcpStream::connect(node).await.unwrap();
-        let ((mut from_near, mut to_near), (mut from_far, mut to_far)) =
-            (near.split(), far.split());
+        let (mut from_near, mut to_near) = near.split();
+        let (mut from_far, mut to_far) = far.split();
         let back = async {
             let mut bytes = [0; 4096];
             while let Ok(count @ 1..) = from_far.read(&mut bytes).await {

@@ -56,7 +56,8 @@ fn with_certificate(config: ClientConfig, signed: &Signed) -> ClientConfig {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn calls_need_the_right_ca_name_and_scheme() {
-    let (ca, other) = (Authority::new("ca"), Authority::new("other"));
+    let ca = Authority::new("ca");
+    let other = Authority::new("other");
     let folder = Folder::of(&ca.sign(&["127.0.0.1", "index.test"]), &ca);
     let node = node(Some(&folder), false).await;
     let https = config("https", &node);
@@ -85,7 +86,8 @@ async fn calls_need_the_right_ca_name_and_scheme() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn only_client_certificates_of_the_ca_are_accepted() {
-    let (ca, other) = (Authority::new("ca"), Authority::new("other"));
+    let ca = Authority::new("ca");
+    let other = Authority::new("other");
     let folder = Folder::of(&ca.sign(&["127.0.0.1"]), &ca);
     let node = node(Some(&folder), true).await;
     let https = config("https", &node).ca(ca.pem.as_str());
@@ -120,7 +122,8 @@ async fn https_to_a_node_without_tls_suggests_http() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn open_stream_survives_a_certificate_change() {
-    let (ca, next) = (Authority::new("ca"), Authority::new("next"));
+    let ca = Authority::new("ca");
+    let next = Authority::new("next");
     let folder = Folder::of(&ca.sign(&["127.0.0.1"]), &ca);
     let node = node(Some(&folder), false).await;
     let client = Client::connect(config("https", &node).ca(ca.pem.as_str())).unwrap();

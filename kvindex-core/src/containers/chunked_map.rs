@@ -101,7 +101,8 @@ mod tests {
 
     #[test]
     fn behaves_like_a_map_with_reproducible_order() {
-        let (mut map, mut other) = (ChunkedMap::default(), ChunkedMap::default());
+        let mut map = ChunkedMap::default();
+        let mut other = ChunkedMap::default();
         let mut model = BTreeMap::new();
         let mut x = 3u64;
         for step in 0..200_000u64 {

@@ -75,7 +75,8 @@ fn tag(hash: u64) -> u8 {
 impl Part {
     fn new(buckets: usize, width: usize) -> Self {
         let slots = buckets * width;
-        let (tags, low) = (vec![EMPTY; slots + MAX_WIDTH].into(), vec![0; slots].into());
+        let tags = vec![EMPTY; slots + MAX_WIDTH].into();
+        let low = vec![0; slots].into();
         let bytes = vec_bytes::<u8>(slots + MAX_WIDTH) + vec_bytes::<u32>(slots);
         let slot_bits = !LOW_BITS >> (64 - 8 * width);
         Self {
@@ -112,7 +113,8 @@ impl Part {
     #[inline(always)]
     fn put(&mut self, slot: usize, tag: u8, number: u64) {
         debug_assert!(number >> NUMBER_BITS == 0, "{number}");
-        (self.tags[slot], self.low[slot]) = (tag, number as u32);
+        self.tags[slot] = tag;
+        self.low[slot] = number as u32;
         if number >> 32 != 0 || !self.high.is_empty() {
             self.put_high(slot, (number >> 32) as u8);
         }
@@ -410,7 +412,9 @@ impl NumberTable {
         self.parts[at].tags[slot] = EMPTY;
         self.len -= 1;
         if self.len == 0 {
-            (self.parts, self.mask, self.bytes) = (Vec::new(), 0, 0);
+            self.parts = Vec::new();
+            self.mask = 0;
+            self.bytes = 0;
         } else if self.parts.len() > 1 {
             if self.len * 2 < (self.parts.len() - 1) * PART_LEN {
                 self.merge(&key_of);
@@ -463,7 +467,8 @@ mod tests {
 
     #[test]
     fn behaves_like_a_map() {
-        let (mut table, mut model) = (NumberTable::default(), BTreeMap::new());
+        let mut table = NumberTable::default();
+        let mut model = BTreeMap::new();
         let mut x = 3u64;
         for step in 0..400_000 {
             x = x
@@ -491,7 +496,8 @@ mod tests {
     #[test]
     fn single_changes_move_few_numbers() {
         const NUMBERS: u64 = 200_000;
-        let (mut table, asked) = (NumberTable::default(), Cell::new(0));
+        let mut table = NumberTable::default();
+        let asked = Cell::new(0);
         let counted = |number| {
             asked.set(asked.get() + 1);
             number
@@ -521,7 +527,8 @@ mod tests {
         let mut table = NumberTable::default();
         for number in 0..5 * PART_LEN as u64 {
             table.insert(number, number, |number| number);
-            let (parts, newest) = (table.parts.len(), number.saturating_sub(2)..=number);
+            let parts = table.parts.len();
+            let newest = number.saturating_sub(2)..=number;
             newest
                 .clone()
                 .for_each(|number| table.remove(number, number, |number| number));
@@ -539,7 +546,8 @@ mod tests {
         let mut table = NumberTable::default();
         for number in 0..300_000 {
             table.insert(key_of(number), number, key_of);
-            let (len, bytes) = (table.len(), table.heap_bytes());
+            let len = table.len();
+            let bytes = table.heap_bytes();
             assert!(
                 len < 100_000 || bytes < 7 * len,
                 "{bytes} bytes for {len} numbers"
@@ -554,7 +562,8 @@ mod tests {
     #[test]
     fn numbers_can_be_replaced_by_larger_ones() {
         const LARGE: u64 = 1 << (NUMBER_BITS - 1);
-        let (mut table, key_of) = (NumberTable::default(), |number| number % LARGE);
+        let mut table = NumberTable::default();
+        let key_of = |number| number % LARGE;
         for key in 0..20_000 {
             table.insert(key, key, key_of);
             if key % 1000 == 999 {

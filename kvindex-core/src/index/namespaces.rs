@@ -114,11 +114,9 @@ impl Namespaces {
         {
             return *id;
         }
-        let (tenant, model, lora) = (
-            key.tenant.into(),
-            key.model.into(),
-            key.lora.map(Into::into),
-        );
+        let tenant = key.tenant.into();
+        let model = key.model.into();
+        let lora = key.lora.map(Into::into);
         let namespace = Namespace {
             tenant,
             model,
@@ -268,8 +266,9 @@ impl Namespaces {
         &self,
         uses: impl Iterator<Item = (WorkerSerial, NamespaceId)>,
     ) -> Result<(), String> {
-        let (mut owners, mut per_worker, mut workers) =
-            (Map::default(), Map::default(), Map::default());
+        let mut owners = Map::default();
+        let mut per_worker = Map::default();
+        let mut workers = Map::default();
         for (worker, id) in uses {
             if increment(&mut owners, (worker, id)) {
                 increment(&mut per_worker, worker);

@@ -35,11 +35,9 @@ pub(crate) fn after_panic(damaged: &Index, failed: &Command) -> Index {
     {
         let stream = &mut index.workers[cache];
         stream.stamp.coverage = Coverage::Incomplete;
-        (
-            stream.missed_events,
-            stream.other_tiers,
-            stream.silent_clear,
-        ) = (true, false, false);
+        stream.missed_events = true;
+        stream.other_tiers = false;
+        stream.silent_clear = false;
         stream.report_mode = ReportModeDetector::default();
         if failed.stream() == Some(&stream.id) {
             stream.panics = stream.panics.saturating_add(1);

@@ -79,7 +79,8 @@ pub(crate) fn of_tenants(index: &Index) -> BTreeMap<&str, (usize, usize)> {
     let Index {
         workers, blocks, ..
     } = index;
-    let (mut tenants, mut domains) = (BTreeMap::<&str, (usize, usize)>::new(), BTreeSet::new());
+    let mut tenants = BTreeMap::<&str, (usize, usize)>::new();
+    let mut domains = BTreeSet::new();
     for (id, namespace) in blocks.namespaces().iter() {
         let (runs, bytes) = blocks.tree().namespace_size(id);
         tenants.entry(&namespace.tenant).or_default().1 += bytes + runs * EngineHashes::RUN_BYTES;

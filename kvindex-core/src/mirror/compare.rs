@@ -78,8 +78,11 @@ impl VllmProfile {
             .chunks_exact(size)
             .zip(announced)
             .enumerate();
-        let (mut parent, mut bytes) = (self.none_hash, Vec::new());
-        let (mut equal, mut difference, mut ambiguous) = (0, None, false);
+        let mut parent = self.none_hash;
+        let mut bytes = Vec::new();
+        let mut equal = 0;
+        let mut difference = None;
+        let mut ambiguous = false;
         for (i, (tokens, announced)) in blocks {
             let keys = self.keys_of(event, i)?;
             ambiguous |= self.algorithm.pickles() && has_repeated_item(&keys);
@@ -124,7 +127,8 @@ impl VllmProfile {
         announced: EngineBlockHash,
         keyed: bool,
     ) -> Option<Digest> {
-        let (tokens, mut bytes) = (widen(tokens), Vec::new());
+        let tokens = widen(tokens);
+        let mut bytes = Vec::new();
         let hash_blocks = (1..tokens.len())
             .rev()
             .filter(|hash_block_size| !keyed && tokens.len() % hash_block_size == 0);

@@ -150,10 +150,8 @@ fn check_seed(seed: &str) -> Result<&str, MirrorError> {
 
 fn check_none_hash(algorithm: VllmAlgorithm, hex: &str) -> Result<Digest, MirrorError> {
     let digest = Digest::from_hex("none_hash", hex)?;
-    let (has, needs) = (
-        digest.as_bytes().len(),
-        if algorithm.is_xxhash() { 16 } else { 32 },
-    );
+    let has = digest.as_bytes().len();
+    let needs = if algorithm.is_xxhash() { 16 } else { 32 };
     // Before 0.29, an engine without a seed used 32 random bytes with every algorithm.
     if has == needs || has == 32 {
         return Ok(digest);

@@ -42,7 +42,8 @@ impl SglangProfile {
         let mut parent = salt.map(salt_seed);
         let mut hashes = Vec::with_capacity(pages);
         for page in 0..pages {
-            let (start, end) = (page * page_size, (page + 1) * page_size);
+            let start = page * page_size;
+            let end = (page + 1) * page_size;
             let digest = match self.eagle {
                 false => page_digest(parent.as_ref(), prompt.tokens[start..end].iter().copied()),
                 true => page_digest(

@@ -155,9 +155,12 @@ impl VllmProfile {
         let lora = self.lora_key(prompt)?;
         let hashable = prompt.tokens.len().saturating_sub(self.lookahead) / block_size;
         let mut hashes = Vec::with_capacity(hashable);
-        let (mut parent, mut bytes, mut keys) = (self.none_hash, Vec::new(), Vec::new());
+        let mut parent = self.none_hash;
+        let mut bytes = Vec::new();
+        let mut keys = Vec::new();
         for block in 0..hashable {
-            let (start, end) = (block * block_size, (block + 1) * block_size);
+            let start = block * block_size;
+            let end = (block + 1) * block_size;
             let covered = end + self.lookahead;
             keys.clear();
             keys.extend(lora);
@@ -255,8 +258,8 @@ impl VllmProfile {
                     RepeatedItems::EqualCopies => Object::Own,
                     RepeatedItems::SameObject => Object::Shared,
                 };
-                let (identifier, offset) =
-                    (Value::Text(identifier, object), Value::Int(offset.into()));
+                let identifier = Value::Text(identifier, object);
+                let offset = Value::Int(offset.into());
                 match self.keys {
                     KeyForm::LoraId | KeyForm::LoraName => identifier,
                     KeyForm::ItemOffsets => Value::Tuple(vec![identifier, offset]),

@@ -53,7 +53,8 @@ impl Survivor {
         measured: &mut Measured,
         (cache, length): (CacheId, Length),
     ) -> Self {
-        let (query, id) = (hashed.query, index.workers.id_of(cache));
+        let query = hashed.query;
+        let id = index.workers.id_of(cache);
         let stream = index.workers.stream(cache);
         let of_placeholder = || {
             &index
@@ -75,7 +76,8 @@ impl Survivor {
         let Some(stream) = stream else {
             return survivor;
         };
-        let (masks, bits) = (model.word_of(cache), cache.word().bits);
+        let masks = model.word_of(cache);
+        let bits = cache.word().bits;
         let scheme = match (length.search, masks.whole_chunks & bits) {
             (Some(_), _) if length.blocks == 0 => None,
             (Some(search), 0) => {
@@ -123,7 +125,8 @@ impl Survivor {
             Doubt::GuessedChunk,
             self.worker.offload_chunk.is_none() && hit.by_best_chunks > hit.length,
         );
-        (self.block_size, self.tiers) = (block_size, TierCounts::Listed(hit.tiers));
+        self.block_size = block_size;
+        self.tiers = TierCounts::Listed(hit.tiers);
         scheme
     }
 
@@ -135,11 +138,9 @@ impl Survivor {
         stream: &Stream,
         scheme: Option<HashScheme>,
     ) {
-        let (spec, is_hybrid, query_size) = (
-            &*stream.spec,
-            stream.is_hybrid(),
-            query.block_size.unwrap_or(0),
-        );
+        let spec = &*stream.spec;
+        let is_hybrid = stream.is_hybrid();
+        let query_size = query.block_size.unwrap_or(0);
         let other_size = match query.prompt {
             Prompt::Tokens { .. } => false,
             Prompt::SequenceHashes(_) => !stream.groups.has_hash_block_size(query_size),
@@ -297,12 +298,11 @@ fn count_levels(tree: &PrefixTree, path: &Path, owners: Word, blocks: u32) -> Ti
         levels[(owner.0 % LEVELS) as usize] =
             Some(if is_single { (blocks, blocks) } else { (0, 0) });
     }
-    let (mut start, mut unbroken) = (0, owners.bits);
+    let mut start = 0;
+    let mut unbroken = owners.bits;
     for (end, holders) in tree.segments(path).take_while(|_| !is_single) {
-        let (end, held) = (
-            blocks.min(end as u32),
-            holders.map_or(0, |it| it.bits(owners.index)) & owners.bits,
-        );
+        let end = blocks.min(end as u32);
+        let held = holders.map_or(0, |it| it.bits(owners.index)) & owners.bits;
         unbroken &= add_up_levels(held);
         for owner in owners.owners() {
             if let Some((count, prefix)) = &mut levels[(owner.0 % LEVELS) as usize] {

@@ -68,11 +68,9 @@ pub(super) fn longer_match_elsewhere(
     others: &[OtherNamespace<'_>],
     streams: &[Option<(&Stream, usize)>],
 ) -> Vec<Option<String>> {
-    let (tree, mut path, mut found) = (
-        index.blocks.tree(),
-        Path::default(),
-        vec![None; streams.len()],
-    );
+    let tree = index.blocks.tree();
+    let mut path = Path::default();
+    let mut found = vec![None; streams.len()];
     for OtherNamespace {
         namespace_id,
         namespace,

@@ -360,7 +360,8 @@ impl Explainer<'_, '_> {
     }
 
     fn removal_reason(&self, stream: &Stream, removal: &Removal) -> Reason {
-        let (at_ms, batch) = (removal.at_ms, removal.batch);
+        let at_ms = removal.at_ms;
+        let batch = removal.batch;
         match removal.cause() {
             RemovalCause::Removed => {
                 let tier = self.index.journal.tier(removal).cloned();

@@ -155,7 +155,8 @@ pub(super) fn namespaces_of<'a>(
     index: &'a Index,
     query: &Query<'_>,
 ) -> impl Iterator<Item = (NamespaceId, BlockHashing)> + use<'a> {
-    let (namespaces, wanted) = (index.blocks.namespaces(), query.block_size);
+    let namespaces = index.blocks.namespaces();
+    let wanted = query.block_size;
     let by_engine_hash = matches!(query.prompt, Prompt::EngineHashes(_));
     let ids = if by_engine_hash {
         &[]
@@ -163,7 +164,8 @@ pub(super) fn namespaces_of<'a>(
         namespaces.with_key(query.namespace_key())
     };
     ids.iter().filter_map(move |id| {
-        let (block_size, scheme) = (namespaces[*id].block_size, namespaces[*id].scheme);
+        let block_size = namespaces[*id].block_size;
+        let scheme = namespaces[*id].scheme;
         let hashing = BlockHashing {
             block_size,
             scheme,

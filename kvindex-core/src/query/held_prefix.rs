@@ -38,10 +38,8 @@ impl FoundPrefixes {
                 .filter(|search| search.has_namespace())
         };
         for length in measured.lengths.iter().filter(|length| length.tokens > 0) {
-            let (tokens, streams) = (
-                length.tokens as usize,
-                (length.levels.bits & LAST_LEVEL).count_ones(),
-            );
+            let tokens = length.tokens as usize;
+            let streams = (length.levels.bits & LAST_LEVEL).count_ones();
             self.holders.push((tokens, streams));
             let search = length
                 .search
@@ -85,7 +83,8 @@ impl HeldPrefix<'_> {
     /// Returns the lengths, in blocks, at which the index starts a new run, mostly because other chains branch off
     /// there. The last one is the length of the whole prefix.
     pub fn branch_points(&self) -> impl Iterator<Item = usize> {
-        let (whole, size) = (self.hashes.len(), self.block_size as usize);
+        let whole = self.hashes.len();
+        let size = self.block_size as usize;
         let ends = self
             .found
             .run_ends

@@ -43,8 +43,11 @@ impl HeldRanges {
 
     /// Merges two lists. `combine` computes the holders of each resulting range.
     pub(super) fn merge(&self, other: &Self, combine: impl Fn(u64, u64) -> u64) -> Self {
-        let (mut merged, mut one, mut two) = (Self::default(), self.0.iter(), other.0.iter());
-        let (mut a, mut b) = (one.next(), two.next());
+        let mut merged = Self::default();
+        let mut one = self.0.iter();
+        let mut two = other.0.iter();
+        let mut a = one.next();
+        let mut b = two.next();
         while a.is_some() || b.is_some() {
             let end = a
                 .into_iter()
@@ -98,7 +101,8 @@ impl HeldRanges {
 
     /// Returns the whole chunks of `size` hash blocks. A chunk is held by the groups that hold all of it.
     pub(super) fn chunks(&self, size: usize) -> Self {
-        let (mut chunks, mut open) = (Self::default(), u64::MAX);
+        let mut chunks = Self::default();
+        let mut open = u64::MAX;
         for range in &self.0 {
             // First the chunk that began in an earlier range, then the chunks inside this range.
             open &= range.held;

@@ -218,7 +218,8 @@ impl GroupsOfOwners {
     fn of<'m>(members: impl IntoIterator<Item = &'m GroupMember<'m>>) -> Self {
         let mut all: Vec<FourOwners> = Vec::new();
         for member in members {
-            let (word, shift) = (member.slot.0 / 64, member.slot.0 % 64 / 4 * 4);
+            let word = member.slot.0 / 64;
+            let shift = member.slot.0 % 64 / 4 * 4;
             let known = all
                 .iter()
                 .rposition(|four| (four.word, four.shift) == (word, shift));
@@ -564,7 +565,8 @@ impl<'a> HeldByTier<'a> {
             }
         };
         let chunk = members.iter().map(chunk).max().unwrap_or(0);
-        let (mut start, mut last) = (0, usize::MAX);
+        let mut start = 0;
+        let mut last = usize::MAX;
         for (end, holds) in parts {
             let mut all = 0;
             for (number, tier) in held.0.iter_mut().enumerate() {
@@ -601,7 +603,8 @@ impl<'a> HeldByTier<'a> {
         let usable: Vec<Cow<'_, HeldRanges>> =
             self.0.iter().map(|tier| tier.usable(false)).collect();
         let end = usable.iter().map(|here| here.end()).max().unwrap_or(0) / needs.step * needs.step;
-        let (mut together, mut length) = (HeldRanges::default(), 0);
+        let mut together = HeldRanges::default();
+        let mut length = 0;
         let prefixes = usable.iter().map(|here| {
             // Slower tiers cannot extend a match that already covers everything held.
             if length < end {

@@ -36,7 +36,8 @@ fn hit(shapes: &[GroupShape], owned: &[Owned]) -> (Hit, usize) {
         .iter()
         .enumerate()
         .map(|(slot, (tier, group, _, chunk))| {
-            let (slot, group) = (OwnerSlot(slot as u32), Group(*group as u16));
+            let slot = OwnerSlot(slot as u32);
+            let group = Group(*group as u16);
             StreamOwner {
                 slot,
                 tier: &TIERS[*tier],
@@ -56,7 +57,8 @@ fn hit(shapes: &[GroupShape], owned: &[Owned]) -> (Hit, usize) {
         hash_block_size: HASH_BLOCK_SIZE,
         prompt_tokens: hash_blocks * HASH_BLOCK_SIZE as usize,
     };
-    let (needs, asked) = (Requirements::of(shapes, measure), Cell::new(0));
+    let needs = Requirements::of(shapes, measure);
+    let asked = Cell::new(0);
     let holds = |at: usize| {
         let asked = &asked;
         move |_: usize, members: &[GroupMember<'_>]| {
@@ -80,10 +82,8 @@ fn hit(shapes: &[GroupShape], owned: &[Owned]) -> (Hit, usize) {
 /// Literal implementation of vLLM's rule: whether a group can continue from a boundary at `hash_blocks`. The last
 /// block may be partial.
 fn serves(shape: &GroupShape, held: &Held, hash_blocks: usize) -> bool {
-    let (size, end) = (
-        shape.block_size as usize,
-        hash_blocks * HASH_BLOCK_SIZE as usize,
-    );
+    let size = shape.block_size as usize;
+    let end = hash_blocks * HASH_BLOCK_SIZE as usize;
     let needed = match shape.required {
         Required::State => return held[hash_blocks - 1],
         Required::All => 0..end,
@@ -158,7 +158,8 @@ fn naive_hit(
     let mut groups = vec![vec![false; hash_blocks]; shapes.len()];
     let mut tiers = Vec::new();
     for tier in 0..TIERS.len() {
-        let (mut any, mut here) = (false, vec![false; hash_blocks]);
+        let mut any = false;
+        let mut here = vec![false; hash_blocks];
         for (_, group, held, chunk) in owned.iter().filter(|(at, ..)| *at == tier) {
             any = true;
             let held = served(held, &shapes[*group], *chunk, at_best);

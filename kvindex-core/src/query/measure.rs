@@ -32,7 +32,8 @@ impl Measured {
         self.searches.start(index, hashed);
         self.lengths.clear();
         self.slow.clear();
-        let (mut slow, mut has_chunks) = (OwnerSet::default(), false);
+        let mut slow = OwnerSet::default();
+        let mut has_chunks = false;
         for (number, search) in (0..).zip(&self.searches.all) {
             for word in selected(model, &hashed.query.filter) {
                 let unmeasurable = unmeasurable(index, model, hashed.query, &word);
@@ -56,8 +57,9 @@ impl Measured {
                 .blocks
                 .tree()
                 .lengths(&search.path, &mut self.candidates, |blocks, levels| {
-                    let (blocks, search, size) =
-                        (blocks as u32, Some(number), search.hashing.block_size);
+                    let blocks = blocks as u32;
+                    let size = search.hashing.block_size;
+                    let search = Some(number);
                     self.lengths.push(Length {
                         levels,
                         tokens: blocks * size,
@@ -86,10 +88,8 @@ impl Measured {
     fn keep_best_search(&mut self) {
         self.lengths
             .sort_by_key(|length| (Reverse(length.tokens), length.search));
-        let (mut seen, mut best_in) = (
-            OwnerSet::default(),
-            vec![OwnerSet::default(); self.searches.all.len()],
-        );
+        let mut seen = OwnerSet::default();
+        let mut best_in = vec![OwnerSet::default(); self.searches.all.len()];
         let search = |length: &Length| length.search.unwrap_or(0) as usize;
         for length in &self.lengths {
             let index = length.levels.index;

@@ -297,7 +297,8 @@ impl<'a> Query<'a> {
                 items,
             } => (tokens, salt, items),
         };
-        let (size, lookahead) = (block_size as usize, usize::from(scheme.lookahead));
+        let size = block_size as usize;
+        let lookahead = usize::from(scheme.lookahead);
         let blocks = tokens
             .len()
             .saturating_sub(lookahead)
@@ -323,10 +324,12 @@ impl<'a> Query<'a> {
             });
         }
         let mut sweep = ItemSweep::new(items);
-        let (mut hasher, mut out) = (BlockHasher::new(), Vec::with_capacity(blocks));
+        let mut hasher = BlockHasher::new();
+        let mut out = Vec::with_capacity(blocks);
         let mut before: Option<SequenceHash> = None;
         for i in 0..blocks {
-            let (start, end) = (i * size, (i + 1) * size);
+            let start = i * size;
+            let end = (i + 1) * size;
             let block = tokens.slice(start, end);
             let local = if only_tokens && (i > 0 || salt.is_none()) {
                 block.local(&mut hasher)
@@ -357,7 +360,8 @@ impl<'a> Query<'a> {
 #[inline(always)]
 fn hash_packed(tokens: &[u8], block_size: usize) -> Vec<SequenceHash> {
     let blocks = tokens.chunks_exact(block_size * 4);
-    let (mut hashes, mut parent) = (vec![SequenceHash(0); blocks.len()], None);
+    let mut hashes = vec![SequenceHash(0); blocks.len()];
+    let mut parent = None;
     for (hash, block) in hashes.iter_mut().zip(blocks) {
         *hash = SequenceHash::chain(parent, local_hash_of_le_bytes(block));
         parent = Some(*hash);
@@ -484,7 +488,8 @@ mod tests {
             let items: Vec<PromptItem<'_>> = positions.iter().map(item).collect();
             let mut sweep = ItemSweep::new(&items);
             for block in 0..12 {
-                let (from, to) = (block * size, (block + 1) * size);
+                let from = block * size;
+                let to = (block + 1) * size;
                 let reaches = |item: &&PromptItem<'_>| {
                     to > item.offset && from < item.offset.saturating_add(item.length)
                 };

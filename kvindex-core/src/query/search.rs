@@ -67,7 +67,8 @@ impl Searches {
     }
 
     fn add(&mut self, namespace: Option<NamespaceId>, hashing: BlockHashing) -> &mut Path {
-        let (mut path, at) = (self.spare.pop().unwrap_or_default(), self.all.len());
+        let mut path = self.spare.pop().unwrap_or_default();
+        let at = self.all.len();
         path.clear();
         self.all.push(Search {
             namespace,

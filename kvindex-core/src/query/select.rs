@@ -26,7 +26,8 @@ pub(crate) fn selected<'a>(
         filter.role.map(Attribute::Role),
         filter.pd_group.map(Attribute::PdGroup),
     ];
-    let (mut words, mut required) = (model.words(), SmallVec::<[&OwnerSet; 4]>::new());
+    let mut words = model.words();
+    let mut required = SmallVec::<[&OwnerSet; 4]>::new();
     single
         .into_iter()
         .flatten()
@@ -46,10 +47,8 @@ pub(crate) fn selected<'a>(
     });
     let levels = counted_levels(filter);
     words.iter().filter_map(move |word| {
-        let (index, sets) = (
-            word.streams.index,
-            required.iter().copied().chain(&candidates),
-        );
+        let index = word.streams.index;
+        let sets = required.iter().copied().chain(&candidates);
         let bits = sets.fold(word.streams.bits, |bits, set| bits & set.bits(index));
         (bits != 0).then_some(ModelWord {
             streams: Word { index, bits },
@@ -86,7 +85,8 @@ pub(super) fn best_streams(
         .chunk_by(|one, next| one.tokens == next.tokens)
         .rev()
     {
-        let (start, wanted) = (best.len(), top_k - best.len());
+        let start = best.len();
+        let wanted = top_k - best.len();
         if wanted == 0 || (tied[0].tokens as usize) < min_tokens {
             return;
         }

@@ -59,7 +59,8 @@ pub(super) fn match_stream(
     let Prompt::EngineHashes(hashes) = query.prompt else {
         return match_in_namespaces(index, query, searches, groups, &owners, miss);
     };
-    let (block_size, path) = (query.block_size.unwrap_or(0), &searches[0].path);
+    let block_size = query.block_size.unwrap_or(0);
+    let path = &searches[0].path;
     let divides = |shape: &GroupShape| {
         shape.required == Required::State || shape.block_size.is_multiple_of(block_size)
     };

@@ -90,7 +90,8 @@ pub(crate) fn find(
     shards: impl Iterator<Item: Deref<Target = Index>>,
     hashed: &mut HashedQuery<'_>,
 ) -> Matches {
-    let (query, top_k) = (hashed.query, hashed.query.top_k.unwrap_or(usize::MAX));
+    let query = hashed.query;
+    let top_k = hashed.query.top_k.unwrap_or(usize::MAX);
     SCRATCH.with_borrow_mut(|scratch| {
         scratch.lengths.clear();
         scratch.survivors.clear();

@@ -110,10 +110,8 @@ impl EntryEncoder {
     /// See [`encode`].
     pub fn finish(self, version: Version) -> Result<Bytes, CodecError> {
         Versions::OWN.check(version)?;
-        let (size, block) = (
-            self.commands.len(),
-            lz4_flex::block::compress(&self.commands),
-        );
+        let size = self.commands.len();
+        let block = lz4_flex::block::compress(&self.commands);
         let body = if block.len() < size && size <= block.len() * MAX_COMPRESSION {
             Body::Lz4 {
                 size,
@@ -147,7 +145,8 @@ pub fn decode(entry: &[u8]) -> Result<Entry, CodecError> {
     };
     Versions::OWN.check(version)?;
     let bytes = decompress(body)?;
-    let (mut commands, mut rest) = (Vec::new(), &*bytes);
+    let mut commands = Vec::new();
+    let mut rest = &*bytes;
     while !rest.is_empty() {
         let (command, after) = postcard::take_from_bytes(rest).map_err(invalid)?;
         commands.push(command);

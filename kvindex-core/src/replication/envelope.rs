@@ -140,7 +140,8 @@ impl Envelope {
             return Err(Refusal::Version { theirs });
         }
         let other = ClusterId(head.get_u128_le());
-        let (from, to) = (NodeId(head.get_u64_le()), NodeId(head.get_u64_le()));
+        let from = NodeId(head.get_u64_le());
+        let to = NodeId(head.get_u64_le());
         let shard = ShardId(head.get_u16_le());
         if other != cluster {
             return Err(Refusal::OtherCluster {

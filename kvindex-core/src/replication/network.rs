@@ -231,7 +231,8 @@ impl RaftNetworkV2<Raft> for PeerLink {
         rpc: AppendEntriesRequest<Raft>,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<Raft>, RPCError<Raft>> {
-        let (vote, previous) = (rpc.vote, rpc.prev_log_id);
+        let vote = rpc.vote;
+        let previous = rpc.prev_log_id;
         let end = rpc.entries.last().map(|entry| entry.log_id).or(previous);
         // Read before the request is sent: the follower may handle the request before it acknowledges later entries.
         let acked = self.network.acked_entries.get(self.target, &vote);

@@ -116,7 +116,8 @@ mod tests {
             (100 * MS, 1),
             (100 * MS, 40),
         ] {
-            let (tracker, lag) = (LagTracker::default(), interval * behind);
+            let tracker = LagTracker::default();
+            let lag = interval * behind;
             for commit in 0..6000 {
                 tracker.record_commit(Some(commit));
                 if let Some(applied) = commit.checked_sub(behind.into()) {

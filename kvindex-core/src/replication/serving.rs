@@ -26,7 +26,8 @@ pub(crate) async fn handle_raft(
             entries,
             commit,
         } => {
-            let (vote, commit): (Vote, Option<LogId>) = (vote.into(), commit.map(Into::into));
+            let vote: Vote = vote.into();
+            let commit: Option<LogId> = commit.map(Into::into);
             // Until a new leader commits an entry of its own term, its commit position may be too low.
             let commit_is_current =
                 commit.is_some_and(|at| at.leader_id.term == vote.leader_id.term);

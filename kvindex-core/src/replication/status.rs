@@ -66,7 +66,8 @@ pub struct ShardStatus {
 pub(super) fn next_change(
     raft: &openraft::Raft<Raft, ShardState>,
 ) -> impl Future<Output = ()> + Send + use<> {
-    let (mut changes, mut status) = (raft.server_metrics(), raft.metrics());
+    let mut changes = raft.server_metrics();
+    let mut status = raft.metrics();
     // openraft returns a receiver that treats the current value as new.
     drop(changes.borrow_and_update());
     async move {

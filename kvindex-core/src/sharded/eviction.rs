@@ -79,7 +79,9 @@ impl KvIndex {
         filter: impl Fn(&WorkerId) -> bool,
     ) -> Vec<Command> {
         let by_shard = self.evictable_entries(&filter);
-        let (mut evicted, mut held, mut commands) = (budget.clone(), sum(&by_shard), Vec::new());
+        let mut evicted = budget.clone();
+        let mut held = sum(&by_shard);
+        let mut commands = Vec::new();
         for (shard, entries) in self.shards.iter().zip(by_shard) {
             let mut share = EvictionBudget::new();
             for (tenant, here) in entries {
@@ -89,7 +91,8 @@ impl KvIndex {
                 };
                 let evicted_here =
                     ((*evicted as u128 * here as u128 / *held as u128) as usize).min(here);
-                (*evicted, *held) = (*evicted - evicted_here, *held - here);
+                *evicted -= evicted_here;
+                *held -= here;
                 share.extend((evicted_here > 0).then_some((tenant, evicted_here)));
             }
             if !share.is_empty() {
@@ -158,10 +161,8 @@ fn entries_to_evict(tenant: &TenantUsage, level: usize) -> usize {
 
 /// Returns the highest level for which `enough` returns true; 0 if there is none.
 fn level(tenants: &[TenantUsage], enough: impl Fn(usize) -> bool) -> usize {
-    let (mut low, mut high) = (
-        0,
-        tenants.iter().map(|tenant| tenant.bytes).max().unwrap_or(0),
-    );
+    let mut low = 0;
+    let mut high = tenants.iter().map(|tenant| tenant.bytes).max().unwrap_or(0);
     while low < high {
         let middle = low + (high - low).div_ceil(2);
         if enough(middle) {

@@ -294,7 +294,8 @@ impl KvIndex {
     /// Returns counts and memory use. O(workers + owners + namespaces).
     #[must_use]
     pub fn stats(&self) -> IndexStats {
-        let (mut stats, mut namespaces) = (IndexStats::default(), Set::default());
+        let mut stats = IndexStats::default();
+        let mut namespaces = Set::default();
         for shard in &self.shards {
             let index = shard.read();
             usage::add_stats(&index, &mut stats);
@@ -319,7 +320,8 @@ impl KvIndex {
     /// Returns the memory use by tenant, accurate to a few per cent. O(workers + owners + namespaces).
     #[must_use]
     pub fn usage(&self) -> Usage {
-        let (mut bytes, mut tenants) = (0, BTreeMap::<String, (usize, usize)>::new());
+        let mut bytes = 0;
+        let mut tenants = BTreeMap::<String, (usize, usize)>::new();
         for shard in &self.shards {
             shard.between_commands(|index| {
                 bytes += usage::bytes(index);

@@ -21,7 +21,8 @@ const STAMPS_PER_ROW: usize = 4;
 /// ```
 /// use kvindex_core::sharded::PreparedQuery;
 /// use kvindex_core::{KvIndex, Query};
-/// let (index, query) = (KvIndex::default(), Query::tokens("llama", &[1, 2, 3]));
+/// let index = KvIndex::default();
+/// let query = Query::tokens("llama", &[1, 2, 3]);
 /// let mut prepared = PreparedQuery::new(&index, &query)?;
 /// assert_eq!(prepared.cost(&index).streams, 0);
 /// prepared.hash();

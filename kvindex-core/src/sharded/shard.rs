@@ -190,7 +190,8 @@ impl ShardWriter<'_> {
     pub fn recover(&mut self, failed: &Command) -> Recovery {
         let index = self.locked.get_or_insert_with(|| self.shard.index.write());
         let mut lost: Vec<WorkerStreams> = index.all_worker_streams().collect();
-        let (replacement, fallback) = (after_panic(index, failed), after_panic(index, failed));
+        let replacement = after_panic(index, failed);
+        let fallback = after_panic(index, failed);
         let damaged = std::mem::replace(&mut **index, replacement);
         self.unlock();
         let others: Vec<&WorkerStreams> = lost

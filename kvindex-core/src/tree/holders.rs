@@ -142,7 +142,8 @@ impl Holders {
         let Some(first) = segments.next() else {
             return (end, false);
         };
-        let (mut border, held) = (first.end, first.owners.contains(owner));
+        let mut border = first.end;
+        let held = first.owners.contains(owner);
         while border < end {
             match segments.next() {
                 Some(next) if next.owners.contains(owner) == held => border = next.end,
@@ -166,7 +167,8 @@ impl Holders {
     /// Adds `owner` to the blocks in `range`, which may go past the last segment. Returns the change in memory, in
     /// bytes.
     pub(super) fn insert(&mut self, range: Range<u32>, owner: OwnerSlot) -> isize {
-        let (len, before) = (self.len(), self.segments.heap_bytes());
+        let len = self.len();
+        let before = self.segments.heap_bytes();
         if range.start > len {
             self.grow(range.start, None);
         }
@@ -237,13 +239,12 @@ impl Holders {
     /// changed a set. Returns the change in memory of owner sets, in bytes.
     fn edit(&mut self, range: Range<u32>, change: impl Fn(&mut OwnerSet) -> bool) -> isize {
         let mut delta = 0;
-        let (first, last) = (
-            self.split_at(range.start, &mut delta),
-            self.split_at(range.end, &mut delta),
-        );
+        let first = self.split_at(range.start, &mut delta);
+        let last = self.split_at(range.end, &mut delta);
         let segments = self.segments.as_mut_slice();
         let end = (last + 1).min(segments.len());
-        let (mut kept, mut previous_changed) = (first.saturating_sub(1), false);
+        let mut kept = first.saturating_sub(1);
+        let mut previous_changed = false;
         for i in first..end {
             let before = segments[i].owners.heap_bytes();
             let changed = i < last && change(&mut segments[i].owners);

@@ -127,28 +127,31 @@ impl PrefixTree {
         &'a self,
         path: &'a Path,
     ) -> impl Iterator<Item = (usize, Option<&'a OwnerSet>)> {
-        let (mut ranges, mut reached) = (path.0.iter().peekable(), 0);
+        let mut ranges = path.0.iter().peekable();
+        let mut reached = 0;
         // The segments left in the current range, the range's end in the prompt, and prompt index minus run offset.
-        let (mut segments, mut end, mut shift) = ([].iter(), 0, 0);
+        let mut segments = [].iter();
+        let mut end = 0;
+        let mut shift = 0;
         std::iter::from_fn(move || {
             if reached == end {
                 let PathRange { range, start } = **ranges.peek()?;
                 if start > reached {
-                    (reached, end) = (start, start);
+                    reached = start;
+                    end = start;
                     return Some((start, None));
                 }
                 ranges.next();
-                let (all, offset) = (self.run(range.start.run).segments(), range.start.offset);
+                let all = self.run(range.start.run).segments();
+                let offset = range.start.offset;
                 let first = if offset == 0 {
                     0
                 } else {
                     all.partition_point(|segment| segment.end <= offset)
                 };
-                (segments, end, shift) = (
-                    all[first..].iter(),
-                    start + range.len,
-                    start as isize - offset as isize,
-                );
+                segments = all[first..].iter();
+                end = start + range.len;
+                shift = start as isize - offset as isize;
             }
             let segment = segments.next()?;
             reached = ((segment.end as isize + shift) as usize).min(end);
@@ -185,7 +188,8 @@ mod tests {
             stores in prop::collection::vec((0..CACHES * LEVELS, 0..BLOCKS, 1..=BLOCKS, any::<bool>()), 1..200),
             counted in any::<u64>(),
         ) {
-            let (mut tree, mut held) = (PrefixTree::default(), [[false; BLOCKS]; (CACHES * LEVELS) as usize]);
+            let mut tree = PrefixTree::default();
+            let mut held = [[false; BLOCKS]; (CACHES * LEVELS) as usize];
             let hashes: Vec<SequenceHash> = (1..=BLOCKS as u64).map(SequenceHash).collect();
             let location = tree.locate(NamespaceId(0), None, &hashes);
             tree.create(location, &hashes);
@@ -199,7 +203,8 @@ mod tests {
             let mut caches = OwnerSet::default();
             caches.extend((0..CACHES).map(|cache| CacheId(cache).word()));
             let mut candidates = caches.words().iter().map(|word| Candidates { caches: *word, owners: counted }).collect();
-            let (mut path, mut found) = (Path::default(), Vec::new());
+            let mut path = Path::default();
+            let mut found = Vec::new();
             tree.follow(NamespaceId(0), &hashes, false, &mut path);
             tree.lengths(&path, &mut candidates, |length, word| found.extend(word.owners().map(|owner| (owner.0, length))));
             found.sort_unstable();

@@ -99,9 +99,11 @@ impl PrefixTree {
 
     /// Removes an owner from blocks that it holds, and blocks without owner from the end of their run.
     pub(crate) fn remove(&mut self, range: RunRange, owner: OwnerSlot) -> RunChange {
-        let (number, offsets) = (range.start.run, range.offsets());
+        let number = range.start.run;
+        let offsets = range.offsets();
         let run = &mut self.runs[number];
-        let (namespace, mut has_left) = (run.namespace, false);
+        let namespace = run.namespace;
+        let mut has_left = false;
         if !run.holders.try_move_boundary(&offsets, owner) {
             let delta = run.holders.remove(offsets.clone(), owner);
             self.sizes.change(namespace, 0, 0, delta);
@@ -383,7 +385,8 @@ impl PrefixTree {
     /// Returns the longest start of a range of which `owner` holds either all or no blocks, and true if it holds them.
     /// The blocks need not exist.
     pub(crate) fn uniform_start(&self, range: RunRange, owner: OwnerSlot) -> (RunRange, bool) {
-        let (number, offsets) = (range.start.run, range.offsets());
+        let number = range.start.run;
+        let offsets = range.offsets();
         let Some(run) = self.get(number) else {
             return (range, false);
         };

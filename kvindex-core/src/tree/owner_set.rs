@@ -222,11 +222,13 @@ mod tests {
 
     #[test]
     fn behaves_like_a_set_and_stays_canonical() {
-        let (mut set, mut model) = (OwnerSet::default(), BTreeSet::new());
+        let mut set = OwnerSet::default();
+        let mut model = BTreeSet::new();
         let mut x = 7u32;
         for _ in 0..4000 {
             x = x.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
-            let (owner, before) = (OwnerSlot((x >> 16) % 40 * 23), set.clone());
+            let owner = OwnerSlot((x >> 16) % 40 * 23);
+            let before = set.clone();
             if x >> 31 == 0 || (x >> 8).is_multiple_of(4) {
                 let was_member = model.remove(&owner);
                 assert_eq!(

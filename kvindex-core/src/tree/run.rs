@@ -91,7 +91,8 @@ impl Run {
 
     /// Returns the offsets that an owner holds, as ranges that do not touch each other. O(segments).
     pub(crate) fn held_by(&self, owner: OwnerSlot) -> impl Iterator<Item = Range<u32>> + '_ {
-        let (mut segments, mut start) = (self.segments().iter(), 0);
+        let mut segments = self.segments().iter();
+        let mut start = 0;
         std::iter::from_fn(move || {
             let mut held: Option<Range<u32>> = None;
             for segment in segments.by_ref() {
@@ -112,11 +113,13 @@ impl Run {
     pub(super) fn match_len(&self, offset: usize, hashes: &[SequenceHash]) -> usize {
         let blocks = self.blocks.get(offset..).unwrap_or_default();
         let n = blocks.len().min(hashes.len());
-        let (blocks, hashes) = (&blocks[..n], &hashes[..n]);
+        let blocks = &blocks[..n];
+        let hashes = &hashes[..n];
         if blocks.last() == hashes.last() {
             return n;
         }
-        let (mut low, mut high) = (0, n - 1);
+        let mut low = 0;
+        let mut high = n - 1;
         for segment in self.holders.segments().iter().take(MAX_BORDER_PROBES) {
             let border = (segment.end as usize).saturating_sub(offset);
             if border > high {

@@ -33,11 +33,9 @@ impl<'a> World<'a> {
     fn new(history: &'a History) -> Result<Self, String> {
         let limits = limits(&history.fleet);
         let naive = Naive::new(history.fleet.max_orphans);
-        let (index, followed, sharded) = (
-            KvIndex::new(limits),
-            Followed::new(),
-            KvIndex::with_shards(3, limits),
-        );
+        let index = KvIndex::new(limits);
+        let followed = Followed::new();
+        let sharded = KvIndex::with_shards(3, limits);
         let mut world = Self {
             history,
             naive,
@@ -87,7 +85,8 @@ impl<'a> World<'a> {
 
     /// Evicts at least `entries` entries, selected by the index.
     fn evict(&mut self, entries: usize) -> Result<(), String> {
-        let (held, before) = (self.naive.entries(), self.naive.tenants());
+        let held = self.naive.entries();
+        let before = self.naive.tenants();
         let budget = self.index.eviction_to_entries(held - entries, |_| true);
         let plan = |index: &KvIndex| index.plan_eviction(&budget, 8, |_| true);
         let commands = plan(&self.index);
@@ -156,7 +155,8 @@ impl<'a> World<'a> {
             original
                 .check_invariants()
                 .map_err(|error| format!("original index: {error}"))?;
-            let (now, same) = (self.index.digest(), original.digest());
+            let now = self.index.digest();
+            let same = original.digest();
             hold(now == same, || {
                 "restored and original index have different digests".into()
             })?;
@@ -166,7 +166,8 @@ impl<'a> World<'a> {
             })?;
         }
         let stats = self.index.stats();
-        let (entries, orphans) = (self.naive.entries(), self.naive.orphans());
+        let entries = self.naive.entries();
+        let orphans = self.naive.orphans();
         hold(stats.entries == entries, || {
             format!("{} entries, expected {entries}", stats.entries)
         })?;
@@ -201,7 +202,8 @@ impl<'a> World<'a> {
                 let query = by_hashes(&hashes, BLOCK)
                     .with_tenant(tenant)
                     .with_model(model);
-                let (found, expected) = (self.sharded.find(&query), self.index.find(&query));
+                let found = self.sharded.find(&query);
+                let expected = self.index.find(&query);
                 hold(found == expected, || {
                     format!("{found:?}, expected {expected:?}")
                 })?;

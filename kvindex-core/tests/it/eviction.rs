@@ -260,7 +260,8 @@ fn overlapping_plans_evict_each_block_once() {
         let reader = index;
         reader.plan_eviction(&reader.eviction_to_entries(500, all), 9, all)
     };
-    let (first, second) = (plan(&rig.index), plan(&rig.index));
+    let first = plan(&rig.index);
+    let second = plan(&rig.index);
     let half = first.len().div_ceil(2);
     let apply = |index: &KvIndex, commands: &[Command]| {
         commands

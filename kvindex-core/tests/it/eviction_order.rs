@@ -230,7 +230,8 @@ impl World {
 
     /// Restores the second replica worker by worker, as from the snapshots of shards. Its runs then differ.
     fn restore(&mut self) {
-        let (restored, first) = (KvIndex::default(), self.dice.below(WORKERS.len()));
+        let restored = KvIndex::default();
+        let first = self.dice.below(WORKERS.len());
         for (name, _) in WORKERS.iter().cycle().skip(first).take(WORKERS.len()) {
             restored
                 .import(&self.indexes[1].export(&[stream(name).worker]))
@@ -281,7 +282,8 @@ impl World {
         let cases = || {
             (0..WORKERS.len()).flat_map(|worker| chains.iter().map(move |chain| (worker, chain)))
         };
-        let (before, held) = (self.entries(), self.indexes[0].stats().entries);
+        let before = self.entries();
+        let held = self.indexes[0].stats().entries;
         let matched: Vec<usize> = cases()
             .map(|(worker, chain)| self.matched(worker, chain))
             .collect();
@@ -334,7 +336,8 @@ fn check(engines: Engines, histories: u64) {
                 0 | 1 if !world.prompts.is_empty() => world.remove(),
                 2 => world.restore(),
                 _ => {
-                    let (worker, prompt) = (world.dice.below(WORKERS.len()), world.next_prompt());
+                    let worker = world.dice.below(WORKERS.len());
+                    let prompt = world.next_prompt();
                     world.store(worker, prompt);
                 }
             }
@@ -416,7 +419,9 @@ fn chunks_outlive_a_leaf_whose_parent_has_left_the_tree() {
         .apply(&Command::register(spec("a").with_offload_chunk(Some(4))));
     let offload = |rig: &mut Rig, path: &str| {
         let mut last = stored("a", path.as_bytes(), path.len() - 1);
-        (last.parent, last.token_ids, last.block_size) = (None, Vec::new(), 0);
+        last.parent = None;
+        last.token_ids = Vec::new();
+        last.block_size = 0;
         rig.send("a", vec![on_host(KvEvent::BlockStored(last))]);
     };
     rig.store("a", "abcdefgh", 0);
@@ -444,7 +449,8 @@ fn prefixes_with_content_hashes_outlive_their_leaves() {
     let worker = spec("s")
         .with_engine(EngineKind::Sglang)
         .with_engine_version(Some("0.5.5".into()));
-    let (profile, mut rig) = (worker.profile(), Rig::new(&[]));
+    let profile = worker.profile();
+    let mut rig = Rig::new(&[]);
     rig.index.apply(&Command::register(worker));
     for (path, from) in [("abcd", 0), ("pqr", 0), ("abcdefg", 4)] {
         rig.send_as(
@@ -464,7 +470,8 @@ fn prefixes_with_content_hashes_outlive_their_leaves() {
 
 /// Returns an index in which a prompt of `depth` blocks is divided into as many runs, and the prompt.
 fn nested_runs(depth: usize) -> (Rig, String) {
-    let (mut rig, path) = (Rig::new(&["a"]), "x".repeat(depth));
+    let mut rig = Rig::new(&["a"]);
+    let path = "x".repeat(depth);
     for from in 0..depth {
         rig.store("a", &format!("{}y", &path[..=from]), from);
     }

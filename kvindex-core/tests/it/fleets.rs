@@ -97,10 +97,8 @@ struct Tiered {
 impl Tiered {
     /// Registers a random worker and stores its blocks. Each tier may have a hole.
     fn add(rig: &mut Rig, name: &str, state: &mut u64) -> Self {
-        let (chain, chunk) = (
-            CHAINS[draw(state, 4)].as_bytes(),
-            [1, 1, 1, 2, 4][draw(state, 5)],
-        );
+        let chain = CHAINS[draw(state, 4)].as_bytes();
+        let chunk = [1, 1, 1, 2, 4][draw(state, 5)];
         let spec = spec(name)
             .with_offload_chunk((chunk == 1 && draw(state, 2) == 0).then_some(1))
             .with_role(Some(["prefill", "decode"][draw(state, 2)].into()))
@@ -226,7 +224,9 @@ fn tiers_and_filters_are_correct_in_a_large_fleet() {
         .flat_map(|chain| [1, 7, 9, chain.len()].map(|end| &chain.as_bytes()[..end]));
     let [one, eight] = [1, 8].map(|shards| {
         let index = KvIndex::with_shards(shards, IndexLimits::default());
-        let (mut rig, mut state, mut answers) = (Rig { index, now_ms: 0 }, 5, Vec::new());
+        let mut rig = Rig { index, now_ms: 0 };
+        let mut state = 5;
+        let mut answers = Vec::new();
         let fleet: Vec<Tiered> = (0..300)
             .map(|i| Tiered::add(&mut rig, &format!("w{i:03}"), &mut state))
             .collect();

@@ -19,7 +19,8 @@ use crate::rig::{
 type Held = BTreeSet<(Tier, SequenceHash)>;
 
 fn chain(path: &[u8]) -> Vec<SequenceHash> {
-    let (mut hasher, mut before) = (BlockHasher::new(), None);
+    let mut hasher = BlockHasher::new();
+    let mut before = None;
     let chained = path.iter().map(|letter| {
         let hash = SequenceHash::chain(before, hasher.local(&tokens(&[*letter]), &[]));
         before = Some(hash);
@@ -114,7 +115,8 @@ fn change_events_report_positions_corrected_by_device_events() {
         on_host(KvEvent::BlockStored(stored("a", b"xy", 0))),
         KvEvent::BlockStored(salted),
     ];
-    let (mut followed, mut taken) = (Held::new(), Held::new());
+    let mut followed = Held::new();
+    let mut taken = Held::new();
     for event in events {
         let command = rig.next_batch("a", vec![event]);
         rig.index
@@ -147,10 +149,8 @@ fn named(names: &[u64], parent: Option<u64>) -> BlockStored {
 
 #[test]
 fn only_positions_from_device_events_replace_others() {
-    let (mut rig, mut naive) = (
-        Rig::new(&["a"]),
-        Naive::new(IndexLimits::default().max_orphans_per_owner),
-    );
+    let mut rig = Rig::new(&["a"]);
+    let mut naive = Naive::new(IndexLimits::default().max_orphans_per_owner);
     naive.apply(&Command::register(spec("a")));
     let gone = BlockRemoved::new([0, 13].map(EngineBlockHash).to_vec());
     let events = [

@@ -233,7 +233,8 @@ impl Answers {
             if by_names.block_size != BLOCK * unit as u32 {
                 continue;
             }
-            let (tokens, names) = (by_tokens.matched_tokens, by_names.matched_tokens);
+            let tokens = by_tokens.matched_tokens;
+            let names = by_names.matched_tokens;
             hold(
                 tokens <= names,
                 &format!("by tokens {tokens}, by names only {names}"),
@@ -279,7 +280,8 @@ fn shrink(mut steps: Vec<Step>, fails: impl Fn(&[Step]) -> bool) -> Vec<Step> {
         while let Step::Batch(worker, changes) = &steps[at]
             && change < changes.len()
         {
-            let (mut fewer, whole) = (changes.clone(), steps[at].clone());
+            let mut fewer = changes.clone();
+            let whole = steps[at].clone();
             fewer.remove(change);
             steps[at] = Step::Batch(*worker, fewer);
             if !fails(&steps) {

@@ -99,7 +99,8 @@ impl Step {
             }
             Step::Restart(worker) => {
                 let generation = Generation(next(*worker).0.0 + 1);
-                let (stream, registration) = (stream(WORKERS[*worker]), Registration::default());
+                let stream = stream(WORKERS[*worker]);
+                let registration = Registration::default();
                 Command::NewGeneration {
                     stream,
                     generation,
@@ -224,7 +225,8 @@ impl Generator {
     }
 
     fn description(&mut self, worker: usize) -> WorkerSpec {
-        let (dice, mut spec) = (&mut self.dice, spec(WORKERS[worker]));
+        let dice = &mut self.dice;
+        let mut spec = spec(WORKERS[worker]);
         if !self.plan.reregistered {
             return spec;
         }
@@ -254,7 +256,8 @@ impl Generator {
             1 => Change::Cleared { tier: None },
             2 => Change::Unreadable,
             3..=40 => {
-                let (tier, group) = (self.tier(), self.group());
+                let tier = self.tier();
+                let group = self.group();
                 let count = 1 + self.dice.below(2);
                 let hashes = (0..count).map(|_| {
                     let path = self.dice.path();
@@ -320,7 +323,8 @@ impl Generator {
     }
 
     fn run(&mut self, worker: usize, group: Group) -> StoredChain {
-        let (path, tier) = (self.dice.path(), self.tier());
+        let path = self.dice.path();
+        let tier = self.tier();
         let hashes_per_block = self.strides[usize::from(group.0)];
         let whole = path.len() / hashes_per_block * hashes_per_block;
         let from = if self.dice.chance(50) {

@@ -87,7 +87,8 @@ pub(crate) fn crowded(runs: u64) -> KvIndex {
 
 /// Returns the next hostile event.
 pub(crate) fn next(index: &KvIndex, below: &mut dyn FnMut(usize) -> usize) -> Command {
-    let (id, registration) = (stream(HOSTILE), Registration::default());
+    let id = stream(HOSTILE);
+    let registration = Registration::default();
     let generation = index.stream(&id).unwrap_or_default().generation;
     // Some chains equal those of the other workers, with the same engine hashes.
     let seed = below(8) as u64 + if below(100) < 70 { 1 << 30 } else { 0 };
@@ -126,10 +127,8 @@ pub(crate) fn next(index: &KvIndex, below: &mut dyn FnMut(usize) -> usize) -> Co
                 )
                 .with_sliding_window(Some(5))
             });
-            let (copies, model) = (
-                pick(below, &[CopyPolicy::Count, CopyPolicy::Set]),
-                pick(below, &["m", "m", "n"]),
-            );
+            let copies = pick(below, &[CopyPolicy::Count, CopyPolicy::Set]);
+            let model = pick(below, &["m", "m", "n"]);
             let groups = groups.collect();
             Command::register(
                 spec(HOSTILE)

@@ -284,7 +284,8 @@ impl World {
     }
 
     fn offload(&mut self, path: &[u8], backwards: bool) {
-        let (size, hashes_per_block) = (self.chunk(), self.layout.groups[0].hashes_per_block);
+        let size = self.chunk();
+        let hashes_per_block = self.layout.groups[0].hashes_per_block;
         let mut ends: Vec<usize> = (1..=path.len() / size).map(|chunk| chunk * size).collect();
         if backwards {
             ends.reverse();
@@ -301,7 +302,8 @@ impl World {
         for end in ends {
             let start = end - size;
             let parent = (start > 0).then(|| name(start));
-            let (token_ids, tier) = (tokens(&path[start..end]), Tier::Host);
+            let token_ids = tokens(&path[start..end]);
+            let tier = Tier::Host;
             let block = BlockStored::default().with_tier(tier);
             self.send(vec![match self.layout.host {
                 Host::Named(_) => block
@@ -349,10 +351,8 @@ impl World {
             Step::RemoveFromHost { path } => {
                 if self.host.contains_key(&path) {
                     take(&mut self.host, &path);
-                    let (start, hashes_per_block) = (
-                        path.len() - self.chunk(),
-                        self.layout.groups[0].hashes_per_block,
-                    );
+                    let start = path.len() - self.chunk();
+                    let hashes_per_block = self.layout.groups[0].hashes_per_block;
                     let named = if let Host::Named(_) = self.layout.host {
                         start + hashes_per_block
                     } else {
@@ -419,7 +419,8 @@ impl World {
     }
 
     fn compare(&self, path: &[u8]) {
-        let (expected, shown) = (self.reusable(path), String::from_utf8_lossy(path));
+        let expected = self.reusable(path);
+        let shown = String::from_utf8_lossy(path);
         let names: Vec<EngineBlockHash> = (1..=path.len())
             .map(|end| engine_hash("a", &path[..end]))
             .collect();

@@ -222,7 +222,8 @@ fn every_sglang_vector_is_reproduced() {
 fn check_namespace(vector: &Value) {
     let tokens: Vec<u64> = (1000..1016).collect();
     let plain = MirrorPrompt::tokens(&tokens);
-    let (extra_key, cache_salt) = (vector["extra_key"].as_str(), vector["cache_salt"].as_str());
+    let extra_key = vector["extra_key"].as_str();
+    let cache_salt = vector["cache_salt"].as_str();
     let first = |format, prompt: &MirrorPrompt<'_>| {
         let profile = HashProfile::Sglang(SglangProfile {
             format,
@@ -360,16 +361,14 @@ fn hashed_adapter_fields_depend_on_the_release() {
         id: Some(7),
         path: Some("/adapters/sql"),
     };
-    let (renumbered, moved) = (
-        MirrorLora {
-            id: Some(8),
-            ..lora
-        },
-        MirrorLora {
-            path: Some("/b"),
-            ..lora
-        },
-    );
+    let renumbered = MirrorLora {
+        id: Some(8),
+        ..lora
+    };
+    let moved = MirrorLora {
+        path: Some("/b"),
+        ..lora
+    };
     for (version, by_id, by_path) in [
         ((0, 11, 0), true, false),
         ((0, 20, 2), false, false),
@@ -477,7 +476,8 @@ proptest! {
         algorithm in prop::sample::select(VllmAlgorithm::ALL.to_vec()),
     ) {
         let none_hash = algorithm.none_hash("0");
-        let (keys, repeated_items) = (KeyForm::Tagged, RepeatedItems::EqualCopies);
+        let keys = KeyForm::Tagged;
+        let repeated_items = RepeatedItems::EqualCopies;
         let profile = HashProfile::Vllm(VllmProfile { algorithm, none_hash, keys, lookahead, repeated_items });
         let hashes = |tokens: &[u64]| profile.block_hashes(&MirrorPrompt::tokens(tokens), size).unwrap();
         let whole = hashes(&tokens);

@@ -38,7 +38,8 @@ fn remove(adapter: usize, at: u64) -> KvEvent {
 
 /// Returns the number of blocks of `path` that each worker holds for an adapter.
 fn hits(index: &KvIndex, adapter: usize, path: &[u8]) -> Vec<(String, usize)> {
-    let (tokens, lora) = (tokens(path), name(adapter));
+    let tokens = tokens(path);
+    let lora = name(adapter);
     let query = Query::tokens(MODEL, &tokens)
         .with_lora(lora.as_deref())
         .with_min_blocks(1);
@@ -285,7 +286,8 @@ fn content_of_removed_adapters_is_forgotten() {
 
 #[test]
 fn import_removes_namespaces_without_blocks() {
-    let (mut source, mut target) = (Rig::new(&["a"]), Rig::new(&["a", "b"]));
+    let mut source = Rig::new(&["a"]);
+    let mut target = Rig::new(&["a", "b"]);
     source.send("a", vec![store(1, b"xyz", 0), store(2, b"xyz", 1)]);
     target.send(
         "a",
@@ -307,7 +309,8 @@ fn import_removes_namespaces_without_blocks() {
 fn prepared_query_never_matches_another_adapter() {
     let mut rig = Rig::new(&["a"]);
     rig.send("a", vec![store(1, b"xy", 0)]);
-    let (ids, lora) = (tokens(b"xy"), name(1));
+    let ids = tokens(b"xy");
+    let lora = name(1);
     let query = Query::tokens(MODEL, &ids).with_lora(lora.as_deref());
     let mut prepared = PreparedQuery::new(&rig.index, &query).unwrap();
     prepared.hash();
@@ -327,7 +330,8 @@ fn prepared_query_never_matches_another_adapter() {
 #[test]
 fn concurrent_query_never_matches_another_adapter() {
     let rig = Rig::new(&["a", "b"]);
-    let (over, index) = (AtomicBool::new(false), &rig.index);
+    let over = AtomicBool::new(false);
+    let index = &rig.index;
     std::thread::scope(|scope| {
         let over = &over;
         let readers = [0, 1].map(|reader| {
@@ -352,7 +356,8 @@ fn concurrent_query_never_matches_another_adapter() {
             })
         });
         for round in 0..4000 {
-            let (worker, adapter) = (["a", "b"][round % 2], round % 6);
+            let worker = ["a", "b"][round % 2];
+            let adapter = round % 6;
             publish(
                 index,
                 worker,

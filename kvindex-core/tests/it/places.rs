@@ -30,7 +30,8 @@ fn asked(index: &KvIndex, path: &[u8], lora: Option<&str>, salt: Option<&str>) -
 fn adapter_blocks_are_not_placed_in_the_base_namespace() {
     let mut rig = Rig::new(&[]);
     let mut spec = WorkerSpec::new(WorkerId::new("a").unwrap(), MODEL);
-    (spec.engine, spec.hidden_identity) = (EngineKind::Sglang, HiddenIdentity::Unused);
+    spec.engine = EngineKind::Sglang;
+    spec.hidden_identity = HiddenIdentity::Unused;
     rig.index.apply(&Command::register(spec));
     let profile = EngineProfile::default()
         .with_kind(EngineKind::Sglang)
@@ -62,11 +63,9 @@ fn smaller_hash_unit_marks_existing_chains_as_unplaced() {
             .with_kind(Some(GroupKind::Full))
     };
     rig.send("a", vec![KvEvent::BlockStored(large(b"xy"))]);
-    let (group, kind, sliding_window) = (
-        Group(1),
-        Some(GroupKind::SlidingWindow),
-        Some(2 * BLOCK + 1),
-    );
+    let group = Group(1);
+    let kind = Some(GroupKind::SlidingWindow);
+    let sliding_window = Some(2 * BLOCK + 1);
     let small = blocks(b"xy", 0)
         .with_group(group)
         .with_kind(kind)

@@ -125,7 +125,8 @@ fn query_is_refused_if_all_workers_together_have_too_many_block_sizes() {
 #[test]
 #[should_panic = "needs the writer of shard"]
 fn writer_of_another_shard_refuses_a_worker() {
-    let (index, worker) = (KvIndex::with_shards(2, IndexLimits::default()), spec("a"));
+    let index = KvIndex::with_shards(2, IndexLimits::default());
+    let worker = spec("a");
     index
         .writer(1 - index.shard_of(&worker.id))
         .apply(&Command::register(worker), None);

@@ -27,7 +27,8 @@ fn check_command(index: &KvIndex, command: &Command) -> usize {
         .map_while(|access| recover(copy(index), command, access))
         .collect();
     index.apply(command);
-    let (worker, expected) = (command.worker(), index);
+    let worker = command.worker();
+    let expected = index;
     for index in &recovered {
         index.check_invariants().unwrap();
         let found = index;

@@ -62,8 +62,12 @@ fn batch(seq: u64, registration: u64) -> Command {
 
 /// Returns one command of each kind that changes a stream.
 fn of_every_kind(registration: u64) -> [Command; 4] {
-    let (generation, at_ms, number) = (Generation(0), 5, Registration(registration));
-    let (first, last, policy) = (BatchSeq(0), BatchSeq(9), GapPolicy::Purge);
+    let generation = Generation(0);
+    let at_ms = 5;
+    let number = Registration(registration);
+    let first = BatchSeq(0);
+    let last = BatchSeq(9);
+    let policy = GapPolicy::Purge;
     [
         batch(7, registration),
         Command::NewGeneration {

@@ -99,10 +99,8 @@ fn offloaded_block_keeps_the_salt_of_its_device_copy() {
     let offloaded = [store(b"x", 0), store(b"xy", 1)].map(on_host);
     rig.send("a", events.into_iter().chain(offloaded).collect());
     for _ in 0..2 {
-        let (plain, salted) = (
-            by_tokens(&rig.index, b"xy"),
-            with_salt(&rig.index, b"xy", "s"),
-        );
+        let plain = by_tokens(&rig.index, b"xy");
+        let salted = with_salt(&rig.index, b"xy", "s");
         assert_eq!((plain.matched_blocks, salted.matched_blocks), (0, 2));
         assert!(plain.doubts.is_empty() && salted.doubts.is_empty());
         // Check again after the blocks were removed from device memory.
@@ -210,7 +208,8 @@ fn group_kind_of_an_empty_event_applies_to_existing_chains() {
     rig.send("a", vec![store(&path, 0)]);
     rig.send("a", (1..=4096).map(|end| evict(&path[..end])).collect());
     assert_eq!(by_tokens(&rig.index, &path).matched_blocks, 0);
-    let (kind, sliding_window) = (Some(GroupKind::SlidingWindow), Some(5));
+    let kind = Some(GroupKind::SlidingWindow);
+    let sliding_window = Some(5);
     let empty = blocks(b"x", 0)
         .with_block_hashes(Vec::new())
         .with_kind(kind)
@@ -308,7 +307,8 @@ fn event_with_another_block_size_keeps_existing_matches() {
         .with_block_size(2 * BLOCK)
         .with_block_hashes(block_hashes);
     rig.send("a", vec![KvEvent::BlockStored(other)]);
-    let (old, new) = (by_tokens(&rig.index, b"xyxy"), by_tokens(&rig.index, b"zz"));
+    let old = by_tokens(&rig.index, b"xyxy");
+    let new = by_tokens(&rig.index, b"zz");
     assert_eq!((old.matched_tokens, old.block_size), (8, BLOCK));
     assert_eq!((new.matched_tokens, new.block_size), (4, 2 * BLOCK));
     assert_eq!(
@@ -479,7 +479,8 @@ fn content_hash_without_tokens_restores_the_block() {
 fn explain_names_only_a_group_with_missing_blocks() {
     let mut rig = worker(|_| {});
     let event = |group, kind, sliding_window, n| {
-        let (group, kind) = (Group(group), Some(kind));
+        let group = Group(group);
+        let kind = Some(kind);
         KvEvent::BlockStored(
             blocks(&b"xyz"[..n], 0)
                 .with_group(group)

@@ -134,7 +134,8 @@ impl Rig {
 
     pub(crate) fn restart(&mut self, worker: &str, generation: u64) -> Outcome {
         let generation = Generation(generation);
-        let (stream, registration) = (stream(worker), Registration::default());
+        let stream = stream(worker);
+        let registration = Registration::default();
         self.index.apply(&Command::NewGeneration {
             stream,
             generation,
@@ -179,7 +180,8 @@ pub(crate) fn on_host(mut event: KvEvent) -> KvEvent {
 
 /// Returns the sequence hashes of a path's blocks.
 pub(crate) fn hashes(path: &[u8]) -> Vec<SequenceHash> {
-    let (tokens, mut hasher) = (tokens(path), BlockHasher::new());
+    let tokens = tokens(path);
+    let mut hasher = BlockHasher::new();
     let mut before = None;
     let hashes = tokens.chunks_exact(BLOCK as usize).map(|block| {
         before = Some(SequenceHash::chain(before, hasher.local(block, &[])));

@@ -165,10 +165,8 @@ impl<'a> Replica<'a> {
             }
         }
         self.applied[shard] = source.applied[shard];
-        let (here, there) = (
-            self.logs.digest_of(&self.index, shard),
-            self.logs.digest_of(&source.index, shard),
-        );
+        let here = self.logs.digest_of(&self.index, shard);
+        let there = self.logs.digest_of(&source.index, shard);
         hold(here == there, || {
             format!("the source has another digest of shard {shard}")
         })
@@ -202,7 +200,8 @@ fn check_replicas(
     interleaved.advance_to(&ends, dice)?;
     finished(&interleaved, "in another order")?;
     // A replica with old content, or an empty one, imports shard by shard from a newer one.
-    let (mut source, mut target) = (Replica::new(logs), Replica::new(logs));
+    let mut source = Replica::new(logs);
+    let mut target = Replica::new(logs);
     source.advance_to(&points(logs, dice), dice)?;
     if dice.chance(70) {
         target.advance_to(&points(logs, dice), dice)?;
@@ -219,7 +218,8 @@ fn check_replicas(
     target.advance_to(&ends, dice)?;
     finished(&target, "after imports")?;
     // Import over newer content too: an import replaces whatever the index has.
-    let (mut again, shard) = (Replica::new(logs), dice.below(ends.len()));
+    let mut again = Replica::new(logs);
+    let shard = dice.below(ends.len());
     again.advance_to(&points(logs, dice), dice)?;
     target.take_over(shard, &mut again, dice)?;
     target.advance_to(&ends, dice)?;
@@ -228,7 +228,8 @@ fn check_replicas(
 
 /// Ordinary models, checked against the naive model.
 fn ordinary(seed: u64) -> Result<(), String> {
-    let (history, mut dice) = (naive::history::history(seed), Dice::new(seed ^ 77));
+    let history = naive::history::history(seed);
+    let mut dice = Dice::new(seed ^ 77);
     let workers: Vec<WorkerId> = history
         .fleet
         .workers
@@ -236,7 +237,8 @@ fn ordinary(seed: u64) -> Result<(), String> {
         .map(|spec| spec.id.clone())
         .collect();
     let limits = against_naive::limits(&history.fleet);
-    let (mut logs, index) = (Logs::new(limits, &workers, &mut dice), KvIndex::new(limits));
+    let mut logs = Logs::new(limits, &workers, &mut dice);
+    let index = KvIndex::new(limits);
     let mut model = Naive::new(history.fleet.max_orphans);
     let specs = history
         .fleet
@@ -270,7 +272,8 @@ fn any_model(seed: u64, plan: Plan) -> Result<(), String> {
     let mut dice = Dice::new(seed ^ 99);
     let workers = WORKERS.map(|worker| WorkerId::new(worker).unwrap());
     let limits = histories::limits();
-    let (mut logs, index) = (Logs::new(limits, &workers, &mut dice), KvIndex::new(limits));
+    let mut logs = Logs::new(limits, &workers, &mut dice);
+    let index = KvIndex::new(limits);
     WORKERS
         .iter()
         .for_each(|worker| logs.write(&index, registration(worker)));

@@ -50,7 +50,8 @@ fn digest_of(index: &KvIndex, worker: &str) -> u64 {
 
 #[test]
 fn import_works_with_differently_split_runs() {
-    let (source, target) = (rig(), other());
+    let source = rig();
+    let target = other();
     let before = ["c", "d"].map(|worker| digest_of(&target.index, worker));
     let share = source
         .index
@@ -116,7 +117,8 @@ fn prepared_imports_see_changes_between_them() {
 
 #[test]
 fn import_replaces_existing_blocks() {
-    let (source, mut target) = (rig(), other());
+    let source = rig();
+    let mut target = other();
     target.index.apply(&Command::register(spec("a")));
     target.store("a", "ghij", 0);
     target.store("a", "abcdef", 0);
@@ -134,9 +136,11 @@ fn import_replaces_existing_blocks() {
 /// match blocks that they did not hold.
 #[test]
 fn queries_return_correct_matches_during_an_import() {
-    let (source, target) = (rig(), other());
+    let source = rig();
+    let target = other();
     let share = source.index.export(&[id("a"), id("b")]);
-    let (done, path) = (AtomicBool::new(false), hashes(b"abcdef"));
+    let done = AtomicBool::new(false);
+    let path = hashes(b"abcdef");
     let ask = || {
         let found = target.index.find(&by_hashes(&path, BLOCK)).unwrap().workers;
         let mut found: Vec<usize> = found.iter().map(|it| it.matched_blocks).collect();
@@ -212,7 +216,8 @@ fn digest_covers_only_the_selected_workers() {
 
 #[test]
 fn damaged_exports_are_refused_without_changes() {
-    let (source, target) = (rig(), other());
+    let source = rig();
+    let target = other();
     let share = source.index.export(&[id("a"), id("b")]);
     let before = target.index.digest();
     for at in 0..share.len() {
@@ -235,7 +240,8 @@ fn damaged_exports_are_refused_without_changes() {
 fn forged_exports_keep_the_invariants() {
     let source = rig();
     let share = source.index.export(&[id("a"), id("b")]);
-    let (mut dice, mut taken) = (Dice::new(5), 0);
+    let mut dice = Dice::new(5);
+    let mut taken = 0;
     for _ in 0..20_000 {
         let target = other();
         let before = ["c", "d"].map(|worker| digest_of(&target.index, worker));
@@ -271,8 +277,10 @@ fn forged_exports_keep_the_invariants() {
 #[test]
 fn eviction_plan_affects_only_its_workers_and_generation() {
     let mut rig = rig();
-    let (a, b) = (digest_of(&rig.index, "a"), digest_of(&rig.index, "b"));
-    let (reader, of_a) = (&rig.index, |worker: &WorkerId| worker.as_str() == "a");
+    let a = digest_of(&rig.index, "a");
+    let b = digest_of(&rig.index, "b");
+    let reader = &rig.index;
+    let of_a = |worker: &WorkerId| worker.as_str() == "a";
     let plan = reader.plan_eviction(&reader.eviction_to_entries(0, of_a), 9, of_a);
     for command in &plan {
         assert!(

@@ -107,7 +107,8 @@ fn child() {
 
 /// Appends, purges and votes for one shard.
 async fn work(store: LogStore, shard: ShardId, log: Range<u64>) {
-    let (mut first, mut next) = (log.start, log.end);
+    let mut first = log.start;
+    let mut next = log.end;
     let mut votes = next;
     while shard != IDLE || next == 0 {
         let append = |index| LogChange::Append {
@@ -187,10 +188,12 @@ fn run_child(
         }
     }
     let mut child = command.spawn().unwrap();
-    let (stdout, mut stderr) = (child.stdout.take().unwrap(), child.stderr.take().unwrap());
+    let stdout = child.stdout.take().unwrap();
+    let mut stderr = child.stderr.take().unwrap();
     let (opened, is_open) = std::sync::mpsc::sync_channel(1);
     let reader = std::thread::spawn(move || {
-        let (mut stdout, mut text) = (BufReader::new(stdout), String::new());
+        let mut stdout = BufReader::new(stdout);
+        let mut text = String::new();
         while stdout.read_line(&mut text).unwrap() > 0 {
             if text.ends_with("ready\n") {
                 opened.send(()).unwrap();
@@ -210,7 +213,8 @@ fn run_child(
         child.kill().unwrap();
     }
     let status = child.wait().unwrap();
-    let (text, errors) = (reader.join().unwrap(), errors.join().unwrap().unwrap());
+    let text = reader.join().unwrap();
+    let errors = errors.join().unwrap().unwrap();
     let expected = if fault == Fault::Kill { None } else { Some(77) };
     assert_eq!(
         status.code(),
@@ -223,7 +227,9 @@ fn run_child(
         .filter_map(|line| line.strip_suffix('\n'))
     {
         let mut words = line.split(' ');
-        let (what, shard, number) = (words.next(), words.next(), words.next());
+        let what = words.next();
+        let shard = words.next();
+        let number = words.next();
         let Some((shard, number)) = shard
             .and_then(|s| s.parse().ok())
             .zip(number.and_then(|n| n.parse().ok()))
@@ -307,7 +313,8 @@ async fn check(
 fn rounds(engine: BackendKind, fault: Fault, rounds: u32, shim: &Path) -> Found {
     let folder = TempDir::new().unwrap();
     let runtime = Runtime::new().unwrap();
-    let (mut found, mut known) = (Found::default(), BTreeMap::new());
+    let mut found = Found::default();
+    let mut known = BTreeMap::new();
     for round in 0..rounds + EXTRA_ROUNDS {
         let before: u64 = known.values().map(|known: &Acknowledged| known.next).sum();
         // Each child numbers its votes from the log's length on.

@@ -112,7 +112,8 @@ async fn truncated_files_open_or_are_refused() {
             panic!("{ends:?}")
         };
         let edges = ends.iter().flat_map(|end| [end - 1, *end, end + 1]);
-        let (mut refused, mut opened) = (0, 0);
+        let mut refused = 0;
+        let mut opened = 0;
         for cut in edges
             .chain((0..last).step_by(1997))
             .filter(|cut| *cut <= last)

@@ -114,7 +114,9 @@ impl Load {
 
     /// Compares the index's own memory count with the allocated memory.
     fn check(&self, of: &str) {
-        let (stats, usage, live) = (self.index.stats(), self.index.usage(), self.bytes());
+        let stats = self.index.stats();
+        let usage = self.index.usage();
+        let live = self.bytes();
         let off = (stats.bytes as f64 - live as f64) / live as f64;
         println!(
             "{of}: {} entries, {live} bytes live, {} counted, {:+.1} %",

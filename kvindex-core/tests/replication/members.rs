@@ -178,7 +178,8 @@ async fn next_leader_can_finish_a_voter_change() {
         .await
         .unwrap();
     let others: Vec<u64> = (1..=3).filter(|node| *node != leader).collect();
-    let (next, away) = (others[0], others[1]);
+    let next = others[0];
+    let away = others[1];
     // Without these two nodes, the old set of voters has a quorum, but the new one has not.
     for node in [away, 4] {
         let all = [1, 2, 3, 4].map(|other| address(other).peer);

@@ -160,7 +160,8 @@ pub(super) fn of_workers<'a>(
     workers: impl Iterator<Item = &'a v1::Worker>,
     table: &AddressTable,
 ) -> Vec<Backend> {
-    let (mut engines, mut positions) = (Vec::new(), HashMap::new());
+    let mut engines = Vec::new();
+    let mut positions = HashMap::new();
     for worker in workers {
         for (registered, stream) in addresses_of(worker) {
             let Some(address) = table.get(registered) else {
@@ -180,7 +181,8 @@ pub(super) fn of_workers<'a>(
                     .iter()
                     .all(|rank| stream.dp_rank < rank.dp_rank)
             }) {
-                let (ranks, is_drained) = (std::mem::take(&mut engine.ranks), engine.is_drained);
+                let ranks = std::mem::take(&mut engine.ranks);
+                let is_drained = engine.is_drained;
                 *engine = Backend {
                     ranks,
                     is_drained,
@@ -286,7 +288,8 @@ mod tests {
             .await;
         let mut engines = of_workers(workers.iter(), &table);
         if !ports.is_empty() {
-            let (uid, ip) = ("a".into(), [10, 0, 0, 1].into());
+            let uid = "a".into();
+            let ip = [10, 0, 0, 1].into();
             engines = of_pods(
                 &[PoolPod {
                     uid,

@@ -299,7 +299,8 @@ mod tests {
 
     /// Returns the seconds after which an engine with these pages is suspected.
     fn suspected_after(request: OpenRequest, page: impl Fn(u64) -> Scrape) -> Option<u64> {
-        let (mut health, start) = (Health::default(), Instant::now());
+        let mut health = Health::default();
+        let start = Instant::now();
         (1..200).find(|second| {
             let now = start + Duration::from_secs(*second);
             health.record_scrape(page(*second), now);
@@ -310,7 +311,8 @@ mod tests {
 
     #[test]
     fn only_errors_in_a_row_eject_and_a_failed_trial_ejects_for_longer() {
-        let (mut health, mut now) = (Health::default(), Instant::now());
+        let mut health = Health::default();
+        let mut now = Instant::now();
         for _ in 0..10 {
             health.record_success();
             (1..MAX_ERRORS).for_each(|_| health.record_fault(EngineFault::Error, now));
@@ -340,16 +342,14 @@ mod tests {
             is_streamed: true,
             ..whole
         };
-        let (long, turn) = (
-            OpenRequest {
-                uncached_tokens: 150_000,
-                ..streamed
-            },
-            OpenRequest {
-                cached_tokens: 150_000,
-                ..streamed
-            },
-        );
+        let long = OpenRequest {
+            uncached_tokens: 150_000,
+            ..streamed
+        };
+        let turn = OpenRequest {
+            cached_tokens: 150_000,
+            ..streamed
+        };
         let steps_until_ten = |second: u64| page(1, Some(second.min(10)));
         assert_eq!(suspected_after(streamed, |_| page(1, None)), Some(3));
         assert_eq!(
@@ -397,7 +397,8 @@ mod tests {
             (Probe::Rejected, false, "errors", false),
             (Probe::TimedOut, false, "errors", true),
         ] {
-            let (mut health, now) = (Health::default(), Instant::now());
+            let mut health = Health::default();
+            let now = Instant::now();
             (0..100).for_each(|_| health.record_fault(EngineFault::Refusal, now));
             assert_eq!(
                 (health.condition(), health.needs_probe(now)),
@@ -413,7 +414,8 @@ mod tests {
 
     #[test]
     fn metrics_are_stale_only_if_they_hang_or_have_worked_before() {
-        let (mut health, start) = (Health::default(), Instant::now());
+        let mut health = Health::default();
+        let start = Instant::now();
         for (second, scrape, expected) in [
             (10, Scrape::Failed, "ready"),
             (11, Scrape::Unreachable, "unreachable"),

@@ -123,8 +123,8 @@ impl Fleet {
         };
         let addresses = known.updated(registered, self.form).await;
         let mut state = self.state.write();
-        (state.addresses, state.hashings) =
-            (Arc::new(addresses), std::mem::take(&mut listed.hashings));
+        state.addresses = Arc::new(addresses);
+        state.hashings = std::mem::take(&mut listed.hashings);
         state.workers.update(listed);
         state.update_backends();
         Ok(())

@@ -29,7 +29,8 @@ impl Fleet {
                 }
             }
             self.scheduler.tick();
-            let (mut engines, began) = (self.all(), tokio::time::Instant::now());
+            let mut engines = self.all();
+            let began = tokio::time::Instant::now();
             engines.sort_by(|one, other| one.address.authority.cmp(&other.address.authority));
             engines.dedup_by(|one, other| Arc::ptr_eq(&one.state, &other.state));
             // Spread over the interval, so that no burst delays a request.
@@ -61,8 +62,8 @@ impl Fleet {
         let scrape = match timeout(STALE_TIME, call).await {
             Ok(Ok((status, page))) if !status.is_server_error() => {
                 let metrics = EngineMetrics::parse(std::str::from_utf8(&page).unwrap_or_default());
-                let (waiting, running) =
-                    (metrics.waiting.unwrap_or(0), metrics.running.unwrap_or(0));
+                let waiting = metrics.waiting.unwrap_or(0);
+                let running = metrics.running.unwrap_or(0);
                 let ranks = Vec::from_iter(engine.rank_refs().map(|rank| rank.id()));
                 engine.state.set_waiting_requests(waiting);
                 self.scheduler.record_metrics(&ranks, waiting, running);
@@ -119,16 +120,15 @@ impl Fleet {
     }
 
     fn log_change(&self, engine: &Backend) {
-        let (endpoint, worker) = (&engine.address.authority, &engine.worker);
+        let endpoint = &engine.address.authority;
+        let worker = &engine.worker;
         let condition = engine.state.condition();
-        let (name, before) = (
-            condition.name(),
-            engine
-                .state
-                .logged_condition
-                .lock()
-                .replace(condition.name()),
-        );
+        let name = condition.name();
+        let before = engine
+            .state
+            .logged_condition
+            .lock()
+            .replace(condition.name());
         match condition {
             _ if name == before.unwrap_or(Condition::Ready.name()) => {}
             Condition::Failing { .. } | Condition::Unreachable => {

@@ -127,7 +127,8 @@ impl WorkerList {
             && !process.listed.is_empty()
             && other.listed == process.listed
         {
-            (process.is_replica, other.is_replica) = (true, true);
+            process.is_replica = true;
+            other.is_replica = true;
         }
         self.processes.push_front(process);
         self.processes.truncate(MAX_PROCESSES);

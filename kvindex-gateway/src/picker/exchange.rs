@@ -125,7 +125,8 @@ impl Exchange {
 
     /// Frees the queue. Call it when all output has been passed on.
     pub(super) fn release_output(&mut self) {
-        (self.output, self.output_bytes) = (VecDeque::new(), 0);
+        self.output = VecDeque::new();
+        self.output_bytes = 0;
     }
 
     pub(super) fn receive(&mut self, message: ProcessingRequest) -> Option<ExchangeEvent> {
@@ -156,7 +157,8 @@ impl Exchange {
         ) = message.request
         {
             // The gateway may answer by itself before the request is complete.
-            (self.request, self.request_has_ended) = (GatewayRequest::default(), true);
+            self.request = GatewayRequest::default();
+            self.request_has_ended = true;
         }
         let request = &mut self.request;
         if !self.request_has_ended
@@ -185,7 +187,8 @@ impl Exchange {
             Incoming::RequestHeaders(headers) => {
                 let count = headers.headers.as_ref().map_or(0, |map| map.headers.len());
                 request.header_bytes = headers.encoded_len() + count * HEADER_OVERHEAD;
-                (request.headers, request.has_headers) = (headers, true);
+                request.headers = headers;
+                request.has_headers = true;
                 // The body of an upgraded request starts after the response, and has no end.
                 self.is_tunnel = request.is_upgrade() && !request.headers.end_of_stream;
                 request.headers.end_of_stream || self.is_tunnel
@@ -302,8 +305,9 @@ impl Exchange {
             body: refusal.body().to_string().into(),
             details: reason.into(),
         }));
-        (self.request, self.request_has_ended, self.may_close) =
-            (GatewayRequest::default(), true, true);
+        self.request = GatewayRequest::default();
+        self.request_has_ended = true;
+        self.may_close = true;
     }
 
     /// Lets the response's headers pass, with further ones.
@@ -460,7 +464,8 @@ mod tests {
     #[test]
     fn repeated_last_piece_is_forwarded_once_and_uncopied() {
         let (mut exchange, _) = begin(FULL_DUPLEX_STREAMED, FULL_DUPLEX_STREAMED);
-        let (first, last) = (Bytes::from(vec![1; MAX_PIECE + 1]), Bytes::from("last"));
+        let first = Bytes::from(vec![1; MAX_PIECE + 1]);
+        let last = Bytes::from("last");
         assert_eq!(exchange.receive(piece(&first, false)), None);
         assert_eq!(
             exchange.receive(piece(&last, true)),
@@ -482,7 +487,8 @@ mod tests {
 
     #[test]
     fn trailers_end_the_body() {
-        let ((mut exchange, _), body) = (begin(FULL_DUPLEX_STREAMED, NONE), Bytes::from("{}"));
+        let (mut exchange, _) = begin(FULL_DUPLEX_STREAMED, NONE);
+        let body = Bytes::from("{}");
         exchange.receive(piece(&body, false));
         assert_eq!(
             exchange.receive(message(Incoming::RequestTrailers(wire::Trailers {}))),
@@ -526,7 +532,8 @@ mod tests {
                 headers: Some(wire::HeaderMap { headers }),
                 end_of_stream: false,
             };
-            let (mut exchange, frame) = (Exchange::default(), Bytes::from("frame"));
+            let mut exchange = Exchange::default();
+            let frame = Bytes::from("frame");
             assert_eq!(
                 exchange.receive(message(Incoming::RequestHeaders(headers))),
                 expected
@@ -557,10 +564,8 @@ mod tests {
             Some(500),
             "no headers"
         );
-        let ((mut exchange, _), body) = (
-            begin(FULL_DUPLEX_STREAMED, NONE),
-            Bytes::from(vec![0; 1 << 20]),
-        );
+        let (mut exchange, _) = begin(FULL_DUPLEX_STREAMED, NONE);
+        let body = Bytes::from(vec![0; 1 << 20]);
         assert_eq!(
             (0..64).find_map(|_| status(exchange.receive(piece(&body, false)))),
             Some(413)

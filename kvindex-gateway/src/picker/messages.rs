@@ -70,7 +70,8 @@ impl MessageReader {
         self.decoded += length;
         if 2 * self.decoded >= self.buffer.len() {
             // A new buffer, because the old one may have grown for a large message.
-            (self.buffer, self.decoded) = (self.buffer[self.decoded..].to_vec(), 0);
+            self.buffer = self.buffer[self.decoded..].to_vec();
+            self.decoded = 0;
         }
         message.map(Some)
     }
@@ -86,7 +87,8 @@ impl MessageReader {
             if rest.len() + self.arriving.len() < needed {
                 return Ok(None);
             }
-            (self.buffer, self.decoded) = (self.arriving.take_after(rest), 0);
+            self.buffer = self.arriving.take_after(rest);
+            self.decoded = 0;
         }
     }
 }

@@ -172,7 +172,8 @@ impl Picker {
         };
         let pool = InferencePool::connect(pool).await;
         let pool = pool.context("no Kubernetes API server is configured; set KUBECONFIG")?;
-        let (fleet, listed) = (Arc::clone(&self.pipeline.fleet), Arc::new(Notify::new()));
+        let fleet = Arc::clone(&self.pipeline.fleet);
+        let listed = Arc::new(Notify::new());
         fleet.set_pods(Vec::new());
         let first_list = Arc::clone(&listed);
         let mut supervisor = self.pipeline.follow_engines(move || listed.notify_one());

@@ -41,7 +41,8 @@ pub(super) struct OpenPick {
 impl Picker {
     /// Forwards the exchange's request to the best engine.
     pub(super) async fn pick(&self, exchange: &mut Exchange) -> Result<OpenPick, Refusal> {
-        let (sent, pipeline) = (&exchange.request, &self.pipeline);
+        let sent = &exchange.request;
+        let pipeline = &self.pipeline;
         let head = RequestHead {
             method: sent.header(":method"),
             path: sent.header(":path"),
@@ -188,9 +189,8 @@ impl Picker {
     }
 
     fn compare_with_pick(&self, pick: &mut OpenPick, served: &str) {
-        let (status, is_served) = (&self.pipeline.status, |engine: &Arc<Backend>| {
-            engine.address.authority == served
-        });
+        let status = &self.pipeline.status;
+        let is_served = |engine: &Arc<Backend>| engine.address.authority == served;
         match pick.destinations.iter().position(is_served) {
             Some(0) => {
                 status.count_served("pick");
@@ -209,10 +209,8 @@ impl Picker {
                 pick.flight.move_to(&pick.destinations[position]);
             }
             None => {
-                let (count, picked) = (
-                    status.count_served("other"),
-                    &pick.destinations[0].address.authority,
-                );
+                let count = status.count_served("other");
+                let picked = &pick.destinations[0].address.authority;
                 if count.is_power_of_two() {
                     let message = "the gateway ignored the pick; check that its route uses this picker's pool";
                     tracing::warn!(picked, served, count, message);

@@ -56,10 +56,8 @@ impl Pipeline {
         retain_if_any(&mut decoding, is_reachable);
         prefill.retain(|engine| request.api.is_ok() && is_reachable(engine));
         // All prefill engines may go, because a decode engine can compute the prompt.
-        let (max_decoding, max_prefill) = (
-            decoding.len() / 2,
-            usize::midpoint(decoding.len(), prefill.len()),
-        );
+        let max_decoding = decoding.len() / 2;
+        let max_prefill = usize::midpoint(decoding.len(), prefill.len());
         *engines = [
             without_failing(decoding, max_decoding),
             without_failing(prefill, max_prefill),

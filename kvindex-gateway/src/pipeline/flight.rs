@@ -72,7 +72,8 @@ impl Pipeline {
         mut reservations: Reservations,
         sends_rank: bool,
     ) -> InFlight {
-        let (prefill, is_pair) = (&route.prefill, route.decode.is_some());
+        let prefill = &route.prefill;
+        let is_pair = route.decode.is_some();
         let cached_tokens = prefill.scheduled.cached_tokens.min(matched.tokens);
         let uncached_tokens = matched.tokens - cached_tokens;
         let prompt = OpenRequest {
@@ -288,8 +289,9 @@ impl InFlight {
             );
             if let Some(shared) = shared {
                 shared.update(|record| {
-                    (record.worker_id, record.dp_rank, record.cached_tokens) =
-                        (moved.name.into(), moved.dp_rank, 0);
+                    record.worker_id = moved.name.into();
+                    record.dp_rank = moved.dp_rank;
+                    record.cached_tokens = 0;
                     record.decode_worker_id.clear();
                 });
             }
@@ -335,7 +337,8 @@ impl InFlight {
 
     /// Ends a served request, with what the hit statistics can learn from its response.
     fn report_usage(&self, mut shared: Reservation) {
-        let (usage, mut cached) = (self.response.usage(), None);
+        let usage = self.response.usage();
+        let mut cached = None;
         shared.update(|record| {
             if usage.is_none() || !self.is_rank_known {
                 record.sample_id = 0;
@@ -388,14 +391,12 @@ mod tests {
 
     #[test]
     fn missing_field_means_zero_only_in_the_final_usage_of_an_engine_that_has_sent_it() {
-        let (known, without) = (
-            Cache::new(100),
-            PromptUsage {
-                tokens: Some(90),
-                cached: None,
-                is_final: true,
-            },
-        );
+        let known = Cache::new(100);
+        let without = PromptUsage {
+            tokens: Some(90),
+            cached: None,
+            is_final: true,
+        };
         for (worker, usage, expected) in [
             ("a", without, None),
             (

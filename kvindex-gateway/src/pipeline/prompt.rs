@@ -123,7 +123,8 @@ impl PreparedPrompt {
                 self.tokens = tokens
                     .max(known.total_tokens + request.other_tokens)
                     .min(MAX_PROMPT_TOKENS);
-                (query.sequence_hashes, query.block_size) = (known.hashes, known.block_size);
+                query.sequence_hashes = known.hashes;
+                query.block_size = known.block_size;
                 Outcome::Partial("known_beginning")
             }
             Rendered::Ids(ids) if ids.is_empty() => Outcome::Blind("tokenizer_rejected"),
@@ -181,10 +182,8 @@ impl Pipeline {
                 };
             }
         };
-        (prepared.tokens, prepared.caller) = (
-            prompt.estimated_tokens(None).min(MAX_QUERY_TOKENS as u64),
-            Some(caller),
-        );
+        prepared.tokens = prompt.estimated_tokens(None).min(MAX_QUERY_TOKENS as u64);
+        prepared.caller = Some(caller);
         if self.callers.is_unverified(caller) {
             return prepared;
         }

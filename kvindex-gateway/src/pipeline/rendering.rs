@@ -159,10 +159,8 @@ impl Rendering {
         bytes: usize,
         is_delayed: bool,
     ) -> tokio::task::JoinHandle<Result<Bytes, &'static str>> {
-        let (rendering, lease) = (
-            Arc::clone(self),
-            self.budget.lease(2 * bytes + CALL_OVERHEAD),
-        );
+        let rendering = Arc::clone(self);
+        let lease = self.budget.lease(2 * bytes + CALL_OVERHEAD);
         // Opened at once, so that the next request sees it.
         let first = OpenCall::new(tokenizers[0].clone(), bytes);
         tokio::spawn(async move {
@@ -188,7 +186,8 @@ impl Rendering {
         second: Option<&Tokenizer>,
     ) -> Result<Bytes, PromptError> {
         // The service may lack a model or an adapter that the engines have.
-        let (bytes, is_service) = (first.bytes, first.tokenizer.is_service);
+        let bytes = first.bytes;
+        let is_service = first.tokenizer.is_service;
         let ids = match (self.call(job, first).await, second) {
             (Err(error), Some(second)) if is_service || matches!(error, PromptError::Failed(_)) => {
                 self.call(job, OpenCall::new(second.clone(), bytes)).await?
@@ -250,7 +249,7 @@ impl OpenCall {
 impl Drop for OpenCall {
     fn drop(&mut self) {
         let mut renders = self.tokenizer.state.renders.lock();
-        (renders.bytes, renders.overdue) =
-            (renders.bytes - self.bytes, renders.overdue - self.overdue);
+        renders.bytes -= self.bytes;
+        renders.overdue -= self.overdue;
     }
 }

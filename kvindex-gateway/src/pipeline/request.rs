@@ -106,10 +106,8 @@ impl Pipeline {
         head: RequestHead<'_>,
         text: impl Fn() -> Bytes,
     ) -> Result<ClientRequest, Refusal> {
-        let (arrived, span) = (
-            Instant::now(),
-            kvindex_net::trace::span_of("route", false, head.headers),
-        );
+        let arrived = Instant::now();
+        let span = kvindex_net::trace::span_of("route", false, head.headers);
         let is_post = head
             .method
             .map_or(head.body_bytes > 0, |method| method == "POST");

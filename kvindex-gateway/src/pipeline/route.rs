@@ -146,16 +146,14 @@ impl Pipeline {
         options: RouteOptions,
     ) -> Result<(Route, Reservations), Refusal> {
         let ranks = engines.iter().flat_map(Backend::rank_refs).collect();
-        let (mut routing, local) = (
-            Routing {
-                pipeline: self,
-                request,
-                prompt,
-                ranks,
-                options,
-            },
-            self.fleet.scheduler.open(),
-        );
+        let mut routing = Routing {
+            pipeline: self,
+            request,
+            prompt,
+            ranks,
+            options,
+        };
+        let local = self.fleet.scheduler.open();
         if let Some(message) = routing.message() {
             match routing.choose_at_node(message).await {
                 Ok((route, shared)) => {
@@ -225,7 +223,9 @@ impl Routing<'_> {
 
     /// Returns the call for a node; `None` if the request must not cost a node anything, or has no chance there.
     fn message(&self) -> Option<v1::ScheduleRequest> {
-        let (prompt, pipeline, local) = (&*self.prompt, self.pipeline, self.local_request());
+        let prompt = &*self.prompt;
+        let pipeline = self.pipeline;
+        let local = self.local_request();
         let can_decode = self
             .ranks
             .iter()
@@ -381,7 +381,8 @@ impl Routing<'_> {
                           cached,
                           backlog_tokens,
                       }| {
-            let (rank, cached_tokens) = (rank_of(engine), cached.all.into());
+            let rank = rank_of(engine);
+            let cached_tokens = cached.all.into();
             self.target(
                 rank,
                 v1::ScheduledEngine {
@@ -455,10 +456,8 @@ impl Routing<'_> {
             .query
             .as_ref()
             .filter(|_| self.request.computes)?;
-        let (prefill, decode) = (
-            &route.prefill.scheduled,
-            route.decode.as_ref().map(|decode| &decode.scheduled),
-        );
+        let prefill = &route.prefill.scheduled;
+        let decode = route.decode.as_ref().map(|decode| &decode.scheduled);
         Some(v1::Reservation {
             model: query.model.clone(),
             worker_id: prefill.worker_id.clone(),

@@ -44,7 +44,9 @@ impl Pipeline {
         let Some(block) = first_unknown_block(matched, &route.prefill.scheduled) else {
             return false;
         };
-        let (prefixes, key, now) = (&self.unknown_prefixes.0, (caller, block), Instant::now());
+        let prefixes = &self.unknown_prefixes.0;
+        let key = (caller, block);
+        let now = Instant::now();
         let seen = prefixes.get(&key);
         let is_due =
             seen.is_some_and(|reported| reported.is_none_or(|at| now > at + REPORT_INTERVAL));
@@ -60,7 +62,8 @@ impl Pipeline {
 
 /// Returns a hash of the stream, and of the prompt up to the end of the first block that the index lacks there.
 fn first_unknown_block(prompt: &PreparedPrompt, engine: &v1::ScheduledEngine) -> Option<u64> {
-    let (query, known) = (prompt.query.as_ref()?, engine.device_tokens as usize);
+    let query = prompt.query.as_ref()?;
+    let known = engine.device_tokens as usize;
     let mut hasher = Xxh3::new();
     (&engine.worker_id, engine.dp_rank).hash(&mut hasher);
     match (known.checked_div(query.block_size as usize), prompt.hashing) {

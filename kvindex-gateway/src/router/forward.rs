@@ -125,7 +125,8 @@ impl AsRef<[u8]> for OutgoingBody {
 impl Attempt<'_> {
     /// Returns the response for the client. Drops `writing`, and the request, when the last engine has its body.
     pub(super) async fn run(mut self, writing: oneshot::Sender<()>) -> Result<Response, Failure> {
-        let (router, route) = (self.router, self.route);
+        let router = self.router;
+        let route = self.route;
         if let Some(decode) = &route.decode {
             insert(
                 &mut self.call.headers,
@@ -213,10 +214,8 @@ impl Attempt<'_> {
         address: &EngineAddress,
         call: EngineCall,
     ) -> Result<Response, Failure> {
-        let (http, limit) = (
-            &self.router.pipeline.fleet.http,
-            self.router.options.answer_timeout,
-        );
+        let http = &self.router.pipeline.fleet.http;
+        let limit = self.router.options.answer_timeout;
         let first_output = async {
             let (mut head, body) = http.send(address, call).await?.into_parts();
             head.headers = without_hop_by_hop(&head.headers);
@@ -250,7 +249,9 @@ impl Attempt<'_> {
 async fn read_until_output(
     body: &mut BodyDataStream,
 ) -> Result<(Bytes, Option<EngineFault>), axum::Error> {
-    let (mut reader, mut start, mut deadline) = (ResponseReader::default(), Vec::new(), None);
+    let mut reader = ResponseReader::default();
+    let mut start = Vec::new();
+    let mut deadline = None;
     while start.len() < MAX_HELD_BYTES {
         let next = match deadline {
             Some(deadline) => timeout_at(deadline, body.next()).await.ok().flatten(),

@@ -142,10 +142,8 @@ impl Router {
 
     async fn handle(&self, request: Request, lease: &Lease) -> Result<Response, Refusal> {
         let (parts, body) = request.into_parts();
-        let (body, mut headers) = (
-            read_body(body, lease).await?,
-            headers_for_engine(&parts.headers),
-        );
+        let body = read_body(body, lease).await?;
+        let mut headers = headers_for_engine(&parts.headers);
         // Every body is JSON for the engine, so it must be read as JSON here.
         headers.remove(header::CONTENT_TYPE);
         let head = RequestHead {
@@ -197,7 +195,9 @@ impl Router {
             PickRecord::new(&kept.request, &kept.matched, &routed.0),
             &kept.request,
         );
-        let (mut kept, mut left, mut failed) = (Some(kept), MAX_ATTEMPTS - 1, Vec::new());
+        let mut kept = Some(kept);
+        let mut left = MAX_ATTEMPTS - 1;
+        let mut failed = Vec::new();
         loop {
             let may_leave = left > 0 && routed.0.has_alternatives;
             let (failure, engine) = match self.attempt(&mut kept, routed, may_leave, lease).await {
@@ -211,7 +211,8 @@ impl Router {
                 }
                 Err(failure) => failure,
             };
-            let (endpoint, is_body_kept) = (&engine.address.authority, kept.is_some());
+            let endpoint = &engine.address.authority;
+            let is_body_kept = kept.is_some();
             tracing::warn!(endpoint, worker = engine.worker, is_body_kept, error = %failure, "forwarding failed");
             failed.push(engine.address.clone());
             left = left.min(failure.max_retries());
@@ -223,7 +224,8 @@ impl Router {
                 self.pipeline.status.count_refusal("engine_failed");
                 return Ok(failure.into_response());
             };
-            (routed, left) = (next, left - 1);
+            routed = next;
+            left -= 1;
         }
     }
 
@@ -363,7 +365,8 @@ async fn read_body(body: Body, lease: &Lease) -> Result<Bytes, Refusal> {
     if body.size_hint().lower() > MAX_BODY as u64 {
         return Err(Refusal::body_too_large());
     }
-    let (mut pieces, mut text) = (body.into_data_stream(), BlockBuffer::default());
+    let mut pieces = body.into_data_stream();
+    let mut text = BlockBuffer::default();
     while let Some(piece) = pieces.next().await {
         let incomplete = |error| {
             Refusal::new(

@@ -132,14 +132,16 @@ impl Server {
             LEASE.with(Arc::clone),
             self.budget.max_bytes() / 4 / STREAM_BYTES,
         );
-        let (http, routes) = (http_settings(&table), self.routes.clone());
+        let http = http_settings(&table);
+        let routes = self.routes.clone();
         let socket = WatchedSocket {
             socket,
             table: Arc::clone(&table),
         };
         let service = service_fn(move |request| respond(routes.clone(), request));
         let mut connection = pin!(http.serve_connection(TokioIo::new(socket), service));
-        let (mut stop, mut is_stopping) = (pin!(stopping.changed()), false);
+        let mut stop = pin!(stopping.changed());
+        let mut is_stopping = false;
         let served = poll_fn(|context| {
             if !is_stopping && stop.as_mut().poll(context).is_ready() {
                 is_stopping = true;
@@ -185,17 +187,16 @@ struct StreamSpawner {
 
 impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for StreamSpawner {
     fn execute(&self, stream: F) {
-        let (lease, slot) = (
-            self.table.connection.stream(STREAM_BYTES),
-            self.table.open(),
-        );
+        let lease = self.table.connection.stream(STREAM_BYTES);
+        let slot = self.table.open();
         spawn_leased(lease, stream.map(move |()| drop(slot)));
     }
 }
 
 fn spawn_leased(lease: Lease, work: impl Future<Output = ()> + Send + 'static) {
     // Boxed, because each enclosing future would reserve its size again.
-    let (lease, work) = (Arc::new(lease), Box::pin(work));
+    let lease = Arc::new(lease);
+    let work = Box::pin(work);
     tokio::spawn(LEASE.scope(Arc::clone(&lease), async move {
         let _ = lease.run(work).await;
         if let Some(end) = lease.end() {
@@ -242,7 +243,8 @@ mod tests {
 
     /// Starts an HTTP/2 connection whose socket holds 1 KiB.
     async fn connect(routes: Routes) -> (Arc<Budget>, DuplexStream) {
-        let (budget, (mut client, socket)) = (Budget::new(MAX_HELD_BYTES), duplex(1024));
+        let budget = Budget::new(MAX_HELD_BYTES);
+        let (mut client, socket) = duplex(1024);
         let server = Server {
             routes,
             tls: None,
@@ -261,10 +263,8 @@ mod tests {
 
     /// Sends a request without a body, and waits until the server is idle. The clock must be paused.
     async fn send_request(client: &mut (impl AsyncWrite + Unpin), number: u32, headers: &[u8]) {
-        let (length, id) = (
-            (headers.len() as u32).to_be_bytes(),
-            (2 * number + 1).to_be_bytes(),
-        );
+        let length = (headers.len() as u32).to_be_bytes();
+        let id = (2 * number + 1).to_be_bytes();
         client
             .write_all(&[&length[1..], &[1, 5], &id, headers].concat())
             .await

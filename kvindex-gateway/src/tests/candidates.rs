@@ -25,11 +25,10 @@ async fn rig_with_cached_prompt(front: Front) -> Rig {
 #[tokio::test(flavor = "multi_thread")]
 async fn engine_that_fails_in_any_way_is_ejected_and_returns_after_a_probe() {
     let run = async |(front, failure)| {
-        let (rig, case) = (
-            rig_with_cached_prompt(front).await,
-            format!("{front:?}, {failure:?}"),
-        );
-        let (failing, other) = (&rig.engines[0], &rig.engines[1]);
+        let rig = rig_with_cached_prompt(front).await;
+        let case = format!("{front:?}, {failure:?}");
+        let failing = &rig.engines[0];
+        let other = &rig.engines[1];
         *failing.script.failure.lock() = Some(failure);
         // Another caller each time, so that the routed prompt does not count at the other engine.
         for caller in ["a", "b", "c"] {
@@ -130,7 +129,8 @@ async fn errors_of_clients_eject_nothing_and_those_of_all_engines_leave_one() {
 async fn sleeping_and_drained_engines_get_no_requests() {
     let run = async |front| {
         let rig = rig_with_cached_prompt(front).await;
-        let (holder, other) = (&rig.engines[0], &rig.engines[1]);
+        let holder = &rig.engines[0];
+        let other = &rig.engines[1];
         *holder.script.metrics.lock() = r#"vllm:engine_sleep_state{sleep_state="awake"} 0"#;
         until("the engine sleeps", || rig.condition(holder) == "asleep").await;
         assert_eq!(served_by(&rig).await, other.address);
@@ -171,10 +171,8 @@ async fn stored_response_is_found_by_every_replica() {
 #[tokio::test(flavor = "multi_thread")]
 async fn engine_that_serves_probes_is_not_ejected_for_a_silent_request() {
     let rig = rig_with_cached_prompt(Front::Router).await;
-    let (engine, silent) = (
-        &rig.engines[0],
-        with(prompt(&"c".repeat(320)), "answer", "never"),
-    );
+    let engine = &rig.engines[0];
+    let silent = with(prompt(&"c".repeat(320)), "answer", "never");
     *engine.script.metrics.lock() = "vllm:num_requests_running 0";
     let is_probed = || {
         assert_eq!(rig.condition(engine), "ready");

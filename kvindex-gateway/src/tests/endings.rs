@@ -98,10 +98,8 @@ async fn expect_idle(rig: &Rig) {
 async fn router_is_idle_after_calls_that_end_anywhere() {
     let rig = Rig::start(Front::Router, gateway_options()).await;
     for (point, ending, verdict) in all_cases() {
-        let (case, body) = (
-            format!("{point:?}, {ending:?}, {verdict:?}"),
-            body(point, verdict),
-        );
+        let case = format!("{point:?}, {ending:?}, {verdict:?}");
+        let body = body(point, verdict);
         let key = if verdict == Verdict::RefusedByEngine {
             WRONG_KEY
         } else {
@@ -158,10 +156,8 @@ async fn picker_is_idle_after_calls_that_end_anywhere() {
         } else {
             String::new()
         };
-        let (head, body) = (
-            request_headers(&[("padding", &padding)]),
-            request_piece(body(point, verdict), true),
-        );
+        let head = request_headers(&[("padding", &padding)]);
+        let body = request_piece(body(point, verdict), true);
         match point {
             Point::InHeaders => call.send(head.slice(..head.len() / 2)),
             Point::BeforeBody => call.send(head),

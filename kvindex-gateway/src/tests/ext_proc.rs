@@ -320,7 +320,8 @@ async fn only_bodies_may_make_a_message_large() {
 #[tokio::test(flavor = "multi_thread")]
 async fn request_without_path_and_response_is_matched() {
     let rig = Rig::start(Front::Picker, gateway_options()).await;
-    let (gateway, cached) = (GatewayConnection::open(rig.address).await, "c".repeat(1600));
+    let gateway = GatewayConnection::open(rig.address).await;
+    let cached = "c".repeat(1600);
     rig.announce(&rig.engines[1], 1, &cached).await;
     for _ in 0..3 {
         let mut call = gateway.call().await;

@@ -66,10 +66,8 @@ async fn open_uploads_at_the_router_give_way() {
 #[tokio::test(flavor = "multi_thread")]
 async fn unread_responses_at_the_router_give_way() {
     let rig = small_rig(Front::Router).await;
-    let (request, mut unread) = (
-        with(prompt("a"), "answer", "endless").to_string(),
-        Vec::new(),
-    );
+    let request = with(prompt("a"), "answer", "endless").to_string();
+    let mut unread = Vec::new();
     for _ in 0..70 {
         unread.push(send_to_router(&rig, request.len(), request.as_bytes()).await);
     }
@@ -127,7 +125,8 @@ async fn open_streams_at_the_picker_give_way() {
         ),
     ] {
         let rig = small_rig(Front::Picker).await;
-        let (mut gateways, mut calls) = (Vec::new(), Vec::new());
+        let mut gateways = Vec::new();
+        let mut calls = Vec::new();
         for _ in 0..count / 20 {
             let gateway = GatewayConnection::open(rig.address).await;
             for _ in 0..20 {
@@ -202,7 +201,8 @@ async fn bodies_at_engines_may_exceed_the_budget() {
     .to_string();
     for front in FRONTS {
         let rig = small_rig(front).await;
-        let (mut sockets, mut calls) = (Vec::new(), Vec::new());
+        let mut sockets = Vec::new();
+        let mut calls = Vec::new();
         for count in 1..=12 {
             if front == Front::Router {
                 sockets.push(send_to_router(&rig, request.len(), request.as_bytes()).await);

@@ -10,7 +10,8 @@ use crate::budget::CLIENT_TIMEOUT;
 use kvindex_demo::testbed::STEP_TIMEOUT;
 
 async fn drain_only(rig: &Rig, position: usize) {
-    let (drained, other) = (&rig.engines[position], &rig.engines[1 - position]);
+    let drained = &rig.engines[position];
+    let other = &rig.engines[1 - position];
     rig.client.undrain(&other.address).await.unwrap();
     rig.client.drain(&drained.address).await.unwrap();
     rig.fleet.refresh().await.unwrap();

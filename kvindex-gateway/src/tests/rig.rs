@@ -95,7 +95,8 @@ impl Rig {
     }
 
     pub(super) async fn register(&self, engine: &ScriptedEngine) {
-        let (worker_id, address) = (engine.address.clone(), Some(engine.address.clone()));
+        let worker_id = engine.address.clone();
+        let address = Some(engine.address.clone());
         let worker = v1::RegisterRequest {
             worker_id,
             address,
@@ -116,7 +117,8 @@ impl Rig {
             block_size: 16,
             ..Default::default()
         };
-        let (worker_id, events) = (engine.address.clone(), vec![event]);
+        let worker_id = engine.address.clone();
+        let events = vec![event];
         let batch = v1::PublishRequest {
             worker_id,
             generation: 1,
@@ -282,7 +284,8 @@ pub(super) async fn until(what: &str, mut condition: impl FnMut() -> bool) {
 
 /// Waits until all threads of the runtime are parked. A task that spins prevents that.
 pub(super) fn wait_until_idle() {
-    let (runtime, began) = (tokio::runtime::Handle::current().metrics(), Instant::now());
+    let runtime = tokio::runtime::Handle::current().metrics();
+    let began = Instant::now();
     let is_parked = |worker| runtime.worker_park_unpark_count(worker) % 2 == 1;
     while !(0..runtime.num_workers()).all(is_parked) {
         assert!(began.elapsed() < STEP_TIMEOUT, "the runtime is not idle");

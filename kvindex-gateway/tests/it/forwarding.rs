@@ -218,7 +218,8 @@ async fn request_leaves_an_engine_that_hangs_after_its_headers() {
     stage.add("hangs", &address).await.unwrap();
     // One of two equal requests at the same time goes to each engine.
     let mut request = ids(&stage);
-    (request["stream"], request["max_tokens"]) = (true.into(), 200.into());
+    request["stream"] = true.into();
+    request["max_tokens"] = 200.into();
     let send = async || {
         tokio::time::timeout(SOON, stage.post("/v1/completions", &request))
             .await

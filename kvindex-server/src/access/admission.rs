@@ -378,7 +378,8 @@ impl QueueState {
     /// Ends a query that held its slot for `took`.
     fn finish(&mut self, now: Instant, took: Duration, units: u64) {
         if self.waiting.is_empty() {
-            (self.unit_s, self.waiting_since) = (INITIAL_UNIT_S, None);
+            self.unit_s = INITIAL_UNIT_S;
+            self.waiting_since = None;
         } else {
             let measured = took.as_secs_f64() / units.max(1) as f64;
             self.unit_s += (measured.min(self.unit_s.max(INITIAL_UNIT_S) * OUTLIER_FACTOR)

@@ -327,7 +327,8 @@ fn very_long_timeouts_are_accepted() {
 
 #[tokio::test(start_paused = true)]
 async fn each_account_gets_its_part_of_the_slots_at_once() {
-    let (queue, b) = (AdmissionQueue::new(4), Account::Tenant("b".into()));
+    let queue = AdmissionQueue::new(4);
+    let b = Account::Tenant("b".into());
     let fill = async |account| {
         let mut running = Vec::new();
         while let Ok(slot) = queue.enter(account, 1, within(4 * MS)).await {

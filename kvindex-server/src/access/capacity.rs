@@ -171,7 +171,9 @@ impl Capacity {
         resource: Resource,
         needed: usize,
     ) -> Result<(), ShareExceeded> {
-        let (at, account, mut usage) = (resource as usize, &call.account, self.usage.lock());
+        let at = resource as usize;
+        let account = &call.account;
+        let mut usage = self.usage.lock();
         let limit = self.limits[at];
         let fits = |held: usize, total: usize| {
             limit
@@ -355,7 +357,8 @@ mod tests {
         fn three_accounts_leave_bytes_for_a_fourth_and_return_all(
             steps in vec((0_u8..3, 0..LIMIT, any::<bool>()), 0..200),
         ) {
-            let (capacity, mut calls) = (capacity(), Vec::new());
+            let capacity = capacity();
+            let mut calls = Vec::new();
             for (tenant, amount, ends_a_call) in steps {
                 let call = budget(&capacity, tenant);
                 if call.take(Resource::RequestBytes, amount).is_ok() {

@@ -327,7 +327,8 @@ impl RawToken {
         let before =
             before.and_then(|table| table.tokens.iter().find(|token| token.name == self.name));
         let rate = rate(self.queries_per_s, self.burst)?;
-        let (rights, tenants) = (rights(&self.rights)?, self.tenants(tenants, table_before)?);
+        let rights = rights(&self.rights)?;
+        let tenants = self.tenants(tenants, table_before)?;
         let account = match tenants.as_deref() {
             Some([only]) => Account::Tenant(only.name.as_str().into()),
             _ => Account::Token(self.name.as_str().into()),

@@ -58,10 +58,8 @@ impl Access {
     /// # Errors
     /// Returns an error if the file cannot be read or is invalid.
     pub(crate) fn open(config: &Config, metrics: AccessMetrics) -> Result<Self, AccessError> {
-        let (capacity, config) = (
-            Capacity::new(config, metrics.in_flight().clone()),
-            &config.access,
-        );
+        let capacity = Capacity::new(config, metrics.in_flight().clone());
+        let config = &config.access;
         let table = match &config.file {
             None => None,
             Some(path) => {
@@ -217,7 +215,8 @@ impl Access {
 
     async fn reload_on_changes(self: Arc<Self>) {
         let Some(table) = &self.table else { return };
-        let (in_effect, path) = (table.load().source().to_owned(), self.path.clone());
+        let in_effect = table.load().source().to_owned();
+        let path = self.path.clone();
         // Errors are texts, so that the same one is reported only once.
         let mut file = FileWatcher::new(Ok(in_effect), move || {
             read(&path).map_err(|error| error.to_string())

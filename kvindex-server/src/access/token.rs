@@ -152,7 +152,8 @@ mod tests {
 
     #[test]
     fn new_tokens_are_unique_and_hidden_in_debug_output() {
-        let (one, other) = (NewToken::generate().unwrap(), NewToken::generate().unwrap());
+        let one = NewToken::generate().unwrap();
+        let other = NewToken::generate().unwrap();
         assert_ne!(one.secret(), other.secret());
         assert!(
             one.secret().len() >= 46 && one.secret().starts_with(PREFIX),

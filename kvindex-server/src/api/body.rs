@@ -73,7 +73,8 @@ pub(crate) async fn read_query_body<T, E: From<ApiError>>(
     } else {
         MAX_BODY_KEY
     };
-    let (caller, arrived) = (caller_of(&request)?, Arrived::of(&request));
+    let caller = caller_of(&request)?;
+    let arrived = Arrived::of(&request);
     let bytes = read(request.into_body(), call_limit.min(max_body), reason).await?;
     let work = bytes.len() * SLOW_BYTE_WORK;
     let _slot = if work > LONG_WORK {

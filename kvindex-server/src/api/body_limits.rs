@@ -24,7 +24,8 @@ pub(super) fn discard(body: Body, max_bytes: usize, limit: Duration) {
         return;
     }
     tokio::spawn(timeout(limit, async move {
-        let (mut chunks, mut received) = (body.into_data_stream(), 0);
+        let mut chunks = body.into_data_stream();
+        let mut received = 0;
         // Must end at the first error: the body of a reset stream repeats it without ever waiting.
         while received <= max_bytes
             && let Some(Ok(chunk)) = chunks.next().await
@@ -45,7 +46,8 @@ pub(super) fn count_response(
 ) -> Result<Response, ShareExceeded> {
     let (head, body) = response.into_parts();
     let outgoing = CountedResponseBody::new(body, Arc::clone(budget));
-    let (size, reserved) = (outgoing.first_bytes(), budget.held(Resource::AnswerBytes));
+    let size = outgoing.first_bytes();
+    let reserved = budget.held(Resource::AnswerBytes);
     budget.take(Resource::AnswerBytes, size.saturating_sub(reserved))?;
     budget.release(Resource::AnswerBytes, reserved.saturating_sub(size));
     Ok(Response::from_parts(head, Body::new(outgoing)))

@@ -92,7 +92,8 @@ impl Api {
         arrived: Arrived,
     ) -> Result<v1::MatchBatchResponse, ApiError> {
         let decode_us = arrived.micros();
-        let (found, limit) = (request.requests.len(), self.limits.batch);
+        let found = request.requests.len();
+        let limit = self.limits.batch;
         if found > limit {
             return Err(ApiError::over_limit("requests", "queries", found, limit));
         }
@@ -551,7 +552,8 @@ impl Api {
         if !self.is_visible_worker(caller, &worker).await? {
             return Err(PublishError::UnknownWorker(worker).into());
         }
-        let (id, drained) = (worker.clone(), !request.undrain);
+        let id = worker.clone();
+        let drained = !request.undrain;
         let answer = self
             .cluster
             .change(WorkerChange::Drain {

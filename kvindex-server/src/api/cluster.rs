@@ -197,7 +197,8 @@ impl Api {
         request: v1::SetVoterRequest,
     ) -> Result<v1::SetVoterResponse, ApiError> {
         caller.require_global(Right::Admin, CLUSTER_RESOURCE)?;
-        let (node, voter) = (NodeId(request.node_id), request.voter);
+        let node = NodeId(request.node_id);
+        let voter = request.voter;
         let cluster = &self.cluster;
         let directory = cluster.directory();
         let voters = directory
@@ -269,10 +270,8 @@ fn outage_warning(nodes: &[v1::ClusterNode]) -> String {
         _ => format!("nodes {} are down", down.join(", ")),
     };
     let voters = || nodes.iter().filter(|node| node.voter);
-    let (up, quorum) = (
-        voters().filter(|node| !node.down).count(),
-        voters().count() / 2 + 1,
-    );
+    let up = voters().filter(|node| !node.down).count();
+    let quorum = voters().count() / 2 + 1;
     let effect = match up.checked_sub(quorum) {
         None => "without a quorum, this node's index is not updated",
         Some(0) => "if one more voter fails, the index is no longer updated",

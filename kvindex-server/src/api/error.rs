@@ -192,7 +192,8 @@ pub(crate) fn shortened(text: String) -> String {
     if text.len() <= MAX_TEXT_BYTES {
         return text;
     }
-    let (bytes, half) = (text.as_bytes(), MAX_TEXT_BYTES / 2);
+    let bytes = text.as_bytes();
+    let half = MAX_TEXT_BYTES / 2;
     let [start, end] = [&bytes[..half], &bytes[bytes.len() - half..]].map(String::from_utf8_lossy);
     format!("{start}…{end}")
 }

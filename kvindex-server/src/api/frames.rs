@@ -81,7 +81,9 @@ mod tests {
             let whole: usize = lens.iter().map(|len| len + HEADER_BYTES).sum();
             let mut bytes: Vec<u8> = lens.iter().flat_map(|len| message(*len)).collect();
             bytes.extend(vec![0; rest]);
-            let (mut frames, mut done, mut at) = (FrameTracker::default(), 0, 0);
+            let mut frames = FrameTracker::default();
+            let mut done = 0;
+            let mut at = 0;
             for cut in cuts.iter().cycle() {
                 if at == bytes.len() { break; }
                 let end = (at + cut).min(bytes.len());

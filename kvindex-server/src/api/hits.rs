@@ -169,8 +169,8 @@ impl Api {
                 && request.model.as_ref().is_none_or(|named| named == model)
         });
         names.sort_unstable();
-        let (mut models, mut missing_nodes) =
-            (self.node.hits().timelines(&names, window_ms), Vec::new());
+        let mut models = self.node.hits().timelines(&names, window_ms);
+        let mut missing_nodes = Vec::new();
         drop(slot);
         for answer in hits_of_peers(&self.cluster, names, window_ms).await {
             missing_nodes.extend(answer.as_ref().err().map(|node| node.0));

@@ -51,8 +51,8 @@ mod tests {
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
     async fn other_tasks_run_while_a_long_call_works() {
         let call = tokio::spawn(async {
-            let (caller, (done, is_done)) =
-                (Caller::unrestricted(), std::sync::mpsc::sync_channel(1));
+            let caller = Caller::unrestricted();
+            let (done, is_done) = std::sync::mpsc::sync_channel(1);
             let work = async {
                 caller.budget().continue_long().await;
                 tokio::spawn(async move { done.send(()) });

@@ -21,7 +21,8 @@ const ENTRY_BYTES: usize = 3 * STRING_BYTES;
 
 /// Memory of the largest element. Used for every element of a JSON body, because the type is known only after parsing.
 const MAX_ELEMENT_BYTES: usize = {
-    let (request, event) = (size_of::<v1::MatchRequest>(), size_of::<v1::PublishEvent>());
+    let request = size_of::<v1::MatchRequest>();
+    let event = size_of::<v1::PublishEvent>();
     if request > event { request } else { event }
 };
 
@@ -245,8 +246,9 @@ impl MessageLimits {
             CallKind::Batch => 1,
             _ => usize::MAX,
         };
-        let (batch, candidates, max_decoded_bytes) =
-            (limits.batch, limits.candidates, max_decoded_bytes(limits));
+        let batch = limits.batch;
+        let candidates = limits.candidates;
+        let max_decoded_bytes = max_decoded_bytes(limits);
         Self {
             shape,
             max_message_bytes,

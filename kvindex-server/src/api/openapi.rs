@@ -52,7 +52,8 @@ pub(super) async fn serve(_: Arc<Api>, _: Request) -> impl IntoResponse {
 }
 
 fn document() -> Value {
-    let (mut paths, mut schemas) = (json!({}), Schemas::new());
+    let mut paths = json!({});
+    let mut schemas = Schemas::new();
     for call in CALLS.iter() {
         if let (Some((method, path)), Some((_, describe))) = (call.route, &call.http) {
             let operation = describe(method, &mut schemas);

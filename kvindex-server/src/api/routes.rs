@@ -134,7 +134,8 @@ impl Routes {
 
 impl RequestHandler for Routes {
     fn handle(&self, request: Request) -> impl Future<Output = Response> + Send {
-        let (api, (method, grpc)) = (&*self.api, self.identify(&request));
+        let api = &*self.api;
+        let (method, grpc) = self.identify(&request);
         observe(api, method, request, move |request| {
             guard(api, method, request, move |request| {
                 self.route(method.spec, grpc, request)

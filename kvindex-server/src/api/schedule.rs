@@ -102,7 +102,8 @@ impl Api {
             .budget()
             .expect_work(message.requests.len() * REPORT_WORK)
             .await;
-        let (mut by_name, mut routes) = (BTreeMap::<_, Vec<_>>::new(), Vec::new());
+        let mut by_name = BTreeMap::<_, Vec<_>>::new();
+        let mut routes = Vec::new();
         for (position, progress) in message.requests.iter().enumerate() {
             let within = |error: ApiError| error.within(&format!("requests[{position}]"));
             let reservation = progress
@@ -159,7 +160,8 @@ impl Api {
             .as_deref()
             .map(|tenant| caller.tenant(Right::Read, tenant))
             .transpose()?;
-        let (slot, mut keys) = (self.report_slot(caller, arrived).await?, BTreeSet::new());
+        let slot = self.report_slot(caller, arrived).await?;
+        let mut keys = BTreeSet::new();
         self.for_each_worker(caller, |worker| {
             let spec = &worker.spec;
             if tenant.is_none_or(|tenant| tenant == spec.tenant)
@@ -199,7 +201,9 @@ impl ScheduleCall<'_> {
         arrived: Arrived,
         held_for: Option<Duration>,
     ) -> Result<v1::ScheduleResponse, ApiError> {
-        let (api, key, validated) = (self.api, &self.key, &self.validated);
+        let api = self.api;
+        let key = &self.key;
+        let validated = &self.validated;
         let unknown = || {
             ApiError::for_field(
                 ApiErrorKind::NotFound,
@@ -267,7 +271,9 @@ impl ScheduleCall<'_> {
         arrived: Arrived,
         is_first: bool,
     ) -> Result<MatchedFleet<'f>, ApiError> {
-        let (api, caller, message) = (self.api, self.caller, self.message);
+        let api = self.api;
+        let caller = self.caller;
+        let message = self.message;
         let query = self
             .query
             .as_ref()

@@ -82,10 +82,8 @@ impl StreamCaller {
             if let Err(denied) = current.require(Right::Read) {
                 return denied.into();
             }
-            let (mut before, sees_all) = (
-                self.caller.tenants().into_iter().flatten(),
-                self.caller.has_all_tenants(),
-            );
+            let mut before = self.caller.tenants().into_iter().flatten();
+            let sees_all = self.caller.has_all_tenants();
             if (sees_all && !current.has_all_tenants())
                 || before.any(|tenant| !current.can_access(tenant))
             {
@@ -192,7 +190,8 @@ impl Api {
         request: v1::WatchRequest,
     ) -> Result<impl Stream<Item = Result<v1::WatchResponse, ApiError>> + use<>, ApiError> {
         caller.require(Right::Read)?;
-        let (found, limit) = (request.worker_ids.len(), self.limits.candidates);
+        let found = request.worker_ids.len();
+        let limit = self.limits.candidates;
         if found > limit {
             return Err(ApiError::over_limit("worker_ids", "workers", found, limit));
         }

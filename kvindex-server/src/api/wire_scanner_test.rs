@@ -102,11 +102,9 @@ fn numbers_are_limited_by_their_decoded_size() {
             .encode_to_vec(),
         )
     };
-    let (wide, narrow, too_many) = (
-        request(70_000, scaled(4 << 20)),
-        request(1, scaled(4 << 20)),
-        request(1, scaled(30 << 20)),
-    );
+    let wide = request(70_000, scaled(4 << 20));
+    let narrow = request(1, scaled(4 << 20));
+    let too_many = request(1, scaled(30 << 20));
     for cut in [1000, usize::MAX] {
         scan_scaled("match", &wide, cut).unwrap();
         scan_scaled("match", &narrow, cut).unwrap();
@@ -202,7 +200,8 @@ async fn queries_before_an_invalid_message_are_delivered() {
 #[tokio::test]
 async fn header_of_an_unfinished_message_is_delivered_alone() {
     let bytes = framed(&question(1, 1, 1).encode_to_vec());
-    let (whole, rest) = (bytes.len(), bytes.len() - 100);
+    let whole = bytes.len();
+    let rest = bytes.len() - 100;
     for (cut, lengths) in [(whole, vec![whole]), (rest, vec![5, rest - 5, 100])] {
         let frames: Vec<std::io::Result<_>> =
             bytes.chunks(cut).map(|frame| Ok(frame.to_vec())).collect();

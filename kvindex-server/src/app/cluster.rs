@@ -55,7 +55,8 @@ impl IngestRuntime {
             .thread_name("ingest")
             .enable_all()
             .build()?;
-        let (handle, runtime) = (runtime.handle().clone(), Self(Some(runtime)));
+        let handle = runtime.handle().clone();
+        let runtime = Self(Some(runtime));
         let ingest = Ingest::on_runtime(
             config.ingest.into(),
             handle,
@@ -91,7 +92,8 @@ pub(crate) async fn start(
     public: SocketAddr,
     node: &Arc<Node>,
 ) -> Result<ClusterRuntime, StartError> {
-    let (mut tasks, mut peer_tasks) = (Tasks::default(), Tasks::default());
+    let mut tasks = Tasks::default();
+    let mut peer_tasks = Tasks::default();
     let (ingest_runtime, ingest) = IngestRuntime::start(config, node)?;
     let cluster = match config.cluster.listen {
         Some(listen) => {
@@ -249,7 +251,8 @@ fn cluster_deps(
     };
     let keeps_snapshots = config.data_dir.is_some() || config.listen.is_some();
     if !keeps_snapshots {
-        (raft.snapshot_after, raft.keep_entries) = (UNREAD_LOG_BYTES, 0);
+        raft.snapshot_after = UNREAD_LOG_BYTES;
+        raft.keep_entries = 0;
     }
     let storage: Arc<dyn NodeStorage> = match config.data_dir.clone() {
         None => Arc::new(InMemory),

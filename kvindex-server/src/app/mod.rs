@@ -193,7 +193,8 @@ impl App {
         discovery::start(&node, cluster, live.subscribe(), &mut tasks);
         tasks.spawn("static workers", listed.run());
         api.set_ready(is_alone);
-        let (waiting_api, ready) = (Arc::clone(&api), member.ready());
+        let waiting_api = Arc::clone(&api);
+        let ready = member.ready();
         tasks.spawn("readiness", async move {
             ready.await;
             waiting_api.set_ready(true);

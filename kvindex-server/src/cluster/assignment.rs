@@ -243,7 +243,8 @@ impl StreamAssignment {
 
     /// Runs one round. Returns true if every shard led by this node is ready for its streams.
     async fn reconcile(&self, cluster: &Cluster, member: &MemberState) -> bool {
-        let (node, replica) = (&*cluster.node, &*member.replica);
+        let node = &*cluster.node;
+        let replica = &*member.replica;
         let mut assignments = self.assignments.lock().await;
         self.stand_by_fallen_back(&mut assignments, |stream| replica.shard_of(&stream.worker))
             .await;
@@ -321,10 +322,8 @@ impl StreamAssignment {
         for stream in assignments.take_outdated(&led, |stream| replica.shard_of(&stream.worker)) {
             self.streams.stand_by(&stream).await;
         }
-        let (began, time_limit) = (
-            Instant::now(),
-            FIRST_ENTRY_TIMEOUT * (1 << assignments.doublings),
-        );
+        let began = Instant::now();
+        let time_limit = FIRST_ENTRY_TIMEOUT * (1 << assignments.doublings);
         let new = led
             .iter()
             .filter(|(shard, _)| !assignments.ready.contains_key(shard));
@@ -517,7 +516,8 @@ mod tests {
 
     #[tokio::test]
     async fn cancelled_hold_reports_its_streams_as_fallen_back() {
-        let (assignment, one) = (StreamAssignment::new(Arc::new(Stuck)), stream(0));
+        let assignment = StreamAssignment::new(Arc::new(Stuck));
+        let one = stream(0);
         assignment
             .assignments
             .lock()
@@ -532,7 +532,8 @@ mod tests {
 
     #[tokio::test]
     async fn round_waits_until_a_reported_stream_is_on_standby() {
-        let (assignment, one) = (StreamAssignment::new(Arc::new(Stuck)), stream(0));
+        let assignment = StreamAssignment::new(Arc::new(Stuck));
+        let one = stream(0);
         let mut assignments = Assignments::default();
         assignments
             .subscribed
@@ -549,10 +550,8 @@ mod tests {
     /// A round may take seconds, so a node may lose a shard and lead it again between two rounds.
     #[test]
     fn streams_led_in_an_earlier_term_are_overtaken() {
-        let (mut assignments, terms) = (
-            Assignments::default(),
-            BTreeMap::from([(ShardId(0), 3), (ShardId(1), 5)]),
-        );
+        let mut assignments = Assignments::default();
+        let terms = BTreeMap::from([(ShardId(0), 3), (ShardId(1), 5)]);
         for (shard, led) in [(0, Some(3)), (1, Some(3)), (2, Some(3)), (3, None)] {
             assignments
                 .subscribed

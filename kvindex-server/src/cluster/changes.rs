@@ -108,7 +108,8 @@ impl Cluster {
         replace: bool,
     ) -> Result<Registered, WorkerError> {
         self.node.check_worker_limit(&definition.spec.id, 0)?;
-        let (worker, streams) = (definition.spec.id.clone(), definition.streams.len());
+        let worker = definition.spec.id.clone();
+        let streams = definition.streams.len();
         let definition = Box::new(definition);
         let answer = self
             .change(WorkerChange::Register {

@@ -165,7 +165,8 @@ impl Rig {
 
 #[tokio::test(start_paused = true)]
 async fn stream_is_led_again_although_commits_are_slow() {
-    let (rig, disk) = (Arc::<Rig>::default(), SlowDisk::default());
+    let rig = Arc::<Rig>::default();
+    let disk = SlowDisk::default();
     let cluster = rig.start(1, 1, disk.clone());
     sleep(20 * SECOND).await;
     let endpoint = "tcp://127.0.0.1:1".into();
@@ -197,7 +198,8 @@ async fn stream_is_led_again_although_commits_are_slow() {
 
 #[tokio::test(start_paused = true)]
 async fn leader_with_an_outdated_directory_undoes_no_change_of_members() {
-    let (node, shard) = (NodeId(1), ShardId(1));
+    let node = NodeId(1);
+    let shard = ShardId(1);
     for change in [
         DirectoryChange::Admit {
             address: address(4),

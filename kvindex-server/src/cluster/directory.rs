@@ -123,7 +123,8 @@ impl Directory {
             DirectoryChange::Found { nodes, version } => {
                 if self.is_empty() {
                     self.last_id = nodes.keys().last().map_or(0, |id| id.0);
-                    (self.nodes, self.version) = (nodes, Some(version));
+                    self.nodes = nodes;
+                    self.version = Some(version);
                 }
                 DirectoryAnswer::Done
             }

@@ -156,10 +156,8 @@ async fn evict(
     if commands.is_empty() {
         return Ok(());
     }
-    let (blocks, now) = (
-        commands.iter().map(blocks_in).sum::<usize>(),
-        cluster.node.entry_count(),
-    );
+    let blocks = commands.iter().map(blocks_in).sum::<usize>();
+    let now = cluster.node.entry_count();
     if last_logged.is_none_or(|(last, when)| last != node || when.elapsed() > LOG_INTERVAL) {
         *last_logged = Some((node, Instant::now()));
         tracing::info!(%node, keep, now, blocks, "evicting blocks to keep the node below its memory cap");

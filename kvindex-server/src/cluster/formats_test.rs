@@ -42,7 +42,8 @@ fn definition() -> WorkerDefinition {
 
 /// Returns one change of each kind. The worker is registered and drained after them.
 fn worker_changes() -> Vec<WorkerChange> {
-    let (definition, worker) = (Box::new(definition()), definition().spec.id);
+    let definition = Box::new(definition());
+    let worker = definition.spec.id.clone();
     let stored = KvEvent::BlockStored(BlockStored::new(vec![EngineBlockHash(9)], vec![7; 16], 16));
     let changes = EventBatch::new(vec![stored])
         .hash_tokens(&definition.spec.profile(), &mut BlockHasher::new());
@@ -94,13 +95,11 @@ fn address() -> NodeAddress {
 }
 
 fn requests() -> Vec<NodeRequest> {
-    let (cluster, versions) = (
-        ClusterId(0x1234),
-        Versions {
-            oldest: Version(1),
-            newest: Version(2),
-        },
-    );
+    let cluster = ClusterId(0x1234);
+    let versions = Versions {
+        oldest: Version(1),
+        newest: Version(2),
+    };
     let greeting = Greeting {
         member: Some((cluster, NodeId(2))),
         address: address(),
@@ -215,7 +214,8 @@ fn snapshot_header_version_1() {
     let [written, restored] = nodes
         .clone()
         .map(|node| NodeStateMachine::new(node, 1, true));
-    let (shard, version) = (ShardId(0), Version(1));
+    let shard = ShardId(0);
+    let version = Version(1);
     let founders = [(
         NodeId(1),
         KnownNode {

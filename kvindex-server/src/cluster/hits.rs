@@ -28,10 +28,8 @@ pub(crate) async fn hits_of_peers(
     let Some(me) = cluster.replica().map(|replica| replica.identity()) else {
         return Vec::new();
     };
-    let (directory, request) = (
-        cluster.directory(),
-        &MemberRequest::Hits { models, window_ms },
-    );
+    let directory = cluster.directory();
+    let request = &MemberRequest::Hits { models, window_ms };
     let calls = directory
         .nodes()
         .filter(|(id, _)| *id != me.node)

@@ -64,7 +64,8 @@ pub(super) fn open(
         .http2_keep_alive_interval(settings.keep_alive_interval)
         .keep_alive_timeout(settings.keep_alive_timeout)
         .keep_alive_while_idle(true);
-    let (address, timeout) = (address.to_owned(), settings.connect_timeout);
+    let address = address.to_owned();
+    let timeout = settings.connect_timeout;
     let connector = Arc::new(Connector {
         address,
         timeout,

@@ -224,7 +224,8 @@ async fn silent_connection_is_closed_and_reopened() {
 async fn reconnects_to_a_closing_listener_are_rate_limited() {
     let (address, seen) = mute(false).await;
     let transport = GrpcTransport::new(long_timeouts());
-    let (began, mut calls) = (Instant::now(), 0);
+    let began = Instant::now();
+    let mut calls = 0;
     while seen.load(Ordering::Relaxed) < 6 {
         assert!(began.elapsed() < SOON, "the link does not reconnect");
         call_error(&transport, &address, SOON).await;

@@ -83,7 +83,8 @@ async fn step(
     status: &ShardStatus,
     led_since: Instant,
 ) -> Result<(), ProposeError> {
-    let (shard, me) = (status.shard, replica.identity().node);
+    let shard = status.shard;
+    let me = replica.identity().node;
     if status.changing_voters {
         // This node waits for its own changes, so an earlier leader has started this one.
         tracing::info!(%shard, "finishing a membership change of an earlier leader");

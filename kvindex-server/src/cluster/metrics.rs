@@ -30,7 +30,8 @@ pub(crate) fn registry(cluster: &Cluster) -> Registry {
     nodes(&mut registry, cluster);
     shards(&mut registry, cluster);
     if let Some(replica) = cluster.replica() {
-        let (proposals, log) = (replica.proposals(), replica.log_counters());
+        let proposals = replica.proposals();
+        let log = replica.log_counters();
         let help = "Time from proposing a log entry on this node until it is applied here";
         registry.register(
             "proposal_seconds",

@@ -48,7 +48,8 @@ impl Iterator for Entries {
 
     fn next(&mut self) -> Option<Self::Item> {
         self.commands.peek()?;
-        let (mut entry, mut blocks) = (EntryEncoder::new(), 0);
+        let mut entry = EntryEncoder::new();
+        let mut blocks = 0;
         while let Some(command) = self.commands.next_if(|next| {
             let (more_blocks, more_bytes) = command_size(next);
             let fits = blocks + more_blocks <= MAX_ENTRY_BLOCKS
@@ -162,7 +163,8 @@ impl ShardQueue {
             deadline: Instant::now() + PROPOSE_TIMEOUT,
             senders: Vec::new(),
         };
-        let (mut waiting, mut bytes) = (self.waiting.lock(), 0);
+        let mut waiting = self.waiting.lock();
+        let mut bytes = 0;
         while bytes < MAX_ENTRY_BYTES
             && let Some(proposal) = waiting.pop_front()
         {
@@ -210,8 +212,8 @@ impl Proposer {
 
     async fn commit(&self, stream: &StreamId, commands: Vec<Command>) -> Result<(), Rejected> {
         let shard = self.replica.shard_of(&stream.worker);
-        let (queue, (committed, mut result)) =
-            (&self.queues[usize::from(shard.0)], oneshot::channel());
+        let queue = &self.queues[usize::from(shard.0)];
+        let (committed, mut result) = oneshot::channel();
         queue.waiting.lock().push_back(Proposal {
             commands,
             deadline: Instant::now() + PROPOSE_TIMEOUT,

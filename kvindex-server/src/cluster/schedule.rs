@@ -29,10 +29,8 @@ fn scheduling_node(cluster: &Cluster, key: &ModelKey) -> SchedulingNode {
     let Some(replica) = cluster.replica().filter(|_| !cluster.settings.is_alone()) else {
         return SchedulingNode::This;
     };
-    let (me, hash) = (
-        replica.identity(),
-        xxh3_64_with_seed(key.model.as_bytes(), xxh3_64(key.tenant.as_bytes())),
-    );
+    let me = replica.identity();
+    let hash = xxh3_64_with_seed(key.model.as_bytes(), xxh3_64(key.tenant.as_bytes()));
     match replica
         .shard_status(ShardId((hash % u64::from(me.shards)) as u16))
         .and_then(|shard| shard.leader)
@@ -90,10 +88,8 @@ async fn stand_in(cluster: &Cluster, key: &ModelKey, mut call: SchedulerCall) ->
         }
         // Any node may have made the reservation. If it missed the end, it would hold requests until the lease ends.
         SchedulerCall::Report(_) => {
-            let (me, directory) = (
-                cluster.replica().map(|replica| replica.identity().node),
-                cluster.directory(),
-            );
+            let me = cluster.replica().map(|replica| replica.identity().node);
+            let directory = cluster.directory();
             let others = Vec::from_iter(
                 directory
                     .nodes()

@@ -102,7 +102,8 @@ impl Peer for PeerService {
         let PeerRequest { body } = request.into_inner();
         let permit = Arc::clone(&self.permits).acquire_owned().await;
         let permit = permit.map_err(|_| Status::unavailable("stopping"))?;
-        let (handler, mut ended) = (Arc::clone(&self.handler), self.ended.clone());
+        let handler = Arc::clone(&self.handler);
+        let mut ended = self.ended.clone();
         let task = tokio::spawn(async move {
             let _permit = permit;
             tokio::select! {

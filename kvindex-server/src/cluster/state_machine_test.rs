@@ -99,10 +99,8 @@ fn replica_after_panic(access: u64) -> Option<NodeStateMachine> {
             PushedBatch::hash(batch, &replica.node).unwrap(),
         ))
     };
-    let (failing, next) = (
-        command(batch("a", 1, &[1, 2, 3, 4, 5])),
-        command(batch("a", 2, &[7, 8])),
-    );
+    let failing = command(batch("a", 1, &[1, 2, 3, 4, 5]));
+    let next = command(batch("a", 2, &[7, 8]));
     inject_panics(access, 0);
     replica
         .apply(
@@ -233,10 +231,8 @@ fn snapshot_of_a_newer_version_is_refused_with_the_remedy() {
 /// Returns the number of accesses to runs and owners for importing a snapshot with one piece for each worker.
 fn import_work(workers: u32) -> u64 {
     let names: Vec<String> = (0..workers).map(|number| format!("w{number}")).collect();
-    let (source, target) = (
-        replica_with(names.iter().map(String::as_str)),
-        replica_with([]),
-    );
+    let source = replica_with(names.iter().map(String::as_str));
+    let target = replica_with([]);
     for (token, name) in (100..).zip(&names) {
         source.node.publish(batch(name, 1, &[token])).unwrap();
     }
@@ -246,7 +242,8 @@ fn import_work(workers: u32) -> u64 {
     pieces
         .iter()
         .for_each(|piece| target.prepare_import(&piece.bytes));
-    let (before, mut range) = (visits::total(), WorkerRange::default());
+    let before = visits::total();
+    let mut range = WorkerRange::default();
     for piece in pieces {
         range = WorkerRange {
             after: range.last,
@@ -261,6 +258,7 @@ fn import_work(workers: u32) -> u64 {
 
 #[test]
 fn work_of_an_import_is_linear_in_its_pieces() {
-    let (small, large) = (import_work(50), import_work(500));
+    let small = import_work(50);
+    let large = import_work(500);
     assert!(small > 0 && large <= 11 * small, "{small}, {large}");
 }

@@ -113,7 +113,8 @@ impl GrpcTransport {
                 body.len()
             )));
         }
-        let (link, started) = (self.link_to(address), Instant::now());
+        let link = self.link_to(address);
+        let started = Instant::now();
         let answer =
             tokio::time::timeout(timeout, link.client.clone().call(PeerRequest { body })).await;
         // Errors of the connection are the source of the status; errors from the other node have no source.

@@ -177,7 +177,8 @@ async fn concurrent_calls_get_their_own_responses() {
     let server = Server::start().await;
     let transports = [new_transport(), new_transport()];
     let calls = (0..1000).map(|number: usize| {
-        let (transport, address) = (&transports[number % 2], &server.address);
+        let transport = &transports[number % 2];
+        let address = &server.address;
         async move {
             let body = Bytes::from(format!("{number}-{}", "x".repeat(number * 7)));
             let answer = transport.call(address, body.clone(), SOON).await.unwrap();

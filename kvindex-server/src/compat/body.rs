@@ -231,7 +231,8 @@ impl<'de, T: Deserialize<'de>> Visitor<'de> for NumbersVisitor<T> {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<Numbers<T>, A::Error> {
-        let (mut kept, mut received) = (Vec::new(), 0);
+        let mut kept = Vec::new();
+        let mut received = 0;
         while let Some(number) = list.next_element()? {
             received += 1;
             if received <= MAX_PROMPT_TOKENS {
@@ -317,10 +318,8 @@ mod tests {
     #[test]
     fn long_strings_are_refused_before_serde_quotes_them() {
         let body = serde_json::json!({"a": "x".repeat(MAX_STRING_BYTES + 1)});
-        let (json, msgpack) = (
-            body.to_string().into_bytes(),
-            rmp_serde::to_vec(&body).unwrap(),
-        );
+        let json = body.to_string().into_bytes();
+        let msgpack = rmp_serde::to_vec(&body).unwrap();
         for (wire, bytes) in [
             (WireFormat::Conductor, json),
             (WireFormat::MsgPack, msgpack),

@@ -279,7 +279,8 @@ async fn query_by_hash(ctx: &RequestContext, prompt: v1::Prompt) -> Result<Query
         .flatten()
         .collect();
     let longest = ctx.limits().prompt_tokens / prompt.sequence_hashes.len().max(1);
-    let (mut size, mut tried) = (registered.first().copied().unwrap_or(1), Vec::new());
+    let mut size = registered.first().copied().unwrap_or(1);
+    let mut tried = Vec::new();
     loop {
         let found = ctx
             .query(v1::Prompt {
@@ -314,10 +315,8 @@ pub(super) async fn register(
     ctx: &RequestContext,
     body: DynamoRegisterBody,
 ) -> Result<(), Refusal> {
-    let (instance, group) = (
-        body.instance_id.to_string(),
-        body.routing_group.as_deref().unwrap_or_default(),
-    );
+    let instance = body.instance_id.to_string();
+    let group = body.routing_group.as_deref().unwrap_or_default();
     let block_size = in_range("block_size", body.block_size, 1..=MAX_BLOCK_SIZE)?;
     let rank = RankRegistration {
         instance: &instance,
@@ -357,10 +356,13 @@ fn check_consistent(
 ) -> Result<(), Refusal> {
     let mut refusal = None;
     ctx.api.for_each_worker(&ctx.caller, |worker| {
-        let (spec, instance) = (&worker.spec, worker.spec.labels.get(INSTANCE_LABEL));
+        let spec = &worker.spec;
+        let instance = worker.spec.labels.get(INSTANCE_LABEL);
         let is_same_group = spec.model == rank.model && spec.tenant == tenant;
         if instance.is_some_and(|name| name == rank.instance) && !is_same_group {
-            let (id, model, group) = (rank.instance, &spec.model, &spec.tenant);
+            let id = rank.instance;
+            let model = &spec.model;
+            let group = &spec.tenant;
             refusal = Some(format!(
                 "instance {id} is already registered for model={model} routing_group={group}"
             ));
@@ -369,7 +371,8 @@ fn check_consistent(
             .labelled_block_size()
             .filter(|size| is_same_group && *size != block_size)
         {
-            let (model, group) = (&spec.model, &spec.tenant);
+            let model = &spec.model;
+            let group = &spec.tenant;
             refusal.get_or_insert(format!(
                 "block_size mismatch for model={model} routing_group={group}: existing={existing}, \
                  requested={block_size}"
@@ -384,10 +387,8 @@ pub(super) async fn unregister(
     ctx: &RequestContext,
     body: DynamoUnregisterBody,
 ) -> Result<(), Refusal> {
-    let (instance, model) = (
-        body.instance_id.to_string(),
-        non_empty("model_name", &body.model_name)?,
-    );
+    let instance = body.instance_id.to_string();
+    let model = non_empty("model_name", &body.model_name)?;
     let group = body.routing_group.as_deref();
     let rank = body.dp_rank.filter(|_| group.is_some());
     let tenant = group

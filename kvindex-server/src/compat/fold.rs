@@ -95,7 +95,10 @@ fn rank(worker: &v1::WorkerMatch) -> RankMatch {
     for tier in &worker.tiers {
         let prefix = tier.prefix_tokens.min(worker.matched_tokens);
         match tier.tier.as_str() {
-            "device" => (rank.on_device, rank.device) = (tier.blocks * size, prefix),
+            "device" => {
+                rank.on_device = tier.blocks * size;
+                rank.device = prefix;
+            }
             "host" => (rank.on_host, rank.host) = (tier.blocks * size, prefix),
             "disk" => rank.on_disk = tier.blocks * size,
             _ => rank.on_external += tier.blocks * size,

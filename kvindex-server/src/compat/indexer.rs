@@ -206,7 +206,8 @@ async fn change_rank(
     body: DialectBody<'_>,
     is_register: bool,
 ) -> Result<Response, Refusal> {
-    let (wire, headers) = (body.wire, HeaderMap::new());
+    let wire = body.wire;
+    let headers = HeaderMap::new();
     Ok(match (wire, is_register) {
         (WireFormat::Dynamo, true) => {
             dynamo::register(ctx, body.parse()?).await?;

@@ -228,13 +228,11 @@ async fn find(
         }
     });
     let query = |model: &String| {
-        let (prompt, tier) = (
-            v1::Prompt {
-                model: model.clone(),
-                ..prompt.clone()
-            },
-            Tier::Device.name().into(),
-        );
+        let prompt = v1::Prompt {
+            model: model.clone(),
+            ..prompt.clone()
+        };
+        let tier = Tier::Device.name().into();
         let request = v1::MatchRequest {
             prompt: Some(prompt),
             tier: Some(tier),

@@ -46,7 +46,8 @@ impl RequestContext {
             .workers;
         if is_empty {
             for worker in &mut workers {
-                (worker.matched_blocks, worker.matched_tokens) = (0, 0);
+                worker.matched_blocks = 0;
+                worker.matched_tokens = 0;
                 worker.tiers.clear();
             }
         }

@@ -223,7 +223,8 @@ impl<T: TryFrom<u64> + TryInto<u64> + Copy> ValueSyntax<T> for ByteSize {
             .filter(|bytes| self.0.contains(bytes))
             .and_then(|bytes| T::try_from(bytes).ok());
         bytes.ok_or_else(|| {
-            let (from, to) = (size(*self.0.start()), size(*self.0.end()));
+            let from = size(*self.0.start());
+            let to = size(*self.0.end());
             format!("must be from {from} to {to}, written with a unit as in 64MiB or 12GiB")
         })
     }
@@ -247,10 +248,8 @@ impl ValueSyntax<Duration> for Time {
     const PLACEHOLDER: &'static str = "DURATION";
 
     fn parse(&self, text: &str) -> Result<Duration, String> {
-        let (from, to) = (
-            Duration::from_millis(*self.0.start()),
-            Duration::from_millis(*self.0.end()),
-        );
+        let from = Duration::from_millis(*self.0.start());
+        let to = Duration::from_millis(*self.0.end());
         let text = if text == "0" { "0s" } else { text };
         let read = text
             .parse::<SignedDuration>()
@@ -258,7 +257,8 @@ impl ValueSyntax<Duration> for Time {
             .and_then(|read| Duration::try_from(read).ok());
         read.filter(|read| (from..=to).contains(read))
             .ok_or_else(|| {
-                let (from, to) = (self.print(&from), self.print(&to));
+                let from = self.print(&from);
+                let to = self.print(&to);
                 format!("must be from {from} to {to}, written with a unit as in 500ms, 10s or 5m")
             })
     }

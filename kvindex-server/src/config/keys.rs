@@ -159,10 +159,8 @@ impl Key {
             }
         };
         let score = |key: &Self| {
-            let (all, own): (Vec<&str>, Vec<&str>) = (
-                key.name.split(['.', '_']).collect(),
-                key.key().split('_').collect(),
-            );
+            let all: Vec<&str> = key.name.split(['.', '_']).collect();
+            let own: Vec<&str> = key.key().split('_').collect();
             let help = key.help.to_lowercase();
             // A word of the help text is a weaker hint than one of the name.
             let hint = |word: &str| {

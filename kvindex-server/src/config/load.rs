@@ -138,11 +138,9 @@ impl Reader {
                 Vec::from_iter(items.iter().filter_map(Value::as_str)).join(",")
             }
             value => {
-                let (key, value, reason) = (
-                    name.into(),
-                    value.to_string(),
-                    "must be a single value".into(),
-                );
+                let key = name.into();
+                let value = value.to_string();
+                let reason = "must be a single value".into();
                 return Err(ConfigError::Invalid {
                     key,
                     value,

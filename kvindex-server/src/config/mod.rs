@@ -219,7 +219,8 @@ impl LoadedConfig {
     /// Returns every value with its origin, one per line, as a configuration file with comments.
     #[must_use]
     pub fn print_config(&self) -> String {
-        let (mut text, mut current) = (String::new(), "");
+        let mut text = String::new();
+        let mut current = "";
         for Setting { key, value, origin } in &self.settings {
             let (section, key) = key.split_once('.').unwrap_or_default();
             if section != current {
@@ -234,7 +235,8 @@ impl LoadedConfig {
         }
         let _ = writeln!(text, "\n# {} static workers", self.config.workers.len());
         for worker in &self.config.workers {
-            let (spec, streams) = (&worker.spec, worker.streams.len());
+            let spec = &worker.spec;
+            let streams = worker.streams.len();
             let _ = if worker.needs_engine() {
                 writeln!(text, "#   {} (completed by its engine)", spec.id)
             } else {

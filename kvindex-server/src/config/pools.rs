@@ -102,7 +102,8 @@ impl PoolKeys {
         let Some(form) = self.form else {
             return self.templates.clone();
         };
-        let (model, hash) = (&self.model, HASH_PLACEHOLDER);
+        let model = &self.model;
+        let hash = HASH_PLACEHOLDER;
         let of_rank = |tp: u8, pp: u8| match (form, self.pp) {
             (PoolKeyForm::Vllm, _) => {
                 vec![format!(

@@ -37,7 +37,9 @@ pub(crate) async fn read_loads(engines: Arc<Engines>, node: Arc<Node>, cluster: 
                 .filter(|model| model.is_active())
                 .flat_map(sources_of),
         );
-        let (began, engines, node) = (Instant::now(), &*engines, &*node);
+        let began = Instant::now();
+        let engines = &*engines;
+        let node = &*node;
         let readings = sources
             .into_iter()
             .zip(0..)
@@ -52,12 +54,14 @@ pub(crate) async fn read_loads(engines: Arc<Engines>, node: Arc<Node>, cluster: 
 }
 
 fn sources_of(model: &Arc<ModelScheduler>) -> Vec<LoadSource> {
-    let (fleet, mut sources) = (model.fleet(), BTreeMap::new());
+    let fleet = model.fleet();
+    let mut sources = BTreeMap::new();
     for engine in &fleet.engines {
         let Some(authority) = &engine.address else {
             continue;
         };
-        let (model, worker) = (Arc::clone(model), engine.stream.worker.clone());
+        let model = Arc::clone(model);
+        let worker = engine.stream.worker.clone();
         let first = LoadSource {
             model,
             worker,

@@ -66,7 +66,8 @@ impl Poller {
 
     /// Never returns.
     pub(crate) async fn run(self) {
-        let (mut polled, mut polls) = (Polled::new(), FuturesUnordered::new());
+        let mut polled = Polled::new();
+        let mut polls = FuturesUnordered::new();
         loop {
             self.stop_outdated(&mut polled);
             {
@@ -163,7 +164,8 @@ impl Poller {
         before: &WorkerDefinition,
         after: WorkerDefinition,
     ) -> Result<(), String> {
-        let (before, after) = (Box::new(before.clone()), Box::new(after));
+        let before = Box::new(before.clone());
+        let after = Box::new(after);
         let cluster = &self.cluster;
         let shard = cluster
             .replica()
@@ -210,7 +212,8 @@ impl WorkerPoll<'_> {
                 let problem = self.failure(&error);
                 // No list of workers shows a candidate's problems.
                 if self.worker.needs_engine() && !self.report.problems.contains(&problem) {
-                    let (worker, advice) = (&self.worker.spec.id, &problem.remedy);
+                    let worker = &self.worker.spec.id;
+                    let advice = &problem.remedy;
                     tracing::info!(%worker, %error, advice, "a pod's engine did not describe itself; retrying");
                 }
                 self.report.problems = vec![problem];
@@ -237,7 +240,8 @@ impl WorkerPoll<'_> {
 
     /// Passes the engine's counters to the hit statistics. After a failure, the next reading has the missed tokens.
     async fn read_counters(&mut self) {
-        let (Poller { engines, node, .. }, worker) = (self.poller, &self.worker);
+        let Poller { engines, node, .. } = self.poller;
+        let worker = &self.worker;
         self.counted_at = Some(Instant::now());
         // A rank with a port of its own also has its own counters.
         let of_ranks = worker
@@ -283,7 +287,8 @@ impl WorkerPoll<'_> {
     }
 
     async fn describe(&mut self) {
-        let (Poller { engines, node, .. }, worker) = (self.poller, &self.worker);
+        let Poller { engines, node, .. } = self.poller;
+        let worker = &self.worker;
         self.described_at = Some(Instant::now());
         self.is_unsettled = true;
         let told =

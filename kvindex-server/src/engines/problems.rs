@@ -165,10 +165,8 @@ fn stream_problem(
     }
     // A connected stream may use another port: that of a relay, or one that a container maps.
     sources.iter().filter(|_| !is_connected).find_map(|source| {
-        let (port, endpoint) = (
-            source.publisher.as_ref()?.port,
-            &stream_of(source)?.endpoint,
-        );
+        let port = source.publisher.as_ref()?.port;
+        let endpoint = &stream_of(source)?.endpoint;
         let message = format!(
             "rank {} publishes on port {port}, but the worker has {endpoint}",
             source.rank

@@ -221,7 +221,8 @@ pub(crate) fn with_uneven_caches(
 /// Compares the hit rate with the engines' own counters.
 fn difference_from_engines(counts: &HitCounts) -> Option<HitFinding> {
     let (own, theirs) = counts.hit_rate().zip(counts.engines.hit_rate())?;
-    let (routed, served) = (counts.routed_tokens, counts.engines.all);
+    let routed = counts.routed_tokens;
+    let served = counts.engines.all;
     // Counters are read periodically, so they lack the latest requests. These can explain a difference of their share.
     let unread = ratio(routed - served, routed)?;
     if (own - theirs).abs() <= MAX_DIFFERENCE + unread {

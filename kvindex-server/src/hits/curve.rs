@@ -199,7 +199,8 @@ impl CurveSums {
         let stored = |range| (1.0 - self.routed(range) + output).max(MIN_MISS_RATE);
         let mut age = 0.0;
         for bucket in 0..buckets {
-            let (from, to) = (kept(bucket), kept(bucket + 1));
+            let from = kept(bucket);
+            let to = kept(bucket + 1);
             // At today's miss rate, keeping blocks for one more turnover takes one more cache.
             let needed =
                 (bucket_end(bucket) - age) * stored(from.towards(to, 0.5)) / stored(self.today());
@@ -245,7 +246,8 @@ mod tests {
     #[test]
     fn uniform_requests_hit_in_proportion_to_the_cache_size() {
         // Times between uses are exponential. The cache stores 3/4 of the requests, so a turnover has 4/3 caches of them.
-        let (mean_age, eviction_age) = (3.0, 3.0 * (4.0_f64 / 3.0).ln());
+        let mean_age = 3.0;
+        let eviction_age = 3.0 * (4.0_f64 / 3.0).ln();
         let mut matched = MatchedTokens {
             today: 250.0,
             ..MatchedTokens::default()

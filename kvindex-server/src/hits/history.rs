@@ -120,7 +120,8 @@ impl BlockChanges {
                 before,
                 ..
             } => {
-                let (tier, lora) = (tier_number(tier), name_hash(namespace.lora.as_deref()));
+                let tier = tier_number(tier);
+                let lora = name_hash(namespace.lora.as_deref());
                 self.dp_rank = Some(stream.dp_rank);
                 self.stored += if tier == DEVICE { blocks.len() } else { 0 };
                 if group != Group(0) {
@@ -518,7 +519,8 @@ impl BlockHistory {
             if found.visits > MAX_VISITS {
                 break;
             }
-            let (mut was_evicted, mut was_cleared) = (false, false);
+            let mut was_evicted = false;
+            let mut was_cleared = false;
             let mut youngest = None;
             for copy in copies {
                 let stream = self.streams.get(&copy.stream);

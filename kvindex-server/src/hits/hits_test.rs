@@ -33,7 +33,9 @@ fn apply(hits: &ModelHits, steps: &str, blocks: Range<u64>, now_ms: u64) {
         block_size: 1,
         scheme: HashScheme::default(),
     };
-    let (blocks, batch, group) = (&hashes(blocks), BatchSeq(0), Group(0));
+    let blocks = &hashes(blocks);
+    let batch = BatchSeq(0);
+    let group = Group(0);
     for words in steps
         .split(", ")
         .map(|step| Vec::from_iter(step.split(' ')))
@@ -88,13 +90,11 @@ fn miss(hits: &ModelHits, blocks: Range<u64>, now_ms: u64) -> u32 {
 
 /// Like [`miss`], for the beginning of a request with about `total_tokens`.
 fn miss_of_beginning(hits: &ModelHits, blocks: Range<u64>, total_tokens: u64, now_ms: u64) -> u32 {
-    let (hashes, context) = (
-        hashes(blocks),
-        QueryContext {
-            will_report: true,
-            total_tokens,
-        },
-    );
+    let hashes = hashes(blocks);
+    let context = QueryContext {
+        will_report: true,
+        total_tokens,
+    };
     let query = Query::new("m", Prompt::SequenceHashes(&hashes)).with_block_size(Some(1));
     hits.record(
         total_tokens.max(hashes.len() as u64),
@@ -158,7 +158,8 @@ fn lost_blocks_are_remembered_for_a_day() {
 #[test]
 fn a_block_in_use_for_days_counts_as_cleared_after_a_restart() {
     for restart in ["a clears", "a leaves"] {
-        let (hits, later_ms) = (ModelHits::new("t", "m", 0), 2 * RETENTION_MS);
+        let hits = ModelHits::new("t", "m", 0);
+        let later_ms = 2 * RETENTION_MS;
         apply(&hits, "a stores", 0..10, 0);
         let sample = miss(&hits, 0..10, later_ms);
         hits.report(served(sample), &worker("a"), later_ms);
@@ -190,7 +191,8 @@ fn memory_is_bounded_and_a_sparse_history_still_adds_up() {
 
 #[test]
 fn old_minutes_become_hours_and_then_expire() {
-    let (mut timeline, end_ms) = (Timeline::default(), 26 * 3_600_000);
+    let mut timeline = Timeline::default();
+    let end_ms = 26 * 3_600_000;
     for at_ms in (0..=end_ms).step_by(60_000) {
         timeline.at(at_ms).samples += 1.0;
         assert!(timeline.periods().count() <= 61 + 25);
@@ -213,7 +215,8 @@ fn the_served_prefill_worker_counts_in_any_order_of_reports() {
         [("decode", Some(9)), ("prefill", Some(4))],
     ] {
         // The sample's number does not fit into its id.
-        let (hits, now_ms) = (ModelHits::new("t", "m", (2 << 32) - 1), 0);
+        let hits = ModelHits::new("t", "m", (2 << 32) - 1);
+        let now_ms = 0;
         let sample = miss(&hits, 0..10, now_ms);
         for (name, cached_tokens) in reports {
             let report = RouteReport {
@@ -238,10 +241,8 @@ fn the_served_prefill_worker_counts_in_any_order_of_reports() {
 #[test]
 fn a_check_fails_only_if_the_prompt_is_still_missing_later() {
     // The match at the first and at the second check, and the numbers of checks, mismatches and stale streams.
-    let (live, suspect) = (
-        |tokens| Some((tokens, true)),
-        |tokens| Some((tokens, false)),
-    );
+    let live = |tokens| Some((tokens, true));
+    let suspect = |tokens| Some((tokens, false));
     for (first, second, expected) in [
         (live(9), live(0), [1.0, 0.0, 0.0]),
         (live(3), live(9), [1.0, 0.0, 0.0]),
@@ -408,14 +409,17 @@ fn a_query_of_a_beginning_counts_the_whole_request_and_is_not_checked() {
 #[test]
 fn sampled_and_unmatched_requests_add_up_to_the_true_hit_rate() {
     fastrand::seed(1);
-    let (hits, hashes) = (ModelHits::new("t", "m", 0), hashes(0..100));
+    let hits = ModelHits::new("t", "m", 0);
+    let hashes = hashes(0..100);
     let query = Query::new("m", Prompt::SequenceHashes(&hashes)).with_block_size(Some(1));
-    let (mut tokens, mut cached) = (0, 0);
+    let mut tokens = 0;
+    let mut cached = 0;
     for now_ms in 0..30_000 {
         // The estimate in the query, the true length, and the cached tokens.
         let (total_tokens, prompt, hit) =
             [(0, 100, 80), (300, 400, 360), (0, 200, 20)][now_ms as usize % 3];
-        (tokens, cached) = (tokens + prompt, cached + hit);
+        tokens += prompt;
+        cached += hit;
         let context = QueryContext {
             will_report: true,
             total_tokens,

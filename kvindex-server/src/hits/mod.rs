@@ -135,7 +135,8 @@ impl HitTracker {
         let has_space = |tenants: &Tenants| {
             is_within_fair_share(tenants.get(tenant).map_or(0, HashMap::len), free(tenants))
         };
-        let (is_node_full, is_tenant_full) = (free(&tenants) == 0, !has_space(&tenants));
+        let is_node_full = free(&tenants) == 0;
+        let is_tenant_full = !has_space(&tenants);
         let mut removed = Vec::new();
         for (name, models) in tenants.iter_mut() {
             let needs_space = is_node_full || (is_tenant_full && name == tenant);

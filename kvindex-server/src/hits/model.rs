@@ -533,13 +533,12 @@ impl ModelState {
         now_ms: u64,
     ) -> (QuerySample, usize) {
         let (hashing, hashes) = hashed.unzip();
-        let (block_size, matches) = (
-            hashing.map_or(matches.block_size, |(size, _)| size),
-            &matches.streams,
-        );
+        let block_size = hashing.map_or(matches.block_size, |(size, _)| size);
+        let matches = &matches.streams;
         let size = block_size.max(1) as usize;
         let in_tokens = |blocks: usize| (blocks * size) as f64;
-        let (scope, tokens) = (context.scope(query), context.request_tokens(query));
+        let scope = context.scope(query);
+        let tokens = context.request_tokens(query);
         let is_whole = scope == QueryScope::Whole;
         // An engine always computes the last token, and so its whole block.
         let has_last_token = is_whole && matches!(query.prompt, Prompt::Tokens { .. });
@@ -625,7 +624,8 @@ impl ModelState {
 
     /// Counts the position at which a prompt leaves all known prefixes.
     fn count_break(&mut self, query: &Query<'_>, sample: &QuerySample, block_size: usize) {
-        let (counts, start) = (self.timeline.at(sample.at_ms), sample.best as usize);
+        let counts = self.timeline.at(sample.at_ms);
+        let start = sample.best as usize;
         counts.breaks.add(&(start as u32), sample.queries);
         let Prompt::Tokens { tokens, salt, .. } = query.prompt else {
             return;

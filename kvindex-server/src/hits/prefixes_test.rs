@@ -206,7 +206,8 @@ fn shares_are_those_of_all_queries_of_the_tenant() {
 #[test]
 fn one_heavy_sample_does_not_make_a_prefix_hot() {
     let mut rig = Rig::new(1);
-    let (long, short) = (prompt(0, 0), [5; BLOCK]);
+    let long = prompt(0, 0);
+    let short = [5; BLOCK];
     rig.store(0, &long);
     rig.store(0, &short);
     for _ in 0..100 {

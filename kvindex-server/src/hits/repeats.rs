@@ -40,7 +40,8 @@ impl RepeatDetector {
         salt: u32,
     ) -> Option<RepeatCause> {
         self.0.resize(TABLE_SLOTS, Anchor::default());
-        let (mut rolling, mut anchors) = (0_u64, Vec::new());
+        let mut rolling = 0_u64;
+        let mut anchors = Vec::new();
         for (token, block) in tokens {
             rolling = (rolling << 4).wrapping_add((u64::from(token) + 1).wrapping_mul(MULTIPLIER));
             let text = ((rolling ^ (rolling >> 32)).wrapping_mul(MULTIPLIER) >> 32) as u32;
@@ -55,7 +56,8 @@ impl RepeatDetector {
         // A text that repeats within one prompt counts once.
         anchors.sort_by_key(|anchor| anchor.text);
         anchors.dedup_by_key(|anchor| anchor.text);
-        let (mut repeated, mut with_other_salt) = (0, 0);
+        let mut repeated = 0;
+        let mut with_other_salt = 0;
         for anchor in &anchors {
             let before =
                 std::mem::replace(&mut self.0[anchor.text as usize % TABLE_SLOTS], *anchor);

@@ -100,7 +100,8 @@ mod tests {
 
     #[test]
     fn sampling_continues_after_the_load_has_fallen() {
-        let (sampler, mut window) = (QuerySampler::default(), SamplingWindow::default());
+        let sampler = QuerySampler::default();
+        let mut window = SamplingWindow::default();
         for query in 0..100_000 {
             if let Some(weight) = sampler.sample(1000) {
                 sampler.adapt(&mut window, weight, 1000, 8, query / 5);
@@ -119,8 +120,11 @@ mod tests {
     fn few_samples_stand_for_all_tokens_at_any_rate() {
         fastrand::seed(1);
         for per_s in [2, 100, 5000] {
-            let (sampler, mut window) = (QuerySampler::default(), SamplingWindow::default());
-            let (mut asked, mut counted, mut samples) = ([0; 2], [0; 2], 0);
+            let sampler = QuerySampler::default();
+            let mut window = SamplingWindow::default();
+            let mut asked = [0; 2];
+            let mut counted = [0; 2];
+            let mut samples = 0;
             for query in 0..100 * per_s {
                 let kind = (query % 2) as usize;
                 let tokens = [1000, 3000][kind];

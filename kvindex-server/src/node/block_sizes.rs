@@ -14,7 +14,8 @@ pub(super) struct BlockSizes {
 impl BlockSizes {
     /// Adds a registered worker.
     pub(super) fn add(&mut self, worker: &WorkerDefinition) {
-        let (tenant, model) = (worker.spec.tenant.clone(), worker.spec.model.clone());
+        let tenant = worker.spec.tenant.clone();
+        let model = worker.spec.model.clone();
         let sizes = self
             .tenants
             .entry(tenant)
@@ -26,11 +27,9 @@ impl BlockSizes {
 
     /// Removes a worker, and its tenant and model if it was their last one.
     pub(super) fn remove(&mut self, worker: &WorkerDefinition) {
-        let (tenant, model, size) = (
-            &worker.spec.tenant,
-            &worker.spec.model,
-            worker.labelled_block_size(),
-        );
+        let tenant = &worker.spec.tenant;
+        let model = &worker.spec.model;
+        let size = worker.labelled_block_size();
         let Some(models) = self.tenants.get_mut(tenant) else {
             return;
         };

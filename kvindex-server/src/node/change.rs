@@ -128,10 +128,8 @@ impl ChangeAnswer {
 
     /// Converts the result of a pushed batch.
     pub(crate) fn published(self, events: &StreamEvents) -> Result<Published, PublishError> {
-        let (generation, seq) = (
-            events.generation,
-            events.batches.last().map_or(BatchSeq(0), |b: &Batch| b.seq),
-        );
+        let generation = events.generation;
+        let seq = events.batches.last().map_or(BatchSeq(0), |b: &Batch| b.seq);
         match self {
             Self::Published { applied, duplicate } => Ok(Published { applied, duplicate }),
             Self::PublishGap { expected } => Err(PublishError::Gap {
@@ -390,10 +388,8 @@ impl Node {
     /// worker's blocks are removed from the index.
     fn drop_unused_stats(&self, former: &RegisteredWorker) {
         self.hits().remove_worker(&former.definition.spec);
-        let (tenant, model) = (
-            &former.definition.spec.tenant,
-            &former.definition.spec.model,
-        );
+        let tenant = &former.definition.spec.tenant;
+        let model = &former.definition.spec.model;
         let (has_tenant, has_model) = {
             let sizes = &self.registry.read().block_sizes;
             (
@@ -454,11 +450,11 @@ mod tests {
     }
 
     fn pushed(node: &Node, seq: u64) -> WorkerChange {
-        let (worker, dp_rank, generation) = (worker(), DpRank(0), Generation(0));
-        let (stream, content) = (
-            StreamId { worker, dp_rank },
-            PushedContent::Events(EventBatch::new(Vec::new())),
-        );
+        let worker = worker();
+        let dp_rank = DpRank(0);
+        let generation = Generation(0);
+        let stream = StreamId { worker, dp_rank };
+        let content = PushedContent::Events(EventBatch::new(Vec::new()));
         let events = PushedBatch {
             stream,
             generation,
@@ -504,10 +500,8 @@ mod tests {
     fn update_neither_restores_a_removed_worker_nor_overwrites_a_newer_definition() {
         let node = Node::new(&Config::defaults(), Metrics::new());
         let model_after_update = |at| {
-            let (before, after) = (
-                Box::new(definition("m", "prefill")),
-                Box::new(definition("n", "prefill")),
-            );
+            let before = Box::new(definition("m", "prefill"));
+            let after = Box::new(definition("n", "prefill"));
             node.apply_change(WorkerChange::Update { before, after }, at);
             node.registered_worker(&worker())
                 .map(|known| known.definition.spec.model)
@@ -523,7 +517,8 @@ mod tests {
     fn a_batch_pushed_for_an_earlier_registration_is_refused() {
         let node = Node::new(&Config::defaults(), Metrics::new());
         register(&node, definition("m", "prefill"), 10);
-        let (late, again) = (pushed(&node, 0), pushed(&node, 0));
+        let late = pushed(&node, 0);
+        let again = pushed(&node, 0);
         let first = ChangeAnswer::Published {
             applied: BatchSeq(0),
             duplicate: false,

@@ -24,7 +24,8 @@ pub(crate) struct NodeHits<'a> {
 impl NodeHits<'_> {
     /// Starts to count for a worker's model.
     pub(super) fn add_worker(self, worker: &RegisteredWorker) {
-        let (spec, now_ms) = (&worker.definition.spec, unix_ms());
+        let spec = &worker.definition.spec;
+        let now_ms = unix_ms();
         self.node.hits.add(&spec.tenant, &spec.model, now_ms);
         // Only this node's own log replays pushed events. New ones may reach another node before the worker is here.
         let since_ms = if worker.definition.streams.is_empty() {
@@ -94,7 +95,8 @@ impl NodeHits<'_> {
     ) -> Option<u32> {
         let hits = self.node.hits.get(query.tenant, query.model)?;
         let weight = hits.sample(query, context)?;
-        let (index, now_ms) = (self.node.index.load(), unix_ms());
+        let index = self.node.index.load();
+        let now_ms = unix_ms();
         hits.record_prefix(weight, query, prepared.held_prefix(&index), context, now_ms);
         hits.record(
             weight,
@@ -151,7 +153,8 @@ impl NodeHits<'_> {
 
     /// Returns the number of blocks in each cache of a model. Leaves out drained workers and decode workers.
     pub(crate) fn cached_blocks(self, tenant: &str, model: &str) -> Vec<usize> {
-        let (index, mut blocks) = (self.node.index(), Vec::new());
+        let index = self.node.index();
+        let mut blocks = Vec::new();
         for RegisteredWorker {
             definition,
             drained,

@@ -14,7 +14,8 @@ pub(super) fn group_lengths<'a>(
     streams: impl Iterator<Item = StampedLength<'a>>,
     health: impl Fn(StreamRef<'_>) -> StreamHealth,
 ) -> (Vec<v1::MatchLength>, Vec<TrustState>) {
-    let (mut entries, mut states) = (BTreeMap::new(), Vec::new());
+    let mut entries = BTreeMap::new();
+    let mut states = Vec::new();
     for StampedLength {
         id,
         tokens,

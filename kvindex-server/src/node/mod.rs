@@ -100,7 +100,8 @@ impl Node {
     /// Applies the commands of a log entry, those of each shard in order. Queries of a shard run after every thousand
     /// blocks or so.
     pub(crate) fn apply(&self, commands: &[Command]) -> Outcome {
-        let (index, mut total) = (self.index.load(), Outcome::default());
+        let index = self.index.load();
+        let mut total = Outcome::default();
         let mut by_shard: Vec<_> = commands
             .iter()
             .map(|command| (index.shard_of(command.worker()), command))

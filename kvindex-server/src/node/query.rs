@@ -214,7 +214,8 @@ impl Node {
         let index = self.index.load();
         let mut prepared = PreparedQuery::for_explain(&index, query)?;
         let hash_us = hash(&mut prepared);
-        let (explanation, no_match) = (prepared.explain(&index), prepared.no_match(&index));
+        let explanation = prepared.explain(&index);
+        let no_match = prepared.no_match(&index);
         let health = self.health_lookup();
         let trusted = |worker: WorkerExplanation| {
             let trust = Trust::evaluate(&worker.matched.stream, health(worker.matched.stream_id()));
@@ -243,7 +244,8 @@ impl Node {
     /// with a source that ingest does not follow counts as not connected.
     pub(super) fn health_lookup(&self) -> impl Fn(StreamRef<'_>) -> StreamHealth {
         let late = Some(self.lags.load()).filter(|lags| lags.iter().any(is_cut_off));
-        let (statuses, registry) = (self.streams.lookup(), self.registry.read());
+        let statuses = self.streams.lookup();
+        let registry = self.registry.read();
         move |stream| {
             let health = match statuses(stream) {
                 Some(status) => health_of(status),
@@ -333,7 +335,8 @@ impl Node {
             };
             listed.streams.into_iter().map(gauges)
         });
-        let (streams, usage) = (streams.collect::<Vec<_>>(), self.usage());
+        let streams = streams.collect::<Vec<_>>();
+        let usage = self.usage();
         self.metrics.set_index_cap(self.index_cap());
         self.metrics.render(
             &self.stats(),

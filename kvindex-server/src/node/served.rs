@@ -149,7 +149,8 @@ impl EngineReports {
         if self.0.read().workers.get(&worker.id).is_some_and(is_same) {
             return;
         }
-        let (tenant, model) = (worker.tenant.clone(), worker.model.as_str().into());
+        let tenant = worker.tenant.clone();
+        let model = worker.model.as_str().into();
         let stored = StoredReport {
             tenant,
             model,

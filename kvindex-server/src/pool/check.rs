@@ -111,10 +111,8 @@ fn search(
     tokens: &[u32],
     all_keys: &str,
 ) -> Option<(Vec<String>, Vec<PoolDifference>)> {
-    let (candidates, configured) = (
-        candidate_hashes(pool, tokens),
-        BTreeSet::from_iter(pool.keys.expand()),
-    );
+    let candidates = candidate_hashes(pool, tokens);
+    let configured = BTreeSet::from_iter(pool.keys.expand());
     let mut blocks: BTreeMap<(&str, String), BTreeSet<String>> = BTreeMap::new();
     for key in all_keys.lines() {
         if let Some(hash) = key

@@ -95,7 +95,8 @@ fn role_of(worker: &WorkerMatch) -> &str {
 
 impl PoolLookup {
     pub(super) fn new(pool: &Arc<Pool>, query: &Query<'_>) -> Self {
-        let (began, config) = (Instant::now(), &pool.config);
+        let began = Instant::now();
+        let config = &pool.config;
         let input = pool.leader().and_then(|master| {
             Ok((
                 master,
@@ -168,7 +169,8 @@ impl Pool {
         digests: &[Digest],
         starts: BTreeSet<usize>,
     ) -> Result<PoolContent, String> {
-        let (size, mut content) = (self.config.block_size, PoolContent::default());
+        let size = self.config.block_size;
+        let mut content = PoolContent::default();
         let mut scan = PoolScan {
             pool: self,
             master,
@@ -218,7 +220,9 @@ struct PoolScan<'a> {
 impl PoolScan<'_> {
     /// Returns the hosts of each block before the first missing one.
     async fn prefix(&mut self, digests: &[Digest]) -> Result<Vec<Arc<SegmentHosts>>, String> {
-        let (mut blocks, mut end, mut keys) = (Vec::new(), 0, FIRST_STEP_KEYS);
+        let mut blocks = Vec::new();
+        let mut end = 0;
+        let mut keys = FIRST_STEP_KEYS;
         while blocks.len() == end && end < digests.len() {
             end = (end + keys.div_ceil(self.pool.templates.len())).min(digests.len());
             blocks.extend(self.step(&digests[blocks.len()..end]).await?);
@@ -229,7 +233,9 @@ impl PoolScan<'_> {
 
     /// Looks up blocks in the cache as far as possible, then at the master.
     async fn step(&mut self, digests: &[Digest]) -> Result<Vec<Arc<SegmentHosts>>, String> {
-        let (pool, now, mut blocks) = (self.pool, Instant::now(), Vec::new());
+        let pool = self.pool;
+        let now = Instant::now();
+        let mut blocks = Vec::new();
         let cached = |digest: &Digest| {
             pool.cache
                 .get(digest)

@@ -68,7 +68,8 @@ impl Master {
             };
             async move { master.probe().await.map(|()| master) }
         });
-        let (mut attempts, mut errors) = (FuturesUnordered::from_iter(attempts), Vec::new());
+        let mut attempts = FuturesUnordered::from_iter(attempts);
+        let mut errors = Vec::new();
         while let Some(attempt) = attempts.next().await {
             match attempt {
                 Ok(master) => return Ok(master),
@@ -104,7 +105,9 @@ impl Master {
         &self,
         keys: &[String],
     ) -> Result<Vec<Option<SegmentHosts>>, String> {
-        let (mut requests, mut list, mut first) = (Vec::new(), String::new(), 0);
+        let mut requests = Vec::new();
+        let mut list = String::new();
+        let mut first = 0;
         for (i, key) in keys.iter().enumerate() {
             list.extend(utf8_percent_encode(key, ESCAPED));
             if list.len() < REQUEST_BYTES && i + 1 < keys.len() {

@@ -186,7 +186,8 @@ impl Pool {
 
     /// Keeps `leader` current, so that queries do not wait for a master that is down.
     async fn follow_leader(&self) {
-        let (pool, mut was_available) = (&self.config.id, None);
+        let pool = &self.config.id;
+        let mut was_available = None;
         loop {
             let mut leader = self.leader();
             if let Ok(master) = &leader

@@ -90,7 +90,8 @@ async fn check_endpoint(field: &str, endpoint: &str, subject: &str) -> Finding {
             );
         }
     };
-    let (mut reason, mut next) = (String::new(), REFUSED_HINT);
+    let mut reason = String::new();
+    let mut next = REFUSED_HINT;
     for address in found {
         match tokio::time::timeout(TIMEOUT, TcpStream::connect(address)).await {
             Ok(Ok(stream)) => {
@@ -115,10 +116,8 @@ async fn check_endpoint(field: &str, endpoint: &str, subject: &str) -> Finding {
                 reason = error.to_string();
             }
             Err(_) => {
-                (reason, next) = (
-                    format!("no connection within {} s", TIMEOUT.as_secs()),
-                    UNREACHABLE_HINT,
-                );
+                reason = format!("no connection within {} s", TIMEOUT.as_secs());
+                next = UNREACHABLE_HINT;
             }
         }
     }

@@ -65,7 +65,8 @@ fn files(config: &Config, findings: &mut Vec<Finding>) {
 
 fn memory(config: &Config, findings: &mut Vec<Finding>) {
     let limit = MemoryLimit::of_this_process();
-    let (available, source) = (limit.bytes, limit.source());
+    let available = limit.bytes;
+    let source = limit.source();
     let cap = config.limits.index_bytes as u64;
     let what = format!("{available} bytes ({source}); limits.max_index is {cap} bytes");
     let next = "set limits.max_index to about a quarter of the memory; logs, snapshots and queries need the rest";
@@ -125,7 +126,8 @@ fn disk(folder: &Path) -> Vec<Finding> {
         }
     }
     if let Ok(disk) = rustix::fs::statvfs(existing) {
-        let (free, total) = (disk.f_bavail * disk.f_frsize, disk.f_blocks * disk.f_frsize);
+        let free = disk.f_bavail * disk.f_frsize;
+        let total = disk.f_blocks * disk.f_frsize;
         let what = format!("{name}: {} MiB of {} are free", free >> 20, total >> 20);
         findings.push(match free {
             free if free < MIN_FREE_BYTES => Finding::failed(

@@ -259,7 +259,8 @@ mod tests {
                     prefix.parse().unwrap_or(0),
                 )
             };
-            let ((a, a_prefix), (b, b_prefix)) = (parse(a), parse(b));
+            let (a, a_prefix) = parse(a);
+            let (b, b_prefix) = parse(b);
             overlap(a, a_prefix, b, b_prefix)
         };
         assert!(overlaps("10.0.0.1/8", "10.244.0.1/16"));

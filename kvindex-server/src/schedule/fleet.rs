@@ -90,7 +90,8 @@ impl ModelFleet {
             ..
         }: &RegisteredWorker,
     ) {
-        let (spec, report) = (&definition.spec, node.reports().get(&definition.spec.id));
+        let spec = &definition.spec;
+        let report = node.reports().get(&definition.spec.id);
         if let Some(told) = report
             .as_ref()
             .and_then(|report| report.description.as_ref())
@@ -118,10 +119,8 @@ impl ModelFleet {
                 worker: spec.id.clone(),
                 dp_rank,
             };
-            let (role, group) = (
-                Role::of_label(spec.role.as_deref()),
-                spec.pd_group.as_deref().map(Arc::from),
-            );
+            let role = Role::of_label(spec.role.as_deref());
+            let group = spec.pd_group.as_deref().map(Arc::from);
             let candidate = Candidate {
                 role,
                 group,

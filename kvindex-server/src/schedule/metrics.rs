@@ -151,7 +151,8 @@ fn add_gauges(registry: &mut Registry, models: &[(Labels, v1::ModelSchedule)]) {
 fn add_counters(registry: &mut Registry, models: &[Arc<ModelScheduler>]) {
     let [requests, expired, unforwarded] = <[Family<Labels, Counter>; 3]>::default();
     for model in models {
-        let (labels, (all, _)) = (labels_of(model), model.lock());
+        let labels = labels_of(model);
+        let (all, _) = model.lock();
         let with = |reason: &str| [&labels[..], &[("reason", reason.into())]].concat();
         for (reason, count) in Reason::ALL.into_iter().zip(all.statistics.by_reason) {
             requests.get_or_create(&with(reason.name())).inc_by(count);

@@ -122,7 +122,8 @@ impl ModelScheduler {
     }
 
     async fn check_prefills(&self) {
-        let (fleet, index) = (self.fleet(), self.node.index());
+        let fleet = self.fleet();
+        let index = self.node.index();
         for _ in 0..self
             .with_lock(|all, _| all.prefills.len())
             .min(CHECKS_PER_TICK)

@@ -10,14 +10,13 @@ const ENGINE: EngineId = EngineId(7);
 const LEASE: Duration = Duration::from_secs(3);
 
 fn submit(all: &mut Reservations, now: f64, id: u64) -> SchedulerReply {
-    let (id, request) = (
-        RequestId(id),
-        Request {
-            max_hold: 30.0,
-            ..Request::matched(50_000)
-        },
-    );
-    let (candidates, blocks) = (vec![Candidate::new(ENGINE)], PromptBlocks::default());
+    let id = RequestId(id);
+    let request = Request {
+        max_hold: 30.0,
+        ..Request::matched(50_000)
+    };
+    let candidates = vec![Candidate::new(ENGINE)];
+    let blocks = PromptBlocks::default();
     let submission = Submission {
         id,
         request,
@@ -81,7 +80,8 @@ fn calls_in_any_order_leave_the_furthest_state() {
         Some(RequestState::Ended(Ending::Served)),
     ];
     for order in 0..4_usize.pow(4) {
-        let (all, mut furthest) = (&mut Reservations::default(), 0);
+        let all = &mut Reservations::default();
+        let mut furthest = 0;
         for call in (0..4).map(|position| order >> (2 * position) & 3) {
             match calls[call] {
                 None => drop(submit(all, 0.0, 1)),

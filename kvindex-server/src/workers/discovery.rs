@@ -155,7 +155,8 @@ impl Discovery {
     /// Updates the workers on every change until another node takes over, or the settings or the API server change.
     async fn follow(&mut self, connection: &KubeClient) {
         self.conditions.end(Condition::NotConfigured);
-        let (server, namespace) = (&connection.server, connection.namespace());
+        let server = &connection.server;
+        let namespace = connection.namespace();
         tracing::info!(server, namespace, "discovering engines in Kubernetes");
         let mut watches = kubernetes::watch(connection, &self.config);
         self.synced_since = None;
@@ -213,10 +214,8 @@ impl Discovery {
             self.log_foreign(&plan.foreign);
             let kept = plan.kept;
             self.gauges.set_pods(&found, plan.kept);
-            let (unregister, register) = (
-                plan.unregister.iter().map(Removal::of).collect(),
-                plan.register,
-            );
+            let unregister = plan.unregister.iter().map(Removal::of).collect();
+            let register = plan.register;
             let result = self
                 .reconciler
                 .apply(Changeset {

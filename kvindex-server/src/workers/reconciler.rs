@@ -114,7 +114,8 @@ impl Reconciler {
     /// Applies the changes: removals first, then registrations. A worker is not registered while a worker that could
     /// not be removed uses its endpoint: both would receive the events of one engine.
     pub(crate) async fn apply(&self, changeset: Changeset) -> ChangesetResult {
-        let (node, cluster) = (&*self.node, &*self.cluster);
+        let node = &*self.node;
+        let cluster = &*self.cluster;
         let mut outcome = ChangesetResult::default();
         let failed_shards = FailedShards {
             cluster,

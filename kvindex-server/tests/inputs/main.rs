@@ -12,9 +12,11 @@ use std::time::Instant;
 fn test_target(target: &str, seeds: &[Vec<u8>], accepts: fn(&[u8]) -> bool) {
     let valid_seeds = seeds.iter().filter(|seed| accepts(seed)).count();
     assert_eq!(valid_seeds, seeds.len(), "every seed of {target} is valid");
-    let (began, count) = (Instant::now(), kvindex_tiers::count(5_000u64, 10_000_000));
+    let began = Instant::now();
+    let count = kvindex_tiers::count(5_000u64, 10_000_000);
     let mut random = Random::new(kvindex_tiers::seed() ^ target.len() as u64);
-    let (mut valid, mut input) = (0u64, Vec::new());
+    let mut valid = 0u64;
+    let mut input = Vec::new();
     for number in 0..count {
         change::create_input(&mut random, seeds, &mut input);
         let accepted = std::panic::catch_unwind(|| accepts(&input));

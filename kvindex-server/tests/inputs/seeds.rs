@@ -208,7 +208,8 @@ pub(crate) fn dialects() -> Vec<Vec<u8>> {
         body[name] = value;
         body
     };
-    let (ids, hashes) = (|| Value::from_iter(0..40), || json!([1, u64::MAX, 3]));
+    let ids = || Value::from_iter(0..40);
+    let hashes = || json!([1, u64::MAX, 3]);
     let rfc = json!({"model": "m", "block_size": 4, "tenant_id": "t", "instance_id": null, "cache_salt": "s",
         "hash_profile": {"strategy": "vllm_v1", "inner": {"a": [1]}}, "unknown": [[{}], 1.5, "x"]});
     let conductor = json!({"model": "m", "block_size": 4, "tenant_id": "t", "instance_id": "i", "lora_name": "l"});

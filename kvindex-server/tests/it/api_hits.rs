@@ -129,7 +129,8 @@ async fn replayed_blocks_from_before_the_registration_are_matched_but_not_counte
     let mut new_block = one_block();
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap() + Duration::from_millis(1);
     new_block[2..10].copy_from_slice(&now.as_secs_f64().to_be_bytes());
-    (new_block[25], new_block[30]) = (8, 99);
+    new_block[25] = 8;
+    new_block[30] = 99;
     for (seq, payload) in [(0, one_block()), (1, new_block), (u64::MAX, Vec::new())] {
         replay
             .send_multipart([&peer[..], b"", &seq.to_be_bytes(), &payload], 0)
@@ -161,7 +162,8 @@ async fn the_engines_own_counters_are_read() {
     let readings = Arc::new(AtomicU64::new(0));
     let metrics = move || {
         let number = readings.fetch_add(1, SeqCst);
-        let (tokens, cached) = (9000 + 100 * number, 8000 + 30 * number);
+        let tokens = 9000 + 100 * number;
+        let cached = 8000 + 30 * number;
         std::future::ready(format!(
             "vllm:prompt_tokens_total {tokens}\nvllm:prompt_tokens_cached_total {cached}\n"
         ))

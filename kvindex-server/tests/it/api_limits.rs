@@ -180,7 +180,8 @@ async fn adapter_name_and_salt_lengths_are_limited() {
     for (field, limit) in [("lora_name", 256), ("cache_salt", 4096)] {
         let name = |len: usize, wanted: &str| (field == wanted).then(|| "n".repeat(len));
         for (len, fits) in [(limit, true), (limit + 1, false)] {
-            let (lora_name, cache_salt) = (name(len, "lora_name"), name(len, "cache_salt"));
+            let lora_name = name(len, "lora_name");
+            let cache_salt = name(len, "cache_salt");
             let event = v1::PublishEvent {
                 lora_name: lora_name.clone(),
                 cache_salt: cache_salt.clone(),

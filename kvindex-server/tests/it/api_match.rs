@@ -19,7 +19,9 @@ async fn two_workers() -> Server {
 }
 
 fn sequence_hashes(token_ids: &[u32]) -> Vec<u64> {
-    let (mut hasher, mut parent, mut hashes) = (BlockHasher::new(), None, Vec::new());
+    let mut hasher = BlockHasher::new();
+    let mut parent = None;
+    let mut hashes = Vec::new();
     for block in token_ids.chunks_exact(BLOCK as usize) {
         let hash = SequenceHash::chain(parent, hasher.local(block, &[]));
         parent = Some(hash);
@@ -139,7 +141,8 @@ async fn filters_narrow_the_answer() {
         ("d1", "decode", "g1"),
         ("p2", "prefill", "g2"),
     ] {
-        let (role, pd_group) = (Some(role.to_owned()), Some(group.to_owned()));
+        let role = Some(role.to_owned());
+        let pd_group = Some(group.to_owned());
         let labels = [("n".to_owned(), id.to_owned())].into();
         let address = Some(format!("{id}:8000"));
         server

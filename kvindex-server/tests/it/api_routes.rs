@@ -56,7 +56,8 @@ async fn openapi_lists_every_route_and_describes_the_messages() {
     expected.sort_unstable();
     assert_eq!(listed, expected);
     for (method, path) in ROUTES {
-        let (method, path) = (method.to_uppercase(), path.replace("{worker_id}", "w"));
+        let method = method.to_uppercase();
+        let path = path.replace("{worker_id}", "w");
         let method: &'static str = method.leak();
         if path != "/v1/watch" {
             let (status, body) = server.http(method, &path, "{}").await;

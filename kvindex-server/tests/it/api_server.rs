@@ -91,7 +91,8 @@ impl Server {
 
     pub(crate) async fn register_as(&mut self, request: v1::RegisterRequest) {
         let (answer, retried) = until_available(|| {
-            let (mut ingest, request) = (self.ingest.clone(), request.clone());
+            let mut ingest = self.ingest.clone();
+            let request = request.clone();
             async move { ingest.register(request).await }
         })
         .await;
@@ -110,7 +111,8 @@ impl Server {
     /// Pushes a new batch.
     pub(crate) async fn publish(&mut self, request: v1::PublishRequest) {
         let (answer, retried) = until_available(|| {
-            let (mut ingest, request) = (self.ingest.clone(), request.clone());
+            let mut ingest = self.ingest.clone();
+            let request = request.clone();
             async move { ingest.publish(request).await }
         })
         .await;
@@ -135,7 +137,8 @@ async fn until_available<T, F>(call: impl Fn() -> F) -> (T, bool)
 where
     F: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
 {
-    let (deadline, mut retried) = (std::time::Instant::now() + PATIENCE, false);
+    let deadline = std::time::Instant::now() + PATIENCE;
+    let mut retried = false;
     loop {
         match call().await {
             Ok(answer) => return (answer.into_inner(), retried),

@@ -73,7 +73,8 @@ async fn tokenize(server: &Server, request: &str, api: &str) -> (u16, Value) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_engine_gets_the_whole_request_at_the_route_of_its_api() {
-    let (engine, mut server) = (Engine::start().await, Server::start().await);
+    let engine = Engine::start().await;
+    let mut server = Server::start().await;
     engine.register(&mut server).await;
     for (request, api, path) in [
         (
@@ -121,7 +122,8 @@ async fn the_engine_gets_the_whole_request_at_the_route_of_its_api() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_prompt_has_the_indexed_model_the_adapter_and_the_salt() {
-    let (engine, mut server) = (Engine::start().await, Server::start().await);
+    let engine = Engine::start().await;
+    let mut server = Server::start().await;
     engine.register(&mut server).await;
     let parts = json!([{"type": "text", "text": "a"}, {"type": "image_url", "image_url": {"url": "http://a"}}]);
     // The request; then adapter, salt, token ids, and whether it is an estimate.
@@ -144,7 +146,8 @@ async fn the_prompt_has_the_indexed_model_the_adapter_and_the_salt() {
         ),
     ] {
         let (_, response) = tokenize(&server, &request.to_string(), "").await;
-        let (prompt, is_estimate) = (&response["prompt"], response["estimate"] != "");
+        let prompt = &response["prompt"];
+        let is_estimate = response["estimate"] != "";
         assert_eq!(
             json!([
                 prompt["lora_name"],
@@ -175,7 +178,8 @@ async fn the_prompt_has_the_indexed_model_the_adapter_and_the_salt() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn refused_requests_name_the_remedy_and_are_not_rendered() {
-    let (engine, mut server) = (Engine::start().await, Server::start().await);
+    let engine = Engine::start().await;
+    let mut server = Server::start().await;
     engine.register(&mut server).await;
     let long = json!({"prompt": "a".repeat(8 << 20)}).to_string();
     for (request, api, status, part) in [
@@ -243,7 +247,8 @@ async fn refused_requests_name_the_remedy_and_are_not_rendered() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_render_service_replaces_the_engines_of_its_model() {
-    let (engine, service) = (Engine::start().await, Engine::start().await);
+    let engine = Engine::start().await;
+    let service = Engine::start().await;
     let address = kvindex_engines::EngineAddress::parse(&service.address).unwrap();
     let mut server = Server::with(config(|config| {
         config.render_services = [("llama".into(), address)].into()

@@ -151,7 +151,8 @@ async fn nightly_slow_watcher_gets_drop_counts_and_blocks_no_writes() {
         };
         server.push("a", seq, events).await;
     }
-    let (mut received, mut dropped) = (0, 0);
+    let mut received = 0;
+    let mut dropped = 0;
     while received + dropped < 4000 {
         let event = next(&mut changes).await;
         if event.kind() == v1::ChangeKind::Dropped {

@@ -6,7 +6,8 @@ use std::path::{Path, PathBuf};
 
 /// Returns the files in the first column of every table below a heading that names a folder.
 fn named_files(page: &str) -> Vec<PathBuf> {
-    let (mut files, mut folder) = (Vec::new(), None);
+    let mut files = Vec::new();
+    let mut folder = None;
     for line in page.lines() {
         if line.starts_with('#') {
             folder = line
@@ -229,10 +230,8 @@ fn modules_of_the_command_line_do_not_import_each_other() {
 fn modules_of_the_core_import_in_one_direction() {
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("../kvindex-core/src");
     for folder in ["", "tree/", "index/", "query/", "sharded/"] {
-        let (parent, mut imports) = (
-            format!("crate::{}", folder.replace('/', "::")),
-            Imports::new(),
-        );
+        let parent = format!("crate::{}", folder.replace('/', "::"));
+        let mut imports = Imports::new();
         read_imports(&source.join(folder), &parent, 0, None, &mut imports);
         let modules = BTreeSet::from_iter(imports.keys().cloned());
         imports
@@ -280,10 +279,8 @@ fn read_spawners(folder: &Path, files: &mut BTreeSet<PathBuf>) {
 
 #[test]
 fn background_tasks_are_supervised() {
-    let (source, mut files) = (
-        Path::new(env!("CARGO_MANIFEST_DIR")).join("src"),
-        BTreeSet::new(),
-    );
+    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
+    let mut files = BTreeSet::new();
     read_spawners(&source, &mut files);
     // These tasks serve one call or one connection, whose other end notices a failure.
     let allowed = [

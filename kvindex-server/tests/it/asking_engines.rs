@@ -70,7 +70,8 @@ fn summary(running: &RunningApp) -> String {
     let Some(known) = running.node().registered_workers().pop() else {
         return String::new();
     };
-    let (spec, streams) = (known.definition.spec, known.definition.streams);
+    let spec = known.definition.spec;
+    let streams = known.definition.streams;
     let ports: Vec<_> = streams
         .iter()
         .map(|stream| stream.endpoint.replace("tcp://127.0.0.1", ""))
@@ -105,7 +106,8 @@ async fn listed(server: &mut Server) -> v1::Worker {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn address_is_enough_and_new_adapters_appear() {
-    let (engine, mut server) = (HttpEngine::start().await, Server::start().await);
+    let engine = HttpEngine::start().await;
+    let mut server = Server::start().await;
     for outcome in ["created", "unchanged"] {
         let answer = server
             .ingest
@@ -131,7 +133,8 @@ async fn address_is_enough_and_new_adapters_appear() {
         report.models.as_ref().unwrap().adapters == ["sql"]
     })
     .await;
-    let (names, adapters) = (vec!["llama".into()], vec!["sql".into()]);
+    let names = vec!["llama".into()];
+    let adapters = vec!["sql".into()];
     let expected = v1::Served {
         names,
         adapters,
@@ -143,7 +146,8 @@ async fn address_is_enough_and_new_adapters_appear() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn told_fields_follow_a_restart_on_all_nodes_and_written_ones_stay() {
-    let (engine, mut rig) = (HttpEngine::start().await, Rig::start_three().await);
+    let engine = HttpEngine::start().await;
+    let mut rig = Rig::start_three().await;
     rig.node(0)
         .register_as(v1::RegisterRequest {
             model: "mine".into(),
@@ -169,7 +173,8 @@ async fn told_fields_follow_a_restart_on_all_nodes_and_written_ones_stay() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn server_with_some_of_the_ranks_gets_its_own_rank_headers() {
-    let (engine, mut server) = (HttpEngine::start().await, Server::start().await);
+    let engine = HttpEngine::start().await;
+    let mut server = Server::start().await;
     engine.set(
         "/kv_event_sources",
         json!({"2": {"endpoint": "tcp://*:2"}, "3": {"endpoint": "tcp://*:3"}}),
@@ -185,7 +190,8 @@ async fn server_with_some_of_the_ranks_gets_its_own_rank_headers() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn written_streams_get_the_rank_header_and_told_fields_outlast_a_silent_engine() {
-    let (engine, mut server) = (HttpEngine::start().await, Server::start().await);
+    let engine = HttpEngine::start().await;
+    let mut server = Server::start().await;
     engine.set("/kv_event_sources", json!({"2": {"endpoint": "tcp://*:2"}}));
     let stream = v1::StreamSource {
         dp_rank: 2,
@@ -252,7 +258,8 @@ async fn refusal_names_the_flag_to_add() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn static_worker_waits_for_its_engine_and_for_the_right_key() {
-    let (engine, folder) = (HttpEngine::start().await, Folder::new());
+    let engine = HttpEngine::start().await;
+    let folder = Folder::new();
     engine.set("key", json!("new"));
     let key_file = folder.path().join("key");
     std::fs::write(&key_file, "old\n").unwrap();
@@ -275,8 +282,10 @@ async fn static_worker_waits_for_its_engine_and_for_the_right_key() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn written_definition_stays_and_its_differences_are_listed() {
-    let (engine, mut server) = (HttpEngine::start().await, Server::start().await);
-    let (address, engine_version) = (Some(engine.address.clone()), Some("0.20.0".into()));
+    let engine = HttpEngine::start().await;
+    let mut server = Server::start().await;
+    let address = Some(engine.address.clone());
+    let engine_version = Some("0.20.0".into());
     let endpoint = "tcp://127.0.0.1:2".into();
     server
         .register_as(v1::RegisterRequest {
@@ -302,7 +311,8 @@ async fn written_definition_stays_and_its_differences_are_listed() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn second_name_matches_unless_it_is_a_model_itself() {
-    let (engine, mut server) = (HttpEngine::start().await, Server::start().await);
+    let engine = HttpEngine::start().await;
+    let mut server = Server::start().await;
     server
         .register_as(v1::RegisterRequest {
             address: Some(engine.address.clone()),

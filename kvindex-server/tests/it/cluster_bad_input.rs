@@ -39,7 +39,8 @@ fn copy(from: &Path, to: &Path) {
     std::fs::create_dir_all(to).unwrap();
     for entry in std::fs::read_dir(from).unwrap() {
         let entry = entry.unwrap();
-        let (path, to) = (entry.path(), to.join(entry.file_name()));
+        let path = entry.path();
+        let to = to.join(entry.file_name());
         if path.is_dir() {
             copy(&path, &to);
         } else {
@@ -88,7 +89,8 @@ async fn data_of_another_cluster_is_rejected() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn peers_of_two_clusters_are_reported() {
-    let (one, two) = (single_node(1).await, single_node(1).await);
+    let one = single_node(1).await;
+    let two = single_node(1).await;
     let mut rig = Rig::of(1);
     let peers = vec![one.peer_address(0), two.peer_address(0)];
     rig.start_as(0, |cluster| cluster.peers = peers.clone())

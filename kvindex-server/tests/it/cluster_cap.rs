@@ -80,7 +80,8 @@ async fn nodes_respect_their_memory_caps_and_hold_equal_blocks() {
     let caps = [900_000, 700_000, 500_000];
     let mut rig = Rig::of(3);
     rig.start_some(0..3, |slot, config| {
-        (config.limits.index_bytes, config.index.journal_removals) = (caps[slot] as usize, 1000);
+        config.limits.index_bytes = caps[slot] as usize;
+        config.index.journal_removals = 1000;
     })
     .await;
     rig.wait_ready().await;
@@ -104,10 +105,8 @@ async fn nodes_respect_their_memory_caps_and_hold_equal_blocks() {
     wait_below(&mut rig, caps).await;
     for (slot, cap) in caps.into_iter().enumerate() {
         let metrics = settled_metrics(&mut rig, slot, 62_000).await;
-        let (bytes, entries) = (
-            value(&metrics, "kvindex_index_bytes "),
-            value(&metrics, "kvindex_index_entries "),
-        );
+        let bytes = value(&metrics, "kvindex_index_bytes ");
+        let entries = value(&metrics, "kvindex_index_entries ");
         assert!(
             entries > 10_000 && bytes > 300_000,
             "evicted too much: {entries} entries, {bytes} bytes left"
@@ -158,7 +157,8 @@ async fn joining_node_with_less_memory_causes_eviction() {
         fill(&mut rig, 0, seq).await;
     }
     rig.start_some(3..4, |_, config| {
-        (config.limits.index_bytes, config.index.journal_removals) = (500_000, 0);
+        config.limits.index_bytes = 500_000;
+        config.index.journal_removals = 0;
     })
     .await;
     rig.wait_ready().await;
@@ -195,7 +195,8 @@ async fn nightly_prefix_that_was_announced_once_outlives_the_prompts_below_it() 
     const CAP: u64 = 500_000;
     let mut rig = Rig::of(3);
     rig.start_some(0..3, |_, config| {
-        (config.limits.index_bytes, config.index.journal_removals) = (CAP as usize, 0);
+        config.limits.index_bytes = CAP as usize;
+        config.index.journal_removals = 0;
     })
     .await;
     rig.wait_ready().await;

@@ -54,10 +54,8 @@ async fn wait_connected(rig: &Rig, follower: &Follower) {
 #[tokio::test(flavor = "multi_thread")]
 async fn stopping_a_leader_loses_no_batches() {
     let checkpoints = checkpoints("dup");
-    let (half, last) = (
-        &checkpoints[checkpoints.len() / 2],
-        checkpoints.last().unwrap(),
-    );
+    let half = &checkpoints[checkpoints.len() / 2];
+    let last = checkpoints.last().unwrap();
     let mut rig = Rig::start_three().await;
     let options = PublisherOptions {
         subscribers: 3,

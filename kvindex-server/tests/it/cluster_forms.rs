@@ -86,7 +86,8 @@ async fn every_node_accepts_changes_and_answers_queries() {
     let mut rig = Rig::start_three().await;
     // Workers of every shard, each registered and fed through every node in turn.
     for number in 0..9 {
-        let (name, slot) = (format!("w{number}"), number % 3);
+        let name = format!("w{number}");
+        let slot = number % 3;
         rig.node(slot).register(&name).await;
         // An acknowledged publish is immediately visible to linearizable reads on every node.
         rig.node((slot + 1) % 3)

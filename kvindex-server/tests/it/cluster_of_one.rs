@@ -10,7 +10,8 @@ use crate::cluster_rig::Rig;
 use crate::discovery_rig::until;
 
 fn without_peers(cluster: &mut ClusterConfig) {
-    (cluster.listen, cluster.peers) = (None, Vec::new());
+    cluster.listen = None;
+    cluster.peers = Vec::new();
 }
 
 /// Starts the node of slot 0 with its data directory and without a peer port.
@@ -47,10 +48,8 @@ async fn restarted_node_gives_equal_answers() {
         )
         .await;
     server.push("a", 1, vec![removed(&[102])]).await;
-    let (before, digest) = (
-        server.find(prompt(tokens(48))).await,
-        server.running.node().digest(),
-    );
+    let before = server.find(prompt(tokens(48))).await;
+    let digest = server.running.node().digest();
     rig.stop(0).await;
 
     let server = start_alone(&mut rig, |_| ()).await;

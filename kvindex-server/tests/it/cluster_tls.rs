@@ -46,7 +46,8 @@ async fn wait_rejected(rig: &Rig, slot: usize) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn nodes_without_a_valid_certificate_cannot_join() {
-    let (ca, other) = (Authority::new("peers"), Authority::new("other"));
+    let ca = Authority::new("peers");
+    let other = Authority::new("other");
     let folder = Folder::of(&ca.sign(&["peers.test"]), &ca);
     let mut rig = Rig::of(4);
     rig.tls = tls(&folder, Some("peers.test"));

@@ -327,7 +327,8 @@ async fn trust_covers_only_the_instances_in_the_answer() {
 #[tokio::test(flavor = "multi_thread")]
 async fn name_of_the_model_field_selects_dynamo_or_mooncake() {
     let server = server(Some(MooncakeJson::Rfc), true).await;
-    let (mut first, second) = (Engine::start(0), Engine::start(0));
+    let mut first = Engine::start(0);
+    let second = Engine::start(0);
     registered(&server, &first, &registration(&first, 7, 0)).await;
     let mooncakes = json!({"endpoint": second.endpoint, "type": "vLLM", "modelname": "m", "instance_id": "a",
         "block_size": 4, "dp_rank": 0});

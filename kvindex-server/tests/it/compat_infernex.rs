@@ -195,7 +195,8 @@ async fn switch_enables_the_call_and_the_health_bodies() {
 #[tokio::test(flavor = "multi_thread")]
 async fn tokens_and_tenants_are_checked_as_in_native_calls() {
     let guarded = Guarded::with(&[("mine", "a"), ("theirs", "b")], |config| {
-        (config.dialects.served.infernex, config.dialects.tenant) = (true, "a".into());
+        config.dialects.served.infernex = true;
+        config.dialects.tenant = "a".into();
     })
     .await;
     for (headers, expected) in [

@@ -69,9 +69,12 @@ impl Engine {
     pub(crate) fn publish_of(&self, rank: u32, number: u64, stored: &[Stored<'_>]) {
         // Includes empty extra keys. If an engine's events lack the field, they might hide a salt.
         let event = |s: &Stored<'_>| {
-            let (no_id, no_keys) = (None::<u32>, None::<Vec<u32>>);
-            let (medium, lora) = (s.medium.to_owned(), s.lora.map(str::to_owned));
-            let (hashes, tokens) = (s.hashes.to_vec(), s.tokens.to_vec());
+            let no_id = None::<u32>;
+            let no_keys = None::<Vec<u32>>;
+            let medium = s.medium.to_owned();
+            let lora = s.lora.map(str::to_owned);
+            let hashes = s.hashes.to_vec();
+            let tokens = s.tokens.to_vec();
             (
                 "BlockStored",
                 hashes,
@@ -102,10 +105,8 @@ pub(crate) async fn server_with(
     change: impl FnOnce(&mut Config),
 ) -> Server {
     let config = config(|config| {
-        (
-            config.dialects.served.mooncake,
-            config.dialects.served.dynamo,
-        ) = (mooncake, dynamo);
+        config.dialects.served.mooncake = mooncake;
+        config.dialects.served.dynamo = dynamo;
         change(config);
     });
     Server::with(config).await
@@ -159,7 +160,8 @@ pub(crate) async fn call(
                 .map(|value| value.to_str().unwrap().to_owned());
             value.unwrap_or_default()
         };
-        let (content_type, trust) = (header("content-type"), header("x-kvindex-trust"));
+        let content_type = header("content-type");
+        let trust = header("x-kvindex-trust");
         let status = response.status().as_u16();
         Reply {
             status,

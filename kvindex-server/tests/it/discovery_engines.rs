@@ -270,7 +270,8 @@ impl DescribedEngine {
     /// Serves ranks 2 and 3 with their events on `events` and the next port. Returns the HTTP port.
     async fn serve(self: &Arc<Self>, events: u16) -> u16 {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let (port, engine) = (listener.local_addr().unwrap().port(), Arc::clone(self));
+        let port = listener.local_addr().unwrap().port();
+        let engine = Arc::clone(self);
         let routes = axum::Router::new()
             .fallback(move |uri: Uri| std::future::ready(engine.answer(uri.path(), events)));
         tokio::spawn(async { axum::serve(listener, routes).await });
@@ -315,11 +316,9 @@ fn ready_pod(script: &str, http_port: u16) -> Value {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn engine_tells_what_its_command_line_hides_and_failed_calls_change_nothing() {
-    let (engine, other, events) = (
-        Arc::<DescribedEngine>::default(),
-        Arc::<DescribedEngine>::default(),
-        free_ports(2),
-    );
+    let engine = Arc::<DescribedEngine>::default();
+    let other = Arc::<DescribedEngine>::default();
+    let events = free_ports(2);
     // This port accepts connections and never answers.
     let hanging = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let pods = [

@@ -257,7 +257,8 @@ async fn workers_are_correct_after_every_kind_of_watch_failure() {
     ];
     for (number, (what, fail)) in (1..).zip(breaks) {
         fail();
-        let (old, new) = (format!("vllm-{}", number - 1), format!("vllm-{number}"));
+        let old = format!("vllm-{}", number - 1);
+        let new = format!("vllm-{number}");
         kube.delete(&old, 0);
         kube.run(&EnginePod::new(&new, 5557));
         until(what, || pods(&server.running) == [new.as_str()]).await;
@@ -332,11 +333,13 @@ async fn missing_watch_right_sets_a_condition_and_slows_retries() {
     settings.timers.healthy_after = PATIENCE * 2;
     // The shortest pause keeps within the client's rate limit, and has doubled after the grace period.
     let min_backoff = Duration::from_millis(250);
-    (settings.timers.min_backoff, settings.timers.grace) = (min_backoff, min_backoff * 8);
+    settings.timers.min_backoff = min_backoff;
+    settings.timers.grace = min_backoff * 8;
     let server = Server::with(config(|config| config.discovery = settings)).await;
     until_metric(&server, &condition("forbidden", 1)).await;
     // One list and one watch per attempt, so six requests span two or three pauses.
-    let (began, before) = (Instant::now(), kube.fake.requests());
+    let began = Instant::now();
+    let before = kube.fake.requests();
     while kube.fake.requests() < before + 6 {
         let (_, metrics) = server.http("GET", "/metrics", "").await;
         assert!(

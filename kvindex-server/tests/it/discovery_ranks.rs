@@ -53,7 +53,9 @@ async fn ranks_are_found_in_every_distribution_over_pods() {
     for pods in [vec![2, 2], vec![1, 1, 1, 1], vec![2, 1, 3]] {
         let kube = Kube::start().await;
         let port = free_ports(pods.iter().sum());
-        let (mut expected, mut engines, mut rank) = (BTreeMap::new(), Vec::new(), 0);
+        let mut expected = BTreeMap::new();
+        let mut engines = Vec::new();
+        let mut rank = 0;
         for (number, ranks) in pods.iter().enumerate() {
             kube.run(&pod(number, port, *ranks));
             let own = (rank..rank + ranks).map(|rank| {

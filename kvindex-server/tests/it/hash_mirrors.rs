@@ -61,7 +61,8 @@ fn mirrored(profile: &HashProfile, query: &Query, size: u32) -> Vec<u64> {
 fn check(case: &str) -> (usize, usize) {
     let base = cases().join(case);
     let header = Recording::open(&base).unwrap().header;
-    let (mut prompts, mut blocks) = (0, 0);
+    let mut prompts = 0;
+    let mut blocks = 0;
     for checkpoint in Truth::open(&base).unwrap() {
         let checkpoint = checkpoint.unwrap();
         for query in &checkpoint.queries {

@@ -173,7 +173,8 @@ fn restarting_engines_are_exact_at_every_checkpoint() {
 /// Consecutive ports for consecutive ranks, as engines use them: one registration for all ranks.
 #[test]
 fn dp_ranks_on_consecutive_ports_are_exact() {
-    let (publish, replay) = (free_ports(3), free_ports(3));
+    let publish = free_ports(3);
+    let replay = free_ports(3);
     let ports = PublisherOptions {
         port: Some(publish),
         replay_port: Some(replay),
@@ -230,9 +231,8 @@ fn port_of_another_rank_is_reported() {
     }
     assert!(publisher.wait_for_subscribers(PATIENCE));
     publisher.play_all().unwrap();
-    let (checkpoint, reason) = (checkpoints("dp").pop().unwrap(), |f: &Follower, rank| {
-        f.trust(rank).reason
-    });
+    let checkpoint = checkpoints("dp").pop().unwrap();
+    let reason = |f: &Follower, rank| f.trust(rank).reason;
     follower.wait_applied(&checkpoint, 2, TrustState::Live);
     for rank in 0..2 {
         follower.wait("reported", |f| {
@@ -253,16 +253,15 @@ fn restarted_node_keeps_blocks_that_a_replay_confirms() {
         ..PublisherOptions::default()
     };
     let publisher = Publisher::start(recording("basic"), options).unwrap();
-    let (header, folder) = (&publisher.recording().header, tempfile::tempdir().unwrap());
+    let header = &publisher.recording().header;
+    let folder = tempfile::tempdir().unwrap();
     let follower = Follower::with_data_dir(header, folder.path());
     follower.follow(publisher.endpoints(), |_| ());
     assert!(publisher.wait_for_subscribers(PATIENCE));
     (0..follower.streams.len()).for_each(|engine| follower.wait_connected(engine));
     let checkpoints = checkpoints("basic");
-    let (middle, last) = (
-        &checkpoints[checkpoints.len() / 2],
-        checkpoints.last().unwrap(),
-    );
+    let middle = &checkpoints[checkpoints.len() / 2];
+    let last = checkpoints.last().unwrap();
     publisher.play_until(middle.pos).unwrap();
     follower.assert_exact(middle);
     drop(follower);

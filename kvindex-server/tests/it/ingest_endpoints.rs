@@ -72,7 +72,8 @@ fn engines_that_connect_to_kvindex_are_exact_across_restarts() {
 
 #[test]
 fn dp_ranks_that_connect_to_consecutive_ports_are_exact() {
-    let (first, replay) = (free_ports(3), free_ports(3));
+    let first = free_ports(3);
+    let replay = free_ports(3);
     let to: Vec<_> = (first..first + 3)
         .map(|port| format!("tcp://127.0.0.1:{port}"))
         .collect();

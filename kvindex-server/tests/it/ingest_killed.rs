@@ -93,7 +93,8 @@ fn engine_process() {
 
 #[test]
 fn engine_killed_during_a_replay_is_suspect_until_restarted() {
-    let (publish, replay) = (free_ports(1), free_ports(1));
+    let publish = free_ports(1);
+    let replay = free_ports(1);
     let follower = Follower::start(&recording_of_run(1).header);
     let [endpoint, replay_endpoint] =
         [publish, replay].map(|port| format!("tcp://127.0.0.1:{port}"));

@@ -124,7 +124,8 @@ fn listen() -> (TcpListener, String) {
 }
 
 fn followed(mode: StartMode) -> (Rig, TcpListener) {
-    let (rig, (listener, endpoint)) = (Rig::start(small_budget()), listen());
+    let rig = Rig::start(small_budget());
+    let (listener, endpoint) = listen();
     rig.ingest
         .subscribe(subscription(0, &endpoint, None), mode)
         .unwrap();
@@ -165,7 +166,8 @@ fn empty_parts_count_with_their_overhead() {
 #[test]
 fn ipc_connection_is_counted() {
     let _exclusive = exclusive();
-    let (rig, folder) = (Rig::start(small_budget()), tempfile::tempdir().unwrap());
+    let rig = Rig::start(small_budget());
+    let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("events");
     let listener = UnixListener::bind(&path).unwrap();
     rig.ingest
@@ -186,7 +188,8 @@ fn ipc_connection_is_counted() {
 #[test]
 fn only_the_offending_peer_of_a_bound_endpoint_is_closed() {
     let _exclusive = exclusive();
-    let (rig, port) = (Rig::start(small_budget()), ReservedPort::new().unwrap());
+    let rig = Rig::start(small_budget());
+    let port = ReservedPort::new().unwrap();
     rig.ingest
         .subscribe(
             subscription(0, &format!("bind+tcp://{}", port.address()), None),
@@ -194,7 +197,8 @@ fn only_the_offending_peer_of_a_bound_endpoint_is_closed() {
         )
         .unwrap();
     let connect = || Peer::new(TcpStream::connect(port.address()).unwrap(), "PUB");
-    let (offender, mut engine) = (connect(), connect());
+    let offender = connect();
+    let mut engine = connect();
     // Together more than the limit, so they must be subtracted from the right connection.
     for seq in 0..12 {
         engine.send(&batch(seq, &padded(8 * MIB)), 1);
@@ -215,7 +219,8 @@ fn closed_replay_is_requested_again() {
         idle_poll: never,
         ..small_budget()
     });
-    let ((events, endpoint), (replays, replay_endpoint)) = (listen(), listen());
+    let (events, endpoint) = listen();
+    let (replays, replay_endpoint) = listen();
     rig.ingest
         .subscribe(subscription(0, &endpoint, Some(&replay_endpoint)), LED)
         .unwrap();
@@ -259,10 +264,8 @@ struct Blocked {
 
 impl Blocked {
     fn start(others: u32) -> (Self, Peer) {
-        let (entered, released) = (
-            Arc::new(AtomicBool::new(false)),
-            Arc::new(AtomicBool::new(false)),
-        );
+        let entered = Arc::new(AtomicBool::new(false));
+        let released = Arc::new(AtomicBool::new(false));
         let flags = (Arc::clone(&entered), Arc::clone(&released));
         let sink = SinkFn(move |_| {
             flags.0.store(true, Ordering::Relaxed);
@@ -270,8 +273,8 @@ impl Blocked {
                 std::thread::sleep(Duration::from_millis(5));
             }
         });
-        let (ingest, (listener, endpoint)) =
-            (Handle::start(small_budget(), Arc::new(sink)), listen());
+        let ingest = Handle::start(small_budget(), Arc::new(sink));
+        let (listener, endpoint) = listen();
         ingest
             .subscribe(subscription(0, &endpoint, None), LED)
             .unwrap();
@@ -328,7 +331,8 @@ fn queue_of_a_blocked_thread_is_limited_across_reconnects() {
     let _exclusive = exclusive();
     let (blocked, mut peer) = Blocked::start(0);
     // Five of these exceed twice the limit. With smaller ones the queue may be full before, and libzmq stops reading.
-    let (large, counters) = (batch(1, &padded(30 * MIB)), blocked.ingest.counters());
+    let large = batch(1, &padded(30 * MIB));
+    let counters = blocked.ingest.counters();
     let held = || counters.zeromq_bytes.get() as usize;
     for _ in 0..BATCHES / 2 {
         let before = held();

@@ -22,7 +22,8 @@ fn engines_are_followed_by_host_name_across_restarts() {
     let rig = Rig::start(quick());
     for engine in publisher.endpoints() {
         assert!(engine.publish.contains("127.0.0.1"), "{}", engine.publish);
-        let (publish, replay) = (by_name(&engine.publish), by_name(&engine.replay));
+        let publish = by_name(&engine.publish);
+        let replay = by_name(&engine.replay);
         rig.ingest
             .subscribe(subscription(engine.engine, &publish, Some(&replay)), LED)
             .unwrap();

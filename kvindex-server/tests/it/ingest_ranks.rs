@@ -46,7 +46,8 @@ fn follow(listed: &[u32], publishing: &[u32]) -> (Engine, Follower) {
     for number in 0..BLOCKS {
         for rank in publishing {
             let at = 4 * number as usize;
-            let (hash, parent) = ([1 + number], number.checked_sub(1).map(|before| before + 1));
+            let hash = [1 + number];
+            let parent = number.checked_sub(1).map(|before| before + 1);
             let tokens = &prompt(*rank)[at..at + 4];
             let block = Stored {
                 medium: "GPU",

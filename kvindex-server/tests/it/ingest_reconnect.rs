@@ -31,7 +31,8 @@ impl Server {
         let endpoint = format!("tcp://{}", listener.local_addr().unwrap());
         listener.set_nonblocking(true).unwrap();
         let (served, ended): (Arc<AtomicUsize>, Arc<AtomicBool>) = Default::default();
-        let (count, end) = (Arc::clone(&served), Arc::clone(&ended));
+        let count = Arc::clone(&served);
+        let end = Arc::clone(&ended);
         let thread = std::thread::spawn(move || {
             let mut open = Vec::new();
             while !end.load(Ordering::Relaxed) {
@@ -72,7 +73,8 @@ fn until_closed(connection: &mut TcpStream) -> std::io::Result<()> {
 fn publish_frame(connection: &mut TcpStream, size: u64) -> std::io::Result<()> {
     let mut greeting = [0; 64];
     greeting[0] = 0xff;
-    (greeting[9], greeting[10]) = (0x7f, 3);
+    greeting[9] = 0x7f;
+    greeting[10] = 3;
     greeting[12..16].copy_from_slice(b"NULL");
     connection.write_all(&greeting)?;
     connection.read_exact(&mut greeting)?;

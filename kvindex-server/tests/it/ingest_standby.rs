@@ -84,8 +84,9 @@ impl SharedIndex {
 
     fn resume(&self, stream: &StreamId) -> Option<Resume> {
         let stamp = self.index.lock().0.stream(stream)?;
-        let (generation, applied, payload_digest) =
-            (stamp.generation, stamp.applied, stamp.payload_digest);
+        let generation = stamp.generation;
+        let applied = stamp.applied;
+        let payload_digest = stamp.payload_digest;
         Some(Resume {
             generation,
             applied,
@@ -224,7 +225,8 @@ impl Fleet {
                 status.led && still && status.next.0 == truth.len() as u64
             });
             let view = self.shared.view(number);
-            let (lost, generation) = (view.lost(), view.generation);
+            let lost = view.lost();
+            let generation = view.generation;
             assert!(
                 lost.is_empty(),
                 "engine {number} in generation {generation}: {lost:?}"

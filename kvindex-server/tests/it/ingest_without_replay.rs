@@ -30,7 +30,8 @@ fn publish(engine: &mut Engine, prompt: &[u32], blocks: usize) {
         .map(|token| u64::from(*token))
         .collect();
     let tokens = &prompt[..4 * blocks];
-    let (medium, hashes) = ("GPU", &hashes[..]);
+    let medium = "GPU";
+    let hashes = &hashes[..];
     engine.publish(&[Stored {
         medium,
         hashes,
@@ -65,7 +66,8 @@ fn wait_for(follower: &Follower, applied: u64, state: TrustState) {
 /// runs served the same prompts, no block from before the restart remains.
 #[test]
 fn restarted_engine_is_suspect_and_its_old_blocks_are_removed() {
-    let (old, new): (Vec<u32>, Vec<u32>) = ((100..116).collect(), (200..216).collect());
+    let old: Vec<u32> = (100..116).collect();
+    let new: Vec<u32> = (200..216).collect();
     for first_received in [0, 1, 2, 3, 7] {
         for prompt in [&old, &new] {
             let mut engine = Engine::start(0);
@@ -118,9 +120,11 @@ impl Proxy {
         let connections = Arc::clone(&open);
         std::thread::spawn(move || {
             for theirs in listener.incoming() {
-                let (theirs, ours) = (theirs.unwrap(), TcpStream::connect(&engine).unwrap());
+                let theirs = theirs.unwrap();
+                let ours = TcpStream::connect(&engine).unwrap();
                 for (from, to) in [(&theirs, &ours), (&ours, &theirs)] {
-                    let (mut from, mut to) = (from.try_clone().unwrap(), to.try_clone().unwrap());
+                    let mut from = from.try_clone().unwrap();
+                    let mut to = to.try_clone().unwrap();
                     connections.lock().push(from.try_clone().unwrap());
                     std::thread::spawn(move || {
                         let mut bytes = [0; 4096];

@@ -27,10 +27,8 @@ async fn metrics_and_probes_have_a_separate_listener() {
         config.net.metrics_listen = Some("127.0.0.1:0".parse().unwrap());
     }))
     .await;
-    let (public, metrics) = (
-        server.running.local_addr(),
-        server.running.metrics_addr().unwrap(),
-    );
+    let public = server.running.local_addr();
+    let metrics = server.running.metrics_addr().unwrap();
     assert_ne!(public.port(), metrics.port());
     let table = [
         (

@@ -16,7 +16,9 @@ use crate::ingest_node::free_ports;
 use crate::patience::polls;
 
 fn worker(id: &str, endpoint: &str) -> WorkerDefinition {
-    let (worker_id, model, endpoint) = (id.into(), "llama".into(), endpoint.into());
+    let worker_id = id.into();
+    let model = "llama".into();
+    let endpoint = endpoint.into();
     let raw = RawWorker {
         worker_id,
         model,
@@ -102,10 +104,8 @@ async fn failed_worker_changes_are_retried_after_a_reload() {
 #[tokio::test(flavor = "multi_thread")]
 async fn file_removal_keeps_workers_replaced_through_the_api() {
     let server = Server::with(config(|config| config.workers = workers(&["gone", "kept"]))).await;
-    let (worker, replaced) = (
-        r#"{"worker_id": "kept", "model": "other", "replace": true}"#,
-        "replaced",
-    );
+    let worker = r#"{"worker_id": "kept", "model": "other", "replace": true}"#;
+    let replaced = "replaced";
     let (status, answer) = server.http("POST", "/v1/workers", worker).await;
     assert!(
         status == 200 && answer.contains(replaced),

@@ -49,11 +49,9 @@ class AsyncClient(RouteReports):
         self._closed = False
         self._retries = Retries()
         self._reporter = Reporter(self.settings, self._token)
-        target, options, credentials = (
-            self.settings.target(),
-            self.settings.options(),
-            self.settings.credentials(),
-        )
+        target = self.settings.target()
+        options = self.settings.options()
+        credentials = self.settings.credentials()
         if credentials is None:
             self._channel = grpc.aio.insecure_channel(target, options)
         else:
@@ -90,7 +88,7 @@ class AsyncClient(RouteReports):
         all workers. `more`: see `prompt_of_tokens`."""
         try:
             request = best_and_lengths(prompt_of_tokens(model, tokens, **more))
-        except Exception as error:  # noqa: BLE001: an invalid prompt must not raise either
+        except Exception as error:  # an invalid prompt must not raise either
             return unknown(error)
         return await self.match(request)
 
@@ -98,7 +96,7 @@ class AsyncClient(RouteReports):
         """Like `match_tokens`, with block hashes: `sequence=` or `engine=`, see `prompt_of_hashes`."""
         try:
             request = best_and_lengths(prompt_of_hashes(model, block_size, **more))
-        except Exception as error:  # noqa: BLE001
+        except Exception as error:
             return unknown(error)
         return await self.match(request)
 
@@ -110,7 +108,7 @@ class AsyncClient(RouteReports):
                     _calls.MATCH, self._announce(request), self.settings.routing_timeout
                 )
             )
-        except Exception as error:  # noqa: BLE001: routing calls never raise
+        except Exception as error:  # routing calls never raise
             return unknown(error)
 
     async def match_batch(
@@ -122,7 +120,7 @@ class AsyncClient(RouteReports):
             response = await self._call(
                 _calls.MATCH_BATCH, batch, self.settings.routing_timeout
             )
-        except Exception as error:  # noqa: BLE001
+        except Exception as error:
             return [unknown(error)] * len(requests)
         if len(response.results) != len(requests):
             message = f"{len(response.results)} answers to {len(requests)} questions"
@@ -252,7 +250,8 @@ class AsyncClient(RouteReports):
         unary = self._channel.unary_unary(call.path, call.serialize, call.parse)
         if self._closed:
             raise closed()
-        until, attempt = time.monotonic() + timeout, 1
+        until = time.monotonic() + timeout
+        attempt = 1
         self._retries.earn()
         while True:
             left = max(until - time.monotonic(), 0.0)
@@ -277,7 +276,7 @@ class AsyncClient(RouteReports):
             return await self._call(call, request, self.settings.admin_timeout)
         except CallError:
             raise
-        except Exception as error:  # noqa: BLE001: admin calls only raise CallError
+        except Exception as error:  # admin calls only raise CallError
             raise call_error(error) from error
 
 

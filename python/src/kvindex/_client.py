@@ -80,7 +80,7 @@ class Client(RouteReports):
         all workers. `more`: see `prompt_of_tokens`."""
         try:
             request = best_and_lengths(prompt_of_tokens(model, tokens, **more))
-        except Exception as error:  # noqa: BLE001: an invalid prompt must not raise either
+        except Exception as error:  # an invalid prompt must not raise either
             return unknown(error)
         return self.match(request)
 
@@ -88,7 +88,7 @@ class Client(RouteReports):
         """Like `match_tokens`, with block hashes: `sequence=` or `engine=`, see `prompt_of_hashes`."""
         try:
             request = best_and_lengths(prompt_of_hashes(model, block_size, **more))
-        except Exception as error:  # noqa: BLE001
+        except Exception as error:
             return unknown(error)
         return self.match(request)
 
@@ -100,7 +100,7 @@ class Client(RouteReports):
                     _calls.MATCH, self._announce(request), self.settings.routing_timeout
                 )
             )
-        except Exception as error:  # noqa: BLE001: routing calls never raise
+        except Exception as error:  # routing calls never raise
             return unknown(error)
 
     def match_batch(self, requests: Sequence[query_pb2.MatchRequest]) -> list[Answer]:
@@ -110,7 +110,7 @@ class Client(RouteReports):
             response = self._call(
                 _calls.MATCH_BATCH, batch, self.settings.routing_timeout
             )
-        except Exception as error:  # noqa: BLE001
+        except Exception as error:
             return [unknown(error)] * len(requests)
         if len(response.results) != len(requests):
             message = f"{len(response.results)} answers to {len(requests)} questions"
@@ -229,7 +229,8 @@ class Client(RouteReports):
         unary = self._channel.unary_unary(call.path, call.serialize, call.parse)
         if self._closed:
             raise closed()
-        until, attempt = time.monotonic() + timeout, 1
+        until = time.monotonic() + timeout
+        attempt = 1
         self._retries.earn()
         while True:
             left = max(until - time.monotonic(), 0.0)
@@ -247,5 +248,5 @@ class Client(RouteReports):
             return self._call(call, request, self.settings.admin_timeout)
         except CallError:
             raise
-        except Exception as error:  # noqa: BLE001: admin calls only raise CallError
+        except Exception as error:  # admin calls only raise CallError
             raise call_error(error) from error

@@ -19,18 +19,22 @@ from .v1 import query_pb2, schedule_pb2
 Candidates = Iterable[Union[str, schedule_pb2.CandidateSet]]
 
 #: A node answers for a held request at this interval. Without an answer within the timeout, it counts as frozen.
-_HEARTBEAT_MS, _TIMEOUT_S = 250, 0.5
+_HEARTBEAT_MS = 250
+_TIMEOUT_S = 0.5
 _DEFAULT_MAX_HOLD_MS = 30_000
 #: Open requests are reported again at this interval. That renews their leases, and informs a node that takes over.
-_RENEW_S, _LEASE_MS = 1.0, 3000
-_PAUSE_S, _BATCH = 0.005, 512
+_RENEW_S = 1.0
+_LEASE_MS = 3000
+_PAUSE_S = 0.005
+_BATCH = 512
 
 
 class Reporter:
     """Sends the states of requests from a thread, which starts with the first request."""
 
     def __init__(self, settings: Settings, token: Token) -> None:
-        self._settings, self._token = settings, token
+        self._settings = settings
+        self._token = token
         self._open: dict[int, schedule_pb2.Progress] = {}
         self._changed: dict[int, schedule_pb2.Progress] = {}
         self._condition = threading.Condition()
@@ -61,11 +65,9 @@ class Reporter:
             self._condition.notify()
 
     def _run(self) -> None:
-        call, renew_at, is_last = (
-            _calls.REPORT_PROGRESS,
-            time.monotonic() + _RENEW_S,
-            False,
-        )
+        call = _calls.REPORT_PROGRESS
+        renew_at = time.monotonic() + _RENEW_S
+        is_last = False
         with self._settings.channel() as channel:
             send = channel.unary_unary(call.path, call.serialize, call.parse)
             while not is_last:
@@ -77,11 +79,9 @@ class Reporter:
                     if time.monotonic() >= renew_at:
                         renew_at = time.monotonic() + _RENEW_S
                         self._changed.update(self._open)
-                    due, self._changed, is_last = (
-                        list(self._changed.values()),
-                        {},
-                        self._closed,
-                    )
+                    due = list(self._changed.values())
+                    self._changed = {}
+                    is_last = self._closed
                 # After an error, the next renewal or the end of the lease does the work.
                 with contextlib.suppress(grpc.RpcError):
                     for start in range(0, len(due), _BATCH):
@@ -115,7 +115,8 @@ class Reservation:
         self.choice = schedule_pb2.ScheduleResponse()
         #: Why no node has chosen.
         self.unknown: Optional[Unknown] = None
-        self._reporter, self._began = reporter, time.monotonic()
+        self._reporter = reporter
+        self._began = time.monotonic()
         self._record: Optional[schedule_pb2.Reservation] = None
         self._first_token_ms: Optional[float] = None
 
@@ -166,7 +167,8 @@ class Reservation:
         return 1000 * (time.monotonic() - self._began)
 
     def _report(self, state: str, is_open: bool = False, **more: Any) -> None:
-        record, first_token_ms = self._record, self._first_token_ms
+        record = self._record
+        first_token_ms = self._first_token_ms
         if record is not None:
             self._record = record if is_open else None
             name = f"PROGRESS_STATE_{state.upper()}"
@@ -184,10 +186,8 @@ def _new_lease() -> dict[str, Any]:
 
 def _candidate_sets(candidates: Candidates) -> list[schedule_pb2.CandidateSet]:
     given = list(candidates)
-    names, sets = (
-        [it for it in given if isinstance(it, str)],
-        [it for it in given if not isinstance(it, str)],
-    )
+    names = [it for it in given if isinstance(it, str)]
+    sets = [it for it in given if not isinstance(it, str)]
     return [*sets, schedule_pb2.CandidateSet(names=names)] if names else sets
 
 
@@ -202,7 +202,8 @@ class ScheduleCall:
     """The calls for one request. A client sends `request` until `receive` returns true, within a `with` block."""
 
     def __init__(self, reporter: Reporter, timeout: float) -> None:
-        self.reservation, self.timeout = Reservation(reporter), timeout
+        self.reservation = Reservation(reporter)
+        self.timeout = timeout
         # A heartbeat may be as late as any routing call.
         self._heartbeat_timeout = max(_TIMEOUT_S, _HEARTBEAT_MS / 1000 + timeout)
 
@@ -221,10 +222,8 @@ class ScheduleCall:
 
     def receive(self, response: schedule_pb2.ScheduleResponse) -> bool:
         if response.HasField("engine"):
-            self.reservation.choice, self.reservation._record = (
-                response,
-                response.reservation,
-            )
+            self.reservation.choice = response
+            self.reservation._record = response.reservation
             self.reservation._report("sent", is_open=True)
             return True
         left_ms = int(self._max_hold_ms - self.reservation._elapsed_ms())
@@ -234,11 +233,9 @@ class ScheduleCall:
                 "the node holds the request for longer than max_hold_ms",
                 False,
             )
-        self.request.wait_ms, self.request.max_hold_ms, self.request.skip_hits = (
-            _HEARTBEAT_MS,
-            max(left_ms, 0),
-            True,
-        )
+        self.request.wait_ms = _HEARTBEAT_MS
+        self.request.max_hold_ms = max(left_ms, 0)
+        self.request.skip_hits = True
         self.timeout = self._heartbeat_timeout
         return False
 

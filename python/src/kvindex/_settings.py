@@ -159,7 +159,8 @@ class Token:
 
     def _done(self) -> None:
         with self._lock:
-            self._read_at, self._reading = time.monotonic(), False
+            self._read_at = time.monotonic()
+            self._reading = False
 
 
 def _read(path: str) -> Optional[str]:

@@ -14,7 +14,8 @@ OFFLINE = "--disable-background-networking --disable-component-update --disable-
 
 class Browser:
     def __init__(self):
-        folder, port = processes.folder(), next(ports)
+        folder = processes.folder()
+        port = next(ports)
         fonts = folder / "fonts.conf"
         fonts.write_text(
             f"<fontconfig><dir>{tools.CHROMIUM / 'usr/share/fonts'}</dir><cachedir>{folder}</cachedir></fontconfig>"

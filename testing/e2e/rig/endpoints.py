@@ -17,7 +17,9 @@ class Endpoint:
     """The address and the pod labels of an engine. Nothing listens there."""
 
     def __init__(self, host=None, port=8000, labels=None):
-        self.host, self.port, self.labels = host or next(hosts), port, labels or {}
+        self.host = host or next(hosts)
+        self.port = port
+        self.labels = labels or {}
         self.address = f"{self.host}:{port}"
 
 
@@ -83,7 +85,8 @@ class EchoHandler(http.server.BaseHTTPRequestHandler):
     disable_nagle_algorithm = True
 
     def do_POST(self):
-        engine, body = self.server.engine, self.read_body()
+        engine = self.server.engine
+        body = self.read_body()
         if self.path == "/metrics":
             self.reply(
                 f'{engine.other_metrics}vllm:num_requests_waiting{{engine="0"}} {engine.waiting}.0\n'

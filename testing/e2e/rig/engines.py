@@ -8,11 +8,16 @@ from rig import processes, tools, web
 from rig.processes import ports, until
 
 HERE = Path(__file__).parent
-MODEL, SECOND_NAME, ADAPTER = "smol", "smol-latest", "adapter"
+MODEL = "smol"
+SECOND_NAME = "smol-latest"
+ADAPTER = "adapter"
 BLOCK_SIZE = 16
-CHAT, COMPLETIONS = "/v1/chat/completions", "/v1/completions"
-RESPONSES, MESSAGES = "/v1/responses", "/v1/messages"
-VLLM_GENERATE, SGLANG_GENERATE = "/inference/v1/generate", "/generate"
+CHAT = "/v1/chat/completions"
+COMPLETIONS = "/v1/completions"
+RESPONSES = "/v1/responses"
+MESSAGES = "/v1/messages"
+VLLM_GENERATE = "/inference/v1/generate"
+SGLANG_GENERATE = "/generate"
 MAX_RANKS = 2
 NOT_STREAMED = {"stream": False, "stream_options": None}
 VLLM_ENV = {
@@ -26,14 +31,14 @@ VLLM_ENV = {
 class Engine:
     """Starts an engine with further flags, fields of `--kv-events-config` and variables. Does not wait for it."""
 
-    model_files, template_flags = (
-        tools.MODEL_FILES,
-        ("--chat-template", HERE / "chat_template.jinja"),
-    )
+    model_files = tools.MODEL_FILES
+    template_flags = ("--chat-template", HERE / "chat_template.jinja")
 
     def __init__(self, *flags, ranks=1, events=None, env=None):
-        self.host, self.port = "127.0.0.1", next(ports)
-        self.address, self.ranks = f"{self.host}:{self.port}", ranks
+        self.host = "127.0.0.1"
+        self.port = next(ports)
+        self.address = f"{self.host}:{self.port}"
+        self.ranks = ranks
         self.worker_id = f"{self.kind}-{self.port}"
         # Rank n adds n to both ports.
         self.event_port, self.replay_port = (
@@ -99,7 +104,8 @@ class Engine:
 class Vllm(Engine):
     """vLLM with the plugin in vllm_plugin/ in place of the model. It has a second model name and a LoRA adapter."""
 
-    kind, tool = "vllm", tools.VLLM
+    kind = "vllm"
+    tool = tools.VLLM
     token_counters = "vllm:prefix_cache_hits_total", "vllm:prefix_cache_queries_total"
 
     def start(self):
@@ -186,13 +192,15 @@ class Vllm(Engine):
 class VisionVllm(Vllm):
     """vLLM for a model that reads images, with that model's own template."""
 
-    model_files, template_flags = tools.VISION_MODEL_FILES, ()
+    model_files = tools.VISION_MODEL_FILES
+    template_flags = ()
 
 
 class Sglang(Engine):
     """SGLang with one layer of random weights."""
 
-    kind, tool = "sglang", tools.SGLANG
+    kind = "sglang"
+    tool = tools.SGLANG
     token_counters = "sglang:cached_tokens_total", "sglang:prompt_tokens_total"
 
     def start(self):

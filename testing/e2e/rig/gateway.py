@@ -70,7 +70,8 @@ class Picker(Front):
     kind = "picker"
 
     def __init__(self, node, *flags, pool=None):
-        self.port, self.admin = next(ports), f"127.0.0.1:{next(ports)}"
+        self.port = next(ports)
+        self.admin = f"127.0.0.1:{next(ports)}"
         self.uses_tls = "--plaintext" not in flags
         flags = [
             *flags,
@@ -97,7 +98,8 @@ class Router(Front):
 
     def __init__(self, node, *flags):
         port = next(ports)
-        self.address, self.admin = f"127.0.0.1:{port}", f"127.0.0.1:{next(ports)}"
+        self.address = f"127.0.0.1:{port}"
+        self.admin = f"127.0.0.1:{next(ports)}"
         flags = [
             *flags,
             "--server",
@@ -116,10 +118,8 @@ class Fronts:
     """Both ways to the node's engines: a router, and a picker behind the shipped Envoy."""
 
     def __init__(self, node, engines, *flags):
-        self.picker, self.router = (
-            Picker(node, "--plaintext", "--fallbacks", 2, *flags),
-            Router(node, *flags),
-        )
+        self.picker = Picker(node, "--plaintext", "--fallbacks", 2, *flags)
+        self.router = Router(node, *flags)
         self.envoy = Envoy([self.picker], engines)
         self.addresses = {"picker": self.envoy.address, "router": self.router.address}
         self.wait("indexed_endpoints", len(engines))
@@ -171,15 +171,15 @@ class Envoy:
     """
 
     def __init__(self, pickers, engines=None, **filter_options):
-        port, admin_port = next(ports), next(ports)
-        self.address, self.admin = f"127.0.0.1:{port}", f"127.0.0.1:{admin_port}"
+        port = next(ports)
+        admin_port = next(ports)
+        self.address = f"127.0.0.1:{port}"
+        self.admin = f"127.0.0.1:{admin_port}"
         config = yaml.safe_load((ROOT / "deploy/envoy/envoy.yaml").read_text())
         config["admin"] = {"address": socket_address("127.0.0.1", admin_port)}
         config["node"] = {"id": "envoy", "cluster": "gateway"}
-        (listener,), clusters = (
-            config["static_resources"]["listeners"],
-            config["static_resources"]["clusters"],
-        )
+        (listener,) = config["static_resources"]["listeners"]
+        clusters = config["static_resources"]["clusters"]
         listener["address"] = socket_address("127.0.0.1", port)
         manager = listener["filter_chains"][0]["filters"][0]["typed_config"]
         manager["http_filters"] = http_filters(

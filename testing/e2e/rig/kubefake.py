@@ -15,10 +15,8 @@ class Kubefake:
     def __init__(self, objects):
         port = next(ports)
         self.address = f"127.0.0.1:{port}"
-        self.kubeconfig, manifest = (
-            processes.folder() / f"{port}.kubeconfig",
-            processes.folder() / f"{port}.json",
-        )
+        self.kubeconfig = processes.folder() / f"{port}.kubeconfig"
+        manifest = processes.folder() / f"{port}.json"
         manifest.write_text(json.dumps({"kind": "List", "items": objects}))
         flags = [
             "--manifest",

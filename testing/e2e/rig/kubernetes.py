@@ -15,17 +15,16 @@ import urllib.request
 from rig import processes, release, sandbox, tools
 from rig.processes import until
 
-SERVICE_NETWORK, API_SERVICE_ADDRESS = "10.96.0.0/24", "10.96.0.1"
+SERVICE_NETWORK = "10.96.0.0/24"
+API_SERVICE_ADDRESS = "10.96.0.1"
 POD_NETWORK = "10.244.0.0/24"
 # What is left of two cores. The system pods of kubeadm, kind and minikube request most of the other one.
 CORES_FOR_PODS = 1
 # Paths in the sandbox.
 CONFIG = "/run/config"
-KUBECONFIG, CERTIFICATE, KEY = (
-    f"{CONFIG}/kubeconfig",
-    f"{CONFIG}/api.crt",
-    f"{CONFIG}/api.key",
-)
+KUBECONFIG = f"{CONFIG}/kubeconfig"
+CERTIFICATE = f"{CONFIG}/api.crt"
+KEY = f"{CONFIG}/api.key"
 PAUSE_IMAGE = "localhost/pause:1"
 # Time limit for anything on a starved machine, in seconds.
 PATIENCE = 300
@@ -35,10 +34,8 @@ class Kubernetes:
     """The control plane: etcd, the API server and the controllers. Pods run only after `add_node`."""
 
     def __init__(self, *api_server_flags):
-        self._config, pod_logs = (
-            processes.folder() / "config",
-            processes.folder() / "pods",
-        )
+        self._config = processes.folder() / "config"
+        pod_logs = processes.folder() / "pods"
         for folder in self._config, pod_logs:
             folder.mkdir()
             os.chown(folder, sandbox.ROOT_ID, sandbox.ROOT_ID)
@@ -46,10 +43,8 @@ class Kubernetes:
             {CONFIG: self._config, "/var/log/pods": pod_logs}
         )
         self.kubeconfig = self._config / "kubeconfig"
-        self._server, self._token = (
-            f"https://{self.sandbox.address}:6443",
-            secrets.token_hex(),
-        )
+        self._server = f"https://{self.sandbox.address}:6443"
+        self._token = secrets.token_hex()
         self._write_credentials()
         self._start_api_server(api_server_flags)
         self._start_controllers()
@@ -381,6 +376,7 @@ def tar(files):
     with tarfile.open(fileobj=data, mode="w") as archive:
         for name, content in files.items():
             entry = tarfile.TarInfo(name)
-            entry.size, entry.mode = len(content), 0o755
+            entry.size = len(content)
+            entry.mode = 0o755
             archive.addfile(entry, io.BytesIO(content))
     return data.getvalue()

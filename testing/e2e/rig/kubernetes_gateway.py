@@ -12,11 +12,10 @@ class ServiceEnvoy(Envoy):
     """Learns of changed endpoints only through `update`."""
 
     def __init__(self, kubernetes, service):
-        self._kubernetes, self._service = kubernetes, service
-        self._file, self._addresses = (
-            processes.folder() / f"{service}-endpoints.json",
-            None,
-        )
+        self._kubernetes = kubernetes
+        self._service = service
+        self._file = processes.folder() / f"{service}-endpoints.json"
+        self._addresses = None
         self.update()
         super().__init__(self._addresses)
 

@@ -14,7 +14,8 @@ class Node:
         self.address = f"127.0.0.1:{self.port}"
         self.config = processes.folder() / f"node-{self.port}.toml"
         self.config.write_text(config)
-        self._flags, self._env = flags, env
+        self._flags = flags
+        self._env = env
         self.start(wait)
 
     def start(self, wait=True, program=KVINDEX):

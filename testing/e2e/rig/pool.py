@@ -34,7 +34,8 @@ def start(name, *command, **options):
 
 class Master:
     def __init__(self, lease_ms=500, client_ttl_s=60):
-        self.rpc_port, port = next(ports), next(ports)
+        self.rpc_port = next(ports)
+        port = next(ports)
         self.address = f"127.0.0.1:{port}"
         self.flags = [
             f"--rpc_port={self.rpc_port}",
@@ -77,7 +78,8 @@ class StoreClient:
                 descriptor,
                 pass_fds=[descriptor],
             )
-        name, rpc = f"{host}:{next(ports)}", f"127.0.0.1:{master.rpc_port}"
+        name = f"{host}:{next(ports)}"
+        rpc = f"127.0.0.1:{master.rpc_port}"
         assert (
             self.setup(name, "P2PHANDSHAKE", megabytes << 20, 16 << 20, "tcp", "", rpc)
             == 0
@@ -158,7 +160,8 @@ def ascend_keys(hashes, tp=1):
 
 
 def sglang_keys(tokens, suffixes=("0_k", "0_v")):
-    digest, blocks = b"", []
+    digest = b""
+    blocks = []
     for page in full_blocks(tokens, 16):
         digest = hashlib.sha256(digest + struct.pack("<16I", *page)).digest()
         blocks.append([f"org-M_{digest.hex()}_{suffix}" for suffix in suffixes])

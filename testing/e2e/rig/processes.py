@@ -21,13 +21,15 @@ ports = count(20000)
 
 def isolate_network():
     """Moves this thread into a new network namespace with only loopback. Call it first before any thread starts."""
-    user, group = os.geteuid(), os.getegid()
+    user = os.geteuid()
+    group = os.getegid()
     os.unshare(os.CLONE_NEWNET | (os.CLONE_NEWUSER if user else 0))
     if user:
         Path("/proc/self/setgroups").write_text("deny")
         Path("/proc/self/uid_map").write_text(f"0 {user} 1")
         Path("/proc/self/gid_map").write_text(f"0 {group} 1")
-    set_interface_flags, up = 0x8914, 1  # SIOCSIFFLAGS, IFF_UP
+    set_interface_flags = 0x8914  # SIOCSIFFLAGS
+    up = 1  # IFF_UP
     with socket.socket() as any_socket:
         fcntl.ioctl(any_socket, set_interface_flags, struct.pack("16sH22x", b"lo", up))
 
@@ -129,7 +131,8 @@ def run(*command, env=None, check=True, timeout=600, **options):
 
 def until(what, condition, seconds=60, process=None):
     """Returns the first true result of `condition`, which may raise `OSError` before. Fails early if `process` ends."""
-    deadline, last = time.monotonic() + seconds, None
+    deadline = time.monotonic() + seconds
+    last = None
     while time.monotonic() < deadline:
         try:
             if last := condition():

@@ -7,7 +7,8 @@ import zmq
 
 from rig.processes import ports
 
-BLOCK_SIZE, BLOCKS_PER_BATCH = 16, 8
+BLOCK_SIZE = 16
+BLOCKS_PER_BATCH = 8
 END_OF_REPLAY = b"\xff" * 8
 
 

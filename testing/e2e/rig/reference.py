@@ -115,7 +115,8 @@ def api():
     parts = [
         f"A node serves this as `/openapi.json`. gRPC has the same messages on the same port: {links}."
     ]
-    parts, errors = [*parts, "## Calls"], set()
+    parts = [*parts, "## Calls"]
+    errors = set()
     for path, calls in sorted(document["paths"].items()):
         for method, call in sorted(calls.items()):
             parts += describe_call(path, method, call)
@@ -183,7 +184,8 @@ def metrics():
     assert not missing, (
         f"add a row with name and type to docs/reference/metrics.md for {missing}"
     )
-    node, picker = [], []
+    node = []
+    picker = []
     for name, text in sorted(helps.items()):
         series = f"{name}_total" if types[name] == "counter" else name
         (picker if name.startswith("kvindex_picker_") else node).append(

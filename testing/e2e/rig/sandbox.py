@@ -24,7 +24,10 @@ SCRATCH = ["/run", "/tmp", "/var/lib", "/var/log"]
 # The folder of `tools.KUBERNETES` inside.
 TOOLS = "/run/tools"
 
-MS_BIND, MS_REC, MS_PRIVATE, MS_SHARED = 1 << 12, 1 << 14, 1 << 18, 1 << 20
+MS_BIND = 1 << 12
+MS_REC = 1 << 14
+MS_PRIVATE = 1 << 18
+MS_SHARED = 1 << 20
 NAMESPACES = (
     os.CLONE_NEWUSER
     | os.CLONE_NEWNET
@@ -96,11 +99,9 @@ class Sandbox:
         return ["nsenter", "--target", self._process.pid, *namespaces, *environment]
 
     def _connect(self, number):
-        link, outside, self.address = (
-            f"sandbox{number}",
-            f"198.18.{number}.1",
-            f"198.18.{number}.2",
-        )
+        link = f"sandbox{number}"
+        outside = f"198.18.{number}.1"
+        self.address = f"198.18.{number}.2"
         ip_outside(
             f"link add {link} up type veth peer name eth0 netns {self._process.pid}",
             f"address add {outside}/24 dev {link}",

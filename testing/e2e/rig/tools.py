@@ -84,7 +84,8 @@ class Tool:
 
     def _unpack_debian_packages(self):
         """Uses package lists of its own, so that it needs no root."""
-        lists, archives = TARGET / "tools/cache/apt", self / "archives"
+        lists = TARGET / "tools/cache/apt"
+        archives = self / "archives"
         for folder in lists, archives:
             (folder / "partial").mkdir(parents=True, exist_ok=True)
         options = [

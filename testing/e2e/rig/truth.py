@@ -27,7 +27,8 @@ class Observer:
     """Sends requests to an engine, and asks a node what the engine has cached."""
 
     def __init__(self, engine, node):
-        self.engine, self.node = engine, node
+        self.engine = engine
+        self.node = node
 
     def send(self, path, body, rank=0):
         return web.call(self.engine.address, path, body, headers=self.rank_header(rank))
@@ -78,10 +79,8 @@ class Observer:
     def check(self, path, body, rank=0):
         """Predicts a request's hit, and then sends the request."""
         self.catch_up(rank)
-        predicted, length = (
-            self.predict(path, body, rank),
-            len(self.engine.token_ids(path, body)),
-        )
+        predicted = self.predict(path, body, rank)
+        length = len(self.engine.token_ids(path, body))
         response = self.send(path, body, rank)
         return Outcome(
             usable(predicted, length), usable(cached_tokens(response), length), response
@@ -124,7 +123,8 @@ def hits_compared(node, engines, record):
     cached_before, total_before = counters()
     yield
     cached, total = counters()
-    cached, total = cached - cached_before, total - total_before
+    cached = cached - cached_before
+    total = total - total_before
     model = {}
 
     def agree():
@@ -151,7 +151,9 @@ class LossyRelay:
     """Forwards an engine's event batches to a port of its own, except while `drops` is true."""
 
     def __init__(self, engine):
-        self.port, self.drops, self.last_seq = next(ports), False, -1
+        self.port = next(ports)
+        self.drops = False
+        self.last_seq = -1
         self.context = zmq.Context()
         threading.Thread(
             target=self.forward, args=[engine.event_port], daemon=True

@@ -103,7 +103,8 @@ impl Cluster {
     /// Prepares a single node without a peer port and without a data directory.
     pub fn standalone(options: Options, name: &str) -> anyhow::Result<Self> {
         let mut cluster = Self::start(options, name, 1)?;
-        (cluster.founders, cluster.in_memory) = (0, true);
+        cluster.founders = 0;
+        cluster.in_memory = true;
         Ok(cluster)
     }
 
@@ -245,7 +246,8 @@ impl Cluster {
             .iter()
             .map(|node| node.cluster_listen.as_str())
             .collect();
-        let (peers, size) = (peers.join(","), self.founders.to_string());
+        let peers = peers.join(",");
+        let size = self.founders.to_string();
         let log = File::options()
             .create(true)
             .append(true)
@@ -254,11 +256,9 @@ impl Cluster {
         let before = log.metadata().map_or(0, |metadata| metadata.len());
         let data = self.data(number);
         let mut command = self.options.network.command(number, &self.options.program);
-        let (mut flags, alone, in_memory) = (
-            self.options.flags.clone(),
-            self.founders == 0,
-            self.in_memory,
-        );
+        let mut flags = self.options.flags.clone();
+        let alone = self.founders == 0;
+        let in_memory = self.in_memory;
         flags.extend(
             self.secrets
                 .as_ref()
@@ -398,7 +398,8 @@ impl Cluster {
 
     async fn is_ready(&self, number: usize) -> anyhow::Result<()> {
         let status = self.status(number, false).await?;
-        let (me, count) = (status.node_id, self.founders);
+        let me = status.node_id;
+        let count = self.founders;
         if status.nodes.len() != count || status.shards.is_empty() {
             bail!("only {} of {count} nodes are members", status.nodes.len());
         }

@@ -64,7 +64,8 @@ impl Network {
             "netns exec {hub} sysctl -q -w net.ipv4.ip_forward=1"
         ))?;
         for n in 1..=nodes {
-            let (node, link) = (format!("{prefix}-{n}"), format!("to{n}"));
+            let node = format!("{prefix}-{n}");
+            let link = format!("to{n}");
             ip(&format!("netns add {node}"))?;
             ip(&format!("-n {node} link set lo up"))?;
             ip(&format!(

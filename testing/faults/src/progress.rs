@@ -94,7 +94,8 @@ pub async fn until_applied(
 /// Returns the number of batches that a node has not applied, once it makes no more progress. All batches of a stream
 /// that started a new generation count, because it did so after a loss.
 pub async fn missing(node: &Channel, last: &[Batch]) -> anyhow::Result<u64> {
-    let (mut before, mut moved) = (Applied::default(), Instant::now());
+    let mut before = Applied::default();
+    let mut moved = Instant::now();
     loop {
         let now = applied(node).await?;
         if last.iter().all(|batch| has(&now, batch)) || moved.elapsed() > STALL_TIMEOUT {
@@ -105,7 +106,8 @@ pub async fn missing(node: &Channel, last: &[Batch]) -> anyhow::Result<u64> {
             return Ok(last.iter().map(behind).sum());
         }
         if now != before {
-            (before, moved) = (now, Instant::now());
+            before = now;
+            moved = Instant::now();
         }
         tokio::time::sleep(POLL * 4).await;
     }

@@ -117,7 +117,8 @@ impl Secrets {
         for (listener, authority) in &authorities {
             fs::write(folder.join(format!("{listener}-ca.pem")), &authority.pem)?;
         }
-        let (mut tokens, mut access) = (Vec::new(), String::new());
+        let mut tokens = Vec::new();
+        let mut access = String::new();
         for role in Role::ALL {
             let made = token(program, role)?;
             access += &made.entry;
@@ -141,7 +142,8 @@ impl Secrets {
         for (listener, authority) in &self.authorities {
             let (certificate, key) = authority.sign(&self.hosts)?;
             for (what, text) in [("cert", certificate), ("key", key)] {
-                let (path, beside) = (self.path(listener, what), self.folder.join("new"));
+                let path = self.path(listener, what);
+                let beside = self.folder.join("new");
                 fs::write(&beside, text)?;
                 fs::rename(&beside, &path)
                     .with_context(|| format!("cannot write {}", path.display()))?;

@@ -216,7 +216,8 @@ async fn one(
                 .get(CONTENT_TYPE)
                 .and_then(|value| value.to_str().ok())
                 .unwrap_or("");
-            let (merge, strategic) = (is_merge(kind), is_strategic(kind));
+            let merge = is_merge(kind);
+            let strategic = is_strategic(kind);
             let patch = body(request).await?;
             if !(merge || strategic && !has_lists(&patch)) {
                 return Err(Refusal::new(

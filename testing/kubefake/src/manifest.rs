@@ -68,7 +68,8 @@ impl Manifest {
 }
 
 fn key(object: &Value, namespace: &str) -> anyhow::Result<Key> {
-    let (kind, name) = (text(object, "/kind"), text(object, "/metadata/name"));
+    let kind = text(object, "/kind");
+    let name = text(object, "/metadata/name");
     let Some(resource) = Resource::ALL
         .into_iter()
         .find(|resource| resource.kind() == kind)

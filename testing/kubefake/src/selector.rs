@@ -75,7 +75,8 @@ fn passes(object: &Value, key: &str, op: &Op) -> bool {
 
 /// Splits at commas outside of parentheses.
 fn requirements(text: &str) -> Vec<String> {
-    let (mut parts, mut depth) = (vec![String::new()], 0_i32);
+    let mut parts = vec![String::new()];
+    let mut depth = 0_i32;
     for character in text.chars() {
         match character {
             '(' => depth += 1,

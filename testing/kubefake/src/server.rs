@@ -50,7 +50,8 @@ impl World {
             return store.remove(key);
         }
         let terminating = store.terminate(key, grace)?;
-        let (world, key) = (Arc::downgrade(self), key.clone());
+        let world = Arc::downgrade(self);
+        let key = key.clone();
         let uid = text(&terminating, "/metadata/uid").to_owned();
         tokio::spawn(async move {
             tokio::time::sleep(Duration::from_secs(grace)).await;

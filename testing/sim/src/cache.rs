@@ -29,7 +29,8 @@ impl Cache {
     /// Creates an empty cache. `salt` makes the block hashes differ from those of other runs.
     #[must_use]
     pub(crate) fn new(salt: u64, capacity: usize, clears_all: bool) -> Self {
-        let (device, host) = (BTreeMap::new(), BTreeMap::new());
+        let device = BTreeMap::new();
+        let host = BTreeMap::new();
         Self {
             salt,
             capacity,

@@ -58,7 +58,8 @@ async fn write_register(
     let Some(id) = register_id(shard, number, world.plan.shards) else {
         return;
     };
-    let (register_of, value) = ((shard, number), world.number());
+    let register_of = (shard, number);
+    let value = world.number();
     world.checker.register(RegisterEvent::WriteStarted {
         register: register_of,
         value,
@@ -100,11 +101,14 @@ async fn send_query(
     register: u64,
 ) {
     world.checker.query_sent(&query);
-    let (number, level, shard) = (query.number, query.level, query.shard);
+    let number = query.number;
+    let level = query.level;
+    let shard = query.shard;
     world
         .checker
         .register(RegisterEvent::ReadStarted { number });
-    let (world, running) = (Arc::clone(world), Arc::clone(running));
+    let world = Arc::clone(world);
+    let running = Arc::clone(running);
     let process = Arc::clone(&running.process);
     let answered = process.spawn(async move {
         running.process.pause.wait().await;
@@ -113,7 +117,8 @@ async fn send_query(
         }
         running.process.pause.wait().await;
         let answer = running.answer(shard, &path, world.plan.shards);
-        let (node, run) = (running.process.node, running.process.number);
+        let node = running.process.node;
+        let run = running.process.number;
         world.checker.answered(&Answered {
             query: &query,
             node,

@@ -371,11 +371,9 @@ impl LogBackend for OpenDisk {
             let first = indexes.next();
             let last = indexes.next_back().or(first);
             let field = |field| content.fields.get(&(shard, field)).cloned();
-            let (vote, committed, purged) = (
-                field(StateField::Vote),
-                field(StateField::Committed),
-                field(StateField::Purged),
-            );
+            let vote = field(StateField::Vote);
+            let committed = field(StateField::Committed);
+            let purged = field(StateField::Purged);
             Ok(StoredShard {
                 vote,
                 committed,

@@ -126,7 +126,8 @@ impl Engine {
     #[must_use]
     pub(crate) fn new(plan: EnginePlan, rng: Rng) -> Arc<Self> {
         let cache = plan.cache(1);
-        let (buffer, links) = (VecDeque::new(), BTreeMap::new());
+        let buffer = VecDeque::new();
+        let links = BTreeMap::new();
         let state = EngineState {
             cache,
             run: 1,

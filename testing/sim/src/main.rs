@@ -124,7 +124,8 @@ fn all(arguments: &Arguments) -> ExitCode {
     let mut totals = Totals::default();
     std::thread::scope(|scope| {
         for _ in 0..threads.unwrap_or(1) {
-            let (sender, next) = (sender.clone(), &next);
+            let sender = sender.clone();
+            let next = &next;
             scope.spawn(move || {
                 loop {
                     let seed = next.fetch_add(1, Ordering::Relaxed);
@@ -157,7 +158,8 @@ fn all(arguments: &Arguments) -> ExitCode {
 }
 
 fn summary(report: &Report) -> String {
-    let (count, digest) = (report.trace.1, report.trace.0);
+    let count = report.trace.1;
+    let digest = report.trace.0;
     format!(
         "seed {}: {}; {:?} entries in {} ms, {count} events, digest {digest:016x}",
         report.seed, report.plan, report.committed, report.took_ms,

@@ -75,7 +75,8 @@ impl Network {
     /// Creates a network. `usual` describes links that were not changed.
     #[must_use]
     pub(crate) fn new(usual: Link, rng: Rng, trace: Arc<Trace>) -> Arc<Self> {
-        let (links, processes) = (Mutex::default(), Mutex::default());
+        let links = Mutex::default();
+        let processes = Mutex::default();
         let usual = Mutex::new(usual);
         Arc::new(Self {
             usual,
@@ -117,7 +118,8 @@ impl Network {
     /// Restores all links to a state without cuts, delays and losses.
     pub(crate) fn heal(&self) {
         let mut usual = self.usual.lock();
-        (usual.lost, usual.duplicated) = (0, 0);
+        usual.lost = 0;
+        usual.duplicated = 0;
         self.links.lock().clear();
     }
 
@@ -210,7 +212,8 @@ impl Transport for SimTransport {
             if self.process.is_killed() {
                 return Err(unreachable("this process was killed"));
             }
-            let (from, to) = (self.process.node, node_at(address));
+            let from = self.process.node;
+            let to = node_at(address);
             self.network.trace.log_numbers(
                 "sends",
                 from,

@@ -82,7 +82,8 @@ impl Node {
     /// Creates a node without a process.
     #[must_use]
     pub(crate) fn new(number: u64, disk: Arc<Disk>) -> Arc<Self> {
-        let (pause, processes) = (Arc::default(), Mutex::default());
+        let pause = Arc::default();
+        let processes = Mutex::default();
         Arc::new(Self {
             number,
             disk,

@@ -94,7 +94,9 @@ impl Caps {
 
 impl fmt::Display for Plan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (nodes, shards, streams) = (self.nodes, self.shards, self.engines.len());
+        let nodes = self.nodes;
+        let shards = self.shards;
+        let streams = self.engines.len();
         write!(f, "{nodes} nodes, {shards} shards, {streams} streams")?;
         let options = [
             (self.faults_during_bootstrap, ", faults during bootstrap"),
@@ -127,7 +129,8 @@ impl Plan {
             cut: false,
         };
         let snapshot_after = [2 << 10, 8 << 10, 64 << 10][rng.below(3)];
-        let (keep_entries, clients) = (rng.within(0..20), rng.within(1..4));
+        let keep_entries = rng.within(0..20);
+        let clients = rng.within(1..4);
         let disk_ms = [(0, 1), (0, 3), (1, 8)][rng.below(3)];
         let faults_during_bootstrap = rng.percent(20);
         let first_fault_ms = if faults_during_bootstrap {

@@ -94,7 +94,8 @@ impl Recorder {
         progress: ShardProgress,
         visit: impl FnOnce(&ShardReplica<'_>),
     ) {
-        let (node, run) = (self.process.node, self.process.number);
+        let node = self.process.node;
+        let run = self.process.number;
         // Changes in a killed process's memory do not matter.
         if !self.process.is_killed() {
             let workers = &self.node.registered_workers();

@@ -32,7 +32,8 @@ impl World {
             listed.insert(id, address(node.number));
         }
         for running in self.members() {
-            let (number, directory) = (running.process.node, running.cluster.directory());
+            let number = running.process.node;
+            let directory = running.cluster.directory();
             let known: BTreeMap<_, _> = directory
                 .nodes()
                 .map(|(id, known)| (id, known.address.clone()))

@@ -40,7 +40,8 @@ impl PrefixScan {
         if self.depth == 0 {
             self.alive = holders.to_vec();
         } else if self.alive != holders {
-            let (depth, credits) = (self.depth, &mut self.credits);
+            let depth = self.depth;
+            let credits = &mut self.credits;
             self.alive.retain(|worker| {
                 let holds = holders.binary_search(worker).is_ok();
                 if !holds {

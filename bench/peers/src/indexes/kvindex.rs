@@ -60,7 +60,8 @@ impl Kvindex {
             let mut spec = WorkerSpec::new(stream.worker.clone(), MODEL);
             spec.hidden_identity = HiddenIdentity::Unused;
             self.index.apply(&Command::register(spec));
-            let (generation, registration) = (Generation(0), Registration::default());
+            let generation = Generation(0);
+            let registration = Registration::default();
             self.index.apply(&Command::NewGeneration {
                 stream: stream.clone(),
                 generation,
@@ -185,8 +186,10 @@ impl KvIndex for Kvindex {
 
     fn find(&self, hashes: &Vec<SequenceHash>) -> Matches {
         let mut query = Query::tokens(MODEL, &[]);
-        (query.prompt, query.block_size) = (Prompt::SequenceHashes(hashes), Some(BLOCK_SIZE));
-        (query.top_k, query.min_blocks) = (Some(self.top_k), 1);
+        query.prompt = Prompt::SequenceHashes(hashes);
+        query.block_size = Some(BLOCK_SIZE);
+        query.top_k = Some(self.top_k);
+        query.min_blocks = 1;
         let found = self.index.find(&query).expect("the query is valid");
         // The peers list each worker. Here equal lengths are stored together, so reading them is part of the time.
         found

@@ -41,7 +41,8 @@ impl Visitor for Visit<'_> {
         make: &dyn Fn() -> I,
         _: Option<Shared<I>>,
     ) -> anyhow::Result<()> {
-        let (index, name) = (make(), self.shape.name);
+        let index = make();
+        let name = self.shape.name;
         let watch = Watch::start(self.run.patience);
         let nanoseconds = apply_all(&index, &self.load.fill) * 1e9 / self.load.fill.stored() as f64;
         self.run

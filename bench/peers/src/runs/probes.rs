@@ -105,7 +105,8 @@ fn hole<I: KvIndex>(table: &Table<I>, report: Report<'_>) {
 fn lost_head<I: KvIndex>(table: &Table<I>, report: Report<'_>) {
     let chain = blocks(1, 10, None);
     let end = Some(chain[9].engine);
-    let (one, other) = (blocks(2, 6, end), blocks(3, 6, end));
+    let one = blocks(2, 6, end);
+    let other = blocks(3, 6, end);
     table.store(0, None, &chain);
     table.store(1, None, &chain);
     table.store(0, end, &one);

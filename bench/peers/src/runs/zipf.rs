@@ -104,7 +104,8 @@ impl Visitor for Visit<'_> {
         let index = make();
         self.stream(which, &index, &self.load.fill, "zipf store");
         let mut wrong = Wrong::default();
-        let (load, all) = (self.load, self.questions);
+        let load = self.load;
+        let all = self.questions;
         for (len, questions) in all {
             let queries: Vec<I::Query> = questions.iter().map(|q| index.query(&q.locals)).collect();
             if self.round == 0 {

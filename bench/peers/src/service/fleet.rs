@@ -66,7 +66,9 @@ impl Fleet {
     /// Returns all events of the engines, and the number of (block, engine) entries.
     pub(super) fn recording(&self) -> anyhow::Result<(Recording, usize)> {
         let mut seqs = vec![0; self.engines as usize];
-        let (mut records, mut entries, mut systems) = (Vec::new(), 0, BTreeSet::new());
+        let mut records = Vec::new();
+        let mut entries = 0;
+        let mut systems = BTreeSet::new();
         for c in 0..self.conversations {
             let ids = self.ids(c);
             let first = c % self.engines;
@@ -115,7 +117,9 @@ impl Fleet {
         let hashes: Vec<u64> = ids.iter().take(stored.end).scan(self.seed, chain).collect();
         let parent = stored.start.checked_sub(1).map(|at| hashes[at]);
         let tokens = self.tokens(&ids[stored.clone()])?;
-        let (lora_id, lora_name, extra_keys) = (None::<u64>, None::<&str>, None::<u64>);
+        let lora_id = None::<u64>;
+        let lora_name = None::<&str>;
+        let extra_keys = None::<u64>;
         let event = (
             "BlockStored",
             &hashes[stored],

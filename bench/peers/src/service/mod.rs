@@ -124,7 +124,8 @@ pub(crate) fn run(results: &mut Results, args: &ServiceArgs) -> anyhow::Result<(
     compared
         .iter()
         .for_each(|compared| tables::answers(results, compared));
-    let (fleet, effort) = (args.fleet(), args.effort());
+    let fleet = args.fleet();
+    let effort = args.effort();
     let timed = timed::run(&args.kvindex, args.threads, &fleet, effort)?;
     tables::times_and_memory(results, &timed);
     results

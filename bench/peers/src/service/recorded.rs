@@ -159,7 +159,8 @@ fn pools(header: &Header, case: &str) -> Vec<Pool> {
     let mut pools: BTreeMap<u32, Pool> = BTreeMap::new();
     for (index, engine) in header.engines.iter().enumerate() {
         let block_size = engine.block_size;
-        let (model, looks_ahead) = (format!("{case}/{block_size}"), engine.lookahead > 0);
+        let model = format!("{case}/{block_size}");
+        let looks_ahead = engine.lookahead > 0;
         let new = || Pool {
             model,
             block_size,
@@ -223,7 +224,8 @@ pub(super) fn local_hashes(tokens: &[u32], block_size: u32) -> Vec<i64> {
 /// Returns both answers once they have stopped changing. Neither server reports which events it has applied.
 fn settled(pair: &mut Pair, questions: &[Question<'_>]) -> anyhow::Result<Vec<[Answer; 2]>> {
     let started = Instant::now();
-    let (mut last, mut looks) = (Vec::new(), 0);
+    let mut last = Vec::new();
+    let mut looks = 0;
     loop {
         let asked = questions.iter().map(|question| pair.ask(&question.request));
         let answers: Vec<[Answer; 2]> = asked.collect::<Result<_, _>>()?;
@@ -269,10 +271,8 @@ impl Compared {
                 let said = |answer: &Answer| answer.device(engine.instance, engine.rank);
                 let truth = truth.expected_tokens();
                 self.truths += 1;
-                let (ours, theirs) = (
-                    self.ours.add(said(ours), truth),
-                    self.theirs.add(said(theirs), truth),
-                );
+                let ours = self.ours.add(said(ours), truth);
+                let theirs = self.theirs.add(said(theirs), truth);
                 self.only_theirs += usize::from(theirs && !ours);
                 worse |= theirs && !ours;
             }

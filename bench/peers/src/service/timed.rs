@@ -147,7 +147,8 @@ fn until_right(pair: &mut Pair, kind: &Kind) -> anyhow::Result<f64> {
     let whole = kind.blocks as u32 * BLOCK;
     let started = Instant::now();
     loop {
-        let (mut holders, mut wrong) = (0, None);
+        let mut holders = 0;
+        let mut wrong = None;
         for request in &kind.requests {
             let [ours, theirs] = pair.ask(request)?;
             let (best, many) = ours.best();
@@ -172,7 +173,8 @@ fn until_right(pair: &mut Pair, kind: &Kind) -> anyhow::Result<f64> {
 
 impl Kind {
     fn ask(&mut self, pair: &mut Pair, asked: usize) -> anyhow::Result<()> {
-        let (mut ours, mut theirs) = (Vec::with_capacity(asked), Vec::with_capacity(asked));
+        let mut ours = Vec::with_capacity(asked);
+        let mut theirs = Vec::with_capacity(asked);
         for (at, request) in self.requests.iter().cycle().take(asked).enumerate() {
             // Alternate the order, because the second request finds the client's caches warm.
             if at % 2 == 0 {

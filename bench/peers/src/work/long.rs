@@ -55,7 +55,8 @@ pub(crate) struct LongLoad {
 
 impl LongLoad {
     pub(crate) fn new(shape: LongShape, scale: &Scale) -> Self {
-        let (seed, depth) = (scale.seed, scale.depth);
+        let seed = scale.seed;
+        let depth = scale.depth;
         let workers = shape.workers.min(scale.most_workers);
         let mut load = LongLoad {
             chains: Vec::new(),

@@ -34,7 +34,8 @@ pub(crate) struct ZipfLoad {
 
 impl ZipfLoad {
     pub(crate) fn new(scale: &Scale) -> Self {
-        let (workers, prompts) = (scale.workers, scale.prompts);
+        let workers = scale.workers;
+        let prompts = scale.prompts;
         let mut load = ZipfLoad {
             workers,
             prompts,

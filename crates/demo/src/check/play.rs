@@ -74,7 +74,8 @@ fn check(
 ) -> anyhow::Result<()> {
     checked.checkpoints += 1;
     checked.samples.clear();
-    let (mut waiting, mut tokens) = (Vec::new(), 0);
+    let mut waiting = Vec::new();
+    let mut tokens = 0;
     for (index, query) in checkpoint.queries.iter().enumerate() {
         waiting.extend(ask::build_queries(header, index, query));
         tokens += query.tokens.len();

@@ -60,7 +60,8 @@ impl Processes {
             .iter()
             .map(|node| node.cluster_listen.address().to_string())
             .collect();
-        let (size, peers) = (self.nodes.len().to_string(), peers.join(","));
+        let size = self.nodes.len().to_string();
+        let peers = peers.join(",");
         let log = File::options()
             .create(true)
             .append(true)

@@ -305,7 +305,8 @@ impl DemoSetup {
         number: usize,
         expected: &[ExpectedPosition],
     ) -> anyhow::Result<()> {
-        let (mut before, mut last_progress) = (Vec::new(), Instant::now());
+        let mut before = Vec::new();
+        let mut last_progress = Instant::now();
         loop {
             let streams = self.streams(number)?;
             let Some(behind) = expected
@@ -315,7 +316,8 @@ impl DemoSetup {
                 return Ok(());
             };
             if streams != before {
-                (before, last_progress) = (streams, Instant::now());
+                before = streams;
+                last_progress = Instant::now();
             } else if last_progress.elapsed() > APPLY_TIMEOUT {
                 bail!(behind.stuck_message(&streams));
             }

@@ -72,7 +72,8 @@ impl Tally {
     /// Counts an answer.
     pub fn count(&mut self, compared: Comparison) {
         let count = self.counts.entry(compared.mode).or_default();
-        let (node, engine) = (compared.node.tokens, compared.engine);
+        let node = compared.node.tokens;
+        let engine = compared.engine;
         count.answers += 1;
         count.flagged += u64::from(!compared.node.doubts.is_empty());
         count.too_high += u64::from(node > engine);
@@ -115,7 +116,8 @@ mod tests {
     #[test]
     fn differences_are_wrong_unless_a_doubt_explains_them() {
         let mut tally = Tally::default();
-        let (high, low) = (Some("hidden_identity"), Some("unplaced_blocks"));
+        let high = Some("hidden_identity");
+        let low = Some("unplaced_blocks");
         for (engine, tokens, doubt) in [
             (16, 16, None),
             (16, 16, high),
@@ -129,7 +131,8 @@ mod tests {
                 tokens,
                 doubts: doubt.map(String::from).into_iter().collect(),
             };
-            let (checkpoint, worker) = ("0".into(), "w".into());
+            let checkpoint = "0".into();
+            let worker = "w".into();
             tally.count(Comparison {
                 mode: QueryMode::Hashes,
                 checkpoint,

@@ -42,7 +42,9 @@ impl Verdict {
     }
 
     fn judge(&mut self, mode: QueryMode, count: &Count, allowed: Option<u64>) {
-        let (name, answers, differ) = (mode.name(), count.answers, count.mismatches());
+        let name = mode.name();
+        let answers = count.answers;
+        let differ = count.mismatches();
         match (mode, answers) {
             (QueryMode::Host, 0) => return,
             (_, 0) => {
@@ -130,7 +132,8 @@ mod tests {
                     Vec::new()
                 },
             };
-            let (checkpoint, worker) = ("0".into(), "w".into());
+            let checkpoint = "0".into();
+            let worker = "w".into();
             tally.count(Comparison {
                 mode,
                 checkpoint,

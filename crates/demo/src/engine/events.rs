@@ -74,7 +74,8 @@ pub(super) struct Events {
 impl Events {
     pub(super) fn start(rank: u32, endpoints: &EventEndpoints) -> anyhow::Result<Self> {
         let context = zmq::Context::new();
-        let (publish, replay) = (context.socket(zmq::PUB)?, context.socket(zmq::ROUTER)?);
+        let publish = context.socket(zmq::PUB)?;
+        let replay = context.socket(zmq::ROUTER)?;
         let endpoint = bind(&publish, &endpoints.endpoint)?;
         let replay_endpoint = bind(&replay, &endpoints.replay_endpoint)?;
         let (sender, batches) = sync_channel(QUEUE_LEN);

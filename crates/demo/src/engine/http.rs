@@ -139,13 +139,11 @@ async fn complete(
     let Some(rank) = engine.rank_of(&headers, number) else {
         return bad_request("x-data-parallel-rank: must be one of this engine's ranks");
     };
-    let (prompt, limit) = (
-        tokens.len(),
-        engine
-            .options
-            .blocks
-            .saturating_mul(engine.options.block_size),
-    );
+    let prompt = tokens.len();
+    let limit = engine
+        .options
+        .blocks
+        .saturating_mul(engine.options.block_size);
     if prompt > limit {
         return bad_request(&format!(
             "the prompt has {prompt} tokens, and the cache holds {limit}"

@@ -34,7 +34,8 @@ struct RankTask {
 
 impl Rank {
     pub(super) fn start(options: &EngineOptions, events: Arc<Events>) -> Self {
-        let (block_size, (prompts, received)) = (options.block_size.max(1), mpsc::channel(1));
+        let block_size = options.block_size.max(1);
+        let (prompts, received) = mpsc::channel(1);
         // The response paces its own tokens, so that it ends when its client leaves.
         let model = EngineModel::new(options.blocks, block_size as u64, false, options.slowness);
         tokio::spawn(

@@ -111,7 +111,8 @@ impl BlockCache {
                 BlockState::Used(users @ 2..) => *users -= 1,
                 last => {
                     *last = BlockState::Idle(self.releases);
-                    (self.used, self.idle) = (self.used - 1, self.idle + 1);
+                    self.used -= 1;
+                    self.idle += 1;
                     self.released.push_back((*block, self.releases));
                 }
             }
@@ -205,17 +206,21 @@ mod tests {
                 nameless: 0,
             };
             let mut running: Vec<(Vec<u64>, usize)> = Vec::new();
-            let (mut taken_times, mut evictions, mut refusals) = (0, 0, 0);
+            let mut taken_times = 0;
+            let mut evictions = 0;
+            let mut refusals = 0;
             for _ in 0..400 {
                 if draw(3) > 0 {
                     // Chains with common beginnings: a block's hash encodes its position and branch.
-                    let (branch, length) = (draw(4), 1 + draw(9));
+                    let branch = draw(4);
+                    let length = 1 + draw(9);
                     let blocks: Vec<u64> = (0..length)
                         .map(|at| if at < 2 { at } else { at * 10 + branch })
                         .collect();
                     let all = blocks.len() + draw(4) as usize;
                     let held = cache.prefix(&blocks);
-                    let (ours, theirs) = (cache.reserve(&blocks, all), naive.take(&blocks, all));
+                    let ours = cache.reserve(&blocks, all);
+                    let theirs = naive.take(&blocks, all);
                     assert_eq!(ours, theirs, "seed {seed}");
                     refusals += usize::from(ours.is_none());
                     if let Some(gone) = ours {

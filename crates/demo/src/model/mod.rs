@@ -173,10 +173,8 @@ impl EngineModel {
 
     /// Ends the current steps, begins the next ones, and returns what has happened.
     pub fn end_steps(&mut self) -> Vec<EngineEvent> {
-        let (now, count) = (
-            self.next_time(),
-            self.current.map_or(0, |steps| steps.count),
-        );
+        let now = self.next_time();
+        let count = self.current.map_or(0, |steps| steps.count);
         self.steps_done += count;
         self.context_tokens += count * self.answers.len() as u64;
         while let Some(answer) = self
@@ -215,7 +213,9 @@ impl EngineModel {
 
     fn begin_steps(&mut self, now: f64) {
         let answers = self.answers.len() as u64;
-        let (mut budget, mut seconds, mut prompts) = (STEP_TOKENS - answers, STEP_S, 0);
+        let mut budget = STEP_TOKENS - answers;
+        let mut seconds = STEP_S;
+        let mut prompts = 0;
         while budget > 0 && (prompts < self.prefills.len() || self.admit()) {
             seconds += self.compute_chunk(prompts, &mut budget);
             prompts += 1;

@@ -152,7 +152,8 @@ impl RawWorker {
     /// # Errors
     /// Returns an error for the first field that is missing, malformed or contradicts another.
     pub fn check(self, gap_policy: GapPolicy) -> Result<WorkerDefinition, FieldError> {
-        let (id, from_engine) = (self.id()?, self.engine_fields());
+        let id = self.id()?;
+        let from_engine = self.engine_fields();
         let streams = self.sources()?;
         let address = self.host_and_port().map(str::to_owned);
         let https = self
@@ -205,7 +206,8 @@ impl RawWorker {
         ];
         let gap_policy = parse_choice("gap_policy", &self.gap_policy, &policies)?;
         let hash_profile = self.hash_profile.and_then(RawHashProfile::non_empty);
-        let (base_names, by_tenant) = (self.base_names, self.by_tenant);
+        let base_names = self.base_names;
+        let by_tenant = self.by_tenant;
         let definition = WorkerDefinition {
             spec,
             streams,
@@ -331,7 +333,8 @@ impl WorkerDefinition {
             Ok(serde_json::Value::Object(map)) => map,
             _ => serde_json::Map::new(),
         };
-        let (ours, theirs) = (as_map(self), as_map(other));
+        let ours = as_map(self);
+        let theirs = as_map(other);
         let keys: BTreeSet<&String> = ours.keys().chain(theirs.keys()).collect();
         let differing = keys
             .into_iter()
@@ -340,7 +343,8 @@ impl WorkerDefinition {
             .map(|key| {
                 let value =
                     |map: &serde_json::Map<String, _>| map.get(key).cloned().unwrap_or_default();
-                let (old, new): (serde_json::Value, _) = (value(&ours), value(&theirs));
+                let old: serde_json::Value = value(&ours);
+                let new = value(&theirs);
                 format!("{key} is {old}, not {new}")
             })
             .collect()

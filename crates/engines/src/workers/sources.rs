@@ -55,7 +55,8 @@ impl EndpointRole {
 /// # Errors
 /// Returns an error for the first field that is malformed, or that repeats the rank or endpoint of an earlier stream.
 pub(super) fn from_streams(streams: &[RawStream]) -> Result<Vec<StreamSource>, FieldError> {
-    let (mut ranks, mut taken) = (BTreeSet::new(), BTreeMap::new());
+    let mut ranks = BTreeSet::new();
+    let mut taken = BTreeMap::new();
     let mut sources = Vec::with_capacity(streams.len());
     for (i, stream) in streams.iter().enumerate() {
         let field_error =

@@ -151,7 +151,8 @@ fn read_map<'a>(
         carries_extra_keys: true,
         ..EventFields::default()
     };
-    let (mut tag, mut name) = (None, "");
+    let mut tag = None;
+    let mut name = "";
     for _ in 0..len {
         let Some(key) = reader.text("event key")? else {
             reader.skip("event key")?;
@@ -193,8 +194,8 @@ impl EventFields {
             "lora_id" => self.lora_id = optional_int(reader, "lora_id", u64::MAX)?,
             "medium" => {
                 let medium = optional_text(reader, "medium")?;
-                (self.tier, self.has_connector_medium) =
-                    (Tier::from_medium(medium), medium == Some("cpu"));
+                self.tier = Tier::from_medium(medium);
+                self.has_connector_medium = medium == Some("cpu");
             }
             "locality" => {
                 self.is_remote = optional_text(reader, "locality")?
@@ -247,10 +248,8 @@ impl EventFields {
     /// Converts pages of N token pairs to blocks of N tokens with one lookahead token. The last pair of a page ends
     /// with the first token of the next page, and the engine reuses the page only if that token is equal too.
     fn pairs_to_lookahead(&mut self) {
-        let (size, pages) = (
-            self.block_size as usize,
-            self.block_hashes.as_ref().map_or(0, Vec::len),
-        );
+        let size = self.block_size as usize;
+        let pages = self.block_hashes.as_ref().map_or(0, Vec::len);
         if size == 0 || self.token_ids.len() != pages * size + 1 {
             self.tokens_unknown = true;
             return;
@@ -304,7 +303,8 @@ impl EventFields {
             // The standard allows clearing a single medium, the engines' formats do not. The index cannot clear a
             // medium other than the device's, so that is an error, which marks the index's answers as uncertain.
             EventType::Cleared if self.tier != Tier::Device => {
-                let (field, expected) = ("medium", "the device's medium in a clear event");
+                let field = "medium";
+                let expected = "the device's medium in a clear event";
                 return Err(DecodeError::WrongKind {
                     field,
                     expected,

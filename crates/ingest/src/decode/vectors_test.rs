@@ -224,7 +224,8 @@ fn count(schemas: &[Value], engine: &str, list: &str) -> usize {
 
 #[test]
 fn every_release_decodes_to_the_expected_events() {
-    let (schemas, mut compared) = (schemas(), 0);
+    let schemas = schemas();
+    let mut compared = 0;
     for schema in &schemas {
         for vector in schema["vectors"].as_array().unwrap() {
             let payload = from_hex(vector["hex"].as_str().unwrap());

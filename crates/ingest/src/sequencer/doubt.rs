@@ -55,9 +55,11 @@ impl<B> Sequencer<B> {
     #[must_use]
     pub fn with_verified_position(mut self, verified: VerifiedPosition, resume: &Resume) -> Self {
         let last = resume.applied.map_or(verified.seq, |seq| seq.0);
-        (self.doubt, self.needs_new_generation) = (None, false);
+        self.doubt = None;
+        self.needs_new_generation = false;
         self.generation = resume.generation;
-        (self.has_received, self.connected) = (true, true);
+        self.has_received = true;
+        self.connected = true;
         // The connection may be lost already, and the backlog may have dropped its `Disconnected`.
         self.next_connect_is_reconnect = true;
         self.next = last.saturating_add(1);

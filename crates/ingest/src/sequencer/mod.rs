@@ -185,8 +185,8 @@ impl<B> Sequencer<B> {
                 self.connect(out);
             }
             Input::Disconnected => {
-                (self.connected, self.silent_since_disconnect) =
-                    (false, self.applied.last().is_some());
+                self.connected = false;
+                self.silent_since_disconnect = self.applied.last().is_some();
                 self.next_connect_is_reconnect = true;
             }
             Input::Replaced => {
@@ -251,7 +251,8 @@ impl<B> Sequencer<B> {
         if arrival.seq == u64::MAX {
             return; // reserved for the end marker
         }
-        (self.has_received, self.connected) = (true, true);
+        self.has_received = true;
+        self.connected = true;
         if std::mem::take(&mut self.first_on_connection) && !self.continues_held(&arrival) {
             self.held.clear();
         }
@@ -390,7 +391,8 @@ impl<B> Sequencer<B> {
         self.replay_is_ahead = false;
         // No publisher reaches 2^64. Saturation only affects forged numbers.
         self.next = arrival.seq.saturating_add(1);
-        let (generation, seq) = (self.generation, BatchSeq(arrival.seq));
+        let generation = self.generation;
+        let seq = BatchSeq(arrival.seq);
         out.push(Action::Apply {
             generation,
             seq,
@@ -411,7 +413,8 @@ impl<B> Sequencer<B> {
     fn gap_to(&mut self, seq: u64, out: &mut Vec<Action<B>>) {
         if seq > self.next {
             self.silent_since_disconnect = false;
-            let (first, last) = (BatchSeq(self.next), BatchSeq(seq - 1));
+            let first = BatchSeq(self.next);
+            let last = BatchSeq(seq - 1);
             out.push(Action::Gap {
                 generation: self.generation,
                 first,
@@ -422,12 +425,10 @@ impl<B> Sequencer<B> {
     }
 
     fn mark_verified(&mut self) {
-        (
-            self.doubt,
-            self.reconnected,
-            self.verification_failed,
-            self.silent_since_disconnect,
-        ) = (None, false, false, false);
+        self.doubt = None;
+        self.reconnected = false;
+        self.verification_failed = false;
+        self.silent_since_disconnect = false;
     }
 
     fn connect(&mut self, out: &mut Vec<Action<B>>) {

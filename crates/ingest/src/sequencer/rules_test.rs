@@ -431,10 +431,8 @@ fn batch_read_after_a_disconnect_does_not_verify_the_next_connection() {
             .check(Input::Connected, "")
             .phase(Phase::Pending, false);
         // A restarted engine has time to reach the next number.
-        let (generation, next) = (
-            story.sequencer.generation().0 + 1,
-            story.sequencer.next_seq().0,
-        );
+        let generation = story.sequencer.generation().0 + 1;
+        let next = story.sequencer.next_seq().0;
         story.silence("").check(
             live(2, next),
             &format!("gen{generation} gap0-{} a2.{next}", next - 1),

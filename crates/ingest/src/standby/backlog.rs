@@ -161,7 +161,8 @@ impl<B: Clone> Backlog<B> {
 
     /// Restarts reading from the front, for a new sequencer.
     pub(super) fn rewind(&mut self) {
-        (self.read, self.searched) = (0, None);
+        self.read = 0;
+        self.searched = None;
         self.items
             .retain(|(item, _)| item.mark() != Some(LinkChange::StillConnected));
     }
@@ -174,7 +175,8 @@ impl<B: Clone> Backlog<B> {
             }
         }
         if verified.is_some() {
-            (self.verified, self.origin_unclear) = (verified, false);
+            self.verified = verified;
+            self.origin_unclear = false;
         }
     }
 
@@ -239,7 +241,8 @@ impl<B: Clone> Backlog<B> {
             if !is_duplicate && !known {
                 break;
             }
-            (verified.seq, verified.digest) = (arrival.seq, arrival.digest);
+            verified.seq = arrival.seq;
+            verified.digest = arrival.digest;
             self.pop();
         }
         self.verified = Some(verified);
@@ -301,7 +304,8 @@ impl<B: Clone> Backlog<B> {
         if let BacklogItem::Link(mark) = &item
             && mark.is_new()
         {
-            (self.verified, self.origin_unclear) = (None, *mark == LinkChange::Connecting);
+            self.verified = None;
+            self.origin_unclear = *mark == LinkChange::Connecting;
         }
         Some(self.subtract(item))
     }

@@ -182,7 +182,8 @@ impl<B: Clone> Follower<B> {
         if self.connected && connected {
             self.backlog.mark(LinkChange::Disconnected, newer); // one of several publishers joined or left
         }
-        (self.connected, self.leftover) = (connected, leftover && !connected);
+        self.connected = connected;
+        self.leftover = leftover && !connected;
         // On the first connection, batches may be read before the connection is reported.
         self.received_on_connection &= connected && !self.was_connected;
         self.was_connected |= connected;

@@ -86,7 +86,8 @@ impl LivenessProbe {
             return None;
         }
         let (seq, digest) = applied?.last()?;
-        (self.requested, self.reply_matches) = (Some((seq, digest)), false);
+        self.requested = Some((seq, digest));
+        self.reply_matches = false;
         Some(BatchSeq(seq))
     }
 

@@ -87,7 +87,9 @@ impl Node {
             (0..ups).for_each(|_| self.link_up(0));
         }
         let was_unread = self.follower.must_drain();
-        let (mut received, mut ups, mut read) = (Vec::new(), 0, 0);
+        let mut received = Vec::new();
+        let mut ups = 0;
+        let mut read = 0;
         while read < count
             && let Some(item) = self.wire.pop_front()
         {

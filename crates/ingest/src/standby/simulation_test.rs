@@ -181,7 +181,8 @@ impl World {
                     .take(some)
                     .for_each(|action| self.apply(leader, action));
                 self.nodes[leader].follower.fall_back();
-                (self.leader, self.answer) = (None, None);
+                self.leader = None;
+                self.answer = None;
             }
         }
     }
@@ -323,7 +324,8 @@ impl World {
             Step::Answer(count) => self.answer(*count),
             Step::ReplayDies => self.replay_dies(),
             Step::Restart => {
-                (self.engine_run, self.next) = (self.engine_run + 1, 0);
+                self.engine_run += 1;
+                self.next = 0;
                 self.buffer.clear();
                 self.nodes.iter_mut().for_each(Node::reconnect);
                 self.replay_dies_with_the_engine();
@@ -341,7 +343,8 @@ impl World {
                 // The node receives only batches published from now on, and may miss all earlier ones.
                 self.nodes[*node].lost_by_others = (0..1_000).collect();
                 if self.leader == Some(*node) {
-                    (self.leader, self.answer) = (None, None);
+                    self.leader = None;
+                    self.answer = None;
                 }
             }
             Step::Refuse(some) => self.refuse = Some(*some),
@@ -389,7 +392,8 @@ impl World {
     }
 
     fn check(&self, leader: usize) {
-        let (index, node) = (&self.index, &self.nodes[leader]);
+        let index = &self.index;
+        let node = &self.nodes[leader];
         assert_eq!(
             index.next(),
             self.next,
@@ -460,7 +464,8 @@ impl World {
 #[test]
 fn leftover_batches_prove_nothing_after_failed_replays() {
     use Step::{Answer, Deliver, Lead, Publish, Restart};
-    let (one, two) = ([false, true, false], [false, false, true]);
+    let one = [false, true, false];
+    let two = [false, false, true];
     let deliver = |node, count, early| Deliver { node, count, early };
     let steps = [
         Publish(vec![two; 12]),
@@ -488,7 +493,8 @@ fn leftover_batches_prove_nothing_after_failed_replays() {
 #[test]
 fn engine_runs_are_not_mixed_when_the_replay_fails() {
     use Step::{Answer, Deliver, Lead, Publish, Refuse, Restart};
-    let (none, one) = ([false; NODES], [false, true, false]);
+    let none = [false; NODES];
+    let one = [false, true, false];
     let deliver = |count| Deliver {
         node: 1,
         count,
@@ -516,7 +522,9 @@ fn engine_runs_are_not_mixed_when_the_replay_fails() {
 #[test]
 fn mixed_engine_runs_are_separated_at_the_last_number() {
     use Step::{Deliver, Lead, Publish, Restart};
-    let (none, one, two) = ([false; NODES], [false, true, false], [false, false, true]);
+    let none = [false; NODES];
+    let one = [false, true, false];
+    let two = [false, false, true];
     let deliver = |node, count| Deliver {
         node,
         count,

@@ -69,7 +69,8 @@ impl Stream {
 
     /// Logs a warning if events were skipped.
     fn check_events(&self, decoded: &DecodedBatch) {
-        let (stream, endpoint) = (&self.source.stream, &self.source.endpoint);
+        let stream = &self.source.stream;
+        let endpoint = &self.source.endpoint;
         if let Some(error) = &decoded.skip_error
             && self.status.warnings.add(Warning::Unreadable)
         {

@@ -148,10 +148,12 @@ impl Stream {
     async fn propose(&mut self) {
         self.budget
             .enforce(&mut self.follower, self.batcher.bytes());
-        let (bytes, commands) = (self.batcher.bytes(), self.batcher.take());
+        let bytes = self.batcher.bytes();
+        let commands = self.batcher.take();
         if !commands.is_empty() {
             self.status.mark_behind(self.now_ms);
-            let (sink, stream) = (Arc::clone(&self.sink), self.source.stream.clone());
+            let sink = Arc::clone(&self.sink);
+            let stream = self.source.stream.clone();
             let began = tokio::time::Instant::now();
             let result = tokio::select! {
                 biased;
@@ -209,7 +211,9 @@ impl Stream {
         let progress = self.follower.progress();
         self.status.publish(&progress);
         if progress.phase != std::mem::replace(&mut self.phase, progress.phase) {
-            let (stream, phase, next) = (&self.source.stream, progress.phase, progress.next);
+            let stream = &self.source.stream;
+            let phase = progress.phase;
+            let next = progress.next;
             tracing::info!(%stream, ?phase, %next, led = progress.led, "stream phase changed");
         }
     }

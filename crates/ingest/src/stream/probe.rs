@@ -15,7 +15,8 @@ impl Stream {
             return;
         }
         let stream = &self.source.stream;
-        let (position, is_fresh) = (self.sink.position(stream), self.sink.is_fresh(stream));
+        let position = self.sink.position(stream);
+        let is_fresh = self.sink.is_fresh(stream);
         if let Some(from) = self.follower.next_probe(position, is_fresh, self.now_ms)
             && !self.request_replay(from)
         {

@@ -29,7 +29,8 @@ impl Stream {
     /// Returns true if a batch comes from the followed rank. Batches of other ranks are counted and must be skipped.
     pub(super) fn is_followed(&mut self, payload: &[u8]) -> bool {
         let origin = self.ranks.origin(payload);
-        let (stream, endpoint) = (&self.source.stream, &self.source.endpoint);
+        let stream = &self.source.stream;
+        let endpoint = &self.source.endpoint;
         if let BatchOrigin::Other(rank) = origin {
             self.shared.counters.another_rank.add(1);
             if self.status.warnings.add(Warning::SeveralRanks) {
@@ -121,7 +122,8 @@ mod tests {
     fn own_rank_is_followed_if_several_share_a_port() {
         use BatchOrigin::{Followed, Other, SwitchedToOwn};
         for own in [0, 1, 127, 128, 255, 256, 1000] {
-            let (one, two) = (own + 1, own + 256);
+            let one = own + 1;
+            let two = own + 256;
             let mut ranks = RankFilter::new(DpRank(own));
             let found = origins(&mut ranks, &[own, one, own, two, own]);
             assert_eq!(

@@ -69,7 +69,8 @@ impl Stream {
         };
         self.status.mark_pending();
         self.status.set_publishers(publishers);
-        let (stream, endpoint) = (&self.source.stream, &self.source.endpoint);
+        let stream = &self.source.stream;
+        let endpoint = &self.source.endpoint;
         tracing::info!(%stream, endpoint, publishers, "engine connections changed");
         if publishers > 1 && has_joined {
             self.shared.counters.extra_publishers.add(1);
@@ -86,7 +87,8 @@ impl Stream {
     }
 
     fn connection_failed(&self, reason: &str) {
-        let (stream, endpoint) = (&self.source.stream, &self.source.endpoint);
+        let stream = &self.source.stream;
+        let endpoint = &self.source.endpoint;
         if self.link.binds() {
             tracing::warn!(%stream, endpoint, %reason, "refused a connection to the bound endpoint");
         } else {
@@ -145,7 +147,8 @@ impl Stream {
         self.shared.counters.bad_frames.add(1);
         // Malformed messages of an earlier connection are not counted against the current one.
         if !self.follower.must_drain() && self.status.warnings.add(Warning::Framing) {
-            let (stream, endpoint) = (&self.source.stream, &self.source.endpoint);
+            let stream = &self.source.stream;
+            let endpoint = &self.source.endpoint;
             tracing::warn!(%stream, endpoint, frames, "message is not topic, 8-byte number and payload; skipped");
         }
     }

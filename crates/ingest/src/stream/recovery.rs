@@ -35,7 +35,8 @@ pub(crate) async fn run(mut stream: Stream, mut orders: UnboundedReceiver<Order>
         let Some(reopened) = stream.reopen(backoff, &mut orders).await else {
             return;
         };
-        (stream, backoff) = (reopened, (backoff * 2).clamp(BACKOFF.0, BACKOFF.1));
+        stream = reopened;
+        backoff = (backoff * 2).clamp(BACKOFF.0, BACKOFF.1);
     }
 }
 

@@ -124,7 +124,8 @@ impl Stream {
                 }
                 Ok(ReplayMessage::Cut) => {
                     // Other sockets may have used the budget, so an empty replay does not show that batches are lost.
-                    let (from, is_empty) = (replay.from, replay.newest.is_none());
+                    let from = replay.from;
+                    let is_empty = replay.newest.is_none();
                     if is_empty && self.follower.is_led() && self.request_replay(from) {
                         return None;
                     }
@@ -214,7 +215,8 @@ impl Stream {
     pub(super) fn request_replay(&mut self, from: BatchSeq) -> bool {
         self.end_replay();
         if self.replays_take_too_long() {
-            let (stream, endpoint) = (&self.source.stream, self.source.replay_endpoint.as_deref());
+            let stream = &self.source.stream;
+            let endpoint = self.source.replay_endpoint.as_deref();
             tracing::warn!(%stream, endpoint, %from, "replay takes too long; continuing without the missing batches");
             return false;
         }

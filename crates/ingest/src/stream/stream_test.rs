@@ -43,7 +43,8 @@ struct Engine(Arc<Mutex<Script>>);
 impl Environment for Engine {
     fn open(&self, _: &Subscription) -> Result<Box<dyn EngineLink>, IngestError> {
         let mut script = self.0.lock();
-        (script.events, script.live) = (vec![LinkEvent::Joined(1)], VecDeque::new());
+        script.events = vec![LinkEvent::Joined(1)];
+        script.live = VecDeque::new();
         Ok(Box::new(self.clone()))
     }
 
@@ -172,13 +173,11 @@ impl Rig {
     }
 
     fn with_replay(endpoint: Option<&str>, buffered: u64, delay: Duration) -> Self {
-        let (engine, sink) = (
-            Engine::default(),
-            Arc::new(Sink {
-                delay: delay.into(),
-                ..Sink::default()
-            }),
-        );
+        let engine = Engine::default();
+        let sink = Arc::new(Sink {
+            delay: delay.into(),
+            ..Sink::default()
+        });
         *engine.0.lock() = Script {
             published: buffered,
             answers_replays: true,
@@ -227,10 +226,8 @@ impl Rig {
 
     /// Asserts that the index has all published batches, in the first generation.
     fn assert_complete(&self) {
-        let (position, published) = (
-            self.sink.position(&self.stream).unwrap(),
-            self.engine.0.lock().published,
-        );
+        let position = self.sink.position(&self.stream).unwrap();
+        let published = self.engine.0.lock().published;
         assert_eq!(
             (position.generation.0, position.applied),
             (0, Some(BatchSeq(published - 1)))

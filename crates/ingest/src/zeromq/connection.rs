@@ -101,7 +101,8 @@ impl ReconnectTracker {
     ) -> Option<LinkFailure> {
         match event {
             SocketEvent::CONNECTED | SocketEvent::ACCEPTED => {
-                (self.state, self.handshake_failure) = (LinkState::Handshaking(now_ms), None);
+                self.state = LinkState::Handshaking(now_ms);
+                self.handshake_failure = None;
             }
             SocketEvent::HANDSHAKE_SUCCEEDED => self.state = LinkState::Publishing(now_ms),
             SocketEvent::HANDSHAKE_FAILED_AUTH => {
@@ -127,7 +128,8 @@ impl ReconnectTracker {
         let refused = self.handshake_failure.take();
         if let LinkState::Publishing(since) = self.state {
             if now_ms.saturating_sub(since) >= STABLE_MS {
-                (self.backoff_ms, self.reported) = (BACKOFF_MS.0, Vec::new());
+                self.backoff_ms = BACKOFF_MS.0;
+                self.reported = Vec::new();
             }
             // An engine that shuts down looks the same until libzmq reconnects.
             self.state = LinkState::Ended(now_ms, LinkFailure::Frame);
@@ -195,7 +197,8 @@ mod tests {
             on_event(&mut connection, 0, &wrong_kind),
             [LinkFailure::NoPublisher]
         );
-        let (mut now, mut pauses) = (1, Vec::new());
+        let mut now = 1;
+        let mut pauses = Vec::new();
         for _ in 0..8 {
             let pause = (0..)
                 .find(|pause| connection.is_due(now + pause))

@@ -363,10 +363,8 @@ mod tests {
             &WorkerSpec::new(WorkerId::new("w").unwrap(), "m"),
             "tcp://engine:1",
         );
-        let (context, endpoint) = (
-            zeromq.contexts.lock().acquire().unwrap(),
-            Endpoint::parse(&source.endpoint).unwrap(),
-        );
+        let context = zeromq.contexts.lock().acquire().unwrap();
+        let endpoint = Endpoint::parse(&source.endpoint).unwrap();
         let socket =
             AsyncSocket::new(open_subscriber(&context, &source, &endpoint).unwrap()).unwrap();
         let mut link = ZeroMqLink::open(context, socket, &source, &endpoint).unwrap();

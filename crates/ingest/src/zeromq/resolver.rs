@@ -55,7 +55,8 @@ impl ResolvedEndpoint {
     /// Returns the host to look up, if a lookup is due. None is due while the engine is connected.
     pub(super) fn due_lookup(&mut self, connected: bool, now_ms: u64) -> Option<HostPort> {
         if connected {
-            (self.next_ms, self.backoff_ms) = (now_ms, BACKOFF_MS.0);
+            self.next_ms = now_ms;
+            self.backoff_ms = BACKOFF_MS.0;
             return None;
         }
         if now_ms < self.next_ms {
@@ -113,7 +114,8 @@ mod tests {
     #[test]
     fn new_address_replaces_the_old_one() {
         let mut resolved = resolved();
-        let (a, b) = (address("10.0.0.1:5557"), address("[fd00::1]:5557"));
+        let a = address("10.0.0.1:5557");
+        let b = address("[fd00::1]:5557");
         assert_eq!(resolved.set_resolved(Some(a)), Some(a));
         assert_eq!(
             resolved.set_resolved(Some(a)),

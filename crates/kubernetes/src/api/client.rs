@@ -259,7 +259,8 @@ mod tests {
     #[tokio::test]
     async fn watch_that_ends_at_once_is_not_repeated_in_a_busy_loop() {
         let requests = Arc::new(AtomicU64::new(0));
-        let (counted, began) = (Arc::clone(&requests), Instant::now());
+        let counted = Arc::clone(&requests);
+        let began = Instant::now();
         let client = client_of(move || match counted.fetch_add(1, Ordering::Relaxed) {
             0 => r#"{"metadata": {"resourceVersion": "1"}, "items": []}"#.into(),
             number if number < MAX_REQUESTS_PER_SECOND => Body::empty(),

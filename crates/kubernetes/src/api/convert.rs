@@ -27,7 +27,8 @@ pub(super) fn pod(pod: core::Pod, keys: &LabelKeys) -> Pod {
         spec,
         status,
     } = pod;
-    let (spec, status) = (spec.unwrap_or_default(), status.unwrap_or_default());
+    let spec = spec.unwrap_or_default();
+    let status = status.unwrap_or_default();
     let addresses = status
         .pod_ips
         .iter()
@@ -214,7 +215,8 @@ pub(super) fn service(service: &core::Service) -> KubeService {
 
 pub(super) fn slice(slice: EndpointSlice) -> Option<Slice> {
     let service = slice.metadata.labels.as_ref()?.get(SERVICE_NAME)?.clone();
-    let (mut pods, mut others) = (Vec::new(), 0);
+    let mut pods = Vec::new();
+    let mut others = 0;
     for endpoint in slice.endpoints {
         let target = endpoint
             .target_ref

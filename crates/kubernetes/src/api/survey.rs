@@ -94,7 +94,8 @@ where
     K::DynamicType: Default,
 {
     let api = connection.api::<K>();
-    let (mut all, mut params) = (Vec::new(), ListParams::default().limit(PAGE_SIZE));
+    let mut all = Vec::new();
+    let mut params = ListParams::default().limit(PAGE_SIZE);
     for _ in 0..MAX_PAGES {
         let page = api
             .list(&params)

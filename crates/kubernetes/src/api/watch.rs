@@ -189,7 +189,9 @@ where
     /// Lists and watches until an error occurs. Returns whether the watch worked before that.
     async fn list_and_watch(&self, api: &Api<K>, config: &watcher::Config) -> (bool, WatchEnd) {
         let mut events = pin!(watcher(api.clone(), config.clone()));
-        let (mut synced_at, mut healthy, mut listed) = (None, false, 0);
+        let mut synced_at = None;
+        let mut healthy = false;
+        let mut listed = 0;
         loop {
             let event = if let Some(since) = synced_at {
                 tokio::select! {

@@ -291,7 +291,8 @@ impl ControlFlow {
             Some(false) => self.status,
             None => None,
         };
-        let (status, goes_on) = (merge(result), merge(goes_on));
+        let status = merge(result);
+        let goes_on = merge(goes_on);
         self.status = status;
         self.is_reached = match separator {
             Separator::Sequence => Some(true),

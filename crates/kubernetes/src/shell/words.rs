@@ -169,7 +169,8 @@ impl<'a> Scanner<'a> {
         is_end: fn(char) -> bool,
         blank: &str,
     ) -> String {
-        let (mut text, mut is_quoted) = (String::new(), false);
+        let mut text = String::new();
+        let mut is_quoted = false;
         while let Some(next) = self.peek().filter(|next| is_quoted || !is_end(*next)) {
             self.advance();
             match next {

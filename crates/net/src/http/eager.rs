@@ -83,7 +83,8 @@ mod tests {
 
     #[tokio::test]
     async fn call_runs_at_once_until_it_detaches() {
-        let (executor, (steps, mut done)) = (EagerExecutor::default(), mpsc::channel(2));
+        let executor = EagerExecutor::default();
+        let (steps, mut done) = mpsc::channel(2);
         executor.execute(async move {
             let _ = steps.try_send("before");
             detach().await;

@@ -57,7 +57,8 @@ pub(crate) struct ConnectionPermit {
 impl ConnectionLimiter {
     /// Creates a limiter for the listener named `listener`.
     pub fn new(listener: &'static str, limit: usize, metrics: NetMetrics) -> Self {
-        let (refusals, failures) = (LogThrottle::default(), LogThrottle::default());
+        let refusals = LogThrottle::default();
+        let failures = LogThrottle::default();
         Self {
             listener,
             limit,
@@ -106,7 +107,8 @@ impl ConnectionLimiter {
             drop(open);
             self.metrics.refused(self.listener);
             if self.refusals.is_due() {
-                let (listener, limit) = (self.listener, self.limit);
+                let listener = self.listener;
+                let limit = self.limit;
                 tracing::warn!(listener, limit, free, %address, has, "connection refused: too many open connections");
             }
             return None;

@@ -93,7 +93,8 @@ pub(crate) async fn reject_connection(
 /// Begins HTTP/2, and discards frames until a request begins.
 async fn first_request(stream: &mut TcpStream) -> io::Result<()> {
     stream.write_all(&SETTINGS).await?;
-    let (mut skipped, mut head) = (PREFACE.len() as u64, [0; 9]);
+    let mut skipped = PREFACE.len() as u64;
+    let mut head = [0; 9];
     while head[3] != HEADERS {
         tokio::io::copy(&mut (&mut *stream).take(skipped), &mut tokio::io::sink()).await?;
         stream.read_exact(&mut head).await?;

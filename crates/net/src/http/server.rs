@@ -263,21 +263,22 @@ impl<H: RequestHandler> ClientConnection<H> {
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
-        let (from, info) = (self.from, self.info);
+        let from = self.from;
+        let info = self.info;
         let http2 = http2 || self.remote == Remote::Peer;
         let has_request = Arc::new(AtomicBool::new(http2));
-        let (authorized, stalls) = (Authorized::default(), Arc::new(StallDetector::default()));
-        let (handler, service_has_request, service_authorized, service_stalls) = (
-            Arc::clone(&self.handler),
-            Arc::clone(&has_request),
-            authorized.clone(),
-            Arc::clone(&stalls),
-        );
+        let authorized = Authorized::default();
+        let stalls = Arc::new(StallDetector::default());
+        let handler = Arc::clone(&self.handler);
+        let service_has_request = Arc::clone(&has_request);
+        let service_authorized = authorized.clone();
+        let service_stalls = Arc::clone(&stalls);
         let service = service_fn(move |mut request: Request<Incoming>| {
             service_has_request.store(true, Ordering::Relaxed);
             request.extensions_mut().insert(service_authorized.clone());
             request.extensions_mut().insert(info);
-            let (handler, stalls) = (Arc::clone(&handler), Arc::clone(&service_stalls));
+            let handler = Arc::clone(&handler);
+            let stalls = Arc::clone(&service_stalls);
             // Boxed, because hyper and tokio move the future several times.
             Box::pin(async move {
                 let is_head = request.method() == axum::http::Method::HEAD;
@@ -294,13 +295,13 @@ impl<H: RequestHandler> ClientConnection<H> {
         let (stream, mut flusher) = coalesce_writes(stream);
         let connection = http.serve_connection(TokioIo::new(stream), service);
         tokio::pin!(connection);
-        let (request_deadline, stalled) = (
-            tokio::time::sleep(self.timeouts.handshake),
-            stalls.stalled(self.timeouts.write),
-        );
+        let request_deadline = tokio::time::sleep(self.timeouts.handshake);
+        let stalled = stalls.stalled(self.timeouts.write);
         let auth_deadline = tokio::time::sleep(self.timeouts.idle);
         tokio::pin!(request_deadline, stalled, auth_deadline);
-        let (mut draining, mut awaits_request, mut awaits_auth) = (false, true, http2);
+        let mut draining = false;
+        let mut awaits_request = true;
+        let mut awaits_auth = http2;
         let ended = loop {
             tokio::select! {
                 ended = poll_fn(|cx| {
@@ -342,7 +343,8 @@ fn http(
     http2: bool,
     idle: Duration,
 ) -> auto::Builder<EagerExecutor> {
-    let (mut http, settings) = (auto::Builder::new(executor), remote.http2());
+    let mut http = auto::Builder::new(executor);
+    let settings = remote.http2();
     http.http1()
         .timer(TokioTimer::new())
         .header_read_timeout(idle);

@@ -399,7 +399,9 @@ async fn slow_http2_client_gets_the_complete_response() {
     );
     let (mut sender, _connection) = http2(&server, 16 << 10).await;
     drop(fetch(&mut sender, "/known").await);
-    let (mut body, mut taken, began) = (fetch(&mut sender, "/large").await, 0, Instant::now());
+    let mut body = fetch(&mut sender, "/large").await;
+    let mut taken = 0;
+    let began = Instant::now();
     assert_eq!(body.size_hint().exact(), Some(LARGE as u64));
     while let Some(frame) = std::future::poll_fn(|cx| std::pin::Pin::new(&mut body).poll_frame(cx))
         .await

@@ -53,7 +53,8 @@ fn answer(workers: Vec<v1::WorkerExplanation>) -> v1::ExplainResponse {
 fn workers_branch_off_where_their_match_ends() {
     let mut deep = worker("a", 4, vec![tier("device", 2, 2), tier("host", 4, 4)], "");
     deep.detail = "removed from host by batch 9 at 1000000 ms".into();
-    (deep.at_ms, deep.held_beyond) = (Some(1_000_000), 1);
+    deep.at_ms = Some(1_000_000);
+    deep.held_beyond = 1;
     let of_deep = deep.matched.as_mut().unwrap();
     of_deep.address = Some("10.0.0.1:8000".into());
     of_deep.doubts = vec![v1::Doubt::HiddenIdentity.into()];

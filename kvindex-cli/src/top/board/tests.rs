@@ -116,7 +116,8 @@ fn first_sample_has_no_rates() {
 #[test]
 fn missing_data_is_noted_and_the_rest_is_shown() {
     let mut now = sample(Instant::now(), &[("a", 1, Some(3))], Some(1));
-    (now.cluster, now.page) = (Err("no right".into()), Err("no metrics".into()));
+    now.cluster = Err("no right".into());
+    now.page = Err("no metrics".into());
     now.workers.push(v1::Worker {
         worker_id: "silent".into(),
         ..v1::Worker::default()

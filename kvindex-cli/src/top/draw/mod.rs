@@ -103,10 +103,8 @@ pub(super) fn as_text(board: &Dashboard, view: &View, width: usize) -> anyhow::R
             .max(board.schedule.len())
             + 4)
             * 5;
-    let (width, height) = (
-        u16::try_from(width)?.max(MIN_TEXT_WIDTH),
-        u16::try_from(lines.min(20_000))?,
-    );
+    let width = u16::try_from(width)?.max(MIN_TEXT_WIDTH);
+    let height = u16::try_from(lines.min(20_000))?;
     let mut terminal = Terminal::new(TestBackend::new(width, height))?;
     terminal.draw(|frame| screen(frame, board, &mut view, None))?;
     let buffer = terminal.backend().buffer();
@@ -465,7 +463,8 @@ fn help(frame: &mut Frame<'_>) {
         .map(|(key, does)| Line::from(format!(" {key:<15} {does}")));
     let height = u16::try_from(keys::HELP.len() + 2).unwrap_or(u16::MAX);
     let area = frame.area();
-    let (width, height) = (area.width.min(78), area.height.min(height));
+    let width = area.width.min(78);
+    let height = area.height.min(height);
     let popup = Rect::new(
         (area.width - width) / 2,
         (area.height - height) / 2,

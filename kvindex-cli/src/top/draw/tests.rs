@@ -140,7 +140,8 @@ fn hot_prefixes_have_their_own_section() {
 
 #[test]
 fn text_shows_all_workers_and_the_screen_those_that_fit() {
-    let (board, mut view) = (board(200), View::new(Column::Worker, String::new()));
+    let board = board(200);
+    let mut view = View::new(Column::Worker, String::new());
     let text = as_text(&board, &view, 80).unwrap();
     assert_eq!(
         text.lines()
@@ -171,7 +172,8 @@ fn text_shows_all_workers_and_the_screen_those_that_fit() {
 
 #[test]
 fn screen_shows_filter_pause_help_and_selected_sections() {
-    let (board, mut view) = (board(3), View::new(Column::Trust, "susp".into()));
+    let board = board(3);
+    let mut view = View::new(Column::Trust, "susp".into());
     let lines = shown(
         &board,
         &mut view,
@@ -192,7 +194,9 @@ fn screen_shows_filter_pause_help_and_selected_sections() {
         lines.contains("the engine is disconnected"),
         "the reason has a column at a width of 120: {lines}"
     );
-    (view.paused, view.shows_shards, view.shows_workers) = (true, false, false);
+    view.paused = true;
+    view.shows_shards = false;
+    view.shows_workers = false;
     let lines = shown(&board, &mut view, None, 80, 24).join("\n");
     assert!(
         lines.contains("PAUSED") && !lines.contains("shards: 1") && !lines.contains("worker-1"),

@@ -126,7 +126,8 @@ impl<'a> Applier<'a> {
         let Some(on_change) = &mut self.on_change else {
             return;
         };
-        let (stream, blocks) = (&self.index.workers[self.origin.cache], &self.index.blocks);
+        let stream = &self.index.workers[self.origin.cache];
+        let blocks = &self.index.blocks;
         let up_to = |at: Position| blocks.tree().blocks(RunRange::of(at.run, 0..at.offset + 1));
         let owner = stream.owner(slot);
         on_change(ChangeEvent::Stored {

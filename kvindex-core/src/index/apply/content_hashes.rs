@@ -17,10 +17,8 @@ pub(super) fn store(
     stored: &StoredChain,
     is_new: &[bool],
 ) {
-    let (max, blocks) = (
-        applier.index.limits.max_orphans_per_owner,
-        &mut applier.index.blocks,
-    );
+    let max = applier.index.limits.max_orphans_per_owner;
+    let blocks = &mut applier.index.blocks;
     // `None` at the start of a prompt, `Some(None)` after unknown content.
     let mut before = stored
         .parent
@@ -28,7 +26,8 @@ pub(super) fn store(
     let mut held = Vec::new();
     for (i, block) in stored.engine_hashes.iter().copied().enumerate() {
         if let Some(namespace) = namespace {
-            let (local, contents) = (stored.local_hashes[i], &blocks.owner(owner).contents);
+            let local = stored.local_hashes[i];
+            let contents = &blocks.owner(owner).contents;
             let position = (before != Some(None))
                 .then(|| (namespace, content_position(before.flatten(), local)));
             before = Some(Some(local));
@@ -72,7 +71,8 @@ fn record_parents(
         if let Some((at, previous)) = blocks.tree().head(namespace, hash).zip(previous) {
             blocks.change_ancestors(at.run, |ancestors| ancestors.with_parent(previous));
         }
-        (before, previous) = (Some(*local), Some(hash));
+        before = Some(*local);
+        previous = Some(hash);
     }
 }
 

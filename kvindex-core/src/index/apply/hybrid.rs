@@ -35,8 +35,10 @@ pub(super) fn place(
         .last()
         .map_or(0, |(_, last)| last + 1)
         .min(chain.len());
-    let (mut unplaced, mut at) = (unplaced.into_iter().peekable(), 0);
-    let (mut placed, mut touched) = (Vec::new(), Vec::new());
+    let mut unplaced = unplaced.into_iter().peekable();
+    let mut at = 0;
+    let mut placed = Vec::new();
+    let mut touched = Vec::new();
     while at < end {
         let range = applier
             .index
@@ -61,7 +63,8 @@ pub(super) fn place(
             }
         }
         touched.push(range.start.run);
-        (parent, at) = (Some(range.last()), at + range.len);
+        parent = Some(range.last());
+        at += range.len;
     }
     touched
         .into_iter()
@@ -89,7 +92,8 @@ fn last_hashes(
     chain: &[SequenceHash],
 ) -> Vec<Option<usize>> {
     let hashes_per_block = stored.hashes_per_block.max(1) as usize;
-    let (blocks, total) = (stored.engine_hashes.len(), chain.len() / hashes_per_block);
+    let blocks = stored.engine_hashes.len();
+    let total = chain.len() / hashes_per_block;
     if total == blocks {
         return (0..blocks)
             .map(|i| Some((i + 1) * hashes_per_block - 1))
@@ -161,14 +165,16 @@ fn large_block_before(
 /// (`window`), the engine kept exactly these, so they are consecutive. `found` ascends and stays below `total`.
 fn fill_gaps(found: &mut [Option<usize>], total: usize, window: usize) {
     for by_window in [false, true] {
-        let (mut start, mut free_from) = (0, 0);
+        let mut start = 0;
+        let mut free_from = 0;
         while start < found.len() {
             let end = found[start..]
                 .iter()
                 .position(Option::is_some)
                 .map_or(found.len(), |n| start + n);
             let next = found.get(end).copied().flatten();
-            let (free_to, blocks) = (next.unwrap_or(total), end - start);
+            let free_to = next.unwrap_or(total);
+            let blocks = end - start;
             let free = free_to.saturating_sub(free_from);
             let fits = if by_window {
                 let after = next.map(|next| {
@@ -185,7 +191,8 @@ fn fill_gaps(found: &mut [Option<usize>], total: usize, window: usize) {
                     *block = Some(number);
                 }
             }
-            (start, free_from) = (end + 1, free_to + 1);
+            start = end + 1;
+            free_from = free_to + 1;
         }
     }
 }

@@ -202,17 +202,20 @@ impl Cursor<'_> {
         if let Some(change) = batch.changes.get(self.change) {
             self.stage = advance_change(applier, change, self.stage);
             if self.stage == Stage::Done {
-                (self.change, self.stage) = (self.change + 1, Stage::Begin);
+                self.change += 1;
+                self.stage = Stage::Begin;
             }
             return true;
         }
         // Only now is the whole batch in the index.
         let stamp = &mut applier.stream_mut().stamp;
-        (stamp.applied, stamp.applied_at_ms, stamp.payload_digest) =
-            (Some(batch.seq), *at_ms, events.payload_digest);
+        stamp.applied = Some(batch.seq);
+        stamp.applied_at_ms = *at_ms;
+        stamp.payload_digest = events.payload_digest;
         applier.outcome().batches += 1;
         *applier.work_done += 1;
-        (self.batch, self.change) = (self.batch + 1, 0);
+        self.batch += 1;
+        self.change = 0;
         self.batch < events.batches.len()
     }
 
@@ -307,7 +310,8 @@ fn advance_change(applier: &mut Applier<'_>, change: &Change, stage: Stage) -> S
         }
         Change::Unreadable => {
             let stream = applier.stream_mut();
-            (stream.stamp.coverage, stream.missed_events) = (Coverage::Suspect, true);
+            stream.stamp.coverage = Coverage::Suspect;
+            stream.missed_events = true;
             Stage::Done
         }
     }
@@ -316,11 +320,9 @@ fn advance_change(applier: &mut Applier<'_>, change: &Change, stage: Stage) -> S
 /// Stores the next blocks of a chain as a chain of their own, below the previous ones. A chain that does not assign its
 /// tokens to blocks is stored as a whole; if it is too long for that, only its engine hashes are kept.
 fn advance_store(applier: &mut Applier<'_>, stored: &StoredChain, stage: Stage) -> Stage {
-    let (all, locals, hashes_per_block) = (
-        stored.engine_hashes.len(),
-        stored.local_hashes.len(),
-        stored.hashes_per_block.max(1) as usize,
-    );
+    let all = stored.engine_hashes.len();
+    let locals = stored.local_hashes.len();
+    let hashes_per_block = stored.hashes_per_block.max(1) as usize;
     let max = if stored.scheme.content_only {
         STEP_BUDGET / TYPICAL_POSITIONS
     } else {

@@ -83,7 +83,8 @@ impl Applier<'_> {
         at: Position,
     ) {
         self.place(slot, block, at);
-        let (stream, blocks) = (self.stream(), &self.index.blocks);
+        let stream = self.stream();
+        let blocks = &self.index.blocks;
         let owner = stream.owner(slot);
         if owner.block_size == 0 && !owner.has_neighbours {
             let hashed = blocks.namespaces()[blocks.namespace_at(at)].block_size;
@@ -180,14 +181,16 @@ impl Applier<'_> {
             return;
         };
         let blocks = &mut self.index.blocks;
-        let (namespace, block) = (blocks.namespace_at(old), blocks.tree().hash_at(old));
+        let namespace = blocks.namespace_at(old);
+        let block = blocks.tree().hash_at(old);
         if blocks.unplace(slot, engine_hash, old)
             && let Some(on_change) = &mut self.on_change
         {
             let stream = &self.index.workers[self.origin.cache];
-            let (Owner { tier, group, .. }, namespace) =
-                (stream.owner(slot), &blocks.namespaces()[namespace]);
-            let (stream, batch) = (&stream.id, self.origin.batch);
+            let Owner { tier, group, .. } = stream.owner(slot);
+            let namespace = &blocks.namespaces()[namespace];
+            let stream = &stream.id;
+            let batch = self.origin.batch;
             on_change(ChangeEvent::Removed {
                 stream,
                 batch,
@@ -211,7 +214,8 @@ impl Applier<'_> {
         locals: &[LocalBlockHash],
         mut fresh: Set<EngineBlockHash>,
     ) -> Placed {
-        let (mut placed, mut from) = (Vec::new(), 0);
+        let mut placed = Vec::new();
+        let mut from = 0;
         while from < blocks.len() {
             let known = |block: &EngineBlockHash| {
                 self.position(owner, *block)
@@ -223,7 +227,8 @@ impl Applier<'_> {
                     break;
                 }
                 self.index.blocks.set_age(at.run, 0);
-                (parent, from) = (Some(at), from + 1);
+                parent = Some(at);
+                from += 1;
             } else {
                 let to = from
                     + blocks[from..]
@@ -232,17 +237,16 @@ impl Applier<'_> {
                         .count();
                 // Chained from the actual position of the previous block, so that a run contains only blocks that
                 // follow each other, whatever hashes an engine repeats.
-                let (blocks, chain): (_, Vec<_>) = (
-                    &blocks[from..to],
-                    self.chain_below(parent, &locals[from..to]),
-                );
+                let blocks = &blocks[from..to];
+                let chain: Vec<_> = self.chain_below(parent, &locals[from..to]);
                 self.place_on_chain(namespace, owner, parent, blocks, &chain);
                 placed.extend(
                     blocks
                         .iter()
                         .filter_map(|block| Some((*block, self.position(owner, *block)?))),
                 );
-                (parent, from) = (self.position(owner, blocks[blocks.len() - 1]), to);
+                parent = self.position(owner, blocks[blocks.len() - 1]);
+                from = to;
             }
             fresh.clear();
         }
@@ -271,7 +275,8 @@ impl Applier<'_> {
                 }
             }
             self.index.blocks.trim(range.start.run);
-            (parent, from) = (Some(range.last()), from + range.len);
+            parent = Some(range.last());
+            from += range.len;
         }
     }
 
@@ -283,7 +288,8 @@ impl Applier<'_> {
         owner: OwnerSlot,
         stored: &StoredChain,
     ) {
-        let (blocks, locals) = (&stored.engine_hashes, &stored.local_hashes);
+        let blocks = &stored.engine_hashes;
+        let locals = &stored.local_hashes;
         let Some(mut parent) = stored
             .parent
             .filter(|_| stored.hashes_per_block == 1 && locals.len() == blocks.len())
@@ -292,15 +298,14 @@ impl Applier<'_> {
         };
         let mut is_parent_elsewhere = self.positions(owner, parent).next().is_some();
         for (i, block) in blocks.iter().copied().enumerate() {
-            let (anywhere, is_unplaced) = (
-                self.positions(owner, block).next(),
-                self.position(owner, block).is_none(),
-            );
+            let anywhere = self.positions(owner, block).next();
+            let is_unplaced = self.position(owner, block).is_none();
             if let Some(at) = anywhere.and_then(|_| self.position_within(namespace, owner, block)) {
                 if is_unplaced {
                     self.place_like_sibling(owner, block, at);
                 }
-                let (blocks, locals) = (&blocks[i + 1..], &locals[i + 1..]);
+                let blocks = &blocks[i + 1..];
+                let locals = &locals[i + 1..];
                 let placed =
                     self.place_chain(namespace, owner, Some(at), blocks, locals, Set::default());
                 return self.queue_waiting(owner, placed);
@@ -321,7 +326,8 @@ impl Applier<'_> {
                     },
                 );
             }
-            (parent, is_parent_elsewhere) = (block, anywhere.is_some());
+            parent = block;
+            is_parent_elsewhere = anywhere.is_some();
         }
     }
 

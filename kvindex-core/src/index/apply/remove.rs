@@ -69,12 +69,10 @@ pub(super) fn release(
     serial: u32,
     cause: RemovalCause,
 ) {
-    let (
-        Index {
-            blocks, journal, ..
-        },
-        Origin { batch, at_ms, .. },
-    ) = (&mut *applier.index, applier.origin);
+    let Index {
+        blocks, journal, ..
+    } = &mut *applier.index;
+    let Origin { batch, at_ms, .. } = applier.origin;
     *applier.work_done += 1;
     let is_done = blocks.release(&mut owner, |removed| {
         for block in removed.iter().rev() {
@@ -99,24 +97,24 @@ fn remove_copies(
     cause: RemovalCause,
 ) -> (u64, u64) {
     *applier.work_done += hashes.len();
-    let (
-        Index {
-            workers,
-            blocks,
-            journal,
-            ..
-        },
-        Origin {
-            cache,
-            batch,
-            at_ms,
-        },
-    ) = (&mut *applier.index, applier.origin);
-    let (mut removed, mut unknown) = (0, 0);
+    let Index {
+        workers,
+        blocks,
+        journal,
+        ..
+    } = &mut *applier.index;
+    let Origin {
+        cache,
+        batch,
+        at_ms,
+    } = applier.origin;
+    let mut removed = 0;
+    let mut unknown = 0;
     blocks.owner(slot).hashes.prefetch(hashes);
     while !hashes.is_empty() {
         let stream = &workers[cache];
-        let (tier, group) = (&stream.owner(slot).tier, stream.owner(slot).group);
+        let tier = &stream.owner(slot).tier;
+        let group = stream.owner(slot).group;
         let result = blocks.remove(slot, hashes, |namespace, block| {
             journal.record(
                 Removal::new((block, batch, at_ms), stream.serial, cause),

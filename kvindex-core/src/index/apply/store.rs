@@ -44,16 +44,15 @@ impl Applier<'_> {
     /// Returns true if the chain repeats held blocks without being a new copy, see
     /// [`report_mode`](crate::index::workers::report_mode).
     pub(super) fn is_repeated_hit(&mut self, stored: &StoredChain) -> bool {
-        let (stream, held) = (self.stream(), &self.index.blocks);
+        let stream = self.stream();
+        let held = &self.index.blocks;
         let counted = stream.spec.copies == CopyPolicy::Count && stream.profile.may_announce_hits();
         if stored.tier != Tier::Device || !counted || self.may_be_requested_report(stored) {
             return false;
         }
-        let (batch, group, blocks) = (
-            self.origin.batch,
-            stored.group,
-            stored.engine_hashes.as_slice(),
-        );
+        let batch = self.origin.batch;
+        let group = stored.group;
+        let blocks = stored.engine_hashes.as_slice();
         let owner = stream
             .find_owner(&Tier::Device, group)
             .map(|owner| owner.slot);
@@ -192,7 +191,8 @@ impl Applier<'_> {
         match find_parent(self) {
             Some(None) => self.store_orphans(namespace, owner, stored),
             parent if is_numbered => {
-                let (blocks, locals) = (&stored.engine_hashes, &stored.local_hashes);
+                let blocks = &stored.engine_hashes;
+                let locals = &stored.local_hashes;
                 let placed = self.place_chain(
                     namespace,
                     owner,
@@ -217,9 +217,12 @@ impl Applier<'_> {
         counted: bool,
     ) {
         let chain: SmallVec<[SequenceHash; 64]> = self.chain_below(last, &stored.local_hashes);
-        let (blocks, has_waiting) = (&stored.engine_hashes, self.has_waiting(owner));
+        let blocks = &stored.engine_hashes;
+        let has_waiting = self.has_waiting(owner);
         // Blocks from index `fresh` on were not held before the event.
-        let (mut done, mut fresh, mut placed) = (0, 0, Vec::new());
+        let mut done = 0;
+        let mut fresh = 0;
+        let mut placed = Vec::new();
         while done < chain.len() {
             let location = self
                 .index
@@ -257,10 +260,8 @@ impl Applier<'_> {
         }
         if done < blocks.len() {
             self.add_copies(owner, &blocks[done..], counted);
-            let (fresh, locals) = (
-                blocks[fresh..done].iter().copied().collect(),
-                &stored.local_hashes[done..],
-            );
+            let fresh = blocks[fresh..done].iter().copied().collect();
+            let locals = &stored.local_hashes[done..];
             placed.extend(self.place_chain(namespace, owner, last, &blocks[done..], locals, fresh));
         }
         self.queue_waiting(owner, placed);

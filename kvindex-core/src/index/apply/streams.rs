@@ -140,11 +140,9 @@ pub(super) fn record_gap(
         applier.outcome().duplicates += 1;
         return;
     }
-    (
-        stream.stamp.applied,
-        stream.stamp.payload_digest,
-        stream.missed_events,
-    ) = (Some(last), None, true);
+    stream.stamp.applied = Some(last);
+    stream.stamp.payload_digest = None;
+    stream.missed_events = true;
     stream.stamp.coverage = match policy {
         GapPolicy::Purge => Coverage::Incomplete,
         GapPolicy::KeepAsSuspect => Coverage::Suspect,
@@ -204,7 +202,9 @@ pub(super) fn clear_unannounced(applier: &mut Applier<'_>, id: &StreamId, at_ms:
 
 /// Closes the stream's owners on one tier or on all. They hold no blocks from now on, and leave the tree later.
 fn drop_blocks(applier: &mut Applier<'_>, tier: Option<&Tier>, cause: RemovalCause) {
-    let (id, serial, mut dropped) = (applier.stream().id.clone(), applier.stream().serial, 0);
+    let id = applier.stream().id.clone();
+    let serial = applier.stream().serial;
+    let mut dropped = 0;
     for closed in applier
         .index
         .workers
@@ -222,7 +222,8 @@ fn drop_blocks(applier: &mut Applier<'_>, tier: Option<&Tier>, cause: RemovalCau
     applier.outcome().dropped += dropped;
     if tier.is_none() {
         let stream = applier.stream_mut();
-        (stream.report_mode, stream.silent_clear) = (ReportModeDetector::default(), false);
+        stream.report_mode = ReportModeDetector::default();
+        stream.silent_clear = false;
     }
     if dropped > 0 {
         applier.notify(ChangeEvent::Cleared {

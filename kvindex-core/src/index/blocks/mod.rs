@@ -409,12 +409,10 @@ impl Blocks {
                 HashRemoval::Alias(at) => (1, self.range_term(at, [blocks[0]].into_iter())),
                 HashRemoval::Range { range, backwards } => {
                     let run = self.tree.run(range.start.run);
-                    let (namespace, digest) = (
-                        &self.namespaces[run.namespace()],
-                        self.namespaces.digest(run.namespace()),
-                    );
-                    let (hashes, mut term) =
-                        (&run.blocks()[range.indexes()], RunningSum::default());
+                    let namespace = &self.namespaces[run.namespace()];
+                    let digest = self.namespaces.digest(run.namespace());
+                    let hashes = &run.blocks()[range.indexes()];
+                    let mut term = RunningSum::default();
                     for (i, block) in blocks[..range.len].iter().enumerate() {
                         let hash = hashes[if backwards { range.len - 1 - i } else { i }];
                         term.add(placed_term(*block, digest, hash));

@@ -251,7 +251,8 @@ impl EngineHashes {
         owner: &OwnerHashes,
         run: u32,
     ) -> impl Iterator<Item = (Position, &'a [EngineBlockHash])> + use<'a> {
-        let (slot, domain) = (owner.slot, owner.domain);
+        let slot = owner.slot;
+        let domain = owner.domain;
         let run_if_shared = tree.get(run).filter(|_| !self.shared.is_private(run, slot));
         run_if_shared
             .into_iter()

@@ -237,7 +237,8 @@ impl PrivateHashes {
 
     /// Checks that table, columns, ranges and counts agree.
     pub(super) fn check(&self) -> Result<(), String> {
-        let (mut live, mut without_position) = (0, 0);
+        let mut live = 0;
+        let mut without_position = 0;
         for (block, position) in self.iter() {
             live += 1;
             without_position += usize::from(position.is_none());

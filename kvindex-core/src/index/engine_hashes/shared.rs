@@ -79,9 +79,11 @@ impl SharedHashes {
     #[inline]
     fn change_run<T>(&mut self, run: u32, change: impl FnOnce(&mut RunHashes) -> T) {
         let run = self.runs.get_or_default(run);
-        let (old_domain, before) = (run.domain, run.heap_bytes());
+        let old_domain = run.domain;
+        let before = run.heap_bytes();
         change(run);
-        let (domain, after) = (run.domain, run.heap_bytes());
+        let domain = run.domain;
+        let after = run.heap_bytes();
         if domain != old_domain {
             self.count_bytes(old_domain, before, 0);
             self.count_bytes(domain, 0, after);
@@ -170,10 +172,8 @@ impl SharedHashes {
         position: Position,
         blocks: &[EngineBlockHash],
     ) -> bool {
-        let (from, to) = (
-            position.offset as usize,
-            position.offset as usize + blocks.len(),
-        );
+        let from = position.offset as usize;
+        let to = position.offset as usize + blocks.len();
         let run = self.runs.get_or_default(position.run);
         let has_hash = run
             .hashes
@@ -211,7 +211,8 @@ impl SharedHashes {
     #[inline]
     fn remove_from_table(&mut self, run: u32, offsets: Range<usize>) {
         let Self { runs, table, .. } = self;
-        let (domain, hashes) = (runs[run].domain, &runs[run].hashes[offsets.clone()]);
+        let domain = runs[run].domain;
+        let hashes = &runs[run].hashes[offsets.clone()];
         table.prefetch(hashes.iter().map(|hash| (domain, *hash)));
         for (offset, hash) in (offsets.start as u32..)
             .zip(hashes)

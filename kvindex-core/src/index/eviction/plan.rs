@@ -82,7 +82,8 @@ impl<'a> EvictionPlan<'a> {
     ) -> Self {
         let (tenants, left): (Vec<&String>, Vec<usize>) =
             budget.iter().filter(|(_, left)| **left > 0).unzip();
-        let (mut owners, mut with_holes) = (Vec::new(), Set::default());
+        let mut owners = Vec::new();
+        let mut with_holes = Set::default();
         for stream in index
             .workers
             .iter()
@@ -213,7 +214,8 @@ impl<'a> EvictionPlan<'a> {
 
     /// Selects blocks of a range from its end, until its tenants have no entries to lose.
     fn take_range(&mut self, range: RunRange, rank: u32) {
-        let (run, offsets) = (self.blocks.tree().run(range.start.run), range.offsets());
+        let run = self.blocks.tree().run(range.start.run);
+        let offsets = range.offsets();
         let segments = run.segments();
         let first = segments.partition_point(|segment| segment.end <= offsets.start);
         let last = segments.partition_point(|segment| segment.end < offsets.end);
@@ -255,7 +257,8 @@ impl<'a> EvictionPlan<'a> {
         rank: u32,
     ) {
         let owners = || slots.iter().map(|slot| &self.blocks.owner(*slot).hashes);
-        let (left, mut cut) = (&mut self.left[tenant], offsets.end);
+        let left = &mut self.left[tenant];
+        let mut cut = offsets.end;
         if owners().any(|owner| owner.has_aliases()) {
             while *left > 0 && cut > offsets.start {
                 cut -= 1;
@@ -311,7 +314,8 @@ impl<'a> EvictionPlan<'a> {
             ..
         } in &mut self.owners
         {
-            let (cuts, tenant) = (&self.cuts, *tenant);
+            let cuts = &self.cuts;
+            let tenant = *tenant;
             for (start, hashes) in self
                 .blocks
                 .ranges(owner.slot, |run| cuts.contains_key(&(run, tenant)))

@@ -51,7 +51,8 @@ pub(crate) fn export<'w>(
                     .collect(),
             )
         });
-        let (spec, registration) = ((*worker.spec).clone(), worker.registration);
+        let spec = (*worker.spec).clone();
+        let registration = worker.registration;
         let record = WorkerRecord {
             spec,
             streams: streams.collect(),
@@ -69,7 +70,8 @@ pub(crate) fn export<'w>(
 
 impl Export<'_> {
     fn add_owner(&mut self, owner: &Owner) -> OwnerRecord {
-        let (blocks, number) = (&self.index.blocks, self.owners);
+        let blocks = &self.index.blocks;
+        let number = self.owners;
         self.owners += 1;
         let ranges = blocks.ranges(owner.slot, |_| true);
         self.ranges.extend(ranges.map(|(at, hashes)| OwnerRange {
@@ -93,7 +95,8 @@ impl Export<'_> {
 
     /// Adds a run, as far as these ranges cover it.
     fn add_run(&mut self, ranges: &[OwnerRange<'_>]) {
-        let (tree, number) = (self.index.blocks.tree(), ranges[0].range.start.run);
+        let tree = self.index.blocks.tree();
+        let number = ranges[0].range.start.run;
         let majority = majority_hashes(ranges);
         let (common, own): (Vec<_>, Vec<_>) = ranges
             .iter()
@@ -135,7 +138,8 @@ fn majority_hashes(ranges: &[OwnerRange<'_>]) -> Vec<EngineBlockHash> {
         .map(|held| held.range.indexes().end)
         .max()
         .unwrap_or(0);
-    let (mut leaders, mut leads) = (vec![EngineBlockHash(0); len], vec![0; len]);
+    let mut leaders = vec![EngineBlockHash(0); len];
+    let mut leads = vec![0; len];
     for held in ranges {
         for (offset, hash) in held.range.indexes().zip(held.hashes) {
             if leads[offset] == 0 {

@@ -257,7 +257,8 @@ fn import_range(
                     .iter()
                     .for_each(|block| restore_content_positions(blocks, slot, *block));
             }
-            (skipped, hashes) = (skipped + len, &hashes[len..]);
+            skipped += len;
+            hashes = &hashes[len..];
         }
         skipped = skipped.saturating_sub(range.len);
     }

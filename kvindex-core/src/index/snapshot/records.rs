@@ -170,8 +170,10 @@ impl OwnerRecord {
             .open_owner(cache, &self.tier, self.group)
             .expect("the number of owners was checked");
         let owner = index.workers[cache].owner_mut(slot);
-        (owner.chunk, owner.block_size) = (self.chunk, self.block_size);
-        (owner.has_neighbours, owner.by_tokens) = (self.has_neighbours, self.by_tokens);
+        owner.chunk = self.chunk;
+        owner.block_size = self.block_size;
+        owner.has_neighbours = self.has_neighbours;
+        owner.by_tokens = self.by_tokens;
         let blocks = &mut index.blocks;
         for (block, local, positions) in &self.contents {
             blocks.learn_content(slot, *block, *local, None);

@@ -172,10 +172,12 @@ impl Workers {
 impl Workers {
     /// Adds a worker, or replaces its description. A worker that is already registered keeps its registration number.
     pub(crate) fn register(&mut self, spec: WorkerSpec, registration: Registration) {
-        let (spec_digest, spec) = (checksum::of_record(&spec), Arc::new(spec));
+        let spec_digest = checksum::of_record(&spec);
+        let spec = Arc::new(spec);
         let Some(worker) = self.by_id.get_mut(&spec.id) else {
             let placeholder = Some(self.add_cache(&spec, DpRank(0)));
-            let (serial, streams) = (WorkerSerial(self.take_serial()), BTreeMap::new());
+            let serial = WorkerSerial(self.take_serial());
+            let streams = BTreeMap::new();
             let id = spec.id.clone();
             self.by_id.insert(
                 id,
@@ -194,12 +196,14 @@ impl Workers {
             self.models.remove(cache, &worker.spec, &self.ids);
             self.models.insert(cache, &spec, &self.ids);
             if let Some(stream) = self.streams.get_mut(cache.0) {
-                (stream.spec, stream.profile) = (Arc::clone(&spec), spec.profile());
+                stream.spec = Arc::clone(&spec);
+                stream.profile = spec.profile();
                 stream.selection = Selection::default();
                 self.changed.push(cache);
             }
         }
-        (worker.spec, worker.spec_digest) = (spec, spec_digest);
+        worker.spec = spec;
+        worker.spec_digest = spec_digest;
     }
 
     /// Removes a worker, whose streams must have no owners. Returns false if it is not registered.
@@ -230,8 +234,9 @@ impl Workers {
             .get_mut(&id.worker)
             .ok_or(Rejected::UnknownWorker)?;
         check_registration(made_for, worker.registration)?;
-        let (spec, registration, worker_serial) =
-            (Arc::clone(&worker.spec), worker.registration, worker.serial);
+        let spec = Arc::clone(&worker.spec);
+        let registration = worker.registration;
+        let worker_serial = worker.serial;
         if let Some(placeholder) = worker.placeholder.take() {
             self.remove_cache(placeholder, &spec);
         }

@@ -120,7 +120,8 @@ impl Model {
     }
 
     fn set_selection(&mut self, cache: CacheId, selection: Selection) {
-        let (at, bits) = (self.word_number(cache), cache.word().bits);
+        let at = self.word_number(cache);
+        let bits = cache.word().bits;
         let word = &mut self.words[at];
         let if_rule = |rule| if selection.rule == rule { bits } else { 0 };
         word.owners = word.owners & !bits | selection.owners;
@@ -166,7 +167,8 @@ impl Models {
             .entry(spec.model.clone())
             .or_default();
         model.ordered.insert(model.order_of(cache, ids), cache);
-        let (at, streams) = (model.word_number(cache), cache.word());
+        let at = model.word_number(cache);
+        let streams = cache.word();
         match model
             .words
             .get_mut(at)

@@ -83,7 +83,8 @@ impl ReportModeDetector {
         let Some((last, _)) = blocks.last() else {
             return self.certain;
         };
-        (self.last, self.confirmed) = (Some((batch, group, *last)), false);
+        self.last = Some((batch, group, *last));
+        self.confirmed = false;
         for (block, copies) in if self.certain { &[] } else { blocks } {
             // If this is a hit, one of the copies is real.
             self.count(group, *block, copies.saturating_sub(1));

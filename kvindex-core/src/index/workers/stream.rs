@@ -204,7 +204,8 @@ impl Stream {
 
     /// Computes what the masks of its model must say about the stream.
     pub(super) fn compute_selection(&self) -> Selection {
-        let (rule, block_size) = (self.match_rule(), self.block_size());
+        let rule = self.match_rule();
+        let block_size = self.block_size();
         let owners = self.owners.iter().filter(|_| rule != MatchRule::Hybrid);
         Selection {
             rule,

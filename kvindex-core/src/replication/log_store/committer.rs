@@ -75,7 +75,8 @@ impl LogStore {
     #[must_use]
     pub fn start(backend: Arc<dyn LogBackend>) -> Self {
         let (messages, queue) = mpsc::channel(QUEUE_CAPACITY);
-        let (failure, counters) = (Arc::new(OnceLock::new()), Arc::new(LogCounters::default()));
+        let failure = Arc::new(OnceLock::new());
+        let counters = Arc::new(LogCounters::default());
         let committer = Committer {
             backend: backend.clone(),
             failure: failure.clone(),

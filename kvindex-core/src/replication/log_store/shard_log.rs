@@ -252,7 +252,8 @@ impl ShardLog {
                     state.truncations,
                 )
             };
-            let (mut entries, mut size) = (Vec::new(), 0);
+            let mut entries = Vec::new();
+            let mut size = 0;
             if let Some((first, last)) = stored {
                 (entries, size) = self.read_stored(first, last, max_bytes).await?;
                 if self.state.lock().truncations != truncations {
@@ -354,8 +355,9 @@ impl ShardLog {
         let write = state.queued + 1;
         let mut changes = Vec::with_capacity(entries.len());
         // If an entry is rejected, the log stays unchanged.
-        let (mut end, mut last, mut appended) =
-            (state.end, state.last, Vec::with_capacity(entries.len()));
+        let mut end = state.end;
+        let mut last = state.last;
+        let mut appended = Vec::with_capacity(entries.len());
         for entry in entries {
             let index = entry.log_id.index;
             if let Some(last) = last.filter(|last| last.index.checked_add(1) != Some(index)) {
@@ -366,7 +368,8 @@ impl ShardLog {
                 });
             }
             let record = record::encode_entry(self.shard, &entry, end)?;
-            let (position, bytes) = (end, record.len());
+            let position = end;
+            let bytes = record.len();
             end += bytes as u64;
             last = Some(entry.log_id);
             changes.push(LogChange::Append {
@@ -382,7 +385,9 @@ impl ShardLog {
         for (entry, position, bytes) in appended {
             state.tail.push(entry, position, bytes, write);
         }
-        (state.end, state.last, state.queued) = (end, last, write);
+        state.end = end;
+        state.last = last;
+        state.queued = write;
         let written = self.written.clone();
         let done = Box::new(move |result: Result<(), LogError>| {
             if result.is_ok() {
@@ -401,7 +406,8 @@ impl ShardLog {
 
     /// Removes the entries after `keep`, or all entries if it is `None`.
     pub(super) async fn truncate(&self, keep: Option<LogId>) -> Result<(), LogError> {
-        let (shard, keep_until) = (self.shard, keep.map(|id| id.index));
+        let shard = self.shard;
+        let keep_until = keep.map(|id| id.index);
         let from = keep_until
             .map_or(0, |index| index + 1)
             .max(self.state.lock().first);
@@ -445,7 +451,8 @@ impl ShardLog {
         let position = self.position(upto.index + 1).await?;
         let (first, last) = {
             let mut state = self.state.lock();
-            let (first, last) = (state.first, state.last);
+            let first = state.first;
+            let last = state.last;
             state.purged = Some(upto);
             state.first = state.first.max(upto.index + 1);
             state.begin = position;

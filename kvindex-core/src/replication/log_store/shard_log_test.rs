@@ -174,7 +174,8 @@ struct Pair {
 
 impl Pair {
     async fn step(&mut self, step: &Step, term: u64) {
-        let (log, model) = (&mut self.log, &mut self.model);
+        let log = &mut self.log;
+        let model = &mut self.model;
         match *step {
             Step::Append { entries, bytes } => {
                 let new: Vec<_> = (0..u64::from(entries))
@@ -284,7 +285,8 @@ proptest! {
 async fn long_logs_are_read_from_the_store() {
     for kind in ALL {
         let storage = Storage::new(kind);
-        let (store, shard) = (storage.open(), ShardId(2));
+        let store = storage.open();
+        let shard = ShardId(2);
         let mut log = store.shard_log(shard).await.unwrap();
         let mut model = Model::default();
         for from in (0..400).step_by(20) {
@@ -373,7 +375,8 @@ async fn committed_log_id_is_kept_after_reopening() {
 async fn damaged_records_are_reported_with_their_index() {
     for kind in ALL {
         let storage = Storage::new(kind);
-        let (store, shard) = (storage.backend().unwrap(), ShardId(5));
+        let store = storage.backend().unwrap();
+        let shard = ShardId(5);
         let mut log = LogStore::start(Arc::clone(&store))
             .shard_log(shard)
             .await

@@ -62,7 +62,8 @@ pub(super) fn close(db: Db) {
 }
 
 fn spawn_flush(db: &Db, sender: &SyncSender<sled::Result<usize>>) -> Result<(), String> {
-    let (db, sender) = (db.clone(), sender.clone());
+    let db = db.clone();
+    let sender = sender.clone();
     let flush = move || {
         let result = db.flush();
         drop(db);

@@ -111,7 +111,8 @@ impl SnapshotFile for DiskFile {
     }
 
     fn append(&self, bytes: Bytes) -> BoxFuture<'_, io::Result<()>> {
-        let (file, len) = (Arc::clone(&self.file), bytes.len() as u64);
+        let file = Arc::clone(&self.file);
+        let len = bytes.len() as u64;
         let offset = self.size.fetch_add(len, Ordering::Relaxed);
         blocking(move || {
             file.write_all_at(&bytes, offset)?;
@@ -124,11 +125,9 @@ impl SnapshotFile for DiskFile {
     }
 
     fn commit(&self) -> BoxFuture<'_, io::Result<()>> {
-        let (file, path, temporary) = (
-            Arc::clone(&self.file),
-            self.path.clone(),
-            self.temporary.clone(),
-        );
+        let file = Arc::clone(&self.file);
+        let path = self.path.clone();
+        let temporary = self.temporary.clone();
         blocking(move || {
             let Some(temporary) = temporary else {
                 return Ok(());

@@ -127,7 +127,8 @@ fn alone(plan: &Plan, moments: &Moments, paths: &[Vec<SequenceHash>]) -> Result<
     };
     for ended in 0..=plan.moves.len() {
         for path in 0..paths.len() {
-            let (seen, held) = (asking.ask(path)?, moments.at_rest(path, ended));
+            let seen = asking.ask(path)?;
+            let held = moments.at_rest(path, ended);
             if seen != held {
                 return Err(format!(
                     "without threads, {ended} commands: path {path}, {seen:?} not {held:?}"
@@ -152,10 +153,13 @@ fn round(seed: u64) -> Result<Proof, String> {
         index: &index,
         paths: &paths,
     };
-    let (progress, start) = (Progress::default(), Barrier::new(READERS + 1));
+    let progress = Progress::default();
+    let start = Barrier::new(READERS + 1);
     let results = thread::scope(|scope| {
         let readers = [0, paths.len() / READERS].map(|first| {
-            let (asking, progress, start) = (&asking, &progress, &start);
+            let asking = &asking;
+            let progress = &progress;
+            let start = &start;
             scope.spawn(move || {
                 start.wait();
                 asking.ask_on(progress, first)
@@ -201,13 +205,12 @@ fn concurrent_queries_are_linearizable() {
 fn checker_refuses_impossible_and_outdated_results() {
     let plan = plan(1, COMMANDS);
     let moments = Moments::of(&plan);
-    let (mut impossible, mut outdated) = (0, 0);
+    let mut impossible = 0;
+    let mut outdated = 0;
     for path in 0..plan.paths.len() {
         for ended in 1..=plan.moves.len() {
-            let (before, now) = (
-                moments.at_rest(path, ended - 1),
-                moments.at_rest(path, ended),
-            );
+            let before = moments.at_rest(path, ended - 1);
+            let now = moments.at_rest(path, ended);
             let answer = |depths| Answer {
                 path,
                 ended,

@@ -87,7 +87,8 @@ impl Moments {
             if number >= plan.before.len() {
                 all.ends.push(now);
             }
-            let (worker, held) = (step.worker, &mut held[step.worker]);
+            let worker = step.worker;
+            let held = &mut held[step.worker];
             for step in &step.steps {
                 now += 1;
                 let block = match step {
@@ -158,7 +159,8 @@ impl Moments {
     /// Finds a valid moment for each result of one reader: between the recorded commands, and not before the moment of
     /// the previous result. Takes the earliest one, which leaves the most choice for later results.
     pub(super) fn explain(&self, answers: &[Answer]) -> Result<Proof, String> {
-        let (mut proof, mut last) = (Proof::default(), 0);
+        let mut proof = Proof::default();
+        let mut last = 0;
         for answer in answers {
             let Answer {
                 path,
@@ -166,7 +168,8 @@ impl Moments {
                 begun,
                 depths,
             } = *answer;
-            let (from, to) = (self.ends[ended].max(last), self.ends[begun]);
+            let from = self.ends[ended].max(last);
+            let to = self.ends[begun];
             let states = &self.states[path];
             let range = self.state_at(path, from)..=self.state_at(path, to);
             let Some(state) = states[range.clone()]

@@ -128,7 +128,8 @@ fn family(dice: &mut Dice, first: u8) -> Vec<Vec<u8>> {
 
 /// Returns the sequence hashes of a path.
 pub(super) fn chain(path: &[u8]) -> Vec<SequenceHash> {
-    let (mut hasher, mut before) = (BlockHasher::new(), None);
+    let mut hasher = BlockHasher::new();
+    let mut before = None;
     let chained = path.iter().map(|letter| {
         let hash = SequenceHash::chain(before, hasher.local(&tokens(&[*letter]), &[]));
         before = Some(hash);
@@ -217,7 +218,8 @@ impl Generator {
             }
         };
         let hashed = batches.events.into_iter().map(&mut hash).collect();
-        let (stream, generation) = (stream(WORKERS[worker]), Generation(engine.generation));
+        let stream = stream(WORKERS[worker]);
+        let generation = Generation(engine.generation);
         let command = Command::Events(StreamEvents {
             stream,
             generation,
@@ -263,7 +265,8 @@ impl Generator {
         );
         let gaps = missing.chunk_by(|end, next| end + 1 == *next);
         let events = gaps.map(|gap| {
-            let (from, end) = (gap[0] - 1, gap[gap.len() - 1]);
+            let from = gap[0] - 1;
+            let end = gap[gap.len() - 1];
             KvEvent::BlockStored(stored(salt, &path[..end], from).with_carries_extra_keys(true))
         });
         let events: Vec<KvEvent> = events.collect();
@@ -278,7 +281,8 @@ impl Generator {
 
     /// Removes blocks of one chain: from its end, as engines do, from its start, or at random.
     fn remove_some(&mut self, worker: usize, batches: &mut Batches) {
-        let (chain, order) = (self.dice.pick(&self.chains), self.dice.below(3));
+        let chain = self.dice.pick(&self.chains);
+        let order = self.dice.below(3);
         let held: Vec<Block> = self.engine(worker).held.iter().cloned().collect();
         let mut gone: Vec<Block> = (1..=chain.len()).map(|end| chain[..end].to_vec()).collect();
         match order {

@@ -178,7 +178,8 @@ fn events_of_any_kind() -> impl Strategy<Value = Command> {
     )
         .prop_map(
             |(stream, generation, at_ms, batches, payload_digest, registration)| {
-                let (generation, batches) = (Generation(generation), batches.into());
+                let generation = Generation(generation);
+                let batches = batches.into();
                 Command::Events(StreamEvents {
                     stream,
                     generation,
@@ -321,8 +322,11 @@ pub(super) fn events(changes: Vec<Change>) -> ShardCommand {
         changes: changes.into(),
     }]
     .into();
-    let (stream, generation, at_ms) = (stream("a", 0), Generation(3), 1_760_000_000_000);
-    let (payload_digest, registration) = (Some(u64::MAX), Registration(300));
+    let stream = stream("a", 0);
+    let generation = Generation(3);
+    let at_ms = 1_760_000_000_000;
+    let payload_digest = Some(u64::MAX);
+    let registration = Registration(300);
     Command::Events(StreamEvents {
         stream,
         generation,
@@ -403,7 +407,9 @@ pub(super) fn every_form() -> Vec<ShardCommand> {
         seq: BatchSeq(seq),
         changes: changes.into(),
     });
-    let (b, at_ms, registration) = (stream("ab", 1), 1_760_000_000_001, Registration(290));
+    let b = stream("ab", 1);
+    let at_ms = 1_760_000_000_001;
+    let registration = Registration(290);
     let several = StreamEvents {
         stream: b.clone(),
         generation: Generation(0),

@@ -209,7 +209,8 @@ fn index_rebuilt_from_log_entries_is_identical() {
         },
     ] {
         for seed in 1..60 {
-            let (index, mut commands) = (KvIndex::default(), Vec::new());
+            let index = KvIndex::default();
+            let mut commands = Vec::new();
             commands.extend(WORKERS.map(registration));
             for command in &commands {
                 index.apply(command);

@@ -59,7 +59,8 @@ impl<'a> View<'a> {
                     places,
                 }
             });
-            let (tiers, size_known) = (held.collect(), stream.size_known);
+            let tiers = held.collect();
+            let size_known = stream.size_known;
             let model = (spec.tenant.as_str(), spec.model.as_str());
             Stream {
                 worker: &spec.id,
@@ -131,7 +132,8 @@ impl<'a> View<'a> {
                     .iter()
                     .map(place)
                     .find(|place| !known.contains(place));
-                let (worker, rank) = (stream.worker, stream.rank);
+                let worker = stream.worker;
+                let rank = stream.rank;
                 hold(missed.is_none(), || {
                     format!("no change event reported {missed:?} of {worker}/{rank} {tier}")
                 })?;

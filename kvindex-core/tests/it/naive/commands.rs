@@ -76,7 +76,8 @@ impl Step {
                 lost,
                 purge,
             } => {
-                let (generation, next) = (progress(*stream).0, next(*stream));
+                let generation = progress(*stream).0;
+                let next = next(*stream);
                 let first = BatchSeq(if *lost == 0 {
                     next.saturating_sub(1)
                 } else {
@@ -88,7 +89,8 @@ impl Step {
                 } else {
                     GapPolicy::KeepAsSuspect
                 };
-                let (stream, registration) = (streams[*stream].clone(), Registration::default());
+                let stream = streams[*stream].clone();
+                let registration = Registration::default();
                 Command::Gap {
                     stream,
                     generation,

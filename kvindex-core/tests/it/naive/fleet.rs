@@ -88,7 +88,9 @@ pub(crate) struct Fleet {
 impl Fleet {
     pub(super) fn random(dice: &mut Dice) -> Self {
         let count = 2 + dice.below(5);
-        let (set, sglang, ranks) = (dice.chance(10), dice.chance(25), dice.chance(25));
+        let set = dice.chance(10);
+        let sglang = dice.chance(25);
+        let ranks = dice.chance(25);
         let models = match dice.below(10) {
             0 => MODELS[..2].to_vec(),
             1 => vec![MODELS[0], MODELS[2]],
@@ -149,7 +151,8 @@ impl Fleet {
 
 /// Assigns a worker to a tenant and a model.
 pub(super) fn assign(spec: &mut WorkerSpec, (tenant, model): TenantModel) {
-    (spec.tenant, spec.model) = (tenant.into(), model.into());
+    spec.tenant = tenant.into();
+    spec.model = model.into();
 }
 
 fn id(spec: &WorkerSpec, rank: u32) -> StreamId {

@@ -91,7 +91,8 @@ struct Generator {
 pub(crate) fn history(seed: u64) -> History {
     let mut dice = Dice::new(seed);
     let fleet = Fleet::random(&mut dice);
-    let (long, kept) = (dice.chance(10), vec![Vec::new(); fleet.streams.len()]);
+    let long = dice.chance(10);
+    let kept = vec![Vec::new(); fleet.streams.len()];
     let stems = [220, 140].map(|length| (0..length).map(|_| b'x' ^ dice.below(2) as u8).collect());
     let mut generator = Generator {
         dice,
@@ -284,7 +285,8 @@ impl Generator {
     }
 
     fn fresh(&mut self, stream: usize, path: &[u8]) -> Kept {
-        let (mut naming, tier) = (self.naming(stream), self.tier());
+        let mut naming = self.naming(stream);
+        let tier = self.tier();
         let lora = (self.fleet.adapters && self.dice.chance(40)).then(|| self.adapter());
         if lora.is_some() && self.fleet.apart && naming == Naming::Shared {
             naming = Naming::Salted(100);
@@ -346,10 +348,8 @@ impl Generator {
     /// Removes the end, the start, the middle or all of a path, in one event or block by block.
     fn removals(&mut self, kept: Kept) -> Vec<Change> {
         let mut names = kept.naming.names(&kept.path);
-        let (from, to) = (
-            self.dice.below(names.len()),
-            1 + self.dice.below(names.len()),
-        );
+        let from = self.dice.below(names.len());
+        let to = 1 + self.dice.below(names.len());
         match self.dice.below(8) {
             0..=2 => names.drain(..from).for_each(drop),
             3 => names.truncate(to),
@@ -359,14 +359,12 @@ impl Generator {
         if self.dice.chance(60) {
             names.reverse();
         }
-        let (tier, group) = (
-            if self.dice.chance(90) {
-                kept.tier
-            } else {
-                self.tier()
-            },
-            Group(0),
-        );
+        let tier = if self.dice.chance(90) {
+            kept.tier
+        } else {
+            self.tier()
+        };
+        let group = Group(0);
         if self.dice.chance(50) {
             return vec![Change::Removed {
                 tier,
@@ -390,7 +388,8 @@ impl Generator {
             group: Group(0),
             hashes: names.clone().into(),
         };
-        let (mut path, from) = (self.dice.path(), self.dice.below(3));
+        let mut path = self.dice.path();
+        let from = self.dice.below(3);
         path.resize(kept.path.len(), b'y');
         let other = Kept {
             path,
@@ -421,7 +420,8 @@ impl Generator {
             self.dice.below(kept.path.len()),
             kept.path.len(),
         );
-        (run.local_hashes, run.parent) = (Column::new(), None);
+        run.local_hashes = Column::new();
+        run.parent = None;
         run.block_size = self.dice.pick(&[0, 0, BLOCK]);
         run.tier = if self.fleet.tiers && self.dice.chance(80) {
             Tier::Host

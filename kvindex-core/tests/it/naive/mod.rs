@@ -82,7 +82,8 @@ pub(crate) struct Naive {
 
 impl Naive {
     pub(crate) fn new(max_orphans: usize) -> Self {
-        let (spaces, workers) = (Vec::new(), BTreeMap::new());
+        let spaces = Vec::new();
+        let workers = BTreeMap::new();
         Self {
             max_orphans,
             spaces,
@@ -104,7 +105,8 @@ impl Naive {
                         worker: spec.id.clone(),
                     });
                 }
-                let (registration, streams) = (*registration, BTreeMap::new());
+                let registration = *registration;
+                let streams = BTreeMap::new();
                 let new = || Worker {
                     spec: (**spec).clone(),
                     registration,
@@ -195,7 +197,8 @@ impl Naive {
 
     fn events(&mut self, events: &StreamEvents, outcome: &mut Outcome) {
         let origin = (events.registration, events.generation);
-        let (mut spaces, max_orphans) = (std::mem::take(&mut self.spaces), self.max_orphans);
+        let mut spaces = std::mem::take(&mut self.spaces);
+        let max_orphans = self.max_orphans;
         if let Some((spec, stream)) = self.enter(&events.stream, origin, outcome) {
             for batch in &events.batches {
                 if stream.applied.is_some_and(|applied| batch.seq <= applied) {
@@ -318,7 +321,8 @@ impl Stream {
             outcome.duplicates += 1;
             return;
         }
-        (self.applied, self.missed_events) = (Some(last), true);
+        self.applied = Some(last);
+        self.missed_events = true;
         if policy == GapPolicy::Purge {
             self.clear(None, outcome);
         }

@@ -46,11 +46,9 @@ impl Applying<'_> {
         if run.engine_hashes.is_empty() {
             return;
         }
-        let (tier, engine, local) = (
-            &run.tier,
-            run.engine_hashes.as_slice(),
-            run.local_hashes.as_slice(),
-        );
+        let tier = &run.tier;
+        let engine = run.engine_hashes.as_slice();
+        let local = run.local_hashes.as_slice();
         let can_report = self.spec.engine == kvindex_core::EngineKind::Vllm
             && self
                 .spec
@@ -133,15 +131,19 @@ impl Applying<'_> {
     }
 
     fn space_of(&mut self, run: &StoredChain) -> usize {
-        let (tenant, model) = (self.spec.tenant.as_str(), self.spec.model.as_str());
+        let tenant = self.spec.tenant.as_str();
+        let model = self.spec.model.as_str();
         let is_it = |space: &Namespace| {
             let family =
                 *space.tenant == *tenant && *space.model == *model && space.lora == run.lora;
             family && space.block_size == run.block_size && space.scheme == run.scheme
         };
         self.spaces.iter().position(is_it).unwrap_or_else(|| {
-            let (tenant, model, lora) = (tenant.into(), model.into(), run.lora.clone());
-            let (block_size, scheme) = (run.block_size, run.scheme);
+            let tenant = tenant.into();
+            let model = model.into();
+            let lora = run.lora.clone();
+            let block_size = run.block_size;
+            let scheme = run.scheme;
             self.spaces.push(Namespace {
                 tenant,
                 model,
@@ -220,13 +222,16 @@ impl Applying<'_> {
         engine: &[EngineBlockHash],
         local: &[LocalBlockHash],
     ) -> Vec<Found> {
-        let (mut placed, mut at, on_device) = (Vec::new(), 0, *tier == Tier::Device);
+        let mut placed = Vec::new();
+        let mut at = 0;
+        let on_device = *tier == Tier::Device;
         while at < engine.len() {
             if let Some((elsewhere, hash)) = self.place(tier, engine[at]) {
                 if elsewhere != space {
                     break;
                 }
-                (before, at) = (Some(hash), at + 1);
+                before = Some(hash);
+                at += 1;
                 continue;
             }
             let without = engine[at..]
@@ -256,7 +261,9 @@ impl Applying<'_> {
     /// Stores a run with an unknown parent. From the first block on whose position the stream knows from another tier,
     /// the run is placed below that block. Each earlier block waits for the previous one.
     fn orphan(&mut self, space: usize, run: &StoredChain) {
-        let (tier, engine, local) = (&run.tier, &run.engine_hashes, &run.local_hashes);
+        let tier = &run.tier;
+        let engine = &run.engine_hashes;
+        let local = &run.local_hashes;
         let mut parent = run.parent;
         for (i, name) in engine.iter().enumerate() {
             if let Some(at) = self.place_within(space, tier, *name) {
@@ -268,7 +275,8 @@ impl Applying<'_> {
             // Blocks of another namespace, and those after them, cannot be placed in this one.
             let elsewhere = |name| self.place_anywhere(tier, name).is_some();
             if let Some(parent) = parent.filter(|parent| !elsewhere(*name) && !elsewhere(*parent)) {
-                let (limit, local) = (self.max_orphans, local[i]);
+                let limit = self.max_orphans;
+                let local = local[i];
                 let orphans = &mut self.held(tier).orphans;
                 if orphans.len() < limit {
                     orphans.insert(
@@ -301,7 +309,8 @@ impl Applying<'_> {
                 let Held {
                     names, by_tokens, ..
                 } = self.held(&tier);
-                let (known, by_tokens) = (names.get(&name).map(|known| known.place), *by_tokens);
+                let known = names.get(&name).map(|known| known.place);
+                let by_tokens = *by_tokens;
                 match known {
                     Some(None) => {
                         self.put(&tier, name, at);
@@ -316,7 +325,8 @@ impl Applying<'_> {
                 for (orphan, waiting) in self.take_waiting(&tier, name) {
                     if waiting.space == at.0 {
                         self.outcome.joined += 1;
-                        let (engine, local) = ([orphan], [waiting.local]);
+                        let engine = [orphan];
+                        let local = [waiting.local];
                         todo.extend(self.place_chain(
                             waiting.space,
                             Some(at.1),

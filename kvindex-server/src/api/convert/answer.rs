@@ -60,8 +60,10 @@ impl MatchAnswer {
         }
         let mut bytes = Vec::with_capacity(128 * (1 + self.found.workers.len()));
         self.take_all_but_workers().encode_raw(&mut bytes);
-        let (tokens, workers) = (self.found.prompt_tokens, &self.found.workers);
-        let (mut response, mut describe) = (FieldWriter(&mut bytes), descriptions.writer());
+        let tokens = self.found.prompt_tokens;
+        let workers = &self.found.workers;
+        let mut response = FieldWriter(&mut bytes);
+        let mut describe = descriptions.writer();
         for worker in workers {
             // Fields may have any order, and concatenated messages are merged into one.
             response.message(1, |fields| {
@@ -74,7 +76,8 @@ impl MatchAnswer {
 
     fn take_all_but_workers(&mut self) -> v1::MatchResponse {
         let lengths = std::mem::take(&mut self.found.lengths);
-        let (found, decode_us) = (&self.found, self.decode_us);
+        let found = &self.found;
+        let decode_us = self.decode_us;
         let group = |group: &GroupBest| {
             let worker = |best: &Option<TrustedMatch>| Some(self.worker(best.as_ref()?));
             v1::GroupMatch {
@@ -570,8 +573,10 @@ mod tests {
             .unwrap()
             .workers
             .remove(0);
-        (matched.dp_rank, matched.block_size) = (DpRank(blocks as u32), 16);
-        (matched.matched_blocks, matched.matched_tokens) = (blocks, 16 * blocks);
+        matched.dp_rank = DpRank(blocks as u32);
+        matched.block_size = 16;
+        matched.matched_blocks = blocks;
+        matched.matched_tokens = 16 * blocks;
         let tiers = [Tier::Device, Tier::Host].into_iter().take(blocks);
         matched.tiers = tiers
             .map(|tier| TierMatch {
@@ -584,7 +589,8 @@ mod tests {
             .into_iter()
             .take(blocks)
             .collect();
-        let (generation, applied) = (Generation(3), Some(BatchSeq(0)));
+        let generation = Generation(3);
+        let applied = Some(BatchSeq(0));
         let trust = Trust {
             state: TrustState::Live,
             generation,

@@ -105,7 +105,8 @@ fn stored(event: v1::PublishEvent, group: Group) -> Result<BlockStored, ApiError
         );
         return Err(ApiError::invalid("block_size", message));
     }
-    let (blocks, size) = (event.block_hashes.len(), event.block_size as usize);
+    let blocks = event.block_hashes.len();
+    let size = event.block_size as usize;
     if token_ids.len() != blocks * size {
         let message = format!(
             "{} tokens, expected {blocks} blocks of {size} tokens",

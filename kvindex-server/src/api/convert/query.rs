@@ -112,7 +112,8 @@ impl<'a> ValidatedQuery<'a> {
         let prompt = prompt.ok_or_else(|| ApiError::invalid("prompt", "is required"))?;
         let tenant = caller.tenant(Right::Read, &prompt.tenant)?;
         if candidates.len() > limits.candidates {
-            let (found, limit) = (candidates.len(), limits.candidates);
+            let found = candidates.len();
+            let limit = limits.candidates;
             return Err(ApiError::over_limit(
                 "candidates",
                 "candidates",
@@ -309,7 +310,8 @@ fn items_of<'a>(
             ));
         }
         if item.identifier.len() > MAX_NAME_BYTES {
-            let (field, found) = (format!("items[{i}].identifier"), item.identifier.len());
+            let field = format!("items[{i}].identifier");
+            let found = item.identifier.len();
             return Err(ApiError::over_limit(field, "bytes", found, MAX_NAME_BYTES));
         }
         if item.length == 0 || item.offset.checked_add(item.length).is_none() {

@@ -186,19 +186,15 @@ impl<'a> ValidatedSchedule<'a> {
         &self,
         fleet: &'f ModelFleet,
     ) -> Vec<(Candidate, Option<&'f FleetEngine>)> {
-        let (mut all, mut seen) = (
-            Vec::with_capacity(self.name_count),
-            HashSet::with_capacity(self.name_count),
-        );
+        let mut all = Vec::with_capacity(self.name_count);
+        let mut seen = HashSet::with_capacity(self.name_count);
         for set in &self.message.candidates {
             let role = set.role.as_deref().map(|label| Role::of_label(Some(label)));
             let group = set.pd_group.as_deref().map(Arc::<str>::from);
             let mut add = |own: &Candidate, engine| {
                 if seen.insert(own.engine) {
-                    let (role, group) = (
-                        role.unwrap_or(own.role),
-                        group.as_ref().or(own.group.as_ref()).cloned(),
-                    );
+                    let role = role.unwrap_or(own.role);
+                    let group = group.as_ref().or(own.group.as_ref()).cloned();
                     all.push((
                         Candidate {
                             role,
@@ -265,7 +261,8 @@ impl<'a> ValidatedSchedule<'a> {
         candidates: Vec<Candidate>,
         elapsed: Duration,
     ) -> Submission {
-        let (message, matches) = (self.message, &mut known.matches);
+        let message = self.message;
+        let matches = &mut known.matches;
         let adapter = self.adapter().map(|name| xxh3_64(name.as_bytes()));
         let max_hold = message
             .max_hold_ms
@@ -348,15 +345,15 @@ impl<'a> ValidatedSchedule<'a> {
             backlog_tokens,
             ..self.describe(known, engine)
         };
-        let (engine, decode) = (
-            describe(assignment.prefill),
-            assignment.decode.map(describe),
-        );
-        (reservation.worker_id, reservation.dp_rank) = (engine.worker_id.clone(), engine.dp_rank);
-        (reservation.cached_tokens, reservation.sample_id) = (engine.cached_tokens, sample_id);
+        let engine = describe(assignment.prefill);
+        let decode = assignment.decode.map(describe);
+        reservation.worker_id = engine.worker_id.clone();
+        reservation.dp_rank = engine.dp_rank;
+        reservation.cached_tokens = engine.cached_tokens;
+        reservation.sample_id = sample_id;
         if let Some(decode) = &decode {
-            (reservation.decode_worker_id, reservation.decode_dp_rank) =
-                (decode.worker_id.clone(), decode.dp_rank);
+            reservation.decode_worker_id = decode.worker_id.clone();
+            reservation.decode_dp_rank = decode.dp_rank;
         }
         v1::ScheduleResponse {
             engine: Some(engine),
@@ -378,8 +375,8 @@ impl<'a> ValidatedSchedule<'a> {
     fn describe(&self, known: &MatchedFleet<'_>, id: EngineId) -> v1::ScheduledEngine {
         let mut described = v1::ScheduledEngine::default();
         if let Some(engine) = known.fleet.get(id) {
-            (described.worker_id, described.dp_rank) =
-                (engine.stream.worker.to_string(), engine.stream.dp_rank.0);
+            described.worker_id = engine.stream.worker.to_string();
+            described.dp_rank = engine.stream.dp_rank.0;
             described.address.clone_from(&engine.address);
             described.cached_tokens = known.cached(&engine.candidate).all.into();
         } else if let Some(named) = self.name_of(id) {

@@ -215,11 +215,9 @@ fn model_contexts(workers: &[v1::Worker]) -> Vec<ModelContext> {
 fn contexts(workers: &[v1::Worker]) -> Vec<ConductorContext> {
     let mut contexts: BTreeMap<(String, String, String, u32), ConductorContext> = BTreeMap::new();
     for worker in workers {
-        let (model, lora, size) = (
-            worker.model.clone(),
-            label(worker, LORA_LABEL),
-            block_size(worker),
-        );
+        let model = worker.model.clone();
+        let lora = label(worker, LORA_LABEL);
+        let size = block_size(worker);
         let key = (worker.tenant.clone(), model.clone(), lora.clone(), size);
         let context = contexts.entry(key).or_insert_with(|| ConductorContext {
             model_name: model,

@@ -166,7 +166,8 @@ impl MooncakeQuery {
 
     /// Runs the query and groups the result by instance.
     pub(super) async fn run(self, ctx: &RequestContext) -> Result<MooncakeResult, Refusal> {
-        let (block_size, instance_filter) = (self.prompt.block_size, self.instance);
+        let block_size = self.prompt.block_size;
+        let instance_filter = self.instance;
         let mut found = ctx.query(self.prompt).await?;
         // All workers of the model were queried, so those with another block size are listed without a match.
         found.workers.retain(|worker| {

@@ -115,10 +115,8 @@ pub(in crate::compat) async fn unregister(
     body: MooncakeUnregisterBody,
     wire: WireFormat,
 ) -> Result<UnregisterAnswer, Refusal> {
-    let (instance, rank) = (
-        non_empty("instance_id", &body.instance_id)?,
-        rank(body.dp_rank)?,
-    );
+    let instance = non_empty("instance_id", &body.instance_id)?;
+    let rank = rank(body.dp_rank)?;
     let tenant = ctx.tenant(Right::Admin, body.tenant_id.get("tenant_id", wire)?)?;
     let name = format!("{instance}|{tenant}|{rank}");
     if !ctx.unregister(&tenant, instance, rank).await? {

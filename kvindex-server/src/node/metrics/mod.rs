@@ -180,7 +180,8 @@ impl Metrics {
     }
 
     pub(crate) fn record_call(&self, labels: CallLabels, took: Duration) {
-        let (method, transport) = (labels.method, labels.transport);
+        let method = labels.method;
+        let transport = labels.transport;
         self.inner.calls.get_or_create(&labels).inc();
         let seconds = self
             .inner
@@ -383,7 +384,8 @@ impl MetricsInner {
                 .get_or_create(&labels)
                 .set(clamp(stream.trust.generation.0));
             for state in TrustState::ALL {
-                let (worker, dp_rank) = (stream.worker.clone(), stream.dp_rank);
+                let worker = stream.worker.clone();
+                let dp_rank = stream.dp_rank;
                 let labels = StreamStateLabels {
                     worker,
                     dp_rank,

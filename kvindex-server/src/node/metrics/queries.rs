@@ -38,14 +38,10 @@ pub(super) struct QueryMetrics {
 
 impl Default for QueryMetrics {
     fn default() -> Self {
-        let (tokens, answers) = (
-            Family::<KindLabels, Counter>::default(),
-            Family::<TrustLabels, Counter>::default(),
-        );
-        let (queried, matched) = (
-            tokens.get_or_create_owned(&KindLabels { kind: "asked" }),
-            tokens.get_or_create_owned(&KindLabels { kind: "matched" }),
-        );
+        let tokens = Family::<KindLabels, Counter>::default();
+        let answers = Family::<TrustLabels, Counter>::default();
+        let queried = tokens.get_or_create_owned(&KindLabels { kind: "asked" });
+        let matched = tokens.get_or_create_owned(&KindLabels { kind: "matched" });
         let by_state = TrustState::ALL.map(|state| {
             answers.get_or_create_owned(&TrustLabels {
                 state: state.name(),

@@ -110,7 +110,8 @@ impl Call {
                 .iter()
                 .map(|(name, value)| format!("{name}: {value}\r\n"))
                 .collect();
-            let (path, length) = (self.path, self.body.len());
+            let path = self.path;
+            let length = self.body.len();
             let head = format!(
                 "POST {path} HTTP/1.1\r\nhost: node\r\ncontent-length: {length}\r\n{lines}\r\n"
             );
@@ -289,10 +290,8 @@ fn node_is_idle_after_calls_were_ended_at_any_point() {
     let node = runtime.block_on(Guarded::with(&tokens.concat(), |config| {
         config.access.body_timeout = Duration::from_millis(500);
     }));
-    let (address, tasks) = (
-        node.server.running.local_addr(),
-        runtime.metrics().num_alive_tasks(),
-    );
+    let address = node.server.running.local_addr();
+    let tasks = runtime.metrics().num_alive_tasks();
     // Scrapes run on this thread, because the server's threads may be stuck.
     let client = tokio::runtime::Builder::new_current_thread()
         .enable_all()

@@ -51,7 +51,8 @@ async fn token_rate_limit_does_not_affect_other_tokens() {
             ("match_batch", json!({"requests": [question()]})),
             ("hot_prefixes", json!({})),
         ];
-        let (began, mut refilled) = (std::time::Instant::now(), 0);
+        let began = std::time::Instant::now();
+        let mut refilled = 0;
         for (call, request) in &calls {
             node.call(way, "brief", call, request.clone())
                 .await

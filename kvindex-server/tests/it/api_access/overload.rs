@@ -133,7 +133,8 @@ async fn queries_with_long_deadlines_all_succeed() {
         let client = query(node.channel().await, "root");
         let json = connect(&node).await;
         for _ in 0..64 {
-            let (mut client, mut json) = (client.clone(), json.clone());
+            let mut client = client.clone();
+            let mut json = json.clone();
             asking.spawn(async move {
                 let mut request = tonic::Request::new(question(32 << 10));
                 request.set_timeout(PATIENCE);

@@ -69,7 +69,8 @@ pub(super) fn token(name: &str, rights: &str, tenants: &str, more: &str) -> Stri
         .map(|byte| format!("{byte:02x}"))
         .collect();
     let list = |words: &str| json!(words.split(' ').collect::<Vec<_>>());
-    let (rights, tenants) = (list(rights), list(tenants));
+    let rights = list(rights);
+    let tenants = list(tenants);
     format!(
         "[[tokens]]\nname = {name:?}\nsha256 = {digest:?}\nrights = {rights}\ntenants = {tenants}\n{more}\n"
     )
@@ -185,7 +186,8 @@ impl Guarded {
         body: impl Into<Vec<u8>>,
     ) -> (u16, ureq::http::HeaderMap, String) {
         let url = format!("http://{}{path}", self.server.running.local_addr());
-        let (token, body) = (token.to_owned(), body.into());
+        let token = token.to_owned();
+        let body = body.into();
         tokio::task::spawn_blocking(move || {
             let config = ureq::Agent::config_builder().http_status_as_error(false);
             let agent = config.allow_non_standard_methods(true).build().new_agent();

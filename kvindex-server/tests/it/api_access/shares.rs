@@ -174,7 +174,8 @@ async fn answer_above_the_share_is_refused_before_it_is_built() {
 #[tokio::test(flavor = "multi_thread")]
 async fn open_bodies_of_one_tenant_leave_memory_for_another() {
     let node = node("", |config| config.access.held_bytes = 256 << 10).await;
-    let (connection, mut uploads) = (connect(&node, 65_535).await, JoinSet::new());
+    let connection = connect(&node, 65_535).await;
+    let mut uploads = JoinSet::new();
     for token in ["a", "a2"].repeat(40) {
         let begin =
             futures_util::stream::iter([Ok::<_, std::io::Error>(Bytes::from(vec![b' '; 4 << 10]))]);
@@ -284,7 +285,8 @@ async fn tokenize_calls_of_one_tenant_leave_some_for_another() {
         text: "x".into(),
         ..Default::default()
     };
-    let (channel, mut calls) = (node.channel().await, JoinSet::new());
+    let channel = node.channel().await;
+    let mut calls = JoinSet::new();
     for token in ["a", "a2"].repeat(32) {
         let mut client = query(channel.clone(), token);
         calls.spawn(async move { client.tokenize(text()).await.unwrap_err().code() });
@@ -302,7 +304,8 @@ async fn tokenize_calls_of_one_tenant_leave_some_for_another() {
 async fn idle_streams_count_with_their_largest_request() {
     let node = node("", |config| config.access.held_bytes = 1 << 20).await;
     let mut client = query(node.channel().await, "a");
-    let (mut open, size) = (Vec::new(), 200 << 10);
+    let mut open = Vec::new();
+    let size = 200 << 10;
     for fits in [true, true, false] {
         let query = v1::MatchStreamRequest {
             id: 1,
@@ -329,7 +332,8 @@ async fn idle_streams_count_with_their_largest_request() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn errors_do_not_repeat_a_large_request() {
-    let (node, long) = (node("", |_| {}).await, "é".repeat(100_000));
+    let node = node("", |_| {}).await;
+    let long = "é".repeat(100_000);
     for way in WAYS {
         for call in ["match", "explain"] {
             let request = json!({"prompt": {"model": "m", "tenant": long, "token_ids": [1]}});
@@ -368,9 +372,10 @@ async fn clients_without_a_token_share_one_account() {
 #[tokio::test(flavor = "multi_thread")]
 async fn cancelled_registrations_do_not_exceed_max_workers() {
     let node = node("max_workers = 2", |_| {}).await;
-    let (running, (resume, is_resumed)) =
-        (&node.server.running, std::sync::mpsc::sync_channel::<()>(0));
-    let (index, (locked, is_locked)) = (running.node().clone(), tokio::sync::oneshot::channel());
+    let running = &node.server.running;
+    let (resume, is_resumed) = std::sync::mpsc::sync_channel::<()>(0);
+    let index = running.node().clone();
+    let (locked, is_locked) = tokio::sync::oneshot::channel();
     // Registrations wait while the shards have other writers.
     std::thread::spawn(move || {
         let index = index.index();

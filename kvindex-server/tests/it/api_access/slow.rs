@@ -450,7 +450,8 @@ async fn unread_responses_share_a_memory_limit() {
         let request = Request::get("http://node/v1/workers").header("authorization", "Bearer root");
         request.body(Body::empty()).unwrap()
     };
-    let (mut kept, mut refused) = (Vec::new(), 0);
+    let mut kept = Vec::new();
+    let mut refused = 0;
     for number in 0..60 {
         let response = timeout(PATIENCE, stalled.send_request(list(number % 2 == 0)))
             .await

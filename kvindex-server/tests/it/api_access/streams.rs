@@ -93,10 +93,8 @@ async fn watch_reports_only_permitted_tenants() {
     let of = |worker: &str, events: &[(String, String)]| {
         events.iter().filter(|(_, id)| id == worker).count()
     };
-    let (a, asking) = (
-        received(&mut of_a, "unregistered", "a/w").await,
-        received(&mut of_a_asking, "unregistered", "a/w").await,
-    );
+    let a = received(&mut of_a, "unregistered", "a/w").await;
+    let asking = received(&mut of_a_asking, "unregistered", "a/w").await;
     assert!(
         a.iter().all(|(_, worker)| worker == "a/w") && a == asking,
         "{a:?} {asking:?}"
@@ -108,10 +106,8 @@ async fn watch_reports_only_permitted_tenants() {
             && kinds.contains(&"unregistered"),
         "{a:?}"
     );
-    let (both, all) = (
-        received(&mut of_both, "unregistered", "a/w").await,
-        received(&mut of_all, "unregistered", "a/w").await,
-    );
+    let both = received(&mut of_both, "unregistered", "a/w").await;
+    let all = received(&mut of_all, "unregistered", "a/w").await;
     assert_eq!(
         (of("a/w", &both), of("b/w", &both), of("default", &both)),
         (a.len(), a.len(), 0),

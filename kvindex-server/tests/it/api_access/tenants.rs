@@ -155,7 +155,8 @@ fn attempts() -> Vec<(&'static str, Value)> {
 #[tokio::test(flavor = "multi_thread")]
 async fn other_tenants_do_not_change_answers() {
     for way in WAYS {
-        let (with_b, without_b) = (node(true).await, node(false).await);
+        let with_b = node(true).await;
+        let without_b = node(false).await;
         for (call, request) in attempts() {
             let actual = node_answer(&with_b, way, call, &request).await;
             let expected = node_answer(&without_b, way, call, &request).await;

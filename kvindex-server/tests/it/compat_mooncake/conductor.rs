@@ -119,7 +119,8 @@ async fn conductor_accepts_the_proxys_calls_in_msgpack() {
         (reply.status, reply.msgpack())
     };
     let mut body = conducted(&engine, "p0", 0, 16);
-    (body["tenant_id"], body["lora_name"]) = ("".into(), "".into());
+    body["tenant_id"] = "".into();
+    body["lora_name"] = "".into();
     let wanted = json!({"status": "registered successfully", "instance_id": "p0"});
     assert_eq!(post("/register", body.clone()).await, (200, wanted));
     engine.wait_for_listener();
@@ -139,7 +140,8 @@ async fn conductor_accepts_the_proxys_calls_in_msgpack() {
         (400, &json!("invalid_registration")),
         "{refused}"
     );
-    (body["block_size"], body["instance_id"]) = (16.into(), "p1".into());
+    body["block_size"] = 16.into();
+    body["instance_id"] = "p1".into();
     let (status, refused) = post("/register", body).await;
     let reported = (&refused["reason"], &refused["field"]);
     assert_eq!(

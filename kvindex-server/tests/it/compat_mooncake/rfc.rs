@@ -96,7 +96,9 @@ async fn rfc_queries_one_instance_and_by_hash() {
     let nulls = json!({"model": "llama", "token_ids": prompt, "block_size": 2, "tenant_id": null,
         "lora_name": null, "lora_id": -1, "cache_salt": null, "instance_id": null, "what_is_this": [1]});
     until(&server, "/query", &nulls, &worked_answer()).await;
-    let (mut hasher, mut parent, mut hashes) = (BlockHasher::new(), None, Vec::new());
+    let mut hasher = BlockHasher::new();
+    let mut parent = None;
+    let mut hashes = Vec::new();
     for block in prompt.chunks_exact(2) {
         let hash = SequenceHash::chain(parent, hasher.local(block, &[]));
         parent = Some(hash);
@@ -306,7 +308,8 @@ async fn dialects_are_off_by_default_and_have_limits() {
         assert_eq!(off.http("GET", path, "").await.0, 404, "{path}");
     }
     let small = server_with(Some(MooncakeJson::Rfc), false, |config| {
-        (config.limits.body_bytes, config.limits.prompt_tokens) = (4096, 8);
+        config.limits.body_bytes = 4096;
+        config.limits.prompt_tokens = 8;
     })
     .await;
     let (status, answer) = small.post("/query", &query(&[1; 9], 2)).await;

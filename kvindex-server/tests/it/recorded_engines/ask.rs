@@ -134,7 +134,8 @@ impl RecordedQuery<'_> {
             hashes.iter().map(|hash| EngineBlockHash(*hash)).collect();
         let (prompt, block_size) = match way {
             Way::Tokens => {
-                let (tokens, salt) = (Tokens::Ids(&self.query.tokens), self.query.salt.as_deref());
+                let tokens = Tokens::Ids(&self.query.tokens);
+                let salt = self.query.salt.as_deref();
                 (
                     Prompt::Tokens {
                         tokens,

@@ -89,7 +89,8 @@ fn check_device(
 
 /// On the host tier, only a clear without a tier may cause a difference.
 fn check_host(name: &str, row: &Row, by_hash: Option<BaselineCounts>) {
-    let (score, line) = (row.hashes.as_ref().unwrap(), by_hash.unwrap());
+    let score = row.hashes.as_ref().unwrap();
+    let line = by_hash.unwrap();
     assert_eq!(score.answers as u64, line.answers, "{name}");
     assert!(
         score.differing() as u64 <= line.host_mismatches,

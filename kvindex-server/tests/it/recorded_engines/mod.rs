@@ -111,10 +111,8 @@ fn unused_hidden_identity_removes_its_mark() {
         hidden_identity: HiddenIdentity::Unused,
         ..Setting::default()
     };
-    let (marked, silenced) = (
-        &replay(case, Setting::default())[0].1,
-        &replay(case, setting)[0].1,
-    );
+    let marked = &replay(case, Setting::default())[0].1;
+    let silenced = &replay(case, setting)[0].1;
     assert!(marked.tokens.marked > 0, "{}", marked.tokens.text());
     assert_eq!(silenced.tokens.marked, 0, "{}", silenced.tokens.text());
     assert_eq!(
@@ -135,7 +133,8 @@ fn registered_drafter_window_gives_exact_answers() {
                 ..Setting::default()
             },
         );
-        let (tokens, hashes) = (&rows[0].1.tokens, rows[0].1.hashes.as_ref().unwrap());
+        let tokens = &rows[0].1.tokens;
+        let hashes = rows[0].1.hashes.as_ref().unwrap();
         assert_eq!(
             (tokens.differing(), tokens.marked),
             (0, 0),
@@ -159,10 +158,8 @@ fn learned_offload_chunk_gives_the_same_answers() {
         learn_chunk: true,
         ..Setting::default()
     };
-    let (registered, learned) = (
-        replay("offload-cpu-chunk4", Setting::default()),
-        replay("offload-cpu-chunk4", setting),
-    );
+    let registered = replay("offload-cpu-chunk4", Setting::default());
+    let learned = replay("offload-cpu-chunk4", setting);
     let numbers = |rows: &[(View, Row)]| -> Vec<(usize, usize, usize)> {
         rows.iter()
             .map(|(_, row)| (row.tokens.high, row.tokens.low, row.tokens.wrong))

@@ -111,7 +111,8 @@ impl Page {
     /// Returns the last row. Not every answer can be queried by engine hash, so that cell also contains the number of
     /// those that can.
     fn added_up(&self) -> String {
-        let (mut sums, mut with_hashes) = ([0; NUMBERS], 0);
+        let mut sums = [0; NUMBERS];
+        let mut with_hashes = 0;
         for row in self.rows.values() {
             let cells = cells(row);
             for (sum, cell) in sums.iter_mut().zip(&cells[1..]) {

@@ -14,7 +14,8 @@ pub(super) fn replay(case: &str, setting: Setting) -> Vec<(View, Row)> {
     let path = cases_dir().join(case);
     let recording = Recording::open(&path).unwrap();
     let mut engines = Replayed::new(&recording.header, setting);
-    let (mut scores, mut pos) = (Vec::new(), 0);
+    let mut scores = Vec::new();
+    let mut pos = 0;
     for checkpoint in Truth::open(&path).unwrap() {
         let checkpoint = checkpoint.unwrap();
         for record in &recording.records[pos..checkpoint.pos] {
@@ -54,7 +55,8 @@ fn ask_all(
     restored: Option<&KvIndex>,
     scores: &mut Scores,
 ) {
-    let (header, query) = (&recording.header, &checkpoint.queries[place]);
+    let header = &recording.header;
+    let query = &checkpoint.queries[place];
     for (engine, truth) in query.engines.iter().enumerate() {
         let recorded = RecordedQuery {
             header,

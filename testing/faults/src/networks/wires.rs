@@ -83,7 +83,9 @@ impl NetNamespaces {
     }
 
     fn make_host(&self, host: usize) -> anyhow::Result<()> {
-        let (hub, name, link) = (self.hub(), self.name(host), format!("to{host}"));
+        let hub = self.hub();
+        let name = self.name(host);
+        let link = format!("to{host}");
         ip(&format!("netns add {name}"))?;
         if !self.families.v6 {
             ip(&format!(

@@ -109,7 +109,8 @@ impl Parts {
 
     /// Returns the growth of resident memory in MiB per hour.
     fn growth_per_hour(&self) -> f64 {
-        let (first, last) = (self.resident.first(), self.resident.last());
+        let first = self.resident.first();
+        let last = self.resident.last();
         let grown = last.copied().unwrap_or_default() - first.copied().unwrap_or_default();
         grown / MIB / self.time.as_secs_f64().max(1.0) * 3600.0
     }

@@ -54,7 +54,8 @@ pub(crate) async fn run(
 ) -> anyhow::Result<(String, bool)> {
     let length = Duration::from_secs_f64(minutes * 60.0);
     let mut cluster = started(play, locked).await?;
-    let (going, begun) = (RunFlag::default(), Instant::now());
+    let going = RunFlag::default();
+    let begun = Instant::now();
     let checkpoint = play
         .case
         .checkpoints
@@ -64,7 +65,8 @@ pub(crate) async fn run(
         let of = |number| cluster.channel_of(number, role);
         cluster.all().map(of).collect::<anyhow::Result<Vec<_>>>()
     };
-    let (operator, tenant) = (channels(Role::Operator)?, channels(Role::Tenant)?);
+    let operator = channels(Role::Operator)?;
+    let tenant = channels(Role::Tenant)?;
     let host = cluster.network().engines().to_owned();
     let case_of = |slot: usize| Arc::new(Case::renamed(&play.case, &format!("-{slot}")));
     let first = case_of(0);
@@ -176,7 +178,8 @@ fn tls_status(cluster: &Cluster) -> (String, bool) {
             .map(|number| cluster.metric(number, &name).unwrap_or(0))
             .collect::<Vec<_>>()
     };
-    let (public, peer) = (taken("public"), taken("peer"));
+    let public = taken("public");
+    let peer = taken("peer");
     let all = public.iter().chain(&peer).all(|count| *count > 0);
     let text = format!(
         "listeners: TLS and tokens for clients, mutual TLS between nodes; renewed certificates loaded {public:?} \

@@ -69,7 +69,8 @@ async fn until(api: &Api<Pod>, names: &[&str]) -> Vec<(String, String)> {
 #[tokio::test]
 async fn changes_of_the_manifest_are_served() {
     let folder = PathBuf::from(env!("CARGO_TARGET_TMPDIR"));
-    let (file, kubeconfig) = (folder.join("pods.yaml"), folder.join("kubefake.kubeconfig"));
+    let file = folder.join("pods.yaml");
+    let kubeconfig = folder.join("kubefake.kubeconfig");
     replace(&file, manifest(&[("a", 0), ("b", 0)]));
     let mut command = Command::new(env!("CARGO_BIN_EXE_kubefake"));
     command

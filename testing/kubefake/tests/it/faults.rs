@@ -16,7 +16,8 @@ async fn watching() -> (Rig, Watched) {
     let mut watch = rig.watch(watcher::Config::default().labels(&rig.selector()));
     assert_eq!(watch.take(3).await, ["begin", "listed a", "whole"]);
     // The list is complete before the watch is open.
-    let (listed, began) = (rig.the_fake().requests(), Instant::now());
+    let listed = rig.the_fake().requests();
+    let began = Instant::now();
     while rig.the_fake().requests() == listed {
         assert!(
             began.elapsed() < Duration::from_secs(60),

@@ -83,7 +83,8 @@ impl Rig {
 
     /// Returns a pod with the fields in `change` replaced.
     fn pod_as(&self, name: &str, change: &Value) -> Pod {
-        let (name, run) = (self.name(name), &self.run);
+        let name = self.name(name);
+        let run = &self.run;
         let mut pod = json!({
             "metadata": {"name": name, "labels": {"run": run, "app": "a"}},
             "spec": {"terminationGracePeriodSeconds": 0, "automountServiceAccountToken": false,

@@ -28,10 +28,8 @@ pub(super) async fn inject(mut fault: ActiveFault) {
 async fn transfer_leadership(fault: &mut ActiveFault) {
     for shard in fault.world.shards() {
         let members = fault.world.members();
-        let (target, successor) = (
-            fault.rng.pick(&members).cloned(),
-            fault.rng.pick(&members).cloned(),
-        );
+        let target = fault.rng.pick(&members).cloned();
+        let successor = fault.rng.pick(&members).cloned();
         let Some((target, to)) = target.zip(successor.and_then(|successor| successor.id())) else {
             continue;
         };
@@ -106,7 +104,8 @@ async fn can_lose(target: &Arc<Running>, node: NodeId) -> bool {
 async fn change(fault: &mut ActiveFault, change: DirectoryChange) -> bool {
     for _ in 0..TRIES {
         if let Some(target) = fault.rng.pick(&fault.world.members()).cloned() {
-            let (remote, change) = (Arc::clone(&target), change.clone());
+            let remote = Arc::clone(&target);
+            let change = change.clone();
             let changed = target
                 .process
                 .spawn(async move { remote.cluster.change_directory(change).await })

@@ -157,10 +157,8 @@ impl ActiveFault {
 pub(crate) async fn inject(world: Arc<World>, planned: PlannedFault) {
     let wait = planned.at_ms.saturating_sub(world.trace.now_ms());
     sleep(Duration::from_millis(wait)).await;
-    let (rng, duration) = (
-        Rng::new(planned.seed),
-        Duration::from_millis(planned.duration_ms),
-    );
+    let rng = Rng::new(planned.seed);
+    let duration = Duration::from_millis(planned.duration_ms);
     world.trace.log(
         "FAULT",
         0,

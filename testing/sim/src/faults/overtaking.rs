@@ -3,12 +3,11 @@
 use super::ActiveFault;
 
 pub(super) async fn inject(mut fault: ActiveFault) {
-    let (lost, duplicated) = (fault.rng.within(0..150), fault.rng.within(50..400));
+    let lost = fault.rng.within(0..150);
+    let duplicated = fault.rng.within(50..400);
     let spread = fault.rng.within(10..120);
-    let (lost, duplicated) = (
-        u32::try_from(lost).unwrap_or(0),
-        u32::try_from(duplicated).unwrap_or(0),
-    );
+    let lost = u32::try_from(lost).unwrap_or(0);
+    let duplicated = u32::try_from(duplicated).unwrap_or(0);
     let usual = fault.world.plan.link;
     let nodes: Vec<u64> = fault.world.nodes().iter().map(|node| node.number).collect();
     let each = |change: &dyn Fn(&mut crate::network::Link)| {
@@ -22,7 +21,8 @@ pub(super) async fn inject(mut fault: ActiveFault) {
     each(&|link| (link.delay_ms, link.lost, link.duplicated) = ((0, spread), lost, duplicated));
     fault.wait().await;
     each(&|link| {
-        (link.delay_ms, link.lost, link.duplicated) =
-            (usual.delay_ms, usual.lost, usual.duplicated);
+        link.delay_ms = usual.delay_ms;
+        link.lost = usual.lost;
+        link.duplicated = usual.duplicated;
     });
 }

@@ -21,7 +21,8 @@ pub(super) async fn inject(mut fault: ActiveFault) {
     let id = worker.spec.id.clone();
     fault.log(0, format!("{id} is unregistered"));
     if let Some(target) = fault.rng.pick(&fault.world.members()).cloned() {
-        let (remote, id) = (Arc::clone(&target), id.clone());
+        let remote = Arc::clone(&target);
+        let id = id.clone();
         let gone = target
             .process
             .spawn(async move { remote.cluster.unregister(id).await })

@@ -18,7 +18,8 @@ impl Invariant for NothingAcknowledgedLost {
     }
 
     fn acknowledged(&mut self, acknowledged: &Acknowledged, ledger: &Ledger) -> CheckResult {
-        let (shard, node) = (acknowledged.shard, acknowledged.node);
+        let shard = acknowledged.shard;
+        let node = acknowledged.node;
         let Some(at) = ledger.position_of(shard, acknowledged.entry) else {
             return Err(format!(
                 "node {node} acknowledged an entry of {shard} that no node has applied"
@@ -30,11 +31,9 @@ impl Invariant for NothingAcknowledgedLost {
     }
 
     fn settled(&mut self, replica: &ShardReplica<'_>, _: &Ledger) -> CheckResult {
-        let (shard, node, applied) = (
-            replica.shard,
-            replica.node,
-            replica.progress.at.map(|at| at.index),
-        );
+        let shard = replica.shard;
+        let node = replica.node;
+        let applied = replica.progress.at.map(|at| at.index);
         match self.last.get(&shard).filter(|last| applied < Some(**last)) {
             Some(last) => Err(format!(
                 "{shard} entry {last} was acknowledged, but node {node} has applied only {applied:?}"

@@ -26,7 +26,8 @@ impl Invariant for BelowCap {
     /// below half of the lowest cap counts as over-evicted. A node that joins or restarts is small for another reason:
     /// it lacks entries of other shards.
     fn applied(&mut self, applied: &Applied<'_>, ledger: &Ledger) -> CheckResult {
-        let (replica, at) = (applied.replica, applied.at.index);
+        let replica = applied.replica;
+        let at = applied.at.index;
         let Some(lowest) = self.caps.lowest() else {
             return Ok(());
         };
@@ -51,7 +52,8 @@ impl Invariant for BelowCap {
     }
 
     fn settled(&mut self, replica: &ShardReplica<'_>, _: &Ledger) -> CheckResult {
-        let (node, bytes) = (replica.node, replica.index.bytes());
+        let node = replica.node;
+        let bytes = replica.index.bytes();
         match self.caps.of_node(node) {
             Some(cap) if bytes > cap && replica.index.entry_count() > 0 => Err(format!(
                 "node {node} has {bytes} bytes at rest, its cap is {cap}"

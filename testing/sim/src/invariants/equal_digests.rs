@@ -25,7 +25,8 @@ impl EqualDigests {
     }
 
     fn check(&mut self, replica: &ShardReplica<'_>) -> CheckResult {
-        let (node, shard) = (replica.node, replica.shard);
+        let node = replica.node;
+        let shard = replica.shard;
         let Some(at) = replica.progress.at else {
             return Ok(());
         };
@@ -43,7 +44,8 @@ impl EqualDigests {
 
 /// Returns a digest of a shard's workers, streams and blocks, and of the directory for shard 0.
 fn replica_digest(replica: &ShardReplica<'_>, shards: u16) -> u64 {
-    let (index, shard) = (replica.index, replica.shard);
+    let index = replica.index;
+    let shard = replica.shard;
     let registered: Vec<_> = replica
         .workers
         .iter()

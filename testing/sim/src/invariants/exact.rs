@@ -13,7 +13,9 @@ const CHECK_INTERVAL: u64 = 4;
 pub(super) struct EqualToEngine;
 
 fn check(replica: &ShardReplica<'_>, ledger: &Ledger) -> CheckResult {
-    let (node, shard, index) = (replica.node, replica.shard, replica.index);
+    let node = replica.node;
+    let shard = replica.shard;
+    let index = replica.index;
     let mut all = held::by_stream(index);
     for (stream, state) in &ledger.stream_states {
         let Some((seq, runs)) = state.applied.zip(state.runs.as_ref()) else {
@@ -64,7 +66,8 @@ impl Invariant for EqualToEngine {
     }
 
     fn applied(&mut self, applied: &Applied<'_>, ledger: &Ledger) -> CheckResult {
-        let (replica, at) = (applied.replica, applied.at.index);
+        let replica = applied.replica;
+        let at = applied.at.index;
         if at.is_multiple_of(CHECK_INTERVAL) && ledger.is_latest(replica.shard, at) {
             return check(replica, ledger);
         }

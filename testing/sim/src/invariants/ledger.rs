@@ -211,7 +211,8 @@ impl Ledger {
 
     /// Records an entry unless a node applied it before.
     pub(crate) fn record(&mut self, applied: &Applied<'_>) -> Result<(), String> {
-        let (shard, at) = (applied.replica.shard, applied.at);
+        let shard = applied.replica.shard;
+        let at = applied.at;
         let latest = self
             .logs
             .get(&shard)
@@ -220,7 +221,8 @@ impl Ledger {
         if latest.is_some_and(|latest| at.index <= latest) {
             return Ok(());
         }
-        let (mut commands, mut effects) = (Vec::new(), Vec::new());
+        let mut commands = Vec::new();
+        let mut effects = Vec::new();
         for command in applied.commands {
             let resolved = match command {
                 ShardCommand::Index(command) => vec![command.clone()],
@@ -309,12 +311,14 @@ impl Ledger {
                 registration,
                 ..
             } => {
-                let (first, last) = (first.0, last.0);
+                let first = first.0;
+                let last = last.0;
                 if self.enter(stream, (*registration, *generation), effects)
                     && let Some(state) = self.stream_states.get_mut(stream)
                     && state.applied.is_none_or(|applied| last > applied)
                 {
-                    (state.applied, state.complete) = (Some(last), false);
+                    state.applied = Some(last);
+                    state.complete = false;
                     effects.push(Effect::Gap {
                         stream: stream.clone(),
                         generation: *generation,
@@ -390,7 +394,8 @@ impl Ledger {
             return;
         };
         let expected = state.applied.map_or(0, |applied| applied + 1);
-        let (generation, seq) = (events.generation, batch.seq.0);
+        let generation = events.generation;
+        let seq = batch.seq.0;
         if seq < expected {
             return;
         }

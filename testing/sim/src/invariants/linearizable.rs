@@ -74,7 +74,8 @@ impl Invariant for Linearizable {
         let Some(floor) = self.pending.remove(&answered.query.number) else {
             return Ok(());
         };
-        let (query, node) = (answered.query, answered.node);
+        let query = answered.query;
+        let node = answered.node;
         for (shard, due) in floor.shards {
             let seen = answered.answer.positions.get(&shard).copied();
             if seen < Some(due) {
@@ -93,7 +94,8 @@ impl Invariant for Linearizable {
             if self.unregistered.contains(&stream.worker) {
                 continue;
             }
-            let (seen, due) = ((stamp.generation, stamp.applied), floor.streams.get(stream));
+            let seen = (stamp.generation, stamp.applied);
+            let due = floor.streams.get(stream);
             if due.is_some_and(|due| seen < *due) {
                 let level = query.level;
                 return Err(format!(

@@ -119,7 +119,8 @@ impl Checker {
     /// Creates the checker of a run.
     #[must_use]
     pub(crate) fn new(plan: &Plan, trace: Arc<Trace>) -> Arc<Self> {
-        let (shards, engines) = (plan.shards, &plan.engines);
+        let shards = plan.shards;
+        let engines = &plan.engines;
         let invariants: Vec<Box<dyn Invariant>> = vec![
             Box::new(ids::UniqueIds::default()),
             Box::new(one_log::OneLog),

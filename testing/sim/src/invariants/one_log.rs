@@ -13,11 +13,9 @@ impl Invariant for OneLog {
     }
 
     fn applied(&mut self, applied: &Applied<'_>, ledger: &Ledger) -> CheckResult {
-        let (node, shard, index) = (
-            applied.replica.node,
-            applied.replica.shard,
-            applied.at.index,
-        );
+        let node = applied.replica.node;
+        let shard = applied.replica.shard;
+        let index = applied.at.index;
         if applied.before.is_some_and(|before| before.index >= index) {
             return Err(format!(
                 "node {node} applies {shard} entry {index} after {:?}",
@@ -30,7 +28,8 @@ impl Invariant for OneLog {
             ));
         };
         if committed.at != applied.at || committed.chain != applied.replica.progress.chain {
-            let (theirs, ours) = (committed.at, applied.at);
+            let theirs = committed.at;
+            let ours = applied.at;
             return Err(format!(
                 "node {node} applies {shard} entry {index} at {ours:?}, another node applied it at {theirs:?}; this \
                  entry or an earlier one differs"
@@ -45,7 +44,8 @@ impl Invariant for OneLog {
         at: LogPosition,
         ledger: &Ledger,
     ) -> CheckResult {
-        let (node, shard) = (replica.node, replica.shard);
+        let node = replica.node;
+        let shard = replica.shard;
         match ledger
             .entry(shard, at.index)
             .filter(|committed| committed.at != at)

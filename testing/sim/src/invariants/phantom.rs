@@ -9,7 +9,9 @@ const CHECK_INTERVAL: u64 = 4;
 pub(super) struct NoPhantom;
 
 fn check(replica: &ShardReplica<'_>, ledger: &Ledger) -> CheckResult {
-    let (node, shard, index) = (replica.node, replica.shard, replica.index);
+    let node = replica.node;
+    let shard = replica.shard;
+    let index = replica.index;
     for (stream, held) in held::by_stream(index) {
         if ledger.shard_of(&stream) != shard || ledger.is_mixed(&stream) {
             continue;
@@ -36,7 +38,8 @@ impl Invariant for NoPhantom {
     }
 
     fn applied(&mut self, applied: &Applied<'_>, ledger: &Ledger) -> CheckResult {
-        let (replica, at) = (applied.replica, applied.at.index);
+        let replica = applied.replica;
+        let at = applied.at.index;
         if at.is_multiple_of(CHECK_INTERVAL) && ledger.is_latest(replica.shard, at) {
             return check(replica, ledger);
         }

@@ -58,7 +58,8 @@ impl Invariant for Watermark {
     }
 
     fn applied(&mut self, applied: &Applied<'_>, ledger: &Ledger) -> CheckResult {
-        let (replica, process) = (applied.replica, applied.replica.process());
+        let replica = applied.replica;
+        let process = applied.replica.process();
         for command in ledger.commands(replica.shard, applied.at.index) {
             if let Command::Unregister { worker } = command {
                 self.streams.retain(|(node, run, stream), _| {

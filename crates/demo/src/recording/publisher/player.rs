@@ -216,7 +216,8 @@ impl Player {
     fn reopen(&mut self, index: u32) -> Result<(), PublisherError> {
         let end = Instant::now() + REBIND_TIMEOUT;
         loop {
-            let (context, options) = (self.context.clone(), self.options.clone());
+            let context = self.context.clone();
+            let options = self.options.clone();
             match self.engine(index)?.open(&context, &options) {
                 Ok(()) => return Ok(()),
                 Err(e) if Instant::now() >= end || self.stopped() => return Err(e),

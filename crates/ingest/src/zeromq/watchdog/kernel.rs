@@ -106,7 +106,8 @@ mod linux {
     }
 
     pub(super) fn set_peek_offset(fd: BorrowedFd<'_>, offset: c_int) -> bool {
-        let (value, len) = ((&raw const offset).cast(), size_of::<c_int>() as socklen_t);
+        let value = (&raw const offset).cast();
+        let len = size_of::<c_int>() as socklen_t;
         // SAFETY: the kernel reads `len` bytes of `offset`.
         unsafe {
             libc::setsockopt(
@@ -138,7 +139,8 @@ mod linux {
 
     /// Returns the first `N` bytes of a socket option.
     fn option<const N: usize>(fd: BorrowedFd<'_>, level: c_int, name: c_int) -> Option<[u8; N]> {
-        let (mut value, mut len) = ([0; N], N as socklen_t);
+        let mut value = [0; N];
+        let mut len = N as socklen_t;
         // SAFETY: the kernel writes at most `len` bytes to `value`.
         let code = unsafe {
             libc::getsockopt(

@@ -145,7 +145,9 @@ impl Watchdog {
 }
 
 fn run(watchdog: &Weak<Watchdog>) {
-    let (mut touched, mut delivered_before, mut increase_before) = (0, 0, 0);
+    let mut touched = 0;
+    let mut delivered_before = 0;
+    let mut increase_before = 0;
     let mut checked_at = Instant::now();
     loop {
         std::thread::sleep(POLL_INTERVAL);
@@ -168,6 +170,8 @@ fn run(watchdog: &Weak<Watchdog>) {
             tracing::error!(%error, "check of ZeroMQ's memory panicked; retrying");
             0
         });
-        (touched, delivered_before, checked_at) = (0, delivered, Instant::now());
+        touched = 0;
+        delivered_before = delivered;
+        checked_at = Instant::now();
     }
 }

@@ -362,7 +362,8 @@ impl Meter {
     }
 
     fn drained(&mut self) {
-        (self.ended_bytes, self.has_uncounted_bytes) = (0, false);
+        self.ended_bytes = 0;
+        self.has_uncounted_bytes = false;
         self.connections
             .iter_mut()
             .for_each(|connection| connection.usage.drained());
@@ -379,7 +380,8 @@ fn parse_event(frame: &[u8]) -> Option<(SocketEvent, u32)> {
 
 /// Returns the first frames of the next message without blocking, and the bytes that all its frames had on the wire.
 fn receive(socket: &zmq::Socket) -> zmq::Result<Option<(Vec<zmq::Message>, u64)>> {
-    let (mut frames, mut bytes) = (Vec::with_capacity(KEPT_FRAMES), 0);
+    let mut frames = Vec::with_capacity(KEPT_FRAMES);
+    let mut bytes = 0;
     loop {
         // ZeroMQ delivers messages as a whole, so the later frames are already available.
         let frame = match socket.recv_msg(zmq::DONTWAIT) {

@@ -129,7 +129,8 @@ mod tests {
 
     #[test]
     fn dropped_bytes_do_not_add_up() {
-        let (mut usage, mut read) = (Usage::default(), 0);
+        let mut usage = Usage::default();
+        let mut read = 0;
         for _ in 0..1_000 {
             read += 5_000 + wire_bytes(100);
             usage.deliver(wire_bytes(100));
@@ -145,7 +146,8 @@ mod tests {
     #[test]
     fn large_handshake_stays_counted() {
         for seen_before_the_first_message in [0, 1_000, 30_000_000] {
-            let (mut usage, mut read) = (Usage::default(), HANDSHAKE_BYTES + 30_000_000);
+            let mut usage = Usage::default();
+            let mut read = HANDSHAKE_BYTES + 30_000_000;
             usage.sample(seen_before_the_first_message);
             for _ in 0..10 {
                 usage.drained();

@@ -7,7 +7,8 @@ use tokio_rustls::rustls::{self, AlertDescription, CertificateError, InvalidMess
 
 /// Returns an explanation if `error` or one of its causes is a TLS error.
 pub fn explain_tls_error(error: &(dyn Error + 'static)) -> Option<String> {
-    let (mut next, mut texts) = (Some(error), String::new());
+    let mut next = Some(error);
+    let mut texts = String::new();
     while let Some(error) = next {
         let inner = error
             .downcast_ref::<io::Error>()

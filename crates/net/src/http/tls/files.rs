@@ -140,7 +140,8 @@ fn check_validity(file: &TlsFile, chain: &[CertificateDer<'_>]) -> Result<i64, T
     let (_, leaf) = x509_parser::parse_x509_certificate(leaf)
         .map_err(|error| file.error(format!("contains no valid certificate: {error}")))?;
     let valid = leaf.validity();
-    let (not_before, not_after) = (valid.not_before, valid.not_after);
+    let not_before = valid.not_before;
+    let not_after = valid.not_after;
     let now = SystemTime::now()
         .duration_since(UNIX_EPOCH)
         .unwrap_or_default();

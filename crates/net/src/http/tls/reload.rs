@@ -29,7 +29,9 @@ impl<T: Send + Sync + 'static> Reloadable<T> {
         let (configs, expires_at) = build(&in_use)?;
         metrics.set_certificate_expiry(listener, expires_at);
         let current = Arc::new(Self(ArcSwap::from_pointee(configs)));
-        let (shared, files, metrics) = (Arc::clone(&current), files.clone(), metrics.clone());
+        let shared = Arc::clone(&current);
+        let files = files.clone();
+        let metrics = metrics.clone();
         let reload = Box::pin(async move {
             let mut watcher = FileWatcher::new(Ok(in_use.clone()), move || files.read());
             // Last error that was logged, so that it is not logged every two seconds.
@@ -46,7 +48,8 @@ impl<T: Send + Sync + 'static> Reloadable<T> {
                         metrics.set_certificate_expiry(listener, expires_at);
                         metrics.reloaded(listener, true);
                         tracing::info!(listener, "new certificate loaded");
-                        (in_use, last_error) = (contents, None);
+                        in_use = contents;
+                        last_error = None;
                     }
                     Err(error) => {
                         // Unchanged files can become valid: the certificate may be valid only from a later time on.

@@ -99,7 +99,8 @@ async fn clients_with_the_right_ca_and_name_are_served() {
 
 #[tokio::test]
 async fn client_errors_explain_untrusted_certificates() {
-    let (ca, other) = (Authority::new("ca"), Authority::new("other"));
+    let ca = Authority::new("ca");
+    let other = Authority::new("other");
     let folder = Folder::of(&ca.sign(&["index.test"]), &ca);
     let tls = public(&folder, None).unwrap();
     let (_, asked) = exchange(tls.public(), client(&other, None), "index.test").await;
@@ -122,7 +123,8 @@ async fn client_errors_explain_untrusted_certificates() {
 
 #[tokio::test]
 async fn only_certificates_of_the_configured_ca_are_accepted() {
-    let (ca, other) = (Authority::new("ca"), Authority::new("other"));
+    let ca = Authority::new("ca");
+    let other = Authority::new("other");
     let folder = Folder::of(&ca.sign(&["index.test"]), &ca);
     let own = ca.sign(&["router"]);
     let foreign = other.sign(&["router"]);
@@ -202,7 +204,8 @@ async fn errors_name_the_invalid_file_and_the_reason() {
 
 #[tokio::test(start_paused = true)]
 async fn valid_certificates_are_reloaded_and_invalid_ones_rejected() {
-    let (ca, next) = (Authority::new("ca"), Authority::new("next"));
+    let ca = Authority::new("ca");
+    let next = Authority::new("next");
     let folder = Folder::of(&ca.sign(&["index.test"]), &ca);
     let metrics = NetMetrics::default();
     let (tls, reload) =
@@ -270,7 +273,8 @@ async fn between(
 
 #[tokio::test]
 async fn nodes_verify_each_others_certificates() {
-    let (ca, other) = (Authority::new("ca"), Authority::new("other"));
+    let ca = Authority::new("ca");
+    let other = Authority::new("other");
     let folder = |signed: &Signed| Folder::of(signed, &ca);
     let by_address = folder(&ca.sign(&["127.0.0.1", "node-1.test"]));
     let node = peer(&by_address, None);

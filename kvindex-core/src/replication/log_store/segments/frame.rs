@@ -202,8 +202,10 @@ pub(super) fn frame_at(segment: &[u8], offset: usize) -> Option<CommitFrame> {
 /// Takes the first item from `body`, which ends at the offset `end` in its segment.
 fn next_item(body: &mut &[u8], end: usize) -> Option<Item> {
     let mut header = body.split_off(..ITEM_BYTES)?;
-    let (kind, shard) = (header.get_u8(), ShardId(header.get_u16_le()));
-    let (index, number) = (header.get_u64_le(), header.get_u64_le());
+    let kind = header.get_u8();
+    let shard = ShardId(header.get_u16_le());
+    let index = header.get_u64_le();
+    let number = header.get_u64_le();
     if kind == REMOVE {
         return Some(Item::Remove {
             first: FrameKey::entry(shard, index),

@@ -159,7 +159,8 @@ impl SegmentLog {
         let commit = appender.commits.next()?;
         if appender.length >= self.segment_bytes {
             appender.file = self.files.open_for_append(commit, 0)?;
-            (appender.segment, appender.length) = (commit, 0);
+            appender.segment = commit;
+            appender.length = 0;
         }
         let mut writer = FrameWriter::new(appender.length);
         // The copies come first, so that the changes replace or remove them.
@@ -203,7 +204,9 @@ impl SegmentLog {
         max_bytes: usize,
     ) -> io::Result<Vec<(u64, Bytes)>> {
         let catalog = self.catalog.read();
-        let (mut indexes, mut locations, mut bytes) = (Vec::new(), Vec::new(), 0);
+        let mut indexes = Vec::new();
+        let mut locations = Vec::new();
+        let mut bytes = 0;
         for (key, location) in catalog.range(first, last) {
             bytes += location.length;
             if bytes > max_bytes as u64 && !indexes.is_empty() {

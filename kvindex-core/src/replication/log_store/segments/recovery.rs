@@ -57,7 +57,8 @@ pub(super) fn recover(files: &SegmentFiles) -> io::Result<Recovered> {
                 name(segment)
             )));
         }
-        (log.segment, log.length) = (segment, offset as u64);
+        log.segment = segment;
+        log.length = offset as u64;
     }
     if first > oldest_needed {
         return Err(damage(format!("{} is missing", name(oldest_needed))));

@@ -47,7 +47,8 @@ async fn assert_same(backend: &SegmentBackend, model: &MemoryBackend) {
 
 #[tokio::test]
 async fn idle_shard_does_not_keep_old_segments() {
-    let (folder, model) = (TempDir::new().unwrap(), MemoryBackend::default());
+    let folder = TempDir::new().unwrap();
+    let model = MemoryBackend::default();
     let backend = open(folder.path()).unwrap();
     let vote = LogChange::SetField {
         shard: IDLE,
@@ -179,7 +180,8 @@ proptest! {
         commits in proptest::collection::vec((proptest::collection::vec(change(), 1..6), 0..10), 60),
     ) {
         tokio::runtime::Runtime::new().unwrap().block_on(async {
-            let (folder, model) = (TempDir::new().unwrap(), MemoryBackend::default());
+            let folder = TempDir::new().unwrap();
+            let model = MemoryBackend::default();
             let mut backend = open(folder.path()).unwrap();
             for (changes, reopen) in commits {
                 model.commit(changes.clone()).await.unwrap();

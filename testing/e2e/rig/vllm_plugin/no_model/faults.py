@@ -6,10 +6,12 @@ from starlette.responses import JSONResponse
 
 class Faults:
     def __init__(self, app):
-        self.app, self.statuses = app, {}
+        self.app = app
+        self.statuses = {}
 
     async def __call__(self, scope, receive, send):
-        path, respond = scope.get("path", ""), self.app
+        path = scope.get("path", "")
+        respond = self.app
         if path == "/faults":
             self.statuses = await Request(scope, receive).json()
             respond = JSONResponse({})
