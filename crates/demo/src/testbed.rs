@@ -1,13 +1,12 @@
 //! A complete setup in one process, for tests and demos: an index, simulated engines and a router.
 
 use anyhow::{Context, bail, ensure};
-use axum::body::Body;
+use axum::body::{Body, Bytes};
 use axum::http::{HeaderMap, Method, Request, header};
 use futures_util::StreamExt;
-use hyper_util::client::legacy::Client as HttpClient;
-use hyper_util::rt::TokioExecutor;
 use kvindex_client::v1::{self, TrustState};
 use kvindex_client::{Answer, Client, ClientConfig, PromptTokens};
+use kvindex_net::HttpClient;
 use kvindex_server::config::Config;
 use kvindex_server::{App, RunningApp};
 use serde_json::{Value, json};
@@ -301,16 +300,8 @@ impl Testbed {
     /// If the engine does not answer.
     pub async fn tokens(&self, request: &Value) -> anyhow::Result<Vec<u32>> {
         let (_, engine) = self.engines.first().context("no engine")?;
-        let client = HttpClient::builder(TokioExecutor::new()).build_http::<Body>();
-        let builder = Request::builder()
-            .method(Method::POST)
-            .header(header::CONTENT_TYPE, "application/json");
-        let builder = builder.uri(format!("http://{}/tokenize", engine.address()));
-        let answer = client
-            .request(builder.body(Body::from(request.to_string()))?)
-            .await?;
-        let bytes = axum::body::to_bytes(Body::new(answer.into_body()), usize::MAX).await?;
-        let mut answer: Value = serde_json::from_slice(&bytes)?;
+        let url = format!("http://{}/tokenize", engine.address());
+        let mut answer: Value = serde_json::from_str(&post(&url, &[], request).await?.text())?;
         Ok(serde_json::from_value(answer["tokens"].take())?)
     }
 
@@ -331,7 +322,7 @@ impl Testbed {
 /// # Errors
 /// If there is no response, or its body is incomplete.
 pub async fn post(url: &str, headers: &[(&str, &str)], body: &Value) -> anyhow::Result<Reply> {
-    let client = HttpClient::builder(TokioExecutor::new()).build_http::<Body>();
+    let client = HttpClient::default();
     let mut request = Request::builder().method(Method::POST).uri(url);
     request = request.header(header::CONTENT_TYPE, "application/json");
     for (name, value) in headers {
@@ -339,7 +330,7 @@ pub async fn post(url: &str, headers: &[(&str, &str)], body: &Value) -> anyhow::
     }
     let began = Instant::now();
     let answer = client
-        .request(request.body(Body::from(body.to_string()))?)
+        .send(request.body(Bytes::from(body.to_string()))?)
         .await?;
     let (head, body) = answer.into_parts();
     let mut chunks = Vec::new();

@@ -1,23 +1,11 @@
-//! The HTTP client for engines.
+//! Calls to engines: their addresses, and the settings of the HTTP client for them.
 
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Uri, header};
-use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Incoming;
-use hyper_rustls::HttpsConnector;
-use hyper_util::client::legacy::Client;
-use hyper_util::client::legacy::connect::{HttpConnector, capture_connection};
-use hyper_util::rt::{TokioExecutor, TokioTimer};
-use std::error::Error;
+use kvindex_net::{HttpClient, HttpClientOptions, HttpError, ServerTrust, read_body};
 use std::fmt;
-use std::sync::Arc;
 use std::time::Duration;
-use tokio_rustls::rustls::client::danger::{
-    HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier,
-};
-use tokio_rustls::rustls::crypto::ring;
-use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use tokio_rustls::rustls::{self, ClientConfig, DigitallySignedStruct, SignatureScheme};
 
 /// Connection timeout. Short, so that another engine is tried soon.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
@@ -125,32 +113,32 @@ pub enum EngineError {
     Broken(String),
 }
 
+impl From<HttpError> for EngineError {
+    fn from(error: HttpError) -> Self {
+        match error {
+            HttpError::Unreachable(cause) => Self::Unreachable(cause),
+            HttpError::Broken(cause) => Self::Broken(cause),
+            HttpError::TimedOut(_) => Self::Broken(error.to_string()),
+        }
+    }
+}
+
 /// A client for all engines. Clones share the connections. It follows no redirects, and has a time limit only for
 /// connecting.
 ///
 /// With HTTPS, it accepts any certificate: engines are addressed by IP, which their certificates do not name. So HTTPS
 /// protects against eavesdropping, but not against impersonation.
 #[derive(Debug, Clone)]
-pub struct EngineClient(Client<HttpsConnector<HttpConnector>, Full<Bytes>>);
+pub struct EngineClient(HttpClient);
 
 impl Default for EngineClient {
     fn default() -> Self {
-        let mut tcp = HttpConnector::new();
-        tcp.set_connect_timeout(Some(CONNECT_TIMEOUT));
-        tcp.set_nodelay(true);
-        tcp.enforce_http(false);
-        let tls = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
-            .with_safe_default_protocol_versions()
-            .expect("ring supports the default versions of TLS")
-            .dangerous()
-            .with_custom_certificate_verifier(Arc::new(AnyCertificate))
-            .with_no_client_auth();
-        let client = Client::builder(TokioExecutor::new())
-            .pool_timer(TokioTimer::new())
-            .pool_idle_timeout(IDLE_TIMEOUT)
-            .http1_max_buf_size(BUFFER_BYTES)
-            .build(HttpsConnector::from((tcp, tls)));
-        Self(client)
+        Self(HttpClient::new(HttpClientOptions {
+            connect_timeout: Some(CONNECT_TIMEOUT),
+            idle_timeout: IDLE_TIMEOUT,
+            max_buffer_bytes: Some(BUFFER_BYTES),
+            trust: ServerTrust::AnyCertificate,
+        }))
     }
 }
 
@@ -177,34 +165,17 @@ impl EngineClient {
         let uri = uri
             .build()
             .map_err(|error| EngineError::Unreachable(error.to_string()))?;
-        let has_body = !body.is_empty();
-        if has_body {
+        if !body.is_empty() {
             headers.insert(
                 header::CONTENT_TYPE,
                 HeaderValue::from_static("application/json"),
             );
         }
-        let mut request = Request::new(Full::new(body));
+        let mut request = Request::new(body);
         *request.method_mut() = method;
         *request.uri_mut() = uri;
         *request.headers_mut() = headers;
-        let connection = capture_connection(&mut request);
-        let response = self.0.request(request).await.map_err(|error| {
-            let kind = if error.is_connect() {
-                EngineError::Unreachable
-            } else {
-                EngineError::Broken
-            };
-            kind(root_cause(&error))
-        })?;
-        // A server that rejects a request before it has read the body may close the connection without notice.
-        if has_body
-            && !response.status().is_success()
-            && let Some(connection) = &*connection.connection_metadata()
-        {
-            connection.poison();
-        }
-        Ok(response)
+        Ok(self.0.send(request).await?)
     }
 
     /// Sends a request, and returns the status and the whole body.
@@ -217,92 +188,14 @@ impl EngineClient {
         call: EngineCall,
         max_bytes: usize,
     ) -> Result<(StatusCode, Bytes), EngineError> {
-        let (head, body) = self.send(engine, call).await?.into_parts();
-        let body = Limited::new(body, max_bytes).collect().await;
-        Ok((
-            head.status,
-            body.map_err(|error| EngineError::Broken(root_cause(&*error)))?
-                .to_bytes(),
-        ))
-    }
-}
-
-fn root_cause(error: &dyn Error) -> String {
-    error.source().map_or_else(|| error.to_string(), root_cause)
-}
-
-#[derive(Debug)]
-struct AnyCertificate;
-
-impl ServerCertVerifier for AnyCertificate {
-    fn verify_server_cert(
-        &self,
-        _: &CertificateDer<'_>,
-        _: &[CertificateDer<'_>],
-        _: &ServerName<'_>,
-        _: &[u8],
-        _: UnixTime,
-    ) -> Result<ServerCertVerified, rustls::Error> {
-        Ok(ServerCertVerified::assertion())
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        _: &[u8],
-        _: &CertificateDer<'_>,
-        _: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        Ok(HandshakeSignatureValid::assertion())
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        _: &[u8],
-        _: &CertificateDer<'_>,
-        _: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        Ok(HandshakeSignatureValid::assertion())
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        ring::default_provider()
-            .signature_verification_algorithms
-            .supported_schemes()
+        let response = read_body(self.send(engine, call).await?, max_bytes).await?;
+        Ok((response.status(), response.into_body()))
     }
 }
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
-    use axum::extract::{ConnectInfo, Path};
-    use std::net::SocketAddr;
-
-    /// Regression test: the next call failed on a connection that the server was closing.
-    #[tokio::test]
-    async fn connection_is_reused_unless_a_body_was_rejected() {
-        let answer = async |Path(status), ConnectInfo::<SocketAddr>(from), _: Bytes| {
-            (StatusCode::from_u16(status).unwrap(), from.to_string())
-        };
-        let routes = axum::Router::new().route("/{status}", axum::routing::post(answer));
-        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let engine = EngineAddress::parse(&listener.local_addr().unwrap().to_string()).unwrap();
-        let service = routes.into_make_service_with_connect_info::<SocketAddr>();
-        tokio::spawn(axum::serve(listener, service).into_future());
-        for (status, body, is_reused) in [
-            (200, "{}", true),
-            (404, "", true),
-            (401, "{}", false),
-            (404, "{}", false),
-            (503, "{}", false),
-        ] {
-            let client = EngineClient::default();
-            let call = EngineCall::post(format!("/{status}"), body);
-            let (_, first) = client.fetch(&engine, call.clone(), 100).await.unwrap();
-            let (_, second) = client.fetch(&engine, call, 100).await.unwrap();
-            assert_eq!(first == second, is_reused, "status {status}, body {body:?}");
-        }
-    }
 
     #[test]
     fn address_is_a_host_and_a_port_with_an_optional_scheme() {

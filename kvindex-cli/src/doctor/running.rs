@@ -1,12 +1,13 @@
 //! Checks a running node: its cluster, its engines, the trust state and hashes of its streams, their hit rate, and its
 //! clock.
 
+use http::Response;
 use kvindex_client::v1::{self, TrustState};
 use kvindex_client::{CallError, Client};
+use kvindex_net::HttpClient;
 use kvindex_server::preflight::Finding;
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
-use ureq::http::Response;
 
 use crate::connect;
 use crate::connect::ServerArgs;
@@ -14,6 +15,9 @@ use crate::connect::ServerArgs;
 /// Maximum difference between the clocks. More makes timestamps in logs and `explain` misleading; answers do not depend
 /// on it.
 const MAX_CLOCK_SKEW: Duration = Duration::from_secs(5);
+
+/// Size limit of the response to a probe, which is a few lines.
+const MAX_PROBE_BYTES: usize = 1 << 20;
 
 /// Remedy for a node that is not a member of its cluster.
 const FORM_CLUSTER: &str = "start all `cluster.size` nodes (in Kubernetes, look for Pending pods), and check that they \
@@ -137,19 +141,15 @@ async fn cluster(client: &Client, server: &ServerArgs, findings: &mut Vec<Findin
 /// Returns the node's response to a request without a token, or `None` if there is none or the node uses TLS.
 async fn http_get(server: &ServerArgs, path: &str) -> Option<Response<String>> {
     let url = format!("{}{path}", server.url());
-    let timeout = server.timeout;
     if !url.starts_with("http://") {
         return None;
     }
-    let request = tokio::task::spawn_blocking(move || {
-        let config = ureq::Agent::config_builder()
-            .timeout_global(Some(timeout))
-            .proxy(None);
-        let agent = ureq::Agent::new_with_config(config.http_status_as_error(false).build());
-        let (head, mut body) = agent.get(&url).call().ok()?.into_parts();
-        Some(Response::from_parts(head, body.read_to_string().ok()?))
-    });
-    request.await.ok()?
+    let client = HttpClient::default();
+    let response = client
+        .get(&url, MAX_PROBE_BYTES, server.timeout)
+        .await
+        .ok()?;
+    Some(response.map(|body| String::from_utf8_lossy(&body).into_owned()))
 }
 
 async fn hits(client: &Client, findings: &mut Vec<Finding>) {

@@ -1,8 +1,10 @@
 //! Takes samples of a node: workers, cluster status, hot prefixes and metrics page. Only the list of workers is
 //! required, because a token may lack the rights for the others.
 
+use http::{Request, StatusCode, Uri, header};
 use kvindex_client::v1;
 use kvindex_client::{CallError, Client};
+use kvindex_net::{HttpClient, HttpError};
 use std::time::{Duration, Instant};
 
 use super::page::MetricsPage;
@@ -13,7 +15,7 @@ use crate::{connect, failure};
 const PAGE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Size limit of the metrics page, which has a few hundred bytes per stream.
-const MAX_PAGE_BYTES: u64 = 64 << 20;
+const MAX_PAGE_BYTES: usize = 64 << 20;
 
 /// Number of hot prefixes to request. The screen shows fewer.
 const HOT_PREFIX_LIMIT: u32 = 20;
@@ -36,7 +38,9 @@ pub(super) struct Sample {
 pub(super) struct Sampler {
     client: Client,
     server: String,
-    page: Result<(ureq::Agent, String), String>,
+    http: HttpClient,
+    /// The URL of the metrics page, or why it cannot be read.
+    page_url: Result<String, String>,
     /// Token for the metrics page.
     token: Option<String>,
     /// Whether there is a token that must not be sent to the host of the metrics page.
@@ -54,13 +58,8 @@ impl Sampler {
             None => format!("{}/metrics", server.url()),
         };
         let same_host = is_same_host(&url, &server.url());
-        let page = if url.starts_with("http://") {
-            // Calls to the node do not use a proxy from the environment either, and the token must not reach one.
-            let config = ureq::Agent::config_builder()
-                .timeout_global(Some(PAGE_TIMEOUT))
-                .proxy(None)
-                .build();
-            Ok((ureq::Agent::new_with_config(config), url))
+        let page_url = if url.starts_with("http://") {
+            Ok(url)
         } else if page.is_some() {
             return Err(failure::usage(format!(
                 "--metrics: {url} must begin with http://"
@@ -74,11 +73,12 @@ impl Sampler {
         let token =
             connect::token(server.token_file.as_deref())?.map(|token| token.trim().to_owned());
         let token_withheld = token.is_some() && !same_host;
-        let token = token.filter(|_| same_host);
+        let token = if same_host { token } else { None };
         Ok(Self {
             client,
             server: server.server.clone(),
-            page,
+            http: HttpClient::default(),
+            page_url,
             token,
             token_withheld,
         })
@@ -128,26 +128,42 @@ impl Sampler {
     }
 
     async fn page(&self) -> Result<MetricsPage, String> {
-        let (agent, url) = self.page.clone()?;
-        let token = self.token.clone();
-        let token_withheld = self.token_withheld;
-        let read = tokio::task::spawn_blocking(move || {
-            let mut request = agent.get(&url);
-            if let Some(token) = token {
-                request = request.header("authorization", format!("Bearer {token}"));
+        let mut request = Request::get(self.page_url.clone()?);
+        if let Some(token) = &self.token {
+            request = request.header(header::AUTHORIZATION, format!("Bearer {token}"));
+        }
+        let request = request
+            .body(Default::default())
+            .map_err(|error| format!("no metrics: {error}"))?;
+        let response = match self.http.fetch(request, MAX_PAGE_BYTES, PAGE_TIMEOUT).await {
+            Ok(response) => response,
+            Err(error @ HttpError::TimedOut(_)) => {
+                return Err(format!("no metrics: timeout: {error}"));
             }
-            let mut answer = request
-                .call()
-                .map_err(|error| metrics_error(&error, token_withheld))?;
-            let text = answer
-                .body_mut()
-                .with_config()
-                .limit(MAX_PAGE_BYTES)
-                .read_to_string();
-            text.map(|text| MetricsPage::parse(&text))
-                .map_err(|error| metrics_error(&error, token_withheld))
-        });
-        read.await.unwrap_or_else(|error| Err(error.to_string()))
+            Err(error) => return Err(format!("no metrics: {error}")),
+        };
+        if !response.status().is_success() {
+            return Err(format!("no metrics: {}", self.explain(response.status())));
+        }
+        // A large page would delay the keys and the screen.
+        let parse = move || MetricsPage::parse(&String::from_utf8_lossy(response.body()));
+        tokio::task::spawn_blocking(parse)
+            .await
+            .map_err(|error| error.to_string())
+    }
+
+    /// Returns what an error status of the metrics page means.
+    fn explain(&self, status: StatusCode) -> String {
+        match status {
+            StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN if self.token_withheld => {
+                "the token is sent only to the host of --server, and only if that is http".into()
+            }
+            StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => {
+                "the token needs the `metrics` right for all tenants".into()
+            }
+            StatusCode::NOT_FOUND => "not found at this address; set --metrics".into(),
+            other => format!("http status: {}", other.as_u16()),
+        }
     }
 }
 
@@ -155,26 +171,10 @@ impl Sampler {
 /// token be sent with the request for the page.
 fn is_same_host(page: &str, server: &str) -> bool {
     let host = |url: &str| {
-        let uri: ureq::http::Uri = url.parse().ok()?;
+        let uri: Uri = url.parse().ok()?;
         (uri.scheme_str() == Some("http")).then(|| uri.host().map(str::to_ascii_lowercase))?
     };
     host(page).is_some_and(|page| host(server) == Some(page))
-}
-
-fn metrics_error(error: &ureq::Error, token_withheld: bool) -> String {
-    match error {
-        ureq::Error::StatusCode(401 | 403) if token_withheld => {
-            "no metrics: the token is sent only to the host of --server, and only if that is http"
-                .into()
-        }
-        ureq::Error::StatusCode(401 | 403) => {
-            "no metrics: the token needs the `metrics` right for all tenants".into()
-        }
-        ureq::Error::StatusCode(404) => {
-            "no metrics: not found at this address; set --metrics".into()
-        }
-        other => format!("no metrics: {other}"),
-    }
 }
 
 #[cfg(test)]

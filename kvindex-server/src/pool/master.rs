@@ -1,7 +1,7 @@
 //! Read-only calls to the HTTP port of a Mooncake master, as observed with release 0.3.13.
 
-use axum::body::{Body, Bytes};
-use axum::http::{Request, StatusCode};
+use axum::body::Bytes;
+use axum::http::StatusCode;
 use foldhash::HashMap;
 use futures_util::future::try_join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt};
@@ -190,13 +190,10 @@ impl Master {
     }
 
     async fn send(&self, path: &str, max_bytes: usize) -> Result<(StatusCode, Bytes), String> {
-        let request = Request::get(format!("http://{}{path}", self.address)).body(Body::empty());
-        let request = request.map_err(|error| self.error(error))?;
-        let response =
-            tokio::time::timeout(CALL_TIMEOUT, self.client.send(request, max_bytes)).await;
-        let response =
-            response.map_err(|_| self.error(format!("no response within {CALL_TIMEOUT:?}")))?;
-        response.map_err(|error| self.error(error))
+        let url = format!("http://{}{path}", self.address);
+        let response = self.client.get(&url, max_bytes, CALL_TIMEOUT).await;
+        let response = response.map_err(|error| self.error(error))?;
+        Ok((response.status(), response.into_body()))
     }
 
     pub(super) fn error(&self, cause: impl std::fmt::Display) -> String {

@@ -1,5 +1,6 @@
 //! Checks the network: listen addresses, advertised addresses, peers and interfaces.
 
+use kvindex_net::HttpClient;
 use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -14,6 +15,9 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Texts in a node's response to `/readyz`: by default, with InferNex's dialect, and with TLS.
 const NODE_ANSWERS: [&str; 3] = ["ready", r#"{"status":"ok"}"#, "this port requires TLS"];
+
+/// A longer response to `/readyz` is not from a node.
+const MAX_ANSWER_BYTES: usize = 4096;
 
 pub(super) async fn check(config: &Config, findings: &mut Vec<Finding>) {
     check_address_families(findings);
@@ -79,24 +83,17 @@ async fn listen_address(key: &'static str, address: SocketAddr, is_running: bool
 }
 
 async fn answers_as_kvindex(mut address: SocketAddr) -> bool {
-    use tokio::io::{AsyncReadExt, AsyncWriteExt};
     if address.ip().is_unspecified() {
         // `[::]` also accepts IPv4, and binds even if the machine has no `::1`.
         address.set_ip(Ipv4Addr::LOCALHOST.into());
     }
-    let probe = async {
-        let mut stream = TcpStream::connect(address).await?;
-        let request =
-            format!("GET /readyz HTTP/1.1\r\nhost: {address}\r\nconnection: close\r\n\r\n");
-        stream.write_all(request.as_bytes()).await?;
-        let mut answer = Vec::new();
-        stream.take(4096).read_to_end(&mut answer).await?;
-        io::Result::Ok(String::from_utf8_lossy(&answer).into_owned())
+    let url = format!("http://{address}/readyz");
+    let client = HttpClient::default();
+    let Ok(response) = client.get(&url, MAX_ANSWER_BYTES, TIMEOUT).await else {
+        return false;
     };
-    let answer = tokio::time::timeout(TIMEOUT, probe).await;
-    answer.is_ok_and(|answer| {
-        answer.is_ok_and(|answer| NODE_ANSWERS.iter().any(|text| answer.contains(text)))
-    })
+    let answer = String::from_utf8_lossy(response.body());
+    NODE_ANSWERS.iter().any(|text| answer.contains(text))
 }
 
 /// Checks that the advertised addresses can be resolved, and that other machines can reach them.

@@ -1,48 +1,319 @@
-//! Plain HTTP/1 calls to pool masters.
+//! The HTTP/1 client for all calls that are not gRPC: to engines, to pool masters, and to a node's probes and metrics.
 
-use axum::body::{Body, Bytes};
-use axum::http::{Request, StatusCode};
+use axum::body::Bytes;
+use http_body_util::{BodyExt, Full, Limited};
+use hyper::body::Incoming;
+use hyper::{Request, Response};
+use hyper_rustls::HttpsConnector;
 use hyper_util::client::legacy::Client;
-use hyper_util::client::legacy::connect::HttpConnector;
+use hyper_util::client::legacy::connect::{HttpConnector, capture_connection};
 use hyper_util::rt::{TokioExecutor, TokioTimer};
 use std::error::Error;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio_rustls::rustls::client::danger::{
+    HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier,
+};
+use tokio_rustls::rustls::crypto::ring;
+use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use tokio_rustls::rustls::{
+    self, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme,
+};
 
-/// A client that reuses its connections. It follows no redirects and has no timeout.
-#[derive(Debug)]
-pub struct HttpClient(Client<HttpConnector, Body>);
+/// The default of hyper's pool.
+const DEFAULT_IDLE_TIMEOUT: Duration = Duration::from_secs(90);
+
+/// The servers that a client accepts for `https://` addresses.
+#[derive(Debug, Clone)]
+pub enum ServerTrust {
+    /// Servers with a certificate for their name from one of these authorities.
+    Authorities(RootCertStore),
+    /// All servers. This protects against eavesdropping, but not against impersonation.
+    AnyCertificate,
+}
+
+/// The settings of an [`HttpClient`].
+#[derive(Debug, Clone)]
+pub struct HttpClientOptions {
+    /// Time limit for a TCP connection. By default, only the limit of the whole call applies.
+    pub connect_timeout: Option<Duration>,
+    /// Time for which an idle connection is reused; 90 s by default.
+    pub idle_timeout: Duration,
+    /// Maximum size of a connection's buffers, at least 8 KiB. By default hyper's, which is about 400 KiB.
+    pub max_buffer_bytes: Option<usize>,
+    /// The servers that are accepted for HTTPS; none by default.
+    pub trust: ServerTrust,
+}
+
+impl Default for HttpClientOptions {
+    fn default() -> Self {
+        Self {
+            connect_timeout: None,
+            idle_timeout: DEFAULT_IDLE_TIMEOUT,
+            max_buffer_bytes: None,
+            trust: ServerTrust::Authorities(RootCertStore::empty()),
+        }
+    }
+}
+
+/// Why a call has no complete response. The text is the root cause, and does not name the server.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum HttpError {
+    /// The request was not sent.
+    #[error("{0}")]
+    Unreachable(String),
+    /// The request may have arrived, but the response is missing, incomplete or too large.
+    #[error("{0}")]
+    Broken(String),
+    /// The response was not complete within this time.
+    #[error("no response within {0:?}")]
+    TimedOut(Duration),
+}
+
+/// A client that reuses its connections. Clones share them. It follows no redirects and uses no proxy, and an error
+/// status is a response like any other.
+///
+/// ```no_run
+/// # async fn example() -> Result<(), kvindex_net::HttpError> {
+/// use kvindex_net::HttpClient;
+/// use std::time::Duration;
+///
+/// let client = HttpClient::default();
+/// let response = client.get("http://127.0.0.1:9590/readyz", 4096, Duration::from_secs(2)).await?;
+/// println!("{}", response.status());
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Debug, Clone)]
+pub struct HttpClient(Client<HttpsConnector<HttpConnector>, Full<Bytes>>);
 
 impl Default for HttpClient {
     fn default() -> Self {
-        let mut connector = HttpConnector::new();
-        connector.set_nodelay(true);
-        Self(
-            Client::builder(TokioExecutor::new())
-                .pool_timer(TokioTimer::new())
-                .build(connector),
-        )
+        Self::new(HttpClientOptions::default())
     }
 }
 
 impl HttpClient {
-    /// Returns the status and a body of up to `max_bytes`, or the root cause of the failure.
-    pub async fn send(
-        &self,
-        request: Request<Body>,
-        max_bytes: usize,
-    ) -> Result<(StatusCode, Bytes), String> {
-        let (head, body) = self
-            .0
-            .request(request)
-            .await
-            .map_err(|error| root_cause(&error))?
-            .into_parts();
-        let body = axum::body::to_bytes(Body::new(body), max_bytes)
-            .await
-            .map_err(|error| root_cause(&error))?;
-        Ok((head.status, body))
+    /// Creates a client. Its calls need a tokio runtime.
+    ///
+    /// # Panics
+    /// Panics if `max_buffer_bytes` is less than 8 KiB.
+    #[must_use]
+    pub fn new(options: HttpClientOptions) -> Self {
+        let mut tcp = HttpConnector::new();
+        tcp.set_connect_timeout(options.connect_timeout);
+        tcp.set_nodelay(true);
+        tcp.enforce_http(false);
+        let mut builder = Client::builder(TokioExecutor::new());
+        builder
+            .pool_timer(TokioTimer::new())
+            .pool_idle_timeout(options.idle_timeout);
+        if let Some(bytes) = options.max_buffer_bytes {
+            builder.http1_max_buf_size(bytes);
+        }
+        Self(builder.build(HttpsConnector::from((tcp, tls_config(options.trust)))))
     }
+
+    /// Sends a request, and returns when the response's headers have arrived. Only connecting has a time limit.
+    ///
+    /// # Errors
+    /// If no response begins.
+    pub async fn send(&self, request: Request<Bytes>) -> Result<Response<Incoming>, HttpError> {
+        let has_body = !request.body().is_empty();
+        let mut request = request.map(Full::new);
+        let connection = capture_connection(&mut request);
+        let response = self.0.request(request).await.map_err(|error| {
+            if error.is_connect() {
+                HttpError::Unreachable(root_cause(&error))
+            } else {
+                HttpError::Broken(root_cause(&error))
+            }
+        })?;
+        // A server that rejects a request before it has read the body may close the connection without notice.
+        if has_body
+            && !response.status().is_success()
+            && let Some(connection) = &*connection.connection_metadata()
+        {
+            connection.poison();
+        }
+        Ok(response)
+    }
+
+    /// Sends a request, and returns the response with its whole body.
+    ///
+    /// # Errors
+    /// If the response is not complete within `timeout`, or its body exceeds `max_bytes`.
+    pub async fn fetch(
+        &self,
+        request: Request<Bytes>,
+        max_bytes: usize,
+        timeout: Duration,
+    ) -> Result<Response<Bytes>, HttpError> {
+        let call = async { read_body(self.send(request).await?, max_bytes).await };
+        tokio::time::timeout(timeout, call)
+            .await
+            .map_err(|_| HttpError::TimedOut(timeout))?
+    }
+
+    /// Calls [`Self::fetch`] with a GET request for `url`.
+    ///
+    /// # Errors
+    /// If `url` is invalid, or `fetch` fails.
+    pub async fn get(
+        &self,
+        url: &str,
+        max_bytes: usize,
+        timeout: Duration,
+    ) -> Result<Response<Bytes>, HttpError> {
+        let request = Request::get(url)
+            .body(Bytes::new())
+            .map_err(|error| HttpError::Unreachable(error.to_string()))?;
+        self.fetch(request, max_bytes, timeout).await
+    }
+}
+
+/// Reads the whole body of a response from [`HttpClient::send`], without a time limit.
+///
+/// # Errors
+/// If the body is incomplete, or exceeds `max_bytes`.
+pub async fn read_body(
+    response: Response<Incoming>,
+    max_bytes: usize,
+) -> Result<Response<Bytes>, HttpError> {
+    let (head, body) = response.into_parts();
+    let body = Limited::new(body, max_bytes)
+        .collect()
+        .await
+        .map_err(|error| HttpError::Broken(root_cause(&*error)))?;
+    Ok(Response::from_parts(head, body.to_bytes()))
 }
 
 fn root_cause(error: &dyn Error) -> String {
     error.source().map_or_else(|| error.to_string(), root_cause)
+}
+
+fn tls_config(trust: ServerTrust) -> ClientConfig {
+    let builder = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
+        .with_safe_default_protocol_versions()
+        .expect("ring supports the default versions of TLS");
+    let builder = match trust {
+        ServerTrust::Authorities(roots) => builder.with_root_certificates(roots),
+        ServerTrust::AnyCertificate => builder
+            .dangerous()
+            .with_custom_certificate_verifier(Arc::new(AnyCertificate)),
+    };
+    builder.with_no_client_auth()
+}
+
+#[derive(Debug)]
+struct AnyCertificate;
+
+impl ServerCertVerifier for AnyCertificate {
+    fn verify_server_cert(
+        &self,
+        _: &CertificateDer<'_>,
+        _: &[CertificateDer<'_>],
+        _: &ServerName<'_>,
+        _: &[u8],
+        _: UnixTime,
+    ) -> Result<ServerCertVerified, rustls::Error> {
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        _: &[u8],
+        _: &CertificateDer<'_>,
+        _: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        Ok(HandshakeSignatureValid::assertion())
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        _: &[u8],
+        _: &CertificateDer<'_>,
+        _: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        Ok(HandshakeSignatureValid::assertion())
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        ring::default_provider()
+            .signature_verification_algorithms
+            .supported_schemes()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use axum::Router;
+    use axum::body::Body;
+    use axum::extract::{ConnectInfo, Path};
+    use hyper::StatusCode;
+    use std::net::SocketAddr;
+    use tokio::net::TcpListener;
+
+    /// A time limit that no test reaches.
+    const NEVER: Duration = Duration::from_secs(600);
+
+    /// Serves `routes`, and returns their URL.
+    async fn serve(routes: Router) -> String {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("http://{}", listener.local_addr().unwrap());
+        let service = routes.into_make_service_with_connect_info::<SocketAddr>();
+        tokio::spawn(axum::serve(listener, service).into_future());
+        url
+    }
+
+    /// Regression test: the next call failed on a connection that the server was closing.
+    #[tokio::test]
+    async fn connection_is_reused_unless_a_body_was_rejected() {
+        let answer = async |Path(status), ConnectInfo::<SocketAddr>(from), _: Bytes| {
+            (StatusCode::from_u16(status).unwrap(), from.to_string())
+        };
+        let url = serve(Router::new().route("/{status}", axum::routing::post(answer))).await;
+        for (status, body, is_reused) in [
+            (200, "{}", true),
+            (404, "", true),
+            (401, "{}", false),
+            (404, "{}", false),
+            (503, "{}", false),
+        ] {
+            let client = HttpClient::default();
+            let request = Request::post(format!("{url}/{status}"))
+                .body(Bytes::from(body))
+                .unwrap();
+            let first = client.fetch(request.clone(), 100, NEVER).await.unwrap();
+            let second = client.fetch(request, 100, NEVER).await.unwrap();
+            assert_eq!(
+                first.body() == second.body(),
+                is_reused,
+                "status {status}, body {body:?}"
+            );
+        }
+    }
+
+    #[tokio::test]
+    async fn body_is_limited_in_size() {
+        let url = serve(Router::new().fallback(async || "12345")).await;
+        let client = HttpClient::default();
+        assert_eq!(client.get(&url, 5, NEVER).await.unwrap().body(), "12345");
+        assert_eq!(
+            client.get(&url, 4, NEVER).await.unwrap_err(),
+            HttpError::Broken("length limit exceeded".into())
+        );
+    }
+
+    #[tokio::test]
+    async fn time_limit_includes_the_body() {
+        let endless =
+            async || Body::from_stream(futures_util::stream::pending::<std::io::Result<Bytes>>());
+        let url = serve(Router::new().fallback(endless)).await;
+        let timeout = Duration::from_millis(100);
+        let result = HttpClient::default().get(&url, 100, timeout).await;
+        assert_eq!(result.unwrap_err(), HttpError::TimedOut(timeout));
+    }
 }

@@ -17,7 +17,7 @@ mod certificates;
 #[path = "../../../../testing/support/test_clock.rs"]
 mod test_clock;
 
-pub use client::HttpClient;
+pub use client::{HttpClient, HttpClientOptions, HttpError, ServerTrust, read_body};
 pub use eager::detach;
 pub use limiter::{ConnectionLimiter, is_within_fair_share};
 pub use metrics::NetMetrics;
