@@ -17,6 +17,9 @@ pub const DEFAULT_ROUTING_TIMEOUT: Duration = Duration::from_millis(20);
 /// Default timeout of admin calls.
 pub const DEFAULT_ADMIN_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// Default timeout of progress reports. Two attempts and the time between renewals fit into a reservation's lease.
+const DEFAULT_PROGRESS_TIMEOUT: Duration = Duration::from_millis(500);
+
 /// Default interval of readiness probes.
 pub const DEFAULT_PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -62,6 +65,7 @@ pub struct ClientConfig {
     servers: Vec<String>,
     pub(crate) routing_timeout: Duration,
     pub(crate) admin_timeout: Duration,
+    pub(crate) progress_timeout: Duration,
     pub(crate) max_answer_bytes: usize,
     pub(crate) hedge: Hedge,
     pub(crate) max_age: Option<Duration>,
@@ -136,6 +140,7 @@ impl ClientConfig {
             servers: servers.into_iter().map(Into::into).collect(),
             routing_timeout: DEFAULT_ROUTING_TIMEOUT,
             admin_timeout: DEFAULT_ADMIN_TIMEOUT,
+            progress_timeout: DEFAULT_PROGRESS_TIMEOUT,
             max_answer_bytes: MAX_ANSWER_BYTES,
             hedge: Hedge::default(),
             max_age: None,
@@ -158,6 +163,14 @@ impl ClientConfig {
     #[must_use]
     pub fn admin_timeout(mut self, timeout: Duration) -> Self {
         self.admin_timeout = timeout.min(MAX_DURATION);
+        self
+    }
+
+    /// Sets how long a node may take to accept the reports of [`Reservation`](crate::Reservation)s: 500 ms by default.
+    /// The reports then go to a second node. With more than a second, one frozen node can make reservations expire.
+    #[must_use]
+    pub fn progress_timeout(mut self, timeout: Duration) -> Self {
+        self.progress_timeout = timeout.min(MAX_DURATION);
         self
     }
 

@@ -41,10 +41,13 @@ impl Client {
     /// Like [`Client::served`], with all fields of a report. Use it for a request that had no query, or whose query had
     /// only the prompt's beginning.
     pub fn report_route(&self, request: v1::ReportRouteRequest) {
-        let (Ok(runtime), Some(endpoint)) = (
-            tokio::runtime::Handle::try_current(),
-            self.balancer().pick(Health::Behind, &[]),
-        ) else {
+        let balancer = self.balancer();
+        let delivery = balancer.deliveries.begin();
+        let Ok(runtime) = tokio::runtime::Handle::try_current() else {
+            return;
+        };
+        let Some(endpoint) = balancer.pick(Health::Behind, &[]) else {
+            delivery.finish(Err(balancer.no_usable_endpoint()));
             return;
         };
         let timeout = self.config.admin_timeout;
@@ -54,9 +57,12 @@ impl Client {
         );
         // Not retried, and not counted against the node: statistics must not affect routing.
         runtime.spawn(async move {
-            if let Err((error, _)) = error::with_timeout(timeout, query.report_route(request)).await
-            {
-                tracing::debug!(%error, "route not reported");
+            match error::with_timeout(timeout, query.report_route(request)).await {
+                Ok(_) => delivery.finish(Ok(())),
+                Err((error, _)) => {
+                    tracing::debug!(%error, "route not reported");
+                    delivery.finish(Err(error));
+                }
             }
         });
     }

@@ -14,7 +14,8 @@
 //! With several nodes ([`ClientConfig::of`]) the client prefers the node with the lowest expected latency, uses another
 //! one if a call fails or is slow, and excludes failing nodes; [`Client::stats`] reports their state.
 //! [`Client::follow`] watches changes and continues at another node when one ends. A router that chooses by itself
-//! gives [`Client::hits`] its data with [`Client::served`].
+//! gives [`Client::hits`] its data with [`Client::served`]. Reports are sent in the background;
+//! [`Client::flush`] waits for them before a router exits.
 //!
 //! ```no_run
 //! use kvindex_client::{Answer, Client, ClientConfig, PromptTokens};
@@ -39,6 +40,7 @@ mod calls;
 mod cluster;
 mod config;
 mod error;
+mod flush;
 mod hits;
 mod prompt;
 mod reports;
@@ -58,6 +60,7 @@ pub use config::{
     DEFAULT_ROUTING_TIMEOUT, Hedge,
 };
 pub use error::CallError;
+pub use flush::FlushError;
 pub use kvindex_proto::v1;
 pub use prompt::{PromptHashes, PromptTokens};
 pub use routing::Client;

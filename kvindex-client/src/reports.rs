@@ -10,21 +10,22 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::balancer::{Balancer, Health};
-use crate::error::with_timeout;
+use crate::error::{CallError, with_timeout};
+use crate::flush::{Deliveries, Delivery};
 
 /// A reservation ends after this long without a report.
 pub(crate) const LEASE_MS: u32 = 3000;
 const RENEW_INTERVAL: Duration = Duration::from_secs(1);
 /// Time between two batches, in which further changes are collected.
 const PAUSE: Duration = Duration::from_millis(5);
-const TIMEOUT: Duration = Duration::from_millis(500);
 const BATCH: usize = 512;
 /// Number of nodes that a batch is offered to. If none takes it, the next renewal or the lease's end does its work.
 const ATTEMPTS: usize = 2;
 
 /// The open requests of a client.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct Reports {
+    deliveries: Deliveries,
     table: Mutex<ReportTable>,
     has_changes: Notify,
 }
@@ -34,16 +35,33 @@ struct ReportTable {
     open: HashMap<u64, v1::Progress>,
     changed: HashSet<u64>,
     ended: Vec<v1::Progress>,
+    /// Stands for `changed` and `ended`; `None` while both are empty.
+    delivery: Option<Delivery>,
+}
+
+/// The messages that are sent together, in one or more batches.
+struct Round {
+    messages: Vec<v1::Progress>,
+    /// `None` if all messages are renewals.
+    delivery: Option<Delivery>,
 }
 
 impl Reports {
+    pub(crate) fn new(deliveries: Deliveries) -> Self {
+        Self {
+            deliveries,
+            table: Mutex::default(),
+            has_changes: Notify::new(),
+        }
+    }
+
     /// Sets the state of an open request. Unless `is_news`, it is sent with the next renewal.
     pub(crate) fn set(&self, id: u64, progress: v1::Progress, is_news: bool) {
         let mut table = self.table();
         table.open.insert(id, progress);
         if is_news {
             table.changed.insert(id);
-            self.has_changes.notify_one();
+            self.request_round(&mut table);
         }
     }
 
@@ -51,6 +69,13 @@ impl Reports {
         let mut table = self.table();
         table.open.remove(&id);
         table.ended.push(progress);
+        self.request_round(&mut table);
+    }
+
+    fn request_round(&self, table: &mut ReportTable) {
+        table
+            .delivery
+            .get_or_insert_with(|| self.deliveries.begin());
         self.has_changes.notify_one();
     }
 
@@ -58,16 +83,28 @@ impl Reports {
         self.table().open.len()
     }
 
-    fn take(&self, with_unchanged: bool) -> Vec<v1::Progress> {
+    /// Takes the reports since the last round.
+    fn take_changes(&self) -> Round {
         let mut table = self.table();
-        let mut all = std::mem::take(&mut table.ended);
+        let mut messages = std::mem::take(&mut table.ended);
         let changed = std::mem::take(&mut table.changed);
-        if with_unchanged {
-            all.extend(table.open.values().cloned());
-        } else {
-            all.extend(changed.iter().filter_map(|id| table.open.get(id).cloned()));
+        messages.extend(changed.iter().filter_map(|id| table.open.get(id).cloned()));
+        Round {
+            messages,
+            delivery: table.delivery.take(),
         }
-        all
+    }
+
+    /// Like [`Reports::take_changes`], and adds the unchanged open requests.
+    fn take_all(&self) -> Round {
+        let mut table = self.table();
+        let mut messages = std::mem::take(&mut table.ended);
+        table.changed.clear();
+        messages.extend(table.open.values().cloned());
+        Round {
+            messages,
+            delivery: table.delivery.take(),
+        }
     }
 
     fn table(&self) -> MutexGuard<'_, ReportTable> {
@@ -77,42 +114,73 @@ impl Reports {
 }
 
 /// Never returns.
-pub(crate) async fn run(balancer: Arc<Balancer>) {
+pub(crate) async fn run(balancer: Arc<Balancer>, timeout: Duration) {
     let mut renew_at = Instant::now() + RENEW_INTERVAL;
     loop {
         let _ = timeout_at(renew_at, balancer.reports.has_changes.notified()).await;
-        let renews = Instant::now() >= renew_at;
-        if renews {
+        let round = if Instant::now() >= renew_at {
             renew_at = Instant::now() + RENEW_INTERVAL;
-        }
-        for batch in balancer.reports.take(renews).chunks(BATCH) {
-            if !send(&balancer, batch).await {
-                break;
-            }
+            balancer.reports.take_all()
+        } else {
+            balancer.reports.take_changes()
+        };
+        let outcome = send_all(&balancer, &round.messages, timeout).await;
+        if let Some(delivery) = round.delivery {
+            delivery.finish(outcome);
         }
         sleep(PAUSE).await;
     }
 }
 
-/// Returns false if no node has answered. That does not count against the nodes: only routing calls exclude them.
-async fn send(balancer: &Balancer, batch: &[v1::Progress]) -> bool {
+/// Why a batch was not accepted.
+enum BatchError {
+    /// A node has rejected this batch, and may accept the next one.
+    Rejected(CallError),
+    /// No node has answered. That does not count against the nodes: only routing calls exclude them.
+    Unanswered(CallError),
+}
+
+async fn send_all(
+    balancer: &Balancer,
+    messages: &[v1::Progress],
+    timeout: Duration,
+) -> Result<(), CallError> {
+    let mut outcome = Ok(());
+    for batch in messages.chunks(BATCH) {
+        match send(balancer, batch, timeout).await {
+            Ok(()) => {}
+            Err(BatchError::Rejected(error)) => outcome = Err(error),
+            Err(BatchError::Unanswered(error)) => return Err(error),
+        }
+    }
+    outcome
+}
+
+async fn send(
+    balancer: &Balancer,
+    batch: &[v1::Progress],
+    timeout: Duration,
+) -> Result<(), BatchError> {
     let mut tried = Vec::new();
-    while let Some(endpoint) = balancer
-        .pick(Health::Open, &tried)
-        .filter(|_| tried.len() < ATTEMPTS)
-    {
-        let mut service = ScheduleServiceClient::new(endpoint.call_channel(Some(TIMEOUT)));
+    let mut last_error = None;
+    for _ in 0..ATTEMPTS {
+        let Some(endpoint) = balancer.pick(Health::Open, &tried) else {
+            break;
+        };
+        let mut service = ScheduleServiceClient::new(endpoint.call_channel(Some(timeout)));
         let call = service.report_progress(v1::ReportProgressRequest {
             requests: batch.to_vec(),
         });
-        let Err((error, verdict)) = with_timeout(TIMEOUT, call).await else {
-            return true;
+        let Err((error, verdict)) = with_timeout(timeout, call).await else {
+            return Ok(());
         };
         tracing::debug!(server = endpoint.server, %error, "progress not reported");
         if !verdict.is_endpoint_failure() {
-            return true;
+            return Err(BatchError::Rejected(error));
         }
+        last_error = Some(error);
         tried.push(endpoint);
     }
-    false
+    let error = last_error.unwrap_or_else(|| balancer.no_usable_endpoint());
+    Err(BatchError::Unanswered(error))
 }

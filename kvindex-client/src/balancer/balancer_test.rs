@@ -27,27 +27,13 @@ fn picked(balancer: &Balancer, worst: Health, times: usize) -> Vec<String> {
     servers
 }
 
-/// Runs `test` again if it failed and took longer than the shortest pause of a breaker. The balancer uses the real
-/// clock.
-fn repeat_if_stalled(test: fn()) {
-    for attempt in 1.. {
-        let began = Instant::now();
-        let Err(panic) = std::panic::catch_unwind(test) else {
-            return;
-        };
-        if attempt == 10 || began.elapsed() < 400 * MS {
-            std::panic::resume_unwind(panic);
-        }
-    }
-}
-
 fn break_it(endpoint: &Endpoint) {
     for _ in 0..5 {
         endpoint.record_call(&Verdict::timed_out(), MS, true);
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn all_endpoints_are_picked_before_any_answer() {
     let (running, endpoints) = balancer(3);
     assert_eq!(picked(&running.balancer, Health::Good, 200).len(), 3);
@@ -62,7 +48,7 @@ async fn all_endpoints_are_picked_before_any_answer() {
     assert!(running.balancer.pick(Health::Open, &endpoints).is_none());
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn fast_and_idle_endpoints_are_preferred() {
     let (running, endpoints) = balancer(2);
     for endpoint in &endpoints {
@@ -82,7 +68,7 @@ async fn fast_and_idle_endpoints_are_preferred() {
     drop(waiting);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn overloaded_endpoint_is_not_treated_as_fast() {
     let (running, endpoints) = balancer(2);
     endpoints[0].record_call(&Verdict::answered(), 5 * MS, true);
@@ -106,49 +92,47 @@ async fn overloaded_endpoint_is_not_treated_as_fast() {
     );
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn excluded_endpoints_are_picked_if_there_is_no_other() {
-    repeat_if_stalled(|| {
-        let (running, endpoints) = balancer(3);
-        endpoints[0].record_probe(Err("reports that it is not ready".into()));
-        endpoints[1].record_call(&Verdict::stale(), MS, true);
-        assert_eq!(
-            picked(&running.balancer, Health::NotReady, 100),
-            ["http://127.0.0.1:3"]
-        );
-        break_it(&endpoints[2]);
-        assert_eq!(
-            picked(&running.balancer, Health::NotReady, 100),
-            ["http://127.0.0.1:2"],
-            "a stale endpoint is preferred to one that is not ready"
-        );
-        break_it(&endpoints[1]);
-        assert_eq!(
-            picked(&running.balancer, Health::NotReady, 100),
-            ["http://127.0.0.1:1"]
-        );
-        assert!(
-            running.balancer.should_fail_over(&endpoints[2])
-                && !running.balancer.should_fail_over(&endpoints[0])
-        );
-        break_it(&endpoints[0]);
-        assert!(
-            running.balancer.pick(Health::NotReady, &[]).is_none(),
-            "routing calls do not use a broken endpoint"
-        );
-        let text = running.balancer.no_usable_endpoint().to_string();
-        assert!(
-            text.contains("http://127.0.0.1:2: calls to it fail (no answer in time)"),
-            "{text}"
-        );
-        assert!(
-            running.balancer.pick(Health::Open, &[]).is_some(),
-            "admin calls may use a broken endpoint"
-        );
-    });
+    let (running, endpoints) = balancer(3);
+    endpoints[0].record_probe(Err("reports that it is not ready".into()));
+    endpoints[1].record_call(&Verdict::stale(), MS, true);
+    assert_eq!(
+        picked(&running.balancer, Health::NotReady, 100),
+        ["http://127.0.0.1:3"]
+    );
+    break_it(&endpoints[2]);
+    assert_eq!(
+        picked(&running.balancer, Health::NotReady, 100),
+        ["http://127.0.0.1:2"],
+        "a stale endpoint is preferred to one that is not ready"
+    );
+    break_it(&endpoints[1]);
+    assert_eq!(
+        picked(&running.balancer, Health::NotReady, 100),
+        ["http://127.0.0.1:1"]
+    );
+    assert!(
+        running.balancer.should_fail_over(&endpoints[2])
+            && !running.balancer.should_fail_over(&endpoints[0])
+    );
+    break_it(&endpoints[0]);
+    assert!(
+        running.balancer.pick(Health::NotReady, &[]).is_none(),
+        "routing calls do not use a broken endpoint"
+    );
+    let text = running.balancer.no_usable_endpoint().to_string();
+    assert!(
+        text.contains("http://127.0.0.1:2: calls to it fail (no answer in time)"),
+        "{text}"
+    );
+    assert!(
+        running.balancer.pick(Health::Open, &[]).is_some(),
+        "admin calls may use a broken endpoint"
+    );
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn one_lost_probe_does_not_exclude_an_endpoint() {
     let (_running, endpoints) = balancer(2);
     let now = Instant::now();
@@ -172,46 +156,44 @@ async fn one_lost_probe_does_not_exclude_an_endpoint() {
 
 /// Regression test: after its pause, a broken endpoint counted as a good one, so that hedges, retries and streams went
 /// there first.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn only_one_first_call_tries_a_broken_endpoint() {
-    repeat_if_stalled(|| {
-        let (running, endpoints) = balancer(3);
-        let balancer = &running.balancer;
-        endpoints[0].record_probe_failure("no answer".into());
-        break_it(&endpoints[0]);
-        // A successful probe ends the pause.
-        endpoints[0].record_probe(Ok(()));
-        assert_eq!(
-            picked(balancer, Health::Good, 200),
-            ["http://127.0.0.1:2", "http://127.0.0.1:3"]
-        );
-        assert_eq!(
-            balancer.stats().endpoints[0].state,
-            crate::stats::EndpointState::Broken
-        );
-        for endpoint in &endpoints[1..] {
-            endpoint.record_probe(Err("reports that it is not ready".into()));
-        }
+    let (running, endpoints) = balancer(3);
+    let balancer = &running.balancer;
+    endpoints[0].record_probe_failure("no answer".into());
+    break_it(&endpoints[0]);
+    // A successful probe ends the pause.
+    endpoints[0].record_probe(Ok(()));
+    assert_eq!(
+        picked(balancer, Health::Good, 200),
+        ["http://127.0.0.1:2", "http://127.0.0.1:3"]
+    );
+    assert_eq!(
+        balancer.stats().endpoints[0].state,
+        crate::stats::EndpointState::Broken
+    );
+    for endpoint in &endpoints[1..] {
+        endpoint.record_probe(Err("reports that it is not ready".into()));
+    }
+    assert!(
+        !balancer.should_fail_over(&endpoints[1]),
+        "it is no better than one that is not ready"
+    );
+    let first = balancer.first().unwrap();
+    assert!(Arc::ptr_eq(&first, &endpoints[0]));
+    let trial = first.begin(true);
+    for _ in 0..100 {
         assert!(
-            !balancer.should_fail_over(&endpoints[1]),
-            "it is no better than one that is not ready"
+            !Arc::ptr_eq(&balancer.first().unwrap(), &endpoints[0]),
+            "only one call is a trial"
         );
-        let first = balancer.first().unwrap();
-        assert!(Arc::ptr_eq(&first, &endpoints[0]));
-        let trial = first.begin(true);
-        for _ in 0..100 {
-            assert!(
-                !Arc::ptr_eq(&balancer.first().unwrap(), &endpoints[0]),
-                "only one call is a trial"
-            );
-        }
-        trial.end(&Verdict::answered());
-        assert_eq!(endpoints[0].health(Instant::now()), Health::Good);
-    });
+    }
+    trial.end(&Verdict::answered());
+    assert_eq!(endpoints[0].health(Instant::now()), Health::Good);
 }
 
 /// Regression test: a client that only made admin calls never used a node again after its breaker had opened.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn successful_probes_restore_an_untried_broken_endpoint() {
     let (_running, endpoints) = balancer(2);
     let endpoint = &endpoints[0];
@@ -234,7 +216,7 @@ async fn successful_probes_restore_an_untried_broken_endpoint() {
 }
 
 /// Regression test: buffered stream answers from before a node's failure closed its breaker.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn answer_read_late_does_not_close_the_breaker() {
     let (_running, endpoints) = balancer(1);
     let before = Instant::now();

@@ -1,7 +1,9 @@
 //! A circuit breaker for one endpoint. It opens after repeated failures; after a pause, one trial call tests whether
 //! the endpoint has recovered. Time is passed in, so that tests need not wait.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
+
+use tokio::time::Instant;
 
 /// Consecutive failures that open the breaker. With fewer, one lost connection with several calls on it would open it.
 const MAX_CONSECUTIVE_FAILURES: u32 = 5;

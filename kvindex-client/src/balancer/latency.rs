@@ -1,6 +1,8 @@
 //! Recent response times: to choose between two endpoints, and to decide when to hedge.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
+
+use tokio::time::Instant;
 
 /// Time constant of the moving mean. An endpoint that was slow is tried again within about 30 s.
 const DECAY: Duration = Duration::from_secs(10);

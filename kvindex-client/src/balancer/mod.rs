@@ -12,9 +12,10 @@ pub(crate) use endpoint::{Attempt, CallChannel, Endpoint, Health};
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use arc_swap::ArcSwap;
+use tokio::time::Instant;
 
 use budget::Budget;
 use latency::LatencyWindow;
@@ -22,6 +23,7 @@ use tasks::BalancerTasks;
 
 use crate::config::{ClientConfig, ConnectError};
 use crate::error::CallError;
+use crate::flush::Deliveries;
 use crate::reports::{self, Reports};
 use crate::stats::ClientStats;
 
@@ -42,6 +44,7 @@ pub(crate) struct Balancer {
     pub(crate) hedges: Budget,
     pub(crate) counts: Counts,
     pub(crate) reports: Reports,
+    pub(crate) deliveries: Deliveries,
     /// Whether the client's user reports routes, so that nodes can expect that.
     pub(crate) has_routes: AtomicBool,
     recent: Mutex<LatencyWindow>,
@@ -81,12 +84,14 @@ impl BalancerHandle {
             .iter()
             .map(endpoint)
             .collect::<Result<Vec<_>, _>>()?;
+        let deliveries = Deliveries::default();
         let balancer = Arc::new(Balancer {
             endpoints: ArcSwap::from_pointee(endpoints),
             retries: Budget::percent(RETRY_PERCENT),
             hedges: Budget::percent(HEDGE_PERCENT),
             counts: Counts::default(),
-            reports: Reports::default(),
+            reports: Reports::new(deliveries.clone()),
+            deliveries,
             has_routes: false.into(),
             recent: Mutex::default(),
         });
@@ -95,7 +100,10 @@ impl BalancerHandle {
             "readiness probes",
             probe::run(Arc::clone(&balancer), config.probe_interval),
         );
-        tasks.spawn("progress reports", reports::run(Arc::clone(&balancer)));
+        tasks.spawn(
+            "progress reports",
+            reports::run(Arc::clone(&balancer), config.progress_timeout),
+        );
         if config.every_address {
             tasks.spawn(
                 "name resolution",
