@@ -2,10 +2,11 @@
 
 pub(crate) mod chunked;
 pub(crate) mod chunked_map;
+pub(crate) mod seeds;
 pub(crate) mod slab;
 pub(crate) mod table;
 
 /// A hash map for small or short-lived data. Its order is random.
-pub(crate) type Map<K, V> = hashbrown::HashMap<K, V, foldhash::fast::RandomState>;
+pub(crate) type Map<K, V> = hashbrown::HashMap<K, V, seeds::MapState>;
 /// A hash set for small or short-lived data. Its order is random.
-pub(crate) type Set<K> = hashbrown::HashSet<K, foldhash::fast::RandomState>;
+pub(crate) type Set<K> = hashbrown::HashSet<K, seeds::MapState>;

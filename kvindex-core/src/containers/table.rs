@@ -11,13 +11,8 @@
 
 use std::hash::{BuildHasher, Hash};
 
+use crate::containers::seeds::TableState;
 use crate::heap::vec_bytes;
-
-#[cfg(not(feature = "mutations"))]
-type Hasher = foldhash::quality::RandomState;
-/// The table's size depends on the seed, and a simulation must repeat exactly.
-#[cfg(feature = "mutations")]
-type Hasher = foldhash::quality::FixedState;
 
 /// Bits per number.
 pub(crate) const NUMBER_BITS: u32 = 40;
@@ -36,7 +31,7 @@ const LOW_BITS: u64 = 0x7f7f_7f7f_7f7f_7f7f;
 
 #[derive(Debug, Default)]
 pub(crate) struct NumberTable {
-    hasher: Hasher,
+    hasher: TableState,
     parts: Vec<Part>,
     /// The smallest mask of low bits that covers the numbers of all parts.
     mask: usize,

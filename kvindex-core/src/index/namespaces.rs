@@ -4,7 +4,6 @@
 //! limited number. The limits are per worker, so that the effect of a command never depends on another worker. Numbers
 //! of freed namespaces are reused.
 
-use foldhash::fast::RandomState;
 use hashbrown::HashTable;
 use smallvec::{SmallVec, smallvec};
 use std::collections::BTreeSet;
@@ -12,6 +11,7 @@ use std::hash::BuildHasher;
 
 use super::checksum;
 use crate::containers::Map;
+use crate::containers::seeds::MapState;
 use crate::hash::HashScheme;
 use crate::heap::{allocated, btree_bytes, is_oversized, vec_bytes};
 use crate::limits::{MAX_HASHINGS_PER_WORKER, MAX_NAMESPACES_PER_WORKER};
@@ -60,7 +60,7 @@ pub(crate) struct Namespaces {
     /// Free numbers. The lowest one is used first, so that the table can shrink.
     free: BTreeSet<u32>,
     by_key: HashTable<NamespaceIds>,
-    hasher: RandomState,
+    hasher: MapState,
     /// How many owners of a worker use a namespace; never 0.
     owners: Map<(WorkerSerial, NamespaceId), usize>,
     /// How many namespaces a worker uses; never 0.
