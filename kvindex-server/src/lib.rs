@@ -16,9 +16,6 @@ pub mod pool;
 pub mod preflight;
 mod schedule;
 mod tasks;
-#[cfg(test)]
-#[path = "../../testing/support/test_clock.rs"]
-mod test_clock;
 mod ui;
 mod workers;
 

@@ -16,11 +16,8 @@ pub mod comparison;
 #[cfg(feature = "testbed")]
 pub mod engine;
 pub mod model;
-mod port;
 pub mod recording;
 #[cfg(feature = "testbed")]
 pub mod testbed;
 #[cfg(feature = "testbed")]
 pub mod try_out;
-
-pub use port::ReservedPort;

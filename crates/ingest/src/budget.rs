@@ -235,7 +235,7 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(kvindex_tiers::cases(256, 10_000))]
+        #![proptest_config(kvindex_testkit::cases(256, 10_000))]
         /// Half of the streams are led and wait for a replay, the others are on standby.
         #[test]
         fn largest_streams_drop_their_oldest_batches(

@@ -89,7 +89,7 @@ mod tests {
             probe(&other.local_addr().unwrap().to_string()).await,
             PortState::Closed
         );
-        let closed = kvindex_demo::ReservedPort::new().unwrap();
+        let closed = kvindex_testkit::ReservedPort::new().unwrap();
         assert_eq!(
             probe(&closed.address().to_string()).await,
             PortState::Closed

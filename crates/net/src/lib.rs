@@ -11,6 +11,7 @@ mod http;
 mod listen;
 mod log_throttle;
 mod path;
+mod port;
 mod remote;
 #[cfg(feature = "trace")]
 pub mod trace;
@@ -25,4 +26,5 @@ pub use http::*;
 pub use listen::listen;
 pub use log_throttle::LogThrottle;
 pub use path::{CallOutcome, PathHealth, PathState};
+pub use port::ReservedPort;
 pub use remote::{Http2Settings, Remote};

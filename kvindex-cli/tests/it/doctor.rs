@@ -10,7 +10,7 @@ use kubefake::{Access, Resource};
 
 use crate::discover::Kube;
 use crate::node::{Folder, Node, kvindex, reserved_address};
-use crate::tls::certificates::{Authority, Files};
+use kvindex_testkit::certificates::{Authority, Files};
 
 /// Returns the results and the exit code. `prepare` may change the command, such as to set a limit.
 fn examined(arguments: &[&str], prepare: impl FnOnce(Command) -> Command) -> (i32, Vec<Value>) {
@@ -353,7 +353,7 @@ fn wrong_clock_is_reported() {
 #[test]
 fn certificate_and_access_file_faults_are_reported() {
     let ca = Authority::new("ca");
-    let files = Files::of(&ca.sign_until(&["127.0.0.1"], (2020, 1, 1)), &ca);
+    let files = Files::of(&ca.sign_until(&["127.0.0.1"], 2020), &ca);
     let cert = files.text("cert.pem");
     let key = files.text("key.pem");
     let found = examined(

@@ -4,7 +4,7 @@ use std::io::{BufRead, BufReader, Write};
 use std::process::{Child, Command, ExitStatus, Output, Stdio};
 use std::time::{Duration, Instant};
 
-use kvindex_demo::ReservedPort;
+use kvindex_testkit::ReservedPort;
 use serde_json::Value;
 use tempfile::TempDir;
 

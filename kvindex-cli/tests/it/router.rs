@@ -116,7 +116,7 @@ async fn stage() -> Testbed {
 #[tokio::test(flavor = "multi_thread")]
 async fn any_node_of_a_list_is_enough() {
     let stage = stage().await;
-    let dead = kvindex_demo::ReservedPort::new().unwrap();
+    let dead = kvindex_testkit::ReservedPort::new().unwrap();
     let index = format!("{},{}", dead.address(), stage.index_url().unwrap());
     Program::with_index(&index, "1s").is_up(&stage).await;
 }

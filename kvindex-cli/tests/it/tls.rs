@@ -2,9 +2,7 @@
 
 use crate::node::{Folder, Node, kvindex, run};
 
-#[path = "../../../testing/support/certificates.rs"]
-pub(crate) mod certificates;
-use certificates::{Authority, Files};
+use kvindex_testkit::certificates::{Authority, Files};
 
 #[test]
 fn commands_use_tls_with_a_client_certificate() {

@@ -10,9 +10,7 @@ use kvindex_server::{App, RunningApp};
 
 use crate::node::{PATIENT, store, tokens};
 
-#[path = "../../../testing/support/certificates.rs"]
-mod certificates;
-use certificates::{Authority, Files as Folder, Signed};
+use kvindex_testkit::certificates::{Authority, Files as Folder, Signed};
 
 async fn node(folder: Option<&Folder>, clients: bool) -> RunningApp {
     let mut config = Config::defaults();
@@ -99,11 +97,7 @@ async fn only_client_certificates_of_the_ca_are_accepted() {
     assert!(none.contains("client certificate"), "{none}");
     let foreign = error_of(with_certificate(https.clone(), &other.sign(&["router"]))).await;
     assert!(foreign.contains("client certificate"), "{foreign}");
-    let old = error_of(with_certificate(
-        https,
-        &ca.sign_until(&["router"], (2021, 1, 1)),
-    ))
-    .await;
+    let old = error_of(with_certificate(https, &ca.sign_until(&["router"], 2021))).await;
     assert!(old.contains("client certificate"), "{old}");
     node.shutdown().await.unwrap();
 }

@@ -263,7 +263,7 @@ fn stream() -> impl Strategy<Value = (Vec<GroupShape>, Vec<Owned>)> {
 }
 
 proptest! {
-    #![proptest_config(kvindex_tiers::cases(1_000, 100_000))]
+    #![proptest_config(kvindex_testkit::cases(1_000, 100_000))]
 
     #[test]
     fn hits_match_the_block_by_block_model((shapes, owned) in stream()) {

@@ -462,7 +462,7 @@ mod tests {
     use proptest::prelude::*;
 
     proptest! {
-        #![proptest_config(kvindex_tiers::cases(256, 10_000))]
+        #![proptest_config(kvindex_testkit::cases(256, 10_000))]
         #[test]
         fn packed_tokens_have_the_hashes_of_their_ids(
             ids in vec(any::<u32>(), 0..100),

@@ -330,7 +330,7 @@ mod tests {
     use proptest::prelude::*;
 
     proptest! {
-        #![proptest_config(kvindex_tiers::cases(256, 10_000))]
+        #![proptest_config(kvindex_testkit::cases(256, 10_000))]
         #[test]
         fn segments_match_a_matrix_model(edits in prop::collection::vec((any::<bool>(), 0u32..40, 1u32..12, 0u32..70), 1..60), spread in 1u32..9) {
             let unowned = Segment { end: 40, owners: OwnerSet::default() };

@@ -182,7 +182,7 @@ mod tests {
     const CACHES: u32 = 40;
 
     proptest! {
-        #![proptest_config(kvindex_tiers::cases(256, 10_000))]
+        #![proptest_config(kvindex_testkit::cases(256, 10_000))]
         #[test]
         fn lengths_match_a_matrix_model(
             stores in prop::collection::vec((0..CACHES * LEVELS, 0..BLOCKS, 1..=BLOCKS, any::<bool>()), 1..200),

@@ -369,7 +369,7 @@ fn shorten<T: Clone>(
 
 /// Runs every second history, so that two tests share the work.
 fn check(odd: u64) {
-    for seed in kvindex_tiers::seeds(1_000, 1_000_000).filter(|seed| seed % 2 == odd) {
+    for seed in kvindex_testkit::seeds(1_000, 1_000_000).filter(|seed| seed % 2 == odd) {
         let whole = history(seed);
         let Err(error) = run(&whole) else { continue };
         let short = shrink(whole);

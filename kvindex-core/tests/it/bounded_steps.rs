@@ -18,7 +18,7 @@ fn cost_of_a_single_step_is_bounded() {
     let index = crowded(OTHERS);
     let others = index.digest();
     let mut worst = 0;
-    for seed in kvindex_tiers::seeds(8, 40) {
+    for seed in kvindex_testkit::seeds(8, 40) {
         let mut dice = Dice::new(seed);
         index.apply(&Command::register(spec(HOSTILE)));
         for at in 0..12 {

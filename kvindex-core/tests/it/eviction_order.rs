@@ -327,7 +327,7 @@ impl World {
 
 /// Runs `histories` histories in the full tier, and a fifth of them otherwise.
 fn check(engines: Engines, histories: u64) {
-    for seed in kvindex_tiers::seeds(histories.div_ceil(5), histories) {
+    for seed in kvindex_testkit::seeds(histories.div_ceil(5), histories) {
         println!("seed {seed} of {engines:?}");
         let mut world = World::new(engines, seed);
         for step in 1..=48 {

@@ -160,7 +160,7 @@ impl World {
 }
 
 proptest! {
-    #![proptest_config(kvindex_tiers::cases(200, 20_000))]
+    #![proptest_config(kvindex_testkit::cases(200, 20_000))]
 
     #[test]
     fn matches_equal_the_oracle(steps in prop::collection::vec(step(), 1..80), asked in prop::collection::vec(path(), 4)) {

@@ -295,7 +295,7 @@ fn shrink(mut steps: Vec<Step>, fails: impl Fn(&[Step]) -> bool) -> Vec<Step> {
 }
 
 fn check(plan: Plan, claims: Claims) {
-    for seed in kvindex_tiers::seeds(15, 4_000) {
+    for seed in kvindex_testkit::seeds(15, 4_000) {
         let (steps, paths) = history(plan, seed);
         let Err(error) = run(&steps, &paths, plan, claims) else {
             continue;

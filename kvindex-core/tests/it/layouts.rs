@@ -451,7 +451,7 @@ impl World {
 }
 
 proptest! {
-    #![proptest_config(kvindex_tiers::cases(400, 40_000))]
+    #![proptest_config(kvindex_testkit::cases(400, 40_000))]
 
     #[test]
     fn matches_are_what_the_engine_can_reuse(

@@ -464,7 +464,7 @@ fn invalid_prompts_are_refused_with_the_field_name() {
 }
 
 proptest! {
-    #![proptest_config(kvindex_tiers::cases(256, 10_000))]
+    #![proptest_config(kvindex_testkit::cases(256, 10_000))]
     /// A truncated prompt has the same leading hashes. Replacing one token changes the hashes of the blocks that cover
     /// it and of all later ones, and no others.
     #[test]

@@ -78,7 +78,7 @@ fn panic_at_any_point_costs_only_the_blocks_of_one_worker() {
             ..all
         },
     ];
-    let (histories, min_panics) = kvindex_tiers::count((6, 1000), (24, 5000));
+    let (histories, min_panics) = kvindex_testkit::count((6, 1000), (24, 5000));
     let mut panics = 0;
     for (seed, plan) in (1..=histories).zip(plans.into_iter().cycle()) {
         let index = KvIndex::default();

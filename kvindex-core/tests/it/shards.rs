@@ -305,7 +305,7 @@ fn same<T: PartialEq + Debug>(answers: &[T], expected: &[T]) -> Result<(), Strin
 }
 
 fn check(run: impl Fn(u64) -> Result<(), String>) {
-    for seed in kvindex_tiers::seeds(100, 20_000) {
+    for seed in kvindex_testkit::seeds(100, 20_000) {
         let result = catch_unwind(AssertUnwindSafe(|| run(seed)));
         let result = result.unwrap_or_else(|_| Err("panicked, see above".into()));
         if let Err(error) = result {

@@ -401,5 +401,5 @@ fn table(count: u32) {
 
 #[test]
 fn crash_rounds_lose_nothing() {
-    table(kvindex_tiers::count(2, 20));
+    table(kvindex_testkit::count(2, 20));
 }

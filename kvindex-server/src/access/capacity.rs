@@ -352,7 +352,7 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(kvindex_tiers::cases(256, 10_000))]
+        #![proptest_config(kvindex_testkit::cases(256, 10_000))]
         #[test]
         fn three_accounts_leave_bytes_for_a_fourth_and_return_all(
             steps in vec((0_u8..3, 0..LIMIT, any::<bool>()), 0..200),

@@ -70,7 +70,7 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(kvindex_tiers::cases(256, 10_000))]
+        #![proptest_config(kvindex_testkit::cases(256, 10_000))]
         /// The completed bytes are those of whole messages, however the stream is cut.
         #[test]
         fn complete_messages_are_detected_at_any_split(

@@ -392,7 +392,7 @@ mod tests {
     #[test]
     fn json_is_limited_by_its_decoded_size() {
         // Only the full tier uses the default `limits.max_body`.
-        let scaled = |size: usize| kvindex_tiers::count(size / 16, size);
+        let scaled = |size: usize| kvindex_testkit::count(size / 16, size);
         let mut limits = Config::defaults().limits;
         limits.body_bytes = scaled(limits.body_bytes);
         for part in ["{},", "[],", "\"\","] {

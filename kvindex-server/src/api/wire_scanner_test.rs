@@ -18,7 +18,7 @@ fn limits() -> ApiLimits {
 
 /// Scales a size. Only the full tier uses the default `limits.max_body`, and messages that exceed it.
 fn scaled(size: usize) -> usize {
-    kvindex_tiers::count(size / 16, size)
+    kvindex_testkit::count(size / 16, size)
 }
 
 fn framed(message: &[u8]) -> Vec<u8> {
@@ -277,7 +277,7 @@ fn bytes() -> impl Strategy<Value = Vec<u8>> {
 }
 
 proptest! {
-    #![proptest_config(kvindex_tiers::cases(256, 10_000))]
+    #![proptest_config(kvindex_testkit::cases(256, 10_000))]
     /// Messages above the limits do not pass, and decodable messages within the limits do.
     #[test]
     fn accepted_messages_decode_within_the_limits(bytes in bytes(), cut in 1usize..9) {

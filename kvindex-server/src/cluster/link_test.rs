@@ -4,14 +4,14 @@
 use bytes::Bytes;
 use futures_util::future::join_all;
 use kvindex_core::replication::{Transport, TransportError};
-use kvindex_demo::ReservedPort;
+use kvindex_testkit::ReservedPort;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 use tokio::net::TcpListener;
 
 use super::{GrpcTransport, LinkSettings};
-use crate::test_clock::ignore_stalls;
+use kvindex_testkit::test_clock::ignore_stalls;
 
 /// A call that takes this long fails with `Timeout`, so `Unreachable` shows that it did not wait.
 const SOON: Duration = Duration::from_secs(60);

@@ -328,7 +328,7 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(kvindex_tiers::cases(8, 1_000))]
+        #![proptest_config(kvindex_testkit::cases(8, 1_000))]
 
         #[test]
         fn entries_are_bounded_and_in_order_until_a_failure(

@@ -14,7 +14,7 @@ use tokio::sync::watch;
 
 use super::link::MAX_BODY;
 use super::{GrpcTransport, LinkSettings, PeerHandler, PeerListener, serve_peers};
-use crate::test_clock::ignore_stalls;
+use kvindex_testkit::test_clock::ignore_stalls;
 
 const SOON: Duration = Duration::from_secs(60);
 
@@ -280,7 +280,7 @@ async fn panic_fails_only_its_own_call() {
 
 #[tokio::test]
 async fn restarted_server_is_reachable_again() {
-    let port = kvindex_demo::ReservedPort::new().unwrap();
+    let port = kvindex_testkit::ReservedPort::new().unwrap();
     let mut server = Server::at(port.address()).await;
     let transport = new_transport();
     for _ in 0..3 {

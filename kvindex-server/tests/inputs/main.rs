@@ -13,8 +13,8 @@ fn test_target(target: &str, seeds: &[Vec<u8>], accepts: fn(&[u8]) -> bool) {
     let valid_seeds = seeds.iter().filter(|seed| accepts(seed)).count();
     assert_eq!(valid_seeds, seeds.len(), "every seed of {target} is valid");
     let began = Instant::now();
-    let count = kvindex_tiers::count(5_000u64, 10_000_000);
-    let mut random = Random::new(kvindex_tiers::seed() ^ target.len() as u64);
+    let count = kvindex_testkit::count(5_000u64, 10_000_000);
+    let mut random = Random::new(kvindex_testkit::seed() ^ target.len() as u64);
     let mut valid = 0u64;
     let mut input = Vec::new();
     for number in 0..count {

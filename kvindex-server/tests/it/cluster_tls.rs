@@ -9,9 +9,9 @@ use kvindex_server::cluster::GrpcTransport;
 use kvindex_server::config::{PeerTlsConfig, TlsConfig};
 
 use crate::api_server::{self, batch, stored, worker};
-use crate::certificates::{Authority, Files as Folder};
 use crate::cluster_rig::Rig;
 use crate::patience::{PATIENCE, polls};
+use kvindex_testkit::certificates::{Authority, Files as Folder};
 
 fn tls(folder: &Folder, name: Option<&str>) -> TlsConfig {
     let named = |key, file| TlsFile::new(key, folder.path(file));
@@ -142,7 +142,7 @@ async fn cluster_continues_while_certificates_are_replaced() {
 #[tokio::test]
 async fn expired_certificate_prevents_startup() {
     let ca = Authority::new("peers");
-    let folder = Folder::of(&ca.sign_until(&["127.0.0.1"], (2021, 1, 1)), &ca);
+    let folder = Folder::of(&ca.sign_until(&["127.0.0.1"], 2021), &ca);
     let mut rig = Rig::of(1);
     rig.tls = tls(&folder, None);
     let error = rig.start_as(0, |_| ()).await.unwrap_err().to_string();

@@ -9,9 +9,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use kvindex_demo::ReservedPort;
 use kvindex_ingest::sequencer::Phase;
 use kvindex_ingest::{IngestConfig, StartMode};
+use kvindex_testkit::ReservedPort;
 use parking_lot::{Mutex, MutexGuard};
 use socket2::Socket;
 

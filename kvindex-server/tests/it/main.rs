@@ -19,8 +19,6 @@ mod api_tokenize;
 mod api_watch;
 mod architecture;
 mod asking_engines;
-#[path = "../../../testing/support/certificates.rs"]
-mod certificates;
 mod cluster_bad_input;
 mod cluster_cap;
 mod cluster_damage;

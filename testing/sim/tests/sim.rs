@@ -15,7 +15,7 @@ fn invariants_hold_for_even_seeds() {
 /// Runs every second seed, so that two tests share the work. The seeds are fixed, because few entries are possible
 /// with others.
 fn check(odd: u64) {
-    for seed in (1..=kvindex_tiers::count(4, 24)).filter(|seed| seed % 2 == odd) {
+    for seed in (1..=kvindex_testkit::count(4, 24)).filter(|seed| seed % 2 == odd) {
         let report = Run {
             seed,
             ..Run::default()

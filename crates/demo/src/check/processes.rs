@@ -6,10 +6,10 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use crate::ReservedPort;
 use anyhow::{Context, bail};
 use kvindex_client::v1;
 use kvindex_client::v1::cluster_service_client::ClusterServiceClient;
+use kvindex_net::ReservedPort;
 use tempfile::TempDir;
 
 use super::source::temporary_folder;

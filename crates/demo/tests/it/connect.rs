@@ -76,7 +76,7 @@ fn connecting_engine_publishes_before_and_after_a_restart() {
 #[test]
 fn messages_are_lost_until_a_subscriber_binds() {
     let context = Context::new();
-    let port = kvindex_demo::ReservedPort::new().unwrap();
+    let port = kvindex_testkit::ReservedPort::new().unwrap();
     let endpoint = format!("tcp://{}", port.address());
     let publisher = Publisher::start(recording("dup"), to(&endpoint)).unwrap();
     publisher.play_until(3).unwrap();

@@ -501,7 +501,7 @@ fn mutated() -> impl Strategy<Value = Vec<u8>> {
 }
 
 proptest! {
-    #![proptest_config(kvindex_tiers::cases(256, 10_000))]
+    #![proptest_config(kvindex_testkit::cases(256, 10_000))]
     #[test]
     fn arbitrary_bytes_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..512)) {
         let _ = decode(&bytes);

@@ -294,7 +294,7 @@ impl World {
 }
 
 proptest! {
-    #![proptest_config(kvindex_tiers::cases(1_000, 100_000))]
+    #![proptest_config(kvindex_testkit::cases(1_000, 100_000))]
 
     #[test]
     fn with_replay_everything_buffered_is_applied_once_and_in_order(

@@ -544,7 +544,7 @@ fn mixed_engine_runs_are_separated_at_the_last_number() {
 }
 
 proptest! {
-    #![proptest_config(kvindex_tiers::cases(1_000, 100_000))]
+    #![proptest_config(kvindex_testkit::cases(1_000, 100_000))]
 
     #[test]
     fn with_replay_the_index_matches_the_engine_under_any_leader(

@@ -10,13 +10,6 @@ mod response_body;
 mod server;
 mod tls;
 
-#[cfg(test)]
-#[path = "../../../../testing/support/certificates.rs"]
-mod certificates;
-#[cfg(test)]
-#[path = "../../../../testing/support/test_clock.rs"]
-mod test_clock;
-
 pub use client::{HttpClient, HttpClientOptions, HttpError, ServerTrust, read_body};
 pub use eager::detach;
 pub use limiter::{ConnectionLimiter, is_within_fair_share};

@@ -7,10 +7,10 @@ use std::time::Instant;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::*;
-use crate::http::certificates::{Authority, Files as Folder};
 use crate::http::metrics::NetMetrics;
-use crate::http::test_clock::ignore_stalls;
 use crate::http::tls::{ClientAuth, TlsFile, TlsFiles};
+use kvindex_testkit::certificates::{Authority, Files as Folder};
+use kvindex_testkit::test_clock::ignore_stalls;
 
 /// Size of a response with several pieces, the last of which is short.
 const LARGE: usize = 100_000;

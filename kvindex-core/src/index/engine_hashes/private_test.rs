@@ -23,7 +23,7 @@ fn scattered(model: &mut HashMap<EngineBlockHash, Option<Position>>) -> PrivateH
 }
 
 proptest! {
-    #![proptest_config(kvindex_tiers::cases(256, 10_000))]
+    #![proptest_config(kvindex_testkit::cases(256, 10_000))]
     /// Uses hashes that differ only in their low bits or only in their high bits.
     #[test]
     fn behaves_like_a_map(

@@ -259,7 +259,7 @@ async fn follows_the_model(storage: &Storage, steps: &[Step]) {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { failure_persistence: None, ..kvindex_tiers::cases(64, 2_000) })]
+    #![proptest_config(ProptestConfig { failure_persistence: None, ..kvindex_testkit::cases(64, 2_000) })]
     #[test]
     fn memory_follows_the_model(steps in steps()) {
         Runtime::new().unwrap().block_on(follows_the_model(&Storage::new(BackendKind::Memory), &steps));
@@ -267,7 +267,7 @@ proptest! {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { failure_persistence: None, ..kvindex_tiers::cases(4, 100) })]
+    #![proptest_config(ProptestConfig { failure_persistence: None, ..kvindex_testkit::cases(4, 100) })]
     #[test]
     fn segments_follow_the_model(steps in steps()) {
         Runtime::new().unwrap().block_on(follows_the_model(&Storage::new(BackendKind::Segments), &steps));

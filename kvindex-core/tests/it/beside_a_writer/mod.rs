@@ -188,9 +188,9 @@ fn round(seed: u64) -> Result<Proof, String> {
 
 #[test]
 fn concurrent_queries_are_linearizable() {
-    let wanted = kvindex_tiers::count(50, 20_000);
+    let wanted = kvindex_testkit::count(50, 20_000);
     let mut all = Proof::default();
-    for (number, seed) in (1..=wanted + EXTRA_ROUNDS).zip(kvindex_tiers::seed()..) {
+    for (number, seed) in (1..=wanted + EXTRA_ROUNDS).zip(kvindex_testkit::seed()..) {
         all +=
             round(seed).unwrap_or_else(|error| panic!("{error}\nrun again with TEST_SEED={seed}"));
         if number >= wanted && all.beside >= BESIDE {

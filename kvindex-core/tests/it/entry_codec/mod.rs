@@ -28,7 +28,7 @@ fn round_trip(commands: &[ShardCommand]) -> Result<(), TestCaseError> {
 }
 
 proptest! {
-    #![proptest_config(kvindex_tiers::cases(200, 10_000))]
+    #![proptest_config(kvindex_testkit::cases(200, 10_000))]
 
     #[test]
     fn commands_round_trip(commands in prop::collection::vec(arbitrary::command(), 0..12)) {

@@ -129,7 +129,7 @@ fn json_question(timeout: &str) -> Request<Body> {
 async fn queries_with_long_deadlines_all_succeed() {
     let node = node_with_one_slot().await;
     let mut asking = JoinSet::new();
-    for _ in 0..kvindex_tiers::count(2, 8) {
+    for _ in 0..kvindex_testkit::count(2, 8) {
         let client = query(node.channel().await, "root");
         let json = connect(&node).await;
         for _ in 0..64 {

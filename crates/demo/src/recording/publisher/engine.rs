@@ -8,9 +8,9 @@ use zmq::{Context, DONTWAIT, Socket, SocketType};
 
 use super::options::{PublisherOptions, ReplayFault};
 use super::{EngineEndpoints, PublisherError};
-use crate::ReservedPort;
 use crate::recording::container::Record;
 use crate::recording::header::EngineHeader;
+use kvindex_net::ReservedPort;
 
 pub(super) struct RecordedEngine {
     pub(super) index: u32,

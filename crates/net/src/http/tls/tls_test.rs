@@ -8,7 +8,7 @@ use tokio_rustls::rustls::pki_types::PrivateKeyDer;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 
 use super::*;
-use crate::http::certificates::{Authority, Files as Folder, Signed};
+use kvindex_testkit::certificates::{Authority, Files as Folder, Signed};
 
 fn files(folder: &Folder, with_ca: bool) -> TlsFiles {
     TlsFiles {
@@ -128,7 +128,7 @@ async fn only_certificates_of_the_configured_ca_are_accepted() {
     let folder = Folder::of(&ca.sign(&["index.test"]), &ca);
     let own = ca.sign(&["router"]);
     let foreign = other.sign(&["router"]);
-    let old = ca.sign_until(&["router"], (2021, 1, 1));
+    let old = ca.sign_until(&["router"], 2021);
     let required = public(&folder, Some(ClientAuth::Require)).unwrap();
     let asks =
         |tls: TlsAcceptor, shown: Option<&Signed>| exchange(tls, client(&ca, shown), "index.test");
@@ -198,7 +198,7 @@ async fn errors_name_the_invalid_file_and_the_reason() {
         &|f| std::fs::remove_file(f.path("key.pem")).unwrap(),
         &["tls.key", "cannot read it"],
     );
-    let old = ca.sign_until(&["index.test"], (2021, 1, 1));
+    let old = ca.sign_until(&["index.test"], 2021);
     refused(&|f| f.put(&old), &["tls.cert", "expired on", "2021"]);
 }
 

@@ -174,7 +174,7 @@ fn change() -> impl Strategy<Value = LogChange> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { failure_persistence: None, ..kvindex_tiers::cases(8, 200) })]
+    #![proptest_config(ProptestConfig { failure_persistence: None, ..kvindex_testkit::cases(8, 200) })]
     #[test]
     fn small_segments_follow_the_model(
         commits in proptest::collection::vec((proptest::collection::vec(change(), 1..6), 0..10), 60),

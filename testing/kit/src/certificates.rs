@@ -1,6 +1,4 @@
 //! Certificates for tests: authorities, signed certificates, and files that can be replaced while a node runs.
-#![allow(clippy::unwrap_used)]
-#![allow(dead_code)] // each including program uses only a part
 
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
@@ -10,20 +8,24 @@ use std::path::PathBuf;
 use tempfile::TempDir;
 
 /// A certificate authority.
-pub(crate) struct Authority {
-    pub(crate) pem: String,
+pub struct Authority {
+    /// The authority's own certificate in PEM format.
+    pub pem: String,
     issuer: Issuer<'static, KeyPair>,
 }
 
 /// A certificate and its key in PEM format.
 #[derive(Debug, Clone)]
-pub(crate) struct Signed {
-    pub(crate) cert: String,
-    pub(crate) key: String,
+pub struct Signed {
+    /// The certificate.
+    pub cert: String,
+    /// The private key.
+    pub key: String,
 }
 
 impl Authority {
-    pub(crate) fn new(name: &str) -> Self {
+    /// Creates an authority with a self-signed certificate.
+    pub fn new(name: &str) -> Self {
         let mut params = CertificateParams::default();
         params.distinguished_name.push(DnType::CommonName, name);
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -37,16 +39,16 @@ impl Authority {
     }
 
     /// Creates a certificate for these names and addresses, valid for servers and clients.
-    pub(crate) fn sign(&self, names: &[&str]) -> Signed {
-        self.sign_until(names, (2099, 1, 1))
+    pub fn sign(&self, names: &[&str]) -> Signed {
+        self.sign_until(names, 2099)
     }
 
-    /// Like [`Self::sign`], with an expiry date.
-    pub(crate) fn sign_until(&self, names: &[&str], (year, month, day): (i32, u8, u8)) -> Signed {
+    /// Like [`Self::sign`], but the certificate expires on 1 January of `year`.
+    pub fn sign_until(&self, names: &[&str], year: i32) -> Signed {
         let names: Vec<String> = names.iter().map(ToString::to_string).collect();
         let mut params = CertificateParams::new(names).unwrap();
         params.not_before = date_time_ymd(2020, 1, 1);
-        params.not_after = date_time_ymd(year, month, day);
+        params.not_after = date_time_ymd(year, 1, 1);
         params.extended_key_usages = vec![
             ExtendedKeyUsagePurpose::ServerAuth,
             ExtendedKeyUsagePurpose::ClientAuth,
@@ -61,15 +63,22 @@ impl Authority {
 }
 
 /// A folder with certificates, deleted on drop.
-pub(crate) struct Files(TempDir);
+pub struct Files(TempDir);
+
+impl Default for Files {
+    fn default() -> Self {
+        Self::new()
+    }
+}
 
 impl Files {
-    pub(crate) fn new() -> Self {
+    /// Creates an empty folder.
+    pub fn new() -> Self {
         Self(tempfile::tempdir().unwrap())
     }
 
     /// Creates a folder with a certificate, its key and a CA.
-    pub(crate) fn of(signed: &Signed, ca: &Authority) -> Self {
+    pub fn of(signed: &Signed, ca: &Authority) -> Self {
         let files = Self::new();
         files.put(signed);
         files.write("ca.pem", &ca.pem);
@@ -77,20 +86,23 @@ impl Files {
     }
 
     /// Replaces the certificate and its key.
-    pub(crate) fn put(&self, signed: &Signed) {
+    pub fn put(&self, signed: &Signed) {
         self.write("cert.pem", &signed.cert);
         self.write("key.pem", &signed.key);
     }
 
-    pub(crate) fn write(&self, name: &str, text: &str) {
+    /// Creates or replaces a file.
+    pub fn write(&self, name: &str, text: &str) {
         std::fs::write(self.path(name), text).unwrap();
     }
 
-    pub(crate) fn path(&self, name: &str) -> PathBuf {
+    /// Returns the path of a file.
+    pub fn path(&self, name: &str) -> PathBuf {
         self.0.path().join(name)
     }
 
-    pub(crate) fn text(&self, name: &str) -> String {
+    /// Returns the path of a file as a string.
+    pub fn text(&self, name: &str) -> String {
         self.path(name).display().to_string()
     }
 }

@@ -7,7 +7,7 @@ const TICK: Duration = Duration::from_millis(2);
 const MAX_STEP: Duration = Duration::from_millis(25);
 
 /// Makes tokio's clock follow real time, except while the test is stalled. Needs a current-thread runtime.
-pub(crate) fn ignore_stalls() {
+pub fn ignore_stalls() {
     tokio::time::pause();
     let (tick, mut ticks) = tokio::sync::mpsc::channel(1);
     // While a blocking task runs, the paused clock does not jump to the next timer.

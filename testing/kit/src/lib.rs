@@ -1,0 +1,20 @@
+//! The kit for Rust tests.
+//!
+//! - [`wait`] waits for a condition.
+//! - [`ReservedPort`] holds a port for a server that starts later, restarts, or must stay unreachable.
+//! - [`seed`], [`seeds`], [`count`] and [`cases`] configure random tests. By default they return seed 1 and the small
+//!   counts. `TEST_SEED=17` selects another seed, and `TEST_FULL=1` the full counts.
+//! - [`certificates`] creates TLS certificates.
+//! - [`test_clock`] hides stalls of the machine from tests with short timeouts.
+//!
+//! Of the product, this crate depends only on `kvindex-net`, so a change to the server does not rebuild the core's
+//! tests.
+#![allow(clippy::unwrap_used)] // A panic fails the calling test.
+
+pub mod certificates;
+pub mod test_clock;
+mod tiers;
+pub mod wait;
+
+pub use kvindex_net::ReservedPort;
+pub use tiers::{cases, count, seed, seeds};
