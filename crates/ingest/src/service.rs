@@ -16,7 +16,7 @@ use crate::link::Environment;
 use crate::sequencer::Resume;
 use crate::sink::CommandSink;
 use crate::status::{SharedStatus, StreamStatuses};
-use crate::stream::{self, Order, Shared, Stream};
+use crate::stream::{self, Order, Shared, StreamTask};
 use crate::subscription::Subscription;
 use crate::zeromq::ZeroMq;
 
@@ -145,7 +145,7 @@ impl Ingest {
         }
         let link = self.shared.environment.open(&source)?;
         let status = Arc::new(SharedStatus::new(link.binds(), self.shared.clock.now_ms()));
-        let mut stream = Stream::new(
+        let mut stream = StreamTask::new(
             source,
             Arc::clone(&self.shared),
             sink,

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::envelope::{ClusterId, Envelope, Refusal};
 use super::ids::{NodeAddress, NodeId, ShardId};
-use super::raft::{LogEntry, LogId, Payload, SnapshotMeta, StoredMembership, Vote};
+use super::raft::{EncodedCommands, LogEntry, LogId, SnapshotMeta, StoredMembership, Vote};
 use super::snapshot::format::{Frame, Reader, Writer, verify};
 use super::snapshot::{MemorySnapshotStore, SnapshotStore};
 use super::wire::{Request, Response};
@@ -53,7 +53,7 @@ fn requests() -> Vec<Request> {
     let vote = Vote::new_committed(7, NodeId(2));
     let payloads = [
         EntryPayload::Blank,
-        EntryPayload::Normal(Payload(Bytes::from_static(b"commands"))),
+        EntryPayload::Normal(EncodedCommands(Bytes::from_static(b"commands"))),
         EntryPayload::Membership(members()),
     ];
     let entries = (10..).zip(payloads).map(|(index, payload)| {

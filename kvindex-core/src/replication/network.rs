@@ -22,7 +22,7 @@ use std::time::Duration;
 use super::acked_entries::AckedEntries;
 use super::envelope::{Envelope, ReplyError};
 use super::ids::{NodeAddress, NodeId};
-use super::raft::{LogEntry, LogId, Payload, Raft, StoredMembership, Vote};
+use super::raft::{EncodedCommands, LogEntry, LogId, Raft, StoredMembership, Vote};
 use super::snapshot::{ShardSnapshot, SnapshotFile, format};
 use super::transport::{Transport, TransportError};
 use super::wire::{Request, Response};
@@ -44,7 +44,7 @@ fn append_timeout(heartbeat: Duration, bytes: usize) -> Duration {
 }
 
 fn payload_bytes(entry: &LogEntry) -> usize {
-    if let EntryPayload::Normal(Payload(bytes)) = &entry.payload {
+    if let EntryPayload::Normal(EncodedCommands(bytes)) = &entry.payload {
         bytes.len().max(1)
     } else {
         1

@@ -10,15 +10,15 @@ use super::ids::{NodeAddress, NodeId};
 
 /// Encoded commands of one log entry. The same bytes are proposed, sent, stored and applied.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Payload(pub(crate) Bytes);
+pub(crate) struct EncodedCommands(pub(crate) Bytes);
 
-impl fmt::Debug for Payload {
+impl fmt::Debug for EncodedCommands {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{self}")
     }
 }
 
-impl fmt::Display for Payload {
+impl fmt::Display for EncodedCommands {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} bytes", self.0.len())
     }
@@ -32,7 +32,7 @@ openraft::declare_raft_types!(
     /// A term has at most one leader, so (term, index) identifies a log entry. The random number generator is seeded:
     /// with a fixed seed, simulations are reproducible; in production the seed is random.
     pub(crate) Raft:
-        D = Payload,
+        D = EncodedCommands,
         R = Answer,
         NodeId = NodeId,
         Node = NodeAddress,

@@ -21,7 +21,7 @@ use super::log_store::ShardLog;
 use super::machine::{LogPosition, StateMachine};
 use super::network::{Addresses, Network};
 use super::progress::LagTracker;
-use super::raft::{LogId, Payload, Raft};
+use super::raft::{EncodedCommands, LogId, Raft};
 use super::replica::StartError;
 use super::settings::RaftSettings;
 use super::snapshot::incoming::{IncomingSnapshot, Received, Transfer};
@@ -207,7 +207,7 @@ impl Shard {
             return Err(ProposeError::Refused { shard, reason });
         }
         let unknown = |reason: String| ProposeError::UnknownOutcome { shard, reason };
-        let written = timeout_at(deadline, self.raft.client_write(Payload(entry))).await;
+        let written = timeout_at(deadline, self.raft.client_write(EncodedCommands(entry))).await;
         match written.map_err(|_| unknown("no quorum responded in time".into()))? {
             Ok(response) => Ok((position(response.log_id), response.data.0)),
             Err(RaftError::APIError(ClientWriteError::ForwardToLeader(forward))) => {

@@ -12,7 +12,7 @@ use super::ids::ShardId;
 use super::machine::{LogPosition, StateMachine};
 use super::network::Addresses;
 use super::progress::LagTracker;
-use super::raft::{Answer, LogId, Payload, Raft, SnapshotMeta, StoredMembership};
+use super::raft::{Answer, EncodedCommands, LogId, Raft, SnapshotMeta, StoredMembership};
 use super::replica::StartError;
 use super::snapshot::format::SnapshotFileError;
 use super::snapshot::{Applied, ShardSnapshot, SnapshotFile, Snapshots};
@@ -72,11 +72,11 @@ impl ShardState {
         &self,
         applied: &mut Applied,
         at: LogId,
-        payload: EntryPayload<Payload, super::NodeId, super::NodeAddress>,
+        payload: EntryPayload<EncodedCommands, super::NodeId, super::NodeAddress>,
     ) -> io::Result<Answer> {
         let answer = match payload {
             EntryPayload::Blank => Answer::default(),
-            EntryPayload::Normal(Payload(bytes)) => {
+            EntryPayload::Normal(EncodedCommands(bytes)) => {
                 let entry = entry::decode(&bytes)
                     .map_err(|error| self.apply_error(at, &error.to_string()))?;
                 let answer = self.machine.apply(self.shard, position(at), entry);
@@ -137,7 +137,7 @@ impl RaftStateMachine<Raft> for ShardState {
         let mut applied_bytes = 0;
         while let Some(entry) = entries.next().await {
             let (entry, responder) = entry?;
-            let bytes = if let EntryPayload::Normal(Payload(bytes)) = &entry.payload {
+            let bytes = if let EntryPayload::Normal(EncodedCommands(bytes)) = &entry.payload {
                 bytes.len()
             } else {
                 0

@@ -9,7 +9,7 @@ use openraft::EntryPayload;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest, VoteResponse};
 
 use super::ids::{NodeAddress, NodeId};
-use super::raft::{LogEntry, LogId, Payload, Raft, StoredMembership, Vote};
+use super::raft::{EncodedCommands, LogEntry, LogId, Raft, StoredMembership, Vote};
 
 /// Log position: term, index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -115,7 +115,7 @@ impl From<LogEntry> for WireEntry {
     fn from(entry: LogEntry) -> Self {
         let body = match entry.payload {
             EntryPayload::Blank => WireBody::Blank,
-            EntryPayload::Normal(Payload(bytes)) => WireBody::Commands(bytes),
+            EntryPayload::Normal(EncodedCommands(bytes)) => WireBody::Commands(bytes),
             EntryPayload::Membership(membership) => {
                 WireBody::Membership(WireMembership(membership))
             }
@@ -128,7 +128,7 @@ impl From<WireEntry> for LogEntry {
     fn from(WireEntry(at, body): WireEntry) -> Self {
         let payload = match body {
             WireBody::Blank => EntryPayload::Blank,
-            WireBody::Commands(bytes) => EntryPayload::Normal(Payload(bytes)),
+            WireBody::Commands(bytes) => EntryPayload::Normal(EncodedCommands(bytes)),
             WireBody::Membership(membership) => EntryPayload::Membership(membership.0),
         };
         Self {

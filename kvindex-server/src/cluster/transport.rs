@@ -23,13 +23,13 @@ pub struct GrpcTransport {
     tls: Option<PeerTls>,
     metrics: NetMetrics,
     /// The link to each address, with the start of its last call.
-    links: Mutex<HashMap<String, (Arc<PeerLink>, Instant)>>,
+    links: Mutex<HashMap<String, (Arc<PeerChannel>, Instant)>>,
     /// Reference point of the times in the paths' states.
     origin: Instant,
 }
 
 #[derive(Debug)]
-struct PeerLink {
+struct PeerChannel {
     client: PeerClient<Channel>,
     path: PathHealth,
 }
@@ -70,7 +70,7 @@ impl GrpcTransport {
         loop {
             tokio::time::sleep(self.settings.idle / 4).await;
             // If only this map holds a link, no call is running, and none can start while the map is locked.
-            let is_idle = |_: &String, (link, used): &mut (Arc<PeerLink>, Instant)| {
+            let is_idle = |_: &String, (link, used): &mut (Arc<PeerChannel>, Instant)| {
                 Arc::strong_count(link) == 1 && used.elapsed() >= self.settings.idle
             };
             self.links
@@ -80,13 +80,13 @@ impl GrpcTransport {
         }
     }
 
-    fn link_to(&self, address: &str) -> Arc<PeerLink> {
+    fn link_to(&self, address: &str) -> Arc<PeerChannel> {
         let mut links = self.links.lock();
         let (link, used) = links.entry(address.to_owned()).or_insert_with(|| {
             self.metrics.add_path(address);
             let client = link::open(address, self.settings, self.tls.clone());
             (
-                Arc::new(PeerLink {
+                Arc::new(PeerChannel {
                     client,
                     path: PathHealth::default(),
                 }),

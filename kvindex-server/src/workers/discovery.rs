@@ -18,7 +18,7 @@ use kvindex_kubernetes::{
 use tokio::sync::watch;
 
 use super::gauges::DiscoveryMetrics;
-use super::reconciler::{Changeset, ChangesetResult, Reconciler, Removal};
+use super::reconciler::{Changeset, ChangesetResult, Reconciler, WorkerRemoval};
 use crate::cluster::Cluster;
 use crate::config::Config;
 use crate::node::{Node, WorkerOrigin};
@@ -214,7 +214,7 @@ impl Discovery {
             self.log_foreign(&plan.foreign);
             let kept = plan.kept;
             self.gauges.set_pods(&found, plan.kept);
-            let unregister = plan.unregister.iter().map(Removal::of).collect();
+            let unregister = plan.unregister.iter().map(WorkerRemoval::of).collect();
             let register = plan.register;
             let result = self
                 .reconciler

@@ -31,7 +31,7 @@ pub(crate) struct Reconciler {
 /// Workers to remove, and workers to register afterwards.
 #[derive(Debug, Clone)]
 pub(crate) struct Changeset {
-    pub(crate) unregister: Vec<Removal>,
+    pub(crate) unregister: Vec<WorkerRemoval>,
     pub(crate) register: Vec<WorkerDefinition>,
     /// Source of the change.
     pub(crate) origin: WorkerOrigin,
@@ -39,12 +39,12 @@ pub(crate) struct Changeset {
 
 /// A worker to remove, with its endpoints.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Removal {
+pub(crate) struct WorkerRemoval {
     pub(crate) worker: WorkerId,
     pub(crate) endpoints: BTreeSet<String>,
 }
 
-impl Removal {
+impl WorkerRemoval {
     pub(crate) fn of(definition: &WorkerDefinition) -> Self {
         Self {
             worker: definition.spec.id.clone(),
@@ -210,8 +210,8 @@ impl FailedShards<'_> {
 async fn unregister(
     cluster: &Cluster,
     failed_shards: &FailedShards<'_>,
-    removal: Removal,
-) -> Result<bool, (Removal, String)> {
+    removal: WorkerRemoval,
+) -> Result<bool, (WorkerRemoval, String)> {
     if failed_shards.has(&removal.worker) {
         return Err((removal, SHARD_UNAVAILABLE.into()));
     }

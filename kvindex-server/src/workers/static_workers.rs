@@ -13,7 +13,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::watch;
 
-use super::reconciler::{Changeset, FailedChange, Reconciler, Removal};
+use super::reconciler::{Changeset, FailedChange, Reconciler, WorkerRemoval};
 use crate::cluster::Cluster;
 use crate::config::Config;
 use crate::engines::Engines;
@@ -43,7 +43,7 @@ pub(crate) struct StaticWorkers {
     /// Listed workers that are not registered yet.
     to_register: Vec<WorkerDefinition>,
     /// Workers that are no longer listed and not removed yet.
-    to_unregister: BTreeMap<WorkerId, Removal>,
+    to_unregister: BTreeMap<WorkerId, WorkerRemoval>,
     /// Registered workers whose engines cannot be followed.
     unfollowed: Vec<FailedChange>,
     backoff: Duration,
@@ -245,6 +245,6 @@ impl StaticWorkers {
     }
 }
 
-fn removal_entry(definition: &WorkerDefinition) -> (WorkerId, Removal) {
-    (definition.spec.id.clone(), Removal::of(definition))
+fn removal_entry(definition: &WorkerDefinition) -> (WorkerId, WorkerRemoval) {
+    (definition.spec.id.clone(), WorkerRemoval::of(definition))
 }

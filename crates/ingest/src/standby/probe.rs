@@ -16,7 +16,7 @@ const MAX_BACKOFF: u64 = 12;
 pub const SETTLED_MS: u64 = 8_000;
 
 /// Position of the index.
-type Position = (Generation, Option<BatchSeq>);
+type IndexPosition = (Generation, Option<BatchSeq>);
 
 /// Evidence about one stream's engine on the current connection.
 #[derive(Debug, Default)]
@@ -25,7 +25,7 @@ pub(super) struct LivenessProbe {
     /// Time since when this node has been fresh without interruption, on this connection.
     fresh_since_ms: Option<u64>,
     /// Position of the index once that had lasted for [`SETTLED_MS`].
-    settled_at: Option<Position>,
+    settled_at: Option<IndexPosition>,
     /// Number and digest of the requested batch.
     requested: Option<(u64, u64)>,
     /// The reply so far consists of exactly that batch.

@@ -7,13 +7,13 @@ use kvindex_core::ids::Generation;
 use kvindex_core::limits::MAX_BATCH_BYTES;
 use kvindex_core::{BatchSeq, EventBatch, KvEvent, Tier};
 
-use super::Stream;
+use super::StreamTask;
 use crate::decode::{DecodeError, DecodedBatch, decode};
 use crate::error::catch_panic;
 use crate::profile_check::HashCheck;
 use crate::warnings::Warning;
 
-impl Stream {
+impl StreamTask {
     /// Decodes and hashes a batch, and adds it to the next proposal.
     pub(super) fn add_batch(
         &mut self,

@@ -56,7 +56,7 @@ pub(crate) struct Shared {
 }
 
 /// A followed stream.
-pub(crate) struct Stream {
+pub(crate) struct StreamTask {
     source: Subscription,
     shared: Arc<Shared>,
     sink: Arc<dyn CommandSink>,
@@ -87,7 +87,7 @@ pub(crate) struct Stream {
     next_tick_ms: u64,
 }
 
-impl Stream {
+impl StreamTask {
     /// Creates a stream on standby.
     pub(crate) fn new(
         source: Subscription,

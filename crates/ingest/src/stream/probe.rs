@@ -4,11 +4,11 @@
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::Stream;
+use super::StreamTask;
 use crate::limits::MESSAGES_PER_ROUND;
 use crate::link::ReplayMessage;
 
-impl Stream {
+impl StreamTask {
     /// Checks whether the log has verified the engine by now, and sends a probe if one is due.
     pub(super) fn probe_engine(&mut self) {
         if !self.follower.needs_probe() {

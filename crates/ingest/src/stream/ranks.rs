@@ -3,7 +3,7 @@
 
 use kvindex_core::DpRank;
 
-use super::Stream;
+use super::StreamTask;
 use crate::decode::rank_of;
 use crate::warnings::Warning;
 
@@ -25,7 +25,7 @@ pub(super) enum BatchOrigin {
     Other(DpRank),
 }
 
-impl Stream {
+impl StreamTask {
     /// Returns true if a batch comes from the followed rank. Batches of other ranks are counted and must be skipped.
     pub(super) fn is_followed(&mut self, payload: &[u8]) -> bool {
         let origin = self.ranks.origin(payload);

@@ -4,13 +4,13 @@ use std::convert::Infallible;
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{Stream, TICK_MS};
+use super::{StreamTask, TICK_MS};
 use crate::limits::MESSAGES_PER_ROUND;
 use crate::link::{LinkEvent, LiveMessage, Payload};
 use crate::sequencer::Arrival;
 use crate::warnings::Warning;
 
-impl Stream {
+impl StreamTask {
     /// Reads the link, unless buffered batches wait for the sequencer. Returns true if nothing is left to read.
     pub(super) fn receive(&mut self) -> bool {
         self.read_connection();

@@ -8,7 +8,7 @@ use futures_util::FutureExt;
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::time::{Instant, sleep_until};
 
-use super::{Order, Stream};
+use super::{Order, StreamTask};
 use crate::error::{catch_panic, panic_message};
 use crate::sink::Rejected;
 
@@ -16,7 +16,7 @@ use crate::sink::Rejected;
 const BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
 
 /// Runs a stream until it is stopped, or until the sender of its orders is dropped.
-pub(crate) async fn run(mut stream: Stream, mut orders: UnboundedReceiver<Order>) {
+pub(crate) async fn run(mut stream: StreamTask, mut orders: UnboundedReceiver<Order>) {
     let mut backoff = Duration::ZERO;
     loop {
         let began = Instant::now();
@@ -40,7 +40,7 @@ pub(crate) async fn run(mut stream: Stream, mut orders: UnboundedReceiver<Order>
     }
 }
 
-impl Stream {
+impl StreamTask {
     /// Closes the link, and opens another one after `delay`. Returns `None` if the stream is stopped meanwhile.
     async fn reopen(self, delay: Duration, orders: &mut UnboundedReceiver<Order>) -> Option<Self> {
         let Self {

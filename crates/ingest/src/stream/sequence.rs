@@ -3,7 +3,7 @@
 
 use kvindex_core::BatchSeq;
 
-use super::{Stream, TICK_MS};
+use super::{StreamTask, TICK_MS};
 use crate::limits::MESSAGES_PER_ROUND;
 use crate::link::{Payload, ReplayMessage};
 use crate::sequencer::{Action, Input};
@@ -28,7 +28,7 @@ impl RunningReplay {
     }
 }
 
-impl Stream {
+impl StreamTask {
     /// The replay is read only if the subscription `is_drained`, because messages waiting there were sent earlier and
     /// may belong to an earlier generation.
     pub(super) fn sequence(&mut self, is_drained: bool) {

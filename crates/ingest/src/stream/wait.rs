@@ -9,9 +9,9 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::sleep;
 
 use super::sequence::RunningReplay;
-use super::{Order, Stream, TICK_MS};
+use super::{Order, StreamTask, TICK_MS};
 
-impl Stream {
+impl StreamTask {
     /// Executes orders until the next round can begin. Breaks when the stream is stopped, with the confirmation if that
     /// was ordered.
     pub(super) async fn wait(

@@ -18,7 +18,7 @@ pub(crate) type OnChange<'a> = &'a mut dyn FnMut(ChangeEvent<'_>);
 
 /// The state that lasts from one step to the next.
 #[derive(Debug, Default)]
-pub(crate) struct Backlog {
+pub(crate) struct CarryOver {
     /// Follow-up work, to be done before the next change. The last item is done first.
     pub(super) tasks: Vec<(Origin, Task)>,
     pub(crate) outcome: Outcome,
@@ -57,7 +57,7 @@ pub(super) enum Task {
 /// An index during one step.
 pub(crate) struct Applier<'a> {
     pub(crate) index: &'a mut Index,
-    pub(super) backlog: &'a mut Backlog,
+    pub(super) carry_over: &'a mut CarryOver,
     /// Work done since the lock was taken.
     pub(crate) work_done: &'a mut usize,
     pub(super) on_change: Option<OnChange<'a>>,
@@ -67,13 +67,13 @@ pub(crate) struct Applier<'a> {
 impl<'a> Applier<'a> {
     pub(crate) fn new(
         index: &'a mut Index,
-        backlog: &'a mut Backlog,
+        carry_over: &'a mut CarryOver,
         work_done: &'a mut usize,
         on_change: Option<OnChange<'a>>,
     ) -> Self {
         Self {
             index,
-            backlog,
+            carry_over,
             work_done,
             on_change,
             origin: Origin::default(),
@@ -95,12 +95,12 @@ impl<'a> Applier<'a> {
     }
 
     pub(super) fn outcome(&mut self) -> &mut Outcome {
-        &mut self.backlog.outcome
+        &mut self.carry_over.outcome
     }
 
     /// Queues work to be done before the next change.
     pub(super) fn defer(&mut self, task: Task) {
-        self.backlog.tasks.push((self.origin, task));
+        self.carry_over.tasks.push((self.origin, task));
     }
 
     pub(super) fn mark_incomplete(&mut self) {

@@ -32,7 +32,7 @@ pub(super) fn store(
                 .then(|| (namespace, content_position(before.flatten(), local)));
             before = Some(Some(local));
             if contents.get(block).is_none() && contents.len() >= max {
-                applier.backlog.outcome.unjoinable += 1;
+                applier.carry_over.outcome.unjoinable += 1;
             } else if blocks.learn_content(owner, block, local, position) {
                 held.extend(position);
             }

@@ -23,7 +23,7 @@ use crate::command::{Batch, Change, Command, EvictedBlocks, GapPolicy, StoredCha
 use crate::ids::BatchSeq;
 use crate::limits::MAX_PANICS_PER_GENERATION;
 use crate::tree::owner_set::CacheId;
-use applier::{Applier, Backlog, OnChange, Origin, STEP_BUDGET, Task};
+use applier::{Applier, CarryOver, OnChange, Origin, STEP_BUDGET, Task};
 
 /// Longest chain that is compared as a whole with its owner's blocks, to distinguish a repeated hit from a copy. Also
 /// the longest list of local hashes in which blocks without positions are searched for. A million tokens have 62,500
@@ -41,7 +41,7 @@ const COMMAND_WORK: usize = 2;
 #[derive(Debug)]
 pub(crate) struct Progress<'c> {
     cursor: Cursor<'c>,
-    backlog: Backlog,
+    carry_over: CarryOver,
 }
 
 /// The next thing to do in a command.
@@ -75,13 +75,13 @@ impl<'c> Progress<'c> {
         };
         Self {
             cursor,
-            backlog: Backlog::default(),
+            carry_over: CarryOver::default(),
         }
     }
 
     /// Returns the counts of all steps so far.
     pub(crate) fn outcome(&self) -> Outcome {
-        self.backlog.outcome
+        self.carry_over.outcome
     }
 
     /// Applies the command until it is done, which returns true, or until `work_done` reaches [`STEP_BUDGET`]. Only
@@ -92,7 +92,7 @@ impl<'c> Progress<'c> {
         work_done: &'a mut usize,
         on_change: Option<OnChange<'a>>,
     ) -> bool {
-        let mut applier = Applier::new(index, &mut self.backlog, work_done, on_change);
+        let mut applier = Applier::new(index, &mut self.carry_over, work_done, on_change);
         let mut is_done = false;
         while !is_done && applier.has_budget() {
             is_done = !run_task(&mut applier) && !self.cursor.advance(&mut applier);
@@ -115,7 +115,7 @@ pub(crate) fn apply_at_once(index: &mut Index, command: &Command) {
 
 /// Does the next queued task, or some of it. Returns false if there is none.
 pub(crate) fn run_task(applier: &mut Applier<'_>) -> bool {
-    let Some((origin, task)) = applier.backlog.tasks.pop() else {
+    let Some((origin, task)) = applier.carry_over.tasks.pop() else {
         return false;
     };
     applier.origin = origin;

@@ -7,7 +7,7 @@ use crate::index::journal::{Incident, RemovalCause};
 use crate::index::outcome::ChangeEvent;
 use crate::index::workers::report_mode::ReportModeDetector;
 use crate::index::workers::stream::Coverage;
-use crate::index::workers::{Rejected, check_registration};
+use crate::index::workers::{RegistrationMismatch, check_registration};
 use crate::tree::owner_set::{CacheId, OwnerSlot};
 use crate::worker::WorkerSpec;
 
@@ -58,7 +58,7 @@ pub(super) fn enter_generation(
 ) -> Option<CacheId> {
     let opened = applier.index.workers.open_stream(id, registration);
     let cache = opened
-        .map_err(|rejected| count_rejected(applier, rejected))
+        .map_err(|mismatch| count_mismatch(applier, mismatch))
         .ok()?;
     applier.origin = Origin {
         cache,
@@ -93,12 +93,12 @@ pub(super) fn find_evicted_owner(
         .index
         .workers
         .find_stream(&evicted.stream)
-        .ok_or(Rejected::UnknownWorker);
+        .ok_or(RegistrationMismatch::UnknownWorker);
     let stream = stream
         .and_then(|it| check_registration(evicted.registration, it.registration).map(|()| it));
     let cache = stream
         .map(|stream| stream.cache)
-        .map_err(|rejected| count_rejected(applier, rejected))
+        .map_err(|mismatch| count_mismatch(applier, mismatch))
         .ok()?;
     let stamp = applier.index.workers[cache].stamp;
     if stamp.generation != evicted.generation {
@@ -116,10 +116,10 @@ pub(super) fn find_evicted_owner(
         .map(|owner| owner.slot)
 }
 
-fn count_rejected(applier: &mut Applier<'_>, rejected: Rejected) {
-    match rejected {
-        Rejected::UnknownWorker => applier.outcome().unknown_worker += 1,
-        Rejected::OtherRegistration => applier.outcome().other_registration += 1,
+fn count_mismatch(applier: &mut Applier<'_>, mismatch: RegistrationMismatch) {
+    match mismatch {
+        RegistrationMismatch::UnknownWorker => applier.outcome().unknown_worker += 1,
+        RegistrationMismatch::OtherRegistration => applier.outcome().other_registration += 1,
     }
 }
 

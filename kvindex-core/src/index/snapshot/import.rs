@@ -14,7 +14,7 @@ use super::{ColumnOffsets, HeldRange, RunRecord, Snapshot, SnapshotError};
 use crate::hash::{EngineBlockHash, SequenceHash};
 use crate::ids::WorkerId;
 use crate::index::Index;
-use crate::index::apply::applier::{Applier, Backlog};
+use crate::index::apply::applier::{Applier, CarryOver};
 use crate::index::apply::{run_task, streams};
 use crate::index::blocks::Blocks;
 use crate::index::engine_hashes::HeldBefore;
@@ -25,7 +25,7 @@ use crate::tree::run::{NamespaceId, RunRange};
 
 /// A snapshot that is being imported.
 pub(crate) struct Import<'a> {
-    backlog: Backlog,
+    carry_over: CarryOver,
     importer: Importer<'a>,
 }
 
@@ -68,7 +68,7 @@ impl<'a> Import<'a> {
             coverage: Vec::new(),
         };
         Self {
-            backlog: Backlog::default(),
+            carry_over: CarryOver::default(),
             importer,
         }
     }
@@ -83,7 +83,7 @@ impl<'a> Import<'a> {
         index: &mut Index,
         work_done: &mut usize,
     ) -> Result<bool, SnapshotError> {
-        let mut applier = Applier::new(index, &mut self.backlog, work_done, None);
+        let mut applier = Applier::new(index, &mut self.carry_over, work_done, None);
         let mut is_done = false;
         while !is_done && applier.has_budget() {
             is_done = !run_task(&mut applier) && !self.importer.advance(&mut applier);

@@ -36,7 +36,7 @@ pub(crate) struct Worker {
 
 /// Why a command is not applied to any stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Rejected {
+pub(crate) enum RegistrationMismatch {
     /// The worker is not registered.
     UnknownWorker,
     /// The command was made for another registration of the worker.
@@ -225,14 +225,14 @@ impl Workers {
         &mut self,
         id: &StreamId,
         made_for: Registration,
-    ) -> Result<CacheId, Rejected> {
+    ) -> Result<CacheId, RegistrationMismatch> {
         if let Some(stream) = self.find_stream(id) {
             return check_registration(made_for, stream.registration).map(|()| stream.cache);
         }
         let worker = self
             .by_id
             .get_mut(&id.worker)
-            .ok_or(Rejected::UnknownWorker)?;
+            .ok_or(RegistrationMismatch::UnknownWorker)?;
         check_registration(made_for, worker.registration)?;
         let spec = Arc::clone(&worker.spec);
         let registration = worker.registration;
@@ -402,10 +402,10 @@ impl std::ops::IndexMut<CacheId> for Workers {
 pub(crate) fn check_registration(
     made_for: Registration,
     current: Registration,
-) -> Result<(), Rejected> {
+) -> Result<(), RegistrationMismatch> {
     if made_for == current || made_for == Registration(0) {
         Ok(())
     } else {
-        Err(Rejected::OtherRegistration)
+        Err(RegistrationMismatch::OtherRegistration)
     }
 }

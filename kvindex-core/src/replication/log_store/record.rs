@@ -20,7 +20,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use xxhash_rust::xxh3::Xxh3;
 
 use super::super::ids::{NodeAddress, NodeId, ShardId};
-use super::super::raft::{LogEntry, LogId, Payload, Vote};
+use super::super::raft::{EncodedCommands, LogEntry, LogId, Vote};
 use super::backend::StateField;
 use super::error::LogError;
 
@@ -143,7 +143,7 @@ pub(super) fn encode_entry(
     };
     let (kind, payload) = match &entry.payload {
         EntryPayload::Blank => (BLANK, Bytes::new()),
-        EntryPayload::Normal(Payload(bytes)) => (COMMANDS, bytes.clone()),
+        EntryPayload::Normal(EncodedCommands(bytes)) => (COMMANDS, bytes.clone()),
         EntryPayload::Membership(members) => {
             let nodes = members
                 .nodes()
@@ -183,7 +183,7 @@ pub(super) fn decode_entry(
     let payload = body.slice(ENTRY_HEADER_BYTES..);
     let payload = match body.get(1) {
         Some(&BLANK) => EntryPayload::Blank,
-        Some(&COMMANDS) => EntryPayload::Normal(Payload(payload)),
+        Some(&COMMANDS) => EntryPayload::Normal(EncodedCommands(payload)),
         Some(&MEMBERSHIP) => {
             let StoredMembers { voters, nodes } =
                 rmp_serde::from_slice(&payload).map_err(|error| at.damaged(error.to_string()))?;

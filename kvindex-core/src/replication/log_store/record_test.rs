@@ -6,7 +6,7 @@ use openraft::{EntryPayload, Membership};
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::super::ids::{NodeAddress, NodeId, ShardId};
-use super::super::raft::{LogEntry, LogId, Payload, Vote};
+use super::super::raft::{EncodedCommands, LogEntry, LogId, Vote};
 use super::backend::StateField;
 use super::error::LogError;
 use super::record::{
@@ -33,7 +33,7 @@ fn entries() -> Vec<LogEntry> {
         },
         LogEntry {
             log_id: id(1, 1),
-            payload: EntryPayload::Normal(Payload(Bytes::from_static(b"some commands"))),
+            payload: EntryPayload::Normal(EncodedCommands(Bytes::from_static(b"some commands"))),
         },
         LogEntry {
             log_id: id(3, 2),
@@ -41,7 +41,7 @@ fn entries() -> Vec<LogEntry> {
         },
         LogEntry {
             log_id: id(u64::MAX, u64::MAX - 1),
-            payload: EntryPayload::Normal(Payload(Bytes::new())),
+            payload: EntryPayload::Normal(EncodedCommands(Bytes::new())),
         },
     ]
 }

@@ -10,7 +10,7 @@ use tempfile::TempDir;
 use tokio::runtime::Runtime;
 
 use super::super::ids::{NodeAddress, NodeId, ShardId};
-use super::super::raft::{LogEntry, LogId, Payload, Raft, Vote};
+use super::super::raft::{EncodedCommands, LogEntry, LogId, Raft, Vote};
 use super::record;
 use super::{
     BackendKind, LogBackend, LogChange, LogError, LogStore, MemoryBackend, SegmentBackend,
@@ -65,7 +65,11 @@ const ALL: [BackendKind; 3] = [
     BackendKind::Memory,
 ];
 
-fn entry(term: u64, index: u64, payload: EntryPayload<Payload, NodeId, NodeAddress>) -> LogEntry {
+fn entry(
+    term: u64,
+    index: u64,
+    payload: EntryPayload<EncodedCommands, NodeId, NodeAddress>,
+) -> LogEntry {
     LogEntry {
         log_id: LogId::new_term_index(term, index),
         payload,
@@ -73,7 +77,7 @@ fn entry(term: u64, index: u64, payload: EntryPayload<Payload, NodeId, NodeAddre
 }
 
 fn commands(term: u64, index: u64, bytes: usize) -> LogEntry {
-    let payload = Payload(vec![u8::try_from(index % 251).unwrap(); bytes].into());
+    let payload = EncodedCommands(vec![u8::try_from(index % 251).unwrap(); bytes].into());
     entry(term, index, EntryPayload::Normal(payload))
 }
 

@@ -35,16 +35,16 @@ pub trait SnapshotFile: Debug + Send + Sync + 'static {
     fn commit(&self) -> BoxFuture<'_, io::Result<()>>;
 }
 
-type Content = Arc<Mutex<Vec<u8>>>;
+type FileContent = Arc<Mutex<Vec<u8>>>;
 
 /// Stores snapshots in memory, for nodes without persistent storage and for tests.
 #[derive(Debug, Default, Clone)]
 pub struct MemorySnapshotStore {
-    committed: Arc<Mutex<BTreeMap<ShardId, Content>>>,
+    committed: Arc<Mutex<BTreeMap<ShardId, FileContent>>>,
 }
 
 impl MemorySnapshotStore {
-    fn file(&self, shard: ShardId, content: Content) -> Arc<dyn SnapshotFile> {
+    fn file(&self, shard: ShardId, content: FileContent) -> Arc<dyn SnapshotFile> {
         Arc::new(MemoryFile {
             store: self.clone(),
             shard,
@@ -55,7 +55,7 @@ impl MemorySnapshotStore {
 
 impl SnapshotStore for MemorySnapshotStore {
     fn create(&self, shard: ShardId) -> BoxFuture<'_, io::Result<Arc<dyn SnapshotFile>>> {
-        ready(Ok(self.file(shard, Content::default()))).boxed()
+        ready(Ok(self.file(shard, FileContent::default()))).boxed()
     }
 
     fn load(&self, shard: ShardId) -> BoxFuture<'_, io::Result<Option<Arc<dyn SnapshotFile>>>> {
@@ -68,7 +68,7 @@ impl SnapshotStore for MemorySnapshotStore {
 struct MemoryFile {
     store: MemorySnapshotStore,
     shard: ShardId,
-    content: Content,
+    content: FileContent,
 }
 
 impl SnapshotFile for MemoryFile {

@@ -13,7 +13,7 @@ use zmq::SocketEvent;
 
 use super::context::CopyingContext;
 use super::kernel::Descriptor;
-use super::usage::{Reading, Usage, wire_bytes};
+use super::usage::{ConnectionUsage, Reading, wire_bytes};
 use crate::error::catch_panic;
 
 /// Monitor events that open or end a connection.
@@ -71,7 +71,7 @@ struct Meter {
 
 struct Connection {
     descriptor: Descriptor,
-    usage: Usage,
+    usage: ConnectionUsage,
 }
 
 impl MeteredSocket {
@@ -296,7 +296,7 @@ impl Meter {
             {
                 self.connections.push(Connection {
                     descriptor,
-                    usage: Usage::default(),
+                    usage: ConnectionUsage::default(),
                 });
             }
             if self.wanted.contains(&event) {

@@ -22,7 +22,7 @@ pub(super) fn wire_bytes(frame_len: usize) -> u64 {
 
 /// The counters of one connection, in bytes.
 #[derive(Debug, Default)]
-pub(super) struct Usage {
+pub(super) struct ConnectionUsage {
     /// Bytes that libzmq had read at the last sample.
     read: u64,
     /// Bytes that libzmq has delivered or dropped.
@@ -40,7 +40,7 @@ pub(super) struct Usage {
     overhead: u64,
 }
 
-impl Usage {
+impl ConnectionUsage {
     /// Records a delivered message.
     pub(super) fn deliver(&mut self, wire_bytes: u64) {
         // This message ends after all bytes that were read when the queue was empty. So bytes that libzmq drops
@@ -129,7 +129,7 @@ mod tests {
 
     #[test]
     fn dropped_bytes_do_not_add_up() {
-        let mut usage = Usage::default();
+        let mut usage = ConnectionUsage::default();
         let mut read = 0;
         for _ in 0..1_000 {
             read += 5_000 + wire_bytes(100);
@@ -146,7 +146,7 @@ mod tests {
     #[test]
     fn large_handshake_stays_counted() {
         for seen_before_the_first_message in [0, 1_000, 30_000_000] {
-            let mut usage = Usage::default();
+            let mut usage = ConnectionUsage::default();
             let mut read = HANDSHAKE_BYTES + 30_000_000;
             usage.sample(seen_before_the_first_message);
             for _ in 0..10 {
@@ -161,7 +161,7 @@ mod tests {
 
     #[test]
     fn incomplete_message_counts_although_the_queue_is_empty() {
-        let mut usage = Usage::default();
+        let mut usage = ConnectionUsage::default();
         for read in (1..=10).map(|step| step * 1_000_000) {
             usage.sample(read);
             usage.drained();
@@ -171,7 +171,7 @@ mod tests {
 
     #[test]
     fn messages_of_an_earlier_connection_leave_no_credit() {
-        let mut usage = Usage::default();
+        let mut usage = ConnectionUsage::default();
         usage.deliver(1_000_000);
         usage.sample(100);
         usage.sample(500_100);
@@ -180,7 +180,7 @@ mod tests {
 
     #[test]
     fn overhead_is_released_with_its_bytes() {
-        let mut usage = Usage::default();
+        let mut usage = ConnectionUsage::default();
         usage.sample(HANDSHAKE_BYTES + 2_000);
         usage.charge(100_000);
         usage.deliver(1_000);
@@ -191,7 +191,7 @@ mod tests {
     #[test]
     fn only_new_unread_bytes_are_charged_with_overhead() {
         let samples = [0, HEARTBEAT_BYTES, HEARTBEAT_BYTES + 1, 100_000, 100_000]
-            .map(|bytes| Usage::default().sample(HANDSHAKE_BYTES + bytes));
+            .map(|bytes| ConnectionUsage::default().sample(HANDSHAKE_BYTES + bytes));
         let wire: u64 = samples.iter().map(|sample| sample.increase).sum();
         assert_eq!(share_overhead(wire, &samples), [0; 5]);
         assert_eq!(
