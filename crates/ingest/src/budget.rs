@@ -13,7 +13,7 @@ use tokio::sync::{Notify, watch};
 
 use crate::counters::IngestCounters;
 use crate::limits::PROPOSAL_BYTES;
-use crate::standby::Follower;
+use crate::standby::StreamBuffer;
 
 /// When the budget is exceeded, another 1/`HEADROOM` of it is freed, so that not every batch triggers a scan of all
 /// streams.
@@ -180,15 +180,15 @@ impl BudgetShare {
 
     /// Records the stream's bytes. Over budget, drops its oldest batches if it is among the largest, and wakes the other
     /// ones of these.
-    pub(crate) fn enforce<B: Clone>(&mut self, follower: &mut Follower<B>, in_flight: usize) {
-        self.record(follower.buffered_bytes(), in_flight);
+    pub(crate) fn enforce<B: Clone>(&mut self, buffer: &mut StreamBuffer<B>, in_flight: usize) {
+        self.record(buffer.buffered_bytes(), in_flight);
         if self.budget.total() > self.budget.limit {
             self.budget.set_level();
         }
         let level = self.backlog.level.swap(usize::MAX, Relaxed);
-        while follower.buffered_bytes() > level && self.budget.excess() > 0 {
-            let before = follower.buffered_bytes();
-            let Some(is_lost) = follower.drop_oldest() else {
+        while buffer.buffered_bytes() > level && self.budget.excess() > 0 {
+            let before = buffer.buffered_bytes();
+            let Some(is_lost) = buffer.drop_oldest() else {
                 break;
             };
             if is_lost {
@@ -196,9 +196,9 @@ impl BudgetShare {
                 self.budget
                     .counters
                     .backlog_dropped_bytes
-                    .add((before - follower.buffered_bytes()) as u64);
+                    .add((before - buffer.buffered_bytes()) as u64);
             }
-            self.record(follower.buffered_bytes(), in_flight);
+            self.record(buffer.buffered_bytes(), in_flight);
         }
     }
 }
@@ -230,8 +230,8 @@ mod tests {
         }
     }
 
-    fn sizes(followers: &[Follower<()>]) -> Vec<usize> {
-        followers.iter().map(Follower::buffered_bytes).collect()
+    fn sizes(buffers: &[StreamBuffer<()>]) -> Vec<usize> {
+        buffers.iter().map(StreamBuffer::buffered_bytes).collect()
     }
 
     proptest! {
@@ -247,28 +247,28 @@ mod tests {
             let budget = Budget::new(limit, Arc::clone(&counters));
             let mut shares: Vec<BudgetShare> = (0..7).map(|_| budget.share()).collect();
             shares[6].record(0, in_flight);
-            let mut followers: Vec<Follower<()>> = (0..6).map(|_| Follower::new(SequencerConfig::default())).collect();
-            for (at, follower) in followers.iter_mut().enumerate() {
-                follower.link_changed(true, 0);
+            let mut buffers: Vec<StreamBuffer<()>> = (0..6).map(|_| StreamBuffer::new(SequencerConfig::default())).collect();
+            for (at, buffer) in buffers.iter_mut().enumerate() {
+                buffer.link_changed(true, 0);
                 if at % 2 == 0 {
-                    follower.lead(None);
+                    buffer.lead(None);
                 }
             }
             for (seq, (at, bytes)) in (1..).zip(received) {
-                followers[at].receive(arrival(seq, bytes), seq);
+                buffers[at].receive(arrival(seq, bytes), seq);
                 shares[at].add(bytes);
-                while let Some((input, at_ms)) = followers[at].next_input() {
-                    followers[at].step(input, at_ms, &mut Vec::new());
+                while let Some((input, at_ms)) = buffers[at].next_input() {
+                    buffers[at].step(input, at_ms, &mut Vec::new());
                 }
-                let before = sizes(&followers);
+                let before = sizes(&buffers);
                 let dropped = counters.backlog_dropped.get();
-                shares[at].enforce(&mut followers[at], 0);
-                for (share, follower) in shares.iter_mut().zip(&mut followers) {
+                shares[at].enforce(&mut buffers[at], 0);
+                for (share, buffer) in shares.iter_mut().zip(&mut buffers) {
                     if share.exceeded().now_or_never().is_some() {
-                        share.enforce(follower, 0);
+                        share.enforce(buffer, 0);
                     }
                 }
-                let after = sizes(&followers);
+                let after = sizes(&buffers);
                 let held = in_flight + after.iter().sum::<usize>();
                 prop_assert!(held <= limit);
                 prop_assert_eq!(counters.held_bytes.get(), held as u64);

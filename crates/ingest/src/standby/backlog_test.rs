@@ -6,12 +6,12 @@ use kvindex_core::BatchSeq;
 use kvindex_core::ids::Generation;
 
 use super::simulated_test::{Content, arrival};
-use super::{Follower, SETTLED_MS};
+use super::{SETTLED_MS, StreamBuffer};
 use crate::sequencer::{Action, Input, Phase, Resume, SequencerConfig};
 
 const GRACE_MS: u64 = 100;
 
-struct Story(Follower<Content>);
+struct Story(StreamBuffer<Content>);
 
 impl Story {
     /// Creates a connected stream on standby.
@@ -20,7 +20,7 @@ impl Story {
             has_replay,
             ..SequencerConfig::default()
         };
-        let mut story = Self(Follower::new(config));
+        let mut story = Self(StreamBuffer::new(config));
         story.0.link_changed(true, 0);
         story
     }
@@ -554,7 +554,7 @@ fn batches_of_an_earlier_connection_do_not_verify_the_engine() {
         .standing(20, Phase::Pending, None);
     story.receive(&[(1, 7)]).standing(21, Phase::Live, None);
     // The first connection has no earlier one.
-    let mut first = Story(Follower::new(SequencerConfig::default()));
+    let mut first = Story(StreamBuffer::new(SequencerConfig::default()));
     first.receive(&[(1, 0)]).0.link_changed(true, 1);
     first.standing(1, Phase::Live, None);
 }

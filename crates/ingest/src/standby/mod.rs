@@ -36,7 +36,7 @@ struct NotApplied {
 
 /// A stream that is led or on standby.
 #[derive(Debug)]
-pub struct Follower<B> {
+pub struct StreamBuffer<B> {
     config: SequencerConfig,
     backlog: Backlog<B>,
     sequencer: Option<Sequencer<B>>,
@@ -65,7 +65,7 @@ pub struct Follower<B> {
     clock_ms: u64,
 }
 
-impl<B: Clone> Follower<B> {
+impl<B: Clone> StreamBuffer<B> {
     /// Creates a stream on standby that has received nothing.
     #[must_use]
     pub fn new(config: SequencerConfig) -> Self {
@@ -312,7 +312,7 @@ impl<B: Clone> Follower<B> {
 
     /// Checks the index's position; `fresh` is true if this node has applied all committed entries. Returns the number
     /// of a batch to request from the engine as a liveness probe, if one is due. Pass the reply to
-    /// [`Follower::probe_reply`].
+    /// [`StreamBuffer::probe_reply`].
     pub(super) fn next_probe(
         &mut self,
         applied: Option<Resume>,

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use kvindex_core::BatchSeq;
 use kvindex_core::ids::Generation;
 
-use super::Follower;
+use super::StreamBuffer;
 use crate::sequencer::{Arrival, Resume, SequencerConfig};
 
 /// A batch: engine run and number.
@@ -20,7 +20,7 @@ pub(super) enum Wire {
 }
 
 pub(super) struct Node {
-    pub(super) follower: Follower<Content>,
+    pub(super) buffer: StreamBuffer<Content>,
     pub(super) wire: VecDeque<Wire>,
     pub(super) last: Option<Content>,
     /// The connection is lost, so no published batch reaches the node.
@@ -35,7 +35,7 @@ pub(super) struct Node {
 impl Node {
     pub(super) fn new(config: SequencerConfig) -> Self {
         Self {
-            follower: Follower::new(config),
+            buffer: StreamBuffer::new(config),
             wire: [Wire::Up].into(),
             last: None,
             cut_off: false,
@@ -47,7 +47,7 @@ impl Node {
 
     pub(super) fn disconnect(&mut self) {
         if !std::mem::replace(&mut self.cut_off, true) {
-            self.follower.link_changed(false, 0);
+            self.buffer.link_changed(false, 0);
         }
     }
 
@@ -57,8 +57,8 @@ impl Node {
     }
 
     pub(super) fn link_up(&mut self, newer: usize) {
-        self.follower.link_changed(false, newer);
-        self.follower.link_changed(true, newer);
+        self.buffer.link_changed(false, newer);
+        self.buffer.link_changed(true, newer);
         self.received.clear();
         self.last = None;
     }
@@ -86,7 +86,7 @@ impl Node {
             self.wire.retain(|item| matches!(item, Wire::Batch(_)));
             (0..ups).for_each(|_| self.link_up(0));
         }
-        let was_unread = self.follower.must_drain();
+        let was_unread = self.buffer.must_drain();
         let mut received = Vec::new();
         let mut ups = 0;
         let mut read = 0;
@@ -103,14 +103,14 @@ impl Node {
                     read += 1;
                     received.push(batch);
                     self.last = Some(batch);
-                    self.follower.receive(arrival(batch), now_ms);
+                    self.buffer.receive(arrival(batch), now_ms);
                 }
             }
         }
         (0..ups).for_each(|_| self.link_up(received.len()));
         self.note(&received);
         if was_unread && self.wire.is_empty() {
-            self.follower.drained();
+            self.buffer.drained();
             self.last = None;
             self.received.clear(); // it is unknown on which connection these arrived
         }

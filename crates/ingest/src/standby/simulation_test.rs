@@ -139,8 +139,8 @@ impl World {
         let mut inputs: VecDeque<_> = inputs.into();
         let mut decided = Vec::new();
         loop {
-            let follower = &mut self.nodes[leader].follower;
-            let (input, at_ms) = match follower.next_input() {
+            let buffer = &mut self.nodes[leader].buffer;
+            let (input, at_ms) = match buffer.next_input() {
                 Some(received) => received,
                 None => match inputs.pop_front() {
                     Some(input) => (input, self.now_ms),
@@ -148,7 +148,7 @@ impl World {
                 },
             };
             let mut out = Vec::new();
-            follower.step(input, at_ms, &mut out);
+            buffer.step(input, at_ms, &mut out);
             for action in out {
                 if let Action::RequestReplay { from } = action {
                     assert!(self.config.has_replay);
@@ -172,7 +172,7 @@ impl World {
         match self.refuse.filter(|_| !decided.is_empty()) {
             None => {
                 decided.iter().for_each(|action| self.apply(leader, action));
-                self.nodes[leader].follower.commands_accepted();
+                self.nodes[leader].buffer.commands_accepted();
             }
             Some(some) => {
                 self.refuse = None;
@@ -180,7 +180,7 @@ impl World {
                     .iter()
                     .take(some)
                     .for_each(|action| self.apply(leader, action));
-                self.nodes[leader].follower.fall_back();
+                self.nodes[leader].buffer.fall_back();
                 self.leader = None;
                 self.answer = None;
             }
@@ -285,10 +285,10 @@ impl World {
 
     fn lead(&mut self, node: usize) {
         if let Some(old) = self.leader.replace(node) {
-            self.nodes[old].follower.stand_by();
+            self.nodes[old].buffer.stand_by();
         }
         self.answer = None;
-        self.nodes[node].follower.lead(self.index.resume());
+        self.nodes[node].buffer.lead(self.index.resume());
         self.turn(Vec::new());
     }
 
@@ -296,9 +296,9 @@ impl World {
         if self.leader == Some(node) {
             return self.turn(vec![Input::Tick]);
         }
-        let follower = &mut self.nodes[node].follower;
-        follower.trim(self.index.resume());
-        follower.update_lag(self.now_ms, GRACE_MS);
+        let buffer = &mut self.nodes[node].buffer;
+        buffer.trim(self.index.resume());
+        buffer.update_lag(self.now_ms, GRACE_MS);
     }
 
     fn deliver(&mut self, node: usize, count: usize, early: bool) {
@@ -399,7 +399,7 @@ impl World {
             self.next,
             "every number applied or declared lost"
         );
-        let standing = node.follower.progress();
+        let standing = node.buffer.progress();
         assert_eq!(
             (standing.phase, standing.behind_since_ms),
             (Phase::Live, None)
@@ -438,16 +438,16 @@ impl World {
                 index.view
             );
         }
-        for other in self.nodes.iter().filter(|node| !node.follower.is_led()) {
-            let standing = other.follower.progress();
+        for other in self.nodes.iter().filter(|node| !node.buffer.is_led()) {
+            let standing = other.buffer.progress();
             assert_eq!(
                 (standing.phase, standing.behind_since_ms),
                 (Phase::Live, None)
             );
             assert!(
-                !other.follower.needs_trim(),
+                !other.buffer.needs_trim(),
                 "all received batches are applied: {:?}",
-                other.follower
+                other.buffer
             );
         }
     }

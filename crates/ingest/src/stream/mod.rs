@@ -24,7 +24,7 @@ use crate::link::{EngineLink, Environment, Payload};
 use crate::profile_check::ProfileCheck;
 use crate::sequencer::{Action, Phase, Resume, SequencerConfig};
 use crate::sink::CommandSink;
-use crate::standby::Follower;
+use crate::standby::StreamBuffer;
 use crate::status::{Clock, SharedStatus};
 use crate::subscription::Subscription;
 use ranks::RankFilter;
@@ -64,7 +64,7 @@ pub(crate) struct StreamTask {
     link: Box<dyn EngineLink>,
     ranks: RankFilter,
     /// The backlog of received batches, and the sequencer while the stream is led.
-    follower: Follower<Payload>,
+    buffer: StreamBuffer<Payload>,
     /// Sequencer actions that are not executed yet, because the batcher was full.
     pending_actions: VecDeque<Action<Payload>>,
     batcher: Batcher,
@@ -100,7 +100,7 @@ impl StreamTask {
         let is_release_known = source.profile.version.is_some();
         Self {
             ranks: RankFilter::new(source.stream.dp_rank),
-            follower: Follower::new(SequencerConfig {
+            buffer: StreamBuffer::new(SequencerConfig {
                 has_replay,
                 idle_poll_ms: shared.idle_poll_ms,
             }),
@@ -146,8 +146,7 @@ impl StreamTask {
 
     /// Proposes the round's commands. Meanwhile new batches only go into the backlog.
     async fn propose(&mut self) {
-        self.budget
-            .enforce(&mut self.follower, self.batcher.bytes());
+        self.budget.enforce(&mut self.buffer, self.batcher.bytes());
         let bytes = self.batcher.bytes();
         let commands = self.batcher.take();
         if !commands.is_empty() {
@@ -166,9 +165,9 @@ impl StreamTask {
             }
         }
         if self.pending_actions.is_empty() {
-            self.follower.commands_accepted();
+            self.buffer.commands_accepted();
         }
-        self.budget.record(self.follower.buffered_bytes(), 0);
+        self.budget.record(self.buffer.buffered_bytes(), 0);
     }
 
     /// Proposes the stream's events from now on, beginning with the buffered ones.
@@ -177,7 +176,7 @@ impl StreamTask {
         self.end_replay();
         self.replays_waited_ms = None;
         self.pending_actions.clear();
-        self.follower.lead(resume);
+        self.buffer.lead(resume);
         self.publish_status();
     }
 
@@ -186,9 +185,9 @@ impl StreamTask {
         self.must_lead = false;
         self.end_replay();
         if std::mem::take(&mut self.pending_actions).is_empty() {
-            self.follower.stand_by();
+            self.buffer.stand_by();
         } else {
-            self.follower.fall_back();
+            self.buffer.fall_back();
         }
         self.publish_status();
     }
@@ -199,7 +198,7 @@ impl StreamTask {
         self.shared.counters.fallen_back.add(1);
         self.end_replay();
         self.pending_actions.clear();
-        self.follower.fall_back();
+        self.buffer.fall_back();
     }
 
     /// Publishes the stream's progress, unless there are actions left to execute. Call it after the commands were
@@ -208,7 +207,7 @@ impl StreamTask {
         if !self.pending_actions.is_empty() {
             return;
         }
-        let progress = self.follower.progress();
+        let progress = self.buffer.progress();
         self.status.publish(&progress);
         if progress.phase != std::mem::replace(&mut self.phase, progress.phase) {
             let stream = &self.source.stream;

@@ -11,16 +11,16 @@ use crate::link::ReplayMessage;
 impl StreamTask {
     /// Checks whether the log has verified the engine by now, and sends a probe if one is due.
     pub(super) fn probe_engine(&mut self) {
-        if !self.follower.needs_probe() {
+        if !self.buffer.needs_probe() {
             return;
         }
         let stream = &self.source.stream;
         let position = self.sink.position(stream);
         let is_fresh = self.sink.is_fresh(stream);
-        if let Some(from) = self.follower.next_probe(position, is_fresh, self.now_ms)
+        if let Some(from) = self.buffer.next_probe(position, is_fresh, self.now_ms)
             && !self.request_replay(from)
         {
-            self.follower.probe_ended(false, self.now_ms);
+            self.buffer.probe_ended(false, self.now_ms);
         }
     }
 
@@ -29,7 +29,7 @@ impl StreamTask {
         for _ in 0..MESSAGES_PER_ROUND {
             let is_complete = match self.next_replayed() {
                 Some(ReplayMessage::Batch(seq, payload))
-                    if self.follower.probe_reply(seq, xxh3_64(&payload)) =>
+                    if self.buffer.probe_reply(seq, xxh3_64(&payload)) =>
                 {
                     continue;
                 }
@@ -37,7 +37,7 @@ impl StreamTask {
                 None => return,
             };
             self.end_replay();
-            return self.follower.probe_ended(is_complete, self.now_ms);
+            return self.buffer.probe_ended(is_complete, self.now_ms);
         }
     }
 }

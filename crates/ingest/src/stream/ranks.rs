@@ -47,7 +47,7 @@ impl StreamTask {
         if origin == BatchOrigin::SwitchedToOwn {
             self.status.warnings.clear();
             self.status.mark_pending();
-            self.follower.replaced();
+            self.buffer.replaced();
         }
         true
     }

@@ -22,7 +22,7 @@ impl StreamTask {
     /// batches.
     pub(super) async fn keep_receiving(&mut self, in_flight: usize) -> Infallible {
         loop {
-            if !self.follower.must_drain() {
+            if !self.buffer.must_drain() {
                 self.wait_for_link(false, TICK_MS.1).await;
             }
             self.read_connection();
@@ -30,7 +30,7 @@ impl StreamTask {
             if self.has_unsequenced() {
                 self.status.mark_behind(self.now_ms);
             }
-            self.budget.enforce(&mut self.follower, in_flight);
+            self.budget.enforce(&mut self.buffer, in_flight);
             tokio::task::yield_now().await;
         }
     }
@@ -42,7 +42,7 @@ impl StreamTask {
         self.read_events(0);
         match self
             .link
-            .keep_connected(self.now_ms, self.follower.must_drain())
+            .keep_connected(self.now_ms, self.buffer.must_drain())
         {
             Ok(failure) => failure
                 .into_iter()
@@ -83,7 +83,7 @@ impl StreamTask {
             self.status.warnings.clear();
         }
         // If one of several publishers left, their mixed batches must be checked against the remaining one.
-        self.follower.link_changed(publishers > 0, newer);
+        self.buffer.link_changed(publishers > 0, newer);
     }
 
     fn connection_failed(&self, reason: &str) {
@@ -98,7 +98,7 @@ impl StreamTask {
 
     /// Reads the subscription. Returns true if nothing is left to read.
     fn read_subscription(&mut self) -> bool {
-        let was_unread = self.follower.must_drain();
+        let was_unread = self.buffer.must_drain();
         let (received, is_drained) = self.read_messages();
         if received > 0 {
             // Some of these may have arrived on a connection that was established meanwhile.
@@ -106,12 +106,12 @@ impl StreamTask {
         }
         if is_drained && was_unread {
             if self.link.was_cut() {
-                self.follower.mark_cut();
+                self.buffer.mark_cut();
             }
-            self.follower.drained();
+            self.buffer.drained();
         }
-        if self.follower.is_large() {
-            self.follower.trim(self.sink.position(&self.source.stream));
+        if self.buffer.is_large() {
+            self.buffer.trim(self.sink.position(&self.source.stream));
         }
         is_drained
     }
@@ -131,8 +131,7 @@ impl StreamTask {
                     received += 1;
                     self.shared.counters.received.add(1);
                     self.budget.add(payload.len());
-                    self.follower
-                        .receive(self.arrival(seq, payload), self.now_ms);
+                    self.buffer.receive(self.arrival(seq, payload), self.now_ms);
                 }
                 Err(error) => {
                     self.socket_error("subscription", &error);
@@ -146,7 +145,7 @@ impl StreamTask {
     fn malformed(&self, frames: usize) {
         self.shared.counters.bad_frames.add(1);
         // Malformed messages of an earlier connection are not counted against the current one.
-        if !self.follower.must_drain() && self.status.warnings.add(Warning::Framing) {
+        if !self.buffer.must_drain() && self.status.warnings.add(Warning::Framing) {
             let stream = &self.source.stream;
             let endpoint = &self.source.endpoint;
             tracing::warn!(%stream, endpoint, frames, "message is not topic, 8-byte number and payload; skipped");

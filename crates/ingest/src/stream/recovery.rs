@@ -49,7 +49,7 @@ impl StreamTask {
             sink,
             status,
             link,
-            follower,
+            buffer,
             budget,
             mut must_lead,
             ..
@@ -57,7 +57,7 @@ impl StreamTask {
         status.mark_halted();
         status.set_publishers(0);
         // Closing a socket may panic too.
-        let _ = catch_panic(|| drop((link, follower, budget)));
+        let _ = catch_panic(|| drop((link, buffer, budget)));
         let mut due = Instant::now() + delay;
         loop {
             tokio::select! {
@@ -84,7 +84,7 @@ impl StreamTask {
     /// Leads a reopened stream again if it was led. The panic may have left a proposal in flight, so the index's
     /// position is final only after another one.
     pub(super) async fn resume_after_panic(&mut self) {
-        if self.must_lead && !self.follower.is_led() {
+        if self.must_lead && !self.buffer.is_led() {
             match self.sink.propose(&self.source.stream, Vec::new()).await {
                 Ok(()) => self.lead(self.sink.position(&self.source.stream)),
                 Err(Rejected) => self.fall_back(),

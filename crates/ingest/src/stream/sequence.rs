@@ -35,7 +35,7 @@ impl StreamTask {
         self.run_actions();
         self.feed_backlog();
         if is_drained && self.replay.is_some() && !self.has_unsequenced() {
-            if self.follower.is_led() {
+            if self.buffer.is_led() {
                 self.feed_replay();
             } else {
                 self.read_probe_reply();
@@ -58,7 +58,7 @@ impl StreamTask {
 
     /// Returns true if actions or buffered batches wait.
     pub(super) fn has_unsequenced(&self) -> bool {
-        !self.pending_actions.is_empty() || self.follower.has_next()
+        !self.pending_actions.is_empty() || self.buffer.has_next()
     }
 
     fn is_full(&self) -> bool {
@@ -71,7 +71,7 @@ impl StreamTask {
             if !self.pending_actions.is_empty() || self.is_full() {
                 return;
             }
-            let Some((input, received_ms)) = self.follower.next_input() else {
+            let Some((input, received_ms)) = self.buffer.next_input() else {
                 return;
             };
             self.step(input, received_ms);
@@ -126,7 +126,7 @@ impl StreamTask {
                     // Other sockets may have used the budget, so an empty replay does not show that batches are lost.
                     let from = replay.from;
                     let is_empty = replay.newest.is_none();
-                    if is_empty && self.follower.is_led() && self.request_replay(from) {
+                    if is_empty && self.buffer.is_led() && self.request_replay(from) {
                         return None;
                     }
                     "over the byte budget"
@@ -150,17 +150,17 @@ impl StreamTask {
         if self.replay.is_none() {
             self.replays_waited_ms = None;
         }
-        if self.follower.is_led() {
+        if self.buffer.is_led() {
             // A tick would move the sequencer's clock past the arrival times of buffered batches.
-            if !self.follower.has_next() {
+            if !self.buffer.has_next() {
                 self.step(Input::Tick, self.now_ms);
             }
             return;
         }
-        if self.follower.needs_trim() {
-            self.follower.trim(self.sink.position(&self.source.stream));
+        if self.buffer.needs_trim() {
+            self.buffer.trim(self.sink.position(&self.source.stream));
         }
-        self.follower.update_lag(self.now_ms, tick_ms);
+        self.buffer.update_lag(self.now_ms, tick_ms);
         self.probe_engine();
     }
 
@@ -173,7 +173,7 @@ impl StreamTask {
 
     fn queue_actions(&mut self, input: Input<Payload>, at_ms: u64) {
         let mut actions = Vec::new();
-        self.follower.step(input, at_ms, &mut actions);
+        self.buffer.step(input, at_ms, &mut actions);
         self.pending_actions.extend(actions);
     }
 
@@ -255,7 +255,7 @@ impl StreamTask {
     fn replay_failed(&mut self, why: &str) {
         self.end_replay();
         self.count_failed_replay(why);
-        self.follower.probe_ended(false, self.now_ms);
+        self.buffer.probe_ended(false, self.now_ms);
         self.step(Input::ReplayFailed, self.now_ms);
     }
 

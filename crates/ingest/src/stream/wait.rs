@@ -37,12 +37,12 @@ impl StreamTask {
 
     /// Lets other tasks run, also if there is work.
     async fn wait_for_round(&mut self, is_drained: bool) {
-        if !is_drained || self.has_unsequenced() || self.follower.must_drain() {
+        if !is_drained || self.has_unsequenced() || self.buffer.must_drain() {
             tokio::task::yield_now().await;
         } else {
             self.wait_for_work().await;
         }
-        if self.follower.is_led() && self.shared.budget.has_too_much_in_flight() {
+        if self.buffer.is_led() && self.shared.budget.has_too_much_in_flight() {
             let budget = Arc::clone(&self.shared.budget);
             tokio::select! {
                 biased;
