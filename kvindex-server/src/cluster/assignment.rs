@@ -16,7 +16,7 @@ use tokio::time::{Instant, timeout};
 use kvindex_core::replication::{Replica, Role, ShardId};
 use kvindex_core::{StreamId, WorkerId};
 
-use super::catch_up::{MIN_SUBSCRIPTION_AGE, transfer_if_cold};
+use super::catch_up::{MIN_SUBSCRIPTION_AGE, transfer_if_subscriptions_are_new};
 use super::proposer::Proposer;
 use super::streams::{DesiredStream, Streams};
 use super::{Cluster, MemberState};
@@ -39,8 +39,8 @@ pub(super) struct StreamAssignment {
     assignments: tokio::sync::Mutex<Assignments>,
     /// Workers that are being changed, with the number of running changes.
     paused: Mutex<BTreeMap<WorkerId, usize>>,
-    /// Start of each stream's subscription on this node.
-    subscribed_at: Mutex<BTreeMap<StreamId, Instant>>,
+    /// When this node opened each stream's subscription. It may have connected later, or never.
+    opened_at: Mutex<BTreeMap<StreamId, Instant>>,
     /// Streams that cannot be subscribed to, with the last error.
     failed: Mutex<BTreeMap<StreamId, String>>,
     pub(super) wakeups: Arc<Wakeups>,
@@ -66,7 +66,7 @@ impl Wakeups {
 
 #[derive(Debug, Default)]
 struct Assignments {
-    subscribed: BTreeMap<StreamId, SubscribedStream>,
+    subscriptions: BTreeMap<StreamId, OpenSubscription>,
     /// Shards led by this node that have applied all earlier entries, with the term.
     ready: BTreeMap<ShardId, u64>,
     /// Number of times that [`FIRST_ENTRY_TIMEOUT`] is doubled in the next round.
@@ -85,11 +85,11 @@ impl Assignments {
         shard_of: impl Fn(&StreamId) -> ShardId,
     ) -> Vec<StreamId> {
         let outdated = self
-            .subscribed
+            .subscriptions
             .iter_mut()
-            .filter_map(|(stream, subscribed)| {
-                let over = Some(&subscribed.leader_term?) != terms.get(&shard_of(stream));
-                over.then(|| subscribed.leader_term = None)
+            .filter_map(|(stream, subscription)| {
+                let over = Some(&subscription.leader_term?) != terms.get(&shard_of(stream));
+                over.then(|| subscription.leader_term = None)
                     .map(|()| stream.clone())
             });
         outdated.collect()
@@ -97,7 +97,7 @@ impl Assignments {
 }
 
 #[derive(Debug)]
-struct SubscribedStream {
+struct OpenSubscription {
     desired: DesiredStream,
     /// Term in which this node proposes the stream's events; `None` on standby.
     leader_term: Option<u64>,
@@ -185,7 +185,7 @@ impl StreamAssignment {
             streams,
             assignments: tokio::sync::Mutex::default(),
             paused: Mutex::default(),
-            subscribed_at: Mutex::default(),
+            opened_at: Mutex::default(),
             failed: Mutex::default(),
             wakeups: Arc::default(),
             rounds: watch::Sender::default(),
@@ -200,19 +200,24 @@ impl StreamAssignment {
             .collect()
     }
 
-    /// Returns true if this node has been subscribed to every stream of the shard for long enough; see
+    /// Returns true if this node opened all subscriptions of the shard long enough ago, connected or not; see
     /// [`catch_up`](super::catch_up).
-    pub(super) fn is_warm(&self, node: &Node, replica: &Replica, shard: ShardId) -> bool {
-        let subscribed_at = self.subscribed_at.lock();
-        let warm = |stream: &StreamId| {
-            subscribed_at
+    pub(super) fn has_old_subscriptions(
+        &self,
+        node: &Node,
+        replica: &Replica,
+        shard: ShardId,
+    ) -> bool {
+        let opened_at = self.opened_at.lock();
+        let is_old = |stream: &StreamId| {
+            opened_at
                 .get(stream)
                 .is_some_and(|since| since.elapsed() >= MIN_SUBSCRIPTION_AGE)
         };
         wanted(node)
             .keys()
             .filter(|stream| replica.shard_of(&stream.worker) == shard)
-            .all(warm)
+            .all(is_old)
     }
 
     /// Stops proposing the worker's events until the returned guard is dropped.
@@ -223,12 +228,12 @@ impl StreamAssignment {
             assignment: self,
             worker: worker.clone(),
         };
-        for (stream, subscribed) in assignments
-            .subscribed
+        for (stream, subscription) in assignments
+            .subscriptions
             .iter_mut()
             .filter(|(stream, _)| stream.worker == *worker)
         {
-            if subscribed.leader_term.take().is_some() {
+            if subscription.leader_term.take().is_some() {
                 // The caller may be cancelled during this await.
                 let guard = StandbyGuard {
                     assignment: self,
@@ -288,10 +293,10 @@ impl StreamAssignment {
         let fallen_back = std::mem::take(&mut *self.wakeups.fallen_back.lock());
         for stream in fallen_back {
             assignments.ready.remove(&shard_of(&stream));
-            let subscribed = assignments.subscribed.get_mut(&stream);
+            let subscription = assignments.subscriptions.get_mut(&stream);
             // The report may be older than the last order to lead.
-            if subscribed
-                .and_then(|subscribed| subscribed.leader_term.take())
+            if subscription
+                .and_then(|subscription| subscription.leader_term.take())
                 .is_some()
             {
                 self.streams.stand_by(&stream).await;
@@ -328,7 +333,7 @@ impl StreamAssignment {
             .iter()
             .filter(|(shard, _)| !assignments.ready.contains_key(shard));
         let committed = new.map(async |(shard, term)| {
-            if transfer_if_cold(cluster, *shard).await {
+            if transfer_if_subscriptions_are_new(cluster, *shard).await {
                 return None;
             }
             // A stream whose stand-by was cancelled may still propose.
@@ -366,14 +371,14 @@ impl StreamAssignment {
         replica: &Replica,
     ) {
         let ready = assignments.ready.clone();
-        let gone: Vec<StreamId> = (assignments.subscribed.iter())
-            .filter(|(stream, subscribed)| wanted.get(stream) != Some(&subscribed.desired))
+        let gone: Vec<StreamId> = (assignments.subscriptions.iter())
+            .filter(|(stream, subscription)| wanted.get(stream) != Some(&subscription.desired))
             .map(|(stream, _)| stream.clone())
             .collect();
         for stream in gone {
             self.streams.unsubscribe(&stream).await;
-            assignments.subscribed.remove(&stream);
-            self.subscribed_at.lock().remove(&stream);
+            assignments.subscriptions.remove(&stream);
+            self.opened_at.lock().remove(&stream);
             let has_profile = wanted
                 .get(&stream)
                 .is_some_and(|wanted| wanted.source.hash_profile.is_some());
@@ -390,7 +395,7 @@ impl StreamAssignment {
         (stream, wanted): (StreamId, DesiredStream),
         leader_term: Option<u64>,
     ) {
-        if !assignments.subscribed.contains_key(&stream) {
+        if !assignments.subscriptions.contains_key(&stream) {
             if let Err(error) = self
                 .streams
                 .subscribe(wanted.source.clone(), Arc::clone(proposer) as _)
@@ -408,23 +413,21 @@ impl StreamAssignment {
                 return;
             }
             self.failed.lock().remove(&stream);
-            self.subscribed_at
-                .lock()
-                .insert(stream.clone(), Instant::now());
-            assignments.subscribed.insert(
+            self.opened_at.lock().insert(stream.clone(), Instant::now());
+            assignments.subscriptions.insert(
                 stream.clone(),
-                SubscribedStream {
+                OpenSubscription {
                     desired: wanted,
                     leader_term: None,
                 },
             );
         }
-        let Some(subscribed) = assignments.subscribed.get_mut(&stream) else {
+        let Some(subscription) = assignments.subscriptions.get_mut(&stream) else {
             return;
         };
         let leader_term = leader_term.filter(|_| !self.paused.lock().contains_key(&stream.worker));
-        if leader_term != subscribed.leader_term {
-            subscribed.leader_term = leader_term;
+        if leader_term != subscription.leader_term {
+            subscription.leader_term = leader_term;
             match leader_term {
                 Some(_) => {
                     // Without the digest there is no evidence of the engine's generation, so the stream starts again.
@@ -475,7 +478,7 @@ mod tests {
         }
     }
 
-    fn followed(stream: &StreamId, led: Option<u64>) -> SubscribedStream {
+    fn followed(stream: &StreamId, led: Option<u64>) -> OpenSubscription {
         let source = Subscription {
             stream: stream.clone(),
             registration: Registration(1),
@@ -487,7 +490,7 @@ mod tests {
             hash_profile: None,
             block_size: None,
         };
-        SubscribedStream {
+        OpenSubscription {
             desired: DesiredStream {
                 worker: stream.worker.clone(),
                 since: 0,
@@ -522,7 +525,7 @@ mod tests {
             .assignments
             .lock()
             .await
-            .subscribed
+            .subscriptions
             .insert(one.clone(), followed(&one, Some(3)));
         let gone =
             tokio::time::timeout(Duration::from_millis(20), assignment.pause(&one.worker)).await;
@@ -536,7 +539,7 @@ mod tests {
         let one = stream(0);
         let mut assignments = Assignments::default();
         assignments
-            .subscribed
+            .subscriptions
             .insert(one.clone(), followed(&one, Some(3)));
         assignment.wakeups.fell_back(one);
         assert!(
@@ -554,7 +557,7 @@ mod tests {
         let terms = BTreeMap::from([(ShardId(0), 3), (ShardId(1), 5)]);
         for (shard, led) in [(0, Some(3)), (1, Some(3)), (2, Some(3)), (3, None)] {
             assignments
-                .subscribed
+                .subscriptions
                 .insert(stream(shard), followed(&stream(shard), led));
         }
         let shard_of = |of: &StreamId| ShardId(of.worker.as_str()[1..].parse().unwrap());
@@ -563,9 +566,9 @@ mod tests {
             [stream(1), stream(2)]
         );
         let led: Vec<Option<u64>> = assignments
-            .subscribed
+            .subscriptions
             .values()
-            .map(|subscribed| subscribed.leader_term)
+            .map(|subscription| subscription.leader_term)
             .collect();
         assert_eq!(led, [Some(3), None, None, None]);
         assert_eq!(assignments.take_outdated(&terms, shard_of), []);

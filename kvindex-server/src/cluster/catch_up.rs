@@ -1,7 +1,9 @@
-//! Warm nodes have been subscribed to a shard's engines for long enough to continue from the index's position. A node
-//! that subscribed recently can lead by its log, but lacks earlier events, and an engine without a replay socket cannot
-//! send them again. Leadership therefore goes to warm nodes if there are any, and a leader that is not warm transfers
-//! it.
+//! Prefers leaders whose subscriptions are old. A node that has just subscribed to a shard's engines can lead by its log,
+//! but lacks earlier events, and an engine without a replay socket cannot send them again. So leadership goes to a node
+//! with old subscriptions if there is one, and a leader with new ones transfers it.
+//!
+//! Only the age counts, from the moment that a subscription was opened. An open subscription need not be connected, so a
+//! node that reaches no engine has old subscriptions too.
 
 use std::time::Duration;
 
@@ -17,31 +19,44 @@ pub(super) const MIN_SUBSCRIPTION_AGE: Duration = Duration::from_secs(5);
 /// Timeout of the request to another node. The shard's streams wait meanwhile.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// Returns true if this node can continue the shard's streams.
-pub(super) fn is_warm(cluster: &Cluster, shard: ShardId) -> bool {
-    cluster
-        .replica()
-        .is_some_and(|replica| cluster.assignment.is_warm(&cluster.node, replica, shard))
+/// Returns true if this node opened all subscriptions of the shard at least [`MIN_SUBSCRIPTION_AGE`] ago.
+pub(super) fn has_old_subscriptions(cluster: &Cluster, shard: ShardId) -> bool {
+    cluster.replica().is_some_and(|replica| {
+        cluster
+            .assignment
+            .has_old_subscriptions(&cluster.node, replica, shard)
+    })
 }
 
-/// Returns true if the node at `address` can continue the shard's streams.
-pub(super) async fn is_warm_at(cluster: &Cluster, address: &str, shard: ShardId) -> bool {
+/// Like [`has_old_subscriptions`], for the node at `address`. Returns false if that node does not answer.
+pub(super) async fn has_old_subscriptions_at(
+    cluster: &Cluster,
+    address: &str,
+    shard: ShardId,
+) -> bool {
     let answer = cluster
-        .call_member(address, MemberRequest::Warm { shard }, PROBE_TIMEOUT)
+        .call_member(
+            address,
+            MemberRequest::HasOldSubscriptions { shard },
+            PROBE_TIMEOUT,
+        )
         .await;
     matches!(answer, Ok(NodeResponse::Done))
 }
 
-/// Returns the warm voter with the most log entries, except this node.
-pub(super) async fn warm_successor(cluster: &Cluster, status: &ShardStatus) -> Option<NodeId> {
+/// Returns the voter with the most log entries among the other voters with old subscriptions.
+pub(super) async fn successor_with_old_subscriptions(
+    cluster: &Cluster,
+    status: &ShardStatus,
+) -> Option<NodeId> {
     let me = cluster.replica()?.identity().node;
     let others = status
         .members
         .iter()
         .filter(|(node, member)| member.voter && **node != me);
     let probes = others.map(async |(node, member)| {
-        let warm = is_warm_at(cluster, &member.address.peer, status.shard).await;
-        warm.then_some((member.matched, *node))
+        let is_old = has_old_subscriptions_at(cluster, &member.address.peer, status.shard).await;
+        is_old.then_some((member.matched, *node))
     });
     join_all(probes)
         .await
@@ -51,15 +66,19 @@ pub(super) async fn warm_successor(cluster: &Cluster, status: &ShardStatus) -> O
         .map(|(_, node)| node)
 }
 
-/// Transfers a shard that this node newly leads but is not warm for. Returns false if no warm node can take it.
-pub(super) async fn transfer_if_cold(cluster: &Cluster, shard: ShardId) -> bool {
-    let Some(replica) = cluster.replica().filter(|_| !is_warm(cluster, shard)) else {
+/// Transfers a shard that this node has begun to lead, if its subscriptions are new and another voter's are old. Returns
+/// true if it did.
+pub(super) async fn transfer_if_subscriptions_are_new(cluster: &Cluster, shard: ShardId) -> bool {
+    if has_old_subscriptions(cluster, shard) {
+        return false;
+    }
+    let Some(replica) = cluster.replica() else {
         return false;
     };
     let Some(status) = replica.shard_status(shard) else {
         return false;
     };
-    let Some(successor) = warm_successor(cluster, &status).await else {
+    let Some(successor) = successor_with_old_subscriptions(cluster, &status).await else {
         return false;
     };
     tracing::info!(%shard, to = %successor, "transferring leadership to a node with longer engine subscriptions");

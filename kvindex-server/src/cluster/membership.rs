@@ -10,7 +10,7 @@ use kvindex_core::replication::{
     NodeAddress, NodeId, ProposeError, Replica, Role, ShardId, ShardStatus,
 };
 
-use super::catch_up::{is_warm_at, warm_successor};
+use super::catch_up::{has_old_subscriptions_at, successor_with_old_subscriptions};
 use super::{Cluster, Directory};
 
 /// Interval between two rounds.
@@ -99,7 +99,7 @@ async fn step(
         && is_caught_up(status, preferred)
         && led_since.elapsed() >= MIN_LEADER_TENURE
         && let Some(member) = status.members.get(&preferred)
-        && is_warm_at(cluster, &member.address.peer, shard).await
+        && has_old_subscriptions_at(cluster, &member.address.peer, shard).await
     {
         tracing::info!(%shard, to = %preferred, "transferring leadership to balance the load");
         return replica.transfer_leadership(shard, preferred).await;
@@ -182,8 +182,8 @@ fn preferred_leader(status: &ShardStatus) -> Option<NodeId> {
     voters.get(usize::from(status.shard.0) % count).copied()
 }
 
-/// Transfers leadership of all shards before the node stops: to a warm voter, or else to the one with the most log
-/// entries.
+/// Transfers leadership of all shards before the node stops: to a voter with old subscriptions, or else to the one with
+/// the most log entries.
 pub(super) async fn transfer_all_leadership(cluster: &Cluster, replica: &Replica) {
     let deadline = Instant::now() + TRANSFER_TIMEOUT;
     let me = replica.identity().node;
@@ -201,7 +201,9 @@ pub(super) async fn transfer_all_leadership(cluster: &Cluster, replica: &Replica
                 continue;
             };
             left += 1;
-            let successor = warm_successor(cluster, &status).await.unwrap_or(furthest);
+            let successor = successor_with_old_subscriptions(cluster, &status)
+                .await
+                .unwrap_or(furthest);
             // During a change of voters, the shard may still need the vote of this node.
             if !status.changing_voters {
                 // Retried in the next iteration.

@@ -84,8 +84,9 @@ pub(crate) enum MemberRequest {
     },
     /// Asks the shard's leader to transfer leadership to `to`.
     HandOver { shard: ShardId, to: NodeId },
-    /// Asks whether the receiver can continue the shard's streams.
-    Warm { shard: ShardId },
+    /// Asks whether the receiver opened its subscriptions to the shard's streams long enough ago.
+    #[serde(rename = "Warm")]
+    HasOldSubscriptions { shard: ShardId },
     /// Asks shard 0's leader to evict blocks until `keep` entries are left, the most that `node` can hold.
     Evict { node: NodeId, keep: u64 },
     /// Passes on a router's report about a query that the receiver has sampled.

@@ -33,8 +33,12 @@ async fn of_member(cluster: &Cluster, replica: &Replica, request: MemberRequest)
             Ok(()) => NodeResponse::Done,
             Err(error) => NodeResponse::Refused(error.to_string()),
         },
-        MemberRequest::Warm { shard } if catch_up::is_warm(cluster, shard) => NodeResponse::Done,
-        MemberRequest::Warm { shard } => NodeResponse::Refused(format!(
+        MemberRequest::HasOldSubscriptions { shard }
+            if catch_up::has_old_subscriptions(cluster, shard) =>
+        {
+            NodeResponse::Done
+        }
+        MemberRequest::HasOldSubscriptions { shard } => NodeResponse::Refused(format!(
             "this node has not been subscribed to the engines of {shard} for long enough"
         )),
         MemberRequest::Evict { node, keep } => eviction::handle(cluster, replica, node, keep).await,
