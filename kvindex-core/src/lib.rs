@@ -51,7 +51,7 @@
 //!
 //! # Source
 //!
-//! - `tree/`: `PrefixTree`, the blocks and their owners. It knows a stream's tiers only as four **levels**, whose
+//! - `tree/`: `PrefixTree`, the blocks and their owners. It knows a stream's tiers only as four neighbouring bits, whose
 //!   blocks add up in `tree/lengths.rs`. Those of hybrid models and chunked tiers add up in `query/hybrid.rs`.
 //! - `index/`: one shard, with workers, engine hashes, eviction and snapshots.
 //! - `query/`: the read path. `sharded/`: [`KvIndex`] and its locks.

@@ -67,7 +67,7 @@ fn of_stream(index: &Index, stream: &Stream) -> u64 {
 fn of_owner(
     index: &Index,
     Owner {
-        slot,
+        number,
         tier,
         group,
         chunk,
@@ -75,7 +75,7 @@ fn of_owner(
         ..
     }: &Owner,
 ) -> u64 {
-    let blocks = index.blocks.owner(*slot);
+    let blocks = index.blocks.owner(*number);
     checksum::of_record(&(tier, group, chunk, by_tokens, blocks.len(), blocks.digest()))
 }
 

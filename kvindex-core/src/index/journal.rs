@@ -43,7 +43,7 @@ pub(crate) struct Removal {
     pub(crate) block: SequenceHash,
     pub(crate) at_ms: u64,
     pub(crate) batch: BatchSeq,
-    /// Serial number of the stream. Unlike the stream's slot, it is never reused.
+    /// Serial number of the stream. Unlike the stream's number in the tree, it is never reused.
     pub(crate) stream: u32,
     /// The cause in the lowest 4 bits, the tier's number above them. Keeps an entry at 32 bytes.
     tier_and_cause: u32,

@@ -28,7 +28,7 @@ use std::sync::Arc;
 use crate::hash::{EngineBlockHash, SequenceHash};
 use crate::ids::{DpRank, Group, StreamId, Tier, WorkerId};
 use crate::limits::IndexLimits;
-use crate::tree::owner_set::{CacheId, OwnerSlot};
+use crate::tree::owner_set::{OwnerNumber, StreamNumber};
 use crate::tree::run::Position;
 use crate::worker::{Namespace, WorkerSpec};
 use blocks::Blocks;
@@ -97,29 +97,29 @@ impl Index {
         }
     }
 
-    /// Returns the slot of a stream's owner, and creates the owner if it is new. Returns `None` if the stream has too
+    /// Returns the number of a stream's owner, and creates the owner if it is new. Returns `None` if the stream has too
     /// many.
     pub(crate) fn open_owner(
         &mut self,
-        cache: CacheId,
+        stream_number: StreamNumber,
         tier: &Tier,
         group: Group,
-    ) -> Option<OwnerSlot> {
-        if let Some(owner) = self.workers[cache].find_owner(tier, group) {
-            return Some(owner.slot);
+    ) -> Option<OwnerNumber> {
+        if let Some(owner) = self.workers[stream_number].find_owner(tier, group) {
+            return Some(owner.number);
         }
-        let slot = self.workers.open_owner(cache, tier, group)?;
+        let owner_number = self.workers.open_owner(stream_number, tier, group)?;
         let Stream {
             spec,
             worker_serial,
             ..
-        } = &self.workers[cache];
+        } = &self.workers[stream_number];
         self.blocks.open(
-            slot,
+            owner_number,
             *worker_serial,
             HashDomain::of(&spec.tenant, &spec.model),
         );
-        Some(slot)
+        Some(owner_number)
     }
 
     /// Frees the namespaces that went out of use since the last call.
@@ -136,7 +136,7 @@ impl Index {
         stream
             .owners
             .iter()
-            .map(|owner| self.blocks.owner(owner.slot).len())
+            .map(|owner| self.blocks.owner(owner.number).len())
             .sum()
     }
 
@@ -177,9 +177,9 @@ impl Index {
             .flat_map(|worker| workers.streams_of(worker))
         {
             for owner in &stream.owners {
-                let hashes = &blocks.owner(owner.slot).hashes;
+                let hashes = &blocks.owner(owner.number).hashes;
                 let mut held: Vec<_> = hashes.unplaced().map(|block| (block, None)).collect();
-                for (start, range) in blocks.ranges(owner.slot, |_| true) {
+                for (start, range) in blocks.ranges(owner.number, |_| true) {
                     held.extend(
                         range
                             .iter()

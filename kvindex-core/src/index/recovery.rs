@@ -27,13 +27,13 @@ pub(crate) fn after_panic(damaged: &Index, failed: &Command) -> Index {
     }
     // Applying a command twice has no further effect, so this completes whatever was done of it.
     apply_at_once(&mut index, &without_blocks(failed));
-    for cache in index
+    for stream_number in index
         .workers
         .streams()
-        .map(|stream| stream.cache)
+        .map(|stream| stream.number)
         .collect::<Vec<_>>()
     {
-        let stream = &mut index.workers[cache];
+        let stream = &mut index.workers[stream_number];
         stream.stamp.coverage = Coverage::Incomplete;
         stream.missed_events = true;
         stream.other_tiers = false;

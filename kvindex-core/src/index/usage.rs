@@ -61,7 +61,7 @@ pub(crate) fn add_stats(index: &Index, stats: &mut IndexStats) {
     stats.blocks += blocks;
     stats.runs += runs;
     stats.orphans += owners
-        .map(|owner| index.blocks.owner(owner.slot).orphans.len())
+        .map(|owner| index.blocks.owner(owner.number).orphans.len())
         .sum::<usize>();
     stats.bytes += bytes(index);
 }
@@ -95,8 +95,8 @@ pub(crate) fn of_tenants(index: &Index) -> BTreeMap<&str, (usize, usize)> {
         let (entries, bytes) = tenants.entry(&worker.spec.tenant).or_default();
         *bytes += worker.heap_bytes();
         for owner in workers.streams_of(worker).flat_map(|stream| &stream.owners) {
-            *entries += blocks.owner(owner.slot).len();
-            *bytes += blocks.owner_bytes(owner.slot);
+            *entries += blocks.owner(owner.number).len();
+            *bytes += blocks.owner_bytes(owner.number);
         }
     }
     tenants

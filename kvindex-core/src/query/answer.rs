@@ -7,8 +7,8 @@ use std::sync::Arc;
 use super::doubt::Doubts;
 use crate::ids::{DpRank, StreamId, StreamRef, Tier, WorkerId};
 use crate::index::workers::models::StreamIds;
-use crate::index::workers::stream::{LEVEL_TIERS, StreamStamp};
-use crate::tree::owner_set::{CacheId, FIRST_LEVEL, LAST_LEVEL, Word};
+use crate::index::workers::stream::{STANDARD_TIERS, StreamStamp};
+use crate::tree::owner_set::{FIRST_TIER, LAST_TIER, StreamNumber, Word};
 use crate::worker::WorkerSpec;
 
 /// Result of [`KvIndex::find`](crate::KvIndex::find).
@@ -94,11 +94,11 @@ pub struct StampedLength<'a> {
     pub stamp: StreamStamp,
 }
 
-/// Levels of up to sixteen streams whose prefix, together with the faster levels, has one length. The last level has
+/// Tiers of up to sixteen streams whose prefix, together with the faster tiers, has one length. The last tier has
 /// the stream's whole match.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Length {
-    pub(super) levels: Word,
+    pub(super) tiers: Word,
     pub(super) tokens: u32,
     pub(super) blocks: u32,
     /// The number of the search that found the prefix; `None` for a stream that was matched by itself.
@@ -109,14 +109,17 @@ impl Lengths {
     /// Returns each stream with its matched tokens, in no particular order. Leaves out streams with fewer than
     /// [`min_blocks`](crate::Query::min_blocks).
     pub fn iter(&self) -> impl Iterator<Item = (&StreamId, usize)> {
-        self.of_level(LAST_LEVEL, self.min_blocks)
+        self.of_tier(LAST_TIER, self.min_blocks)
     }
 
     /// Returns each stream with the tokens that it can serve from `tier` and the faster tiers, in no particular order.
     /// Tiers with unknown names count as external.
     pub fn up_to(&self, tier: &Tier) -> impl Iterator<Item = (&StreamId, usize)> + use<'_> {
-        let level = LEVEL_TIERS.iter().position(|known| known == tier);
-        self.of_level(level.map_or(LAST_LEVEL, |level| FIRST_LEVEL << level), 0)
+        let tier_number = STANDARD_TIERS.iter().position(|known| known == tier);
+        self.of_tier(
+            tier_number.map_or(LAST_TIER, |tier_number| FIRST_TIER << tier_number),
+            0,
+        )
     }
 
     /// Like [`iter`](Self::iter), with the state of each stream at the time of its match. Returns `None` unless the
@@ -136,22 +139,26 @@ impl Lengths {
         )
     }
 
-    fn of_level(&self, level: u64, min_blocks: usize) -> impl Iterator<Item = (&StreamId, usize)> {
+    fn of_tier(
+        &self,
+        tier_mask: u64,
+        min_blocks: usize,
+    ) -> impl Iterator<Item = (&StreamId, usize)> {
         let mut start = 0;
         self.shards.iter().flat_map(move |(end, ids)| {
             let lengths = self.all[std::mem::replace(&mut start, *end)..*end].iter();
             lengths
                 .filter(move |length| length.blocks as usize >= min_blocks)
                 .flat_map(move |length| {
-                    let id = |cache: CacheId| {
-                        ids[cache.0 as usize]
+                    let id = |stream_number: StreamNumber| {
+                        ids[stream_number.0 as usize]
                             .as_ref()
-                            .expect("a measured cache has no id")
+                            .expect("a measured stream has no id")
                     };
                     length
-                        .levels
-                        .caches(level)
-                        .map(move |cache| (id(cache), length.tokens as usize))
+                        .tiers
+                        .stream_numbers(tier_mask)
+                        .map(move |stream_number| (id(stream_number), length.tokens as usize))
                 })
         })
     }
@@ -169,7 +176,7 @@ impl PartialEq for Lengths {
             all
         };
         self.min_blocks == other.min_blocks
-            && LEVEL_TIERS
+            && STANDARD_TIERS
                 .iter()
                 .all(|tier| sorted(self, tier) == sorted(other, tier))
     }

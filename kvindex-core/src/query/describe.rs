@@ -9,17 +9,17 @@ use super::doubt::{Doubt, Doubts};
 use super::hashed::HashedQuery;
 use super::measure::Measured;
 use super::prompt::{Prompt, Query};
-use super::select::counted_levels;
+use super::select::counted_tiers;
 use super::slow_match::{SlowMatch, match_stream};
 use crate::engine::{ClearPolicy, HiddenIdentity};
 use crate::hash::HashScheme;
 use crate::ids::{DpRank, Tier};
 use crate::index::Index;
 use crate::index::workers::models::Model;
-use crate::index::workers::stream::{LEVEL_TIERS, Owner, Stream, StreamStamp};
+use crate::index::workers::stream::{Owner, STANDARD_TIERS, Stream, StreamStamp};
 use crate::tree::PrefixTree;
-use crate::tree::lengths::{Path, add_up_levels};
-use crate::tree::owner_set::{CacheId, FIRST_LEVEL, LAST_LEVEL, LEVELS, Word};
+use crate::tree::lengths::{Path, add_up_tiers};
+use crate::tree::owner_set::{FIRST_TIER, LAST_TIER, StreamNumber, TIERS_PER_STREAM, Word};
 use crate::worker::WorkerSpec;
 
 /// A stream that is among the best so far, with all that its row needs.
@@ -39,8 +39,8 @@ pub(super) struct Survivor {
 
 #[derive(Debug)]
 enum TierCounts {
-    /// For each level on which the stream has an owner: the matched blocks there, and the prefix up to that level.
-    Levels([Option<(u32, u32)>; LEVELS as usize]),
+    /// For each standard tier on which the stream has an owner: the matched blocks there, and the prefix up to that tier.
+    Standard([Option<(u32, u32)>; TIERS_PER_STREAM as usize]),
     Listed(Vec<TierMatch>),
 }
 
@@ -51,16 +51,16 @@ impl Survivor {
         model: &Model,
         hashed: &HashedQuery<'_>,
         measured: &mut Measured,
-        (cache, length): (CacheId, Length),
+        (stream_number, length): (StreamNumber, Length),
     ) -> Self {
         let query = hashed.query;
-        let id = index.workers.id_of(cache);
-        let stream = index.workers.stream(cache);
+        let id = index.workers.id_of(stream_number);
+        let stream = index.workers.stream(stream_number);
         let of_placeholder = || {
             &index
                 .workers
                 .get(&id.worker)
-                .expect("a cache has no worker")
+                .expect("a stream has no worker")
                 .spec
         };
         let mut survivor = Self {
@@ -76,18 +76,18 @@ impl Survivor {
         let Some(stream) = stream else {
             return survivor;
         };
-        let masks = model.word_of(cache);
-        let bits = cache.word().bits;
+        let masks = model.word_of(stream_number);
+        let bits = stream_number.word().bits;
         let scheme = match (length.search, masks.whole_chunks & bits) {
             (Some(_), _) if length.blocks == 0 => None,
             (Some(search), 0) => {
                 let search = &measured.searches.all[search as usize];
                 let owners = Word {
-                    bits: masks.owners & bits & counted_levels(&query.filter),
-                    ..cache.word()
+                    bits: masks.owners & bits & counted_tiers(&query.filter),
+                    ..stream_number.word()
                 };
                 survivor.tiers =
-                    count_levels(index.blocks.tree(), &search.path, owners, length.blocks);
+                    count_tiers(index.blocks.tree(), &search.path, owners, length.blocks);
                 survivor.block_size = search.hashing.block_size;
                 Some(search.hashing.scheme)
             }
@@ -98,7 +98,9 @@ impl Survivor {
                 stream,
             )),
             (None, _) => {
-                let at = measured.slow.partition_point(|(other, _)| *other < cache);
+                let at = measured
+                    .slow
+                    .partition_point(|(other, _)| *other < stream_number);
                 let found = &mut measured.slow[at].1;
                 survivor.set_slow(SlowMatch {
                     hit: std::mem::take(&mut found.hit),
@@ -169,7 +171,7 @@ impl Survivor {
         if matches!(query.prompt, Prompt::EngineHashes(_)) {
             return;
         }
-        let held = |owner: &Owner| index.blocks.owner(owner.slot);
+        let held = |owner: &Owner| index.blocks.owner(owner.number);
         if let Some(scheme) = scheme {
             let is_possible = spec.hidden_identity == HiddenIdentity::Possible;
             let hides = stream.profile.hides_identity(query.lora.is_some()) || !scheme.salt;
@@ -220,9 +222,9 @@ impl Survivor {
             })
         };
         let tiers = match self.tiers {
-            TierCounts::Levels(levels) => LEVEL_TIERS
+            TierCounts::Standard(tiers) => STANDARD_TIERS
                 .into_iter()
-                .zip(levels)
+                .zip(tiers)
                 .filter_map(tier_match)
                 .collect(),
             TierCounts::Listed(tiers) => tiers,
@@ -264,17 +266,19 @@ pub(super) fn stamp_lengths(
     let mut on_device = vec![0; index.workers.ids().len()];
     for length in lengths {
         length
-            .levels
-            .caches(FIRST_LEVEL)
-            .for_each(|cache| on_device[cache.0 as usize] = length.tokens);
+            .tiers
+            .stream_numbers(FIRST_TIER)
+            .for_each(|stream_number| on_device[stream_number.0 as usize] = length.tokens);
     }
     for length in lengths
         .iter()
         .filter(|length| length.blocks as usize >= min_blocks)
     {
-        out.extend(length.levels.caches(LAST_LEVEL).map(|cache| {
-            let stream = index.workers.stream(cache);
-            let of_stream = || match slow.binary_search_by_key(&cache, |(cache, _)| *cache) {
+        out.extend(length.tiers.stream_numbers(LAST_TIER).map(|stream_number| {
+            let stream = index.workers.stream(stream_number);
+            let of_stream = || match slow
+                .binary_search_by_key(&stream_number, |(stream_number, _)| *stream_number)
+            {
                 Ok(at) => slow[at].1.block_size,
                 Err(_) => stream.map_or(0, Stream::block_size),
             };
@@ -284,28 +288,28 @@ pub(super) fn stamp_lengths(
                     .tokens
                     .checked_div(length.blocks)
                     .unwrap_or_else(of_stream),
-                device_tokens: on_device[cache.0 as usize],
+                device_tokens: on_device[stream_number.0 as usize],
             }
         }));
     }
 }
 
 /// Counts the blocks that each of a stream's `owners` holds of its match of `blocks`.
-fn count_levels(tree: &PrefixTree, path: &Path, owners: Word, blocks: u32) -> TierCounts {
-    let mut levels = [None; LEVELS as usize];
+fn count_tiers(tree: &PrefixTree, path: &Path, owners: Word, blocks: u32) -> TierCounts {
+    let mut tiers = [None; TIERS_PER_STREAM as usize];
     let is_single = owners.bits.is_power_of_two();
     for owner in owners.owners() {
-        levels[(owner.0 % LEVELS) as usize] =
+        tiers[(owner.0 % TIERS_PER_STREAM) as usize] =
             Some(if is_single { (blocks, blocks) } else { (0, 0) });
     }
     let mut start = 0;
     let mut unbroken = owners.bits;
-    for (end, holders) in tree.segments(path).take_while(|_| !is_single) {
+    for (end, segment_owners) in tree.segments(path).take_while(|_| !is_single) {
         let end = blocks.min(end as u32);
-        let held = holders.map_or(0, |it| it.bits(owners.index)) & owners.bits;
-        unbroken &= add_up_levels(held);
+        let held = segment_owners.map_or(0, |it| it.bits(owners.index)) & owners.bits;
+        unbroken &= add_up_tiers(held);
         for owner in owners.owners() {
-            if let Some((count, prefix)) = &mut levels[(owner.0 % LEVELS) as usize] {
+            if let Some((count, prefix)) = &mut tiers[(owner.0 % TIERS_PER_STREAM) as usize] {
                 *count += if held & owner.word().bits != 0 {
                     end - start
                 } else {
@@ -323,5 +327,5 @@ fn count_levels(tree: &PrefixTree, path: &Path, owners: Word, blocks: u32) -> Ti
             break;
         }
     }
-    TierCounts::Levels(levels)
+    TierCounts::Standard(tiers)
 }

@@ -87,9 +87,9 @@ pub(super) fn longer_match_elsewhere(
             let Some((stream, tokens)) = stream.filter(|_| path.end() > 0) else {
                 continue;
             };
-            let owners: OwnerSet = stream.owners.iter().map(|owner| owner.slot).collect();
+            let owners: OwnerSet = stream.owners.iter().map(|owner| owner.number).collect();
             let candidates = owners.words().iter().map(|word| Candidates {
-                caches: *word,
+                streams: *word,
                 owners: word.bits,
             });
             let mut longest = 0;

@@ -7,7 +7,7 @@ use std::fmt;
 use super::answer::WorkerMatch;
 use super::elsewhere::{OtherNamespace, longer_match_elsewhere, other_namespaces};
 use super::hashed::HashedQuery;
-use super::hybrid::{HolderSource, PromptScale, first_lacking};
+use super::hybrid::{HeldSource, PromptScale, first_lacking};
 use super::prompt::{BlockHashing, Prompt};
 use super::search::Search;
 use super::slow_match::owners_of;
@@ -271,25 +271,25 @@ impl Explainer<'_, '_> {
             return 0;
         };
         let mut start = 0;
-        let segments = self
-            .index
-            .blocks
-            .tree()
-            .segments(&search.path)
-            .map(|(end, holders)| {
-                let blocks =
-                    end.saturating_sub(std::mem::replace(&mut start, end).max(broke_at + 1));
-                if holders.is_some_and(|holders| {
-                    stream
-                        .owners
-                        .iter()
-                        .any(|owner| holders.contains(owner.slot))
-                }) {
-                    blocks
-                } else {
-                    0
-                }
-            });
+        let segments =
+            self.index
+                .blocks
+                .tree()
+                .segments(&search.path)
+                .map(|(end, segment_owners)| {
+                    let blocks =
+                        end.saturating_sub(std::mem::replace(&mut start, end).max(broke_at + 1));
+                    if segment_owners.is_some_and(|segment_owners| {
+                        stream
+                            .owners
+                            .iter()
+                            .any(|owner| segment_owners.contains(owner.number))
+                    }) {
+                        blocks
+                    } else {
+                        0
+                    }
+                });
         segments.sum()
     }
 
@@ -337,7 +337,7 @@ impl Explainer<'_, '_> {
             hash_block_size: search.hashing.block_size,
             prompt_tokens: self.hashed.query.prompt_tokens(),
         };
-        let source = HolderSource::Paths(&steps);
+        let source = HeldSource::Paths(&steps);
         let lacking = first_lacking(
             &self.index.blocks,
             source,

@@ -5,7 +5,7 @@ use super::hashed::HashedQuery;
 use super::measure::Measured;
 use super::prompt::BlockHashing;
 use crate::hash::SequenceHash;
-use crate::tree::owner_set::LAST_LEVEL;
+use crate::tree::owner_set::LAST_TIER;
 
 /// The longest prefix of a prompt that a stream holds.
 #[derive(Debug, Clone)]
@@ -22,7 +22,7 @@ pub struct HeldPrefix<'a> {
 pub(super) struct FoundPrefixes {
     longest: Option<(usize, BlockHashing)>,
     /// Lengths of matches, each with the number of streams.
-    holders: Vec<(usize, u32)>,
+    lengths: Vec<(usize, u32)>,
     /// Lengths at which a run ends.
     run_ends: Vec<usize>,
 }
@@ -39,8 +39,8 @@ impl FoundPrefixes {
         };
         for length in measured.lengths.iter().filter(|length| length.tokens > 0) {
             let tokens = length.tokens as usize;
-            let streams = (length.levels.bits & LAST_LEVEL).count_ones();
-            self.holders.push((tokens, streams));
+            let streams = (length.tiers.bits & LAST_TIER).count_ones();
+            self.lengths.push((tokens, streams));
             let search = length
                 .search
                 .map(|number| &measured.searches.all[number as usize]);
@@ -97,12 +97,12 @@ impl HeldPrefix<'_> {
 
     /// Returns the number of streams that hold at least the first `blocks` blocks.
     #[must_use]
-    pub fn holder_count(&self, blocks: usize) -> usize {
-        let holders = self
+    pub fn stream_count(&self, blocks: usize) -> usize {
+        let long_enough = self
             .found
-            .holders
+            .lengths
             .iter()
             .filter(|(tokens, _)| *tokens >= blocks * self.block_size as usize);
-        holders.map(|(_, streams)| *streams as usize).sum()
+        long_enough.map(|(_, streams)| *streams as usize).sum()
     }
 }

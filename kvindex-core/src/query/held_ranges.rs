@@ -1,11 +1,11 @@
-//! Records which of up to 64 groups hold which part of a prompt, as a list of ranges with constant holders. The cost
+//! Records which of up to 64 groups hold which part of a prompt, as a list of ranges with constant groups. The cost
 //! depends on the number of changes along the prompt, not on blocks × groups.
 
 use std::ops::Range;
 
 use crate::engine::gcd;
 
-/// Adjacent ranges from hash block 0 on. Neighbours have different holders.
+/// Adjacent ranges from hash block 0 on. Neighbours are held by different groups.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct HeldRanges(Vec<GroupRange>);
 
@@ -32,7 +32,7 @@ impl HeldRanges {
         }
     }
 
-    /// Returns the hash blocks and the holders of each range.
+    /// Returns the hash blocks and the groups that hold them, for each range.
     pub(super) fn iter(&self) -> impl DoubleEndedIterator<Item = (Range<usize>, u64)> {
         let start = |i: usize| i.checked_sub(1).map_or(0, |before| self.0[before].end);
         self.0
@@ -41,7 +41,7 @@ impl HeldRanges {
             .map(move |(i, range)| (start(i)..range.end, range.held))
     }
 
-    /// Merges two lists. `combine` computes the holders of each resulting range.
+    /// Merges two lists. `combine` computes the groups of each resulting range.
     pub(super) fn merge(&self, other: &Self, combine: impl Fn(u64, u64) -> u64) -> Self {
         let mut merged = Self::default();
         let mut one = self.0.iter();
@@ -65,7 +65,7 @@ impl HeldRanges {
         merged
     }
 
-    /// Returns the whole blocks of `size` hash blocks. A block is held by the holders of its last hash block.
+    /// Returns the whole blocks of `size` hash blocks. A block is held by the groups that hold its last hash block.
     pub(super) fn blocks(&self, size: usize) -> Self {
         let mut blocks = Self::default();
         self.0
@@ -74,7 +74,7 @@ impl HeldRanges {
         blocks
     }
 
-    /// Returns the last hash block of each whole block of `size` hash blocks, with its holders.
+    /// Returns the last hash block of each whole block of `size` hash blocks, with the groups that hold it.
     pub(super) fn ends(&self, size: usize) -> Self {
         if size == 1 {
             return self.clone();

@@ -23,14 +23,14 @@ use crate::index::workers::groups::{GroupShape, Required};
 use crate::index::workers::stream::Chunk;
 use crate::limits::MAX_OWNERS_PER_STREAM;
 use crate::tree::lengths::Path;
-use crate::tree::owner_set::{OwnerSet, OwnerSlot};
+use crate::tree::owner_set::{OwnerNumber, OwnerSet};
 
 /// Groups are bits of a word. A group without an owner serves nothing, so the limit on owners also limits the groups.
 const _: () = assert!(MAX_OWNERS_PER_STREAM <= u64::BITS as usize);
 
 /// Source of the information which hash blocks are held.
 #[derive(Clone, Copy)]
-pub(crate) enum HolderSource<'a> {
+pub(crate) enum HeldSource<'a> {
     /// Paths through namespaces, which may have different block sizes.
     Paths(&'a [ScaledPath<'a>]),
     /// Engine hashes, and their path.
@@ -51,7 +51,7 @@ pub(crate) struct PromptScale {
 /// An owner of the stream.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct StreamOwner<'a> {
-    pub(crate) slot: OwnerSlot,
+    pub(crate) number: OwnerNumber,
     pub(crate) tier: &'a Tier,
     pub(crate) group: Group,
     pub(crate) chunk: Chunk,
@@ -73,7 +73,7 @@ pub(crate) struct Hit {
 /// may belong to a speculative drafter.
 pub(crate) fn longest_hit(
     blocks: &Blocks,
-    source: HolderSource<'_>,
+    source: HeldSource<'_>,
     scale: PromptScale,
     (shapes, drafters): (&[GroupShape], u64),
     owners: &[StreamOwner<'_>],
@@ -100,7 +100,7 @@ pub(crate) fn longest_hit(
 /// Returns a group that cannot serve the first boundary after `matched`; preferably one that needs every block.
 pub(crate) fn first_lacking(
     blocks: &Blocks,
-    source: HolderSource<'_>,
+    source: HeldSource<'_>,
     scale: PromptScale,
     shapes: &[GroupShape],
     owners: &[StreamOwner<'_>],
@@ -127,7 +127,7 @@ pub(crate) fn first_lacking(
     lacks.min_by_key(|shape| (shape.required != Required::All, shape.group))
 }
 
-impl HolderSource<'_> {
+impl HeldSource<'_> {
     fn held<'m>(
         self,
         blocks: &Blocks,
@@ -156,7 +156,7 @@ impl HolderSource<'_> {
             }
             Self::Engine(hashes, path) => {
                 let on_path = |member: &GroupMember<'_>| {
-                    !blocks.engine_hashes().off_path().contains(member.slot)
+                    !blocks.engine_hashes().off_path().contains(member.number)
                 };
                 let tiers = members
                     .chunk_by(|one, next| one.tier == next.tier)
@@ -178,7 +178,7 @@ impl HolderSource<'_> {
                         let listed = owners.map_or(0, |owners| listed.of_set(owners));
                         let others = others
                             .iter()
-                            .filter(|other| blocks.holds(other.slot, *hash));
+                            .filter(|other| blocks.holds(other.number, *hash));
                         others.fold(listed, |groups, other| groups | other.group)
                     })
                 });
@@ -218,8 +218,8 @@ impl GroupsOfOwners {
     fn of<'m>(members: impl IntoIterator<Item = &'m GroupMember<'m>>) -> Self {
         let mut all: Vec<FourOwners> = Vec::new();
         for member in members {
-            let word = member.slot.0 / 64;
-            let shift = member.slot.0 % 64 / 4 * 4;
+            let word = member.number.0 / 64;
+            let shift = member.number.0 % 64 / 4 * 4;
             let known = all
                 .iter()
                 .rposition(|four| (four.word, four.shift) == (word, shift));
@@ -231,7 +231,7 @@ impl GroupsOfOwners {
                 });
                 all.len() - 1
             });
-            all[at].groups[1 << (member.slot.0 % 4)] = member.group;
+            all[at].groups[1 << (member.number.0 % 4)] = member.group;
         }
         for four in &mut all {
             for set in 1..four.groups.len() {
@@ -253,7 +253,7 @@ impl GroupsOfOwners {
 /// An owner with the needs of its group. Sizes are in hash blocks.
 #[derive(Debug, Clone, Copy)]
 struct GroupMember<'a> {
-    slot: OwnerSlot,
+    number: OwnerNumber,
     tier: &'a Tier,
     /// Bit of its group.
     group: u64,
@@ -302,7 +302,7 @@ impl<'a> GroupMember<'a> {
             _ => ScaledChunk::Single,
         };
         Some(Self {
-            slot: owner.slot,
+            number: owner.number,
             tier: owner.tier,
             group: 1 << at,
             hashes_per_block,
@@ -438,12 +438,12 @@ impl Requirements {
     fn longest(&self, held: &HeldRanges) -> usize {
         let mut length = held.end() / self.step * self.step;
         let mut ends = vec![length; self.sizes.len()];
-        for (hash_blocks, holders) in held.iter().rev() {
+        for (hash_blocks, held_by) in held.iter().rev() {
             if length.saturating_sub(hash_blocks.end) >= self.reach {
                 break;
             }
             while hash_blocks.start < length {
-                let missing = self.missing(&hash_blocks, holders, length, &mut ends);
+                let missing = self.missing(&hash_blocks, held_by, length, &mut ends);
                 if missing == 0 {
                     break;
                 }
@@ -468,8 +468,8 @@ impl Requirements {
             .iter()
             .rev()
             .filter(|(hash_blocks, _)| hash_blocks.start < length);
-        before.fold(request_windows, |all, (hash_blocks, holders)| {
-            all | self.missing(&hash_blocks, holders, length, &mut ends)
+        before.fold(request_windows, |all, (hash_blocks, held_by)| {
+            all | self.missing(&hash_blocks, held_by, length, &mut ends)
         })
     }
 
@@ -478,7 +478,7 @@ impl Requirements {
     fn missing(
         &self,
         hash_blocks: &Range<usize>,
-        holders: u64,
+        held_by: u64,
         length: usize,
         ends: &mut [usize],
     ) -> u64 {
@@ -494,7 +494,7 @@ impl Requirements {
                     .iter()
                     .filter(|(window_start, _)| *end > *window_start);
                 missing |=
-                    request_windows.fold(needing, |all, (_, groups)| all | groups) & !holders;
+                    request_windows.fold(needing, |all, (_, groups)| all | groups) & !held_by;
                 *end = hash_blocks.start / size.hashes_per_block * size.hashes_per_block;
             }
         }

@@ -35,11 +35,11 @@ fn hit(shapes: &[GroupShape], owned: &[Owned]) -> (Hit, usize) {
     let owners = owned
         .iter()
         .enumerate()
-        .map(|(slot, (tier, group, _, chunk))| {
-            let slot = OwnerSlot(slot as u32);
+        .map(|(owner_number, (tier, group, _, chunk))| {
+            let owner_number = OwnerNumber(owner_number as u32);
             let group = Group(*group as u16);
             StreamOwner {
-                slot,
+                number: owner_number,
                 tier: &TIERS[*tier],
                 group,
                 chunk: *chunk,
@@ -65,7 +65,7 @@ fn hit(shapes: &[GroupShape], owned: &[Owned]) -> (Hit, usize) {
             asked.set(asked.get() + members.len());
             let held = members
                 .iter()
-                .filter(|member| owned[member.slot.0 as usize].2[at]);
+                .filter(|member| owned[member.number.0 as usize].2[at]);
             held.fold(0, |groups, member| groups | member.group)
         }
     };

@@ -11,9 +11,11 @@ use super::select::selected;
 use super::slow_match::{SlowMatch, match_stream};
 use crate::index::Index;
 use crate::index::workers::models::{Model, ModelWord};
-use crate::index::workers::stream::LEVEL_TIERS;
+use crate::index::workers::stream::STANDARD_TIERS;
 use crate::tree::lengths::Candidates;
-use crate::tree::owner_set::{CacheId, LAST_LEVEL, LEVELS, OwnerSet, Word, all_levels};
+use crate::tree::owner_set::{
+    LAST_TIER, OwnerSet, StreamNumber, TIERS_PER_STREAM, Word, all_tiers,
+};
 
 /// The result of step 1 in one shard. Its memory is reused.
 #[derive(Debug, Default)]
@@ -22,7 +24,7 @@ pub(super) struct Measured {
     /// Ascending by tokens, then by word.
     pub(super) lengths: Vec<Length>,
     /// The streams that were matched by themselves, ascending.
-    pub(super) slow: Vec<(CacheId, SlowMatch)>,
+    pub(super) slow: Vec<(StreamNumber, SlowMatch)>,
     candidates: Vec<Candidates>,
 }
 
@@ -44,24 +46,24 @@ impl Measured {
                     });
                 }
                 has_chunks |= word.whole_chunks != 0;
-                let caches = Word {
+                let streams = Word {
                     bits: word.streams.bits & !unmeasurable,
                     ..word.streams
                 };
                 self.candidates.push(Candidates {
-                    caches,
+                    streams,
                     owners: word.owners,
                 });
             }
             index
                 .blocks
                 .tree()
-                .lengths(&search.path, &mut self.candidates, |blocks, levels| {
+                .lengths(&search.path, &mut self.candidates, |blocks, tiers| {
                     let blocks = blocks as u32;
                     let size = search.hashing.block_size;
                     let search = Some(number);
                     self.lengths.push(Length {
-                        levels,
+                        tiers,
                         tokens: blocks * size,
                         blocks,
                         search,
@@ -78,9 +80,9 @@ impl Measured {
             self.match_slowly(index, hashed, &slow);
         }
         if self.searches.all.len() > 1 || !slow.is_empty() {
-            self.lengths.retain(|length| length.levels.bits != 0);
+            self.lengths.retain(|length| length.tiers.bits != 0);
             self.lengths
-                .sort_by_key(|length| (length.tokens, length.levels.index));
+                .sort_by_key(|length| (length.tokens, length.tiers.index));
         }
     }
 
@@ -92,66 +94,66 @@ impl Measured {
         let mut best_in = vec![OwnerSet::default(); self.searches.all.len()];
         let search = |length: &Length| length.search.unwrap_or(0) as usize;
         for length in &self.lengths {
-            let index = length.levels.index;
+            let index = length.tiers.index;
             let unseen = Word {
                 index,
-                bits: all_levels(length.levels.bits & LAST_LEVEL) & !seen.bits(index),
+                bits: all_tiers(length.tiers.bits & LAST_TIER) & !seen.bits(index),
             };
             seen.insert(unseen);
             best_in[search(length)].insert(unseen);
         }
         for length in &mut self.lengths {
-            length.levels.bits &= best_in[search(length)].bits(length.levels.index);
+            length.tiers.bits &= best_in[search(length)].bits(length.tiers.index);
         }
     }
 
     /// Returns the streams whose match needs blocks that count only in whole chunks.
     fn lengthened_by_chunks(&self, model: &Model) -> impl Iterator<Item = Word> {
-        self.lengths.iter().filter_map(|Length { levels, .. }| {
-            let beyond_device = levels.bits & LAST_LEVEL & !(levels.bits << (LEVELS - 1));
-            let first = levels.caches(beyond_device).next()?;
+        self.lengths.iter().filter_map(|Length { tiers, .. }| {
+            let beyond_device = tiers.bits & LAST_TIER & !(tiers.bits << (TIERS_PER_STREAM - 1));
+            let first = tiers.stream_numbers(beyond_device).next()?;
             Some(Word {
-                bits: all_levels(beyond_device) & model.word_of(first).whole_chunks,
-                ..*levels
+                bits: all_tiers(beyond_device) & model.word_of(first).whole_chunks,
+                ..*tiers
             })
         })
     }
 
     /// Replaces the lengths of these streams by those of [`match_stream`].
     fn match_slowly(&mut self, index: &Index, hashed: &HashedQuery<'_>, streams: &OwnerSet) {
-        for Length { levels, .. } in &mut self.lengths {
-            levels.bits &= !streams.bits(levels.index);
+        for Length { tiers, .. } in &mut self.lengths {
+            tiers.bits &= !streams.bits(tiers.index);
         }
-        for cache in streams
+        for stream_number in streams
             .words()
             .iter()
-            .flat_map(|word| word.caches(LAST_LEVEL))
+            .flat_map(|word| word.stream_numbers(LAST_TIER))
         {
-            let stream = index.workers.stream(cache);
+            let stream = index.workers.stream(stream_number);
             let found = stream
                 .map(|it| match_stream(index, hashed, &mut self.searches.all, it))
                 .unwrap_or_default();
-            for (level, tier) in (0..).zip(&LEVEL_TIERS) {
+            for (tier_number, tier) in (0..).zip(&STANDARD_TIERS) {
                 let slowest = found
                     .hit
                     .tiers
                     .iter()
-                    .rfind(|held| held.tier <= *tier || level == LEVELS - 1);
+                    .rfind(|held| held.tier <= *tier || tier_number == TIERS_PER_STREAM - 1);
                 let blocks = slowest.map_or(0, |held| held.prefix_blocks as u32);
-                let levels = cache.level(level).word();
+                let tiers = stream_number.owner_on(tier_number).word();
                 match self.lengths.last_mut() {
-                    Some(faster) if level > 0 && faster.blocks == blocks => {
-                        faster.levels.bits |= levels.bits
+                    Some(faster) if tier_number > 0 && faster.blocks == blocks => {
+                        faster.tiers.bits |= tiers.bits
                     }
                     _ => self.lengths.push(Length {
-                        levels,
+                        tiers,
                         tokens: blocks * found.block_size,
                         blocks,
                         search: None,
                     }),
                 }
             }
-            self.slow.push((cache, found));
+            self.slow.push((stream_number, found));
         }
     }
 }
@@ -162,7 +164,7 @@ fn unmeasurable(index: &Index, model: &Model, query: &Query<'_>, word: &ModelWor
     if !matches!(query.prompt, Prompt::EngineHashes(_)) {
         return word.hybrid;
     }
-    let off_path = all_levels(
+    let off_path = all_tiers(
         index
             .blocks
             .engine_hashes()

@@ -4,7 +4,7 @@
 //! read lock, which `steps.rs` calls in this order:
 //!
 //! 1. **Lengths** (`measure.rs`): the length of every stream's match, for all tiers at once, sixteen streams a word.
-//!    Device and host blocks add up in `add_up_levels` (`tree/lengths.rs`). Only hybrid models and chunked tiers are
+//!    Device and host blocks add up in `add_up_tiers` (`tree/lengths.rs`). Only hybrid models and chunked tiers are
 //!    matched one by one (`slow_match.rs`); their tiers add up in `across_tiers` (`hybrid.rs`). A query by engine
 //!    hashes also takes that way for a stream with hashes of its own, or if it does not name the stream's block size.
 //! 2. **Select** (`select.rs`): the query's filter as masks, and the best `top_k` streams of all shards so far.

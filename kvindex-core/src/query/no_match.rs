@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use super::prompt::{Prompt, Query};
 use super::select::selected;
 use crate::index::Index;
-use crate::index::workers::stream::{LEVEL_TIERS, Stream};
-use crate::tree::owner_set::LAST_LEVEL;
+use crate::index::workers::stream::{STANDARD_TIERS, Stream};
+use crate::tree::owner_set::LAST_TIER;
 
 /// Maximum number of models that [`NoMatch::UnknownModel`] lists.
 const MAX_LISTED_MODELS: usize = 10;
@@ -108,19 +108,19 @@ impl Preconditions {
         };
         self.has_model = true;
         let mut streams = selected(model, &query.filter)
-            .flat_map(|word| word.streams.caches(LAST_LEVEL))
+            .flat_map(|word| word.streams.stream_numbers(LAST_TIER))
             .peekable();
         self.has_selected |= streams.peek().is_some();
         // A standard tier may just be empty.
         let named = query
             .filter
             .tier
-            .filter(|tier| LEVEL_TIERS.iter().all(|known| known.name() != *tier));
+            .filter(|tier| STANDARD_TIERS.iter().all(|known| known.name() != *tier));
         self.has_tier |= named.is_none_or(|tier| {
             let has_tier =
                 |stream: &Stream| stream.owners.iter().any(|owner| owner.tier.name() == tier);
             streams
-                .filter_map(|cache| index.workers.stream(cache))
+                .filter_map(|stream_number| index.workers.stream(stream_number))
                 .any(has_tier)
         });
         let namespaces = index.blocks.namespaces();

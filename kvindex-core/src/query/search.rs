@@ -100,12 +100,17 @@ impl Search {
 
     /// Returns true if one of `owners` holds blocks in the first `segments` segments of the path.
     pub(super) fn intersects(&self, index: &Index, owners: &OwnerSet, segments: usize) -> bool {
-        let mut holders = index
+        let mut segment_owners = index
             .blocks
             .tree()
             .segments(&self.path)
             .take(segments)
-            .filter_map(|(_, holders)| holders);
-        holders.any(|holders| owners.words().iter().any(|word| holders.intersects(*word)))
+            .filter_map(|(_, segment_owners)| segment_owners);
+        segment_owners.any(|segment_owners| {
+            owners
+                .words()
+                .iter()
+                .any(|word| segment_owners.intersects(*word))
+        })
     }
 }

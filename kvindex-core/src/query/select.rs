@@ -6,8 +6,8 @@ use super::answer::Length;
 use super::prompt::Filter;
 use crate::index::workers::Workers;
 use crate::index::workers::models::{Attribute, Model, ModelWord};
-use crate::index::workers::stream::LEVEL_TIERS;
-use crate::tree::owner_set::{CacheId, FIRST_LEVEL, LAST_LEVEL, OwnerSet, Word};
+use crate::index::workers::stream::STANDARD_TIERS;
+use crate::tree::owner_set::{FIRST_TIER, LAST_TIER, OwnerSet, StreamNumber, Word};
 
 /// Cost of sorting a stream by its id, in tests of a stream's bit.
 const SORT_COST: usize = 8;
@@ -45,29 +45,29 @@ pub(crate) fn selected<'a>(
         all.extend(named.flat_map(OwnerSet::words).copied());
         all
     });
-    let levels = counted_levels(filter);
+    let tiers = counted_tiers(filter);
     words.iter().filter_map(move |word| {
         let index = word.streams.index;
         let sets = required.iter().copied().chain(&candidates);
         let bits = sets.fold(word.streams.bits, |bits, set| bits & set.bits(index));
         (bits != 0).then_some(ModelWord {
             streams: Word { index, bits },
-            owners: word.owners & bits & levels,
+            owners: word.owners & bits & tiers,
             whole_chunks: word.whole_chunks & bits,
             hybrid: word.hybrid & bits,
         })
     })
 }
 
-/// Returns the levels of all caches whose blocks count for a filter.
-pub(super) fn counted_levels(filter: &Filter<'_>) -> u64 {
+/// Returns the tiers whose blocks count for a filter, as a mask for the sixteen streams of a word.
+pub(super) fn counted_tiers(filter: &Filter<'_>) -> u64 {
     let Some(name) = filter.tier else {
         return u64::MAX;
     };
-    LEVEL_TIERS
+    STANDARD_TIERS
         .iter()
         .position(|tier| tier.name() == name)
-        .map_or(0, |level| FIRST_LEVEL << level)
+        .map_or(0, |tier_number| FIRST_TIER << tier_number)
 }
 
 /// Fills `best` with the best `top_k` streams of a shard, best first, each with its length. `lengths` ascend. Streams
@@ -77,7 +77,7 @@ pub(super) fn best_streams(
     model: &Model,
     lengths: &[Length],
     (top_k, min_tokens, min_blocks): (usize, usize, usize),
-    best: &mut Vec<(CacheId, Length)>,
+    best: &mut Vec<(StreamNumber, Length)>,
 ) {
     best.clear();
     let counts = |length: &&Length| length.blocks as usize >= min_blocks;
@@ -93,32 +93,32 @@ pub(super) fn best_streams(
         let sizes = tied
             .iter()
             .filter(counts)
-            .map(|length| (length.levels.bits & LAST_LEVEL).count_ones());
+            .map(|length| (length.tiers.bits & LAST_TIER).count_ones());
         let count = sizes.sum::<u32>() as usize;
         let wanted = wanted.min(count);
-        // Ties are ordered by id. Few are sorted. Many, such as all holders of a system prompt, are soon found among
+        // Ties are ordered by id. Few are sorted. Many, such as all streams with a system prompt, are soon found among
         // the model's sorted streams.
         if count * count * SORT_COST <= wanted * model.ordered().len() {
             let streams = |length: &Length| {
                 length
-                    .levels
-                    .caches(LAST_LEVEL)
+                    .tiers
+                    .stream_numbers(LAST_TIER)
                     .zip(std::iter::repeat(*length))
             };
             best.extend(tied.iter().filter(counts).flat_map(streams));
-            best[start..].sort_unstable_by_key(|(cache, _)| workers.id_of(*cache));
+            best[start..].sort_unstable_by_key(|(stream_number, _)| workers.id_of(*stream_number));
             best.truncate(start + wanted);
         } else {
-            let with_length = |cache: &CacheId| {
-                let Word { index, bits } = cache.word();
-                let from = tied.partition_point(|length| length.levels.index < index);
+            let with_length = |stream_number: &StreamNumber| {
+                let Word { index, bits } = stream_number.word();
+                let from = tied.partition_point(|length| length.tiers.index < index);
                 let mut same_word = tied[from..]
                     .iter()
-                    .take_while(|it| it.levels.index == index)
+                    .take_while(|it| it.tiers.index == index)
                     .filter(counts);
                 Some((
-                    *cache,
-                    *same_word.find(|length| length.levels.bits & bits & LAST_LEVEL != 0)?,
+                    *stream_number,
+                    *same_word.find(|length| length.tiers.bits & bits & LAST_TIER != 0)?,
                 ))
             };
             best.extend(model.ordered().iter().filter_map(with_length).take(wanted));

@@ -2,7 +2,7 @@
 //! engine hashes that no other engine has.
 
 use super::hashed::HashedQuery;
-use super::hybrid::{Hit, HolderSource, PromptScale, ScaledPath, StreamOwner, longest_hit};
+use super::hybrid::{HeldSource, Hit, PromptScale, ScaledPath, StreamOwner, longest_hit};
 use super::prompt::{Prompt, Query};
 use super::search::Search;
 use crate::engine::gcd;
@@ -71,14 +71,18 @@ pub(super) fn match_stream(
         hash_block_size: block_size,
         prompt_tokens: query.prompt_tokens(),
     };
-    let is_on_path = owners
-        .iter()
-        .all(|owner| !index.blocks.engine_hashes().off_path().contains(owner.slot));
+    let is_on_path = owners.iter().all(|owner| {
+        !index
+            .blocks
+            .engine_hashes()
+            .off_path()
+            .contains(owner.number)
+    });
     let along_path = [(1, path)];
     let source = if is_on_path {
-        HolderSource::Paths(&along_path)
+        HeldSource::Paths(&along_path)
     } else {
-        HolderSource::Engine(hashes, path)
+        HeldSource::Engine(hashes, path)
     };
     SlowMatch {
         hit: longest_hit(&index.blocks, source, scale, groups, &owners),
@@ -108,7 +112,7 @@ fn may_match(
             .iter_mut()
             .for_each(|search| search.continue_over_holes(index, hashed));
     }
-    let owners = stream.owners.iter().map(|owner| owner.slot).collect();
+    let owners = stream.owners.iter().map(|owner| owner.number).collect();
     searches
         .iter()
         .any(|search| search.intersects(index, &owners, if from_start { 1 } else { usize::MAX }))
@@ -123,9 +127,10 @@ fn match_in_namespaces(
     owners: &[StreamOwner<'_>],
     mut best: SlowMatch,
 ) -> SlowMatch {
-    let slots: OwnerSet = owners.iter().map(|owner| owner.slot).collect();
-    let is_relevant =
-        |search: &&Search| searches.len() == 1 || search.intersects(index, &slots, usize::MAX);
+    let owner_numbers: OwnerSet = owners.iter().map(|owner| owner.number).collect();
+    let is_relevant = |search: &&Search| {
+        searches.len() == 1 || search.intersects(index, &owner_numbers, usize::MAX)
+    };
     let mut relevant: Vec<&Search> = searches.iter().filter(is_relevant).collect();
     relevant.sort_by_key(|search| search.hashing.scheme);
     // Lengths are measured in a divisor of every group's block: a window that covers two blocks needs both.
@@ -152,7 +157,7 @@ fn match_in_namespaces(
         };
         let hit = longest_hit(
             &index.blocks,
-            HolderSource::Paths(&paths),
+            HeldSource::Paths(&paths),
             scale,
             groups,
             owners,
@@ -176,7 +181,7 @@ pub(super) fn owners_of(stream: &Stream, on_tier: impl Fn(&Tier) -> bool) -> Vec
     let owners = stream.owners.iter().filter(|owner| on_tier(&owner.tier));
     owners
         .map(|it| StreamOwner {
-            slot: it.slot,
+            number: it.number,
             tier: &it.tier,
             group: it.group,
             chunk: stream.chunk_of(it),

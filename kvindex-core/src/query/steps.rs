@@ -15,13 +15,13 @@ use super::held_prefix::{FoundPrefixes, HeldPrefix};
 use super::measure::Measured;
 use super::select::best_streams;
 use crate::index::Index;
-use crate::tree::owner_set::CacheId;
+use crate::tree::owner_set::StreamNumber;
 
 /// Buffers that the queries of a thread reuse.
 #[derive(Default)]
 struct Scratch {
     measured: Measured,
-    best: Vec<(CacheId, Length)>,
+    best: Vec<(StreamNumber, Length)>,
     /// The lengths of all shards so far.
     lengths: Vec<Length>,
     /// The best streams of all shards so far. Sorted if there are `top_k`.
@@ -58,8 +58,8 @@ impl Scratch {
             limits,
             &mut self.best,
         );
-        let better = self.best.partition_point(|(cache, length)| {
-            let id = index.workers.id_of(*cache);
+        let better = self.best.partition_point(|(stream_number, length)| {
+            let id = index.workers.id_of(*stream_number);
             to_beat.is_none_or(|to_beat| {
                 (Reverse(length.tokens as usize), &id.worker, id.dp_rank) < to_beat
             })

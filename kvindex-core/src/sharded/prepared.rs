@@ -10,7 +10,7 @@ use crate::query::no_match::Preconditions;
 use crate::query::{
     Explanation, HeldPrefix, Matches, NoMatch, Prompt, Query, QueryCost, QueryError, steps,
 };
-use crate::tree::owner_set::LEVELS;
+use crate::tree::owner_set::TIERS_PER_STREAM;
 
 /// Number of stamped lengths that cost as much as one described stream.
 const STAMPS_PER_ROW: usize = 4;
@@ -136,7 +136,7 @@ fn costly_streams(index: &Index, query: &Query<'_>) -> usize {
     let hybrid: u32 = model
         .words()
         .iter()
-        .map(|word| word.hybrid.count_ones() / LEVELS)
+        .map(|word| word.hybrid.count_ones() / TIERS_PER_STREAM)
         .sum();
     let stamped = if query.stamp_lengths {
         all / STAMPS_PER_ROW

@@ -1,10 +1,10 @@
-//! Step 1 of a query: the length of the prefix that each cache holds, for all caches and levels at once.
+//! Step 1 of a query: the length of the prefix that each stream holds, for all streams and tiers at once.
 //!
-//! The segments along a prompt are read in order, and a cache drops out at the first one that it lacks. This is where
-//! the blocks of a cache's levels (device, host, disk, external) add up: see [`add_up_levels`].
+//! The segments along a prompt are read in order, and a stream drops out at the first one that it lacks. This is where
+//! the blocks of a stream's tiers (device, host, disk, external) add up: see [`add_up_tiers`].
 
 use super::PrefixTree;
-use super::owner_set::{FIRST_LEVEL, OwnerSet, Word};
+use super::owner_set::{FIRST_TIER, OwnerSet, Word};
 use super::run::{NamespaceId, RunRange};
 use crate::hash::SequenceHash;
 
@@ -20,20 +20,20 @@ struct PathRange {
     start: usize,
 }
 
-/// Up to sixteen caches whose prefixes are measured.
+/// Up to sixteen streams whose prefixes are measured.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Candidates {
-    /// All levels of the caches. While they are measured: the levels whose prefix has not ended yet.
-    pub(crate) caches: Word,
-    /// The levels whose blocks count.
+    /// All tiers of the streams. While they are measured: the tiers whose prefix has not ended yet.
+    pub(crate) streams: Word,
+    /// The tiers whose blocks count.
     pub(crate) owners: u64,
 }
 
-/// Turns "this level holds the block" into "this level or a faster one holds the block", for sixteen caches.
+/// Turns "this tier holds the block" into "this tier or a faster one holds the block", for sixteen streams.
 #[inline]
-pub(crate) fn add_up_levels(holders: u64) -> u64 {
-    let with_neighbour = holders | (holders << 1) & (FIRST_LEVEL * 0b1110);
-    with_neighbour | (with_neighbour << 2) & (FIRST_LEVEL * 0b1100)
+pub(crate) fn add_up_tiers(segment_owners: u64) -> u64 {
+    let with_neighbour = segment_owners | (segment_owners << 1) & (FIRST_TIER * 0b1110);
+    with_neighbour | (with_neighbour << 2) & (FIRST_TIER * 0b1100)
 }
 
 impl Path {
@@ -84,8 +84,8 @@ impl PrefixTree {
         }
     }
 
-    /// Measures the prefix that each level of each candidate holds together with the faster levels. Calls `on_end` with
-    /// a length in blocks and the levels whose prefix has that length; every level once, shortest first.
+    /// Measures the prefix that each tier of each candidate holds together with the faster tiers. Calls `on_end` with
+    /// a length in blocks and the tiers whose prefix has that length; every tier once, shortest first.
     ///
     /// `candidates` must ascend, and are used up. O(segments × words).
     pub(crate) fn lengths(
@@ -95,31 +95,31 @@ impl PrefixTree {
         mut on_end: impl FnMut(usize, Word),
     ) {
         let mut length = 0;
-        for (end, holders) in self.segments(path) {
-            let Some(holders) = holders.filter(|_| !candidates.is_empty()) else {
+        for (end, segment_owners) in self.segments(path) {
+            let Some(segment_owners) = segment_owners.filter(|_| !candidates.is_empty()) else {
                 break;
             };
-            let mut holders = holders.words();
-            candidates.retain_mut(|Candidates { caches, owners }| {
-                let ended =
-                    caches.bits & !add_up_levels(skip_to(&mut holders, caches.index) & *owners);
+            let mut segment_owners = segment_owners.words();
+            candidates.retain_mut(|Candidates { streams, owners }| {
+                let ended = streams.bits
+                    & !add_up_tiers(skip_to(&mut segment_owners, streams.index) & *owners);
                 if ended != 0 {
                     on_end(
                         length,
                         Word {
                             bits: ended,
-                            ..*caches
+                            ..*streams
                         },
                     );
-                    caches.bits &= !ended;
+                    streams.bits &= !ended;
                 }
-                caches.bits != 0
+                streams.bits != 0
             });
             length = end;
         }
         candidates
             .drain(..)
-            .for_each(|left| on_end(length, left.caches));
+            .for_each(|left| on_end(length, left.streams));
     }
 
     /// Returns the segments of a path, each as its end in the prompt and its owners; `None` for missing blocks.
@@ -175,34 +175,34 @@ fn skip_to(words: &mut &[Word], index: u32) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::tree::owner_set::{CacheId, LEVELS, OwnerSlot};
+    use crate::tree::owner_set::{OwnerNumber, StreamNumber, TIERS_PER_STREAM};
     use proptest::prelude::*;
 
     const BLOCKS: usize = 12;
-    const CACHES: u32 = 40;
+    const STREAMS: u32 = 40;
 
     proptest! {
         #![proptest_config(kvindex_testkit::cases(256, 10_000))]
         #[test]
         fn lengths_match_a_matrix_model(
-            stores in prop::collection::vec((0..CACHES * LEVELS, 0..BLOCKS, 1..=BLOCKS, any::<bool>()), 1..200),
+            stores in prop::collection::vec((0..STREAMS * TIERS_PER_STREAM, 0..BLOCKS, 1..=BLOCKS, any::<bool>()), 1..200),
             counted in any::<u64>(),
         ) {
             let mut tree = PrefixTree::default();
-            let mut held = [[false; BLOCKS]; (CACHES * LEVELS) as usize];
+            let mut held = [[false; BLOCKS]; (STREAMS * TIERS_PER_STREAM) as usize];
             let hashes: Vec<SequenceHash> = (1..=BLOCKS as u64).map(SequenceHash).collect();
             let location = tree.locate(NamespaceId(0), None, &hashes);
             tree.create(location, &hashes);
-            tree.store(location.range, OwnerSlot(CACHES * LEVELS));
+            tree.store(location.range, OwnerNumber(STREAMS * TIERS_PER_STREAM));
             for (owner, start, len, from_start) in stores {
                 let start = if from_start { 0 } else { start };
                 let len = len.min(BLOCKS - start);
-                tree.store(location.range.start.plus(start).range(len), OwnerSlot(owner));
+                tree.store(location.range.start.plus(start).range(len), OwnerNumber(owner));
                 held[owner as usize][start..start + len].fill(true);
             }
-            let mut caches = OwnerSet::default();
-            caches.extend((0..CACHES).map(|cache| CacheId(cache).word()));
-            let mut candidates = caches.words().iter().map(|word| Candidates { caches: *word, owners: counted }).collect();
+            let mut streams = OwnerSet::default();
+            streams.extend((0..STREAMS).map(|stream_number| StreamNumber(stream_number).word()));
+            let mut candidates = streams.words().iter().map(|word| Candidates { streams: *word, owners: counted }).collect();
             let mut path = Path::default();
             let mut found = Vec::new();
             tree.follow(NamespaceId(0), &hashes, false, &mut path);
@@ -210,10 +210,10 @@ mod tests {
             found.sort_unstable();
             let holds = |owner: u32, block: usize| counted >> (owner % 64) & 1 == 1 && held[owner as usize][block];
             let length = |owner: u32| {
-                let levels = owner / LEVELS * LEVELS..=owner;
-                (0..BLOCKS).take_while(|block| levels.clone().any(|level| holds(level, *block))).count()
+                let tiers = owner / TIERS_PER_STREAM * TIERS_PER_STREAM..=owner;
+                (0..BLOCKS).take_while(|block| tiers.clone().any(|faster| holds(faster, *block))).count()
             };
-            prop_assert_eq!(found, (0..CACHES * LEVELS).map(|owner| (owner, length(owner))).collect::<Vec<_>>());
+            prop_assert_eq!(found, (0..STREAMS * TIERS_PER_STREAM).map(|owner| (owner, length(owner))).collect::<Vec<_>>());
         }
     }
 }

@@ -13,10 +13,10 @@
 mod ages;
 pub(crate) mod ancestors;
 pub(crate) mod eviction_order;
-mod holders;
 pub(crate) mod lengths;
 pub(crate) mod owner_set;
 pub(crate) mod run;
+mod run_owners;
 pub(crate) mod search;
 mod sizes;
 
@@ -31,9 +31,9 @@ use crate::limits::MAX_RUN_BLOCKS;
 use crate::visits;
 use ages::Ages;
 use ancestors::{AncestorTable, Ancestors};
-use holders::Holders;
-use owner_set::OwnerSlot;
+use owner_set::OwnerNumber;
 use run::{NamespaceId, Position, Run, RunRange};
+use run_owners::RunOwners;
 use search::BlockSearch;
 use sizes::{Size, Sizes};
 
@@ -82,11 +82,11 @@ fn head_of(runs: &ChunkedVec<Run>, run: u64) -> (NamespaceId, SequenceHash) {
 /// Changes.
 impl PrefixTree {
     /// Adds an owner to existing blocks. Returns true if it held no block of their run before.
-    pub(crate) fn store(&mut self, range: RunRange, owner: OwnerSlot) -> bool {
+    pub(crate) fn store(&mut self, range: RunRange, owner: OwnerNumber) -> bool {
         let run = &mut self.runs[range.start.run];
         let continues =
-            range.start.offset > 0 && run.holders.contains(range.start.offset - 1, owner);
-        let delta = run.holders.insert(range.offsets(), owner);
+            range.start.offset > 0 && run.owners.contains(range.start.offset - 1, owner);
+        let delta = run.owners.insert(range.offsets(), owner);
         if delta != 0 {
             self.sizes.change(run.namespace, 0, 0, delta);
         }
@@ -98,16 +98,16 @@ impl PrefixTree {
     }
 
     /// Removes an owner from blocks that it holds, and blocks without owner from the end of their run.
-    pub(crate) fn remove(&mut self, range: RunRange, owner: OwnerSlot) -> RunChange {
+    pub(crate) fn remove(&mut self, range: RunRange, owner: OwnerNumber) -> RunChange {
         let number = range.start.run;
         let offsets = range.offsets();
         let run = &mut self.runs[number];
         let namespace = run.namespace;
         let mut has_left = false;
-        if !run.holders.try_move_boundary(&offsets, owner) {
-            let delta = run.holders.remove(offsets.clone(), owner);
+        if !run.owners.try_move_boundary(&offsets, owner) {
+            let delta = run.owners.remove(offsets.clone(), owner);
             self.sizes.change(namespace, 0, 0, delta);
-            has_left = !run.holders.has_owner(owner, &offsets);
+            has_left = !run.owners.has_owner(owner, &offsets);
         }
         let new_len = if offsets.end as usize == run.blocks.len() {
             self.trim(number)
@@ -133,7 +133,7 @@ impl PrefixTree {
     /// `on_removed`, last range first.
     pub(crate) fn clear(
         &mut self,
-        owner: OwnerSlot,
+        owner: OwnerNumber,
         mut on_removed: impl FnMut(&[SequenceHash]),
     ) -> Option<RunChange> {
         let number = *self.runs_of.get(owner.0)?.last()?;
@@ -206,7 +206,7 @@ impl PrefixTree {
         let run = Run {
             namespace,
             blocks: blocks.to_vec(),
-            holders: Holders::default(),
+            owners: RunOwners::default(),
         };
         self.sizes.change(
             namespace,
@@ -233,7 +233,7 @@ impl PrefixTree {
             .get_mut(number)
             .filter(|run| !run.blocks.is_empty())?;
         let before = run.blocks.len();
-        let (kept, mut delta) = run.holders.trim();
+        let (kept, mut delta) = run.owners.trim();
         let kept = kept as usize;
         if kept > 0 {
             run.blocks.truncate(kept);
@@ -357,7 +357,7 @@ impl PrefixTree {
     }
 
     /// Returns the numbers of the runs in which an owner holds blocks.
-    pub(crate) fn runs_of(&self, owner: OwnerSlot) -> impl Iterator<Item = u32> + '_ {
+    pub(crate) fn runs_of(&self, owner: OwnerNumber) -> impl Iterator<Item = u32> + '_ {
         self.runs_of.get(owner.0).into_iter().flatten().copied()
     }
 
@@ -377,20 +377,20 @@ impl PrefixTree {
 
     /// Returns true if `owner` holds the block at this position, which need not exist.
     #[inline]
-    pub(crate) fn holds(&self, at: Position, owner: OwnerSlot) -> bool {
+    pub(crate) fn holds(&self, at: Position, owner: OwnerNumber) -> bool {
         self.get(at.run)
-            .is_some_and(|run| run.holders.contains(at.offset, owner))
+            .is_some_and(|run| run.owners.contains(at.offset, owner))
     }
 
     /// Returns the longest start of a range of which `owner` holds either all or no blocks, and true if it holds them.
     /// The blocks need not exist.
-    pub(crate) fn uniform_start(&self, range: RunRange, owner: OwnerSlot) -> (RunRange, bool) {
+    pub(crate) fn uniform_start(&self, range: RunRange, owner: OwnerNumber) -> (RunRange, bool) {
         let number = range.start.run;
         let offsets = range.offsets();
         let Some(run) = self.get(number) else {
             return (range, false);
         };
-        let (end, is_held) = run.holders.uniform_until(offsets.start, offsets.end, owner);
+        let (end, is_held) = run.owners.uniform_until(offsets.start, offsets.end, owner);
         (RunRange::of(number, offsets.start..end), is_held)
     }
 
@@ -493,7 +493,7 @@ impl PrefixTree {
     }
 
     /// Returns the memory of an owner's list of runs, in bytes.
-    pub(crate) fn owner_bytes(&self, owner: OwnerSlot) -> usize {
+    pub(crate) fn owner_bytes(&self, owner: OwnerNumber) -> usize {
         self.runs_of
             .get(owner.0)
             .map_or(0, |runs| btree_bytes::<u32, ()>(runs.len()))
@@ -532,7 +532,7 @@ impl PrefixTree {
         }
         let mut runs_of: Slab<BTreeSet<u32>> = Slab::default();
         for (number, run) in self.runs() {
-            run.holders.check(run.blocks.len())?;
+            run.owners.check(run.blocks.len())?;
             if self.head(run.namespace, run.blocks[0])
                 != Some(Position {
                     run: number,
@@ -546,7 +546,7 @@ impl PrefixTree {
                 .last()
                 .is_none_or(|last| last.owners.is_empty())
             {
-                return Err(format!("run {number} ends in blocks without holders"));
+                return Err(format!("run {number} ends in blocks without owners"));
             }
             for owner in run
                 .segments()
@@ -564,6 +564,6 @@ impl PrefixTree {
         if self.runs().count() != self.heads.len() {
             return Err("heads without runs".to_owned());
         }
-        Ok(self.runs().map(|(_, run)| run.holders.entry_count()).sum())
+        Ok(self.runs().map(|(_, run)| run.owners.entry_count()).sum())
     }
 }

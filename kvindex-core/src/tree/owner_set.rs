@@ -1,26 +1,28 @@
 //! Owners and sets of owners, as bits.
 //!
-//! An owner is one level of one cache. The four levels of a cache are neighbouring bits, fastest first, so a word has
-//! sixteen caches, and a few shifts combine the levels of all of them.
+//! Each stream has four neighbouring owner numbers, one for each standard tier, fastest first. So a word has sixteen
+//! streams, and a few shifts combine the tiers of all of them. For example, stream 2 has the owners 8 (device),
+//! 9 (host), 10 (disk) and 11 (external). A further owner, such as a second group on the device, gets a number from a
+//! stream number that is set aside for that.
 
 use smallvec::SmallVec;
 
 use crate::heap::vec_bytes;
 
-/// Levels of a cache.
-pub(crate) const LEVELS: u32 = 4;
-/// The bit of level 0 of every cache in a word.
-pub(crate) const FIRST_LEVEL: u64 = 0x1111_1111_1111_1111;
-/// The bit of the last level of every cache in a word.
-pub(crate) const LAST_LEVEL: u64 = FIRST_LEVEL << (LEVELS - 1);
+/// Owner numbers of each stream: one for each standard tier.
+pub(crate) const TIERS_PER_STREAM: u32 = 4;
+/// The bit of the fastest tier of every stream in a word.
+pub(crate) const FIRST_TIER: u64 = 0x1111_1111_1111_1111;
+/// The bit of the slowest tier of every stream in a word.
+pub(crate) const LAST_TIER: u64 = FIRST_TIER << (TIERS_PER_STREAM - 1);
 
-/// Dense number of a cache.
+/// Dense number of a stream in its shard.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) struct CacheId(pub(crate) u32);
+pub(crate) struct StreamNumber(pub(crate) u32);
 
-/// Dense number of an owner.
+/// Dense number of an owner in its shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) struct OwnerSlot(pub(crate) u32);
+pub(crate) struct OwnerNumber(pub(crate) u32);
 
 /// Some of the owners 64·`index` to 64·`index`+63.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -29,28 +31,28 @@ pub(crate) struct Word {
     pub(crate) bits: u64,
 }
 
-/// A set of owners: its words that are not zero, ascending. Most blocks belong to one cache, which needs no allocation.
+/// A set of owners: its words that are not zero, ascending. Most blocks belong to one stream, which needs no allocation.
 #[derive(Debug, PartialEq, Eq, Default)]
 pub(crate) struct OwnerSet(SmallVec<[Word; 1]>);
 
-impl CacheId {
-    pub(crate) fn level(self, level: u32) -> OwnerSlot {
-        OwnerSlot(self.0 * LEVELS + level)
+impl StreamNumber {
+    pub(crate) fn owner_on(self, tier_number: u32) -> OwnerNumber {
+        OwnerNumber(self.0 * TIERS_PER_STREAM + tier_number)
     }
 
-    /// Returns all levels of the cache.
+    /// Returns all tiers of the stream.
     pub(crate) fn word(self) -> Word {
-        let Word { index, bits } = self.level(0).word();
+        let Word { index, bits } = self.owner_on(0).word();
         Word {
             index,
-            bits: all_levels(bits),
+            bits: all_tiers(bits),
         }
     }
 }
 
-impl OwnerSlot {
-    pub(crate) fn cache(self) -> CacheId {
-        CacheId(self.0 / LEVELS)
+impl OwnerNumber {
+    pub(crate) fn stream_number(self) -> StreamNumber {
+        StreamNumber(self.0 / TIERS_PER_STREAM)
     }
 
     pub(crate) fn word(self) -> Word {
@@ -62,30 +64,30 @@ impl OwnerSlot {
 }
 
 impl Word {
-    pub(crate) fn owners(self) -> impl Iterator<Item = OwnerSlot> {
+    pub(crate) fn owners(self) -> impl Iterator<Item = OwnerNumber> {
         let mut bits = self.bits;
         std::iter::from_fn(move || {
             let bit = (bits != 0).then(|| bits.trailing_zeros())?;
             bits &= bits - 1;
-            Some(OwnerSlot(self.index * 64 + bit))
+            Some(OwnerNumber(self.index * 64 + bit))
         })
     }
 
-    /// Returns the caches that have a bit in `level`, which is [`FIRST_LEVEL`] shifted by the level's number.
-    pub(crate) fn caches(self, level: u64) -> impl Iterator<Item = CacheId> {
+    /// Returns the streams that have a bit in `tier_mask`, which is [`FIRST_TIER`] shifted by a tier's number.
+    pub(crate) fn stream_numbers(self, tier_mask: u64) -> impl Iterator<Item = StreamNumber> {
         Self {
-            bits: self.bits & level,
+            bits: self.bits & tier_mask,
             ..self
         }
         .owners()
-        .map(OwnerSlot::cache)
+        .map(OwnerNumber::stream_number)
     }
 }
 
-/// Returns all levels of the caches that have any level in `bits`.
-pub(crate) fn all_levels(bits: u64) -> u64 {
+/// Returns all tiers of the streams that have any tier in `bits`.
+pub(crate) fn all_tiers(bits: u64) -> u64 {
     let pairs = bits | bits >> 2;
-    ((pairs | pairs >> 1) & FIRST_LEVEL) * 0xf
+    ((pairs | pairs >> 1) & FIRST_TIER) * 0xf
 }
 
 impl Clone for OwnerSet {
@@ -108,7 +110,7 @@ impl OwnerSet {
         &self.0
     }
 
-    pub(crate) fn iter(&self) -> impl Iterator<Item = OwnerSlot> + '_ {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = OwnerNumber> + '_ {
         self.0.iter().flat_map(|word| word.owners())
     }
 
@@ -140,12 +142,12 @@ impl OwnerSet {
     }
 
     #[inline]
-    pub(crate) fn contains(&self, owner: OwnerSlot) -> bool {
+    pub(crate) fn contains(&self, owner: OwnerNumber) -> bool {
         self.intersects(owner.word())
     }
 
     /// Returns true if this set consists of `other` and `owner`, and `owner` is not in `other`.
-    pub(crate) fn is_union_of(&self, other: &Self, owner: OwnerSlot) -> bool {
+    pub(crate) fn is_union_of(&self, other: &Self, owner: OwnerNumber) -> bool {
         let added = owner.word();
         let without = self.0.iter().filter_map(|word| {
             let bits = if word.index == added.index {
@@ -207,10 +209,10 @@ impl Extend<Word> for OwnerSet {
     }
 }
 
-impl FromIterator<OwnerSlot> for OwnerSet {
-    fn from_iter<I: IntoIterator<Item = OwnerSlot>>(owners: I) -> Self {
+impl FromIterator<OwnerNumber> for OwnerSet {
+    fn from_iter<I: IntoIterator<Item = OwnerNumber>>(owners: I) -> Self {
         let mut set = Self::default();
-        set.extend(owners.into_iter().map(OwnerSlot::word));
+        set.extend(owners.into_iter().map(OwnerNumber::word));
         set
     }
 }
@@ -227,7 +229,7 @@ mod tests {
         let mut x = 7u32;
         for _ in 0..4000 {
             x = x.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
-            let owner = OwnerSlot((x >> 16) % 40 * 23);
+            let owner = OwnerNumber((x >> 16) % 40 * 23);
             let before = set.clone();
             if x >> 31 == 0 || (x >> 8).is_multiple_of(4) {
                 let was_member = model.remove(&owner);

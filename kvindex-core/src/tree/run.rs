@@ -2,8 +2,8 @@
 
 use std::ops::Range;
 
-use super::holders::{Holders, Segment};
-use super::owner_set::OwnerSlot;
+use super::owner_set::OwnerNumber;
+use super::run_owners::{RunOwners, Segment};
 use crate::hash::SequenceHash;
 use crate::heap::vec_bytes;
 
@@ -33,7 +33,7 @@ pub(crate) struct RunRange {
 pub(crate) struct Run {
     pub(super) namespace: NamespaceId,
     pub(super) blocks: Vec<SequenceHash>,
-    pub(super) holders: Holders,
+    pub(super) owners: RunOwners,
 }
 
 impl Position {
@@ -86,11 +86,11 @@ impl Run {
     }
 
     pub(crate) fn segments(&self) -> &[Segment] {
-        self.holders.segments()
+        self.owners.segments()
     }
 
     /// Returns the offsets that an owner holds, as ranges that do not touch each other. O(segments).
-    pub(crate) fn held_by(&self, owner: OwnerSlot) -> impl Iterator<Item = Range<u32>> + '_ {
+    pub(crate) fn held_by(&self, owner: OwnerNumber) -> impl Iterator<Item = Range<u32>> + '_ {
         let mut segments = self.segments().iter();
         let mut start = 0;
         std::iter::from_fn(move || {
@@ -108,7 +108,7 @@ impl Run {
     }
 
     /// Returns how many of `hashes` equal the blocks from `offset` on. Hashes are cumulative: if the last ones are
-    /// equal, all are, and binary search finds the first difference. Chains mostly diverge where holders change, so
+    /// equal, all are, and binary search finds the first difference. Chains mostly diverge where owners change, so
     /// segment borders are checked first: the hashes of a long prompt are not in the CPU cache.
     pub(super) fn match_len(&self, offset: usize, hashes: &[SequenceHash]) -> usize {
         let blocks = self.blocks.get(offset..).unwrap_or_default();
@@ -120,7 +120,7 @@ impl Run {
         }
         let mut low = 0;
         let mut high = n - 1;
-        for segment in self.holders.segments().iter().take(MAX_BORDER_PROBES) {
+        for segment in self.owners.segments().iter().take(MAX_BORDER_PROBES) {
             let border = (segment.end as usize).saturating_sub(offset);
             if border > high {
                 break;
@@ -146,7 +146,7 @@ impl Run {
     }
 
     pub(super) fn heap_bytes(&self) -> usize {
-        self.block_bytes() + self.holders.heap_bytes()
+        self.block_bytes() + self.owners.heap_bytes()
     }
 
     pub(super) fn block_bytes(&self) -> usize {

@@ -16,11 +16,11 @@ fn first_difference_is_found_at_every_offset() {
             blocks: (0..20).map(block).collect(),
             ..Run::default()
         };
-        run.holders.insert(0..20, OwnerSlot(0));
+        run.owners.insert(0..20, OwnerNumber(0));
         for (border, owner) in borders.iter().zip(1..) {
-            run.holders.insert(*border..20, OwnerSlot(owner));
+            run.owners.insert(*border..20, OwnerNumber(owner));
         }
-        assert_eq!(run.holders.segments().len(), borders.len() + 1);
+        assert_eq!(run.owners.segments().len(), borders.len() + 1);
         for (offset, common, len) in
             (0..20).flat_map(|o| (0..24).flat_map(move |p| (1..24).map(move |n| (o, p, n))))
         {

@@ -9,7 +9,7 @@ use crate::heap::{is_oversized, vec_bytes};
 pub(crate) struct Size {
     pub(crate) runs: usize,
     pub(crate) blocks: usize,
-    /// Bytes of block lists and holders, without the table that contains the runs.
+    /// Bytes of block lists and segments, without the table that contains the runs.
     pub(crate) bytes: usize,
 }
 

@@ -402,15 +402,15 @@ impl BlockHistory {
         }
         let mut source = BlockSource::Computed;
         for copy in self.blocks.get(&block).into_iter().flatten() {
-            let Some(holder) = self.streams.get(&copy.stream) else {
+            let Some(stream) = self.streams.get(&copy.stream) else {
                 continue;
             };
-            match copy.held_tiers(holder) {
+            match copy.held_tiers(stream) {
                 0 => {}
                 tiers if copy.stream == key || tiers & (1 << EXTERNAL) != 0 => {
                     return BlockSource::Transferred;
                 }
-                _ if holder.is_decoder => {}
+                _ if stream.is_decoder => {}
                 _ => source = BlockSource::Recomputed,
             }
         }

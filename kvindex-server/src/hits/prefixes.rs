@@ -234,7 +234,7 @@ impl Sketch {
             let here = query.held.hashes.get(counter.blocks.wrapping_sub(1));
             if here == Some(&counter.hash) && counter.same_namespace(query) {
                 counter.count += weight;
-                counter.held_by = query.held.holder_count(counter.blocks);
+                counter.held_by = query.held.stream_count(counter.blocks);
                 known.push((counter.blocks, counter.hash));
             }
         }
@@ -256,7 +256,7 @@ impl Sketch {
             hash,
             count: weight,
             error,
-            held_by: query.held.holder_count(blocks),
+            held_by: query.held.stream_count(blocks),
             parent: None,
             hashes: None,
         };

@@ -7,7 +7,7 @@ use crate::index::blocks::ClosedOwner;
 use crate::index::journal::RemovalCause;
 use crate::index::outcome::{ChangeEvent, Outcome};
 use crate::index::workers::stream::{Coverage, Stream};
-use crate::tree::owner_set::{CacheId, OwnerSlot};
+use crate::tree::owner_set::{OwnerNumber, StreamNumber};
 use crate::tree::run::{Position, RunRange};
 
 /// Work in one step: blocks stored, removed or released, or runs visited. Most take less than three microseconds.
@@ -27,7 +27,7 @@ pub(crate) struct CarryOver {
 /// The stream and batch that cause a change.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Origin {
-    pub(super) cache: CacheId,
+    pub(super) stream_number: StreamNumber,
     pub(super) batch: BatchSeq,
     pub(super) at_ms: u64,
 }
@@ -44,7 +44,7 @@ pub(super) enum Task {
     },
     /// Places the blocks that waited for a block which `owner` now holds at a known position.
     PlaceWaiting {
-        owner: OwnerSlot,
+        owner: OwnerNumber,
         block: EngineBlockHash,
         at: Position,
     },
@@ -87,11 +87,11 @@ impl<'a> Applier<'a> {
     }
 
     pub(super) fn stream(&self) -> &Stream {
-        &self.index.workers[self.origin.cache]
+        &self.index.workers[self.origin.stream_number]
     }
 
     pub(super) fn stream_mut(&mut self) -> &mut Stream {
-        &mut self.index.workers[self.origin.cache]
+        &mut self.index.workers[self.origin.stream_number]
     }
 
     pub(super) fn outcome(&mut self) -> &mut Outcome {
@@ -119,17 +119,17 @@ impl<'a> Applier<'a> {
     /// Reports that an owner now holds these blocks, which are below `parent`.
     pub(super) fn notify_stored(
         &mut self,
-        slot: OwnerSlot,
+        owner_number: OwnerNumber,
         range: RunRange,
         parent: Option<Position>,
     ) {
         let Some(on_change) = &mut self.on_change else {
             return;
         };
-        let stream = &self.index.workers[self.origin.cache];
+        let stream = &self.index.workers[self.origin.stream_number];
         let blocks = &self.index.blocks;
         let up_to = |at: Position| blocks.tree().blocks(RunRange::of(at.run, 0..at.offset + 1));
-        let owner = stream.owner(slot);
+        let owner = stream.owner(owner_number);
         on_change(ChangeEvent::Stored {
             stream: &stream.id,
             batch: self.origin.batch,

@@ -5,7 +5,7 @@ use super::applier::Applier;
 use crate::command::StoredChain;
 use crate::hash::{LocalBlockHash, SequenceHash};
 use crate::index::blocks::Blocks;
-use crate::tree::owner_set::OwnerSlot;
+use crate::tree::owner_set::OwnerNumber;
 use crate::tree::run::NamespaceId;
 
 /// Places held blocks. `namespace` is `None` without usable tokens; the positions from earlier events then apply again.
@@ -13,7 +13,7 @@ use crate::tree::run::NamespaceId;
 pub(super) fn store(
     applier: &mut Applier<'_>,
     namespace: Option<NamespaceId>,
-    owner: OwnerSlot,
+    owner: OwnerNumber,
     stored: &StoredChain,
     is_new: &[bool],
 ) {
@@ -56,7 +56,7 @@ pub(super) fn store(
 fn record_parents(
     blocks: &mut Blocks,
     namespace: NamespaceId,
-    owner: OwnerSlot,
+    owner: OwnerNumber,
     stored: &StoredChain,
 ) {
     let parent = stored

@@ -6,7 +6,7 @@ use crate::command::StoredChain;
 use crate::containers::Map;
 use crate::engine::GroupKind;
 use crate::hash::SequenceHash;
-use crate::tree::owner_set::OwnerSlot;
+use crate::tree::owner_set::OwnerNumber;
 use crate::tree::run::{NamespaceId, Position};
 
 /// Places the held blocks of a hybrid model's group on the chain of sequence hashes. A block's position is that of its
@@ -14,7 +14,7 @@ use crate::tree::run::{NamespaceId, Position};
 pub(super) fn place(
     applier: &mut Applier<'_>,
     namespace: NamespaceId,
-    owner: OwnerSlot,
+    owner: OwnerNumber,
     mut parent: Option<Position>,
     stored: &StoredChain,
 ) {
@@ -87,7 +87,7 @@ pub(super) fn place(
 fn last_hashes(
     applier: &Applier<'_>,
     namespace: NamespaceId,
-    owner: OwnerSlot,
+    owner: OwnerNumber,
     stored: &StoredChain,
     chain: &[SequenceHash],
 ) -> Vec<Option<usize>> {

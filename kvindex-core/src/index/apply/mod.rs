@@ -22,7 +22,7 @@ use super::workers::stream::Coverage;
 use crate::command::{Batch, Change, Command, EvictedBlocks, GapPolicy, StoredChain, StreamEvents};
 use crate::ids::BatchSeq;
 use crate::limits::MAX_PANICS_PER_GENERATION;
-use crate::tree::owner_set::CacheId;
+use crate::tree::owner_set::StreamNumber;
 use applier::{Applier, CarryOver, OnChange, Origin, STEP_BUDGET, Task};
 
 /// Longest chain that is compared as a whole with its owner's blocks, to distinguish a repeated hit from a copy. Also
@@ -48,8 +48,8 @@ pub(crate) struct Progress<'c> {
 #[derive(Debug)]
 struct Cursor<'c> {
     command: &'c Command,
-    /// The cache of the command's stream; `None` until it was looked up.
-    cache: Option<CacheId>,
+    /// The number of the command's stream; `None` until it was looked up.
+    stream_number: Option<StreamNumber>,
     batch: usize,
     change: usize,
     stage: Stage,
@@ -68,7 +68,7 @@ impl<'c> Progress<'c> {
     pub(crate) fn new(command: &'c Command) -> Self {
         let cursor = Cursor {
             command,
-            cache: None,
+            stream_number: None,
             batch: 0,
             change: 0,
             stage: Stage::Begin,
@@ -183,16 +183,16 @@ impl Cursor<'_> {
             at_ms,
             ..
         } = events;
-        let Some(cache) = self.cache else {
-            self.cache =
+        let Some(stream_number) = self.stream_number else {
+            self.stream_number =
                 streams::enter_generation(applier, stream, *registration, *generation, *at_ms);
-            return self.cache.is_some();
+            return self.stream_number.is_some();
         };
         let Some(batch) = events.batches.get(self.batch) else {
             return false;
         };
         applier.origin = Origin {
-            cache,
+            stream_number,
             batch: batch.seq,
             at_ms: *at_ms,
         };
@@ -268,11 +268,11 @@ fn next_blocks(stage: Stage, len: usize, max: usize) -> (Range<usize>, Stage) {
 }
 
 fn advance_eviction(applier: &mut Applier<'_>, evicted: &EvictedBlocks, stage: Stage) -> Stage {
-    let Some(slot) = streams::find_evicted_owner(applier, evicted) else {
+    let Some(owner_number) = streams::find_evicted_owner(applier, evicted) else {
         return Stage::Done;
     };
     let (blocks, next) = next_blocks(stage, evicted.hashes.len(), STEP_BUDGET);
-    remove::evict(applier, slot, &evicted.hashes[blocks]);
+    remove::evict(applier, owner_number, &evicted.hashes[blocks]);
     next
 }
 

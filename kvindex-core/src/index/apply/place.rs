@@ -12,14 +12,14 @@ use crate::ids::Tier;
 use crate::index::blocks::orphans::Orphan;
 use crate::index::outcome::ChangeEvent;
 use crate::index::workers::stream::Owner;
-use crate::tree::owner_set::OwnerSlot;
+use crate::tree::owner_set::OwnerNumber;
 use crate::tree::run::{NamespaceId, Position};
 
 /// Blocks that have just got a position.
 pub(super) type Placed = Vec<(EngineBlockHash, Position)>;
 
 impl Applier<'_> {
-    pub(super) fn position(&self, owner: OwnerSlot, block: EngineBlockHash) -> Option<Position> {
+    pub(super) fn position(&self, owner: OwnerNumber, block: EngineBlockHash) -> Option<Position> {
         self.index.blocks.position(owner, block)
     }
 
@@ -27,26 +27,26 @@ impl Applier<'_> {
     /// prefix on all tiers and in all groups.
     fn positions(
         &self,
-        owner: OwnerSlot,
+        owner: OwnerNumber,
         block: EngineBlockHash,
     ) -> impl Iterator<Item = Position> {
         let others = self
             .stream()
             .owners
             .iter()
-            .map(|other| other.slot)
-            .filter(move |slot| *slot != owner);
+            .map(|other| other.number)
+            .filter(move |owner_number| *owner_number != owner);
         [owner]
             .into_iter()
             .chain(others)
-            .filter_map(move |slot| self.position(slot, block))
+            .filter_map(move |owner_number| self.position(owner_number, block))
     }
 
     /// Returns the first position that the stream has for a block within a namespace.
     pub(super) fn position_within(
         &self,
         namespace: NamespaceId,
-        owner: OwnerSlot,
+        owner: OwnerNumber,
         block: EngineBlockHash,
     ) -> Option<Position> {
         self.positions(owner, block)
@@ -55,7 +55,7 @@ impl Applier<'_> {
 
     /// Places blocks without tokens where the stream holds the same engine hashes. The others wait until the stream
     /// stores them with a known position.
-    pub(super) fn place_by_hash(&mut self, owner: OwnerSlot, blocks: &[EngineBlockHash]) {
+    pub(super) fn place_by_hash(&mut self, owner: OwnerNumber, blocks: &[EngineBlockHash]) {
         for block in blocks {
             let is_unplaced = self.position(owner, *block).is_none();
             if let Some(at) = is_unplaced
@@ -68,7 +68,7 @@ impl Applier<'_> {
     }
 
     /// Gives a position to a held block that has none.
-    pub(super) fn place(&mut self, owner: OwnerSlot, block: EngineBlockHash, at: Position) {
+    pub(super) fn place(&mut self, owner: OwnerNumber, block: EngineBlockHash, at: Position) {
         if self.index.blocks.place(owner, block, at) {
             self.notify_stored(owner, at.range(1), None);
         }
@@ -78,14 +78,14 @@ impl Applier<'_> {
     /// blocks, its engine hashes are known to stand for single blocks, not for chunks.
     pub(super) fn place_like_sibling(
         &mut self,
-        slot: OwnerSlot,
+        owner_number: OwnerNumber,
         block: EngineBlockHash,
         at: Position,
     ) {
-        self.place(slot, block, at);
+        self.place(owner_number, block, at);
         let stream = self.stream();
         let blocks = &self.index.blocks;
-        let owner = stream.owner(slot);
+        let owner = stream.owner(owner_number);
         if owner.block_size == 0 && !owner.has_neighbours {
             let hashed = blocks.namespaces()[blocks.namespace_at(at)].block_size;
             let distance = stream
@@ -94,25 +94,25 @@ impl Applier<'_> {
                 .checked_div(hashed)
                 .unwrap_or(1)
                 .max(1);
-            let holds = |offset| blocks.tree().holds(Position { offset, ..at }, slot);
+            let holds = |offset| blocks.tree().holds(Position { offset, ..at }, owner_number);
             let has_neighbours =
                 at.offset.checked_sub(distance).is_some_and(holds) || holds(at.offset + distance);
-            self.stream_mut().owner_mut(slot).has_neighbours = has_neighbours;
+            self.stream_mut().owner_mut(owner_number).has_neighbours = has_neighbours;
         }
     }
 
     /// Returns true if other blocks may get a position when `owner` places blocks.
-    pub(super) fn has_waiting(&self, owner: OwnerSlot) -> bool {
+    pub(super) fn has_waiting(&self, owner: OwnerNumber) -> bool {
         self.stream().owners.iter().any(|other| {
-            let held = self.index.blocks.owner(other.slot);
+            let held = self.index.blocks.owner(other.number);
             let by_engine_hash =
-                other.slot != owner && (held.hashes.unplaced_count() > 0 || other.by_tokens);
+                other.number != owner && (held.hashes.unplaced_count() > 0 || other.by_tokens);
             by_engine_hash || held.orphans.len() > 0
         })
     }
 
     /// Queues the placement of all blocks that waited for one of these blocks of `owner`.
-    pub(super) fn queue_waiting(&mut self, owner: OwnerSlot, placed: Placed) {
+    pub(super) fn queue_waiting(&mut self, owner: OwnerNumber, placed: Placed) {
         if !placed.is_empty() && self.has_waiting(owner) {
             placed
                 .into_iter()
@@ -123,9 +123,14 @@ impl Applier<'_> {
     /// Places the blocks that waited for a block which `owner` holds at `at`: its children, and the same engine hash of
     /// other owners. This includes blocks of `owner` itself, which may get a position when children of other owners are
     /// placed.
-    pub(super) fn place_waiting(&mut self, owner: OwnerSlot, block: EngineBlockHash, at: Position) {
-        let siblings: SmallVec<[OwnerSlot; 8]> =
-            self.stream().owners.iter().map(|it| it.slot).collect();
+    pub(super) fn place_waiting(
+        &mut self,
+        owner: OwnerNumber,
+        block: EngineBlockHash,
+        at: Position,
+    ) {
+        let siblings: SmallVec<[OwnerNumber; 8]> =
+            self.stream().owners.iter().map(|it| it.number).collect();
         *self.work_done += siblings.len();
         // A later task has corrected the position, and has placed the waiting blocks there.
         if self.position(owner, block) != Some(at) {
@@ -133,19 +138,30 @@ impl Applier<'_> {
         }
         let namespace = self.index.blocks.namespace_at(at);
         let is_on_device = self.stream().owner(owner).tier == Tier::Device;
-        for slot in siblings {
-            if is_on_device && self.stream().owner(slot).by_tokens {
-                self.correct_position(slot, block, at);
+        for owner_number in siblings {
+            if is_on_device && self.stream().owner(owner_number).by_tokens {
+                self.correct_position(owner_number, block, at);
             }
-            if self.index.blocks.owner(slot).hashes.is_unplaced(block) {
-                self.place_like_sibling(slot, block, at);
+            if self
+                .index
+                .blocks
+                .owner(owner_number)
+                .hashes
+                .is_unplaced(block)
+            {
+                self.place_like_sibling(owner_number, block, at);
                 self.outcome().joined += 1;
             }
-            let children = self.index.blocks.owner(slot).orphans.children(block);
+            let children = self
+                .index
+                .blocks
+                .owner(owner_number)
+                .orphans
+                .children(block);
             let children: Vec<Orphan> = children.take(STEP_BUDGET).collect();
             children
                 .iter()
-                .for_each(|child| self.index.blocks.stop_waiting(slot, child.block));
+                .for_each(|child| self.index.blocks.stop_waiting(owner_number, child.block));
             *self.work_done += children.len();
             if children.len() == STEP_BUDGET {
                 // There may be more.
@@ -158,7 +174,7 @@ impl Applier<'_> {
                 self.outcome().joined += 1;
                 let placed = self.place_chain(
                     namespace,
-                    slot,
+                    owner_number,
                     Some(at),
                     &[child.block],
                     &[child.local],
@@ -166,7 +182,7 @@ impl Applier<'_> {
                 );
                 placed.into_iter().for_each(|(block, at)| {
                     self.defer(Task::PlaceWaiting {
-                        owner: slot,
+                        owner: owner_number,
                         block,
                         at,
                     })
@@ -176,18 +192,26 @@ impl Applier<'_> {
     }
 
     /// Moves a block that was placed by tokens alone to the position that the device has for it.
-    fn correct_position(&mut self, slot: OwnerSlot, engine_hash: EngineBlockHash, at: Position) {
-        let Some(old) = self.position(slot, engine_hash).filter(|old| *old != at) else {
+    fn correct_position(
+        &mut self,
+        owner_number: OwnerNumber,
+        engine_hash: EngineBlockHash,
+        at: Position,
+    ) {
+        let Some(old) = self
+            .position(owner_number, engine_hash)
+            .filter(|old| *old != at)
+        else {
             return;
         };
         let blocks = &mut self.index.blocks;
         let namespace = blocks.namespace_at(old);
         let block = blocks.tree().hash_at(old);
-        if blocks.unplace(slot, engine_hash, old)
+        if blocks.unplace(owner_number, engine_hash, old)
             && let Some(on_change) = &mut self.on_change
         {
-            let stream = &self.index.workers[self.origin.cache];
-            let Owner { tier, group, .. } = stream.owner(slot);
+            let stream = &self.index.workers[self.origin.stream_number];
+            let Owner { tier, group, .. } = stream.owner(owner_number);
             let namespace = &blocks.namespaces()[namespace];
             let stream = &stream.id;
             let batch = self.origin.batch;
@@ -200,7 +224,7 @@ impl Applier<'_> {
                 block,
             });
         }
-        self.place_like_sibling(slot, engine_hash, at);
+        self.place_like_sibling(owner_number, engine_hash, at);
     }
 
     /// Places held blocks, each one below the previous one. Returns all newly placed ones with their positions. `fresh`
@@ -208,7 +232,7 @@ impl Applier<'_> {
     pub(super) fn place_chain(
         &mut self,
         namespace: NamespaceId,
-        owner: OwnerSlot,
+        owner: OwnerNumber,
         mut parent: Option<Position>,
         blocks: &[EngineBlockHash],
         locals: &[LocalBlockHash],
@@ -257,7 +281,7 @@ impl Applier<'_> {
     fn place_on_chain(
         &mut self,
         namespace: NamespaceId,
-        owner: OwnerSlot,
+        owner: OwnerNumber,
         mut parent: Option<Position>,
         blocks: &[EngineBlockHash],
         chain: &[SequenceHash],
@@ -285,7 +309,7 @@ impl Applier<'_> {
     pub(super) fn store_orphans(
         &mut self,
         namespace: NamespaceId,
-        owner: OwnerSlot,
+        owner: OwnerNumber,
         stored: &StoredChain,
     ) {
         let blocks = &stored.engine_hashes;
@@ -331,7 +355,7 @@ impl Applier<'_> {
         }
     }
 
-    fn wait_for_parent(&mut self, owner: OwnerSlot, orphan: Orphan) {
+    fn wait_for_parent(&mut self, owner: OwnerNumber, orphan: Orphan) {
         if self.index.blocks.owner(owner).orphans.len() < self.index.limits.max_orphans_per_owner {
             self.index.blocks.wait_for_parent(owner, orphan);
             self.outcome().orphaned += 1;

@@ -7,7 +7,7 @@ use crate::index::Index;
 use crate::index::blocks::{ClosedOwner, Removed};
 use crate::index::journal::{Removal, RemovalCause};
 use crate::index::outcome::ChangeEvent;
-use crate::tree::owner_set::OwnerSlot;
+use crate::tree::owner_set::OwnerNumber;
 
 /// Removes one copy of each block, as the engine has announced.
 pub(super) fn remove(
@@ -19,9 +19,9 @@ pub(super) fn remove(
     let (removed, unknown) = match applier
         .stream()
         .find_owner(tier, group)
-        .map(|owner| owner.slot)
+        .map(|owner| owner.number)
     {
-        Some(slot) => remove_copies(applier, slot, blocks, RemovalCause::Removed),
+        Some(owner_number) => remove_copies(applier, owner_number, blocks, RemovalCause::Removed),
         None => (0, blocks.len() as u64),
     };
     applier.outcome().removed += removed;
@@ -29,15 +29,19 @@ pub(super) fn remove(
 }
 
 /// Removes all copies of these blocks. The stream's coverage is no longer complete, because the engine still has them.
-pub(super) fn evict(applier: &mut Applier<'_>, slot: OwnerSlot, blocks: &[EngineBlockHash]) {
+pub(super) fn evict(
+    applier: &mut Applier<'_>,
+    owner_number: OwnerNumber,
+    blocks: &[EngineBlockHash],
+) {
     blocks
         .iter()
-        .for_each(|block| applier.index.blocks.drop_extra_copies(slot, *block));
-    let (evicted, _) = remove_copies(applier, slot, blocks, RemovalCause::Evicted);
+        .for_each(|block| applier.index.blocks.drop_extra_copies(owner_number, *block));
+    let (evicted, _) = remove_copies(applier, owner_number, blocks, RemovalCause::Evicted);
     applier.outcome().evicted += evicted;
     if evicted > 0 {
         // Holes of removed hashes would keep the index above its limit.
-        applier.index.blocks.compact(slot);
+        applier.index.blocks.compact(owner_number);
         applier.mark_incomplete();
     }
 }
@@ -92,7 +96,7 @@ pub(super) fn release(
 /// Removes one copy of each block. Returns the number of last copies, and of blocks that the owner does not hold.
 fn remove_copies(
     applier: &mut Applier<'_>,
-    slot: OwnerSlot,
+    owner_number: OwnerNumber,
     mut hashes: &[EngineBlockHash],
     cause: RemovalCause,
 ) -> (u64, u64) {
@@ -104,18 +108,18 @@ fn remove_copies(
         ..
     } = &mut *applier.index;
     let Origin {
-        cache,
+        stream_number,
         batch,
         at_ms,
     } = applier.origin;
     let mut removed = 0;
     let mut unknown = 0;
-    blocks.owner(slot).hashes.prefetch(hashes);
+    blocks.owner(owner_number).hashes.prefetch(hashes);
     while !hashes.is_empty() {
-        let stream = &workers[cache];
-        let tier = &stream.owner(slot).tier;
-        let group = stream.owner(slot).group;
-        let result = blocks.remove(slot, hashes, |namespace, block| {
+        let stream = &workers[stream_number];
+        let tier = &stream.owner(owner_number).tier;
+        let group = stream.owner(owner_number).group;
+        let result = blocks.remove(owner_number, hashes, |namespace, block| {
             journal.record(
                 Removal::new((block, batch, at_ms), stream.serial, cause),
                 tier,
@@ -136,7 +140,7 @@ fn remove_copies(
         } else {
             0
         };
-        let report_mode = &mut workers[cache].report_mode;
+        let report_mode = &mut workers[stream_number].report_mode;
         hashes[..last_copies]
             .iter()
             .for_each(|block| report_mode.record_removal(group, *block));

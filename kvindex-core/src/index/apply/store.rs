@@ -14,7 +14,7 @@ use crate::index::Index;
 use crate::index::engine_hashes::HeldBefore;
 use crate::index::namespaces::NamespaceKey;
 use crate::limits::MAX_BLOCK_SIZE;
-use crate::tree::owner_set::OwnerSlot;
+use crate::tree::owner_set::OwnerNumber;
 use crate::tree::run::{NamespaceId, Position};
 use crate::worker::CopyPolicy;
 
@@ -55,7 +55,7 @@ impl Applier<'_> {
         let blocks = stored.engine_hashes.as_slice();
         let owner = stream
             .find_owner(&Tier::Device, group)
-            .map(|owner| owner.slot);
+            .map(|owner| owner.number);
         let on_device =
             |block: &EngineBlockHash| owner.is_some_and(|owner| held.holds(owner, *block));
         let repeats = stored.parent.is_none() && blocks.iter().all(on_device);
@@ -122,11 +122,11 @@ impl Applier<'_> {
         &mut self,
         stored: &StoredChain,
         announced: usize,
-    ) -> Option<(Option<NamespaceId>, OwnerSlot)> {
+    ) -> Option<(Option<NamespaceId>, OwnerNumber)> {
         let Index {
             workers, blocks, ..
         } = &mut *self.index;
-        let stream = &workers[self.origin.cache];
+        let stream = &workers[self.origin.stream_number];
         let key = NamespaceKey {
             tenant: &stream.spec.tenant,
             model: &stream.spec.model,
@@ -142,17 +142,17 @@ impl Applier<'_> {
             )?),
         };
         let in_chunks = stream.profile.offloads_in_chunks() && stored.tier != Tier::Device;
-        let slot = self
-            .index
-            .open_owner(self.origin.cache, &stored.tier, stored.group)?;
-        let owner = self.stream_mut().owner_mut(slot);
+        let owner_number =
+            self.index
+                .open_owner(self.origin.stream_number, &stored.tier, stored.group)?;
+        let owner = self.stream_mut().owner_mut(owner_number);
         owner.block_size = owner
             .block_size
             .max(stored.block_size.saturating_mul(stored.hashes_per_block));
         if in_chunks {
             owner.chunk = gcd(owner.chunk, u32::try_from(announced).unwrap_or(u32::MAX));
         }
-        Some((namespace, slot))
+        Some((namespace, owner_number))
     }
 
     /// On tiers other than the device, a position that the stream has for the same engine hash takes precedence over
@@ -160,7 +160,7 @@ impl Applier<'_> {
     fn store_with_tokens(
         &mut self,
         namespace: NamespaceId,
-        owner: OwnerSlot,
+        owner: OwnerNumber,
         stored: &StoredChain,
         counted: bool,
     ) {
@@ -211,7 +211,7 @@ impl Applier<'_> {
     fn store_chain(
         &mut self,
         namespace: NamespaceId,
-        owner: OwnerSlot,
+        owner: OwnerNumber,
         mut last: Option<Position>,
         stored: &StoredChain,
         counted: bool,
@@ -268,14 +268,14 @@ impl Applier<'_> {
     }
 
     /// Adds a copy of each block. Blocks that were not held get no position yet.
-    fn add_copies(&mut self, owner: OwnerSlot, blocks: &[EngineBlockHash], counted: bool) {
+    fn add_copies(&mut self, owner: OwnerNumber, blocks: &[EngineBlockHash], counted: bool) {
         for block in blocks {
             self.add_copy(owner, *block, counted);
         }
     }
 
     /// Adds a copy of a block; if `counted` is false, only the first one. Returns true if it is the first.
-    fn add_copy(&mut self, owner: OwnerSlot, block: EngineBlockHash, counted: bool) -> bool {
+    fn add_copy(&mut self, owner: OwnerNumber, block: EngineBlockHash, counted: bool) -> bool {
         let is_new = !self.index.blocks.holds(owner, block);
         if is_new {
             self.index.blocks.add(owner, block);
@@ -286,7 +286,7 @@ impl Applier<'_> {
         is_new
     }
 
-    fn count_copy(&mut self, owner: OwnerSlot, block: EngineBlockHash, counted: bool) {
+    fn count_copy(&mut self, owner: OwnerNumber, block: EngineBlockHash, counted: bool) {
         self.outcome().copies += 1;
         if counted {
             self.index.blocks.add_copies(owner, block, 1);

@@ -8,7 +8,7 @@ use crate::index::outcome::ChangeEvent;
 use crate::index::workers::report_mode::ReportModeDetector;
 use crate::index::workers::stream::Coverage;
 use crate::index::workers::{RegistrationMismatch, check_registration};
-use crate::tree::owner_set::{CacheId, OwnerSlot};
+use crate::tree::owner_set::{OwnerNumber, StreamNumber};
 use crate::worker::WorkerSpec;
 
 /// Work of adding a worker to the masks of its model, or of removing it.
@@ -34,9 +34,9 @@ pub(crate) fn unregister(applier: &mut Applier<'_>, worker: &WorkerId) {
     let Some(known) = applier.index.workers.get(worker) else {
         return;
     };
-    for cache in known.streams.values().copied().collect::<Vec<_>>() {
+    for stream_number in known.streams.values().copied().collect::<Vec<_>>() {
         applier.origin = Origin {
-            cache,
+            stream_number,
             ..Origin::default()
         };
         drop_blocks(applier, None, RemovalCause::Unregistered);
@@ -46,7 +46,7 @@ pub(crate) fn unregister(applier: &mut Applier<'_>, worker: &WorkerId) {
     applier.notify(ChangeEvent::Unregistered { worker });
 }
 
-/// Makes a stream the origin of the next changes, and returns its cache. If `generation` is newer than the current one,
+/// Makes a stream the origin of the next changes, and returns its number. If `generation` is newer than the current one,
 /// drops the stream's blocks. Returns `None` if `generation` is older, the worker is not registered, or the command is
 /// for another registration.
 pub(super) fn enter_generation(
@@ -55,13 +55,13 @@ pub(super) fn enter_generation(
     registration: Registration,
     generation: Generation,
     at_ms: u64,
-) -> Option<CacheId> {
+) -> Option<StreamNumber> {
     let opened = applier.index.workers.open_stream(id, registration);
-    let cache = opened
+    let stream_number = opened
         .map_err(|mismatch| count_mismatch(applier, mismatch))
         .ok()?;
     applier.origin = Origin {
-        cache,
+        stream_number,
         batch: BatchSeq(0),
         at_ms,
     };
@@ -80,7 +80,7 @@ pub(super) fn enter_generation(
             generation,
         });
     }
-    Some(cache)
+    Some(stream_number)
 }
 
 /// Makes the stream of an eviction the origin of the next changes, and returns the owner. Returns `None` if the stream
@@ -88,7 +88,7 @@ pub(super) fn enter_generation(
 pub(super) fn find_evicted_owner(
     applier: &mut Applier<'_>,
     evicted: &EvictedBlocks,
-) -> Option<OwnerSlot> {
+) -> Option<OwnerNumber> {
     let stream = applier
         .index
         .workers
@@ -96,24 +96,24 @@ pub(super) fn find_evicted_owner(
         .ok_or(RegistrationMismatch::UnknownWorker);
     let stream = stream
         .and_then(|it| check_registration(evicted.registration, it.registration).map(|()| it));
-    let cache = stream
-        .map(|stream| stream.cache)
+    let stream_number = stream
+        .map(|stream| stream.number)
         .map_err(|mismatch| count_mismatch(applier, mismatch))
         .ok()?;
-    let stamp = applier.index.workers[cache].stamp;
+    let stamp = applier.index.workers[stream_number].stamp;
     if stamp.generation != evicted.generation {
         applier.outcome().stale += 1;
         return None;
     }
     applier.origin = Origin {
-        cache,
+        stream_number,
         batch: stamp.applied.unwrap_or_default(),
         at_ms: evicted.at_ms,
     };
     applier
         .stream()
         .find_owner(&evicted.tier, evicted.group)
-        .map(|owner| owner.slot)
+        .map(|owner| owner.number)
 }
 
 fn count_mismatch(applier: &mut Applier<'_>, mismatch: RegistrationMismatch) {
@@ -192,7 +192,7 @@ pub(super) fn clear_unannounced(applier: &mut Applier<'_>, id: &StreamId, at_ms:
         return;
     };
     applier.origin = Origin {
-        cache: stream.cache,
+        stream_number: stream.number,
         batch,
         at_ms,
     };
@@ -208,10 +208,10 @@ fn drop_blocks(applier: &mut Applier<'_>, tier: Option<&Tier>, cause: RemovalCau
     for closed in applier
         .index
         .workers
-        .close_owners(applier.origin.cache, tier)
+        .close_owners(applier.origin.stream_number, tier)
     {
-        dropped += applier.index.blocks.owner(closed.slot).len() as u64;
-        let owner = applier.index.blocks.close(closed.slot);
+        dropped += applier.index.blocks.owner(closed.number).len() as u64;
+        let owner = applier.index.blocks.close(closed.number);
         applier.defer(Task::Release {
             owner,
             tier: closed.tier,

@@ -4,7 +4,7 @@ use super::{Blocks, OwnerBlocks, copies_term, orphan_term, unplaced_term};
 use crate::containers::Map;
 use crate::index::checksum::RunningSum;
 use crate::index::namespaces::increment;
-use crate::tree::owner_set::OwnerSlot;
+use crate::tree::owner_set::OwnerNumber;
 
 impl Blocks {
     /// Returns an error that describes the first broken invariant. No owner may be closed but not yet released.
@@ -14,14 +14,14 @@ impl Blocks {
         let owners = || {
             self.owners
                 .iter()
-                .map(|(slot, owner)| (OwnerSlot(slot), owner))
+                .map(|(owner_number, owner)| (OwnerNumber(owner_number), owner))
         };
         let uses =
             owners().flat_map(|(_, owner)| owner.namespaces().map(|id| (owner.uses.worker, id)));
         self.namespaces.check(uses)?;
         let mut held = 0;
-        for (slot, owner) in owners() {
-            held += self.check_owner(slot, owner)?;
+        for (owner_number, owner) in owners() {
+            held += self.check_owner(owner_number, owner)?;
         }
         let entries: usize = owners().map(|(_, owner)| owner.len()).sum();
         if entries != self.entries {
@@ -33,7 +33,7 @@ impl Blocks {
     }
 
     /// Returns the number of positions that the owner holds.
-    fn check_owner(&self, slot: OwnerSlot, owner: &OwnerBlocks) -> Result<usize, String> {
+    fn check_owner(&self, owner_number: OwnerNumber, owner: &OwnerBlocks) -> Result<usize, String> {
         let positions = self.hashes.check_owner(&self.tree, &owner.hashes)?;
         if !owner.orphans.is_consistent()
             || !owner
@@ -41,12 +41,14 @@ impl Blocks {
                 .iter()
                 .all(|it| owner.hashes.is_unplaced(it.block))
         {
-            return Err(format!("{slot:?} has an orphan in an inconsistent state"));
+            return Err(format!(
+                "{owner_number:?} has an orphan in an inconsistent state"
+            ));
         }
         let mut uses = Map::default();
         let of_runs = self
             .tree
-            .runs_of(slot)
+            .runs_of(owner_number)
             .map(|run| self.tree.run(run).namespace());
         let of_contents = owner
             .contents
@@ -60,25 +62,27 @@ impl Blocks {
             increment(&mut uses, namespace);
         }
         if uses != owner.uses.counts {
-            return Err(format!("{slot:?} counts its uses of namespaces wrongly"));
-        }
-        if self.computed_digest(slot, owner) != owner.digest {
             return Err(format!(
-                "the running digest of {slot:?} is not that of its blocks"
+                "{owner_number:?} counts its uses of namespaces wrongly"
+            ));
+        }
+        if self.computed_digest(owner_number, owner) != owner.digest {
+            return Err(format!(
+                "the running digest of {owner_number:?} is not that of its blocks"
             ));
         }
         let held_contents = owner
             .contents
             .iter()
-            .filter(|(block, _)| self.holds(slot, *block));
+            .filter(|(block, _)| self.holds(owner_number, *block));
         Ok(positions
             + held_contents
                 .map(|(_, content)| content.positions.len())
                 .sum::<usize>())
     }
 
-    fn computed_digest(&self, slot: OwnerSlot, owner: &OwnerBlocks) -> RunningSum {
-        let ranges = self.ranges(slot, |_| true);
+    fn computed_digest(&self, owner_number: OwnerNumber, owner: &OwnerBlocks) -> RunningSum {
+        let ranges = self.ranges(owner_number, |_| true);
         ranges
             .map(|(start, blocks)| self.range_term(start, blocks.iter().copied()))
             .chain(owner.hashes.unplaced().map(unplaced_term))

@@ -7,7 +7,7 @@ use crate::hash::{EngineBlockHash, LocalBlockHash, SequenceHash};
 use crate::heap::vec_bytes;
 use crate::index::checksum;
 use crate::index::namespaces::Namespaces;
-use crate::tree::owner_set::OwnerSlot;
+use crate::tree::owner_set::OwnerNumber;
 use crate::tree::run::NamespaceId;
 
 /// Maximum number of positions kept for one block.
@@ -92,7 +92,7 @@ impl Blocks {
     /// Records a block's content, and that it was announced at `position`. Returns true if the position is new.
     pub(crate) fn learn_content(
         &mut self,
-        slot: OwnerSlot,
+        owner_number: OwnerNumber,
         block: EngineBlockHash,
         local: LocalBlockHash,
         position: Option<ContentPosition>,
@@ -103,7 +103,7 @@ impl Blocks {
             digest,
             uses,
             ..
-        } = &mut self.owners[slot.0];
+        } = &mut self.owners[owner_number.0];
         hashes.allow_positions_without_hash();
         match contents.get(block) {
             Some(before) => digest.subtract(before.term(block, &self.namespaces)),
@@ -134,16 +134,25 @@ impl Blocks {
     }
 
     /// Adds an owner to the holders of a position of a block that it holds.
-    pub(crate) fn store_content(&mut self, slot: OwnerSlot, (namespace, hash): ContentPosition) {
+    pub(crate) fn store_content(
+        &mut self,
+        owner_number: OwnerNumber,
+        (namespace, hash): ContentPosition,
+    ) {
         let location = self.tree.locate(namespace, None, &[hash]);
         self.tree.create(location, &[hash]);
-        self.add_holder(slot, location.range);
+        self.store_in_tree(owner_number, location.range);
         self.tree.set_age(location.range.start.run, 0);
     }
 
     /// Removes an owner from all positions of a block that it no longer holds. Returns their number.
-    pub(super) fn remove_content(&mut self, slot: OwnerSlot, block: EngineBlockHash) -> usize {
-        let Some(Content { positions, .. }) = self.owners[slot.0].contents.get(block).cloned()
+    pub(super) fn remove_content(
+        &mut self,
+        owner_number: OwnerNumber,
+        block: EngineBlockHash,
+    ) -> usize {
+        let Some(Content { positions, .. }) =
+            self.owners[owner_number.0].contents.get(block).cloned()
         else {
             return 0;
         };
@@ -151,25 +160,25 @@ impl Blocks {
             if let Some(at) = self
                 .tree
                 .head(*namespace, *hash)
-                .filter(|at| self.tree.holds(*at, slot))
+                .filter(|at| self.tree.holds(*at, owner_number))
             {
-                self.remove_holder(slot, at.range(1));
+                self.remove_from_tree(owner_number, at.range(1));
             }
         }
-        self.drop_stale_contents(slot);
+        self.drop_stale_contents(owner_number);
         positions.len()
     }
 
     /// Drops contents of blocks that are no longer held, once there are more of them than held blocks plus a limit. So
     /// the cost of the search is spread over many removals.
-    fn drop_stale_contents(&mut self, slot: OwnerSlot) {
+    fn drop_stale_contents(&mut self, owner_number: OwnerNumber) {
         let OwnerBlocks {
             hashes,
             contents,
             digest,
             uses,
             ..
-        } = &mut self.owners[slot.0];
+        } = &mut self.owners[owner_number.0];
         let max = if uses.len() > FEW_NAMESPACES {
             MAX_STALE_WITH_MANY_NAMESPACES
         } else {

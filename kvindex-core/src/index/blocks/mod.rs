@@ -1,5 +1,5 @@
 //! The blocks of all owners. [`Blocks`] is the only type that changes the tree and the engine hashes, and keeps them,
-//! the namespaces and each owner's digest in step. It knows owners by slot, and nothing of streams or tiers.
+//! the namespaces and each owner's digest in step. It knows owners by number, and nothing of streams or tiers.
 
 mod check;
 pub(crate) mod contents;
@@ -12,7 +12,7 @@ use super::namespaces::{Namespaces, WorkerSerial};
 use crate::containers::slab::Slab;
 use crate::hash::{EngineBlockHash, SequenceHash};
 use crate::tree::ancestors::Ancestors;
-use crate::tree::owner_set::OwnerSlot;
+use crate::tree::owner_set::OwnerNumber;
 use crate::tree::run::{NamespaceId, Position, RunRange};
 use crate::tree::search::BlockSearch;
 use crate::tree::{Location, PrefixTree};
@@ -49,10 +49,10 @@ pub(crate) struct OwnerBlocks {
     uses: NamespaceUses,
 }
 
-/// An owner that holds no blocks any more, but is still among the holders in the tree.
+/// An owner that holds no blocks any more, but is still in the tree's segments.
 #[derive(Debug)]
 pub(crate) struct ClosedOwner {
-    pub(crate) slot: OwnerSlot,
+    pub(crate) number: OwnerNumber,
     blocks: Box<OwnerBlocks>,
 }
 
@@ -126,9 +126,9 @@ impl Blocks {
         &self.namespaces
     }
 
-    pub(crate) fn owner(&self, slot: OwnerSlot) -> &OwnerBlocks {
+    pub(crate) fn owner(&self, owner_number: OwnerNumber) -> &OwnerBlocks {
         visits::count();
-        &self.owners[slot.0]
+        &self.owners[owner_number.0]
     }
 
     pub(crate) fn entry_count(&self) -> usize {
@@ -136,27 +136,31 @@ impl Blocks {
     }
 
     /// Returns true if the owner holds a block, with or without a known position.
-    pub(crate) fn holds(&self, slot: OwnerSlot, block: EngineBlockHash) -> bool {
+    pub(crate) fn holds(&self, owner_number: OwnerNumber, block: EngineBlockHash) -> bool {
         self.hashes
-            .position(&self.tree, &self.owner(slot).hashes, block)
+            .position(&self.tree, &self.owner(owner_number).hashes, block)
             .is_some()
     }
 
     /// Returns the position of a block if the owner holds it at a known one.
-    pub(crate) fn position(&self, slot: OwnerSlot, block: EngineBlockHash) -> Option<Position> {
+    pub(crate) fn position(
+        &self,
+        owner_number: OwnerNumber,
+        block: EngineBlockHash,
+    ) -> Option<Position> {
         self.hashes
-            .position(&self.tree, &self.owner(slot).hashes, block)
+            .position(&self.tree, &self.owner(owner_number).hashes, block)
             .flatten()
     }
 
     /// Returns the engine hashes of an owner's blocks in the wanted runs; see [`EngineHashes::ranges`].
     pub(crate) fn ranges<'a>(
         &'a self,
-        slot: OwnerSlot,
+        owner_number: OwnerNumber,
         is_wanted: impl Fn(u32) -> bool + Copy + 'a,
     ) -> impl Iterator<Item = (Position, &'a [EngineBlockHash])> + 'a {
         self.hashes
-            .ranges(&self.tree, &self.owner(slot).hashes, is_wanted)
+            .ranges(&self.tree, &self.owner(owner_number).hashes, is_wanted)
     }
 
     pub(crate) fn namespace_at(&self, at: Position) -> NamespaceId {
@@ -164,8 +168,10 @@ impl Blocks {
     }
 
     /// Returns the memory that belongs to one owner, in bytes.
-    pub(crate) fn owner_bytes(&self, slot: OwnerSlot) -> usize {
-        size_of::<OwnerBlocks>() + self.owner(slot).heap_bytes() + self.tree.owner_bytes(slot)
+    pub(crate) fn owner_bytes(&self, owner_number: OwnerNumber) -> usize {
+        size_of::<OwnerBlocks>()
+            + self.owner(owner_number).heap_bytes()
+            + self.tree.owner_bytes(owner_number)
     }
 
     /// Returns the memory in bytes. O(owners + namespaces).
@@ -195,23 +201,31 @@ impl Blocks {
 
 /// Owners.
 impl Blocks {
-    pub(crate) fn open(&mut self, slot: OwnerSlot, worker: WorkerSerial, domain: HashDomain) {
+    pub(crate) fn open(
+        &mut self,
+        owner_number: OwnerNumber,
+        worker: WorkerSerial,
+        domain: HashDomain,
+    ) {
         let owner = OwnerBlocks {
-            hashes: OwnerHashes::new(slot, domain),
+            hashes: OwnerHashes::new(owner_number, domain),
             orphans: Orphans::default(),
             contents: Contents::default(),
             digest: RunningSum::default(),
             uses: NamespaceUses::new(worker),
         };
-        self.owners.insert(slot.0, owner);
+        self.owners.insert(owner_number.0, owner);
     }
 
-    /// Drops all blocks of an owner in O(1). Its slot must not be opened again until it is [released](Self::release).
-    pub(crate) fn close(&mut self, slot: OwnerSlot) -> ClosedOwner {
-        let blocks = self.owners.remove(slot.0);
+    /// Drops all blocks of an owner in O(1). Its number must not be opened again until it is [released](Self::release).
+    pub(crate) fn close(&mut self, owner_number: OwnerNumber) -> ClosedOwner {
+        let blocks = self.owners.remove(owner_number.0);
         self.entries -= blocks.len();
-        self.hashes.on_closed(slot);
-        ClosedOwner { slot, blocks }
+        self.hashes.on_closed(owner_number);
+        ClosedOwner {
+            number: owner_number,
+            blocks,
+        }
     }
 
     /// Removes a closed owner from one run, or frees some of its memory. Passes the removed blocks to `on_removed`.
@@ -221,7 +235,7 @@ impl Blocks {
         closed: &mut ClosedOwner,
         mut on_removed: impl FnMut(&[SequenceHash]),
     ) -> bool {
-        let cleared = self.tree.clear(closed.slot, |blocks| {
+        let cleared = self.tree.clear(closed.number, |blocks| {
             self.work += 1 + blocks.len() / 8;
             on_removed(blocks);
         });
@@ -233,7 +247,7 @@ impl Blocks {
             ..
         } = &mut *closed.blocks;
         if let Some(change) = cleared {
-            self.hashes.on_removed(&self.tree, closed.slot, change);
+            self.hashes.on_removed(&self.tree, closed.number, change);
         } else if orphans.free_some() || contents.free_some() || hashes.free_some() {
             self.work += CHUNK_WORK;
         } else {
@@ -258,7 +272,7 @@ impl Blocks {
     /// one.
     pub(crate) fn store(
         &mut self,
-        slot: OwnerSlot,
+        owner_number: OwnerNumber,
         location: Location,
         chain: &[SequenceHash],
         blocks: &[EngineBlockHash],
@@ -266,70 +280,83 @@ impl Blocks {
         let RunRange { start, len } = location.range;
         let (range, held) = self.hashes.insert(
             &self.tree,
-            &mut self.owners[slot.0].hashes,
+            &mut self.owners[owner_number.0].hashes,
             start,
             &blocks[..len],
         )?;
         self.tree.create(location, chain);
-        self.on_inserted(slot, range, held, blocks);
+        self.on_inserted(owner_number, range, held, blocks);
         Some((range, held))
     }
 
     /// Like [`store`](Self::store), for blocks that are in the tree.
     pub(crate) fn store_at(
         &mut self,
-        slot: OwnerSlot,
+        owner_number: OwnerNumber,
         start: Position,
         blocks: &[EngineBlockHash],
     ) -> Option<(RunRange, HeldBefore)> {
-        let (range, held) =
-            self.hashes
-                .insert(&self.tree, &mut self.owners[slot.0].hashes, start, blocks)?;
-        self.on_inserted(slot, range, held, blocks);
+        let (range, held) = self.hashes.insert(
+            &self.tree,
+            &mut self.owners[owner_number.0].hashes,
+            start,
+            blocks,
+        )?;
+        self.on_inserted(owner_number, range, held, blocks);
         Some((range, held))
     }
 
     fn on_inserted(
         &mut self,
-        slot: OwnerSlot,
+        owner_number: OwnerNumber,
         range: RunRange,
         held: HeldBefore,
         blocks: &[EngineBlockHash],
     ) {
         if held == HeldBefore::No {
-            self.add_holder(slot, range);
+            self.store_in_tree(owner_number, range);
         }
         if held != HeldBefore::ByTheseHashes {
             let term = self.range_term(range.start, blocks[..range.len].iter().copied());
-            self.owners[slot.0].digest.add(term);
+            self.owners[owner_number.0].digest.add(term);
             self.entries += range.len;
         }
     }
 
     /// Gives an owner a block that it does not hold, without a position.
-    pub(crate) fn add(&mut self, slot: OwnerSlot, block: EngineBlockHash) {
-        let owner = &mut self.owners[slot.0];
+    pub(crate) fn add(&mut self, owner_number: OwnerNumber, block: EngineBlockHash) {
+        let owner = &mut self.owners[owner_number.0];
         self.hashes.insert_unplaced(&mut owner.hashes, block);
         owner.digest.add(unplaced_term(block));
         self.entries += 1;
     }
 
     /// Adds copies of a held block.
-    pub(crate) fn add_copies(&mut self, slot: OwnerSlot, block: EngineBlockHash, copies: u32) {
-        let owner = &mut self.owners[slot.0];
+    pub(crate) fn add_copies(
+        &mut self,
+        owner_number: OwnerNumber,
+        block: EngineBlockHash,
+        copies: u32,
+    ) {
+        let owner = &mut self.owners[owner_number.0];
         owner.hashes.add_copies(block, copies);
         owner.digest.add(copies_term(block, copies));
     }
 
     /// Gives a position to a held block that has none. Returns true if the owner is new there.
-    pub(crate) fn place(&mut self, slot: OwnerSlot, block: EngineBlockHash, at: Position) -> bool {
-        self.stop_waiting(slot, block);
+    pub(crate) fn place(
+        &mut self,
+        owner_number: OwnerNumber,
+        block: EngineBlockHash,
+        at: Position,
+    ) -> bool {
+        self.stop_waiting(owner_number, block);
         let term = self.range_term(at, [block].into_iter());
-        let owner = &mut self.owners[slot.0];
+        let owner = &mut self.owners[owner_number.0];
         owner.digest.add(term.wrapping_sub(unplaced_term(block)));
         let is_new = self.hashes.place(&self.tree, &mut owner.hashes, block, at);
         if is_new {
-            self.add_holder(slot, at.range(1));
+            self.store_in_tree(owner_number, at.range(1));
         }
         self.tree.set_age(at.run, 0);
         is_new
@@ -338,42 +365,42 @@ impl Blocks {
     /// Takes the position `at` from a block, which stays held. Returns true if the owner has left the position.
     pub(crate) fn unplace(
         &mut self,
-        slot: OwnerSlot,
+        owner_number: OwnerNumber,
         block: EngineBlockHash,
         at: Position,
     ) -> bool {
         let term = self.range_term(at, [block].into_iter());
-        let owner = &mut self.owners[slot.0];
+        let owner = &mut self.owners[owner_number.0];
         owner.digest.add(unplaced_term(block).wrapping_sub(term));
         let has_left = self.hashes.unplace(&mut owner.hashes, block, at);
         if has_left {
-            self.remove_holder(slot, at.range(1));
+            self.remove_from_tree(owner_number, at.range(1));
         }
         has_left
     }
 
     /// Lets a held block without a position wait for its parent.
-    pub(crate) fn wait_for_parent(&mut self, slot: OwnerSlot, orphan: Orphan) {
-        self.stop_waiting(slot, orphan.block);
-        let owner = &mut self.owners[slot.0];
+    pub(crate) fn wait_for_parent(&mut self, owner_number: OwnerNumber, orphan: Orphan) {
+        self.stop_waiting(owner_number, orphan.block);
+        let owner = &mut self.owners[owner_number.0];
         owner.orphans.insert(orphan);
         owner.digest.add(orphan_term(orphan, &self.namespaces));
         owner.uses.add(orphan.namespace, &mut self.namespaces);
     }
 
     /// Makes a block no longer wait for a parent, if it does.
-    pub(crate) fn stop_waiting(&mut self, slot: OwnerSlot, block: EngineBlockHash) {
-        let owner = &mut self.owners[slot.0];
+    pub(crate) fn stop_waiting(&mut self, owner_number: OwnerNumber, block: EngineBlockHash) {
+        let owner = &mut self.owners[owner_number.0];
         if let Some(orphan) = owner.orphans.remove(block) {
             owner.digest.subtract(orphan_term(orphan, &self.namespaces));
             owner.uses.remove(orphan.namespace, &mut self.namespaces);
         }
     }
 
-    fn add_holder(&mut self, slot: OwnerSlot, range: RunRange) {
-        if self.tree.store(range, slot) {
+    fn store_in_tree(&mut self, owner_number: OwnerNumber, range: RunRange) {
+        if self.tree.store(range, owner_number) {
             let namespace = self.namespace_at(range.start);
-            self.owners[slot.0]
+            self.owners[owner_number.0]
                 .uses
                 .add(namespace, &mut self.namespaces);
         }
@@ -386,24 +413,24 @@ impl Blocks {
     /// for each position that the owner leaves, in the order of `blocks`.
     pub(crate) fn remove(
         &mut self,
-        slot: OwnerSlot,
+        owner_number: OwnerNumber,
         blocks: &[EngineBlockHash],
         mut on_left: impl FnMut(&Namespace, SequenceHash),
     ) -> Removed {
         let (len, term) =
             match self
                 .hashes
-                .remove(&self.tree, &mut self.owners[slot.0].hashes, blocks)
+                .remove(&self.tree, &mut self.owners[owner_number.0].hashes, blocks)
             {
                 HashRemoval::Unknown => return Removed::Unknown,
                 HashRemoval::Copy => {
-                    self.owners[slot.0]
+                    self.owners[owner_number.0]
                         .digest
                         .subtract(copies_term(blocks[0], 1));
                     return Removed::Copy;
                 }
                 HashRemoval::Unplaced => {
-                    self.stop_waiting(slot, blocks[0]);
+                    self.stop_waiting(owner_number, blocks[0]);
                     (1, unplaced_term(blocks[0]))
                 }
                 HashRemoval::Alias(at) => (1, self.range_term(at, [blocks[0]].into_iter())),
@@ -418,37 +445,37 @@ impl Blocks {
                         term.add(placed_term(*block, digest, hash));
                         on_left(namespace, hash);
                     }
-                    self.remove_holder(slot, range);
+                    self.remove_from_tree(owner_number, range);
                     (range.len, term.0)
                 }
             };
         self.entries -= len;
-        let owner = &mut self.owners[slot.0];
+        let owner = &mut self.owners[owner_number.0];
         owner.digest.subtract(term);
         if !owner.contents.is_empty() {
-            self.work += self.remove_content(slot, blocks[0]);
+            self.work += self.remove_content(owner_number, blocks[0]);
         }
         Removed::Blocks(len)
     }
 
     /// Removes all copies of a block except one.
-    pub(crate) fn drop_extra_copies(&mut self, slot: OwnerSlot, block: EngineBlockHash) {
-        let owner = &mut self.owners[slot.0];
+    pub(crate) fn drop_extra_copies(&mut self, owner_number: OwnerNumber, block: EngineBlockHash) {
+        let owner = &mut self.owners[owner_number.0];
         owner
             .digest
             .subtract(copies_term(block, owner.hashes.drop_extra_copies(block)));
     }
 
     /// Frees the memory of an owner's removed blocks if it is a significant part.
-    pub(crate) fn compact(&mut self, slot: OwnerSlot) {
-        self.owners[slot.0].hashes.compact();
+    pub(crate) fn compact(&mut self, owner_number: OwnerNumber) {
+        self.owners[owner_number.0].hashes.compact();
     }
 
-    fn remove_holder(&mut self, slot: OwnerSlot, range: RunRange) {
-        let change = self.tree.remove(range, slot);
-        self.hashes.on_removed(&self.tree, slot, change);
+    fn remove_from_tree(&mut self, owner_number: OwnerNumber, range: RunRange) {
+        let change = self.tree.remove(range, owner_number);
+        self.hashes.on_removed(&self.tree, owner_number, change);
         if change.has_left {
-            self.owners[slot.0]
+            self.owners[owner_number.0]
                 .uses
                 .remove(change.namespace, &mut self.namespaces);
         }

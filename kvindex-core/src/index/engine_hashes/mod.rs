@@ -17,7 +17,7 @@ use crate::containers::Map;
 use crate::containers::chunked_map::ChunkedMap;
 use crate::hash::EngineBlockHash;
 use crate::tree::lengths::Path;
-use crate::tree::owner_set::{OwnerSet, OwnerSlot};
+use crate::tree::owner_set::{OwnerNumber, OwnerSet};
 use crate::tree::run::{Position, RunRange};
 use crate::tree::{PrefixTree, RunChange};
 use private::PrivateHashes;
@@ -36,7 +36,7 @@ pub(crate) struct EngineHashes {
 /// The part of the engine hashes that belongs to one owner.
 #[derive(Debug)]
 pub(crate) struct OwnerHashes {
-    slot: OwnerSlot,
+    number: OwnerNumber,
     domain: HashDomain,
     may_share: bool,
     private: PrivateHashes,
@@ -53,7 +53,7 @@ pub(crate) struct OwnerHashes {
 /// How an owner held blocks before [`EngineHashes::insert`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum HeldBefore {
-    /// Not at all. The caller must add the owner to their holders.
+    /// Not at all. The caller must add the owner to these blocks in the tree.
     No,
     /// By other engine hashes.
     ByOtherHashes,
@@ -81,9 +81,9 @@ pub(crate) enum HashRemoval {
 }
 
 impl OwnerHashes {
-    pub(crate) fn new(slot: OwnerSlot, domain: HashDomain) -> Self {
+    pub(crate) fn new(owner_number: OwnerNumber, domain: HashDomain) -> Self {
         Self {
-            slot,
+            number: owner_number,
             domain,
             may_share: true,
             private: PrivateHashes::default(),
@@ -223,7 +223,8 @@ impl EngineHashes {
         });
         let before = before.filter(|at| self.shared.match_len(owner.domain, *at, &[block]) == 1);
         let at = before.or_else(|| self.shared.find(owner.domain, block))?;
-        (tree.holds(at, owner.slot) && !self.shared.is_private(at.run, owner.slot)).then_some(at)
+        (tree.holds(at, owner.number) && !self.shared.is_private(at.run, owner.number))
+            .then_some(at)
     }
 
     /// Returns the hashes of all blocks that have a position, in the runs for which `is_wanted` returns true. Each
@@ -235,7 +236,7 @@ impl EngineHashes {
         is_wanted: impl Fn(u32) -> bool + Copy + 'a,
     ) -> impl Iterator<Item = (Position, &'a [EngineBlockHash])> + 'a {
         let runs = tree
-            .runs_of(owner.slot)
+            .runs_of(owner.number)
             .filter(move |run| owner.shared_count > 0 && is_wanted(*run));
         let shared = runs.flat_map(move |run| self.shared_ranges(tree, owner, run));
         let private = owner
@@ -251,12 +252,14 @@ impl EngineHashes {
         owner: &OwnerHashes,
         run: u32,
     ) -> impl Iterator<Item = (Position, &'a [EngineBlockHash])> + use<'a> {
-        let slot = owner.slot;
+        let owner_number = owner.number;
         let domain = owner.domain;
-        let run_if_shared = tree.get(run).filter(|_| !self.shared.is_private(run, slot));
+        let run_if_shared = tree
+            .get(run)
+            .filter(|_| !self.shared.is_private(run, owner_number));
         run_if_shared
             .into_iter()
-            .flat_map(move |run| run.held_by(slot))
+            .flat_map(move |run| run.held_by(owner_number))
             .map(move |offsets| {
                 let start = Position {
                     run,
@@ -304,9 +307,9 @@ impl EngineHashes {
         start: Position,
         hashes: &[EngineBlockHash],
     ) -> Option<(RunRange, HeldBefore)> {
-        let (range, is_held) = tree.uniform_start(start.range(hashes.len()), owner.slot);
+        let (range, is_held) = tree.uniform_start(start.range(hashes.len()), owner.number);
         let hashes = &hashes[..range.len];
-        if owner.may_share && !self.shared.is_private(start.run, owner.slot) {
+        if owner.may_share && !self.shared.is_private(start.run, owner.number) {
             let equal = self.shared.match_len(owner.domain, start, hashes);
             if is_held && equal > 0 {
                 return Some((start.range(equal), HeldBefore::ByTheseHashes));
@@ -346,7 +349,7 @@ impl EngineHashes {
             return None;
         }
         if !had_private {
-            self.with_private.insert(owner.slot.word());
+            self.with_private.insert(owner.number.word());
         }
         self.make_private(tree, owner, start.run);
         Some(())
@@ -355,13 +358,13 @@ impl EngineHashes {
     /// Gives an owner a block that it does not hold, without a position.
     pub(crate) fn insert_unplaced(&mut self, owner: &mut OwnerHashes, block: EngineBlockHash) {
         if owner.private.len() == 0 {
-            self.with_private.insert(owner.slot.word());
+            self.with_private.insert(owner.number.word());
         }
         owner.private.insert(block, None);
     }
 
-    /// Records the position of a held block that has none. Returns true if the caller must add the owner to its
-    /// holders.
+    /// Records the position of a held block that has none. Returns true if the caller must add the owner to that
+    /// position in the tree.
     pub(crate) fn place(
         &mut self,
         tree: &PrefixTree,
@@ -369,10 +372,10 @@ impl EngineHashes {
         block: EngineBlockHash,
         at: Position,
     ) -> bool {
-        let is_held = tree.holds(at, owner.slot);
+        let is_held = tree.holds(at, owner.number);
         let shares = !is_held
             && owner.may_share
-            && !self.shared.is_private(at.run, owner.slot)
+            && !self.shared.is_private(at.run, owner.number)
             && (self.shared.match_len(owner.domain, at, &[block]) == 1
                 || self.shared.try_insert(owner.domain, at, &[block]));
         if shares {
@@ -389,7 +392,7 @@ impl EngineHashes {
     }
 
     /// Takes the position `at` from a block, which stays held. Returns true if the caller must remove the owner from
-    /// its holders.
+    /// that position in the tree.
     pub(crate) fn unplace(
         &mut self,
         owner: &mut OwnerHashes,
@@ -461,7 +464,7 @@ impl EngineHashes {
                 false,
             ),
         };
-        (tree.uniform_start(range, owner.slot) == (range, true)).then_some((range, backwards))
+        (tree.uniform_start(range, owner.number) == (range, true)).then_some((range, backwards))
     }
 
     fn remove_private(
@@ -474,7 +477,7 @@ impl EngineHashes {
         }
         let position = owner.private.remove(block)?;
         if owner.private.len() == 0 {
-            self.with_private.remove(owner.slot.word());
+            self.with_private.remove(owner.number.word());
         }
         Some(position)
     }
@@ -494,13 +497,13 @@ impl EngineHashes {
             owner.shared_count -= moved;
             self.moved += moved;
         }
-        if !self.shared.is_private(run, owner.slot) {
-            self.shared.mark_private(run, owner.slot);
+        if !self.shared.is_private(run, owner.number) {
+            self.shared.mark_private(run, owner.number);
         }
     }
 
     /// Call it after an owner was removed from blocks of the tree.
-    pub(crate) fn on_removed(&mut self, tree: &PrefixTree, owner: OwnerSlot, change: RunChange) {
+    pub(crate) fn on_removed(&mut self, tree: &PrefixTree, owner: OwnerNumber, change: RunChange) {
         if change.has_left {
             self.shared.unmark_private(change.run, owner);
         }
@@ -518,7 +521,7 @@ impl EngineHashes {
     }
 
     /// Call it when an owner is closed.
-    pub(crate) fn on_closed(&mut self, owner: OwnerSlot) {
+    pub(crate) fn on_closed(&mut self, owner: OwnerNumber) {
         self.with_private.remove(owner.word());
     }
 
@@ -553,11 +556,11 @@ impl EngineHashes {
         tree: &PrefixTree,
         owner: &OwnerHashes,
     ) -> Result<usize, String> {
-        let slot = owner.slot;
+        let owner_number = owner.number;
         owner.private.check()?;
-        if self.with_private.contains(slot) != (owner.private.len() > 0) {
+        if self.with_private.contains(owner_number) != (owner.private.len() > 0) {
             return Err(format!(
-                "{slot:?} is wrongly listed as having or lacking private hashes"
+                "{owner_number:?} is wrongly listed as having or lacking private hashes"
             ));
         }
         let is_stray =
@@ -574,14 +577,14 @@ impl EngineHashes {
         let held = hashes_at.values().sum::<usize>() + owner.unplaced_count();
         if held != owner.len() {
             return Err(format!(
-                "{slot:?} holds {held} blocks, counted {}",
+                "{owner_number:?} holds {held} blocks, counted {}",
                 owner.len()
             ));
         }
         for (at, hashes) in &hashes_at {
-            if !tree.holds(*at, slot) {
+            if !tree.holds(*at, owner_number) {
                 return Err(format!(
-                    "{slot:?} holds {at:?}, but the run does not list it as a holder"
+                    "{owner_number:?} holds {at:?}, but the run does not list it there"
                 ));
             }
             if hashes - 1 != owner.aliases_at(*at) {

@@ -2,7 +2,7 @@
 //! once, beside the block's run, and one table finds it.
 //!
 //! A block's shared hash is the first one it was stored with. An owner that uses the same hash needs no data except its
-//! entry in the run's holders. An owner that uses another hash for one block of a run keeps all its hashes of that run
+//! entry in the run's segments. An owner that uses another hash for one block of a run keeps all its hashes of that run
 //! [itself](super::private). This changes the memory per entry, not the results of queries.
 
 use foldhash::fast::FixedState;
@@ -15,7 +15,7 @@ use crate::containers::table::{NUMBER_BITS, NumberTable};
 use crate::hash::EngineBlockHash;
 use crate::heap::{allocated, vec_bytes};
 use crate::limits::MAX_RUN_BLOCKS;
-use crate::tree::owner_set::{OwnerSet, OwnerSlot};
+use crate::tree::owner_set::{OwnerNumber, OwnerSet};
 use crate::tree::run::Position;
 
 /// Marks a block without a shared hash. An engine hash with this value is never shared.
@@ -236,18 +236,18 @@ impl SharedHashes {
     }
 
     /// Returns true if the owner keeps its own hashes of this run.
-    pub(super) fn is_private(&self, run: u32, owner: OwnerSlot) -> bool {
+    pub(super) fn is_private(&self, run: u32, owner: OwnerNumber) -> bool {
         self.runs
             .get(run)
             .is_some_and(|run| run.private_owners.contains(owner))
     }
 
-    pub(super) fn mark_private(&mut self, run: u32, owner: OwnerSlot) {
+    pub(super) fn mark_private(&mut self, run: u32, owner: OwnerNumber) {
         self.change_run(run, |run| run.private_owners.insert(owner.word()));
     }
 
     /// Forgets that the owner keeps its own hashes of this run. Called when it no longer holds a block there.
-    pub(super) fn unmark_private(&mut self, run: u32, owner: OwnerSlot) {
+    pub(super) fn unmark_private(&mut self, run: u32, owner: OwnerNumber) {
         if self.is_private(run, owner) {
             self.change_run(run, |run| run.private_owners.remove(owner.word()));
         }

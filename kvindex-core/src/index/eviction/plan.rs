@@ -19,7 +19,7 @@ use crate::index::blocks::Blocks;
 use crate::index::blocks::contents::ContentPosition;
 use crate::index::workers::stream::{Owner, Stream};
 use crate::tree::eviction_order::{EvictedNamespace, eviction_order};
-use crate::tree::owner_set::OwnerSlot;
+use crate::tree::owner_set::OwnerNumber;
 use crate::tree::run::{NamespaceId, Position, Run, RunRange};
 
 /// A block to evict. Sorting puts each block before its prefix.
@@ -66,12 +66,12 @@ pub(super) struct EvictionPlan<'a> {
     /// Ordered by stream id, tier and group.
     owners: Vec<EvictedOwner<'a>>,
     /// The place of each of these owners in `owners`.
-    number_of: Map<OwnerSlot, usize>,
+    number_of: Map<OwnerNumber, usize>,
     namespaces: Map<NamespaceId, EvictedNamespace>,
     /// By run and tenant, the blocks that the tenant's owners lose.
     cuts: Map<(u32, usize), Cut>,
     /// For owners with content hashes, the engine hash at each position that is not selected yet.
-    contents: Map<(OwnerSlot, ContentPosition), EngineBlockHash>,
+    contents: Map<(OwnerNumber, ContentPosition), EngineBlockHash>,
 }
 
 impl<'a> EvictionPlan<'a> {
@@ -97,7 +97,7 @@ impl<'a> EvictionPlan<'a> {
                     stream
                         .owners
                         .iter()
-                        .flat_map(|it| index.blocks.owner(it.slot).namespaces()),
+                        .flat_map(|it| index.blocks.owner(it.number).namespaces()),
                 );
             }
             if filter(&stream.id.worker) {
@@ -130,7 +130,7 @@ impl<'a> EvictionPlan<'a> {
             number_of: owners
                 .iter()
                 .enumerate()
-                .map(|(number, it)| (it.owner.slot, number))
+                .map(|(number, it)| (it.owner.number, number))
                 .collect(),
             owners,
             namespaces: namespaces.into_iter().enumerate().map(evicted).collect(),
@@ -179,14 +179,14 @@ impl<'a> EvictionPlan<'a> {
             ..
         } in &mut self.owners
         {
-            let held = self.blocks.owner(owner.slot);
+            let held = self.blocks.owner(owner.number);
             let mut unplaced: Vec<EngineBlockHash> = held.hashes.unplaced().collect();
             unplaced.retain(|block| {
                 let positions = held.contents.positions(*block);
                 self.contents.extend(
                     positions
                         .iter()
-                        .map(|position| ((owner.slot, *position), *block)),
+                        .map(|position| ((owner.number, *position), *block)),
                 );
                 positions.is_empty()
             });
@@ -232,17 +232,17 @@ impl<'a> EvictionPlan<'a> {
             let Some(tenant) = numbers.first().map(|number| self.owners[*number].tenant) else {
                 continue;
             };
-            let mut slots = Vec::new();
+            let mut owner_numbers = Vec::new();
             for number in numbers {
-                let slot = self.owners[number].owner.slot;
-                if self.blocks.owner(slot).contents.is_empty() {
-                    slots.push(slot);
+                let owner_number = self.owners[number].owner.number;
+                if self.blocks.owner(owner_number).contents.is_empty() {
+                    owner_numbers.push(owner_number);
                 } else if self.left[tenant] > 0 {
                     self.take_content(number, run, rank);
                 }
             }
-            if !slots.is_empty() {
-                self.take_segment(range.start.run, offsets, tenant, &slots, rank);
+            if !owner_numbers.is_empty() {
+                self.take_segment(range.start.run, offsets, tenant, &owner_numbers, rank);
             }
         }
     }
@@ -253,10 +253,14 @@ impl<'a> EvictionPlan<'a> {
         run: u32,
         offsets: Range<u32>,
         tenant: usize,
-        slots: &[OwnerSlot],
+        owner_numbers: &[OwnerNumber],
         rank: u32,
     ) {
-        let owners = || slots.iter().map(|slot| &self.blocks.owner(*slot).hashes);
+        let owners = || {
+            owner_numbers
+                .iter()
+                .map(|owner_number| &self.blocks.owner(*owner_number).hashes)
+        };
         let left = &mut self.left[tenant];
         let mut cut = offsets.end;
         if owners().any(|owner| owner.has_aliases()) {
@@ -268,8 +272,8 @@ impl<'a> EvictionPlan<'a> {
                 *left = left.saturating_sub(entries);
             }
         } else {
-            let blocks = left.div_ceil(slots.len()).min(offsets.len());
-            *left = left.saturating_sub(blocks * slots.len());
+            let blocks = left.div_ceil(owner_numbers.len()).min(offsets.len());
+            *left = left.saturating_sub(blocks * owner_numbers.len());
             cut -= blocks as u32;
         }
         if cut < offsets.end {
@@ -287,14 +291,14 @@ impl<'a> EvictionPlan<'a> {
         } = &mut self.owners[number];
         let Some(block) = self
             .contents
-            .remove(&(owner.slot, (run.namespace(), run.blocks()[0])))
+            .remove(&(owner.number, (run.namespace(), run.blocks()[0])))
         else {
             return;
         };
-        let positions = self.blocks.owner(owner.slot).contents.positions(block);
+        let positions = self.blocks.owner(owner.number).contents.positions(block);
         if !positions
             .iter()
-            .any(|position| self.contents.contains_key(&(owner.slot, *position)))
+            .any(|position| self.contents.contains_key(&(owner.number, *position)))
         {
             victims.push(Victim {
                 rank,
@@ -318,7 +322,7 @@ impl<'a> EvictionPlan<'a> {
             let tenant = *tenant;
             for (start, hashes) in self
                 .blocks
-                .ranges(owner.slot, |run| cuts.contains_key(&(run, tenant)))
+                .ranges(owner.number, |run| cuts.contains_key(&(run, tenant)))
             {
                 let cut = cuts[&(start.run, tenant)];
                 let selected = (start.offset..)

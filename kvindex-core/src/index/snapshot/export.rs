@@ -73,13 +73,13 @@ impl Export<'_> {
         let blocks = &self.index.blocks;
         let number = self.owners;
         self.owners += 1;
-        let ranges = blocks.ranges(owner.slot, |_| true);
+        let ranges = blocks.ranges(owner.number, |_| true);
         self.ranges.extend(ranges.map(|(at, hashes)| OwnerRange {
             range: at.range(hashes.len()),
             owner: number,
             hashes,
         }));
-        OwnerRecord::of(owner, blocks.owner(owner.slot), |namespace| {
+        OwnerRecord::of(owner, blocks.owner(owner.number), |namespace| {
             self.number_of(namespace)
         })
     }

@@ -20,7 +20,7 @@ use crate::index::blocks::Blocks;
 use crate::index::engine_hashes::HeldBefore;
 use crate::index::namespaces::NamespaceKey;
 use crate::index::workers::stream::Coverage;
-use crate::tree::owner_set::{CacheId, OwnerSlot};
+use crate::tree::owner_set::{OwnerNumber, StreamNumber};
 use crate::tree::run::{NamespaceId, RunRange};
 
 /// A snapshot that is being imported.
@@ -36,10 +36,10 @@ struct Importer<'a> {
     stage: ImportStage,
     /// The snapshot's namespaces, by their number in the snapshot.
     namespaces: Vec<NamespaceId>,
-    /// Slots of the snapshot's owners, by their number in the snapshot; `None` for those that are not imported.
-    slots: Vec<Option<OwnerSlot>>,
+    /// Numbers of the snapshot's owners in the tree, by their place in the snapshot; `None` for those that are not imported.
+    owner_numbers: Vec<Option<OwnerNumber>>,
     /// Coverage that each stream gets when all its blocks are imported.
-    coverage: Vec<(CacheId, Coverage)>,
+    coverage: Vec<(StreamNumber, Coverage)>,
 }
 
 /// Progress of an import.
@@ -64,7 +64,7 @@ impl<'a> Import<'a> {
             selected: snapshot.worker_ids().map(select).collect(),
             stage: ImportStage::Replace(0),
             namespaces: Vec::new(),
-            slots: Vec::new(),
+            owner_numbers: Vec::new(),
             coverage: Vec::new(),
         };
         Self {
@@ -140,7 +140,7 @@ impl Importer<'_> {
     /// Registers a worker with its streams, its owners, and their blocks without a known position.
     fn register(&mut self, applier: &mut Applier<'_>, worker: &WorkerRecord, is_selected: bool) {
         if !is_selected {
-            return self.slots.extend(
+            return self.owner_numbers.extend(
                 worker
                     .streams
                     .iter()
@@ -153,24 +153,27 @@ impl Importer<'_> {
             .workers
             .register(worker.spec.clone(), worker.registration);
         for stream in &worker.streams {
-            let cache = stream.restore(applier.index, &worker.spec.id);
-            let coverage = &mut applier.index.workers[cache].stamp.coverage;
-            self.coverage.push((cache, *coverage));
+            let stream_number = stream.restore(applier.index, &worker.spec.id);
+            let coverage = &mut applier.index.workers[stream_number].stamp.coverage;
+            self.coverage.push((stream_number, *coverage));
             if *coverage == Coverage::Complete {
                 *coverage = Coverage::Incomplete;
             }
             for owner in &stream.owners {
                 *applier.work_done += 1 + owner.hashes.len();
-                self.slots
-                    .push(Some(owner.restore(applier.index, cache, &self.namespaces)));
+                self.owner_numbers.push(Some(owner.restore(
+                    applier.index,
+                    stream_number,
+                    &self.namespaces,
+                )));
             }
         }
     }
 
     fn import_next_run(&self, applier: &mut Applier<'_>, at: ColumnOffsets) -> ImportStage {
         let Some((run, next)) = self.snapshot.run_at(at) else {
-            for (cache, coverage) in &self.coverage {
-                applier.index.workers[*cache].stamp.coverage = *coverage;
+            for (stream_number, coverage) in &self.coverage {
+                applier.index.workers[*stream_number].stamp.coverage = *coverage;
             }
             return ImportStage::Done;
         };
@@ -186,7 +189,7 @@ impl Importer<'_> {
         let held = || {
             let all = run.common().chain(run.own());
             all.filter_map(|(range, hashes)| {
-                Some((self.slots[range.owner as usize]?, range, hashes))
+                Some((self.owner_numbers[range.owner as usize]?, range, hashes))
             })
         };
         let len = held()
@@ -206,8 +209,8 @@ impl Importer<'_> {
                 blocks.set_age(start.run, run.age);
             }
         }
-        let result = held().try_for_each(|(slot, range, hashes)| {
-            import_range(blocks, slot, &located, range, hashes)
+        let result = held().try_for_each(|(owner_number, range, hashes)| {
+            import_range(blocks, owner_number, &located, range, hashes)
         });
         located
             .iter()
@@ -240,7 +243,7 @@ fn extend_chain(
 /// Makes an owner hold a range of a snapshot's run, whose blocks are at `located` in the index.
 fn import_range(
     blocks: &mut Blocks,
-    slot: OwnerSlot,
+    owner_number: OwnerNumber,
     located: &[(RunRange, bool)],
     held: HeldRange,
     mut hashes: &[EngineBlockHash],
@@ -249,13 +252,13 @@ fn import_range(
     for (range, _) in located {
         while skipped < range.len && !hashes.is_empty() {
             let len = hashes.len().min(range.len - skipped);
-            let stored = blocks.store_at(slot, range.start.plus(skipped), &hashes[..len]);
+            let stored = blocks.store_at(owner_number, range.start.plus(skipped), &hashes[..len]);
             let (RunRange { len, .. }, _) =
                 stored.filter(|(_, before)| *before != HeldBefore::ByTheseHashes)?;
-            if !blocks.owner(slot).contents.is_empty() {
+            if !blocks.owner(owner_number).contents.is_empty() {
                 hashes[..len]
                     .iter()
-                    .for_each(|block| restore_content_positions(blocks, slot, *block));
+                    .for_each(|block| restore_content_positions(blocks, owner_number, *block));
             }
             skipped += len;
             hashes = &hashes[len..];

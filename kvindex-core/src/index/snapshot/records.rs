@@ -11,7 +11,7 @@ use crate::index::blocks::{Blocks, OwnerBlocks};
 use crate::index::workers::groups::Groups;
 use crate::index::workers::report_mode::ReportModeDetector;
 use crate::index::workers::stream::{Coverage, Owner, Stream, StreamStamp};
-use crate::tree::owner_set::{CacheId, OwnerSlot};
+use crate::tree::owner_set::{OwnerNumber, StreamNumber};
 use crate::tree::run::NamespaceId;
 use crate::worker::WorkerSpec;
 
@@ -81,13 +81,13 @@ impl StreamRecord {
         }
     }
 
-    /// Restores the stream without its owners, and returns its cache. Its worker must be registered.
-    pub(crate) fn restore(&self, index: &mut Index, worker: &WorkerId) -> CacheId {
+    /// Restores the stream without its owners, and returns its number. Its worker must be registered.
+    pub(crate) fn restore(&self, index: &mut Index, worker: &WorkerId) -> StreamNumber {
         let id = StreamId {
             worker: worker.clone(),
             dp_rank: self.dp_rank,
         };
-        let cache = index
+        let stream_number = index
             .workers
             .open_stream(&id, Registration(0))
             .expect("the worker was just registered");
@@ -96,7 +96,7 @@ impl StreamRecord {
             .journal
             .discarded_until_ms
             .max(Some(self.applied_at_ms));
-        let stream = &mut index.workers[cache];
+        let stream = &mut index.workers[stream_number];
         stream.other_tiers = self.other_tiers;
         stream.silent_clear = self.silent_clear;
         stream.missed_events = self.missed;
@@ -110,7 +110,7 @@ impl StreamRecord {
             coverage: self.coverage,
             payload_digest: self.payload_digest,
         };
-        cache
+        stream_number
     }
 }
 
@@ -163,23 +163,23 @@ impl OwnerRecord {
     pub(super) fn restore(
         &self,
         index: &mut Index,
-        cache: CacheId,
+        stream_number: StreamNumber,
         namespaces: &[NamespaceId],
-    ) -> OwnerSlot {
-        let slot = index
-            .open_owner(cache, &self.tier, self.group)
+    ) -> OwnerNumber {
+        let owner_number = index
+            .open_owner(stream_number, &self.tier, self.group)
             .expect("the number of owners was checked");
-        let owner = index.workers[cache].owner_mut(slot);
+        let owner = index.workers[stream_number].owner_mut(owner_number);
         owner.chunk = self.chunk;
         owner.block_size = self.block_size;
         owner.has_neighbours = self.has_neighbours;
         owner.by_tokens = self.by_tokens;
         let blocks = &mut index.blocks;
         for (block, local, positions) in &self.contents {
-            blocks.learn_content(slot, *block, *local, None);
+            blocks.learn_content(owner_number, *block, *local, None);
             for (namespace, hash) in positions {
                 blocks.learn_content(
-                    slot,
+                    owner_number,
                     *block,
                     *local,
                     Some((namespaces[*namespace as usize], *hash)),
@@ -187,15 +187,15 @@ impl OwnerRecord {
             }
         }
         for block in &self.hashes {
-            blocks.add(slot, *block);
-            restore_content_positions(blocks, slot, *block);
+            blocks.add(owner_number, *block);
+            restore_content_positions(blocks, owner_number, *block);
         }
         for (block, copies) in &self.copies {
-            blocks.add_copies(slot, *block, copies - 1);
+            blocks.add_copies(owner_number, *block, copies - 1);
         }
         for (parent, block, namespace, local) in self.orphans.iter().copied() {
             blocks.wait_for_parent(
-                slot,
+                owner_number,
                 Orphan {
                     parent,
                     block,
@@ -204,18 +204,22 @@ impl OwnerRecord {
                 },
             );
         }
-        slot
+        owner_number
     }
 }
 
 /// Adds an owner to the holders of all positions of a block, if that is hashed by content only.
 pub(super) fn restore_content_positions(
     blocks: &mut Blocks,
-    slot: OwnerSlot,
+    owner_number: OwnerNumber,
     block: EngineBlockHash,
 ) {
-    let positions = blocks.owner(slot).contents.positions(block).to_vec();
+    let positions = blocks
+        .owner(owner_number)
+        .contents
+        .positions(block)
+        .to_vec();
     positions
         .into_iter()
-        .for_each(|position| blocks.store_content(slot, position));
+        .for_each(|position| blocks.store_content(owner_number, position));
 }

@@ -16,12 +16,12 @@ use crate::containers::slab::Slab;
 use crate::heap::{allocated, btree_bytes, vec_bytes};
 use crate::ids::{DpRank, Group, Registration, StreamId, Tier, WorkerId};
 use crate::limits::MAX_OWNERS_PER_STREAM;
-use crate::tree::owner_set::{CacheId, OwnerSlot};
+use crate::tree::owner_set::{OwnerNumber, StreamNumber};
 use crate::worker::WorkerSpec;
 use groups::Groups;
 use models::{Models, StreamIds};
 use report_mode::ReportModeDetector;
-use stream::{Owner, Selection, Stream, StreamStamp, level_of};
+use stream::{Owner, Selection, Stream, StreamStamp, standard_owner_number};
 
 #[derive(Debug)]
 pub(crate) struct Worker {
@@ -29,9 +29,9 @@ pub(crate) struct Worker {
     pub(crate) spec_digest: u64,
     pub(crate) registration: Registration,
     serial: WorkerSerial,
-    pub(crate) streams: BTreeMap<DpRank, CacheId>,
-    /// Until the worker has a stream, an empty cache of rank 0 stands for it in answers.
-    placeholder: Option<CacheId>,
+    pub(crate) streams: BTreeMap<DpRank, StreamNumber>,
+    /// Until the worker has a stream, this number stands for an empty stream of rank 0 in answers.
+    placeholder: Option<StreamNumber>,
 }
 
 /// Why a command is not applied to any stream.
@@ -43,26 +43,26 @@ pub(crate) enum RegistrationMismatch {
     OtherRegistration,
 }
 
-/// The workers of a shard. Indexing returns the stream of a cache, and panics if there is none.
+/// The workers of a shard. Indexing returns the stream with a number, and panics if there is none.
 #[derive(Debug, Default)]
 pub(crate) struct Workers {
     by_id: BTreeMap<WorkerId, Worker>,
     /// Every command needs this lookup.
-    cache_of: Map<StreamId, CacheId>,
+    number_of: Map<StreamId, StreamNumber>,
     streams: Slab<Stream>,
     /// Answers refer to this list after the lock is released. A change copies it if one still does.
     ids: Arc<StreamIds>,
-    free_caches: Vec<CacheId>,
-    /// Free slots of the caches that belong to no stream. They are for owners without a level of their own.
-    spare_slots: Vec<OwnerSlot>,
+    free_numbers: Vec<StreamNumber>,
+    /// Free owner numbers, taken from stream numbers that no stream has. They are for owners without a standard number.
+    spare_owner_numbers: Vec<OwnerNumber>,
     models: Models,
     /// Streams that may have changed since [`update_masks`](Self::update_masks) ran.
-    changed: Vec<CacheId>,
+    changed: Vec<StreamNumber>,
     next_serial: u32,
 }
 
 impl Worker {
-    fn caches(&self) -> impl Iterator<Item = CacheId> {
+    fn stream_numbers(&self) -> impl Iterator<Item = StreamNumber> {
         self.streams.values().copied().chain(self.placeholder)
     }
 
@@ -93,7 +93,7 @@ impl Worker {
                 .sum::<usize>()
             + btree_bytes::<String, String>(spec.labels.len())
             + allocated(size_of_val(spec.groups.as_slice()))
-            + btree_bytes::<DpRank, CacheId>(self.streams.len())
+            + btree_bytes::<DpRank, StreamNumber>(self.streams.len())
     }
 }
 
@@ -114,23 +114,28 @@ impl Workers {
 
     /// Returns a worker's streams in order of their ranks.
     pub(crate) fn streams_of<'a>(&'a self, worker: &'a Worker) -> impl Iterator<Item = &'a Stream> {
-        worker.streams.values().map(|cache| &self[*cache])
+        worker
+            .streams
+            .values()
+            .map(|stream_number| &self[*stream_number])
     }
 
     pub(crate) fn find_stream(&self, id: &StreamId) -> Option<&Stream> {
-        self.cache_of.get(id).map(|cache| &self[*cache])
+        self.number_of
+            .get(id)
+            .map(|stream_number| &self[*stream_number])
     }
 
-    /// Returns the stream of a cache; `None` for the placeholder of a worker without streams.
-    pub(crate) fn stream(&self, cache: CacheId) -> Option<&Stream> {
-        self.streams.get(cache.0)
+    /// Returns the stream with a number; `None` for the placeholder of a worker without streams.
+    pub(crate) fn stream(&self, stream_number: StreamNumber) -> Option<&Stream> {
+        self.streams.get(stream_number.0)
     }
 
-    /// Returns the id of a cache's stream or placeholder.
-    pub(crate) fn id_of(&self, cache: CacheId) -> &StreamId {
-        self.ids[cache.0 as usize]
+    /// Returns the id of the stream or placeholder with a number.
+    pub(crate) fn id_of(&self, stream_number: StreamNumber) -> &StreamId {
+        self.ids[stream_number.0 as usize]
             .as_ref()
-            .expect("the cache belongs to no stream")
+            .expect("no stream has this number")
     }
 
     pub(crate) fn ids(&self) -> &Arc<StreamIds> {
@@ -144,11 +149,11 @@ impl Workers {
     pub(crate) fn heap_bytes(&self) -> usize {
         self.iter().map(Worker::heap_bytes).sum::<usize>()
             + btree_bytes::<WorkerId, Worker>(self.by_id.len())
-            + allocated(self.cache_of.allocation_size())
+            + allocated(self.number_of.allocation_size())
             + self.streams.heap_bytes(Stream::heap_bytes)
             + vec_bytes::<Option<StreamId>>(self.ids.capacity())
-            + vec_bytes::<CacheId>(self.free_caches.capacity() + self.changed.capacity())
-            + vec_bytes::<OwnerSlot>(self.spare_slots.capacity())
+            + vec_bytes::<StreamNumber>(self.free_numbers.capacity() + self.changed.capacity())
+            + vec_bytes::<OwnerNumber>(self.spare_owner_numbers.capacity())
             + self.models.heap_bytes()
     }
 
@@ -157,7 +162,7 @@ impl Workers {
         let is_current = |stream: &Stream| {
             let model = self.models.get(&stream.spec.tenant, &stream.spec.model);
             let owners =
-                model.map(|model| model.word_of(stream.cache).owners & stream.cache.word().bits);
+                model.map(|model| model.word_of(stream.number).owners & stream.number.word().bits);
             stream.selection == stream.compute_selection()
                 && owners == Some(stream.selection.owners)
         };
@@ -175,7 +180,7 @@ impl Workers {
         let spec_digest = checksum::of_record(&spec);
         let spec = Arc::new(spec);
         let Some(worker) = self.by_id.get_mut(&spec.id) else {
-            let placeholder = Some(self.add_cache(&spec, DpRank(0)));
+            let placeholder = Some(self.assign_number(&spec, DpRank(0)));
             let serial = WorkerSerial(self.take_serial());
             let streams = BTreeMap::new();
             let id = spec.id.clone();
@@ -192,14 +197,14 @@ impl Workers {
             );
             return;
         };
-        for cache in worker.caches() {
-            self.models.remove(cache, &worker.spec, &self.ids);
-            self.models.insert(cache, &spec, &self.ids);
-            if let Some(stream) = self.streams.get_mut(cache.0) {
+        for stream_number in worker.stream_numbers() {
+            self.models.remove(stream_number, &worker.spec, &self.ids);
+            self.models.insert(stream_number, &spec, &self.ids);
+            if let Some(stream) = self.streams.get_mut(stream_number.0) {
                 stream.spec = Arc::clone(&spec);
                 stream.profile = spec.profile();
                 stream.selection = Selection::default();
-                self.changed.push(cache);
+                self.changed.push(stream_number);
             }
         }
         worker.spec = spec;
@@ -211,23 +216,24 @@ impl Workers {
         let Some(worker) = self.by_id.remove(id) else {
             return false;
         };
-        for cache in worker.streams.values() {
-            self.cache_of.remove(&self.streams.remove(cache.0).id);
+        for stream_number in worker.streams.values() {
+            self.number_of
+                .remove(&self.streams.remove(stream_number.0).id);
         }
         worker
-            .caches()
-            .for_each(|cache| self.remove_cache(cache, &worker.spec));
+            .stream_numbers()
+            .for_each(|stream_number| self.release_number(stream_number, &worker.spec));
         true
     }
 
-    /// Returns the cache of a stream, and creates the stream if it is new. `made_for` is the command's registration.
+    /// Returns the number of a stream, and creates the stream if it is new. `made_for` is the command's registration.
     pub(crate) fn open_stream(
         &mut self,
         id: &StreamId,
         made_for: Registration,
-    ) -> Result<CacheId, RegistrationMismatch> {
+    ) -> Result<StreamNumber, RegistrationMismatch> {
         if let Some(stream) = self.find_stream(id) {
-            return check_registration(made_for, stream.registration).map(|()| stream.cache);
+            return check_registration(made_for, stream.registration).map(|()| stream.number);
         }
         let worker = self
             .by_id
@@ -238,12 +244,12 @@ impl Workers {
         let registration = worker.registration;
         let worker_serial = worker.serial;
         if let Some(placeholder) = worker.placeholder.take() {
-            self.remove_cache(placeholder, &spec);
+            self.release_number(placeholder, &spec);
         }
-        let cache = self.add_cache(&spec, id.dp_rank);
+        let stream_number = self.assign_number(&spec, id.dp_rank);
         let stream = Stream {
             id: id.clone(),
-            cache,
+            number: stream_number,
             serial: self.take_serial(),
             worker_serial,
             registration,
@@ -260,36 +266,36 @@ impl Workers {
             groups: Groups::default(),
             report_mode: ReportModeDetector::default(),
         };
-        self.streams.insert(cache.0, stream);
-        self.changed.push(cache);
-        self.cache_of.insert(id.clone(), cache);
+        self.streams.insert(stream_number.0, stream);
+        self.changed.push(stream_number);
+        self.number_of.insert(id.clone(), stream_number);
         self.by_id
             .entry(id.worker.clone())
-            .and_modify(|worker| _ = worker.streams.insert(id.dp_rank, cache));
-        Ok(cache)
+            .and_modify(|worker| _ = worker.streams.insert(id.dp_rank, stream_number));
+        Ok(stream_number)
     }
 
-    /// Creates an owner and returns its slot, or `None` if the stream has too many. All closed owners must have left
+    /// Creates an owner and returns its number, or `None` if the stream has too many. All closed owners must have left
     /// the tree.
     pub(super) fn open_owner(
         &mut self,
-        cache: CacheId,
+        stream_number: StreamNumber,
         tier: &Tier,
         group: Group,
-    ) -> Option<OwnerSlot> {
-        let owners = &self[cache].owners;
+    ) -> Option<OwnerNumber> {
+        let owners = &self[stream_number].owners;
         if owners.len() >= MAX_OWNERS_PER_STREAM {
             return None;
         }
         let at = owners.partition_point(|other| (&other.tier, other.group) < (tier, group));
-        let level =
-            level_of(cache, tier).filter(|slot| owners.iter().all(|other| other.slot != *slot));
-        let slot = level.unwrap_or_else(|| self.take_spare_slot());
-        let stream = &mut self[cache];
+        let standard = standard_owner_number(stream_number, tier)
+            .filter(|owner_number| owners.iter().all(|other| other.number != *owner_number));
+        let owner_number = standard.unwrap_or_else(|| self.take_spare_owner_number());
+        let stream = &mut self[stream_number];
         let tier = tier.clone();
         stream.other_tiers |= tier != Tier::Device;
         let owner = Owner {
-            slot,
+            number: owner_number,
             tier,
             group,
             chunk: 0,
@@ -298,18 +304,25 @@ impl Workers {
             by_tokens: false,
         };
         stream.owners.insert(at, owner);
-        Some(slot)
+        Some(owner_number)
     }
 
     /// Removes a stream's owners on one tier or on all, and returns them.
-    pub(crate) fn close_owners(&mut self, cache: CacheId, tier: Option<&Tier>) -> Vec<Owner> {
+    pub(crate) fn close_owners(
+        &mut self,
+        stream_number: StreamNumber,
+        tier: Option<&Tier>,
+    ) -> Vec<Owner> {
         let is_closed = |owner: &mut Owner| tier.is_none_or(|tier| owner.tier == *tier);
-        let closed: Vec<Owner> = self[cache].owners.extract_if(.., is_closed).collect();
-        self.spare_slots.extend(
+        let closed: Vec<Owner> = self[stream_number]
+            .owners
+            .extract_if(.., is_closed)
+            .collect();
+        self.spare_owner_numbers.extend(
             closed
                 .iter()
-                .map(|owner| owner.slot)
-                .filter(|slot| slot.cache() != cache),
+                .map(|owner| owner.number)
+                .filter(|owner_number| owner_number.stream_number() != stream_number),
         );
         closed
     }
@@ -317,14 +330,15 @@ impl Workers {
     /// Brings the masks up to date with the streams. Call it before queries run. O(changed streams).
     #[inline]
     pub(crate) fn update_masks(&mut self) {
-        while let Some(cache) = self.changed.pop() {
-            let Some(stream) = self.streams.get_mut(cache.0) else {
+        while let Some(stream_number) = self.changed.pop() {
+            let Some(stream) = self.streams.get_mut(stream_number.0) else {
                 continue;
             };
             let selection = stream.compute_selection();
             if selection != stream.selection {
                 stream.selection = selection;
-                self.models.set_selection(cache, &stream.spec, selection);
+                self.models
+                    .set_selection(stream_number, &stream.spec, selection);
             }
         }
     }
@@ -346,55 +360,56 @@ impl Workers {
         self.next_serial
     }
 
-    fn take_cache(&mut self) -> CacheId {
-        self.free_caches.pop().unwrap_or_else(|| {
+    fn take_stream_number(&mut self) -> StreamNumber {
+        self.free_numbers.pop().unwrap_or_else(|| {
             Arc::make_mut(&mut self.ids).push(None);
-            CacheId(self.ids.len() as u32 - 1)
+            StreamNumber(self.ids.len() as u32 - 1)
         })
     }
 
-    fn take_spare_slot(&mut self) -> OwnerSlot {
-        self.spare_slots.pop().unwrap_or_else(|| {
-            let cache = self.take_cache();
-            self.spare_slots.extend(cache.word().owners().skip(1));
-            cache.level(0)
+    fn take_spare_owner_number(&mut self) -> OwnerNumber {
+        self.spare_owner_numbers.pop().unwrap_or_else(|| {
+            let stream_number = self.take_stream_number();
+            self.spare_owner_numbers
+                .extend(stream_number.word().owners().skip(1));
+            stream_number.owner_on(0)
         })
     }
 
-    fn add_cache(&mut self, spec: &WorkerSpec, dp_rank: DpRank) -> CacheId {
-        let cache = self.take_cache();
-        Arc::make_mut(&mut self.ids)[cache.0 as usize] = Some(StreamId {
+    fn assign_number(&mut self, spec: &WorkerSpec, dp_rank: DpRank) -> StreamNumber {
+        let stream_number = self.take_stream_number();
+        Arc::make_mut(&mut self.ids)[stream_number.0 as usize] = Some(StreamId {
             worker: spec.id.clone(),
             dp_rank,
         });
-        self.models.insert(cache, spec, &self.ids);
-        cache
+        self.models.insert(stream_number, spec, &self.ids);
+        stream_number
     }
 
-    fn remove_cache(&mut self, cache: CacheId, spec: &WorkerSpec) {
-        self.models.remove(cache, spec, &self.ids);
-        Arc::make_mut(&mut self.ids)[cache.0 as usize] = None;
-        self.free_caches.push(cache);
+    fn release_number(&mut self, stream_number: StreamNumber, spec: &WorkerSpec) {
+        self.models.remove(stream_number, spec, &self.ids);
+        Arc::make_mut(&mut self.ids)[stream_number.0 as usize] = None;
+        self.free_numbers.push(stream_number);
     }
 }
 
-impl std::ops::Index<CacheId> for Workers {
+impl std::ops::Index<StreamNumber> for Workers {
     type Output = Stream;
 
     #[inline]
-    fn index(&self, cache: CacheId) -> &Stream {
-        &self.streams[cache.0]
+    fn index(&self, stream_number: StreamNumber) -> &Stream {
+        &self.streams[stream_number.0]
     }
 }
 
 /// Any change of a stream goes through here, so that none can be missing from the masks.
-impl std::ops::IndexMut<CacheId> for Workers {
+impl std::ops::IndexMut<StreamNumber> for Workers {
     #[inline]
-    fn index_mut(&mut self, cache: CacheId) -> &mut Stream {
-        if self.changed.last() != Some(&cache) {
-            self.changed.push(cache);
+    fn index_mut(&mut self, stream_number: StreamNumber) -> &mut Stream {
+        if self.changed.last() != Some(&stream_number) {
+            self.changed.push(stream_number);
         }
-        &mut self.streams[cache.0]
+        &mut self.streams[stream_number.0]
     }
 }
 

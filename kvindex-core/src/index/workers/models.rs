@@ -7,10 +7,10 @@ use super::stream::{MatchRule, Selection};
 use crate::containers::Map;
 use crate::heap::{allocated, vec_bytes};
 use crate::ids::StreamId;
-use crate::tree::owner_set::{CacheId, OwnerSet, Word};
+use crate::tree::owner_set::{OwnerSet, StreamNumber, Word};
 use crate::worker::WorkerSpec;
 
-/// The id of each cache's stream, by cache number.
+/// The id of each stream, by its number.
 pub(crate) type StreamIds = Vec<Option<StreamId>>;
 
 /// Something that a query can select workers by.
@@ -23,7 +23,7 @@ pub(crate) enum Attribute<S> {
     Label(S, S),
 }
 
-/// Up to sixteen streams of a model. All masks but `owners` have every level of a stream's cache.
+/// Up to sixteen streams of a model. All masks but `owners` have all four bits of a stream.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ModelWord {
     pub(crate) streams: Word,
@@ -39,7 +39,7 @@ pub(crate) struct ModelWord {
 #[derive(Debug, Default)]
 pub(crate) struct Model {
     /// Ordered by stream id.
-    ordered: Vec<CacheId>,
+    ordered: Vec<StreamNumber>,
     /// Ascending.
     words: Vec<ModelWord>,
     by_attribute: Map<Attribute<String>, OwnerSet>,
@@ -83,7 +83,7 @@ fn attributes(spec: &WorkerSpec) -> impl Iterator<Item = Attribute<&str>> {
 
 impl Model {
     /// Returns the streams, ordered by worker id and rank.
-    pub(crate) fn ordered(&self) -> &[CacheId] {
+    pub(crate) fn ordered(&self) -> &[StreamNumber] {
         &self.ordered
     }
 
@@ -105,40 +105,40 @@ impl Model {
     }
 
     /// Returns the masks that contain a stream of the model.
-    pub(crate) fn word_of(&self, cache: CacheId) -> &ModelWord {
-        &self.words[self.word_number(cache)]
+    pub(crate) fn word_of(&self, stream_number: StreamNumber) -> &ModelWord {
+        &self.words[self.word_number(stream_number)]
     }
 
-    fn word_number(&self, cache: CacheId) -> usize {
+    fn word_number(&self, stream_number: StreamNumber) -> usize {
         self.words
-            .partition_point(|word| word.streams.index < cache.word().index)
+            .partition_point(|word| word.streams.index < stream_number.word().index)
     }
 
-    fn order_of(&self, cache: CacheId, ids: &StreamIds) -> usize {
+    fn order_of(&self, stream_number: StreamNumber, ids: &StreamIds) -> usize {
         self.ordered
-            .partition_point(|other| ids[other.0 as usize] < ids[cache.0 as usize])
+            .partition_point(|other| ids[other.0 as usize] < ids[stream_number.0 as usize])
     }
 
-    fn set_selection(&mut self, cache: CacheId, selection: Selection) {
-        let at = self.word_number(cache);
-        let bits = cache.word().bits;
+    fn set_selection(&mut self, stream_number: StreamNumber, selection: Selection) {
+        let at = self.word_number(stream_number);
+        let bits = stream_number.word().bits;
         let word = &mut self.words[at];
         let if_rule = |rule| if selection.rule == rule { bits } else { 0 };
         word.owners = word.owners & !bits | selection.owners;
         word.whole_chunks = word.whole_chunks & !bits | if_rule(MatchRule::WholeChunks);
         word.hybrid = word.hybrid & !bits | if_rule(MatchRule::Hybrid);
         self.by_block_size
-            .retain(|(_, streams)| !(streams.remove(cache.word()) && streams.is_empty()));
+            .retain(|(_, streams)| !(streams.remove(stream_number.word()) && streams.is_empty()));
         match self
             .by_block_size
             .iter_mut()
             .find(|(size, _)| *size == selection.block_size)
         {
-            Some((_, streams)) => _ = streams.insert(cache.word()),
+            Some((_, streams)) => _ = streams.insert(stream_number.word()),
             None if selection.block_size == 0 => {}
             None => self
                 .by_block_size
-                .push((selection.block_size, OwnerSet::of(cache.word()))),
+                .push((selection.block_size, OwnerSet::of(stream_number.word()))),
         }
     }
 
@@ -150,7 +150,7 @@ impl Model {
             };
             names + streams.heap_bytes()
         });
-        vec_bytes::<CacheId>(self.ordered.capacity())
+        vec_bytes::<StreamNumber>(self.ordered.capacity())
             + vec_bytes::<ModelWord>(self.words.capacity())
             + allocated(self.by_attribute.allocation_size())
             + attributes.sum::<usize>()
@@ -159,16 +159,23 @@ impl Model {
 
 impl Models {
     /// Adds a stream with the default [`Selection`]. O(streams of its model).
-    pub(super) fn insert(&mut self, cache: CacheId, spec: &WorkerSpec, ids: &StreamIds) {
+    pub(super) fn insert(
+        &mut self,
+        stream_number: StreamNumber,
+        spec: &WorkerSpec,
+        ids: &StreamIds,
+    ) {
         let model = self
             .0
             .entry(spec.tenant.clone())
             .or_default()
             .entry(spec.model.clone())
             .or_default();
-        model.ordered.insert(model.order_of(cache, ids), cache);
-        let at = model.word_number(cache);
-        let streams = cache.word();
+        model
+            .ordered
+            .insert(model.order_of(stream_number, ids), stream_number);
+        let at = model.word_number(stream_number);
+        let streams = stream_number.word();
         match model
             .words
             .get_mut(at)
@@ -195,18 +202,25 @@ impl Models {
     }
 
     /// Removes a stream that was added with this description. O(streams of its model).
-    pub(super) fn remove(&mut self, cache: CacheId, spec: &WorkerSpec, ids: &StreamIds) {
+    pub(super) fn remove(
+        &mut self,
+        stream_number: StreamNumber,
+        spec: &WorkerSpec,
+        ids: &StreamIds,
+    ) {
         let model = self.model_mut(spec);
-        model.set_selection(cache, Selection::default());
-        model.ordered.remove(model.order_of(cache, ids));
-        let at = model.word_number(cache);
-        model.words[at].streams.bits &= !cache.word().bits;
+        model.set_selection(stream_number, Selection::default());
+        model.ordered.remove(model.order_of(stream_number, ids));
+        let at = model.word_number(stream_number);
+        model.words[at].streams.bits &= !stream_number.word().bits;
         if model.words[at].streams.bits == 0 {
             model.words.remove(at);
         }
         for attribute in attributes(spec) {
             let streams = model.by_attribute.get_mut(&attribute);
-            if streams.is_some_and(|streams| streams.remove(cache.word()) && streams.is_empty()) {
+            if streams
+                .is_some_and(|streams| streams.remove(stream_number.word()) && streams.is_empty())
+            {
                 model.by_attribute.remove(&attribute);
             }
         }
@@ -222,11 +236,11 @@ impl Models {
 
     pub(super) fn set_selection(
         &mut self,
-        cache: CacheId,
+        stream_number: StreamNumber,
         spec: &WorkerSpec,
         selection: Selection,
     ) {
-        self.model_mut(spec).set_selection(cache, selection);
+        self.model_mut(spec).set_selection(stream_number, selection);
     }
 
     fn model_mut(&mut self, spec: &WorkerSpec) -> &mut Model {

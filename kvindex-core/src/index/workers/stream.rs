@@ -11,7 +11,7 @@ use crate::heap::vec_bytes;
 use crate::ids::{BatchSeq, Generation, Group, Registration, StreamId, Tier};
 use crate::index::journal::Incident;
 use crate::index::namespaces::WorkerSerial;
-use crate::tree::owner_set::{CacheId, OwnerSlot};
+use crate::tree::owner_set::{OwnerNumber, StreamNumber};
 use crate::worker::WorkerSpec;
 
 /// How reliable the index's information about a stream is.
@@ -43,14 +43,14 @@ pub struct StreamStamp {
     pub payload_digest: Option<u64>,
 }
 
-/// The tier of each level of a cache in the tree.
-pub(crate) const LEVEL_TIERS: [Tier; 4] = [Tier::Device, Tier::Host, Tier::Disk, Tier::External];
+/// The tiers for which every stream has an owner number reserved, fastest first.
+pub(crate) const STANDARD_TIERS: [Tier; 4] = [Tier::Device, Tier::Host, Tier::Disk, Tier::External];
 
 #[derive(Debug)]
 pub(crate) struct Stream {
     pub(crate) id: StreamId,
-    /// Its cache in the tree. The number is reused after the worker is unregistered; `serial` is not.
-    pub(crate) cache: CacheId,
+    /// Its number in the tree, which is reused after the worker is unregistered; `serial` is not.
+    pub(crate) number: StreamNumber,
     pub(crate) serial: u32,
     pub(crate) worker_serial: WorkerSerial,
     pub(crate) registration: Registration,
@@ -79,8 +79,8 @@ pub(crate) struct Stream {
 /// A (worker, dp rank, tier, group) that holds blocks.
 #[derive(Debug)]
 pub(crate) struct Owner {
-    /// A level of the stream's cache, unless that is taken by another group or the tier has none.
-    pub(crate) slot: OwnerSlot,
+    /// The stream's standard number for the tier. A spare number if another group has that, or the tier is not standard.
+    pub(crate) number: OwnerNumber,
     pub(crate) tier: Tier,
     pub(crate) group: Group,
     /// Blocks per chunk, if this tier stores blocks only in chunks: the greatest common divisor of its events' lengths.
@@ -139,18 +139,21 @@ pub(crate) enum MatchRule {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Selection {
     pub(crate) rule: MatchRule,
-    /// The bits of its owners in the word of its cache; none for [`MatchRule::Hybrid`].
+    /// The bits of its owners in the word of its number; none for [`MatchRule::Hybrid`].
     pub(crate) owners: u64,
     /// Tokens per block; 0 if unknown.
     pub(crate) block_size: u32,
 }
 
-/// Returns the slot that a tier has in a cache, if it has one.
-pub(super) fn level_of(cache: CacheId, tier: &Tier) -> Option<OwnerSlot> {
-    LEVEL_TIERS
+/// Returns the owner number that a stream has reserved for a tier; `None` unless the tier is standard.
+pub(super) fn standard_owner_number(
+    stream_number: StreamNumber,
+    tier: &Tier,
+) -> Option<OwnerNumber> {
+    STANDARD_TIERS
         .iter()
         .position(|known| known == tier)
-        .map(|level| cache.level(level as u32))
+        .map(|tier_number| stream_number.owner_on(tier_number as u32))
 }
 
 impl Stream {
@@ -161,18 +164,18 @@ impl Stream {
             .find(|owner| owner.group == group && owner.tier == *tier)
     }
 
-    /// Returns one of the stream's owners. Panics for another slot.
-    pub(crate) fn owner(&self, slot: OwnerSlot) -> &Owner {
+    /// Returns one of the stream's owners. Panics for another number.
+    pub(crate) fn owner(&self, owner_number: OwnerNumber) -> &Owner {
         self.owners
             .iter()
-            .find(|owner| owner.slot == slot)
+            .find(|owner| owner.number == owner_number)
             .expect("the owner belongs to another stream")
     }
 
-    pub(crate) fn owner_mut(&mut self, slot: OwnerSlot) -> &mut Owner {
+    pub(crate) fn owner_mut(&mut self, owner_number: OwnerNumber) -> &mut Owner {
         self.owners
             .iter_mut()
-            .find(|owner| owner.slot == slot)
+            .find(|owner| owner.number == owner_number)
             .expect("the owner belongs to another stream")
     }
 
@@ -209,14 +212,15 @@ impl Stream {
         let owners = self.owners.iter().filter(|_| rule != MatchRule::Hybrid);
         Selection {
             rule,
-            owners: owners.fold(0, |bits, owner| bits | owner.slot.word().bits),
+            owners: owners.fold(0, |bits, owner| bits | owner.number.word().bits),
             block_size,
         }
     }
 
     fn match_rule(&self) -> MatchRule {
-        let is_level = |owner: &Owner| level_of(self.cache, &owner.tier) == Some(owner.slot);
-        if self.is_hybrid() || !self.owners.iter().all(is_level) {
+        let is_standard =
+            |owner: &Owner| standard_owner_number(self.number, &owner.tier) == Some(owner.number);
+        if self.is_hybrid() || !self.owners.iter().all(is_standard) {
             return MatchRule::Hybrid;
         }
         if self.owners.iter().all(|owner| owner.tier == Tier::Device) {

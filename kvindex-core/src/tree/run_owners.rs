@@ -4,7 +4,7 @@
 
 use std::ops::Range;
 
-use super::owner_set::{OwnerSet, OwnerSlot};
+use super::owner_set::{OwnerNumber, OwnerSet};
 use crate::heap::{difference, vec_bytes};
 
 /// Consecutive blocks of a run with one set of owners.
@@ -97,7 +97,7 @@ impl Segments {
 
 /// The owners of one run's blocks. Segments start at offset 0 and leave no gaps.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Holders {
+pub(super) struct RunOwners {
     segments: Segments,
 }
 
@@ -109,7 +109,7 @@ fn find(segments: &[Segment], offset: u32) -> usize {
     }
 }
 
-impl Holders {
+impl RunOwners {
     pub(super) fn segments(&self) -> &[Segment] {
         self.segments.as_slice()
     }
@@ -119,14 +119,14 @@ impl Holders {
         self.segments().last().map_or(0, |s| s.end)
     }
 
-    pub(super) fn contains(&self, offset: u32, owner: OwnerSlot) -> bool {
+    pub(super) fn contains(&self, offset: u32, owner: OwnerNumber) -> bool {
         self.segments()
             .get(find(self.segments(), offset))
             .is_some_and(|s| s.owners.contains(owner))
     }
 
     /// Returns true if `owner` holds any block. Checks the neighbours of `near` first, which is usually enough.
-    pub(super) fn has_owner(&self, owner: OwnerSlot, near: &Range<u32>) -> bool {
+    pub(super) fn has_owner(&self, owner: OwnerNumber, near: &Range<u32>) -> bool {
         near.start
             .checked_sub(1)
             .is_some_and(|before| self.contains(before, owner))
@@ -136,7 +136,7 @@ impl Holders {
 
     /// Returns the offset, `end` at most, up to which `owner` holds either all or none of the blocks from `offset` on,
     /// and true if it holds them.
-    pub(super) fn uniform_until(&self, offset: u32, end: u32, owner: OwnerSlot) -> (u32, bool) {
+    pub(super) fn uniform_until(&self, offset: u32, end: u32, owner: OwnerNumber) -> (u32, bool) {
         let all = self.segments();
         let mut segments = all[find(all, offset)..].iter();
         let Some(first) = segments.next() else {
@@ -166,7 +166,7 @@ impl Holders {
 
     /// Adds `owner` to the blocks in `range`, which may go past the last segment. Returns the change in memory, in
     /// bytes.
-    pub(super) fn insert(&mut self, range: Range<u32>, owner: OwnerSlot) -> isize {
+    pub(super) fn insert(&mut self, range: Range<u32>, owner: OwnerNumber) -> isize {
         let len = self.len();
         let before = self.segments.heap_bytes();
         if range.start > len {
@@ -189,7 +189,7 @@ impl Holders {
         sets + difference(before, self.segments.heap_bytes())
     }
 
-    fn grow(&mut self, end: u32, owner: Option<OwnerSlot>) {
+    fn grow(&mut self, end: u32, owner: Option<OwnerNumber>) {
         let owners = owner
             .map(|owner| OwnerSet::of(owner.word()))
             .unwrap_or_default();
@@ -202,7 +202,7 @@ impl Holders {
     }
 
     /// Removes `owner` from the blocks in `range`. Returns the change in memory, in bytes.
-    pub(super) fn remove(&mut self, range: Range<u32>, owner: OwnerSlot) -> isize {
+    pub(super) fn remove(&mut self, range: Range<u32>, owner: OwnerNumber) -> isize {
         let before = self.segments.heap_bytes();
         let sets = self.edit(range, |owners| owners.remove(owner.word()));
         sets + difference(before, self.segments.heap_bytes())
@@ -211,7 +211,7 @@ impl Holders {
     /// Fast path for the ordinary removal, an owner's last blocks: only the border between two segments moves. Returns
     /// true if so; the owner then still holds the block before `range`. Otherwise changes nothing.
     #[inline]
-    pub(super) fn try_move_boundary(&mut self, range: &Range<u32>, owner: OwnerSlot) -> bool {
+    pub(super) fn try_move_boundary(&mut self, range: &Range<u32>, owner: OwnerNumber) -> bool {
         let segments = self.segments.as_mut_slice();
         let at = find(segments, range.start);
         let start = at
@@ -334,31 +334,31 @@ mod tests {
         #[test]
         fn segments_match_a_matrix_model(edits in prop::collection::vec((any::<bool>(), 0u32..40, 1u32..12, 0u32..70), 1..60), spread in 1u32..9) {
             let unowned = Segment { end: 40, owners: OwnerSet::default() };
-            let mut holders = Holders { segments: Segments::One(unowned) };
+            let mut run_owners = RunOwners { segments: Segments::One(unowned) };
             let mut matrix = vec![vec![false; 70]; 52];
-            let mut bytes = holders.heap_bytes() as isize;
+            let mut bytes = run_owners.heap_bytes() as isize;
             for (add, start, n, owner) in edits {
-                let end = if add { start + n } else { (start + n).min(holders.len()) };
-                if start >= holders.len() { continue; }
+                let end = if add { start + n } else { (start + n).min(run_owners.len()) };
+                if start >= run_owners.len() { continue; }
                 for row in &mut matrix[start as usize..end as usize] { row[owner as usize] = add; }
-                let owner = OwnerSlot(owner * spread);
+                let owner = OwnerNumber(owner * spread);
                 if add {
-                    bytes += holders.insert(start..end, owner);
-                } else if holders.try_move_boundary(&(start..end), owner) {
-                    prop_assert!(holders.contains(start - 1, owner));
+                    bytes += run_owners.insert(start..end, owner);
+                } else if run_owners.try_move_boundary(&(start..end), owner) {
+                    prop_assert!(run_owners.contains(start - 1, owner));
                 } else {
-                    bytes += holders.remove(start..end, owner);
+                    bytes += run_owners.remove(start..end, owner);
                 }
-                prop_assert_eq!(bytes, holders.heap_bytes() as isize);
-                holders.check(holders.len() as usize).unwrap();
-                for (offset, row) in matrix.iter().enumerate().take(holders.len() as usize) {
+                prop_assert_eq!(bytes, run_owners.heap_bytes() as isize);
+                run_owners.check(run_owners.len() as usize).unwrap();
+                for (offset, row) in matrix.iter().enumerate().take(run_owners.len() as usize) {
                     for (o, held) in row.iter().enumerate() {
-                        prop_assert_eq!(holders.contains(offset as u32, OwnerSlot(o as u32 * spread)), *held);
+                        prop_assert_eq!(run_owners.contains(offset as u32, OwnerNumber(o as u32 * spread)), *held);
                     }
                 }
             }
-            let (kept, delta) = holders.trim();
-            prop_assert_eq!(bytes + delta, holders.heap_bytes() as isize);
+            let (kept, delta) = run_owners.trim();
+            prop_assert_eq!(bytes + delta, run_owners.heap_bytes() as isize);
             prop_assert!(matrix[kept as usize..].iter().flatten().all(|held| !held));
         }
     }
