@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 use super::counters::IngestCounters;
 use super::profile_check::HashCheck;
-use super::sequencer::Phase;
+use super::sequencer::SyncPhase;
 use super::warnings::{SharedWarnings, Warnings};
 
 /// The ingest state of a stream.
@@ -20,7 +20,7 @@ pub struct StreamStatus {
     /// True if the stream's events go to the index; false on standby, where they are only buffered.
     pub led: bool,
     /// Whether the index is up to date with the engine.
-    pub phase: Phase,
+    pub phase: SyncPhase,
     /// Whether the subscription is connected.
     pub connected: bool,
     /// Whether kvindex binds the endpoint and the engine connects to it.
@@ -91,7 +91,7 @@ impl StreamStatuses {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct StreamProgress {
     pub(super) led: bool,
-    pub(super) phase: Phase,
+    pub(super) phase: SyncPhase,
     pub(super) behind_since_ms: Option<u64>,
     pub(super) generation: Generation,
     pub(super) next: BatchSeq,
@@ -142,9 +142,9 @@ impl SharedStatus {
     /// Publishes the stream's progress. Call it after the commands were applied.
     pub(super) fn publish(&self, progress: &StreamProgress) {
         let phase = match progress.phase {
-            Phase::Pending => 0,
-            Phase::CatchingUp => 1,
-            Phase::Live => 2,
+            SyncPhase::Unverified => 0,
+            SyncPhase::CatchingUp => 1,
+            SyncPhase::CaughtUp => 2,
         };
         self.led.store(progress.led, Ordering::Relaxed);
         self.generation
@@ -168,8 +168,8 @@ impl SharedStatus {
         );
     }
 
-    /// Marks the stream as pending, because another engine may be connected; [`SharedStatus::publish`] resets this.
-    pub(super) fn mark_pending(&self) {
+    /// Marks the stream as unverified, because another engine may be connected; [`SharedStatus::publish`] resets this.
+    pub(super) fn mark_unverified(&self) {
         self.phase.store(0, Ordering::Release);
     }
 
@@ -203,9 +203,9 @@ impl SharedStatus {
 
     pub(super) fn read(&self, now_ms: u64) -> StreamStatus {
         let phase = match self.phase.load(Ordering::Acquire) {
-            0 => Phase::Pending,
-            1 => Phase::CatchingUp,
-            _ => Phase::Live,
+            0 => SyncPhase::Unverified,
+            1 => SyncPhase::CatchingUp,
+            _ => SyncPhase::CaughtUp,
         };
         let since = self.behind_since_ms.load(Ordering::Relaxed);
         let publishers = self.publishers.load(Ordering::Relaxed);

@@ -2,7 +2,7 @@
 
 use kvindex_core::StreamId;
 use kvindex_core::replication::ShardLag;
-use kvindex_ingest::sequencer::Phase;
+use kvindex_ingest::sequencer::SyncPhase;
 use kvindex_ingest::{StreamStatus, Subscription};
 use std::time::Duration;
 
@@ -20,8 +20,8 @@ pub(crate) fn is_cut_off(lag: ShardLag) -> bool {
 pub(super) fn health_of(status: StreamStatus) -> StreamHealth {
     StreamHealth {
         connected: status.connected,
-        generation_confirmed: status.phase != Phase::Pending,
-        behind: status.phase == Phase::CatchingUp || status.behind_ms.is_some(),
+        generation_confirmed: status.phase != SyncPhase::Unverified,
+        behind: status.phase == SyncPhase::CatchingUp || status.behind_ms.is_some(),
         lag_ms: status.behind_ms.unwrap_or(0),
         binds: status.binds,
         multiple_publishers: status.publishers > 1,

@@ -5,7 +5,7 @@ use std::net::TcpStream;
 use std::time::Duration;
 
 use kvindex_demo::recording::{Publisher, PublisherOptions};
-use kvindex_ingest::sequencer::Phase;
+use kvindex_ingest::sequencer::SyncPhase;
 use kvindex_proto::v1;
 use kvindex_server::node::TrustState;
 
@@ -99,7 +99,7 @@ fn bound_endpoint_accepts_late_and_restarted_engines() {
     let status = rig.status(0);
     assert_eq!(
         (status.phase, status.binds, status.connected),
-        (Phase::Pending, true, false)
+        (SyncPhase::Unverified, true, false)
     );
     for _ in 0..2 {
         let socket = engine(&endpoint);

@@ -6,7 +6,7 @@ use std::time::Duration;
 use kvindex_core::BatchSeq;
 use kvindex_core::ids::Generation;
 use kvindex_demo::recording::{Faults, Publisher, PublisherOptions, ReplayFault, SeqRange};
-use kvindex_ingest::sequencer::Phase;
+use kvindex_ingest::sequencer::SyncPhase;
 use kvindex_ingest::{Resume, StartMode};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -121,7 +121,9 @@ fn batches_of_an_interrupted_replay_are_applied() {
             ..Faults::default()
         };
         let (publisher, rig) = follow_with(impatient(), "basic", with(faults), true);
-        rig.wait("first replay", |rig| rig.status(0).phase == Phase::Live);
+        rig.wait("first replay", |rig| {
+            rig.status(0).phase == SyncPhase::CaughtUp
+        });
         publisher
             .set_replay_fault(0, ReplayFault::DieMidway(2))
             .unwrap();
@@ -287,7 +289,7 @@ fn restored_stream_continues_without_replay_at_the_next_number() {
     let later = restored(first.view(0), &publisher, false);
     assert_eq!(
         later.status(0).phase,
-        Phase::Pending,
+        SyncPhase::Unverified,
         "nothing received yet"
     );
     // Its subscription must have reached the publisher, because earlier batches are lost without a replay socket.
@@ -335,7 +337,7 @@ fn late_engine_is_found_and_its_end_detected() {
     let status = rig.status(7);
     assert_eq!(
         (status.phase, status.connected, status.received),
-        (Phase::Pending, false, 0)
+        (SyncPhase::Unverified, false, 0)
     );
     let socket = zmq::Context::new().socket(zmq::PUB).unwrap();
     socket.bind(&format!("tcp://127.0.0.1:{port}")).unwrap();

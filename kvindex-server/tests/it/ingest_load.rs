@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use kvindex_ingest::sequencer::Phase;
+use kvindex_ingest::sequencer::SyncPhase;
 
 use crate::ingest_rig::{LED, Rig, quick, subscription};
 
@@ -54,7 +54,7 @@ fn one_thread_follows_hundreds_of_streams() {
                 .unwrap();
         }
         std::thread::sleep(Duration::from_millis(20));
-        (0..STREAMS).all(|number| rig.status(number).phase == Phase::Live)
+        (0..STREAMS).all(|number| rig.status(number).phase == SyncPhase::CaughtUp)
     });
     #[cfg(target_os = "linux")]
     {

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use kvindex_ingest::sequencer::Phase;
+use kvindex_ingest::sequencer::SyncPhase;
 use kvindex_ingest::{IngestConfig, StartMode};
 use kvindex_testkit::ReservedPort;
 use parking_lot::{Mutex, MutexGuard};
@@ -320,7 +320,7 @@ fn queue_of_a_blocked_thread_is_limited_and_its_stream_is_not_live_afterwards() 
     // The complete batches are applied, but do not prove that they were the engine's last ones.
     wait("the stream is connected, but not live", || {
         let (_, status) = blocked.ingest.statuses().remove(0);
-        status.connected && status.next.0 > 3 && status.phase != Phase::Live
+        status.connected && status.next.0 > 3 && status.phase != SyncPhase::CaughtUp
     });
 }
 

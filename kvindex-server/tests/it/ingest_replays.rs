@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use kvindex_ingest::sequencer::Phase;
+use kvindex_ingest::sequencer::SyncPhase;
 
 use crate::ingest_bad_input::{RawEngine, removed};
 use crate::ingest_rig::{LED, Rig, impatient, subscription};
@@ -68,7 +68,7 @@ fn assert_continues(step: u64) -> usize {
         .unwrap();
     rig.wait("the replay has begun", |rig| rig.view(0).next() > 0);
     let is_live =
-        |rig: &Rig| rig.status(0).phase == Phase::Live && rig.status(0).behind_ms.is_none();
+        |rig: &Rig| rig.status(0).phase == SyncPhase::CaughtUp && rig.status(0).behind_ms.is_none();
     rig.wait("the first replay is cancelled", is_live);
     rig.wait("the live batch is applied", |rig| {
         engine.batch(1000, &removed(2));
@@ -107,7 +107,7 @@ fn slow_replay_is_not_cancelled_before_its_time_limit() {
         rig.wait("the replay continues", |rig| {
             rig.view(0).next() as u128 * 20 > pause.as_millis()
         });
-        rig.status(0).phase == Phase::CatchingUp
+        rig.status(0).phase == SyncPhase::CatchingUp
     });
     assert!(Duration::from_millis(20) < impatient().replay_timeout);
 }

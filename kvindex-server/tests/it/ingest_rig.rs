@@ -281,7 +281,7 @@ impl Rig {
         self.wait(&format!("engine {number} live at {next}"), |rig| {
             let status = rig.status(number);
             status.next.0 == next
-                && status.phase == sequencer::Phase::Live
+                && status.phase == sequencer::SyncPhase::CaughtUp
                 && status.behind_ms.is_none()
         });
     }

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use futures_util::future::BoxFuture;
 use kvindex_core::{Command, KvIndex, StreamId, WorkerSpec};
 use kvindex_demo::recording::{Pace, Publisher, PublisherOptions};
-use kvindex_ingest::sequencer::Phase;
+use kvindex_ingest::sequencer::SyncPhase;
 use kvindex_ingest::{CommandSink, Rejected, Resume, StartMode, StreamStatus};
 use parking_lot::Mutex;
 
@@ -221,7 +221,7 @@ impl Fleet {
                 fleet.lead_again(leader);
                 let status = fleet.status(leader, number);
                 // The stream may need another message to verify the generation, but then it has nothing to catch up.
-                let still = status.phase != Phase::CatchingUp && status.behind_ms.is_none();
+                let still = status.phase != SyncPhase::CatchingUp && status.behind_ms.is_none();
                 status.led && still && status.next.0 == truth.len() as u64
             });
             let view = self.shared.view(number);
@@ -373,12 +373,16 @@ fn engines_that_restart_while_leadership_moves_are_followed() {
 #[test]
 fn standby_reports_how_far_the_index_is_behind() {
     let fleet = Fleet::start("basic", PublisherOptions::default(), 2, false);
-    assert_eq!(fleet.status(1, 0).phase, Phase::Pending, "nothing received");
+    assert_eq!(
+        fleet.status(1, 0).phase,
+        SyncPhase::Unverified,
+        "nothing received"
+    );
     fleet.publisher.play_until(40).unwrap();
     let behind = |fleet: &Fleet| fleet.status(1, 0).behind_ms.is_some_and(|ms| ms > 300);
     fleet.wait("no leader, so the index is behind", behind);
     fleet.wait("the phase follows", |fleet| {
-        fleet.status(1, 0).phase == Phase::CatchingUp
+        fleet.status(1, 0).phase == SyncPhase::CatchingUp
     });
     assert!(!fleet.status(1, 0).led);
     fleet.lead_all(0);
@@ -386,7 +390,7 @@ fn standby_reports_how_far_the_index_is_behind() {
         "the other service leads, so the index is up to date",
         |fleet| {
             let status = fleet.status(1, 0);
-            (status.phase, status.behind_ms) == (Phase::Live, None)
+            (status.phase, status.behind_ms) == (SyncPhase::CaughtUp, None)
         },
     );
     let next = truth(fleet.publisher.recording(), 0, 40).len() as u64;

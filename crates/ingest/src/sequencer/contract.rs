@@ -91,15 +91,16 @@ pub enum Action<B> {
     Duplicate,
 }
 
-/// Whether the index is up to date with a stream.
+/// Whether the index has caught up with the batches that the engine has published. Batches that were declared lost
+/// count as done; [`Coverage`](kvindex_core::Coverage) tells whether there are any.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Phase {
+pub enum SyncPhase {
     /// Nothing was received from the engine yet, or nothing since a connection was lost, so it may have restarted.
-    Pending,
+    Unverified,
     /// Batches are missing, or may be, and are being fetched.
     CatchingUp,
     /// All batches that are known to exist were applied or declared lost.
-    Live,
+    CaughtUp,
 }
 
 /// Settings of a sequencer.

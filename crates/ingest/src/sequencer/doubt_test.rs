@@ -6,7 +6,7 @@ use kvindex_core::BatchSeq;
 use kvindex_core::ids::Generation;
 
 use super::rules_test::{Story, arrival, live, replayed};
-use super::{Input, Phase, Resume, Sequencer, SequencerConfig, VerifiedPosition};
+use super::{Input, Resume, Sequencer, SequencerConfig, SyncPhase, VerifiedPosition};
 use crate::limits::MAX_DOUBT_MS;
 
 /// Returns the position of an index with batches up to 5 of engine run 1, in generation 4.
@@ -28,7 +28,7 @@ fn resumed(has_replay: bool) -> Story {
         sequencer: Sequencer::new(config, Some(resume())),
         now_ms: 0,
     };
-    story.phase(Phase::Pending, false);
+    story.phase(SyncPhase::Unverified, false);
     story
 }
 
@@ -56,13 +56,15 @@ fn replay_from_the_last_applied_batch_continues_the_generation() {
     let mut story = resumed(true);
     story
         .check(Input::Connected, "ask5")
-        .phase(Phase::Pending, false)
+        .phase(SyncPhase::Unverified, false)
         .check(replayed(1, 5), "");
     story
-        .phase(Phase::CatchingUp, false)
+        .phase(SyncPhase::CatchingUp, false)
         .check(replayed(1, 6), "a1.6")
         .check(Input::ReplayEnd, "");
-    story.phase(Phase::Live, false).check(live(1, 7), "a1.7");
+    story
+        .phase(SyncPhase::CaughtUp, false)
+        .check(live(1, 7), "a1.7");
     assert_eq!(story.sequencer.generation(), Generation(4));
     // The engine has published nothing since.
     resumed(true)
@@ -94,7 +96,7 @@ fn replay_reveals_a_restart_with_higher_numbers() {
     story
         .check(live(2, 6), "ask5")
         .check(live(2, 7), "")
-        .phase(Phase::Pending, true);
+        .phase(SyncPhase::Unverified, true);
     story
         .check(replayed(2, 5), "gen5 ask0")
         .check(replayed(2, 0), "a2.0");
@@ -107,7 +109,7 @@ fn sequence_numbers_decide_after_two_failed_replays() {
         story
             .check(Input::Connected, "ask5")
             .check(Input::ReplayFailed, "")
-            .phase(Phase::Pending, false);
+            .phase(SyncPhase::Unverified, false);
         story
     };
     failed_once()
@@ -138,7 +140,7 @@ fn failed_replay_of_an_idle_engine_is_retried() {
     story
         .check(Input::Tick, "ask5")
         .check(Input::ReplayFailed, "")
-        .phase(Phase::Pending, false);
+        .phase(SyncPhase::Unverified, false);
     // From then on, the requests become less frequent.
     story.now_ms = 10_002;
     story.check(Input::Tick, "");
@@ -147,7 +149,7 @@ fn failed_replay_of_an_idle_engine_is_retried() {
         .check(Input::Tick, "ask5")
         .check(replayed(1, 5), "")
         .check(Input::ReplayEnd, "");
-    story.phase(Phase::Live, false);
+    story.phase(SyncPhase::CaughtUp, false);
 }
 
 #[test]
@@ -155,21 +157,21 @@ fn without_replay_the_last_applied_batch_continues_the_generation() {
     let mut story = resumed(false);
     story
         .check(Input::Connected, "")
-        .phase(Phase::Pending, false)
+        .phase(SyncPhase::Unverified, false)
         .check(live(1, 5), "dup");
     story
-        .phase(Phase::Live, false)
+        .phase(SyncPhase::CaughtUp, false)
         .check(live(1, 6), "a1.6")
         .check(live(1, 9), "gap7-8 a1.9");
     let mut behind = resumed(false);
     behind
         .check(live(1, 3), "")
         .check(live(1, 4), "")
-        .phase(Phase::Pending, true);
+        .phase(SyncPhase::Unverified, true);
     behind
         .check(live(1, 5), "dup dup dup")
         .check(live(1, 6), "a1.6")
-        .phase(Phase::Live, false);
+        .phase(SyncPhase::CaughtUp, false);
     assert_eq!(behind.sequencer.generation(), Generation(4));
 }
 
@@ -179,7 +181,7 @@ fn without_replay_the_next_number_continues_the_generation() {
     story
         .check(Input::Connected, "")
         .check(live(1, 6), "a1.6")
-        .phase(Phase::Live, false);
+        .phase(SyncPhase::CaughtUp, false);
     assert_eq!(story.sequencer.generation(), Generation(4));
 }
 
@@ -208,7 +210,7 @@ fn without_replay_lower_numbers_eventually_start_a_new_generation() {
     story.now_ms += MAX_DOUBT_MS;
     story
         .check(Input::Tick, "gen5 a2.0 a2.1")
-        .phase(Phase::Live, false)
+        .phase(SyncPhase::CaughtUp, false)
         .check(live(2, 2), "a2.2");
 }
 
@@ -240,7 +242,7 @@ fn numbers_of_two_connections_are_not_mixed() {
 fn earlier_batch_on_the_same_connection_continues_the_generation() {
     let mut story = proven(false, 5);
     story
-        .phase(Phase::Live, false)
+        .phase(SyncPhase::CaughtUp, false)
         .check(live(1, 8), "gap6-7 a1.8");
     assert_eq!(story.sequencer.generation(), Generation(4));
     proven(true, 5)
@@ -258,7 +260,9 @@ fn batches_already_in_the_index_are_duplicates() {
         .check(live(1, 3), "dup")
         .check(live(1, 4), "dup")
         .check(live(1, 5), "dup");
-    story.check(live(1, 6), "a1.6").phase(Phase::Live, false);
+    story
+        .check(live(1, 6), "a1.6")
+        .phase(SyncPhase::CaughtUp, false);
     // Decreasing numbers show a restart, and so does a different batch 5.
     proven(false, 2)
         .check(live(1, 3), "dup")
@@ -299,7 +303,7 @@ fn buffered_batches_are_older_than_the_requested_replay() {
         .check(replayed(1, 7), "a1.7");
     story
         .check(Input::ReplayEnd, "dup dup")
-        .phase(Phase::Live, false);
+        .phase(SyncPhase::CaughtUp, false);
     // The connection event was missed.
     gathering().check(live(1, 6), "").check(Input::Tick, "ask5");
 }
@@ -330,7 +334,7 @@ fn generation_without_applied_batches_continues() {
     begun(false)
         .check(live(1, 0), "a1.0")
         .check(live(1, 1), "a1.1")
-        .phase(Phase::Live, false);
+        .phase(SyncPhase::CaughtUp, false);
 }
 
 #[test]

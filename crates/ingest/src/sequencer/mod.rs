@@ -37,7 +37,7 @@ mod simulation_test;
 use kvindex_core::BatchSeq;
 use kvindex_core::ids::Generation;
 
-pub use contract::{Action, Arrival, Input, Phase, Resume, SequencerConfig};
+pub use contract::{Action, Arrival, Input, Resume, SequencerConfig, SyncPhase};
 use digests::Digests;
 pub use doubt::VerifiedPosition;
 use doubt::{Doubt, DuplicatesUntil};
@@ -200,16 +200,16 @@ impl<B> Sequencer<B> {
 
     /// Returns whether the index is up to date with the stream.
     #[must_use]
-    pub fn phase(&self) -> Phase {
+    pub fn phase(&self) -> SyncPhase {
         let replaying = self.verification_failed
             || self
                 .replay
                 .is_some_and(|replay| replay.cause != ReplayCause::Idle);
         let known = self.has_received && !self.silent_since_disconnect && self.doubt.is_none();
         match (known, replaying || self.has_missing()) {
-            (false, _) => Phase::Pending,
-            (true, true) => Phase::CatchingUp,
-            (true, false) => Phase::Live,
+            (false, _) => SyncPhase::Unverified,
+            (true, true) => SyncPhase::CatchingUp,
+            (true, false) => SyncPhase::CaughtUp,
         }
     }
 

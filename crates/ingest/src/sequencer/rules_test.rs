@@ -4,7 +4,7 @@
 use kvindex_core::BatchSeq;
 use kvindex_core::ids::Generation;
 
-use super::{Action, Arrival, Input, Phase, Resume, Sequencer, SequencerConfig};
+use super::{Action, Arrival, Input, Resume, Sequencer, SequencerConfig, SyncPhase};
 
 /// A sequencer under test. Batches are identified by engine run and number.
 pub(super) struct Story {
@@ -78,7 +78,7 @@ impl Story {
         self
     }
 
-    pub(super) fn phase(&mut self, phase: Phase, behind: bool) -> &mut Self {
+    pub(super) fn phase(&mut self, phase: SyncPhase, behind: bool) -> &mut Self {
         assert_eq!(self.sequencer.phase(), phase);
         assert_eq!(self.sequencer.behind_since_ms().is_some(), behind, "behind");
         self
@@ -94,7 +94,7 @@ impl Story {
 fn consecutive_batches_are_applied() {
     let mut story = Story::at(false, 2);
     story
-        .phase(Phase::Live, false)
+        .phase(SyncPhase::CaughtUp, false)
         .check(Input::Connected, "")
         .check(live(1, 3), "a1.3");
     assert_eq!(story.sequencer.next_seq(), BatchSeq(4));
@@ -104,12 +104,12 @@ fn consecutive_batches_are_applied() {
 #[test]
 fn first_replay_starts_at_0_and_holds_live_batches_back() {
     let mut story = Story::new(true);
-    story.phase(Phase::Pending, false);
+    story.phase(SyncPhase::Unverified, false);
     story
         .check(Input::Connected, "ask0")
         .check(live(1, 3), "")
         .check(live(1, 4), "");
-    story.phase(Phase::CatchingUp, true);
+    story.phase(SyncPhase::CatchingUp, true);
     story
         .check(replayed(1, 0), "a1.0")
         .check(replayed(1, 1), "a1.1")
@@ -117,7 +117,7 @@ fn first_replay_starts_at_0_and_holds_live_batches_back() {
     story
         .check(replayed(1, 3), "a1.3 dup")
         .check(Input::ReplayEnd, "a1.4")
-        .phase(Phase::Live, false);
+        .phase(SyncPhase::CaughtUp, false);
 }
 
 #[test]
@@ -125,7 +125,7 @@ fn empty_engine_is_live_after_the_first_replay() {
     Story::new(true)
         .check(Input::Connected, "ask0")
         .check(Input::ReplayEnd, "")
-        .phase(Phase::Live, false);
+        .phase(SyncPhase::CaughtUp, false);
 }
 
 #[test]
@@ -135,7 +135,7 @@ fn first_replay_from_a_short_buffer_leaves_a_gap() {
         .check(Input::Connected, "ask0")
         .check(replayed(1, 7), "gap0-6 a1.7")
         .check(Input::ReplayEnd, "");
-    story.phase(Phase::Live, false);
+    story.phase(SyncPhase::CaughtUp, false);
 }
 
 #[test]
@@ -144,11 +144,11 @@ fn failed_first_replay_leaves_a_gap() {
     story
         .check(Input::Connected, "ask0")
         .check(Input::ReplayFailed, "")
-        .phase(Phase::Pending, false);
+        .phase(SyncPhase::Unverified, false);
     story
         .check(live(1, 4), "ask0")
         .check(Input::ReplayFailed, "gap0-3 a1.4")
-        .phase(Phase::Live, false);
+        .phase(SyncPhase::CaughtUp, false);
 }
 
 #[test]
@@ -158,7 +158,7 @@ fn without_replay_missing_batches_are_a_gap_immediately() {
         .check(live(1, 3), "gap0-2 a1.3")
         .check(live(1, 4), "a1.4")
         .check(live(1, 7), "gap5-6 a1.7");
-    story.phase(Phase::Live, false).silence("");
+    story.phase(SyncPhase::CaughtUp, false).silence("");
 }
 
 #[test]
@@ -188,14 +188,14 @@ fn different_digest_for_an_applied_number_means_a_restart() {
     story
         .check(live(2, 2), "gen1 ask0")
         .check(live(2, 3), "")
-        .phase(Phase::CatchingUp, true);
+        .phase(SyncPhase::CatchingUp, true);
     story
         .check(replayed(2, 0), "a2.0")
         .check(replayed(2, 1), "a2.1")
         .check(replayed(2, 2), "a2.2 dup");
     story
         .check(Input::ReplayEnd, "a2.3")
-        .phase(Phase::Live, false);
+        .phase(SyncPhase::CaughtUp, false);
 }
 
 #[test]
@@ -203,7 +203,7 @@ fn gap_is_replayed_from_the_last_applied_batch() {
     let mut story = Story::at(true, 5);
     story
         .check(live(1, 8), "ask5")
-        .phase(Phase::CatchingUp, true);
+        .phase(SyncPhase::CatchingUp, true);
     story
         .check(replayed(1, 5), "")
         .check(replayed(1, 6), "a1.6")
@@ -211,7 +211,7 @@ fn gap_is_replayed_from_the_last_applied_batch() {
     story
         .check(replayed(1, 8), "a1.8 dup")
         .check(Input::ReplayEnd, "")
-        .phase(Phase::Live, false);
+        .phase(SyncPhase::CaughtUp, false);
 }
 
 #[test]
@@ -220,11 +220,13 @@ fn replay_for_a_gap_can_reveal_a_restart() {
     story
         .check(live(2, 3), "ask1")
         .check(replayed(2, 1), "gen1 ask0")
-        .phase(Phase::CatchingUp, true);
+        .phase(SyncPhase::CatchingUp, true);
     for seq in 0..4 {
         story.check(replayed(2, seq), &format!("a2.{seq}"));
     }
-    story.check(Input::ReplayEnd, "").phase(Phase::Live, false);
+    story
+        .check(Input::ReplayEnd, "")
+        .phase(SyncPhase::CaughtUp, false);
 }
 
 #[test]
@@ -253,7 +255,7 @@ fn live_batches_that_a_replay_has_overtaken_are_dropped() {
     story
         .check(live(1, 11), "ask15")
         .check(live(1, 12), "")
-        .phase(Phase::CatchingUp, true);
+        .phase(SyncPhase::CatchingUp, true);
     // Batch 12 arrived after the request, so it needs another one.
     story
         .check(replayed(1, 15), "")
@@ -261,7 +263,7 @@ fn live_batches_that_a_replay_has_overtaken_are_dropped() {
     story
         .check(replayed(1, 15), "")
         .check(Input::ReplayEnd, "dup")
-        .phase(Phase::Live, false);
+        .phase(SyncPhase::CaughtUp, false);
     story.check(live(1, 15), "dup").check(live(1, 16), "a1.16");
     // The live batches have caught up, so none can be late any more.
     story.check(live(2, 11), "gen1 ask0");
@@ -298,7 +300,7 @@ fn replay_that_starts_later_after_a_reconnect_means_a_restart() {
     story
         .check(replayed(1, 15), "gap0-14 a1.15")
         .check(Input::ReplayEnd, "")
-        .phase(Phase::Live, false);
+        .phase(SyncPhase::CaughtUp, false);
 }
 
 #[test]
@@ -308,7 +310,9 @@ fn number_missing_in_the_replay_is_a_gap() {
         .check(live(1, 7), "ask5")
         .check(replayed(1, 5), "")
         .check(replayed(1, 7), "gap6-6 a1.7 dup");
-    story.check(Input::ReplayEnd, "").phase(Phase::Live, false);
+    story
+        .check(Input::ReplayEnd, "")
+        .phase(SyncPhase::CaughtUp, false);
 }
 
 #[test]
@@ -325,7 +329,7 @@ fn interrupted_replay_is_repeated_while_it_makes_progress() {
     story
         .check(Input::ReplayFailed, "ask6")
         .check(Input::ReplayFailed, "gap7-8 a1.9")
-        .phase(Phase::Live, false);
+        .phase(SyncPhase::CaughtUp, false);
 }
 
 #[test]
@@ -338,7 +342,7 @@ fn failed_or_empty_replay_leaves_a_gap() {
         .check(live(1, 5), "ask2")
         .check(replayed(1, 2), "")
         .check(Input::ReplayEnd, "gap3-4 a1.5");
-    story.phase(Phase::Live, false);
+    story.phase(SyncPhase::CaughtUp, false);
 }
 
 #[test]
@@ -347,7 +351,7 @@ fn unverified_reconnect_requests_a_second_replay() {
     story
         .check(Input::Connected, "ask1")
         .check(Input::ReplayFailed, "")
-        .phase(Phase::CatchingUp, false);
+        .phase(SyncPhase::CatchingUp, false);
     story
         .check(live(2, 2), "ask1")
         .check(replayed(2, 1), "gen1 ask0");
@@ -359,7 +363,7 @@ fn unverified_reconnect_requests_a_second_replay() {
     story
         .check(Input::ReplayFailed, "a1.2")
         .check(live(1, 3), "a1.3")
-        .phase(Phase::Live, false);
+        .phase(SyncPhase::CaughtUp, false);
 }
 
 #[test]
@@ -369,29 +373,29 @@ fn silent_engine_stays_unverified_after_a_reconnect() {
         story
             .check(Input::Disconnected, "")
             .check(Input::Connected, request)
-            .phase(Phase::Pending, false);
+            .phase(SyncPhase::Unverified, false);
         story
     };
     let mut story = reconnected(false, "");
     story
         .silence("")
-        .phase(Phase::Pending, false)
+        .phase(SyncPhase::Unverified, false)
         .check(live(2, 0), "gen1 a2.0")
-        .phase(Phase::Live, false);
+        .phase(SyncPhase::CaughtUp, false);
     // This holds however often a dead replay socket is asked.
     let mut story = reconnected(true, "ask5");
     story
         .check(Input::ReplayFailed, "")
-        .phase(Phase::Pending, false)
+        .phase(SyncPhase::Unverified, false)
         .silence("")
         .silence("ask5");
     story
         .check(Input::ReplayFailed, "")
-        .phase(Phase::Pending, false);
+        .phase(SyncPhase::Unverified, false);
     story
         .check(live(2, 6), "gen1 ask0")
         .check(Input::ReplayFailed, "gap0-5 a2.6")
-        .phase(Phase::Live, false);
+        .phase(SyncPhase::CaughtUp, false);
 }
 
 /// Batches are at least a millisecond apart, so a restarted engine reaches batch 5 within 5 ms, and batch 6 within 6
@@ -405,7 +409,9 @@ fn next_number_after_a_quick_reconnect_continues_the_generation() {
             .check(Input::Disconnected, "")
             .check(Input::Connected, "");
         story.now_ms = last_batch_ms + silent_ms - 1;
-        story.check(live(1, 6), expected).phase(Phase::Live, false);
+        story
+            .check(live(1, 6), expected)
+            .phase(SyncPhase::CaughtUp, false);
         // The same connection may be reported again.
         story.check(Input::Connected, "");
         story.now_ms += 100;
@@ -429,7 +435,7 @@ fn batch_read_after_a_disconnect_does_not_verify_the_next_connection() {
             .check(live(1, seq), expected);
         story
             .check(Input::Connected, "")
-            .phase(Phase::Pending, false);
+            .phase(SyncPhase::Unverified, false);
         // A restarted engine has time to reach the next number.
         let generation = story.sequencer.generation().0 + 1;
         let next = story.sequencer.next_seq().0;
@@ -444,10 +450,10 @@ fn batch_read_after_a_disconnect_does_not_verify_the_next_connection() {
         .check(live(1, 6), "a1.6")
         .check(Input::Connected, "ask6");
     story
-        .phase(Phase::Pending, false)
+        .phase(SyncPhase::Unverified, false)
         .check(replayed(1, 6), "")
         .check(Input::ReplayEnd, "");
-    story.phase(Phase::Live, false);
+    story.phase(SyncPhase::CaughtUp, false);
 }
 
 #[test]
@@ -464,7 +470,7 @@ fn replaced_engine_starts_a_new_generation() {
         .check(replayed(2, 5), "gap0-4 a2.5")
         .check(replayed(2, 6), "a2.6 dup")
         .check(Input::ReplayEnd, "");
-    story.phase(Phase::Live, false);
+    story.phase(SyncPhase::CaughtUp, false);
     Story::new(false)
         .check(Input::Replaced, "")
         .check(live(1, 0), "a1.0");
@@ -478,7 +484,7 @@ fn empty_replay_after_a_reconnect_means_a_restart() {
         .check(Input::ReplayEnd, "gen1 ask0");
     story
         .check(Input::ReplayEnd, "")
-        .phase(Phase::Live, false)
+        .phase(SyncPhase::CaughtUp, false)
         .check(live(2, 0), "a2.0");
 }
 
@@ -492,12 +498,14 @@ fn idle_stream_requests_a_replay_and_finds_lost_batches() {
     story
         .check(Input::Tick, "")
         .silence("ask0")
-        .phase(Phase::Live, false);
+        .phase(SyncPhase::CaughtUp, false);
     story
         .check(replayed(1, 0), "")
         .check(replayed(1, 1), "a1.1")
         .check(Input::ReplayEnd, "");
-    story.phase(Phase::Live, false).check(Input::Tick, "");
+    story
+        .phase(SyncPhase::CaughtUp, false)
+        .check(Input::Tick, "");
     story.check(Input::Disconnected, "").silence("");
 }
 
@@ -530,7 +538,9 @@ fn reconnect_during_a_replay_repeats_the_request() {
         .check(replayed(1, 1), "")
         .check(replayed(1, 2), "a1.2")
         .check(replayed(1, 3), "a1.3 dup");
-    story.check(Input::ReplayEnd, "").phase(Phase::Live, false);
+    story
+        .check(Input::ReplayEnd, "")
+        .phase(SyncPhase::CaughtUp, false);
     // The engine that answers the first request may have restarted.
     let mut story = Story::new(true);
     story
@@ -554,7 +564,9 @@ fn live_batches_are_applied_during_a_verified_replay() {
         .check(replayed(1, 2), "a1.2 dup")
         .check(live(1, 3), "a1.3")
         .check(replayed(1, 3), "dup");
-    story.check(Input::ReplayEnd, "").phase(Phase::Live, false);
+    story
+        .check(Input::ReplayEnd, "")
+        .phase(SyncPhase::CaughtUp, false);
 }
 
 #[test]
@@ -577,12 +589,12 @@ fn dropped_held_batches_are_replayed_later() {
         .check(replayed(1, 1), "a1.1")
         .check(Input::ReplayEnd, "ask1");
     story
-        .phase(Phase::CatchingUp, true)
+        .phase(SyncPhase::CatchingUp, true)
         .check(replayed(1, 1), "")
         .check(replayed(1, 2), "a1.2");
     story
         .check(Input::ReplayEnd, "a1.3 a1.4 a1.5 a1.6 a1.7 a1.8")
-        .phase(Phase::Live, false);
+        .phase(SyncPhase::CaughtUp, false);
 }
 
 #[test]
@@ -605,7 +617,7 @@ fn a_restored_stream_is_rebuilt_under_a_new_generation() {
     let mut story = resumed(true);
     story
         .check(Input::Connected, "ask0")
-        .phase(Phase::Pending, false);
+        .phase(SyncPhase::Unverified, false);
     story
         .check(replayed(1, 0), "gen5 a1.0")
         .check(replayed(1, 1), "a1.1")
@@ -657,7 +669,9 @@ fn reconnect_before_the_first_applied_batch_is_remembered() {
         .check(replayed(2, 0), "a2.0")
         .check(Input::ReplayEnd, "dup ask0");
     story.check(replayed(2, 0), "").check(Input::ReplayEnd, "");
-    story.phase(Phase::Live, false).check(live(2, 1), "a2.1");
+    story
+        .phase(SyncPhase::CaughtUp, false)
+        .check(live(2, 1), "a2.1");
 }
 
 /// The engine restarts several times while replays are requested and fail, so batches of three runs arrive.

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, VecDeque};
 use kvindex_core::ids::Generation;
 use proptest::prelude::*;
 
-use super::{Action, Arrival, Input, Phase, Sequencer, SequencerConfig};
+use super::{Action, Arrival, Input, Sequencer, SequencerConfig, SyncPhase};
 
 type Content = (u64, u64);
 
@@ -288,7 +288,7 @@ impl World {
             self.next,
             "every number applied or declared lost"
         );
-        assert_eq!(self.sequencer.phase(), Phase::Live);
+        assert_eq!(self.sequencer.phase(), SyncPhase::CaughtUp);
         assert_eq!(self.sequencer.behind_since_ms(), None);
     }
 }

@@ -7,7 +7,7 @@ use kvindex_core::ids::Generation;
 
 use super::simulated_test::{Content, arrival};
 use super::{SETTLED_MS, StreamBuffer};
-use crate::sequencer::{Action, Input, Phase, Resume, SequencerConfig};
+use crate::sequencer::{Action, Input, Resume, SequencerConfig, SyncPhase};
 
 const GRACE_MS: u64 = 100;
 
@@ -87,15 +87,20 @@ impl Story {
         self.standing(
             now_ms,
             if verifies {
-                Phase::Live
+                SyncPhase::CaughtUp
             } else {
-                Phase::Pending
+                SyncPhase::Unverified
             },
             None,
         )
     }
 
-    fn standing(&mut self, now_ms: u64, phase: Phase, behind_since_ms: Option<u64>) -> &mut Self {
+    fn standing(
+        &mut self,
+        now_ms: u64,
+        phase: SyncPhase,
+        behind_since_ms: Option<u64>,
+    ) -> &mut Self {
         self.0.update_lag(now_ms, GRACE_MS);
         let standing = self.0.progress();
         assert_eq!(
@@ -298,7 +303,7 @@ fn new_leader_does_not_trust_a_connection_after_the_verified_position() {
         story.0.link_changed(true, 0);
         assert_eq!(
             story.lead(at(0, (1, 5)), "").0.progress().phase,
-            Phase::Pending
+            SyncPhase::Unverified
         );
         // A restarted engine had time to reach the next number.
         story.0.receive(arrival((2, 6)), 5_000);
@@ -321,8 +326,8 @@ fn batches_not_taken_by_the_sink_are_kept() {
         .0
         .stand_by();
     story
-        .standing(GRACE_MS, Phase::Live, None)
-        .standing(GRACE_MS + 3, Phase::CatchingUp, Some(2));
+        .standing(GRACE_MS, SyncPhase::CaughtUp, None)
+        .standing(GRACE_MS + 3, SyncPhase::CatchingUp, Some(2));
     // One of the two was applied nevertheless.
     story.lead(at(0, (1, 2)), "0:a1.3").0.commands_accepted();
     story.0.stand_by();
@@ -416,17 +421,17 @@ fn connection_may_change_between_two_trims() {
 fn standby_reports_since_when_the_index_is_behind() {
     let mut story = Story::new(false);
     story
-        .standing(1_000, Phase::Pending, None)
+        .standing(1_000, SyncPhase::Unverified, None)
         .receive(&[(1, 5), (1, 6)]);
     story
-        .standing(50, Phase::Live, None)
-        .standing(1_000, Phase::CatchingUp, Some(5));
+        .standing(50, SyncPhase::CaughtUp, None)
+        .standing(1_000, SyncPhase::CatchingUp, Some(5));
     story
         .trim(at(3, (1, 5)), false)
-        .standing(1_000, Phase::CatchingUp, Some(6));
+        .standing(1_000, SyncPhase::CatchingUp, Some(6));
     story
         .trim(at(3, (1, 6)), true)
-        .standing(1_000, Phase::Live, None);
+        .standing(1_000, SyncPhase::CaughtUp, None);
     let standing = story.0.progress();
     assert_eq!(
         (standing.generation, standing.next),
@@ -460,7 +465,7 @@ fn standby_probes_an_engine_without_received_batches() {
     // The engine may have restarted before the new connection.
     story
         .reconnect()
-        .standing(30_050, Phase::Pending, None)
+        .standing(30_050, SyncPhase::Unverified, None)
         .probe(at(0, (1, 4)), true, 30_050, Some(4));
     story.reply(&[(2, 4)], 30_060, false);
 }
@@ -477,7 +482,7 @@ fn replicated_batch_verifies_a_connected_engine() {
         .probe(at(0, (1, 4)), true, 1, None);
     story
         .probe(at(0, (1, 4)), true, S + 1, None)
-        .standing(S + 2, Phase::Pending, None);
+        .standing(S + 2, SyncPhase::Unverified, None);
     // The node was cut off in between, so the time starts again.
     story
         .probe(at(0, (1, 6)), false, S + 3, None)
@@ -486,24 +491,26 @@ fn replicated_batch_verifies_a_connected_engine() {
         .probe(at(0, (1, 7)), true, S + 5, None)
         .probe(at(0, (1, 7)), true, 2 * S + 4, None);
     story
-        .standing(2 * S + 4, Phase::Pending, None)
+        .standing(2 * S + 4, SyncPhase::Unverified, None)
         .probe(at(0, (1, 8)), true, 2 * S + 5, None);
     story
-        .standing(2 * S + 5, Phase::Live, None)
+        .standing(2 * S + 5, SyncPhase::CaughtUp, None)
         .reconnect()
-        .standing(2 * S + 6, Phase::Pending, None);
+        .standing(2 * S + 6, SyncPhase::Unverified, None);
     story
         .probe(at(0, (1, 8)), true, 2 * S + 7, None)
         .probe(at(0, (1, 8)), true, 3 * S + 7, None);
-    story
-        .probe(at(1, (2, 0)), true, 3 * S + 8, None)
-        .standing(3 * S + 9, Phase::Live, None);
+    story.probe(at(1, (2, 0)), true, 3 * S + 8, None).standing(
+        3 * S + 9,
+        SyncPhase::CaughtUp,
+        None,
+    );
     let mut first = Story::new(false);
     first
         .probe(None, true, 0, None)
         .probe(None, true, S, None)
         .probe(at(0, (1, 0)), true, S + 1, None);
-    first.standing(S + 2, Phase::Live, None);
+    first.standing(S + 2, SyncPhase::CaughtUp, None);
 }
 
 /// A node may be seconds behind, and commands may be in flight for seconds. Entries applied in that time may contain
@@ -516,7 +523,7 @@ fn early_replicated_batches_do_not_verify_the_engine() {
         .probe(at(0, (1, 5)), true, 2_000, None);
     story
         .probe(at(0, (1, 6)), true, S - 1, None)
-        .standing(S, Phase::Pending, None);
+        .standing(S, SyncPhase::Unverified, None);
 }
 
 #[test]
@@ -539,10 +546,10 @@ fn batches_of_an_earlier_connection_do_not_verify_the_engine() {
     story
         .receive(&[(1, 5)])
         .trim(at(0, (1, 5)), true)
-        .standing(10, Phase::Live, None);
+        .standing(10, SyncPhase::CaughtUp, None);
     story
         .reconnect()
-        .standing(11, Phase::Pending, None)
+        .standing(11, SyncPhase::Unverified, None)
         .probe(at(0, (1, 5)), true, 12, Some(5));
     story.reply(&[(2, 5)], 13, false);
     // Batches read before the earlier connection is drained may belong to it.
@@ -551,12 +558,14 @@ fn batches_of_an_earlier_connection_do_not_verify_the_engine() {
     story.receive(&[(1, 6)]).0.drained();
     story
         .trim(at(0, (1, 6)), false)
-        .standing(20, Phase::Pending, None);
-    story.receive(&[(1, 7)]).standing(21, Phase::Live, None);
+        .standing(20, SyncPhase::Unverified, None);
+    story
+        .receive(&[(1, 7)])
+        .standing(21, SyncPhase::CaughtUp, None);
     // The first connection has no earlier one.
     let mut first = Story(StreamBuffer::new(SequencerConfig::default()));
     first.receive(&[(1, 0)]).0.link_changed(true, 1);
-    first.standing(1, Phase::Live, None);
+    first.standing(1, SyncPhase::CaughtUp, None);
 }
 
 /// Replayed batches are in no backlog. If a leader's commands were rejected, it knows of batches that the index lacks.
@@ -578,7 +587,7 @@ fn former_leader_is_behind_until_rejected_batches_are_resolved() {
             "ask4 0:a1.5"
         );
         story.0.fall_back();
-        story.standing(1_000_002, Phase::CatchingUp, None);
+        story.standing(1_000_002, SyncPhase::CatchingUp, None);
         story
     };
     let mut story = led();
@@ -589,9 +598,9 @@ fn former_leader_is_behind_until_rejected_batches_are_resolved() {
     );
     story.0.probe_ended(false, 1_000_004);
     story
-        .standing(1_000_005, Phase::CatchingUp, None)
+        .standing(1_000_005, SyncPhase::CatchingUp, None)
         .probe(at(0, (1, 5)), true, 1_000_006, None);
-    story.standing(1_000_007, Phase::Live, None);
+    story.standing(1_000_007, SyncPhase::CaughtUp, None);
     // Resolved when the engine confirms that there is no more, when it restarts, or when this node leads again.
     let mut confirmed = led();
     confirmed
@@ -600,16 +609,16 @@ fn former_leader_is_behind_until_rejected_batches_are_resolved() {
     let mut renewed = led();
     renewed
         .probe(at(1, (2, 0)), true, 1_000_003, Some(0))
-        .standing(1_000_004, Phase::Live, None);
+        .standing(1_000_004, SyncPhase::CaughtUp, None);
     let mut again = led();
     again.lead(at(0, (1, 4)), "").0.stand_by();
-    again.standing(1_000_005, Phase::Live, None);
+    again.standing(1_000_005, SyncPhase::CaughtUp, None);
     // The new leader decided otherwise.
     let mut moved = led();
     moved
         .probe(at(0, (1, 3)), false, 1_000_003, None)
         .probe(at(0, (1, 4)), false, 1_000_004, None);
-    moved.standing(1_000_005, Phase::Live, None);
+    moved.standing(1_000_005, SyncPhase::CaughtUp, None);
 }
 
 #[test]
@@ -622,9 +631,9 @@ fn unverified_leader_becomes_a_pending_standby() {
         .0
         .commands_accepted();
     story.reconnect().read("");
-    assert_eq!(story.0.progress().phase, Phase::Pending);
+    assert_eq!(story.0.progress().phase, SyncPhase::Unverified);
     story.0.stand_by();
-    story.standing(1, Phase::Pending, None);
+    story.standing(1, SyncPhase::Unverified, None);
 }
 
 #[test]
@@ -633,14 +642,14 @@ fn generation_verified_by_a_replay_stays_verified_on_standby() {
     story.lead(at(0, (1, 4)), "ask4");
     story.0.stand_by();
     story
-        .standing(1, Phase::Pending, None)
+        .standing(1, SyncPhase::Unverified, None)
         .lead(at(0, (1, 4)), "ask4");
     let mut out = Vec::new();
     story.0.step(Input::Replayed(arrival((1, 4))), 2, &mut out);
     story.0.step(Input::ReplayEnd, 3, &mut out);
     story.0.stand_by();
     story
-        .standing(4, Phase::Live, None)
+        .standing(4, SyncPhase::CaughtUp, None)
         .reconnect()
-        .standing(5, Phase::Pending, None);
+        .standing(5, SyncPhase::Unverified, None);
 }

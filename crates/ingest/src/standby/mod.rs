@@ -13,7 +13,7 @@ mod simulated_test;
 #[cfg(test)]
 mod simulation_test;
 
-use super::sequencer::{Action, Arrival, Input, Phase, Resume, Sequencer, SequencerConfig};
+use super::sequencer::{Action, Arrival, Input, Resume, Sequencer, SequencerConfig, SyncPhase};
 use super::status::StreamProgress;
 use backlog::{Backlog, BacklogItem, LinkChange};
 use kvindex_core::BatchSeq;
@@ -132,7 +132,8 @@ impl<B: Clone> StreamBuffer<B> {
     pub fn stand_by(&mut self) {
         // The engine stays verified if the stream was live and certain of its generation. Live alone is not enough:
         // without a replay socket, the next number on a new connection is accepted without proof.
-        let was_verified = |led: Sequencer<B>| led.phase() == Phase::Live && led.is_certain();
+        let was_verified =
+            |led: Sequencer<B>| led.phase() == SyncPhase::CaughtUp && led.is_certain();
         if self.connected && self.sequencer.take().is_some_and(was_verified) {
             self.probe.set_verified();
         }
@@ -355,7 +356,7 @@ impl<B: Clone> StreamBuffer<B> {
             return StreamProgress {
                 led: true,
                 phase: if self.backlog.has_unread_connection() {
-                    Phase::Pending
+                    SyncPhase::Unverified
                 } else {
                     sequencer.phase()
                 },
@@ -371,9 +372,9 @@ impl<B: Clone> StreamBuffer<B> {
             self.received_on_connection || self.probe.is_verified(),
             is_behind,
         ) {
-            (false, _) => Phase::Pending,
-            (true, true) => Phase::CatchingUp,
-            (true, false) => Phase::Live,
+            (false, _) => SyncPhase::Unverified,
+            (true, true) => SyncPhase::CatchingUp,
+            (true, false) => SyncPhase::CaughtUp,
         };
         let next = self
             .applied

@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 use proptest::prelude::*;
 
 use super::simulated_test::{Content, Index, Node, Wire, arrival};
-use crate::sequencer::{Action, Input, Phase, SequencerConfig};
+use crate::sequencer::{Action, Input, SequencerConfig, SyncPhase};
 
 const NODES: usize = 3;
 const GRACE_MS: u64 = 10;
@@ -402,7 +402,7 @@ impl World {
         let standing = node.buffer.progress();
         assert_eq!(
             (standing.phase, standing.behind_since_ms),
-            (Phase::Live, None)
+            (SyncPhase::CaughtUp, None)
         );
         assert_eq!(
             (standing.generation, standing.next.0),
@@ -442,7 +442,7 @@ impl World {
             let standing = other.buffer.progress();
             assert_eq!(
                 (standing.phase, standing.behind_since_ms),
-                (Phase::Live, None)
+                (SyncPhase::CaughtUp, None)
             );
             assert!(
                 !other.buffer.needs_trim(),

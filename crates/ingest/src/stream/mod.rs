@@ -22,7 +22,7 @@ use crate::budget::{Budget, BudgetShare};
 use crate::counters::IngestCounters;
 use crate::link::{EngineLink, Environment, Payload};
 use crate::profile_check::ProfileCheck;
-use crate::sequencer::{Action, Phase, Resume, SequencerConfig};
+use crate::sequencer::{Action, Resume, SequencerConfig, SyncPhase};
 use crate::sink::CommandSink;
 use crate::standby::StreamBuffer;
 use crate::status::{Clock, SharedStatus};
@@ -81,7 +81,7 @@ pub(crate) struct StreamTask {
     /// A socket failed since the last wait. It may stay ready, so the next wait is a pause.
     has_socket_error: bool,
     /// The phase that was logged last.
-    phase: Phase,
+    phase: SyncPhase,
     /// Start of the current round.
     now_ms: u64,
     next_tick_ms: u64,
@@ -115,7 +115,7 @@ impl StreamTask {
             replayed_seq: None,
             must_lead: false,
             has_socket_error: false,
-            phase: Phase::Pending,
+            phase: SyncPhase::Unverified,
             now_ms: shared.clock.now_ms(),
             next_tick_ms: 0,
             source,

@@ -46,7 +46,7 @@ impl StreamTask {
         }
         if origin == BatchOrigin::SwitchedToOwn {
             self.status.warnings.clear();
-            self.status.mark_pending();
+            self.status.mark_unverified();
             self.buffer.replaced();
         }
         true

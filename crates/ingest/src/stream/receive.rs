@@ -67,7 +67,7 @@ impl StreamTask {
             LinkEvent::Left(publishers) => (*publishers, false),
             LinkEvent::Failed(reason) => return self.connection_failed(reason),
         };
-        self.status.mark_pending();
+        self.status.mark_unverified();
         self.status.set_publishers(publishers);
         let stream = &self.source.stream;
         let endpoint = &self.source.endpoint;

@@ -238,7 +238,7 @@ impl Rig {
                 self.status().phase,
                 self.status().halted
             ),
-            (0, Phase::Live, false)
+            (0, SyncPhase::CaughtUp, false)
         );
     }
 }
@@ -405,14 +405,14 @@ async fn engine_that_reconnects_while_the_stream_waits_is_unverified_at_once() {
     sleep(4 * SECOND).await;
     rig.publish();
     sleep(SECOND).await;
-    assert_eq!(rig.status().phase, Phase::Live);
+    assert_eq!(rig.status().phase, SyncPhase::CaughtUp);
     // The stream waits for its proposal, and then for the budget.
     let mut other = rig.ingest.shared.budget.share();
     other.record(0, IngestConfig::default().budget / 2 + 1);
     rig.reconnect();
     for _ in 0..100 {
         sleep(SECOND / 10).await;
-        assert_eq!(rig.status().phase, Phase::Pending);
+        assert_eq!(rig.status().phase, SyncPhase::Unverified);
     }
     other.record(0, 0);
     sleep(SECOND).await;
@@ -456,6 +456,6 @@ async fn replay_ends_although_a_batch_arrives_during_every_proposal() {
     }
     assert_eq!(
         (rig.status().phase, rig.counters().replays_failed.get()),
-        (Phase::Live, 0)
+        (SyncPhase::CaughtUp, 0)
     );
 }
