@@ -110,22 +110,6 @@ impl Verdict {
         }
     }
 
-    /// A stream was opened. Its answers are recorded separately.
-    pub(crate) fn opened() -> Self {
-        Self {
-            outcome: Outcome::Opened,
-            ..Self::answered()
-        }
-    }
-
-    /// A stream's answer that was buffered before the caller read it, so that the node's latency is unknown.
-    pub(crate) fn read_late() -> Self {
-        Self {
-            outcome: Outcome::ReadLate,
-            ..Self::answered()
-        }
-    }
-
     pub(crate) fn cancelled() -> Self {
         Self {
             outcome: Outcome::Cancelled,

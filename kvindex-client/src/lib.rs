@@ -4,7 +4,7 @@
 //! There are three kinds of calls:
 //! - [`Client::schedule`] chooses the engine for a request, by caches and by the load of all routers. Start here.
 //! - **Routing calls** ([`Client::match_tokens`], [`Client::match_hashes`], [`Client::match_prompt`],
-//!   [`Client::match_batch`], [`Client::match_stream`]) *fail open*. They end within a deadline (20 ms by default) and
+//!   [`Client::match_batch`]) *fail open*. They end within a deadline (20 ms by default) and
 //!   return an [`Answer`], which is [`Answer::Unknown`] if the nodes are slow, unreachable or reject the query. They
 //!   return no error: a user's request must not fail because the index is down.
 //! - **Admin calls** ([`Client::explain`], [`Client::list_workers`], [`Client::register`], [`Client::unregister`],
@@ -47,7 +47,6 @@ mod reports;
 mod routing;
 mod schedule;
 mod stats;
-mod stream;
 mod tls;
 mod token;
 mod watch;
@@ -66,5 +65,4 @@ pub use prompt::{PromptHashes, PromptTokens};
 pub use routing::Client;
 pub use schedule::Reservation;
 pub use stats::{ClientStats, EndpointState, EndpointStats, LATENCY_BOUNDS};
-pub use stream::{MatchStream, StreamAnswer};
 pub use watch::{Followed, Follower, ResyncReason};

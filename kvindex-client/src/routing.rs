@@ -12,7 +12,6 @@ use crate::config::{ClientConfig, ConnectError};
 use crate::error::CallError;
 use crate::prompt::{PromptHashes, PromptTokens};
 use crate::stats::ClientStats;
-use crate::stream::MatchStream;
 
 /// A client of one node or of several nodes of a cluster. Clones share the connections: create one client and clone it.
 #[derive(Debug, Clone)]
@@ -114,12 +113,6 @@ impl Client {
         vec![Answer::unknown(failed); query_count]
     }
 
-    /// Returns a stream for many queries on one connection, which saves the overhead of a call for each.
-    #[must_use]
-    pub fn match_stream(&self) -> MatchStream {
-        MatchStream::new(self.clone())
-    }
-
     /// Returns the statistics of this client and its clones: calls and response times for each endpoint, retries and
     /// hedged calls, and which endpoints are excluded and why.
     #[must_use]
@@ -141,7 +134,7 @@ fn best_and_lengths(request: v1::MatchRequest) -> v1::MatchRequest {
 }
 
 /// Returns the age of an answer, or `None` if it is unknown.
-pub(crate) fn age_of(response: &v1::MatchResponse) -> Option<Duration> {
+fn age_of(response: &v1::MatchResponse) -> Option<Duration> {
     age_of_freshness(response.freshness.as_ref())
 }
 

@@ -34,7 +34,7 @@ pub const LATENCY_BOUNDS: [Duration; 10] = [
 pub struct ClientStats {
     /// The endpoints, in the order of the configuration.
     pub endpoints: Vec<EndpointStats>,
-    /// Routing calls. A batch counts as one call; queries on match streams are not included.
+    /// Routing calls. A batch counts as one call.
     pub routing_calls: u64,
     /// Routing calls that returned [`Answer::Unknown`](crate::Answer::Unknown).
     pub unknown: u64,
@@ -84,8 +84,7 @@ pub struct EndpointStats {
     pub cancelled: u64,
     /// Total response time of the calls in `buckets`.
     pub latency_sum: Duration,
-    /// Answered calls by response time: one bucket for each of [`LATENCY_BOUNDS`] and one above. Answers of a stream
-    /// that were buffered before they were read are not included, because the node's response time is unknown.
+    /// Answered calls by response time: one bucket for each of [`LATENCY_BOUNDS`] and one above.
     pub buckets: [u64; LATENCY_BOUNDS.len() + 1],
 }
 
@@ -109,16 +108,12 @@ pub enum EndpointState {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Outcome {
     Answered,
-    /// An answer of a stream that was buffered before it was read.
-    ReadLate,
     Stale,
     TimedOut,
     Unavailable,
     Overloaded,
     Refused,
     Cancelled,
-    /// A stream was opened. Not an answer yet.
-    Opened,
 }
 
 impl EndpointStats {
@@ -135,14 +130,12 @@ impl EndpointStats {
                     *count += 1;
                 }
             }
-            Outcome::ReadLate => self.answered += 1,
             Outcome::Stale => self.stale += 1,
             Outcome::TimedOut => self.timed_out += 1,
             Outcome::Unavailable => self.unavailable += 1,
             Outcome::Overloaded => self.overloaded += 1,
             Outcome::Refused => self.refused += 1,
             Outcome::Cancelled => self.cancelled += 1,
-            Outcome::Opened => {}
         }
     }
 }

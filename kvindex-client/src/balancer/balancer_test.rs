@@ -214,13 +214,3 @@ async fn successful_probes_restore_an_untried_broken_endpoint() {
     }
     assert_eq!(endpoint.health(Instant::now()), Health::Good);
 }
-
-/// Regression test: buffered stream answers from before a node's failure closed its breaker.
-#[tokio::test(start_paused = true)]
-async fn answer_read_late_does_not_close_the_breaker() {
-    let (_running, endpoints) = balancer(1);
-    let before = Instant::now();
-    break_it(&endpoints[0]);
-    endpoints[0].record_call(&Verdict::read_late(), MS, true);
-    assert_eq!(endpoints[0].health(before), Health::Open);
-}

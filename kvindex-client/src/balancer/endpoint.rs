@@ -148,9 +148,7 @@ impl Endpoint {
         state.counts.count(verdict.outcome, took);
         match verdict.outcome {
             Outcome::Cancelled if routing => state.mean.observe_at_least(took, now),
-            Outcome::Cancelled | Outcome::Opened => {}
-            // The answer arrived before the failures that opened the breaker.
-            Outcome::ReadLate if !state.breaker.is_closed() => {}
+            Outcome::Cancelled => {}
             Outcome::TimedOut | Outcome::Unavailable => {
                 state.last_failure.clone_from(&verdict.text);
                 if state.breaker.record_failure(now) {
@@ -164,11 +162,7 @@ impl Endpoint {
                     state.mean.observe_at_least(took, now);
                 }
             }
-            Outcome::Answered
-            | Outcome::ReadLate
-            | Outcome::Stale
-            | Outcome::Refused
-            | Outcome::Overloaded => {
+            Outcome::Answered | Outcome::Stale | Outcome::Refused | Outcome::Overloaded => {
                 if state.breaker.record_success(now) {
                     tracing::info!(server = self.server, "node in use again");
                     // State from before the failure is outdated.

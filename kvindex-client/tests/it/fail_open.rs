@@ -76,11 +76,6 @@ async fn unreachable_server_gives_unknown() {
             .iter()
             .all(|answer| matches!(answer, Answer::Unknown { .. }))
     );
-    let mut stream = client.match_stream();
-    let id = stream.send((&prompt()).into()).await;
-    let answered = stream.next().await.unwrap();
-    assert_eq!(answered.id, id);
-    assert!(matches!(answered.answer, Answer::Unknown { .. }));
 }
 
 #[tokio::test(start_paused = true)]

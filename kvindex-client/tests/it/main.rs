@@ -11,5 +11,4 @@ mod link;
 mod node;
 mod schedule;
 mod several;
-mod streams;
 mod tls;

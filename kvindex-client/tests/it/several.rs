@@ -171,16 +171,11 @@ async fn slow_node_gets_few_calls() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn admin_calls_and_streams_fail_over_to_another_node() {
+async fn admin_calls_fail_over_to_another_node() {
     let (_nodes, links) = nodes(2).await;
     // Disable probes, so that the calls themselves must detect the failure.
     let client = Client::connect(config(&links).probe_interval(SOON * 10)).unwrap();
-    let mut stream = client.match_stream();
-    let mut ask = async || {
-        stream.send((&prompt()).into()).await;
-        stream.next().await.unwrap().answer.known().is_some()
-    };
-    assert!(ask().await);
+    assert!(client.match_tokens(&prompt()).await.known().is_some());
     for (cut, open) in [(0, 1), (1, 0)] {
         links[open].set_and_wait(Way::Open).await;
         links[cut].set_and_wait(Way::Cut).await;
@@ -205,37 +200,7 @@ async fn admin_calls_and_streams_fail_over_to_another_node() {
                 removed => assert!(!removed.unwrap()),
             }
         }
-        // One query may be lost with the old stream.
-        let first = ask().await;
-        assert!(ask().await, "{first}");
     }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn stream_leaves_a_stalled_node() {
-    let (_nodes, links) = nodes(2).await;
-    let client =
-        Client::connect(config(&links).routing_timeout(Duration::from_millis(500))).unwrap();
-    let mut stream = client.match_stream();
-    let mut ask = async || {
-        stream.send((&prompt()).into()).await;
-        stream.next().await.unwrap().answer.known().is_some()
-    };
-    let deadline = Instant::now() + SOON;
-    while !ask().await {
-        assert!(Instant::now() < deadline, "{:#?}", client.stats());
-    }
-    let held = client
-        .stats()
-        .endpoints
-        .iter()
-        .position(|endpoint| endpoint.answered > 0)
-        .unwrap();
-    links[held].set(Way::Held);
-    while !ask().await {
-        assert!(Instant::now() < deadline, "{:#?}", client.stats());
-    }
-    assert!(client.stats().endpoints[1 - held].answered > 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -122,13 +122,9 @@ async fn open_stream_survives_a_certificate_change() {
     let node = node(Some(&folder), false).await;
     let client = Client::connect(config("https", &node).ca(ca.pem.as_str())).unwrap();
     store(&client, "w-0", 3).await;
-    let mut stream = client.match_stream();
-    let mut ask = async || {
-        stream
-            .send((&PromptTokens::new("llama", &tokens(48))).into())
-            .await;
-        stream.next().await.unwrap().answer
-    };
+    let mut watcher = client.watch(v1::WatchRequest::default()).await.unwrap();
+    let prompt = PromptTokens::new("llama", &tokens(48));
+    let ask = async || client.match_tokens(&prompt).await;
     assert!(matches!(ask().await, Answer::Known(_)));
     folder.put(&next.sign(&["127.0.0.1"]));
     let deadline = Instant::now() + Duration::from_secs(60);
@@ -143,10 +139,9 @@ async fn open_stream_survives_a_certificate_change() {
         );
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    assert!(
-        matches!(ask().await, Answer::Known(_)),
-        "the stream uses the old connection"
-    );
+    assert!(client.unregister("w-0").await.unwrap());
+    // The stream still uses the old connection. Changes from before the removal may come first.
+    while watcher.next().await.unwrap().unwrap().kind() != v1::ChangeKind::Unregistered {}
     assert!(
         error_of(config("https", &node).ca(ca.pem.as_str()))
             .await

@@ -51,7 +51,7 @@ impl fmt::Display for Account {
 pub(crate) enum Resource {
     /// Calls that are not completely answered, without streams.
     Calls,
-    /// Match streams and watchers.
+    /// Watchers.
     Streams,
     /// Calls to engines' tokenizers.
     TokenizeCalls,
@@ -283,14 +283,14 @@ impl CallBudget {
         self.is_long.load(Ordering::Relaxed)
     }
 
-    /// Sets whether the call is long, from its next poll on.
-    pub(crate) fn set_long(&self, is_long: bool) {
-        self.is_long.store(is_long, Ordering::Relaxed);
+    /// Makes the call a long one, from its next poll on.
+    pub(crate) fn mark_long(&self) {
+        self.is_long.store(true, Ordering::Relaxed);
     }
 
     /// Continues the call as a long one.
     pub(crate) async fn continue_long(&self) {
-        self.set_long(true);
+        self.mark_long();
         tokio::task::yield_now().await;
     }
 

@@ -57,7 +57,7 @@ impl AccessMetrics {
             .inc();
     }
 
-    /// Counts a refused call, or a refused query of a stream.
+    /// Counts a refused call.
     pub(crate) fn record_refusal(&self, reason: &'static str) {
         self.refused.get_or_create(&RefusalLabels { reason }).inc();
     }

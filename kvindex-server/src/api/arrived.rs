@@ -34,12 +34,11 @@ impl Arrived {
         }
     }
 
-    /// Returns an arrival at the current time, for a query of a match stream; 0 means no timeout.
-    pub(super) fn streamed(timeout_ms: u32) -> Self {
-        let timeout = (timeout_ms > 0).then(|| Duration::from_millis(timeout_ms.into()));
+    /// Returns an arrival at the current time, whose caller has set no timeout.
+    pub(super) fn without_timeout() -> Self {
         Self {
             at: Instant::now(),
-            timeout,
+            timeout: None,
         }
     }
 

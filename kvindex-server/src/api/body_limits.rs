@@ -12,7 +12,6 @@ use std::time::Duration;
 use tokio::time::{Sleep, sleep, timeout};
 use tonic::Status;
 
-use super::frames::FrameTracker;
 use crate::access::{CallBudget, LONG_WORK, Resource, ShareExceeded};
 use kvindex_net::size_hint_with;
 
@@ -57,20 +56,16 @@ pub(super) fn count_response(
 #[derive(Debug)]
 pub(super) struct BodyLimiter {
     budget: Arc<CallBudget>,
-    /// Message boundaries of a stream, where each message has its own timeout. `None` if one timeout applies to the
-    /// whole body.
-    frames: Option<FrameTracker>,
-    /// Most bytes that were buffered at once. They count until the call ends, because the decoder keeps its buffer.
-    peak_bytes: usize,
+    /// Bytes received so far. They count until the call ends, because the decoder keeps its buffer.
+    received_bytes: usize,
     timeout: Duration,
 }
 
 impl BodyLimiter {
-    pub(super) fn new(budget: &Arc<CallBudget>, is_stream: bool, timeout: Duration) -> Self {
+    pub(super) fn new(budget: &Arc<CallBudget>, timeout: Duration) -> Self {
         Self {
             budget: Arc::clone(budget),
-            frames: is_stream.then(FrameTracker::default),
-            peak_bytes: 0,
+            received_bytes: 0,
             timeout,
         }
     }
@@ -83,47 +78,17 @@ impl BodyLimiter {
         })
     }
 
-    /// Counts received bytes. Returns whether the timeout restarts, because a message began or ended.
-    fn received(&mut self, chunk: &Bytes) -> Result<DeadlineUpdate, Status> {
-        let buffered = chunk.len()
-            + self
-                .frames
-                .as_ref()
-                .map_or(self.peak_bytes, FrameTracker::unfinished);
-        let taken = self.budget.take(
-            Resource::RequestBytes,
-            buffered.saturating_sub(self.peak_bytes),
-        );
+    /// Counts received bytes toward the caller's share.
+    fn received(&mut self, chunk: &Bytes) -> Result<(), Status> {
+        let taken = self.budget.take(Resource::RequestBytes, chunk.len());
         taken.map_err(|exceeded| Status::resource_exhausted(exceeded.to_string()))?;
-        self.peak_bytes = self.peak_bytes.max(buffered);
-        if buffered > LONG_WORK {
+        self.received_bytes += chunk.len();
+        if self.received_bytes > LONG_WORK {
             // Set here, because tonic decodes the message before any handler runs.
-            self.budget.set_long(true);
+            self.budget.mark_long();
         }
-        let Some(frames) = &mut self.frames else {
-            return Ok(DeadlineUpdate::Keep);
-        };
-        let was_mid_message = frames.is_mid_message();
-        let done = frames.read(chunk);
-        Ok(if done > 0 || !was_mid_message {
-            DeadlineUpdate::Reset
-        } else {
-            DeadlineUpdate::Keep
-        })
+        Ok(())
     }
-
-    /// Returns whether no timeout applies now, which is the case between two messages of a stream.
-    fn is_between_messages(&self) -> bool {
-        self.frames
-            .as_ref()
-            .is_some_and(|frames| !frames.is_mid_message())
-    }
-}
-
-/// Effect of a received chunk on the deadline of the next one.
-enum DeadlineUpdate {
-    Reset,
-    Keep,
 }
 
 struct LimitedRequestBody {
@@ -143,9 +108,6 @@ impl HttpBody for LimitedRequestBody {
     ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
         let this = &mut *self;
         let Poll::Ready(frame) = Pin::new(&mut this.body).poll_frame(cx) else {
-            if this.limits.is_between_messages() {
-                return Poll::Pending;
-            }
             ready!(
                 this.deadline
                     .get_or_insert_with(|| Box::pin(sleep(this.limits.timeout)))
@@ -163,12 +125,10 @@ impl HttpBody for LimitedRequestBody {
         let Some(Ok(frame)) = frame else {
             return Poll::Ready(frame);
         };
-        if let Some(chunk) = frame.data_ref() {
-            match this.limits.received(chunk) {
-                Err(refused) => return Poll::Ready(Some(Err(axum::Error::new(refused)))),
-                Ok(DeadlineUpdate::Reset) => this.deadline = None,
-                Ok(DeadlineUpdate::Keep) => {}
-            }
+        if let Some(chunk) = frame.data_ref()
+            && let Err(refused) = this.limits.received(chunk)
+        {
+            return Poll::Ready(Some(Err(axum::Error::new(refused))));
         }
         Poll::Ready(Some(Ok(frame)))
     }

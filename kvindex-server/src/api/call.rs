@@ -17,8 +17,6 @@ pub(crate) enum CallKind {
     Query,
     /// Several queries, which are charged once their number is known.
     Batch,
-    /// A long-lived stream of queries.
-    QueryStream,
     /// A long-lived stream of changes.
     Watch,
     /// Feedback of a router.
@@ -36,9 +34,7 @@ impl CallKind {
         match self {
             Self::Probe | Self::Page | Self::Description => None,
             Self::Metrics => Some(Right::Metrics),
-            Self::Query | Self::Batch | Self::QueryStream | Self::Watch | Self::Report => {
-                Some(Right::Read)
-            }
+            Self::Query | Self::Batch | Self::Watch | Self::Report => Some(Right::Read),
             Self::Publish => Some(Right::Publish),
             Self::Change | Self::Inspect => Some(Right::Admin),
         }
@@ -50,10 +46,6 @@ impl CallKind {
 
     pub(super) fn is_change(self) -> bool {
         matches!(self, Self::Publish | Self::Change)
-    }
-
-    pub(super) fn is_stream(self) -> bool {
-        matches!(self, Self::QueryStream | Self::Watch)
     }
 }
 

@@ -142,36 +142,6 @@ impl Api {
         })
     }
 
-    /// Answers a query of a match stream. It is charged here, because the guard charges only a stream's call.
-    pub(super) async fn find_streamed(
-        &self,
-        caller: &Caller,
-        request: &v1::MatchStreamRequest,
-    ) -> v1::MatchStreamResponse {
-        let arrived = Arrived::streamed(request.timeout_ms);
-        let answer = async {
-            // Charged first, because receiving and decoding the query has already taken time.
-            self.charge(caller, 1)?;
-            let query = request.request.as_ref();
-            let query = query.ok_or_else(|| ApiError::invalid("request", "is required"))?;
-            super::cluster::require_local(query.consistency)?;
-            self.find(caller, query, arrived).await
-        };
-        let id = request.id;
-        match answer.await {
-            Ok(response) => v1::MatchStreamResponse {
-                id,
-                response: Some(response),
-                error: None,
-            },
-            Err(error) => v1::MatchStreamResponse {
-                id,
-                response: None,
-                error: Some(error.to_message()),
-            },
-        }
-    }
-
     fn charge_query<'a>(
         &self,
         caller: &'a Caller,

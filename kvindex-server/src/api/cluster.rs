@@ -31,17 +31,6 @@ pub(super) fn parse_consistency(consistency: i32) -> Result<ReadLevel, ApiError>
     )
 }
 
-/// Refuses any consistency but `local`, for queries that cannot wait.
-pub(super) fn require_local(consistency: i32) -> Result<(), ApiError> {
-    match parse_consistency(consistency)? {
-        ReadLevel::Local => Ok(()),
-        _ => Err(ApiError::invalid(
-            "consistency",
-            "must be local on a match stream; use a separate call",
-        )),
-    }
-}
-
 fn millis(age: Duration) -> u64 {
     u64::try_from(age.as_millis()).unwrap_or(u64::MAX)
 }

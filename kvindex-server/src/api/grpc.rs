@@ -1,4 +1,4 @@
-//! The gRPC calls that are no plain functions of messages: streams, health and reflection.
+//! The gRPC calls that are no plain functions of messages: watch, health and reflection.
 
 use axum::body::Body;
 use axum::extract::Request;
@@ -9,8 +9,8 @@ use kvindex_proto::v1;
 use std::future::ready;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
+use tonic::Status;
 use tonic::service::Routes;
-use tonic::{Status, Streaming};
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
 use tower::{ServiceExt, service_fn};
@@ -22,20 +22,6 @@ use super::table::CALLS;
 /// Limits on a health check's request. It needs no token, so no caller's budget covers it.
 const MAX_HEALTH_BYTES: usize = 1024;
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(5);
-
-pub(super) async fn match_stream(api: Arc<Api>, request: Request) -> Response {
-    let mut server = grpc_server(&api);
-    let answer = move |request: tonic::Request<Streaming<v1::MatchStreamRequest>>| {
-        let context = RequestContext::of(&api, request.extensions());
-        let answers =
-            context.and_then(|context| api.match_stream(context.caller, request.into_inner()));
-        ready(answers.map(tonic::Response::new).map_err(Status::from))
-    };
-    server
-        .streaming(service_fn(answer), request)
-        .await
-        .into_response()
-}
 
 pub(super) async fn watch(api: Arc<Api>, request: Request) -> Response {
     let mut server = grpc_server(&api);

@@ -56,11 +56,7 @@ pub(super) async fn guard<F: Future<Output = Response>>(
         return refusal(method, error);
     }
     request.extensions_mut().insert(caller.clone());
-    let limiter = BodyLimiter::new(
-        caller.budget(),
-        method.spec.kind == CallKind::QueryStream,
-        api.body_timeout,
-    );
+    let limiter = BodyLimiter::new(caller.budget(), api.body_timeout);
     let request = request.map(|body| limiter.wrap(body));
     let call = pin!(async { api.count_answer(&caller, method, next(request).await) });
     let response = run_call(caller.budget(), call).await;
@@ -123,7 +119,7 @@ impl Api {
 
     /// Counts an answer toward the caller's share until it is read, or replaces it by a refusal.
     fn count_answer(&self, caller: &Caller, method: Method, response: Response) -> Response {
-        if method.spec.kind.is_stream() {
+        if method.spec.kind == CallKind::Watch {
             // A stream has its own limit, and counts each of its answers.
             caller.budget().release(Resource::Calls, 1);
             return response;

@@ -111,10 +111,6 @@ pub(super) static BATCH: MessageShape = MessageShape {
     )],
 };
 
-pub(super) static STREAMED: MessageShape = MessageShape {
-    fields: &[singular(2, "request", &MATCH)],
-};
-
 /// The checked fields have the same numbers as in `MatchRequest`.
 pub(super) static EXPLAIN: MessageShape = MessageShape {
     fields: MATCH.fields,
@@ -219,7 +215,7 @@ pub(super) struct MessageLimits {
     /// Maximum size of one message, in bytes.
     pub(super) max_message_bytes: usize,
     /// Maximum depth at which a field with too many elements fails the whole message. Deeper fields belong to one query
-    /// of a batch or stream, which then returns an error of its own without failing the others.
+    /// of a batch, which then returns an error of its own without failing the others.
     pub(super) max_counted_depth: usize,
     batch: usize,
     candidates: usize,
@@ -242,7 +238,6 @@ impl MessageLimits {
             small_body_limit(limits)
         };
         let max_counted_depth = match kind {
-            CallKind::QueryStream => 0,
             CallKind::Batch => 1,
             _ => usize::MAX,
         };
@@ -411,7 +406,7 @@ mod tests {
     #[test]
     fn message_limit_depends_on_the_call() {
         let limits = Config::defaults().limits;
-        for call in ["match", "match_batch", "match_stream", "explain", "publish"] {
+        for call in ["match", "match_batch", "explain", "publish"] {
             assert_eq!(
                 MessageLimits::of(named(call).spec, &limits).max_message_bytes,
                 limits.body_bytes,

@@ -10,7 +10,6 @@ mod convert;
 mod cost;
 mod endpoint;
 mod error;
-mod frames;
 mod grpc;
 mod guard;
 mod hits;
@@ -73,7 +72,7 @@ pub(crate) struct Api {
     /// Held while metrics are rendered, so that concurrent scrapes use one thread at a time.
     scrape: tokio::sync::Mutex<()>,
     descriptions: convert::DescriptionCache,
-    /// Time limit for receiving a request's body, or one message of a stream.
+    /// Time limit for receiving a request's body.
     body_timeout: Duration,
     limits: ApiLimits,
     dialects: DialectsConfig,

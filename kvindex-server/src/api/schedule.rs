@@ -78,7 +78,7 @@ impl Api {
         let mut response = call.round(arrived, None).await?;
         while response.engine.is_none() && message.wait_ms.is_none() {
             response = call
-                .round(Arrived::streamed(0), Some(arrived.elapsed()))
+                .round(Arrived::without_timeout(), Some(arrived.elapsed()))
                 .await?;
         }
         Ok(response)

@@ -1,25 +1,22 @@
-//! Long-lived calls: match streams and watchers. Each is a task with a bounded queue to its client.
+//! Watchers, the only long-lived calls. Each is a task with a bounded queue to its client.
 //! `ApiLimits::streams` limits their number, and the queued answers count toward their caller's share of memory.
 
 use std::collections::HashSet;
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_core::Stream;
 use kvindex_proto::v1;
 use tokio::sync::{mpsc, watch};
-use tonic::{Status, Streaming};
 
 use super::Api;
 use super::convert;
 use super::error::{ApiError, ApiErrorKind};
-use super::long_calls::run_call;
 use crate::access::{CallBudget, Caller, Resource, Right, TenantStreamGuard};
 use crate::node::FeedEvent;
 use crate::node::Metrics;
 
-/// Number of answers or changes buffered for a client. Small, because buffered data becomes stale.
+/// Number of changes buffered for a client. Small, because buffered data becomes stale.
 const QUEUE_CAPACITY: usize = 64;
 
 /// How long to wait until a client reads the error that ends its stream.
@@ -144,45 +141,6 @@ impl Api {
         })
     }
 
-    /// Answers queries in the order received, until the client disconnects or the server stops.
-    pub(super) fn match_stream(
-        self: &Arc<Self>,
-        caller: Caller,
-        mut queries: Streaming<v1::MatchStreamRequest>,
-    ) -> Result<impl Stream<Item = Result<v1::MatchStreamResponse, Status>> + use<>, ApiError> {
-        caller.require(Right::Read)?;
-        let open = self.open_stream(&caller)?;
-        let (answers, stream) = mpsc::channel(QUEUE_CAPACITY);
-        let budget = Arc::clone(caller.budget());
-        let mut client = StreamCaller::new(self, caller);
-        let mut stopping = self.stopping.clone();
-        let answer_all = async move {
-            let _open = open;
-            loop {
-                client.caller.budget().set_long(false);
-                let query = tokio::select! {
-                    // Polled first, so that the stream also ends for a client that sends queries without a pause.
-                    biased;
-                    lost = client.access_revoked() => Err(lost.into()),
-                    query = queries.message() => query,
-                    () = answers.closed() => return,
-                    () = stopped(&mut stopping) => return,
-                };
-                let answer = match query {
-                    Ok(Some(query)) => Ok(client.api.find_streamed(&client.caller, &query).await),
-                    Ok(None) => return,
-                    Err(status) => Err(as_exhausted(status)),
-                };
-                let is_final = answer.is_err();
-                if !client.send(&answers, answer, is_final, &mut stopping).await {
-                    return;
-                }
-            }
-        };
-        tokio::spawn(async move { run_call(&budget, pin!(answer_all)).await });
-        Ok(dequeue(stream))
-    }
-
     /// Streams changes of the index until the client disconnects or the server stops.
     pub(super) fn watch(
         self: &Arc<Self>,
@@ -295,12 +253,4 @@ impl WatchFilter {
 async fn stopped(stopping: &mut watch::Receiver<bool>) {
     // An error means that the sender was dropped, so the server is stopping too.
     let _ = stopping.wait_for(|stop| *stop).await;
-}
-
-/// Replaces tonic's code for a message above the size limit, `OUT_OF_RANGE`, by that of all other limits.
-fn as_exhausted(status: Status) -> Status {
-    if status.code() == tonic::Code::OutOfRange {
-        return Status::resource_exhausted(status.message());
-    }
-    status
 }

@@ -4,7 +4,7 @@
 use std::sync::LazyLock;
 
 use super::call::CallKind::{
-    Batch, Change, Description, Inspect, Metrics, Probe, Publish, Query, QueryStream, Report, Watch,
+    Batch, Change, Description, Inspect, Metrics, Probe, Publish, Query, Report, Watch,
 };
 use super::endpoint::{NativeCall, call};
 use super::message_limits as shapes;
@@ -46,10 +46,6 @@ fn queries() -> Vec<NativeCall> {
             .route("POST", "/v1/match_batch")
             .large(&shapes::BATCH)
             .both(|cx, request| async move { cx.api.find_batch(&cx.caller, &request, cx.arrived).await }),
-        call("match_stream", QueryStream)
-            .rpc("/kvindex.v1.QueryService/MatchStream")
-            .large(&shapes::STREAMED)
-            .raw_grpc(grpc::match_stream),
         call("explain", Query)
             .rpc("/kvindex.v1.QueryService/Explain")
             .route("POST", "/v1/explain")

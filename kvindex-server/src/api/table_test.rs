@@ -47,11 +47,7 @@ fn every_rpc_has_a_row_with_a_right_and_limits() {
                 row.grpc.is_some() && row.spec.kind.right().is_some(),
                 "{path}"
             );
-            assert_eq!(
-                row.spec.kind.is_stream(),
-                method.server_streaming(),
-                "{path}"
-            );
+            assert_eq!(row.spec.kind == Watch, method.server_streaming(), "{path}");
             assert_limited(method.input_type(), row.spec.shape);
         }
     }

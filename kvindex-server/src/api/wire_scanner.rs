@@ -72,8 +72,6 @@ pub(super) struct WireScanner {
     bits: u32,
     /// Decoded size of the message so far, in bytes.
     decoded_bytes: usize,
-    /// How many of the bytes last read belong to complete messages.
-    complete_bytes: usize,
 }
 
 impl WireScanner {
@@ -86,18 +84,14 @@ impl WireScanner {
             varint: 0,
             bits: 0,
             decoded_bytes: 0,
-            complete_bytes: 0,
         }
     }
 
     /// Scans the next bytes.
     ///
     /// # Errors
-    /// Returns an error if a message is malformed or exceeds a limit. Nothing more may be read after that. The messages
-    /// before it are valid, see [`Self::complete_bytes`].
+    /// Returns an error if a message is malformed or exceeds a limit. Nothing more may be read after that.
     pub(super) fn read(&mut self, mut bytes: &[u8]) -> Result<(), ApiError> {
-        let length = bytes.len();
-        self.complete_bytes = 0;
         while let Some((first, rest)) = bytes.split_first() {
             match self.state {
                 ScanState::Skip(left) => {
@@ -120,16 +114,12 @@ impl WireScanner {
                     self.read_varint_byte(*first)?;
                 }
             }
-            if matches!(self.state, ScanState::Header(0)) {
-                self.complete_bytes = length - bytes.len();
-            }
         }
         Ok(())
     }
 
-    /// Returns how many of the bytes last read belong to complete messages.
-    fn complete_bytes(&self) -> usize {
-        self.complete_bytes
+    fn is_between_messages(&self) -> bool {
+        matches!(self.state, ScanState::Header(0))
     }
 
     fn read_header_byte(&mut self, received: usize, byte: u8) -> Result<(), ApiError> {
@@ -289,8 +279,8 @@ pub(crate) fn with_message_limits(request: Request, call: CallSpec, limits: &Api
 pub(super) struct ScannedBody {
     body: Body,
     scanner: WireScanner,
-    /// The second half of a frame that was split: its remaining bytes, or the error after its valid messages.
-    next: Option<Result<Bytes, Status>>,
+    /// The rest of a frame whose message header was passed on alone.
+    next: Option<Bytes>,
 }
 
 impl ScannedBody {
@@ -313,7 +303,7 @@ impl HttpBody for ScannedBody {
     ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
         let this = &mut *self;
         if let Some(next) = this.next.take() {
-            return Poll::Ready(Some(next.map(Frame::data).map_err(axum::Error::new)));
+            return Poll::Ready(Some(Ok(Frame::data(next))));
         }
         let frame = ready!(Pin::new(&mut this.body).poll_frame(cx));
         let Some(chunk) = frame
@@ -322,20 +312,16 @@ impl HttpBody for ScannedBody {
         else {
             return Poll::Ready(frame);
         };
-        let starts_message = matches!(this.scanner.state, ScanState::Header(0));
-        let scanned = this.scanner.read(chunk).map_err(Status::from);
-        let (now, next) = match (scanned, this.scanner.complete_bytes()) {
+        let starts_message = this.scanner.is_between_messages();
+        if let Err(refused) = this.scanner.read(chunk) {
+            return Poll::Ready(Some(Err(axum::Error::new(Status::from(refused)))));
+        }
+        if starts_message && !this.scanner.is_between_messages() && chunk.len() > HEADER_BYTES {
             // Pass the header on alone, so that tonic enlarges its buffer while there is nothing in it to copy.
-            (Ok(()), 0) if starts_message && chunk.len() > HEADER_BYTES => {
-                (HEADER_BYTES, Ok(chunk.slice(HEADER_BYTES..)))
-            }
-            (Ok(()), _) => return Poll::Ready(frame),
-            (Err(refused), 0) => return Poll::Ready(Some(Err(axum::Error::new(refused)))),
-            // The complete messages before the invalid one are still delivered, even if they are in the same frame.
-            (Err(refused), complete) => (complete, Err(refused)),
-        };
-        this.next = Some(next);
-        Poll::Ready(Some(Ok(Frame::data(chunk.slice(..now)))))
+            this.next = Some(chunk.slice(HEADER_BYTES..));
+            return Poll::Ready(Some(Ok(Frame::data(chunk.slice(..HEADER_BYTES)))));
+        }
+        Poll::Ready(frame)
     }
 
     fn is_end_stream(&self) -> bool {
@@ -343,11 +329,7 @@ impl HttpBody for ScannedBody {
     }
 
     fn size_hint(&self) -> SizeHint {
-        let held = self
-            .next
-            .as_ref()
-            .and_then(|next| next.as_ref().ok())
-            .map_or(0, Bytes::len);
+        let held = self.next.as_ref().map_or(0, Bytes::len);
         size_hint_with(&self.body.size_hint(), held)
     }
 }

@@ -55,7 +55,7 @@ fn scan_with(limits: &ApiLimits, call: &str, bytes: &[u8], cut: usize) -> Result
         .try_for_each(|piece| scanner.read(piece))
         .map_err(|error| error.to_message().message)?;
     assert!(
-        matches!(scanner.state, ScanState::Header(0)),
+        scanner.is_between_messages(),
         "the input ends between two messages: {scanner:?}"
     );
     Ok(())
@@ -150,51 +150,6 @@ fn oversized_query_does_not_fail_its_batch() {
     let refused =
         scan_in_pieces("match_batch", &framed(&batch(5).encode_to_vec()), 4096).unwrap_err();
     assert_eq!(refused, "requests: more than 4 entries, the limit is 4");
-    let streamed = v1::MatchStreamRequest {
-        id: 1,
-        request: Some(question(5000, 4, 4)),
-        timeout_ms: 0,
-    };
-    scan_in_pieces(
-        "match_stream",
-        &framed(&streamed.encode_to_vec()).repeat(3),
-        4096,
-    )
-    .unwrap();
-}
-
-/// Regression test: an invalid message also failed the valid queries before it in the same frame.
-#[tokio::test]
-async fn queries_before_an_invalid_message_are_delivered() {
-    let good = framed(
-        &v1::MatchStreamRequest {
-            id: 1,
-            request: Some(question(1, 1, 1)),
-            timeout_ms: 0,
-        }
-        .encode_to_vec(),
-    );
-    let wrong = framed(&[0x0b, 0]);
-    for (bytes, whole) in [
-        ([&good[..], &good, &wrong, &good].concat(), good.len() * 2),
-        ([&good[..], &wrong].concat(), good.len()),
-        (wrong.clone(), 0),
-    ] {
-        let body = ScannedBody::wrap(
-            Body::from(bytes.clone()),
-            MessageLimits::of(named("match_stream").spec, &limits()),
-        );
-        let mut pieces = body.into_data_stream();
-        let mut came = Vec::new();
-        let refused = loop {
-            match pieces.next().await.unwrap() {
-                Ok(piece) => came.extend_from_slice(&piece),
-                Err(error) => break error,
-            }
-        };
-        assert_eq!(came, bytes[..whole]);
-        assert!(refused.to_string().contains("protobuf"), "{refused}");
-    }
 }
 
 #[tokio::test]

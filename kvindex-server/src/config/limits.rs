@@ -40,7 +40,7 @@ section! {
         pub batch: usize => 256;
         /// Maximum candidates or labels in one query.
         pub candidates: usize => 16_384;
-        /// Maximum open match streams and watchers.
+        /// Maximum open `Watch` streams.
         pub streams: usize => 1024;
         /// Changes buffered for a slow watcher before some are dropped.
         pub watch_buffer: usize => 4096;
@@ -67,7 +67,7 @@ section! {
         pub hosts: Vec<String> = "access.hosts", "", HostNames;
         /// Maximum queries running at the same time.
         pub running_queries: usize => cores();
-        /// Timeout for receiving a request's body, or one message of an open stream.
+        /// Timeout for receiving a request's body.
         pub body_timeout: Duration => Duration::from_secs(30);
         /// Maximum size of all request bodies in memory, and separately of all answers; one tenant gets at most half.
         pub held_bytes: usize => 512 << 20;

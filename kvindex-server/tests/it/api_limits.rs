@@ -80,24 +80,8 @@ async fn body_size_is_limited() {
         token_ids_le: vec![0; 8000].into(),
         ..prompt(Vec::new())
     };
-    let status = server
-        .query
-        .r#match(question(over.clone()))
-        .await
-        .unwrap_err();
+    let status = server.query.r#match(question(over)).await.unwrap_err();
     is_over(&status, "4096");
-    let one = v1::MatchStreamRequest {
-        id: 1,
-        request: Some(question(over)),
-        timeout_ms: 0,
-    };
-    let mut answers = server
-        .query
-        .match_stream(tokio_stream::iter(vec![one]))
-        .await
-        .unwrap()
-        .into_inner();
-    is_over(&answers.message().await.unwrap_err(), "4096");
     let (status, answer) = server.http("POST", "/v1/match", " ".repeat(5000)).await;
     assert!(
         status == 413 && answer.contains("4096"),
@@ -246,12 +230,6 @@ async fn open_streams_are_limited() {
     let status = server
         .query
         .watch(v1::WatchRequest::default())
-        .await
-        .unwrap_err();
-    is_over(&status, "the node's 1 open streams");
-    let status = server
-        .query
-        .match_stream(tokio_stream::pending())
         .await
         .unwrap_err();
     is_over(&status, "the node's 1 open streams");

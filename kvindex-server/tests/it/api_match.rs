@@ -1,10 +1,9 @@
-//! Queries in every form, over both transports: prompts, batches, streams, filters and `explain`.
+//! Queries in every form, over both transports: prompts, batches, filters and `explain`.
 
 use kvindex_core::SequenceHash;
 use kvindex_core::hash::BlockHasher;
 use kvindex_proto::v1;
 use serde_json::json;
-use tokio_stream::StreamExt;
 
 use crate::api_server::{BLOCK, Server, blocks, prompt, removed, stored, tokens, worker};
 
@@ -351,53 +350,6 @@ async fn invalid_batch_query_does_not_fail_the_others() {
         .await;
     assert_eq!(status, 200);
     assert_eq!(by_json["results"][1]["error"]["field"], "prompt");
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn stream_answers_in_order_and_continues_after_errors() {
-    let mut server = two_workers().await;
-    let question = |id, count| v1::MatchStreamRequest {
-        id,
-        request: Some(v1::MatchRequest {
-            prompt: Some(prompt(tokens(count))),
-            ..v1::MatchRequest::default()
-        }),
-        timeout_ms: 0,
-    };
-    let questions = vec![
-        question(7, 48),
-        question(8, 0),
-        v1::MatchStreamRequest {
-            id: 9,
-            ..v1::MatchStreamRequest::default()
-        },
-        question(10, 16),
-    ];
-    let mut answers = server
-        .query
-        .match_stream(tokio_stream::iter(questions))
-        .await
-        .unwrap()
-        .into_inner();
-    let mut seen = Vec::new();
-    while let Some(answer) = answers.next().await {
-        let answer = answer.unwrap();
-        seen.push((
-            answer.id,
-            answer.response.map(|r| r.workers[0].matched_blocks),
-            answer.error.map(|e| e.field),
-        ));
-    }
-    let field = |name: &str| Some(name.to_owned());
-    assert_eq!(
-        seen,
-        [
-            (7, Some(3), None),
-            (8, None, field("prompt")),
-            (9, None, field("request")),
-            (10, Some(1), None)
-        ]
-    );
 }
 
 #[tokio::test(flavor = "multi_thread")]

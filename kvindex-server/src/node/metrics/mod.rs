@@ -415,7 +415,7 @@ impl MetricsInner {
         self.queries.register(r);
         r.register(
             "api_open_streams",
-            "Open match streams and watchers",
+            "Open Watch streams",
             self.open_streams.clone(),
         );
         r.register(

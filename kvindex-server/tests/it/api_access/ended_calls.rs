@@ -242,23 +242,15 @@ fn public_calls() -> Vec<Call> {
         prompt: Some(prompt),
         ..v1::MatchRequest::default()
     };
-    let streamed = v1::MatchStreamRequest {
-        id: 1,
-        request: Some(query.clone()),
-        timeout_ms: 0,
-    };
     let queries = [
         Call::grpc("/kvindex.v1.QueryService/Match", &query),
         Call::json(true),
         Call::json(false),
     ];
-    let streams = [
-        Call::grpc("/kvindex.v1.QueryService/MatchStream", &streamed),
-        Call::grpc(
-            "/kvindex.v1.QueryService/Watch",
-            &v1::WatchRequest::default(),
-        ),
-    ];
+    let streams = [Call::grpc(
+        "/kvindex.v1.QueryService/Watch",
+        &v1::WatchRequest::default(),
+    )];
     let with = |call: &Call, headers: &[(&'static str, &'static str)], is_refused| Call {
         headers: [&call.headers, headers].concat(),
         is_refused,

@@ -153,44 +153,6 @@ async fn tokens_of_one_tenant_share_its_rate_limit() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn rate_limit_rejects_stream_queries_without_closing_the_stream() {
-    let prompt = v1::Prompt {
-        model: "llama".into(),
-        token_ids: vec![1],
-        ..v1::Prompt::default()
-    };
-    let request = v1::MatchRequest {
-        prompt: Some(prompt),
-        ..v1::MatchRequest::default()
-    };
-    let ask = |id| v1::MatchStreamRequest {
-        id,
-        request: Some(request.clone()),
-        timeout_ms: 0,
-    };
-    let limited = without_refill(
-        &token("t", "read", "*", "queries_per_s = 1\nburst = 2"),
-        async |node| {
-            let mut client = query(node.channel().await, "t");
-            let questions = tokio_stream::iter((0..4).map(ask).collect::<Vec<_>>());
-            let mut answers = client.match_stream(questions).await.unwrap().into_inner();
-            let mut limited = Vec::new();
-            while let Some(answer) = answers.message().await.unwrap() {
-                limited.push(
-                    answer
-                        .error
-                        .map(|error| (error.code, error.message.contains("retry after"))),
-                );
-            }
-            limited
-        },
-    )
-    .await;
-    let refused = Some(("resource_exhausted".to_owned(), true));
-    assert_eq!(limited, [None, None, refused.clone(), refused]);
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn tenant_limits_apply_to_workers_and_streams() {
     for way in WAYS {
         let tenants = "[[tenants]]\nname = \"a\"\nmax_workers = 2\nmax_streams = 1\n";
@@ -233,7 +195,7 @@ async fn tenant_limits_apply_to_workers_and_streams() {
         let open = client.watch(v1::WatchRequest::default()).await.unwrap();
         let status = match way {
             Way::Grpc => client
-                .match_stream(tokio_stream::pending())
+                .watch(v1::WatchRequest::default())
                 .await
                 .unwrap_err()
                 .message()
@@ -378,7 +340,7 @@ async fn grpc_calls_accept_only_post() {
     .await;
     for (method, path) in [
         ("PUT", "/kvindex.v1.QueryService/Match"),
-        ("GET", "/kvindex.v1.QueryService/MatchStream"),
+        ("GET", "/kvindex.v1.QueryService/Watch"),
         ("PUT", "/kv_indexer.v1.KVIndexer/MatchExternalKvPrefix"),
         ("GET", "/kv_indexer.v1.KVIndexer/MatchExternalKvPrefix"),
     ] {

@@ -2,7 +2,6 @@
 //! Other calls are not delayed.
 
 use axum::body::Body;
-use futures_util::StreamExt;
 use hyper::Request;
 use hyper::client::conn::http2;
 use hyper_util::rt::{TokioExecutor, TokioIo};
@@ -145,26 +144,6 @@ async fn queries_with_long_deadlines_all_succeed() {
                 assert_eq!(json.send_request(request).await.unwrap().status(), 200);
             });
         }
-        let mut client = client.clone();
-        asking.spawn(async move {
-            let timeout_ms = u32::try_from(PATIENCE.as_millis()).unwrap();
-            let ask = move |id| v1::MatchStreamRequest {
-                id,
-                request: Some(question(32 << 10)),
-                timeout_ms,
-            };
-            let answers = client
-                .match_stream(tokio_stream::iter((0..64).map(ask)))
-                .await
-                .unwrap();
-            let answers: Vec<_> = answers.into_inner().collect().await;
-            assert_eq!(answers.len(), 64);
-            assert!(
-                answers
-                    .into_iter()
-                    .all(|answer| answer.unwrap().error.is_none())
-            );
-        });
     }
     while let Some(answered) = asking.join_next().await {
         answered.unwrap();

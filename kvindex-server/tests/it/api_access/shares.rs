@@ -225,30 +225,24 @@ async fn unread_answers_of_one_tenant_leave_memory_for_another() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn unread_answers_of_a_match_stream_count_toward_the_share() {
+async fn unread_changes_of_a_watcher_count_toward_the_share() {
     let node = node("", |config| config.access.held_bytes = 1 << 20).await;
-    add_worker(&node, "a", [16; 64]).await;
-    let query = v1::MatchStreamRequest {
-        id: 1,
-        request: Some(long_query(16)),
-        timeout_ms: 0,
-    };
-    let message = prost::Message::encode_to_vec(&query);
-    let framed = [&[0][..], &(message.len() as u32).to_be_bytes(), &message].concat();
-    let request = request(
-        "a",
-        "POST",
-        "/kvindex.v1.QueryService/MatchStream",
-        framed.repeat(200).into(),
-    );
+    add_worker(&node, "a", []).await;
     let mut stalled = connect(&node, 0).await;
-    let _unread = stalled.send_request(request).await.unwrap();
-    let refused = async {
-        while node
-            .metric("root", "kvindex_api_refused_total{reason=\"overload\"}")
+    let watch = request("a", "GET", "/v1/watch", Body::empty());
+    let _unread = stalled.send_request(watch).await.unwrap();
+    // Too few changes to overflow the watcher's buffer, so only the share of memory can drop one.
+    for seq in 0..40_u64 {
+        let ids = Vec::from_iter(seq * 1000 + 1..=(seq + 1) * 1000);
+        let event =
+            json!({"type": "stored", "block_hashes": ids, "token_ids": ids, "block_size": 1});
+        let batch = json!({"worker_id": "a/w", "generation": 1, "seq": seq, "events": [event]});
+        node.call(Way::Grpc, "root", "publish", batch)
             .await
-            == 0
-        {
+            .unwrap();
+    }
+    let refused = async {
+        while node.metric("root", "kvindex_watch_dropped_events_total").await == 0 {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
@@ -301,29 +295,18 @@ async fn tokenize_calls_of_one_tenant_leave_some_for_another() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn idle_streams_count_with_their_largest_request() {
+async fn idle_watchers_count_with_their_request() {
     let node = node("", |config| config.access.held_bytes = 1 << 20).await;
     let mut client = query(node.channel().await, "a");
     let mut open = Vec::new();
-    let size = 200 << 10;
-    for fits in [true, true, false] {
-        let query = v1::MatchStreamRequest {
-            id: 1,
-            request: Some(long_query(size / 4)),
-            timeout_ms: 0,
-        };
-        let queries = futures_util::StreamExt::chain(
-            tokio_stream::once(query),
-            futures_util::stream::pending(),
-        );
-        let mut answers = client.match_stream(queries).await.unwrap().into_inner();
-        assert_eq!(answers.message().await.is_ok(), fits);
-        open.push(answers);
-    }
+    // Counts twice: in the decoder's buffer, and in the watcher's filter.
     let watch = v1::WatchRequest {
-        model: Some("m".repeat(size)),
+        model: Some("m".repeat(100 << 10)),
         ..Default::default()
     };
+    for _ in 0..2 {
+        open.push(client.watch(watch.clone()).await.unwrap());
+    }
     assert_eq!(
         client.watch(watch).await.unwrap_err().code(),
         tonic::Code::ResourceExhausted

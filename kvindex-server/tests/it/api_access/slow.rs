@@ -123,24 +123,6 @@ async fn slow_request_body_times_out_over_http2_and_grpc() {
         (StatusCode::OK, Some("4")),
         "{response:?}"
     );
-    let request = post(
-        "/kvindex.v1.QueryService/MatchStream",
-        "application/grpc",
-        slow_body(),
-    );
-    let response = timeout(PATIENCE, connection.send_request(request))
-        .await
-        .unwrap()
-        .unwrap();
-    // The response headers arrive first; the trailers contain the reason.
-    let mut body = Body::new(response.into_body());
-    let trailers = loop {
-        let frame = timeout(PATIENCE, http_frame(&mut body)).await.unwrap();
-        if let Ok(trailers) = frame.expect("an end with trailers").into_trailers() {
-            break trailers;
-        }
-    };
-    assert_eq!(trailers["grpc-status"], "4", "{trailers:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -167,61 +149,19 @@ async fn answers_to_head_requests_have_no_body() {
     }
 }
 
-async fn http_frame(body: &mut Body) -> Option<hyper::body::Frame<Bytes>> {
-    use hyper::body::Body as _;
-    std::future::poll_fn(|cx| std::pin::Pin::new(&mut *body).poll_frame(cx))
-        .await
-        .map(Result::unwrap)
-}
-
 #[tokio::test(flavor = "multi_thread")]
-async fn match_stream_may_pause_longer_than_the_body_timeout() {
-    use kvindex_proto::v1;
+async fn watch_outlives_the_body_timeout() {
     let node = node(|_| {}).await;
-    let prompt = v1::Prompt {
-        model: "llama".into(),
-        token_ids: vec![1],
-        ..v1::Prompt::default()
-    };
-    let request = v1::MatchRequest {
-        prompt: Some(prompt),
-        ..v1::MatchRequest::default()
-    };
-    let ask = move |id| v1::MatchStreamRequest {
-        id,
-        request: Some(request.clone()),
-        timeout_ms: 0,
-    };
-    let rest = BODY_TIMEOUT * 2;
-    let questions = async_stream(rest, ask);
     let mut client = super::rig::query(node.channel().await, "root");
-    let mut answers = client.match_stream(questions).await.unwrap().into_inner();
-    for id in 0..3 {
-        assert_eq!(
-            timeout(PATIENCE, answers.message())
-                .await
-                .unwrap()
-                .unwrap()
-                .unwrap()
-                .id,
-            id
-        );
-    }
-}
-
-/// Sends three queries with pauses between them.
-fn async_stream<T: Send + 'static>(
-    rest: Duration,
-    make: impl Fn(u64) -> T + Send + 'static,
-) -> impl tokio_stream::Stream<Item = T> + Send {
-    let (sender, receiver) = tokio::sync::mpsc::channel(1);
-    tokio::spawn(async move {
-        for id in 0..3 {
-            let _ = sender.send(make(id)).await;
-            tokio::time::sleep(rest).await;
-        }
-    });
-    tokio_stream::wrappers::ReceiverStream::new(receiver)
+    let request = kvindex_proto::v1::WatchRequest::default();
+    let mut changes = client.watch(request).await.unwrap().into_inner();
+    tokio::time::sleep(BODY_TIMEOUT * 2).await;
+    let worker = json!({"worker_id": "w", "model": "llama"});
+    node.call(Way::Grpc, "root", "register", worker)
+        .await
+        .unwrap();
+    let change = timeout(PATIENCE, changes.message()).await.unwrap();
+    assert_eq!(change.unwrap().unwrap().worker_id, "w");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -142,85 +142,14 @@ async fn other_tenants_events_do_not_overflow_a_watcher() {
     );
 }
 
-fn streamed(id: u64, tenant: &str) -> v1::MatchStreamRequest {
-    let prompt = v1::Prompt {
-        model: "llama".into(),
-        tenant: tenant.into(),
-        token_ids: vec![0, 1, 2, 3],
-        ..v1::Prompt::default()
-    };
-    let request = v1::MatchRequest {
-        prompt: Some(prompt),
-        ..v1::MatchRequest::default()
-    };
-    v1::MatchStreamRequest {
-        id,
-        request: Some(request),
-        timeout_ms: 0,
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn match_stream_rejects_other_tenants_and_continues() {
-    let node = Guarded::start(&tokens()).await;
-    for (token, worker) in [("a", "a/w"), ("b", "b/w")] {
-        register(&node, token, worker).await;
-        publish(&node, token, worker, 0).await;
-    }
-    let questions = vec![
-        streamed(1, ""),
-        streamed(2, "b"),
-        streamed(3, "a"),
-        streamed(4, "no-such"),
-    ];
-    let mut client = query(node.channel().await, "a");
-    let mut answers = client
-        .match_stream(tokio_stream::iter(questions))
-        .await
-        .unwrap()
-        .into_inner();
-    let mut seen = Vec::new();
-    while let Some(answer) = answers.message().await.unwrap() {
-        let workers = answer.response.map(|response| response.workers.len());
-        seen.push((answer.id, workers, answer.error.map(|error| error.code)));
-    }
-    let denied = Some("permission_denied".to_owned());
-    assert_eq!(
-        seen,
-        [
-            (1, Some(1), None),
-            (2, None, denied.clone()),
-            (3, Some(1), None),
-            (4, None, denied)
-        ]
-    );
-    let mut publisher = query(node.channel().await, "");
-    let status = publisher
-        .match_stream(tokio_stream::pending())
-        .await
-        .unwrap_err();
-    assert_eq!(status.code(), Code::Unauthenticated);
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn removing_a_token_ends_only_its_streams() {
     let node = Guarded::start(&tokens()).await;
     let mut of_a = watch(&node, "a", v1::WatchRequest::default()).await;
     let mut of_b = watch(&node, "b", v1::WatchRequest::default()).await;
-    let mut client = query(node.channel().await, "a");
-    let mut answers = client
-        .match_stream(tokio_stream::pending())
-        .await
-        .unwrap()
-        .into_inner();
     node.file
         .write(&[token("root", ALL, "*", ""), token("b", ALL, "b", "")].concat());
     let ended = timeout(PATIENCE, of_a.message())
-        .await
-        .unwrap()
-        .unwrap_err();
-    assert_eq!(ended.code(), Code::Unauthenticated, "{ended}");
-    let ended = timeout(PATIENCE, answers.message())
         .await
         .unwrap()
         .unwrap_err();
@@ -259,23 +188,6 @@ async fn a_stream_ends_when_its_token_expires_or_loses_the_right() {
     assert_eq!(ended.code(), Code::PermissionDenied, "{ended}");
 }
 
-/// Waits until the node stops answering queries, because the answers fill the buffers.
-async fn until_answers_stop(node: &Guarded) {
-    let series = r#"kvindex_query_tokens_total{kind="asked"}"#;
-    let stopped = timeout(PATIENCE, async {
-        let mut before = 0;
-        loop {
-            tokio::time::sleep(Duration::from_millis(200)).await;
-            let answered = node.metric("root", series).await;
-            if answered > 0 && answered == before {
-                return;
-            }
-            before = answered;
-        }
-    });
-    stopped.await.expect("the answers fill the buffers");
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn unread_stream_ends_when_its_token_is_removed() {
     let node = Guarded::with(&tokens(), |config| config.limits.streams = 1).await;
@@ -285,14 +197,18 @@ async fn unread_stream_ends_when_its_token_is_removed() {
         .unwrap()
         .initial_stream_window_size(1024);
     let mut client = query(narrow.connect().await.unwrap(), "a");
-    let questions = tokio_stream::iter((0..).map(|id| streamed(id, "a")));
-    let unread = client.match_stream(questions).await.unwrap().into_inner();
+    let unread = client.watch(v1::WatchRequest::default()).await.unwrap();
+    // Far more changes than the window and the stream's queue hold.
+    register(&node, "a", "a/w").await;
+    let event = |i: u64| json!({"type": "stored", "block_hashes": [i + 1], "token_ids": [i, 1, 2, 3], "block_size": 4});
+    let events: Vec<Value> = (0..4000).map(event).collect();
+    let batch = json!({"worker_id": "a/w", "generation": 1, "seq": 0, "events": events});
+    node.call(Way::Grpc, "a", "publish", batch).await.unwrap();
     let open = async || {
         query(node.channel().await, "b")
             .watch(v1::WatchRequest::default())
             .await
     };
-    until_answers_stop(&node).await;
     assert_eq!(open().await.unwrap_err().code(), Code::ResourceExhausted);
     node.file
         .write(&[token("root", ALL, "*", ""), token("b", ALL, "b", "")].concat());
