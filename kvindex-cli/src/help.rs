@@ -30,7 +30,7 @@ const ADVANCED_FLAGS: &str = "ca client-cert client-key server-name timeout toke
     gap-policy topic";
 
 /// Examples by command and subcommand.
-const EXAMPLES: [(&[&str], &str); 41] = [
+const EXAMPLES: [(&[&str], &str); 40] = [
     (
         &["serve"],
         "kvindex serve --listen 127.0.0.1:9590\n  kvindex serve --config kvindex.toml",
@@ -62,8 +62,7 @@ const EXAMPLES: [(&[&str], &str); 41] = [
         &["picker", "serve"],
         "kvindex picker serve --inference-pool llama --server http://kvindex:9590",
     ),
-    (&["router"], "kvindex router try"),
-    (&["router", "try"], "kvindex router try"),
+    (&["router"], "kvindex router serve --server http://127.0.0.1:9590"),
     (
         &["router", "serve"],
         "kvindex router serve --server http://127.0.0.1:9590 --listen 127.0.0.1:8080",

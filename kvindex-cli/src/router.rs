@@ -1,10 +1,10 @@
-//! `kvindex router`: `serve` runs the router, `engine` runs a simulated engine, `try` runs a demo of both.
+//! `kvindex router`: `serve` runs the router, `engine` runs a simulated engine for it.
 
 use anyhow::Context;
 use clap::{Args, Subcommand};
 use kvindex_client::{Client, v1};
 use kvindex_demo::engine::{Engine, EngineOptions, EventEndpoints};
-use kvindex_demo::{testbed, try_out};
+use kvindex_demo::testbed;
 use kvindex_engines::EngineAddress;
 use kvindex_gateway::{GatewayOptions, IDLE_TIMEOUT, Policy, Router, RouterOptions};
 use kvindex_net::HostPort;
@@ -118,8 +118,6 @@ enum RouterCommand {
     Serve(Box<RouterServeArgs>),
     /// Run a simulated engine and register it in an index
     Engine(Box<SimulatedEngineArgs>),
-    /// Start an index, simulated engines and a router, and send requests to show how they are routed
-    Try,
 }
 
 #[derive(Debug, Args)]
@@ -192,10 +190,6 @@ pub(crate) fn run(args: RouterArgs, format: Output) -> anyhow::Result<ExitCode> 
     match args.command {
         RouterCommand::Serve(args) => runtime.block_on(serve(*args, format))?,
         RouterCommand::Engine(args) => runtime.block_on(engine(*args))?,
-        RouterCommand::Try => {
-            crate::output::line(&(runtime.block_on(try_out::aggregate())? + "\n"))?;
-            crate::output::line(&runtime.block_on(try_out::prefill_decode())?)?;
-        }
     }
     Ok(ExitCode::SUCCESS)
 }

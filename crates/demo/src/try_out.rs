@@ -1,4 +1,4 @@
-//! Demos of routing: two requests with a common prefix, sent through the router or a gateway to simulated engines.
+//! The demo of the picker: two requests with a common prefix, sent through Envoy to simulated engines.
 
 use anyhow::{Context, ensure};
 use kvindex_client::{Client, ClientConfig};
@@ -22,42 +22,13 @@ const SLOWNESS: f64 = 2.0;
 
 const TWO_ENGINES: [EngineSpec; 2] = [("engine-0", None, None), ("engine-1", None, None)];
 
-/// Runs the demo with two engines and returns its output.
-///
-/// # Errors
-/// If a component does not start, or a response is not as expected.
-pub async fn aggregate() -> anyhow::Result<String> {
-    run(
-        "the router to two simulated engines",
-        start(&TWO_ENGINES).await?,
-    )
-    .await
-}
-
-/// Runs the demo with a prefill-decode group and returns its output.
-///
-/// # Errors
-/// If a component does not start, or a response is not as expected.
-pub async fn prefill_decode() -> anyhow::Result<String> {
-    let member = |id, role| (id, Some(role), Some("group-0"));
-    let group = [
-        member("prefill-0", "prefill"),
-        member("prefill-1", "prefill"),
-        member("decode-0", "decode"),
-    ];
-    run(
-        "the router to a simulated prefill-decode group",
-        start(&group).await?,
-    )
-    .await
-}
-
 /// Runs the demo with the program `envoy` and a picker in front of two engines, and returns its output.
 ///
 /// # Errors
 /// If a component does not start, or a response is not as expected.
 pub async fn gateway(envoy: &Path) -> anyhow::Result<String> {
-    let mut testbed = start(&TWO_ENGINES).await?;
+    let engine = EngineOptions { slowness: SLOWNESS, ..EngineOptions::default() };
+let mut testbed = Testbed::start(&TWO_ENGINES, engine).await?;
     let bind = || TcpListener::bind("127.0.0.1:0");
     let listener = bind().await?;
     let admin = bind().await?;
@@ -114,7 +85,7 @@ pub async fn gateway(envoy: &Path) -> anyhow::Result<String> {
             ensure!(envoy.try_wait()?.is_none(), "Envoy has ended");
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
-        run("Envoy and the picker to two simulated engines", testbed).await
+        ask_questions(testbed).await
     };
     let output = tokio::select! {
         Err(error) = picker => Err(error),
@@ -125,21 +96,10 @@ pub async fn gateway(envoy: &Path) -> anyhow::Result<String> {
     output
 }
 
-async fn start(specs: &[EngineSpec]) -> anyhow::Result<Testbed> {
-    Testbed::start(
-        specs,
-        EngineOptions {
-            slowness: SLOWNESS,
-            ..EngineOptions::default()
-        },
-    )
-    .await
-}
-
-async fn run(path: &str, mut testbed: Testbed) -> anyhow::Result<String> {
+async fn ask_questions(mut testbed: Testbed) -> anyhow::Result<String> {
     let block_size = EngineOptions::default().block_size;
-    let mut text = format!(
-        "Two questions about one document, sent through {path}:\n\n \
+    let mut text = String::from(
+        "Two questions about one document, sent through Envoy and the picker to two simulated engines:\n\n \
          question          routed to  tokens  cached  first token\n"
     );
     let mut saved = 0;
