@@ -62,7 +62,10 @@ const EXAMPLES: [(&[&str], &str); 40] = [
         &["picker", "serve"],
         "kvindex picker serve --inference-pool llama --server http://kvindex:9590",
     ),
-    (&["router"], "kvindex router serve --server http://127.0.0.1:9590"),
+    (
+        &["router"],
+        "kvindex router serve --server http://127.0.0.1:9590",
+    ),
     (
         &["router", "serve"],
         "kvindex router serve --server http://127.0.0.1:9590 --listen 127.0.0.1:8080",

@@ -27,8 +27,11 @@ const TWO_ENGINES: [EngineSpec; 2] = [("engine-0", None, None), ("engine-1", Non
 /// # Errors
 /// If a component does not start, or a response is not as expected.
 pub async fn gateway(envoy: &Path) -> anyhow::Result<String> {
-    let engine = EngineOptions { slowness: SLOWNESS, ..EngineOptions::default() };
-let mut testbed = Testbed::start(&TWO_ENGINES, engine).await?;
+    let engine = EngineOptions {
+        slowness: SLOWNESS,
+        ..EngineOptions::default()
+    };
+    let mut testbed = Testbed::start(&TWO_ENGINES, engine).await?;
     let bind = || TcpListener::bind("127.0.0.1:0");
     let listener = bind().await?;
     let admin = bind().await?;
@@ -100,7 +103,7 @@ async fn ask_questions(mut testbed: Testbed) -> anyhow::Result<String> {
     let block_size = EngineOptions::default().block_size;
     let mut text = String::from(
         "Two questions about one document, sent through Envoy and the picker to two simulated engines:\n\n \
-         question          routed to  tokens  cached  first token\n"
+         question          routed to  tokens  cached  first token\n",
     );
     let mut saved = 0;
     for question in QUESTIONS {

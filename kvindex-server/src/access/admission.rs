@@ -27,7 +27,6 @@ use tokio::task::yield_now;
 use tokio::time::{Instant, timeout_at};
 
 use super::capacity::Account;
-use kvindex_net::detach;
 
 /// How long a query without a timeout waits for a slot.
 const DEFAULT_WAIT: Duration = Duration::from_millis(20);
@@ -38,9 +37,6 @@ const ANSWER_SHARE: u32 = 4;
 
 /// Bytes to hash that count as one more unit of work.
 const UNIT_BYTES: usize = 16 << 10;
-
-/// Units of work up to which a query may run in the task of its connection.
-const MAX_SHORT_UNITS: u64 = 8;
 
 /// Seconds that a unit of work holds a slot, until this is measured.
 const INITIAL_UNIT_S: f64 = 10e-6;
@@ -183,10 +179,7 @@ impl AdmissionQueue {
             since,
         };
         if self.0.lock().must_yield(since) {
-            detach().await;
             yield_now().await;
-        } else if units > MAX_SHORT_UNITS {
-            detach().await;
         }
         limit.check_deadline(Instant::now())?;
         Ok(slot)

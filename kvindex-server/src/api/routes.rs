@@ -7,7 +7,7 @@ use axum::extract::Request;
 use axum::http::{self, HeaderMap, Uri};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodFilter, on};
-use kvindex_net::{RequestHandler, detach};
+use kvindex_net::RequestHandler;
 use std::sync::Arc;
 use tonic::Status;
 use tonic::codegen::Service;
@@ -115,10 +115,6 @@ impl Routes {
     }
 
     async fn route(&self, spec: CallSpec, grpc: Option<&Handler>, request: Request) -> Response {
-        // The admission queue decides whether a match needs a task.
-        if !(grpc.is_some() && spec.name == "match") {
-            detach().await;
-        }
         if let Some(handle) = grpc {
             return handle(
                 Arc::clone(&self.api),

@@ -1,7 +1,7 @@
 //! Combines the writes of a connection into one system call.
 //!
 //! HTTP/2 writes the head, body and trailers of a response separately, and a system call takes longer than computing
-//! the response. Therefore a connection writes to a buffer. If some of its calls have their own tasks, all tasks that
+//! the response. Therefore a connection writes to a buffer. If some of its calls are still running, all tasks that
 //! are ready run before the buffer is sent. Responses that are ready at the same time are sent together.
 
 use parking_lot::Mutex;
@@ -18,6 +18,30 @@ const MAX_BUFFER_BYTES: usize = 64 << 10;
 
 /// Capacity in bytes that the buffer keeps after sending.
 const RETAINED_CAPACITY: usize = 16 << 10;
+
+/// Starts a task for each HTTP/2 call of one connection, and counts these tasks.
+#[derive(Debug, Clone, Default)]
+pub(super) struct CountingExecutor {
+    /// Each task holds a weak reference, which counts it.
+    tasks: Arc<()>,
+}
+
+impl CountingExecutor {
+    /// Returns true if a call of this connection is running.
+    pub(super) fn has_tasks(&self) -> bool {
+        Arc::weak_count(&self.tasks) > 0
+    }
+}
+
+impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for CountingExecutor {
+    fn execute(&self, call: F) {
+        let counted = Arc::downgrade(&self.tasks);
+        tokio::spawn(async move {
+            call.await;
+            drop(counted);
+        });
+    }
+}
 
 /// A stream with buffered writes.
 pub(super) struct CoalescingStream<S>(Arc<Mutex<WriteBuffer<S>>>);
@@ -187,6 +211,16 @@ mod tests {
     use super::*;
     use std::future::poll_fn;
     use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
+
+    #[tokio::test]
+    async fn call_is_counted_until_it_ends() {
+        let executor = CountingExecutor::default();
+        let (done, ended) = tokio::sync::oneshot::channel();
+        hyper::rt::Executor::execute(&executor, async move { done.send(()).unwrap() });
+        assert!(executor.has_tasks());
+        ended.await.unwrap();
+        assert!(!executor.has_tasks());
+    }
 
     #[tokio::test]
     async fn consecutive_writes_are_sent_together() {

@@ -2,7 +2,6 @@
 
 mod client;
 mod coalescing;
-mod eager;
 mod limiter;
 mod metrics;
 mod protocol_detection;
@@ -11,7 +10,6 @@ mod server;
 mod tls;
 
 pub use client::{HttpClient, HttpClientOptions, HttpError, ServerTrust, read_body};
-pub use eager::detach;
 pub use limiter::{ConnectionLimiter, is_within_fair_share};
 pub use metrics::NetMetrics;
 pub use response_body::size_hint_with;

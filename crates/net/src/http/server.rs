@@ -19,8 +19,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_rustls::server::TlsStream;
 
-use super::coalescing::coalesce_writes;
-use super::eager::EagerExecutor;
+use super::coalescing::{CountingExecutor, coalesce_writes};
 use super::limiter::{ConnectionLimiter, ConnectionPermit, counted_address};
 use super::protocol_detection::{ClientProtocol, detect_protocol, reject_connection};
 use super::response_body::{ResponseBody, StallDetector};
@@ -290,7 +289,7 @@ impl<H: RequestHandler> ClientConnection<H> {
                 Ok::<_, Infallible>(response.map(|body| ResponseBody::new(body, http2, stalls)))
             })
         });
-        let executor = EagerExecutor::default();
+        let executor = CountingExecutor::default();
         let http = http(executor.clone(), self.remote, http2, self.timeouts.idle);
         let (stream, mut flusher) = coalesce_writes(stream);
         let connection = http.serve_connection(TokioIo::new(stream), service);
@@ -304,10 +303,7 @@ impl<H: RequestHandler> ClientConnection<H> {
         let mut awaits_auth = http2;
         let ended = loop {
             tokio::select! {
-                ended = poll_fn(|cx| {
-                    executor.begin_poll();
-                    flusher.poll(connection.as_mut(), || executor.has_tasks(), cx)
-                }) => break ended,
+                ended = poll_fn(|cx| flusher.poll(connection.as_mut(), || executor.has_tasks(), cx)) => break ended,
                 () = stopped(&mut stopping), if !draining => {
                     draining = true;
                     connection.as_mut().graceful_shutdown();
@@ -338,11 +334,11 @@ impl<H: RequestHandler> ClientConnection<H> {
 
 /// Returns the HTTP settings for one version, which is already known from the first bytes or the TLS handshake.
 fn http(
-    executor: EagerExecutor,
+    executor: CountingExecutor,
     remote: Remote,
     http2: bool,
     idle: Duration,
-) -> auto::Builder<EagerExecutor> {
+) -> auto::Builder<CountingExecutor> {
     let mut http = auto::Builder::new(executor);
     let settings = remote.http2();
     http.http1()

@@ -242,7 +242,11 @@ async fn unread_changes_of_a_watcher_count_toward_the_share() {
             .unwrap();
     }
     let refused = async {
-        while node.metric("root", "kvindex_watch_dropped_events_total").await == 0 {
+        while node
+            .metric("root", "kvindex_watch_dropped_events_total")
+            .await
+            == 0
+        {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
