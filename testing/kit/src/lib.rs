@@ -4,6 +4,7 @@
 //! - [`ReservedPort`] holds a port for a server that starts later, restarts, or must stay unreachable.
 //! - [`seed`], [`seeds`], [`count`] and [`cases`] configure random tests. By default they return seed 1 and the small
 //!   counts. `TEST_SEED=17` selects another seed, and `TEST_FULL=1` the full counts.
+//! - [`engine`] has a scripted inference engine, with HTTP routes and KV events.
 //! - [`certificates`] creates TLS certificates.
 //! - [`test_clock`] hides stalls of the machine from tests with short timeouts.
 //!
@@ -12,6 +13,7 @@
 #![allow(clippy::unwrap_used)] // A panic fails the calling test.
 
 pub mod certificates;
+pub mod engine;
 pub mod test_clock;
 mod tiers;
 pub mod wait;
