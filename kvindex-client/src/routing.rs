@@ -40,7 +40,7 @@ impl Client {
     /// Waits until a background task of this client has ended or panicked, and returns the task's name. The client then
     /// no longer follows its nodes or its token file. This is a bug; a server should exit.
     pub async fn failed_task(&self) -> &'static str {
-        self.running.tasks.first_exit().await
+        self.running.tasks.failed().await.task
     }
 
     /// Returns the length of the cached prefix of these tokens: in `workers` for the best 16, with tiers and doubts,

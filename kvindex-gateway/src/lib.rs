@@ -21,8 +21,8 @@ mod pipeline;
 mod refusal;
 mod router;
 mod server;
+mod serving;
 mod status;
-mod supervisor;
 #[cfg(test)]
 mod tests;
 

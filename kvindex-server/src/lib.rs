@@ -15,7 +15,6 @@ pub mod node;
 pub mod pool;
 pub mod preflight;
 mod schedule;
-mod tasks;
 mod ui;
 mod workers;
 
@@ -25,4 +24,4 @@ pub use app::{
     read_data_dir, unprotected,
 };
 pub use engines::{EngineKeyError, Engines};
-pub use tasks::TaskFailure;
+pub use kvindex_net::TaskFailure;

@@ -1,5 +1,6 @@
-//! Networking for kvindex: parsing addresses, listening, connecting, and the state of paths to other nodes. The default
-//! feature `http` adds the HTTP server and client, with TLS and connection limits, but not the services behind them.
+//! Networking for kvindex: parsing addresses, listening, connecting, the state of paths to other nodes, and the
+//! supervision of background tasks. The default feature `http` adds the HTTP server and client, with TLS and connection
+//! limits, but not the services behind them.
 
 mod address;
 mod advertise;
@@ -13,6 +14,7 @@ mod log_throttle;
 mod path;
 mod port;
 mod remote;
+mod tasks;
 #[cfg(feature = "trace")]
 pub mod trace;
 
@@ -28,3 +30,4 @@ pub use log_throttle::LogThrottle;
 pub use path::{CallOutcome, PathHealth, PathState};
 pub use port::ReservedPort;
 pub use remote::{Http2Settings, Remote};
+pub use tasks::{TaskFailure, Tasks, catch_panic};

@@ -6,10 +6,10 @@ mod endpoint;
 mod latency;
 mod probe;
 mod resolve;
-mod tasks;
 
 pub(crate) use endpoint::{Attempt, CallChannel, Endpoint, Health};
 
+use kvindex_net::Tasks;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -19,7 +19,6 @@ use tokio::time::Instant;
 
 use budget::Budget;
 use latency::LatencyWindow;
-use tasks::BalancerTasks;
 
 use crate::config::{ClientConfig, ConnectError};
 use crate::error::CallError;
@@ -62,7 +61,7 @@ pub(crate) struct Counts {
 #[derive(Debug)]
 pub(crate) struct BalancerHandle {
     pub(crate) balancer: Arc<Balancer>,
-    pub(crate) tasks: BalancerTasks,
+    pub(crate) tasks: Tasks,
 }
 
 impl BalancerHandle {
@@ -95,7 +94,7 @@ impl BalancerHandle {
             has_routes: false.into(),
             recent: Mutex::default(),
         });
-        let mut tasks = BalancerTasks::default();
+        let mut tasks = Tasks::default();
         tasks.spawn(
             "readiness probes",
             probe::run(Arc::clone(&balancer), config.probe_interval),

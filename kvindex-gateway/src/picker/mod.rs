@@ -19,6 +19,7 @@ use axum::Extension;
 use axum::routing::post;
 use kvindex_client::Client;
 use kvindex_kubernetes::InferencePool;
+use kvindex_net::Tasks;
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,8 +32,8 @@ use tonic_health::server::HealthReporter;
 use crate::fleet::AddressForm;
 use crate::pipeline::{GatewayOptions, Pipeline};
 use crate::server::Server;
+use crate::serving::serve_until_failure;
 use crate::status::admin_server;
-use crate::supervisor::Supervisor;
 pub(crate) use service::PROCESS_PATH;
 use service::SERVICE_NAME;
 pub use tls::TlsIdentity;
@@ -125,9 +126,9 @@ impl Picker {
             .await;
         set_readiness(&health, ServingStatus::NotServing).await;
         let synced = Arc::new(Notify::new());
-        let mut supervisor = self.follow_engines(Arc::clone(&synced)).await?;
+        let mut tasks = self.follow_engines(Arc::clone(&synced)).await?;
         let (routes, admin_server) = self.routes(health_service);
-        supervisor.spawn(
+        tasks.spawn(
             "admin port",
             admin_server.serve(admin, std::future::pending()),
         );
@@ -149,9 +150,12 @@ impl Picker {
             tls,
             budget: Arc::clone(&self.pipeline.budget),
         };
-        supervisor
-            .run(&self.pipeline.client, server.serve(listener, lifetime))
-            .await
+        serve_until_failure(
+            tasks,
+            &self.pipeline.client,
+            server.serve(listener, lifetime),
+        )
+        .await
     }
 
     /// Returns the routes for gateways, and the server of the admin port.
@@ -166,7 +170,7 @@ impl Picker {
     }
 
     /// Starts the tasks that keep the fleet current. Notifies `synced` once the engines are known.
-    async fn follow_engines(&self, synced: Arc<Notify>) -> anyhow::Result<Supervisor> {
+    async fn follow_engines(&self, synced: Arc<Notify>) -> anyhow::Result<Tasks> {
         let Some(pool) = self.options.pool.clone() else {
             return Ok(self.pipeline.follow_engines(move || synced.notify_one()));
         };
@@ -176,8 +180,8 @@ impl Picker {
         let listed = Arc::new(Notify::new());
         fleet.set_pods(Vec::new());
         let first_list = Arc::clone(&listed);
-        let mut supervisor = self.pipeline.follow_engines(move || listed.notify_one());
-        supervisor.spawn("InferencePool watch", async move {
+        let mut tasks = self.pipeline.follow_engines(move || listed.notify_one());
+        tasks.spawn("InferencePool watch", async move {
             // Without their workers, the pods would get requests for models that they do not serve.
             let _ = tokio::time::timeout(FIRST_LIST_TIMEOUT, first_list.notified()).await;
             let update = move |pods| {
@@ -186,7 +190,7 @@ impl Picker {
             };
             pool.watch(update).await;
         });
-        Ok(supervisor)
+        Ok(tasks)
     }
 
     /// Keeps serving until gateways know that the picker is not ready, and the responses begun until then have ended.

@@ -21,7 +21,7 @@ mod unknown_prefixes;
 
 use kvindex_client::Client;
 use kvindex_engines::EngineAddress;
-use kvindex_net::LogThrottle;
+use kvindex_net::{LogThrottle, Tasks};
 use kvindex_scheduler::{DEFAULT_MAX_HOLD, Policy};
 use quick_cache::sync::Cache;
 use std::sync::Arc;
@@ -30,7 +30,6 @@ use std::time::Duration;
 use crate::budget::{Budget, MAX_HELD_BYTES};
 use crate::fleet::{AddressForm, Fleet};
 use crate::status::GatewayStatus;
-use crate::supervisor::Supervisor;
 use affinity::LastRoutes;
 pub(crate) use caller::CREDENTIAL_HEADERS;
 use caller::Callers;
@@ -126,13 +125,13 @@ impl Pipeline {
     }
 
     /// Starts the tasks that keep the fleet current. Calls `on_refresh` after each list of the index's workers.
-    pub(crate) fn follow_engines(&self, on_refresh: impl Fn() + Send + 'static) -> Supervisor {
-        let mut supervisor = Supervisor::default();
-        supervisor.spawn(
+    pub(crate) fn follow_engines(&self, on_refresh: impl Fn() + Send + 'static) -> Tasks {
+        let mut tasks = Tasks::default();
+        tasks.spawn(
             "worker list",
             Arc::clone(&self.fleet).refresh_loop(on_refresh),
         );
-        supervisor.spawn("engine monitor", Arc::clone(&self.fleet).monitor_loop());
-        supervisor
+        tasks.spawn("engine monitor", Arc::clone(&self.fleet).monitor_loop());
+        tasks
     }
 }

@@ -32,6 +32,7 @@ use crate::pipeline::{
 };
 use crate::refusal::{MAX_BODY, Refusal};
 use crate::server::Server;
+use crate::serving::serve_until_failure;
 use crate::status::{PickRecord, admin_server};
 use forward::{Attempt, Failure, headers_for_engine, insert};
 
@@ -111,10 +112,10 @@ impl Router {
         admin: Option<TcpListener>,
         shutdown: impl Future<Output = ()>,
     ) -> anyhow::Result<()> {
-        let mut supervisor = self.pipeline.follow_engines(|| {});
+        let mut tasks = self.pipeline.follow_engines(|| {});
         if let Some(admin) = admin {
             let server = admin_server(&self.pipeline, Routes::new());
-            supervisor.spawn("admin port", server.serve(admin, std::future::pending()));
+            tasks.spawn("admin port", server.serve(admin, std::future::pending()));
         }
         let paths = Api::ALL.map(Api::path).into_iter().chain(OTHER_PATHS);
         let routes = paths
@@ -135,9 +136,12 @@ impl Router {
             tls: None,
             budget: Arc::clone(&self.pipeline.budget),
         };
-        supervisor
-            .run(&self.pipeline.client, server.serve(listener, shutdown))
-            .await
+        serve_until_failure(
+            tasks,
+            &self.pipeline.client,
+            server.serve(listener, shutdown),
+        )
+        .await
     }
 
     async fn handle(&self, request: Request, lease: &Lease) -> Result<Response, Refusal> {

@@ -31,11 +31,10 @@ pub(crate) use quota::RateLimited;
 pub use token::{NewToken, RandomError};
 
 use crate::config::Config;
-use crate::tasks::Tasks;
 use capacity::{Account, Capacity};
 use file::AccessTable;
-use kvindex_net::ConnectionInfo;
 use kvindex_net::FileWatcher;
+use kvindex_net::{ConnectionInfo, Tasks};
 use token::Digest;
 
 /// The tokens and tenants in effect.

@@ -28,6 +28,7 @@ mod wire_scanner;
 
 use kvindex_core::WorkerId;
 use kvindex_engines::EngineAddress;
+use kvindex_net::Tasks;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -42,7 +43,6 @@ use crate::config::{ApiLimits, Config, DialectsConfig};
 use crate::engines::Engines;
 use crate::node::{Node, metrics};
 use crate::pool::Pools;
-use crate::tasks::Tasks;
 pub(crate) use body::{parse as parse_json, read_query_body, read_small_body};
 pub(crate) use call::{CallKind, CallSpec, DialectCall, GRPC};
 pub(crate) use convert::{ValidatedQuery, publication, raw_worker};

@@ -20,8 +20,7 @@ use crate::cluster::{
 };
 use crate::config::{ClusterConfig, Config};
 use crate::node::{Metrics, Node};
-use crate::tasks::{TaskFailure, Tasks};
-use kvindex_net::{HostPort, IpFamily, PeerTls, advertised_address};
+use kvindex_net::{HostPort, IpFamily, PeerTls, TaskFailure, Tasks, advertised_address};
 
 /// Time limit for a change of a worker or node.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -92,8 +91,8 @@ pub(crate) async fn start(
     public: SocketAddr,
     node: &Arc<Node>,
 ) -> Result<ClusterRuntime, StartError> {
-    let mut tasks = Tasks::default();
-    let mut peer_tasks = Tasks::default();
+    let mut tasks = Tasks::reporting_to(super::log_task_failure);
+    let mut peer_tasks = Tasks::reporting_to(super::log_task_failure);
     let (ingest_runtime, ingest) = IngestRuntime::start(config, node)?;
     let cluster = match config.cluster.listen {
         Some(listen) => {

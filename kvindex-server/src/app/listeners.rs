@@ -10,8 +10,9 @@ use tokio::sync::watch;
 use crate::api::{self, Api};
 use crate::config::{Config, LiveConfig};
 use crate::node::Metrics;
-use crate::tasks::Tasks;
-use kvindex_net::{ConnectionLimiter, PublicTls, Remote, Server, Timeouts, TlsError, TlsMode};
+use kvindex_net::{
+    ConnectionLimiter, PublicTls, Remote, Server, Tasks, Timeouts, TlsError, TlsMode,
+};
 
 /// Maximum number of connections to the metrics listener: a few scrapers and probes.
 const METRICS_CONNECTIONS: usize = 256;

@@ -17,12 +17,11 @@ use crate::compat;
 use crate::config::{Config, LiveConfig};
 use crate::engines::{EngineKeyError, Engines, Poller, read_loads};
 use crate::node::{Metrics, Node};
-use crate::tasks::{TaskFailure, Tasks};
 use crate::workers::{StaticWorkers, discovery};
 use cluster::ClusterRuntime;
 pub use cluster::read_data_dir;
 use kvindex_ingest::IngestError;
-use kvindex_net::TlsError;
+use kvindex_net::{TaskFailure, Tasks, TlsError};
 pub use listeners::{ListenError, Listeners};
 pub use unprotected::{UnprotectedListener, unprotected};
 
@@ -74,11 +73,26 @@ pub enum StartError {
 #[derive(Debug, thiserror::Error)]
 pub enum StopError {
     /// A background task failed.
-    #[error(transparent)]
-    Task(#[from] TaskFailure),
+    #[error("{0}; this is a bug, restart the node and report it")]
+    Task(TaskFailure),
     /// The node can no longer be a member of its cluster.
     #[error("this node must stop: {0}")]
     Cluster(String),
+}
+
+// With `#[from]`, the failure would also be the error's source, and be printed twice.
+impl From<TaskFailure> for StopError {
+    fn from(failure: TaskFailure) -> Self {
+        Self::Task(failure)
+    }
+}
+
+fn log_task_failure(failure: &TaskFailure) {
+    tracing::error!(
+        task = failure.task,
+        cause = failure.cause,
+        "background task failed; stopping the node"
+    );
 }
 
 /// The kvindex server.
@@ -115,7 +129,7 @@ impl App {
             .public
             .local_addr()
             .map_err(StartError::Listener)?;
-        let mut tasks = Tasks::default();
+        let mut tasks = Tasks::reporting_to(log_task_failure);
         let node = Arc::new(Node::new(&config, Metrics::new()));
         let counters = AccessMetrics::default();
         node.metrics()

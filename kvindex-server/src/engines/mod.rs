@@ -11,9 +11,8 @@ use kvindex_engines::{DescribeError, EngineClient, Renderer, describe};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::tasks::Tasks;
 use kvindex_engines::workers::{FieldError, WorkerDefinition};
-use kvindex_net::FileWatcher;
+use kvindex_net::{FileWatcher, Tasks};
 pub(crate) use load::read_loads;
 pub(crate) use poller::Poller;
 

@@ -8,11 +8,11 @@ use std::sync::Arc;
 use kvindex_core::sharded::{Recovery, ShardWriter};
 use kvindex_core::state::{ChangeEvent, WorkerStreams};
 use kvindex_core::{Command, KvIndex, Outcome, StreamId};
+use kvindex_net::catch_panic;
 
 use super::feed::FeedCollector;
 use super::{Node, in_place, unix_ms};
 use crate::hits::{BlockChanges, ModelHits};
-use crate::tasks::catch_panic;
 
 /// Commands after which their changes are passed on, at the latest. Bounds the memory of these changes.
 const MAX_PENDING: usize = 256;

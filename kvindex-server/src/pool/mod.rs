@@ -9,6 +9,7 @@ mod lookup;
 mod master;
 
 use kvindex_core::Query;
+use kvindex_net::Tasks;
 use parking_lot::RwLock;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -20,7 +21,6 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 
 use crate::config::PoolConfig;
-use crate::tasks::Tasks;
 pub use check::{PoolCheck, PoolDifference, check, check_master};
 use lookup::BlockCache;
 pub(crate) use lookup::{PoolAnswer, PoolLookup};

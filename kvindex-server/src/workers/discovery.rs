@@ -15,6 +15,7 @@ use kvindex_kubernetes::{
     EngineFacts, EngineStates, Evaluation, FoundEngine, KnownFacts, KnownWorker, KubeClient,
     KubeWatches, evaluate, nearest_labels, plan,
 };
+use kvindex_net::Tasks;
 use tokio::sync::watch;
 
 use super::gauges::DiscoveryMetrics;
@@ -22,7 +23,6 @@ use super::reconciler::{Changeset, ChangesetResult, Reconciler, WorkerRemoval};
 use crate::cluster::Cluster;
 use crate::config::Config;
 use crate::node::{Node, WorkerOrigin};
-use crate::tasks::Tasks;
 
 /// Time to wait for further changes, so that they are processed together.
 const DEBOUNCE: Duration = Duration::from_millis(50);
