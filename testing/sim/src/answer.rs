@@ -6,7 +6,7 @@ use kvindex_core::{Coverage, StreamId};
 use std::collections::BTreeMap;
 
 use crate::cache::Truth;
-use crate::engine::EnginePlan;
+use crate::engine::{EnginePlan, EngineProgress};
 use crate::invariants::{Checker, held_of};
 use crate::node::Running;
 use crate::query::{Matched, find_matches};
@@ -70,14 +70,15 @@ impl Running {
         &self,
         checker: &Checker,
         engine: &EnginePlan,
-        (_, next, truth): &(u64, u64, Truth),
+        progress: &EngineProgress,
     ) -> bool {
+        let truth = &progress.truth;
         let stream = &engine.stream;
         if self.server.registered_worker(&stream.worker).is_none() || checker.is_mixed(stream) {
             return true;
         }
         let stamp = self.server.stream_stamp(stream).unwrap_or_default();
-        if stamp.applied.map_or(0, |seq| seq.0 + 1) != *next {
+        if stamp.applied.map_or(0, |seq| seq.0 + 1) != progress.next_batch {
             return engine.buffer == 0;
         }
         let held = held_of(&self.server.index(), stream);

@@ -1,5 +1,6 @@
 //! Random events of an engine: the simulated engine's cache, with clears, duplicate copies and an offload tier.
 
+use kvindex_core::engine::ClearPolicy;
 use kvindex_core::{BlockRemoved, BlockStored, EngineBlockHash, KvEvent, Tier};
 use kvindex_demo::model::BlockCache;
 use std::collections::BTreeMap;
@@ -16,8 +17,8 @@ pub(crate) type Truth = BTreeMap<(Tier, EngineBlockHash), u32>;
 pub(crate) struct Cache {
     salt: u64,
     capacity: usize,
-    /// True if a clear also empties the offload tier.
-    clears_all: bool,
+    /// The tiers that a clear empties.
+    cleared: ClearPolicy,
     eviction: BlockCache,
     /// Number of copies of each block.
     device: BTreeMap<Vec<u8>, u32>,
@@ -28,13 +29,13 @@ pub(crate) struct Cache {
 impl Cache {
     /// Creates an empty cache. `salt` makes the block hashes differ from those of other runs.
     #[must_use]
-    pub(crate) fn new(salt: u64, capacity: usize, clears_all: bool) -> Self {
+    pub(crate) fn new(salt: u64, capacity: usize, cleared: ClearPolicy) -> Self {
         let device = BTreeMap::new();
         let host = BTreeMap::new();
         Self {
             salt,
             capacity,
-            clears_all,
+            cleared,
             eviction: BlockCache::new(capacity),
             device,
             host,
@@ -68,7 +69,7 @@ impl Cache {
             0..2 => {
                 self.device.clear();
                 self.eviction = BlockCache::new(self.capacity);
-                if self.clears_all {
+                if self.cleared == ClearPolicy::AllTiers {
                     self.host.clear();
                 }
                 events.push(KvEvent::AllBlocksCleared);

@@ -30,7 +30,7 @@ pub(crate) async fn run(world: Arc<World>, client: u64) {
         let shard = ShardId(u16::try_from(rng.below(usize::from(world.plan.shards))).unwrap_or(0));
         let register = rng.within(0..REGISTERS);
         if rng.percent(35) {
-            write_register(&world, &running, (shard, register)).await;
+            write_register(&world, &running, shard, register).await;
         } else {
             let level = [ReadLevel::Local, ReadLevel::Lease, ReadLevel::Linearizable][rng.below(3)];
             let path = rng.pick(&world.plan.prompts).cloned().unwrap_or_default();
@@ -50,11 +50,7 @@ pub(crate) async fn run(world: Arc<World>, client: u64) {
     }
 }
 
-async fn write_register(
-    world: &Arc<World>,
-    running: &Arc<Running>,
-    (shard, number): (ShardId, u64),
-) {
+async fn write_register(world: &Arc<World>, running: &Arc<Running>, shard: ShardId, number: u64) {
     let Some(id) = register_id(shard, number, world.plan.shards) else {
         return;
     };

@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use crate::mutation::Mutation;
 use crate::process::ProcessRun;
-use crate::rng::Rng;
+use crate::rng::{Latency, Rng};
 
 /// Content of a disk.
 #[derive(Debug, Clone, Default)]
@@ -87,8 +87,8 @@ struct DiskState {
     unflushed: [VecDeque<(u64, Write)>; 2],
     writes: u64,
     rng: Rng,
-    /// Duration of a write in milliseconds: minimum and exclusive maximum.
-    takes_ms: (u64, u64),
+    /// Duration of a write.
+    latency: Latency,
     full: bool,
     was_full: bool,
     /// Number of times that the data was wiped or set aside, plus 1. A node id belongs to one incarnation.
@@ -99,29 +99,29 @@ struct DiskState {
 #[derive(Debug)]
 pub(crate) struct Disk {
     place: String,
-    usual_ms: (u64, u64),
+    usual_latency: Latency,
     mutation: Mutation,
     state: Mutex<DiskState>,
 }
 
 impl Disk {
-    /// Creates an empty disk. `usual_ms` is the range of write durations.
+    /// Creates an empty disk. `usual_latency` is the duration of a write.
     #[must_use]
-    pub(crate) fn new(place: String, usual_ms: (u64, u64), rng: Rng, mutation: Mutation) -> Self {
+    pub(crate) fn new(place: String, usual_latency: Latency, rng: Rng, mutation: Mutation) -> Self {
         let state = DiskState {
             written: Content::default(),
             flushed: Content::default(),
             unflushed: Default::default(),
             writes: 0,
             rng,
-            takes_ms: usual_ms,
+            latency: usual_latency,
             full: false,
             was_full: false,
             incarnation: 1,
         };
         Self {
             place,
-            usual_ms,
+            usual_latency,
             mutation,
             state: Mutex::new(state),
         }
@@ -156,12 +156,12 @@ impl Disk {
     }
 
     /// Sets the range of write durations; `None` restores the usual one.
-    pub(crate) fn slow_down(&self, takes_ms: Option<(u64, u64)>) {
-        self.state.lock().takes_ms = takes_ms.unwrap_or(self.usual_ms);
+    pub(crate) fn slow_down(&self, latency: Option<Latency>) {
+        self.state.lock().latency = latency.unwrap_or(self.usual_latency);
     }
 
     /// Makes all writes fail, or succeed again.
-    pub(crate) fn fill(&self, full: bool) {
+    pub(crate) fn set_full(&self, full: bool) {
         let mut state = self.state.lock();
         state.full = full;
         state.was_full |= full;
@@ -173,9 +173,8 @@ impl Disk {
     }
 
     fn write_duration(&self) -> Duration {
-        let mut state = self.state.lock();
-        let (from, below) = state.takes_ms;
-        Duration::from_millis(state.rng.within(from..below))
+        let state = &mut *self.state.lock();
+        state.latency.draw(&mut state.rng)
     }
 
     /// Performs a write without flushing it. Returns its number, or `None` if the disk is full.

@@ -16,8 +16,8 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::cache::{Cache, Truth};
 use crate::payload;
-use crate::query::clears_all;
-use crate::rng::Rng;
+use crate::query::clear_policy;
+use crate::rng::{Latency, Rng};
 use crate::world::World;
 
 /// Capacity of a subscriber's queue. Further messages are dropped, as by a PUB socket at its high-water mark.
@@ -54,11 +54,15 @@ pub(crate) enum SubscriberMessage {
 }
 
 /// A message and its time of arrival.
-type Message = (Instant, SubscriberMessage);
+#[derive(Debug)]
+struct Delivery {
+    due: Instant,
+    message: SubscriberMessage,
+}
 
 #[derive(Debug)]
 struct SubscriberLink {
-    sender: mpsc::Sender<Message>,
+    sender: mpsc::Sender<Delivery>,
     last_due: Instant,
     /// Messages published before this time do not reach the subscriber.
     connected: Instant,
@@ -73,7 +77,10 @@ impl SubscriberLink {
             .last_due
             .max(Instant::now() + Duration::from_millis(delay_ms));
         // A full queue drops the message.
-        let _ = self.sender.try_send((self.last_due, message));
+        let _ = self.sender.try_send(Delivery {
+            due: self.last_due,
+            message,
+        });
     }
 }
 
@@ -97,10 +104,21 @@ pub(crate) struct EnginePlan {
     pub capacity: usize,
     /// Batches kept for replays; 0 if the engine has no replay socket.
     pub buffer: usize,
-    /// Time between two steps in milliseconds: minimum and exclusive maximum.
-    pub step_ms: (u64, u64),
+    /// Time between two steps.
+    pub step_interval: Latency,
     /// True if block hashes differ between runs of the engine.
     pub salted: bool,
+}
+
+/// State of an engine at one moment.
+#[derive(Debug)]
+pub(crate) struct EngineProgress {
+    /// Number of the engine's run.
+    pub run: u64,
+    /// Number of the next batch in that run.
+    pub next_batch: u64,
+    /// Content of the cache.
+    pub truth: Truth,
 }
 
 /// One rank of an engine.
@@ -116,7 +134,7 @@ pub(crate) struct Engine {
 pub(crate) struct Subscription {
     engine: Arc<Engine>,
     node: u64,
-    receiver: mpsc::Receiver<Message>,
+    receiver: mpsc::Receiver<Delivery>,
     /// The next message, and a timer for its arrival.
     next: Option<(Pin<Box<Sleep>>, SubscriberMessage)>,
 }
@@ -146,11 +164,8 @@ impl Engine {
     /// Runs steps until the simulation stops the engines.
     pub(crate) async fn run_steps(self: Arc<Self>, world: Arc<World>) {
         while !world.engines_stopped() {
-            let pause = {
-                let (from, below) = self.plan.step_ms;
-                self.state.lock().rng.within(from..below)
-            };
-            sleep(Duration::from_millis(pause)).await;
+            let pause = self.plan.step_interval.draw(&mut self.state.lock().rng);
+            sleep(pause).await;
             self.step(&world);
         }
     }
@@ -227,10 +242,14 @@ impl Engine {
         state.links.values_mut().for_each(|link| link.lost = 0);
     }
 
-    /// Returns the run, the number of the next batch, and the cache's content.
-    pub(crate) fn current_state(&self) -> (u64, u64, Truth) {
+    /// Returns what the engine has published and holds now.
+    pub(crate) fn current_state(&self) -> EngineProgress {
         let state = self.state.lock();
-        (state.run, state.next, state.cache.truth())
+        EngineProgress {
+            run: state.run,
+            next_batch: state.next,
+            truth: state.cache.truth(),
+        }
     }
 
     /// Subscribes a node. Replaces its previous subscription.
@@ -260,7 +279,7 @@ impl Engine {
 impl EnginePlan {
     fn cache(&self, run: u64) -> Cache {
         let salt = if self.salted { run } else { 0 };
-        Cache::new(salt, self.capacity, clears_all(&self.stream.worker))
+        Cache::new(salt, self.capacity, clear_policy(&self.stream.worker))
     }
 }
 
@@ -269,10 +288,8 @@ impl Subscription {
     pub(crate) fn request_replay(&self, request: u64, from: u64) {
         let engine = Arc::clone(&self.engine);
         let node = self.node;
-        let (run, delay) = {
-            let state = &mut *engine.state.lock();
-            (state.run, state.rng.within(1..8))
-        };
+        let run = engine.state.lock().run;
+        let delay = engine.state.lock().rng.within(1..8);
         tokio::spawn(async move {
             sleep(Duration::from_millis(delay)).await;
             engine.replay(node, run, request, from);
@@ -300,8 +317,8 @@ impl Subscription {
     }
 }
 
-fn with_timer((due, message): Message) -> (Pin<Box<Sleep>>, SubscriberMessage) {
-    (Box::pin(sleep_until(due)), message)
+fn with_timer(delivery: Delivery) -> (Pin<Box<Sleep>>, SubscriberMessage) {
+    (Box::pin(sleep_until(delivery.due)), delivery.message)
 }
 
 impl Engine {

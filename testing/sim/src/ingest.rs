@@ -57,7 +57,7 @@ impl Environment for Host {
             .engine_at(&source.endpoint)
             .ok_or(IngestError::ShutDown)?;
         let subscription = engine.subscribe(self.process.node);
-        Ok(Box::new(Link {
+        Ok(Box::new(SimulatedLink {
             subscription,
             request: 0,
             events: Vec::new(),
@@ -80,7 +80,7 @@ impl Environment for Host {
 }
 
 /// A link to a simulated engine. As with ZeroMQ, connection events, batches and replies have separate queues.
-struct Link {
+struct SimulatedLink {
     subscription: Subscription,
     /// Number of the latest replay request. Replies to earlier ones are ignored.
     request: u64,
@@ -89,7 +89,7 @@ struct Link {
     replayed: VecDeque<ReplayMessage>,
 }
 
-impl Link {
+impl SimulatedLink {
     /// Moves the messages that have arrived into their queues.
     fn deliver(&mut self) {
         while let Some(message) = self.subscription.try_receive() {
@@ -114,7 +114,7 @@ impl Link {
     }
 }
 
-impl EngineLink for Link {
+impl EngineLink for SimulatedLink {
     fn binds(&self) -> bool {
         false
     }

@@ -47,3 +47,4 @@ mod rig;
 pub use invariants::Violation;
 pub use mutation::Mutation;
 pub use run::{Report, Run};
+pub use trace::Verbosity;

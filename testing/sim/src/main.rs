@@ -2,7 +2,7 @@
 
 use clap::Parser;
 use kvindex_sim::faults::Kind;
-use kvindex_sim::{Mutation, Report, Run};
+use kvindex_sim::{Mutation, Report, Run, Verbosity};
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -51,7 +51,12 @@ fn main() -> ExitCode {
             .init();
     }
     if let Some(seed) = arguments.seed {
-        let run = run_of(&arguments, seed, !arguments.quiet);
+        let verbosity = if arguments.quiet {
+            Verbosity::Quiet
+        } else {
+            Verbosity::EveryEvent
+        };
+        let run = run_of(&arguments, seed, verbosity);
         let report = run.execute();
         println!("{}", summary(&report));
         return print_violation(&arguments, &report);
@@ -59,12 +64,12 @@ fn main() -> ExitCode {
     all(&arguments)
 }
 
-fn run_of(arguments: &Arguments, seed: u64, verbose: bool) -> Run {
+fn run_of(arguments: &Arguments, seed: u64, verbosity: Verbosity) -> Run {
     Run {
         seed,
         only: arguments.faults.clone(),
         mutation: arguments.mutation,
-        verbose,
+        verbosity,
     }
 }
 
@@ -132,7 +137,7 @@ fn all(arguments: &Arguments) -> ExitCode {
                     // Sending fails once the main thread has stopped after a violation.
                     if seed >= end
                         || sender
-                            .send(run_of(arguments, seed, false).execute())
+                            .send(run_of(arguments, seed, Verbosity::Quiet).execute())
                             .is_err()
                     {
                         return;

@@ -15,14 +15,14 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::node::Running;
 use crate::process::ProcessRun;
-use crate::rng::Rng;
+use crate::rng::{Latency, Rng};
 use crate::trace::Trace;
 
 /// Properties of the link from one node to another.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Link {
-    /// Delay in milliseconds: minimum and exclusive maximum.
-    pub delay_ms: (u64, u64),
+    /// Delay of a message.
+    pub delay: Latency,
     /// Message loss in ‰.
     pub lost: u32,
     /// Duplicated shard requests in ‰.
@@ -129,8 +129,7 @@ impl Network {
     }
 
     fn delay(&self, link: Link) -> Duration {
-        let (from, below) = link.delay_ms;
-        Duration::from_millis(self.rng.lock().within(from..below))
+        link.delay.draw(&mut self.rng.lock())
     }
 
     /// Returns the delay of a message sent now, or `None` if it is lost.

@@ -4,12 +4,13 @@
 use kvindex_core::replication::RaftSettings;
 use kvindex_core::{DpRank, StreamId, WorkerId};
 use std::fmt;
+use std::ops::Range;
 use std::time::Duration;
 
 use crate::engine::EnginePlan;
 use crate::faults::Kind;
 use crate::network::{Link, address};
-use crate::rng::Rng;
+use crate::rng::{Latency, Rng};
 
 /// Time of the first fault. The cluster needs some content before it.
 const FIRST_FAULT_MS: u64 = 1_500;
@@ -17,7 +18,7 @@ const FIRST_FAULT_MS: u64 = 1_500;
 /// Maximum number of nodes in a run.
 pub(crate) const MAX_NODES: u64 = 7;
 /// Range of the lowest memory cap in bytes. Workers alone take about 10 KiB, the engines' blocks as much again.
-const CAP_BYTES: (usize, usize) = (12 << 10, 40 << 10);
+const CAP_BYTES: Range<usize> = 12 * 1024..40 * 1024;
 /// Timeout of worker and membership changes.
 pub(crate) const CHANGE_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -49,8 +50,8 @@ pub(crate) struct Plan {
     pub prompts: Vec<Vec<u8>>,
     /// Usual properties of the network's links.
     pub link: Link,
-    /// Duration of a disk write in milliseconds: minimum and exclusive maximum.
-    pub disk_ms: (u64, u64),
+    /// Duration of a disk write.
+    pub disk_latency: Latency,
     /// True if faults start during the cluster's bootstrap.
     pub faults_during_bootstrap: bool,
     /// Number of clients.
@@ -76,7 +77,7 @@ impl Caps {
     /// Draws caps for half of all runs, with a separate generator so that the rest of the plan does not depend on them.
     fn of(seed: u64) -> Self {
         let mut rng = Rng::of(seed, "caps");
-        let lowest = CAP_BYTES.0 + rng.below(CAP_BYTES.1 - CAP_BYTES.0);
+        let lowest = CAP_BYTES.start + rng.below(CAP_BYTES.len());
         Self(rng.percent(50).then_some(lowest))
     }
 
@@ -123,7 +124,7 @@ impl Plan {
         let engines = engines(&mut rng);
         let lossy = rng.percent(30);
         let link = Link {
-            delay_ms: [(0, 2), (0, 5), (1, 12)][rng.below(3)],
+            delay: [0..2, 0..5, 1..12].map(Latency::from_millis)[rng.below(3)],
             lost: if lossy { 10 } else { 0 },
             duplicated: if lossy { 20 } else { 0 },
             cut: false,
@@ -131,7 +132,7 @@ impl Plan {
         let snapshot_after = [2 << 10, 8 << 10, 64 << 10][rng.below(3)];
         let keep_entries = rng.within(0..20);
         let clients = rng.within(1..4);
-        let disk_ms = [(0, 1), (0, 3), (1, 8)][rng.below(3)];
+        let disk_latency = [0..1, 0..3, 1..8].map(Latency::from_millis)[rng.below(3)];
         let faults_during_bootstrap = rng.percent(20);
         let first_fault_ms = if faults_during_bootstrap {
             0
@@ -152,7 +153,7 @@ impl Plan {
             engines,
             prompts,
             link,
-            disk_ms,
+            disk_latency,
             faults_during_bootstrap,
             clients,
             snapshot_after,
@@ -233,7 +234,7 @@ fn engines(rng: &mut Rng) -> Vec<EnginePlan> {
                 },
                 capacity: 10 + rng.below(30),
                 buffer: [0, 40, 400, 10_000, 10_000][rng.below(5)],
-                step_ms: [(5, 20), (10, 60), (40, 200)][rng.below(3)],
+                step_interval: [5..20, 10..60, 40..200].map(Latency::from_millis)[rng.below(3)],
                 salted,
             });
         }

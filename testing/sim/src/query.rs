@@ -18,24 +18,19 @@ pub(crate) type Matched = (StreamId, usize, Vec<(Tier, usize, usize)>);
 /// chunks.
 #[must_use]
 pub(crate) fn spec(worker: WorkerId) -> WorkerSpec {
-    let cleared = if clears_all(&worker) {
-        ClearPolicy::AllTiers
-    } else {
-        ClearPolicy::Device
-    };
+    let cleared = clear_policy(&worker);
     WorkerSpec::new(worker, MODEL)
         .with_offload_chunk(Some(1))
         .with_cleared(cleared)
 }
 
-/// Returns true if a clear of this engine covers all tiers, false if only the device. Both kinds occur.
+/// Returns the tiers that a clear of this engine covers. Both kinds occur.
 #[must_use]
-pub(crate) fn clears_all(worker: &WorkerId) -> bool {
-    worker
-        .as_str()
-        .bytes()
-        .last()
-        .is_some_and(|last| last % 2 == 1)
+pub(crate) fn clear_policy(worker: &WorkerId) -> ClearPolicy {
+    match worker.as_str().bytes().last() {
+        Some(last) if last % 2 == 1 => ClearPolicy::AllTiers,
+        _ => ClearPolicy::Device,
+    }
 }
 
 /// Returns the tokens of a prompt; each byte stands for a block.

@@ -1,6 +1,30 @@
 //! Seeded random numbers, the only source of randomness in a run. The same seed gives the same run.
 
 use std::ops::Range;
+use std::time::Duration;
+
+/// A range of durations in whole milliseconds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Latency {
+    min_ms: u64,
+    /// Exclusive maximum.
+    below_ms: u64,
+}
+
+impl Latency {
+    /// Creates a latency from a range of milliseconds.
+    pub(crate) fn from_millis(range: Range<u64>) -> Self {
+        Self {
+            min_ms: range.start,
+            below_ms: range.end,
+        }
+    }
+
+    /// Returns a random duration in the range.
+    pub(crate) fn draw(self, rng: &mut Rng) -> Duration {
+        Duration::from_millis(rng.within(self.min_ms..self.below_ms))
+    }
+}
 
 /// SplitMix64. Its output must never change, or recorded seeds stop reproducing their runs.
 #[derive(Debug, Clone)]

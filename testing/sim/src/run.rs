@@ -8,6 +8,7 @@ use crate::faults::Kind;
 use crate::invariants::Violation;
 use crate::mutation::Mutation;
 use crate::plan::Plan;
+use crate::trace::Verbosity;
 use crate::world::World;
 
 /// Virtual time after which a run counts as stuck.
@@ -26,8 +27,8 @@ pub struct Run {
     pub only: Vec<Kind>,
     /// Deliberate bug to enable.
     pub mutation: Mutation,
-    /// True to print every event.
-    pub verbose: bool,
+    /// Whether the run prints its events.
+    pub verbosity: Verbosity,
 }
 
 /// Result of a run.
@@ -73,7 +74,7 @@ impl Run {
         };
         let plan = Plan::of(self.seed, &self.only);
         let report = runtime.block_on(async {
-            let world = World::new(plan.clone(), self.mutation, self.verbose);
+            let world = World::new(plan.clone(), self.mutation, self.verbosity);
             if tokio::time::timeout(MAX_VIRTUAL_TIME, world.run())
                 .await
                 .is_err()

@@ -4,6 +4,7 @@
 use kvindex_core::replication::{NodeId, ShardId, shard_of};
 use std::collections::BTreeMap;
 
+use crate::engine::EngineProgress;
 use crate::network::address;
 use crate::world::World;
 
@@ -112,11 +113,15 @@ impl World {
                     && !running.matches_engine(&self.checker, &engine.plan, &engine.current_state())
             });
             if let Some(engine) = behind {
-                let (run, next, truth) = engine.current_state();
+                let EngineProgress {
+                    run,
+                    next_batch,
+                    truth,
+                } = engine.current_state();
                 let stream = &engine.plan.stream;
                 return Some(format!(
-                    "node {number} has {stream} at {:?}, the engine is at batch {next} of run {run}; held and truth \
-                     differ in {:?}",
+                    "node {number} has {stream} at {:?}, the engine is at batch {next_batch} of run {run}; held and \
+                     truth differ in {:?}",
                     running.server.stream_stamp(stream),
                     running.difference(stream, &truth)
                 ));

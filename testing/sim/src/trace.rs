@@ -34,11 +34,21 @@ impl fmt::Display for Line {
     }
 }
 
+/// Whether a run prints its events.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum Verbosity {
+    /// Keeps only the last events, for the report of a violation.
+    #[default]
+    Quiet,
+    /// Prints every event at once.
+    EveryEvent,
+}
+
 /// Event log of a run.
 #[derive(Debug)]
 pub(crate) struct Trace {
     begin: Instant,
-    verbose: bool,
+    verbosity: Verbosity,
     state: Mutex<TraceState>,
 }
 
@@ -50,19 +60,19 @@ struct TraceState {
 }
 
 impl Trace {
-    /// Creates a log that starts now. `verbose` prints every event at once.
+    /// Creates a log that starts now.
     #[must_use]
-    pub(crate) fn begin(verbose: bool) -> Self {
+    pub(crate) fn begin(verbosity: Verbosity) -> Self {
         Self {
             begin: Instant::now(),
-            verbose,
+            verbosity,
             state: Mutex::default(),
         }
     }
 
     /// Returns true if events are printed at once.
     pub(crate) fn is_verbose(&self) -> bool {
-        self.verbose
+        self.verbosity == Verbosity::EveryEvent
     }
 
     /// Returns the virtual time since the start in milliseconds.
@@ -94,7 +104,7 @@ impl Trace {
     }
 
     fn add(&self, line: Line) {
-        if self.verbose {
+        if self.is_verbose() {
             println!("{line}");
         }
         let mut state = self.state.lock();

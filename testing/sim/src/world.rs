@@ -20,7 +20,7 @@ use crate::network::Network;
 use crate::node::{Node, Running};
 use crate::plan::Plan;
 use crate::rng::Rng;
-use crate::trace::Trace;
+use crate::trace::{Trace, Verbosity};
 use crate::workers;
 
 /// Virtual time in which the cluster must recover after the last repair. Covers a node that lost its data: it has to
@@ -62,8 +62,8 @@ pub(crate) struct World {
 impl World {
     /// Creates the components of a run. Must be called within the runtime.
     #[must_use]
-    pub(crate) fn new(plan: Plan, mutation: Mutation, verbose: bool) -> Arc<Self> {
-        let trace = Arc::new(Trace::begin(verbose));
+    pub(crate) fn new(plan: Plan, mutation: Mutation, verbosity: Verbosity) -> Arc<Self> {
+        let trace = Arc::new(Trace::begin(verbosity));
         let engine = |engine: &EnginePlan| {
             Engine::new(
                 engine.clone(),
@@ -113,7 +113,7 @@ impl World {
         let rng = Rng::of(self.plan.seed, &format!("disk of node {number}"));
         let disk = Disk::new(
             format!("disk of node {number}"),
-            self.plan.disk_ms,
+            self.plan.disk_latency,
             rng,
             self.mutation,
         );
@@ -313,7 +313,7 @@ impl World {
         self.engines.iter().for_each(|engine| engine.clear_loss());
         for node in self.nodes() {
             node.pause.set(None);
-            node.disk.fill(false);
+            node.disk.set_full(false);
             node.disk.slow_down(None);
             node.set_clock(0);
             node.start(self);

@@ -6,8 +6,8 @@ use super::ActiveFault;
 pub(super) async fn inject(mut fault: ActiveFault) {
     let Some(node) = fault.any_node() else { return };
     fault.log(node.number, "disk full");
-    node.disk.fill(true);
+    node.disk.set_full(true);
     fault.wait().await;
-    node.disk.fill(false);
+    node.disk.set_full(false);
     node.start(&fault.world);
 }

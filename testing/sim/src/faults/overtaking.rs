@@ -1,6 +1,7 @@
 //! Reorders, duplicates and drops messages on every link.
 
 use super::ActiveFault;
+use crate::rng::Latency;
 
 pub(super) async fn inject(mut fault: ActiveFault) {
     let lost = fault.rng.within(0..150);
@@ -18,10 +19,14 @@ pub(super) async fn inject(mut fault: ActiveFault) {
             fault.world.network.change(from, to, |link| change(link));
         }
     };
-    each(&|link| (link.delay_ms, link.lost, link.duplicated) = ((0, spread), lost, duplicated));
+    each(&|link| {
+        link.delay = Latency::from_millis(0..spread);
+        link.lost = lost;
+        link.duplicated = duplicated;
+    });
     fault.wait().await;
     each(&|link| {
-        link.delay_ms = usual.delay_ms;
+        link.delay = usual.delay;
         link.lost = usual.lost;
         link.duplicated = usual.duplicated;
     });

@@ -2,15 +2,23 @@
 
 use super::ActiveFault;
 
-pub(super) async fn inject(mut fault: ActiveFault) {
-    let nodes = fault.world.nodes();
-    let cut: Vec<bool> = nodes.iter().map(|_| fault.rng.percent(40)).collect();
-    set(&fault, &cut, true);
-    fault.wait().await;
-    set(&fault, &cut, false);
+/// State of the links between the two groups.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Crossing {
+    Cut,
+    Open,
 }
 
-fn set(fault: &ActiveFault, side: &[bool], cut: bool) {
+pub(super) async fn inject(mut fault: ActiveFault) {
+    let nodes = fault.world.nodes();
+    let sides: Vec<bool> = nodes.iter().map(|_| fault.rng.percent(40)).collect();
+    set_links(&fault, &sides, Crossing::Cut);
+    fault.wait().await;
+    set_links(&fault, &sides, Crossing::Open);
+}
+
+fn set_links(fault: &ActiveFault, side: &[bool], crossing: Crossing) {
+    let cut = crossing == Crossing::Cut;
     let nodes = fault.world.nodes();
     for (from, left) in nodes.iter().zip(side) {
         for (to, right) in nodes.iter().zip(side) {

@@ -1,14 +1,23 @@
 //! Delays a node's messages in one direction or both.
 
 use super::ActiveFault;
+use crate::rng::Latency;
+
+/// The messages of a node that are delayed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Direction {
+    Both,
+    Outgoing,
+    Incoming,
+}
 
 pub(super) async fn inject(mut fault: ActiveFault) {
     let Some(node) = fault.any_node().map(|node| node.number) else {
         return;
     };
-    let (out, back) = [(true, true), (true, false), (false, true)][fault.rng.below(3)];
-    let slow = [(20, 80), (80, 300), (200, 900)][fault.rng.below(3)];
-    let usual = fault.world.plan.link.delay_ms;
+    let direction = [Direction::Both, Direction::Outgoing, Direction::Incoming][fault.rng.below(3)];
+    let slow = [20..80, 80..300, 200..900].map(Latency::from_millis)[fault.rng.below(3)];
+    let usual = fault.world.plan.link.delay;
     for delay in [slow, usual] {
         for other in fault
             .world
@@ -17,17 +26,17 @@ pub(super) async fn inject(mut fault: ActiveFault) {
             .map(|other| other.number)
             .filter(|other| *other != node)
         {
-            if out {
+            if direction != Direction::Incoming {
                 fault
                     .world
                     .network
-                    .change(node, other, |link| link.delay_ms = delay);
+                    .change(node, other, |link| link.delay = delay);
             }
-            if back {
+            if direction != Direction::Outgoing {
                 fault
                     .world
                     .network
-                    .change(other, node, |link| link.delay_ms = delay);
+                    .change(other, node, |link| link.delay = delay);
             }
         }
         if delay == slow {

@@ -31,10 +31,31 @@ pub(crate) struct ShardReplica<'a> {
 }
 
 impl ShardReplica<'_> {
-    /// Returns the numbers of the node and of its process run.
-    pub(crate) fn process(&self) -> (u64, u64) {
-        (self.node, self.run)
+    /// Returns the process that holds this state.
+    pub(crate) fn process(&self) -> ProcessId {
+        ProcessId {
+            node: self.node,
+            run: self.run,
+        }
     }
+}
+
+/// One run of a node's process.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct ProcessId {
+    /// Number of the node.
+    pub node: u64,
+    /// Number of the run on that node.
+    pub run: u64,
+}
+
+/// A node's disk from one loss of its data to the next.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct DiskId {
+    /// Number of the node.
+    pub node: u64,
+    /// Number of the disk's incarnation.
+    pub incarnation: u64,
 }
 
 /// A node applied an entry.

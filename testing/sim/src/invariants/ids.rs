@@ -4,12 +4,12 @@
 use kvindex_core::replication::NodeId;
 use std::collections::BTreeMap;
 
-use super::{CheckResult, Invariant};
+use super::{CheckResult, DiskId, Invariant};
 
 #[derive(Debug, Default)]
 pub(super) struct UniqueIds {
     /// Node and disk incarnation that each id belongs to.
-    owners: BTreeMap<NodeId, (u64, u64)>,
+    owners: BTreeMap<NodeId, DiskId>,
 }
 
 impl Invariant for UniqueIds {
@@ -17,14 +17,14 @@ impl Invariant for UniqueIds {
         "unique ids"
     }
 
-    fn id_stored(&mut self, owner: (u64, u64), id: NodeId) -> CheckResult {
+    fn id_stored(&mut self, owner: DiskId, id: NodeId) -> CheckResult {
         let first = *self.owners.entry(id).or_insert(owner);
         if first == owner {
             return Ok(());
         }
         Err(format!(
             "{id} belonged to node {} with disk {}, now to node {} with disk {}",
-            first.0, first.1, owner.0, owner.1
+            first.node, first.incarnation, owner.node, owner.incarnation
         ))
     }
 }

@@ -162,12 +162,14 @@ impl Ledger {
         &self,
         stream: &StreamId,
         runs: &BTreeSet<u64>,
-        block: &(Tier, EngineBlockHash),
+        tier: &Tier,
+        engine_hash: EngineBlockHash,
     ) -> bool {
+        let block = (tier.clone(), engine_hash);
         let stored = |run: &u64| {
             self.stored
                 .get(&(stream.clone(), *run))
-                .is_some_and(|s| s.contains(block))
+                .is_some_and(|blocks| blocks.contains(&block))
         };
         runs.iter().any(stored)
     }
@@ -290,10 +292,16 @@ impl Ledger {
     fn follow(&mut self, command: &Command, effects: &mut Vec<Effect>) {
         match command {
             Command::Events(events) => {
-                let made_for = (events.registration, events.generation);
-                let current = self.enter(&events.stream, made_for, effects);
-                let batches = events.batches.iter().filter(|_| current);
-                batches.for_each(|batch| self.follow_batch(events, batch, effects));
+                if self.enter(
+                    &events.stream,
+                    events.registration,
+                    events.generation,
+                    effects,
+                ) {
+                    for batch in events.batches.iter() {
+                        self.follow_batch(events, batch, effects);
+                    }
+                }
             }
             Command::NewGeneration {
                 stream,
@@ -301,7 +309,7 @@ impl Ledger {
                 registration,
                 ..
             } => {
-                self.enter(stream, (*registration, *generation), effects);
+                self.enter(stream, *registration, *generation, effects);
             }
             Command::Gap {
                 stream,
@@ -313,7 +321,7 @@ impl Ledger {
             } => {
                 let first = first.0;
                 let last = last.0;
-                if self.enter(stream, (*registration, *generation), effects)
+                if self.enter(stream, *registration, *generation, effects)
                     && let Some(state) = self.stream_states.get_mut(stream)
                     && state.applied.is_none_or(|applied| last > applied)
                 {
@@ -354,7 +362,8 @@ impl Ledger {
     fn enter(
         &mut self,
         stream: &StreamId,
-        (made_for, generation): (Registration, Generation),
+        made_for: Registration,
+        generation: Generation,
         effects: &mut Vec<Effect>,
     ) -> bool {
         match self.registered.get(&stream.worker) {

@@ -30,11 +30,11 @@ use crate::engine::Publication;
 use crate::plan::Plan;
 use crate::recorder::ShardProgress;
 use crate::trace::Trace;
-use events::describe;
 pub(crate) use events::{
     Acknowledged, Answered, Applied, ClientQuery, RegisterEvent, ShardReplica, StreamPosition,
     acknowledgements,
 };
+use events::{DiskId, ProcessId, describe};
 pub(crate) use held::of as held_of;
 use ledger::Ledger;
 
@@ -61,7 +61,7 @@ pub(crate) trait Invariant: Debug + Send {
     }
 
     /// A process started with empty state.
-    fn process_started(&mut self, _: (u64, u64)) {}
+    fn process_started(&mut self, _: ProcessId) {}
 
     /// A node installed a snapshot that ends at this entry.
     fn installed(&mut self, _: &ShardReplica<'_>, _: LogPosition, _: &Ledger) -> CheckResult {
@@ -74,7 +74,7 @@ pub(crate) trait Invariant: Debug + Send {
     }
 
     /// A node stored its id in this incarnation of its disk.
-    fn id_stored(&mut self, _: (u64, u64), _: NodeId) -> CheckResult {
+    fn id_stored(&mut self, _: DiskId, _: NodeId) -> CheckResult {
         Ok(())
     }
 
@@ -203,14 +203,14 @@ impl Checker {
             .lock()
             .invariants
             .iter_mut()
-            .for_each(|invariant| invariant.process_started((node, run)));
+            .for_each(|invariant| invariant.process_started(ProcessId { node, run }));
     }
 
     /// A node stored its id in this incarnation of its disk.
     pub(crate) fn id_stored(&self, node: u64, incarnation: u64, id: NodeId) {
         self.trace
             .log_numbers("keeps", node, [id.0, incarnation, 0]);
-        self.each(|invariant, _| invariant.id_stored((node, incarnation), id));
+        self.each(|invariant, _| invariant.id_stored(DiskId { node, incarnation }, id));
     }
 
     /// See [`Applied`].

@@ -22,7 +22,7 @@ fn check(replica: &ShardReplica<'_>, ledger: &Ledger) -> CheckResult {
             .and_then(|state| state.runs.clone());
         let runs = runs.unwrap_or_default();
         if let Some(block) = held::unexpected(&held, |tier, name| {
-            ledger.ever_stored(&stream, &runs, &(tier.clone(), name))
+            ledger.ever_stored(&stream, &runs, tier, name)
         }) {
             return Err(format!(
                 "node {node} has {block:?} of {stream}, which was never stored in runs {runs:?}"

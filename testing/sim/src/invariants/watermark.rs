@@ -6,12 +6,14 @@ use kvindex_core::{Command, StreamId};
 use std::collections::BTreeMap;
 
 use super::order::streams;
-use super::{Answered, Applied, CheckResult, Invariant, Ledger, ShardReplica, StreamPosition};
+use super::{
+    Answered, Applied, CheckResult, Invariant, Ledger, ProcessId, ShardReplica, StreamPosition,
+};
 
 #[derive(Debug, Default)]
 pub(super) struct Watermark {
-    shards: BTreeMap<(u64, u64, ShardId), u64>,
-    streams: BTreeMap<(u64, u64, StreamId), StreamPosition>,
+    shards: BTreeMap<(ProcessId, ShardId), u64>,
+    streams: BTreeMap<(ProcessId, StreamId), StreamPosition>,
 }
 
 fn position(stamp: &StreamStamp) -> StreamPosition {
@@ -19,8 +21,9 @@ fn position(stamp: &StreamStamp) -> StreamPosition {
 }
 
 impl Watermark {
-    fn shard(&mut self, (node, run): (u64, u64), shard: ShardId, index: u64) -> CheckResult {
-        let before = self.shards.insert((node, run, shard), index);
+    fn shard(&mut self, process: ProcessId, shard: ShardId, index: u64) -> CheckResult {
+        let node = process.node;
+        let before = self.shards.insert((process, shard), index);
         match before.filter(|before| *before > index) {
             Some(before) => Err(format!(
                 "node {node} went back from entry {before} of {shard} to {index}"
@@ -31,11 +34,12 @@ impl Watermark {
 
     fn stream(
         &mut self,
-        (node, run): (u64, u64),
+        process: ProcessId,
         stream: &StreamId,
         now: StreamPosition,
     ) -> CheckResult {
-        let before = self.streams.insert((node, run, stream.clone()), now);
+        let node = process.node;
+        let before = self.streams.insert((process, stream.clone()), now);
         match before.filter(|before| *before > now) {
             Some(before) => Err(format!(
                 "node {node}: {stream} went back from {before:?} to {now:?}"
@@ -50,11 +54,9 @@ impl Invariant for Watermark {
         "watermark never falls"
     }
 
-    fn process_started(&mut self, process: (u64, u64)) {
-        self.shards
-            .retain(|(node, run, _), _| (*node, *run) != process);
-        self.streams
-            .retain(|(node, run, _), _| (*node, *run) != process);
+    fn process_started(&mut self, process: ProcessId) {
+        self.shards.retain(|(known, _), _| *known != process);
+        self.streams.retain(|(known, _), _| *known != process);
     }
 
     fn applied(&mut self, applied: &Applied<'_>, ledger: &Ledger) -> CheckResult {
@@ -62,9 +64,8 @@ impl Invariant for Watermark {
         let process = applied.replica.process();
         for command in ledger.commands(replica.shard, applied.at.index) {
             if let Command::Unregister { worker } = command {
-                self.streams.retain(|(node, run, stream), _| {
-                    (*node, *run) != process || stream.worker != *worker
-                });
+                self.streams
+                    .retain(|(known, stream), _| *known != process || stream.worker != *worker);
             }
         }
         self.shard(process, replica.shard, applied.at.index)?;
@@ -82,8 +83,8 @@ impl Invariant for Watermark {
     ) -> CheckResult {
         let process = replica.process();
         // A stream that was unregistered may start again at a lower position.
-        self.streams.retain(|(node, run, stream), _| {
-            (*node, *run) != process || ledger.shard_of(stream) != replica.shard
+        self.streams.retain(|(known, stream), _| {
+            *known != process || ledger.shard_of(stream) != replica.shard
         });
         replica
             .progress
@@ -92,7 +93,10 @@ impl Invariant for Watermark {
     }
 
     fn answered(&mut self, answered: &Answered<'_>, _: &Ledger) -> CheckResult {
-        let process = (answered.node, answered.run);
+        let process = ProcessId {
+            node: answered.node,
+            run: answered.run,
+        };
         answered
             .answer
             .positions
