@@ -1,6 +1,7 @@
 //! Reads an engine's `/metrics`, a page in Prometheus' text format. The names are those of vLLM, SGLang and
 //! TensorRT-LLM.
 
+use kvindex_net::{MetricSample, metric_samples};
 use std::collections::BTreeMap;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -62,7 +63,7 @@ impl EngineMetrics {
     /// Reads a page, and skips lines that it does not understand. O(bytes).
     #[must_use]
     pub fn parse(page: &str) -> Self {
-        let samples: Vec<Sample<'_>> = page.lines().filter_map(Sample::parse).collect();
+        let samples: Vec<MetricSample<'_>> = metric_samples(page).collect();
         let named = |names: &'static [&str]| {
             samples
                 .iter()
@@ -70,12 +71,12 @@ impl EngineMetrics {
         };
         let requests =
             |names| sum_of_ranks(named(names)).map(|sum| sum.clamp(0.0, MAX_REQUESTS) as u64);
-        let sleeps = |sample: &Sample<'_>| {
-            sample.label("sleep_state") == Some("awake") && sample.value() == 0.0
+        let sleeps = |sample: &MetricSample<'_>| {
+            sample.label("sleep_state") == Some("awake") && value_of(sample) == 0.0
         };
         // A sum, because the order of the lines may change.
         let progress = named(&PROGRESS)
-            .map(|sample| xxh3_64_with_seed(sample.name.as_bytes(), sample.value().to_bits()));
+            .map(|sample| xxh3_64_with_seed(sample.name.as_bytes(), value_of(sample).to_bits()));
         Self {
             waiting: requests(&WAITING),
             running: requests(&RUNNING),
@@ -97,7 +98,7 @@ pub(crate) struct CacheConfig {
 
 impl CacheConfig {
     pub(crate) fn parse(page: &str) -> Self {
-        let samples = page.lines().filter_map(Sample::parse);
+        let samples = metric_samples(page);
         let mut ranks = samples.filter(|sample| sample.name == "vllm:cache_config_info");
         let Some(first) = ranks.next() else {
             return Self::default();
@@ -120,11 +121,11 @@ impl CacheConfig {
 
 /// Sources: vLLM's `v1/metrics/loggers.py` and SGLang's `observability/metrics_collector.py`. Both count a request
 /// once, so all series of a counter add up.
-fn prompt_counters(samples: &[Sample<'_>]) -> Option<PromptCounters> {
+fn prompt_counters(samples: &[MetricSample<'_>]) -> Option<PromptCounters> {
     let sum = |name: &str| {
         let series = samples.iter().filter(|sample| sample.name == name);
         series
-            .map(|sample| sample.value() as u64)
+            .map(|sample| value_of(sample) as u64)
             .reduce(u64::saturating_add)
     };
     let (tokens, cached) = if let Some(cached) = sum("vllm:prompt_tokens_cached_total") {
@@ -153,51 +154,19 @@ fn prompt_counters(samples: &[Sample<'_>]) -> Option<PromptCounters> {
 
 /// Adds up the data-parallel ranks. The other series of a rank repeat its value, as tensor-parallel ranks do, or are
 /// parts of it, as priorities are. So the largest one counts.
-fn sum_of_ranks<'a>(samples: impl Iterator<Item = &'a Sample<'a>>) -> Option<f64> {
+fn sum_of_ranks<'a>(samples: impl Iterator<Item = &'a MetricSample<'a>>) -> Option<f64> {
     let mut ranks = BTreeMap::new();
     for sample in samples {
         let rank = (sample.name, sample.label("engine"), sample.label("dp_rank"));
         let largest: &mut f64 = ranks.entry(rank).or_default();
-        *largest = largest.max(sample.value());
+        *largest = largest.max(value_of(sample));
     }
     ranks.into_values().reduce(|sum, value| sum + value)
 }
 
-/// One line of the page. Labels and value are parsed on demand, because most lines are not needed.
-struct Sample<'a> {
-    name: &'a str,
-    rest: &'a str,
-}
-
-impl<'a> Sample<'a> {
-    fn parse(line: &'a str) -> Option<Self> {
-        let (name, rest) = line.split_at(line.find(['{', ' '])?);
-        (name != "#").then_some(Self { name, rest })
-    }
-
-    /// Returns the value; 0 if it is no finite number.
-    fn value(&self) -> f64 {
-        let text = self
-            .rest
-            .rsplit('}')
-            .next()
-            .and_then(|end| end.split_whitespace().next());
-        text.and_then(|text| text.parse().ok())
-            .filter(|value: &f64| value.is_finite())
-            .unwrap_or(0.0)
-    }
-
-    /// Returns the value of a label, up to its first quote.
-    fn label(&self, name: &str) -> Option<&'a str> {
-        let mut values = self
-            .rest
-            .split(['{', ','])
-            .filter_map(|pair| pair.trim_start().strip_prefix(name));
-        values
-            .find_map(|rest| rest.strip_prefix("=\""))?
-            .split('"')
-            .next()
-    }
+/// Returns the value of a sample; 0 if it is no finite number.
+fn value_of(sample: &MetricSample<'_>) -> f64 {
+    sample.value().unwrap_or(0.0)
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
-//! Networking for kvindex: parsing addresses, listening, connecting, the state of paths to other nodes, and the
-//! supervision of background tasks. The default feature `http` adds the HTTP server and client, with TLS and connection
-//! limits, but not the services behind them.
+//! Networking for kvindex: parsing addresses, listening, connecting, the state of paths to other nodes, reading metrics
+//! pages, and the supervision of background tasks. The default feature `http` adds the HTTP server and client, with TLS
+//! and connection limits, but not the services behind them.
 
 mod address;
 mod advertise;
@@ -13,6 +13,7 @@ mod listen;
 mod log_throttle;
 mod path;
 mod port;
+mod prometheus;
 mod remote;
 mod tasks;
 #[cfg(feature = "trace")]
@@ -29,5 +30,6 @@ pub use listen::listen;
 pub use log_throttle::LogThrottle;
 pub use path::{CallOutcome, PathHealth, PathState};
 pub use port::ReservedPort;
+pub use prometheus::{MetricSample, metric_samples, metric_value};
 pub use remote::{Http2Settings, Remote};
 pub use tasks::{TaskFailure, Tasks, catch_panic};

@@ -1,5 +1,6 @@
 //! Reads the values that the screen shows from a metrics page.
 
+use kvindex_net::metric_samples;
 use std::collections::BTreeMap;
 
 /// Methods that answer queries. Queries on streams are not counted as calls.
@@ -20,24 +21,24 @@ pub(super) struct MetricsPage {
 impl MetricsPage {
     pub(super) fn parse(text: &str) -> Self {
         let mut page = Self::default();
-        for line in text.lines().filter(|line| !line.starts_with('#')) {
-            let Some((name, rest)) = line.split_once(['{', ' ']) else {
-                continue;
-            };
-            let value = || rest.rsplit(' ').next()?.parse::<f64>().ok();
-            match name {
+        for sample in metric_samples(text) {
+            match sample.name {
                 "kvindex_build_info" | "kvindex_build" => {
-                    page.version = label(rest, "version").map(str::to_owned);
+                    page.version = sample.label("version").map(str::to_owned);
                 }
-                "kvindex_index_bytes" => page.bytes = value(),
-                "kvindex_index_max_bytes" => page.max_bytes = value().filter(|bytes| *bytes > 0.0),
+                "kvindex_index_bytes" => page.bytes = sample.value(),
+                "kvindex_index_max_bytes" => {
+                    page.max_bytes = sample.value().filter(|bytes| *bytes > 0.0)
+                }
                 "process_cpu_seconds_total" | "kvindex_process_cpu_seconds_total" => {
-                    page.cpu_seconds = value();
+                    page.cpu_seconds = sample.value();
                 }
                 "kvindex_api_call_seconds_bucket"
-                    if label(rest, "method").is_some_and(|method| METHODS.contains(&method)) =>
+                    if sample
+                        .label("method")
+                        .is_some_and(|method| METHODS.contains(&method)) =>
                 {
-                    if let (Some(bound), Some(calls)) = (label(rest, "le"), value()) {
+                    if let (Some(bound), Some(calls)) = (sample.label("le"), sample.value()) {
                         *page.call_buckets.entry(bound.to_owned()).or_default() += calls;
                     }
                 }
@@ -115,12 +116,6 @@ fn quantile(buckets: &[(f64, f64)], share: f64) -> Option<f64> {
         counted = *calls;
     }
     None
-}
-
-/// Returns the value of a label. The values read here contain no escaped characters.
-fn label<'a>(labels: &'a str, name: &str) -> Option<&'a str> {
-    let (_, rest) = labels.split_once(&format!("{name}=\""))?;
-    rest.split_once('"').map(|(value, _)| value)
 }
 
 #[cfg(test)]

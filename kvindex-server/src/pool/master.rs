@@ -11,7 +11,7 @@ use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
 
-use kvindex_net::{HostPort, HttpClient};
+use kvindex_net::{HostPort, HttpClient, metric_value};
 
 /// Time in which a master must answer a probe.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -157,16 +157,8 @@ impl Master {
 
     pub(super) async fn key_count(&self) -> Result<u64, String> {
         let metrics = self.get("/metrics", MAX_RESPONSE_BYTES).await?;
-        let count = |line: &str| {
-            line.strip_prefix("master_key_count ")?
-                .split('.')
-                .next()?
-                .parse()
-                .ok()
-        };
-        String::from_utf8_lossy(&metrics)
-            .lines()
-            .find_map(count)
+        metric_value(&String::from_utf8_lossy(&metrics), "master_key_count")
+            .map(|count| count as u64)
             .ok_or_else(|| self.error("no metric master_key_count"))
     }
 
