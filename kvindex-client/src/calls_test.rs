@@ -11,6 +11,7 @@ const MS: Duration = Duration::from_millis(1);
 
 /// Returns a client whose endpoints are never connected to.
 fn client(endpoints: usize, hedge: Hedge) -> Client {
+    fastrand::seed(kvindex_testkit::seed());
     let names = (1..=endpoints).map(|port| format!("http://127.0.0.1:{port}"));
     // Disable probes: nothing listens on these ports.
     let config = ClientConfig::of(names)

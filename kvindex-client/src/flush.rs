@@ -27,7 +27,7 @@ impl Client {
     ///
     /// The reports are those of [`served`](Self::served), [`report_route`](Self::report_route),
     /// [`announce`](Self::announce) and each [`Reservation`](crate::Reservation), from this client and its clones.
-    /// They are sent in the background, and a process that exits takes them along. So call this when a router shuts
+    /// They are sent in the background, so a process that exits at once loses them. Call this when a router shuts
     /// down, after its last reservation is dropped:
     ///
     /// ```no_run

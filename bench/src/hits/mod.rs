@@ -404,6 +404,7 @@ mod tests {
     #[test]
     #[ignore = "simulates a fleet for several CPU seconds"]
     fn nightly_estimates_of_a_single_node_are_near_the_truth() {
+        fastrand::seed(kvindex_testkit::seed());
         // Users are drawn at random, and begin a new conversation when theirs is long.
         let mut conversations = vec![Vec::new(); 200];
         let request = |number: usize| {

@@ -67,6 +67,7 @@ mod tests {
 
     #[tokio::test]
     async fn only_publisher_sockets_count_as_publishers() {
+        kvindex_testkit::test_clock::ignore_stalls();
         let context = zmq::Context::new();
         for (kind, expected) in [
             (zmq::PUB, PortState::Publishes),

@@ -495,7 +495,7 @@ fn other_policies_ignore_the_best_match() {
 
 #[test]
 fn random_calls_assign_each_request_once_and_in_time_and_leave_no_load() {
-    for seed in 0..60 {
+    for seed in kvindex_testkit::seeds(60, 600) {
         let mut random = fastrand::Rng::with_seed(seed);
         let mut rig = Rig::default();
         let mut waiting = BTreeSet::new();

@@ -9,6 +9,7 @@ const MS: Duration = Duration::from_millis(1);
 
 /// Returns a balancer whose endpoints are never connected to.
 fn balancer(servers: usize) -> (BalancerHandle, Vec<Arc<Endpoint>>) {
+    fastrand::seed(kvindex_testkit::seed());
     let names = (1..=servers).map(|port| format!("http://127.0.0.1:{port}"));
     // Disable probes: nothing listens on these ports.
     let config = ClientConfig::of(names).probe_interval(Duration::from_secs(3600));

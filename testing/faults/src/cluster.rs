@@ -1,7 +1,6 @@
 //! Starts `kvindex serve` processes, usually a cluster of three, and controls them from outside.
 
 use std::fs::{self, File};
-use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
@@ -9,6 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail};
 use kvindex_client::v1;
 use kvindex_client::v1::cluster_service_client::ClusterServiceClient;
+use kvindex_net::ReservedPort;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Endpoint;
 
@@ -25,7 +25,8 @@ const POLL: Duration = Duration::from_millis(50);
 /// Timeout of a single request.
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Ports used in a network namespace, where no other program uses any.
-const PORTS: (u16, u16) = (9590, 9591);
+const NAMESPACE_PORT: u16 = 9590;
+const NAMESPACE_PEER_PORT: u16 = 9591;
 
 /// Options of all nodes.
 #[derive(Debug, Clone)]
@@ -54,6 +55,8 @@ pub struct Cluster {
     options: Options,
     folder: PathBuf,
     nodes: Vec<Process>,
+    /// The ports of nodes on loopback, which no other program gets while a node is down.
+    ports: Vec<ReservedPort>,
     /// Number of nodes that bootstrap the cluster; 0 for a single node without a peer port.
     founders: usize,
     /// Certificates and tokens; `None` without TLS and authentication.
@@ -93,6 +96,7 @@ impl Cluster {
             options,
             folder,
             nodes: Vec::new(),
+            ports: Vec::new(),
             founders,
             secrets: None,
             in_memory: false,
@@ -114,17 +118,22 @@ impl Cluster {
         Ok(self.nodes.len() - 1)
     }
 
+    /// Returns a port for a node: `in_namespace` in a network namespace, and otherwise one that stays reserved.
+    fn reserve_port(&mut self, in_namespace: u16) -> anyhow::Result<u16> {
+        if let Network::Namespaces(_) = self.options.network {
+            return Ok(in_namespace);
+        }
+        let reserved = ReservedPort::new().context("cannot reserve a port for a node")?;
+        let port = reserved.port();
+        self.ports.push(reserved);
+        Ok(port)
+    }
+
     fn prepare_nodes(&mut self, count: usize) -> anyhow::Result<()> {
-        let mut free = free_ports(2 * count)?.into_iter();
         for number in self.nodes.len()..self.nodes.len() + count {
             let host = self.options.network.host(number);
-            let (port, peer) = match self.options.network {
-                Network::Loopback => free
-                    .next()
-                    .zip(free.next())
-                    .context("cannot find a free port")?,
-                Network::Namespaces(_) => PORTS,
-            };
+            let port = self.reserve_port(NAMESPACE_PORT)?;
+            let peer = self.reserve_port(NAMESPACE_PEER_PORT)?;
             let listen = format!("{host}:{port}");
             let scheme = if self.secrets.is_some() {
                 "https"
@@ -518,17 +527,4 @@ impl Drop for Cluster {
             let _ = fs::remove_dir_all(&self.folder);
         }
     }
-}
-
-/// Returns free ports. If another program takes one before the node starts, the node reports it.
-fn free_ports(count: usize) -> anyhow::Result<Vec<u16>> {
-    // Keep all ports bound until the end, so that none is returned twice.
-    let listeners = (0..count)
-        .map(|_| TcpListener::bind("127.0.0.1:0"))
-        .collect::<Result<Vec<_>, _>>();
-    let listeners = listeners.context("cannot find a free port")?;
-    listeners
-        .iter()
-        .map(|listener| Ok(listener.local_addr()?.port()))
-        .collect()
 }

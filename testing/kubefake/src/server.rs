@@ -139,6 +139,12 @@ impl Fake {
         self.world.requests.load(Ordering::Relaxed)
     }
 
+    /// Returns the number of open watches. An injected fault reaches only these.
+    #[must_use]
+    pub fn open_watches(&self) -> usize {
+        self.world.blows.receiver_count()
+    }
+
     /// Sets the access rules.
     pub fn allow(&self, access: Access) {
         *self.world.access.lock() = access;

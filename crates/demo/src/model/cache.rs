@@ -196,7 +196,11 @@ mod tests {
 
     #[test]
     fn cache_matches_a_naive_list() {
-        for seed in 0..40u64 {
+        const SEEDS: usize = 40;
+        let mut taken_times = 0;
+        let mut evictions = 0;
+        let mut refusals = 0;
+        for seed in kvindex_testkit::seeds(SEEDS as u64, SEEDS as u64) {
             let mut random = fastrand::Rng::with_seed(seed);
             let mut draw = |below: u64| random.u64(..below);
             let mut cache = BlockCache::new(24);
@@ -206,9 +210,6 @@ mod tests {
                 nameless: 0,
             };
             let mut running: Vec<(Vec<u64>, usize)> = Vec::new();
-            let mut taken_times = 0;
-            let mut evictions = 0;
-            let mut refusals = 0;
             for _ in 0..400 {
                 if draw(3) > 0 {
                     // Chains with common beginnings: a block's hash encodes its position and branch.
@@ -242,11 +243,11 @@ mod tests {
                 );
                 assert!(cache.used + cache.idle <= 24, "seed {seed}");
             }
-            assert!(
-                taken_times > 50 && evictions > 20 && refusals > 5,
-                "{taken_times} {evictions} {refusals}"
-            );
         }
+        assert!(
+            taken_times > 50 * SEEDS && evictions > 20 * SEEDS && refusals > 5 * SEEDS,
+            "{taken_times} {evictions} {refusals}"
+        );
     }
 
     #[test]

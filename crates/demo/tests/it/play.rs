@@ -1,11 +1,13 @@
 //! The publisher with a subscriber that repairs gaps: all messages arrive, except lost ones.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use kvindex_demo::recording::{
     Faults, Pace, Publisher, PublisherError, PublisherOptions, PublisherStats, ReplayFrames,
     SeqRange, Truth,
 };
+
+use kvindex_testkit::{ReservedPort, wait};
 
 use crate::subscriber::{Received, Subscriber, last_generations};
 use crate::{case, recording};
@@ -234,35 +236,37 @@ fn play_until_stops_at_every_checkpoint() {
 
 #[test]
 fn pace_is_kept_and_progress_is_reported() {
-    let options = PublisherOptions {
-        pace: Pace::Rate(100.0),
-        ..PublisherOptions::default()
-    };
-    let publisher = Publisher::start(recording("basic"), options).unwrap();
-    let start = Instant::now();
-    let mut reported = Vec::new();
-    publisher
-        .play_until_with(50, |at| reported.push(at))
-        .unwrap();
-    // The 50th message is due 490 ms after the first. A busy machine may take longer.
-    assert!(start.elapsed() >= Duration::from_millis(480));
-    assert!(reported.len() > 2 && reported.is_sorted(), "{reported:?}");
-    assert_eq!(reported.last(), Some(&50));
+    // At either pace, the play would take more than an hour.
+    for pace in [Pace::Rate(0.001), Pace::Speed(1e-9)] {
+        let options = PublisherOptions {
+            pace,
+            ..PublisherOptions::default()
+        };
+        let publisher = Publisher::start(recording("restart"), options).unwrap();
+        let mut reports_since_first_record = 0;
+        let played = publisher.play_until_with(12, |position| {
+            reports_since_first_record += usize::from(position > 0);
+            if reports_since_first_record == 3 {
+                publisher.halt();
+            }
+        });
+        assert!(
+            matches!(played, Err(PublisherError::Stopped)),
+            "{pace:?}: {played:?}"
+        );
+        assert!(publisher.position() < 12, "{pace:?}");
+    }
 }
 
 #[test]
-fn recorded_timing_is_kept() {
-    let recorded = recording("restart");
-    let seconds = recorded.records[11].t_us as f64 / 1e6;
-    let options = PublisherOptions {
-        // Scaled to a quarter of a second.
-        pace: Pace::Speed(seconds * 4.0),
-        ..PublisherOptions::default()
-    };
-    let publisher = Publisher::start(recorded, options).unwrap();
-    let start = Instant::now();
-    publisher.play_until(12).unwrap();
-    assert!(start.elapsed() >= Duration::from_millis(240));
+fn progress_ends_with_the_last_position() {
+    let publisher = Publisher::start(recording("basic"), PublisherOptions::default()).unwrap();
+    let mut reported = Vec::new();
+    publisher
+        .play_until_with(50, |position| reported.push(position))
+        .unwrap();
+    assert!(reported.is_sorted(), "{reported:?}");
+    assert_eq!(reported.last(), Some(&50));
 }
 
 #[test]
@@ -272,13 +276,11 @@ fn stop_interrupts_a_slow_play() {
         ..PublisherOptions::default()
     };
     let publisher = Publisher::start(recording("basic"), options).unwrap();
-    let start = Instant::now();
     std::thread::scope(|scope| {
         let playing = scope.spawn(|| publisher.play_all());
-        while publisher.position() == 0 {
-            std::thread::yield_now();
-        }
+        wait::until_blocking("the play begins", || publisher.position() > 0);
         publisher.halt();
+        wait::until_blocking("the play ends", || playing.is_finished());
         assert!(matches!(
             playing.join().unwrap(),
             Err(PublisherError::Stopped)
@@ -286,22 +288,19 @@ fn stop_interrupts_a_slow_play() {
     });
     assert!(matches!(publisher.play_all(), Err(PublisherError::Stopped)));
     publisher.stop().unwrap();
-    assert!(start.elapsed() < Duration::from_secs(60));
 }
 
 #[test]
 fn configured_ports_are_used_and_occupied_ones_rejected() {
-    let free = Publisher::start(recording("dup"), PublisherOptions::default()).unwrap();
-    let port = |endpoint: &str| -> u16 { endpoint.rsplit_once(':').unwrap().1.parse().unwrap() };
-    let (publish, replay) = {
-        let endpoint = &free.endpoints()[0];
-        (port(&endpoint.publish), port(&endpoint.replay))
-    };
+    let ports = ReservedPort::consecutive(2).unwrap();
+    let publish = ports.port();
+    let replay = publish + 1;
     let options = PublisherOptions {
         port: Some(publish),
         replay_port: Some(replay),
         ..PublisherOptions::default()
     };
+    let first = Publisher::start(recording("dup"), options.clone()).unwrap();
     let taken = Publisher::start(recording("dup"), options.clone()).unwrap_err();
     assert!(
         taken
@@ -309,7 +308,7 @@ fn configured_ports_are_used_and_occupied_ones_rejected() {
             .contains(&format!("cannot bind tcp://127.0.0.1:{publish}")),
         "{taken}"
     );
-    free.stop().unwrap();
+    first.stop().unwrap();
     let chosen = Publisher::start(recording("dup"), options).unwrap();
     assert_eq!(
         chosen.endpoints()[0].publish,

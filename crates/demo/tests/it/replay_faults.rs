@@ -1,14 +1,14 @@
 //! The replay socket: its answers, its buffer and its injected faults.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use kvindex_demo::recording::{Faults, Publisher, PublisherOptions, ReplayFault, ReplayFrames};
+use kvindex_testkit::wait;
 use zmq::Context;
 
 use crate::recording;
 use crate::subscriber::Asked;
 
-const SOON: Duration = Duration::from_secs(60);
 const NOT_AT_ALL: Duration = Duration::from_millis(300);
 
 /// Plays `basic` to its end without a subscriber. Engine 0 can then replay seq 0 to 45.
@@ -26,14 +26,6 @@ fn with(fault: ReplayFault) -> PublisherOptions {
         },
         downtime: Duration::from_millis(50),
         ..PublisherOptions::default()
-    }
-}
-
-/// Waits until the publisher has counted a request that gets no answer.
-fn wait_until(is_counted: impl Fn() -> bool) {
-    let deadline = Instant::now() + SOON;
-    while !is_counted() && Instant::now() < deadline {
-        std::thread::sleep(Duration::from_millis(10));
     }
 }
 
@@ -59,7 +51,7 @@ fn answer(
     let mut asked = Asked::new(context, &publisher.endpoints()[0].replay, start);
     let mut seqs = Vec::new();
     while let Some(frames) = asked.next_frames(if seqs.len() < messages {
-        SOON
+        wait::TIMEOUT
     } else {
         NOT_AT_ALL
     }) {
@@ -109,12 +101,12 @@ fn two_frame_replay_omits_the_topic() {
     };
     let (publisher, context) = played(options);
     let mut asked = Asked::new(&context, &publisher.endpoints()[0].replay, 45);
-    let message = asked.next_frames(SOON).unwrap();
+    let message = asked.next_frames(wait::TIMEOUT).unwrap();
     assert_eq!(
         (message.len(), &message[1]),
         (3, &45u64.to_be_bytes().to_vec())
     );
-    let end = asked.next_frames(SOON).unwrap();
+    let end = asked.next_frames(wait::TIMEOUT).unwrap();
     assert_eq!(end, [vec![], vec![0xff; 8], vec![]]);
 }
 
@@ -133,7 +125,9 @@ fn malformed_requests_get_no_answer() {
         assert_eq!(asked.next_frames(NOT_AT_ALL), None);
         open.push(asked);
     }
-    wait_until(|| publisher.stats().bad_replay_requests >= 3);
+    wait::until_blocking("the requests are counted", || {
+        publisher.stats().bad_replay_requests >= 3
+    });
     assert_eq!(publisher.stats().bad_replay_requests, 3);
     assert!(
         open.iter_mut()
@@ -146,11 +140,13 @@ fn silent_socket_never_answers() {
     let (publisher, context) = played(with(ReplayFault::Silent));
     let mut asked = Asked::new(&context, &publisher.endpoints()[0].replay, 0);
     assert_eq!(asked.next_frames(NOT_AT_ALL), None);
-    wait_until(|| publisher.stats().replay_requests >= 1);
+    wait::until_blocking("the requests are counted", || {
+        publisher.stats().replay_requests >= 1
+    });
     assert_eq!(publisher.stats().replay_requests, 1);
     // The other engine has no fault.
     let mut asked = Asked::new(&context, &publisher.endpoints()[1].replay, 0);
-    assert!(asked.next_frames(SOON).is_some());
+    assert!(asked.next_frames(wait::TIMEOUT).is_some());
 }
 
 #[test]
@@ -164,7 +160,11 @@ fn garbage_fault_sends_invalid_messages() {
     let (publisher, context) = played(with(ReplayFault::Garbage));
     let mut asked = Asked::new(&context, &publisher.endpoints()[0].replay, 0);
     let mut seen = Vec::new();
-    while let Some(frames) = asked.next_frames(if seen.len() < 4 { SOON } else { NOT_AT_ALL }) {
+    while let Some(frames) = asked.next_frames(if seen.len() < 4 {
+        wait::TIMEOUT
+    } else {
+        NOT_AT_ALL
+    }) {
         seen.push(frames.len());
     }
     assert_eq!(seen, [1, 4, 7, 4]);

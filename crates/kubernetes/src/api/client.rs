@@ -239,11 +239,12 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use std::sync::Arc;
     use std::sync::atomic::{AtomicU64, Ordering};
-    use std::time::Instant;
 
     use axum::body::{Body, Bytes};
     use futures_util::{StreamExt, stream};
     use k8s_openapi::api::core::v1::Pod;
+    use kvindex_testkit::test_clock::ignore_stalls;
+    use tokio::time::Instant;
 
     use super::*;
 
@@ -258,6 +259,7 @@ mod tests {
 
     #[tokio::test]
     async fn watch_that_ends_at_once_is_not_repeated_in_a_busy_loop() {
+        ignore_stalls();
         let requests = Arc::new(AtomicU64::new(0));
         let counted = Arc::clone(&requests);
         let began = Instant::now();

@@ -176,7 +176,6 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
     use socket2::SockRef;
-    use std::time::Instant;
 
     fn admitted(limiter: &ConnectionLimiter, from: &str, tries: usize) -> Vec<ConnectionPermit> {
         (0..tries)
@@ -225,13 +224,15 @@ mod tests {
 
     #[tokio::test]
     async fn listener_continues_after_failed_accepts() {
-        let listener = crate::listen("127.0.0.1:0".parse().unwrap()).unwrap();
+        kvindex_testkit::test_clock::ignore_stalls();
+        let port = crate::ReservedPort::new().unwrap();
+        let listener = crate::listen(port.address()).unwrap();
         let limiter = ConnectionLimiter::new("public", 8, NetMetrics::default());
         // After a shutdown, each accept fails until the socket listens again.
         SockRef::from(&listener)
             .shutdown(std::net::Shutdown::Both)
             .unwrap();
-        let began = Instant::now();
+        let began = tokio::time::Instant::now();
         let accepted =
             tokio::time::timeout(Duration::from_millis(300), limiter.accept(&listener)).await;
         assert!(accepted.is_err());

@@ -3,19 +3,19 @@
 #![allow(clippy::unwrap_used)]
 
 use axum::routing::get;
-use std::time::Instant;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::time::Instant;
 
 use super::*;
+use crate::ReservedPort;
 use crate::http::metrics::NetMetrics;
 use crate::http::tls::{ClientAuth, TlsFile, TlsFiles};
 use kvindex_testkit::certificates::{Authority, Files as Folder};
 use kvindex_testkit::test_clock::ignore_stalls;
+use kvindex_testkit::wait;
 
 /// Size of a response with several pieces, the last of which is short.
 const LARGE: usize = 100_000;
-/// Time limit for anything on a busy machine.
-const SOON: Duration = Duration::from_secs(60);
 const NEVER: Duration = Duration::from_secs(3_600);
 const NO_TIMEOUTS: Timeouts = Timeouts {
     handshake: NEVER,
@@ -38,6 +38,8 @@ impl RequestHandler for axum::Router {
 
 struct Served {
     address: SocketAddr,
+    /// Keeps other tests from listening after a shutdown.
+    _port: ReservedPort,
     metrics: NetMetrics,
     stop: watch::Sender<bool>,
     slow_call_began: watch::Receiver<bool>,
@@ -45,17 +47,24 @@ struct Served {
     _folder: Option<Folder>,
 }
 
-/// Starts a server on `listen` whose timeouts do not expire during a test.
-fn open(listen: &str, limit: usize, tls: bool) -> Served {
-    open_with(listen, limit, tls, NO_TIMEOUTS)
+#[derive(Debug, Clone, Copy, PartialEq)]
+enum Scheme {
+    Http,
+    Https,
 }
 
-fn open_with(listen: &str, limit: usize, tls: bool, timeouts: Timeouts) -> Served {
+/// Starts a server whose timeouts do not expire during a test.
+fn open(limit: usize, scheme: Scheme) -> Served {
+    open_with(limit, scheme, NO_TIMEOUTS)
+}
+
+fn open_with(limit: usize, scheme: Scheme, timeouts: Timeouts) -> Served {
     let (stop, stopping) = watch::channel(false);
     let metrics = NetMetrics::default();
-    let listener = crate::listen(listen.parse().unwrap()).unwrap();
-    let address = listener.local_addr().unwrap();
-    let folder = tls.then(|| {
+    let port = ReservedPort::new().unwrap();
+    let address = port.address();
+    let listener = crate::listen(address).unwrap();
+    let folder = (scheme == Scheme::Https).then(|| {
         let ca = Authority::new("ca");
         Folder::of(&ca.sign(&["index.test"]), &ca)
     });
@@ -101,6 +110,7 @@ fn open_with(listen: &str, limit: usize, tls: bool, timeouts: Timeouts) -> Serve
     ));
     Served {
         address,
+        _port: port,
         metrics,
         stop,
         slow_call_began,
@@ -110,7 +120,8 @@ fn open_with(listen: &str, limit: usize, tls: bool, timeouts: Timeouts) -> Serve
 }
 
 impl Served {
-    /// Sends `words`. Returns the response until the server closes the connection, and how long that took.
+    /// Sends `words`. Returns the response until the server closes the connection, and how long that took on
+    /// tokio's clock.
     async fn exchange(&self, words: &[u8]) -> (String, Duration) {
         let began = Instant::now();
         let mut stream = TcpStream::connect(("127.0.0.1", self.address.port()))
@@ -119,13 +130,18 @@ impl Served {
         // The server may have closed the connection already.
         let _ = stream.write_all(words).await;
         let mut answer = Vec::new();
-        let _ = tokio::time::timeout(SOON, stream.read_to_end(&mut answer))
-            .await
-            .unwrap();
+        let _ = wait::within_timeout("the server closes", stream.read_to_end(&mut answer)).await;
         (
             String::from_utf8_lossy(&answer).into_owned(),
             began.elapsed(),
         )
+    }
+
+    async fn wait_until_no_connection_is_counted(&self) {
+        wait::until("no connection is counted", async || {
+            self.shows("connections{listener=\"public\"} 0")
+        })
+        .await;
     }
 
     fn shows(&self, line: &str) -> bool {
@@ -151,13 +167,13 @@ async fn dual_stack_listener_reports_ipv4_addresses_of_ipv4_clients() {
 
 #[tokio::test]
 async fn wrong_protocol_gets_an_error() {
-    let plain = open("127.0.0.1:0", 10, false);
+    let plain = open(10, Scheme::Http);
     let (answer, _) = plain.exchange(&[0x16, 3, 1, 0, 5, 1, 0, 0, 1, 0]).await;
     assert!(
         answer.contains("400") && answer.contains("does not use TLS: use http://"),
         "{answer}"
     );
-    let tls = open("127.0.0.1:0", 10, true);
+    let tls = open(10, Scheme::Https);
     let (answer, _) = tls.exchange(GET).await;
     assert!(
         answer.contains("400") && answer.contains("requires TLS: use https://"),
@@ -172,8 +188,9 @@ async fn wrong_protocol_gets_an_error() {
 
 #[tokio::test]
 async fn clients_without_a_complete_request_are_disconnected() {
-    let plain = open_with("127.0.0.1:0", 10, false, SHORT_TIMEOUTS);
-    let tls = open_with("127.0.0.1:0", 10, true, SHORT_TIMEOUTS);
+    ignore_stalls();
+    let plain = open_with(10, Scheme::Http, SHORT_TIMEOUTS);
+    let tls = open_with(10, Scheme::Https, SHORT_TIMEOUTS);
     let beginnings: [(&Served, &[u8]); 5] = [
         (&plain, b""),
         (&plain, b"PRI"),
@@ -191,7 +208,7 @@ async fn clients_without_a_complete_request_are_disconnected() {
 #[tokio::test]
 async fn only_idle_connections_are_closed() {
     ignore_stalls();
-    let server = open_with("127.0.0.1:0", 10, false, SHORT_TIMEOUTS);
+    let server = open_with(10, Scheme::Http, SHORT_TIMEOUTS);
     let (answer, took) = server.exchange(GET).await;
     assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
     assert!(took >= Duration::from_millis(550), "{took:?}");
@@ -206,7 +223,7 @@ async fn only_idle_connections_are_closed() {
 
 #[tokio::test]
 async fn full_listener_refuses_connections() {
-    let server = open("127.0.0.1:0", 2, false);
+    let server = open(2, Scheme::Http);
     let mut kept = Vec::new();
     for _ in 0..2 {
         let mut stream = TcpStream::connect(server.address).await.unwrap();
@@ -222,14 +239,7 @@ async fn full_listener_refuses_connections() {
     assert!(server.shows("connections{listener=\"public\"} 2"));
     assert!(server.shows("connections_refused_total{listener=\"public\"} 3"));
     kept.clear();
-    let deadline = Instant::now() + SOON;
-    while !server.shows("connections{listener=\"public\"} 0") {
-        assert!(
-            Instant::now() < deadline,
-            "closed connections are still counted"
-        );
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
+    server.wait_until_no_connection_is_counted().await;
     assert!(
         server
             .exchange(b"GET / HTTP/1.0\r\n\r\n")
@@ -241,7 +251,7 @@ async fn full_listener_refuses_connections() {
 
 #[tokio::test]
 async fn one_address_cannot_use_all_connections() {
-    let server = open("127.0.0.1:0", 20, false);
+    let server = open(20, Scheme::Http);
     // On Linux, every address of 127.0.0.0/8 is local.
     let connect = async |from: [u8; 4]| {
         let socket = tokio::net::TcpSocket::new_v4().unwrap();
@@ -281,8 +291,8 @@ async fn fetch(sender: &mut Sender, path: &str) -> Incoming {
     let request = Request::get(format!("http://x{path}"))
         .body(Body::empty())
         .unwrap();
-    let response = tokio::time::timeout(SOON, sender.send_request(request)).await;
-    let response = response.unwrap().unwrap();
+    let response = wait::within_timeout("the server responds", sender.send_request(request));
+    let response = response.await.unwrap();
     assert_eq!(response.status(), 200);
     response.into_body()
 }
@@ -299,9 +309,8 @@ async fn http2_client_that_stops_reading_is_disconnected() {
         ("/large", LARGE as u32 - 5_000),
     ] {
         let server = open_with(
-            "127.0.0.1:0",
             10,
-            false,
+            Scheme::Http,
             Timeouts {
                 write: Duration::from_millis(400),
                 ..NO_TIMEOUTS
@@ -312,20 +321,15 @@ async fn http2_client_that_stops_reading_is_disconnected() {
         // Authenticated, so that only the unread response closes the connection.
         let known = fetch(&mut sender, "/known").await;
         let unread = fetch(&mut sender, path).await;
-        tokio::time::timeout(SOON, connection)
+        wait::within_timeout("the connection is closed", connection)
             .await
-            .expect("the connection is closed")
             .unwrap();
         let took = began.elapsed();
         assert!(
             took >= Duration::from_millis(390),
             "{path} {window}: {took:?}"
         );
-        let deadline = Instant::now() + SOON;
-        while !server.shows("connections{listener=\"public\"} 0") {
-            assert!(Instant::now() < deadline, "the connection is still counted");
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
+        server.wait_until_no_connection_is_counted().await;
         drop((known, unread));
     }
 }
@@ -333,7 +337,7 @@ async fn http2_client_that_stops_reading_is_disconnected() {
 /// RFC 9113, 6.5: the first frame of a server contains its settings.
 #[tokio::test]
 async fn http2_settings_contain_the_maximum_frame_size() {
-    let server = open("127.0.0.1:0", 10, false);
+    let server = open(10, Scheme::Http);
     let mut stream = TcpStream::connect(server.address).await.unwrap();
     stream
         .write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0")
@@ -354,7 +358,7 @@ async fn http2_settings_contain_the_maximum_frame_size() {
 /// Simulates a client whose calls have the same deadline. Found with 1,536 callers that gave up at once.
 #[tokio::test]
 async fn many_cancelled_calls_do_not_close_their_connection() {
-    let server = open("127.0.0.1:0", 10, false);
+    let server = open(10, Scheme::Http);
     let mut stream = TcpStream::connect(server.address).await.unwrap();
     let frame = |kind: u8, flags: u8, id: u32, payload: &[u8]| {
         let length = u32::try_from(payload.len()).unwrap().to_be_bytes();
@@ -389,9 +393,8 @@ async fn slow_http2_client_gets_the_complete_response() {
     use hyper::body::Body as _;
     ignore_stalls();
     let server = open_with(
-        "127.0.0.1:0",
         10,
-        false,
+        Scheme::Http,
         Timeouts {
             write: Duration::from_secs(2),
             ..NO_TIMEOUTS
@@ -422,14 +425,13 @@ async fn slow_http2_client_gets_the_complete_response() {
 #[tokio::test]
 async fn unauthenticated_http2_client_is_disconnected() {
     ignore_stalls();
-    let server = open_with("127.0.0.1:0", 10, false, SHORT_TIMEOUTS);
+    let server = open_with(10, Scheme::Http, SHORT_TIMEOUTS);
     let (mut unauthenticated, gone) = http2(&server, 65_535).await;
     let (mut known, mut stays) = http2(&server, 65_535).await;
     drop(fetch(&mut unauthenticated, "/").await);
     drop(fetch(&mut known, "/known").await);
-    tokio::time::timeout(SOON, gone)
+    wait::within_timeout("the connection is closed", gone)
         .await
-        .expect("the connection is closed")
         .unwrap();
     assert!(
         tokio::time::timeout(Duration::from_millis(900), &mut stays)
@@ -443,7 +445,7 @@ async fn unauthenticated_http2_client_is_disconnected() {
 /// An `upgrade` header makes hyper end the connection without closing it.
 #[tokio::test]
 async fn response_is_complete_before_the_connection_closes() {
-    let server = open("127.0.0.1:0", 10, false);
+    let server = open(10, Scheme::Http);
     for header in ["", "upgrade: h2c\r\n"] {
         let request =
             format!("GET /large HTTP/1.1\r\nhost: x\r\nconnection: close\r\n{header}\r\n");
@@ -458,16 +460,15 @@ async fn response_is_complete_before_the_connection_closes() {
 
 #[tokio::test]
 async fn shutdown_finishes_open_calls_and_accepts_no_new_ones() {
-    let server = open("127.0.0.1:0", 10, false);
+    let server = open(10, Scheme::Http);
     let call = server.exchange(b"GET /slow HTTP/1.1\r\nhost: x\r\n\r\n");
     let (ended, ()) = tokio::join!(call, async {
         server.slow_call_began.clone().changed().await.unwrap();
         server.stop.send_replace(true);
     });
     assert!(ended.0.ends_with("slow"), "{}", ended.0);
-    tokio::time::timeout(SOON, server.task)
+    wait::within_timeout("the server stops", server.task)
         .await
-        .unwrap()
         .unwrap();
     assert!(TcpStream::connect(server.address).await.is_err());
 }

@@ -4,10 +4,10 @@ use k8s_openapi::api::core::v1::Pod;
 use kube::api::{Api, ListParams};
 use kube::config::{Config, KubeConfigOptions, Kubeconfig};
 use kube::{Client, ResourceExt};
+use kvindex_testkit::wait;
 use std::io::{BufRead, BufReader};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Child, Command, Stdio};
-use std::time::Duration;
 
 /// Stops the process when the test ends.
 struct Running(Child);
@@ -50,27 +50,15 @@ async fn pods(api: &Api<Pod>) -> Vec<(String, String)> {
     running.map(|pod| (pod.name_any(), id(pod))).collect()
 }
 
-async fn until(api: &Api<Pod>, names: &[&str]) -> Vec<(String, String)> {
-    for round in 0.. {
-        let found = pods(api).await;
-        if found
-            .iter()
-            .map(|(name, _)| name.as_str())
-            .eq(names.iter().copied())
-        {
-            return found;
-        }
-        assert!(round < 600, "{found:?}, not {names:?}");
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
-    unreachable!()
+fn names(pods: &[(String, String)]) -> Vec<&str> {
+    pods.iter().map(|(name, _)| name.as_str()).collect()
 }
 
 #[tokio::test]
 async fn changes_of_the_manifest_are_served() {
-    let folder = PathBuf::from(env!("CARGO_TARGET_TMPDIR"));
-    let file = folder.join("pods.yaml");
-    let kubeconfig = folder.join("kubefake.kubeconfig");
+    let folder = tempfile::tempdir().unwrap();
+    let file = folder.path().join("pods.yaml");
+    let kubeconfig = folder.path().join("kubefake.kubeconfig");
     replace(&file, manifest(&[("a", 0), ("b", 0)]));
     let mut command = Command::new(env!("CARGO_BIN_EXE_kubefake"));
     command
@@ -78,7 +66,8 @@ async fn changes_of_the_manifest_are_served() {
         .arg(&file)
         .arg("--kubeconfig")
         .arg(&kubeconfig)
-        .stdout(Stdio::piped());
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped());
     let mut running = Running(command.spawn().unwrap());
     let mut lines = BufReader::new(running.0.stdout.take().unwrap()).lines();
     assert!(
@@ -97,12 +86,20 @@ async fn changes_of_the_manifest_are_served() {
         .await
         .unwrap();
     let api: Api<Pod> = Api::default_namespaced(Client::try_from(config).unwrap());
-    let before = until(&api, &["a", "b"]).await;
+    let before = pods(&api).await;
+    assert_eq!(names(&before), ["a", "b"]);
     // An invalid file changes nothing. Then one container restarts, one pod is removed and one is added.
     replace(&file, "kind: [");
-    tokio::time::sleep(Duration::from_millis(600)).await;
-    until(&api, &["a", "b"]).await;
+    let mut errors = BufReader::new(running.0.stderr.take().unwrap()).lines();
+    assert!(errors.any(|line| {
+        line.unwrap()
+            .ends_with("still serving the previous version")
+    }));
+    assert_eq!(pods(&api).await, before);
     replace(&file, manifest(&[("b", 1), ("c", 0)]));
-    let after = until(&api, &["b", "c"]).await;
+    let after = wait::until("the change is served", async || {
+        wait::satisfies(pods(&api).await, |pods| names(pods) == ["b", "c"])
+    })
+    .await;
     assert_ne!(before[1].1, after[0].1, "a new container id");
 }

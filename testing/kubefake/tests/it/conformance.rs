@@ -8,6 +8,7 @@ use kube::api::{
     Api, DeleteParams, ListParams, Patch, PatchParams, PostParams, WatchEvent, WatchParams,
 };
 use kube::runtime::watcher;
+use kvindex_testkit::wait;
 use serde_json::json;
 use std::time::Duration;
 
@@ -154,9 +155,7 @@ async fn watch_ends_with_a_bookmark_after_its_timeout() {
     rig.create_as("other", &json!({"metadata": {"labels": {"run": "other"}}}))
         .await;
     let events = events.map(Result::unwrap).collect::<Vec<_>>();
-    let events = tokio::time::timeout(Duration::from_secs(60), events)
-        .await
-        .unwrap();
+    let events = wait::within_timeout("the watch ends", events).await;
     let bookmarked = |event: &WatchEvent<Pod>| match event {
         WatchEvent::Bookmark(bookmark) => {
             bookmark.metadata.resource_version.parse::<u64>().unwrap()
@@ -323,22 +322,21 @@ async fn endpoint_slices_contain_the_pods_of_a_service() {
         set_address(&rig, name, address).await;
     }
     let params = ListParams::default().labels(&format!("kubernetes.io/service-name={name}"));
-    for round in 0.. {
-        let listed = slices.list(&params).await.unwrap();
-        let mut endpoints = listed.items.iter().flat_map(|slice| &slice.endpoints);
-        let found = endpoints.find(|endpoint| endpoint.addresses == ["10.9.9.9"]);
-        if let Some(endpoint) = found {
-            let target = endpoint.target_ref.as_ref().unwrap();
-            assert_eq!(
-                (target.kind.as_deref(), target.uid.clone()),
-                (Some("Pod"), pod.uid())
-            );
-            assert_eq!(endpoint.conditions.as_ref().unwrap().ready, Some(true));
-            let all: usize = listed.items.iter().map(|slice| slice.endpoints.len()).sum();
-            assert_eq!(all, 1, "{listed:?}");
-            return;
-        }
-        assert!(round < 600, "{listed:?}");
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+    let endpoints = wait::until("the last pod is an endpoint", async || {
+        let listed = slices.list(&params).await.unwrap().items;
+        let endpoints = Vec::from_iter(listed.into_iter().flat_map(|slice| slice.endpoints));
+        wait::satisfies(endpoints, |endpoints| {
+            endpoints
+                .iter()
+                .any(|endpoint| endpoint.addresses == ["10.9.9.9"])
+        })
+    })
+    .await;
+    let [endpoint] = endpoints.as_slice() else {
+        panic!("{endpoints:?}")
+    };
+    let target = endpoint.target_ref.as_ref().unwrap();
+    assert_eq!(target.kind.as_deref(), Some("Pod"));
+    assert_eq!(target.uid, pod.uid());
+    assert_eq!(endpoint.conditions.as_ref().unwrap().ready, Some(true));
 }

@@ -4,8 +4,11 @@ use k8s_openapi::api::core::v1::Pod;
 use kube::api::{Api, DeleteParams, ListParams, WatchParams};
 use kube::runtime::watcher;
 use kubefake::{Access, Key, Resource};
+use kvindex_testkit::test_clock::ignore_stalls;
+use kvindex_testkit::wait;
 use serde_json::json;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 use crate::rig::{Rig, Watched};
 
@@ -16,17 +19,13 @@ async fn watching() -> (Rig, Watched) {
     let mut watch = rig.watch(watcher::Config::default().labels(&rig.selector()));
     assert_eq!(watch.take(3).await, ["begin", "listed a", "whole"]);
     // The list is complete before the watch is open.
-    let listed = rig.the_fake().requests();
-    let began = Instant::now();
-    while rig.the_fake().requests() == listed {
-        assert!(
-            began.elapsed() < Duration::from_secs(60),
-            "the watch is not opened"
-        );
+    wait::until("the watch is open", async || {
+        let open_watches = rig.the_fake().open_watches();
+        // The client opens the watch only while its stream is polled.
         assert!(watch.is_quiet(Duration::from_millis(20)).await);
-    }
-    let quiet = watch.is_quiet(Duration::from_millis(200)).await;
-    assert!(quiet);
+        wait::equal(open_watches, 1)
+    })
+    .await;
     (rig, watch)
 }
 
@@ -166,41 +165,28 @@ async fn access_rules_and_injected_errors_apply() {
 
 #[tokio::test]
 async fn deleted_pod_terminates_for_its_grace_period() {
+    ignore_stalls();
     let mut rig = Rig::fake().await;
     let key = Key::new(Resource::Pods, "test", "p");
     let pod =
         json!({"metadata": {"name": "p"}, "spec": {"containers": [{"name": "c", "ports": []}]}});
     let grace = Duration::from_secs(1);
-    let terminating = loop {
-        rig.the_fake().run(&key, &pod);
-        let running = rig.pods().get("p").await.unwrap();
-        let status = running.status.unwrap();
-        assert!(
-            status.container_statuses.unwrap()[0]
-                .state
-                .as_ref()
-                .unwrap()
-                .running
-                .is_some()
-        );
-        let began = Instant::now();
-        rig.pods()
-            .delete("p", &DeleteParams::default().grace_period(1))
-            .await
-            .unwrap();
-        match rig.pods().get("p").await {
-            Ok(terminating) => break terminating,
-            // Repeat if a stall took the whole grace period.
-            Err(error) => assert!(began.elapsed() >= grace, "{error}"),
-        }
-    };
+    rig.the_fake().run(&key, &pod);
+    let status = rig.pods().get("p").await.unwrap().status.unwrap();
+    let containers = status.container_statuses.unwrap();
+    assert!(containers[0].state.as_ref().unwrap().running.is_some());
+    let began = Instant::now();
+    rig.pods()
+        .delete("p", &DeleteParams::default().grace_period(1))
+        .await
+        .unwrap();
+    let terminating = rig.pods().get("p").await.unwrap();
     assert!(terminating.metadata.deletion_timestamp.is_some());
-    // Counts rounds, so that a stall uses up no patience. The default grace period of 30 s would exceed them.
-    for round in 0.. {
-        if rig.pods().get("p").await.is_err() {
-            break;
-        }
-        assert!(round < 50, "the pod is not removed");
-        tokio::time::sleep(grace / 10).await;
-    }
+    wait::until("the pod is removed", async || {
+        rig.pods().get("p").await.is_err()
+    })
+    .await;
+    // The default grace period is 30 s.
+    let took = began.elapsed();
+    assert!((grace..5 * grace).contains(&took), "{took:?}");
 }

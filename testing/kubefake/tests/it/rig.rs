@@ -8,12 +8,10 @@ use kube::config::{Config, KubeConfigOptions, Kubeconfig};
 use kube::runtime::watcher::{self, Event};
 use kube::{Client, ResourceExt};
 use kubefake::Fake;
+use kvindex_testkit::{ReservedPort, wait};
 use serde_json::{Value, json};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
-
-/// Time limit for anything on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(60);
 
 /// A server, and a unique label for the objects of one test.
 pub(crate) struct Rig {
@@ -22,6 +20,8 @@ pub(crate) struct Rig {
     pub(crate) client: Client,
     pub(crate) namespace: String,
     pub(crate) run: String,
+    /// The port of a fake server, which a test may stop and start again.
+    _port: Option<ReservedPort>,
 }
 
 impl Rig {
@@ -35,9 +35,13 @@ impl Rig {
 
     /// Returns a fake server.
     pub(crate) async fn fake() -> Self {
-        let fake = Fake::start("127.0.0.1:0".parse().unwrap()).await.unwrap();
+        let port = ReservedPort::new().unwrap();
+        let fake = Fake::start(port.address()).await.unwrap();
         let kubeconfig = Kubeconfig::from_yaml(&fake.kubeconfig("test", None)).unwrap();
-        Self::at(Some(fake), kubeconfig).await
+        Self {
+            _port: Some(port),
+            ..Self::at(Some(fake), kubeconfig).await
+        }
     }
 
     async fn at(fake: Option<Fake>, kubeconfig: Kubeconfig) -> Self {
@@ -57,6 +61,7 @@ impl Rig {
             client: Client::try_from(config).unwrap(),
             namespace,
             run,
+            _port: None,
         }
     }
 
@@ -152,9 +157,8 @@ pub(crate) struct Watched {
 impl Watched {
     /// Returns the next event as `begin`, `listed a`, `whole`, `changed a`, `gone a` or `error: …`.
     pub(crate) async fn next(&mut self) -> String {
-        let event = tokio::time::timeout(PATIENCE, self.events.next())
+        let event = wait::within_timeout("the watch has an event", self.events.next())
             .await
-            .expect("no event")
             .unwrap();
         let name = |pod: &Pod| pod.name_any().trim_start_matches(&self.prefix).to_owned();
         match event {

@@ -401,3 +401,39 @@ fn next_of_engine(records: &[Record]) -> Vec<usize> {
     out.reverse();
     out
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn recorded_at(t_us: u64) -> Record {
+        Record {
+            engine: 0,
+            seq: 0,
+            t_us,
+            topic: Vec::new(),
+            payload: Vec::new(),
+        }
+    }
+
+    #[test]
+    fn rate_ignores_the_recorded_times() {
+        let mut clock = Clock::start(Pace::Rate(100.0));
+        assert_eq!(clock.due(&recorded_at(7_000_000)), Some(Duration::ZERO));
+        clock.played = 50;
+        assert_eq!(
+            clock.due(&recorded_at(9_000_000)),
+            Some(Duration::from_millis(500))
+        );
+    }
+
+    #[test]
+    fn speed_scales_the_time_since_the_first_record() {
+        let mut clock = Clock::start(Pace::Speed(4.0));
+        assert_eq!(clock.due(&recorded_at(7_000_000)), Some(Duration::ZERO));
+        assert_eq!(
+            clock.due(&recorded_at(8_000_000)),
+            Some(Duration::from_millis(250))
+        );
+    }
+}
