@@ -2,20 +2,22 @@
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::Arc;
 
 use socket2::{Domain, Socket, Type};
 
 /// Number of first ports that [`ReservedPort::consecutive`] tries. An attempt fails if a following port is in use.
 const MAX_ATTEMPTS: usize = 1000;
 
-/// A TCP port, or several consecutive ones, that the system assigns to no other socket until this value is dropped.
+/// A TCP port, or several consecutive ones, that the system assigns to no other socket until this value and its
+/// clones are dropped.
 ///
 /// The reservation covers all IPv4 addresses of the machine, and other processes cannot reserve the same port. A server
 /// with `SO_REUSEADDR` can listen on the port, stop, and listen again. Without a server, Linux refuses connections.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct ReservedPort {
     port: u16,
-    sockets: Vec<Socket>,
+    sockets: Vec<Arc<Socket>>,
 }
 
 impl ReservedPort {
@@ -31,7 +33,7 @@ impl ReservedPort {
             .ok_or(io::ErrorKind::AddrNotAvailable)?;
         Ok(Self {
             port: address.port(),
-            sockets: vec![socket],
+            sockets: vec![Arc::new(socket)],
         })
     }
 
@@ -57,7 +59,7 @@ impl ReservedPort {
                 .port
                 .checked_add(offset)
                 .ok_or(io::ErrorKind::AddrInUse)?;
-            self.sockets.push(reserve(port)?);
+            self.sockets.push(Arc::new(reserve(port)?));
         }
         Ok(())
     }

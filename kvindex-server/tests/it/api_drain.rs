@@ -1,14 +1,13 @@
 //! Draining a worker: the state is in lists and answers, keeps the blocks, and lasts until it is undone.
 
 use kvindex_proto::v1;
+use kvindex_testkit_node::messages::{blocks, prompt, stored, tokens, worker};
+use kvindex_testkit_node::{TestCluster, TestNode};
 use serde_json::json;
-
-use crate::api_server::{Server, blocks, prompt, stored, tokens, worker};
-use crate::cluster_rig::Rig;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn drained_worker_keeps_its_blocks_and_stays_drained_when_replaced() {
-    let mut server = Server::start().await;
+    let mut server = TestNode::start().await;
     let in_group = v1::RegisterRequest {
         pd_group: Some("g".into()),
         ..worker("a")
@@ -65,7 +64,7 @@ async fn drained_worker_keeps_its_blocks_and_stays_drained_when_replaced() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn drain_reaches_all_nodes_and_survives_their_restart() {
-    let is_drained = |rig: &Rig| {
+    let is_drained = |rig: &TestCluster| {
         (0..3).all(|slot| {
             rig.running(slot)
                 .node()
@@ -74,7 +73,7 @@ async fn drain_reaches_all_nodes_and_survives_their_restart() {
                 .any(|known| known.drained)
         })
     };
-    let mut rig = Rig::start_three().await;
+    let mut rig = TestCluster::start_three().await;
     rig.node(0).register_as(worker("a")).await;
     rig.node(1)
         .ingest

@@ -1,9 +1,10 @@
 //! A registered engine over real ZeroMQ: its events reach answers, and trust follows its link.
 
 use kvindex_proto::v1;
+use kvindex_testkit_node::TestNode;
+use kvindex_testkit_node::messages::{prompt, tokens, worker};
 use std::time::Duration;
 
-use crate::api_server::{Server, prompt, tokens, worker};
 use crate::patience::{PATIENCE, polls};
 
 /// An engine's publisher on a port of the system's choice.
@@ -40,7 +41,7 @@ pub(crate) fn one_block() -> Vec<u8> {
     payload
 }
 
-async fn trust(server: &mut Server) -> v1::Trust {
+async fn trust(server: &mut TestNode) -> v1::Trust {
     let listed = server
         .query
         .list_workers(v1::ListWorkersRequest::default())
@@ -50,7 +51,7 @@ async fn trust(server: &mut Server) -> v1::Trust {
     listed.workers[0].streams[0].trust.clone().unwrap()
 }
 
-async fn until(server: &mut Server, state: v1::TrustState, mut meanwhile: impl FnMut()) {
+async fn until(server: &mut TestNode, state: v1::TrustState, mut meanwhile: impl FnMut()) {
     for _ in 0..polls(25) {
         if trust(server).await.state() == state {
             return;
@@ -66,7 +67,7 @@ async fn until(server: &mut Server, state: v1::TrustState, mut meanwhile: impl F
 
 #[tokio::test(flavor = "multi_thread")]
 async fn events_appear_in_answers_and_trust_tracks_the_connection() {
-    let mut server = Server::start().await;
+    let mut server = TestNode::start().await;
     let engine = Engine::start();
     server
         .register_as(v1::RegisterRequest {
@@ -122,7 +123,7 @@ async fn events_appear_in_answers_and_trust_tracks_the_connection() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn changing_the_address_keeps_the_stream() {
-    let mut server = Server::start().await;
+    let mut server = TestNode::start().await;
     let engine = Engine::start();
     let definition = v1::RegisterRequest {
         endpoint: engine.endpoint.clone(),
@@ -162,7 +163,7 @@ async fn changing_the_address_keeps_the_stream() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn unreachable_engine_is_pending_and_others_stay_live() {
-    let mut server = Server::start().await;
+    let mut server = TestNode::start().await;
     server
         .register_as(v1::RegisterRequest {
             endpoint: "tcp://127.0.0.1:1".into(),
@@ -171,7 +172,7 @@ async fn unreachable_engine_is_pending_and_others_stay_live() {
         .await;
     server.register("b").await;
     server
-        .push("b", 0, vec![crate::api_server::stored(1)])
+        .push("b", 0, vec![kvindex_testkit_node::messages::stored(1)])
         .await;
     let answer = server.find(prompt(tokens(16))).await;
     let state = |id: &str| {
@@ -196,7 +197,7 @@ async fn unreachable_engine_is_pending_and_others_stay_live() {
 /// rejected as stale.
 #[tokio::test(flavor = "multi_thread")]
 async fn resubscribing_keeps_a_generation_without_batches() {
-    let mut server = Server::start().await;
+    let mut server = TestNode::start().await;
     let engine = Engine::start();
     let definition = v1::RegisterRequest {
         endpoint: engine.endpoint.clone(),

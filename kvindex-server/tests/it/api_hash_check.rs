@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use kvindex_demo::recording::{Publisher, PublisherOptions};
 use kvindex_proto::v1;
+use kvindex_testkit_node::TestNode;
+use kvindex_testkit_node::messages::worker;
 
-use crate::api_server::{Server, worker};
 use crate::ingest_rig::recording;
 use crate::patience::{PATIENCE, polls};
 
@@ -19,7 +20,7 @@ fn profile(algorithm: &str, hash_seed: Option<&str>) -> Option<v1::HashProfile> 
     })
 }
 
-async fn streams(server: &mut Server) -> Vec<v1::WorkerStream> {
+async fn streams(server: &mut TestNode) -> Vec<v1::WorkerStream> {
     let listed = server
         .query
         .list_workers(v1::ListWorkersRequest::default())
@@ -33,7 +34,7 @@ async fn streams(server: &mut Server) -> Vec<v1::WorkerStream> {
         .collect()
 }
 
-async fn until(server: &mut Server, checks: &[&str]) -> Vec<v1::WorkerStream> {
+async fn until(server: &mut TestNode, checks: &[&str]) -> Vec<v1::WorkerStream> {
     for _ in 0..polls(25) {
         let streams = streams(server).await;
         let live = |s: &v1::WorkerStream| {
@@ -66,7 +67,7 @@ fn reason(stream: &v1::WorkerStream) -> &str {
 async fn hash_profiles_are_checked_against_engine_events() {
     let publisher = Publisher::start(recording("basic"), PublisherOptions::default()).unwrap();
     let engine = publisher.endpoints()[0].clone();
-    let mut server = Server::start().await;
+    let mut server = TestNode::start().await;
     let definition = |id: &str, hash_profile| v1::RegisterRequest {
         endpoint: engine.publish.clone(),
         replay_endpoint: engine.replay.clone(),
@@ -158,7 +159,7 @@ fn recording_prompt() -> v1::Prompt {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn invalid_hash_profile_error_names_the_field() {
-    let mut server = Server::start().await;
+    let mut server = TestNode::start().await;
     let old = Some("0.20.2".to_owned());
     let sglang = v1::EngineKind::Sglang.into();
     let base = worker("a");

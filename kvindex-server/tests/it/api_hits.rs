@@ -2,17 +2,18 @@
 
 use axum::routing::get;
 use kvindex_proto::v1;
+use kvindex_testkit_node::TestNode;
+use kvindex_testkit_node::messages::{prompt, stored, tokens, worker};
 use serde_json::{Value, json};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use crate::api_engine::one_block;
-use crate::api_server::{Server, prompt, stored, tokens, worker};
 use crate::patience::PATIENCE;
 
 async fn hits_when(
-    server: &mut Server,
+    server: &mut TestNode,
     condition: impl Fn(&v1::ModelHits) -> bool,
 ) -> v1::ModelHits {
     let deadline = Instant::now() + PATIENCE;
@@ -34,7 +35,7 @@ async fn hits_when(
 }
 
 /// Returns the sample id of a query for 32 tokens, with further fields.
-async fn query(server: &Server, mut request: Value) -> Value {
+async fn query(server: &TestNode, mut request: Value) -> Value {
     request["prompt"] = json!({"model": "llama", "token_ids": tokens(32)});
     request["will_report"] = true.into();
     server.post("/v1/match", &request).await.1["workers"][0]["sample_id"].take()
@@ -42,7 +43,7 @@ async fn query(server: &Server, mut request: Value) -> Value {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_request_counts_once_and_a_persons_query_never() {
-    let mut server = Server::start().await;
+    let mut server = TestNode::start().await;
     server.register_as(worker("a")).await;
     server.push("a", 0, vec![stored(2)]).await;
     assert_eq!(query(&server, json!({"skip_hits": true})).await, 0);
@@ -76,7 +77,7 @@ async fn every_request_counts_once_and_a_persons_query_never() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn bad_reports_name_their_field() {
-    let server = Server::start().await;
+    let server = TestNode::start().await;
     for (mut report, field) in [
         (json!({}), "sample_id"),
         (
@@ -113,7 +114,7 @@ async fn replayed_blocks_from_before_the_registration_are_matched_but_not_counte
     });
     let [endpoint, replay_endpoint] =
         [&publisher, &replay].map(|socket| socket.get_last_endpoint().unwrap().unwrap());
-    let mut server = Server::start().await;
+    let mut server = TestNode::start().await;
     server
         .register_as(v1::RegisterRequest {
             endpoint,
@@ -174,7 +175,7 @@ async fn the_engines_own_counters_are_read() {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = Some(listener.local_addr().unwrap().to_string());
     tokio::spawn(axum::serve(listener, engine).into_future());
-    let mut server = Server::start().await;
+    let mut server = TestNode::start().await;
     server
         .register_as(v1::RegisterRequest {
             address,

@@ -1,9 +1,9 @@
 //! Most requested prefixes, over both transports.
 
 use kvindex_proto::v1;
+use kvindex_testkit_node::TestNode;
+use kvindex_testkit_node::messages::{BLOCK, batch, prompt, stored, tokens, worker};
 use serde_json::{Value, json};
-
-use crate::api_server::{BLOCK, Server, batch, prompt, stored, tokens, worker};
 
 /// Returns a prompt with the first `shared` blocks of the workers' chain and two unique blocks.
 fn extended_prompt(shared: u32, number: u32) -> v1::Prompt {
@@ -11,7 +11,7 @@ fn extended_prompt(shared: u32, number: u32) -> v1::Prompt {
     prompt(tokens(shared * BLOCK).into_iter().chain(own).collect())
 }
 
-async fn hot(server: &Server, query: &str) -> Value {
+async fn hot(server: &TestNode, query: &str) -> Value {
     let (status, text) = server.http("GET", &["/v1/hot", query].concat(), "").await;
     assert_eq!(status, 200, "{text}");
     serde_json::from_str(&text).unwrap()
@@ -32,7 +32,7 @@ fn prefixes(answer: &Value) -> Vec<(u64, u64)> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn hot_prefixes_include_their_number_of_holders() {
-    let mut server = Server::start().await;
+    let mut server = TestNode::start().await;
     for (name, blocks) in [("a", 6), ("b", 6), ("c", 9)] {
         server.register(name).await;
         server.push(name, 0, vec![stored(blocks)]).await;
@@ -114,7 +114,7 @@ async fn hot_prefixes_include_their_number_of_holders() {
 }
 
 /// Returns the sequence hashes of the longest chain, as reported to a watcher.
-async fn hashes_of(server: &Server) -> Vec<u64> {
+async fn hashes_of(server: &TestNode) -> Vec<u64> {
     let mut query = server.query.clone();
     let mut events = query
         .watch(v1::WatchRequest::default())
@@ -137,7 +137,7 @@ async fn hashes_of(server: &Server) -> Vec<u64> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn invalid_query_parameters_are_rejected_by_name() {
-    let server = Server::start().await;
+    let server = TestNode::start().await;
     let (status, text) = server.http("GET", "/v1/hot?limit=257", "").await;
     assert!(
         status == 413 && text.contains("limit: 257 prefixes, the limit is 256"),

@@ -1,14 +1,14 @@
 //! Invalid input over both transports: the error names the field, and nothing changes.
 
 use kvindex_proto::v1;
+use kvindex_testkit_node::TestNode;
+use kvindex_testkit_node::messages::{prompt, stored, tokens};
 use serde_json::{Value, json};
 use tonic::Code;
 
-use crate::api_server::{Server, prompt, stored, tokens};
-
 #[tokio::test(flavor = "multi_thread")]
 async fn malformed_prompts_are_refused_by_field() {
-    let mut server = Server::start().await;
+    let mut server = TestNode::start().await;
     let item = |identifier: &str, length| v1::PromptItem {
         identifier: identifier.into(),
         offset: 0,
@@ -123,7 +123,7 @@ async fn malformed_prompts_are_refused_by_field() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn malformed_json_is_refused_by_field() {
-    let server = Server::start().await;
+    let server = TestNode::start().await;
     let tokens = |value: Value| json!({"prompt": {"model": "llama", "token_ids": [0, value]}});
     for (body, field) in [
         (tokens(json!(-1)), "prompt.token_ids[1]"),
@@ -161,7 +161,7 @@ async fn malformed_json_is_refused_by_field() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn malformed_batches_are_refused_by_field_and_change_nothing() {
-    let mut server = Server::start().await;
+    let mut server = TestNode::start().await;
     server.register("a").await;
     let event = |change: fn(&mut v1::PublishEvent)| {
         let mut event = stored(2);
@@ -184,12 +184,12 @@ async fn malformed_batches_are_refused_by_field_and_change_nothing() {
         ("events[0].group_idx", event(|e| e.group_idx = 1 << 16)),
     ];
     for (field, event) in cases {
-        let request = crate::api_server::batch("a", 1, 0, vec![event]);
+        let request = kvindex_testkit_node::messages::batch("a", 1, 0, vec![event]);
         let status = server.ingest.publish(request).await.unwrap_err();
         assert_eq!(status.code(), Code::InvalidArgument, "{status}");
         assert!(status.message().starts_with(field), "{field}: {status}");
     }
-    let base = crate::api_server::batch("a", 1, 0, vec![stored(1)]);
+    let base = kvindex_testkit_node::messages::batch("a", 1, 0, vec![stored(1)]);
     for (field, request) in [
         (
             "worker_id",

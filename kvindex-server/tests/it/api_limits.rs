@@ -2,14 +2,15 @@
 
 use kvindex_proto::v1;
 use kvindex_server::config::Config;
+use kvindex_testkit_node::messages::{batch, prompt, stored, tokens, worker};
+use kvindex_testkit_node::{TestNode, config};
 use serde_json::json;
 use tonic::Code;
 
-use crate::api_server::{Server, batch, config, prompt, stored, tokens, worker};
 use crate::patience::polls;
 
-async fn with(change: impl FnOnce(&mut Config)) -> Server {
-    Server::with(config(change)).await
+async fn with(change: impl FnOnce(&mut Config)) -> TestNode {
+    TestNode::with(config(change)).await
 }
 
 fn question(prompt: v1::Prompt) -> v1::MatchRequest {

@@ -3,13 +3,13 @@
 use kvindex_core::SequenceHash;
 use kvindex_core::hash::BlockHasher;
 use kvindex_proto::v1;
+use kvindex_testkit_node::TestNode;
+use kvindex_testkit_node::messages::{BLOCK, blocks, prompt, removed, stored, tokens, worker};
 use serde_json::json;
 
-use crate::api_server::{BLOCK, Server, blocks, prompt, removed, stored, tokens, worker};
-
 /// Starts a server with two workers: `a` holds three blocks of `tokens(48)`, `b` holds one.
-async fn two_workers() -> Server {
-    let mut server = Server::start().await;
+async fn two_workers() -> TestNode {
+    let mut server = TestNode::start().await;
     server.register("a").await;
     server.register("b").await;
     server.push("a", 0, vec![stored(3)]).await;
@@ -58,7 +58,7 @@ async fn every_prompt_form_gets_the_same_answer() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn answer_contains_worker_details_tiers_and_trust() {
-    let mut server = Server::start().await;
+    let mut server = TestNode::start().await;
     server
         .register_as(v1::RegisterRequest {
             address: Some("10.0.0.1:8000".into()),
@@ -134,7 +134,7 @@ async fn json_and_grpc_agree() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn filters_narrow_the_answer() {
-    let mut server = Server::start().await;
+    let mut server = TestNode::start().await;
     for (id, role, group) in [
         ("p1", "prefill", "g1"),
         ("d1", "decode", "g1"),

@@ -1,9 +1,8 @@
 //! Files of the status page: response headers, and access without a token, unlike the API that the page calls.
 //! `testing/e2e/test_status_page.py` tests the page in a browser.
 
+use kvindex_testkit_node::{TestNode, config};
 use ureq::http::HeaderMap;
-
-use crate::api_server::{Server, config};
 
 const FILES: [(&str, &str); 8] = [
     ("/ui", "text/html"),
@@ -18,7 +17,7 @@ const FILES: [(&str, &str); 8] = [
 
 /// Sends a GET request with headers. Does not follow redirects.
 async fn get(
-    server: &Server,
+    server: &TestNode,
     path: &str,
     headers: &[(&'static str, String)],
 ) -> (u16, HeaderMap, String) {
@@ -50,7 +49,7 @@ async fn get(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn page_files_have_a_strict_content_security_policy() {
-    let server = Server::start().await;
+    let server = TestNode::start().await;
     for (path, kind) in FILES {
         let (status, headers, text) = get(&server, path, &[]).await;
         let header = |name: &str| {
@@ -114,7 +113,7 @@ async fn page_files_have_a_strict_content_security_policy() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn matching_etag_returns_not_modified() {
-    let server = Server::start().await;
+    let server = TestNode::start().await;
     let mut tags = Vec::new();
     for (path, _) in FILES {
         let (_, headers, _) = get(&server, path, &[]).await;
@@ -150,7 +149,7 @@ async fn matching_etag_returns_not_modified() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn trailing_slash_redirects_and_other_paths_return_404() {
-    let server = Server::start().await;
+    let server = TestNode::start().await;
     let (status, headers, _) = get(&server, "/ui/", &[]).await;
     assert_eq!(
         (status, headers["location"].to_str().unwrap()),
@@ -168,7 +167,7 @@ async fn trailing_slash_redirects_and_other_paths_return_404() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_page_can_be_switched_off() {
-    let server = Server::with(config(|config| config.net.ui = false)).await;
+    let server = TestNode::with(config(|config| config.net.ui = false)).await;
     for (path, _) in FILES {
         assert_eq!(get(&server, path, &[]).await.0, 404, "{path}");
     }

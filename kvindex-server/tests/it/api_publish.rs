@@ -1,14 +1,14 @@
 //! Pushed events: applied exactly once and in order, and never together with a subscription.
 
 use kvindex_proto::v1;
+use kvindex_testkit_node::TestNode;
+use kvindex_testkit_node::messages::{batch, blocks, prompt, removed, stored, tokens, worker};
 use serde_json::json;
 use tonic::Code;
 
-use crate::api_server::{Server, batch, blocks, prompt, removed, stored, tokens, worker};
-
 #[tokio::test(flavor = "multi_thread")]
 async fn a_batch_is_applied_exactly_once() {
-    let mut server = Server::start().await;
+    let mut server = TestNode::start().await;
     server.register("a").await;
     server.push("a", 0, vec![stored(2)]).await;
     server.push("a", 1, vec![stored(2)]).await;
@@ -28,7 +28,7 @@ async fn a_batch_is_applied_exactly_once() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_gap_is_refused_with_the_expected_number() {
-    let mut server = Server::start().await;
+    let mut server = TestNode::start().await;
     server.register("a").await;
     let status = server
         .ingest
@@ -63,7 +63,7 @@ async fn a_gap_is_refused_with_the_expected_number() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_generation_drops_the_old_one() {
-    let mut server = Server::start().await;
+    let mut server = TestNode::start().await;
     server.register("a").await;
     server.push("a", 0, vec![stored(3)]).await;
     server
@@ -85,7 +85,7 @@ async fn a_new_generation_drops_the_old_one() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn all_cleared_empties_the_stream() {
-    let mut server = Server::start().await;
+    let mut server = TestNode::start().await;
     server.register("a").await;
     server.push("a", 0, vec![stored(3)]).await;
     let cleared = v1::PublishEvent {
@@ -98,7 +98,7 @@ async fn all_cleared_empties_the_stream() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn raw_engine_payload_is_accepted() {
-    let mut server = Server::start().await;
+    let mut server = TestNode::start().await;
     server.register("a").await;
     let request = v1::PublishRequest {
         payload: crate::api_engine::one_block().into(),
@@ -116,7 +116,7 @@ async fn raw_engine_payload_is_accepted() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn salt_lora_and_rank_separate_blocks() {
-    let mut server = Server::start().await;
+    let mut server = TestNode::start().await;
     server.register("a").await;
     let salted = v1::PublishEvent {
         cache_salt: Some("s".into()),
@@ -161,7 +161,7 @@ async fn salt_lora_and_rank_separate_blocks() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn unknown_workers_and_subscribed_streams_are_refused() {
-    let mut server = Server::start().await;
+    let mut server = TestNode::start().await;
     let status = server
         .ingest
         .publish(batch("nobody", 1, 0, vec![]))

@@ -1,14 +1,14 @@
 //! Registration and removal of workers: idempotent, and conflicts are reported.
 
 use kvindex_proto::v1;
+use kvindex_testkit_node::messages::{blocks, prompt, stored, tokens, worker};
+use kvindex_testkit_node::{TestNode, config};
 use serde_json::json;
 use tonic::Code;
 
-use crate::api_server::{Server, blocks, config, prompt, stored, tokens, worker};
-
 #[tokio::test(flavor = "multi_thread")]
 async fn registering_the_same_definition_again_succeeds() {
-    let mut server = Server::start().await;
+    let mut server = TestNode::start().await;
     server.register("a").await;
     server.push("a", 0, vec![stored(1)]).await;
     let same = v1::RegisterRequest {
@@ -22,7 +22,7 @@ async fn registering_the_same_definition_again_succeeds() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn changed_definition_needs_replace_and_error_names_differences() {
-    let mut server = Server::start().await;
+    let mut server = TestNode::start().await;
     server.register("a").await;
     server.push("a", 0, vec![stored(1)]).await;
     let moved = v1::RegisterRequest {
@@ -74,7 +74,7 @@ async fn changed_definition_needs_replace_and_error_names_differences() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn unregister_removes_blocks_and_is_idempotent() {
-    let mut server = Server::start().await;
+    let mut server = TestNode::start().await;
     server.register("a").await;
     server.push("a", 0, vec![stored(1)]).await;
     let request = v1::UnregisterRequest {
@@ -122,7 +122,7 @@ async fn unregister_removes_blocks_and_is_idempotent() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn bad_definitions_are_refused_by_field() {
-    let mut server = Server::start().await;
+    let mut server = TestNode::start().await;
     let ranks = v1::RegisterRequest {
         endpoint: "tcp://h:5557".into(),
         replay_endpoint: "tcp://h:5558".into(),
@@ -201,7 +201,7 @@ async fn workers_are_listed_with_their_streams() {
     let definition = definition
         .check(kvindex_core::command::GapPolicy::Purge)
         .unwrap();
-    let mut server = Server::with(config(|c| c.workers = vec![definition])).await;
+    let mut server = TestNode::with(config(|c| c.workers = vec![definition])).await;
     server.register("a").await;
     server.push("a", 0, vec![stored(2)]).await;
     let all = server

@@ -1,10 +1,10 @@
 //! Other routes: OpenAPI, metrics and health, and errors for unknown routes.
 
 use kvindex_proto::v1;
+use kvindex_testkit_node::TestNode;
+use kvindex_testkit_node::messages::{prompt, stored, tokens};
 use serde_json::Value;
 use tonic::Code;
-
-use crate::api_server::{Server, prompt, stored, tokens};
 
 const ROUTES: [(&str, &str); 25] = [
     ("post", "/v1/match"),
@@ -36,7 +36,7 @@ const ROUTES: [(&str, &str); 25] = [
 
 #[tokio::test(flavor = "multi_thread")]
 async fn openapi_lists_every_route_and_describes_the_messages() {
-    let server = Server::start().await;
+    let server = TestNode::start().await;
     let (status, text) = server.http("GET", "/openapi.json", "").await;
     let document: Value = serde_json::from_str(&text).unwrap();
     assert_eq!(status, 200);
@@ -86,7 +86,7 @@ async fn openapi_lists_every_route_and_describes_the_messages() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn unknown_routes_and_methods_return_errors() {
-    let server = Server::start().await;
+    let server = TestNode::start().await;
     let (status, body) = server.http("GET", "/v2/match", "").await;
     assert!(status == 404 && body.contains("/v2/match"), "{body}");
     let (status, body) = server.http("GET", "/v1/match", "").await;
@@ -109,7 +109,7 @@ async fn unknown_routes_and_methods_return_errors() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn health_and_readiness_checks_succeed() {
-    let server = Server::start().await;
+    let server = TestNode::start().await;
     assert_eq!(server.http("GET", "/healthz", "").await.0, 200);
     assert_eq!(server.http("GET", "/readyz", "").await.0, 200);
 }
@@ -121,7 +121,7 @@ async fn grpc_clients_find_health_and_services() {
     };
     use tonic_reflection::pb::v1::{self as reflection, server_reflection_request::MessageRequest};
 
-    let server = Server::start().await;
+    let server = TestNode::start().await;
     let channel =
         tonic::transport::Channel::from_shared(format!("http://{}", server.running.local_addr()));
     let channel = channel.unwrap().connect().await.unwrap();
@@ -179,7 +179,7 @@ fn unix_seconds() -> f64 {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn metrics_show_calls_index_and_streams() {
-    let mut server = Server::start().await;
+    let mut server = TestNode::start().await;
     server.register("a").await;
     server.push("a", 0, vec![stored(3)]).await;
     server.find(prompt(tokens(48))).await;

@@ -2,12 +2,13 @@
 
 use axum::http::{StatusCode, Uri};
 use kvindex_proto::v1;
+use kvindex_testkit_node::messages::worker;
+use kvindex_testkit_node::{TestNode, config};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::api_server::{Server, config, worker};
 use crate::patience::PATIENCE;
 
 /// A vLLM with `--enable-scale-out`, a second name and an adapter. It renders everything as the token ids 1 and 2.
@@ -42,7 +43,7 @@ impl Engine {
     }
 
     /// Registers the engine with the model `llama`, and waits until the node knows its names.
-    async fn register(&self, server: &mut Server) {
+    async fn register(&self, server: &mut TestNode) {
         server
             .register_as(v1::RegisterRequest {
                 address: Some(self.address.clone()),
@@ -65,7 +66,7 @@ impl Engine {
     }
 }
 
-async fn tokenize(server: &Server, request: &str, api: &str) -> (u16, Value) {
+async fn tokenize(server: &TestNode, request: &str, api: &str) -> (u16, Value) {
     server
         .post("/v1/tokenize", &json!({"request": request, "api": api}))
         .await
@@ -74,7 +75,7 @@ async fn tokenize(server: &Server, request: &str, api: &str) -> (u16, Value) {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_engine_gets_the_whole_request_at_the_route_of_its_api() {
     let engine = Engine::start().await;
-    let mut server = Server::start().await;
+    let mut server = TestNode::start().await;
     engine.register(&mut server).await;
     for (request, api, path) in [
         (
@@ -123,7 +124,7 @@ async fn the_engine_gets_the_whole_request_at_the_route_of_its_api() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_prompt_has_the_indexed_model_the_adapter_and_the_salt() {
     let engine = Engine::start().await;
-    let mut server = Server::start().await;
+    let mut server = TestNode::start().await;
     engine.register(&mut server).await;
     let parts = json!([{"type": "text", "text": "a"}, {"type": "image_url", "image_url": {"url": "http://a"}}]);
     // The request; then adapter, salt, token ids, and whether it is an estimate.
@@ -179,7 +180,7 @@ async fn the_prompt_has_the_indexed_model_the_adapter_and_the_salt() {
 #[tokio::test(flavor = "multi_thread")]
 async fn refused_requests_name_the_remedy_and_are_not_rendered() {
     let engine = Engine::start().await;
-    let mut server = Server::start().await;
+    let mut server = TestNode::start().await;
     engine.register(&mut server).await;
     let long = json!({"prompt": "a".repeat(8 << 20)}).to_string();
     for (request, api, status, part) in [
@@ -250,7 +251,7 @@ async fn a_render_service_replaces_the_engines_of_its_model() {
     let engine = Engine::start().await;
     let service = Engine::start().await;
     let address = kvindex_engines::EngineAddress::parse(&service.address).unwrap();
-    let mut server = Server::with(config(|config| {
+    let mut server = TestNode::with(config(|config| {
         config.render_services = [("llama".into(), address)].into()
     }))
     .await;

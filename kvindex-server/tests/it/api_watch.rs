@@ -1,10 +1,11 @@
 //! Change feed: complete for fast readers, with reported losses for slow ones, and without blocking writes.
 
 use kvindex_proto::v1;
+use kvindex_testkit_node::messages::{BLOCK, batch, removed, stored, worker};
+use kvindex_testkit_node::{TestNode, config};
 use std::io::{BufRead, BufReader};
 use tonic::Streaming;
 
-use crate::api_server::{BLOCK, Server, batch, config, removed, stored, worker};
 use crate::patience::PATIENCE;
 
 async fn next(changes: &mut Streaming<v1::WatchResponse>) -> v1::WatchResponse {
@@ -14,7 +15,7 @@ async fn next(changes: &mut Streaming<v1::WatchResponse>) -> v1::WatchResponse {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_watcher_sees_every_change_in_order() {
-    let mut server = Server::start().await;
+    let mut server = TestNode::start().await;
     let mut changes = server
         .query
         .watch(v1::WatchRequest::default())
@@ -89,7 +90,7 @@ async fn a_watcher_sees_every_change_in_order() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn filters_select_workers_and_models() {
-    let mut server = Server::start().await;
+    let mut server = TestNode::start().await;
     let by_worker = v1::WatchRequest {
         worker_ids: vec!["b".into()],
         model: None,
@@ -134,7 +135,7 @@ impl<F: Future<Output = Result<Option<v1::WatchResponse>, tonic::Status>>> NowOr
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "fills the buffers of the transport with 4,000 events"]
 async fn nightly_slow_watcher_gets_drop_counts_and_blocks_no_writes() {
-    let mut server = Server::with(config(|c| c.limits.watch_buffer = 16)).await;
+    let mut server = TestNode::with(config(|c| c.limits.watch_buffer = 16)).await;
     server.register("a").await;
     let mut changes = server
         .query
@@ -167,7 +168,7 @@ async fn nightly_slow_watcher_gets_drop_counts_and_blocks_no_writes() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_feed_is_served_as_server_sent_events() {
-    let mut server = Server::start().await;
+    let mut server = TestNode::start().await;
     let url = format!(
         "http://{}/v1/watch?worker_ids=a,b&model=llama",
         server.running.local_addr()
@@ -204,20 +205,13 @@ async fn the_feed_is_served_as_server_sent_events() {
 #[tokio::test(flavor = "multi_thread")]
 async fn watchers_end_when_the_server_stops() {
     // The drain timeout must not be what ends the watcher.
-    let mut server = Server::with(config(|c| c.drain = PATIENCE * 2)).await;
+    let mut server = TestNode::with(config(|c| c.drain = PATIENCE * 2)).await;
     let mut changes = server
         .query
         .watch(v1::WatchRequest::default())
         .await
         .unwrap()
         .into_inner();
-    let Server {
-        running,
-        query,
-        ingest,
-    } = server;
-    drop((query, ingest));
-    let stopped = tokio::time::timeout(PATIENCE, running.shutdown());
-    stopped.await.unwrap().unwrap();
+    kvindex_testkit::wait::within_timeout("the node stops", server.stop()).await;
     assert!(matches!(changes.message().await, Ok(None) | Err(_)));
 }

@@ -8,12 +8,12 @@ use kvindex_engines::workers::RawWorker;
 use kvindex_proto::v1;
 use kvindex_server::RunningApp;
 use kvindex_server::node::EngineReport;
+use kvindex_testkit_node::messages::{blocks, prompt, stored, tokens, worker};
+use kvindex_testkit_node::{TestCluster, TestNode, config};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use std::sync::Arc;
 
-use crate::api_server::{Server, blocks, config, prompt, stored, tokens, worker};
-use crate::cluster_rig::{Folder, Rig};
 use crate::discovery_rig::until;
 
 /// An engine's responses by path, and under `key` the API key that it requires.
@@ -84,7 +84,11 @@ fn summary(running: &RunningApp) -> String {
     )
 }
 
-async fn until_reported(server: &Server, worker: &str, condition: impl Fn(&EngineReport) -> bool) {
+async fn until_reported(
+    server: &TestNode,
+    worker: &str,
+    condition: impl Fn(&EngineReport) -> bool,
+) {
     let worker = WorkerId::new(worker).unwrap();
     let report = || server.running.node().reports().get(&worker);
     until("the engine has been asked", || {
@@ -93,7 +97,7 @@ async fn until_reported(server: &Server, worker: &str, condition: impl Fn(&Engin
     .await;
 }
 
-async fn listed(server: &mut Server) -> v1::Worker {
+async fn listed(server: &mut TestNode) -> v1::Worker {
     server
         .query
         .list_workers(v1::ListWorkersRequest::default())
@@ -107,7 +111,7 @@ async fn listed(server: &mut Server) -> v1::Worker {
 #[tokio::test(flavor = "multi_thread")]
 async fn address_is_enough_and_new_adapters_appear() {
     let engine = HttpEngine::start().await;
-    let mut server = Server::start().await;
+    let mut server = TestNode::start().await;
     for outcome in ["created", "unchanged"] {
         let answer = server
             .ingest
@@ -147,7 +151,7 @@ async fn address_is_enough_and_new_adapters_appear() {
 #[tokio::test(flavor = "multi_thread")]
 async fn told_fields_follow_a_restart_on_all_nodes_and_written_ones_stay() {
     let engine = HttpEngine::start().await;
-    let mut rig = Rig::start_three().await;
+    let mut rig = TestCluster::start_three().await;
     rig.node(0)
         .register_as(v1::RegisterRequest {
             model: "mine".into(),
@@ -174,7 +178,7 @@ async fn told_fields_follow_a_restart_on_all_nodes_and_written_ones_stay() {
 #[tokio::test(flavor = "multi_thread")]
 async fn server_with_some_of_the_ranks_gets_its_own_rank_headers() {
     let engine = HttpEngine::start().await;
-    let mut server = Server::start().await;
+    let mut server = TestNode::start().await;
     engine.set(
         "/kv_event_sources",
         json!({"2": {"endpoint": "tcp://*:2"}, "3": {"endpoint": "tcp://*:3"}}),
@@ -191,7 +195,7 @@ async fn server_with_some_of_the_ranks_gets_its_own_rank_headers() {
 #[tokio::test(flavor = "multi_thread")]
 async fn written_streams_get_the_rank_header_and_told_fields_outlast_a_silent_engine() {
     let engine = HttpEngine::start().await;
-    let mut server = Server::start().await;
+    let mut server = TestNode::start().await;
     engine.set("/kv_event_sources", json!({"2": {"endpoint": "tcp://*:2"}}));
     let stream = v1::StreamSource {
         dp_rank: 2,
@@ -224,7 +228,7 @@ async fn written_streams_get_the_rank_header_and_told_fields_outlast_a_silent_en
 
 #[tokio::test(flavor = "multi_thread")]
 async fn refusal_names_the_flag_to_add() {
-    let mut server = Server::start().await;
+    let mut server = TestNode::start().await;
     for (path, response, remedy) in [
         (
             "/kv_event_sources",
@@ -259,7 +263,7 @@ async fn refusal_names_the_flag_to_add() {
 #[tokio::test(flavor = "multi_thread")]
 async fn static_worker_waits_for_its_engine_and_for_the_right_key() {
     let engine = HttpEngine::start().await;
-    let folder = Folder::new();
+    let folder = tempfile::tempdir().unwrap();
     engine.set("key", json!("new"));
     let key_file = folder.path().join("key");
     std::fs::write(&key_file, "old\n").unwrap();
@@ -267,7 +271,7 @@ async fn static_worker_waits_for_its_engine_and_for_the_right_key() {
         address: Some(engine.address.clone()),
         ..RawWorker::default()
     };
-    let server = Server::with(config(|config| {
+    let server = TestNode::with(config(|config| {
         config.workers = vec![written.check(GapPolicy::Purge).unwrap()];
         config.engine_key_file = Some(key_file.clone());
     }))
@@ -283,7 +287,7 @@ async fn static_worker_waits_for_its_engine_and_for_the_right_key() {
 #[tokio::test(flavor = "multi_thread")]
 async fn written_definition_stays_and_its_differences_are_listed() {
     let engine = HttpEngine::start().await;
-    let mut server = Server::start().await;
+    let mut server = TestNode::start().await;
     let address = Some(engine.address.clone());
     let engine_version = Some("0.20.0".into());
     let endpoint = "tcp://127.0.0.1:2".into();
@@ -312,7 +316,7 @@ async fn written_definition_stays_and_its_differences_are_listed() {
 #[tokio::test(flavor = "multi_thread")]
 async fn second_name_matches_unless_it_is_a_model_itself() {
     let engine = HttpEngine::start().await;
-    let mut server = Server::start().await;
+    let mut server = TestNode::start().await;
     server
         .register_as(v1::RegisterRequest {
             address: Some(engine.address.clone()),

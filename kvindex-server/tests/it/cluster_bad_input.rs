@@ -6,10 +6,10 @@ use kvindex_core::replication::Transport;
 use kvindex_core::replication::log_store::BackendKind;
 use kvindex_server::cluster::GrpcTransport;
 use kvindex_server::config::Config;
+use kvindex_testkit_node::{SHARDS, TestCluster};
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use crate::cluster_rig::{Rig, SHARDS};
 use crate::patience::PATIENCE;
 
 /// Asserts that a text contains all parts.
@@ -20,16 +20,18 @@ fn assert_has(text: &str, parts: &[&str]) {
 }
 
 /// Starts a cluster of one node in a rig with `slots` slots.
-async fn single_node(slots: usize) -> Rig {
-    let mut rig = Rig::of(slots);
-    rig.start_as(0, |cluster| cluster.size = 1).await.unwrap();
+async fn single_node(slots: usize) -> TestCluster {
+    let mut rig = TestCluster::with_slots(slots);
+    rig.start_as(0, |config| config.cluster.size = 1)
+        .await
+        .unwrap();
     rig.wait_ready().await;
     rig
 }
 
 /// Returns the error with which a node fails to start.
-async fn start_error(rig: &mut Rig, slot: usize) -> String {
-    rig.start_as(slot, |cluster| cluster.size = 1)
+async fn start_error(rig: &mut TestCluster, slot: usize) -> String {
+    rig.start_as(slot, |config| config.cluster.size = 1)
         .await
         .unwrap_err()
         .to_string()
@@ -56,7 +58,7 @@ async fn data_of_another_cluster_is_rejected() {
     let ours = rig.status(0).await.cluster_id;
     let other = theirs.status(0).await.cluster_id;
     theirs.stop(0).await;
-    copy(theirs.slots[0].data.path(), rig.slots[1].data.path());
+    copy(theirs.data_dir(0), rig.data_dir(1));
     let error = start_error(&mut rig, 1).await;
     assert_has(
         &error,
@@ -82,7 +84,9 @@ async fn data_of_another_cluster_is_rejected() {
     assert_has(&answer, &[&ours, &other, "list of peers"]);
     // With an empty data directory the node joins.
     rig.wipe(1);
-    rig.start_as(1, |cluster| cluster.size = 1).await.unwrap();
+    rig.start_as(1, |config| config.cluster.size = 1)
+        .await
+        .unwrap();
     rig.wait_ready().await;
     assert_eq!(rig.status(1).await.cluster_id, ours);
 }
@@ -91,33 +95,33 @@ async fn data_of_another_cluster_is_rejected() {
 async fn peers_of_two_clusters_are_reported() {
     let one = single_node(1).await;
     let two = single_node(1).await;
-    let mut rig = Rig::of(1);
+    let mut rig = TestCluster::with_slots(1);
     let peers = vec![one.peer_address(0), two.peer_address(0)];
-    rig.start_as(0, |cluster| cluster.peers = peers.clone())
+    rig.start_as(0, |config| config.cluster.peers = peers.clone())
         .await
         .unwrap();
     rig.wait("two clusters", |rig| {
-        rig.waits_for(0)
+        rig.not_joined_reason(0)
             .contains("remove one of them from cluster.peers")
     })
     .await;
-    assert_has(&rig.waits_for(0), &[&peers[0], &peers[1]]);
+    assert_has(&rig.not_joined_reason(0), &[&peers[0], &peers[1]]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn different_shard_count_is_rejected() {
     let mut rig = single_node(2).await;
-    let other = |cluster: &mut kvindex_server::config::ClusterConfig| {
-        cluster.size = 1;
-        cluster.shards = Some(SHARDS + 1);
+    let other = |config: &mut Config| {
+        config.cluster.size = 1;
+        config.cluster.shards = Some(SHARDS + 1);
     };
     let wanted = ["has 3 shards", "cluster.shards is 4", "set it to 3"];
     rig.start_as(1, other).await.unwrap();
     rig.wait("the difference is reported", |rig| {
-        rig.waits_for(1).contains("shards")
+        rig.not_joined_reason(1).contains("shards")
     })
     .await;
-    assert_has(&rig.waits_for(1), &wanted);
+    assert_has(&rig.not_joined_reason(1), &wanted);
     let (code, text) = rig.node(1).http("GET", "/readyz", "").await;
     assert_eq!(code, 503);
     assert_has(&text, &wanted);
@@ -129,9 +133,12 @@ async fn different_shard_count_is_rejected() {
     let error = rig.start_as(0, other).await.unwrap_err().to_string();
     assert_has(&error, &wanted);
     assert_has(&error, &["node.json"]);
-    rig.start_as(0, |cluster| (cluster.size, cluster.shards) = (1, None))
-        .await
-        .unwrap();
+    rig.start_as(0, |config| {
+        config.cluster.size = 1;
+        config.cluster.shards = None;
+    })
+    .await
+    .unwrap();
     rig.wait("the node has all shards", |rig| {
         rig.shards(0).len() == usize::from(SHARDS)
     })
@@ -140,16 +147,22 @@ async fn different_shard_count_is_rejected() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn bootstrap_waits_until_cluster_settings_agree() {
-    let mut rig = Rig::of(2);
-    rig.start_as(0, |cluster| (cluster.size, cluster.shards) = (2, Some(3)))
-        .await
-        .unwrap();
-    rig.start_as(1, |cluster| (cluster.size, cluster.shards) = (3, Some(5)))
-        .await
-        .unwrap();
+    let mut rig = TestCluster::with_slots(2);
+    rig.start_as(0, |config| {
+        config.cluster.size = 2;
+        config.cluster.shards = Some(3);
+    })
+    .await
+    .unwrap();
+    rig.start_as(1, |config| {
+        config.cluster.size = 3;
+        config.cluster.shards = Some(5);
+    })
+    .await
+    .unwrap();
     for (slot, other) in [(0, 1), (1, 0)] {
         rig.wait("the difference is reported", |rig| {
-            rig.waits_for(slot).contains("on all nodes")
+            rig.not_joined_reason(slot).contains("on all nodes")
         })
         .await;
         let parts = [
@@ -158,12 +171,15 @@ async fn bootstrap_waits_until_cluster_settings_agree() {
             "with 5",
             "same cluster.size and cluster.shards",
         ];
-        assert_has(&rig.waits_for(slot), &parts);
+        assert_has(&rig.not_joined_reason(slot), &parts);
     }
     rig.stop(1).await;
-    rig.start_as(1, |cluster| (cluster.size, cluster.shards) = (2, Some(3)))
-        .await
-        .unwrap();
+    rig.start_as(1, |config| {
+        config.cluster.size = 2;
+        config.cluster.shards = Some(3);
+    })
+    .await
+    .unwrap();
     rig.wait_ready().await;
 }
 
@@ -171,7 +187,7 @@ async fn bootstrap_waits_until_cluster_settings_agree() {
 async fn invalid_node_identity_prevents_startup() {
     let mut rig = single_node(1).await;
     rig.stop(0).await;
-    let file = rig.slots[0].data.path().join("node.json");
+    let file = rig.data_dir(0).join("node.json");
     let good = std::fs::read_to_string(&file).unwrap();
     let path = file.display().to_string();
     let foreign = ["is not a node's identity", "data_dir", &path];
@@ -206,7 +222,9 @@ async fn invalid_node_identity_prevents_startup() {
         &["holds a log, but no node.json", "empty the directory"],
     );
     std::fs::write(&file, good).unwrap();
-    rig.start_as(0, |cluster| cluster.size = 1).await.unwrap();
+    rig.start_as(0, |config| config.cluster.size = 1)
+        .await
+        .unwrap();
     rig.wait_ready().await;
 }
 
@@ -215,8 +233,9 @@ async fn log_of_another_store_or_format_prevents_startup() {
     let mut rig = single_node(1).await;
     rig.stop(0).await;
     let with_sled = rig
-        .start_as(0, |cluster| {
-            (cluster.size, cluster.log_store) = (1, BackendKind::Sled)
+        .start_as(0, |config| {
+            config.cluster.size = 1;
+            config.cluster.log_store = BackendKind::Sled;
         })
         .await;
     assert_has(
@@ -227,7 +246,7 @@ async fn log_of_another_store_or_format_prevents_startup() {
             "set the log store to segments",
         ],
     );
-    let marker = rig.slots[0].data.path().join("log/log-store");
+    let marker = rig.data_dir(0).join("log/log-store");
     let good = std::fs::read_to_string(&marker).unwrap();
     for (text, parts) in [
         (
@@ -240,7 +259,9 @@ async fn log_of_another_store_or_format_prevents_startup() {
         assert_has(&start_error(&mut rig, 0).await, &parts);
     }
     std::fs::write(&marker, good).unwrap();
-    rig.start_as(0, |cluster| cluster.size = 1).await.unwrap();
+    rig.start_as(0, |config| config.cluster.size = 1)
+        .await
+        .unwrap();
     rig.wait_ready().await;
 }
 
@@ -248,8 +269,10 @@ async fn log_of_another_store_or_format_prevents_startup() {
 async fn second_node_with_the_same_id_is_rejected() {
     let mut rig = single_node(2).await;
     rig.stop(0).await;
-    copy(rig.slots[0].data.path(), rig.slots[1].data.path());
-    rig.start_as(0, |cluster| cluster.size = 1).await.unwrap();
+    copy(rig.data_dir(0), rig.data_dir(1));
+    rig.start_as(0, |config| config.cluster.size = 1)
+        .await
+        .unwrap();
     rig.wait_ready().await;
     let error = start_error(&mut rig, 1).await;
     assert_has(
@@ -277,11 +300,12 @@ async fn second_node_with_the_same_id_is_rejected() {
         &["also node 1", "copy"],
     );
     // Only one process can use a data directory.
-    let data = rig.slots[0].data.path().to_owned();
+    let data = rig.data_dir(0).to_owned();
     let peers = vec![rig.peer_address(1)];
     let error = rig
-        .start_as(1, |cluster| {
-            (cluster.data_dir, cluster.peers) = (Some(data), peers)
+        .start_as(1, |config| {
+            config.cluster.data_dir = Some(data);
+            config.cluster.peers = peers;
         })
         .await;
     assert_has(&error.unwrap_err().to_string(), &["another process"]);
@@ -325,7 +349,7 @@ async fn peer_address_in_use_prevents_startup() {
     let mut rig = single_node(2).await;
     let taken = rig.peer_address(0).parse().unwrap();
     let error = rig
-        .start_as(1, |cluster| cluster.listen = Some(taken))
+        .start_as(1, |config| config.cluster.listen = Some(taken))
         .await
         .unwrap_err()
         .to_string();

@@ -2,16 +2,16 @@
 //! tenants are evicted first.
 
 use kvindex_proto::v1;
+use kvindex_testkit_node::TestCluster;
+use kvindex_testkit_node::messages::{batch, prompt, stored, worker};
 
-use crate::api_server::{batch, prompt, stored, worker};
-use crate::cluster_rig::Rig;
 use crate::patience::{PATIENCE, polls};
 
 /// Blocks per batch.
 const BLOCKS: u32 = 1000;
 
 /// Pushes a batch of blocks that no other worker or batch has.
-async fn fill(rig: &mut Rig, worker: u32, seq: u64) {
+async fn fill(rig: &mut TestCluster, worker: u32, seq: u64) {
     let mut blocks = stored(1);
     let first = (u64::from(worker) * 1_000_000 + seq * u64::from(BLOCKS)) as u32;
     blocks.token_ids = (0..BLOCKS * blocks.block_size)
@@ -22,7 +22,7 @@ async fn fill(rig: &mut Rig, worker: u32, seq: u64) {
     rig.node(worker as usize % 3).publish(published).await;
 }
 
-async fn metrics(rig: &mut Rig, slot: usize) -> String {
+async fn metrics(rig: &mut TestCluster, slot: usize) -> String {
     rig.node(slot).http("GET", "/metrics", "").await.1
 }
 
@@ -34,14 +34,14 @@ fn value(metrics: &str, name: &str) -> u64 {
     line.rsplit(' ').next().unwrap().parse().unwrap()
 }
 
-async fn wait_below(rig: &mut Rig, caps: [u64; 3]) {
+async fn wait_below(rig: &mut TestCluster, caps: &[u64]) {
     let deadline = std::time::Instant::now() + PATIENCE;
     loop {
         let mut bytes = Vec::new();
-        for slot in 0..3 {
+        for slot in 0..caps.len() {
             bytes.push(value(&metrics(rig, slot).await, "kvindex_index_bytes "));
         }
-        if bytes.iter().zip(caps).all(|(bytes, cap)| *bytes <= cap) {
+        if bytes.iter().zip(caps).all(|(bytes, cap)| bytes <= cap) {
             return;
         }
         assert!(
@@ -54,7 +54,7 @@ async fn wait_below(rig: &mut Rig, caps: [u64; 3]) {
 
 /// Returns metrics in which each of `stored` blocks is held or evicted. An eviction can continue in another shard after
 /// the node is below its cap, and a scrape during it reads the entries before the counters.
-async fn settled_metrics(rig: &mut Rig, slot: usize, stored: u64) -> String {
+async fn settled_metrics(rig: &mut TestCluster, slot: usize, stored: u64) -> String {
     let mut poll = 0;
     loop {
         let text = metrics(rig, slot).await;
@@ -78,7 +78,7 @@ async fn settled_metrics(rig: &mut Rig, slot: usize, stored: u64) -> String {
 async fn nodes_respect_their_memory_caps_and_hold_equal_blocks() {
     // The lowest cap does not belong to the bootstrapping node, which leads shard 0.
     let caps = [900_000, 700_000, 500_000];
-    let mut rig = Rig::of(3);
+    let mut rig = TestCluster::with_slots(3);
     rig.start_some(0..3, |slot, config| {
         config.limits.index_bytes = caps[slot] as usize;
         config.index.journal_removals = 1000;
@@ -100,9 +100,9 @@ async fn nodes_respect_their_memory_caps_and_hold_equal_blocks() {
             fill(&mut rig, number, seq).await;
         }
     }
-    wait_below(&mut rig, caps).await;
+    wait_below(&mut rig, &caps).await;
     rig.wait_equal().await;
-    wait_below(&mut rig, caps).await;
+    wait_below(&mut rig, &caps).await;
     for (slot, cap) in caps.into_iter().enumerate() {
         let metrics = settled_metrics(&mut rig, slot, 62_000).await;
         let bytes = value(&metrics, "kvindex_index_bytes ");
@@ -146,7 +146,7 @@ async fn nodes_respect_their_memory_caps_and_hold_equal_blocks() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn joining_node_with_less_memory_causes_eviction() {
-    let mut rig = Rig::of(4);
+    let mut rig = TestCluster::with_slots(4);
     rig.start_some(0..3, |_, config| {
         config.cluster.peers.truncate(3);
     })
@@ -162,10 +162,7 @@ async fn joining_node_with_less_memory_causes_eviction() {
     })
     .await;
     rig.wait_ready().await;
-    let cap = [u64::MAX, u64::MAX, 500_000];
-    rig.slots.swap(2, 3);
-    wait_below(&mut rig, cap).await;
-    rig.slots.swap(2, 3);
+    wait_below(&mut rig, &[u64::MAX, u64::MAX, u64::MAX, 500_000]).await;
     rig.wait_equal().await;
     let metrics = metrics(&mut rig, 0).await;
     assert!(value(&metrics, "kvindex_index_effects_total{effect=\"evicted\"}") > 0);
@@ -193,7 +190,7 @@ fn chain(first: u32, parent: Option<u32>) -> v1::PublishEvent {
 #[ignore = "replicates 60,000 blocks"]
 async fn nightly_prefix_that_was_announced_once_outlives_the_prompts_below_it() {
     const CAP: u64 = 500_000;
-    let mut rig = Rig::of(3);
+    let mut rig = TestCluster::with_slots(3);
     rig.start_some(0..3, |_, config| {
         config.limits.index_bytes = CAP as usize;
         config.index.journal_removals = 0;
@@ -215,7 +212,7 @@ async fn nightly_prefix_that_was_announced_once_outlives_the_prompts_below_it() 
             ))
             .await;
     }
-    wait_below(&mut rig, [CAP; 3]).await;
+    wait_below(&mut rig, &[CAP; 3]).await;
     rig.wait_equal().await;
     let tokens = |chains: &[u32]| {
         chains

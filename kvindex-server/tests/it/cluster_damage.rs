@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 use kvindex_core::replication::{NodeIdentity, ShardId};
 use kvindex_server::config::ClusterConfig;
 use kvindex_server::{App, RunningApp, StartError};
+use kvindex_testkit_node::config;
 use tokio::net::TcpListener;
 
-use crate::api_server::config;
 use crate::patience::PATIENCE;
 
 /// A temporary data directory, deleted on drop.

@@ -4,22 +4,22 @@
 use kvindex_demo::recording::{EngineEndpoints, Pace, Publisher, PublisherOptions};
 use kvindex_proto::v1;
 use kvindex_server::node::TrustState;
+use kvindex_testkit_node::TestCluster;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::cluster_rig::Rig;
 use crate::ingest_node::{Follower, checkpoints};
 use crate::ingest_rig::recording;
 use crate::patience::{PATIENCE, polls};
 
 /// Registers every engine of a case as a worker without a replay socket.
-async fn register_all(rig: &mut Rig, publisher: &Publisher) {
+async fn register_all(rig: &mut TestCluster, publisher: &Publisher) {
     register_with(rig, publisher, |_| String::new()).await;
 }
 
 /// Registers every engine of a case as a worker with the endpoint that `replay` returns.
 async fn register_with(
-    rig: &mut Rig,
+    rig: &mut TestCluster,
     publisher: &Publisher,
     replay: impl Fn(&EngineEndpoints) -> String,
 ) {
@@ -45,7 +45,7 @@ async fn play(publisher: &Arc<Publisher>, until: usize) {
 }
 
 /// Waits until a node is connected to every engine.
-async fn wait_connected(rig: &Rig, follower: &Follower) {
+async fn wait_connected(rig: &TestCluster, follower: &Follower) {
     let up = |engine| !follower.trust(engine).reason.contains("connected to");
     rig.wait("connected", |_| (0..follower.streams.len()).all(up))
         .await;
@@ -56,7 +56,7 @@ async fn stopping_a_leader_loses_no_batches() {
     let checkpoints = checkpoints("dup");
     let half = &checkpoints[checkpoints.len() / 2];
     let last = checkpoints.last().unwrap();
-    let mut rig = Rig::start_three().await;
+    let mut rig = TestCluster::start_three().await;
     let options = PublisherOptions {
         subscribers: 3,
         pace: Pace::Rate(40.0),
@@ -94,12 +94,12 @@ async fn stopping_a_leader_loses_no_batches() {
         .shard_of(worker);
     let leader = rig.wait_leader(usize::from(shard.0)).await;
     tokio::join!(play(&publisher, last.pos), rig.stop(leader));
-    let left = rig.taken();
+    let left = rig.running_slots();
     for slot in &left {
         let follower = &followers[*slot];
         for engine in 0..follower.streams.len() {
             let last = last.next_seq[engine].checked_sub(1);
-            let there = |_: &Rig| {
+            let there = |_: &TestCluster| {
                 let trust = follower.trust(engine);
                 trust.applied.map(|seq| seq.0) == last && trust.state == TrustState::Live
             };
@@ -144,7 +144,7 @@ async fn stopping_a_leader_loses_no_batches() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "waits for 10 s of leadership timers"]
 async fn nightly_restarted_node_waits_before_leading() {
-    let mut rig = Rig::start_three().await;
+    let mut rig = TestCluster::start_three().await;
     let publisher =
         Arc::new(Publisher::start(recording("dup"), PublisherOptions::default()).unwrap());
     register_all(&mut rig, &publisher).await;
@@ -188,9 +188,9 @@ async fn nightly_restarted_node_waits_before_leading() {
 }
 
 /// Returns the shard of a case's first engine, and the followers of all running nodes.
-fn views(rig: &Rig, publisher: &Publisher) -> (usize, Vec<(usize, Follower)>) {
+fn views(rig: &TestCluster, publisher: &Publisher) -> (usize, Vec<(usize, Follower)>) {
     let header = &publisher.recording().header;
-    let views: Vec<_> = (rig.taken().into_iter())
+    let views: Vec<_> = (rig.running_slots().into_iter())
         .map(|slot| {
             (
                 slot,
@@ -207,7 +207,7 @@ fn views(rig: &Rig, publisher: &Publisher) -> (usize, Vec<(usize, Follower)>) {
 }
 
 /// Waits until every engine is live on every node. Returns how long that took.
-async fn all_live(rig: &Rig, publisher: &Publisher, when: &str) -> Duration {
+async fn all_live(rig: &TestCluster, publisher: &Publisher, when: &str) -> Duration {
     let (shard, views) = views(rig, publisher);
     let live =
         |view: &Follower| (0..view.streams.len()).all(|n| view.trust(n).state == TrustState::Live);
@@ -233,7 +233,7 @@ async fn all_live(rig: &Rig, publisher: &Publisher, when: &str) -> Duration {
 /// sends a probe, whichever node leads and whenever it connected.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_idle_engine_is_live_at_every_node() {
-    let mut rig = Rig::start_three().await;
+    let mut rig = TestCluster::start_three().await;
     let publisher =
         Arc::new(Publisher::start(recording("dup"), PublisherOptions::default()).unwrap());
     let everything = publisher.recording().records.len();

@@ -2,15 +2,14 @@
 
 use kvindex_proto::v1;
 use kvindex_proto::v1::Consistency::{Lease, Linearizable, Local, Unspecified};
+use kvindex_testkit_node::messages::{batch, blocks, prompt, removed, stored, tokens, worker};
+use kvindex_testkit_node::{SHARDS, TestCluster};
 use serde_json::json;
 use tonic::Code;
 
-use crate::api_server::{batch, blocks, prompt, removed, stored, tokens, worker};
-use crate::cluster_rig::{Rig, SHARDS};
-
 /// Sends a match query with a consistency level.
 async fn ask(
-    rig: &mut Rig,
+    rig: &mut TestCluster,
     slot: usize,
     count: u32,
     consistency: impl Into<i32>,
@@ -30,12 +29,12 @@ async fn ask(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn nodes_are_ready_only_after_the_cluster_bootstrap() {
-    let mut rig = Rig::of(3);
+    let mut rig = TestCluster::with_slots(3);
     rig.start(0).await;
     rig.start(1).await;
     // With two of three nodes there is no cluster yet, and both nodes report that.
     rig.wait("two nodes see each other", |rig| {
-        let waits = |slot| rig.waits_for(slot).contains("2 of 3 nodes");
+        let waits = |slot| rig.not_joined_reason(slot).contains("2 of 3 nodes");
         waits(0) && waits(1)
     })
     .await;
@@ -83,7 +82,7 @@ async fn nodes_are_ready_only_after_the_cluster_bootstrap() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_node_accepts_changes_and_answers_queries() {
-    let mut rig = Rig::start_three().await;
+    let mut rig = TestCluster::start_three().await;
     // Workers of every shard, each registered and fed through every node in turn.
     for number in 0..9 {
         let name = format!("w{number}");
@@ -175,7 +174,7 @@ async fn every_node_accepts_changes_and_answers_queries() {
 /// The cases of `tests/it/api_publish.rs`, through every node of a cluster.
 #[tokio::test(flavor = "multi_thread")]
 async fn cluster_rejects_the_same_requests_as_a_single_node() {
-    let mut rig = Rig::start_three().await;
+    let mut rig = TestCluster::start_three().await;
     rig.node(0).register("a").await;
     for slot in 0..3 {
         let seen = ask(&mut rig, slot, 16, Linearizable).await.unwrap();

@@ -1,13 +1,13 @@
 //! A node that starts from an old copy of its data lacks acknowledged entries, so it joins again.
 
+use kvindex_testkit_node::TestCluster;
+use kvindex_testkit_node::messages::stored;
 use std::fs;
 use std::path::Path;
 
-use crate::api_server::stored;
-use crate::cluster_rig::Rig;
 use crate::patience::PATIENCE;
 
-async fn fill(rig: &mut Rig, from: u64) {
+async fn fill(rig: &mut TestCluster, from: u64) {
     for number in 0..6 {
         let name = format!("w{number}");
         if from == 0 {
@@ -32,13 +32,13 @@ fn copy(from: &Path, to: &Path) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn restored_backup_is_put_aside_and_cluster_continues() {
-    let mut rig = Rig::start_three().await;
+    let mut rig = TestCluster::start_three().await;
     fill(&mut rig, 0).await;
     rig.wait_equal().await;
     let old_id = rig.id(2);
     rig.stop(2).await;
-    let backup = rig.slots[2].data.path().with_extension("backup");
-    copy(rig.slots[2].data.path(), &backup);
+    let backup = rig.data_dir(2).with_extension("backup");
+    copy(rig.data_dir(2), &backup);
     rig.start(2).await;
     rig.wait_ready().await;
     fill(&mut rig, 1).await;
@@ -46,7 +46,7 @@ async fn restored_backup_is_put_aside_and_cluster_continues() {
     rig.stop(2).await;
 
     rig.wipe(2);
-    copy(&backup, rig.slots[2].data.path());
+    copy(&backup, rig.data_dir(2));
     fs::remove_dir_all(&backup).unwrap();
     rig.start(2).await;
     assert_eq!(rig.id(2), old_id);
@@ -60,7 +60,7 @@ async fn restored_backup_is_put_aside_and_cluster_continues() {
     );
     drop(cluster);
     rig.stop(2).await;
-    assert!(rig.slots[2].data.path().join("aside-1/node.json").exists());
+    assert!(rig.data_dir(2).join("aside-1/node.json").exists());
     // The other nodes are not affected.
     fill(&mut rig, 2).await;
     rig.start(2).await;

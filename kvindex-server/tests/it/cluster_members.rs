@@ -1,17 +1,17 @@
 //! Changes of membership: joining, promotion, leadership, removal and data loss.
 
 use kvindex_proto::v1;
+use kvindex_testkit_node::TestCluster;
+use kvindex_testkit_node::messages::stored;
 use tonic::Code;
 
-use crate::api_server::stored;
-use crate::cluster_rig::Rig;
 use crate::patience::{PATIENCE, polls};
 
 const THREE: [(u64, bool); 3] = [(1, true), (2, true), (3, true)];
 
 /// Starts a cluster of three with some content, and `more` unused slots.
-async fn filled(more: usize) -> Rig {
-    let mut rig = Rig::start_three().await;
+async fn filled(more: usize) -> TestCluster {
+    let mut rig = TestCluster::start_three().await;
     rig.add_slots(more);
     rig.wait_members(&THREE).await;
     for (number, blocks) in [(0, 3), (1, 5), (2, 7), (3, 2)] {
@@ -23,7 +23,7 @@ async fn filled(more: usize) -> Rig {
 }
 
 async fn set_voter(
-    rig: &Rig,
+    rig: &TestCluster,
     through: usize,
     node_id: u64,
     voter: bool,
@@ -35,7 +35,12 @@ async fn set_voter(
         .map(|_| ())
 }
 
-async fn remove(rig: &Rig, through: usize, node_id: u64, force: bool) -> Result<(), tonic::Status> {
+async fn remove(
+    rig: &TestCluster,
+    through: usize,
+    node_id: u64,
+    force: bool,
+) -> Result<(), tonic::Status> {
     let request = v1::RemoveNodeRequest { node_id, force };
     rig.cluster_client(through)
         .remove_node(request)
@@ -44,8 +49,8 @@ async fn remove(rig: &Rig, through: usize, node_id: u64, force: bool) -> Result<
 }
 
 /// Returns the slot of a node.
-fn slot_of(rig: &Rig, id: u64) -> usize {
-    rig.taken()
+fn slot_of(rig: &TestCluster, id: u64) -> usize {
+    rig.running_slots()
         .into_iter()
         .find(|slot| rig.id(*slot) == id)
         .unwrap()
@@ -83,7 +88,7 @@ async fn node_joins_as_learner_is_promoted_and_removed() {
 
     remove(&rig, 1, 4, false).await.unwrap();
     rig.wait("the removal is reported", |rig| {
-        !rig.waits_for(3).is_empty()
+        !rig.not_joined_reason(3).is_empty()
     })
     .await;
     let (code, text) = rig.node(3).http("GET", "/readyz", "").await;
@@ -99,7 +104,7 @@ async fn node_joins_as_learner_is_promoted_and_removed() {
     rig.start(3).await;
     rig.wait_ready().await;
     assert_eq!(rig.id(3), 5);
-    assert!(rig.slots[3].data.path().join("aside-1/node.json").exists());
+    assert!(rig.data_dir(3).join("aside-1/node.json").exists());
     rig.wait_members(&[(1, true), (2, true), (3, true), (5, false)])
         .await;
     rig.wait_equal().await;
@@ -113,7 +118,7 @@ async fn removed_node_started_first_rejoins_with_a_new_id() {
     rig.wait_ready().await;
     remove(&rig, 0, 4, false).await.unwrap();
     rig.wait("the removal is reported", |rig| {
-        !rig.waits_for(3).is_empty()
+        !rig.not_joined_reason(3).is_empty()
     })
     .await;
     rig.stop(3).await;
@@ -138,7 +143,7 @@ async fn removed_node_started_first_rejoins_with_a_new_id() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn leadership_is_handed_over_through_any_node() {
-    let rig = Rig::start_three().await;
+    let rig = TestCluster::start_three().await;
     rig.wait("every shard has a leader", |rig| {
         (0..3).all(|shard| rig.leader(shard).is_some())
     })
@@ -150,7 +155,7 @@ async fn leadership_is_handed_over_through_any_node() {
         rig.wait("the target leads", |rig| rig.leader(shard) == Some(target))
             .await;
         let target = rig.id(target);
-        let known = |rig: &Rig, slot| rig.shards(slot)[shard].leader.map(|leader| leader.0);
+        let known = |rig: &TestCluster, slot| rig.shards(slot)[shard].leader.map(|leader| leader.0);
         rig.wait("the change is known", |rig| {
             (0..3).all(|slot| known(rig, slot) == Some(target))
         })
@@ -185,7 +190,7 @@ async fn node_without_data_rejoins_and_replaces_its_old_voter() {
     assert_eq!(rig.wait_equal().await, before);
     // Without its log the node does not know its votes, so it must not keep its id.
     rig.stop(slot).await;
-    let data = rig.slots[slot].data.path().to_owned();
+    let data = rig.data_dir(slot).to_owned();
     std::fs::remove_dir_all(data.join("log")).unwrap();
     rig.start(slot).await;
     rig.wait_ready().await;
@@ -194,7 +199,7 @@ async fn node_without_data_rejoins_and_replaces_its_old_voter() {
     rig.wait_members(&[(1, true), (3, true), (5, true)]).await;
     // The new node is a voter: with it, one of the others can stop.
     rig.stop(slot_of(&rig, 1)).await;
-    let through = rig.taken()[0];
+    let through = rig.running_slots()[0];
     rig.node(through).push("w0", 1, vec![stored(4)]).await;
     rig.wait_equal().await;
 }
@@ -209,7 +214,7 @@ async fn removing_a_needed_voter_requires_force() {
     })
     .await;
     // Must fail through every node, whichever shards it leads, because one of the two remaining voters would be down.
-    for through in rig.taken() {
+    for through in rig.running_slots() {
         let deadline = std::time::Instant::now() + PATIENCE;
         loop {
             let refused = remove(&rig, through, 2, false).await.unwrap_err();
@@ -224,7 +229,9 @@ async fn removing_a_needed_voter_requires_force() {
         }
     }
     // The stopped node can be removed, because both others answer.
-    remove(&rig, rig.taken()[0], 3, false).await.unwrap();
+    remove(&rig, rig.running_slots()[0], 3, false)
+        .await
+        .unwrap();
     rig.wait_members(&[(1, true), (2, true)]).await;
     // The next removal leaves one voter; the last one cannot be removed.
     remove(&rig, slot_of(&rig, 1), 2, true).await.unwrap();
@@ -238,7 +245,7 @@ async fn removing_a_needed_voter_requires_force() {
 
 /// Returns the metrics of three nodes once they agree on the leaders and none is behind. Leadership can move between two
 /// scrapes, and each node learns of it at another time.
-async fn settled_metrics(rig: &mut Rig) -> Vec<String> {
+async fn settled_metrics(rig: &mut TestCluster) -> Vec<String> {
     let shards = rig.shards(0).len();
     let mut texts = Vec::new();
     for _ in 0..polls(20) {

@@ -4,9 +4,9 @@ use kvindex_core::command::GapPolicy;
 use kvindex_engines::workers::RawWorker;
 use kvindex_proto::v1;
 use kvindex_server::config::{ClusterConfig, Config};
+use kvindex_testkit_node::messages::{batch, blocks, prompt, removed, stored, tokens, worker};
+use kvindex_testkit_node::{TestCluster, TestNode};
 
-use crate::api_server::{Server, batch, blocks, prompt, removed, stored, tokens, worker};
-use crate::cluster_rig::Rig;
 use crate::discovery_rig::until;
 
 fn without_peers(cluster: &mut ClusterConfig) {
@@ -15,7 +15,7 @@ fn without_peers(cluster: &mut ClusterConfig) {
 }
 
 /// Starts the node of slot 0 with its data directory and without a peer port.
-async fn start_alone(rig: &mut Rig, change: impl Fn(&mut Config)) -> &mut Server {
+async fn start_alone(rig: &mut TestCluster, change: impl Fn(&mut Config)) -> &mut TestNode {
     rig.start_some(0..1, |_, config| {
         without_peers(&mut config.cluster);
         change(config);
@@ -26,7 +26,7 @@ async fn start_alone(rig: &mut Rig, change: impl Fn(&mut Config)) -> &mut Server
 
 #[tokio::test(flavor = "multi_thread")]
 async fn restarted_node_gives_equal_answers() {
-    let mut rig = Rig::of(1);
+    let mut rig = TestCluster::with_slots(1);
     let server = start_alone(&mut rig, |_| ()).await;
     server.register("a").await;
     let subscribed = v1::RegisterRequest {
@@ -88,7 +88,7 @@ async fn restarted_node_gives_equal_answers() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn stored_index_above_the_cap_is_evicted() {
-    let mut rig = Rig::of(1);
+    let mut rig = TestCluster::with_slots(1);
     let server = start_alone(&mut rig, |_| ()).await;
     server.register("a").await;
     server.push("a", 0, vec![stored(30_000)]).await;
@@ -110,7 +110,7 @@ async fn workers_removed_from_the_configuration_are_not_restored() {
         ..RawWorker::default()
     };
     let old = old.check(GapPolicy::Purge).unwrap();
-    let mut rig = Rig::of(1);
+    let mut rig = TestCluster::with_slots(1);
     start_alone(&mut rig, |config| config.workers = vec![old.clone()])
         .await
         .register("new")
@@ -132,10 +132,10 @@ async fn workers_removed_from_the_configuration_are_not_restored() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn node_without_its_log_moves_its_data_aside_and_starts_empty() {
-    let mut rig = Rig::of(1);
+    let mut rig = TestCluster::with_slots(1);
     start_alone(&mut rig, |_| ()).await.register("a").await;
     rig.stop(0).await;
-    let data = rig.slots[0].data.path().to_owned();
+    let data = rig.data_dir(0).to_owned();
     std::fs::remove_dir_all(data.join("log")).unwrap();
     let server = start_alone(&mut rig, |_| ()).await;
     assert!(server.running.node().registered_workers().is_empty());
@@ -145,7 +145,7 @@ async fn node_without_its_log_moves_its_data_aside_and_starts_empty() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn log_in_memory_is_dropped_and_the_index_stays() {
-    let mut server = Server::start().await;
+    let mut server = TestNode::start().await;
     server.register("a").await;
     server.push("a", 0, vec![stored(30_000)]).await;
     let cluster = server.running.cluster();
@@ -160,7 +160,7 @@ async fn log_in_memory_is_dropped_and_the_index_stays() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn node_grows_to_three_without_losing_its_index() {
-    let mut rig = Rig::of(3);
+    let mut rig = TestCluster::with_slots(3);
     let server = start_alone(&mut rig, |_| ()).await;
     for number in 0..8 {
         let name = format!("w{number}");
@@ -170,9 +170,9 @@ async fn node_grows_to_three_without_losing_its_index() {
     let digest = server.running.node().digest();
     rig.stop(0).await;
 
-    rig.start_all(|_| ()).await;
+    rig.start_all().await;
     rig.wait_ready().await;
-    let has_three_voters = |rig: &Rig, slot| {
+    let has_three_voters = |rig: &TestCluster, slot| {
         let mut shards = rig.shards(slot).into_iter();
         shards.all(|it| {
             !it.changing_voters && it.members.values().filter(|member| member.voter).count() == 3

@@ -3,11 +3,10 @@
 
 use kvindex_core::replication::ShardId;
 use kvindex_core::replication::log_store::BackendKind;
+use kvindex_testkit_node::messages::{blocks, prompt, removed, stored, tokens};
+use kvindex_testkit_node::{SHARDS, TestCluster};
 
-use crate::api_server::{blocks, prompt, removed, stored, tokens};
-use crate::cluster_rig::{Rig, SHARDS};
-
-async fn fill(rig: &mut Rig, from: u64) {
+async fn fill(rig: &mut TestCluster, from: u64) {
     for number in 0..6_usize {
         let name = format!("w{number}");
         if from == 0 {
@@ -21,8 +20,9 @@ async fn fill(rig: &mut Rig, from: u64) {
 }
 
 async fn check_restart(log_store: BackendKind, snapshots: bool) {
-    let mut rig = Rig::of(3);
-    rig.start_all(|cluster| cluster.log_store = log_store).await;
+    let mut rig = TestCluster::with_slots(3);
+    rig.start_some(0..3, |_, config| config.cluster.log_store = log_store)
+        .await;
     rig.wait_ready().await;
     fill(&mut rig, 0).await;
     if snapshots {
@@ -32,7 +32,7 @@ async fn check_restart(log_store: BackendKind, snapshots: bool) {
                 cluster.replica().unwrap().snapshot(shard).await.unwrap();
             }
         }
-        let has = |rig: &Rig, slot| {
+        let has = |rig: &TestCluster, slot| {
             rig.shards(slot)
                 .iter()
                 .all(|shard| shard.snapshot.is_some())
@@ -46,7 +46,8 @@ async fn check_restart(log_store: BackendKind, snapshots: bool) {
     let ids: Vec<u64> = (0..3).map(|slot| rig.id(slot)).collect();
     let cluster_id = rig.status(0).await.cluster_id;
     rig.stop_all().await;
-    rig.start_all(|cluster| cluster.log_store = log_store).await;
+    rig.start_some(0..3, |_, config| config.cluster.log_store = log_store)
+        .await;
     rig.wait_ready().await;
     assert_eq!(rig.wait_equal().await, before);
     assert_eq!((0..3).map(|slot| rig.id(slot)).collect::<Vec<_>>(), ids);
@@ -83,13 +84,14 @@ async fn restart_restores_state_from_the_sled_log() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn node_without_a_data_directory_rejoins_with_a_new_id_and_the_whole_index() {
-    let mut rig = Rig::of(3);
-    rig.start_all(|cluster| cluster.data_dir = None).await;
+    let mut rig = TestCluster::with_slots(3);
+    rig.start_some(0..3, |_, config| config.cluster.data_dir = None)
+        .await;
     rig.wait_ready().await;
     fill(&mut rig, 0).await;
     let before = rig.wait_equal().await;
     rig.stop(0).await;
-    rig.start_as(0, |cluster| cluster.data_dir = None)
+    rig.start_as(0, |config| config.cluster.data_dir = None)
         .await
         .unwrap();
     rig.wait_ready().await;

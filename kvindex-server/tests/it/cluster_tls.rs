@@ -8,10 +8,10 @@ use kvindex_net::{TlsFile, TlsFiles};
 use kvindex_server::cluster::GrpcTransport;
 use kvindex_server::config::{PeerTlsConfig, TlsConfig};
 
-use crate::api_server::{self, batch, stored, worker};
-use crate::cluster_rig::Rig;
 use crate::patience::{PATIENCE, polls};
 use kvindex_testkit::certificates::{Authority, Files as Folder};
+use kvindex_testkit_node::TestCluster;
+use kvindex_testkit_node::messages::{batch, stored, worker};
 
 fn tls(folder: &Folder, name: Option<&str>) -> TlsConfig {
     let named = |key, file| TlsFile::new(key, folder.path(file));
@@ -30,7 +30,7 @@ fn tls(folder: &Folder, name: Option<&str>) -> TlsConfig {
 }
 
 /// Checks that a batch accepted by one node reaches all.
-async fn check_replication(rig: &mut Rig, id: &str) {
+async fn check_replication(rig: &mut TestCluster, id: &str) {
     let node = rig.node(1);
     node.register_as(worker(id)).await;
     node.publish(batch(id, 1, 0, vec![stored(3)])).await;
@@ -38,8 +38,8 @@ async fn check_replication(rig: &mut Rig, id: &str) {
 }
 
 /// Waits until a node's attempt to join has failed.
-async fn wait_rejected(rig: &Rig, slot: usize) {
-    let reason = |rig: &Rig| rig.running(slot).cluster().not_joined_reason();
+async fn wait_rejected(rig: &TestCluster, slot: usize) {
+    let reason = |rig: &TestCluster| rig.running(slot).cluster().not_joined_reason();
     rig.wait("the attempt to join fails", |rig| !reason(rig).is_empty())
         .await;
 }
@@ -49,8 +49,8 @@ async fn nodes_without_a_valid_certificate_cannot_join() {
     let ca = Authority::new("peers");
     let other = Authority::new("other");
     let folder = Folder::of(&ca.sign(&["peers.test"]), &ca);
-    let mut rig = Rig::of(4);
-    rig.tls = tls(&folder, Some("peers.test"));
+    let mut rig = TestCluster::with_slots(4);
+    rig.base.tls = tls(&folder, Some("peers.test"));
     for slot in 0..3 {
         rig.start(slot).await;
     }
@@ -71,7 +71,7 @@ async fn nodes_without_a_valid_certificate_cannot_join() {
         "{error}"
     );
     let foreign = Folder::of(&other.sign(&["peers.test"]), &ca);
-    rig.tls = tls(&foreign, Some("peers.test"));
+    rig.base.tls = tls(&foreign, Some("peers.test"));
     rig.start(3).await;
     wait_rejected(&rig, 3).await;
     assert_eq!(
@@ -82,7 +82,7 @@ async fn nodes_without_a_valid_certificate_cannot_join() {
     rig.stop(3).await;
     // A certificate of the same CA without a node's name, like that of a client.
     let client = Folder::of(&ca.sign(&["router.test"]), &ca);
-    rig.tls = tls(&client, Some("peers.test"));
+    rig.base.tls = tls(&client, Some("peers.test"));
     rig.start(3).await;
     wait_rejected(&rig, 3).await;
     assert_eq!(
@@ -94,7 +94,7 @@ async fn nodes_without_a_valid_certificate_cannot_join() {
     check_replication(&mut rig, "w-2").await;
 
     // The same slot with a valid certificate.
-    rig.tls = tls(&folder, Some("peers.test"));
+    rig.base.tls = tls(&folder, Some("peers.test"));
     rig.start(3).await;
     rig.wait("the fourth node", |rig| {
         rig.id(3) > 0 && rig.known(0).len() == 4
@@ -107,9 +107,9 @@ async fn nodes_without_a_valid_certificate_cannot_join() {
 async fn cluster_continues_while_certificates_are_replaced() {
     let ca = Authority::new("peers");
     let folder = Folder::of(&ca.sign(&["127.0.0.1"]), &ca);
-    let mut rig = Rig::of(3);
-    rig.tls = tls(&folder, None);
-    rig.start_all(|_| ()).await;
+    let mut rig = TestCluster::with_slots(3);
+    rig.base.tls = tls(&folder, None);
+    rig.start_all().await;
     rig.wait_ready().await;
     check_replication(&mut rig, "w-1").await;
     folder.put(&ca.sign(&["127.0.0.1"]));
@@ -143,12 +143,11 @@ async fn cluster_continues_while_certificates_are_replaced() {
 async fn expired_certificate_prevents_startup() {
     let ca = Authority::new("peers");
     let folder = Folder::of(&ca.sign_until(&["127.0.0.1"], 2021), &ca);
-    let mut rig = Rig::of(1);
-    rig.tls = tls(&folder, None);
+    let mut rig = TestCluster::with_slots(1);
+    rig.base.tls = tls(&folder, None);
     let error = rig.start_as(0, |_| ()).await.unwrap_err().to_string();
     assert!(
         error.contains("tls.peer_cert") && error.contains("expired on"),
         "{error}"
     );
-    let _ = api_server::BLOCK;
 }

@@ -3,10 +3,11 @@
 
 use kvindex_core::hash::BlockHasher;
 use kvindex_server::config::MooncakeJson;
+use kvindex_testkit_node::TestNode;
+use kvindex_testkit_node::messages::{stored as pushed, worker};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
-use crate::api_server::{Server, stored as pushed, worker};
 use crate::compat_rig::{Engine, Stored, call, keys, server, server_with, until};
 
 fn registration(engine: &Engine, instance: u64, rank: u32) -> Value {
@@ -14,7 +15,7 @@ fn registration(engine: &Engine, instance: u64, rank: u32) -> Value {
         "dp_rank": rank})
 }
 
-async fn registered(server: &Server, engine: &Engine, body: &Value) {
+async fn registered(server: &TestNode, engine: &Engine, body: &Value) {
     assert_eq!(
         server.post("/register", body).await,
         (201, json!({"status": "ok"}))
@@ -44,7 +45,7 @@ fn query(tokens: &[u32]) -> Value {
 
 /// As in the indexer's own test: instance 7 has two blocks on the device and one on the host, instance 8 has two on the
 /// device.
-async fn two_instances() -> (Server, Vec<Engine>, Vec<u32>) {
+async fn two_instances() -> (TestNode, Vec<Engine>, Vec<u32>) {
     let server = server(None, true).await;
     let mut engines = vec![Engine::start(0), Engine::start(0)];
     for (engine, instance) in engines.iter().zip([7, 8]) {

@@ -3,16 +3,17 @@
 
 use kvindex_proto::v1;
 use kvindex_server::config::Config;
+use kvindex_testkit_node::messages::{prompt, tokens, worker};
+use kvindex_testkit_node::{TestNode, config};
 use serde_json::{Value, json};
 
-use crate::api_server::{Server, config, prompt, tokens, worker};
 use crate::compat_workers::{Guarded, blocks_of, has_counted, json, post};
 
 const PATH: &str = "/kv-cache/hit-rate";
 
 /// Starts a server whose engines have blocks of 16 tokens.
-async fn filled(change: impl FnOnce(&mut Config)) -> Server {
-    let mut server = Server::with(config(|config| {
+async fn filled(change: impl FnOnce(&mut Config)) -> TestNode {
+    let mut server = TestNode::with(config(|config| {
         config.dialects.served.infernex = true;
         change(config);
     }))
@@ -44,7 +45,7 @@ fn request(pods: &[&str], token_count: u32) -> Value {
     json!({"server_ip": pods, "body": {"token_ids": tokens(token_count), "cache_salt": "", "block_size": 128}})
 }
 
-async fn l1(server: &Server, request: &Value) -> Vec<f64> {
+async fn l1(server: &TestNode, request: &Value) -> Vec<f64> {
     let (status, answer) = server.post(PATH, request).await;
     assert_eq!(status, 200, "{answer}");
     answer["server_score_list"]
@@ -183,7 +184,7 @@ async fn switch_enables_the_call_and_the_health_bodies() {
         );
     }
     assert_eq!(
-        Server::start()
+        TestNode::start()
             .await
             .post(PATH, &request(&["a"], 1))
             .await

@@ -1,10 +1,10 @@
 //! Engines that publish over ZeroMQ, a server with other indexers' APIs enabled, and helpers for their responses.
 
 use kvindex_server::config::{Config, MooncakeJson};
+use kvindex_testkit_node::{TestNode, config};
 use serde_json::Value;
 use std::time::{Duration, Instant};
 
-use crate::api_server::{Server, config};
 use crate::ingest_node::free_ports;
 use crate::patience::PATIENCE;
 
@@ -95,7 +95,7 @@ impl Engine {
 }
 
 /// Starts a server with Mooncake's API in this format, Dynamo's API, or both.
-pub(crate) async fn server(mooncake: Option<MooncakeJson>, dynamo: bool) -> Server {
+pub(crate) async fn server(mooncake: Option<MooncakeJson>, dynamo: bool) -> TestNode {
     server_with(mooncake, dynamo, |_| {}).await
 }
 
@@ -103,13 +103,13 @@ pub(crate) async fn server_with(
     mooncake: Option<MooncakeJson>,
     dynamo: bool,
     change: impl FnOnce(&mut Config),
-) -> Server {
+) -> TestNode {
     let config = config(|config| {
         config.dialects.served.mooncake = mooncake;
         config.dialects.served.dynamo = dynamo;
         change(config);
     });
-    Server::with(config).await
+    TestNode::with(config).await
 }
 
 /// A response with its headers.
@@ -133,7 +133,7 @@ impl Reply {
 
 /// Sends a request with this content type, and with a token unless it is empty.
 pub(crate) async fn call(
-    server: &Server,
+    server: &TestNode,
     method: &'static str,
     path: &str,
     (content_type, token): (&'static str, &str),
@@ -175,7 +175,7 @@ pub(crate) async fn call(
 }
 
 /// Repeats a query until it returns the wanted answer, because events arrive with a delay.
-pub(crate) async fn until(server: &Server, path: &str, question: &Value, wanted: &Value) {
+pub(crate) async fn until(server: &TestNode, path: &str, question: &Value, wanted: &Value) {
     let begun = Instant::now();
     loop {
         let (status, answer) = server.post(path, question).await;

@@ -9,10 +9,11 @@ use kvindex_proto::dialects::sglang::{
 };
 use kvindex_proto::v1;
 use kvindex_server::config::Config;
+use kvindex_testkit_node::messages::{BLOCK, tokens, worker};
+use kvindex_testkit_node::{TestNode, config};
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 
-use crate::api_server::{BLOCK, Server, config, tokens, worker};
 use crate::compat_workers::{Guarded, blocks_of, has_counted, register_at};
 
 fn enable(config: &mut Config) {
@@ -21,7 +22,7 @@ fn enable(config: &mut Config) {
     config.dialects.block_size = BLOCK;
 }
 
-async fn client(server: &Server) -> KvIndexerClient<Channel> {
+async fn client(server: &TestNode) -> KvIndexerClient<Channel> {
     KvIndexerClient::connect(format!("http://{}", server.running.local_addr()))
         .await
         .unwrap()
@@ -29,8 +30,8 @@ async fn client(server: &Server) -> KvIndexerClient<Channel> {
 
 /// Starts a server where worker `three` holds three blocks, the last two of them in host memory, and a fourth in a
 /// pool; `one` holds one; `nowhere` has no address.
-async fn filled() -> Server {
-    let mut server = Server::with(config(enable)).await;
+async fn filled() -> TestNode {
+    let mut server = TestNode::with(config(enable)).await;
     register_at(&mut server, "one", "10.0.0.1:30000").await;
     register_at(&mut server, "three", "10.0.0.3:30000").await;
     register_at(&mut server, "nowhere", "").await;
@@ -52,7 +53,7 @@ async fn filled() -> Server {
 }
 
 async fn match_prefix(
-    server: &Server,
+    server: &TestNode,
     hashes: &[i64],
     max_blocks: u32,
 ) -> Result<MatchExternalKvPrefixResponse, Status> {
@@ -122,7 +123,7 @@ async fn queries_accept_negative_and_thousands_of_hashes() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn workers_at_one_address_are_merged_and_url_labels_used() {
-    let mut server = Server::with(config(enable)).await;
+    let mut server = TestNode::with(config(enable)).await;
     let ids = tokens(3 * BLOCK);
     register_at(&mut server, "rank0", "10.0.0.1:30000").await;
     register_at(&mut server, "rank1", "10.0.0.1:30000").await;
@@ -160,7 +161,7 @@ async fn empty_queries_are_invalid_and_long_ones_out_of_range() {
         (empty.code(), empty.message()),
         (Code::InvalidArgument, "hashes must not be empty")
     );
-    let small = Server::with(config(|config| {
+    let small = TestNode::with(config(|config| {
         enable(config);
         config.limits.body_bytes = 4096;
         config.limits.prompt_tokens = 64;
@@ -229,7 +230,7 @@ async fn unsupported_calls_return_unimplemented() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn api_is_off_by_default() {
-    let status = match_prefix(&Server::start().await, &[100], 0)
+    let status = match_prefix(&TestNode::start().await, &[100], 0)
         .await
         .unwrap_err();
     assert_eq!(status.code(), Code::Unimplemented, "{status}");
@@ -271,7 +272,7 @@ async fn tokens_and_tenants_are_checked_as_in_native_calls() {
 
 /// Sends a handwritten request. Returns `grpc-status` and the message.
 async fn raw(
-    server: &Server,
+    server: &TestNode,
     path: &str,
     headers: &[(&str, &str)],
     message: &[u8],

@@ -2,14 +2,14 @@
 
 use kvindex_proto::v1;
 use kvindex_server::config::Config;
+use kvindex_testkit_node::messages::{BLOCK, worker};
+use kvindex_testkit_node::{TestNode, config};
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 use tempfile::TempDir;
 
-use crate::api_server::{BLOCK, Server, config, worker};
-
 /// Registers a worker of model `llama` with this address; without one if it is empty.
-pub(crate) async fn register_at(server: &mut Server, worker_id: &str, address: &str) {
+pub(crate) async fn register_at(server: &mut TestNode, worker_id: &str, address: &str) {
     let address = Some(address.to_owned()).filter(|address| !address.is_empty());
     server
         .register_as(v1::RegisterRequest {
@@ -36,7 +36,7 @@ pub(crate) fn blocks_of(tokens: &[u32], first: u32, count: u32, medium: &str) ->
 
 /// A server with an access file. Each token may read one tenant, and its secret is its name.
 pub(crate) struct Guarded {
-    pub(crate) server: Server,
+    pub(crate) server: TestNode,
     _folder: TempDir,
 }
 
@@ -72,7 +72,7 @@ impl Guarded {
             change(config);
         });
         Self {
-            server: Server::with(config).await,
+            server: TestNode::with(config).await,
             _folder: folder,
         }
     }
@@ -80,7 +80,7 @@ impl Guarded {
 
 /// Sends a POST request with headers. Returns status and body.
 pub(crate) async fn post(
-    server: &Server,
+    server: &TestNode,
     path: &str,
     headers: &[(&'static str, &str)],
     body: &str,
@@ -111,7 +111,7 @@ pub(crate) async fn post(
 }
 
 /// Returns true if the server has counted a call with this name.
-pub(crate) async fn has_counted(server: &Server, name: &str) -> bool {
+pub(crate) async fn has_counted(server: &TestNode, name: &str) -> bool {
     let (_, metrics) = server.http("GET", "/metrics", "").await;
     metrics
         .lines()

@@ -2,9 +2,9 @@
 //! when it stops.
 
 use kvindex_kubernetes::DiscoveryConfig;
+use kvindex_testkit_node::TestCluster;
 use std::time::Duration;
 
-use crate::cluster_rig::Rig;
 use crate::discovery_rig::{EnginePod, Kube, pods, until};
 
 #[tokio::test(flavor = "multi_thread")]
@@ -13,15 +13,15 @@ async fn next_leader_of_shard_0_continues_discovery() {
     for number in 0..3 {
         kube.run(&EnginePod::new(&format!("vllm-{number}"), 5557 + number));
     }
-    let mut rig = Rig::of(3);
+    let mut rig = TestCluster::with_slots(3);
     let settings = DiscoveryConfig {
         resync: Duration::from_secs(300),
         ..kube.settings()
     };
-    rig.discovery = Some(settings);
-    rig.start_all(|_| ()).await;
+    rig.base.discovery = settings;
+    rig.start_all().await;
     rig.wait_ready().await;
-    let known = |rig: &Rig, slot: usize| pods(rig.running(slot));
+    let known = |rig: &TestCluster, slot: usize| pods(rig.running(slot));
     for slot in 0..3 {
         until("all nodes list the workers", || {
             known(&rig, slot) == ["vllm-0", "vllm-1", "vllm-2"]
@@ -33,14 +33,14 @@ async fn next_leader_of_shard_0_continues_discovery() {
     // The next node learns this change only from its initial list.
     kube.delete("vllm-0", 0);
     kube.run(&EnginePod::new("vllm-3", 5557));
-    for slot in rig.taken() {
+    for slot in rig.running_slots() {
         until("listed by the remaining nodes", || {
             known(&rig, slot) == ["vllm-1", "vllm-2", "vllm-3"]
         })
         .await;
     }
     kube.delete("vllm-3", 0);
-    for slot in rig.taken() {
+    for slot in rig.running_slots() {
         until("discovery continues", || {
             known(&rig, slot) == ["vllm-1", "vllm-2"]
         })

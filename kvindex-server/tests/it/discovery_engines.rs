@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 
 use axum::http::{StatusCode, Uri};
 use kvindex_proto::v1;
+use kvindex_testkit_node::{TestNode, config};
 use serde_json::{Value, json};
 
-use crate::api_server::{Server, config};
 use crate::discovery_rig::{Kube, discovered, key, until, wait_for_comparisons};
 use crate::ingest_node::free_ports;
 use crate::patience::PATIENCE;
@@ -40,17 +40,17 @@ fn in_group(mut pod: Value, group: u32, index: u32) -> Value {
     pod
 }
 
-async fn start(pods: &[(&str, Value)]) -> (Kube, Server) {
+async fn start(pods: &[(&str, Value)]) -> (Kube, TestNode) {
     let kube = Kube::start().await;
     for (name, pod) in pods {
         kube.fake.run(&key(name), pod);
     }
-    let server = Server::with(config(|config| config.discovery = kube.settings())).await;
+    let server = TestNode::with(config(|config| config.discovery = kube.settings())).await;
     (kube, server)
 }
 
 /// Returns the listed workers by pod, once there are `count`.
-async fn workers(server: &mut Server, count: usize) -> BTreeMap<String, v1::Worker> {
+async fn workers(server: &mut TestNode, count: usize) -> BTreeMap<String, v1::Worker> {
     let deadline = Instant::now() + PATIENCE;
     loop {
         let listed = server
@@ -137,7 +137,7 @@ async fn every_rank_has_the_address_and_the_header_that_reach_it() {
         routes(&workers["shifted"]),
         ["2 5:5557 5:8000 0", "3 5:5558 5:8000 1"]
     );
-    server.running.shutdown().await.unwrap();
+    server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -216,7 +216,7 @@ async fn followers_are_reached_through_their_own_leaders() {
     })
     .await;
     assert_eq!(workers(&mut server, 7).await["b-1"].address, None);
-    server.running.shutdown().await.unwrap();
+    server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -255,7 +255,7 @@ async fn roles_of_platforms_and_https_are_recognized() {
     );
     assert_eq!((workers["a"].https, workers["tls"].https), (false, true));
     assert_eq!(workers["tls"].address(), "127.0.1.5:8000");
-    server.running.shutdown().await.unwrap();
+    server.stop().await;
 }
 
 /// The routes by which vLLM describes itself, at 127.0.0.1.
@@ -360,5 +360,5 @@ async fn engine_tells_what_its_command_line_hides_and_failed_calls_change_nothin
         0,
         "nothing shows an engine in this pod"
     );
-    server.running.shutdown().await.unwrap();
+    server.stop().await;
 }

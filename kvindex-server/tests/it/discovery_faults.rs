@@ -2,18 +2,18 @@
 //! a condition, and no worker is removed because of an incomplete list.
 
 use kubefake::{Access, Resource};
+use kvindex_testkit_node::{TestNode, config};
 use serde_json::json;
 use std::time::{Duration, Instant};
 
-use crate::api_server::{Server, config};
 use crate::discovery_rig::{EnginePod, Kube, pods, until, wait_for_comparisons};
 use crate::patience::{PATIENCE, polls};
 
-async fn server(kube: &Kube) -> Server {
-    Server::with(config(|config| config.discovery = kube.settings())).await
+async fn server(kube: &Kube) -> TestNode {
+    TestNode::with(config(|config| config.discovery = kube.settings())).await
 }
 
-async fn until_metric(server: &Server, line: &str) {
+async fn until_metric(server: &TestNode, line: &str) {
     for round in 0.. {
         let (_, metrics) = server.http("GET", "/metrics", "").await;
         if metrics.lines().any(|found| found == line) {
@@ -63,7 +63,7 @@ async fn denied_access_sets_a_condition_until_it_is_granted() {
         kube.fake.allow(Access::default());
         until("found", || pods(&server.running) == ["vllm-0"]).await;
         until_metric(&server, &condition(name, 0)).await;
-        server.running.shutdown().await.unwrap();
+        server.stop().await;
     }
 }
 
@@ -74,7 +74,7 @@ async fn rejections_within_the_grace_period_set_no_condition() {
     kube.run(&EnginePod::new("vllm-0", 5557));
     let mut settings = kube.settings();
     settings.timers.grace = PATIENCE * 2;
-    let server = Server::with(config(|config| config.discovery = settings)).await;
+    let server = TestNode::with(config(|config| config.discovery = settings)).await;
     until("found", || pods(&server.running) == ["vllm-0"]).await;
     let forbidden = vec![("list", Resource::Pods), ("watch", Resource::Pods)];
     kube.fake.allow(Access {
@@ -92,7 +92,7 @@ async fn rejections_within_the_grace_period_set_no_condition() {
         pods(&server.running) == ["vllm-0", "vllm-1"]
     })
     .await;
-    server.running.shutdown().await.unwrap();
+    server.stop().await;
 }
 
 /// Tokens in a kubeconfig are valid for an hour to a day.
@@ -108,7 +108,7 @@ async fn renewed_kubeconfig_is_reloaded() {
     kube.run(&EnginePod::new("vllm-0", 5557));
     let mut settings = kube.settings();
     settings.resync = Duration::from_secs(1);
-    let server = Server::with(config(|config| config.discovery = settings)).await;
+    let server = TestNode::with(config(|config| config.discovery = settings)).await;
     until("found", || pods(&server.running) == ["vllm-0"]).await;
     // Renewed before the old token expires: discovery continues without a condition.
     kube.write_kubeconfig(Some("second"));
@@ -139,7 +139,7 @@ async fn renewed_kubeconfig_is_reloaded() {
         pods(&server.running) == ["moved"]
     })
     .await;
-    server.running.shutdown().await.unwrap();
+    server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -164,7 +164,7 @@ async fn revoked_rights_remove_no_worker() {
     );
     kube.fake.allow(Access::default());
     until("gone", || pods(&server.running).is_empty()).await;
-    server.running.shutdown().await.unwrap();
+    server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -185,7 +185,7 @@ async fn unreachable_api_server_removes_no_worker() {
     .await;
     until_metric(&server, &condition("unreachable", 0)).await;
     until_metric(&server, "kvindex_discovery_failing_seconds 0").await;
-    server.running.shutdown().await.unwrap();
+    server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -211,7 +211,7 @@ async fn unfinished_list_removes_no_worker() {
         pods(&server.running) == ["vllm-0", "vllm-1"]
     })
     .await;
-    server.running.shutdown().await.unwrap();
+    server.stop().await;
 }
 
 /// A namespace may have thousands of pods that are not engines.
@@ -223,7 +223,7 @@ async fn resync_requests_changes_instead_of_a_list() {
     let mut settings = kube.settings();
     settings.service_selector = Some("svc=inference".parse().unwrap());
     settings.resync = Duration::from_secs(1);
-    let server = Server::with(config(|config| config.discovery = settings)).await;
+    let server = TestNode::with(config(|config| config.discovery = settings)).await;
     until("found", || pods(&server.running) == ["vllm-0"]).await;
     // From now on, a worker that is found only by a list is found too late.
     kube.fake
@@ -236,7 +236,7 @@ async fn resync_requests_changes_instead_of_a_list() {
         pods(&server.running) == ["vllm-1"]
     })
     .await;
-    server.running.shutdown().await.unwrap();
+    server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -263,7 +263,7 @@ async fn workers_are_correct_after_every_kind_of_watch_failure() {
         kube.run(&EnginePod::new(&new, 5557));
         until(what, || pods(&server.running) == [new.as_str()]).await;
     }
-    server.running.shutdown().await.unwrap();
+    server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -286,7 +286,7 @@ async fn unregistered_worker_is_discovered_again() {
             .unwrap()
     );
     until("found again", || pods(&server.running) == ["vllm-0"]).await;
-    server.running.shutdown().await.unwrap();
+    server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -295,9 +295,9 @@ async fn selector_without_a_match_reports_existing_labels() {
     kube.run(&EnginePod::new("vllm-0", 5557));
     let mut settings = kube.settings();
     settings.pod_selector = Some("app=vlm".parse().unwrap());
-    let server = Server::with(config(|config| config.discovery = settings.clone())).await;
+    let server = TestNode::with(config(|config| config.discovery = settings.clone())).await;
     until_metric(&server, &condition("selects_nothing", 1)).await;
-    server.running.shutdown().await.unwrap();
+    server.stop().await;
     let survey = kvindex_kubernetes::survey(&settings).await.unwrap();
     assert!(
         survey.nearest_text().contains("found app=vllm (1)"),
@@ -313,9 +313,9 @@ async fn missing_kubeconfig_sets_the_not_configured_condition() {
     let kube = Kube::start().await;
     let mut settings = kube.settings();
     settings.kubeconfig = Some(kube.kubeconfig().with_extension("missing"));
-    let server = Server::with(config(|config| config.discovery = settings)).await;
+    let server = TestNode::with(config(|config| config.discovery = settings)).await;
     until_metric(&server, &condition("not_configured", 1)).await;
-    server.running.shutdown().await.unwrap();
+    server.stop().await;
 }
 
 /// A Role without `watch`: lists succeed and watches are rejected.
@@ -335,7 +335,7 @@ async fn missing_watch_right_sets_a_condition_and_slows_retries() {
     let min_backoff = Duration::from_millis(250);
     settings.timers.min_backoff = min_backoff;
     settings.timers.grace = min_backoff * 8;
-    let server = Server::with(config(|config| config.discovery = settings)).await;
+    let server = TestNode::with(config(|config| config.discovery = settings)).await;
     until_metric(&server, &condition("forbidden", 1)).await;
     // One list and one watch per attempt, so six requests span two or three pauses.
     let began = Instant::now();
@@ -369,7 +369,7 @@ async fn missing_watch_right_sets_a_condition_and_slows_retries() {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     until("found", || pods(&server.running) == ["vllm-0"]).await;
-    server.running.shutdown().await.unwrap();
+    server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -385,5 +385,5 @@ async fn deleted_pod_is_removed_before_the_label_survey() {
     until("gone", || pods(&server.running).is_empty()).await;
     let took = started.elapsed();
     assert!(took < survey, "the survey came first: {took:?}");
-    server.running.shutdown().await.unwrap();
+    server.stop().await;
 }

@@ -3,17 +3,18 @@
 use kvindex_proto::v1;
 use kvindex_server::RunningApp;
 use kvindex_server::config::{Config, Setting};
+use kvindex_testkit_node::messages::{prompt, tokens};
+use kvindex_testkit_node::{TestNode, config};
 use serde_json::json;
 use std::time::{Duration, Instant};
 
 use crate::api_engine::one_block;
-use crate::api_server::{Server, config, prompt, tokens};
 use crate::discovery_rig::{EnginePod, Kube, discovered, pods, until};
 use crate::ingest_node::free_ports;
 use crate::patience::{PATIENCE, polls};
 
-async fn server(kube: &Kube) -> Server {
-    Server::with(config(|config| config.discovery = kube.settings())).await
+async fn server(kube: &Kube) -> TestNode {
+    TestNode::with(config(|config| config.discovery = kube.settings())).await
 }
 
 /// Publisher of an engine, on a free port or on a given one.
@@ -56,7 +57,7 @@ impl Engine {
     }
 }
 
-async fn holders(server: &mut Server) -> Vec<(String, u64)> {
+async fn holders(server: &mut TestNode) -> Vec<(String, u64)> {
     let answer = server.find(prompt(tokens(16))).await;
     answer
         .workers
@@ -104,7 +105,7 @@ async fn pod_is_followed_until_it_terminates() {
     until("gone", || discovered(&server.running).is_empty()).await;
     assert_eq!(holders(&mut server).await, []);
     assert_eq!(server.running.node().stats().entries, 0);
-    server.running.shutdown().await.unwrap();
+    server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -138,7 +139,7 @@ async fn restarted_container_is_a_new_worker_without_blocks() {
     let second = holders(&mut server).await;
     assert_eq!((second.len(), second[0].1), (1, 1));
     assert_ne!(first[0].0, second[0].0);
-    server.running.shutdown().await.unwrap();
+    server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -170,7 +171,7 @@ async fn new_pod_at_a_reused_address_has_no_blocks() {
     let holding = holders(&mut server).await;
     assert_eq!(holding.len(), 1);
     assert!(holding[0].0.starts_with("ai-inference.new."), "{holding:?}");
-    server.running.shutdown().await.unwrap();
+    server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -203,7 +204,7 @@ async fn label_changes_add_update_and_remove_a_worker() {
     pod.labels["app"] = json!("vllm");
     kube.run(&pod);
     until("found again", || pods(&server.running).len() == 1).await;
-    server.running.shutdown().await.unwrap();
+    server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -221,7 +222,7 @@ async fn pod_selector_finds_engines_behind_a_proxy_service() {
     settings.service_selector = Some("svc=pd".parse().unwrap());
     settings.pod_selector = None;
     let only_service = settings.clone();
-    let server = Server::with(config(|config| config.discovery = only_service)).await;
+    let server = TestNode::with(config(|config| config.discovery = only_service)).await;
     let condition = "kvindex_discovery_condition{condition=\"finds_no_engine\"} 1";
     for round in 0.. {
         let (_, metrics) = server.http("GET", "/metrics", "").await;
@@ -232,7 +233,7 @@ async fn pod_selector_finds_engines_behind_a_proxy_service() {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     assert_eq!(pods(&server.running), [""; 0]);
-    server.running.shutdown().await.unwrap();
+    server.stop().await;
     let survey = kvindex_kubernetes::survey(&settings).await.unwrap();
     let why = survey.selection.no_engines_reason().unwrap();
     assert!(
@@ -240,7 +241,7 @@ async fn pod_selector_finds_engines_behind_a_proxy_service() {
         "{why}"
     );
     settings.pod_selector = Some("app=vllm".parse().unwrap());
-    let server = Server::with(config(|config| config.discovery = settings)).await;
+    let server = TestNode::with(config(|config| config.discovery = settings)).await;
     until("found", || pods(&server.running) == ["prefill-0"]).await;
     let (_, metrics) = server.http("GET", "/metrics", "").await;
     assert!(
@@ -251,7 +252,7 @@ async fn pod_selector_finds_engines_behind_a_proxy_service() {
         metrics.contains("kvindex_discovery_pods{verdict=\"no_port\"} 1"),
         "{metrics}"
     );
-    server.running.shutdown().await.unwrap();
+    server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -265,7 +266,7 @@ async fn service_selector_finds_engines_by_endpoint_slices() {
     let mut settings = kube.settings();
     settings.service_selector = Some("svc=engines".parse().unwrap());
     settings.pod_selector = None;
-    let server = Server::with(config(|config| config.discovery = settings)).await;
+    let server = TestNode::with(config(|config| config.discovery = settings)).await;
     until("found", || pods(&server.running) == ["vllm-0"]).await;
     let service = discovered(&server.running)[0]
         .definition
@@ -275,7 +276,7 @@ async fn service_selector_finds_engines_by_endpoint_slices() {
     assert_eq!(service.as_deref(), Some("engines"));
     kube.service("engines", &json!({"app": "other"}));
     until("the other", || pods(&server.running) == ["other"]).await;
-    server.running.shutdown().await.unwrap();
+    server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -286,7 +287,7 @@ async fn settings_that_change_take_effect_while_the_node_runs() {
     other.labels["app"] = json!("other");
     kube.run(&other);
     let mut now = config(|config| config.discovery = kube.settings());
-    let server = Server::with(now.clone()).await;
+    let server = TestNode::with(now.clone()).await;
     until("found", || pods(&server.running) == ["vllm-0"]).await;
     let take = |new: &Config, key: &'static str, value: &str| {
         let setting = Setting {
@@ -331,7 +332,7 @@ async fn settings_that_change_take_effect_while_the_node_runs() {
     now.discovery.enabled = true;
     take(&now, "discovery.source", "\"kubernetes\"");
     until("gone", || pods(&server.running).is_empty()).await;
-    server.running.shutdown().await.unwrap();
+    server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -342,7 +343,7 @@ async fn wrong_selector_removes_workers_only_after_a_resync() {
         config.discovery = kube.settings();
         config.discovery.resync = PATIENCE * 2;
     });
-    let server = Server::with(now.clone()).await;
+    let server = TestNode::with(now.clone()).await;
     until("found", || pods(&server.running) == ["vllm-0"]).await;
     let take = |new: &Config| {
         let value = format!("{:?}", new.discovery.pod_selector);
@@ -407,5 +408,5 @@ async fn wrong_selector_removes_workers_only_after_a_resync() {
         "removed after {:?}",
         mistyped.elapsed()
     );
-    server.running.shutdown().await.unwrap();
+    server.stop().await;
 }

@@ -7,10 +7,11 @@ use std::time::Duration;
 
 use kvindex_server::RunningApp;
 use kvindex_server::config::Setting;
+use kvindex_testkit_node::messages::{prompt, tokens};
+use kvindex_testkit_node::{TestNode, config};
 use serde_json::json;
 
 use crate::api_engine::one_block;
-use crate::api_server::{Server, config, prompt, tokens};
 use crate::discovery_rig::{EnginePod, Kube, discovered, until, wait_for_comparisons};
 use crate::ingest_node::free_ports;
 
@@ -69,7 +70,7 @@ async fn ranks_are_found_in_every_distribution_over_pods() {
             rank += ranks;
         }
         let mut config = config(|config| config.discovery = kube.settings());
-        let mut server = Server::with(config.clone()).await;
+        let mut server = TestNode::with(config.clone()).await;
         until(&format!("{expected:?}"), || {
             streams(&server.running) == expected
         })
@@ -106,7 +107,7 @@ async fn ranks_are_found_in_every_distribution_over_pods() {
             (found.dp_rank, found.matched_blocks),
             (u32::from(rank) - 1, 1)
         );
-        server.running.shutdown().await.unwrap();
+        server.stop().await;
     }
 }
 
@@ -127,7 +128,7 @@ async fn ports_of_other_processes_are_not_followed() {
     engines.push(bound(zmq::PUB, 1, port + 1));
     engines.push(bound(zmq::ROUTER, 1, port + 2));
     let other = std::net::TcpListener::bind((address(1), port + 3)).unwrap();
-    let server = Server::with(config(|config| config.discovery = kube.settings())).await;
+    let server = TestNode::with(config(|config| config.discovery = kube.settings())).await;
     until("all found", || streams(&server.running).len() == 5).await;
     // Each search ends at the silent server, so a second connection shows that the first search is complete.
     other.set_nonblocking(true).unwrap();
@@ -150,5 +151,5 @@ async fn ports_of_other_processes_are_not_followed() {
         streams(&server.running)["p1"] == of_second(3)
     })
     .await;
-    server.running.shutdown().await.unwrap();
+    server.stop().await;
 }

@@ -10,7 +10,6 @@ use kvindex_server::RunningApp;
 use kvindex_server::node::{RegisteredWorker, WorkerOrigin};
 use serde_json::{Value, json};
 
-use crate::cluster_rig::Folder;
 use crate::ingest_node::free_ports;
 use crate::patience::PATIENCE;
 
@@ -26,7 +25,7 @@ const SHORT_TIMERS: DiscoveryTimers = DiscoveryTimers {
 
 pub(crate) struct Kube {
     pub(crate) fake: Fake,
-    folder: Folder,
+    folder: tempfile::TempDir,
 }
 
 impl Kube {
@@ -35,7 +34,7 @@ impl Kube {
         let address = (Ipv4Addr::LOCALHOST, free_ports(1)).into();
         let kube = Self {
             fake: Fake::start(address).await.unwrap(),
-            folder: Folder::new(),
+            folder: tempfile::tempdir().unwrap(),
         };
         kube.write_kubeconfig(None);
         kube

@@ -2,10 +2,9 @@
 //! discovery_scale`.
 
 use kvindex_kubernetes::DiscoveryConfig;
+use kvindex_testkit_node::{TestCluster, TestNode, config};
 use std::time::{Duration, Instant};
 
-use crate::api_server::{Server, config};
-use crate::cluster_rig::Rig;
 use crate::discovery_rig::{EnginePod, Kube, pods};
 
 const FLEET: u16 = 1000;
@@ -45,7 +44,7 @@ fn fleet(kube: &Kube, size: u16) {
 #[ignore = "a measurement"]
 async fn a_thousand_pods_on_a_single_node() {
     let kube = Kube::start().await;
-    let server = Server::with(config(|config| config.discovery = settings(&kube))).await;
+    let server = TestNode::with(config(|config| config.discovery = settings(&kube))).await;
     tokio::time::sleep(Duration::from_secs(1)).await;
     let known = || pods(&server.running).len();
     fleet(&kube, FLEET);
@@ -56,24 +55,24 @@ async fn a_thousand_pods_on_a_single_node() {
     }
     let took = until_count("gone", 0, known).await;
     println!("single node: {FLEET} deleted pods unregistered after {took:.2?}");
-    server.running.shutdown().await.unwrap();
+    server.stop().await;
     fleet(&kube, FLEET);
-    let server = Server::with(config(|config| config.discovery = settings(&kube))).await;
+    let server = TestNode::with(config(|config| config.discovery = settings(&kube))).await;
     let took = until_count("listed", FLEET.into(), || pods(&server.running).len()).await;
     println!("single node: {FLEET} existing pods registered {took:.2?} after its start");
-    server.running.shutdown().await.unwrap();
+    server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "a measurement"]
 async fn a_thousand_pods_in_a_cluster_of_three() {
     let kube = Kube::start().await;
-    let mut rig = Rig::of(3);
-    rig.discovery = Some(DiscoveryConfig {
+    let mut rig = TestCluster::with_slots(3);
+    rig.base.discovery = DiscoveryConfig {
         resync: Duration::from_secs(300),
         ..settings(&kube)
-    });
-    rig.start_all(|_| ()).await;
+    };
+    rig.start_all().await;
     rig.wait_ready().await;
     tokio::time::sleep(Duration::from_secs(3)).await;
     fleet(&kube, FLEET);

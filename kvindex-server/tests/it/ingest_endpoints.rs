@@ -8,8 +8,9 @@ use kvindex_demo::recording::{Publisher, PublisherOptions};
 use kvindex_ingest::sequencer::SyncPhase;
 use kvindex_proto::v1;
 use kvindex_server::node::TrustState;
+use kvindex_testkit_node::TestNode;
+use kvindex_testkit_node::messages::worker as api_worker;
 
-use crate::api_server::{Server, worker as api_worker};
 use crate::discovery_rig::until;
 use crate::ingest_answers::register_ranks;
 use crate::ingest_node::{Follower, checkpoints, free_ports, worker};
@@ -187,7 +188,7 @@ fn bound_endpoint_ignores_connections_that_are_not_engines() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn address_in_use_is_rejected_until_its_worker_is_unregistered() {
-    let mut server = Server::start().await;
+    let mut server = TestNode::start().await;
     let (ours, theirs) = free();
     let request = |id: &str| v1::RegisterRequest {
         endpoint: ours.clone(),
@@ -228,7 +229,7 @@ async fn address_in_use_is_rejected_until_its_worker_is_unregistered() {
     server.register_as(request("b")).await;
     let bind = || zmq::Context::new().socket(zmq::SUB).unwrap().bind(&theirs);
     assert_eq!(bind(), Err(zmq::Error::EADDRINUSE));
-    server.running.shutdown().await.unwrap();
+    server.stop().await;
     until("the port is free", || bind().is_ok()).await;
 }
 
@@ -239,7 +240,7 @@ async fn an_address_of_another_machine_cannot_be_bound() {
         endpoint: "bind+tcp://192.0.2.1:5557".into(),
         ..api_worker("a")
     };
-    let refused = Server::start()
+    let refused = TestNode::start()
         .await
         .ingest
         .register(request)
@@ -254,7 +255,7 @@ async fn an_address_of_another_machine_cannot_be_bound() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn register_call_rejects_an_endpoint_in_use() {
-    let mut server = Server::start().await;
+    let mut server = TestNode::start().await;
     let (ours, _) = free();
     let definition = |id: &str| v1::RegisterRequest {
         endpoint: ours.clone(),

@@ -242,7 +242,7 @@ fn closed_replay_is_requested_again() {
 
 /// Follows streams 1 to `count`, and returns their engines.
 fn connect_streams(ingest: &Handle, count: u32) -> Vec<Peer> {
-    crate::raise_open_file_limit();
+    kvindex_testkit_node::raise_open_file_limit();
     let (listener, endpoint) = listen();
     let connect = |number| {
         ingest

@@ -221,7 +221,7 @@ pub(crate) struct Rig {
 
 impl Rig {
     pub(crate) fn start(config: IngestConfig) -> Self {
-        crate::raise_open_file_limit();
+        kvindex_testkit_node::raise_open_file_limit();
         let views: Arc<Mutex<BTreeMap<StreamId, View>>> = Arc::default();
         let shared = Arc::clone(&views);
         let thread: Arc<Mutex<PathBuf>> = Arc::default();

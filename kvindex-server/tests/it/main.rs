@@ -14,7 +14,6 @@ mod api_page;
 mod api_publish;
 mod api_register;
 mod api_routes;
-mod api_server;
 mod api_tokenize;
 mod api_watch;
 mod architecture;
@@ -28,7 +27,6 @@ mod cluster_lost_tail;
 mod cluster_members;
 mod cluster_of_one;
 mod cluster_restart;
-mod cluster_rig;
 mod cluster_tls;
 mod compat_dynamo;
 mod compat_infernex;
@@ -64,16 +62,3 @@ mod net_listeners;
 mod patience;
 mod recorded_engines;
 mod static_workers;
-
-/// Raises the soft limit of open files to the hard one, as the binary does. The tests need more than the usual 1,024.
-fn raise_open_file_limit() {
-    use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-    let maximum = getrlimit(Resource::Nofile).maximum;
-    let _ = setrlimit(
-        Resource::Nofile,
-        Rlimit {
-            current: maximum,
-            maximum,
-        },
-    );
-}

@@ -5,8 +5,8 @@ use std::net::{SocketAddr, TcpStream};
 use std::time::Instant;
 
 use kvindex_server::{App, Listeners};
+use kvindex_testkit_node::{TestNode, config};
 
-use crate::api_server::{Server, config};
 use crate::patience::PATIENCE;
 
 fn get(address: SocketAddr, path: &str) -> String {
@@ -23,7 +23,7 @@ fn get(address: SocketAddr, path: &str) -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn metrics_and_probes_have_a_separate_listener() {
-    let server = Server::with(config(|config| {
+    let server = TestNode::with(config(|config| {
         config.net.metrics_listen = Some("127.0.0.1:0".parse().unwrap());
     }))
     .await;
@@ -53,12 +53,12 @@ async fn metrics_and_probes_have_a_separate_listener() {
         );
         assert!(answer.contains(holds), "{path}: {answer}");
     }
-    server.running.shutdown().await.unwrap();
+    server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn metrics_listener_answers_when_public_connections_are_exhausted() {
-    let server = Server::with(config(|config| {
+    let server = TestNode::with(config(|config| {
         config.net.max_connections = 3;
         config.net.metrics_listen = Some("127.0.0.1:0".parse().unwrap());
     }))
@@ -80,7 +80,7 @@ async fn metrics_listener_answers_when_public_connections_are_exhausted() {
             .contains("kvindex_connections_refused_total{listener=\"public\"} 1")
     );
     drop(kept);
-    server.running.shutdown().await.unwrap();
+    server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

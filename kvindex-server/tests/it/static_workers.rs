@@ -8,9 +8,8 @@ use kvindex_core::command::GapPolicy;
 use kvindex_engines::workers::{RawWorker, WorkerDefinition};
 use kvindex_server::RunningApp;
 use kvindex_server::config::Config;
+use kvindex_testkit_node::{TestCluster, TestNode, config};
 
-use crate::api_server::{Server, config};
-use crate::cluster_rig::Rig;
 use crate::discovery_rig::until;
 use crate::ingest_node::free_ports;
 use crate::patience::polls;
@@ -48,7 +47,7 @@ fn known(running: &RunningApp) -> Vec<String> {
 }
 
 /// Waits until this many worker changes are waiting to be retried.
-pub(crate) async fn until_waiting(server: &Server, change: &str, count: usize) {
+pub(crate) async fn until_waiting(server: &TestNode, change: &str, count: usize) {
     let line = format!("kvindex_workers_waiting{{change=\"{change}\"}} {count}");
     for _ in 0..polls(20) {
         let (_, metrics) = server.http("GET", "/metrics", "").await;
@@ -68,7 +67,7 @@ async fn worker_port_in_use_does_not_block_startup() {
         worker("bad", &format!("bind+tcp://127.0.0.1:{port}")),
         worker("good", ""),
     ];
-    let server = Server::with(config(|config| config.workers = listed)).await;
+    let server = TestNode::with(config(|config| config.workers = listed)).await;
     assert_eq!(known(&server.running), ["bad", "good"]);
     until_waiting(&server, "follow", 1).await;
     drop(listener);
@@ -77,14 +76,14 @@ async fn worker_port_in_use_does_not_block_startup() {
     })
     .await;
     until_waiting(&server, "follow", 0).await;
-    server.running.shutdown().await.unwrap();
+    server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn failed_worker_changes_are_retried_after_a_reload() {
     let port = free_ports(1);
     let listener = std::net::TcpListener::bind(("127.0.0.1", port)).unwrap();
-    let server = Server::with(config(|config| config.workers = workers(&["old"]))).await;
+    let server = TestNode::with(config(|config| config.workers = workers(&["old"]))).await;
     let listed = [
         worker("bad", &format!("bind+tcp://127.0.0.1:{port}")),
         worker("good", ""),
@@ -97,13 +96,13 @@ async fn failed_worker_changes_are_retried_after_a_reload() {
     until_waiting(&server, "follow", 1).await;
     drop(listener);
     until_waiting(&server, "follow", 0).await;
-    server.running.shutdown().await.unwrap();
+    server.stop().await;
 }
 
 /// Regression test: a worker replaced through the API was removed together with its entry in the file.
 #[tokio::test(flavor = "multi_thread")]
 async fn file_removal_keeps_workers_replaced_through_the_api() {
-    let server = Server::with(config(|config| config.workers = workers(&["gone", "kept"]))).await;
+    let server = TestNode::with(config(|config| config.workers = workers(&["gone", "kept"]))).await;
     let worker = r#"{"worker_id": "kept", "model": "other", "replace": true}"#;
     let replaced = "replaced";
     let (status, answer) = server.http("POST", "/v1/workers", worker).await;
@@ -118,12 +117,12 @@ async fn file_removal_keeps_workers_replaced_through_the_api() {
     .await;
     tokio::time::sleep(Duration::from_millis(200)).await;
     assert_eq!(known(&server.running), ["kept"]);
-    server.running.shutdown().await.unwrap();
+    server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn worker_limit_does_not_block_later_configurations() {
-    let mut rig = Rig::of(3);
+    let mut rig = TestCluster::with_slots(3);
     rig.start_some(0..3, |_, config| config.limits.workers = 2)
         .await;
     rig.wait_ready().await;
@@ -161,7 +160,7 @@ async fn worker_limit_does_not_block_later_configurations() {
 async fn worker_list_changed_without_quorum_replaces_the_old_one() {
     let ids: Vec<String> = (0..12).map(|number| format!("w{number:02}")).collect();
     let ids: Vec<&str> = ids.iter().map(String::as_str).collect();
-    let mut rig = Rig::start_three().await;
+    let mut rig = TestCluster::start_three().await;
     for slot in 0..3 {
         rig.stop(slot).await;
     }

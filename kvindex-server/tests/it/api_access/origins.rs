@@ -5,9 +5,8 @@ use hyper::Request;
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
 use kvindex_server::config::Config;
+use kvindex_testkit_node::TestNode;
 use tokio::net::TcpStream;
-
-use crate::api_server::Server;
 
 const CHANGES: [(&str, &str); 10] = [
     ("POST", "/v1/workers"),
@@ -35,14 +34,14 @@ const READS: [(&str, &str); 7] = [
 /// Tests listen on loopback only, so a remote client is one behind a local proxy.
 const REMOTE: [(&str, &str); 2] = [("host", "localhost"), ("x-forwarded-for", "192.0.2.1")];
 
-async fn server(settings: &str) -> Server {
-    Server::with(Config::from_toml(&format!("compat.dialects = 'dynamo'\n{settings}")).unwrap())
+async fn server(settings: &str) -> TestNode {
+    TestNode::with(Config::from_toml(&format!("compat.dialects = 'dynamo'\n{settings}")).unwrap())
         .await
 }
 
 /// Returns the error if the call is denied.
 async fn denial(
-    server: &Server,
+    server: &TestNode,
     (method, path): (&str, &str),
     headers: &[(&str, &str)],
 ) -> Option<String> {

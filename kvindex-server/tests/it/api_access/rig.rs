@@ -6,6 +6,7 @@ use kvindex_proto::v1::ingest_service_client::IngestServiceClient;
 use kvindex_proto::v1::query_service_client::QueryServiceClient;
 use kvindex_proto::v1::schedule_service_client::ScheduleServiceClient;
 use kvindex_server::config::Config;
+use kvindex_testkit_node::{TestNode, config};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -15,8 +16,6 @@ use tempfile::TempDir;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
-
-use crate::api_server::{Server, config};
 
 /// Transport of a call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -79,7 +78,7 @@ pub(super) fn token(name: &str, rights: &str, tenants: &str, more: &str) -> Stri
 pub(super) const ALL: &str = "read publish admin metrics";
 
 pub(super) struct Guarded {
-    pub(super) server: Server,
+    pub(super) server: TestNode,
     pub(super) file: AccessFile,
 }
 
@@ -95,7 +94,7 @@ impl Guarded {
             change(config);
         });
         Self {
-            server: Server::with(config).await,
+            server: TestNode::with(config).await,
             file,
         }
     }

@@ -1,9 +1,9 @@
 //! Rights of tokens for each call.
 
+use kvindex_testkit_node::TestNode;
 use serde_json::json;
 
 use super::rig::{ALL, Answer, Guarded, WAYS, every_call, token};
-use crate::api_server::Server;
 
 fn tokens() -> String {
     [
@@ -133,7 +133,7 @@ async fn cluster_calls_and_metrics_need_rights_over_all_tenants() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn without_an_access_file_no_token_is_needed() {
-    let server = Server::start().await;
+    let server = TestNode::start().await;
     assert_eq!(server.http("GET", "/v1/workers", "").await.0, 200);
     assert_eq!(server.http("GET", "/metrics", "").await.0, 200);
 }
@@ -166,7 +166,8 @@ async fn calls_are_counted_per_configured_token() {
 async fn invalid_access_file_prevents_startup() {
     use kvindex_server::{App, StartError};
     let file = super::rig::AccessFile::new("[[tokens]]\nname = \"x\"\n");
-    let config = crate::api_server::config(|config| config.access.file = Some(file.path.clone()));
+    let config =
+        kvindex_testkit_node::config(|config| config.access.file = Some(file.path.clone()));
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let error = App::start(config, listener).await.unwrap_err();
     assert!(

@@ -1,10 +1,10 @@
 //! The conductor's format in JSON and MessagePack: cumulative counts, and errors with their location.
 
 use kvindex_server::config::MooncakeJson;
+use kvindex_testkit_node::TestNode;
 use serde_json::{Value, json};
 
 use super::{query, registered, registration, stored};
-use crate::api_server::Server;
 use crate::compat_rig::{Engine, call, keys, server, until};
 
 const MSGPACK: &str = "application/msgpack";
@@ -19,7 +19,7 @@ fn conducted(engine: &Engine, instance: &str, rank: u32, block_size: u32) -> Val
 
 /// Starts a server with blocks of 16 tokens, as in the conductor's own test: two on the GPU, one on the CPU, one on
 /// disk.
-async fn conducted_server() -> (Server, Vec<Engine>, Vec<u32>) {
+async fn conducted_server() -> (TestNode, Vec<Engine>, Vec<u32>) {
     let server = server(Some(MooncakeJson::Conductor), false).await;
     let mut engines = vec![Engine::start(0), Engine::start(1)];
     for rank in 0..2 {

@@ -4,9 +4,9 @@
 mod conductor;
 mod rfc;
 
+use kvindex_testkit_node::TestNode;
 use serde_json::{Value, json};
 
-use crate::api_server::Server;
 use crate::compat_rig::{Engine, Stored};
 
 pub(super) fn registration(engine: &Engine, instance: &str, rank: u32, block_size: u32) -> Value {
@@ -15,7 +15,7 @@ pub(super) fn registration(engine: &Engine, instance: &str, rank: u32, block_siz
 }
 
 /// Registers a new rank and waits until the node has subscribed to it.
-pub(super) async fn registered(server: &Server, engine: &Engine, body: &Value) {
+pub(super) async fn registered(server: &TestNode, engine: &Engine, body: &Value) {
     let (status, answer) = server.post("/register", body).await;
     let instance = &body["instance_id"];
     assert_eq!(

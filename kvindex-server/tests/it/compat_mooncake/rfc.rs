@@ -3,15 +3,15 @@
 use kvindex_core::SequenceHash;
 use kvindex_core::hash::BlockHasher;
 use kvindex_server::config::MooncakeJson;
+use kvindex_testkit_node::TestNode;
 use serde_json::{Value, json};
 
 use super::{query, registered, registration, stored};
-use crate::api_server::Server;
 use crate::compat_rig::{Engine, Stored, call, keys, server, server_with, until};
 
 /// Starts a server with blocks of two tokens as in the documents' worked example: H1 on GPU (both ranks), CPU and DISK;
 /// H2 on GPU (rank 0) and CPU; H3 on DISK. Blocks without a rank in the example belong to rank 0.
-async fn worked_example() -> (Server, Vec<Engine>) {
+async fn worked_example() -> (TestNode, Vec<Engine>) {
     let server = server(Some(MooncakeJson::Rfc), false).await;
     let mut engines = vec![Engine::start(0), Engine::start(1)];
     registered(
@@ -300,7 +300,7 @@ async fn rfc_rejects_invalid_requests_with_the_documented_codes() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn dialects_are_off_by_default_and_have_limits() {
-    let off = Server::start().await;
+    let off = TestNode::start().await;
     for path in ["/query", "/query_by_hash", "/register", "/unregister"] {
         assert_eq!(off.http("POST", path, "{}").await.0, 404, "{path}");
     }

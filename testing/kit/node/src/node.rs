@@ -1,0 +1,241 @@
+//! One node in the test's process, with clients for gRPC and HTTP.
+
+use std::fs::File;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use kvindex_proto::v1;
+use kvindex_proto::v1::ingest_service_client::IngestServiceClient;
+use kvindex_proto::v1::query_service_client::QueryServiceClient;
+use kvindex_server::config::Config;
+use kvindex_server::{App, RunningApp, StartError, StopError};
+use kvindex_testkit::http::Request;
+use kvindex_testkit::{ReservedPort, wait};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use serde_json::Value;
+use tonic::transport::Channel;
+use tonic::{Code, Status};
+
+use crate::messages::{batch, worker};
+
+/// Larger than any answer in the tests.
+const MAX_ANSWER_BYTES: usize = 64 << 20;
+
+/// Returns the default configuration with a shorter `server.drain`, after applying `change`.
+pub fn config(change: impl FnOnce(&mut Config)) -> Config {
+    raise_open_file_limit();
+    let mut config = Config::defaults();
+    config.drain = Duration::from_secs(5);
+    change(&mut config);
+    config
+}
+
+/// Raises the soft limit of open files to the hard one, as the binary does. The tests need more than the usual 1,024.
+pub fn raise_open_file_limit() {
+    let maximum = getrlimit(Resource::Nofile).maximum;
+    let limit = Rlimit {
+        current: maximum,
+        maximum,
+    };
+    let _ = setrlimit(Resource::Nofile, limit);
+}
+
+/// A node on a reserved port of `127.0.0.1`. Its clients use neither TLS nor a token, and connect at their first call.
+#[derive(Debug)]
+pub struct TestNode {
+    /// The node, for checks of its internal state.
+    pub running: RunningApp,
+    /// A client of the query service.
+    pub query: QueryServiceClient<Channel>,
+    /// A client of the ingest service. Shares its connection with `query`.
+    pub ingest: IngestServiceClient<Channel>,
+    port: ReservedPort,
+}
+
+impl TestNode {
+    /// Starts a node with the unchanged [`config`].
+    pub async fn start() -> Self {
+        Self::with(config(|_| ())).await
+    }
+
+    /// Starts a node with this configuration, apart from `server.listen`.
+    pub async fn with(config: Config) -> Self {
+        Self::try_with(config).await.unwrap()
+    }
+
+    /// Like [`Self::with`], for a start that may fail.
+    ///
+    /// # Errors
+    /// Returns the reason why the node did not start.
+    pub async fn try_with(config: Config) -> Result<Self, StartError> {
+        Self::start_on(&ReservedPort::new().unwrap(), config).await
+    }
+
+    /// Starts a node on a port that clients already know, such as the one that [`Self::stop`] has returned.
+    ///
+    /// # Errors
+    /// Returns the reason why the node did not start.
+    pub async fn start_on(port: &ReservedPort, config: Config) -> Result<Self, StartError> {
+        let listener = kvindex_net::listen(port.address()).unwrap();
+        let running = App::start(config, listener).await?;
+        let channel = lazy_channel(port.address());
+        Ok(Self {
+            running,
+            query: QueryServiceClient::new(channel.clone())
+                .max_decoding_message_size(MAX_ANSWER_BYTES),
+            ingest: IngestServiceClient::new(channel),
+            port: port.clone(),
+        })
+    }
+
+    /// Stops the node gracefully. Returns its port, which refuses connections for as long as the test keeps it.
+    ///
+    /// # Panics
+    /// Panics if a task of the node has failed.
+    pub async fn stop(self) -> ReservedPort {
+        self.try_stop().await.unwrap()
+    }
+
+    pub(crate) async fn try_stop(self) -> Result<ReservedPort, StopError> {
+        let data_dir = self.running.live_config().get().cluster.data_dir.clone();
+        drop(self.query);
+        drop(self.ingest);
+        self.running.shutdown().await?;
+        // A process would release the lock when it exits. Here, the node's last task releases it a little later.
+        if let Some(data_dir) = data_dir
+            && let Ok(lock) = File::open(data_dir.join("log/lock"))
+        {
+            wait::until("the stopped node unlocks its log", || {
+                std::future::ready(lock.try_lock())
+            })
+            .await;
+            lock.unlock().unwrap();
+        }
+        Ok(self.port)
+    }
+
+    /// Returns the address of the public listener.
+    pub fn address(&self) -> SocketAddr {
+        self.port.address()
+    }
+
+    /// Returns `http://127.0.0.1:PORT`.
+    pub fn url(&self) -> String {
+        format!("http://{}", self.address())
+    }
+
+    /// Returns a gRPC channel with its own connection, which opens at the first call.
+    pub fn channel(&self) -> Channel {
+        lazy_channel(self.address())
+    }
+
+    /// Returns an HTTP request for a path of this node.
+    pub fn request(&self, method: &str, path: &str) -> Request {
+        Request::new(method, format!("{}{path}", self.url()))
+    }
+
+    /// Sends an HTTP request without headers. Returns status and body.
+    pub async fn http(&self, method: &str, path: &str, body: impl Into<Vec<u8>>) -> (u16, String) {
+        let response = self.request(method, path).body(body).send().await;
+        (response.status, response.text())
+    }
+
+    /// Sends a POST request with JSON. Returns status and body; a body that is not JSON becomes a JSON string.
+    pub async fn post(&self, path: &str, body: &Value) -> (u16, Value) {
+        let (status, text) = self.http("POST", path, body.to_string()).await;
+        (
+            status,
+            serde_json::from_str(&text).unwrap_or(Value::String(text)),
+        )
+    }
+
+    /// Registers a new [`worker`] with an address.
+    pub async fn register(&mut self, worker_id: &str) {
+        self.register_as(v1::RegisterRequest {
+            address: Some("10.0.0.1:8000".into()),
+            ..worker(worker_id)
+        })
+        .await;
+    }
+
+    /// Registers a new worker.
+    pub async fn register_as(&mut self, request: v1::RegisterRequest) {
+        let change = apply_change("the worker is registered", || {
+            let mut ingest = self.ingest.clone();
+            let request = request.clone();
+            async move { ingest.register(request).await }
+        })
+        .await;
+        match change.answer.outcome() {
+            v1::RegisterOutcome::Created => {}
+            v1::RegisterOutcome::Unchanged if change.was_repeated => {}
+            _ => panic!("the worker is not new: {:?}", change.answer),
+        }
+    }
+
+    /// Pushes batch `seq` of generation 1.
+    pub async fn push(&mut self, worker_id: &str, seq: u64, events: Vec<v1::PublishEvent>) {
+        self.publish(batch(worker_id, 1, seq, events)).await;
+    }
+
+    /// Pushes a new batch.
+    pub async fn publish(&mut self, request: v1::PublishRequest) {
+        let change = apply_change("the batch is applied", || {
+            let mut ingest = self.ingest.clone();
+            let request = request.clone();
+            async move { ingest.publish(request).await }
+        })
+        .await;
+        assert_eq!(change.answer.applied_seq, request.seq);
+        assert!(
+            change.was_repeated || !change.answer.duplicate,
+            "{:?}",
+            change.answer
+        );
+    }
+
+    /// Queries a prompt over gRPC.
+    pub async fn find(&mut self, prompt: v1::Prompt) -> v1::MatchResponse {
+        let request = v1::MatchRequest {
+            prompt: Some(prompt),
+            ..v1::MatchRequest::default()
+        };
+        self.query.r#match(request).await.unwrap().into_inner()
+    }
+}
+
+fn lazy_channel(address: SocketAddr) -> Channel {
+    Channel::from_shared(format!("http://{address}"))
+        .unwrap()
+        .connect_lazy()
+}
+
+pub(crate) struct AppliedChange<T> {
+    answer: T,
+    /// A failed call may have been applied too, so its repetition may be a duplicate.
+    was_repeated: bool,
+}
+
+/// Sends a change until a leader accepts it, because a stall of the machine can cause an election at any time.
+pub(crate) async fn apply_change<T, F>(what: &str, mut call: impl FnMut() -> F) -> AppliedChange<T>
+where
+    F: Future<Output = Result<tonic::Response<T>, Status>>,
+{
+    let mut calls = 0;
+    let answer = wait::until(what, || {
+        calls += 1;
+        let response = call();
+        async move {
+            match response.await {
+                Ok(response) => Ok(response.into_inner()),
+                Err(status) if status.code() == Code::Unavailable => Err(status),
+                Err(status) => panic!("{status:?}"),
+            }
+        }
+    })
+    .await;
+    AppliedChange {
+        answer,
+        was_repeated: calls > 1,
+    }
+}
