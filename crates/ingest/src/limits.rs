@@ -15,7 +15,7 @@ pub const DIGEST_WINDOW: usize = 1024;
 /// How long batches below the index's last applied one may wait for that one to arrive, in milliseconds. Two
 /// subscriptions to one engine differ by far less. If it has not arrived by then, the waiting batches belong to a new
 /// generation.
-pub const MAX_DOUBT_MS: u64 = 2_000;
+pub const MAX_RESUME_WAIT_MS: u64 = 2_000;
 
 /// Maximum number of blocks in a command that combines several batches.
 pub const MAX_BLOCKS_PER_COMMAND: usize = 16_384;

@@ -19,16 +19,67 @@
 //! After a reconnect without a working replay, receiving the next or a higher number proves nothing: a restarted engine
 //! may have sent that many batches unnoticed. The generation counts as the same only if there was no time for that.
 //!
-//! A stream that the index already has blocks of starts in doubt, see `doubt`.
+//! # States
+//!
+//! Three enums change independently, because connection events, live batches and replays use different sockets and
+//! overtake each other.
+//!
+//! **`Connection`** records on which connection the next live batch arrives. Batches may still be read after their
+//! connection was lost. `Connected` leads from every state to `New`.
+//!
+//! ```text
+//!   state          live batch   Disconnected
+//!   Initial        Receiving    Lost
+//!   New            Receiving    LostWhileNew
+//!   Receiving      Receiving    Lost
+//!   Lost           Draining     Lost
+//!   LostWhileNew   Draining     LostWhileNew
+//!   Draining       Draining     Lost
+//! ```
+//!
+//! **`Verification`** records whether that connection's batches belong to the followed generation. A replay that begins
+//! with the last applied batch leads from every state to `Verified`, and so does a new generation.
+//!
+//! ```text
+//!   state                 event                                               next state
+//!   Verified              Connected after earlier batches                     Reconnected
+//!   Reconnected           its replay fails                                    ReplayFailed
+//!                         a live batch, if there is no replay socket          Verified: the number decides
+//!                         Connected, and no batch is applied or held back     Verified
+//!   ReplayFailed          the replay for the next batch or a silence fails    Verified: the numbers decide
+//!                         Connected, and no batch is applied or held back     ReplayFailedEarlier
+//!   ReplayFailedEarlier   any replay fails                                    Verified: the numbers decide
+//!                         Connected after earlier batches                     ReplayFailed
+//!   Resumed               the start, if the index has blocks; see `resume`    Verified
+//! ```
+//!
+//! **`ReplayState`** records whether a replay is running. Live batches are held back meanwhile.
+//!
+//! For example, batches 0 to 5 are applied, the connection breaks and returns, and the engine has published batch 6:
+//!
+//! ```text
+//!   input          Connection   Verification   ReplayState    action
+//!   Disconnected   Lost         Verified       NotRequested
+//!   Connected      New          Reconnected    Running        RequestReplay from 5
+//!   Replayed 5     New          Verified       Running        (the digest is the same)
+//!   Replayed 6     New          Verified       Running        Apply 6
+//!   ReplayEnd      New          Verified       NotRequested
+//!   Live 7         Receiving    Verified       NotRequested   Apply 7
+//! ```
+//!
+//! `Verification` is about the batches that were received. Whether the engine has restarted *since* is a separate fact,
+//! `silent_since_disconnect`, which holds in this example from the first input until batch 5 is replayed.
 
+mod connection;
 mod contract;
 mod digests;
-mod doubt;
 mod holdback;
 mod replaying;
+mod resume;
+mod verification;
 
 #[cfg(test)]
-mod doubt_test;
+mod resume_test;
 #[cfg(test)]
 mod rules_test;
 #[cfg(test)]
@@ -37,59 +88,75 @@ mod simulation_test;
 use kvindex_core::BatchSeq;
 use kvindex_core::ids::Generation;
 
+pub use connection::BatchOrigin;
+use connection::Connection;
 pub use contract::{Action, Arrival, Input, Resume, SequencerConfig, SyncPhase};
 use digests::Digests;
-pub use doubt::VerifiedPosition;
-use doubt::{Doubt, DuplicatesUntil};
 use holdback::Holdback;
+use resume::DuplicatesUntil;
+pub use resume::VerifiedPosition;
+use verification::{UnverifiedResume, Verification};
 
 /// The state machine of one stream.
 #[derive(Debug)]
 pub struct Sequencer<B> {
     config: SequencerConfig,
     generation: Generation,
+    connection: Connection,
+    origin: BatchOrigin,
+    verification: Verification,
+    replay: ReplayState,
     /// The index has blocks that cannot be verified, so the first message starts a new generation.
     needs_new_generation: bool,
-    /// Set while it is not verified that the engine is still in the index's generation.
-    doubt: Option<Doubt>,
-    /// Set after that was verified, while batches that the index already has may still arrive.
+    /// Set after a resumed stream was verified, while batches that the index already has may still arrive.
     duplicates: Option<DuplicatesUntil>,
-    /// Batches that were buffered earlier are being read. They are held back until [`Input::Connected`].
-    hold_until_connected: bool,
     /// Number of the next batch to apply.
     next: u64,
     applied: Digests,
-    replay: Option<Replay>,
     /// Live batches that wait for the replay to end.
     held: Holdback<B>,
     /// The last applied batch came from a replay, so live batches with lower numbers may still arrive.
     replay_is_ahead: bool,
-    /// The next live batch is the first one on its connection.
-    first_on_connection: bool,
     /// A message of the engine was received, live or by replay.
     has_received: bool,
-    /// Set after a reconnect, until a replay has verified the generation.
-    reconnected: bool,
-    /// That replay failed. The next batch requests another one; if it fails too, sequence numbers decide, as without a
-    /// replay socket.
-    verification_failed: bool,
     /// Nothing was received since a connection was lost, so the engine may have restarted.
     silent_since_disconnect: bool,
     /// Time of the last message before that.
     alive_ms: u64,
-    /// The next [`Input::Connected`] reports a new connection. Batches before it arrived on an earlier one.
-    next_connect_is_reconnect: bool,
     /// Time of the current input.
     now_ms: u64,
-    /// Received batches may come from an earlier connection.
-    origin_unclear: bool,
     /// Highest number known to exist in this generation.
     newest: Option<u64>,
     behind_since_ms: Option<u64>,
-    /// The publisher is connected. Only then does silence trigger a replay.
-    connected: bool,
     last_activity_ms: u64,
     idle_backoff: u64,
+}
+
+/// Whether the sequencer waits for a replay.
+#[derive(Debug, Clone, Copy)]
+enum ReplayState {
+    NotRequested,
+    /// Batches that were buffered earlier are being read. They are held back, and the request follows at
+    /// [`Input::Connected`].
+    Deferred,
+    Running(Replay),
+}
+
+impl ReplayState {
+    fn running(self) -> Option<Replay> {
+        match self {
+            Self::Running(replay) => Some(replay),
+            Self::NotRequested | Self::Deferred => None,
+        }
+    }
+
+    fn is_running(self) -> bool {
+        matches!(self, Self::Running(_))
+    }
+
+    fn is_deferred(self) -> bool {
+        matches!(self, Self::Deferred)
+    }
 }
 
 /// A requested replay.
@@ -138,26 +205,24 @@ impl<B> Sequencer<B> {
             // If nothing was applied, there are no blocks of an earlier generation to discard.
             needs_new_generation: resume.is_some_and(|resume| resume.applied.is_some())
                 && last.is_none(),
-            doubt: last.map(|_| Doubt::default()),
+            connection: Connection::Initial,
+            origin: BatchOrigin::LastConnection,
+            verification: match last {
+                Some(_) => Verification::Resumed(UnverifiedResume::default()),
+                None => Verification::Verified,
+            },
             duplicates: None,
-            hold_until_connected: false,
             next: last.map_or(0, |(seq, _)| seq.saturating_add(1)),
             applied,
-            replay: None,
+            replay: ReplayState::NotRequested,
             held: Holdback::default(),
             replay_is_ahead: false,
-            first_on_connection: false,
             has_received: false,
-            reconnected: false,
-            verification_failed: false,
             silent_since_disconnect: false,
             alive_ms: 0,
-            next_connect_is_reconnect: false,
             now_ms: 0,
-            origin_unclear: false,
             newest: None,
             behind_since_ms: None,
-            connected: false,
             last_activity_ms: 0,
             idle_backoff: 1,
         }
@@ -185,9 +250,8 @@ impl<B> Sequencer<B> {
                 self.connect(out);
             }
             Input::Disconnected => {
-                self.connected = false;
+                self.connection = self.connection.after_disconnect();
                 self.silent_since_disconnect = self.applied.last().is_some();
-                self.next_connect_is_reconnect = true;
             }
             Input::Replaced => {
                 self.touch(now_ms);
@@ -201,11 +265,14 @@ impl<B> Sequencer<B> {
     /// Returns whether the index is up to date with the stream.
     #[must_use]
     pub fn phase(&self) -> SyncPhase {
-        let replaying = self.verification_failed
+        let replaying = self.verification.must_repeat_replay()
             || self
                 .replay
+                .running()
                 .is_some_and(|replay| replay.cause != ReplayCause::Idle);
-        let known = self.has_received && !self.silent_since_disconnect && self.doubt.is_none();
+        let known = self.has_received
+            && !self.silent_since_disconnect
+            && self.verification.unverified_resume().is_none();
         match (known, replaying || self.has_missing()) {
             (false, _) => SyncPhase::Unverified,
             (true, true) => SyncPhase::CatchingUp,
@@ -252,8 +319,9 @@ impl<B> Sequencer<B> {
             return; // reserved for the end marker
         }
         self.has_received = true;
-        self.connected = true;
-        if std::mem::take(&mut self.first_on_connection) && !self.continues_held(&arrival) {
+        let is_first = self.connection.awaits_first_batch();
+        self.connection = self.connection.after_batch();
+        if is_first && !self.continues_held(&arrival) {
             self.held.clear();
         }
         self.accept(arrival, out);
@@ -273,19 +341,19 @@ impl<B> Sequencer<B> {
     /// Handles a live batch, newly received or previously held back.
     fn accept(&mut self, arrival: Arrival<B>, out: &mut Vec<Action<B>>) {
         match &mut self.replay {
-            None => match self.needs_verification() {
+            ReplayState::NotRequested | ReplayState::Deferred => match self.needs_verification() {
                 true => self.hold_and_verify(arrival, out),
                 false => self.process_live(arrival, out),
             },
             // The generation is verified and no earlier batch is missing, so the batch need not wait for the replay's
             // end. A reply was received, so no more batches of an earlier connection can follow.
-            Some(replay)
+            ReplayState::Running(replay)
                 if replay.is_confirmed() && arrival.seq == self.next && self.held.is_empty() =>
             {
                 replay.next_before += 1;
                 self.process_live(arrival, out);
             }
-            Some(_) => {
+            ReplayState::Running(_) => {
                 self.newest = self.newest.max(Some(arrival.seq));
                 self.hold(arrival);
             }
@@ -317,18 +385,19 @@ impl<B> Sequencer<B> {
     /// Applies the rules of the module documentation to a live batch that need not wait for a replay.
     pub(super) fn process_live(&mut self, arrival: Arrival<B>, out: &mut Vec<Action<B>>) {
         self.new_generation_if_needed(out);
-        if let Some(doubt) = self.doubt {
-            return self.handle_in_doubt(doubt, arrival, out);
+        if let Verification::Resumed(resume) = self.verification {
+            return self.verify_resume_by_number(resume, arrival, out);
         }
         if !self.config.has_replay {
-            self.reconnected = false; // without a replay socket, numbers decide
+            // The batch's number decides.
+            self.verification = self.verification.without_comparison();
         }
         let seq = arrival.seq;
         if self.is_already_indexed(&arrival) {
             out.push(Action::Duplicate);
         } else if seq < self.next {
             self.process_old_number(arrival, out);
-        } else if seq == self.next && !self.verification_failed {
+        } else if seq == self.next && !self.verification.must_repeat_replay() {
             if std::mem::take(&mut self.silent_since_disconnect) && self.may_have_restarted(seq) {
                 self.live_after_restart(arrival, out);
             } else {
@@ -425,27 +494,30 @@ impl<B> Sequencer<B> {
     }
 
     fn mark_verified(&mut self) {
-        self.doubt = None;
-        self.reconnected = false;
-        self.verification_failed = false;
+        self.verification = Verification::Verified;
         self.silent_since_disconnect = false;
     }
 
     fn connect(&mut self, out: &mut Vec<Action<B>>) {
-        self.connected = true;
-        self.connection_changed();
-        if std::mem::take(&mut self.next_connect_is_reconnect) {
+        if self.connection.may_have_ended() {
             // Batches of the earlier connection prove nothing about the engine on this connection.
             self.silent_since_disconnect = self.applied.last().is_some();
         }
-        if !self.config.has_replay {
-            self.reconnected = self.applied.last().is_some();
-            return;
+        self.connection = Connection::New;
+        self.duplicates = None;
+        // Without a replay socket, the first batch of this connection decides about the held-back ones.
+        let follows_batches =
+            self.applied.last().is_some() || self.config.has_replay && !self.held.is_empty();
+        self.verification = if follows_batches {
+            self.verification.after_reconnect()
+        } else {
+            self.verification.without_comparison()
+        };
+        if self.config.has_replay {
+            // Also if a replay is running: the engine that answers it may have restarted, and the held-back batches
+            // arrived on an earlier connection.
+            self.request_replay(ReplayCause::Resync, out);
         }
-        self.reconnected = self.applied.last().is_some() || !self.held.is_empty();
-        // Also if a replay is running: the engine that answers it may have restarted, and the held-back batches arrived
-        // on an earlier connection.
-        self.request_replay(ReplayCause::Resync, out);
     }
 
     /// Switches to another engine. The held-back batches belong to the previous one.
@@ -460,10 +532,10 @@ impl<B> Sequencer<B> {
     }
 
     fn tick(&mut self, now_ms: u64, out: &mut Vec<Action<B>>) {
-        self.tick_in_doubt(now_ms, out);
+        self.tick_unverified(now_ms, out);
         let silence = now_ms.saturating_sub(self.last_activity_ms);
         let due = silence >= self.config.idle_poll_ms.saturating_mul(self.idle_backoff);
-        if self.config.has_replay && self.connected && self.replay.is_none() && due {
+        if self.config.has_replay && self.connection.is_up() && !self.replay.is_running() && due {
             self.last_activity_ms = now_ms;
             self.request_replay(ReplayCause::Idle, out);
         }

@@ -2,10 +2,20 @@
 
 use kvindex_core::BatchSeq;
 
-use super::{Action, Arrival, Replay, ReplayCause, Sequencer};
+use super::verification::{Attempt, Verification};
+use super::{Action, Arrival, BatchOrigin, Replay, ReplayCause, ReplayState, Sequencer};
 
 /// Longest interval between requests to a failing replay socket, in idle periods.
 const MAX_IDLE_BACKOFF: u64 = 12;
+
+/// How a replay ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ReplayOutcome {
+    /// It was read up to its end marker.
+    Complete,
+    /// It failed or was abandoned before that.
+    Incomplete,
+}
 
 impl<B> Sequencer<B> {
     /// Requests a replay from the last applied batch, so that the first reply shows whether the engine has restarted;
@@ -14,7 +24,7 @@ impl<B> Sequencer<B> {
         let last = self.applied.last().map(|(seq, _)| seq);
         let from = last.unwrap_or(0);
         let verified = last.is_none();
-        self.replay = Some(Replay {
+        self.replay = ReplayState::Running(Replay {
             from,
             next_before: self.next,
             verified,
@@ -22,7 +32,6 @@ impl<B> Sequencer<B> {
             cause,
         });
         self.held.mark_older();
-        self.hold_until_connected = false;
         out.push(Action::RequestReplay {
             from: BatchSeq(from),
         });
@@ -30,7 +39,7 @@ impl<B> Sequencer<B> {
 
     /// Handles a batch of the running replay.
     pub(super) fn handle_replayed(&mut self, arrival: Arrival<B>, out: &mut Vec<Action<B>>) {
-        let Some(replay) = self.replay.as_mut() else {
+        let ReplayState::Running(replay) = &mut self.replay else {
             return;
         };
         if arrival.seq < replay.from || arrival.seq == u64::MAX {
@@ -57,21 +66,19 @@ impl<B> Sequencer<B> {
     fn verify(&mut self, replay: Replay, arrival: Arrival<B>, out: &mut Vec<Action<B>>) {
         if arrival.seq == replay.from {
             if self.applied.get(arrival.seq) == Some(arrival.digest) {
-                self.replay = Some(Replay {
+                self.replay = ReplayState::Running(Replay {
                     verified: true,
                     ..replay
                 });
-                self.resolve_doubt();
-                self.mark_verified();
+                self.mark_verified_by_replay();
             } else {
                 self.handle_restart(Some(arrival.seq), out);
             }
             return;
         }
         if arrival.seq == self.next
-            || self.reconnected
+            || self.verification.awaits_comparison()
             || self.silent_since_disconnect
-            || self.doubt.is_some()
         {
             // The engine no longer buffers the last applied batch, so this one may belong to another generation. That
             // is likely after a reconnect, and without a gap nothing would show it, so start a new generation.
@@ -82,7 +89,7 @@ impl<B> Sequencer<B> {
             verified: true,
             ..replay
         };
-        self.replay = Some(replay);
+        self.replay = ReplayState::Running(replay);
         self.replay_forward(replay, arrival, out);
     }
 
@@ -119,17 +126,17 @@ impl<B> Sequencer<B> {
     fn trusted_front(&self) -> Option<u64> {
         let is_resync = self
             .replay
+            .running()
             .is_some_and(|replay| replay.cause == ReplayCause::Resync);
-        let held = self
-            .held
-            .front()
-            .filter(|_| !(is_resync && self.is_front_older()));
-        held.map(|held| held.seq)
+        if is_resync && self.is_front_older() {
+            return None;
+        }
+        self.held.front().map(|held| held.seq)
     }
 
     /// Returns true if the first held-back batch is, or may be, older than the last replay.
     fn is_front_older(&self) -> bool {
-        self.origin_unclear || self.held.front_is_older()
+        self.origin == BatchOrigin::Unclear || self.held.front_is_older()
     }
 
     /// Applies held-back batches that fill a gap in the replay before `seq`.
@@ -164,7 +171,7 @@ impl<B> Sequencer<B> {
 
     /// Handles the replay's end marker.
     pub(super) fn replay_end(&mut self, out: &mut Vec<Action<B>>) {
-        let Some(replay) = self.replay.map(|replay| Replay {
+        let Some(replay) = self.replay.running().map(|replay| Replay {
             answered: true,
             ..replay
         }) else {
@@ -181,12 +188,12 @@ impl<B> Sequencer<B> {
             // The replay is complete, so a higher number seen before belongs to the last generation or is lost.
             self.newest = self.newest.filter(|newest| *newest < self.next);
         }
-        self.finish(replay, true, out);
+        self.finish(replay, ReplayOutcome::Complete, out);
     }
 
     /// Handles a replay that timed out, broke off or returned an invalid message.
     pub(super) fn replay_failed(&mut self, out: &mut Vec<Action<B>>) {
-        let Some(replay) = self.replay else {
+        let ReplayState::Running(replay) = self.replay else {
             return;
         };
         if self.next > replay.next_before {
@@ -195,28 +202,33 @@ impl<B> Sequencer<B> {
         }
         // A batch that may be late cannot be verified now, so it counts as a restart.
         self.replay_is_ahead = false;
-        // In doubt, the first failure does not delay the next request, because the index's blocks are unverified until
-        // then.
-        if self.doubt.is_none() || self.verification_failed {
+        // After a resume, the first failure does not delay the next request, because the index's blocks are unverified
+        // until then.
+        let resume = self.verification.unverified_resume();
+        if resume.is_none_or(|resume| resume.attempt != Attempt::FirstReplay) {
             self.idle_backoff = (self.idle_backoff * 2).min(MAX_IDLE_BACKOFF);
         }
-        if let Some(doubt) = self.doubt {
-            return self.replay_failed_in_doubt(doubt, out);
+        if let Some(resume) = resume {
+            return self.resume_replay_failed(resume, out);
         }
-        if self.origin_unclear {
+        if self.origin == BatchOrigin::Unclear {
             // The held-back batches may belong to several generations, so their numbers prove nothing. Missing ones are
             // requested again.
             self.held.clear();
         }
-        self.verification_failed = self.reconnected && replay.cause == ReplayCause::Resync;
-        self.reconnected = self.verification_failed;
-        self.finish(replay, false, out);
+        let was_comparison =
+            self.verification.awaits_comparison() && replay.cause == ReplayCause::Resync;
+        self.verification = if was_comparison {
+            Verification::ReplayFailed
+        } else {
+            Verification::Verified
+        };
+        self.finish(replay, ReplayOutcome::Incomplete, out);
     }
 
-    /// Returns to live batches, beginning with the held-back ones, which may reveal the next gap. `ended` is true if
-    /// the replay was complete.
-    fn finish(&mut self, replay: Replay, ended: bool, out: &mut Vec<Action<B>>) {
-        self.replay = None;
+    /// Returns to live batches, beginning with the held-back ones, which may reveal the next gap.
+    fn finish(&mut self, replay: Replay, outcome: ReplayOutcome, out: &mut Vec<Action<B>>) {
+        self.replay = ReplayState::NotRequested;
         let no_progress = self.next == replay.next_before;
         if replay.cause == ReplayCause::Gap
             && no_progress
@@ -224,7 +236,7 @@ impl<B> Sequencer<B> {
         {
             self.skip_to(seq, out);
         }
-        while self.replay.is_none() {
+        while !self.replay.is_running() {
             let older = self.is_front_older() && replay.answered;
             let Some(arrival) = self.held.pop() else {
                 break;
@@ -239,9 +251,12 @@ impl<B> Sequencer<B> {
         }
         // Request batches that are still missing, as long as replays return new ones.
         let unfinished = self.has_missing() && !no_progress;
-        if self.replay.is_none() && unfinished {
+        if !self.replay.is_running() && unfinished {
             self.request_replay(ReplayCause::Resync, out);
-        } else if self.replay.is_none() && ended && self.held.is_empty() {
+        } else if !self.replay.is_running()
+            && outcome == ReplayOutcome::Complete
+            && self.held.is_empty()
+        {
             self.newest = self.newest.filter(|newest| *newest < self.next);
         }
     }

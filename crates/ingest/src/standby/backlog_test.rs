@@ -243,7 +243,7 @@ fn batches_after_draining_belong_to_the_new_connection() {
     story.0.drained();
     story.0.link_changed(true, 0);
     assert!(!story.0.must_drain());
-    // The connection is reported once, so the engine's second batch is not in doubt.
+    // The connection is reported once, so the engine's second batch needs no verification.
     story.receive(&[(2, 0)]).0.drained();
     story.receive(&[(2, 1)]).read("gen1 1:a2.0 1:a2.1");
 }

@@ -13,7 +13,9 @@ mod simulated_test;
 #[cfg(test)]
 mod simulation_test;
 
-use super::sequencer::{Action, Arrival, Input, Resume, Sequencer, SequencerConfig, SyncPhase};
+use super::sequencer::{
+    Action, Arrival, BatchOrigin, Input, Resume, Sequencer, SequencerConfig, SyncPhase,
+};
 use super::status::StreamProgress;
 use backlog::{Backlog, BacklogItem, LinkChange};
 use kvindex_core::BatchSeq;
@@ -261,7 +263,10 @@ impl<B: Clone> StreamBuffer<B> {
     pub fn step(&mut self, input: Input<B>, now_ms: u64, out: &mut Vec<Action<B>>) {
         if let Some(sequencer) = &mut self.sequencer {
             self.clock_ms = self.clock_ms.max(now_ms);
-            sequencer.set_origin_unclear(self.unread.is_some());
+            sequencer.set_origin(match self.unread {
+                Some(_) => BatchOrigin::Unclear,
+                None => BatchOrigin::LastConnection,
+            });
             sequencer.step(input, self.clock_ms, out);
         }
     }

@@ -7,7 +7,7 @@ use kvindex_core::ids::Generation;
 
 use super::rules_test::{Story, arrival, live, replayed};
 use super::{Input, Resume, Sequencer, SequencerConfig, SyncPhase, VerifiedPosition};
-use crate::limits::MAX_DOUBT_MS;
+use crate::limits::MAX_RESUME_WAIT_MS;
 
 /// Returns the position of an index with batches up to 5 of engine run 1, in generation 4.
 fn resume() -> Resume {
@@ -207,7 +207,7 @@ fn without_replay_lower_numbers_eventually_start_a_new_generation() {
         .check(live(2, 0), "")
         .check(Input::Tick, "")
         .check(live(2, 1), "");
-    story.now_ms += MAX_DOUBT_MS;
+    story.now_ms += MAX_RESUME_WAIT_MS;
     story
         .check(Input::Tick, "gen5 a2.0 a2.1")
         .phase(SyncPhase::CaughtUp, false)
@@ -234,7 +234,7 @@ fn numbers_of_two_connections_are_not_mixed() {
         .check(live(2, 1), "")
         .check(Input::Connected, "")
         .check(live(2, 2), "");
-    story.now_ms += MAX_DOUBT_MS;
+    story.now_ms += MAX_RESUME_WAIT_MS;
     story.check(Input::Tick, "gen5 a2.0 a2.1 a2.2");
 }
 

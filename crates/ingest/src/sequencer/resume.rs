@@ -14,19 +14,11 @@
 
 use std::cmp::Ordering;
 
-use super::{Action, Arrival, ReplayCause, Resume, Sequencer};
-use crate::limits::MAX_DOUBT_MS;
+use super::connection::{BatchOrigin, Connection};
+use super::verification::{Attempt, UnverifiedResume, Verification};
+use super::{Action, Arrival, ReplayCause, ReplayState, Resume, Sequencer};
+use crate::limits::MAX_RESUME_WAIT_MS;
 use kvindex_core::ids::Generation;
-
-/// State while it is not verified whether the engine has restarted.
-#[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Doubt {
-    /// A number below the last applied one was received. The connection is either older than that batch or of another
-    /// generation, so receiving the next number proves nothing.
-    saw_lower_seq: bool,
-    /// The replay socket failed twice, so sequence numbers decide, as without a replay socket.
-    by_numbers: bool,
-}
 
 /// The index is ahead of this subscription in the same generation. Batches below its last applied number may still
 /// arrive here, as duplicates.
@@ -55,13 +47,12 @@ impl<B> Sequencer<B> {
     #[must_use]
     pub fn with_verified_position(mut self, verified: VerifiedPosition, resume: &Resume) -> Self {
         let last = resume.applied.map_or(verified.seq, |seq| seq.0);
-        self.doubt = None;
+        self.verification = Verification::Verified;
         self.needs_new_generation = false;
         self.generation = resume.generation;
         self.has_received = true;
-        self.connected = true;
         // The connection may be lost already, and the backlog may have dropped its `Disconnected`.
-        self.next_connect_is_reconnect = true;
+        self.connection = Connection::Draining;
         self.next = last.saturating_add(1);
         self.applied = super::Digests::default();
         if verified.seq < last {
@@ -84,16 +75,16 @@ impl<B> Sequencer<B> {
     /// socket and buffered batches: the replay is then newer than all of these.
     #[must_use]
     pub fn holding_until_connected(mut self) -> Self {
-        self.hold_until_connected = true;
+        self.replay = ReplayState::Deferred;
         self
     }
 
     /// Stops accepting the next number as proof. For a connection on which another generation was received.
     #[must_use]
     pub fn distrusting_numbers(mut self) -> Self {
-        self.doubt
-            .iter_mut()
-            .for_each(|doubt| doubt.saw_lower_seq = true);
+        if let Verification::Resumed(resume) = &mut self.verification {
+            resume.saw_lower_seq = true;
+        }
         self
     }
 
@@ -106,19 +97,18 @@ impl<B> Sequencer<B> {
     /// Returns true if it is verified that the batches of the last connection belong to the followed generation. After
     /// a disconnect, this still holds for those that are unread.
     fn is_connection_verified(&self) -> bool {
-        !(self.doubt.is_some()
-            || self.needs_new_generation
-            || self.reconnected
-            || self.verification_failed)
+        self.verification == Verification::Verified && !self.needs_new_generation
     }
 
     /// Returns the verified position of this subscription, or `None` while its generation is not verified.
     #[must_use]
     pub fn verified(&self) -> Option<VerifiedPosition> {
-        let previous = self
+        if !self.is_connection_verified() {
+            return None;
+        }
+        let (seq, digest) = self
             .duplicates
-            .map_or(self.applied.last(), |resolved| resolved.last_received);
-        let (seq, digest) = previous.filter(|_| self.is_connection_verified())?;
+            .map_or(self.applied.last(), |resolved| resolved.last_received)?;
         Some(VerifiedPosition {
             generation: self.generation,
             seq,
@@ -134,35 +124,36 @@ impl<B> Sequencer<B> {
 
     /// Returns true if a live batch must wait until a replay has verified its generation, and none is running.
     pub(super) fn needs_verification(&self) -> bool {
-        self.hold_until_connected
-            || self.config.has_replay && self.doubt.is_some_and(|doubt| !doubt.by_numbers)
+        let resume = self.verification.unverified_resume();
+        let wants_replay = resume.is_some_and(|resume| resume.attempt != Attempt::Numbers);
+        self.replay.is_deferred() || self.config.has_replay && wants_replay
     }
 
-    /// Sets whether batches may come from an earlier connection, and so from an earlier generation, until the next
-    /// [`Input::Connected`](super::Input::Connected).
-    pub fn set_origin_unclear(&mut self, unclear: bool) {
-        self.origin_unclear = unclear;
+    /// Sets the origin of the held-back batches and of those that follow.
+    pub fn set_origin(&mut self, origin: BatchOrigin) {
+        self.origin = origin;
     }
 
     /// Holds a batch back and requests a replay to verify its generation.
     pub(super) fn hold_and_verify(&mut self, arrival: Arrival<B>, out: &mut Vec<Action<B>>) {
         self.newest = self.newest.max(Some(arrival.seq));
         self.hold(arrival);
-        if !self.hold_until_connected {
+        if !self.replay.is_deferred() {
             self.request_replay(ReplayCause::Resync, out);
         }
     }
 
-    /// Ends the doubt: the engine is still in the index's generation. Batches that the index already has may still
-    /// arrive.
-    pub(super) fn resolve_doubt(&mut self) {
-        if self.doubt.take().is_some() {
+    /// Records that a replay has verified the generation. If the stream was resumed, batches that the index already has
+    /// may still arrive.
+    pub(super) fn mark_verified_by_replay(&mut self) {
+        if self.verification.unverified_resume().is_some() {
             let until = self.next.saturating_sub(1);
             self.duplicates = Some(DuplicatesUntil {
                 until,
                 last_received: None,
             });
         }
+        self.mark_verified();
     }
 
     /// Returns true if the index already received this batch through another subscription.
@@ -184,21 +175,21 @@ impl<B> Sequencer<B> {
         new
     }
 
-    /// Handles a batch while in doubt, by its number and digest alone.
-    pub(super) fn handle_in_doubt(
+    /// Handles a batch of an unverified resumed stream, by its number and digest alone.
+    pub(super) fn verify_resume_by_number(
         &mut self,
-        doubt: Doubt,
+        resume: UnverifiedResume,
         arrival: Arrival<B>,
         out: &mut Vec<Action<B>>,
     ) {
         let Some((last, digest)) = self.applied.last() else {
-            return self.restarted_by_numbers(Some(arrival), out); // not in doubt without a last batch
+            return self.restarted_by_numbers(Some(arrival), out); // unreachable: a resume has a last batch
         };
         match arrival.seq.cmp(&last) {
             Ordering::Less => {
-                self.doubt = Some(Doubt {
+                self.verification = Verification::Resumed(UnverifiedResume {
                     saw_lower_seq: true,
-                    ..doubt
+                    ..resume
                 });
                 self.hold(arrival);
             }
@@ -207,7 +198,7 @@ impl<B> Sequencer<B> {
                 out.extend(self.held.take_all().iter().map(|_| Action::Duplicate));
                 out.push(Action::Duplicate);
             }
-            Ordering::Greater if arrival.seq == self.next && !doubt.saw_lower_seq => {
+            Ordering::Greater if arrival.seq == self.next && !resume.saw_lower_seq => {
                 self.mark_verified();
                 self.apply(arrival, out);
             }
@@ -225,26 +216,24 @@ impl<B> Sequencer<B> {
             .for_each(|arrival| self.accept(arrival, out));
     }
 
-    /// Handles a new connection. Batches of the previous one prove nothing about it, unless the numbers continue.
-    pub(super) fn connection_changed(&mut self) {
-        self.duplicates = None;
-        self.first_on_connection = true;
-        self.doubt = self.doubt.map(|doubt| Doubt {
-            by_numbers: false,
-            ..doubt
-        });
-    }
-
-    /// Handles a replay that failed while in doubt. After the first failure the held-back batches wait for one more
-    /// attempt. They also wait while they may come from an earlier connection, because their numbers then prove
-    /// nothing; the next [`Input::Connected`](super::Input::Connected) requests another replay.
-    pub(super) fn replay_failed_in_doubt(&mut self, doubt: Doubt, out: &mut Vec<Action<B>>) {
-        self.replay = None;
-        let failed_before = std::mem::replace(&mut self.verification_failed, true);
-        if failed_before && !self.origin_unclear {
-            self.doubt = Some(Doubt {
-                by_numbers: true,
-                ..doubt
+    /// Handles a failed replay of an unverified resumed stream. After the first failure the held-back batches wait for
+    /// one more attempt. They also wait while they may come from an earlier connection, because their numbers then
+    /// prove nothing; the next [`Input::Connected`](super::Input::Connected) requests another replay.
+    pub(super) fn resume_replay_failed(
+        &mut self,
+        resume: UnverifiedResume,
+        out: &mut Vec<Action<B>>,
+    ) {
+        self.replay = ReplayState::NotRequested;
+        if resume.attempt == Attempt::FirstReplay {
+            self.verification = Verification::Resumed(UnverifiedResume {
+                attempt: Attempt::AnotherReplay,
+                ..resume
+            });
+        } else if self.origin == BatchOrigin::LastConnection {
+            self.verification = Verification::Resumed(UnverifiedResume {
+                attempt: Attempt::Numbers,
+                ..resume
             });
             let held = self.held.take_all();
             held.into_iter()
@@ -252,13 +241,13 @@ impl<B> Sequencer<B> {
         }
     }
 
-    /// Handles a tick while in doubt.
-    pub(super) fn tick_in_doubt(&mut self, now_ms: u64, out: &mut Vec<Action<B>>) {
-        if self.replay.is_some() || self.held.is_empty() {
+    /// Handles a tick for batches that are held back although no replay is running.
+    pub(super) fn tick_unverified(&mut self, now_ms: u64, out: &mut Vec<Action<B>>) {
+        if self.replay.is_running() || self.held.is_empty() {
             return;
         }
         if self.needs_verification() {
-            if self.connected && self.hold_until_connected {
+            if self.connection.is_up() && self.replay.is_deferred() {
                 self.request_replay(ReplayCause::Resync, out);
             }
             return;
@@ -266,7 +255,7 @@ impl<B> Sequencer<B> {
         let waited_ms = self
             .behind_since_ms
             .map_or(0, |since| now_ms.saturating_sub(since));
-        if self.doubt.is_some() && waited_ms >= MAX_DOUBT_MS {
+        if self.verification.unverified_resume().is_some() && waited_ms >= MAX_RESUME_WAIT_MS {
             self.restarted_by_numbers(None, out);
         }
     }
