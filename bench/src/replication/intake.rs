@@ -159,7 +159,7 @@ fn difference(after: &[f64], before: &[f64]) -> Vec<f64> {
 /// Checks that no batch was lost and that all nodes hold the same. Returns the number of entries.
 async fn check(cluster: &Cluster, nodes: usize) -> anyhow::Result<u64> {
     for number in cluster.all() {
-        let lost = progress::lost_in_gaps(cluster, number);
+        let lost = progress::lost_in_gaps(cluster, number).await;
         ensure!(
             lost == 0,
             "node {} lost {lost} batches, so the measurement is invalid",
@@ -169,7 +169,10 @@ async fn check(cluster: &Cluster, nodes: usize) -> anyhow::Result<u64> {
     if nodes > 1 {
         cluster.until_equal().await?;
     }
-    Ok(cluster.metric(0, "kvindex_index_entries").unwrap_or(0))
+    Ok(cluster
+        .metric(0, "kvindex_index_entries")
+        .await
+        .unwrap_or(0))
 }
 
 /// Checks that all configurations ended with the same number of entries.

@@ -67,7 +67,7 @@ async fn filled(bench: &Bench, alike: bool) -> anyhow::Result<(Cluster, Engines,
         .until_applied(&cluster, cluster.all(), engines.records())
         .await?;
     for number in cluster.all() {
-        check_entries(&cluster, number, entries)?;
+        check_entries(&cluster, number, entries).await?;
     }
     Ok((cluster, engines, entries))
 }
@@ -94,8 +94,8 @@ async fn settled_snapshots(cluster: &Cluster) -> anyhow::Result<u64> {
 }
 
 /// Checks the number of entries of a node. Walks the whole index, so it must not be used for polling.
-fn check_entries(cluster: &Cluster, number: usize, entries: u64) -> anyhow::Result<()> {
-    let held = cluster.metric(number, "kvindex_index_entries");
+async fn check_entries(cluster: &Cluster, number: usize, entries: u64) -> anyhow::Result<()> {
+    let held = cluster.metric(number, "kvindex_index_entries").await;
     ensure!(
         held == Some(entries),
         "node {} holds {held:?} of {entries} entries",
@@ -111,7 +111,7 @@ async fn restart(cluster: &mut Cluster, entries: u64) -> anyhow::Result<Duration
     cluster.run(KILLED)?;
     cluster.until_serving(KILLED, TIMEOUT).await?;
     let took = started.elapsed();
-    check_entries(cluster, KILLED, entries)?;
+    check_entries(cluster, KILLED, entries).await?;
     cluster.until_ready().await?;
     Ok(took)
 }
@@ -144,7 +144,7 @@ async fn join(
         .await?;
     cluster.until_serving(number, TIMEOUT).await?;
     let caught_up = started.elapsed() - member;
-    check_entries(cluster, number, entries)?;
+    check_entries(cluster, number, entries).await?;
     let snapshots = cluster.data(number).join("snapshots");
     let of_shard = |shard: &u16| snapshots.join(format!("shard-{shard}.snapshot")).exists();
     let by_snapshot = (0..bench.scale.shards).filter(of_shard).count();

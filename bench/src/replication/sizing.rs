@@ -129,27 +129,28 @@ async fn round(
     let engines = Engines::start(load, pace, 1)?;
     engines.register(cluster.channel(0)?).await?;
     engines.until_subscribed().await?;
-    let held = || {
+    let held = async || {
         cluster
             .metric(0, "kvindex_index_entries")
+            .await
             .context("no metrics")
             .map(|entries| entries as f64)
     };
 
     let empty = resident_bytes(server.pid)?;
-    let held_before = held()?;
+    let held_before = held().await?;
     let before = cpu_seconds(server.pid)?;
     engines.play_until(records / 2).await?;
     engines.until_applied(&cluster, [0], records / 2).await?;
     let cpu_of_half = cpu_seconds(server.pid)? - before;
-    let half = held()? - held_before;
+    let half = held().await? - held_before;
     let bytes = (resident_bytes(server.pid)? - empty) / half;
     let block = cpu_of_half / half;
 
     let (cpu, answered) = run_load(&server, query.clone(), time).await?;
     let per_query = cpu / f64::from(answered);
 
-    let held_before = held()?;
+    let held_before = held().await?;
     let before = cpu_seconds(server.pid)?;
     let (played, asked) = tokio::join!(
         engines.play_until(usize::MAX),
@@ -159,7 +160,7 @@ async fn round(
     let (_, answered) = asked?;
     engines.until_applied(&cluster, [0], records).await?;
     let measured = (cpu_seconds(server.pid)? - before) / seconds;
-    let blocks = (held()? - held_before) / seconds;
+    let blocks = (held().await? - held_before) / seconds;
     let queries = f64::from(answered) / seconds;
     let predicted = blocks * block + queries * per_query;
     results

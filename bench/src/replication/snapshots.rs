@@ -184,14 +184,15 @@ async fn memory_and_restart(
     cluster: &mut Cluster,
     folder: &Path,
 ) -> anyhow::Result<()> {
-    let metric = |name| {
+    let metric = async |name: &str| {
         cluster
             .metric(0, name)
+            .await
             .map(|value| value as f64)
             .context("no metrics")
     };
-    let entries = metric("kvindex_index_entries")?;
-    let index = metric("kvindex_index_bytes")?;
+    let entries = metric("kvindex_index_entries").await?;
+    let index = metric("kvindex_index_bytes").await?;
     let peak = peak_resident_bytes(cluster.pid(0)?)?;
     let snapshots = bytes_in(folder, ".snapshot")? as f64;
     cluster.kill(0)?;
@@ -201,7 +202,7 @@ async fn memory_and_restart(
     let restart = started.elapsed().as_secs_f64();
     let peak_of_restart = peak_resident_bytes(cluster.pid(0)?)?;
     ensure!(
-        cluster.metric(0, "kvindex_index_entries") == Some(entries as u64),
+        cluster.metric(0, "kvindex_index_entries").await == Some(entries as u64),
         "the restart changed the entries"
     );
     results

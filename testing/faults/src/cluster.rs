@@ -8,13 +8,17 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail};
 use kvindex_client::v1;
 use kvindex_client::v1::cluster_service_client::ClusterServiceClient;
-use kvindex_net::ReservedPort;
+use kvindex_net::{HttpClient, ReservedPort, metric_value};
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Endpoint;
 
-use crate::http::{self, Credentials};
 use crate::network::Network;
 use crate::secrets::{Bearer, Role, Secrets};
+
+/// Time limit of an HTTP request.
+const HTTP_TIMEOUT: Duration = Duration::from_secs(2);
+/// Size limit of an HTTP response. A metrics page has a few hundred bytes per stream.
+const MAX_RESPONSE_BYTES: usize = 64 << 20;
 
 /// Connection to a node. Sends a token with each call if the node requires one.
 pub type Channel = InterceptedService<tonic::transport::Channel, Bearer>;
@@ -200,21 +204,33 @@ impl Cluster {
     }
 
     /// Sends an HTTP GET request. Returns status and body, or `None` without an answer.
-    pub fn get(&self, number: usize, path: &str) -> Option<(u16, String)> {
-        let key = |secrets: &Secrets| {
-            let authorization = secrets.bearer(Role::Operator).ok()?;
-            Some(Credentials {
-                tls: secrets.http(),
-                authorization,
-            })
+    pub async fn get(&self, number: usize, path: &str) -> Option<(u16, String)> {
+        let address = self.address(number);
+        // Each call has a new client, because a kept connection may lead to a process that was killed.
+        let (client, request) = match &self.secrets {
+            None => (
+                HttpClient::default(),
+                http::Request::get(format!("http://{address}{path}")),
+            ),
+            Some(secrets) => (
+                secrets.http_client(),
+                http::Request::get(format!("https://{address}{path}"))
+                    .header("authorization", secrets.bearer(Role::Operator).ok()?),
+            ),
         };
-        let key = self.secrets.as_ref().and_then(key);
-        http::get(&self.address(number), path, key.as_ref())
+        let request = request.body(Default::default()).ok()?;
+        let response = client
+            .fetch(request, MAX_RESPONSE_BYTES, HTTP_TIMEOUT)
+            .await
+            .ok()?;
+        let text = String::from_utf8_lossy(response.body()).into_owned();
+        Some((response.status().as_u16(), text))
     }
 
-    /// Returns the value of a metric. `name` includes the labels.
-    pub fn metric(&self, number: usize, name: &str) -> Option<u64> {
-        http::metric(&self.get(number, "/metrics")?.1, name)
+    /// Returns the value of a metric. `series` includes the labels.
+    pub async fn metric(&self, number: usize, series: &str) -> Option<u64> {
+        let (_, page) = self.get(number, "/metrics").await?;
+        metric_value(&page, series).map(|value| value as u64)
     }
 
     /// Returns a node's data directory.
@@ -335,7 +351,7 @@ impl Cluster {
     pub async fn until_serving(&mut self, number: usize, patience: Duration) -> anyhow::Result<()> {
         let started = Instant::now();
         loop {
-            let said = self.get(number, "/readyz");
+            let said = self.get(number, "/readyz").await;
             if said.as_ref().is_some_and(|(status, _)| *status == 200) {
                 return Ok(());
             }

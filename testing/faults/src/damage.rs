@@ -67,12 +67,12 @@ pub(crate) async fn disk_full(play: &TestSettings, leader: bool) -> anyhow::Resu
     until_stopped(&mut stage, victim, fault).await?;
     stage.note_log(victim, &["must stop", "No space"]);
     stage.measure_gap(fault, &others(&stage, victim)).await?;
-    stage.kill(victim)?;
+    stage.kill(victim).await?;
     stage.cluster.run(victim)?;
     until_stopped(&mut stage, victim, Instant::now())
         .await
         .context("started again on the full disk")?;
-    stage.kill(victim)?;
+    stage.kill(victim).await?;
     fs::remove_file(filler)?;
     stage.cluster.run(victim)?;
     stage.finish().await
@@ -156,7 +156,7 @@ pub(crate) async fn corrupt_log(play: &TestSettings) -> anyhow::Result<Outcome> 
     let mut stage = Harness::set_up(play, "corrupt-log", LENGTH, false).await?;
     let victim = stage.leader().await?;
     let fault = Instant::now();
-    stage.kill(victim)?;
+    stage.kill(victim).await?;
     stage.measure_gap(fault, &others(&stage, victim)).await?;
     let is_log = |path: &Path| {
         path.extension().is_some_and(|end| end == "segment")
@@ -193,7 +193,7 @@ pub(crate) async fn corrupt_snapshot(play: &TestSettings) -> anyhow::Result<Outc
         stage.pause(0.1).await;
     };
     let fault = Instant::now();
-    stage.kill(victim)?;
+    stage.kill(victim).await?;
     stage.measure_gap(fault, &others(&stage, victim)).await?;
     let place = flip(&file)?;
     stage.note(format!(
@@ -209,7 +209,7 @@ pub(crate) async fn wipe(play: &TestSettings) -> anyhow::Result<Outcome> {
     let victim = stage.leader().await?;
     let before = stage.cluster.node_id(victim)?;
     let fault = Instant::now();
-    stage.kill(victim)?;
+    stage.kill(victim).await?;
     stage.measure_gap(fault, &others(&stage, victim)).await?;
     fs::remove_dir_all(stage.cluster.data(victim))?;
     stage.pause(DOWNTIME_S).await;
@@ -238,12 +238,12 @@ pub(crate) async fn old_copy(play: &TestSettings) -> anyhow::Result<Outcome> {
     let before = stage.cluster.node_id(victim)?;
     let data = stage.cluster.data(victim);
     let old = data.with_extension("old");
-    stage.kill(victim)?;
+    stage.kill(victim).await?;
     copy(&data, &old)?;
     stage.cluster.run(victim)?;
     stage.until_ready().await?;
     stage.pause(1.0).await;
-    stage.kill(victim)?;
+    stage.kill(victim).await?;
     fs::remove_dir_all(&data)?;
     fs::rename(&old, &data)?;
     let fault = Instant::now();
@@ -251,7 +251,7 @@ pub(crate) async fn old_copy(play: &TestSettings) -> anyhow::Result<Outcome> {
     stage.measure_gap(fault, &others(&stage, victim)).await?;
     until_stopped(&mut stage, victim, fault).await?;
     stage.note_log(victim, &["which this node acknowledged"]);
-    stage.kill(victim)?;
+    stage.kill(victim).await?;
     stage.cluster.run(victim)?;
     stage.until_ready().await?;
     let after = stage.cluster.node_id(victim)?;

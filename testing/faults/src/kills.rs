@@ -62,7 +62,7 @@ async fn round(play: &TestSettings, most: usize, number: usize) -> anyhow::Resul
     while done < most && stage.has_more_than(play.rate as usize * 4) {
         let victim = stage.leader().await?;
         let fault = Instant::now();
-        stage.kill(victim)?;
+        stage.kill(victim).await?;
         let gap = stage.measure_gap(fault, &others(&stage, victim)).await?;
         done += 1;
         eprintln!(

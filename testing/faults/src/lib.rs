@@ -1,7 +1,6 @@
 //! Controls real `kvindex serve` processes. Used by the fault tests and the replication benchmark.
 
 pub mod cluster;
-mod http;
 pub mod network;
 pub mod program;
 pub mod progress;

@@ -114,8 +114,9 @@ pub async fn missing(node: &Channel, last: &[Batch]) -> anyhow::Result<u64> {
 }
 
 /// Returns the number of batches that a node has lost in gaps since its start, or 0 if the metric cannot be read.
-pub fn lost_in_gaps(cluster: &Cluster, number: usize) -> u64 {
+pub async fn lost_in_gaps(cluster: &Cluster, number: usize) -> u64 {
     cluster
         .metric(number, "kvindex_ingest_gap_batches_total")
+        .await
         .unwrap_or(0)
 }

@@ -137,7 +137,7 @@ async fn kill_one(play: &TestSettings, leader: bool) -> anyhow::Result<Outcome> 
         stage.follower().await?
     };
     let fault = Instant::now();
-    stage.kill(victim)?;
+    stage.kill(victim).await?;
     stage.measure_gap(fault, &others(&stage, victim)).await?;
     stage.pause(DOWNTIME_S).await;
     stage.cluster.run(victim)?;
@@ -150,7 +150,7 @@ async fn kill_all(play: &TestSettings) -> anyhow::Result<Outcome> {
     let all: Vec<usize> = stage.cluster.all().collect();
     let fault = Instant::now();
     for number in &all {
-        stage.kill(*number)?;
+        stage.kill(*number).await?;
     }
     for number in &all {
         stage.cluster.run(*number)?;

@@ -4,17 +4,17 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::Arc;
 
 use anyhow::{Context, ensure};
+use kvindex_net::{HttpClient, HttpClientOptions, ServerTrust};
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     KeyUsagePurpose,
 };
 use serde::Deserialize;
+use tokio_rustls::rustls::RootCertStore;
 use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
-use tokio_rustls::rustls::{self, ClientConfig, RootCertStore};
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::service::Interceptor;
 use tonic::transport::{Certificate, ClientTlsConfig};
@@ -89,7 +89,8 @@ pub struct Secrets {
     /// Authorities of the public listener and of the listener for peers.
     authorities: [(&'static str, Authority); 2],
     tokens: Vec<(Role, String)>,
-    client: Arc<ClientConfig>,
+    /// The authority of the public listener.
+    public_roots: RootCertStore,
 }
 
 /// Output of `kvindex token new`.
@@ -125,13 +126,16 @@ impl Secrets {
             tokens.push((role, made.token));
         }
         fs::write(folder.join("access.toml"), access)?;
-        let client = client_config(&authorities[0].1.pem)?;
+        let mut public_roots = RootCertStore::empty();
+        public_roots.add(CertificateDer::from_pem_slice(
+            authorities[0].1.pem.as_bytes(),
+        )?)?;
         let secrets = Self {
             folder: folder.to_owned(),
             hosts,
             authorities,
             tokens,
-            client,
+            public_roots,
         };
         secrets.renew()?;
         Ok(secrets)
@@ -175,9 +179,12 @@ impl Secrets {
         ClientTlsConfig::new().ca_certificate(Certificate::from_pem(&self.authorities[0].1.pem))
     }
 
-    /// Returns the TLS configuration of HTTP clients.
-    pub(crate) fn http(&self) -> Arc<ClientConfig> {
-        Arc::clone(&self.client)
+    /// Creates an HTTP client that trusts the public listeners.
+    pub(crate) fn http_client(&self) -> HttpClient {
+        HttpClient::new(HttpClientOptions {
+            trust: ServerTrust::Authorities(self.public_roots.clone()),
+            ..HttpClientOptions::default()
+        })
     }
 
     /// Returns the value of a role's `authorization` header.
@@ -214,17 +221,6 @@ fn token(program: &Path, role: Role) -> anyhow::Result<NewToken> {
         String::from_utf8_lossy(&done.stderr).trim()
     );
     serde_json::from_slice(&done.stdout).context("cannot read the output of kvindex token new")
-}
-
-fn client_config(ca: &str) -> anyhow::Result<Arc<ClientConfig>> {
-    let mut roots = RootCertStore::empty();
-    roots.add(CertificateDer::from_pem_slice(ca.as_bytes())?)?;
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let config =
-        ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
-    Ok(Arc::new(
-        config.with_root_certificates(roots).with_no_client_auth(),
-    ))
 }
 
 /// Adds the token to every call, if there is one.

@@ -174,8 +174,8 @@ impl Harness {
     }
 
     /// Kills a node after saving its count of lost batches.
-    pub(crate) fn kill(&mut self, number: usize) -> anyhow::Result<()> {
-        self.lost += progress::lost_in_gaps(&self.cluster, number);
+    pub(crate) async fn kill(&mut self, number: usize) -> anyhow::Result<()> {
+        self.lost += progress::lost_in_gaps(&self.cluster, number).await;
         self.clients.expect(number, false);
         self.cluster.kill(number)
     }
@@ -227,7 +227,7 @@ impl Harness {
                     .notes
                     .push(format!("node {} is missing {missing} batches", number + 1));
             }
-            outcome.lost += progress::lost_in_gaps(&self.cluster, number) + missing;
+            outcome.lost += progress::lost_in_gaps(&self.cluster, number).await + missing;
         }
         let equal = self.cluster.until_equal().await;
         outcome.equal = equal.is_ok();

@@ -6,6 +6,7 @@ use std::process::{Child, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
+use kvindex_net::metric_samples;
 
 use crate::wires::{NetNamespaces, v4, v6};
 
@@ -229,13 +230,18 @@ impl<'a> Hosts<'a> {
             let mut states = Vec::new();
             for (host, other) in [(1, v4(2)), (2, v4(1))] {
                 let metrics = self.get(host, "/metrics")?;
-                let lines = metrics
-                    .lines()
-                    .filter(|line| line.starts_with("kvindex_degrade_state_current{"));
                 // Select the path to the peer's advertised address; its name is only used for the first contact.
-                let of_other = lines.filter(|line| line.contains(&other));
+                let paths = metric_samples(&metrics)
+                    .filter(|sample| sample.name == "kvindex_degrade_state_current")
+                    .filter(|sample| {
+                        sample
+                            .label("peer")
+                            .is_some_and(|peer| peer.contains(&other))
+                    });
                 states.extend(
-                    of_other.filter_map(|line| line.rsplit(' ').next()?.parse::<u64>().ok()),
+                    paths
+                        .filter_map(|sample| sample.value())
+                        .map(|state| state as u64),
                 );
             }
             if wanted(&states) {

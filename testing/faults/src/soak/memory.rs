@@ -129,9 +129,9 @@ impl Memory {
         })
     }
 
-    pub(crate) fn sample(&mut self, at: Duration, cluster: &Cluster) {
+    pub(crate) async fn sample(&mut self, at: Duration, cluster: &Cluster) {
         for (number, (pid, looks)) in self.pids.iter().zip(&mut self.looks).enumerate() {
-            let index = cluster.metric(number, "kvindex_index_bytes");
+            let index = cluster.metric(number, "kvindex_index_bytes").await;
             looks.extend(resident(*pid).zip(index).map(|(resident, index)| Sample {
                 at,
                 resident,

@@ -96,7 +96,7 @@ pub(crate) async fn run(
     let mut renewed = false;
     while begun.elapsed() < length {
         tokio::time::sleep(SAMPLE_INTERVAL).await;
-        memory.sample(begun.elapsed(), &cluster);
+        memory.sample(begun.elapsed(), &cluster).await;
         if !renewed && begun.elapsed() > length / 2 {
             renewed = true;
             cluster
@@ -127,11 +127,9 @@ pub(crate) async fn run(
         .max(length.mul_f64(WARM_UP))
         .min(length.mul_f64(MAX_WARM_UP_SHARE));
     let flat = memory.evaluate(warm_up, CAP_BYTES);
-    let (listeners, taken) = tls_status(&cluster);
-    let evicted: Vec<u64> = cluster
-        .all()
-        .map(|number| evicted(&cluster, number))
-        .collect();
+    let (listeners, taken) = tls_status(&cluster).await;
+    let evicted =
+        counter_of_nodes(&cluster, r#"kvindex_index_effects_total{effect="evicted"}"#).await;
     let memory_good = if flat.good { "flat" } else { "NOT FLAT" };
     let good = flat.good
         && played.is_good()
@@ -167,19 +165,15 @@ pub(crate) async fn run(
 }
 
 /// Returns the security of the listeners as text, and whether all of them loaded the renewed certificates.
-fn tls_status(cluster: &Cluster) -> (String, bool) {
+async fn tls_status(cluster: &Cluster) -> (String, bool) {
     if cluster.secrets().is_none() {
         return ("listeners: no TLS, no tokens".into(), true);
     }
     let taken = |listener: &str| {
-        let name = format!("kvindex_tls_reloads_total{{listener=\"{listener}\",result=\"taken\"}}");
-        cluster
-            .all()
-            .map(|number| cluster.metric(number, &name).unwrap_or(0))
-            .collect::<Vec<_>>()
+        format!("kvindex_tls_reloads_total{{listener=\"{listener}\",result=\"taken\"}}")
     };
-    let public = taken("public");
-    let peer = taken("peer");
+    let public = counter_of_nodes(cluster, &taken("public")).await;
+    let peer = counter_of_nodes(cluster, &taken("peer")).await;
     let all = public.iter().chain(&peer).all(|count| *count > 0);
     let text = format!(
         "listeners: TLS and tokens for clients, mutual TLS between nodes; renewed certificates loaded {public:?} \
@@ -216,7 +210,11 @@ async fn started(play: &TestSettings, locked: bool) -> anyhow::Result<Cluster> {
     Ok(cluster)
 }
 
-fn evicted(cluster: &Cluster, number: usize) -> u64 {
-    let name = "kvindex_index_effects_total{effect=\"evicted\"}";
-    cluster.metric(number, name).unwrap_or(0)
+/// Returns each node's value of a counter, or 0 if it cannot be read.
+async fn counter_of_nodes(cluster: &Cluster, series: &str) -> Vec<u64> {
+    let mut counts = Vec::new();
+    for number in cluster.all() {
+        counts.push(cluster.metric(number, series).await.unwrap_or(0));
+    }
+    counts
 }
