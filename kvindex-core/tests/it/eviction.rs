@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use kvindex_core::engine::EngineProfile;
 use kvindex_core::ids::Registration;
 use kvindex_core::query::Reason;
-use kvindex_core::state::ChangeEvent;
+use kvindex_core::state::{ChangeEvent, TenantUsage};
 use kvindex_core::{Command, Coverage, IndexLimits, KvEvent, KvIndex, Outcome, Query};
 
 use crate::rig::{MODEL, Rig, evict, eviction, removed, spec, state, stored, stream, tokens};
@@ -36,35 +36,52 @@ fn held(index: &KvIndex) -> BTreeMap<String, usize> {
     held
 }
 
-#[test]
-fn tenants_with_most_blocks_are_evicted_first() {
-    let mut rig = tenants(&["a", "b", "c"]);
-    [("a", 10), ("b", 100), ("c", 1000)]
-        .into_iter()
-        .for_each(|(worker, n)| fill(&mut rig, worker, n));
-    let check = |entries: usize, left: [usize; 3]| {
-        let before: usize = held(&rig.index).values().sum();
-        let outcome = evict(&rig.index, entries);
-        let now = held(&rig.index);
-        // Shares are equalized in bytes, which is nearly the same here.
-        for (name, expected) in ["a", "b", "c"].into_iter().zip(left) {
+/// Evicts exactly `entries` entries, and checks that the tenants that lose some are reduced to a common level of bytes
+/// that no other tenant exceeds.
+///
+/// The shares are equal in bytes, not in entries. A tenant's bytes per entry depend on its size and on the seeds of the
+/// tables, so the check takes them from the index, as the eviction does.
+fn evict_to_common_level(index: &KvIndex, entries: usize) {
+    let before = index.usage().tenants;
+    assert_eq!(evict(index, entries).evicted, entries as u64);
+    index.check_invariants().unwrap();
+    let after = held(index);
+    let kept = |tenant: &TenantUsage| after.get(&tenant.tenant).copied().unwrap_or(0);
+    // Each tenant's loss is rounded up to whole entries, and the last tenants keep the surplus of that rounding.
+    let max_surplus = before.len() - 1;
+    for loser in before.iter().filter(|tenant| kept(tenant) < tenant.entries) {
+        for other in &before {
+            // Both sides are bytes, multiplied by `loser.entries * other.entries` to avoid a division.
+            let above_level = (kept(loser) + 1) * loser.bytes * other.entries;
+            let at_most_level = kept(other).saturating_sub(max_surplus) * other.bytes * loser.entries;
             assert!(
-                now.get(name).copied().unwrap_or(0).abs_diff(expected) <= 8,
-                "{now:?}, expected {left:?}"
+                at_most_level < above_level,
+                "{} lost entries although {} keeps more bytes: {after:?} of {before:?}",
+                loser.tenant,
+                other.tenant
             );
         }
-        assert_eq!(
-            outcome.evicted as usize,
-            before - left.iter().sum::<usize>()
-        );
-        rig.index.check_invariants().unwrap();
-    };
-    check(600, [10, 100, 400]);
-    check(300, [10, 100, 100]);
-    check(100, [10, 50, 50]);
-    check(81, [9, 10, 10]);
-    check(1000, [0, 0, 0]);
-    assert_eq!(evict(&rig.index, 5), Outcome::default());
+    }
+}
+
+#[test]
+fn tenants_with_most_blocks_are_evicted_first() {
+    kvindex_testkit::print_seed();
+    let mut rig = tenants(&["a", "b", "c"]);
+    fill(&mut rig, "a", 10);
+    fill(&mut rig, "b", 100);
+    fill(&mut rig, "c", 1000);
+    let index = &rig.index;
+    evict_to_common_level(index, 600);
+    assert_eq!(Vec::from_iter(held(index).into_values()), [10, 100, 400]);
+    evict_to_common_level(index, 300);
+    evict_to_common_level(index, 100);
+    assert_eq!(held(index)["a"], 10, "tenant a is below its share");
+    evict_to_common_level(index, 81);
+    assert_eq!(evict(index, 1000).evicted, 29);
+    assert!(held(index).is_empty());
+    index.check_invariants().unwrap();
+    assert_eq!(evict(index, 5), Outcome::default());
 }
 
 #[test]
@@ -251,6 +268,7 @@ fn blocks_with_content_hashes_are_evicted() {
 /// The node that plans evictions may change in the middle of a round, and two nodes may plan the same eviction.
 #[test]
 fn overlapping_plans_evict_each_block_once() {
+kvindex_testkit::print_seed();
     let mut rig = tenants(&["a", "b"]);
     [("a", 600), ("b", 200)]
         .into_iter()
@@ -282,6 +300,7 @@ fn overlapping_plans_evict_each_block_once() {
 
 #[test]
 fn tenants_are_compared_by_bytes() {
+kvindex_testkit::print_seed();
     let mut rig = Rig::new(&[]);
     // Eight workers of one tenant hold the same blocks under the same engine hashes: many entries, few bytes.
     for name in ["a", "b", "c", "d", "e", "f", "g", "h"] {

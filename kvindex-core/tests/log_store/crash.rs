@@ -159,14 +159,31 @@ fn print_line(line: &str) {
         .unwrap();
 }
 
-/// Runs a child until the fault stops it, and adds its acknowledged writes to `known`. The time until the fault starts
-/// when the child's log is open, or with `opening` when the process starts. Returns false if the shim saw no writes.
+/// The moment from which the time until a fault counts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum TimerStart {
+    /// The fault may interrupt the opening of the log.
+    ProcessStarted,
+    LogOpened,
+}
+
+/// How and when a child is stopped.
+#[derive(Debug, Clone, Copy)]
+struct Crash {
+    fault: Fault,
+    after: Duration,
+    since: TimerStart,
+    /// Selects the unflushed data that survives a torn write.
+    seed: u64,
+}
+
+/// Runs a child until the fault stops it, and adds its acknowledged writes to `known`. Returns false if the shim saw no
+/// writes.
 fn run_child(
     known: &mut BTreeMap<u16, Acknowledged>,
     folder: &Path,
-    (engine, fault): (BackendKind, Fault),
-    (shim, after, opening): (&Path, Duration, bool),
-) -> bool {
+    engine: BackendKind, shim: &Path, crash: Crash) -> bool {
+let Crash { fault, after, since, seed } = crash;
     let mut command = Command::new(std::env::current_exe().unwrap());
     command.args(["--exact", "crash::child", "--ignored", "--nocapture"]);
     command.env(CHILD, format!("{engine} {}", folder.display()));
@@ -179,11 +196,12 @@ fn run_child(
             .env("PL_DIR", folder)
             .env("PL_SFR", "none");
         command.env("PL_KEEP", if fault == Fault::Torn { "50" } else { "0" });
-        command.env("PL_MS", after.as_millis().to_string());
+        command.env("PL_SEED", seed.to_string());
+command.env("PL_MS", after.as_millis().to_string());
         if fault == Fault::Control {
             command.env("PL_IGNORE_SYNC", "1");
         }
-        if !opening {
+        if since == TimerStart::LogOpened {
             command.env("PL_MARK", READY);
         }
     }
@@ -206,7 +224,7 @@ fn run_child(
         stderr.read_to_string(&mut text).map(|_| text)
     });
     if fault == Fault::Kill {
-        if !opening {
+        if since == TimerStart::LogOpened {
             is_open.recv().unwrap();
         }
         std::thread::sleep(after);
@@ -313,7 +331,8 @@ async fn check(
 fn rounds(engine: BackendKind, fault: Fault, rounds: u32, shim: &Path) -> Found {
     let folder = TempDir::new().unwrap();
     let runtime = Runtime::new().unwrap();
-    let mut found = Found::default();
+    let first_seed = kvindex_testkit::seed();
+let mut found = Found::default();
     let mut known = BTreeMap::new();
     for round in 0..rounds + EXTRA_ROUNDS {
         let before: u64 = known.values().map(|known: &Acknowledged| known.next).sum();
@@ -322,12 +341,9 @@ fn rounds(engine: BackendKind, fault: Fault, rounds: u32, shim: &Path) -> Found 
         // Each additional round gives the child one more second.
         let extra_ms = (round + 1).saturating_sub(rounds) * 1000;
         let after = Duration::from_millis(u64::from(100 + round * 173 % 500 + extra_ms));
-        let wrote = run_child(
-            &mut known,
-            folder.path(),
-            (engine, fault),
-            (shim, after, round % 4 == 3),
-        );
+        let since = if round % 4 == 3 { TimerStart::ProcessStarted } else { TimerStart::LogOpened };
+let crash = Crash { fault, after, since, seed: first_seed + u64::from(round) };
+let wrote = run_child(&mut known, folder.path(), engine, shim, crash);
         let acknowledged: u64 = known.values().map(|known| known.next).sum();
         found.rounds += u32::from(wrote);
         found.acknowledged += acknowledged.saturating_sub(before);

@@ -3,6 +3,7 @@
 // milliseconds (counted from the first write to stdout, or from the first that begins with $PL_MARK) the shim stops
 // all I/O, rolls every file back to its last synced image, re-applies a random
 // $PL_KEEP percent of the unsynced 4 KiB pieces (torn, reordered writes), and exits with 77.
+// $PL_SEED: the seed that selects these pieces.
 // $PL_SFR: how sync_file_range counts: "none" (as its man page warns: no guarantee), "data" (the bytes are
 // safe, a new file size is not: ext4 with a non-volatile device cache), "full" (as fdatasync).
 // $PL_IGNORE_SYNC: fdatasync and syncfs, which flush commits, count for nothing. For the control, which must lose data.
@@ -50,7 +51,7 @@ static void *killer(void *x) {
   struct timespec t = {ms / 1000, (ms % 1000) * 1000000};
   nanosleep(&t, 0);
   pthread_mutex_lock(&M);
-  unsigned seed = (unsigned)(time(0) ^ getpid());
+  unsigned seed = getenv("PL_SEED") ? (unsigned)strtoull(getenv("PL_SEED"), 0, 10) : 1;
   long undone = 0, kept = 0;
   for (int k = 0; k < nf; k++) {
     file *f = &F[k];

@@ -21,4 +21,4 @@ mod tiers;
 pub mod wait;
 
 pub use kvindex_net::ReservedPort;
-pub use tiers::{cases, count, seed, seeds};
+pub use tiers::{cases, count, print_seed, seed, seeds};
