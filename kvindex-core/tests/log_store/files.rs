@@ -3,11 +3,11 @@
 use bytes::Bytes;
 use kvindex_core::replication::ShardId;
 use kvindex_core::replication::log_store::{BackendKind, LogBackend, LogChange, StateField};
+use kvindex_testkit::wait;
 use std::fs::{self, OpenOptions};
 use std::io::{Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
 use tempfile::TempDir;
 
 use crate::stores::{ON_DISK, append, checked_length, open};
@@ -91,15 +91,10 @@ async fn entries_of_usable(kind: BackendKind, folder: &Path, bytes: usize) -> u6
 
 /// The engines' threads release the files shortly after the last handle is dropped.
 fn opened_again(kind: BackendKind, folder: &Path) -> Arc<dyn LogBackend> {
-    for _ in 0..100 {
-        match open(kind, folder) {
-            Err(error) if error.to_string().contains("has this log open") => {
-                std::thread::sleep(Duration::from_millis(50));
-            }
-            opened => return opened.unwrap(),
-        }
-    }
-    panic!("{kind}: still open after 5 s");
+wait::until_blocking(format!("{kind} has released its files"), || match open(kind, folder) {
+Err(error) if error.to_string().contains("has this log open") => Err(error),
+opened => Ok(opened.unwrap()),
+})
 }
 
 /// A file truncated in its last commit opens without that commit, which may not have been acknowledged. A file

@@ -1,11 +1,12 @@
 //! Adding and removing members. Members that are far behind receive a snapshot.
 
 use kvindex_core::replication::{NodeAddress, NodeId, Role, ShardId};
+use kvindex_testkit::wait::{self, TIMEOUT};
 use std::time::Duration;
 use tokio::time::timeout;
 
 use super::machine::word;
-use super::rig::{PATIENCE, Rig, address};
+use super::rig::{Rig, address};
 
 #[tokio::test]
 async fn new_node_receives_a_snapshot_and_can_be_promoted() {
@@ -14,7 +15,7 @@ async fn new_node_receives_a_snapshot_and_can_be_promoted() {
     for n in 0..30 {
         words.push(format!("w{n}"));
         rig.replica(1)
-            .propose(ShardId(0), &word(&words[n]), PATIENCE)
+            .propose(ShardId(0), &word(&words[n]), TIMEOUT)
             .await
             .unwrap();
     }
@@ -49,7 +50,7 @@ async fn new_node_receives_a_snapshot_and_can_be_promoted() {
     rig.replica(2).remove(ShardId(0), NodeId(1)).await.unwrap();
     rig.stop(1).await;
     rig.replica(2)
-        .propose(ShardId(0), &word("alone"), PATIENCE)
+        .propose(ShardId(0), &word("alone"), TIMEOUT)
         .await
         .unwrap();
     assert_eq!(rig.nodes[&2].machine.words(0).last().unwrap(), "alone");
@@ -71,7 +72,7 @@ async fn moved_node_is_reached_at_its_new_address() {
         .await
         .unwrap();
     rig.replica(leader)
-        .propose(ShardId(0), &word("after"), PATIENCE)
+        .propose(ShardId(0), &word("after"), TIMEOUT)
         .await
         .unwrap();
     rig.until_all_have(0, &["after"]).await;
@@ -85,7 +86,7 @@ async fn node_with_lost_entries_reports_damage() {
     let leader = rig.leader(0).unwrap();
     let lost = (1..=3).find(|node| *node != leader).unwrap();
     rig.replica(leader)
-        .propose(ShardId(0), &word("before"), PATIENCE)
+        .propose(ShardId(0), &word("before"), TIMEOUT)
         .await
         .unwrap();
     rig.until_all_have(0, &["before"]).await;
@@ -102,7 +103,7 @@ async fn node_with_lost_entries_reports_damage() {
         "{text}"
     );
     rig.replica(leader)
-        .propose(ShardId(0), &word("after"), PATIENCE)
+        .propose(ShardId(0), &word("after"), TIMEOUT)
         .await
         .unwrap();
     rig.stop(lost).await;
@@ -115,7 +116,7 @@ async fn restarted_node_loads_its_snapshot() {
     let mut rig = Rig::found(1, 2).await;
     for text in ["a", "b", "c", "d", "e", "f"] {
         rig.replica(1)
-            .propose(ShardId(1), &word(text), PATIENCE)
+            .propose(ShardId(1), &word(text), TIMEOUT)
             .await
             .unwrap();
     }
@@ -129,7 +130,7 @@ async fn restarted_node_loads_its_snapshot() {
     })
     .await;
     rig.replica(1)
-        .propose(ShardId(1), &word("g"), PATIENCE)
+        .propose(ShardId(1), &word("g"), TIMEOUT)
         .await
         .unwrap();
     rig.stop(1).await;
@@ -157,7 +158,7 @@ async fn watch_reports_only_later_changes() {
         .add(ShardId(0), NodeId(2), address(2))
         .await
         .unwrap();
-    timeout(PATIENCE, changed).await.unwrap();
+    wait::within_timeout("the watch reports the new member", changed).await;
 }
 
 /// Regression test: if a leader stopped between the two steps of a voter change, the shard stayed in joint consensus
@@ -170,7 +171,7 @@ async fn next_leader_can_finish_a_voter_change() {
     let leader = rig.leader(0).unwrap();
     // Once this is committed, the initial voters are committed too.
     rig.replica(leader)
-        .propose(shard, &word("first"), PATIENCE)
+        .propose(shard, &word("first"), TIMEOUT)
         .await
         .unwrap();
     rig.replica(leader)
@@ -205,7 +206,7 @@ async fn next_leader_can_finish_a_voter_change() {
     rig.until("another node leads", |rig| rig.leader(0) == Some(next))
         .await;
     rig.replica(next)
-        .propose(shard, &word("between"), PATIENCE)
+        .propose(shard, &word("between"), TIMEOUT)
         .await
         .unwrap();
     assert!(changing(&rig));

@@ -8,6 +8,7 @@ use kvindex_core::replication::{
     Transport, TransportError,
     log_store::{LogStore, MemoryBackend},
 };
+use kvindex_testkit::wait;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -85,13 +86,7 @@ async fn refusal(caller: NodeIdentity, answering: NodeIdentity) -> String {
         .map(|node| (node, super::rig::address(node.0)))
         .into();
     replica.initialize(&voters).await.unwrap();
-    for _ in 0..500 {
-        if let Some(refusal) = misled.refusals.lock().first() {
-            return refusal.clone();
-        }
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
-    panic!("nothing was refused");
+wait::until("a message is refused", async || misled.refusals.lock().first().cloned()).await
 }
 
 #[tokio::test]

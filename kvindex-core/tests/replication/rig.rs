@@ -5,14 +5,13 @@ use kvindex_core::replication::{
     ClusterId, MemorySnapshotStore, NodeAddress, NodeId, NodeIdentity, RaftSettings, Replica,
     ReplicaDeps, Role, ShardId,
 };
+use kvindex_testkit::wait;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::machine::Counting;
 use super::network::{Wire, Wires};
-
-pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
 
 /// State of a node that survives a restart.
 #[derive(Debug, Default)]
@@ -152,16 +151,9 @@ impl Rig {
         &self.nodes[&node].replica
     }
 
+    /// Waits until `holds` returns true. A timeout shows the status of every shard on every node.
     pub(crate) async fn until(&self, what: &str, holds: impl Fn(&Self) -> bool) {
-        let start = tokio::time::Instant::now();
-        while !holds(self) {
-            assert!(
-                start.elapsed() < PATIENCE,
-                "not within {PATIENCE:?}: {what}; {:#?}",
-                self.statuses()
-            );
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
+        wait::until(what, async || if holds(self) { Ok(()) } else { Err(self.statuses()) }).await;
     }
 
     fn statuses(&self) -> Vec<String> {

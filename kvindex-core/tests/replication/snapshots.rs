@@ -9,6 +9,7 @@ use kvindex_core::replication::{
     Piece, RaftSettings, Replica, ReplicaDeps, ShardCommand, ShardId, SnapshotFile, SnapshotStore,
     StateMachine, WorkerRange,
 };
+use kvindex_testkit::wait::TIMEOUT;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::io;
@@ -18,7 +19,7 @@ use tokio::time::sleep;
 
 use super::machine::unregister;
 use super::network::Wire;
-use super::rig::{Disk, PATIENCE, address};
+use super::rig::{Disk, address};
 
 const SHARD: ShardId = ShardId(0);
 const STEP: Duration = Duration::from_millis(1);
@@ -178,7 +179,7 @@ async fn entries_between_pieces_are_restored_exactly_once() {
     for n in 0..300 {
         // Scattered ids: known and new workers, on both sides of the last exported one.
         replica
-            .propose(SHARD, &unregister(&format!("w{}", n * 37 % 120)), PATIENCE)
+            .propose(SHARD, &unregister(&format!("w{}", n * 37 % 120)), TIMEOUT)
             .await
             .unwrap();
         sleep(STEP).await;

@@ -2,6 +2,7 @@
 
 use kvindex_core::replication::log_store::{LogBackend, LogChange, StateField};
 use kvindex_core::replication::{ProposeError, ReadLevel, ShardId, Version, encode};
+use kvindex_testkit::wait::{self, TIMEOUT};
 use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -9,7 +10,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use super::machine::{unregister, word};
-use super::rig::{PATIENCE, Rig, address};
+use super::rig::{Rig, address};
 
 #[tokio::test]
 async fn proposals_of_all_nodes_are_applied_in_one_order() {
@@ -17,7 +18,7 @@ async fn proposals_of_all_nodes_are_applied_in_one_order() {
     for (node, text) in [(1, "a"), (2, "b"), (3, "c")] {
         let (at, answer) = rig
             .replica(node)
-            .propose(ShardId(1), &word(text), PATIENCE)
+            .propose(ShardId(1), &word(text), TIMEOUT)
             .await
             .unwrap();
         assert!(at.index > 0);
@@ -35,7 +36,7 @@ async fn follower_error_names_the_leader() {
     let entry = encode(Version(1), &unregister("a")).unwrap();
     let refused = rig
         .replica(follower)
-        .propose_as_leader(ShardId(0), entry.clone(), PATIENCE)
+        .propose_as_leader(ShardId(0), entry.clone(), TIMEOUT)
         .await
         .unwrap_err();
     assert!(
@@ -43,7 +44,7 @@ async fn follower_error_names_the_leader() {
         "{refused}"
     );
     rig.replica(leader)
-        .propose_as_leader(ShardId(0), entry, PATIENCE)
+        .propose_as_leader(ShardId(0), entry, TIMEOUT)
         .await
         .unwrap();
 }
@@ -53,7 +54,7 @@ async fn only_the_majority_accepts_writes_during_a_partition() {
     let rig = Rig::found(3, 1).await;
     let old = rig.leader(0).unwrap();
     rig.replica(old)
-        .propose(ShardId(0), &word("before"), PATIENCE)
+        .propose(ShardId(0), &word("before"), TIMEOUT)
         .await
         .unwrap();
     rig.until_all_have(0, &["before"]).await;
@@ -91,12 +92,12 @@ async fn only_the_majority_accepts_writes_during_a_partition() {
         .unwrap();
 
     rig.replica(others[0])
-        .propose(ShardId(0), &word("during"), PATIENCE)
+        .propose(ShardId(0), &word("during"), TIMEOUT)
         .await
         .unwrap();
     rig.wires.heal();
     rig.replica(old)
-        .barrier([ShardId(0)], ReadLevel::Linearizable, PATIENCE)
+        .barrier([ShardId(0)], ReadLevel::Linearizable, TIMEOUT)
         .await
         .unwrap();
     let words = rig.nodes[&old].machine.words(0);
@@ -123,7 +124,7 @@ async fn reads_see_writes_acknowledged_by_other_nodes() {
         let writer = n % 3 + 1;
         let reader = (n + 1) % 3 + 1;
         rig.replica(writer)
-            .propose(ShardId(0), &word("x"), PATIENCE)
+            .propose(ShardId(0), &word("x"), TIMEOUT)
             .await
             .unwrap();
         let level = if n % 2 == 0 {
@@ -132,7 +133,7 @@ async fn reads_see_writes_acknowledged_by_other_nodes() {
             ReadLevel::Lease
         };
         rig.replica(reader)
-            .barrier([ShardId(0)], level, PATIENCE)
+            .barrier([ShardId(0)], level, TIMEOUT)
             .await
             .unwrap();
         assert_eq!(rig.nodes[&reader].machine.words(0).len() as u64, n + 1);
@@ -145,7 +146,7 @@ async fn disconnected_nodes_report_their_lag() {
     let leader = rig.leader(0).unwrap();
     let follower = (1..=3).find(|node| *node != leader).unwrap();
     rig.replica(leader)
-        .propose(ShardId(0), &word("x"), PATIENCE)
+        .propose(ShardId(0), &word("x"), TIMEOUT)
         .await
         .unwrap();
     rig.until_all_have(0, &["x"]).await;
@@ -188,7 +189,7 @@ async fn restarted_nodes_keep_acknowledged_entries() {
     let mut rig = Rig::found(3, 2).await;
     for text in ["a", "b"] {
         rig.replica(1)
-            .propose(ShardId(0), &word(text), PATIENCE)
+            .propose(ShardId(0), &word(text), TIMEOUT)
             .await
             .unwrap();
     }
@@ -199,7 +200,7 @@ async fn restarted_nodes_keep_acknowledged_entries() {
         rig.start(node).await;
     }
     rig.replica(2)
-        .propose(ShardId(0), &word("c"), PATIENCE)
+        .propose(ShardId(0), &word("c"), TIMEOUT)
         .await
         .unwrap();
     rig.until_all_have(0, &["a", "b", "c"]).await;
@@ -210,23 +211,16 @@ async fn restarted_nodes_keep_acknowledged_entries() {
 async fn node_is_not_fresh_before_applying_all_acknowledged_entries() {
     let mut rig = Rig::found(3, 1).await;
     rig.replica(1)
-        .propose(ShardId(0), &word("first"), PATIENCE)
+        .propose(ShardId(0), &word("first"), TIMEOUT)
         .await
         .unwrap();
-    tokio::time::sleep(Duration::from_millis(300)).await;
+    rig.until_all_have(0, &["first"]).await;
     // After a crash, a node's recorded commit index is out of date.
     let mut known = BTreeMap::new();
     for node in 1..=3 {
-        known.insert(
-            node,
-            rig.disks[&node]
-                .backend
-                .shard(ShardId(0))
-                .await
-                .unwrap()
-                .committed
-                .unwrap(),
-        );
+        let backend = &rig.disks[&node].backend;
+let record = wait::until("the node has recorded a commit index", async || backend.shard(ShardId(0)).await.unwrap().committed).await;
+known.insert(node, record);
     }
     let words: Vec<String> = ["first".into()]
         .into_iter()
@@ -234,7 +228,7 @@ async fn node_is_not_fresh_before_applying_all_acknowledged_entries() {
         .collect();
     for text in &words[1..] {
         rig.replica(1)
-            .propose(ShardId(0), &word(text), PATIENCE)
+            .propose(ShardId(0), &word(text), TIMEOUT)
             .await
             .unwrap();
     }
@@ -280,8 +274,5 @@ async fn node_is_not_fresh_before_applying_all_acknowledged_entries() {
             poll_fn(yield_once).await;
         }
     });
-    tokio::time::timeout(PATIENCE, observer)
-        .await
-        .unwrap()
-        .unwrap();
+    wait::within_timeout("all nodes are fresh", observer).await.unwrap();
 }

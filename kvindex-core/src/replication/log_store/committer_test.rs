@@ -4,6 +4,7 @@
 use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
+use kvindex_testkit::wait;
 use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::{EntryPayload, RaftLogReader};
 use parking_lot::Mutex;
@@ -62,8 +63,7 @@ async fn panic_of_the_writing_task_is_a_failure() {
 /// Regression test: after a failure, an expired timer stayed set, and the writer task looped without a pause.
 #[test]
 fn failed_log_does_not_busy_loop() {
-    let (done, finished) = std::sync::mpsc::sync_channel(1);
-    std::thread::spawn(move || {
+    let thread = std::thread::spawn(|| {
         let mut runtime = tokio::runtime::Builder::new_current_thread();
         runtime
             .enable_time()
@@ -80,9 +80,10 @@ fn failed_log_does_not_busy_loop() {
                 // A paused clock advances only while all tasks are idle.
                 tokio::time::sleep(Duration::from_secs(10)).await;
             });
-        done.send(()).unwrap();
+        
     });
-    assert!(finished.recv_timeout(Duration::from_secs(30)).is_ok());
+    wait::until_blocking("the writer task is idle", || thread.is_finished());
+thread.join().unwrap();
 }
 
 fn commit_field() -> LogChange {

@@ -1,6 +1,7 @@
 //! Compares a shard's log with a model in memory, through random appends, truncations, purges and restarts.
 #![allow(clippy::unwrap_used)]
 
+use kvindex_testkit::wait;
 use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::type_config::TypeConfigExt;
 use openraft::{EntryPayload, RaftLogReader};
@@ -46,16 +47,14 @@ impl Storage {
         LogStore::start(self.backend().unwrap())
     }
 
-    /// Opens a store again after its handles were dropped. Retries until the old one has completed its queued requests.
+    /// Opens a store again after its handles were dropped. Waits until the old one has completed its queued requests.
     async fn open_once_free(&self) -> LogStore {
-        for _ in 0..12_000 {
-            match self.backend() {
-                Ok(backend) => return LogStore::start(backend),
-                Err(error) => assert!(error.to_string().contains("another process"), "{error}"),
-            }
-            tokio::time::sleep(std::time::Duration::from_millis(5)).await;
-        }
-        panic!("the backend is still locked");
+let backend = wait::until("the old store has released the backend", async || {
+self.backend().inspect_err(|error| {
+assert!(error.to_string().contains("another process"), "{error}");
+})
+}).await;
+LogStore::start(backend)
     }
 }
 
