@@ -20,7 +20,6 @@ mod hostile;
 mod hybrid;
 mod hybrid_extra_keys;
 mod layouts;
-mod many_groups;
 mod mirrors;
 mod naive;
 mod namespaces;

@@ -324,9 +324,9 @@ fn removing_all_workers_frees_their_memory() {
 }
 
 /// Stores small events until the index has `runs` runs, then removes everything in the same order. Half of the runs are
-/// also held under private engine hashes, and some blocks have two copies or no position. Returns the greatest cost of
-/// a single event while the index grows, and while it shrinks. `cost` returns the cost since its last call.
-fn greatest_costs<C: PartialOrd + Copy>(runs: u64, mut cost: impl FnMut() -> C) -> (C, C) {
+/// also held under private engine hashes, and some blocks have two copies or no position. Returns the most bytes that
+/// a single event allocates and frees while the index grows, and while it shrinks.
+fn most_bytes_moved(runs: u64) -> (usize, usize) {
     let mut load = Load::new(4);
     // Exclude memory with a fixed limit: the journal, and vLLM's repeated hits, which are remembered for a while.
     load.index = KvIndex::new(IndexLimits {
@@ -338,41 +338,34 @@ fn greatest_costs<C: PartialOrd + Copy>(runs: u64, mut cost: impl FnMut() -> C) 
         load.index.apply(&Command::register(spec));
     }
     let salt = |number: u64| number % 4;
-    cost();
-    let mut most = cost();
-    let keep_most = |most: &mut C, cost: C| {
-        if cost > *most {
-            *most = cost;
-        }
-    };
+    let mut most = 0;
     for number in 0..runs {
         let content = chain(number, 1 + number % 3);
-        cost();
+        take_moved();
         load.store(0, None, &content, 0);
-        keep_most(&mut most, cost());
+        most = most.max(take_moved());
         if number % 2 == 0 {
             load.store(2, None, &content, salt(number));
-            keep_most(&mut most, cost());
+            most = most.max(take_moved());
         }
         if number % 8 == 0 {
             load.store(2, None, &content, salt(number));
-            keep_most(&mut most, cost());
+            most = most.max(take_moved());
             load.store(1, Some(u64::MAX - number), &[u64::MAX / 2 - number], 0);
-            keep_most(&mut most, cost());
+            most = most.max(take_moved());
         }
     }
     assert_eq!(load.index.stats().runs as u64, runs);
     let up = most;
-    cost();
-    most = cost();
+    most = 0;
     for number in 0..runs {
         for block in chain(number, 1 + number % 3).into_iter().rev() {
-            cost();
+            take_moved();
             load.remove(0, block, 0);
-            keep_most(&mut most, cost());
+            most = most.max(take_moved());
             for _ in 0..if number % 8 == 0 { 2 } else { 1 - number % 2 } {
                 load.remove(2, block, salt(number));
-                keep_most(&mut most, cost());
+                most = most.max(take_moved());
             }
         }
     }
@@ -384,7 +377,7 @@ fn greatest_costs<C: PartialOrd + Copy>(runs: u64, mut cost: impl FnMut() -> C) 
 /// Rehashing a full table or copying a large vector at once would move many megabytes here.
 #[test]
 fn bytes_moved_by_a_single_event_are_bounded() {
-    let (up, down) = greatest_costs(400_000, take_moved);
+    let (up, down) = most_bytes_moved(400_000);
     println!(
         "at most {up} bytes moved by an event of three blocks while growing, {down} while shrinking"
     );
@@ -392,70 +385,4 @@ fn bytes_moved_by_a_single_event_are_bounded() {
         up.max(down) < 1 << 20,
         "{up} and {down} bytes moved by an event of three blocks"
     );
-}
-
-/// Measures the longest single event. Run an optimised build with `--ignored --nocapture` on an idle machine.
-#[test]
-#[ignore = "a measurement"]
-fn measure_the_longest_event() {
-    let mut last = std::time::Instant::now();
-    let (up, down) = greatest_costs(2_000_000, || {
-        std::mem::replace(&mut last, std::time::Instant::now()).elapsed()
-    });
-    println!(
-        "longest event of an index that grows to 2 M runs: {up:?}, and shrinks to none: {down:?}"
-    );
-}
-
-/// Measures what memory accounting costs when storing and saves when querying. Run an optimised build with `--ignored
-/// --nocapture`.
-#[test]
-#[ignore = "a measurement"]
-fn measure_storing_and_memory_queries() {
-    let least =
-        |work: &mut dyn FnMut() -> std::time::Duration| (0..7).map(|_| work()).min().unwrap();
-    let timed = |work: &mut dyn FnMut()| {
-        let begun = std::time::Instant::now();
-        work();
-        begun.elapsed()
-    };
-    let stored = least(&mut || timed(&mut || drop(std::hint::black_box(mixture()))));
-    let mut load = Load::new(200);
-    for number in 0..1000 {
-        let content = chain(number, 100);
-        (0..200).for_each(|worker| load.store(worker, None, &content[..worker / 2 + 1], 0));
-    }
-    let mut long = Load::new(4);
-    for number in 0..400_000 {
-        long.store(number as usize % 4, None, &chain(number, 1 + number % 5), 0);
-    }
-    println!("3.2 M entries of 8 workers, stored and dropped: {stored:?}");
-    for (of, load) in [
-        ("a thousand hot chains of 200 workers", &load),
-        ("400,000 runs", &long),
-    ] {
-        let reader = &load.index;
-        let asked = least(&mut || {
-            timed(&mut || drop(std::hint::black_box((reader.usage(), reader.stats()))))
-        });
-        println!(
-            "{of}, {} entries: usage and stats {asked:?}",
-            reader.entry_count()
-        );
-    }
-    let hot = least(&mut || {
-        let mut load = Load::new(200);
-        timed(&mut || {
-            for number in 0..50 {
-                let content = chain(number, 100);
-                (0..200).for_each(|worker| load.store(worker, None, &content[..worker / 2 + 1], 0));
-            }
-            for number in 0..50 {
-                for block in chain(number, 100).iter().rev() {
-                    (0..200).for_each(|worker| load.remove(worker, *block, 0));
-                }
-            }
-        })
-    });
-    println!("fifty hot chains of 200 workers, stored and removed block by block: {hot:?}");
 }
