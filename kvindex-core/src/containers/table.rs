@@ -462,7 +462,7 @@ mod tests {
 
     #[test]
     fn behaves_like_a_map() {
-kvindex_testkit::print_seed();
+        kvindex_testkit::print_seed();
         let mut table = NumberTable::default();
         let mut model = BTreeMap::new();
         let mut x = 3u64;
@@ -491,7 +491,7 @@ kvindex_testkit::print_seed();
 
     #[test]
     fn single_changes_move_few_numbers() {
-kvindex_testkit::print_seed();
+        kvindex_testkit::print_seed();
         const NUMBERS: u64 = 200_000;
         let mut table = NumberTable::default();
         let asked = Cell::new(0);
@@ -521,7 +521,7 @@ kvindex_testkit::print_seed();
     /// Regression test: at 4,096 numbers, every other change split or merged the table.
     #[test]
     fn table_of_nearly_constant_size_is_not_rebuilt() {
-kvindex_testkit::print_seed();
+        kvindex_testkit::print_seed();
         let mut table = NumberTable::default();
         for number in 0..5 * PART_LEN as u64 {
             table.insert(number, number, |number| number);
@@ -541,7 +541,7 @@ kvindex_testkit::print_seed();
 
     #[test]
     fn growing_table_takes_less_than_seven_bytes_per_number() {
-kvindex_testkit::print_seed();
+        kvindex_testkit::print_seed();
         let mut table = NumberTable::default();
         for number in 0..300_000 {
             table.insert(key_of(number), number, key_of);
@@ -560,7 +560,7 @@ kvindex_testkit::print_seed();
 
     #[test]
     fn numbers_can_be_replaced_by_larger_ones() {
-kvindex_testkit::print_seed();
+        kvindex_testkit::print_seed();
         const LARGE: u64 = 1 << (NUMBER_BITS - 1);
         let mut table = NumberTable::default();
         let key_of = |number| number % LARGE;

@@ -9,7 +9,7 @@ use kvindex_core::command::Change;
 use kvindex_core::state::ChangeEvent;
 use kvindex_core::{Command, Coverage, EngineBlockHash, IndexLimits, KvIndex, StreamId, Tier};
 
-use crate::naive::fleet::Fleet;
+use crate::naive::fleet::{Fleet, TenantModel};
 use crate::naive::history::{History, Step, history};
 use crate::naive::{Followed, Naive, View, compare, hold};
 use crate::rig::{BLOCK, by_hashes, hashes, state};
@@ -196,7 +196,7 @@ impl<'a> World<'a> {
             "the digest differs".into()
         })?;
         compare(&self.sharded, view, self.history)?;
-        for (tenant, model) in self.history.fleet.models.iter().copied() {
+        for TenantModel { tenant, model } in self.history.fleet.models.iter().copied() {
             for path in &self.history.paths {
                 let hashes = hashes(path);
                 let query = by_hashes(&hashes, BLOCK)
@@ -233,15 +233,22 @@ impl<'a> World<'a> {
     }
 }
 
+/// A block that an eviction lists.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct ListedBlock<'a> {
+    stream: &'a StreamId,
+    tier: &'a Tier,
+    hash: EngineBlockHash,
+}
+
 /// Returns the blocks that an eviction lists.
-fn named(plan: &[Command]) -> BTreeSet<(&StreamId, &Tier, EngineBlockHash)> {
+fn named(plan: &[Command]) -> BTreeSet<ListedBlock<'_>> {
     let blocks = plan.iter().filter_map(|command| match command {
-        Command::Evict(blocks) => Some(
-            blocks
-                .hashes
-                .iter()
-                .map(|hash| (&blocks.stream, &blocks.tier, *hash)),
-        ),
+        Command::Evict(blocks) => Some(blocks.hashes.iter().map(|hash| ListedBlock {
+            stream: &blocks.stream,
+            tier: &blocks.tier,
+            hash: *hash,
+        })),
         _ => None,
     });
     blocks.flatten().collect()

@@ -53,7 +53,8 @@ fn evict_to_common_level(index: &KvIndex, entries: usize) {
         for other in &before {
             // Both sides are bytes, multiplied by `loser.entries * other.entries` to avoid a division.
             let above_level = (kept(loser) + 1) * loser.bytes * other.entries;
-            let at_most_level = kept(other).saturating_sub(max_surplus) * other.bytes * loser.entries;
+            let at_most_level =
+                kept(other).saturating_sub(max_surplus) * other.bytes * loser.entries;
             assert!(
                 at_most_level < above_level,
                 "{} lost entries although {} keeps more bytes: {after:?} of {before:?}",
@@ -268,7 +269,7 @@ fn blocks_with_content_hashes_are_evicted() {
 /// The node that plans evictions may change in the middle of a round, and two nodes may plan the same eviction.
 #[test]
 fn overlapping_plans_evict_each_block_once() {
-kvindex_testkit::print_seed();
+    kvindex_testkit::print_seed();
     let mut rig = tenants(&["a", "b"]);
     [("a", 600), ("b", 200)]
         .into_iter()
@@ -300,7 +301,7 @@ kvindex_testkit::print_seed();
 
 #[test]
 fn tenants_are_compared_by_bytes() {
-kvindex_testkit::print_seed();
+    kvindex_testkit::print_seed();
     let mut rig = Rig::new(&[]);
     // Eight workers of one tenant hold the same blocks under the same engine hashes: many entries, few bytes.
     for name in ["a", "b", "c", "d", "e", "f", "g", "h"] {

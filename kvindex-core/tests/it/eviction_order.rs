@@ -1,6 +1,6 @@
 //! Eviction takes leaves before their prefixes, on random histories of engines that announce each block once.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet};
 
 use kvindex_core::command::{Batch, Change, StoredChain, StreamEvents};
 use kvindex_core::engine::GroupKind;
@@ -108,14 +108,16 @@ impl World {
     }
 
     /// Returns the entries of the index, each with its number of tiers.
-    fn entries(&self) -> HashMap<Entry, usize> {
-        let mut entries = HashMap::new();
-        for (stream, _, group, _, block, _) in placed(&self.indexes[0]) {
+    fn entries(&self) -> BTreeMap<Entry, usize> {
+        let mut entries = BTreeMap::new();
+        for block in placed(&self.indexes[0]) {
             let worker = WORKERS
                 .iter()
-                .position(|(name, _)| *name == stream.worker.as_str())
+                .position(|(name, _)| *name == block.stream.worker.as_str())
                 .unwrap();
-            *entries.entry((worker, group, block)).or_default() += 1;
+            *entries
+                .entry((worker, block.group, block.hash))
+                .or_default() += 1;
         }
         entries
     }
@@ -123,7 +125,7 @@ impl World {
     /// Returns the number of leading tokens for which a worker holds every block of full attention.
     fn reachable(
         &self,
-        entries: &HashMap<Entry, usize>,
+        entries: &BTreeMap<Entry, usize>,
         worker: usize,
         chain: &[SequenceHash],
     ) -> usize {
@@ -255,7 +257,7 @@ impl World {
         let blocks = newest
             .iter()
             .flat_map(|(worker, chain)| chain.iter().map(|it| (WORKERS[*worker].1, *it)));
-        let blocks: HashSet<(&str, SequenceHash)> = blocks.collect();
+        let blocks: BTreeSet<(&str, SequenceHash)> = blocks.collect();
         let mut budget = EvictionBudget::new();
         for ((worker, _, block), tiers) in self.entries() {
             if !blocks.contains(&(WORKERS[worker].1, block)) {
@@ -297,7 +299,8 @@ impl World {
                     .iter()
                     .any(|it| after.contains_key(&(worker, *it, *block)))
             };
-            let [was, is] = [&before, &after].map(|entries| self.reachable(entries, worker, chain));
+            let was = self.reachable(&before, worker, chain);
+            let is = self.reachable(&after, worker, chain);
             let cut_off = chain[is..was]
                 .iter()
                 .skip(self.engines.block - 1)

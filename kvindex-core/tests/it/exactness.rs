@@ -62,8 +62,7 @@ struct World {
 }
 
 impl World {
-    fn event(&mut self, worker: &str, host: bool, event: KvEvent) {
-        let event = if host { on_host(event) } else { event };
+    fn event(&mut self, worker: &str, event: KvEvent) {
         let command = self.rig.next_batch(worker, vec![event]);
         self.rig.index.apply(&command);
         self.last = Some(command);
@@ -78,21 +77,19 @@ impl World {
                 from,
             } => {
                 let worker = WORKERS[worker];
-                self.event(
-                    worker,
-                    host,
-                    KvEvent::BlockStored(stored(worker, &path, from)),
-                );
+                let event = KvEvent::BlockStored(stored(worker, &path, from));
+                self.event(worker, if host { on_host(event) } else { event });
                 self.oracle
                     .store(worker, TIERS[usize::from(host)], &path, from);
             }
             Step::Remove { worker, host, path } => {
                 let worker = WORKERS[worker];
-                self.event(worker, host, KvEvent::BlockRemoved(removed(worker, &path)));
+                let event = KvEvent::BlockRemoved(removed(worker, &path));
+                self.event(worker, if host { on_host(event) } else { event });
                 self.oracle.remove(worker, TIERS[usize::from(host)], &path);
             }
             Step::Clear { worker } => {
-                self.event(WORKERS[worker], false, KvEvent::AllBlocksCleared);
+                self.event(WORKERS[worker], KvEvent::AllBlocksCleared);
                 self.oracle.clear(WORKERS[worker], Some("device"));
             }
             Step::Restart { worker } => {

@@ -10,7 +10,7 @@ use kvindex_core::{
     SequenceHash, Tier, WorkerId,
 };
 
-use crate::naive::{Naive, View};
+use crate::naive::{Entry, Naive, View};
 use crate::rig::{
     BLOCK, Rig, by_hashes, engine_hash, find_checked, on_host, placed, spec, stored, tokens,
 };
@@ -43,7 +43,7 @@ fn lengths(index: &KvIndex, path: &[u8]) -> Vec<(WorkerId, usize)> {
 fn held(index: &KvIndex) -> Held {
     index.check_invariants().unwrap();
     placed(index)
-        .map(|(_, tier, _, _, block, _)| (tier, block))
+        .map(|block| (block.tier, block.hash))
         .collect()
 }
 
@@ -167,19 +167,7 @@ fn only_positions_from_device_events_replace_others() {
         assert_eq!(rig.index.apply(&command), naive.apply(&command));
         rig.index.check_invariants().unwrap();
         let held: Vec<_> = placed(&rig.index).collect();
-        let entries = held
-            .iter()
-            .map(|(stream, tier, _, namespace, block, copies)| {
-                (
-                    &stream.worker,
-                    stream.dp_rank,
-                    tier,
-                    namespace,
-                    *block,
-                    *copies,
-                )
-            });
-        let mut entries: Vec<_> = entries.collect();
+        let mut entries: Vec<_> = held.iter().map(Entry::of).collect();
         entries.sort_unstable();
         assert_eq!(entries, View::of(&naive).placed());
     }

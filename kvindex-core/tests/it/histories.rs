@@ -134,8 +134,14 @@ impl World {
     }
 
     fn check_followed(&self) -> Result<(), String> {
-        let held = placed(&self.index).map(|(stream, tier, group, namespace, block, _)| {
-            (stream, tier, group, namespace, block)
+        let held = placed(&self.index).map(|block| {
+            (
+                block.stream,
+                block.tier,
+                block.group,
+                block.namespace,
+                block.hash,
+            )
         });
         let held: BTreeSet<Seen> = held.collect();
         let wrong = held.symmetric_difference(&self.followed).next();

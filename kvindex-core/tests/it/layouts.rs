@@ -81,6 +81,13 @@ enum Kept {
     BeforeBoundaries,
 }
 
+/// The order in which the host tier stores the chunks of a path.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum ChunkOrder {
+    Forward,
+    Backward,
+}
+
 #[derive(Debug, Clone)]
 enum Step {
     /// A request caches `path`. Its first `from` blocks of the largest size were already cached.
@@ -89,10 +96,10 @@ enum Step {
         from: usize,
         kept: Kept,
     },
-    /// The host tier stores the chunks of a path, the last one first if `backwards`.
+    /// The host tier stores the chunks of a path.
     Offload {
         path: Vec<u8>,
-        backwards: bool,
+        order: ChunkOrder,
     },
     Remove {
         group: usize,
@@ -155,7 +162,10 @@ fn kept() -> impl Strategy<Value = Kept> {
 fn step() -> impl Strategy<Value = Step> {
     prop_oneof![
         8 => (path(), 0usize..3, kept()).prop_map(|(path, from, kept)| Step::Store { path, from, kept }),
-        4 => (path(), any::<bool>()).prop_map(|(path, backwards)| Step::Offload { path, backwards }),
+        4 => (path(), any::<bool>()).prop_map(|(path, backwards)| {
+            let order = if backwards { ChunkOrder::Backward } else { ChunkOrder::Forward };
+            Step::Offload { path, order }
+        }),
         8 => (0usize..4, path()).prop_map(|(group, path)| Step::Remove { group, path }),
         2 => path().prop_map(|path| Step::RemoveFromHost { path }),
         1 => Just(Step::Clear),
@@ -283,11 +293,11 @@ impl World {
         blocks * self.layout.groups[0].hashes_per_block
     }
 
-    fn offload(&mut self, path: &[u8], backwards: bool) {
+    fn offload(&mut self, path: &[u8], order: ChunkOrder) {
         let size = self.chunk();
         let hashes_per_block = self.layout.groups[0].hashes_per_block;
         let mut ends: Vec<usize> = (1..=path.len() / size).map(|chunk| chunk * size).collect();
-        if backwards {
+        if order == ChunkOrder::Backward {
             ends.reverse();
         }
         // Only blocks in device memory can be offloaded.
@@ -337,7 +347,7 @@ impl World {
     fn step(&mut self, step: Step) {
         match step {
             Step::Store { path, from, kept } => self.store(&path, from, kept),
-            Step::Offload { path, backwards } => self.offload(&path, backwards),
+            Step::Offload { path, order } => self.offload(&path, order),
             Step::Remove { group, path } => {
                 if self
                     .device

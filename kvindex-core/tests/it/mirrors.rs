@@ -12,8 +12,34 @@ use proptest::prelude::*;
 use serde_json::Value;
 use sha2::{Digest as _, Sha256};
 
-/// (engine, version, algorithm) → (cases, blocks).
-type Counts = BTreeMap<(String, String, String), (usize, usize)>;
+/// The code that generated a vector.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Source {
+    engine: String,
+    version: String,
+    algorithm: String,
+}
+
+impl Source {
+    fn new(engine: &str, version: &str, algorithm: &str) -> Self {
+        Self {
+            engine: engine.into(),
+            version: version.into(),
+            algorithm: algorithm.into(),
+        }
+    }
+
+    fn of(vector: &Value) -> Self {
+        Self::new(
+            text(vector, "engine"),
+            text(vector, "version"),
+            text(vector, "algo"),
+        )
+    }
+}
+
+/// Numbers of checked cases and blocks.
+type Counts = BTreeMap<Source, (usize, usize)>;
 
 fn vectors() -> Vec<Value> {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data/hash_vectors.json");
@@ -41,14 +67,6 @@ fn tokens(case: &Value) -> Vec<u64> {
         .collect()
 }
 
-fn row(row: &Value) -> (String, String, String) {
-    (
-        text(row, "engine").into(),
-        text(row, "version").into(),
-        text(row, "algo").into(),
-    )
-}
-
 #[test]
 fn every_vllm_vector_is_reproduced() {
     let mut counts = Counts::new();
@@ -58,8 +76,8 @@ fn every_vllm_vector_is_reproduced() {
     {
         let profile = vllm_profile(vector);
         for case in vector["cases"].as_array().unwrap() {
-            let name = format!("{:?} {}", row(vector), text(case, "name"));
-            let count = counts.entry(row(vector)).or_default();
+            let name = format!("{:?} {}", Source::of(vector), text(case, "name"));
+            let count = counts.entry(Source::of(vector)).or_default();
             count.0 += 1;
             count.1 += check_blocks(&name, case, &vllm_hashes(profile, case), |block, hash| {
                 assert_eq!(block["event_u64"].as_u64(), Some(hash.wire.0), "{name}");
@@ -78,8 +96,8 @@ fn every_vllm_vector_is_reproduced() {
         ("0.33.0", "xxhash", (19, 50)),
         ("0.33.0", "xxhash_cbor", (19, 50)),
     ];
-    let expected = expected
-        .map(|(version, algo, count)| (("vllm".into(), version.into(), algo.into()), count));
+    let expected =
+        expected.map(|(version, algo, count)| (Source::new("vllm", version, algo), count));
     assert_eq!(counts, Counts::from(expected));
 }
 
@@ -185,8 +203,8 @@ fn every_sglang_vector_is_reproduced() {
                 ..MirrorPrompt::tokens(&tokens)
             };
             let size = case["page_size"].as_u64().unwrap() as usize;
-            let name = format!("{:?} {}", row(vector), text(case, "name"));
-            let count = counts.entry(row(vector)).or_default();
+            let name = format!("{:?} {}", Source::of(vector), text(case, "name"));
+            let count = counts.entry(Source::of(vector)).or_default();
             count.0 += 1;
             let hashes = profile.block_hashes(&prompt, size).unwrap();
             count.1 += check_blocks(&name, case, &hashes, |block, hash| {
@@ -207,12 +225,8 @@ fn every_sglang_vector_is_reproduced() {
         }
     }
     let expected = [("0.5.14", (5, 12)), ("0.5.23", (6, 16))];
-    let expected = expected.map(|(version, count)| {
-        (
-            ("sglang".into(), version.into(), "sha256 chain".into()),
-            count,
-        )
-    });
+    let expected =
+        expected.map(|(version, count)| (Source::new("sglang", version, "sha256 chain"), count));
     assert_eq!(counts, Counts::from(expected));
     assert_eq!(namespaces, 6);
 }

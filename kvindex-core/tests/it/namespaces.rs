@@ -96,7 +96,7 @@ fn full() -> Rig {
 
 #[test]
 fn removed_adapters_free_their_namespaces() {
-kvindex_testkit::print_seed();
+    kvindex_testkit::print_seed();
     let other = MAX_NAMESPACES_PER_WORKER;
     let unregister = |worker: &str| Command::Unregister {
         worker: spec(worker).id,

@@ -523,7 +523,7 @@ fn change_events_report_one_position_per_engine_hash() {
             ChangeEvent::Removed { block, .. } => assert!(seen.remove(&block.0)),
             _ => {}
         });
-    let held: BTreeSet<u64> = placed(&rig.index).map(|(.., block, _)| block.0).collect();
+    let held: BTreeSet<u64> = placed(&rig.index).map(|block| block.hash.0).collect();
     assert_eq!((seen.len(), seen), (1, held));
 }
 

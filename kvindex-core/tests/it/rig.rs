@@ -195,20 +195,29 @@ pub(crate) fn by_hashes(hashes: &[SequenceHash], block_size: u32) -> Query<'_> {
     Query::new(MODEL, Prompt::SequenceHashes(hashes)).with_block_size(Some(block_size))
 }
 
-/// Returns the held blocks with known position, each with its number of copies.
-pub(crate) fn placed(
-    index: &KvIndex,
-) -> impl Iterator<Item = (StreamId, Tier, Group, Namespace, SequenceHash, u32)> {
+/// A held block with known position.
+#[derive(Debug)]
+pub(crate) struct PlacedBlock {
+    pub(crate) stream: StreamId,
+    pub(crate) tier: Tier,
+    pub(crate) group: Group,
+    pub(crate) namespace: Namespace,
+    pub(crate) hash: SequenceHash,
+    pub(crate) copies: u32,
+}
+
+/// Returns the held blocks with known position.
+pub(crate) fn placed(index: &KvIndex) -> impl Iterator<Item = PlacedBlock> {
     index.held_blocks().filter_map(|held| {
         let (namespace, hash) = held.position?;
-        Some((
-            held.stream,
-            held.tier,
-            held.group,
+        Some(PlacedBlock {
+            stream: held.stream,
+            tier: held.tier,
+            group: held.group,
             namespace,
             hash,
-            held.copies,
-        ))
+            copies: held.copies,
+        })
     })
 }
 

@@ -182,8 +182,16 @@ struct Crash {
 fn run_child(
     known: &mut BTreeMap<u16, Acknowledged>,
     folder: &Path,
-    engine: BackendKind, shim: &Path, crash: Crash) -> bool {
-let Crash { fault, after, since, seed } = crash;
+    engine: BackendKind,
+    shim: &Path,
+    crash: Crash,
+) -> bool {
+    let Crash {
+        fault,
+        after,
+        since,
+        seed,
+    } = crash;
     let mut command = Command::new(std::env::current_exe().unwrap());
     command.args(["--exact", "crash::child", "--ignored", "--nocapture"]);
     command.env(CHILD, format!("{engine} {}", folder.display()));
@@ -197,7 +205,7 @@ let Crash { fault, after, since, seed } = crash;
             .env("PL_SFR", "none");
         command.env("PL_KEEP", if fault == Fault::Torn { "50" } else { "0" });
         command.env("PL_SEED", seed.to_string());
-command.env("PL_MS", after.as_millis().to_string());
+        command.env("PL_MS", after.as_millis().to_string());
         if fault == Fault::Control {
             command.env("PL_IGNORE_SYNC", "1");
         }
@@ -332,7 +340,7 @@ fn rounds(engine: BackendKind, fault: Fault, rounds: u32, shim: &Path) -> Found 
     let folder = TempDir::new().unwrap();
     let runtime = Runtime::new().unwrap();
     let first_seed = kvindex_testkit::seed();
-let mut found = Found::default();
+    let mut found = Found::default();
     let mut known = BTreeMap::new();
     for round in 0..rounds + EXTRA_ROUNDS {
         let before: u64 = known.values().map(|known: &Acknowledged| known.next).sum();
@@ -341,9 +349,18 @@ let mut found = Found::default();
         // Each additional round gives the child one more second.
         let extra_ms = (round + 1).saturating_sub(rounds) * 1000;
         let after = Duration::from_millis(u64::from(100 + round * 173 % 500 + extra_ms));
-        let since = if round % 4 == 3 { TimerStart::ProcessStarted } else { TimerStart::LogOpened };
-let crash = Crash { fault, after, since, seed: first_seed + u64::from(round) };
-let wrote = run_child(&mut known, folder.path(), engine, shim, crash);
+        let since = if round % 4 == 3 {
+            TimerStart::ProcessStarted
+        } else {
+            TimerStart::LogOpened
+        };
+        let crash = Crash {
+            fault,
+            after,
+            since,
+            seed: first_seed + u64::from(round),
+        };
+        let wrote = run_child(&mut known, folder.path(), engine, shim, crash);
         let acknowledged: u64 = known.values().map(|known| known.next).sum();
         found.rounds += u32::from(wrote);
         found.acknowledged += acknowledged.saturating_sub(before);

@@ -91,10 +91,12 @@ async fn entries_of_usable(kind: BackendKind, folder: &Path, bytes: usize) -> u6
 
 /// The engines' threads release the files shortly after the last handle is dropped.
 fn opened_again(kind: BackendKind, folder: &Path) -> Arc<dyn LogBackend> {
-wait::until_blocking(format!("{kind} has released its files"), || match open(kind, folder) {
-Err(error) if error.to_string().contains("has this log open") => Err(error),
-opened => Ok(opened.unwrap()),
-})
+    wait::until_blocking(format!("{kind} has released its files"), || {
+        match open(kind, folder) {
+            Err(error) if error.to_string().contains("has this log open") => Err(error),
+            opened => Ok(opened.unwrap()),
+        }
+    })
 }
 
 /// A file truncated in its last commit opens without that commit, which may not have been acknowledged. A file

@@ -32,7 +32,7 @@ struct Load {
 impl Load {
     /// Creates an index whose workers alternate between two tenants.
     fn new(workers: usize) -> Self {
-kvindex_testkit::print_seed();
+        kvindex_testkit::print_seed();
         let before = live();
         let index = KvIndex::default();
         for number in 0..workers {

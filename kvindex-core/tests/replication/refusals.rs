@@ -86,7 +86,10 @@ async fn refusal(caller: NodeIdentity, answering: NodeIdentity) -> String {
         .map(|node| (node, super::rig::address(node.0)))
         .into();
     replica.initialize(&voters).await.unwrap();
-wait::until("a message is refused", async || misled.refusals.lock().first().cloned()).await
+    wait::until("a message is refused", async || {
+        misled.refusals.lock().first().cloned()
+    })
+    .await
 }
 
 #[tokio::test]

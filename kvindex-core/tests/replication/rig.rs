@@ -153,7 +153,14 @@ impl Rig {
 
     /// Waits until `holds` returns true. A timeout shows the status of every shard on every node.
     pub(crate) async fn until(&self, what: &str, holds: impl Fn(&Self) -> bool) {
-        wait::until(what, async || if holds(self) { Ok(()) } else { Err(self.statuses()) }).await;
+        wait::until(what, async || {
+            if holds(self) {
+                Ok(())
+            } else {
+                Err(self.statuses())
+            }
+        })
+        .await;
     }
 
     fn statuses(&self) -> Vec<String> {

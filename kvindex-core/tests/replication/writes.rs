@@ -219,8 +219,11 @@ async fn node_is_not_fresh_before_applying_all_acknowledged_entries() {
     let mut known = BTreeMap::new();
     for node in 1..=3 {
         let backend = &rig.disks[&node].backend;
-let record = wait::until("the node has recorded a commit index", async || backend.shard(ShardId(0)).await.unwrap().committed).await;
-known.insert(node, record);
+        let record = wait::until("the node has recorded a commit index", async || {
+            backend.shard(ShardId(0)).await.unwrap().committed
+        })
+        .await;
+        known.insert(node, record);
     }
     let words: Vec<String> = ["first".into()]
         .into_iter()
@@ -274,5 +277,7 @@ known.insert(node, record);
             poll_fn(yield_once).await;
         }
     });
-    wait::within_timeout("all nodes are fresh", observer).await.unwrap();
+    wait::within_timeout("all nodes are fresh", observer)
+        .await
+        .unwrap();
 }

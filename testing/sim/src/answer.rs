@@ -8,8 +8,9 @@ use std::collections::BTreeMap;
 use crate::cache::Truth;
 use crate::engine::{EnginePlan, EngineProgress};
 use crate::invariants::{Checker, held_of};
+use crate::naive::answers::Served;
 use crate::node::Running;
-use crate::query::{Matched, find_matches};
+use crate::query::find_matches;
 use crate::workers::{REGISTERS, register_id, value};
 
 /// State of one process, read at one moment.
@@ -20,7 +21,7 @@ pub(crate) struct Answer {
     /// Stamp of each stream.
     pub stamps: BTreeMap<StreamId, StreamStamp>,
     /// Blocks of the queried prompt that each stream holds.
-    pub matches: Vec<Matched>,
+    pub matches: BTreeMap<StreamId, Served>,
     /// Values of the shard's registers.
     pub registers: BTreeMap<u64, u64>,
 }

@@ -2,17 +2,16 @@
 
 use kvindex_core::engine::ClearPolicy;
 use kvindex_core::hash::{LocalBlockHash, local_hash_of_le_bytes};
-use kvindex_core::{DpRank, Prompt, Query, SequenceHash, StreamId, Tier, WorkerId, WorkerSpec};
+use kvindex_core::{DpRank, Prompt, Query, SequenceHash, StreamId, WorkerId, WorkerSpec};
 use kvindex_server::node::Node;
+use std::collections::BTreeMap;
+
+use crate::naive::answers::Served;
 
 /// Model that all simulated engines serve.
 pub(crate) const MODEL: &str = "m";
 /// Block size in tokens.
 pub(crate) const BLOCK: u32 = 2;
-
-/// Match of one stream: number of matched blocks; for each tier, the blocks on it and the length of the prefix up to
-/// it.
-pub(crate) type Matched = (StreamId, usize, Vec<(Tier, usize, usize)>);
 
 /// Returns the registration of a worker. Its offload tiers move single blocks, so that the index does not have to infer
 /// chunks.
@@ -62,30 +61,24 @@ pub(crate) fn sequence_hashes(path: &[u8]) -> Vec<SequenceHash> {
     hashes
 }
 
-/// Returns the matches of a prompt, ordered by stream.
-pub(crate) fn find_matches(node: &Node, path: &[u8]) -> Vec<Matched> {
+/// Returns what the streams with a match serve of a prompt.
+pub(crate) fn find_matches(node: &Node, path: &[u8]) -> BTreeMap<StreamId, Served> {
     let hashes = sequence_hashes(path);
     let prompt = Prompt::SequenceHashes(&hashes);
     let query = Query::new(MODEL, prompt).with_block_size(Some(BLOCK));
     let Ok(found) = node.find(&query, Default::default()) else {
-        return Vec::new();
+        return BTreeMap::new();
     };
     let all = found.workers.into_iter().map(|found| found.matched);
     let serving = all.filter(|found| found.matched_blocks > 0);
-    let matched = serving.map(|found| {
-        let tiers = found
-            .tiers
-            .iter()
-            .map(|tier| (tier.tier.clone(), tier.blocks, tier.prefix_blocks));
-        (
-            stream_of(&found.worker.id, found.dp_rank),
-            found.matched_blocks,
-            tiers.collect(),
-        )
-    });
-    let mut all: Vec<Matched> = matched.collect();
-    all.sort_unstable();
-    all
+    serving
+        .map(|found| {
+            (
+                stream_of(&found.worker.id, found.dp_rank),
+                Served::of(&found),
+            )
+        })
+        .collect()
 }
 
 /// Creates a stream id.

@@ -74,7 +74,7 @@ proptest! {
 
 #[test]
 fn removing_all_hashes_frees_all_memory() {
-kvindex_testkit::print_seed();
+    kvindex_testkit::print_seed();
     let mut names = PrivateHashes::default();
     let blocks: Vec<EngineBlockHash> = (0..50_000).map(|n| EngineBlockHash(n * 7919)).collect();
     blocks

@@ -80,10 +80,9 @@ fn failed_log_does_not_busy_loop() {
                 // A paused clock advances only while all tasks are idle.
                 tokio::time::sleep(Duration::from_secs(10)).await;
             });
-        
     });
     wait::until_blocking("the writer task is idle", || thread.is_finished());
-thread.join().unwrap();
+    thread.join().unwrap();
 }
 
 fn commit_field() -> LogChange {

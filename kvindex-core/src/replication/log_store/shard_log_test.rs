@@ -49,12 +49,13 @@ impl Storage {
 
     /// Opens a store again after its handles were dropped. Waits until the old one has completed its queued requests.
     async fn open_once_free(&self) -> LogStore {
-let backend = wait::until("the old store has released the backend", async || {
-self.backend().inspect_err(|error| {
-assert!(error.to_string().contains("another process"), "{error}");
-})
-}).await;
-LogStore::start(backend)
+        let backend = wait::until("the old store has released the backend", async || {
+            self.backend().inspect_err(|error| {
+                assert!(error.to_string().contains("another process"), "{error}");
+            })
+        })
+        .await;
+        LogStore::start(backend)
     }
 }
 

@@ -1,29 +1,76 @@
 //! Queries of the naive model, block by block.
 
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::collections::{BTreeMap, BTreeSet};
 
 use kvindex_core::worker::Namespace;
-use kvindex_core::{DpRank, EngineBlockHash, SequenceHash, StreamId, Tier, WorkerId};
+use kvindex_core::{DpRank, EngineBlockHash, SequenceHash, StreamId, Tier, WorkerId, WorkerMatch};
 
 use super::compare::hold;
+use super::fleet::TenantModel;
 use super::{Naive, Name, Place};
+use crate::rig::PlacedBlock;
 
-/// The part of a prompt that a stream serves: blocks, and for each tier (blocks on it, prefix on it and all faster
-/// ones).
-pub(crate) type Served = (usize, Vec<(Tier, usize, usize)>);
+/// The part of a prompt that a stream serves.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct Served {
+    pub(crate) blocks: usize,
+    /// Empty if the stream serves no block.
+    tiers: Vec<ServedByTier>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct ServedByTier {
+    tier: Tier,
+    /// Blocks of the served prefix on this tier.
+    blocks: usize,
+    /// Length of the prefix on this tier and all faster ones.
+    prefix_blocks: usize,
+}
+
+impl Served {
+    /// Returns the part that the index reports in a match.
+    pub(crate) fn of(found: &WorkerMatch) -> Self {
+        if found.matched_blocks == 0 {
+            return Self::default();
+        }
+        let tiers = found.tiers.iter().map(|part| ServedByTier {
+            tier: part.tier.clone(),
+            blocks: part.blocks,
+            prefix_blocks: part.prefix_blocks,
+        });
+        Self {
+            blocks: found.matched_blocks,
+            tiers: tiers.collect(),
+        }
+    }
+}
 
 /// Match of a stream. Several if several namespaces serve equally long prefixes.
 pub(crate) type Answer = ((WorkerId, DpRank), Vec<Served>);
 
-/// A held block with known position, as worker, rank, tier, namespace, sequence hash and number of copies.
-pub(crate) type Entry<'a> = (
-    &'a WorkerId,
-    DpRank,
-    &'a Tier,
-    &'a Namespace,
-    SequenceHash,
-    u32,
-);
+/// A held block with known position.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Entry<'a> {
+    worker: &'a WorkerId,
+    rank: DpRank,
+    tier: &'a Tier,
+    namespace: &'a Namespace,
+    hash: SequenceHash,
+    copies: u32,
+}
+
+impl<'a> Entry<'a> {
+    pub(crate) fn of(block: &'a PlacedBlock) -> Self {
+        Self {
+            worker: &block.stream.worker,
+            rank: block.stream.dp_rank,
+            tier: &block.tier,
+            namespace: &block.namespace,
+            hash: block.hash,
+            copies: block.copies,
+        }
+    }
+}
 
 /// Blocks known to a consumer of the index's change events, by stream and tier.
 pub(crate) type Followed = BTreeMap<(StreamId, Tier), BTreeSet<(Namespace, SequenceHash)>>;
@@ -37,7 +84,7 @@ pub(crate) struct View<'a> {
 struct Stream<'a> {
     worker: &'a WorkerId,
     rank: DpRank,
-    model: (&'a str, &'a str),
+    model: TenantModel<'a>,
     size_known: bool,
     tiers: Vec<Held<'a>>,
 }
@@ -45,12 +92,18 @@ struct Stream<'a> {
 struct Held<'a> {
     tier: &'a Tier,
     names: &'a BTreeMap<EngineBlockHash, Name>,
-    places: HashSet<Place>,
+    places: BTreeSet<Place>,
 }
 
 impl<'a> View<'a> {
     pub(crate) fn of(naive: &'a Naive) -> Self {
-        let streams = naive.streams().map(|(spec, rank, stream)| {
+        let streams = naive.workers.values().flat_map(|worker| {
+            worker
+                .streams
+                .iter()
+                .map(move |stream| (&worker.spec, stream))
+        });
+        let streams = streams.map(|(spec, (rank, stream))| {
             let held = stream.tiers.iter().map(|(tier, held)| {
                 let places = held.names.values().filter_map(|name| name.place).collect();
                 Held {
@@ -61,10 +114,13 @@ impl<'a> View<'a> {
             });
             let tiers = held.collect();
             let size_known = stream.size_known;
-            let model = (spec.tenant.as_str(), spec.model.as_str());
+            let model = TenantModel {
+                tenant: &spec.tenant,
+                model: &spec.model,
+            };
             Stream {
                 worker: &spec.id,
-                rank,
+                rank: *rank,
                 model,
                 size_known,
                 tiers,
@@ -85,15 +141,13 @@ impl<'a> View<'a> {
                     .names
                     .values()
                     .filter_map(|name| Some((name.place?, name.copies)));
-                all.extend(names.map(|((space, hash), copies)| {
-                    (
-                        stream.worker,
-                        stream.rank,
-                        held.tier,
-                        &self.naive.spaces[space],
-                        hash,
-                        copies,
-                    )
+                all.extend(names.map(|((space, hash), copies)| Entry {
+                    worker: stream.worker,
+                    rank: stream.rank,
+                    tier: held.tier,
+                    namespace: &self.naive.spaces[space],
+                    hash,
+                    copies,
                 }));
             }
         }
@@ -106,7 +160,7 @@ impl<'a> View<'a> {
         let tiers = self
             .naive
             .streams()
-            .flat_map(|(_, _, stream)| stream.tiers.values());
+            .flat_map(|stream| stream.tiers.values());
         let numbers = tiers.flat_map(|held| {
             let places = held.names.values().filter_map(|name| Some(name.place?.0));
             places.chain(held.orphans.values().map(|waiting| waiting.space))
@@ -150,12 +204,14 @@ impl<'a> View<'a> {
     /// namespaces of the model and adapter.
     pub(crate) fn by_hashes(
         &self,
-        model: (&str, &str),
+        model: TenantModel<'_>,
         lora: Option<&str>,
         chain: &[SequenceHash],
     ) -> Vec<Answer> {
         let asked = |space: &Namespace| {
-            (&*space.tenant, &*space.model) == model && space.lora.as_deref() == lora
+            *space.tenant == *model.tenant
+                && *space.model == *model.model
+                && space.lora.as_deref() == lora
         };
         let numbers = 0..self.naive.spaces.len();
         let spaces: Vec<usize> = numbers
@@ -166,10 +222,12 @@ impl<'a> View<'a> {
                 stream.serves(chain, |held, hash| held.places.contains(&(*space, hash)))
             };
             let all: Vec<Served> = spaces.iter().map(one).collect();
-            let best = all.iter().map(|served| served.0).max().unwrap_or(0);
+            let best = all.iter().map(|served| served.blocks).max().unwrap_or(0);
             (
                 stream.id(),
-                all.into_iter().filter(|served| served.0 == best).collect(),
+                all.into_iter()
+                    .filter(|served| served.blocks == best)
+                    .collect(),
             )
         };
         self.streams
@@ -180,7 +238,11 @@ impl<'a> View<'a> {
     }
 
     /// Like [`Self::by_hashes`] for engine hashes. A stream matches nothing until its block size is known.
-    pub(crate) fn by_names(&self, model: (&str, &str), chain: &[EngineBlockHash]) -> Vec<Answer> {
+    pub(crate) fn by_names(
+        &self,
+        model: TenantModel<'_>,
+        chain: &[EngineBlockHash],
+    ) -> Vec<Answer> {
         let answer = |stream: &Stream<'_>| {
             let chain = if stream.size_known { chain } else { &[] };
             (
@@ -211,15 +273,22 @@ impl Stream<'_> {
         };
         let whole = prefix(&self.tiers);
         if whole == 0 {
-            return (0, Vec::new());
+            return Served::default();
         }
         let tiers = self.tiers.iter().enumerate().map(|(i, held)| {
             let here = chain[..whole]
                 .iter()
                 .filter(|block| holds(held, **block))
                 .count();
-            (held.tier.clone(), here, prefix(&self.tiers[..=i]))
+            ServedByTier {
+                tier: held.tier.clone(),
+                blocks: here,
+                prefix_blocks: prefix(&self.tiers[..=i]),
+            }
         });
-        (whole, tiers.collect())
+        Served {
+            blocks: whole,
+            tiers: tiers.collect(),
+        }
     }
 }

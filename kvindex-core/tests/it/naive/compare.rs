@@ -2,7 +2,7 @@
 
 use kvindex_core::{Doubt, EngineBlockHash, KvIndex, Matches, Prompt, Query, SequenceHash};
 
-use super::answers::{Answer, View};
+use super::answers::{Answer, Entry, Served, View};
 use super::fleet::{ADAPTER, TenantModel};
 use super::history::History;
 use crate::history::local;
@@ -35,19 +35,7 @@ pub(crate) fn compare(index: &KvIndex, view: &View<'_>, history: &History) -> Re
 
 fn compare_entries(index: &KvIndex, view: &View<'_>) -> Result<(), String> {
     let held: Vec<_> = placed(index).collect();
-    let entries = held
-        .iter()
-        .map(|(stream, tier, _, namespace, hash, copies)| {
-            (
-                &stream.worker,
-                stream.dp_rank,
-                tier,
-                namespace,
-                *hash,
-                *copies,
-            )
-        });
-    let mut entries: Vec<_> = entries.collect();
+    let mut entries: Vec<_> = held.iter().map(Entry::of).collect();
     entries.sort_unstable();
     let expected = view.placed();
     let differ = || {
@@ -78,17 +66,18 @@ struct Asking<'a> {
 impl Asking<'_> {
     fn by_hashes(
         &self,
-        (tenant, model): TenantModel,
+        asked: TenantModel<'_>,
         lora: Option<&str>,
         path: &[u8],
     ) -> Result<(), String> {
+        let TenantModel { tenant, model } = asked;
         let mut before = None;
         let chained = path.iter().map(|unit| {
             before = Some(SequenceHash::chain(before, local(&[*unit])));
             before.unwrap()
         });
         let hashes: Vec<SequenceHash> = chained.collect();
-        let expected = self.view.by_hashes((tenant, model), lora, &hashes);
+        let expected = self.view.by_hashes(asked, lora, &hashes);
         let at = || {
             format!(
                 "{tenant}/{model}, {lora:?}, {}",
@@ -103,16 +92,13 @@ impl Asking<'_> {
         agree(&found, &expected).map_err(|error| format!("{error} on {}", at()))
     }
 
-    fn by_names(
-        &self,
-        (tenant, model): TenantModel,
-        names: &[EngineBlockHash],
-    ) -> Result<(), String> {
+    fn by_names(&self, asked: TenantModel<'_>, names: &[EngineBlockHash]) -> Result<(), String> {
+        let TenantModel { tenant, model } = asked;
         let query = Query::new(model, Prompt::EngineHashes(names))
             .with_tenant(tenant)
             .with_block_size(Some(BLOCK));
         let found = find_checked(self.index, &query);
-        let expected = self.view.by_names((tenant, model), names);
+        let expected = self.view.by_names(asked, names);
         agree(&found, &expected).map_err(|error| format!("{error} on {tenant}/{model}, {names:?}"))
     }
 }
@@ -120,32 +106,23 @@ impl Asking<'_> {
 /// Checks that every stream serves what the model expects, tier by tier.
 fn agree(found: &Matches, expected: &[Answer]) -> Result<(), String> {
     for ((worker, rank), served) in expected {
-        let it = found
+        let matched = found
             .workers
             .iter()
             .find(|found| found.worker.id == *worker && found.dp_rank == *rank);
-        let Some(it) = it else {
+        let Some(matched) = matched else {
             return Err(format!("{worker}/{rank} is not found"));
         };
-        let tiers = it
-            .tiers
-            .iter()
-            .map(|tier| (tier.tier.clone(), tier.blocks, tier.prefix_blocks));
-        let tiers = if it.matched_blocks == 0 {
-            Vec::new()
-        } else {
-            tiers.collect()
-        };
-        let answer = (it.matched_blocks, tiers);
-        let nothing = served.is_empty() && answer.0 == 0;
+        let answer = Served::of(matched);
+        let nothing = served.is_empty() && answer.blocks == 0;
         hold(nothing || served.contains(&answer), || {
             format!("{worker}/{rank} serves {answer:?}, expected {served:?}")
         })?;
         hold(
-            it.matched_tokens == it.matched_blocks * BLOCK as usize,
+            matched.matched_tokens == matched.matched_blocks * BLOCK as usize,
             || "tokens and blocks differ".into(),
         )?;
-        let reports = it.doubts.contains(Doubt::RepeatedReports);
+        let reports = matched.doubts.contains(Doubt::RepeatedReports);
         hold(!reports, || {
             format!("{worker}/{rank} is in report mode, which the model does not support")
         })?;
@@ -157,7 +134,7 @@ fn agree(found: &Matches, expected: &[Answer]) -> Result<(), String> {
         .filter(|found| serving(found.matched_blocks))
         .count();
     let expected = expected.iter().filter_map(|(_, served)| served.first());
-    let expected = expected.filter(|served| serving(served.0)).count();
+    let expected = expected.filter(|served| serving(served.blocks)).count();
     hold(found == expected, || {
         format!("{found} streams serve something, expected {expected}")
     })

@@ -10,8 +10,26 @@ use crate::rig::{MODEL, spec};
 pub(crate) const ADAPTER: &str = "adapter";
 
 /// A tenant and a model.
-pub(crate) type TenantModel = (&'static str, &'static str);
-const MODELS: [TenantModel; 3] = [(DEFAULT_TENANT, MODEL), (DEFAULT_TENANT, "n"), ("t", MODEL)];
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct TenantModel<'a> {
+    pub(crate) tenant: &'a str,
+    pub(crate) model: &'a str,
+}
+
+const MODELS: [TenantModel<'static>; 3] = [
+    TenantModel {
+        tenant: DEFAULT_TENANT,
+        model: MODEL,
+    },
+    TenantModel {
+        tenant: DEFAULT_TENANT,
+        model: "n",
+    },
+    TenantModel {
+        tenant: "t",
+        model: MODEL,
+    },
+];
 
 /// How a stream assigns engine hashes to prefixes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -78,7 +96,7 @@ pub(crate) struct Fleet {
     /// Whether engine hashes cover the adapter, as in real engines.
     pub(super) apart: bool,
     /// Tenants and models that the workers serve, one at a time.
-    pub(crate) models: Vec<TenantModel>,
+    pub(crate) models: Vec<TenantModel<'static>>,
     pub(crate) max_orphans: usize,
     /// Whether blocks are offloaded to host memory.
     pub(crate) tiers: bool,
@@ -150,9 +168,9 @@ impl Fleet {
 }
 
 /// Assigns a worker to a tenant and a model.
-pub(super) fn assign(spec: &mut WorkerSpec, (tenant, model): TenantModel) {
-    spec.tenant = tenant.into();
-    spec.model = model.into();
+pub(super) fn assign(spec: &mut WorkerSpec, served: TenantModel<'_>) {
+    spec.tenant = served.tenant.into();
+    spec.model = served.model.into();
 }
 
 fn id(spec: &WorkerSpec, rank: u32) -> StreamId {

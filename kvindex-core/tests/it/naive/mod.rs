@@ -5,7 +5,7 @@
 //! prefix. Repeated announcements of cache hits (vLLM's report mode) are counted as copies, so histories must not
 //! trigger the index's detection of that mode.
 
-mod answers;
+pub(crate) mod answers;
 mod commands;
 mod compare;
 pub(crate) mod fleet;
@@ -23,7 +23,7 @@ use kvindex_core::{
     WorkerSpec,
 };
 
-pub(crate) use answers::{Followed, View};
+pub(crate) use answers::{Entry, Followed, View};
 pub(crate) use compare::{compare, hold};
 use placing::Applying;
 
@@ -128,7 +128,7 @@ impl Naive {
                 registration,
                 ..
             } => {
-                self.enter(stream, (*registration, *generation), &mut outcome);
+                self.enter(stream, *registration, *generation, &mut outcome);
             }
             Command::Gap {
                 stream,
@@ -140,7 +140,7 @@ impl Naive {
                 ..
             } => {
                 if let Some((_, stream)) =
-                    self.enter(stream, (*registration, *generation), &mut outcome)
+                    self.enter(stream, *registration, *generation, &mut outcome)
                 {
                     stream.gap(*first, *last, *policy, &mut outcome);
                 }
@@ -163,7 +163,8 @@ impl Naive {
     fn enter(
         &mut self,
         id: &StreamId,
-        (made_for, generation): (Registration, Generation),
+        made_for: Registration,
+        generation: Generation,
         outcome: &mut Outcome,
     ) -> Option<(&WorkerSpec, &mut Stream)> {
         let Some(Worker {
@@ -196,10 +197,14 @@ impl Naive {
     }
 
     fn events(&mut self, events: &StreamEvents, outcome: &mut Outcome) {
-        let origin = (events.registration, events.generation);
         let mut spaces = std::mem::take(&mut self.spaces);
         let max_orphans = self.max_orphans;
-        if let Some((spec, stream)) = self.enter(&events.stream, origin, outcome) {
+        if let Some((spec, stream)) = self.enter(
+            &events.stream,
+            events.registration,
+            events.generation,
+            outcome,
+        ) {
             for batch in &events.batches {
                 if stream.applied.is_some_and(|applied| batch.seq <= applied) {
                     outcome.duplicates += 1;
@@ -257,18 +262,15 @@ impl Naive {
         Some((stream.generation, stream.applied))
     }
 
-    fn streams(&self) -> impl Iterator<Item = (&WorkerSpec, DpRank, &Stream)> {
-        self.workers.values().flat_map(|worker| {
-            worker
-                .streams
-                .iter()
-                .map(|(rank, stream)| (&worker.spec, *rank, stream))
-        })
+    fn streams(&self) -> impl Iterator<Item = &Stream> {
+        self.workers
+            .values()
+            .flat_map(|worker| worker.streams.values())
     }
 
     /// Returns the number of held blocks, with or without known position.
     pub(crate) fn entries(&self) -> usize {
-        self.streams().map(|(_, _, stream)| stream.entries()).sum()
+        self.streams().map(Stream::entries).sum()
     }
 
     /// Returns, for each tenant, its number of entries and the largest number of entries at one position.
@@ -296,9 +298,7 @@ impl Naive {
 
     /// Returns the number of blocks with an unknown parent.
     pub(crate) fn orphans(&self) -> usize {
-        let tiers = self
-            .streams()
-            .flat_map(|(_, _, stream)| stream.tiers.values());
+        let tiers = self.streams().flat_map(|stream| stream.tiers.values());
         tiers.map(|held| held.orphans.len()).sum()
     }
 }

@@ -58,9 +58,14 @@ impl Applying<'_> {
             && self.stream.missed_events
             && run.parent.is_none()
             && *tier == Tier::Device;
+        let policy = if is_report {
+            CopyPolicy::Set
+        } else {
+            self.spec.copies
+        };
         engine
             .iter()
-            .for_each(|name| self.add_copy(tier, *name, is_report));
+            .for_each(|name| self.add_copy(tier, *name, policy));
         if local.is_empty() {
             return self.place_by_name(tier, engine);
         }
@@ -72,18 +77,17 @@ impl Applying<'_> {
             let unplaced = engine.iter().any(|name| self.place(tier, *name).is_none());
             self.held(tier).by_tokens |= unplaced;
         }
-        match run
-            .parent
-            .map(|parent| self.place_within(space, tier, parent))
-        {
-            None => self.chain(space, None, tier, engine, local),
-            Some(Some((_, parent))) => self.chain(space, Some(parent), tier, engine, local),
-            Some(None) => self.orphan(space, run),
+        let Some(parent) = run.parent else {
+            return self.chain(space, None, tier, engine, local);
+        };
+        match self.place_within(space, tier, parent) {
+            Some((_, before)) => self.chain(space, Some(before), tier, engine, local),
+            None => self.orphan(space, run),
         }
     }
 
-    fn add_copy(&mut self, tier: &Tier, name: EngineBlockHash, is_report: bool) {
-        let counted = self.spec.copies == CopyPolicy::Count && !is_report;
+    fn add_copy(&mut self, tier: &Tier, name: EngineBlockHash, policy: CopyPolicy) {
+        let counted = policy == CopyPolicy::Count;
         match self.held(tier).names.get_mut(&name) {
             Some(known) => {
                 known.copies += u32::from(counted);
@@ -309,17 +313,17 @@ impl Applying<'_> {
                 let Held {
                     names, by_tokens, ..
                 } = self.held(&tier);
-                let known = names.get(&name).map(|known| known.place);
+                let known = names.get(&name).copied();
                 let by_tokens = *by_tokens;
                 match known {
-                    Some(None) => {
+                    Some(Name { place: None, .. }) => {
                         self.put(&tier, name, at);
                         self.outcome.joined += 1;
                     }
                     // A position known from device memory replaces one determined by tokens alone.
-                    Some(Some(old)) if by_tokens && old != at && on_device => {
-                        self.put(&tier, name, at)
-                    }
+                    Some(Name {
+                        place: Some(old), ..
+                    }) if by_tokens && old != at && on_device => self.put(&tier, name, at),
                     _ => {}
                 }
                 for (orphan, waiting) in self.take_waiting(&tier, name) {

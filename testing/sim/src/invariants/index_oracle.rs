@@ -1,20 +1,19 @@
 //! Every answer names the log entries that it is based on. Replaying the log up to them in the naive model must give
 //! the same answer.
 
+use kvindex_core::StreamId;
 use kvindex_core::replication::ShardId;
 use kvindex_core::worker::DEFAULT_TENANT;
-use kvindex_core::{StreamId, Tier};
 use std::collections::BTreeMap;
 
 use super::{Answered, CheckResult, Invariant, Ledger};
+use crate::naive::answers::Served;
+use crate::naive::fleet::TenantModel;
 use crate::naive::{Naive, View};
 use crate::query::{MODEL, sequence_hashes};
 
 /// The index's default limit.
 const MAX_ORPHANS: usize = 65_536;
-
-/// Number of matched blocks; for each tier, the blocks on it and the length of the prefix up to it.
-type Served = (usize, Vec<(Tier, usize, usize)>);
 
 #[derive(Debug)]
 struct RecordedAnswer {
@@ -67,7 +66,10 @@ fn compare(
     ledger: &Ledger,
 ) -> CheckResult {
     let expected = View::of(naive).by_hashes(
-        (DEFAULT_TENANT, MODEL),
+        TenantModel {
+            tenant: DEFAULT_TENANT,
+            model: MODEL,
+        },
         None,
         &sequence_hashes(&recorded.path),
     );
@@ -76,7 +78,7 @@ fn compare(
     for ((worker, dp_rank), choices) in expected {
         let stream = StreamId { worker, dp_rank };
         let found = served.remove(&stream).unwrap_or_default();
-        let nothing = found.0 == 0 && choices.iter().all(|choice| choice.0 == 0);
+        let nothing = found.blocks == 0 && choices.iter().all(|choice| choice.blocks == 0);
         if !nothing && !choices.contains(&found) {
             let position = recorded.positions.get(&shard);
             return Err(format!(
@@ -100,13 +102,10 @@ impl Invariant for IndexOracle {
     }
 
     fn answered(&mut self, answered: &Answered<'_>, _: &Ledger) -> CheckResult {
-        let served = answered.answer.matches.iter().cloned();
         self.answers.push(RecordedAnswer {
             positions: answered.answer.positions.clone(),
             path: answered.path.to_vec(),
-            served: served
-                .map(|(stream, blocks, tiers)| (stream, (blocks, tiers)))
-                .collect(),
+            served: answered.answer.matches.clone(),
             by: answered.node,
         });
         Ok(())

@@ -294,8 +294,8 @@ impl Checker {
         let served: usize = answered
             .answer
             .matches
-            .iter()
-            .map(|matched| matched.1)
+            .values()
+            .map(|served| served.blocks)
             .sum();
         let words = [
             answered.query.number,
