@@ -17,6 +17,10 @@ use crate::worker::WorkerSpec;
 pub enum Command {
     /// Adds a worker under this registration number, or replaces the description of a known one, which keeps its number
     /// and its blocks. A worker of another tenant or model than before starts without blocks.
+    ///
+    /// A worker whose engine is too old is refused, and removed if it is known.
+    /// [`Outcome::unsupported_engine`](crate::Outcome::unsupported_engine) counts that, and [`WorkerSpec::validate`]
+    /// returns the reason.
     Register(Box<WorkerSpec>, Registration),
     /// Removes a worker with all its blocks. No effect if the worker is unknown.
     Unregister {

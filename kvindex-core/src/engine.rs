@@ -5,6 +5,24 @@ use serde::{Deserialize, Serialize};
 use crate::builders::builder_methods;
 use crate::hash::{HashScheme, ItemForm};
 use crate::ids::Group;
+use crate::worker::parse_version;
+
+/// The first SGLang release whose block hashes cover a block's prefix. Earlier ones hash only its content.
+const OLDEST_SGLANG: (u32, u32, u32) = (0, 5, 6);
+
+/// The release that a build from source reports if its checkout has no tags. It says nothing about the build's age.
+const UNTAGGED_BUILD: (u32, u32, u32) = (0, 0, 0);
+
+/// An engine release whose events the index cannot use.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "SGLang {version} is not supported, because its events do not show where a block is in a prompt; upgrade the \
+     engine to {}.{}.{} or later",
+    OLDEST_SGLANG.0, OLDEST_SGLANG.1, OLDEST_SGLANG.2
+)]
+pub struct UnsupportedEngine {
+    version: String,
+}
 
 /// Engine software. Decides how to interpret events where their fields are ambiguous.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
@@ -28,6 +46,26 @@ impl EngineKind {
             Self::Vllm => "vllm",
             Self::Sglang => "sglang",
         }
+    }
+
+    /// Checks that the index supports this release of the engine. An unknown release is taken for a recent one.
+    ///
+    /// # Errors
+    /// Returns an error for SGLang before 0.5.6.
+    pub fn check_version(self, version: Option<&str>) -> Result<(), UnsupportedEngine> {
+        let Some(version) = version else {
+            return Ok(());
+        };
+        let is_too_old = |release| match self {
+            Self::Vllm => false,
+            Self::Sglang => release < OLDEST_SGLANG && release != UNTAGGED_BUILD,
+        };
+        if parse_version(version).is_some_and(is_too_old) {
+            return Err(UnsupportedEngine {
+                version: version.to_owned(),
+            });
+        }
+        Ok(())
     }
 }
 
@@ -106,24 +144,13 @@ impl EngineProfile {
                     salt: carries_extra_keys,
                     items,
                     lookahead,
-                    content_only: false,
                 }
             }
             EngineKind::Sglang => HashScheme {
                 salt: self.version.is_none_or(|v| v >= (0, 5, 18)),
                 items: ItemForm::Hidden,
                 lookahead,
-                content_only: self.hashes_content(),
             },
-        }
-    }
-
-    /// Returns true if the engine's hashes cover only a block's content, not its prefix (SGLang before 0.5.6).
-    #[must_use]
-    pub fn hashes_content(&self) -> bool {
-        match self.kind {
-            EngineKind::Vllm => false,
-            EngineKind::Sglang => self.version.is_some_and(|version| version < (0, 5, 6)),
         }
     }
 }
@@ -221,6 +248,25 @@ pub(crate) fn gcd<T: Copy + Default + PartialEq + std::ops::Rem<Output = T>>(a: 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn sglang_is_supported_from_0_5_6_on() {
+        for version in ["0.4.6.post5", "v0.5.4", "0.5.5.post3"] {
+            let error = EngineKind::Sglang
+                .check_version(Some(version))
+                .map_err(|error| error.to_string());
+            let expected = format!(
+                "SGLang {version} is not supported, because its events do not show where a block is in a prompt; \
+                 upgrade the engine to 0.5.6 or later"
+            );
+            assert_eq!(error, Err(expected));
+            assert_eq!(EngineKind::Vllm.check_version(Some(version)), Ok(()));
+        }
+        for version in ["0.5.6", "0.5.10", "1.0.1", "nightly", "0.0.0.dev0"] {
+            assert_eq!(EngineKind::Sglang.check_version(Some(version)), Ok(()));
+        }
+        assert_eq!(EngineKind::Sglang.check_version(None), Ok(()));
+    }
 
     #[test]
     fn gcd_returns_the_greatest_common_divisor() {

@@ -175,8 +175,6 @@ pub struct HashScheme {
     pub items: ItemForm,
     /// Tokens after a block that its hash also covers (speculative decoding), usually 0.
     pub lookahead: u8,
-    /// Whether the engine hashes only a block's content, without its prefix (SGLang before 0.5.6).
-    pub content_only: bool,
 }
 
 /// How an engine's events identify the multimodal items in a block.

@@ -5,7 +5,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::builders::builder_methods;
-use crate::engine::{ClearPolicy, EngineKind, EngineProfile, GroupSpec, HiddenIdentity, gcd};
+use crate::engine::{
+    ClearPolicy, EngineKind, EngineProfile, GroupSpec, HiddenIdentity, UnsupportedEngine, gcd,
+};
 use crate::hash::HashScheme;
 use crate::ids::{NameError, WorkerId, check_name};
 
@@ -75,6 +77,17 @@ impl WorkerSpec {
     }
 }
 
+/// Why a worker cannot be registered.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum InvalidWorker {
+    /// A name or a label is invalid.
+    #[error(transparent)]
+    Name(#[from] NameError),
+    /// The engine is too old.
+    #[error(transparent)]
+    Engine(#[from] UnsupportedEngine),
+}
+
 /// A Kubernetes pod.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PodRef {
@@ -121,11 +134,13 @@ impl WorkerSpec {
         }
     }
 
-    /// Checks the length and the characters of every name and label.
+    /// Checks the length and the characters of every name and label, and the engine's release. Call it before
+    /// registering the worker, because applying a command returns no error.
     ///
     /// # Errors
-    /// Returns an error for the first name that is empty, too long or contains control characters.
-    pub fn validate(&self) -> Result<(), NameError> {
+    /// Returns an error for the first name that is empty, too long or contains control characters, or if the engine is
+    /// too old.
+    pub fn validate(&self) -> Result<(), InvalidWorker> {
         check_name("model", &self.model)?;
         check_name("tenant", &self.tenant)?;
         let optional = [
@@ -146,7 +161,11 @@ impl WorkerSpec {
                 check_name("label value", value)?;
             }
         }
-        Ok(())
+        Ok(self.check_engine()?)
+    }
+
+    pub(crate) fn check_engine(&self) -> Result<(), UnsupportedEngine> {
+        self.engine.check_version(self.engine_version.as_deref())
     }
 
     /// Returns the engine properties needed to interpret and hash events.

@@ -6,6 +6,7 @@
 use bytes::Bytes;
 use http::{HeaderMap, StatusCode};
 use kvindex_core::EngineKind;
+use kvindex_core::engine::UnsupportedEngine;
 use kvindex_core::limits::{MAX_BLOCK_SIZE, MAX_NAME_BYTES};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer};
@@ -53,6 +54,18 @@ pub struct EngineDescription {
     pub reports_cached_tokens: Option<bool>,
     /// Whether the engine renders Messages and Responses requests. Only vLLM can.
     pub renders_messages: Option<bool>,
+}
+
+impl EngineDescription {
+    /// Checks the release that the engine has told.
+    ///
+    /// # Errors
+    /// Returns an error if the engine is too old, see [`EngineKind::check_version`].
+    pub fn check_version(&self) -> Result<(), UnsupportedEngine> {
+        self.kind
+            .unwrap_or_default()
+            .check_version(self.version.as_deref())
+    }
 }
 
 /// An engine's response to `GET /v1/models`.

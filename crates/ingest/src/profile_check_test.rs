@@ -124,11 +124,8 @@ fn no_recorded_engine_differs_from_its_own_profile() {
     let mut states = Vec::new();
     for entry in std::fs::read_dir(cases).unwrap() {
         let name = entry.unwrap().file_name().into_string().unwrap();
-        let Some(case) = name
-            .strip_suffix(".kvrec.gz")
-            .filter(|case| *case != "sglang-v0.5.4")
-        else {
-            continue; // 0.5.4 hashes a page's content alone, and parse refuses it
+        let Some(case) = name.strip_suffix(".kvrec.gz") else {
+            continue;
         };
         let recording = recording(case);
         let header = &recording.header;

@@ -616,3 +616,32 @@ fn registered_worker_stands_in_for_the_answer_of_its_engine() {
         "it was never asked"
     );
 }
+
+#[test]
+fn pod_whose_engine_tells_an_old_sglang_is_refused() {
+    let mut pod = pod("p", "10.0.0.1");
+    pod.containers[0].has_engine_image = true;
+    let with = |facts: KnownFacts| {
+        evaluate(
+            &seen(vec![pod.clone()]),
+            &facts,
+            &settings(),
+            GapPolicy::Purge,
+        )
+    };
+    let id = only(&with(KnownFacts::new())).spec.id.to_string();
+    let answer = EngineFacts {
+        kind: Some(kvindex_core::EngineKind::Sglang),
+        version: Some("0.5.5".into()),
+        ..EngineFacts::default()
+    };
+    let told = with([(id, answer)].into());
+    assert!(told.engines.is_empty());
+    let Verdict::Refused { reason } = &told.pods[0].verdict else {
+        panic!("{:?}", told.pods[0].verdict);
+    };
+    assert!(
+        reason.starts_with("engine_version: SGLang 0.5.5 is not supported"),
+        "{reason}"
+    );
+}

@@ -54,7 +54,7 @@ fn scheduler_hits_more_than_round_robin_and_the_bundled_recording_gives_equal_an
 
 /// Cases whose events leave some answers open, with the expected last line and the doubts that flag the differences. In
 /// all other cases all answers are equal.
-const OPEN: [(&str, &str, &[&str]); 23] = [
+const OPEN: [(&str, &str, &[&str]); 22] = [
     (
         "basic",
         "3878 of 3880 equal, 2 flagged as uncertain",
@@ -159,11 +159,6 @@ const OPEN: [(&str, &str, &[&str]); 23] = [
         "sglang-v0.5.23",
         "2337 of 2376 equal, 39 flagged as uncertain",
         &["hidden_identity, 39 answers"],
-    ),
-    (
-        "sglang-v0.5.4",
-        "1366 of 2052 equal, 686 flagged as uncertain",
-        &["content_hashes, 686 answers", "hidden_identity, 65 answers"],
     ),
     (
         "xxhash-cbor",

@@ -79,16 +79,14 @@ fn of_owner(
     checksum::of_record(&(tier, group, chunk, by_tokens, blocks.len(), blocks.digest()))
 }
 
-/// Returns a digest of the division into runs, and of each run's age and ancestors. Leaves out the order of blocks that
-/// are hashed by content only, which snapshots do not keep. O(runs).
+/// Returns a digest of the division into runs, and of each run's age and ancestors. O(runs).
 pub(crate) fn of_layout(index: &Index) -> u64 {
     let tree = index.blocks.tree();
     let namespaces = index.blocks.namespaces();
     let runs = tree.runs().map(|(number, run)| {
         let namespace = &namespaces[run.namespace()];
         let blocks = run.blocks();
-        let order =
-            (!namespace.scheme.content_only).then(|| (tree.age(number), tree.ancestors(number).0));
+        let order = (tree.age(number), tree.ancestors(number).0);
         checksum::of_record(&(
             namespace,
             blocks.first(),

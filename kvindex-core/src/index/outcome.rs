@@ -19,6 +19,8 @@ pub struct Outcome {
     pub unknown_worker: u64,
     /// Commands ignored because they were made for another registration of their worker.
     pub other_registration: u64,
+    /// Registrations refused because the engine is too old.
+    pub unsupported_engine: u64,
     /// New generations started.
     pub generations: u64,
     /// Blocks that their owner did not hold before.
@@ -51,6 +53,7 @@ impl std::ops::AddAssign for Outcome {
         self.stale += other.stale;
         self.unknown_worker += other.unknown_worker;
         self.other_registration += other.other_registration;
+        self.unsupported_engine += other.unsupported_engine;
         self.generations += other.generations;
         self.stored += other.stored;
         self.copies += other.copies;

@@ -186,10 +186,6 @@ impl Survivor {
             self.doubts_beyond_device
                 .add(Doubt::HiddenIdentity, is_possible && by_tokens);
         }
-        let by_content = scheme.map_or(stream.profile.hashes_content(), |scheme| {
-            scheme.content_only
-        });
-        self.doubts.add(Doubt::ContentHashes, by_content);
         // In an ordinary model, a block with an unknown parent cannot extend a match, so it causes no doubt.
         let has_unplaced = |owner: &Owner| {
             held(owner).hashes.unplaced_count()
@@ -201,7 +197,7 @@ impl Survivor {
         };
         self.doubts.add(
             Doubt::UnplacedBlocks,
-            !by_content && stream.owners.iter().any(has_unplaced),
+            stream.owners.iter().any(has_unplaced),
         );
     }
 

@@ -10,9 +10,6 @@ pub enum Doubt {
     /// `extra_key`, salts and images in old versions, an adapter loaded from another path. Equal tokens may then have
     /// different blocks. The match may be too long. Only for queries by tokens or sequence hashes.
     HiddenIdentity,
-    /// The engine's hashes cover a block's content without its prefix (SGLang before 0.5.6), so the positions of blocks
-    /// are inferred. The match may be too long or too short.
-    ContentHashes,
     /// The engine announces cache hits like new copies (vLLM's report mode `full`). The index distinguishes them by the
     /// order of events, which is not reliable. The match may be too long or too short.
     RepeatedReports,
@@ -37,9 +34,8 @@ pub enum Doubt {
 }
 
 /// All doubts, in the order of their definition.
-const ALL: [Doubt; 9] = [
+const ALL: [Doubt; 8] = [
     Doubt::HiddenIdentity,
-    Doubt::ContentHashes,
     Doubt::RepeatedReports,
     Doubt::UnknownGroups,
     Doubt::UnplacedBlocks,
@@ -55,7 +51,6 @@ impl Doubt {
     pub fn name(self) -> &'static str {
         match self {
             Self::HiddenIdentity => "hidden_identity",
-            Self::ContentHashes => "content_hashes",
             Self::RepeatedReports => "repeated_reports",
             Self::UnknownGroups => "unknown_groups",
             Self::UnplacedBlocks => "unplaced_blocks",
@@ -78,9 +73,6 @@ impl Doubt {
         match self {
             Self::HiddenIdentity => {
                 "requests may use inputs that are not in events: an extra key, salt, image or adapter path"
-            }
-            Self::ContentHashes => {
-                "the engine's hashes cover only a block's content, so its position in a prompt is a guess"
             }
             Self::RepeatedReports => "the engine reports cache hits like new copies of blocks",
             Self::UnknownGroups => {
@@ -172,10 +164,10 @@ mod tests {
     fn doubts_are_listed_in_order_and_found_by_name() {
         let mut doubts = Doubts::default();
         doubts.add(Doubt::SilentClear, true);
-        doubts.add(Doubt::ContentHashes, true);
+        doubts.add(Doubt::RepeatedReports, true);
         doubts.add(Doubt::UnknownGroups, false);
         let names: Vec<&str> = doubts.iter().map(Doubt::name).collect();
-        assert_eq!(names, ["content_hashes", "silent_clear"]);
+        assert_eq!(names, ["repeated_reports", "silent_clear"]);
         assert!(!doubts.contains(Doubt::UnknownGroups) && !doubts.is_empty());
         assert!(
             ALL.iter()

@@ -314,7 +314,6 @@ impl<'a> Query<'a> {
         if let Tokens::LeBytes(bytes) = tokens
             && only_tokens
             && salt.is_none()
-            && !scheme.content_only
             && blocks > 0
         {
             return Cow::Owned(match size {
@@ -326,7 +325,6 @@ impl<'a> Query<'a> {
         let mut sweep = ItemSweep::new(items);
         let mut hasher = BlockHasher::new();
         let mut out = Vec::with_capacity(blocks);
-        let mut before: Option<SequenceHash> = None;
         for i in 0..blocks {
             let start = i * size;
             let end = (i + 1) * size;
@@ -344,13 +342,7 @@ impl<'a> Query<'a> {
                 .of_block(start, end);
                 hasher.local(&block.to_vec(), &keys)
             };
-            out.push(SequenceHash::chain(before, local));
-            // With content-only hashes, a sequence hash covers the block and the one before it, not the whole prefix.
-            before = if scheme.content_only {
-                Some(SequenceHash(local.0))
-            } else {
-                out.last().copied()
-            };
+            out.push(SequenceHash::chain(out.last().copied(), local));
         }
         Cow::Owned(out)
     }
@@ -467,10 +459,11 @@ mod tests {
         fn packed_tokens_have_the_hashes_of_their_ids(
             ids in vec(any::<u32>(), 0..100),
             block_size in prop_oneof![Just(16_u32), 1_u32..40],
-            (salted, content_only, lookahead) in (any::<bool>(), any::<bool>(), 0_u8..2),
+            salted in any::<bool>(),
+            lookahead in 0_u8..2,
         ) {
             let bytes: Vec<u8> = ids.iter().flat_map(|id| id.to_le_bytes()).collect();
-            let scheme = HashScheme { salt: true, content_only, lookahead, ..HashScheme::default() };
+            let scheme = HashScheme { salt: true, lookahead, ..HashScheme::default() };
             let [packed, listed] = [Tokens::LeBytes(&bytes), Tokens::Ids(&ids)].map(|tokens| {
                 let prompt = Prompt::Tokens { tokens, salt: salted.then_some("s"), items: &[] };
                 let query = Query { prompt, ..Query::tokens("m", &[]) };

@@ -34,12 +34,6 @@ impl Ancestors {
         self.0.get(number).copied().filter(|hash| *hash != NONE)
     }
 
-    /// Returns these ancestors with another parent.
-    pub(crate) fn with_parent(self, parent: SequenceHash) -> Self {
-        let [_, second, third] = self.0;
-        Self([parent, second, third])
-    }
-
     /// Returns these ancestors with the last block before the run of a group with large blocks.
     pub(crate) fn with_large_block(self, block: SequenceHash) -> Self {
         let [parent, second, _] = self.0;

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use kvindex_core::engine::EngineProfile;
 use kvindex_core::ids::Registration;
 use kvindex_core::query::Reason;
 use kvindex_core::state::{ChangeEvent, TenantUsage};
@@ -231,39 +230,6 @@ fn restored_index_evicts_the_same_blocks() {
         twin = KvIndex::restore(&twin.snapshot(), IndexLimits::default()).unwrap();
         rig.index.check_invariants().unwrap();
     }
-}
-
-#[test]
-fn blocks_with_content_hashes_are_evicted() {
-    let mut rig = Rig::new(&["a"]);
-    let engine_version = Some("0.5.5".to_owned());
-    let engine = kvindex_core::EngineKind::Sglang;
-    let worker = spec("s")
-        .with_engine(engine)
-        .with_engine_version(engine_version);
-    let profile: EngineProfile = worker.profile();
-    rig.index.apply(&Command::register(worker));
-    rig.send_as(
-        "s",
-        vec![KvEvent::BlockStored(stored("s", b"wxyz", 0))],
-        &profile,
-    );
-    rig.send_as(
-        "s",
-        vec![KvEvent::BlockStored(stored("s", b"pqr", 0))],
-        &profile,
-    );
-    assert_eq!((rig.hit("s", "wxyz"), rig.hit("s", "pqr")), (4, 3));
-    assert_eq!(evict(&rig.index, 4).evicted, 4);
-    assert_eq!(
-        (rig.hit("s", "wxyz"), rig.hit("s", "pqr")),
-        (0, 3),
-        "the older blocks are evicted"
-    );
-    rig.index.check_invariants().unwrap();
-    assert_eq!(evict(&rig.index, 9).evicted, 3);
-    rig.index.check_invariants().unwrap();
-    assert_eq!(rig.index.stats().runs, 0);
 }
 
 /// The node that plans evictions may change in the middle of a round, and two nodes may plan the same eviction.

@@ -9,8 +9,7 @@ use kvindex_core::ids::{Generation, Group, Registration};
 use kvindex_core::sharded::EvictionBudget;
 use kvindex_core::worker::CopyPolicy;
 use kvindex_core::{
-    BatchSeq, Command, EngineBlockHash, EngineKind, KvEvent, KvIndex, Prompt, Query, SequenceHash,
-    Tier,
+    BatchSeq, Command, EngineBlockHash, KvEvent, KvIndex, Prompt, Query, SequenceHash, Tier,
 };
 
 use crate::history::{Dice, local};
@@ -445,30 +444,6 @@ fn chunks_outlive_a_leaf_whose_parent_has_left_the_tree() {
     assert_eq!((rig.hit("a", "abcdeimn"), rig.hit("a", "pqrs")), (8, 4));
     evict(&rig.index, 1);
     assert_eq!((rig.hit("a", "abcdeimn"), rig.hit("a", "pqrs")), (8, 0));
-}
-
-#[test]
-fn prefixes_with_content_hashes_outlive_their_leaves() {
-    let worker = spec("s")
-        .with_engine(EngineKind::Sglang)
-        .with_engine_version(Some("0.5.5".into()));
-    let profile = worker.profile();
-    let mut rig = Rig::new(&[]);
-    rig.index.apply(&Command::register(worker));
-    for (path, from) in [("abcd", 0), ("pqr", 0), ("abcdefg", 4)] {
-        rig.send_as(
-            "s",
-            vec![KvEvent::BlockStored(stored("s", path.as_bytes(), from))],
-            &profile,
-        );
-    }
-    for left in (0..10usize).rev() {
-        evict(&rig.index, 1);
-        assert_eq!(
-            (rig.hit("s", "abcdefg"), rig.hit("s", "pqr")),
-            (left.min(7), left.saturating_sub(7))
-        );
-    }
 }
 
 /// Returns an index in which a prompt of `depth` blocks is divided into as many runs, and the prompt.

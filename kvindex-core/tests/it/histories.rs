@@ -396,12 +396,11 @@ fn reregistered_workers_agree_with_their_engines() {
 }
 
 #[test]
-fn content_hashes_and_adapters_keep_the_invariants() {
+fn adapters_and_repeated_hits_keep_the_invariants() {
     let plan = Plan {
         sparse: true,
         tiers: true,
         adapters: true,
-        content: true,
         repeated: true,
         ..Plan::default()
     };
@@ -424,7 +423,6 @@ fn hostile_histories_keep_the_invariants() {
         sparse: true,
         tiers: true,
         adapters: true,
-        content: true,
         ..Plan::default()
     };
     check(plan, Claims::default());

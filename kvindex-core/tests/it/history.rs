@@ -28,8 +28,6 @@ pub(crate) struct Plan {
     /// Events that list only some of their blocks, or have no tokens.
     pub(crate) sparse: bool,
     pub(crate) adapters: bool,
-    /// Some events have content-only hashes.
-    pub(crate) content: bool,
     /// Workers are registered again, with other groups, engines, copy policies and chunks.
     pub(crate) reregistered: bool,
     /// Cache hits are announced again, followed by the new blocks of the request.
@@ -352,15 +350,11 @@ impl Generator {
             (GroupKind::Mamba, None),
         ];
         let kind = self.plan.groups.then(|| kinds[usize::from(group.0)]);
-        let content_only = self.plan.content && self.dice.chance(60);
         StoredChain {
             lora: (self.plan.adapters && self.dice.chance(30)).then(|| Arc::from(ADAPTER)),
             block_size: BLOCK * unit as u32,
             hashes_per_block: (hashes_per_block / unit) as u32,
-            scheme: HashScheme {
-                content_only,
-                ..HashScheme::default()
-            },
+            scheme: HashScheme::default(),
             tier,
             group,
             kind: kind.map(|(kind, _)| kind),

@@ -165,7 +165,6 @@ fn changes(seed: u64, below: &mut dyn FnMut(usize) -> usize) -> Vec<Change> {
     let mut whole = run(seed, 0, long);
     whole.tier = pick(below, &[Tier::Device, Tier::Device, Tier::Host]);
     whole.lora = (below(100) < 20).then(|| Arc::from("adapter"));
-    whole.scheme.content_only = below(100) < 5;
     match below(9) {
         // Many owners with one block each, then a clear.
         0 => {

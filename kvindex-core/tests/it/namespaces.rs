@@ -2,12 +2,9 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use kvindex_core::engine::EngineProfile;
 use kvindex_core::limits::MAX_NAMESPACES_PER_WORKER;
 use kvindex_core::sharded::PreparedQuery;
-use kvindex_core::{
-    BlockRemoved, Command, EngineBlockHash, EngineKind, IndexLimits, KvEvent, KvIndex, Query,
-};
+use kvindex_core::{BlockRemoved, Command, EngineBlockHash, IndexLimits, KvEvent, KvIndex, Query};
 
 use crate::rig::{MODEL, Rig, evict, publish, spec, stored, tokens};
 
@@ -231,58 +228,6 @@ fn namespace_exists_while_it_has_orphans() {
     rig.index = restored;
     evict(&rig.index, 9);
     assert_eq!(namespaces(&rig), 0);
-}
-
-#[test]
-fn namespace_exists_while_its_content_is_remembered() {
-    let engine_version = Some("0.5.5".to_owned());
-    let worker = spec("s")
-        .with_engine(EngineKind::Sglang)
-        .with_engine_version(engine_version);
-    let profile: EngineProfile = worker.profile();
-    let mut rig = Rig::new(&[]);
-    rig.index.apply(&Command::register(worker));
-    rig.send_as("s", vec![store(1, b"x", 0), store(2, b"x", 0)], &profile);
-    rig.send_as("s", vec![remove(1, 0)], &profile);
-    assert_eq!((rig.index.stats().runs, namespaces(&rig)), (1, 2));
-    let without_tokens = stored("", b"x", 0).with_token_ids(Vec::new());
-    let back = without_tokens.with_block_hashes(vec![EngineBlockHash(first(1))]);
-    rig.send_as("s", vec![KvEvent::BlockStored(back)], &profile);
-    assert_eq!(hits(&rig.index, 1, b"x"), [("s".to_owned(), 1)]);
-    rig.send_as("s", vec![KvEvent::AllBlocksCleared], &profile);
-    assert_eq!(namespaces(&rig), 0);
-}
-
-#[test]
-fn content_of_removed_adapters_is_forgotten() {
-    let engine_version = Some("0.5.5".to_owned());
-    let worker = spec("s")
-        .with_engine(EngineKind::Sglang)
-        .with_engine_version(engine_version);
-    let profile: EngineProfile = worker.profile();
-    let mut rig = Rig::new(&[]);
-    rig.index.apply(&Command::register(worker));
-    rig.send_as("s", vec![store(0, b"xy", 0)], &profile);
-    let mut most = 0;
-    for some in (1..6000).collect::<Vec<_>>().chunks(100) {
-        rig.send_as(
-            "s",
-            some.iter()
-                .map(|adapter| store(*adapter, b"x", 0))
-                .collect(),
-            &profile,
-        );
-        rig.send_as(
-            "s",
-            some.iter().map(|adapter| remove(*adapter, 0)).collect(),
-            &profile,
-        );
-        most = most.max(namespaces(&rig));
-    }
-    assert!(most < 1500, "{most} namespaces for one adapter with blocks");
-    assert_eq!(hits(&rig.index, 0, b"xy"), [("s".to_owned(), 2)]);
-    let restored = KvIndex::restore(&rig.index.snapshot(), IndexLimits::default()).unwrap();
-    assert_eq!(restored.digest(), rig.index.digest());
 }
 
 #[test]

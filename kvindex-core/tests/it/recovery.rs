@@ -74,7 +74,6 @@ fn panic_at_any_point_costs_only_the_blocks_of_one_worker() {
         Plan { sizes: true, ..all },
         Plan {
             hostile: true,
-            content: true,
             ..all
         },
     ];

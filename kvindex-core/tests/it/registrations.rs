@@ -13,6 +13,7 @@ use crate::rig::{Rig, engine_hash, spec, state, stored, stream};
 
 const ANOTHER: Outcome = Outcome {
     other_registration: 1,
+    unsupported_engine: 0,
     batches: 0,
     duplicates: 0,
     jumps: 0,
@@ -184,4 +185,22 @@ fn commands_without_registration_number_are_accepted() {
     let mut rig = Rig::new(&["a"]);
     assert_eq!(rig.index.apply(&batch(0, 3)), ANOTHER);
     assert_eq!(rig.store("a", "xy", 0).batches, 1);
+}
+
+#[test]
+fn worker_with_an_unsupported_engine_is_refused_and_removed() {
+    let sglang = |version: &str| {
+        spec("s")
+            .with_engine(kvindex_core::EngineKind::Sglang)
+            .with_engine_version(Some(version.into()))
+    };
+    let error = sglang("0.5.5").validate().unwrap_err();
+    assert!(error.to_string().contains("0.5.6 or later"), "{error}");
+    let index = KvIndex::default();
+    let id = sglang("0.5.6").id;
+    for (version, is_supported) in [("0.5.5", false), ("0.5.6", true), ("0.5.5", false)] {
+        let outcome = index.apply(&Command::register(sglang(version)));
+        assert_eq!(outcome.unsupported_engine, u64::from(!is_supported));
+        assert_eq!(index.registration(&id).is_some(), is_supported);
+    }
 }

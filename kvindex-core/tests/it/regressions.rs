@@ -3,14 +3,14 @@
 use std::collections::BTreeSet;
 
 use kvindex_core::command::{Batch, Change, StoredChain, StreamEvents};
-use kvindex_core::engine::{EngineProfile, GroupKind, GroupSpec, HiddenIdentity};
+use kvindex_core::engine::{GroupKind, GroupSpec, HiddenIdentity};
 use kvindex_core::hash::{ExtraKey, HashScheme, LocalBlockHash};
 use kvindex_core::ids::{Generation, Group, Registration};
 use kvindex_core::query::{Reason, Tokens};
 use kvindex_core::state::ChangeEvent;
 use kvindex_core::{
-    BatchSeq, BlockStored, Command, Doubt, EngineBlockHash, EngineKind, IndexLimits, KvEvent,
-    KvIndex, Outcome, Prompt, Query, Tier, WorkerId, WorkerMatch, WorkerSpec,
+    BatchSeq, BlockStored, Command, Doubt, EngineBlockHash, IndexLimits, KvEvent, KvIndex, Outcome,
+    Prompt, Query, Tier, WorkerId, WorkerMatch, WorkerSpec,
 };
 
 use crate::rig::{
@@ -428,51 +428,6 @@ fn order_of_joined_orphans_survives_a_snapshot() {
         }
     }
     assert!(states.iter().all(|other| *other == states[0]));
-}
-
-#[test]
-fn content_hash_doubt_remains_after_a_registered_upgrade() {
-    let sglang = |version: &'static str| {
-        move |spec: &mut WorkerSpec| {
-            spec.engine = EngineKind::Sglang;
-            spec.engine_version = Some(version.into());
-            spec.hidden_identity = HiddenIdentity::Unused;
-        }
-    };
-    let mut rig = worker(sglang("0.5.4"));
-    let profile = EngineProfile::default()
-        .with_kind(EngineKind::Sglang)
-        .with_version(Some((0, 5, 4)));
-    rig.send_as("a", vec![store(b"xy", 0)], &profile);
-    rig.index.apply(&spec(sglang("0.5.23")));
-    let found = by_tokens(&rig.index, b"xy");
-    assert_eq!(
-        (found.matched_blocks, doubts(&found)),
-        (2, vec![Doubt::ContentHashes])
-    );
-}
-
-#[test]
-fn content_hash_without_tokens_restores_the_block() {
-    let profile = EngineProfile::default()
-        .with_kind(EngineKind::Sglang)
-        .with_version(Some((0, 5, 4)));
-    let mut rig = worker(|spec| spec.engine = EngineKind::Sglang);
-    let without_tokens = blocks(b"x", 0).with_token_ids(Vec::new());
-    for event in [
-        store(b"xy", 0),
-        evict(b"x"),
-        KvEvent::BlockStored(without_tokens),
-    ] {
-        rig.send_as("a", vec![event], &profile);
-        rig.index.check_invariants().unwrap();
-    }
-    assert_eq!(
-        by_tokens(&rig.index, b"xy").matched_blocks,
-        2,
-        "x is at its known position again"
-    );
-    assert_eq!(restored(&rig.index).digest(), rig.index.digest());
 }
 
 #[test]

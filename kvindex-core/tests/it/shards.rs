@@ -266,7 +266,7 @@ fn ordinary(seed: u64) -> Result<(), String> {
     check_replicas(&logs, index.digest(), &mut dice, agrees)
 }
 
-/// Hybrid models, content-only hashes and all other features, checked against the index that wrote the logs.
+/// Hybrid models and all other features, checked against the index that wrote the logs.
 fn any_model(seed: u64, plan: Plan) -> Result<(), String> {
     let (steps, paths) = history::history(plan, seed);
     let mut dice = Dice::new(seed ^ 99);
@@ -340,12 +340,11 @@ fn replicas_of_hybrid_models_agree() {
 }
 
 #[test]
-fn replicas_with_content_hashes_and_repeated_hits_agree() {
+fn replicas_with_adapters_and_repeated_hits_agree() {
     let plan = Plan {
         sparse: true,
         tiers: true,
         adapters: true,
-        content: true,
         ..Plan::default()
     };
     check(|seed| {
@@ -367,7 +366,6 @@ fn replicas_with_hostile_histories_agree() {
         sparse: true,
         tiers: true,
         adapters: true,
-        content: true,
         ..Plan::default()
     };
     check(|seed| {

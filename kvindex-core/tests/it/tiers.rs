@@ -230,7 +230,7 @@ fn hidden_identity_adds_doubt_unless_declared_unused() {
         (EngineKind::Vllm, "0.30.0", Some("ad"), false),
         (EngineKind::Vllm, "0.16.0", None, true),
         (EngineKind::Sglang, "0.5.23", None, true),
-        (EngineKind::Sglang, "0.5.4", None, true),
+        (EngineKind::Sglang, "0.5.6", None, true),
     ];
     for (engine, version, lora, doubted) in cases {
         for hidden in [HiddenIdentity::Possible, HiddenIdentity::Unused] {
@@ -257,10 +257,6 @@ fn hidden_identity_adds_doubt_unless_declared_unused() {
                 found.doubts.contains(Doubt::HiddenIdentity),
                 expected,
                 "{engine:?} {version} {lora:?}"
-            );
-            assert_eq!(
-                found.doubts.contains(Doubt::ContentHashes),
-                version == "0.5.4"
             );
         }
     }

@@ -190,17 +190,14 @@ impl Fleet {
         let told = Some(engine.block_size)
             .filter(|tokens| *tokens > 0)
             .unwrap_or(DEFAULT_BLOCK_SIZE);
-        let shape = |hashing: &&v1::BlockHashing| {
-            (hashing.block_size, hashing.lookahead, hashing.content_only)
-        };
-        let first = hashings.first().map_or((told, 0, false), shape);
-        let (block_size, lookahead, content_only) = first;
+        let shape = |hashing: &&v1::BlockHashing| (hashing.block_size, hashing.lookahead);
+        let first = hashings.first().map_or((told, 0), shape);
+        let (block_size, lookahead) = first;
         // A prompt without a salt has the same hashes, whether they would cover a salt or not.
         let salt = hashings.iter().all(|hashing| hashing.salt);
         let scheme = HashScheme {
             salt,
             lookahead: lookahead.try_into().ok()?,
-            content_only,
             ..HashScheme::default()
         };
         hashings

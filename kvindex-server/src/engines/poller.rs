@@ -299,8 +299,19 @@ impl WorkerPoll<'_> {
                     return;
                 }
             };
-        self.report.problems = problems::find(worker, &told, node.is_connected(worker));
         self.report.description = Some(Arc::new(told.clone()));
+        if let Err(error) = told.check_version() {
+            let problem = EngineProblem::error(
+                "the engine is too old, so its matches are unreliable",
+                error.to_string(),
+            );
+            if !self.report.problems.contains(&problem) {
+                tracing::error!(worker = %worker.spec.id, %error, "engine is too old; its matches are unreliable");
+            }
+            self.report.problems = vec![problem];
+            return;
+        }
+        self.report.problems = problems::find(worker, &told, node.is_connected(worker));
         let updated = match worker.completed(&told) {
             Ok(completed) if completed == *worker => {
                 self.is_unsettled = false;

@@ -454,7 +454,7 @@ impl ModelHits {
         if sample.scope != QueryScope::Whole {
             return None;
         }
-        let (route, (block_size, scheme)) = sample.route.as_ref().zip(sample.hashing)?;
+        let (route, (block_size, _)) = sample.route.as_ref().zip(sample.hashing)?;
         // With speculative decoding, engines may leave out the last block.
         let (_, hashes) = sample
             .hashes
@@ -467,8 +467,7 @@ impl ModelHits {
             let may_have_evicted = stream
                 .capacity
                 .is_some_and(|size| stored_since + hashes.len() > size / 2);
-            let is_comparable =
-                stream.hashing == sample.hashing && !stream.is_hybrid && !scheme.content_only;
+            let is_comparable = stream.hashing == sample.hashing && !stream.is_hybrid;
             if (may_have_evicted && !route.has_failed_check)
                 || stream.cleared_ms >= sample.at_ms
                 || !is_comparable

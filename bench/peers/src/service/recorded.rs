@@ -29,7 +29,7 @@ const TOLD: usize = 3;
 
 /// Known cases in which only the peer is correct: recording and maximum number of answers.
 /// `bench/results/service.md` has the reasons.
-const KNOWN: [(&str, usize); 9] = [
+const KNOWN: [(&str, usize); 8] = [
     ("basic", 1),
     ("basic-pyhashseed0", 1),
     ("basic-v0.11.0", 101),
@@ -37,7 +37,6 @@ const KNOWN: [(&str, usize); 9] = [
     ("hybrid-swa-v0.20.2", 190),
     ("sglang-v0.5.14", 12),
     ("sglang-v0.5.23", 5),
-    ("sglang-v0.5.4", 86),
     ("xxhash-cbor", 3),
 ];
 

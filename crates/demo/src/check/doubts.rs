@@ -29,7 +29,7 @@ mod tests {
         let both = |name| (explains(name, true), explains(name, false));
         assert_eq!(both("hidden_identity"), (true, false));
         assert_eq!(both("unplaced_blocks"), (false, true));
-        assert_eq!(both("content_hashes"), (true, true));
+        assert_eq!(both("repeated_reports"), (true, true));
         assert_eq!(both("of another version"), (true, true));
         assert_eq!(description("of another version"), "");
     }

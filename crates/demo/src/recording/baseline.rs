@@ -126,7 +126,7 @@ mod tests {
             baseline("conv-a"),
             Some((line(15688, 0, 0), line(15688, 0, 0)))
         );
-        assert_eq!(baseline("sglang-v0.5.4"), Some((None, line(2052, 65, 621))));
+        assert_eq!(baseline("sglang-v0.5.14"), Some((None, line(2052, 65, 0))));
         assert_eq!(baseline("hybrid-report"), Some((line(344, 96, 0), None)));
         assert_eq!(
             baseline("full-report"),

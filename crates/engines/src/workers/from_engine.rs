@@ -91,9 +91,12 @@ impl WorkerDefinition {
     /// Returns the definition with the engine's values in the fields that are left to it.
     ///
     /// # Errors
-    /// Returns an error with the flag to add if the engine does not tell usable event endpoints, or if the hash profile
-    /// does not fit the engine.
+    /// Returns an error if the engine is too old, if it does not tell usable event endpoints (with the flag to add), or
+    /// if the hash profile does not fit the engine.
     pub fn completed(&self, told: &EngineDescription) -> Result<Self, FieldError> {
+        // Also if the definition names another release, because the engine's own answer counts.
+        told.check_version()
+            .map_err(|error| FieldError::new("engine_version", error.to_string()))?;
         let mut completed = self.clone();
         let Some(engine) = self.engine_address() else {
             return Ok(completed);

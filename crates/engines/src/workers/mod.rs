@@ -13,6 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use kvindex_core::command::GapPolicy;
 use kvindex_core::engine::{ClearPolicy, HiddenIdentity};
 use kvindex_core::limits::MAX_BLOCK_SIZE;
+use kvindex_core::worker::InvalidWorker;
 use kvindex_core::worker::{CopyPolicy, DEFAULT_TENANT, PodRef};
 use kvindex_core::{DpRank, EngineKind, WorkerId, WorkerSpec};
 
@@ -198,7 +199,7 @@ impl RawWorker {
                 &HIDDEN_IDENTITIES,
             )?)
             .with_offload_chunk(offload_chunk(self.offload_chunk)?);
-        check_names(&spec, &from_engine)?;
+        check_spec(&spec, &from_engine)?;
         let policies = [
             ("", gap_policy),
             ("purge", GapPolicy::Purge),
@@ -275,14 +276,16 @@ impl RawWorker {
     }
 }
 
-/// Checks the names and the address.
-fn check_names(spec: &WorkerSpec, from_engine: &BTreeSet<EngineField>) -> Result<(), FieldError> {
+/// Checks the names, the engine's release and the address.
+fn check_spec(spec: &WorkerSpec, from_engine: &BTreeSet<EngineField>) -> Result<(), FieldError> {
     let mut spec = spec.clone();
     if from_engine.contains(&EngineField::Model) {
         spec.model = "not told yet".into();
     }
-    spec.validate()
-        .map_err(|error| FieldError::new(name_field(&error), error.to_string()))?;
+    spec.validate().map_err(|error| match &error {
+        InvalidWorker::Name(name) => FieldError::new(name_field(name), error.to_string()),
+        InvalidWorker::Engine(_) => FieldError::new("engine_version", error.to_string()),
+    })?;
     spec.address.as_deref().map(parse_address).transpose()?;
     Ok(())
 }

@@ -147,3 +147,34 @@ fn version_that_becomes_known_keeps_the_blocks_unless_it_changes_their_hashes() 
     assert!(!with("").keeps_blocks_of(&with("0.17.0")));
     assert!(!with("0.34.0").keeps_blocks_of(&with("0.35.0")));
 }
+
+#[test]
+fn old_sglang_is_refused_whether_its_version_is_written_or_told() {
+    let written = error_of(RawWorker {
+        engine: "sglang".into(),
+        engine_version: Some("0.5.5".into()),
+        ..raw()
+    });
+    assert_eq!(written.field, "engine_version");
+    for part in ["SGLang 0.5.5 is not supported", "0.5.6 or later"] {
+        assert!(written.message.contains(part), "{written}");
+    }
+    let told = crate::EngineDescription {
+        kind: Some(EngineKind::Sglang),
+        version: Some("0.5.5".into()),
+        ..Default::default()
+    };
+    for engine_version in [None, Some("0.5.23".into())] {
+        let worker = RawWorker {
+            address: Some("10.0.0.7:8000".into()),
+            engine_version,
+            ..RawWorker::default()
+        };
+        let error = worker
+            .check(GapPolicy::Purge)
+            .unwrap()
+            .completed(&told)
+            .unwrap_err();
+        assert_eq!(error.to_string(), written.to_string());
+    }
+}

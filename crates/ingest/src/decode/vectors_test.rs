@@ -1,4 +1,4 @@
-//! Payloads from 31 vLLM and 22 SGLang releases, each compared with its expected content.
+//! Payloads from 31 vLLM and 17 SGLang releases, each compared with its expected content.
 #![allow(clippy::unwrap_used)]
 
 use kvindex_core::engine::GroupKind;
@@ -269,7 +269,7 @@ fn every_release_decodes_to_the_expected_events() {
     // Every release and every event of every sample was compared.
     let counts =
         ["versions", "vectors"].map(|list| ["vllm", "sglang"].map(|e| count(&schemas, e, list)));
-    assert_eq!((counts, compared), ([[31, 22], [139, 61]], 279));
+    assert_eq!((counts, compared), ([[31, 17], [139, 54]], 269));
 }
 
 /// The comparison above does not cover fields that no sample sets, or that are unknown.

@@ -7,7 +7,6 @@
 //! [`streams`] has registrations, generations and gaps, [`store`] stored blocks, and [`remove`] removed ones.
 
 pub(crate) mod applier;
-mod content_hashes;
 mod hybrid;
 mod place;
 mod remove;
@@ -32,8 +31,6 @@ const MAX_COMPARED: usize = 1 << 16;
 /// Maximum number of blocks without positions that are searched for in one event, each among all owners of the stream.
 /// A group that leaves out blocks lists those of its window, or its last states.
 const MAX_SEARCHED: usize = STEP_BUDGET;
-/// Typical number of positions of a block that is hashed by content only. At worst there are a few times as many.
-const TYPICAL_POSITIONS: usize = 16;
 /// Work of a command without its blocks.
 const COMMAND_WORK: usize = 2;
 
@@ -323,21 +320,16 @@ fn advance_store(applier: &mut Applier<'_>, stored: &StoredChain, stage: Stage) 
     let all = stored.engine_hashes.len();
     let locals = stored.local_hashes.len();
     let hashes_per_block = stored.hashes_per_block.max(1) as usize;
-    let max = if stored.scheme.content_only {
-        STEP_BUDGET / TYPICAL_POSITIONS
-    } else {
-        STEP_BUDGET
-    };
     let is_numbered = locals == all * hashes_per_block;
     let is_short = match locals {
-        _ if is_numbered || locals == 0 => locals.max(all) <= max,
+        _ if is_numbered || locals == 0 => locals.max(all) <= STEP_BUDGET,
         _ => locals <= MAX_COMPARED && all <= MAX_SEARCHED,
     };
     if is_short {
         applier.store(stored, stored);
         return Stage::Done;
     }
-    let (blocks, next) = next_blocks(stage, all, max.div_ceil(hashes_per_block));
+    let (blocks, next) = next_blocks(stage, all, STEP_BUDGET.div_ceil(hashes_per_block));
     let locals = if is_numbered {
         blocks.start * hashes_per_block..blocks.end * hashes_per_block
     } else {

@@ -4,7 +4,7 @@
 use smallvec::SmallVec;
 
 use super::applier::{Applier, Task};
-use super::{content_hashes, hybrid};
+use super::hybrid;
 use crate::command::StoredChain;
 use crate::containers::Set;
 use crate::engine::gcd;
@@ -95,20 +95,7 @@ impl Applier<'_> {
         };
         let counted = self.stream().spec.copies == CopyPolicy::Count
             && !self.may_be_requested_report(announced);
-        // An owner has either content hashes or prefix hashes. Chains of the other kind are placed by engine hash only.
-        let held = self.index.blocks.owner(owner);
-        let by_content = !held.contents.is_empty() || held.len() == 0 && stored.scheme.content_only;
-        let is_numbered = stored.local_hashes.len() == stored.engine_hashes.len();
-        let namespace = namespace
-            .filter(|_| stored.scheme.content_only == by_content && (is_numbered || !by_content));
-        if by_content {
-            let is_new: Vec<bool> = stored
-                .engine_hashes
-                .iter()
-                .map(|it| self.add_copy(owner, *it, counted))
-                .collect();
-            content_hashes::store(self, namespace, owner, stored, &is_new);
-        } else if let Some(namespace) = namespace {
+        if let Some(namespace) = namespace {
             self.store_with_tokens(namespace, owner, stored, counted);
         } else {
             self.add_copies(owner, &stored.engine_hashes, counted);
@@ -267,23 +254,17 @@ impl Applier<'_> {
         self.queue_waiting(owner, placed);
     }
 
-    /// Adds a copy of each block. Blocks that were not held get no position yet.
+    /// Adds a copy of each block; if `counted` is false, only the first one. Blocks that were not held get no position
+    /// yet.
     fn add_copies(&mut self, owner: OwnerNumber, blocks: &[EngineBlockHash], counted: bool) {
-        for block in blocks {
-            self.add_copy(owner, *block, counted);
+        for &block in blocks {
+            if self.index.blocks.holds(owner, block) {
+                self.count_copy(owner, block, counted);
+            } else {
+                self.index.blocks.add(owner, block);
+                self.outcome().stored += 1;
+            }
         }
-    }
-
-    /// Adds a copy of a block; if `counted` is false, only the first one. Returns true if it is the first.
-    fn add_copy(&mut self, owner: OwnerNumber, block: EngineBlockHash, counted: bool) -> bool {
-        let is_new = !self.index.blocks.holds(owner, block);
-        if is_new {
-            self.index.blocks.add(owner, block);
-            self.outcome().stored += 1;
-        } else {
-            self.count_copy(owner, block, counted);
-        }
-        is_new
     }
 
     fn count_copy(&mut self, owner: OwnerNumber, block: EngineBlockHash, counted: bool) {

@@ -16,6 +16,10 @@ const REGISTRATION_WORK: usize = STEP_BUDGET / 16;
 
 /// Adds a worker or replaces its description. Drops its blocks if its tenant or model has changed.
 pub(super) fn register(applier: &mut Applier<'_>, spec: &WorkerSpec, registration: Registration) {
+    if spec.check_engine().is_err() {
+        applier.outcome().unsupported_engine += 1;
+        return unregister(applier, &spec.id);
+    }
     let known = applier
         .index
         .workers

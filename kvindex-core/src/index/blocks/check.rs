@@ -50,15 +50,7 @@ impl Blocks {
             .tree
             .runs_of(owner_number)
             .map(|run| self.tree.run(run).namespace());
-        let of_contents = owner
-            .contents
-            .iter()
-            .flat_map(|(_, content)| &content.positions)
-            .map(|(id, _)| *id);
-        for namespace in of_runs
-            .chain(of_contents)
-            .chain(owner.orphans.iter().map(|orphan| orphan.namespace))
-        {
+        for namespace in of_runs.chain(owner.orphans.iter().map(|orphan| orphan.namespace)) {
             increment(&mut uses, namespace);
         }
         if uses != owner.uses.counts {
@@ -71,14 +63,7 @@ impl Blocks {
                 "the running digest of {owner_number:?} is not that of its blocks"
             ));
         }
-        let held_contents = owner
-            .contents
-            .iter()
-            .filter(|(block, _)| self.holds(owner_number, *block));
-        Ok(positions
-            + held_contents
-                .map(|(_, content)| content.positions.len())
-                .sum::<usize>())
+        Ok(positions)
     }
 
     fn computed_digest(&self, owner_number: OwnerNumber, owner: &OwnerBlocks) -> RunningSum {
@@ -97,12 +82,6 @@ impl Blocks {
                     .orphans
                     .iter()
                     .map(|orphan| orphan_term(orphan, &self.namespaces)),
-            )
-            .chain(
-                owner
-                    .contents
-                    .iter()
-                    .map(|(block, content)| content.term(block, &self.namespaces)),
             )
             .collect()
     }

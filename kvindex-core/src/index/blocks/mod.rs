@@ -2,7 +2,6 @@
 //! the namespaces and each owner's digest in step. It knows owners by number, and nothing of streams or tiers.
 
 mod check;
-pub(crate) mod contents;
 pub(crate) mod orphans;
 mod uses;
 
@@ -18,7 +17,6 @@ use crate::tree::search::BlockSearch;
 use crate::tree::{Location, PrefixTree};
 use crate::visits;
 use crate::worker::Namespace;
-use contents::Contents;
 use orphans::{Orphan, Orphans};
 use uses::NamespaceUses;
 
@@ -43,8 +41,7 @@ pub(crate) struct Blocks {
 pub(crate) struct OwnerBlocks {
     pub(crate) hashes: OwnerHashes,
     pub(crate) orphans: Orphans,
-    pub(crate) contents: Contents,
-    /// Sum over the blocks with their positions, the further copies, the orphans and the contents.
+    /// Sum over the blocks with their positions, the further copies and the orphans.
     digest: RunningSum,
     uses: NamespaceUses,
 }
@@ -99,16 +96,13 @@ impl OwnerBlocks {
         self.digest.0
     }
 
-    /// Returns the namespaces in which the owner holds or remembers blocks.
+    /// Returns the namespaces in which the owner holds blocks.
     pub(crate) fn namespaces(&self) -> impl Iterator<Item = NamespaceId> {
         self.uses.counts.keys().copied()
     }
 
     fn heap_bytes(&self) -> usize {
-        self.hashes.heap_bytes()
-            + self.orphans.heap_bytes()
-            + self.contents.heap_bytes()
-            + self.uses.heap_bytes()
+        self.hashes.heap_bytes() + self.orphans.heap_bytes() + self.uses.heap_bytes()
     }
 }
 
@@ -210,7 +204,6 @@ impl Blocks {
         let owner = OwnerBlocks {
             hashes: OwnerHashes::new(owner_number, domain),
             orphans: Orphans::default(),
-            contents: Contents::default(),
             digest: RunningSum::default(),
             uses: NamespaceUses::new(worker),
         };
@@ -242,13 +235,12 @@ impl Blocks {
         let OwnerBlocks {
             hashes,
             orphans,
-            contents,
             uses,
             ..
         } = &mut *closed.blocks;
         if let Some(change) = cleared {
             self.hashes.on_removed(&self.tree, closed.number, change);
-        } else if orphans.free_some() || contents.free_some() || hashes.free_some() {
+        } else if orphans.free_some() || hashes.free_some() {
             self.work += CHUNK_WORK;
         } else {
             self.work += uses.remove_some(CHUNK_WORK, &mut self.namespaces);
@@ -452,9 +444,6 @@ impl Blocks {
         self.entries -= len;
         let owner = &mut self.owners[owner_number.0];
         owner.digest.subtract(term);
-        if !owner.contents.is_empty() {
-            self.work += self.remove_content(owner_number, blocks[0]);
-        }
         Removed::Blocks(len)
     }
 

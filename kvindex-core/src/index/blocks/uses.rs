@@ -5,7 +5,7 @@ use crate::heap::allocated;
 use crate::index::namespaces::{Namespaces, WorkerSerial, decrement, increment};
 use crate::tree::run::NamespaceId;
 
-/// Counts an owner's runs, orphans and content positions by namespace, and tells [`Namespaces`] of the first and the
+/// Counts an owner's runs and orphans by namespace, and tells [`Namespaces`] of the first and the
 /// last one.
 #[derive(Debug, PartialEq)]
 pub(super) struct NamespaceUses {

@@ -38,7 +38,6 @@ pub(crate) struct EngineHashes {
 pub(crate) struct OwnerHashes {
     number: OwnerNumber,
     domain: HashDomain,
-    may_share: bool,
     private: PrivateHashes,
     /// Number of blocks held by their shared hashes. Only the tree lists these blocks.
     shared_count: usize,
@@ -85,7 +84,6 @@ impl OwnerHashes {
         Self {
             number: owner_number,
             domain,
-            may_share: true,
             private: PrivateHashes::default(),
             shared_count: 0,
             extra_copies: ChunkedMap::default(),
@@ -147,11 +145,6 @@ impl OwnerHashes {
 
     pub(crate) fn has_aliases(&self) -> bool {
         !self.aliases.is_empty()
-    }
-
-    /// Records that the owner will hold positions without an engine hash. Call it while the owner has no position.
-    pub(crate) fn allow_positions_without_hash(&mut self) {
-        self.may_share = false;
     }
 
     /// Loads the table entries of these blocks into the CPU cache.
@@ -309,7 +302,7 @@ impl EngineHashes {
     ) -> Option<(RunRange, HeldBefore)> {
         let (range, is_held) = tree.uniform_start(start.range(hashes.len()), owner.number);
         let hashes = &hashes[..range.len];
-        if owner.may_share && !self.shared.is_private(start.run, owner.number) {
+        if !self.shared.is_private(start.run, owner.number) {
             let equal = self.shared.match_len(owner.domain, start, hashes);
             if is_held && equal > 0 {
                 return Some((start.range(equal), HeldBefore::ByTheseHashes));
@@ -374,7 +367,6 @@ impl EngineHashes {
     ) -> bool {
         let is_held = tree.holds(at, owner.number);
         let shares = !is_held
-            && owner.may_share
             && !self.shared.is_private(at.run, owner.number)
             && (self.shared.match_len(owner.domain, at, &[block]) == 1
                 || self.shared.try_insert(owner.domain, at, &[block]));

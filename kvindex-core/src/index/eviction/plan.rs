@@ -5,7 +5,6 @@
 //! - Within a tenant, blocks without a known position go first, because only queries by engine hash can find them. The
 //!   others follow in the order of [`eviction_order`]; all owners of the
 //!   tenant lose a block together.
-//! - A block that is hashed by content only is evicted with the last of its positions.
 
 use std::cmp::Reverse;
 use std::ops::Range;
@@ -16,11 +15,10 @@ use crate::hash::EngineBlockHash;
 use crate::ids::WorkerId;
 use crate::index::Index;
 use crate::index::blocks::Blocks;
-use crate::index::blocks::contents::ContentPosition;
 use crate::index::workers::stream::{Owner, Stream};
 use crate::tree::eviction_order::{EvictedNamespace, eviction_order};
 use crate::tree::owner_set::OwnerNumber;
-use crate::tree::run::{NamespaceId, Position, Run, RunRange};
+use crate::tree::run::{NamespaceId, Position, RunRange};
 
 /// A block to evict. Sorting puts each block before its prefix.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -70,8 +68,6 @@ pub(super) struct EvictionPlan<'a> {
     namespaces: Map<NamespaceId, EvictedNamespace>,
     /// By run and tenant, the blocks that the tenant's owners lose.
     cuts: Map<(u32, usize), Cut>,
-    /// For owners with content hashes, the engine hash at each position that is not selected yet.
-    contents: Map<(OwnerNumber, ContentPosition), EngineBlockHash>,
 }
 
 impl<'a> EvictionPlan<'a> {
@@ -135,7 +131,6 @@ impl<'a> EvictionPlan<'a> {
             owners,
             namespaces: namespaces.into_iter().enumerate().map(evicted).collect(),
             cuts: Map::default(),
-            contents: Map::default(),
         }
     }
 
@@ -170,7 +165,7 @@ impl<'a> EvictionPlan<'a> {
         self.left.iter().any(|left| *left > 0)
     }
 
-    /// Selects blocks without a position, ordered by engine hash, and records the positions of content hashes.
+    /// Selects blocks without a position, ordered by engine hash.
     fn take_unplaced(&mut self) {
         for EvictedOwner {
             owner,
@@ -181,15 +176,6 @@ impl<'a> EvictionPlan<'a> {
         {
             let held = self.blocks.owner(owner.number);
             let mut unplaced: Vec<EngineBlockHash> = held.hashes.unplaced().collect();
-            unplaced.retain(|block| {
-                let positions = held.contents.positions(*block);
-                self.contents.extend(
-                    positions
-                        .iter()
-                        .map(|position| ((owner.number, *position), *block)),
-                );
-                positions.is_empty()
-            });
             unplaced.sort_unstable();
             unplaced.truncate(self.left[*tenant]);
             self.left[*tenant] -= unplaced.len();
@@ -232,18 +218,12 @@ impl<'a> EvictionPlan<'a> {
             let Some(tenant) = numbers.first().map(|number| self.owners[*number].tenant) else {
                 continue;
             };
-            let mut owner_numbers = Vec::new();
-            for number in numbers {
-                let owner_number = self.owners[number].owner.number;
-                if self.blocks.owner(owner_number).contents.is_empty() {
-                    owner_numbers.push(owner_number);
-                } else if self.left[tenant] > 0 {
-                    self.take_content(number, run, rank);
-                }
-            }
-            if !owner_numbers.is_empty() {
-                self.take_segment(range.start.run, offsets, tenant, &owner_numbers, rank);
-            }
+            let owner_numbers = Vec::from_iter(
+                numbers
+                    .iter()
+                    .map(|number| self.owners[*number].owner.number),
+            );
+            self.take_segment(range.start.run, offsets, tenant, &owner_numbers, rank);
         }
     }
 
@@ -278,34 +258,6 @@ impl<'a> EvictionPlan<'a> {
         }
         if cut < offsets.end {
             self.cuts.insert((run, tenant), Cut { offset: cut, rank });
-        }
-    }
-
-    /// Selects a run's only block. The content that an owner holds there is evicted if it has no other position left.
-    fn take_content(&mut self, number: usize, run: &Run, rank: u32) {
-        let EvictedOwner {
-            owner,
-            tenant,
-            victims,
-            ..
-        } = &mut self.owners[number];
-        let Some(block) = self
-            .contents
-            .remove(&(owner.number, (run.namespace(), run.blocks()[0])))
-        else {
-            return;
-        };
-        let positions = self.blocks.owner(owner.number).contents.positions(block);
-        if !positions
-            .iter()
-            .any(|position| self.contents.contains_key(&(owner.number, *position)))
-        {
-            victims.push(Victim {
-                rank,
-                offset: Reverse(0),
-                block,
-            });
-            self.left[*tenant] -= 1;
         }
     }
 

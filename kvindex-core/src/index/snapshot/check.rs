@@ -7,7 +7,6 @@ use super::{ENVELOPE, HeldRange, RunRecord, Snapshot, SnapshotError};
 use crate::containers::Set;
 use crate::hash::{EngineBlockHash, SequenceHash};
 use crate::ids::WorkerId;
-use crate::index::blocks::contents::MAX_POSITIONS;
 use crate::limits::{MAX_OWNERS_PER_STREAM, MAX_RUN_BLOCKS};
 
 /// What is wrong with a snapshot, for an error text.
@@ -56,13 +55,9 @@ impl Snapshot {
         if held.iter_mut().any(|hashes| has_duplicates(hashes)) {
             return Err("duplicate engine hash of an owner");
         }
-        let content_only: Vec<bool> = self
-            .namespaces
-            .iter()
-            .map(|namespace| namespace.scheme.content_only)
-            .collect();
+        let namespace_count = self.namespaces.len();
         for (owner, held) in self.owners_mut().zip(held) {
-            check_owner(owner, &held, &content_only)?;
+            check_owner(owner, &held, namespace_count)?;
         }
         Ok(())
     }
@@ -86,6 +81,13 @@ impl Snapshot {
         if !unique {
             return Err("duplicate worker, stream or owner");
         }
+        if self
+            .workers
+            .iter()
+            .any(|worker| worker.spec.check_engine().is_err())
+        {
+            return Err("a worker's engine is too old");
+        }
         let within_limit = streams().all(|stream| stream.owners.len() <= MAX_OWNERS_PER_STREAM);
         if within_limit {
             Ok(())
@@ -106,12 +108,11 @@ impl Snapshot {
         let mut blocks: Vec<(u32, SequenceHash)> = Vec::with_capacity(self.blocks.len());
         for run in self.runs() {
             let run = run.ok_or("columns have wrong lengths")?;
-            let namespace = self
-                .namespaces
-                .get(run.namespace_number as usize)
-                .ok_or("a run has an unknown namespace")?;
-            if namespace.scheme.content_only || !(1..=MAX_RUN_BLOCKS).contains(&run.blocks.len()) {
-                return Err("a run is empty or too long, or has content hashes");
+            if run.namespace_number as usize >= self.namespaces.len() {
+                return Err("a run has an unknown namespace");
+            }
+            if !(1..=MAX_RUN_BLOCKS).contains(&run.blocks.len()) {
+                return Err("a run is empty or too long");
             }
             blocks.extend(
                 run.blocks
@@ -155,7 +156,7 @@ fn check_ranges(run: RunRecord<'_>, held: &mut [Vec<EngineBlockHash>]) -> Result
 fn check_owner(
     owner: &mut OwnerRecord,
     held: &[EngineBlockHash],
-    content_only: &[bool],
+    namespace_count: usize,
 ) -> Result<(), CheckError> {
     let is_held = |block: &EngineBlockHash| held.binary_search(block).is_ok();
     if !owner
@@ -167,31 +168,10 @@ fn check_owner(
     }
     owner.hashes.sort_unstable();
     let waits = |(_, block, namespace_number, _): &(_, EngineBlockHash, u32, _)| {
-        owner.hashes.binary_search(block).is_ok()
-            && content_only.get(*namespace_number as usize) == Some(&false)
+        owner.hashes.binary_search(block).is_ok() && (*namespace_number as usize) < namespace_count
     };
     if !owner.orphans.iter().all(waits) || !distinct(owner.orphans.iter().map(|orphan| orphan.1)) {
         return Err("invalid orphan block");
-    }
-    let positions = || {
-        owner
-            .contents
-            .iter()
-            .flat_map(|(_, _, positions)| positions)
-    };
-    let is_short = owner
-        .contents
-        .iter()
-        .all(|(_, _, positions)| positions.len() <= MAX_POSITIONS);
-    let unique = is_short
-        && distinct(positions())
-        && distinct(owner.contents.iter().map(|content| content.0));
-    if !unique
-        || !positions().all(|(namespace_number, _)| {
-            content_only.get(*namespace_number as usize) == Some(&true)
-        })
-    {
-        return Err("invalid position of a content hash");
     }
     Ok(())
 }

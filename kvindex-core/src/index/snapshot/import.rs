@@ -9,7 +9,7 @@
 //! The import trusts that consecutive blocks in the snapshot follow each other: only their tokens could prove it, and
 //! snapshots come from our own nodes with a checksum.
 
-use super::records::{WorkerRecord, restore_content_positions};
+use super::records::WorkerRecord;
 use super::{ColumnOffsets, HeldRange, RunRecord, Snapshot, SnapshotError};
 use crate::hash::{EngineBlockHash, SequenceHash};
 use crate::ids::WorkerId;
@@ -255,11 +255,6 @@ fn import_range(
             let stored = blocks.store_at(owner_number, range.start.plus(skipped), &hashes[..len]);
             let (RunRange { len, .. }, _) =
                 stored.filter(|(_, before)| *before != HeldBefore::ByTheseHashes)?;
-            if !blocks.owner(owner_number).contents.is_empty() {
-                hashes[..len]
-                    .iter()
-                    .for_each(|block| restore_content_positions(blocks, owner_number, *block));
-            }
             skipped += len;
             hashes = &hashes[len..];
         }

@@ -48,7 +48,7 @@ pub enum SnapshotError {
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Snapshot {
     namespaces: Vec<Namespace>,
-    /// Owner records contain only engine hashes without a known position, and content hashes.
+    /// Owner records contain only engine hashes without a known position.
     workers: Vec<WorkerRecord>,
     /// For each run: namespace, number of blocks, of common hashes, of ranges held by common hashes and of ranges held
     /// by their own hashes, and age in stored events. Then for each range: owner, first block and length.

@@ -2,12 +2,11 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::hash::{EngineBlockHash, LocalBlockHash, SequenceHash};
+use crate::hash::{EngineBlockHash, LocalBlockHash};
 use crate::ids::{BatchSeq, DpRank, Generation, Group, Registration, StreamId, Tier, WorkerId};
 use crate::index::Index;
-use crate::index::blocks::contents::Content;
+use crate::index::blocks::OwnerBlocks;
 use crate::index::blocks::orphans::Orphan;
-use crate::index::blocks::{Blocks, OwnerBlocks};
 use crate::index::workers::groups::Groups;
 use crate::index::workers::report_mode::ReportModeDetector;
 use crate::index::workers::stream::{Coverage, Owner, Stream, StreamStamp};
@@ -52,14 +51,10 @@ pub(crate) struct OwnerRecord {
     pub(crate) copies: Vec<(EngineBlockHash, u32)>,
     /// Blocks that wait for their parent: (parent, block, namespace, local hash).
     pub(crate) orphans: Vec<(EngineBlockHash, EngineBlockHash, u32, LocalBlockHash)>,
-    /// Blocks of engines that hash content only: (block, local hash, positions).
-    pub(crate) contents: Vec<ContentRecord>,
     pub(crate) by_tokens: bool,
     pub(crate) block_size: u32,
     pub(crate) has_neighbours: bool,
 }
-
-type ContentRecord = (EngineBlockHash, LocalBlockHash, Vec<(u32, SequenceHash)>);
 
 impl StreamRecord {
     /// Creates the record of a stream, with these records of its owners.
@@ -135,16 +130,6 @@ impl OwnerRecord {
             .iter()
             .map(|it| (it.parent, it.block, number_of(it.namespace), it.local))
             .collect();
-        let content = |(block, Content { local, positions }): (_, &Content)| {
-            (
-                block,
-                *local,
-                positions
-                    .iter()
-                    .map(|(namespace, hash)| (number_of(*namespace), *hash))
-                    .collect(),
-            )
-        };
         Self {
             tier: owner.tier.clone(),
             group: owner.group,
@@ -154,7 +139,6 @@ impl OwnerRecord {
             hashes,
             copies,
             orphans,
-            contents: held.contents.iter().map(content).collect(),
             by_tokens: owner.by_tokens,
         }
     }
@@ -175,20 +159,8 @@ impl OwnerRecord {
         owner.has_neighbours = self.has_neighbours;
         owner.by_tokens = self.by_tokens;
         let blocks = &mut index.blocks;
-        for (block, local, positions) in &self.contents {
-            blocks.learn_content(owner_number, *block, *local, None);
-            for (namespace, hash) in positions {
-                blocks.learn_content(
-                    owner_number,
-                    *block,
-                    *local,
-                    Some((namespaces[*namespace as usize], *hash)),
-                );
-            }
-        }
         for block in &self.hashes {
             blocks.add(owner_number, *block);
-            restore_content_positions(blocks, owner_number, *block);
         }
         for (block, copies) in &self.copies {
             blocks.add_copies(owner_number, *block, copies - 1);
@@ -206,20 +178,4 @@ impl OwnerRecord {
         }
         owner_number
     }
-}
-
-/// Adds an owner to the holders of all positions of a block, if that is hashed by content only.
-pub(super) fn restore_content_positions(
-    blocks: &mut Blocks,
-    owner_number: OwnerNumber,
-    block: EngineBlockHash,
-) {
-    let positions = blocks
-        .owner(owner_number)
-        .contents
-        .positions(block)
-        .to_vec();
-    positions
-        .into_iter()
-        .for_each(|position| blocks.store_content(owner_number, position));
 }

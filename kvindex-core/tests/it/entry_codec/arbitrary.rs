@@ -81,14 +81,11 @@ fn kind() -> impl Strategy<Value = GroupKind> {
 
 fn scheme() -> impl Strategy<Value = HashScheme> {
     let items = prop::sample::select(vec![ItemForm::Hidden, ItemForm::Bare, ItemForm::WithOffset]);
-    (any::<bool>(), items, any::<u8>(), any::<bool>()).prop_map(
-        |(salt, items, lookahead, content_only)| HashScheme {
-            salt,
-            items,
-            lookahead,
-            content_only,
-        },
-    )
+    (any::<bool>(), items, any::<u8>()).prop_map(|(salt, items, lookahead)| HashScheme {
+        salt,
+        items,
+        lookahead,
+    })
 }
 
 /// Columns of matching lengths, and others.
@@ -358,7 +355,6 @@ pub(super) fn every_form() -> Vec<ShardCommand> {
             salt: true,
             items: ItemForm::WithOffset,
             lookahead: 3,
-            content_only: true,
         },
         tier: Tier::Other("tape".into()),
         group: Group(300),

@@ -195,7 +195,6 @@ fn index_rebuilt_from_log_entries_is_identical() {
     };
     let odd = Plan {
         adapters: true,
-        content: true,
         reregistered: true,
         repeated: true,
         ..some

@@ -168,7 +168,6 @@ pub(crate) fn block_hashing(namespace: &Namespace) -> v1::BlockHashing {
         block_size: namespace.block_size,
         salt: namespace.scheme.salt,
         lookahead: namespace.scheme.lookahead.into(),
-        content_only: namespace.scheme.content_only,
     }
 }
 

@@ -243,6 +243,7 @@ impl Metrics {
             ("stale_command", outcome.stale),
             ("unknown_worker", outcome.unknown_worker),
             ("other_registration", outcome.other_registration),
+            ("unsupported_engine", outcome.unsupported_engine),
             ("generation", outcome.generations),
             ("unannounced_gap", outcome.jumps),
             ("stored", outcome.stored),

@@ -81,7 +81,6 @@ cases! {
     offload_swa_chunk2_v0_35_0: "offload-swa-chunk2-v0.35.0" (0, 0) (0, 0);
     offload_swa_v0_35_0: "offload-swa-v0.35.0" (0, 0) (0, 0);
     scored_v0_35_0: "scored-v0.35.0" (0, 0) (0, 0);
-    sglang_v0_5_4: "sglang-v0.5.4" (65, 621) (0, 0);
     sglang_v0_5_14: "sglang-v0.5.14" (65, 0) (0, 0);
     sglang_v0_5_23: "sglang-v0.5.23" (39, 0) (0, 0);
     dynamo_sglang_v0_5_23: "dynamo-sglang-v0.5.23" (2, 0) (0, 0);
