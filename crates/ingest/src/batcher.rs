@@ -1,6 +1,8 @@
 //! Builds index commands from sequencer actions. Consecutive batches of one stream share a command, because each
 //! command takes the index lock once.
 
+use std::ops::RangeInclusive;
+
 use kvindex_core::command::{Batch, GapPolicy, StreamEvents};
 use kvindex_core::ids::{Generation, Registration};
 use kvindex_core::{BatchSeq, Command, StreamId};
@@ -11,7 +13,11 @@ use super::limits::{MAX_BLOCKS_PER_COMMAND, MAX_BYTES_PER_COMMAND, MAX_PROPOSAL_
 const MAX_COMMAND_SPAN_MS: u64 = 1000;
 
 /// A stream, and the worker registration for which it is followed.
-pub(crate) type RegisteredStream<'a> = (&'a StreamId, Registration);
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct RegisteredStream<'a> {
+    pub(crate) id: &'a StreamId,
+    pub(crate) registration: Registration,
+}
 
 /// Commands of one proposal, in order.
 #[derive(Debug, Default)]
@@ -42,9 +48,10 @@ impl Batcher {
     /// Adds one hashed batch with the digest of its payload. A batch over the command limits gets a command of its own.
     pub(crate) fn batch(
         &mut self,
-        (stream, registration): RegisteredStream<'_>,
+        stream: RegisteredStream<'_>,
         generation: Generation,
-        (batch, digest): (Batch, u64),
+        batch: Batch,
+        digest: u64,
         at_ms: u64,
     ) {
         let size = CommandSize {
@@ -56,8 +63,8 @@ impl Batcher {
             && open.blocks <= MAX_BLOCKS_PER_COMMAND
             && open.bytes <= MAX_BYTES_PER_COMMAND
             && let Some(Command::Events(events)) = self.commands.last_mut()
-            && events.stream == *stream
-            && events.registration == registration
+            && events.stream == *stream.id
+            && events.registration == stream.registration
             && events.generation == generation
             && events.at_ms.abs_diff(at_ms) < MAX_COMMAND_SPAN_MS
         {
@@ -67,11 +74,11 @@ impl Batcher {
             return;
         }
         let events = StreamEvents {
-            stream: stream.clone(),
+            stream: stream.id.clone(),
             generation,
             at_ms,
             payload_digest: Some(digest),
-            registration,
+            registration: stream.registration,
             batches: vec![batch].into(),
         };
         self.commands.push(Command::Events(events));
@@ -81,39 +88,37 @@ impl Batcher {
     /// Adds the start of a new generation.
     pub(crate) fn new_generation(
         &mut self,
-        (stream, registration): RegisteredStream<'_>,
+        stream: RegisteredStream<'_>,
         generation: Generation,
         at_ms: u64,
     ) {
         self.open = None;
-        let stream = stream.clone();
         self.commands.push(Command::NewGeneration {
-            stream,
+            stream: stream.id.clone(),
             generation,
             at_ms,
-            registration,
+            registration: stream.registration,
         });
     }
 
-    /// Adds a gap: the batches `first` to `last` are lost.
+    /// Adds a gap.
     pub(crate) fn gap(
         &mut self,
-        (stream, registration): RegisteredStream<'_>,
+        stream: RegisteredStream<'_>,
         generation: Generation,
-        (first, last): (BatchSeq, BatchSeq),
+        lost: RangeInclusive<BatchSeq>,
         policy: GapPolicy,
         at_ms: u64,
     ) {
         self.open = None;
-        let stream = stream.clone();
         self.commands.push(Command::Gap {
-            stream,
+            stream: stream.id.clone(),
             generation,
-            first,
-            last,
+            first: *lost.start(),
+            last: *lost.end(),
             policy,
             at_ms,
-            registration,
+            registration: stream.registration,
         });
     }
 
@@ -150,6 +155,13 @@ mod tests {
         }
     }
 
+    fn registered(id: &StreamId, registration: u64) -> RegisteredStream<'_> {
+        RegisteredStream {
+            id,
+            registration: Registration(registration),
+        }
+    }
+
     fn add(batcher: &mut Batcher, name: &str, generation: u64, seq: u64, blocks: usize) {
         let hashes = (0..blocks as u64).map(EngineBlockHash).collect();
         let changes = vec![Change::Removed {
@@ -158,15 +170,17 @@ mod tests {
             hashes,
         }]
         .into();
-        let followed = (&stream(name), Registration(1));
-        let batch = (
-            Batch {
-                seq: BatchSeq(seq),
-                changes,
-            },
+        let batch = Batch {
+            seq: BatchSeq(seq),
+            changes,
+        };
+        batcher.batch(
+            registered(&stream(name), 1),
+            Generation(generation),
+            batch,
             100 + seq,
+            1,
         );
-        batcher.batch(followed, Generation(generation), batch, 1);
     }
 
     fn shape(commands: &[Command]) -> Vec<String> {
@@ -203,11 +217,10 @@ mod tests {
         add(&mut batcher, "b", 0, 5, 1);
         add(&mut batcher, "a", 0, 2, 1);
         add(&mut batcher, "a", 1, 0, 1);
-        let followed = (&stream("a"), Registration(1));
         batcher.gap(
-            followed,
+            registered(&stream("a"), 1),
             Generation(1),
-            (BatchSeq(1), BatchSeq(3)),
+            BatchSeq(1)..=BatchSeq(3),
             GapPolicy::Purge,
             1,
         );
@@ -228,9 +241,10 @@ mod tests {
                 changes: Vec::new().into(),
             };
             batcher.batch(
-                (&stream, Registration(registration)),
+                registered(&stream, registration),
                 generation,
-                (batch, 100 + seq),
+                batch,
+                100 + seq,
                 1,
             );
         }

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
 use crate::counters::IngestCounters;
-use crate::limits::PROPOSAL_BYTES;
+use crate::limits::{MAX_PROPOSAL_BYTES, MIN_PROPOSAL_BYTES};
 use crate::standby::StreamBuffer;
 
 /// When the budget is exceeded, another 1/`HEADROOM` of it is freed, so that not every batch triggers a scan of all
@@ -97,7 +97,7 @@ impl Budget {
         change(&mut backlogs);
         let bytes = self.limit / 4 / backlogs.len().max(1);
         self.max_proposal_bytes
-            .store(bytes.clamp(PROPOSAL_BYTES.0, PROPOSAL_BYTES.1), Relaxed);
+            .store(bytes.clamp(MIN_PROPOSAL_BYTES, MAX_PROPOSAL_BYTES), Relaxed);
     }
 
     fn total(&self) -> usize {
@@ -249,7 +249,7 @@ mod tests {
             shares[6].record(0, in_flight);
             let mut buffers: Vec<StreamBuffer<()>> = (0..6).map(|_| StreamBuffer::new(SequencerConfig::default())).collect();
             for (at, buffer) in buffers.iter_mut().enumerate() {
-                buffer.link_changed(true, 0);
+                buffer.on_connect(0);
                 if at % 2 == 0 {
                     buffer.lead(None);
                 }

@@ -26,9 +26,12 @@ pub const MAX_BYTES_PER_COMMAND: usize = 256 << 10;
 /// Blocks after which a stream's commands are proposed and its remaining events wait.
 pub const MAX_PROPOSAL_BLOCKS: usize = 4 * MAX_BLOCKS_PER_COMMAND;
 
-/// Bytes after which a stream's commands are proposed: at least and at most. Between these, the proposals of all
-/// streams together get a quarter of the byte budget.
-pub const PROPOSAL_BYTES: (usize, usize) = (4 << 10, 4 * MAX_BYTES_PER_COMMAND);
+/// Lowest limit of bytes after which a stream's commands are proposed. Between this and [`MAX_PROPOSAL_BYTES`], the
+/// proposals of all streams together get a quarter of the byte budget.
+pub const MIN_PROPOSAL_BYTES: usize = 4 << 10;
+
+/// Highest limit of bytes after which a stream's commands are proposed.
+pub const MAX_PROPOSAL_BYTES: usize = 4 * MAX_BYTES_PER_COMMAND;
 
 /// Messages that a stream reads before it lets other tasks run.
 pub const MESSAGES_PER_ROUND: usize = 512;

@@ -36,15 +36,18 @@ pub trait EngineLink: Send {
     /// Returns true if kvindex binds the endpoint and the engine connects to it.
     fn binds(&self) -> bool;
 
-    /// Is ready when an event or a message may be available; a message of the replay counts only `with_replay`.
-    fn poll_ready(&mut self, context: &mut Context<'_>, with_replay: bool) -> Poll<()>;
+    /// Is ready when a connection event, or a message of the given interest, may be available.
+    fn poll_ready(&mut self, context: &mut Context<'_>, interest: Interest) -> Poll<()>;
 
     /// Returns the changes of the connections since the last call.
     fn take_events(&mut self, now_ms: u64) -> io::Result<Vec<LinkEvent>>;
 
-    /// Resolves the engine's name and connects again if that is due. `has_unread` tells that messages of an earlier
-    /// connection may be unread. Returns a failure that was not reported yet.
-    fn keep_connected(&mut self, now_ms: u64, has_unread: bool) -> io::Result<Option<String>>;
+    /// Resolves the engine's name and connects again if that is due. Returns a failure that was not reported yet.
+    fn keep_connected(
+        &mut self,
+        now_ms: u64,
+        earlier: EarlierMessages,
+    ) -> io::Result<Option<String>>;
 
     /// Returns the next published message.
     fn next_message(&mut self) -> io::Result<LiveMessage>;
@@ -60,6 +63,24 @@ pub trait EngineLink: Send {
 
     /// Drops the replay, if there is one.
     fn end_replay(&mut self);
+}
+
+/// The messages that a stream waits for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Interest {
+    /// Published messages.
+    Live,
+    /// Published messages, and those of the replay.
+    LiveAndReplay,
+}
+
+/// State of the messages that came on earlier connections. Connecting to another address would discard them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum EarlierMessages {
+    /// All of them were read.
+    AllRead,
+    /// Some may still wait in the subscription.
+    MayBeUnread,
 }
 
 /// A change of a subscription's connections.

@@ -15,10 +15,16 @@ fn recording(case: &str) -> Recording {
     Recording::open(&cases.join(case)).unwrap()
 }
 
-fn parse(header: &Header, words: (&str, Option<&str>, Option<&str>)) -> HashProfile {
+fn parse(header: &Header, configured: Settings<'_>) -> HashProfile {
     let version = header.version;
     let release = (version.major, version.minor, version.patch);
-    HashProfile::parse(words.0, words.1, words.2, Some(release)).unwrap()
+    HashProfile::parse(
+        configured.algorithm,
+        configured.hash_seed,
+        configured.none_hash,
+        Some(release),
+    )
+    .unwrap()
 }
 
 fn hex(bytes: &[u8]) -> String {
@@ -58,34 +64,60 @@ fn last_states(recording: &Recording, profile: HashProfile) -> Vec<HashCheck> {
 const ZEROS: &str = "0000000000000000000000000000000000000000000000000000000000000000";
 const SHORT: &str = "00000000000000000000000000000000";
 
-/// Configuration of a hash profile: algorithm, hash seed and none hash.
-type Words<'a> = (&'a str, Option<&'a str>, Option<&'a str>);
+/// Configuration of a hash profile.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Settings<'a> {
+    algorithm: &'a str,
+    hash_seed: Option<&'a str>,
+    none_hash: Option<&'a str>,
+}
+
+fn settings<'a>(
+    algorithm: &'a str,
+    hash_seed: Option<&'a str>,
+    none_hash: Option<&'a str>,
+) -> Settings<'a> {
+    Settings {
+        algorithm,
+        hash_seed,
+        none_hash,
+    }
+}
 
 #[test]
 fn only_the_correct_profile_matches() {
     let xxhash = recording("xxhash-cbor");
     let none_hash = hex(xxhash.header.engines[0].none_hash.as_deref().unwrap());
-    let cases: [(&str, Words<'_>); 6] = [
-        ("basic", ("sha256", None, None)),
-        ("basic-pyhashseed0", ("sha256", Some("0"), None)),
-        ("bytes-cbor", ("sha256_cbor", None, None)),
-        ("xxhash-cbor", ("xxhash_cbor", None, Some(&none_hash))),
-        ("sglang-v0.5.23", ("sglang", None, None)),
-        ("dynamo-sglang-v0.5.23", ("sglang_dynamo", None, None)),
+    let cases: [(&str, Settings<'_>); 6] = [
+        ("basic", settings("sha256", None, None)),
+        ("basic-pyhashseed0", settings("sha256", Some("0"), None)),
+        ("bytes-cbor", settings("sha256_cbor", None, None)),
+        (
+            "xxhash-cbor",
+            settings("xxhash_cbor", None, Some(&none_hash)),
+        ),
+        ("sglang-v0.5.23", settings("sglang", None, None)),
+        (
+            "dynamo-sglang-v0.5.23",
+            settings("sglang_dynamo", None, None),
+        ),
     ];
-    let vllm: [Words<'_>; 10] = [
-        ("sha256", None, None),
-        ("sha256", Some("0"), None),
-        ("sha256", Some("7"), None),
-        ("sha256", None, Some(ZEROS)),
-        ("sha256_cbor", None, None),
-        ("sha256_cbor", Some("0"), None),
-        ("xxhash", Some("7"), None),
-        ("xxhash", None, Some(SHORT)),
-        ("xxhash_cbor", Some("0"), None),
-        ("xxhash_cbor", None, Some(SHORT)),
+    let vllm: [Settings<'_>; 10] = [
+        settings("sha256", None, None),
+        settings("sha256", Some("0"), None),
+        settings("sha256", Some("7"), None),
+        settings("sha256", None, Some(ZEROS)),
+        settings("sha256_cbor", None, None),
+        settings("sha256_cbor", Some("0"), None),
+        settings("xxhash", Some("7"), None),
+        settings("xxhash", None, Some(SHORT)),
+        settings("xxhash_cbor", Some("0"), None),
+        settings("xxhash_cbor", None, Some(SHORT)),
     ];
-    let sglang: [Words<'_>; 2] = [("sglang", None, None), ("sglang_dynamo", None, None)];
+    let sglang: [Settings<'_>; 2] = [
+        settings("sglang", None, None),
+        settings("sglang_dynamo", None, None),
+    ];
     for (case, right) in cases {
         let recording = recording(case);
         let header = &recording.header;
@@ -100,18 +132,21 @@ fn only_the_correct_profile_matches() {
         } else {
             &sglang[..]
         };
-        let wrong: Vec<_> = all.iter().filter(|words| **words != right).collect();
+        let wrong: Vec<_> = all
+            .iter()
+            .filter(|configured| **configured != right)
+            .collect();
         assert_eq!(
             wrong.len(),
             all.len() - usize::from(case != "xxhash-cbor"),
             "{case}"
         );
-        for words in wrong {
-            let states = last_states(&recording, parse(header, *words));
+        for configured in wrong {
+            let states = last_states(&recording, parse(header, *configured));
             assert_eq!(
                 states,
                 vec![HashCheck::Differs; engines],
-                "{case} {words:?}"
+                "{case} {configured:?}"
             );
         }
     }
@@ -136,7 +171,7 @@ fn no_recorded_engine_differs_from_its_own_profile() {
             (EngineKind::Sglang, true) => "sglang_dynamo",
             (EngineKind::Sglang, false) => "sglang",
         };
-        let profile = parse(header, (algorithm, None, none_hash.as_deref()));
+        let profile = parse(header, settings(algorithm, None, none_hash.as_deref()));
         for (engine, verdicts) in verdicts(&recording, profile).iter().enumerate() {
             let differs = verdicts
                 .iter()
@@ -177,7 +212,7 @@ fn wrong_release_is_detected_by_salts_and_images() {
 #[test]
 fn difference_is_reported_once_with_both_hashes() {
     let recording = recording("basic");
-    let wrong = parse(&recording.header, ("sha256", Some("0"), None));
+    let wrong = parse(&recording.header, settings("sha256", Some("0"), None));
     for verdicts in verdicts(&recording, wrong) {
         let [
             CheckUpdate {
@@ -196,7 +231,7 @@ fn difference_is_reported_once_with_both_hashes() {
 fn restarted_engine_is_checked_again() {
     let first = recording("basic");
     let second = recording("basic-pyhashseed0");
-    let mut check = ProfileCheck::new(parse(&first.header, ("sha256", None, None)), true);
+    let mut check = ProfileCheck::new(parse(&first.header, settings("sha256", None, None)), true);
     let mut states = Vec::new();
     for recording in [first, second] {
         check.restart();
@@ -213,8 +248,8 @@ fn restarted_engine_is_checked_again() {
 #[test]
 fn events_without_salts_need_several_differences() {
     let recording = recording("basic-v0.11.0");
-    let right = ("sha256", Some("0"), None);
-    let wrong = ("sha256", Some("1"), None);
+    let right = settings("sha256", Some("0"), None);
+    let wrong = settings("sha256", Some("1"), None);
     assert_eq!(
         last_states(&recording, parse(&recording.header, right)),
         [HashCheck::Matches; 2]

@@ -144,7 +144,7 @@ impl Ingest {
             return Err(IngestError::AlreadyFollowed(id));
         }
         let link = self.shared.environment.open(&source)?;
-        let status = Arc::new(SharedStatus::new(link.binds(), self.shared.clock.now_ms()));
+        let status = Arc::new(SharedStatus::new(&*link, self.shared.clock.now_ms()));
         let mut stream = StreamTask::new(
             source,
             Arc::clone(&self.shared),

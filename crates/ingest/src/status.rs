@@ -10,6 +10,7 @@ use parking_lot::RwLock;
 use tokio::time::Instant;
 
 use super::counters::IngestCounters;
+use super::link::EngineLink;
 use super::profile_check::HashCheck;
 use super::sequencer::SyncPhase;
 use super::warnings::{SharedWarnings, Warnings};
@@ -122,9 +123,9 @@ pub(super) struct SharedStatus {
 
 impl SharedStatus {
     /// Creates the status of a stream that has received nothing.
-    pub(super) fn new(binds: bool, now_ms: u64) -> Self {
+    pub(super) fn new(link: &dyn EngineLink, now_ms: u64) -> Self {
         Self {
-            binds,
+            binds: link.binds(),
             led: AtomicBool::new(false),
             phase: AtomicU8::new(0),
             publishers: AtomicU32::new(0),
@@ -159,10 +160,9 @@ impl SharedStatus {
 
     /// Marks the stream as behind while its commands are in flight; [`SharedStatus::publish`] resets this.
     pub(super) fn mark_behind(&self, now_ms: u64) {
-        let unset = (NOT_BEHIND, now_ms);
         let _ = self.behind_since_ms.compare_exchange(
-            unset.0,
-            unset.1,
+            NOT_BEHIND,
+            now_ms,
             Ordering::Relaxed,
             Ordering::Relaxed,
         );

@@ -63,6 +63,9 @@ impl Subscription {
     }
 
     pub(super) fn registered_stream(&self) -> RegisteredStream<'_> {
-        (&self.stream, self.registration)
+        RegisteredStream {
+            id: &self.stream,
+            registration: self.registration,
+        }
     }
 }

@@ -4,15 +4,14 @@
 use std::io::{BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Command as Program, Stdio};
-use std::time::{Duration, Instant};
 
 use kvindex_core::{BatchSeq, Command, DpRank, KvIndex, Query, StreamId, WorkerId, WorkerSpec};
 use kvindex_demo::recording::{Publisher, PublisherOptions, Recording, Truth};
 use kvindex_ingest::decode::decode;
+use kvindex_testkit::wait;
 
 /// Number of messages that are played of each recording, at most.
 const MAX_MESSAGES: usize = 1_000;
-const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Returns the example, which `cargo test` builds beside the tests.
 fn example() -> PathBuf {
@@ -55,7 +54,7 @@ fn check(case: &Path) -> usize {
     let checkpoints = Truth::open(case).unwrap().map(Result::unwrap);
     let early = checkpoints
         .enumerate()
-        .take_while(|(number, it)| *number == 0 || it.pos <= MAX_MESSAGES);
+        .take_while(|(number, checkpoint)| *number == 0 || checkpoint.pos <= MAX_MESSAGES);
     let (_, checkpoint) = early.last().unwrap();
     let publisher =
         Publisher::start(Recording::open(case).unwrap(), PublisherOptions::default()).unwrap();
@@ -71,42 +70,35 @@ fn check(case: &Path) -> usize {
         .unwrap();
     let mut input = child.stdin.take().unwrap();
     let mut output = BufReader::new(child.stdout.take().unwrap()).lines();
-    assert!(publisher.wait_for_subscribers(PATIENCE));
+    assert!(publisher.wait_for_subscribers(wait::TIMEOUT));
     publisher.play_until(checkpoint.pos).unwrap();
 
     let index = index_of(publisher.recording(), checkpoint.pos);
-    let deadline = Instant::now() + PATIENCE;
     let mut matches = 0;
     for query in &checkpoint.queries {
         let found = index
             .find(&Query::tokens("model", &query.tokens))
             .unwrap()
             .lengths;
-        let expected: Vec<_> = found
+        let mut expected: Vec<_> = found
             .iter()
             .filter(|(_, tokens)| *tokens > 0)
             .map(|(stream, tokens)| format!("{}={tokens}", stream.worker))
             .collect();
+        expected.sort_unstable();
         let prompt: Vec<_> = query.tokens.iter().map(u32::to_string).collect();
-        loop {
+        let what = format!("the example answers {expected:?} for {}", case.display());
+        wait::until_blocking(what, || {
             writeln!(input, "{}", prompt.join(" ")).unwrap();
             let answer = output.next().unwrap().unwrap();
-            let cached: Vec<_> = answer
+            let mut cached: Vec<_> = answer
                 .split_whitespace()
-                .filter(|it| !it.ends_with("=0"))
+                .filter(|length| !length.ends_with("=0"))
+                .map(str::to_owned)
                 .collect();
-            if cached.len() == expected.len()
-                && expected.iter().all(|it| cached.contains(&it.as_str()))
-            {
-                break;
-            }
-            assert!(
-                Instant::now() < deadline,
-                "{}: {answer}, expected {expected:?}",
-                case.display()
-            );
-            std::thread::sleep(Duration::from_millis(10));
-        }
+            cached.sort_unstable();
+            wait::satisfies(cached, |cached| *cached == expected)
+        });
         matches += expected.len();
     }
     drop(input);

@@ -4,7 +4,9 @@
 use futures_util::future::BoxFuture;
 use kvindex_core::ids::Registration;
 use kvindex_core::{BatchSeq, Command, StreamId};
-use kvindex_ingest::link::{EngineLink, Environment, LinkEvent, LiveMessage, ReplayMessage};
+use kvindex_ingest::link::{
+    EarlierMessages, EngineLink, Environment, Interest, LinkEvent, LiveMessage, ReplayMessage,
+};
 use kvindex_ingest::{
     CommandSink, Ingest, IngestConfig, IngestError, Rejected, Resume, Subscription as Source,
 };
@@ -119,10 +121,10 @@ impl EngineLink for SimulatedLink {
         false
     }
 
-    fn poll_ready(&mut self, context: &mut Context<'_>, with_replay: bool) -> Poll<()> {
+    fn poll_ready(&mut self, context: &mut Context<'_>, interest: Interest) -> Poll<()> {
         while self.events.is_empty()
             && self.live.is_empty()
-            && (!with_replay || self.replayed.is_empty())
+            && (interest == Interest::Live || self.replayed.is_empty())
         {
             std::task::ready!(self.subscription.poll_arrival(context));
             self.deliver();
@@ -135,7 +137,7 @@ impl EngineLink for SimulatedLink {
         Ok(std::mem::take(&mut self.events))
     }
 
-    fn keep_connected(&mut self, _: u64, _: bool) -> io::Result<Option<String>> {
+    fn keep_connected(&mut self, _: u64, _: EarlierMessages) -> io::Result<Option<String>> {
         Ok(None)
     }
 

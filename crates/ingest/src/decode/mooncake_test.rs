@@ -20,6 +20,12 @@ enum Names {
     Standard,
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Kind {
+    Stored,
+    Removed,
+}
+
 fn text(out: &mut Vec<u8>, text: &str) {
     let len = u8::try_from(text.len()).unwrap();
     if len < 32 {
@@ -35,11 +41,10 @@ fn uint64(value: u64) -> Vec<u8> {
 }
 
 /// Encodes one event. `hash` is nil for an object whose key is not a block hash.
-fn event(stored: bool, hash: Option<u64>, names: Names) -> Vec<u8> {
-    let (word, tag) = if stored {
-        ("stored", "BlockStored")
-    } else {
-        ("removed", "BlockRemoved")
+fn event(kind: Kind, hash: Option<u64>, names: Names) -> Vec<u8> {
+    let (word, tag) = match kind {
+        Kind::Stored => ("stored", "BlockStored"),
+        Kind::Removed => ("removed", "BlockRemoved"),
     };
     let string = |value: &str| {
         let mut out = Vec::new();
@@ -84,7 +89,7 @@ fn event(stored: bool, hash: Option<u64>, names: Names) -> Vec<u8> {
     if names == Names::Both {
         fields.push(("block_hashes", hashes(&signed)));
     }
-    if stored {
+    if kind == Kind::Stored {
         fields.extend([
             ("base_block_idx", vec![0x00]),
             ("parent_hash", nil()),
@@ -142,9 +147,9 @@ fn removed(hashes: &[u64]) -> KvEvent {
 fn store_events_decode_with_and_without_engine_field_names() {
     for names in [Names::Both, Names::Standard] {
         let decoded = batch(&[
-            event(true, Some(HASH), names),
-            event(false, Some(HASH), names),
-            event(true, None, names),
+            event(Kind::Stored, Some(HASH), names),
+            event(Kind::Removed, Some(HASH), names),
+            event(Kind::Stored, None, names),
         ]);
         assert_eq!(
             decoded.batch.events,
@@ -246,7 +251,7 @@ fn only_device_clears_are_applied() {
 #[test]
 fn events_of_older_stores_are_ignored() {
     let name = [&[0x92, 0xaf][..], b"BlockStoreEvent", &[0xa1, b'k']].concat();
-    let decoded = batch(&[name, event(true, Some(1), Names::Both)]);
+    let decoded = batch(&[name, event(Kind::Stored, Some(1), Names::Both)]);
     assert_eq!(
         (decoded.unknown_events, decoded.batch.events),
         (1, vec![stored(&[1])])

@@ -79,6 +79,8 @@ mod resume;
 mod verification;
 
 #[cfg(test)]
+pub(crate) mod inputs_test;
+#[cfg(test)]
 mod resume_test;
 #[cfg(test)]
 mod rules_test;
@@ -93,6 +95,7 @@ use connection::Connection;
 pub use contract::{Action, Arrival, Input, Resume, SequencerConfig, SyncPhase};
 use digests::Digests;
 use holdback::Holdback;
+pub(crate) use replaying::ReplayOutcome;
 use resume::DuplicatesUntil;
 pub use resume::VerifiedPosition;
 use verification::{UnverifiedResume, Verification};

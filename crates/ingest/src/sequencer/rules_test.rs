@@ -4,37 +4,30 @@
 use kvindex_core::BatchSeq;
 use kvindex_core::ids::Generation;
 
-use super::{Action, Arrival, Input, Resume, Sequencer, SequencerConfig, SyncPhase};
+use super::inputs_test::EngineSetup::{self, WithReplay, WithoutReplay};
+use super::inputs_test::{Content, arrival, batch};
+use super::{Action, Input, Resume, Sequencer, SyncPhase};
 
 /// A sequencer under test. Batches are identified by engine run and number.
 pub(super) struct Story {
-    pub(super) sequencer: Sequencer<(u64, u64)>,
+    pub(super) sequencer: Sequencer<Content>,
     pub(super) now_ms: u64,
 }
 
-pub(super) fn arrival(run: u64, seq: u64) -> Arrival<(u64, u64)> {
-    Arrival {
-        seq,
-        digest: run.wrapping_mul(1_000_000) ^ seq,
-        bytes: 10,
-        batch: (run, seq),
-    }
+pub(super) fn live(run: u64, seq: u64) -> Input<Content> {
+    Input::Live(arrival(batch(run, seq)))
 }
 
-pub(super) fn live(run: u64, seq: u64) -> Input<(u64, u64)> {
-    Input::Live(arrival(run, seq))
-}
-
-pub(super) fn replayed(run: u64, seq: u64) -> Input<(u64, u64)> {
-    Input::Replayed(arrival(run, seq))
+pub(super) fn replayed(run: u64, seq: u64) -> Input<Content> {
+    Input::Replayed(arrival(batch(run, seq)))
 }
 
 /// Formats an action: `a1.5` (batch 5 of engine run 1 applied), `gen2`, `gap3-4`, `ask7` or `dup`.
-fn show(action: &Action<(u64, u64)>) -> String {
+fn show(action: &Action<Content>) -> String {
     match action {
         Action::Apply {
             seq,
-            batch: (run, number),
+            batch: Content { run, seq: number },
             ..
         } => {
             assert_eq!(seq.0, *number);
@@ -48,11 +41,8 @@ fn show(action: &Action<(u64, u64)>) -> String {
 }
 
 impl Story {
-    fn new(has_replay: bool) -> Self {
-        let config = SequencerConfig {
-            has_replay,
-            ..SequencerConfig::default()
-        };
+    fn new(engine: EngineSetup) -> Self {
+        let config = engine.config();
         Self {
             sequencer: Sequencer::new(config, None),
             now_ms: 0,
@@ -60,15 +50,15 @@ impl Story {
     }
 
     /// Creates a story that has applied batches 0 to `seq` of engine run 1.
-    fn at(has_replay: bool, seq: u64) -> Self {
-        let mut story = Self::new(has_replay);
+    fn at(engine: EngineSetup, seq: u64) -> Self {
+        let mut story = Self::new(engine);
         for seq in 0..=seq {
             story.check(live(1, seq), &format!("a1.{seq}"));
         }
         story
     }
 
-    pub(super) fn check(&mut self, input: Input<(u64, u64)>, expected: &str) -> &mut Self {
+    pub(super) fn check(&mut self, input: Input<Content>, expected: &str) -> &mut Self {
         self.now_ms += 1;
         let mut out = Vec::new();
         let shown_input = format!("{input:?}");
@@ -78,9 +68,15 @@ impl Story {
         self
     }
 
-    pub(super) fn phase(&mut self, phase: SyncPhase, behind: bool) -> &mut Self {
+    pub(super) fn phase_without_lag(&mut self, phase: SyncPhase) -> &mut Self {
         assert_eq!(self.sequencer.phase(), phase);
-        assert_eq!(self.sequencer.behind_since_ms().is_some(), behind, "behind");
+        assert_eq!(self.sequencer.behind_since_ms(), None);
+        self
+    }
+
+    pub(super) fn phase_with_lag(&mut self, phase: SyncPhase) -> &mut Self {
+        assert_eq!(self.sequencer.phase(), phase);
+        assert_ne!(self.sequencer.behind_since_ms(), None);
         self
     }
 
@@ -92,9 +88,9 @@ impl Story {
 
 #[test]
 fn consecutive_batches_are_applied() {
-    let mut story = Story::at(false, 2);
+    let mut story = Story::at(WithoutReplay, 2);
     story
-        .phase(SyncPhase::CaughtUp, false)
+        .phase_without_lag(SyncPhase::CaughtUp)
         .check(Input::Connected, "")
         .check(live(1, 3), "a1.3");
     assert_eq!(story.sequencer.next_seq(), BatchSeq(4));
@@ -103,13 +99,13 @@ fn consecutive_batches_are_applied() {
 
 #[test]
 fn first_replay_starts_at_0_and_holds_live_batches_back() {
-    let mut story = Story::new(true);
-    story.phase(SyncPhase::Unverified, false);
+    let mut story = Story::new(WithReplay);
+    story.phase_without_lag(SyncPhase::Unverified);
     story
         .check(Input::Connected, "ask0")
         .check(live(1, 3), "")
         .check(live(1, 4), "");
-    story.phase(SyncPhase::CatchingUp, true);
+    story.phase_with_lag(SyncPhase::CatchingUp);
     story
         .check(replayed(1, 0), "a1.0")
         .check(replayed(1, 1), "a1.1")
@@ -117,53 +113,53 @@ fn first_replay_starts_at_0_and_holds_live_batches_back() {
     story
         .check(replayed(1, 3), "a1.3 dup")
         .check(Input::ReplayEnd, "a1.4")
-        .phase(SyncPhase::CaughtUp, false);
+        .phase_without_lag(SyncPhase::CaughtUp);
 }
 
 #[test]
 fn empty_engine_is_live_after_the_first_replay() {
-    Story::new(true)
+    Story::new(WithReplay)
         .check(Input::Connected, "ask0")
         .check(Input::ReplayEnd, "")
-        .phase(SyncPhase::CaughtUp, false);
+        .phase_without_lag(SyncPhase::CaughtUp);
 }
 
 #[test]
 fn first_replay_from_a_short_buffer_leaves_a_gap() {
-    let mut story = Story::new(true);
+    let mut story = Story::new(WithReplay);
     story
         .check(Input::Connected, "ask0")
         .check(replayed(1, 7), "gap0-6 a1.7")
         .check(Input::ReplayEnd, "");
-    story.phase(SyncPhase::CaughtUp, false);
+    story.phase_without_lag(SyncPhase::CaughtUp);
 }
 
 #[test]
 fn failed_first_replay_leaves_a_gap() {
-    let mut story = Story::new(true);
+    let mut story = Story::new(WithReplay);
     story
         .check(Input::Connected, "ask0")
         .check(Input::ReplayFailed, "")
-        .phase(SyncPhase::Unverified, false);
+        .phase_without_lag(SyncPhase::Unverified);
     story
         .check(live(1, 4), "ask0")
         .check(Input::ReplayFailed, "gap0-3 a1.4")
-        .phase(SyncPhase::CaughtUp, false);
+        .phase_without_lag(SyncPhase::CaughtUp);
 }
 
 #[test]
 fn without_replay_missing_batches_are_a_gap_immediately() {
-    let mut story = Story::new(false);
+    let mut story = Story::new(WithoutReplay);
     story
         .check(live(1, 3), "gap0-2 a1.3")
         .check(live(1, 4), "a1.4")
         .check(live(1, 7), "gap5-6 a1.7");
-    story.phase(SyncPhase::CaughtUp, false).silence("");
+    story.phase_without_lag(SyncPhase::CaughtUp).silence("");
 }
 
 #[test]
 fn a_duplicate_is_ignored() {
-    Story::at(false, 5)
+    Story::at(WithoutReplay, 5)
         .check(live(1, 5), "dup")
         .check(live(1, 0), "dup")
         .check(live(1, 6), "a1.6");
@@ -171,7 +167,7 @@ fn a_duplicate_is_ignored() {
 
 #[test]
 fn old_number_without_a_stored_digest_means_a_restart() {
-    let mut story = Story::at(false, 3_000);
+    let mut story = Story::at(WithoutReplay, 3_000);
     story
         .check(live(1, 0), "dup")
         .check(live(1, 2_999), "dup")
@@ -180,30 +176,30 @@ fn old_number_without_a_stored_digest_means_a_restart() {
 
 #[test]
 fn different_digest_for_an_applied_number_means_a_restart() {
-    Story::at(false, 5)
+    Story::at(WithoutReplay, 5)
         .check(live(2, 0), "gen1 a2.0")
         .check(live(2, 1), "a2.1");
-    Story::at(false, 5).check(live(2, 2), "gen1 gap0-1 a2.2");
-    let mut story = Story::at(true, 5);
+    Story::at(WithoutReplay, 5).check(live(2, 2), "gen1 gap0-1 a2.2");
+    let mut story = Story::at(WithReplay, 5);
     story
         .check(live(2, 2), "gen1 ask0")
         .check(live(2, 3), "")
-        .phase(SyncPhase::CatchingUp, true);
+        .phase_with_lag(SyncPhase::CatchingUp);
     story
         .check(replayed(2, 0), "a2.0")
         .check(replayed(2, 1), "a2.1")
         .check(replayed(2, 2), "a2.2 dup");
     story
         .check(Input::ReplayEnd, "a2.3")
-        .phase(SyncPhase::CaughtUp, false);
+        .phase_without_lag(SyncPhase::CaughtUp);
 }
 
 #[test]
 fn gap_is_replayed_from_the_last_applied_batch() {
-    let mut story = Story::at(true, 5);
+    let mut story = Story::at(WithReplay, 5);
     story
         .check(live(1, 8), "ask5")
-        .phase(SyncPhase::CatchingUp, true);
+        .phase_with_lag(SyncPhase::CatchingUp);
     story
         .check(replayed(1, 5), "")
         .check(replayed(1, 6), "a1.6")
@@ -211,27 +207,27 @@ fn gap_is_replayed_from_the_last_applied_batch() {
     story
         .check(replayed(1, 8), "a1.8 dup")
         .check(Input::ReplayEnd, "")
-        .phase(SyncPhase::CaughtUp, false);
+        .phase_without_lag(SyncPhase::CaughtUp);
 }
 
 #[test]
 fn replay_for_a_gap_can_reveal_a_restart() {
-    let mut story = Story::at(true, 1);
+    let mut story = Story::at(WithReplay, 1);
     story
         .check(live(2, 3), "ask1")
         .check(replayed(2, 1), "gen1 ask0")
-        .phase(SyncPhase::CatchingUp, true);
+        .phase_with_lag(SyncPhase::CatchingUp);
     for seq in 0..4 {
         story.check(replayed(2, seq), &format!("a2.{seq}"));
     }
     story
         .check(Input::ReplayEnd, "")
-        .phase(SyncPhase::CaughtUp, false);
+        .phase_without_lag(SyncPhase::CaughtUp);
 }
 
 #[test]
 fn a_replay_that_starts_later_leaves_a_gap() {
-    let mut story = Story::at(true, 5);
+    let mut story = Story::at(WithReplay, 5);
     story
         .check(live(1, 20), "ask5")
         .check(replayed(1, 15), "gap6-14 a1.15")
@@ -240,7 +236,7 @@ fn a_replay_that_starts_later_leaves_a_gap() {
 
 /// Returns a story in which a replay has overtaken the live batches 11 to 14, which the engine no longer buffers.
 fn overtaken() -> Story {
-    let mut story = Story::at(true, 5);
+    let mut story = Story::at(WithReplay, 5);
     story
         .check(live(1, 10), "ask5")
         .check(replayed(1, 15), "gap6-9 a1.10 gap11-14 a1.15");
@@ -255,7 +251,7 @@ fn live_batches_that_a_replay_has_overtaken_are_dropped() {
     story
         .check(live(1, 11), "ask15")
         .check(live(1, 12), "")
-        .phase(SyncPhase::CatchingUp, true);
+        .phase_with_lag(SyncPhase::CatchingUp);
     // Batch 12 arrived after the request, so it needs another one.
     story
         .check(replayed(1, 15), "")
@@ -263,7 +259,7 @@ fn live_batches_that_a_replay_has_overtaken_are_dropped() {
     story
         .check(replayed(1, 15), "")
         .check(Input::ReplayEnd, "dup")
-        .phase(SyncPhase::CaughtUp, false);
+        .phase_without_lag(SyncPhase::CaughtUp);
     story.check(live(1, 15), "dup").check(live(1, 16), "a1.16");
     // The live batches have caught up, so none can be late any more.
     story.check(live(2, 11), "gen1 ask0");
@@ -284,7 +280,7 @@ fn restart_is_detected_while_a_replay_is_ahead() {
 
 #[test]
 fn replay_from_the_next_number_starts_a_new_generation() {
-    let mut story = Story::at(true, 5);
+    let mut story = Story::at(WithReplay, 5);
     story
         .check(live(1, 9), "ask5")
         .check(replayed(1, 6), "gen1 ask0")
@@ -293,31 +289,31 @@ fn replay_from_the_next_number_starts_a_new_generation() {
 
 #[test]
 fn replay_that_starts_later_after_a_reconnect_means_a_restart() {
-    let mut story = Story::at(true, 5);
+    let mut story = Story::at(WithReplay, 5);
     story
         .check(Input::Connected, "ask5")
         .check(replayed(1, 15), "gen1 ask0");
     story
         .check(replayed(1, 15), "gap0-14 a1.15")
         .check(Input::ReplayEnd, "")
-        .phase(SyncPhase::CaughtUp, false);
+        .phase_without_lag(SyncPhase::CaughtUp);
 }
 
 #[test]
 fn number_missing_in_the_replay_is_a_gap() {
-    let mut story = Story::at(true, 5);
+    let mut story = Story::at(WithReplay, 5);
     story
         .check(live(1, 7), "ask5")
         .check(replayed(1, 5), "")
         .check(replayed(1, 7), "gap6-6 a1.7 dup");
     story
         .check(Input::ReplayEnd, "")
-        .phase(SyncPhase::CaughtUp, false);
+        .phase_without_lag(SyncPhase::CaughtUp);
 }
 
 #[test]
 fn interrupted_replay_is_repeated_while_it_makes_progress() {
-    let mut story = Story::at(true, 2);
+    let mut story = Story::at(WithReplay, 2);
     story
         .check(live(1, 9), "ask2")
         .check(replayed(1, 2), "")
@@ -329,33 +325,33 @@ fn interrupted_replay_is_repeated_while_it_makes_progress() {
     story
         .check(Input::ReplayFailed, "ask6")
         .check(Input::ReplayFailed, "gap7-8 a1.9")
-        .phase(SyncPhase::CaughtUp, false);
+        .phase_without_lag(SyncPhase::CaughtUp);
 }
 
 #[test]
 fn failed_or_empty_replay_leaves_a_gap() {
-    Story::at(true, 2)
+    Story::at(WithReplay, 2)
         .check(live(1, 5), "ask2")
         .check(Input::ReplayFailed, "gap3-4 a1.5");
-    let mut story = Story::at(true, 2);
+    let mut story = Story::at(WithReplay, 2);
     story
         .check(live(1, 5), "ask2")
         .check(replayed(1, 2), "")
         .check(Input::ReplayEnd, "gap3-4 a1.5");
-    story.phase(SyncPhase::CaughtUp, false);
+    story.phase_without_lag(SyncPhase::CaughtUp);
 }
 
 #[test]
 fn unverified_reconnect_requests_a_second_replay() {
-    let mut story = Story::at(true, 1);
+    let mut story = Story::at(WithReplay, 1);
     story
         .check(Input::Connected, "ask1")
         .check(Input::ReplayFailed, "")
-        .phase(SyncPhase::CatchingUp, false);
+        .phase_without_lag(SyncPhase::CatchingUp);
     story
         .check(live(2, 2), "ask1")
         .check(replayed(2, 1), "gen1 ask0");
-    let mut story = Story::at(true, 1);
+    let mut story = Story::at(WithReplay, 1);
     story
         .check(Input::Connected, "ask1")
         .check(Input::ReplayFailed, "")
@@ -363,39 +359,39 @@ fn unverified_reconnect_requests_a_second_replay() {
     story
         .check(Input::ReplayFailed, "a1.2")
         .check(live(1, 3), "a1.3")
-        .phase(SyncPhase::CaughtUp, false);
+        .phase_without_lag(SyncPhase::CaughtUp);
 }
 
 #[test]
 fn silent_engine_stays_unverified_after_a_reconnect() {
-    let reconnected = |has_replay, request| {
-        let mut story = Story::at(has_replay, 5);
+    let reconnected = |engine, request| {
+        let mut story = Story::at(engine, 5);
         story
             .check(Input::Disconnected, "")
             .check(Input::Connected, request)
-            .phase(SyncPhase::Unverified, false);
+            .phase_without_lag(SyncPhase::Unverified);
         story
     };
-    let mut story = reconnected(false, "");
+    let mut story = reconnected(WithoutReplay, "");
     story
         .silence("")
-        .phase(SyncPhase::Unverified, false)
+        .phase_without_lag(SyncPhase::Unverified)
         .check(live(2, 0), "gen1 a2.0")
-        .phase(SyncPhase::CaughtUp, false);
+        .phase_without_lag(SyncPhase::CaughtUp);
     // This holds however often a dead replay socket is asked.
-    let mut story = reconnected(true, "ask5");
+    let mut story = reconnected(WithReplay, "ask5");
     story
         .check(Input::ReplayFailed, "")
-        .phase(SyncPhase::Unverified, false)
+        .phase_without_lag(SyncPhase::Unverified)
         .silence("")
         .silence("ask5");
     story
         .check(Input::ReplayFailed, "")
-        .phase(SyncPhase::Unverified, false);
+        .phase_without_lag(SyncPhase::Unverified);
     story
         .check(live(2, 6), "gen1 ask0")
         .check(Input::ReplayFailed, "gap0-5 a2.6")
-        .phase(SyncPhase::CaughtUp, false);
+        .phase_without_lag(SyncPhase::CaughtUp);
 }
 
 /// Batches are at least a millisecond apart, so a restarted engine reaches batch 5 within 5 ms, and batch 6 within 6
@@ -403,7 +399,7 @@ fn silent_engine_stays_unverified_after_a_reconnect() {
 #[test]
 fn next_number_after_a_quick_reconnect_continues_the_generation() {
     for (silent_ms, expected) in [(5, "a1.6"), (6, "gen1 gap0-5 a1.6")] {
-        let mut story = Story::at(false, 5);
+        let mut story = Story::at(WithoutReplay, 5);
         let last_batch_ms = story.now_ms;
         story
             .check(Input::Disconnected, "")
@@ -411,7 +407,7 @@ fn next_number_after_a_quick_reconnect_continues_the_generation() {
         story.now_ms = last_batch_ms + silent_ms - 1;
         story
             .check(live(1, 6), expected)
-            .phase(SyncPhase::CaughtUp, false);
+            .phase_without_lag(SyncPhase::CaughtUp);
         // The same connection may be reported again.
         story.check(Input::Connected, "");
         story.now_ms += 100;
@@ -428,14 +424,14 @@ fn batch_read_after_a_disconnect_does_not_verify_the_next_connection() {
         (0, 5, "dup"),
         (5_000, 6, "gen1 gap0-5 a1.6"),
     ] {
-        let mut story = Story::at(false, 5);
+        let mut story = Story::at(WithoutReplay, 5);
         story.now_ms += silent_ms;
         story
             .check(Input::Disconnected, "")
             .check(live(1, seq), expected);
         story
             .check(Input::Connected, "")
-            .phase(SyncPhase::Unverified, false);
+            .phase_without_lag(SyncPhase::Unverified);
         // A restarted engine has time to reach the next number.
         let generation = story.sequencer.generation().0 + 1;
         let next = story.sequencer.next_seq().0;
@@ -444,24 +440,24 @@ fn batch_read_after_a_disconnect_does_not_verify_the_next_connection() {
             &format!("gen{generation} gap0-{} a2.{next}", next - 1),
         );
     }
-    let mut story = Story::at(true, 5);
+    let mut story = Story::at(WithReplay, 5);
     story
         .check(Input::Disconnected, "")
         .check(live(1, 6), "a1.6")
         .check(Input::Connected, "ask6");
     story
-        .phase(SyncPhase::Unverified, false)
+        .phase_without_lag(SyncPhase::Unverified)
         .check(replayed(1, 6), "")
         .check(Input::ReplayEnd, "");
-    story.phase(SyncPhase::CaughtUp, false);
+    story.phase_without_lag(SyncPhase::CaughtUp);
 }
 
 #[test]
 fn replaced_engine_starts_a_new_generation() {
-    Story::at(false, 5)
+    Story::at(WithoutReplay, 5)
         .check(Input::Replaced, "gen1")
         .check(live(2, 6), "gap0-5 a2.6");
-    let mut story = Story::at(true, 5);
+    let mut story = Story::at(WithReplay, 5);
     story
         .check(live(1, 8), "ask5")
         .check(Input::Replaced, "gen1 ask0")
@@ -470,27 +466,27 @@ fn replaced_engine_starts_a_new_generation() {
         .check(replayed(2, 5), "gap0-4 a2.5")
         .check(replayed(2, 6), "a2.6 dup")
         .check(Input::ReplayEnd, "");
-    story.phase(SyncPhase::CaughtUp, false);
-    Story::new(false)
+    story.phase_without_lag(SyncPhase::CaughtUp);
+    Story::new(WithoutReplay)
         .check(Input::Replaced, "")
         .check(live(1, 0), "a1.0");
 }
 
 #[test]
 fn empty_replay_after_a_reconnect_means_a_restart() {
-    let mut story = Story::at(true, 5);
+    let mut story = Story::at(WithReplay, 5);
     story
         .check(Input::Connected, "ask5")
         .check(Input::ReplayEnd, "gen1 ask0");
     story
         .check(Input::ReplayEnd, "")
-        .phase(SyncPhase::CaughtUp, false)
+        .phase_without_lag(SyncPhase::CaughtUp)
         .check(live(2, 0), "a2.0");
 }
 
 #[test]
 fn idle_stream_requests_a_replay_and_finds_lost_batches() {
-    let mut story = Story::new(true);
+    let mut story = Story::new(WithReplay);
     story
         .check(Input::Connected, "ask0")
         .check(Input::ReplayEnd, "")
@@ -498,20 +494,20 @@ fn idle_stream_requests_a_replay_and_finds_lost_batches() {
     story
         .check(Input::Tick, "")
         .silence("ask0")
-        .phase(SyncPhase::CaughtUp, false);
+        .phase_without_lag(SyncPhase::CaughtUp);
     story
         .check(replayed(1, 0), "")
         .check(replayed(1, 1), "a1.1")
         .check(Input::ReplayEnd, "");
     story
-        .phase(SyncPhase::CaughtUp, false)
+        .phase_without_lag(SyncPhase::CaughtUp)
         .check(Input::Tick, "");
     story.check(Input::Disconnected, "").silence("");
 }
 
 #[test]
 fn failing_replay_socket_is_asked_less_often() {
-    let mut story = Story::new(true);
+    let mut story = Story::new(WithReplay);
     story
         .check(Input::Connected, "ask0")
         .check(Input::ReplayEnd, "")
@@ -529,7 +525,7 @@ fn failing_replay_socket_is_asked_less_often() {
 
 #[test]
 fn reconnect_during_a_replay_repeats_the_request() {
-    let mut story = Story::at(true, 1);
+    let mut story = Story::at(WithReplay, 1);
     story
         .check(live(1, 3), "ask1")
         .check(replayed(1, 1), "")
@@ -540,9 +536,9 @@ fn reconnect_during_a_replay_repeats_the_request() {
         .check(replayed(1, 3), "a1.3 dup");
     story
         .check(Input::ReplayEnd, "")
-        .phase(SyncPhase::CaughtUp, false);
+        .phase_without_lag(SyncPhase::CaughtUp);
     // The engine that answers the first request may have restarted.
-    let mut story = Story::new(true);
+    let mut story = Story::new(WithReplay);
     story
         .check(Input::Connected, "ask0")
         .check(live(1, 0), "")
@@ -555,7 +551,7 @@ fn reconnect_during_a_replay_repeats_the_request() {
 
 #[test]
 fn live_batches_are_applied_during_a_verified_replay() {
-    let mut story = Story::at(true, 1);
+    let mut story = Story::at(WithReplay, 1);
     story
         .check(Input::Connected, "ask1")
         .check(live(1, 2), "")
@@ -566,19 +562,19 @@ fn live_batches_are_applied_during_a_verified_replay() {
         .check(replayed(1, 3), "dup");
     story
         .check(Input::ReplayEnd, "")
-        .phase(SyncPhase::CaughtUp, false);
+        .phase_without_lag(SyncPhase::CaughtUp);
 }
 
 #[test]
 fn dropped_held_batches_are_replayed_later() {
-    let mut story = Story::new(true);
+    let mut story = Story::new(WithReplay);
     story.check(Input::Connected, "ask0");
     (2..9).for_each(|seq| {
         story.check(live(1, seq), "");
     });
-    let first = arrival(1, 2);
+    let first = arrival(batch(1, 2));
     assert!(
-        !story.sequencer.drop_held(3, arrival(1, 3).digest),
+        !story.sequencer.drop_held(3, arrival(batch(1, 3)).digest),
         "the first one only"
     );
     assert!(
@@ -589,21 +585,18 @@ fn dropped_held_batches_are_replayed_later() {
         .check(replayed(1, 1), "a1.1")
         .check(Input::ReplayEnd, "ask1");
     story
-        .phase(SyncPhase::CatchingUp, true)
+        .phase_with_lag(SyncPhase::CatchingUp)
         .check(replayed(1, 1), "")
         .check(replayed(1, 2), "a1.2");
     story
         .check(Input::ReplayEnd, "a1.3 a1.4 a1.5 a1.6 a1.7 a1.8")
-        .phase(SyncPhase::CaughtUp, false);
+        .phase_without_lag(SyncPhase::CaughtUp);
 }
 
 #[test]
 fn a_restored_stream_is_rebuilt_under_a_new_generation() {
-    let resumed = |has_replay| {
-        let config = SequencerConfig {
-            has_replay,
-            ..SequencerConfig::default()
-        };
+    let resumed = |engine: EngineSetup| {
+        let config = engine.config();
         let resume = Some(Resume {
             generation: Generation(4),
             applied: Some(BatchSeq(9)),
@@ -614,28 +607,28 @@ fn a_restored_stream_is_rebuilt_under_a_new_generation() {
             now_ms: 0,
         }
     };
-    let mut story = resumed(true);
+    let mut story = resumed(WithReplay);
     story
         .check(Input::Connected, "ask0")
-        .phase(SyncPhase::Unverified, false);
+        .phase_without_lag(SyncPhase::Unverified);
     story
         .check(replayed(1, 0), "gen5 a1.0")
         .check(replayed(1, 1), "a1.1")
         .check(Input::ReplayEnd, "");
-    resumed(true)
+    resumed(WithReplay)
         .check(Input::Connected, "ask0")
         .check(replayed(1, 3), "gen5 gap0-2 a1.3");
-    resumed(true)
+    resumed(WithReplay)
         .check(Input::Connected, "ask0")
         .check(Input::ReplayEnd, "gen5");
-    resumed(false)
+    resumed(WithoutReplay)
         .check(Input::Connected, "")
         .check(live(1, 10), "gen5 gap0-9 a1.10");
 }
 
 #[test]
 fn end_marker_number_is_not_a_batch() {
-    let mut story = Story::at(false, 1);
+    let mut story = Story::at(WithoutReplay, 1);
     story.check(live(1, u64::MAX), "").check(
         live(1, u64::MAX - 1),
         &format!("gap2-{} a1.{}", u64::MAX - 2, u64::MAX - 1),
@@ -645,7 +638,7 @@ fn end_marker_number_is_not_a_batch() {
 
 #[test]
 fn unrequested_replay_messages_are_ignored() {
-    let mut story = Story::at(true, 5);
+    let mut story = Story::at(WithReplay, 5);
     story
         .check(replayed(2, 0), "")
         .check(Input::ReplayEnd, "")
@@ -658,7 +651,7 @@ fn unrequested_replay_messages_are_ignored() {
 
 #[test]
 fn reconnect_before_the_first_applied_batch_is_remembered() {
-    let mut story = Story::new(true);
+    let mut story = Story::new(WithReplay);
     story
         .check(Input::Connected, "ask0")
         .check(Input::ReplayEnd, "")
@@ -670,14 +663,14 @@ fn reconnect_before_the_first_applied_batch_is_remembered() {
         .check(Input::ReplayEnd, "dup ask0");
     story.check(replayed(2, 0), "").check(Input::ReplayEnd, "");
     story
-        .phase(SyncPhase::CaughtUp, false)
+        .phase_without_lag(SyncPhase::CaughtUp)
         .check(live(2, 1), "a2.1");
 }
 
 /// The engine restarts several times while replays are requested and fail, so batches of three runs arrive.
 #[test]
 fn batches_of_several_connections_are_not_mixed_when_the_replay_fails() {
-    let mut story = Story::at(true, 5);
+    let mut story = Story::at(WithReplay, 5);
     for (run, first) in [(2, 2), (3, 1), (4, 3)] {
         story
             .check(Input::Disconnected, "")
@@ -694,7 +687,7 @@ fn batches_of_several_connections_are_not_mixed_when_the_replay_fails() {
 #[test]
 fn missing_batches_after_a_reconnect_are_a_gap_only_if_the_engine_had_no_time_to_restart() {
     for (silent_ms, expected) in [(8, "gap6-8 a1.9"), (9, "gen1 gap0-8 a1.9")] {
-        let mut story = Story::at(false, 5);
+        let mut story = Story::at(WithoutReplay, 5);
         story.now_ms += silent_ms - 3;
         story
             .check(Input::Disconnected, "")

@@ -7,9 +7,9 @@ use std::collections::{BTreeMap, VecDeque};
 use kvindex_core::ids::Generation;
 use proptest::prelude::*;
 
-use super::{Action, Arrival, Input, Sequencer, SequencerConfig, SyncPhase};
-
-type Content = (u64, u64);
+use super::inputs_test::EngineSetup::{self, WithReplay, WithoutReplay};
+use super::inputs_test::{Content, arrival, batch};
+use super::{Action, Input, Sequencer, SyncPhase};
 
 /// A random event.
 #[derive(Debug, Clone)]
@@ -62,6 +62,8 @@ fn step() -> impl Strategy<Value = Step> {
 struct World {
     sequencer: Sequencer<Content>,
     has_replay: bool,
+    /// The engine has a replay socket, and the history has a [`Step::ReplayDies`].
+    replay_died: bool,
     buffer_steps: usize,
     now_ms: u64,
     engine_run: u64,
@@ -78,14 +80,12 @@ struct World {
 }
 
 impl World {
-    fn new(has_replay: bool, buffer_steps: usize) -> Self {
-        let config = SequencerConfig {
-            has_replay,
-            ..SequencerConfig::default()
-        };
+    fn new(engine: EngineSetup, buffer_steps: usize) -> Self {
+        let config = engine.config();
         Self {
             sequencer: Sequencer::new(config, None),
-            has_replay,
+            has_replay: config.has_replay,
+            replay_died: false,
             buffer_steps,
             now_ms: 0,
             engine_run: 1,
@@ -118,7 +118,7 @@ impl World {
                 ..
             } => {
                 assert_eq!((generation, seq.0), (self.generation, next), "order");
-                assert_eq!(batch.1, seq.0, "content under its own number");
+                assert_eq!(batch.seq, seq.0, "content under its own number");
                 self.view.insert(seq.0, Some(batch));
                 self.kept.push(batch);
             }
@@ -143,7 +143,7 @@ impl World {
                 self.answer = Some(
                     self.buffer
                         .iter()
-                        .filter(|b| b.1 >= from.0)
+                        .filter(|batch| batch.seq >= from.0)
                         .copied()
                         .collect(),
                 );
@@ -152,26 +152,21 @@ impl World {
         }
     }
 
-    fn publish(&mut self, arrives: bool) {
+    /// Publishes a batch that does not reach the subscriber.
+    fn publish_unheard(&mut self) -> Content {
         self.now_ms += 1;
-        let batch = (self.engine_run, self.next);
+        let batch = batch(self.engine_run, self.next);
         self.next += 1;
         self.buffer.push_back(batch);
         if self.buffer.len() > self.buffer_steps {
             self.buffer.pop_front();
         }
-        if arrives {
-            self.wire.push_back(batch);
-        }
+        batch
     }
 
-    fn arrival((run, seq): Content) -> Arrival<Content> {
-        Arrival {
-            seq,
-            digest: run << 32 | seq,
-            bytes: 1,
-            batch: (run, seq),
-        }
+    fn publish(&mut self) {
+        let batch = self.publish_unheard();
+        self.wire.push_back(batch);
     }
 
     fn deliver(&mut self, count: usize) {
@@ -180,7 +175,7 @@ impl World {
                 return;
             };
             self.last = Some(batch);
-            self.input(Input::Live(Self::arrival(batch)));
+            self.input(Input::Live(arrival(batch)));
         }
     }
 
@@ -189,7 +184,7 @@ impl World {
             assert!(done < 10_000, "replays without end");
             match self.answer.as_mut().map(VecDeque::pop_front) {
                 None => return,
-                Some(Some(batch)) => self.input(Input::Replayed(Self::arrival(batch))),
+                Some(Some(batch)) => self.input(Input::Replayed(arrival(batch))),
                 Some(None) => {
                     self.answer = None;
                     self.input(Input::ReplayEnd);
@@ -214,13 +209,22 @@ impl World {
 
     fn play(&mut self, step: &Step) {
         match step {
-            Step::Publish { arrives } => arrives.iter().for_each(|arrives| self.publish(*arrives)),
+            Step::Publish { arrives } => {
+                for has_arrived in arrives {
+                    if *has_arrived {
+                        self.publish();
+                    } else {
+                        self.publish_unheard();
+                    }
+                }
+            }
             Step::Repeat => self.wire.extend(self.last),
             Step::Swap if self.wire.len() > 1 => self.wire.swap(0, 1),
             Step::Swap => {}
             Step::Deliver { count } => self.deliver(*count),
             Step::Answer { count } => self.answer(*count),
             Step::ReplayDies => {
+                self.replay_died |= self.has_replay;
                 if self.answer.take().is_some() {
                     self.input(Input::ReplayFailed);
                 }
@@ -249,7 +253,7 @@ impl World {
     /// Delivers all messages. Twice, one more batch is published and delivered. Replays succeed.
     fn settle(&mut self) {
         for _ in 0..3 {
-            self.publish(true);
+            self.publish();
             for _ in 0..64 {
                 self.deliver(usize::MAX);
                 self.answer(usize::MAX);
@@ -265,18 +269,18 @@ impl World {
 
     /// Checks the final state. After a failed replay, losses that it could have filled may remain, and restarts that it
     /// would have revealed may be missed.
-    fn check(&self, replay_died: bool) {
-        let is_current = |batch: &Content| batch.0 == self.engine_run;
+    fn check(&self) {
+        let is_current = |batch: &Content| batch.run == self.engine_run;
         assert!(
-            replay_died || self.kept.iter().all(is_current),
+            self.replay_died || self.kept.iter().all(is_current),
             "only batches of the current run: {:?}",
             self.kept
         );
-        if self.has_replay && !replay_died {
+        if self.has_replay && !self.replay_died {
             // Batches that the engine still buffers can be fetched, so only older ones may be missing.
             for batch in &self.buffer {
                 assert_eq!(
-                    self.view.get(&batch.1),
+                    self.view.get(&batch.seq),
                     Some(&Some(*batch)),
                     "{:?}",
                     self.view
@@ -301,18 +305,18 @@ proptest! {
         steps in prop::collection::vec(step(), 1..60),
         buffer_steps in prop_oneof![Just(4usize), Just(20), Just(10_000)],
     ) {
-        let mut world = World::new(true, buffer_steps);
+        let mut world = World::new(WithReplay, buffer_steps);
         world.input(Input::Connected);
         steps.iter().for_each(|step| world.play(step));
         world.settle();
-        world.check(steps.iter().any(|step| matches!(step, Step::ReplayDies)));
+        world.check();
     }
 
     #[test]
     fn without_replay_every_loss_is_declared(steps in prop::collection::vec(step(), 1..60)) {
-        let mut world = World::new(false, 1);
+        let mut world = World::new(WithoutReplay, 1);
         steps.iter().for_each(|step| world.play(step));
         world.settle();
-        world.check(false);
+        world.check();
     }
 }

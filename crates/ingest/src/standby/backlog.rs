@@ -33,8 +33,27 @@ pub(super) enum BacklogItem<B> {
 /// Approximate size of a batch without its payload, in bytes.
 const BATCH_OVERHEAD_BYTES: usize = 256;
 
-/// Number of batches and bytes above which the backlog is compared with the index on every new message.
-const LARGE: (usize, usize) = (16_384, 32 << 20);
+/// Number of batches above which the backlog is compared with the index on every new message.
+const LARGE_BATCHES: usize = 16_384;
+/// Bytes above which the backlog is compared with the index on every new message.
+const LARGE_BYTES: usize = 32 << 20;
+
+/// What happens to unread connection changes before a batch that is dropped.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum UnreadChanges {
+    /// A sequencer still has to read them.
+    Keep,
+    Drop,
+}
+
+/// The last search for a batch.
+#[derive(Debug, Clone, Copy)]
+struct BatchSearch {
+    seq: u64,
+    digest: u64,
+    /// Number of items at the front that were compared with the batch.
+    compared: usize,
+}
 
 /// A batch that was dropped to free memory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -53,8 +72,7 @@ pub(super) struct Backlog<B> {
     read: usize,
     batches: usize,
     bytes: usize,
-    /// Last batch that was searched for, and number of items compared with it.
-    searched: Option<((u64, u64), usize)>,
+    searched: Option<BatchSearch>,
     /// Verified position before the first item: a batch in the index that was received on the same connection.
     verified: Option<VerifiedPosition>,
     /// The first item may belong to either of two connections.
@@ -86,15 +104,14 @@ impl<B: Clone> Backlog<B> {
         self.items.push_back((BacklogItem::Batch(arrival), now_ms));
     }
 
-    /// Drops and returns the oldest batch, or `None` if there is none. Earlier connection changes stay if a sequencer
-    /// (`led`) has not read them yet.
-    pub(super) fn drop_oldest(&mut self, led: bool) -> Option<DroppedBatch> {
+    /// Drops and returns the oldest batch, or `None` if there is none.
+    pub(super) fn drop_oldest(&mut self, changes: UnreadChanges) -> Option<DroppedBatch> {
         let at = self
             .items
             .iter()
             .position(|(item, _)| item.mark().is_none())?;
         let was_read = at < self.read;
-        let item = if led && !was_read && at > 0 {
+        let item = if changes == UnreadChanges::Keep && !was_read && at > 0 {
             self.searched = None;
             self.items.remove(at).map(|(item, _)| self.subtract(item))
         } else {
@@ -203,7 +220,9 @@ impl<B: Clone> Backlog<B> {
             // That batch was received before, so another copy of it here is a duplicate.
             return self.trim_to(verified, last, applied.payload_digest);
         }
-        let position = applied.last().and_then(|last| self.find(last));
+        let position = applied
+            .last()
+            .and_then(|(seq, digest)| self.find(seq, digest));
         if let (Some(position), Some(digest)) = (position, applied.payload_digest) {
             for _ in 0..=position {
                 self.pop();
@@ -219,15 +238,19 @@ impl<B: Clone> Backlog<B> {
     }
 
     /// Returns the position of a batch in the queue. Skips items that were compared with it before.
-    fn find(&mut self, batch: (u64, u64)) -> Option<usize> {
+    fn find(&mut self, seq: u64, digest: u64) -> Option<usize> {
         let from = self
             .searched
-            .filter(|(last, _)| *last == batch)
-            .map_or(0, |(_, compared)| compared);
-        self.searched = Some((batch, self.items.len()));
+            .filter(|last| last.seq == seq && last.digest == digest)
+            .map_or(0, |last| last.compared);
+        self.searched = Some(BatchSearch {
+            seq,
+            digest,
+            compared: self.items.len(),
+        });
         self.items
             .range(from..)
-            .position(|(item, _)| item.is(batch))
+            .position(|(item, _)| item.is(seq, digest))
             .map(|at| from + at)
     }
 
@@ -274,7 +297,7 @@ impl<B: Clone> Backlog<B> {
     }
 
     pub(super) fn is_large(&self) -> bool {
-        self.batches > LARGE.0 || self.bytes > LARGE.1
+        self.batches > LARGE_BATCHES || self.bytes > LARGE_BYTES
     }
 
     /// Returns the arrival time of the oldest batch.
@@ -298,8 +321,8 @@ impl<B: Clone> Backlog<B> {
     fn pop(&mut self) -> Option<BacklogItem<B>> {
         let (item, _) = self.items.pop_front()?;
         self.read = self.read.saturating_sub(1);
-        if let Some((_, compared)) = &mut self.searched {
-            *compared = compared.saturating_sub(1);
+        if let Some(search) = &mut self.searched {
+            search.compared = search.compared.saturating_sub(1);
         }
         if let BacklogItem::Link(mark) = &item
             && mark.is_new()
@@ -342,7 +365,7 @@ impl<B> BacklogItem<B> {
         }
     }
 
-    fn is(&self, (seq, digest): (u64, u64)) -> bool {
+    fn is(&self, seq: u64, digest: u64) -> bool {
         matches!(self, Self::Batch(arrival) if arrival.seq == seq && arrival.digest == digest)
     }
 }

@@ -5,37 +5,36 @@
 use kvindex_core::BatchSeq;
 use kvindex_core::ids::Generation;
 
-use super::simulated_test::{Content, arrival};
+use super::Freshness::{self, Fresh, Stale};
 use super::{SETTLED_MS, StreamBuffer};
-use crate::sequencer::{Action, Input, Resume, SequencerConfig, SyncPhase};
+use crate::sequencer::inputs_test::EngineSetup::{self, WithReplay, WithoutReplay};
+use crate::sequencer::inputs_test::{Content, arrival, batch};
+use crate::sequencer::{Action, Input, ReplayOutcome, Resume, SequencerConfig, SyncPhase};
 
 const GRACE_MS: u64 = 100;
 
-struct Story(StreamBuffer<Content>);
+struct BufferStory(StreamBuffer<Content>);
 
-impl Story {
+impl BufferStory {
     /// Creates a connected stream on standby.
-    fn new(has_replay: bool) -> Self {
-        let config = SequencerConfig {
-            has_replay,
-            ..SequencerConfig::default()
-        };
+    fn new(engine: EngineSetup) -> Self {
+        let config = engine.config();
         let mut story = Self(StreamBuffer::new(config));
-        story.0.link_changed(true, 0);
+        story.0.on_connect(0);
         story
     }
 
     fn receive(&mut self, batches: &[Content]) -> &mut Self {
         for batch in batches {
-            self.0.receive(arrival(*batch), batch.1);
+            self.0.receive(arrival(*batch), batch.seq);
         }
         self
     }
 
     /// The connection is lost and restored, and no message of the old one is left.
     fn reconnect(&mut self) -> &mut Self {
-        self.0.link_changed(false, 0);
-        self.0.link_changed(true, 0);
+        self.0.on_disconnect(0);
+        self.0.on_connect(0);
         self.0.drained();
         self
     }
@@ -56,9 +55,17 @@ impl Story {
         self
     }
 
-    fn trim(&mut self, resume: Option<Resume>, empty: bool) -> &mut Self {
+    /// Trims the backlog, and checks that it is empty then.
+    fn trim_all(&mut self, resume: Option<Resume>) -> &mut Self {
         self.0.trim(resume);
-        assert_eq!(!self.0.needs_trim(), empty, "{:?}", self.0);
+        assert!(!self.0.needs_trim(), "{:?}", self.0);
+        self
+    }
+
+    /// Trims the backlog, and checks that items are left.
+    fn trim_not_all(&mut self, resume: Option<Resume>) -> &mut Self {
+        self.0.trim(resume);
+        assert!(self.0.needs_trim(), "{:?}", self.0);
         self
     }
 
@@ -67,32 +74,39 @@ impl Story {
     fn probe(
         &mut self,
         applied: Option<Resume>,
-        fresh: bool,
+        freshness: Freshness,
         now_ms: u64,
         from: Option<u64>,
     ) -> &mut Self {
         assert!(self.0.needs_probe());
-        let request = self.0.next_probe(applied, fresh, now_ms);
+        let request = self.0.next_probe(applied, freshness, now_ms);
         assert_eq!(request.map(|seq| seq.0), from, "at {now_ms}");
         self
     }
 
     /// Passes in the engine's reply up to its end marker.
-    fn reply(&mut self, batches: &[Content], now_ms: u64, verifies: bool) -> &mut Self {
+    fn reply(&mut self, batches: &[Content], now_ms: u64) {
         let all_match = batches
             .iter()
-            .all(|batch| self.0.probe_reply(batch.1, arrival(*batch).digest));
-        self.0.probe_ended(all_match, now_ms);
-        assert_eq!(!self.0.needs_probe(), verifies);
-        self.standing(
-            now_ms,
-            if verifies {
-                SyncPhase::CaughtUp
-            } else {
-                SyncPhase::Unverified
-            },
-            None,
-        )
+            .all(|batch| self.0.probe_reply(batch.seq, arrival(*batch).digest));
+        let outcome = if all_match {
+            ReplayOutcome::Complete
+        } else {
+            ReplayOutcome::Incomplete
+        };
+        self.0.probe_ended(outcome, now_ms);
+    }
+
+    fn verifying_reply(&mut self, batches: &[Content], now_ms: u64) -> &mut Self {
+        self.reply(batches, now_ms);
+        assert!(!self.0.needs_probe());
+        self.standing(now_ms, SyncPhase::CaughtUp, None)
+    }
+
+    fn inconclusive_reply(&mut self, batches: &[Content], now_ms: u64) -> &mut Self {
+        self.reply(batches, now_ms);
+        assert!(self.0.needs_probe());
+        self.standing(now_ms, SyncPhase::Unverified, None)
     }
 
     fn standing(
@@ -114,7 +128,7 @@ impl Story {
 fn show(action: &Action<Content>) -> String {
     match action {
         Action::Apply {
-            batch: (run, seq),
+            batch: Content { run, seq },
             generation,
             ..
         } => format!("{generation}:a{run}.{seq}"),
@@ -125,203 +139,211 @@ fn show(action: &Action<Content>) -> String {
     }
 }
 
-fn at(generation: u64, (run, seq): Content) -> Option<Resume> {
-    let payload_digest = Some(arrival((run, seq)).digest);
+fn at(generation: u64, last: Content) -> Option<Resume> {
+    let payload_digest = Some(arrival(last).digest);
     Some(Resume {
         generation: Generation(generation),
-        applied: Some(BatchSeq(seq)),
+        applied: Some(BatchSeq(last.seq)),
         payload_digest,
     })
 }
 
 #[test]
 fn new_leader_applies_batches_missing_in_the_index() {
-    let mut story = Story::new(false);
-    story.receive(&[(1, 3), (1, 4), (1, 5), (1, 6), (1, 8)]);
-    story.lead(at(2, (1, 5)), "2:a1.6 gap7-7 2:a1.8");
+    let mut story = BufferStory::new(WithoutReplay);
+    story.receive(&[
+        batch(1, 3),
+        batch(1, 4),
+        batch(1, 5),
+        batch(1, 6),
+        batch(1, 8),
+    ]);
+    story.lead(at(2, batch(1, 5)), "2:a1.6 gap7-7 2:a1.8");
     // The same with a replay socket, without a request: the generation is verified.
-    Story::new(true)
-        .receive(&[(1, 4), (1, 5), (1, 6)])
-        .lead(at(2, (1, 5)), "2:a1.6");
+    BufferStory::new(WithReplay)
+        .receive(&[batch(1, 4), batch(1, 5), batch(1, 6)])
+        .lead(at(2, batch(1, 5)), "2:a1.6");
 }
 
 #[test]
 fn stream_unknown_to_the_index_starts_at_batch_0() {
-    Story::new(false)
-        .receive(&[(1, 0), (1, 1)])
+    BufferStory::new(WithoutReplay)
+        .receive(&[batch(1, 0), batch(1, 1)])
         .lead(None, "0:a1.0 0:a1.1");
-    Story::new(true)
-        .receive(&[(1, 3), (1, 4)])
+    BufferStory::new(WithReplay)
+        .receive(&[batch(1, 3), batch(1, 4)])
         .lead(None, "ask0");
 }
 
 #[test]
 fn batches_in_the_index_are_dropped() {
-    let mut story = Story::new(false);
+    let mut story = BufferStory::new(WithoutReplay);
     story
-        .receive(&[(1, 3), (1, 4), (1, 5)])
-        .trim(at(0, (1, 4)), false)
-        .trim(at(0, (1, 5)), true);
+        .receive(&[batch(1, 3), batch(1, 4), batch(1, 5)])
+        .trim_not_all(at(0, batch(1, 4)))
+        .trim_all(at(0, batch(1, 5)));
     story
-        .receive(&[(1, 6)])
-        .trim(at(0, (1, 5)), false)
-        .lead(at(0, (1, 5)), "0:a1.6");
+        .receive(&[batch(1, 6)])
+        .trim_not_all(at(0, batch(1, 5)))
+        .lead(at(0, batch(1, 5)), "0:a1.6");
 }
 
 #[test]
 fn batches_applied_by_other_nodes_are_dropped() {
-    let mut story = Story::new(false);
-    story.receive(&[(1, 3)]).trim(at(0, (1, 3)), true);
+    let mut story = BufferStory::new(WithoutReplay);
+    story.receive(&[batch(1, 3)]).trim_all(at(0, batch(1, 3)));
     // Batch 6 was not received here, and 7 is not applied yet.
     story
-        .receive(&[(1, 4), (1, 5), (1, 7)])
-        .trim(at(0, (1, 6)), false)
-        .lead(at(0, (1, 6)), "0:a1.7");
-    let mut behind = Story::new(false);
+        .receive(&[batch(1, 4), batch(1, 5), batch(1, 7)])
+        .trim_not_all(at(0, batch(1, 6)))
+        .lead(at(0, batch(1, 6)), "0:a1.7");
+    let mut behind = BufferStory::new(WithoutReplay);
     behind
-        .receive(&[(1, 3)])
-        .trim(at(0, (1, 3)), true)
-        .receive(&[(1, 4)])
-        .trim(at(0, (1, 9)), true);
+        .receive(&[batch(1, 3)])
+        .trim_all(at(0, batch(1, 3)))
+        .receive(&[batch(1, 4)])
+        .trim_all(at(0, batch(1, 9)));
     behind
-        .lead(at(0, (1, 9)), "")
-        .receive(&[(1, 5), (1, 9), (1, 10)])
+        .lead(at(0, batch(1, 9)), "")
+        .receive(&[batch(1, 5), batch(1, 9), batch(1, 10)])
         .read("dup dup 0:a1.10");
 }
 
 #[test]
 fn batches_that_the_index_may_need_are_kept() {
-    let mut story = Story::new(false);
+    let mut story = BufferStory::new(WithoutReplay);
     // A batch of another engine run with the same number, and a number that was not received.
     story
-        .receive(&[(2, 3), (2, 4), (2, 5)])
-        .trim(at(0, (1, 4)), false)
-        .trim(at(0, (1, 9)), false)
-        .trim(None, false);
-    story.lead(at(0, (1, 4)), "gen1 gap0-2 1:a2.3 1:a2.4 1:a2.5");
+        .receive(&[batch(2, 3), batch(2, 4), batch(2, 5)])
+        .trim_not_all(at(0, batch(1, 4)))
+        .trim_not_all(at(0, batch(1, 9)))
+        .trim_not_all(None);
+    story.lead(at(0, batch(1, 4)), "gen1 gap0-2 1:a2.3 1:a2.4 1:a2.5");
 }
 
 #[test]
 fn new_generation_in_the_index_is_found_in_the_backlog() {
-    let mut story = Story::new(false);
+    let mut story = BufferStory::new(WithoutReplay);
     story
-        .receive(&[(1, 7), (1, 8)])
+        .receive(&[batch(1, 7), batch(1, 8)])
         .reconnect()
-        .receive(&[(2, 0), (2, 1), (2, 2)]);
+        .receive(&[batch(2, 0), batch(2, 1), batch(2, 2)]);
     story
-        .trim(at(1, (2, 1)), false)
-        .lead(at(1, (2, 1)), "1:a2.2");
+        .trim_not_all(at(1, batch(2, 1)))
+        .lead(at(1, batch(2, 1)), "1:a2.2");
 }
 
 #[test]
 fn reconnect_keeps_its_position_in_the_backlog() {
-    let mut story = Story::new(true);
+    let mut story = BufferStory::new(WithReplay);
     story
-        .receive(&[(1, 5), (1, 6)])
+        .receive(&[batch(1, 5), batch(1, 6)])
         .reconnect()
-        .receive(&[(1, 7)]);
-    story.lead(at(0, (1, 5)), "0:a1.6 ask6");
+        .receive(&[batch(1, 7)]);
+    story.lead(at(0, batch(1, 5)), "0:a1.6 ask6");
     // Without a verified position, batches of an earlier connection are left to the replay.
-    let mut unproven = Story::new(true);
+    let mut unproven = BufferStory::new(WithReplay);
     unproven
-        .receive(&[(1, 6)])
+        .receive(&[batch(1, 6)])
         .reconnect()
-        .receive(&[(2, 7)])
-        .lead(at(0, (1, 5)), "ask5");
+        .receive(&[batch(2, 7)])
+        .lead(at(0, batch(1, 5)), "ask5");
 }
 
 #[test]
 fn batches_after_draining_belong_to_the_new_connection() {
-    let mut story = Story::new(false);
+    let mut story = BufferStory::new(WithoutReplay);
     story
         .lead(None, "")
-        .receive(&[(1, 0), (1, 1)])
+        .receive(&[batch(1, 0), batch(1, 1)])
         .read("0:a1.0 0:a1.1")
         .0
-        .link_changed(false, 0);
+        .on_disconnect(0);
     assert!(story.0.must_drain());
     story.0.drained();
-    story.0.link_changed(true, 0);
+    story.0.on_connect(0);
     assert!(!story.0.must_drain());
     // The connection is reported once, so the engine's second batch needs no verification.
-    story.receive(&[(2, 0)]).0.drained();
-    story.receive(&[(2, 1)]).read("gen1 1:a2.0 1:a2.1");
+    story.receive(&[batch(2, 0)]).0.drained();
+    story.receive(&[batch(2, 1)]).read("gen1 1:a2.0 1:a2.1");
 }
 
 /// Regression test: on a busy machine, the second batch after a restart was taken for another restart.
 #[test]
 fn overlapping_connections_count_as_one_restart() {
-    let mut story = Story::new(false);
+    let mut story = BufferStory::new(WithoutReplay);
     story
         .lead(None, "")
-        .receive(&[(1, 0), (1, 1)])
+        .receive(&[batch(1, 0), batch(1, 1)])
         .read("0:a1.0 0:a1.1")
         .0
-        .link_changed(false, 0);
-    story.0.link_changed(true, 0);
-    story.receive(&[(2, 0)]).0.drained();
-    story.0.receive(arrival((2, 1)), 500);
+        .on_disconnect(0);
+    story.0.on_connect(0);
+    story.receive(&[batch(2, 0)]).0.drained();
+    story.0.receive(arrival(batch(2, 1)), 500);
     story.read("gen1 1:a2.0 1:a2.1");
 }
 
 #[test]
 fn leftover_batches_do_not_verify_the_new_connection() {
-    let mut story = Story::new(true);
-    story.receive(&[(1, 5)]);
-    story.0.link_changed(true, 0); // noticed before batch 6 was read
-    story.receive(&[(1, 6), (2, 7)]).0.drained();
-    story.trim(at(0, (1, 6)), false).lead(at(0, (1, 6)), "ask6");
-    // The next number is not accepted as proof on a connection that carried another generation.
-    let mut story = Story::new(false);
+    let mut story = BufferStory::new(WithReplay);
+    story.receive(&[batch(1, 5)]);
+    story.0.on_connect(0); // noticed before batch 6 was read
+    story.receive(&[batch(1, 6), batch(2, 7)]).0.drained();
     story
-        .receive(&[(1, 5)])
-        .trim(at(0, (1, 5)), true)
-        .receive(&[(1, 8)]);
-    story.lead(at(1, (2, 7)), "gen2 gap0-7 2:a1.8");
+        .trim_not_all(at(0, batch(1, 6)))
+        .lead(at(0, batch(1, 6)), "ask6");
+    // The next number is not accepted as proof on a connection that carried another generation.
+    let mut story = BufferStory::new(WithoutReplay);
+    story
+        .receive(&[batch(1, 5)])
+        .trim_all(at(0, batch(1, 5)))
+        .receive(&[batch(1, 8)]);
+    story.lead(at(1, batch(2, 7)), "gen2 gap0-7 2:a1.8");
 }
 
 /// The disconnect may have left the backlog before this node becomes the leader.
 #[test]
 fn new_leader_does_not_trust_a_connection_after_the_verified_position() {
-    let trimmed_with_a_late_batch = |story: &mut Story| {
-        story.0.link_changed(false, 0);
-        story.receive(&[(1, 5)]).trim(at(0, (1, 5)), true);
+    let trimmed_with_a_late_batch = |story: &mut BufferStory| {
+        story.0.on_disconnect(0);
+        story.receive(&[batch(1, 5)]).trim_all(at(0, batch(1, 5)));
     };
-    let read_by_an_earlier_sequencer = |story: &mut Story| {
+    let read_by_an_earlier_sequencer = |story: &mut BufferStory| {
         story
-            .receive(&[(1, 5)])
-            .lead(at(0, (1, 5)), "")
+            .receive(&[batch(1, 5)])
+            .lead(at(0, batch(1, 5)), "")
             .0
-            .link_changed(false, 0);
+            .on_disconnect(0);
         story.read("").0.commands_accepted();
         story.0.stand_by();
     };
     for disconnect in [trimmed_with_a_late_batch, read_by_an_earlier_sequencer] {
-        let mut story = Story::new(false);
+        let mut story = BufferStory::new(WithoutReplay);
         disconnect(&mut story);
         story.0.drained();
-        story.0.link_changed(true, 0);
+        story.0.on_connect(0);
         assert_eq!(
-            story.lead(at(0, (1, 5)), "").0.progress().phase,
+            story.lead(at(0, batch(1, 5)), "").0.progress().phase,
             SyncPhase::Unverified
         );
         // A restarted engine had time to reach the next number.
-        story.0.receive(arrival((2, 6)), 5_000);
+        story.0.receive(arrival(batch(2, 6)), 5_000);
         story.read("gen1 gap0-5 1:a2.6");
     }
 }
 
 #[test]
 fn batches_not_taken_by_the_sink_are_kept() {
-    let mut story = Story::new(false);
+    let mut story = BufferStory::new(WithoutReplay);
     story
         .lead(None, "")
-        .receive(&[(1, 0), (1, 1)])
+        .receive(&[batch(1, 0), batch(1, 1)])
         .read("0:a1.0 0:a1.1")
         .0
         .commands_accepted();
     story
-        .receive(&[(1, 2), (1, 3)])
+        .receive(&[batch(1, 2), batch(1, 3)])
         .read("0:a1.2 0:a1.3")
         .0
         .stand_by();
@@ -329,37 +351,40 @@ fn batches_not_taken_by_the_sink_are_kept() {
         .standing(GRACE_MS, SyncPhase::CaughtUp, None)
         .standing(GRACE_MS + 3, SyncPhase::CatchingUp, Some(2));
     // One of the two was applied nevertheless.
-    story.lead(at(0, (1, 2)), "0:a1.3").0.commands_accepted();
+    story
+        .lead(at(0, batch(1, 2)), "0:a1.3")
+        .0
+        .commands_accepted();
     story.0.stand_by();
     assert!(!story.0.needs_trim(), "{:?}", story.0);
 }
 
 #[test]
 fn batch_received_twice_is_applied_once() {
-    let mut story = Story::new(false);
+    let mut story = BufferStory::new(WithoutReplay);
     story
-        .receive(&[(1, 5), (1, 5), (1, 6), (1, 6)])
-        .trim(at(0, (1, 5)), false);
-    story.lead(at(0, (1, 5)), "0:a1.6 dup");
+        .receive(&[batch(1, 5), batch(1, 5), batch(1, 6), batch(1, 6)])
+        .trim_not_all(at(0, batch(1, 5)));
+    story.lead(at(0, batch(1, 5)), "0:a1.6 dup");
 }
 
 #[test]
 fn oldest_batches_are_dropped_first() {
-    let mut story = Story::new(false);
-    story.receive(&[(1, 5), (1, 6), (1, 7)]);
+    let mut story = BufferStory::new(WithoutReplay);
+    story.receive(&[batch(1, 5), batch(1, 6), batch(1, 7)]);
     assert_eq!(
         [(); 4].map(|()| story.0.drop_oldest()),
         [Some(true), Some(true), Some(true), None]
     );
     assert_eq!(story.0.buffered_bytes(), 0);
     // Batch 5 was found in the index in time, so the missing batches are a gap in the same generation.
-    let mut proven = Story::new(false);
+    let mut proven = BufferStory::new(WithoutReplay);
     proven
-        .receive(&[(1, 5)])
-        .trim(at(0, (1, 5)), true)
-        .receive(&[(1, 6), (1, 7), (1, 8)]);
+        .receive(&[batch(1, 5)])
+        .trim_all(at(0, batch(1, 5)))
+        .receive(&[batch(1, 6), batch(1, 7), batch(1, 8)]);
     assert_eq!(proven.0.drop_oldest(), Some(true));
-    proven.lead(at(0, (1, 5)), "gap6-6 0:a1.7 0:a1.8");
+    proven.lead(at(0, batch(1, 5)), "gap6-6 0:a1.7 0:a1.8");
     // Commands were built from both, so they are not lost, but cannot be submitted again.
     assert_eq!(
         [(); 3].map(|()| proven.0.drop_oldest()),
@@ -369,30 +394,32 @@ fn oldest_batches_are_dropped_first() {
 
 #[test]
 fn batches_held_for_a_replay_can_be_dropped_and_requested() {
-    let mut story = Story::new(true);
+    let mut story = BufferStory::new(WithReplay);
     story
         .lead(None, "ask0")
-        .receive(&[(1, 1), (1, 2), (1, 3)])
+        .receive(&[batch(1, 1), batch(1, 2), batch(1, 3)])
         .read("");
     assert_eq!(
         [(); 2].map(|()| story.0.drop_oldest()),
         [Some(true), Some(true)]
     );
     let mut out = Vec::new();
-    story.0.step(Input::Replayed(arrival((1, 0))), 9, &mut out);
+    story
+        .0
+        .step(Input::Replayed(arrival(batch(1, 0))), 9, &mut out);
     story.0.step(Input::ReplayEnd, 10, &mut out);
     assert_eq!(out.iter().map(show).collect::<Vec<_>>(), ["0:a1.0", "ask0"]);
 }
 
 #[test]
 fn reconnect_is_reported_although_its_batches_were_dropped() {
-    let mut story = Story::new(false);
-    story.lead(None, "").receive(&[(1, 0)]).read("0:a1.0");
+    let mut story = BufferStory::new(WithoutReplay);
+    story.lead(None, "").receive(&[batch(1, 0)]).read("0:a1.0");
     story.0.commands_accepted();
     story
-        .receive(&[(1, 1)])
+        .receive(&[batch(1, 1)])
         .reconnect()
-        .receive(&[(2, 0), (2, 1)]);
+        .receive(&[batch(2, 0), batch(2, 1)]);
     assert_eq!(
         [(); 2].map(|()| story.0.drop_oldest()),
         [Some(true), Some(true)]
@@ -409,28 +436,28 @@ fn reconnect_is_reported_although_its_batches_were_dropped() {
 
 #[test]
 fn connection_may_change_between_two_trims() {
-    let mut story = Story::new(false);
-    story.0.link_changed(false, 0);
-    story.0.link_changed(true, 0);
-    story.0.trim(at(0, (1, 4)));
-    story.0.link_changed(false, 0);
-    story.0.trim(at(0, (1, 4)));
+    let mut story = BufferStory::new(WithoutReplay);
+    story.0.on_disconnect(0);
+    story.0.on_connect(0);
+    story.0.trim(at(0, batch(1, 4)));
+    story.0.on_disconnect(0);
+    story.0.trim(at(0, batch(1, 4)));
 }
 
 #[test]
 fn standby_reports_since_when_the_index_is_behind() {
-    let mut story = Story::new(false);
+    let mut story = BufferStory::new(WithoutReplay);
     story
         .standing(1_000, SyncPhase::Unverified, None)
-        .receive(&[(1, 5), (1, 6)]);
+        .receive(&[batch(1, 5), batch(1, 6)]);
     story
         .standing(50, SyncPhase::CaughtUp, None)
         .standing(1_000, SyncPhase::CatchingUp, Some(5));
     story
-        .trim(at(3, (1, 5)), false)
+        .trim_not_all(at(3, batch(1, 5)))
         .standing(1_000, SyncPhase::CatchingUp, Some(6));
     story
-        .trim(at(3, (1, 6)), true)
+        .trim_all(at(3, batch(1, 6)))
         .standing(1_000, SyncPhase::CaughtUp, None);
     let standing = story.0.progress();
     assert_eq!(
@@ -441,33 +468,36 @@ fn standby_reports_since_when_the_index_is_behind() {
 
 #[test]
 fn standby_probes_an_engine_without_received_batches() {
-    let mut story = Story::new(true);
+    let mut story = BufferStory::new(WithReplay);
     story
-        .probe(None, true, 0, None)
-        .probe(at(0, (1, 4)), false, 1, None);
-    story.probe(at(0, (1, 4)), true, 2, Some(4));
-    story.probe(at(0, (1, 4)), true, 3, None);
+        .probe(None, Fresh, 0, None)
+        .probe(at(0, batch(1, 4)), Stale, 1, None);
+    story.probe(at(0, batch(1, 4)), Fresh, 2, Some(4));
+    story.probe(at(0, batch(1, 4)), Fresh, 3, None);
     // A reply of another engine run, an empty one, and one with more than the index has: the probe is repeated with
     // growing delays.
     story
-        .reply(&[(2, 4)], 10, false)
-        .probe(at(0, (1, 4)), true, 5_009, None);
+        .inconclusive_reply(&[batch(2, 4)], 10)
+        .probe(at(0, batch(1, 4)), Fresh, 5_009, None);
     story
-        .probe(at(0, (1, 4)), true, 5_010, Some(4))
-        .reply(&[], 5_020, false);
+        .probe(at(0, batch(1, 4)), Fresh, 5_010, Some(4))
+        .inconclusive_reply(&[], 5_020);
+    story.probe(at(0, batch(1, 4)), Fresh, 15_019, None).probe(
+        at(0, batch(1, 4)),
+        Fresh,
+        15_020,
+        Some(4),
+    );
     story
-        .probe(at(0, (1, 4)), true, 15_019, None)
-        .probe(at(0, (1, 4)), true, 15_020, Some(4));
-    story
-        .reply(&[(1, 4), (1, 5)], 15_030, false)
-        .probe(at(0, (1, 4)), true, 30_030, Some(4));
-    story.reply(&[(1, 4)], 30_040, true);
+        .inconclusive_reply(&[batch(1, 4), batch(1, 5)], 15_030)
+        .probe(at(0, batch(1, 4)), Fresh, 30_030, Some(4));
+    story.verifying_reply(&[batch(1, 4)], 30_040);
     // The engine may have restarted before the new connection.
     story
         .reconnect()
         .standing(30_050, SyncPhase::Unverified, None)
-        .probe(at(0, (1, 4)), true, 30_050, Some(4));
-    story.reply(&[(2, 4)], 30_060, false);
+        .probe(at(0, batch(1, 4)), Fresh, 30_050, Some(4));
+    story.inconclusive_reply(&[batch(2, 4)], 30_060);
 }
 
 /// Time from which on log entries verify an engine that was connected at 0.
@@ -475,41 +505,45 @@ const S: u64 = SETTLED_MS;
 
 #[test]
 fn replicated_batch_verifies_a_connected_engine() {
-    let mut story = Story::new(false);
+    let mut story = BufferStory::new(WithoutReplay);
     // Entries applied while catching up prove nothing, nor does the index's first position.
     story
-        .probe(at(0, (1, 2)), false, 0, None)
-        .probe(at(0, (1, 4)), true, 1, None);
+        .probe(at(0, batch(1, 2)), Stale, 0, None)
+        .probe(at(0, batch(1, 4)), Fresh, 1, None);
     story
-        .probe(at(0, (1, 4)), true, S + 1, None)
+        .probe(at(0, batch(1, 4)), Fresh, S + 1, None)
         .standing(S + 2, SyncPhase::Unverified, None);
     // The node was cut off in between, so the time starts again.
-    story
-        .probe(at(0, (1, 6)), false, S + 3, None)
-        .probe(at(0, (1, 6)), true, S + 4, None);
-    story
-        .probe(at(0, (1, 7)), true, S + 5, None)
-        .probe(at(0, (1, 7)), true, 2 * S + 4, None);
+    story.probe(at(0, batch(1, 6)), Stale, S + 3, None).probe(
+        at(0, batch(1, 6)),
+        Fresh,
+        S + 4,
+        None,
+    );
+    story.probe(at(0, batch(1, 7)), Fresh, S + 5, None).probe(
+        at(0, batch(1, 7)),
+        Fresh,
+        2 * S + 4,
+        None,
+    );
     story
         .standing(2 * S + 4, SyncPhase::Unverified, None)
-        .probe(at(0, (1, 8)), true, 2 * S + 5, None);
+        .probe(at(0, batch(1, 8)), Fresh, 2 * S + 5, None);
     story
         .standing(2 * S + 5, SyncPhase::CaughtUp, None)
         .reconnect()
         .standing(2 * S + 6, SyncPhase::Unverified, None);
     story
-        .probe(at(0, (1, 8)), true, 2 * S + 7, None)
-        .probe(at(0, (1, 8)), true, 3 * S + 7, None);
-    story.probe(at(1, (2, 0)), true, 3 * S + 8, None).standing(
-        3 * S + 9,
-        SyncPhase::CaughtUp,
-        None,
-    );
-    let mut first = Story::new(false);
+        .probe(at(0, batch(1, 8)), Fresh, 2 * S + 7, None)
+        .probe(at(0, batch(1, 8)), Fresh, 3 * S + 7, None);
+    story
+        .probe(at(1, batch(2, 0)), Fresh, 3 * S + 8, None)
+        .standing(3 * S + 9, SyncPhase::CaughtUp, None);
+    let mut first = BufferStory::new(WithoutReplay);
     first
-        .probe(None, true, 0, None)
-        .probe(None, true, S, None)
-        .probe(at(0, (1, 0)), true, S + 1, None);
+        .probe(None, Fresh, 0, None)
+        .probe(None, Fresh, S, None)
+        .probe(at(0, batch(1, 0)), Fresh, S + 1, None);
     first.standing(S + 2, SyncPhase::CaughtUp, None);
 }
 
@@ -517,54 +551,58 @@ fn replicated_batch_verifies_a_connected_engine() {
 /// events from before a restart.
 #[test]
 fn early_replicated_batches_do_not_verify_the_engine() {
-    let mut story = Story::new(false);
+    let mut story = BufferStory::new(WithoutReplay);
     story
-        .probe(at(0, (1, 4)), true, 0, None)
-        .probe(at(0, (1, 5)), true, 2_000, None);
+        .probe(at(0, batch(1, 4)), Fresh, 0, None)
+        .probe(at(0, batch(1, 5)), Fresh, 2_000, None);
     story
-        .probe(at(0, (1, 6)), true, S - 1, None)
+        .probe(at(0, batch(1, 6)), Fresh, S - 1, None)
         .standing(S, SyncPhase::Unverified, None);
 }
 
 #[test]
 fn replaced_engine_starts_a_generation_at_its_first_batch() {
-    let mut story = Story::new(false);
-    story.lead(None, "").receive(&[(1, 0), (1, 1)]).0.replaced();
-    story.receive(&[(2, 2)]).0.link_changed(true, 1);
+    let mut story = BufferStory::new(WithoutReplay);
+    story
+        .lead(None, "")
+        .receive(&[batch(1, 0), batch(1, 1)])
+        .0
+        .replaced();
+    story.receive(&[batch(2, 2)]).0.on_connect(1);
     story.read("0:a1.0 0:a1.1 gen1 gap0-1 1:a2.2");
     // The next leader gets the same input.
-    let mut story = Story::new(false);
-    story.receive(&[(1, 4), (1, 5)]).0.replaced();
+    let mut story = BufferStory::new(WithoutReplay);
+    story.receive(&[batch(1, 4), batch(1, 5)]).0.replaced();
     story
-        .receive(&[(2, 6)])
-        .lead(at(0, (1, 5)), "gen1 gap0-5 1:a2.6");
+        .receive(&[batch(2, 6)])
+        .lead(at(0, batch(1, 5)), "gen1 gap0-5 1:a2.6");
 }
 
 #[test]
 fn batches_of_an_earlier_connection_do_not_verify_the_engine() {
-    let mut story = Story::new(true);
+    let mut story = BufferStory::new(WithReplay);
     story
-        .receive(&[(1, 5)])
-        .trim(at(0, (1, 5)), true)
+        .receive(&[batch(1, 5)])
+        .trim_all(at(0, batch(1, 5)))
         .standing(10, SyncPhase::CaughtUp, None);
     story
         .reconnect()
         .standing(11, SyncPhase::Unverified, None)
-        .probe(at(0, (1, 5)), true, 12, Some(5));
-    story.reply(&[(2, 5)], 13, false);
+        .probe(at(0, batch(1, 5)), Fresh, 12, Some(5));
+    story.inconclusive_reply(&[batch(2, 5)], 13);
     // Batches read before the earlier connection is drained may belong to it.
-    story.0.link_changed(false, 0);
-    story.0.link_changed(true, 0);
-    story.receive(&[(1, 6)]).0.drained();
+    story.0.on_disconnect(0);
+    story.0.on_connect(0);
+    story.receive(&[batch(1, 6)]).0.drained();
     story
-        .trim(at(0, (1, 6)), false)
+        .trim_not_all(at(0, batch(1, 6)))
         .standing(20, SyncPhase::Unverified, None);
     story
-        .receive(&[(1, 7)])
+        .receive(&[batch(1, 7)])
         .standing(21, SyncPhase::CaughtUp, None);
     // The first connection has no earlier one.
-    let mut first = Story(StreamBuffer::new(SequencerConfig::default()));
-    first.receive(&[(1, 0)]).0.link_changed(true, 1);
+    let mut first = BufferStory(StreamBuffer::new(SequencerConfig::default()));
+    first.receive(&[batch(1, 0)]).0.on_connect(1);
     first.standing(1, SyncPhase::CaughtUp, None);
 }
 
@@ -572,12 +610,12 @@ fn batches_of_an_earlier_connection_do_not_verify_the_engine() {
 #[test]
 fn former_leader_is_behind_until_rejected_batches_are_resolved() {
     let led = || {
-        let mut story = Story::new(true);
-        story.receive(&[(1, 4)]).lead(at(0, (1, 4)), "");
+        let mut story = BufferStory::new(WithReplay);
+        story.receive(&[batch(1, 4)]).lead(at(0, batch(1, 4)), "");
         let mut out = Vec::new();
         story.0.commands_accepted();
         story.0.step(Input::Tick, 1_000_000, &mut out);
-        let lost_tail = [(1, 4), (1, 5)].map(|batch| Input::Replayed(arrival(batch)));
+        let lost_tail = [batch(1, 4), batch(1, 5)].map(|batch| Input::Replayed(arrival(batch)));
         lost_tail
             .into_iter()
             .chain([Input::ReplayEnd])
@@ -591,42 +629,42 @@ fn former_leader_is_behind_until_rejected_batches_are_resolved() {
         story
     };
     let mut story = led();
-    story.probe(at(0, (1, 4)), true, 1_000_003, Some(4));
+    story.probe(at(0, batch(1, 4)), Fresh, 1_000_003, Some(4));
     assert!(
-        story.0.probe_reply(4, arrival((1, 4)).digest)
-            && !story.0.probe_reply(5, arrival((1, 5)).digest)
+        story.0.probe_reply(4, arrival(batch(1, 4)).digest)
+            && !story.0.probe_reply(5, arrival(batch(1, 5)).digest)
     );
-    story.0.probe_ended(false, 1_000_004);
+    story.0.probe_ended(ReplayOutcome::Incomplete, 1_000_004);
     story
         .standing(1_000_005, SyncPhase::CatchingUp, None)
-        .probe(at(0, (1, 5)), true, 1_000_006, None);
+        .probe(at(0, batch(1, 5)), Fresh, 1_000_006, None);
     story.standing(1_000_007, SyncPhase::CaughtUp, None);
     // Resolved when the engine confirms that there is no more, when it restarts, or when this node leads again.
     let mut confirmed = led();
     confirmed
-        .probe(at(0, (1, 4)), true, 1_000_003, Some(4))
-        .reply(&[(1, 4)], 1_000_004, true);
+        .probe(at(0, batch(1, 4)), Fresh, 1_000_003, Some(4))
+        .verifying_reply(&[batch(1, 4)], 1_000_004);
     let mut renewed = led();
     renewed
-        .probe(at(1, (2, 0)), true, 1_000_003, Some(0))
+        .probe(at(1, batch(2, 0)), Fresh, 1_000_003, Some(0))
         .standing(1_000_004, SyncPhase::CaughtUp, None);
     let mut again = led();
-    again.lead(at(0, (1, 4)), "").0.stand_by();
+    again.lead(at(0, batch(1, 4)), "").0.stand_by();
     again.standing(1_000_005, SyncPhase::CaughtUp, None);
     // The new leader decided otherwise.
     let mut moved = led();
     moved
-        .probe(at(0, (1, 3)), false, 1_000_003, None)
-        .probe(at(0, (1, 4)), false, 1_000_004, None);
+        .probe(at(0, batch(1, 3)), Stale, 1_000_003, None)
+        .probe(at(0, batch(1, 4)), Stale, 1_000_004, None);
     moved.standing(1_000_005, SyncPhase::CaughtUp, None);
 }
 
 #[test]
 fn unverified_leader_becomes_a_pending_standby() {
-    let mut story = Story::new(false);
+    let mut story = BufferStory::new(WithoutReplay);
     story
         .lead(None, "")
-        .receive(&[(1, 0)])
+        .receive(&[batch(1, 0)])
         .read("0:a1.0")
         .0
         .commands_accepted();
@@ -638,14 +676,16 @@ fn unverified_leader_becomes_a_pending_standby() {
 
 #[test]
 fn generation_verified_by_a_replay_stays_verified_on_standby() {
-    let mut story = Story::new(true);
-    story.lead(at(0, (1, 4)), "ask4");
+    let mut story = BufferStory::new(WithReplay);
+    story.lead(at(0, batch(1, 4)), "ask4");
     story.0.stand_by();
     story
         .standing(1, SyncPhase::Unverified, None)
-        .lead(at(0, (1, 4)), "ask4");
+        .lead(at(0, batch(1, 4)), "ask4");
     let mut out = Vec::new();
-    story.0.step(Input::Replayed(arrival((1, 4))), 2, &mut out);
+    story
+        .0
+        .step(Input::Replayed(arrival(batch(1, 4))), 2, &mut out);
     story.0.step(Input::ReplayEnd, 3, &mut out);
     story.0.stand_by();
     story

@@ -14,14 +14,16 @@ mod simulated_test;
 mod simulation_test;
 
 use super::sequencer::{
-    Action, Arrival, BatchOrigin, Input, Resume, Sequencer, SequencerConfig, SyncPhase,
+    Action, Arrival, BatchOrigin, Input, ReplayOutcome, Resume, Sequencer, SequencerConfig,
+    SyncPhase,
 };
 use super::status::StreamProgress;
-use backlog::{Backlog, BacklogItem, LinkChange};
+use backlog::{Backlog, BacklogItem, LinkChange, UnreadChanges};
 use kvindex_core::BatchSeq;
 use kvindex_core::ids::Generation;
 use probe::LivenessProbe;
 
+pub(crate) use probe::Freshness;
 pub use probe::SETTLED_MS;
 
 /// Position of the index: its generation and the next batch.
@@ -36,7 +38,17 @@ struct NotApplied {
     from: Option<NextPosition>,
 }
 
-/// A stream that is led or on standby.
+/// Whether a new connection began before all messages of the earlier one were read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Overlap {
+    None,
+    /// It did, and no batch was received since.
+    WithoutBatches,
+    /// It did, and the batches received since may have come on either connection.
+    WithBatches,
+}
+
+/// The backlog of one stream, and its sequencer while the stream is led.
 #[derive(Debug)]
 pub struct StreamBuffer<B> {
     config: SequencerConfig,
@@ -46,8 +58,7 @@ pub struct StreamBuffer<B> {
     connected: bool,
     /// The connection was lost, and messages of it may still be unread.
     leftover: bool,
-    /// Set if a new connection was established before those were read; true if a batch was received since.
-    unread: Option<bool>,
+    overlap: Overlap,
     /// This node has closed a connection, which loses the engine's last batches.
     was_cut: bool,
     /// A batch was received that certainly came on the current connection.
@@ -77,7 +88,7 @@ impl<B: Clone> StreamBuffer<B> {
             sequencer: None,
             connected: false,
             leftover: false,
-            unread: None,
+            overlap: Overlap::None,
             was_cut: false,
             received_on_connection: false,
             was_connected: false,
@@ -159,8 +170,11 @@ impl<B: Clone> StreamBuffer<B> {
     /// Adds a received batch to the backlog.
     pub fn receive(&mut self, arrival: Arrival<B>, now_ms: u64) {
         // While messages of an earlier connection may be unread, this batch may be one of them.
-        self.received_on_connection |= self.unread.is_none();
-        self.unread = self.unread.map(|_| true);
+        if self.overlap == Overlap::None {
+            self.received_on_connection = true;
+        } else {
+            self.overlap = Overlap::WithBatches;
+        }
         self.backlog.push(arrival, now_ms);
     }
 
@@ -173,35 +187,52 @@ impl<B: Clone> StreamBuffer<B> {
     /// Drops the oldest buffered batch. Returns true if it is lost, false if commands were already built from it, and
     /// `None` if nothing is buffered. The sequencer detects the loss like any other gap.
     pub fn drop_oldest(&mut self) -> Option<bool> {
-        let dropped = self.backlog.drop_oldest(self.is_led())?;
+        let changes = if self.is_led() {
+            UnreadChanges::Keep
+        } else {
+            UnreadChanges::Drop
+        };
+        let dropped = self.backlog.drop_oldest(changes)?;
         let held = |sequencer: &mut Sequencer<B>| sequencer.drop_held(dropped.seq, dropped.digest);
         Some(self.sequencer.as_mut().is_some_and(held) || !dropped.was_read)
     }
 
-    /// Handles a change of the connection. The last `newer` batches were read since the previous check, so they may
-    /// have arrived after the change.
-    pub fn link_changed(&mut self, connected: bool, newer: usize) {
-        let leftover = self.connected || self.leftover;
-        if self.connected && connected {
+    /// Handles a new connection, or a change of the publishers that leaves at least one. The last `newer` batches were
+    /// read since the previous check, so they may have arrived after the change.
+    pub fn on_connect(&mut self, newer: usize) {
+        let has_leftover = self.connected || self.leftover;
+        if self.connected {
             self.backlog.mark(LinkChange::Disconnected, newer); // one of several publishers joined or left
         }
-        self.connected = connected;
-        self.leftover = leftover && !connected;
+        self.connected = true;
+        self.leftover = false;
         // On the first connection, batches may be read before the connection is reported.
-        self.received_on_connection &= connected && !self.was_connected;
-        self.was_connected |= connected;
+        self.received_on_connection &= !self.was_connected;
+        self.was_connected = true;
         self.not_applied = None;
         self.probe.connection_changed();
-        // If a connection is lost before the earlier messages were read, their origin stays unclear until the next one.
-        if connected {
-            self.unread = leftover.then_some(newer > 0);
+        if has_leftover {
+            self.overlap = if newer > 0 {
+                Overlap::WithBatches
+            } else {
+                Overlap::WithoutBatches
+            };
+            self.backlog.mark(LinkChange::Connecting, newer);
+        } else {
+            self.overlap = Overlap::None;
+            self.backlog.mark(LinkChange::Connected, newer);
         }
-        let mark = match (connected, leftover) {
-            (false, _) => LinkChange::Disconnected,
-            (true, false) => LinkChange::Connected,
-            (true, true) => LinkChange::Connecting,
-        };
-        self.backlog.mark(mark, newer);
+    }
+
+    /// Handles the loss of the connection. `newer` is as for [`on_connect`](Self::on_connect).
+    pub fn on_disconnect(&mut self, newer: usize) {
+        // An overlap stays: the origin of unread messages is unclear until the next connection.
+        self.leftover |= self.connected;
+        self.connected = false;
+        self.received_on_connection = false;
+        self.not_applied = None;
+        self.probe.connection_changed();
+        self.backlog.mark(LinkChange::Disconnected, newer);
     }
 
     /// Handles a switch to another engine on the same subscription.
@@ -220,12 +251,14 @@ impl<B: Clone> StreamBuffer<B> {
     /// Call when no message of the subscription is unread. All later ones come from the current connection.
     pub fn drained(&mut self) {
         self.leftover = false;
+        if !self.connected || self.overlap == Overlap::None {
+            return;
+        }
+        let received = self.overlap == Overlap::WithBatches;
+        self.overlap = Overlap::None;
         // A sequencer already has the connection event. It gets another one only if batches of the earlier connection
         // may have followed.
-        if self.connected
-            && let Some(received) = self.unread.take()
-            && (received || !self.is_led())
-        {
+        if received || !self.is_led() {
             if received && self.was_cut {
                 self.backlog.mark(LinkChange::Disconnected, 0);
             }
@@ -235,7 +268,7 @@ impl<B: Clone> StreamBuffer<B> {
 
     /// Returns true if messages of an earlier connection may be unread.
     pub fn must_drain(&self) -> bool {
-        self.leftover || self.connected && self.unread.is_some()
+        self.leftover || self.connected && self.overlap != Overlap::None
     }
 
     /// Returns the sequencer's next input from the backlog and its arrival time, or `None` on standby.
@@ -263,9 +296,9 @@ impl<B: Clone> StreamBuffer<B> {
     pub fn step(&mut self, input: Input<B>, now_ms: u64, out: &mut Vec<Action<B>>) {
         if let Some(sequencer) = &mut self.sequencer {
             self.clock_ms = self.clock_ms.max(now_ms);
-            sequencer.set_origin(match self.unread {
-                Some(_) => BatchOrigin::Unclear,
-                None => BatchOrigin::LastConnection,
+            sequencer.set_origin(match self.overlap {
+                Overlap::WithoutBatches | Overlap::WithBatches => BatchOrigin::Unclear,
+                Overlap::None => BatchOrigin::LastConnection,
             });
             sequencer.step(input, self.clock_ms, out);
         }
@@ -316,19 +349,18 @@ impl<B: Clone> StreamBuffer<B> {
         self.sequencer.is_none() && self.connected && !known
     }
 
-    /// Checks the index's position; `fresh` is true if this node has applied all committed entries. Returns the number
-    /// of a batch to request from the engine as a liveness probe, if one is due. Pass the reply to
-    /// [`StreamBuffer::probe_reply`].
+    /// Checks the index's position. Returns the number of a batch to request from the engine as a liveness probe, if
+    /// one is due. Pass the reply to [`StreamBuffer::probe_reply`].
     pub(super) fn next_probe(
         &mut self,
         applied: Option<Resume>,
-        fresh: bool,
+        freshness: Freshness,
         now_ms: u64,
     ) -> Option<BatchSeq> {
         self.set_index_position(applied);
         self.probe
-            .set_index_position(applied.as_ref(), fresh, now_ms);
-        let can_probe = fresh && self.config.has_replay;
+            .set_index_position(applied.as_ref(), freshness, now_ms);
+        let can_probe = freshness == Freshness::Fresh && self.config.has_replay;
         can_probe
             .then(|| self.probe.next_request(applied.as_ref(), now_ms))
             .flatten()
@@ -340,11 +372,8 @@ impl<B: Clone> StreamBuffer<B> {
     }
 
     /// Handles the end of the reply, or a failed probe.
-    pub(super) fn probe_ended(&mut self, complete: bool, now_ms: u64) {
-        if self
-            .probe
-            .finish(complete, now_ms, self.config.idle_poll_ms)
-        {
+    pub(super) fn probe_ended(&mut self, outcome: ReplayOutcome, now_ms: u64) {
+        if self.probe.finish(outcome, now_ms, self.config.idle_poll_ms) {
             self.not_applied = None; // the engine does not have the missing batches either
         }
     }

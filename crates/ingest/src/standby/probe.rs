@@ -5,7 +5,7 @@
 use kvindex_core::BatchSeq;
 use kvindex_core::ids::Generation;
 
-use crate::sequencer::Resume;
+use crate::sequencer::{ReplayOutcome, Resume};
 
 /// Longest interval between unsuccessful probes, in idle periods.
 const MAX_BACKOFF: u64 = 12;
@@ -17,6 +17,13 @@ pub const SETTLED_MS: u64 = 8_000;
 
 /// Position of the index.
 type IndexPosition = (Generation, Option<BatchSeq>);
+
+/// Whether this node has applied all committed entries of the stream's shard.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Freshness {
+    Fresh,
+    Stale,
+}
 
 /// Evidence about one stream's engine on the current connection.
 #[derive(Debug, Default)]
@@ -51,24 +58,25 @@ impl LivenessProbe {
         *self = Self::default();
     }
 
-    /// Updates the position of the index. `fresh` is true if this node has applied all committed entries. Entries
-    /// applied while catching up prove nothing about the engine's current state.
+    /// Updates the position of the index. Entries applied while catching up prove nothing about the engine's current
+    /// state.
     pub(super) fn set_index_position(
         &mut self,
         applied: Option<&Resume>,
-        fresh: bool,
+        freshness: Freshness,
         now_ms: u64,
     ) {
         let position = applied.map_or((Generation(0), None), |applied| {
             (applied.generation, applied.applied)
         });
-        let since = if fresh {
+        let is_fresh = freshness == Freshness::Fresh;
+        let since = if is_fresh {
             self.fresh_since_ms.or(Some(now_ms))
         } else {
             None
         };
         let settled = since.is_some_and(|since| now_ms.saturating_sub(since) >= SETTLED_MS);
-        self.verified |= fresh
+        self.verified |= is_fresh
             && self
                 .settled_at
                 .is_some_and(|settled_at| position > settled_at);
@@ -99,11 +107,16 @@ impl LivenessProbe {
     }
 
     /// Handles the end of the reply, or a failed probe. Returns true if it proves that the index has all batches.
-    pub(super) fn finish(&mut self, complete: bool, now_ms: u64, idle_poll_ms: u64) -> bool {
+    pub(super) fn finish(
+        &mut self,
+        outcome: ReplayOutcome,
+        now_ms: u64,
+        idle_poll_ms: u64,
+    ) -> bool {
         if self.requested.take().is_none() {
             return false;
         }
-        let has_all = complete && self.reply_matches;
+        let has_all = outcome == ReplayOutcome::Complete && self.reply_matches;
         self.verified |= has_all;
         self.failures = (self.failures + 1).min(MAX_BACKOFF);
         self.next_probe_ms = now_ms.saturating_add(idle_poll_ms.saturating_mul(self.failures));

@@ -6,10 +6,15 @@ use kvindex_core::BatchSeq;
 use kvindex_core::ids::Generation;
 
 use super::StreamBuffer;
-use crate::sequencer::{Arrival, Resume, SequencerConfig};
+use crate::sequencer::inputs_test::{Content, arrival};
+use crate::sequencer::{Resume, SequencerConfig};
 
-/// A batch: engine run and number.
-pub(super) type Content = (u64, u64);
+/// What a node reads first in a round.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum ReadOrder {
+    BatchesFirst,
+    ConnectionsFirst,
+}
 
 /// A message in flight to a node.
 #[derive(Debug, Clone, Copy)]
@@ -47,7 +52,7 @@ impl Node {
 
     pub(super) fn disconnect(&mut self) {
         if !std::mem::replace(&mut self.cut_off, true) {
-            self.buffer.link_changed(false, 0);
+            self.buffer.on_disconnect(0);
         }
     }
 
@@ -57,27 +62,27 @@ impl Node {
     }
 
     pub(super) fn link_up(&mut self, newer: usize) {
-        self.buffer.link_changed(false, newer);
-        self.buffer.link_changed(true, newer);
+        self.buffer.on_disconnect(newer);
+        self.buffer.on_connect(newer);
         self.received.clear();
         self.last = None;
     }
 
     /// Records batches received on the current connection.
     fn note(&mut self, received: &[Content]) {
-        for (run, seq) in received {
-            if !self.received.iter().any(|batch| batch.0 == *run) {
-                self.firsts.insert((*run, *seq));
+        for new in received {
+            if !self.received.iter().any(|batch| batch.run == new.run) {
+                self.firsts.insert(*new);
             }
-            self.received.insert((*run, *seq));
+            self.received.insert(*new);
         }
     }
 
     /// Does what the stream's task does in a round before it feeds the sequencer.
-    pub(super) fn read(&mut self, count: usize, early: bool, now_ms: u64) {
+    pub(super) fn read(&mut self, count: usize, order: ReadOrder, now_ms: u64) {
         // A node that has received nothing has no messages of an earlier connection.
         let fresh = self.firsts.is_empty();
-        if early && !fresh {
+        if order == ReadOrder::ConnectionsFirst && !fresh {
             let ups = self
                 .wire
                 .iter()
@@ -114,15 +119,6 @@ impl Node {
             self.last = None;
             self.received.clear(); // it is unknown on which connection these arrived
         }
-    }
-}
-
-pub(super) fn arrival((run, seq): Content) -> Arrival<Content> {
-    Arrival {
-        seq,
-        digest: run << 32 | seq,
-        bytes: 1,
-        batch: (run, seq),
     }
 }
 

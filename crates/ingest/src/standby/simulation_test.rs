@@ -7,7 +7,10 @@ use std::collections::VecDeque;
 
 use proptest::prelude::*;
 
-use super::simulated_test::{Content, Index, Node, Wire, arrival};
+use super::simulated_test::ReadOrder::{self, BatchesFirst, ConnectionsFirst};
+use super::simulated_test::{Index, Node, Wire};
+use crate::sequencer::inputs_test::EngineSetup::{self, WithReplay, WithoutReplay};
+use crate::sequencer::inputs_test::{Content, arrival, batch};
 use crate::sequencer::{Action, Input, SequencerConfig, SyncPhase};
 
 const NODES: usize = 3;
@@ -15,16 +18,16 @@ const GRACE_MS: u64 = 10;
 
 /// A random event.
 #[derive(Debug, Clone)]
-enum Step {
+enum ClusterStep {
     /// The engine publishes a batch for each entry; the flags say which nodes it reaches.
     Publish(Vec<[bool; NODES]>),
     /// The last batch sent to a node is sent once more.
     Repeat(usize),
-    /// A node reads this many batches. With `early`, it checks its connections first.
+    /// A node reads this many batches.
     Deliver {
         node: usize,
         count: usize,
-        early: bool,
+        order: ReadOrder,
     },
     /// The engine sends this many frames of the leader's replay.
     Answer(usize),
@@ -48,29 +51,29 @@ enum Step {
     Silence,
 }
 
-fn step() -> impl Strategy<Value = Step> {
+fn step() -> impl Strategy<Value = ClusterStep> {
     let reaches = || prop::bool::weighted(0.9);
     let reaches = move || [reaches(), reaches(), reaches()];
     let node = || 0..NODES;
     prop_oneof![
-        8 => prop::collection::vec(reaches(), 1..6).prop_map(Step::Publish),
-        1 => node().prop_map(Step::Repeat),
-        12 => (node(), 1usize..8, prop::bool::ANY)
-            .prop_map(|(node, count, early)| Step::Deliver { node, count, early }),
-        8 => (1usize..8).prop_map(Step::Answer),
-        1 => Just(Step::ReplayDies),
-        1 => Just(Step::Restart),
-        1 => node().prop_map(Step::Reconnect),
-        1 => node().prop_map(Step::Disconnect),
-        3 => node().prop_map(Step::Lead),
-        1 => node().prop_map(Step::Crash),
-        2 => (0usize..4).prop_map(Step::Refuse),
-        4 => node().prop_map(Step::Tick),
-        1 => Just(Step::Silence),
+        8 => prop::collection::vec(reaches(), 1..6).prop_map(ClusterStep::Publish),
+        1 => node().prop_map(ClusterStep::Repeat),
+        12 => (node(), 1usize..8, prop::sample::select(vec![BatchesFirst, ConnectionsFirst]))
+            .prop_map(|(node, count, order)| ClusterStep::Deliver { node, count, order }),
+        8 => (1usize..8).prop_map(ClusterStep::Answer),
+        1 => Just(ClusterStep::ReplayDies),
+        1 => Just(ClusterStep::Restart),
+        1 => node().prop_map(ClusterStep::Reconnect),
+        1 => node().prop_map(ClusterStep::Disconnect),
+        3 => node().prop_map(ClusterStep::Lead),
+        1 => node().prop_map(ClusterStep::Crash),
+        2 => (0usize..4).prop_map(ClusterStep::Refuse),
+        4 => node().prop_map(ClusterStep::Tick),
+        1 => Just(ClusterStep::Silence),
     ]
 }
 
-struct World {
+struct ClusterWorld {
     config: SequencerConfig,
     nodes: Vec<Node>,
     leader: Option<usize>,
@@ -91,12 +94,9 @@ struct World {
     died_with_engine: usize,
 }
 
-impl World {
-    fn new(has_replay: bool, buffer_steps: usize) -> Self {
-        let config = SequencerConfig {
-            has_replay,
-            ..SequencerConfig::default()
-        };
+impl ClusterWorld {
+    fn new(engine: EngineSetup, buffer_steps: usize) -> Self {
+        let config = engine.config();
         Self {
             config,
             nodes: (0..NODES).map(|_| Node::new(config)).collect(),
@@ -117,7 +117,7 @@ impl World {
 
     fn publish(&mut self, reaches: [bool; NODES]) {
         self.now_ms += 1;
-        let batch = (self.engine_run, self.next);
+        let batch = batch(self.engine_run, self.next);
         self.next += 1;
         self.buffer.push_back(batch);
         if self.buffer.len() > self.buffer_steps {
@@ -155,7 +155,7 @@ impl World {
                     self.answer = Some(
                         self.buffer
                             .iter()
-                            .filter(|b| b.1 >= from.0)
+                            .filter(|batch| batch.seq >= from.0)
                             .copied()
                             .collect(),
                     );
@@ -196,7 +196,7 @@ impl World {
                 digest,
                 batch,
             } => {
-                assert_eq!((batch.1, digest), (seq.0, arrival(batch).digest));
+                assert_eq!((batch.seq, digest), (seq.0, arrival(batch).digest));
                 if !self.index.enter(generation) || seq.0 < next {
                     return;
                 }
@@ -235,8 +235,8 @@ impl World {
         let mixed = self
             .index
             .engine_run
-            .replace(batch.0)
-            .is_some_and(|before| before != batch.0);
+            .replace(batch.run)
+            .is_some_and(|before| before != batch.run);
         let chance = self.nodes[leader].firsts.contains(&batch);
         let excused = if self.config.has_replay {
             self.replay_died
@@ -255,7 +255,7 @@ impl World {
     /// Reads the replay, after all messages that were sent earlier.
     fn answer(&mut self, count: usize) {
         if let Some(leader) = self.leader.filter(|_| self.answer.is_some()) {
-            self.deliver(leader, usize::MAX, true);
+            self.deliver(leader, usize::MAX, ConnectionsFirst);
         }
         for done in 0..count {
             assert!(done < 10_000, "replays without end");
@@ -301,18 +301,20 @@ impl World {
         buffer.update_lag(self.now_ms, GRACE_MS);
     }
 
-    fn deliver(&mut self, node: usize, count: usize, early: bool) {
+    fn deliver(&mut self, node: usize, count: usize, order: ReadOrder) {
         let now_ms = self.now_ms;
-        self.nodes[node].read(count, early, now_ms);
+        self.nodes[node].read(count, order, now_ms);
         if self.leader == Some(node) {
             self.turn(Vec::new());
         }
     }
 
-    fn play(&mut self, step: &Step) {
+    fn play(&mut self, step: &ClusterStep) {
         match step {
-            Step::Publish(batches) => batches.iter().for_each(|reaches| self.publish(*reaches)),
-            Step::Repeat(node) => {
+            ClusterStep::Publish(batches) => {
+                batches.iter().for_each(|reaches| self.publish(*reaches));
+            }
+            ClusterStep::Repeat(node) => {
                 let node = &mut self.nodes[*node];
                 match node.wire.back().copied() {
                     None => node.wire.extend(node.last.map(Wire::Batch)),
@@ -320,25 +322,25 @@ impl World {
                     Some(Wire::Up) => {} // a new connection does not repeat messages of an earlier one
                 }
             }
-            Step::Deliver { node, count, early } => self.deliver(*node, *count, *early),
-            Step::Answer(count) => self.answer(*count),
-            Step::ReplayDies => self.replay_dies(),
-            Step::Restart => {
+            ClusterStep::Deliver { node, count, order } => self.deliver(*node, *count, *order),
+            ClusterStep::Answer(count) => self.answer(*count),
+            ClusterStep::ReplayDies => self.replay_dies(),
+            ClusterStep::Restart => {
                 self.engine_run += 1;
                 self.next = 0;
                 self.buffer.clear();
                 self.nodes.iter_mut().for_each(Node::reconnect);
                 self.replay_dies_with_the_engine();
             }
-            Step::Reconnect(node) => self.nodes[*node].reconnect(),
-            Step::Disconnect(node) => {
+            ClusterStep::Reconnect(node) => self.nodes[*node].reconnect(),
+            ClusterStep::Disconnect(node) => {
                 self.nodes[*node].disconnect();
                 if self.leader == Some(*node) {
                     self.turn(Vec::new());
                 }
             }
-            Step::Lead(node) => self.lead(*node),
-            Step::Crash(node) => {
+            ClusterStep::Lead(node) => self.lead(*node),
+            ClusterStep::Crash(node) => {
                 self.nodes[*node] = Node::new(self.config);
                 // The node receives only batches published from now on, and may miss all earlier ones.
                 self.nodes[*node].lost_by_others = (0..1_000).collect();
@@ -347,9 +349,9 @@ impl World {
                     self.answer = None;
                 }
             }
-            Step::Refuse(some) => self.refuse = Some(*some),
-            Step::Tick(node) => self.tick(*node),
-            Step::Silence => {
+            ClusterStep::Refuse(some) => self.refuse = Some(*some),
+            ClusterStep::Tick(node) => self.tick(*node),
+            ClusterStep::Silence => {
                 self.now_ms += 100_000;
                 (0..NODES).for_each(|node| self.tick(node));
             }
@@ -378,10 +380,10 @@ impl World {
         while self.next < enough || self.mixed && self.next < self.index.next() {
             self.publish([true; NODES]);
             for _ in 0..64 {
-                (0..NODES).for_each(|node| self.deliver(node, usize::MAX, true));
+                (0..NODES).for_each(|node| self.deliver(node, usize::MAX, ConnectionsFirst));
                 self.answer(usize::MAX);
             }
-            self.play(&Step::Silence);
+            self.play(&ClusterStep::Silence);
             self.answer(usize::MAX);
         }
         assert!(
@@ -411,7 +413,7 @@ impl World {
         if self.config.has_replay && !self.replay_died {
             for batch in &self.buffer {
                 assert_eq!(
-                    index.view.get(&batch.1),
+                    index.view.get(&batch.seq),
                     Some(&Some(*batch)),
                     "{:?}",
                     index.view
@@ -422,13 +424,13 @@ impl World {
                     .view
                     .values()
                     .flatten()
-                    .all(|batch| batch.0 == self.engine_run)
+                    .all(|batch| batch.run == self.engine_run)
             );
         }
         // With a replay socket, all batches in the engine's buffer must be applied. Older ones may be lost if a new
         // generation was started.
         let own = |batch: &&Content| {
-            let ours = batch.0 == self.engine_run && !node.lost_by_others.contains(&batch.1);
+            let ours = batch.run == self.engine_run && !node.lost_by_others.contains(&batch.seq);
             ours && !self.config.has_replay && !self.mixed
         };
         for batch in node.received.iter().filter(own) {
@@ -452,7 +454,7 @@ impl World {
         }
     }
 
-    fn run(mut self, steps: &[Step]) {
+    fn run(mut self, steps: &[ClusterStep]) {
         steps.iter().for_each(|step| self.play(step));
         let leader = self.settle();
         self.check(leader);
@@ -463,26 +465,26 @@ impl World {
 /// as current after two consecutive replays had failed because of restarts.
 #[test]
 fn leftover_batches_prove_nothing_after_failed_replays() {
-    use Step::{Answer, Deliver, Lead, Publish, Restart};
+    use ClusterStep::{Answer, Deliver, Lead, Publish, Restart};
     let one = [false, true, false];
     let two = [false, false, true];
-    let deliver = |node, count, early| Deliver { node, count, early };
+    let deliver = |node, count, order| Deliver { node, count, order };
     let steps = [
         Publish(vec![two; 12]),
         Restart,
-        deliver(2, 5, false),
+        deliver(2, 5, BatchesFirst),
         Publish(vec![two]),
-        deliver(2, 1, true),
+        deliver(2, 1, ConnectionsFirst),
         Lead(1),
-        deliver(1, 1, false),
+        deliver(1, 1, BatchesFirst),
         Publish(vec![one, one, [false; NODES], one]),
         Answer(5),
         Lead(2),
         Restart,
-        deliver(2, 1, false),
+        deliver(2, 1, BatchesFirst),
         Restart,
     ];
-    let mut world = World::new(true, 4);
+    let mut world = ClusterWorld::new(WithReplay, 4);
     steps.iter().for_each(|step| world.play(step));
     assert!(!world.mixed, "{:?}", world.index.view);
     world.run(&[]);
@@ -492,13 +494,13 @@ fn leftover_batches_prove_nothing_after_failed_replays() {
 /// them failed.
 #[test]
 fn engine_runs_are_not_mixed_when_the_replay_fails() {
-    use Step::{Answer, Deliver, Lead, Publish, Refuse, Restart};
+    use ClusterStep::{Answer, Deliver, Lead, Publish, Refuse, Restart};
     let none = [false; NODES];
     let one = [false, true, false];
     let deliver = |count| Deliver {
         node: 1,
         count,
-        early: false,
+        order: BatchesFirst,
     };
     let steps = [
         Refuse(1),
@@ -514,21 +516,21 @@ fn engine_runs_are_not_mixed_when_the_replay_fails() {
         deliver(2),
         Restart,
     ];
-    World::new(true, 4).run(&steps);
+    ClusterWorld::new(WithReplay, 4).run(&steps);
 }
 
 /// Found by the random runs: without a replay socket, batches of an earlier engine run were accepted as the next ones,
 /// and a leader that knows the current run skipped its numbers up to the last of them.
 #[test]
 fn mixed_engine_runs_are_separated_at_the_last_number() {
-    use Step::{Deliver, Lead, Publish, Restart};
+    use ClusterStep::{Deliver, Lead, Publish, Restart};
     let none = [false; NODES];
     let one = [false, true, false];
     let two = [false, false, true];
     let deliver = |node, count| Deliver {
         node,
         count,
-        early: false,
+        order: BatchesFirst,
     };
     let steps = [
         Publish(vec![none, two, two, two, two, two, two]),
@@ -540,7 +542,7 @@ fn mixed_engine_runs_are_separated_at_the_last_number() {
         Lead(2),
         Lead(1),
     ];
-    World::new(false, 1).run(&steps);
+    ClusterWorld::new(WithoutReplay, 1).run(&steps);
 }
 
 proptest! {
@@ -551,11 +553,11 @@ proptest! {
         steps in prop::collection::vec(step(), 1..80),
         buffer_steps in prop_oneof![Just(4usize), Just(20), Just(10_000)],
     ) {
-        World::new(true, buffer_steps).run(&steps);
+        ClusterWorld::new(WithReplay, buffer_steps).run(&steps);
     }
 
     #[test]
     fn without_replay_received_batches_are_neither_mixed_nor_lost(steps in prop::collection::vec(step(), 1..80)) {
-        World::new(false, 1).run(&steps);
+        ClusterWorld::new(WithoutReplay, 1).run(&steps);
     }
 }

@@ -1,5 +1,7 @@
 //! Turns sequencer actions into commands: decodes, checks and hashes the batches.
 
+use std::ops::RangeInclusive;
+
 use kvindex_core::command::{Batch, Changes, GapPolicy};
 use kvindex_core::engine::GroupKind;
 use kvindex_core::hash::BlockHasher;
@@ -18,7 +20,8 @@ impl StreamTask {
     pub(super) fn add_batch(
         &mut self,
         generation: Generation,
-        (seq, digest): (BatchSeq, u64),
+        seq: BatchSeq,
+        digest: u64,
         payload: &[u8],
     ) {
         let error = match catch_panic(|| self.decode_changes(payload)) {
@@ -35,7 +38,8 @@ impl StreamTask {
                     return self.batcher.batch(
                         self.source.registered_stream(),
                         generation,
-                        (batch, digest),
+                        batch,
+                        digest,
                         at_ms,
                     );
                 }
@@ -49,7 +53,7 @@ impl StreamTask {
             tracing::warn!(stream = %self.source.stream, %seq, error, "event batch skipped; its events are lost");
         }
         // The batch's number is used, so its events are recorded as a gap.
-        self.record_gap(generation, (seq, seq));
+        self.record_gap(generation, seq..=seq);
     }
 
     /// Decodes a payload and returns its index changes, with the time by the engine's clock.
@@ -131,12 +135,16 @@ impl StreamTask {
         );
     }
 
-    pub(super) fn gap(&mut self, generation: Generation, (first, last): (BatchSeq, BatchSeq)) {
+    pub(super) fn gap(&mut self, generation: Generation, lost: RangeInclusive<BatchSeq>) {
+        let first = *lost.start();
+        let last = *lost.end();
         tracing::warn!(stream = %self.source.stream, %generation, %first, %last, "event batches are lost");
-        self.record_gap(generation, (first, last));
+        self.record_gap(generation, lost);
     }
 
-    fn record_gap(&mut self, generation: Generation, (first, last): (BatchSeq, BatchSeq)) {
+    fn record_gap(&mut self, generation: Generation, lost: RangeInclusive<BatchSeq>) {
+        let first = *lost.start();
+        let last = *lost.end();
         self.shared.counters.gaps.add(1);
         self.shared
             .counters
@@ -152,7 +160,7 @@ impl StreamTask {
         self.batcher.gap(
             self.source.registered_stream(),
             generation,
-            (first, last),
+            lost,
             policy,
             self.shared.environment.unix_ms(),
         );

@@ -31,8 +31,17 @@ use ranks::RankFilter;
 pub(crate) use recovery::run;
 use sequence::RunningReplay;
 
-/// Shortest and longest interval between two checks of the idle timers, in milliseconds.
-const TICK_MS: (u64, u64) = (50, 1_000);
+/// Shortest interval between two checks of the idle timers, in milliseconds.
+const MIN_TICK_MS: u64 = 50;
+/// Longest interval between two checks of the idle timers, in milliseconds.
+const MAX_TICK_MS: u64 = 1_000;
+
+/// Whether the subscription had more messages when it was read last.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Inbox {
+    Drained,
+    MayHaveMore,
+}
 
 /// An order to a stream's task. It is executed between two proposals, and confirmed by dropping its sender.
 #[derive(Debug)]
@@ -55,7 +64,7 @@ pub(crate) struct Shared {
     pub(crate) replay_timeout_ms: u64,
 }
 
-/// A followed stream.
+/// The task that follows one stream.
 pub(crate) struct StreamTask {
     source: Subscription,
     shared: Arc<Shared>,
@@ -132,13 +141,13 @@ impl StreamTask {
         orders: &mut mpsc::UnboundedReceiver<Order>,
     ) -> Option<oneshot::Sender<()>> {
         self.resume_after_panic().await;
-        let mut is_drained = false;
+        let mut inbox = Inbox::MayHaveMore;
         loop {
-            if let ControlFlow::Break(confirmation) = self.wait(orders, is_drained).await {
+            if let ControlFlow::Break(confirmation) = self.wait(orders, inbox).await {
                 return confirmation;
             }
-            is_drained = self.receive();
-            self.sequence(is_drained);
+            inbox = self.receive();
+            self.sequence(inbox);
             self.propose().await;
             self.publish_status();
         }

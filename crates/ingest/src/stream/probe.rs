@@ -7,6 +7,8 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::StreamTask;
 use crate::limits::MESSAGES_PER_ROUND;
 use crate::link::ReplayMessage;
+use crate::sequencer::ReplayOutcome;
+use crate::standby::Freshness;
 
 impl StreamTask {
     /// Checks whether the log has verified the engine by now, and sends a probe if one is due.
@@ -16,28 +18,34 @@ impl StreamTask {
         }
         let stream = &self.source.stream;
         let position = self.sink.position(stream);
-        let is_fresh = self.sink.is_fresh(stream);
-        if let Some(from) = self.buffer.next_probe(position, is_fresh, self.now_ms)
+        let freshness = if self.sink.is_fresh(stream) {
+            Freshness::Fresh
+        } else {
+            Freshness::Stale
+        };
+        if let Some(from) = self.buffer.next_probe(position, freshness, self.now_ms)
             && !self.request_replay(from)
         {
-            self.buffer.probe_ended(false, self.now_ms);
+            self.buffer
+                .probe_ended(ReplayOutcome::Incomplete, self.now_ms);
         }
     }
 
     /// Reads the reply. Its first messages are sufficient: the end marker must directly follow the requested batch.
     pub(super) fn read_probe_reply(&mut self) {
         for _ in 0..MESSAGES_PER_ROUND {
-            let is_complete = match self.next_replayed() {
+            let outcome = match self.next_replayed() {
                 Some(ReplayMessage::Batch(seq, payload))
                     if self.buffer.probe_reply(seq, xxh3_64(&payload)) =>
                 {
                     continue;
                 }
-                Some(message) => matches!(message, ReplayMessage::End),
+                Some(ReplayMessage::End) => ReplayOutcome::Complete,
+                Some(_) => ReplayOutcome::Incomplete,
                 None => return,
             };
             self.end_replay();
-            return self.buffer.probe_ended(is_complete, self.now_ms);
+            return self.buffer.probe_ended(outcome, self.now_ms);
         }
     }
 }

@@ -4,18 +4,21 @@ use std::convert::Infallible;
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{StreamTask, TICK_MS};
+use super::{Inbox, MAX_TICK_MS, StreamTask};
 use crate::limits::MESSAGES_PER_ROUND;
-use crate::link::{LinkEvent, LiveMessage, Payload};
+use crate::link::{EarlierMessages, Interest, LinkEvent, LiveMessage, Payload};
 use crate::sequencer::Arrival;
 use crate::warnings::Warning;
 
 impl StreamTask {
-    /// Reads the link, unless buffered batches wait for the sequencer. Returns true if nothing is left to read.
-    pub(super) fn receive(&mut self) -> bool {
+    /// Reads the link, unless buffered batches wait for the sequencer.
+    pub(super) fn receive(&mut self) -> Inbox {
         self.read_connection();
         // A replay is read only after the subscription, and a busy stream always has buffered batches.
-        (self.replay.is_some() || !self.has_unsequenced()) && self.read_subscription()
+        if self.replay.is_none() && self.has_unsequenced() {
+            return Inbox::MayHaveMore;
+        }
+        self.read_subscription()
     }
 
     /// Fills the backlog while the stream waits, with `in_flight` bytes of commands. Otherwise the engine would drop
@@ -23,7 +26,7 @@ impl StreamTask {
     pub(super) async fn keep_receiving(&mut self, in_flight: usize) -> Infallible {
         loop {
             if !self.buffer.must_drain() {
-                self.wait_for_link(false, TICK_MS.1).await;
+                self.wait_for_link(Interest::Live, MAX_TICK_MS).await;
             }
             self.read_connection();
             self.read_subscription();
@@ -40,10 +43,12 @@ impl StreamTask {
         self.now_ms = self.shared.clock.now_ms();
         self.status.mark_running(self.now_ms);
         self.read_events(0);
-        match self
-            .link
-            .keep_connected(self.now_ms, self.buffer.must_drain())
-        {
+        let earlier = if self.buffer.must_drain() {
+            EarlierMessages::MayBeUnread
+        } else {
+            EarlierMessages::AllRead
+        };
+        match self.link.keep_connected(self.now_ms, earlier) {
             Ok(failure) => failure
                 .into_iter()
                 .for_each(|reason| self.connection_failed(&reason)),
@@ -83,7 +88,11 @@ impl StreamTask {
             self.status.warnings.clear();
         }
         // If one of several publishers left, their mixed batches must be checked against the remaining one.
-        self.buffer.link_changed(publishers > 0, newer);
+        if publishers > 0 {
+            self.buffer.on_connect(newer);
+        } else {
+            self.buffer.on_disconnect(newer);
+        }
     }
 
     fn connection_failed(&self, reason: &str) {
@@ -96,15 +105,15 @@ impl StreamTask {
         }
     }
 
-    /// Reads the subscription. Returns true if nothing is left to read.
-    fn read_subscription(&mut self) -> bool {
+    /// Reads the subscription.
+    fn read_subscription(&mut self) -> Inbox {
         let was_unread = self.buffer.must_drain();
-        let (received, is_drained) = self.read_messages();
+        let (received, inbox) = self.read_messages();
         if received > 0 {
             // Some of these may have arrived on a connection that was established meanwhile.
             self.read_events(received);
         }
-        if is_drained && was_unread {
+        if inbox == Inbox::Drained && was_unread {
             if self.link.was_cut() {
                 self.buffer.mark_cut();
             }
@@ -113,18 +122,18 @@ impl StreamTask {
         if self.buffer.is_large() {
             self.buffer.trim(self.sink.position(&self.source.stream));
         }
-        is_drained
+        inbox
     }
 
-    /// Moves waiting messages into the backlog. Returns the number of batches, and true if nothing is left to read.
-    fn read_messages(&mut self) -> (usize, bool) {
+    /// Moves waiting messages into the backlog. Returns the number of batches, and whether more may wait.
+    fn read_messages(&mut self) -> (usize, Inbox) {
         let mut received = 0;
         for _ in 0..MESSAGES_PER_ROUND {
             if received > 0 && self.budget.is_exhausted() {
-                return (received, false);
+                return (received, Inbox::MayHaveMore);
             }
             match self.link.next_message() {
-                Ok(LiveMessage::WouldBlock) => return (received, true),
+                Ok(LiveMessage::WouldBlock) => return (received, Inbox::Drained),
                 Ok(LiveMessage::Malformed(frames)) => self.malformed(frames),
                 Ok(LiveMessage::Batch(_, payload)) if !self.is_followed(&payload) => {}
                 Ok(LiveMessage::Batch(seq, payload)) => {
@@ -135,11 +144,11 @@ impl StreamTask {
                 }
                 Err(error) => {
                     self.socket_error("subscription", &error);
-                    return (received, true);
+                    return (received, Inbox::Drained);
                 }
             }
         }
-        (received, false)
+        (received, Inbox::MayHaveMore)
     }
 
     fn malformed(&self, frames: usize) {

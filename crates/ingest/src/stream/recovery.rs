@@ -12,8 +12,10 @@ use super::{Order, StreamTask};
 use crate::error::{catch_panic, panic_message};
 use crate::sink::Rejected;
 
-/// Shortest and longest delay before a stream that failed recently is reopened.
-const BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
+/// Shortest delay before a stream that failed recently is reopened.
+const MIN_BACKOFF: Duration = Duration::from_secs(1);
+/// Longest delay before a stream that failed recently is reopened.
+const MAX_BACKOFF: Duration = Duration::from_secs(60);
 
 /// Runs a stream until it is stopped, or until the sender of its orders is dropped.
 pub(crate) async fn run(mut stream: StreamTask, mut orders: UnboundedReceiver<Order>) {
@@ -29,14 +31,14 @@ pub(crate) async fn run(mut stream: StreamTask, mut orders: UnboundedReceiver<Or
             Err(panic) => panic,
         };
         tracing::error!(stream = %stream.source.stream, error = panic_message(&*panic), "stream panicked; reopening it");
-        if began.elapsed() > BACKOFF.1 {
+        if began.elapsed() > MAX_BACKOFF {
             backoff = Duration::ZERO;
         }
         let Some(reopened) = stream.reopen(backoff, &mut orders).await else {
             return;
         };
         stream = reopened;
-        backoff = (backoff * 2).clamp(BACKOFF.0, BACKOFF.1);
+        backoff = (backoff * 2).clamp(MIN_BACKOFF, MAX_BACKOFF);
     }
 }
 
@@ -74,7 +76,7 @@ impl StreamTask {
                     }
                     Err(error) => {
                         tracing::warn!(stream = %source.stream, %error, "cannot reopen the stream; retrying");
-                        due = Instant::now() + BACKOFF.0;
+                        due = Instant::now() + MIN_BACKOFF;
                     }
                 },
             }

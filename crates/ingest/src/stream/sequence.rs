@@ -3,10 +3,10 @@
 
 use kvindex_core::BatchSeq;
 
-use super::{StreamTask, TICK_MS};
+use super::{Inbox, MAX_TICK_MS, MIN_TICK_MS, StreamTask};
 use crate::limits::MESSAGES_PER_ROUND;
 use crate::link::{Payload, ReplayMessage};
-use crate::sequencer::{Action, Input};
+use crate::sequencer::{Action, Input, ReplayOutcome};
 
 /// Maximum total time to wait for a replay, as a multiple of the replay timeout. Without this limit, a replay that
 /// returns a batch now and then would never end.
@@ -29,12 +29,12 @@ impl RunningReplay {
 }
 
 impl StreamTask {
-    /// The replay is read only if the subscription `is_drained`, because messages waiting there were sent earlier and
+    /// The replay is read only if the subscription is drained, because messages waiting there were sent earlier and
     /// may belong to an earlier generation.
-    pub(super) fn sequence(&mut self, is_drained: bool) {
+    pub(super) fn sequence(&mut self, inbox: Inbox) {
         self.run_actions();
         self.feed_backlog();
-        if is_drained && self.replay.is_some() && !self.has_unsequenced() {
+        if inbox == Inbox::Drained && self.replay.is_some() && !self.has_unsequenced() {
             if self.buffer.is_led() {
                 self.feed_replay();
             } else {
@@ -145,7 +145,7 @@ impl StreamTask {
 
     /// Checks the idle timers. On standby, batches received more than a tick ago should have been applied by now.
     fn tick(&mut self) {
-        let tick_ms = (self.shared.idle_poll_ms / 4).clamp(TICK_MS.0, TICK_MS.1);
+        let tick_ms = (self.shared.idle_poll_ms / 4).clamp(MIN_TICK_MS, MAX_TICK_MS);
         self.next_tick_ms = self.now_ms + tick_ms;
         if self.replay.is_none() {
             self.replays_waited_ms = None;
@@ -190,14 +190,14 @@ impl StreamTask {
                     digest,
                     batch,
                 } => {
-                    self.add_batch(generation, (seq, digest), &batch);
+                    self.add_batch(generation, seq, digest, &batch);
                 }
                 Action::NewGeneration(generation) => self.new_generation(generation),
                 Action::Gap {
                     generation,
                     first,
                     last,
-                } => self.gap(generation, (first, last)),
+                } => self.gap(generation, first..=last),
                 Action::Duplicate => self.shared.counters.duplicates.add(1),
                 Action::RequestReplay { from } => {
                     requested = true;
@@ -255,7 +255,8 @@ impl StreamTask {
     fn replay_failed(&mut self, why: &str) {
         self.end_replay();
         self.count_failed_replay(why);
-        self.buffer.probe_ended(false, self.now_ms);
+        self.buffer
+            .probe_ended(ReplayOutcome::Incomplete, self.now_ms);
         self.step(Input::ReplayFailed, self.now_ms);
     }
 

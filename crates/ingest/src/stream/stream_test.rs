@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use tokio::time::sleep;
 
 use super::*;
-use crate::link::{LinkEvent, LiveMessage, ReplayMessage};
+use crate::link::{EarlierMessages, Interest, LinkEvent, LiveMessage, ReplayMessage};
 use crate::{Ingest, IngestConfig, IngestError, Rejected, StreamStatus};
 
 /// `[0, []]`: a batch without events.
@@ -62,13 +62,13 @@ impl EngineLink for Engine {
         false
     }
 
-    fn poll_ready(&mut self, context: &mut Context<'_>, with_replay: bool) -> Poll<()> {
+    fn poll_ready(&mut self, context: &mut Context<'_>, interest: Interest) -> Poll<()> {
         let mut script = self.0.lock();
         script.reader = Some(context.waker().clone());
         let is_ready = script.is_broken
             || !script.events.is_empty()
             || !script.live.is_empty()
-            || with_replay && !script.replayed.is_empty();
+            || interest == Interest::LiveAndReplay && !script.replayed.is_empty();
         if is_ready {
             Poll::Ready(())
         } else {
@@ -80,7 +80,7 @@ impl EngineLink for Engine {
         Ok(std::mem::take(&mut self.0.lock().events))
     }
 
-    fn keep_connected(&mut self, _: u64, _: bool) -> io::Result<Option<String>> {
+    fn keep_connected(&mut self, _: u64, _: EarlierMessages) -> io::Result<Option<String>> {
         Ok(None)
     }
 

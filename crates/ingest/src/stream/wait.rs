@@ -9,7 +9,8 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::sleep;
 
 use super::sequence::RunningReplay;
-use super::{Order, StreamTask, TICK_MS};
+use super::{Inbox, MIN_TICK_MS, Order, StreamTask};
+use crate::link::Interest;
 
 impl StreamTask {
     /// Executes orders until the next round can begin. Breaks when the stream is stopped, with the confirmation if that
@@ -17,13 +18,13 @@ impl StreamTask {
     pub(super) async fn wait(
         &mut self,
         orders: &mut mpsc::UnboundedReceiver<Order>,
-        mut is_drained: bool,
+        mut inbox: Inbox,
     ) -> ControlFlow<Option<oneshot::Sender<()>>> {
         loop {
             let order = tokio::select! {
                 biased;
                 order = orders.recv() => order,
-                () = self.wait_for_round(is_drained) => return ControlFlow::Continue(()),
+                () = self.wait_for_round(inbox) => return ControlFlow::Continue(()),
             };
             match order {
                 Some(Order::Lead(resume)) => self.lead(resume),
@@ -31,13 +32,13 @@ impl StreamTask {
                 Some(Order::Stop(confirmation)) => return ControlFlow::Break(Some(confirmation)),
                 None => return ControlFlow::Break(None),
             }
-            is_drained = false;
+            inbox = Inbox::MayHaveMore;
         }
     }
 
     /// Lets other tasks run, also if there is work.
-    async fn wait_for_round(&mut self, is_drained: bool) {
-        if !is_drained || self.has_unsequenced() || self.buffer.must_drain() {
+    async fn wait_for_round(&mut self, inbox: Inbox) {
+        if inbox == Inbox::MayHaveMore || self.has_unsequenced() || self.buffer.must_drain() {
             tokio::task::yield_now().await;
         } else {
             self.wait_for_work().await;
@@ -60,7 +61,7 @@ impl StreamTask {
             .map_or(u64::MAX, RunningReplay::deadline_ms)
             .min(self.next_tick_ms);
         let since_ms = self.shared.clock.now_ms();
-        self.wait_for_link(true, due_ms.saturating_sub(since_ms))
+        self.wait_for_link(Interest::LiveAndReplay, due_ms.saturating_sub(since_ms))
             .await;
         if let Some(waited_ms) = &mut self.replays_waited_ms {
             *waited_ms += self.shared.clock.now_ms() - since_ms;
@@ -68,13 +69,13 @@ impl StreamTask {
     }
 
     /// Returns when the link may have a message, when the budget must be enforced, or after `timeout_ms`.
-    pub(super) async fn wait_for_link(&mut self, with_replay: bool, timeout_ms: u64) {
+    pub(super) async fn wait_for_link(&mut self, interest: Interest, timeout_ms: u64) {
         if std::mem::take(&mut self.has_socket_error) {
-            return sleep(Duration::from_millis(TICK_MS.0)).await;
+            return sleep(Duration::from_millis(MIN_TICK_MS)).await;
         }
         tokio::select! {
             biased;
-            () = poll_fn(|context| self.link.poll_ready(context, with_replay)) => {}
+            () = poll_fn(|context| self.link.poll_ready(context, interest)) => {}
             () = self.budget.exceeded() => {}
             () = sleep(Duration::from_millis(timeout_ms)) => {}
         }

@@ -8,8 +8,10 @@ use zmq::SocketEvent;
 
 use crate::limits::MAX_FRAME_BYTES;
 
-/// Shortest and longest delay before reconnecting after libzmq gave up, in milliseconds.
-const BACKOFF_MS: (u64, u64) = (100, 5_000);
+/// Shortest delay before reconnecting after libzmq gave up, in milliseconds.
+const MIN_BACKOFF_MS: u64 = 100;
+/// Longest delay before reconnecting after libzmq gave up, in milliseconds.
+const MAX_BACKOFF_MS: u64 = 5_000;
 
 /// How long a ZeroMQ handshake may take, in milliseconds.
 const HANDSHAKE_MS: u64 = 5_000;
@@ -85,7 +87,7 @@ impl Default for ReconnectTracker {
         Self {
             state: LinkState::Connecting,
             handshake_failure: None,
-            backoff_ms: BACKOFF_MS.0,
+            backoff_ms: MIN_BACKOFF_MS,
             reported: Vec::new(),
         }
     }
@@ -128,7 +130,7 @@ impl ReconnectTracker {
         let refused = self.handshake_failure.take();
         if let LinkState::Publishing(since) = self.state {
             if now_ms.saturating_sub(since) >= STABLE_MS {
-                self.backoff_ms = BACKOFF_MS.0;
+                self.backoff_ms = MIN_BACKOFF_MS;
                 self.reported = Vec::new();
             }
             // An engine that shuts down looks the same until libzmq reconnects.
@@ -163,7 +165,7 @@ impl ReconnectTracker {
             LinkState::Ended(_, failure) => failure,
             _ => LinkFailure::NoHandshake,
         };
-        self.backoff_ms = (self.backoff_ms * 2).min(BACKOFF_MS.1);
+        self.backoff_ms = (self.backoff_ms * 2).min(MAX_BACKOFF_MS);
         self.report(failure)
     }
 }
@@ -241,7 +243,7 @@ mod tests {
             on_event(&mut connection, now, &password),
             [LinkFailure::Authentication]
         );
-        assert!(connection.is_due(now + 2 + BACKOFF_MS.0));
+        assert!(connection.is_due(now + 2 + MIN_BACKOFF_MS));
     }
 
     #[test]

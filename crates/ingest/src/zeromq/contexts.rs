@@ -33,7 +33,7 @@ impl ContextPool {
         if let Some(context) = self
             .all
             .iter()
-            .find(|it| Arc::strong_count(it) <= MAX_STREAMS_PER_CONTEXT)
+            .find(|context| Arc::strong_count(context) <= MAX_STREAMS_PER_CONTEXT)
         {
             return Ok(Arc::clone(context));
         }

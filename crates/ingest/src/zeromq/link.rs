@@ -21,18 +21,23 @@ use super::resolver::{ResolvedEndpoint, find_reachable};
 use super::watchdog::{MeteredContext, MeteredSocket};
 use crate::error::catch_panic;
 use crate::limits::MAX_FRAME_BYTES;
-use crate::link::{EngineLink, LinkEvent, LiveMessage, ReplayMessage};
+use crate::link::{EarlierMessages, EngineLink, Interest, LinkEvent, LiveMessage, ReplayMessage};
 use crate::subscription::Subscription;
 
 /// Capacity of the receive queue for each publisher, in messages. It is small so that a burst fits into the byte budget:
 /// 512 MiB hold batches of 50 KB on 1,000 streams. More messages wait in the kernel and in the engine's own queue
 /// (100,000 in vLLM and SGLang).
 const RECEIVE_HIGH_WATER_MARK: i32 = 8;
-/// Shortest and longest pause between attempts to connect, in milliseconds.
-const RECONNECT_MS: (i32, i32) = (100, 5_000);
-/// TCP keep-alive: idle seconds before the first probe, seconds between probes, and number of probes. A vanished node
-/// is detected within a minute.
-const KEEPALIVE_S: (i32, i32, i32) = (30, 10, 3);
+/// Shortest pause between attempts to connect, in milliseconds.
+const MIN_RECONNECT_MS: i32 = 100;
+/// Longest pause between attempts to connect, in milliseconds.
+const MAX_RECONNECT_MS: i32 = 5_000;
+/// Idle seconds before the first TCP keep-alive probe. With the next two, a vanished node is detected within a minute.
+const KEEPALIVE_IDLE_S: i32 = 30;
+/// Seconds between two keep-alive probes.
+const KEEPALIVE_INTERVAL_S: i32 = 10;
+/// Unanswered keep-alive probes after which the connection is closed.
+const KEEPALIVE_PROBES: i32 = 3;
 /// Longest wait for a bound port to be released, which normally takes one thread switch.
 const UNBIND_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -62,7 +67,7 @@ pub(super) fn open_subscriber(
     endpoint: &Endpoint,
 ) -> zmq::Result<Arc<MeteredSocket>> {
     let label = format!("subscription of {}", source.stream);
-    let socket = context.socket(zmq::SUB, label, &monitor_events(endpoint.binds()))?;
+    let socket = context.socket(zmq::SUB, label, &monitor_events(endpoint))?;
     configure(&socket.lock(), &source.topic)?;
     Ok(socket)
 }
@@ -98,17 +103,22 @@ impl ZeroMqLink {
     }
 
     /// Starts a lookup of the engine's name if one is due, and connects to a new address that the last one has found.
-    fn resolve(&mut self, now_ms: u64, has_unread: bool) -> zmq::Result<()> {
+    fn resolve(&mut self, now_ms: u64, earlier: EarlierMessages) -> zmq::Result<()> {
         let Some(resolved) = &mut self.resolved else {
             return Ok(());
         };
         let found = match &self.lookup {
             Some(MaybeDone::Future(_)) => return Ok(()),
             // Reconnecting would discard unread messages of the previous connection. The lookup will be repeated.
-            Some(MaybeDone::Done(found)) => found.filter(|_| !has_unread),
+            Some(MaybeDone::Done(found)) if earlier == EarlierMessages::AllRead => *found,
             _ => None,
         };
-        let due = resolved.due_lookup(self.peers.publishers() > 0, now_ms);
+        let due = if self.peers.publishers() > 0 {
+            resolved.reset_backoff(now_ms);
+            None
+        } else {
+            resolved.due_lookup(now_ms)
+        };
         self.lookup = due.map(|host| maybe_done(find_reachable(host).boxed()));
         resolved
             .set_resolved(found)
@@ -126,12 +136,10 @@ impl ZeroMqLink {
 
     /// Reconnects if libzmq has given up or waits in vain. Returns the reason if it was not reported yet.
     fn reconnect_if_due(&mut self, now_ms: u64) -> zmq::Result<Option<LinkFailure>> {
-        let Some(target) = self
-            .target
-            .as_ref()
-            .filter(|_| self.connection.is_due(now_ms))
-            .cloned()
-        else {
+        if !self.connection.is_due(now_ms) {
+            return Ok(None);
+        }
+        let Some(target) = self.target.clone() else {
             return Ok(None);
         };
         // Reconnecting would discard unread messages of the previous connection.
@@ -213,8 +221,11 @@ impl EngineLink for ZeroMqLink {
         self.bound.is_some()
     }
 
-    fn poll_ready(&mut self, context: &mut Context<'_>, with_replay: bool) -> Poll<()> {
-        let replay = self.replay.as_ref().filter(|_| with_replay);
+    fn poll_ready(&mut self, context: &mut Context<'_>, interest: Interest) -> Poll<()> {
+        let replay = match interest {
+            Interest::Live => None,
+            Interest::LiveAndReplay => self.replay.as_ref(),
+        };
         let is_ready = self
             .lookup
             .as_mut()
@@ -236,9 +247,13 @@ impl EngineLink for ZeroMqLink {
             .collect())
     }
 
-    fn keep_connected(&mut self, now_ms: u64, has_unread: bool) -> io::Result<Option<String>> {
+    fn keep_connected(
+        &mut self,
+        now_ms: u64,
+        earlier: EarlierMessages,
+    ) -> io::Result<Option<String>> {
         let failure = catch_panic(|| {
-            self.resolve(now_ms, has_unread)
+            self.resolve(now_ms, earlier)
                 .and_then(|()| self.reconnect_if_due(now_ms))
         })??;
         Ok(failure.map(|failure| failure.to_string()))
@@ -300,17 +315,17 @@ fn configure(subscription: &zmq::Socket, topic: &str) -> zmq::Result<()> {
     subscription.set_ipv6(true)?;
     subscription.set_rcvhwm(RECEIVE_HIGH_WATER_MARK)?;
     subscription.set_maxmsgsize(MAX_FRAME_BYTES)?;
-    subscription.set_reconnect_ivl(RECONNECT_MS.0)?;
-    subscription.set_reconnect_ivl_max(RECONNECT_MS.1)?;
+    subscription.set_reconnect_ivl(MIN_RECONNECT_MS)?;
+    subscription.set_reconnect_ivl_max(MAX_RECONNECT_MS)?;
     subscription.set_tcp_keepalive(1)?;
-    subscription.set_tcp_keepalive_idle(KEEPALIVE_S.0)?;
-    subscription.set_tcp_keepalive_intvl(KEEPALIVE_S.1)?;
-    subscription.set_tcp_keepalive_cnt(KEEPALIVE_S.2)?;
+    subscription.set_tcp_keepalive_idle(KEEPALIVE_IDLE_S)?;
+    subscription.set_tcp_keepalive_intvl(KEEPALIVE_INTERVAL_S)?;
+    subscription.set_tcp_keepalive_cnt(KEEPALIVE_PROBES)?;
     subscription.set_subscribe(topic.as_bytes())
 }
 
 /// Returns the events that [`ZeroMqLink::on_event`] handles, and the one that [`ZeroMqLink::unbind`] waits for.
-fn monitor_events(binds: bool) -> Vec<SocketEvent> {
+fn monitor_events(endpoint: &Endpoint) -> Vec<SocketEvent> {
     let mut events = vec![
         SocketEvent::CONNECTED,
         SocketEvent::CONNECT_RETRIED,
@@ -321,7 +336,7 @@ fn monitor_events(binds: bool) -> Vec<SocketEvent> {
         SocketEvent::HANDSHAKE_FAILED_AUTH,
         SocketEvent::DISCONNECTED,
     ];
-    if binds {
+    if endpoint.binds() {
         events.push(SocketEvent::CLOSED);
     }
     events
@@ -331,28 +346,36 @@ fn monitor_events(binds: bool) -> Vec<SocketEvent> {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use kvindex_core::{WorkerId, WorkerSpec};
+    use kvindex_testkit::wait;
 
     use super::*;
     use crate::link::Environment;
     use crate::zeromq::ZeroMq;
 
-    const PATIENCE: Duration = Duration::from_secs(60);
+    /// A publisher with a context of its own, so that dropping it closes its connections at once.
+    struct Publisher {
+        _socket: zmq::Socket,
+        _context: zmq::Context,
+        endpoint: String,
+    }
 
-    /// Returns a publisher with a context of its own, and its endpoint. Dropping the context closes its connections at
-    /// once.
-    fn publisher() -> (zmq::Context, zmq::Socket, String) {
+    fn publisher() -> Publisher {
         let context = zmq::Context::new();
         let socket = context.socket(zmq::PUB).unwrap();
         socket.set_linger(0).unwrap();
         socket.bind("tcp://127.0.0.1:*").unwrap();
         let endpoint = socket.get_last_endpoint().unwrap().unwrap();
-        (context, socket, endpoint)
+        Publisher {
+            _socket: socket,
+            _context: context,
+            endpoint,
+        }
     }
 
     /// Has no timer, so it waits forever if a wake-up is lost.
-    async fn until_joined(link: &mut dyn EngineLink) {
+    async fn joined(link: &mut dyn EngineLink) {
         while !link.take_events(0).unwrap().contains(&LinkEvent::Joined(1)) {
-            std::future::poll_fn(|context| link.poll_ready(context, false)).await;
+            std::future::poll_fn(|context| link.poll_ready(context, Interest::Live)).await;
         }
     }
 
@@ -370,7 +393,8 @@ mod tests {
         let mut link = ZeroMqLink::open(context, socket, &source, &endpoint).unwrap();
         let (result, lookup) = tokio::sync::oneshot::channel();
         link.lookup = Some(maybe_done(lookup.map(Result::ok).boxed()));
-        link.keep_connected(60_000, false).unwrap();
+        link.keep_connected(60_000, EarlierMessages::AllRead)
+            .unwrap();
         assert!(!result.is_closed());
     }
 
@@ -380,14 +404,15 @@ mod tests {
     async fn closing_engine_and_link_together_does_not_block_others() {
         let zeromq = ZeroMq::start(tokio::runtime::Handle::current(), 0, Arc::default()).unwrap();
         let worker = WorkerSpec::new(WorkerId::new("w").unwrap(), "m");
-        for name in 0..200 {
-            let (theirs, socket, endpoint) = publisher();
+        for round in 0..200 {
+            let publisher = publisher();
+            let endpoint = publisher.endpoint.clone();
             let mut link = zeromq.open(&Subscription::new(&worker, endpoint)).unwrap();
-            let joined = tokio::time::timeout(PATIENCE, until_joined(&mut *link)).await;
-            assert!(joined.is_ok(), "round {name}: the I/O thread is blocked");
-            let gone = std::thread::spawn(move || drop((socket, theirs)));
+            let what = format!("the I/O thread connects in round {round}");
+            wait::within_timeout(what, joined(&mut *link)).await;
+            let gone = std::thread::spawn(move || drop(publisher));
             // Vary whether the engine or the link is closed first.
-            std::thread::sleep(Duration::from_micros(name * 7 % 300));
+            std::thread::sleep(Duration::from_micros(round * 7 % 300));
             drop(link);
             gone.join().unwrap();
         }

@@ -13,9 +13,10 @@ use kvindex_net::{HostPort, race, resolve};
 /// Time limit for one lookup.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Shortest and longest pause between two lookups for one engine, in milliseconds. Same as ZeroMQ's reconnect
-/// intervals.
-const BACKOFF_MS: (u64, u64) = (100, 5_000);
+/// Shortest pause between two lookups for one engine, in milliseconds. Same as ZeroMQ's reconnect intervals.
+const MIN_BACKOFF_MS: u64 = 100;
+/// Longest pause between two lookups for one engine, in milliseconds. Same as ZeroMQ's reconnect intervals.
+const MAX_BACKOFF_MS: u64 = 5_000;
 
 /// Returns the first address that accepts a TCP connection. The connection is closed without sending data.
 pub(super) async fn find_reachable(host: HostPort) -> Option<SocketAddr> {
@@ -48,22 +49,23 @@ impl ResolvedEndpoint {
             host,
             address: None,
             next_ms: 0,
-            backoff_ms: BACKOFF_MS.0,
+            backoff_ms: MIN_BACKOFF_MS,
         }
     }
 
-    /// Returns the host to look up, if a lookup is due. None is due while the engine is connected.
-    pub(super) fn due_lookup(&mut self, connected: bool, now_ms: u64) -> Option<HostPort> {
-        if connected {
-            self.next_ms = now_ms;
-            self.backoff_ms = BACKOFF_MS.0;
-            return None;
-        }
+    /// Call it while the engine is connected, so that the first lookup after a disconnect is immediate.
+    pub(super) fn reset_backoff(&mut self, now_ms: u64) {
+        self.next_ms = now_ms;
+        self.backoff_ms = MIN_BACKOFF_MS;
+    }
+
+    /// Returns the host to look up, if a lookup is due. Call it while the engine is not connected.
+    pub(super) fn due_lookup(&mut self, now_ms: u64) -> Option<HostPort> {
         if now_ms < self.next_ms {
             return None;
         }
         self.next_ms = now_ms.saturating_add(self.backoff_ms);
-        self.backoff_ms = (self.backoff_ms * 2).min(BACKOFF_MS.1);
+        self.backoff_ms = (self.backoff_ms * 2).min(MAX_BACKOFF_MS);
         Some(self.host.clone())
     }
 
@@ -77,8 +79,10 @@ impl ResolvedEndpoint {
     /// Returns the resolved address with the port of `other` if both have the same host name. Used for the replay
     /// socket.
     pub(super) fn same_host_address(&self, other: &HostPort) -> Option<SocketAddr> {
-        let resolved = self.address.filter(|_| other.host == self.host.host)?;
-        Some(SocketAddr::new(resolved.ip(), other.port))
+        if other.host != self.host.host {
+            return None;
+        }
+        Some(SocketAddr::new(self.address?.ip(), other.port))
     }
 }
 
@@ -100,15 +104,15 @@ mod tests {
         let mut resolved = resolved();
         let mut asked = Vec::new();
         for now in (0..20_000).step_by(10) {
-            if resolved.due_lookup(false, now).is_some() {
+            if resolved.due_lookup(now).is_some() {
                 asked.push(now);
                 assert_eq!(resolved.set_resolved(None), None);
             }
         }
         assert_eq!(asked, [0, 100, 300, 700, 1500, 3100, 6300, 11_300, 16_300]);
         // After a disconnect the next lookup is immediate.
-        assert_eq!(resolved.due_lookup(true, 20_000), None);
-        assert!(resolved.due_lookup(false, 20_010).is_some());
+        resolved.reset_backoff(20_000);
+        assert!(resolved.due_lookup(20_010).is_some());
     }
 
     #[test]
@@ -136,10 +140,11 @@ mod tests {
         // `localhost` may also resolve to ::1, where no socket listens.
         let host = HostPort::parse(&format!("localhost:{port}")).unwrap();
         assert_eq!(
-            find_reachable(host.clone()).await,
+            find_reachable(host).await,
             Some(listener.local_addr().unwrap())
         );
-        drop(listener);
+        let closed = kvindex_testkit::ReservedPort::new().unwrap();
+        let host = HostPort::parse(&format!("localhost:{}", closed.port())).unwrap();
         assert_eq!(find_reachable(host).await, None);
     }
 }

@@ -292,12 +292,13 @@ impl Ledger {
     fn follow(&mut self, command: &Command, effects: &mut Vec<Effect>) {
         match command {
             Command::Events(events) => {
-                if self.enter(
+                let is_entered = self.enter(
                     &events.stream,
                     events.registration,
                     events.generation,
                     effects,
-                ) {
+                );
+                if is_entered {
                     for batch in events.batches.iter() {
                         self.follow_batch(events, batch, effects);
                     }

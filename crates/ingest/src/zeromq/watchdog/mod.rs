@@ -106,24 +106,24 @@ impl Watchdog {
         let samples: Vec<_> = sockets.iter().map(|socket| socket.sample()).collect();
         let overheads = usage::share_overhead(growth, &samples);
         let charged = sockets.iter().zip(overheads);
-        let mut holders: Vec<_> = charged
+        let mut by_bytes: Vec<_> = charged
             .map(|(socket, bytes)| (socket.charge(bytes), socket))
             .collect();
-        holders.sort_unstable_by_key(|(held, _)| Reverse(*held));
-        self.enforce_limit(&holders);
+        by_bytes.sort_unstable_by_key(|(held, _)| Reverse(*held));
+        self.enforce_limit(&by_bytes);
         samples.iter().map(|sample| sample.increase).sum()
     }
 
     /// Enforces the limit on sockets that are sorted by their bytes, largest first.
-    fn enforce_limit(&self, holders: &[(u64, &Arc<MeteredSocket>)]) {
-        let total: u64 = holders.iter().map(|(held, _)| held).sum();
+    fn enforce_limit(&self, by_bytes: &[(u64, &Arc<MeteredSocket>)]) {
+        let total: u64 = by_bytes.iter().map(|(held, _)| held).sum();
         self.counters.zeromq_bytes.set(total);
         let limit = self
             .budget
             .saturating_sub(self.counters.held_bytes.get())
             .max(MIN_LIMIT_BYTES);
         let mut rest = total;
-        for (held, socket) in holders {
+        for (held, socket) in by_bytes {
             if rest <= limit {
                 break;
             }

@@ -57,7 +57,7 @@ struct Meter {
     /// Events that the reader wants.
     wanted: Vec<SocketEvent>,
     events: Vec<(SocketEvent, u32)>,
-    connections: Vec<Connection>,
+    connections: Vec<MeteredConnection>,
     /// Whether connections are accepted, so that there can be several.
     accepts: bool,
     /// Bytes of ended connections. Their complete messages stay in the queue.
@@ -69,7 +69,7 @@ struct Meter {
     has_discarded: bool,
 }
 
-struct Connection {
+struct MeteredConnection {
     descriptor: Descriptor,
     usage: ConnectionUsage,
 }
@@ -294,7 +294,7 @@ impl Meter {
             if matches!(event, SocketEvent::CONNECTED | SocketEvent::ACCEPTED)
                 && let Some(descriptor) = Descriptor::new(fd)
             {
-                self.connections.push(Connection {
+                self.connections.push(MeteredConnection {
                     descriptor,
                     usage: ConnectionUsage::default(),
                 });
@@ -306,7 +306,7 @@ impl Meter {
         Ok(())
     }
 
-    fn end_connections(&mut self, has_ended: impl FnMut(&mut Connection) -> bool) {
+    fn end_connections(&mut self, has_ended: impl FnMut(&mut MeteredConnection) -> bool) {
         for connection in self.connections.extract_if(.., has_ended) {
             self.ended_bytes += connection.usage.held();
         }
@@ -345,8 +345,9 @@ impl Meter {
         // libzmq sets this property for `ZMQ_SRCFD`, and a peer cannot replace it. ZMTP 1 and 2 have no properties.
         let source = |frame: Option<&mut zmq::Message>| frame?.gets("__fd")?.parse::<RawFd>().ok();
         let fd = self.accepts.then(|| source(frame).unwrap_or(-1));
-        let is_source =
-            |connection: &Connection| fd.is_none_or(|fd| fd == connection.descriptor.number());
+        let is_source = |connection: &MeteredConnection| {
+            fd.is_none_or(|fd| fd == connection.descriptor.number())
+        };
         if !self.connections.iter().any(is_source) {
             self.read_monitor()?;
         }
