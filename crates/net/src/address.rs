@@ -292,12 +292,13 @@ impl AddressScope {
     }
 
     /// Returns the reason why an address must not be announced to other nodes; `None` if it may be. A loopback address
-    /// may be announced if the node itself listens on loopback, because then all nodes run on this machine.
+    /// may be announced if the scope of the node's `listener` is loopback too, because then all nodes run on this
+    /// machine.
     #[must_use]
-    pub fn why_not_advertisable(self, listens_on_loopback: bool) -> Option<&'static str> {
+    pub fn why_not_advertisable(self, listener: Self) -> Option<&'static str> {
         match self {
             Self::Routable => None,
-            Self::Loopback if listens_on_loopback => None,
+            Self::Loopback if listener == Self::Loopback => None,
             Self::Loopback => Some("is a loopback address, which other machines cannot reach"),
             Self::LinkLocal => Some(
                 "is link-local: other machines can reach it only with the name of their own interface",

@@ -121,11 +121,11 @@ fn only_reachable_addresses_are_advertisable() {
     for (ip, reach) in table {
         assert_eq!(AddressScope::of(ip.parse().unwrap()), reach, "{ip}");
         assert_eq!(
-            reach.why_not_advertisable(false).is_none(),
+            reach.why_not_advertisable(AddressScope::Routable).is_none(),
             reach == AddressScope::Routable,
             "{ip}"
         );
     }
-    assert_eq!(AddressScope::Loopback.why_not_advertisable(true), None);
-    assert!(AddressScope::LinkLocal.why_not_advertisable(true).is_some());
+    assert_eq!(AddressScope::Loopback.why_not_advertisable(AddressScope::Loopback), None);
+    assert!(AddressScope::LinkLocal.why_not_advertisable(AddressScope::Loopback).is_some());
 }

@@ -94,7 +94,7 @@ pub fn advertised_address(
     if scope == AddressScope::Unspecified {
         return Ok(SocketAddr::new(own_address(ip, family)?, bound.port).into());
     }
-    match scope.why_not_advertisable(scope == AddressScope::Loopback) {
+    match scope.why_not_advertisable(scope) {
         None => Ok(bound),
         Some(reason) => Err(format!("the listen address {bound} {reason}")),
     }
@@ -123,16 +123,12 @@ fn choose(
     let reachable = |ip: &&IpAddr| {
         AddressScope::of(**ip) == AddressScope::Routable && family.contains(ip) && served(ip)
     };
-    let first = |all: &[IpAddr], v4: bool| {
-        all.iter()
-            .filter(reachable)
-            .find(|ip| ip.is_ipv4() == v4)
-            .copied()
+    let first = |all: &[IpAddr]| {
+        let mut usable = all.iter().filter(reachable);
+        let ipv4 = usable.clone().find(|ip| ip.is_ipv4());
+        ipv4.or_else(|| usable.next()).copied()
     };
-    let found = first(routed, true).or_else(|| first(routed, false));
-    let found = found
-        .or_else(|| first(interfaces, true))
-        .or_else(|| first(interfaces, false));
+    let found = first(routed).or_else(|| first(interfaces));
     found.ok_or_else(|| {
         let wanted = match (family, bound) {
             (IpFamily::Ipv6, IpAddr::V4(_)) => {

@@ -43,6 +43,12 @@ pub enum CallOutcome {
     TimedOut,
 }
 
+impl CallOutcome {
+    fn is_good(self) -> bool {
+        matches!(self, Self::Answered(took) if took < SLOW_CALL)
+    }
+}
+
 /// Duration from which a call counts as slow. Even a flushed log entry takes much less.
 const SLOW_CALL: Duration = Duration::from_millis(500);
 /// Consecutive bad calls after which a path is limited. One or two may be accidents.
@@ -110,7 +116,8 @@ impl PathWord {
     }
 
     /// Adds a call to the streak, or starts a new one.
-    fn count_call(self, good: bool, now_ms: u64) -> Self {
+    fn count_call(self, outcome: CallOutcome, now_ms: u64) -> Self {
+        let good = outcome.is_good();
         let continues = self.good == good;
         let streak = if continues { self.streak + 1 } else { 1 };
         let since_ms = if continues { self.since_ms } else { now_ms };
@@ -137,11 +144,11 @@ impl PathWord {
     }
 
     fn after(self, outcome: CallOutcome, now_ms: u64) -> Self {
-        let good = matches!(outcome, CallOutcome::Answered(took) if took < SLOW_CALL);
+        let good = outcome.is_good();
         if self.state == PathState::Blocked {
-            return self.after_while_blocked(outcome, good, now_ms);
+            return self.after_while_blocked(outcome, now_ms);
         }
-        let next = self.count_call(good, now_ms);
+        let next = self.count_call(outcome, now_ms);
         let quiet = now_ms.saturating_sub(next.since_ms) >= BLOCK_AFTER_MS;
         let timed_out = outcome == CallOutcome::TimedOut;
         match next.state {
@@ -158,12 +165,12 @@ impl PathWord {
         }
     }
 
-    fn after_while_blocked(self, outcome: CallOutcome, good: bool, now_ms: u64) -> Self {
+    fn after_while_blocked(self, outcome: CallOutcome, now_ms: u64) -> Self {
         match outcome {
             // Counted so that the path is used again after several good calls, although it is still blocked.
             _ if self.is_held(now_ms) => Self {
                 since_ms: self.since_ms,
-                ..self.count_call(good, now_ms)
+                ..self.count_call(outcome, now_ms)
             },
             // A failed probe restarts the time.
             CallOutcome::TimedOut => Self {
@@ -174,7 +181,7 @@ impl PathWord {
             _ => Self {
                 state: PathState::Limited,
                 streak: 1,
-                good,
+                good: outcome.is_good(),
                 probing: false,
                 since_ms: now_ms,
             },

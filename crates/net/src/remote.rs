@@ -5,8 +5,11 @@ use socket2::{SockRef, TcpKeepalive};
 use std::io;
 use std::time::Duration;
 
-/// Idle time before the first TCP keep-alive probe, and interval between probes.
-const KEEP_ALIVE: (Duration, Duration) = (Duration::from_secs(30), Duration::from_secs(10));
+/// Idle time before the first TCP keep-alive probe.
+const KEEP_ALIVE_IDLE: Duration = Duration::from_secs(30);
+
+/// Interval between TCP keep-alive probes.
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Maximum number of unsent bytes that the kernel buffers for a peer link. Heartbeats are sent after them: next to
 /// eight 1 MiB parts on a 1 Gbit/s link, the median heartbeat took 45 ms without this limit and 8 ms with it.
@@ -79,8 +82,8 @@ impl Remote {
     pub(crate) fn tune(self, socket: &SockRef<'_>) -> io::Result<()> {
         // Send small responses without delay.
         socket.set_tcp_nodelay(true)?;
-        let (idle, interval) = KEEP_ALIVE;
-        socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(idle).with_interval(interval))?;
+        let keep_alive = TcpKeepalive::new().with_time(KEEP_ALIVE_IDLE).with_interval(KEEP_ALIVE_INTERVAL);
+        socket.set_tcp_keepalive(&keep_alive)?;
         #[cfg(target_os = "linux")]
         {
             socket.set_tcp_user_timeout(Some(self.ack_timeout()))?;
@@ -91,14 +94,21 @@ impl Remote {
         Ok(())
     }
 
-    /// Returns the text for a connection that uses TLS although the listener does not, or the reverse.
+    /// Returns the text for a connection without TLS to a listener with TLS.
     #[cfg(feature = "http")]
-    pub(crate) fn tls_mismatch(self, listener_has_tls: bool) -> &'static str {
-        match (self, listener_has_tls) {
-            (Self::Client, true) => "this port requires TLS: use https://",
-            (Self::Client, false) => "this port does not use TLS: use http://",
-            (Self::Peer, true) => "this peer port requires TLS: set tls.peer_cert",
-            (Self::Peer, false) => "this peer port does not use TLS",
+    pub(crate) fn tls_required(self) -> &'static str {
+        match self {
+            Self::Client => "this port requires TLS: use https://",
+            Self::Peer => "this peer port requires TLS: set tls.peer_cert",
+        }
+    }
+
+    /// Returns the text for a connection with TLS to a listener without TLS.
+    #[cfg(feature = "http")]
+    pub(crate) fn tls_not_used(self) -> &'static str {
+        match self {
+            Self::Client => "this port does not use TLS: use http://",
+            Self::Peer => "this peer port does not use TLS",
         }
     }
 }

@@ -13,16 +13,35 @@ pub const CALL_TARGET: &str = "kvindex::call";
 /// Longest header that is read or passed on: what W3C Trace Context asks for. Clients choose its content.
 const MAX_HEADER_BYTES: usize = 512;
 
+/// The protocol by which a call arrived.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Transport {
+    /// gRPC.
+    Grpc,
+    /// HTTP, usually with JSON.
+    Http,
+}
+
+impl Transport {
+    /// Returns the name that spans and metrics use.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Grpc => "grpc",
+            Self::Http => "http",
+        }
+    }
+}
+
 /// Returns the span of a call; disabled if traces are not exported.
 #[must_use]
-pub fn span_of(method: &'static str, is_grpc: bool, headers: &HeaderMap) -> Span {
-    let transport = if is_grpc { "grpc" } else { "http" };
+pub fn span_of(method: &'static str, transport: Transport, headers: &HeaderMap) -> Span {
     let span = tracing::info_span!(
         target: CALL_TARGET,
         "call",
         otel.name = method,
         otel.kind = "server",
-        transport,
+        transport = transport.name(),
         code = tracing::field::Empty,
     );
     if !span.is_disabled() {

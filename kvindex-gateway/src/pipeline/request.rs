@@ -2,6 +2,7 @@
 
 use axum::http::{HeaderMap, header};
 use bytes::Bytes;
+use kvindex_net::trace::{self, Transport};
 use kvindex_engines::{Api, MAX_MODEL_BYTES, RequestBody, large_work};
 use std::time::Instant;
 
@@ -107,7 +108,7 @@ impl Pipeline {
         text: impl Fn() -> Bytes,
     ) -> Result<ClientRequest, Refusal> {
         let arrived = Instant::now();
-        let span = kvindex_net::trace::span_of("route", false, head.headers);
+        let span = trace::span_of("route", Transport::Http, head.headers);
         let is_post = head
             .method
             .map_or(head.body_bytes > 0, |method| method == "POST");

@@ -109,7 +109,7 @@ mod tests {
         let remote = ConnectionInfo::new(
             "192.0.2.1:1".parse().unwrap(),
             "192.0.2.2:9590".parse().unwrap(),
-            false,
+            &kvindex_net::TlsMode::Plaintext,
         );
         let to = |host| Request::post("/v1/match").header("host", host);
         let router = to("index.example").body(()).unwrap();
@@ -136,7 +136,7 @@ mod tests {
     fn sidecar_that_connects_from_loopback_to_the_pod_address_is_remote() {
         let request = Request::post("/v1/workers").body(()).unwrap();
         let connection = |from: &str, to: &str| {
-            ConnectionInfo::new(from.parse().unwrap(), to.parse().unwrap(), false)
+            ConnectionInfo::new(from.parse().unwrap(), to.parse().unwrap(), &kvindex_net::TlsMode::Plaintext)
         };
         assert!(check_local(&request, connection("127.0.0.6:1", "192.0.2.2:9590")).is_err());
         assert!(

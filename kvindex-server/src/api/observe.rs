@@ -10,7 +10,7 @@ use super::arrived::Arrived;
 use super::call::Method;
 use super::error::{grpc_code_name, http_code_name};
 use crate::node::metrics::CallLabels;
-use kvindex_net::trace;
+use kvindex_net::trace::{self, Transport};
 
 /// Records when the request's headers arrived, and counts the call when the headers of its answer are ready.
 pub(super) async fn observe<F: Future<Output = Response>>(
@@ -20,14 +20,13 @@ pub(super) async fn observe<F: Future<Output = Response>>(
     next: impl FnOnce(Request) -> F,
 ) -> Response {
     let arrived = Arrived::now(request.headers());
-    let is_grpc = method.is_grpc;
+    let transport = if method.is_grpc { Transport::Grpc } else { Transport::Http };
     request.extensions_mut().insert(arrived);
-    let span = trace::span_of(method.spec.name, is_grpc, request.headers());
+    let span = trace::span_of(method.spec.name, transport, request.headers());
     let response = next(request).instrument(span.clone()).await;
-    let (transport, code) = if is_grpc {
-        ("grpc", grpc_code(&response))
-    } else {
-        ("http", http_code_name(response.status()))
+    let code = match transport {
+        Transport::Grpc => grpc_code(&response),
+        Transport::Http => http_code_name(response.status()),
     };
     span.record("code", code);
     let method = match response.extensions().get() {
@@ -40,7 +39,7 @@ pub(super) async fn observe<F: Future<Output = Response>>(
     api.node.metrics().record_call(
         CallLabels {
             method,
-            transport,
+            transport: transport.name(),
             code,
         },
         arrived.elapsed(),

@@ -127,7 +127,7 @@ impl GrpcTransport {
             _ => CallOutcome::TimedOut,
         };
         if let Some((from, to)) = link.path.record(outcome, self.now_ms()) {
-            self.metrics.record_path_transition(address, (from, to));
+            self.metrics.record_path_transition(address, from, to);
             tracing::info!(
                 peer = address,
                 from = from.name(),

@@ -124,10 +124,10 @@ fn why_unreachable(text: &str, bound: SocketAddr) -> Option<String> {
     if address.port == 0 && text.ends_with(":0") {
         return Some("has port 0".into());
     }
-    let on_loopback = AddressScope::of(bound.ip()) == AddressScope::Loopback;
+    let listener = AddressScope::of(bound.ip());
     address
         .host
         .ip()
-        .and_then(|ip| AddressScope::of(ip).why_not_advertisable(on_loopback))
+        .and_then(|ip| AddressScope::of(ip).why_not_advertisable(listener))
         .map(Into::into)
 }

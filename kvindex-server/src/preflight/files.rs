@@ -1,6 +1,6 @@
 //! Checks the files that a node reads besides its configuration: certificates and the access file.
 
-use kvindex_net::examine_certificates;
+use kvindex_net::{examine_peer_certificate, examine_public_certificate};
 use std::net::SocketAddr;
 use std::time::{Duration, SystemTime};
 
@@ -31,12 +31,13 @@ pub(super) fn check(config: &Config, findings: &mut Vec<Finding>) {
 }
 
 fn certificates(config: &Config, findings: &mut Vec<Finding>) {
-    let public = config
-        .tls
-        .public
-        .as_ref()
-        .map(|tls| (&tls.files, tls.client_auth));
-    let certificates = examine_certificates(public, config.tls.peer.as_ref().map(|tls| &tls.files));
+    let mut certificates = Vec::new();
+    if let Some(tls) = &config.tls.public {
+        certificates.push(("public", examine_public_certificate(&tls.files, tls.client_auth)));
+    }
+    if let Some(tls) = &config.tls.peer {
+        certificates.push(("peer", examine_peer_certificate(&tls.files)));
+    }
     let is_local = |address: SocketAddr| address.ip().to_canonical().is_loopback();
     let peers = config.cluster.listen;
     if certificates.is_empty() && is_local(config.listen) && peers.is_none_or(is_local) {

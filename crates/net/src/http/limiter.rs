@@ -54,6 +54,14 @@ pub(crate) struct ConnectionPermit {
     open: Arc<Mutex<OpenConnections>>,
 }
 
+/// A connection within the limit.
+pub(crate) struct AcceptedConnection {
+    pub(crate) stream: TcpStream,
+    /// The address of the client.
+    pub(crate) from: SocketAddr,
+    pub(crate) permit: ConnectionPermit,
+}
+
 impl ConnectionLimiter {
     /// Creates a limiter for the listener named `listener`.
     pub fn new(listener: &'static str, limit: usize, metrics: NetMetrics) -> Self {
@@ -69,18 +77,18 @@ impl ConnectionLimiter {
         }
     }
 
-    /// Returns the next connection within the limit, and the address of its client. Cancel safe.
+    /// Returns the next connection within the limit. Cancel safe.
     pub(crate) async fn accept(
         &self,
         listener: &TcpListener,
-    ) -> (TcpStream, SocketAddr, ConnectionPermit) {
+    ) -> AcceptedConnection {
         loop {
             match listener.accept().await {
                 Ok((stream, from)) => {
                     let from = canonical(from);
                     // Dropping a refused connection closes it.
                     if let Some(permit) = self.admit(from.ip()) {
-                        return (stream, from, permit);
+                        return AcceptedConnection { stream, from, permit };
                     }
                 }
                 // The client has closed the connection.
@@ -244,9 +252,9 @@ mod tests {
         );
         SockRef::from(&listener).listen(8).unwrap();
         let address = listener.local_addr().unwrap();
-        let (client, (_, from, _pass)) =
+        let (client, accepted) =
             tokio::join!(TcpStream::connect(address), limiter.accept(&listener));
-        assert_eq!(client.unwrap().local_addr().unwrap(), from);
+        assert_eq!(client.unwrap().local_addr().unwrap(), accepted.from);
     }
 
     #[test]

@@ -123,8 +123,15 @@ impl NetMetrics {
             .set(at);
     }
 
-    pub(super) fn reloaded(&self, listener: &'static str, accepted: bool) {
-        let result = if accepted { "taken" } else { "refused" };
+    pub(super) fn reload_taken(&self, listener: &'static str) {
+        self.count_reload(listener, "taken");
+    }
+
+    pub(super) fn reload_refused(&self, listener: &'static str) {
+        self.count_reload(listener, "refused");
+    }
+
+    fn count_reload(&self, listener: &'static str, result: &'static str) {
         self.reloads
             .get_or_create(&ReloadLabels { listener, result })
             .inc();
@@ -150,7 +157,7 @@ impl NetMetrics {
     }
 
     /// Records that the path to a peer has changed its state.
-    pub fn record_path_transition(&self, peer: &str, (from, to): (PathState, PathState)) {
+    pub fn record_path_transition(&self, peer: &str, from: PathState, to: PathState) {
         self.paths
             .get_or_create(&PeerLabels {
                 peer: peer.to_owned(),

@@ -16,6 +16,8 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::time::{MissedTickBehavior, interval};
 
+use super::protocol_detection::HttpVersion;
+
 /// Maximum size of a piece: the default frame size of HTTP/2.
 const MAX_PIECE_BYTES: usize = 16 << 10;
 
@@ -85,18 +87,18 @@ pub(super) struct ResponseBody {
     rest: Bytes,
     /// The chunk is so large that its last piece must not keep it in memory.
     large: bool,
-    http2: bool,
+    version: HttpVersion,
     stalls: Arc<StallDetector>,
     since: Option<usize>,
 }
 
 impl ResponseBody {
-    pub(super) fn new(body: Body, http2: bool, stalls: Arc<StallDetector>) -> Self {
+    pub(super) fn new(body: Body, version: HttpVersion, stalls: Arc<StallDetector>) -> Self {
         Self {
             body,
             rest: Bytes::new(),
             large: false,
-            http2,
+            version,
             stalls,
             since: None,
         }
@@ -111,7 +113,7 @@ impl ResponseBody {
     fn next_piece(&mut self) -> Bytes {
         let length = match self.rest.len() {
             more if more > MAX_PIECE_BYTES => MAX_PIECE_BYTES,
-            some if self.http2 && some > MAX_UNSPLIT_BYTES => some - 1,
+            some if self.version == HttpVersion::Http2 && some > MAX_UNSPLIT_BYTES => some - 1,
             all => all,
         };
         let piece = self.rest.split_to(length);

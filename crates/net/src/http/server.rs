@@ -20,8 +20,8 @@ use tokio::task::JoinSet;
 use tokio_rustls::server::TlsStream;
 
 use super::coalescing::{CountingExecutor, coalesce_writes};
-use super::limiter::{ConnectionLimiter, ConnectionPermit, counted_address};
-use super::protocol_detection::{ClientProtocol, detect_protocol, reject_connection};
+use super::limiter::{AcceptedConnection, ConnectionLimiter, ConnectionPermit, counted_address};
+use super::protocol_detection::{ClientProtocol, HttpVersion, detect_protocol, reject_connection};
 use super::response_body::{ResponseBody, StallDetector};
 use super::tls::{PeerTls, PublicTls, explain_tls_error};
 use crate::remote::Remote;
@@ -59,13 +59,14 @@ pub struct ConnectionInfo {
 }
 
 impl ConnectionInfo {
-    /// Describes a connection from a client to a local address.
-    pub fn new(from: SocketAddr, to: SocketAddr, is_tls: bool) -> Self {
-        let [from, to] = [from, to].map(|address| address.ip().to_canonical());
+    /// Describes a connection from a client to a local address, whose listener has `tls_mode`.
+    pub fn new(from: SocketAddr, to: SocketAddr, tls_mode: &TlsMode) -> Self {
+        let from = from.ip().to_canonical();
+        let to = to.ip().to_canonical();
         Self {
             client: counted_address(from),
             is_loopback: from.is_loopback() && to.is_loopback(),
-            is_tls,
+            is_tls: !matches!(tls_mode, TlsMode::Plaintext),
         }
     }
 }
@@ -157,10 +158,11 @@ pub async fn serve(
         tokio::select! {
             () = stopped(&mut stopping) => break,
             Some(ended) = connections.join_next() => log_panic(ended),
-            (stream, from, permit) = limiter.accept(&listener) => {
+            accepted = limiter.accept(&listener) => {
+                let AcceptedConnection { stream, from, permit } = accepted;
                 // Fails if the connection is already closed.
                 let Ok(to) = stream.local_addr() else { continue };
-                let info = ConnectionInfo::new(from, to, !matches!(tls_mode, TlsMode::Plaintext));
+                let info = ConnectionInfo::new(from, to, &tls_mode);
                 let client = ClientConnection { from, remote, info, handler: Arc::clone(&handler), timeouts, _permit: permit };
                 connections.spawn(client.serve(stream, tls_mode.clone(), stopping.clone()));
             }
@@ -213,14 +215,14 @@ impl<H: RequestHandler> ClientConnection<H> {
             Err(_) => return tracing::debug!(%from, "closed connection: no data received"),
         };
         if self.info.is_tls != (protocol == ClientProtocol::Tls) {
-            let reason = self.remote.tls_mismatch(self.info.is_tls);
+            let reason = if self.info.is_tls { self.remote.tls_required() } else { self.remote.tls_not_used() };
             self.log_refusal(reason);
             reject_connection(stream, protocol, reason).await;
         } else if self.info.is_tls {
             self.handshake(&tls_mode, stream, stopping).await;
         } else {
-            self.drive(stream, protocol == ClientProtocol::Http2, stopping)
-                .await;
+            let version = if protocol == ClientProtocol::Http2 { HttpVersion::Http2 } else { HttpVersion::Http1 };
+            self.drive(stream, version, stopping).await;
         }
     }
 
@@ -254,17 +256,18 @@ impl<H: RequestHandler> ClientConnection<H> {
             Err(_) => return tracing::debug!(%from, "TLS handshake timed out"),
         };
         let session = stream.get_ref().1;
-        let http2 = session.alpn_protocol() == Some(b"h2");
-        self.drive(stream, http2, stopping).await;
+        let version = if session.alpn_protocol() == Some(b"h2") { HttpVersion::Http2 } else { HttpVersion::Http1 };
+        self.drive(stream, version, stopping).await;
     }
 
-    async fn drive<S>(self, stream: S, http2: bool, mut stopping: watch::Receiver<bool>)
+    async fn drive<S>(self, stream: S, version: HttpVersion, mut stopping: watch::Receiver<bool>)
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
         let from = self.from;
         let info = self.info;
-        let http2 = http2 || self.remote == Remote::Peer;
+        let version = match self.remote { Remote::Client => version, Remote::Peer => HttpVersion::Http2 };
+        let http2 = version == HttpVersion::Http2;
         let has_request = Arc::new(AtomicBool::new(http2));
         let authorized = Authorized::default();
         let stalls = Arc::new(StallDetector::default());
@@ -286,11 +289,11 @@ impl<H: RequestHandler> ClientConnection<H> {
                     // hyper drops the body only on HTTP/1.
                     *response.body_mut() = Body::empty();
                 }
-                Ok::<_, Infallible>(response.map(|body| ResponseBody::new(body, http2, stalls)))
+                Ok::<_, Infallible>(response.map(|body| ResponseBody::new(body, version, stalls)))
             })
         });
         let executor = CountingExecutor::default();
-        let http = http(executor.clone(), self.remote, http2, self.timeouts.idle);
+        let http = http(executor.clone(), self.remote, version, self.timeouts.idle);
         let (stream, mut flusher) = coalesce_writes(stream);
         let connection = http.serve_connection(TokioIo::new(stream), service);
         tokio::pin!(connection);
@@ -336,7 +339,7 @@ impl<H: RequestHandler> ClientConnection<H> {
 fn http(
     executor: CountingExecutor,
     remote: Remote,
-    http2: bool,
+    version: HttpVersion,
     idle: Duration,
 ) -> auto::Builder<CountingExecutor> {
     let mut http = auto::Builder::new(executor);
@@ -353,10 +356,9 @@ fn http(
         .max_frame_size(settings.max_frame)
         .max_concurrent_streams(settings.max_streams)
         .max_pending_accept_reset_streams(settings.max_streams as usize);
-    if http2 {
-        http.http2_only()
-    } else {
-        http.http1_only()
+    match version {
+        HttpVersion::Http1 => http.http1_only(),
+        HttpVersion::Http2 => http.http2_only(),
     }
 }
 

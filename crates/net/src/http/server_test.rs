@@ -159,10 +159,10 @@ async fn dual_stack_listener_reports_ipv4_addresses_of_ipv4_clients() {
     let client = TcpStream::connect(("127.0.0.1", listener.local_addr().unwrap().port()))
         .await
         .unwrap();
-    let (_, from, _) = ConnectionLimiter::new("public", 1, NetMetrics::default())
+    let accepted = ConnectionLimiter::new("public", 1, NetMetrics::default())
         .accept(&listener)
         .await;
-    assert_eq!(from, client.local_addr().unwrap());
+    assert_eq!(accepted.from, client.local_addr().unwrap());
 }
 
 #[tokio::test]

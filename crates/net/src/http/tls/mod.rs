@@ -62,25 +62,26 @@ fn provider() -> Arc<CryptoProvider> {
     Arc::new(ring::default_provider())
 }
 
-/// Loads the certificates of the public listener and of the peer listener like a node does at start. Returns the expiry
-/// of each, with the name of its listener.
-#[must_use]
-pub fn examine_certificates(
-    public: Option<(&TlsFiles, ClientAuth)>,
-    peer: Option<&TlsFiles>,
-) -> Vec<(&'static str, Result<SystemTime, TlsError>)> {
-    let time = |seconds: i64| UNIX_EPOCH + Duration::from_secs(u64::try_from(seconds).unwrap_or(0));
-    let public = public.map(|(files, client_auth)| {
-        let expiry = files
-            .read()
-            .and_then(|contents| listener_configs(&contents, client_auth));
-        ("public", expiry.map(|(_, expiry)| time(expiry)))
-    });
-    let peer = peer.map(|files| {
-        let expiry = files.read().and_then(|contents| peer_configs(&contents));
-        ("peer", expiry.map(|(_, expiry)| time(expiry)))
-    });
-    public.into_iter().chain(peer).collect()
+/// Loads the certificate of the public listener like a node does at start, and returns its expiry.
+///
+/// # Errors
+/// Returns an error that names the setting if a file cannot be read or used.
+pub fn examine_public_certificate(files: &TlsFiles, client_auth: ClientAuth) -> Result<SystemTime, TlsError> {
+    let (_, expiry) = listener_configs(&files.read()?, client_auth)?;
+    Ok(unix_time(expiry))
+}
+
+/// Loads the certificate of the peer listener like a node does at start, and returns its expiry.
+///
+/// # Errors
+/// Returns an error that names the setting if a file cannot be read or used.
+pub fn examine_peer_certificate(files: &TlsFiles) -> Result<SystemTime, TlsError> {
+    let (_, expiry) = peer_configs(&files.read()?)?;
+    Ok(unix_time(expiry))
+}
+
+fn unix_time(seconds: i64) -> SystemTime {
+    UNIX_EPOCH + Duration::from_secs(u64::try_from(seconds).unwrap_or(0))
 }
 
 /// TLS of the public and the metrics listener.

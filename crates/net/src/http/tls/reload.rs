@@ -46,7 +46,7 @@ impl<T: Send + Sync + 'static> Reloadable<T> {
                     Ok(((configs, expires_at), contents)) => {
                         shared.0.store(Arc::new(configs));
                         metrics.set_certificate_expiry(listener, expires_at);
-                        metrics.reloaded(listener, true);
+                        metrics.reload_taken(listener);
                         tracing::info!(listener, "new certificate loaded");
                         in_use = contents;
                         last_error = None;
@@ -55,7 +55,7 @@ impl<T: Send + Sync + 'static> Reloadable<T> {
                         // Unchanged files can become valid: the certificate may be valid only from a later time on.
                         watcher.invalidate();
                         if last_error.as_ref() != Some(&error) {
-                            metrics.reloaded(listener, false);
+                            metrics.reload_refused(listener);
                             tracing::error!(listener, %error, "new certificate rejected; keeping the old one");
                             last_error = Some(error);
                         }
