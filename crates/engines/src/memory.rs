@@ -49,8 +49,19 @@ pub struct KnownBeginning {
     pub is_complete: bool,
 }
 
-/// A scope, and the hash of a [`PrefixKey`](crate::PrefixKey).
-type ScopedKey = (u64, u64);
+/// The key of a prompt or a beginning in the caches.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+struct ScopedKey {
+    scope: u64,
+    /// The hash of a [`PrefixKey`](crate::PrefixKey).
+    hash: u64,
+}
+
+impl ScopedKey {
+    fn new(scope: u64, hash: u64) -> Self {
+        Self { scope, hash }
+    }
+}
 
 #[derive(Debug)]
 struct RenderedPrompt {
@@ -137,19 +148,19 @@ impl PromptMemory {
             tokens: token_ids.len() / 4,
             text_bytes: end.bytes.max(1),
         };
-        self.prompts.insert((scope, end.hash), Arc::new(prompt));
+        self.prompts.insert(ScopedKey::new(scope, end.hash), Arc::new(prompt));
         let mut next_bytes = MIN_DISTANCE;
         for key in outline.keys.iter().filter(|key| key.bytes <= end.bytes) {
-            let is_earlier_turn = *key != end && self.prompts.remove(&(scope, key.hash)).is_some();
+            let is_earlier_turn = *key != end && self.prompts.remove(&ScopedKey::new(scope, key.hash)).is_some();
             let is_spaced = key.bytes >= next_bytes;
             if is_spaced {
                 next_bytes = key.bytes + MIN_DISTANCE.max(key.bytes / KEY_SPACING);
             }
             if is_spaced || is_earlier_turn || [outline.first_turn, end].contains(key) {
-                let known = self.beginnings.get(&(scope, key.hash));
+                let known = self.beginnings.get(&ScopedKey::new(scope, key.hash));
                 let was_request = *key == end || known.is_some_and(|known| known.was_request);
                 self.beginnings.insert(
-                    (scope, key.hash),
+                    ScopedKey::new(scope, key.hash),
                     Beginning {
                         prompt: end.hash,
                         was_request,
@@ -174,8 +185,8 @@ impl PromptMemory {
             .rev()
             .skip_while(|key| key.bytes > rendered_bytes);
         let (known_bytes, beginning, prompt) = keys.find_map(|key| {
-            let beginning = self.beginnings.get(&(scope, key.hash))?;
-            let prompt = self.prompts.get(&(scope, beginning.prompt))?;
+            let beginning = self.beginnings.get(&ScopedKey::new(scope, key.hash))?;
+            let prompt = self.prompts.get(&ScopedKey::new(scope, beginning.prompt))?;
             (prompt.hashing == hashing).then_some((key.bytes, beginning, prompt))
         })?;
         let blocks = prompt.hashes.len() * known_bytes.min(prompt.text_bytes) / prompt.text_bytes;

@@ -79,6 +79,15 @@ pub(crate) struct MediaPosition {
     pub(crate) text_end: PrefixKey,
 }
 
+/// What the prompt field of an API contains.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum PromptForm {
+    /// A list of messages, or a text that stands for one.
+    Messages,
+    /// A text or token ids.
+    Plain,
+}
+
 /// What a request shows about its prompt without a tokenizer.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Outline {
@@ -98,7 +107,7 @@ pub struct Outline {
 
 impl Outline {
     /// Outlines a request. `prompt` is the JSON text of its messages, or of a text or token ids. O(bytes × depth).
-    pub(crate) fn new(body: &RequestBody, prompt: &str, has_messages: bool) -> Self {
+    pub(crate) fn new(body: &RequestBody, prompt: &str, form: PromptForm) -> Self {
         let mut builder = OutlineBuilder::default();
         for (name, value) in SETTINGS
             .iter()
@@ -112,7 +121,7 @@ impl Outline {
             builder.add_content(system, 2);
         }
         builder.push_key();
-        if has_messages && prompt.starts_with('[') {
+        if form == PromptForm::Messages && prompt.starts_with('[') {
             for_each_item(prompt, |message| builder.add_message(message));
         } else {
             builder.user_start = Some(builder.outline.end.bytes);
@@ -276,7 +285,7 @@ mod tests {
 
     fn outline(request: &Value) -> Outline {
         let body = RequestBody::parse(&request.to_string().into()).unwrap();
-        Outline::new(&body, body.text("messages").unwrap(), true)
+        Outline::new(&body, body.text("messages").unwrap(), PromptForm::Messages)
     }
 
     fn chat(contents: &[Value]) -> Value {

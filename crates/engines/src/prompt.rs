@@ -7,7 +7,7 @@ use serde::Deserialize;
 use crate::api::Api;
 use crate::body::RequestBody;
 use crate::json::{first_items, item_at};
-use crate::outline::{MediaPosition, Outline};
+use crate::outline::{MediaPosition, Outline, PromptForm};
 use crate::render::unless_truncated;
 
 /// Maximum size of a request that is rendered, without its media: two million tokens.
@@ -115,18 +115,21 @@ impl PromptRequest {
     /// [`Renderer::token_ids`](crate::Renderer::token_ids) returns them.
     pub fn read(api: Api, body: &RequestBody, kind: EngineKind) -> Result<Self, PromptError> {
         let (field, json) = prompt_field(api, body).ok_or(PromptError::NoPrompt)?;
-        let has_messages = matches!(api, Api::Chat | Api::Messages | Api::Responses);
-        let first = if has_messages {
-            json
+        let form = if matches!(api, Api::Chat | Api::Messages | Api::Responses) {
+            PromptForm::Messages
         } else {
-            first_of_batch(json)
+            PromptForm::Plain
         };
-        let outline = Outline::new(body, first, has_messages);
+        let first = match form {
+            PromptForm::Messages => json,
+            PromptForm::Plain => first_of_batch(json),
+        };
+        let outline = Outline::new(body, first, form);
         let rest = json.len().saturating_sub(first.len() + "[]".len());
         let is_batch = rest > 0 && item_at(json, 1).is_some();
         let source = if has_hidden_identity(body) {
             Err(PromptError::HiddenIdentity)
-        } else if has_messages {
+        } else if form == PromptForm::Messages {
             messages_source(body, field, json, outline.media, kind)
         } else {
             plain_source(body, field, first, kind)

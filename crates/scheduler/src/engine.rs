@@ -271,7 +271,7 @@ impl Engine {
         match (has_advanced, is_complete) {
             (true, true) if prefill.is_split => {
                 self.end_prefill(now, id);
-                self.remove_request(now, id, true);
+                self.remove_request(now, id);
             }
             (true, true) => self.end_prefill(now, id),
             (true, false) => {
@@ -314,15 +314,19 @@ impl Engine {
         self.backlog = self.prefills.iter().map(Prefill::work_left).sum();
     }
 
-    pub(crate) fn remove_request(&mut self, now: f64, id: RequestId, is_cached: bool) {
+    /// Stops expecting that the request's prompt will be cached.
+    pub(crate) fn forget_expected(&mut self, id: RequestId) {
+        self.expected.retain(|expected| expected.id != id);
+    }
+
+    /// Removes a request. Its prompt is still expected to be cached.
+    pub(crate) fn remove_request(&mut self, now: f64, id: RequestId) {
         if self.prefills.first().is_some_and(|first| first.id == id) {
             // Its time must not count for the next prefill.
             self.began_at = now;
             self.advanced_at = now;
         }
         self.forget_prefill(now, id);
-        self.expected
-            .retain(|expected| is_cached || expected.id != id);
         if let Some(position) = self.requests.iter().position(|request| request.id == id) {
             self.running_tokens -= u64::from(self.requests.remove(position).own_tokens);
         }

@@ -138,7 +138,7 @@ impl Fleet {
         engines_of(placement).for_each(|engine| self.engine_mut(engine).end_prefill(now, id));
         if placement.decode.is_some() {
             self.engine_mut(placement.prefill)
-                .remove_request(now, id, true);
+                .remove_request(now, id);
         }
     }
 
@@ -152,7 +152,10 @@ impl Fleet {
         } = self.flights.remove(&id)?;
         for engine in engines_of(placement) {
             let engine = self.engine_mut(engine);
-            engine.remove_request(now, id, ending == Ending::Served);
+            engine.remove_request(now, id);
+            if ending != Ending::Served {
+                engine.forget_expected(id);
+            }
             engine.faults += f64::from(ending == Ending::Failed);
         }
         if ending == Ending::Served {

@@ -78,10 +78,11 @@ pub(super) fn from_streams(streams: &[RawStream]) -> Result<Vec<StreamSource>, F
             let endpoint = role
                 .parse(text)
                 .map_err(|message| field_error(role.field(), message))?;
-            match taken.insert(endpoint.dedup_key(), (i, rank, role)) {
-                Some(other) if other.2 != role || endpoint.binds() => Err(field_error(
+            let user = EndpointUser { stream: i, rank, role };
+            match taken.insert(endpoint.dedup_key(), user) {
+                Some(other) if other.role != role || endpoint.binds() => Err(field_error(
                     role.field(),
-                    shared_port_message(text, (rank, role), other),
+                    shared_port_message(text, user, other),
                 )),
                 _ => Ok(endpoint.to_string()),
             }
@@ -103,18 +104,25 @@ pub(super) fn from_streams(streams: &[RawStream]) -> Result<Vec<StreamSource>, F
     Ok(sources)
 }
 
-fn shared_port_message(
-    text: &str,
-    (rank, role): (u32, EndpointRole),
-    (i, other_rank, other): (usize, u32, EndpointRole),
-) -> String {
-    let field = format!("streams[{i}].{}", other.field());
+/// A field of a stream that names an endpoint.
+#[derive(Clone, Copy)]
+struct EndpointUser {
+    /// The position of the stream in the list.
+    stream: usize,
+    rank: u32,
+    role: EndpointRole,
+}
+
+fn shared_port_message(text: &str, user: EndpointUser, other: EndpointUser) -> String {
+    let field = format!("streams[{}].{}", other.stream, other.role.field());
     let both = format!(
-        "rank {rank} {}, rank {other_rank} {} there",
-        role.verb(),
-        other.verb()
+        "rank {} {}, rank {} {} there",
+        user.rank,
+        user.role.verb(),
+        other.rank,
+        other.role.verb()
     );
-    let advice = if role == other {
+    let advice = if user.role == other.role {
         "kvindex binds a port of its own for every rank"
     } else {
         PORT_SPACING_ADVICE
