@@ -63,16 +63,13 @@ impl EngineFlags {
         group_index: Option<u32>,
     ) -> Option<Self> {
         let commands = shell::commands(arguments, &mut variables);
-        let line = FlagList::of_engine(commands, group_index.is_some_and(|index| index > 0))?;
+        let line = FlagList::of_engine(commands, group_index)?;
         let is_sglang = line.is_sglang();
         let mut notes: Vec<String> = line.hidden_flags().into_iter().collect();
         let ranks = if is_sglang {
             line.sglang_ranks(group_index, &mut notes)
         } else {
-            let has_rust_server = variables
-                .get("VLLM_USE_RUST_FRONTEND")
-                .is_some_and(|value| value == "1");
-            line.vllm_ranks(group_index, has_rust_server, &mut notes)
+            line.vllm_ranks(group_index, &mut variables, &mut notes)
         };
         let default_port = if is_sglang { 30_000 } else { 8000 };
         Some(Self {
@@ -84,7 +81,7 @@ impl EngineFlags {
                 Some(default_port)
             },
             is_https: line.value(&["--ssl-certfile", "--ssl-keyfile"]).is_some(),
-            events: line.events(is_sglang, &mut notes),
+            events: line.events(&mut notes),
             ranks,
             notes,
         })
@@ -127,7 +124,8 @@ impl FlagList {
 
     /// Returns the command that most likely starts the engine. A script may have one for the leader and one for its
     /// followers, under a condition that is unknown.
-    fn of_engine(commands: Vec<ShellCommand>, is_follower: bool) -> Option<Self> {
+    fn of_engine(commands: Vec<ShellCommand>, group_index: Option<u32>) -> Option<Self> {
+        let is_follower = group_index.is_some_and(|index| index > 0);
         let lines = commands
             .into_iter()
             .map(|command| (Self::new(command.words), command.is_certain));
@@ -269,7 +267,8 @@ impl FlagList {
             .map(|pair| pair[1].as_str())
     }
 
-    fn events(&self, is_sglang: bool, notes: &mut Vec<String>) -> Result<EventPorts, Verdict> {
+    fn events(&self, notes: &mut Vec<String>) -> Result<EventPorts, Verdict> {
+        let is_sglang = self.is_sglang();
         let refused = |reason: String| Verdict::Refused { reason };
         let config = self.events_config()?;
         let publisher = config.publisher.as_deref();
@@ -348,7 +347,7 @@ impl FlagList {
     fn vllm_ranks(
         &self,
         group_index: Option<u32>,
-        has_rust_server: bool,
+        variables: &mut Variables,
         notes: &mut Vec<String>,
     ) -> RankLayout {
         let mut number = |flags: &[&str]| self.number::<u32>(flags, notes);
@@ -372,6 +371,7 @@ impl FlagList {
         let first = number(&["--data-parallel-rank", "-dpn"])
             .or(number(&["--data-parallel-start-rank", "-dpr"]));
         let is_follower = self.has(&["--headless"]);
+        let has_rust_server = variables.get("VLLM_USE_RUST_FRONTEND").is_some_and(|value| value == "1");
         let routing = if self.has(&["--data-parallel-multi-port-external-lb", "-dpm"]) {
             RankRouting::PortPerRank
         } else if is_follower || has_rust_server {

@@ -27,12 +27,20 @@ pub struct FoundEngine {
     pub definition: WorkerDefinition,
     /// Whether the pod is ready.
     pub ready: bool,
-    /// Container start, pod creation and pod UID. If two engines claim one endpoint, the greater value wins.
-    pub(super) recency: (i64, i64, String),
+    /// If two engines claim one endpoint, the greater value wins.
+    pub(super) recency: Recency,
     /// Endpoint of the pod's first rank, before [`Self::start_at_rank`].
     pub(super) base: Endpoint,
     /// False if the pod's ranks are only assumed to start at 0.
     pub(super) is_first_rank_known: bool,
+}
+
+/// Orders engines from old to new, by its fields in this order.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Recency {
+    container_started: i64,
+    pod_created: i64,
+    pod_uid: String,
 }
 
 impl FoundEngine {
@@ -163,7 +171,7 @@ pub(super) fn engine_of<'a>(
     Ok(FoundEngine {
         definition,
         ready: pod.pod.ready,
-        recency: (run.started, pod.pod.created, pod.pod.uid.clone()),
+        recency: Recency { container_started: run.started, pod_created: pod.pod.created, pod_uid: pod.pod.uid.clone() },
         base: Endpoint::Tcp {
             host: host(ip),
             port,
@@ -233,7 +241,7 @@ fn describe(
             keys.engine
         ),
     })?;
-    let by_platform = roles::of_platforms(label, context.prefills.has_one_for(server));
+    let by_platform = roles::of_platforms(label, server, &context.prefills);
     let role = roles::role(label(&keys.role).or(by_platform).or(facts.role.as_deref()));
     if !roles::is_known(&role) {
         notes.push(format!("{role} is an unknown role, passed on unchanged"));

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use kvindex_core::WorkerId;
 use kvindex_core::command::GapPolicy;
 
-use super::definition::{FoundEngine, PodContext, engine_of};
+use super::definition::{Recency, FoundEngine, PodContext, engine_of};
 use super::engine_pod::EnginePod;
 use super::facts::KnownFacts;
 use super::leaders::Leaders;
@@ -52,8 +52,7 @@ pub fn evaluate(
         gap_policy,
     };
     let by_pod = services_by_pod(objects);
-    let mut evaluated: Vec<(PodReport, Option<FoundEngine>)> =
-        Vec::with_capacity(objects.pods.len());
+    let mut evaluated = Vec::with_capacity(objects.pods.len());
     let mut running_workers = BTreeSet::new();
     let mut candidates = BTreeMap::new();
     for (pod, engine_pod) in objects.pods.iter().zip(engine_pods) {
@@ -79,14 +78,14 @@ pub fn evaluate(
                 .as_ref()
                 .map(|engine| engine.definition.spec.id.clone()),
         );
-        let selected = report.is_selected();
-        evaluated.push((report, engine.filter(|_| selected)));
+        let engine = if report.is_selected() { engine } else { None };
+        evaluated.push(EvaluatedPod { report, engine });
     }
     resolve_endpoint_conflicts(&mut evaluated);
     let selection = selection(objects, config, &evaluated);
     let mut pods = Vec::with_capacity(evaluated.len());
     let mut engines = BTreeMap::new();
-    for (report, engine) in evaluated {
+    for EvaluatedPod { report, engine } in evaluated {
         pods.push(report);
         engines.extend(engine.map(|engine| (engine.definition.spec.id.clone(), engine)));
     }
@@ -98,6 +97,12 @@ pub fn evaluate(
         pods,
         selection,
     }
+}
+
+/// A pod's report, with its engine if the pod is selected and has one.
+struct EvaluatedPod {
+    report: PodReport,
+    engine: Option<FoundEngine>,
 }
 
 /// Returns the selected Services that route to each pod, by pod UID.
@@ -193,20 +198,20 @@ fn failed_terms(pod: &Pod, config: &DiscoveryConfig) -> Vec<String> {
 
 /// Resolves conflicts between engines that claim the same endpoint: the newest keeps it. Two pods cannot share an
 /// address, so the data of the older one is outdated.
-fn resolve_endpoint_conflicts(evaluated: &mut [(PodReport, Option<FoundEngine>)]) {
-    let mut owners: BTreeMap<String, (usize, (i64, i64, String))> = BTreeMap::new();
-    for (number, (_, engine)) in evaluated.iter().enumerate() {
-        let Some(engine) = engine else { continue };
+fn resolve_endpoint_conflicts(evaluated: &mut [EvaluatedPod]) {
+    // For each endpoint: the position of its newest engine, and that engine's recency.
+    let mut owners: BTreeMap<String, (usize, Recency)> = BTreeMap::new();
+    for (number, pod) in evaluated.iter().enumerate() {
+        let Some(engine) = &pod.engine else { continue };
         for stream in &engine.definition.streams {
-            let claim = (number, engine.recency.clone());
             match owners.get(&stream.endpoint) {
-                Some((_, since)) if *since >= claim.1 => {}
-                _ => drop(owners.insert(stream.endpoint.clone(), claim)),
+                Some((_, recency)) if *recency >= engine.recency => {}
+                _ => drop(owners.insert(stream.endpoint.clone(), (number, engine.recency.clone()))),
             }
         }
     }
     for number in 0..evaluated.len() {
-        let Some((_, Some(engine))) = evaluated.get(number) else {
+        let Some(engine) = evaluated.get(number).and_then(|pod| pod.engine.as_ref()) else {
             continue;
         };
         let mut endpoints = engine
@@ -223,8 +228,8 @@ fn resolve_endpoint_conflicts(evaluated: &mut [(PodReport, Option<FoundEngine>)]
         };
         let owner = evaluated
             .get(owner)
-            .map_or_else(String::new, |(report, _)| report.pod.clone());
-        if let Some((report, engine)) = evaluated.get_mut(number) {
+            .map_or_else(String::new, |pod| pod.report.pod.clone());
+        if let Some(EvaluatedPod { report, engine }) = evaluated.get_mut(number) {
             *engine = None;
             report.verdict = Verdict::Refused {
                 reason: format!("{endpoint} belongs to {owner}, which is newer"),
@@ -236,9 +241,9 @@ fn resolve_endpoint_conflicts(evaluated: &mut [(PodReport, Option<FoundEngine>)]
 fn selection(
     objects: &KubeObjects,
     config: &DiscoveryConfig,
-    evaluated: &[(PodReport, Option<FoundEngine>)],
+    evaluated: &[EvaluatedPod],
 ) -> Selection {
-    let reports = || evaluated.iter().map(|(report, _)| report);
+    let reports = || evaluated.iter().map(|pod| &pod.report);
     let count_selected = |is: fn(&Verdict) -> bool| {
         reports()
             .filter(|report| report.is_selected() && is(&report.verdict))
@@ -274,7 +279,7 @@ fn selection(
         selected: reports().filter(|report| report.is_selected()).count(),
         engines: evaluated
             .iter()
-            .filter(|(_, engine)| engine.is_some())
+            .filter(|pod| pod.engine.is_some())
             .count(),
         starting: count_selected(|verdict| matches!(verdict, Verdict::NotYet { .. })),
         ended: count_selected(|verdict| matches!(verdict, Verdict::Gone { .. })),

@@ -41,7 +41,7 @@ pub use facts::{EngineFacts, KnownFacts};
 pub use inference_pool::{InferencePool, PoolPod};
 pub use nearest::NearTerm;
 pub use objects::KubeObjects;
-pub use plan::{KnownWorker, ReconcilePlan, plan};
+pub use plan::{KnownWorker, ReconcilePlan, SettingsState, plan};
 pub use probe::PortState;
 pub use selector::{Selector, SelectorError};
 pub use states::{EngineState, EngineStates};

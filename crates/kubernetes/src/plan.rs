@@ -39,19 +39,28 @@ impl ReconcilePlan {
     }
 }
 
+/// Whether the discovery settings can be trusted when they find no engine.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SettingsState {
+    /// The settings are new, and have not found an engine yet.
+    Untried,
+    /// The settings have found an engine, or have been in use for long enough.
+    Tried,
+}
+
 /// Compares the discovered engines with the registered workers.
 ///
 /// A worker is unregistered only if the watches that show its absence are current: the pod watch if its pod is gone,
-/// also the Service watches if its pod is no longer selected. While the settings are `untried` and find no engine, only
+/// also the Service watches if its pod is no longer selected. While the settings are untried and find no engine, only
 /// workers whose pods have ended are unregistered, because the selector may be wrong.
 pub fn plan(
     found: &Evaluation,
     known: &[KnownWorker],
     current: WatchHealth,
-    untried: bool,
+    settings: SettingsState,
 ) -> ReconcilePlan {
     let mut plan = ReconcilePlan::default();
-    let may_be_misconfigured = untried && found.engines.is_empty();
+    let may_be_misconfigured = settings == SettingsState::Untried && found.engines.is_empty();
     let mut unchanged = BTreeSet::new();
     for known in known {
         let id = &known.definition.spec.id;

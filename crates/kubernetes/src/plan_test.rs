@@ -1,5 +1,6 @@
 //! Tests of which workers are registered, unregistered and kept.
 #![allow(clippy::unwrap_used)]
+use super::SettingsState::{Tried, Untried};
 use super::*;
 use crate::engines::evaluate;
 use crate::engines::tests::{pod, seen, settings};
@@ -40,8 +41,8 @@ fn numbers(plan: &ReconcilePlan) -> (usize, usize, usize) {
 #[test]
 fn found_workers_are_registered_once() {
     let there = found(vec![pod("a", "10.0.0.1"), pod("b", "10.0.0.2")]);
-    assert_eq!(numbers(&plan(&there, &[], CURRENT, false)), (2, 0, 0));
-    assert!(plan(&there, &known(&there, true), CURRENT, false).is_empty());
+    assert_eq!(numbers(&plan(&there, &[], CURRENT, Tried)), (2, 0, 0));
+    assert!(plan(&there, &known(&there, true), CURRENT, Tried).is_empty());
 }
 
 #[test]
@@ -49,7 +50,7 @@ fn restarted_container_replaces_its_worker_at_the_same_address() {
     let before = found(vec![pod("a", "10.0.0.1")]);
     let mut again = pod("a", "10.0.0.1");
     again.containers[0].run.as_mut().unwrap().restarts = 1;
-    let plan = plan(&found(vec![again]), &known(&before, true), CURRENT, false);
+    let plan = plan(&found(vec![again]), &known(&before, true), CURRENT, Tried);
     assert_eq!(numbers(&plan), (1, 1, 0));
     assert_eq!(plan.unregister[0].streams, plan.register[0].streams);
     assert_ne!(plan.unregister[0].spec.id, plan.register[0].spec.id);
@@ -66,7 +67,7 @@ fn changed_labels_update_the_worker() {
         &found(vec![relabelled]),
         &known(&before, true),
         CURRENT,
-        false,
+        Tried,
     );
     assert_eq!(numbers(&plan), (1, 0, 0));
 }
@@ -80,11 +81,11 @@ fn no_worker_is_removed_while_the_pod_watch_fails() {
         selection: true,
     };
     assert_eq!(
-        numbers(&plan(&gone, &known(&before, true), stale, false)),
+        numbers(&plan(&gone, &known(&before, true), stale, Tried)),
         (0, 0, 1)
     );
     assert_eq!(
-        numbers(&plan(&gone, &known(&before, true), CURRENT, false)),
+        numbers(&plan(&gone, &known(&before, true), CURRENT, Tried)),
         (1, 1, 0)
     );
 }
@@ -104,22 +105,22 @@ fn failing_service_watch_removes_only_ended_pods() {
             &found(vec![unselected.clone()]),
             &known,
             stale,
-            false
+            Tried
         )),
         (0, 0, 1)
     );
     assert_eq!(
-        numbers(&plan(&found(vec![unselected]), &known, CURRENT, false)),
+        numbers(&plan(&found(vec![unselected]), &known, CURRENT, Tried)),
         (0, 1, 0)
     );
     assert_eq!(
-        numbers(&plan(&found(vec![]), &known, stale, false)),
+        numbers(&plan(&found(vec![]), &known, stale, Tried)),
         (0, 1, 0)
     );
     let mut deleted = pod("a", "10.0.0.1");
     deleted.terminating = true;
     assert_eq!(
-        numbers(&plan(&found(vec![deleted]), &known, stale, false)),
+        numbers(&plan(&found(vec![deleted]), &known, stale, Tried)),
         (0, 1, 0)
     );
 }
@@ -128,10 +129,10 @@ fn failing_service_watch_removes_only_ended_pods() {
 fn static_and_registered_workers_are_not_changed() {
     let there = found(vec![pod("a", "10.0.0.1")]);
     assert_eq!(
-        numbers(&plan(&found(vec![]), &known(&there, false), CURRENT, false)),
+        numbers(&plan(&found(vec![]), &known(&there, false), CURRENT, Tried)),
         (0, 0, 0)
     );
-    let plan = plan(&there, &known(&there, false), CURRENT, false);
+    let plan = plan(&there, &known(&there, false), CURRENT, Tried);
     assert_eq!((numbers(&plan), plan.foreign.len()), ((0, 0, 0), 1));
 }
 
@@ -140,29 +141,29 @@ fn untried_settings_remove_only_ended_pods() {
     let before = found(vec![pod("a", "10.0.0.1")]);
     let known = known(&before, true);
     assert_eq!(
-        numbers(&plan(&found(vec![]), &known, CURRENT, true)),
+        numbers(&plan(&found(vec![]), &known, CURRENT, Untried)),
         (0, 0, 1)
     );
     assert_eq!(
-        numbers(&plan(&found(vec![]), &known, CURRENT, false)),
+        numbers(&plan(&found(vec![]), &known, CURRENT, Tried)),
         (0, 1, 0)
     );
     let mut unselected = pod("a", "10.0.0.1");
     unselected.labels.remove("app");
     assert_eq!(
-        numbers(&plan(&found(vec![unselected]), &known, CURRENT, true)),
+        numbers(&plan(&found(vec![unselected]), &known, CURRENT, Untried)),
         (0, 0, 1)
     );
     let mut deleted = pod("a", "10.0.0.1");
     deleted.terminating = true;
     assert_eq!(
-        numbers(&plan(&found(vec![deleted]), &known, CURRENT, true)),
+        numbers(&plan(&found(vec![deleted]), &known, CURRENT, Untried)),
         (0, 1, 0),
         "the pod is known to have ended"
     );
     let other = found(vec![pod("b", "10.0.0.2")]);
     assert_eq!(
-        numbers(&plan(&other, &known, CURRENT, true)),
+        numbers(&plan(&other, &known, CURRENT, Untried)),
         (1, 1, 0),
         "the settings find an engine"
     );

@@ -23,13 +23,14 @@ const FREE_LABELS: [&str; 3] = [
 ];
 
 /// Returns the value of the role label that a serving platform has set. llm-d also labels engines that run both stages
-/// as `decode`, so this value counts only beside a prefill pod.
+/// as `decode`, so this value counts only if `server` has a prefill pod.
 pub(super) fn of_platforms<'a>(
     label: impl Fn(&str) -> Option<&'a str>,
-    has_prefill: bool,
+    server: &EnginePod<'_>,
+    prefills: &Prefills<'_>,
 ) -> Option<&'a str> {
     let mut free = FREE_LABELS.into_iter().filter_map(&label);
-    let llm_d = label(LLM_D_LABEL).filter(|value| *value != DECODE || has_prefill);
+    let llm_d = label(LLM_D_LABEL).filter(|value| *value != DECODE || prefills.has_one_for(server));
     llm_d.or_else(|| free.find(|value| [PREFILL, DECODE].contains(value)))
 }
 
@@ -50,7 +51,7 @@ impl<'a> Prefills<'a> {
     }
 
     /// Returns whether the pod's namespace has a prefill pod that may serve the same model.
-    pub(super) fn has_one_for(&self, pod: &EnginePod<'_>) -> bool {
+    fn has_one_for(&self, pod: &EnginePod<'_>) -> bool {
         let Some(models) = self.0.get(pod.pod.name.namespace.as_str()) else {
             return false;
         };

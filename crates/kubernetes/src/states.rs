@@ -78,11 +78,11 @@ impl EngineStates {
             let ready = engine
                 .ready
                 .then(|| known.and_then(|tracked| tracked.ready).unwrap_or(now));
-            let state = classify(
-                engine,
-                has_events(engine),
-                ready.map(|since| now.duration_since(since)),
-            );
+            let state = if has_events(engine) {
+                state_with_events(engine)
+            } else {
+                state_without_events(engine, ready.map(|since| now.duration_since(since)))
+            };
             if known.map(|tracked| tracked.state) != Some(state) {
                 log_state(worker, state, port(worker));
             }
@@ -105,14 +105,20 @@ impl EngineStates {
     }
 }
 
-fn classify(engine: &FoundEngine, has_events: bool, ready: Option<Duration>) -> EngineState {
-    let decodes = engine.definition.spec.role.as_deref() == Some(DECODE);
-    match (has_events, decodes, ready) {
-        (true, true, _) => EngineState::EmittingDecode,
-        (true, false, _) => EngineState::Emitting,
-        (false, true, Some(_)) => EngineState::SilentDecode,
-        (false, false, Some(ready)) if ready >= SILENT_AFTER => EngineState::Silent,
-        (false, _, _) => EngineState::Loading,
+fn decodes(engine: &FoundEngine) -> bool {
+    engine.definition.spec.role.as_deref() == Some(DECODE)
+}
+
+fn state_with_events(engine: &FoundEngine) -> EngineState {
+    if decodes(engine) { EngineState::EmittingDecode } else { EngineState::Emitting }
+}
+
+/// `ready` is the time for which the engine's pod has been ready.
+fn state_without_events(engine: &FoundEngine, ready: Option<Duration>) -> EngineState {
+    match ready {
+        Some(_) if decodes(engine) => EngineState::SilentDecode,
+        Some(ready) if ready >= SILENT_AFTER => EngineState::Silent,
+        _ => EngineState::Loading,
     }
 }
 

@@ -56,7 +56,7 @@ pub(super) fn ranks_of(
     let (mut ranks, is_first_known) = match told.filter(|told| told.first().is_some_and(fits)) {
         Some(told) => (told.to_vec(), true),
         None => (
-            vec![first_rank(pod, layout.first.unwrap_or(0), told.is_some())?],
+            vec![first_rank(pod, layout.first.unwrap_or(0), told)?],
             layout.first.is_some(),
         ),
     };
@@ -86,11 +86,12 @@ fn is_port_of(declared: u16, first: &RankPorts) -> bool {
     [first.publish, first.publish.wrapping_sub(first.rank)].contains(&declared.into())
 }
 
-/// Returns the ports of the pod's first rank by its named ports and its command line.
+/// Returns the ports of the pod's first rank by its named ports and its command line. `told` is the ranks that the
+/// engine has reported, if it has answered.
 fn first_rank(
     pod: &EnginePod<'_>,
     rank: u32,
-    has_engine_answered: bool,
+    told: Option<&[RankPorts]>,
 ) -> Result<RankPorts, Verdict> {
     let at_rank = |publish: u16, replay: Option<u16>| {
         RankPorts {
@@ -113,7 +114,7 @@ fn first_rank(
         }
         (Some(port), _) => Ok(at_rank(port, replay)),
         (None, Ok(events)) => Ok(at_rank(events.publish, replay)),
-        (None, Err(Verdict::NoPort { .. })) if has_engine_answered => Err(Verdict::NoPort {
+        (None, Err(Verdict::NoPort { .. })) if told.is_some() => Err(Verdict::NoPort {
             reason: "the engine reports no KV events at its own address; start it with --kv-events-config"
                 .into(),
         }),

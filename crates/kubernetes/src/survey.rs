@@ -105,14 +105,14 @@ pub async fn nearest_labels(config: &DiscoveryConfig) -> Result<String, Discover
     Ok(format_suggestions(
         &pod_terms,
         &service_terms,
-        pods.is_empty(),
+        pods.len(),
     ))
 }
 
 fn format_suggestions(
     pod_terms: &[NearTerm],
     service_terms: &[NearTerm],
-    is_without_pods: bool,
+    pod_count: usize,
 ) -> String {
     let mut text = String::new();
     for (kind, terms) in [("pod", pod_terms), ("Service", service_terms)] {
@@ -120,7 +120,7 @@ fn format_suggestions(
             let _ = write!(text, "; {} ({kind}): {}", term.term, term.hint);
         }
     }
-    if is_without_pods {
+    if pod_count == 0 {
         text.push_str("; the namespace has no pods: check discovery.namespace");
     }
     text
@@ -133,7 +133,7 @@ impl Survey {
         format_suggestions(
             &self.pod_terms,
             &self.service_terms,
-            self.selection.pods == 0,
+            self.selection.pods,
         )
     }
 }

@@ -13,7 +13,7 @@ use kvindex_engines::workers::WorkerDefinition;
 use kvindex_kubernetes::{
     self as kubernetes, Condition, Conditions, DiscoveryConfig, DiscoveryFailure, DpRanks,
     EngineFacts, EngineStates, Evaluation, FoundEngine, KnownFacts, KnownWorker, KubeClient,
-    KubeWatches, evaluate, nearest_labels, plan,
+    KubeWatches, SettingsState, evaluate, nearest_labels, plan,
 };
 use kvindex_net::Tasks;
 use tokio::sync::watch;
@@ -210,7 +210,7 @@ impl Discovery {
             if current.pods && current.selection {
                 self.synced_since.get_or_insert(now);
             }
-            let plan = plan(&found, &known, current, self.is_untried(now));
+            let plan = plan(&found, &known, current, self.settings_state(now));
             self.log_foreign(&plan.foreign);
             let kept = plan.kept;
             self.gauges.set_pods(&found, plan.kept);
@@ -290,13 +290,12 @@ impl Discovery {
         self.conditions.begin(DiscoveryFailure::new(condition, why));
     }
 
-    /// Returns whether the current settings have found no engine yet and have been in use for less than a resync
-    /// interval.
-    fn is_untried(&self, now: Instant) -> bool {
+    /// Settings are untried while they have found no engine yet and have been in use for less than a resync interval.
+    fn settings_state(&self, now: Instant) -> SettingsState {
         let is_recent = self
             .synced_since
             .is_none_or(|since| now.saturating_duration_since(since) < self.config.resync);
-        is_recent && self.last_good_config.as_ref() != Some(&self.config)
+        if is_recent && self.last_good_config.as_ref() != Some(&self.config) { SettingsState::Untried } else { SettingsState::Tried }
     }
 
     fn log_foreign(&mut self, foreign: &[WorkerId]) {

@@ -9,7 +9,7 @@ mod words;
 
 use std::collections::BTreeMap;
 
-use words::{LIST_SEPARATOR, Scanner, Separator, split_assignment};
+use words::{Assignment, LIST_SEPARATOR, Scanner, Separator, split_assignment};
 
 /// Marks a value that is not known. A variable's name follows it, if the value is that variable's.
 pub(crate) const UNKNOWN: char = '\u{e000}';
@@ -172,7 +172,7 @@ impl Shell<'_> {
 
     fn assign(&mut self, words: &[String], runs: Truth) {
         let words = words.iter().skip_while(|word| word.starts_with('-'));
-        for (name, appends, value) in words.map_while(|word| split_assignment(word)) {
+        for Assignment { name, appends, value } in words.map_while(|word| split_assignment(word)) {
             let before = if appends {
                 self.variables.get(name).unwrap_or_default()
             } else {

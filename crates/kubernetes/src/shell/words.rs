@@ -124,7 +124,7 @@ impl<'a> Scanner<'a> {
 
     /// Reads one word. Its expansions can make it several, or none.
     fn word(&mut self, variables: &mut Variables) -> Vec<String> {
-        let Some((_, appends, value)) = split_assignment(self.rest) else {
+        let Some(Assignment { appends, value, .. }) = split_assignment(self.rest) else {
             return self.fields(variables);
         };
         let mut assignment = self.rest[..self.rest.len() - value.len()].to_owned();
@@ -297,12 +297,20 @@ pub(super) fn split_name(text: &str) -> (&str, &str) {
     )
 }
 
-/// Splits `NAME=VALUE` or `NAME+=VALUE` into the name, whether the value is appended, and the value.
-pub(super) fn split_assignment(text: &str) -> Option<(&str, bool, &str)> {
+/// The parts of `NAME=VALUE` or `NAME+=VALUE`.
+pub(super) struct Assignment<'a> {
+    pub(super) name: &'a str,
+    /// Whether the operator is `+=`.
+    pub(super) appends: bool,
+    pub(super) value: &'a str,
+}
+
+/// Returns `None` if the text is no assignment.
+pub(super) fn split_assignment(text: &str) -> Option<Assignment<'_>> {
     let (name, rest) = split_name(text);
-    let value = rest
-        .strip_prefix("+=")
-        .or(rest.strip_prefix('='))
-        .filter(|_| !name.is_empty())?;
-    Some((name, rest.starts_with('+'), value))
+    if name.is_empty() {
+        return None;
+    }
+    let value = rest.strip_prefix("+=").or(rest.strip_prefix('='))?;
+    Some(Assignment { name, appends: rest.starts_with('+'), value })
 }
