@@ -1,6 +1,6 @@
 //! `kvindex demo`: compares round robin with the scheduler, and checks the index against recorded engines.
 
-use kvindex_demo::check::RecordingCheck;
+use kvindex_demo::check::{AfterCheck, RecordingCheck};
 use kvindex_demo::comparison::RoutingComparison;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -40,7 +40,12 @@ pub(crate) fn run(args: &DemoArgs, format: Output) -> anyhow::Result<ExitCode> {
     } else if format == Output::Table {
         output::line(&check.intro())?;
     }
-    let report = check.run(args.stay)?;
+    let after = if args.stay {
+        AfterCheck::Stay
+    } else {
+        AfterCheck::Stop
+    };
+    let report = check.run(after)?;
     match format {
         Output::Json => output::json_line(&report.json)?,
         Output::Table if is_brief && report.is_good && !args.stay => {

@@ -12,7 +12,7 @@ use crate::scheduled::ScheduledRouter;
 use crate::setup::{Routing, Setup};
 use crate::trace::{BLOCK_TOKENS, Request, block_count};
 use crate::traffic::Traffic;
-use kvindex_demo::model::{EngineEvent, EngineModel};
+use kvindex_demo::model::{EngineEvent, EngineModel, Stages};
 
 /// Seconds from a router to an engine's queue, and for each token of the prompt.
 const HOP_S: f64 = 0.005;
@@ -64,11 +64,16 @@ struct Replay<'a> {
 /// # Panics
 /// Panics if there is no request, or if one does not fit into an engine's memory.
 pub fn replay(requests: &[Request], setup: Setup, observer: &mut dyn Observer) -> Figures {
+    let stages = if setup.decodes {
+        Stages::PrefillAndDecode
+    } else {
+        Stages::Prefill
+    };
     let engine = |number| {
         EngineModel::new(
             setup.cache_blocks,
             BLOCK_TOKENS,
-            setup.decodes,
+            stages,
             [1.0, setup.slowness][number % 2],
         )
     };

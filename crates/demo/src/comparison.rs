@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::check::progress_bar;
 use crate::engine::EngineOptions;
-use crate::testbed::{Reply, Testbed, post};
+use crate::testbed::{EngineSpec, Reply, Testbed, post};
 
 const ENGINES: [&str; 4] = ["engine-0", "engine-1", "engine-2", "engine-3"];
 /// With a multiple of the number of engines, round robin would keep each conversation on its engine by accident.
@@ -71,10 +71,10 @@ async fn measure(
         slowness: 1.0,
         ..EngineOptions::default()
     };
-    let mut testbed = Testbed::start(&ENGINES.map(|id| (id, None, None)), options).await?;
+    let mut testbed = Testbed::start(&ENGINES.map(EngineSpec::new), options).await?;
     let began = Instant::now();
     let converse = async |conversation| {
-        let mut chat = testbed.chat("", true);
+        let mut chat = testbed.streamed_chat("");
         let mut replies = Vec::new();
         for turn in 0..TURNS {
             sleep_until(began + INTERVAL * (turn * CONVERSATIONS + conversation)).await;

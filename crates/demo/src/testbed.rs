@@ -20,8 +20,48 @@ use kvindex_gateway::{GatewayOptions, Router, RouterOptions};
 /// Time limit for each step on a busy machine.
 pub const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// An engine: its worker id, role and prefill-decode group.
-pub type EngineSpec = (&'static str, Option<&'static str>, Option<&'static str>);
+/// An engine of a [`Testbed`].
+#[derive(Debug, Clone, Copy)]
+pub struct EngineSpec {
+    /// The worker id.
+    pub id: &'static str,
+    /// The role; `None` for an engine that runs both stages.
+    pub role: Option<&'static str>,
+    /// The prefill-decode group.
+    pub group: Option<&'static str>,
+}
+
+impl EngineSpec {
+    /// Describes an engine without a role.
+    #[must_use]
+    pub const fn new(id: &'static str) -> Self {
+        Self {
+            id,
+            role: None,
+            group: None,
+        }
+    }
+
+    /// Describes the prefill engine of a group.
+    #[must_use]
+    pub const fn prefill(id: &'static str, group: &'static str) -> Self {
+        Self {
+            id,
+            role: Some("prefill"),
+            group: Some(group),
+        }
+    }
+
+    /// Describes the decode engine of a group.
+    #[must_use]
+    pub const fn decode(id: &'static str, group: &'static str) -> Self {
+        Self {
+            id,
+            role: Some("decode"),
+            group: Some(group),
+        }
+    }
+}
 
 /// An index, engines and a router.
 pub struct Testbed {
@@ -150,7 +190,7 @@ impl Testbed {
             .admin_timeout(STEP_TIMEOUT);
         let client = Client::connect(config.clone())?;
         let mut engines = Vec::new();
-        for (id, role, group) in specs {
+        for EngineSpec { id, role, group } in specs {
             let engine = Engine::start(options.clone()).await?;
             let worker = v1::RegisterRequest {
                 role: role.map(str::to_owned),
@@ -230,14 +270,22 @@ impl Testbed {
 
     /// Returns a chat request with one user message.
     #[must_use]
-    pub fn chat(&self, words: &str, stream: bool) -> Value {
+    pub fn chat(&self, words: &str) -> Value {
         json!({
             "model": self.model,
             "messages": [{"role": "user", "content": words}],
-            "stream": stream,
+            "stream": false,
             "stream_options": {"include_usage": true},
             "max_tokens": 8,
         })
+    }
+
+    /// Returns a [`Testbed::chat`] whose response is a stream of events.
+    #[must_use]
+    pub fn streamed_chat(&self, words: &str) -> Value {
+        let mut chat = self.chat(words);
+        chat["stream"] = true.into();
+        chat
     }
 
     /// Sends a POST request to the router.

@@ -20,7 +20,7 @@ const QUESTIONS: [&str; 2] = ["Summarize it.", "Who is the hero?"];
 /// About 9,000 prompt tokens per second.
 const SLOWNESS: f64 = 2.0;
 
-const TWO_ENGINES: [EngineSpec; 2] = [("engine-0", None, None), ("engine-1", None, None)];
+const TWO_ENGINES: [EngineSpec; 2] = [EngineSpec::new("engine-0"), EngineSpec::new("engine-1")];
 
 /// Runs the demo with the program `envoy` and a picker in front of two engines, and returns its output.
 ///
@@ -107,7 +107,7 @@ async fn ask_questions(mut testbed: Testbed) -> anyhow::Result<String> {
     );
     let mut saved = 0;
     for question in QUESTIONS {
-        let chat = testbed.chat(&(DOCUMENT.repeat(DOCUMENT_REPEATS) + question), true);
+        let chat = testbed.streamed_chat(&(DOCUMENT.repeat(DOCUMENT_REPEATS) + question));
         let token_ids = testbed.tokens(&chat).await?;
         let reply = testbed
             .post_with("/v1/chat/completions", &[("x-kvindex-explain", "1")], &chat)

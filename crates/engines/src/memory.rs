@@ -148,10 +148,15 @@ impl PromptMemory {
             tokens: token_ids.len() / 4,
             text_bytes: end.bytes.max(1),
         };
-        self.prompts.insert(ScopedKey::new(scope, end.hash), Arc::new(prompt));
+        self.prompts
+            .insert(ScopedKey::new(scope, end.hash), Arc::new(prompt));
         let mut next_bytes = MIN_DISTANCE;
         for key in outline.keys.iter().filter(|key| key.bytes <= end.bytes) {
-            let is_earlier_turn = *key != end && self.prompts.remove(&ScopedKey::new(scope, key.hash)).is_some();
+            let is_earlier_turn = *key != end
+                && self
+                    .prompts
+                    .remove(&ScopedKey::new(scope, key.hash))
+                    .is_some();
             let is_spaced = key.bytes >= next_bytes;
             if is_spaced {
                 next_bytes = key.bytes + MIN_DISTANCE.max(key.bytes / KEY_SPACING);

@@ -371,7 +371,9 @@ impl FlagList {
         let first = number(&["--data-parallel-rank", "-dpn"])
             .or(number(&["--data-parallel-start-rank", "-dpr"]));
         let is_follower = self.has(&["--headless"]);
-        let has_rust_server = variables.get("VLLM_USE_RUST_FRONTEND").is_some_and(|value| value == "1");
+        let has_rust_server = variables
+            .get("VLLM_USE_RUST_FRONTEND")
+            .is_some_and(|value| value == "1");
         let routing = if self.has(&["--data-parallel-multi-port-external-lb", "-dpm"]) {
             RankRouting::PortPerRank
         } else if is_follower || has_rust_server {

@@ -171,7 +171,11 @@ pub(super) fn engine_of<'a>(
     Ok(FoundEngine {
         definition,
         ready: pod.pod.ready,
-        recency: Recency { container_started: run.started, pod_created: pod.pod.created, pod_uid: pod.pod.uid.clone() },
+        recency: Recency {
+            container_started: run.started,
+            pod_created: pod.pod.created,
+            pod_uid: pod.pod.uid.clone(),
+        },
         base: Endpoint::Tcp {
             host: host(ip),
             port,

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use kvindex_core::WorkerId;
 use kvindex_core::command::GapPolicy;
 
-use super::definition::{Recency, FoundEngine, PodContext, engine_of};
+use super::definition::{FoundEngine, PodContext, Recency, engine_of};
 use super::engine_pod::EnginePod;
 use super::facts::KnownFacts;
 use super::leaders::Leaders;
@@ -277,10 +277,7 @@ fn selection(
         service_selector: config.service_selector.as_ref().map(ToString::to_string),
         pods: objects.pods.len(),
         selected: reports().filter(|report| report.is_selected()).count(),
-        engines: evaluated
-            .iter()
-            .filter(|pod| pod.engine.is_some())
-            .count(),
+        engines: evaluated.iter().filter(|pod| pod.engine.is_some()).count(),
         starting: count_selected(|verdict| matches!(verdict, Verdict::NotYet { .. })),
         ended: count_selected(|verdict| matches!(verdict, Verdict::Gone { .. })),
         services,

@@ -110,7 +110,11 @@ fn decodes(engine: &FoundEngine) -> bool {
 }
 
 fn state_with_events(engine: &FoundEngine) -> EngineState {
-    if decodes(engine) { EngineState::EmittingDecode } else { EngineState::Emitting }
+    if decodes(engine) {
+        EngineState::EmittingDecode
+    } else {
+        EngineState::Emitting
+    }
 }
 
 /// `ready` is the time for which the engine's pod has been ready.

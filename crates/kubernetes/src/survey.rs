@@ -102,11 +102,7 @@ pub async fn nearest_labels(config: &DiscoveryConfig) -> Result<String, Discover
     let services: Vec<_> = services.iter().collect();
     let pod_terms = terms(config.pod_selector.as_ref(), &pods);
     let service_terms = terms(config.service_selector.as_ref(), &services);
-    Ok(format_suggestions(
-        &pod_terms,
-        &service_terms,
-        pods.len(),
-    ))
+    Ok(format_suggestions(&pod_terms, &service_terms, pods.len()))
 }
 
 fn format_suggestions(
@@ -130,10 +126,6 @@ impl Survey {
     /// Returns the selector terms without matches, each with similar existing labels, to be appended to a sentence.
     #[must_use]
     pub fn nearest_text(&self) -> String {
-        format_suggestions(
-            &self.pod_terms,
-            &self.service_terms,
-            self.selection.pods,
-        )
+        format_suggestions(&self.pod_terms, &self.service_terms, self.selection.pods)
     }
 }

@@ -126,6 +126,13 @@ fn only_reachable_addresses_are_advertisable() {
             "{ip}"
         );
     }
-    assert_eq!(AddressScope::Loopback.why_not_advertisable(AddressScope::Loopback), None);
-    assert!(AddressScope::LinkLocal.why_not_advertisable(AddressScope::Loopback).is_some());
+    assert_eq!(
+        AddressScope::Loopback.why_not_advertisable(AddressScope::Loopback),
+        None
+    );
+    assert!(
+        AddressScope::LinkLocal
+            .why_not_advertisable(AddressScope::Loopback)
+            .is_some()
+    );
 }

@@ -82,7 +82,9 @@ impl Remote {
     pub(crate) fn tune(self, socket: &SockRef<'_>) -> io::Result<()> {
         // Send small responses without delay.
         socket.set_tcp_nodelay(true)?;
-        let keep_alive = TcpKeepalive::new().with_time(KEEP_ALIVE_IDLE).with_interval(KEEP_ALIVE_INTERVAL);
+        let keep_alive = TcpKeepalive::new()
+            .with_time(KEEP_ALIVE_IDLE)
+            .with_interval(KEEP_ALIVE_INTERVAL);
         socket.set_tcp_keepalive(&keep_alive)?;
         #[cfg(target_os = "linux")]
         {

@@ -137,8 +137,7 @@ impl Fleet {
         };
         engines_of(placement).for_each(|engine| self.engine_mut(engine).end_prefill(now, id));
         if placement.decode.is_some() {
-            self.engine_mut(placement.prefill)
-                .remove_request(now, id);
+            self.engine_mut(placement.prefill).remove_request(now, id);
         }
     }
 

@@ -1,7 +1,7 @@
 //! Tests of the commands that show why prompts miss: queries that cannot match, `explain --prompts`, text, and `clear`.
 
 use kvindex_demo::engine::EngineOptions;
-use kvindex_demo::testbed::Testbed;
+use kvindex_demo::testbed::{EngineSpec, Testbed};
 use serde_json::{Value, json};
 
 use crate::node::{Node, run_with_input};
@@ -137,11 +137,11 @@ fn summary_finds_a_token_that_changes_with_each_prompt() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_engine_tokenizes_text_and_chats() {
-    let testbed = Testbed::start(&[("one", None, None)], EngineOptions::default())
+    let testbed = Testbed::start(&[EngineSpec::new("one")], EngineOptions::default())
         .await
         .unwrap();
     let text = "0123456789".repeat(5);
-    let chat = testbed.chat(&text, false);
+    let chat = testbed.chat(&text);
     testbed.post("/v1/chat/completions", &chat).await.unwrap();
     testbed
         .wait_cached("one", &testbed.tokens(&chat).await.unwrap(), 64)

@@ -6,7 +6,7 @@ use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
-const ONE_AND_TWO: [EngineSpec; 2] = [("one", None, None), ("two", None, None)];
+const ONE_AND_TWO: [EngineSpec; 2] = [EngineSpec::new("one"), EngineSpec::new("two")];
 
 /// Time limit for anything on a busy machine.
 const SOON: Duration = Duration::from_secs(60);
@@ -44,7 +44,7 @@ impl Program {
     }
 
     fn request(&self, stage: &Testbed, tokens: u64) -> (String, serde_json::Value) {
-        let mut chat = stage.chat("Hans", true);
+        let mut chat = stage.streamed_chat("Hans");
         chat["max_tokens"] = tokens.into();
         (format!("{}/v1/chat/completions", self.url), chat)
     }

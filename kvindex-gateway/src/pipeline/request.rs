@@ -2,8 +2,8 @@
 
 use axum::http::{HeaderMap, header};
 use bytes::Bytes;
-use kvindex_net::trace::{self, Transport};
 use kvindex_engines::{Api, MAX_MODEL_BYTES, RequestBody, large_work};
+use kvindex_net::trace::{self, Transport};
 use std::time::Instant;
 
 use super::Pipeline;

@@ -61,7 +61,7 @@ async fn recording_server() -> (String, Requests) {
 }
 
 fn ids(stage: &Testbed) -> Value {
-    let mut request = stage.chat("", false);
+    let mut request = stage.chat("");
     let fields = request.as_object_mut().unwrap();
     fields.remove("messages");
     fields.insert("prompt".into(), (100..164).collect());
@@ -118,11 +118,7 @@ async fn proxy_receives_the_pair_chosen_by_the_router() {
         .await
         .unwrap();
     let reply = stage
-        .post_with(
-            "/v1/chat/completions",
-            &FORGED,
-            &stage.chat(&story("Hans"), false),
-        )
+        .post_with("/v1/chat/completions", &FORGED, &stage.chat(&story("Hans")))
         .await
         .unwrap();
     assert_eq!(reply.status, 200, "{}", reply.text());

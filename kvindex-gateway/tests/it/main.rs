@@ -9,13 +9,13 @@ use kvindex_demo::testbed::{EngineSpec, Reply, STEP_TIMEOUT, Testbed, post, regi
 use serde_json::{Value, json};
 use std::time::{Duration, Instant};
 
-const ONE_AND_TWO: [EngineSpec; 2] = [("one", None, None), ("two", None, None)];
+const ONE_AND_TWO: [EngineSpec; 2] = [EngineSpec::new("one"), EngineSpec::new("two")];
 
 const GROUPS: [EngineSpec; 4] = [
-    ("p0", Some("prefill"), Some("a")),
-    ("d0", Some("decode"), Some("a")),
-    ("p1", Some("prefill"), Some("b")),
-    ("d1", Some("decode"), Some("b")),
+    EngineSpec::prefill("p0", "a"),
+    EngineSpec::decode("d0", "a"),
+    EngineSpec::prefill("p1", "b"),
+    EngineSpec::decode("d1", "b"),
 ];
 
 /// Returns about 400 tokens, one per byte.
@@ -62,7 +62,7 @@ async fn repeated_prompt_returns_to_its_engine_and_match_is_exact() {
         .unwrap();
     let mut workers = Vec::new();
     for name in ["Hans", "Grete", "Else"] {
-        let chat = stage.chat(&story(name), false);
+        let chat = stage.chat(&story(name));
         let tokens = stage.tokens(&chat).await.unwrap();
         let first = stage.post("/v1/chat/completions", &chat).await.unwrap();
         assert_eq!(first.status, 200, "{}", first.text());
@@ -97,18 +97,12 @@ async fn cached_tokens_of_whole_and_streamed_responses_are_reported() {
     let stage = Testbed::start(&ONE_AND_TWO[..1], EngineOptions::default())
         .await
         .unwrap();
-    for stream in [false, false, true] {
-        stage
-            .post("/v1/chat/completions", &stage.chat(&story("Hans"), stream))
-            .await
-            .unwrap();
+    let whole = stage.chat(&story("Hans"));
+    let streamed = stage.streamed_chat(&story("Hans"));
+    for chat in [&whole, &whole, &streamed] {
+        stage.post("/v1/chat/completions", chat).await.unwrap();
     }
-    let expected = 2 * whole_blocks(
-        &stage
-            .tokens(&stage.chat(&story("Hans"), false))
-            .await
-            .unwrap(),
-    );
+    let expected = 2 * whole_blocks(&stage.tokens(&stage.chat(&story("Hans"))).await.unwrap());
     let reported = async {
         while stage.client.hits(Default::default()).await.unwrap().models[0].bins[0].tokens
             != expected
@@ -126,7 +120,7 @@ async fn streamed_chat_uses_a_pair_of_the_same_group() {
     let stage = Testbed::start(&GROUPS, EngineOptions::default())
         .await
         .unwrap();
-    let chat = stage.chat(&story("Hans"), true);
+    let chat = stage.streamed_chat(&story("Hans"));
     let tokens = stage.tokens(&chat).await.unwrap();
     let first = stage.post("/v1/chat/completions", &chat).await.unwrap();
     assert_eq!(first.status, 200, "{}", first.text());
@@ -200,7 +194,7 @@ async fn repeated_prompt_returns_to_its_data_parallel_rank() {
     };
     let stage = Testbed::start(&ONE_AND_TWO[..1], options).await.unwrap();
     for name in ["Hans", "Grete"] {
-        let chat = stage.chat(&story(name), false);
+        let chat = stage.chat(&story(name));
         let tokens = stage.tokens(&chat).await.unwrap();
         assert_eq!(
             stage
@@ -232,7 +226,7 @@ async fn equal_prompts_share_an_engine_before_its_first_event() {
         ..EngineOptions::default()
     };
     let stage = Testbed::start(&ONE_AND_TWO, options).await.unwrap();
-    let chat = stage.chat(&story("Hans"), false);
+    let chat = stage.chat(&story("Hans"));
     let tokens = stage.tokens(&chat).await.unwrap();
     let prompt = PromptTokens::new(chat["model"].as_str().unwrap(), &tokens);
     let holders = async |client: &Client| match client.match_tokens(&prompt).await {
@@ -287,7 +281,7 @@ async fn requests_are_served_without_the_index() {
             break;
         }
         let reply = stage
-            .post("/v1/chat/completions", &stage.chat(&story(&name), true))
+            .post("/v1/chat/completions", &stage.streamed_chat(&story(&name)))
             .await
             .unwrap();
         assert_eq!(reply.status, 200, "{}", reply.text());
@@ -310,7 +304,7 @@ async fn requests_succeed_after_an_engine_stops() {
     let mut stage = Testbed::start(&ONE_AND_TWO, EngineOptions::default())
         .await
         .unwrap();
-    let chat = stage.chat(&story("Hans"), false);
+    let chat = stage.chat(&story("Hans"));
     let tokens = stage.tokens(&chat).await.unwrap();
     let first = stage.post("/v1/chat/completions", &chat).await.unwrap();
     let worker = first.header("x-kvindex-worker").to_owned();

@@ -136,7 +136,11 @@ mod tests {
     fn sidecar_that_connects_from_loopback_to_the_pod_address_is_remote() {
         let request = Request::post("/v1/workers").body(()).unwrap();
         let connection = |from: &str, to: &str| {
-            ConnectionInfo::new(from.parse().unwrap(), to.parse().unwrap(), &kvindex_net::TlsMode::Plaintext)
+            ConnectionInfo::new(
+                from.parse().unwrap(),
+                to.parse().unwrap(),
+                &kvindex_net::TlsMode::Plaintext,
+            )
         };
         assert!(check_local(&request, connection("127.0.0.6:1", "192.0.2.2:9590")).is_err());
         assert!(

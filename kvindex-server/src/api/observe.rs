@@ -20,7 +20,11 @@ pub(super) async fn observe<F: Future<Output = Response>>(
     next: impl FnOnce(Request) -> F,
 ) -> Response {
     let arrived = Arrived::now(request.headers());
-    let transport = if method.is_grpc { Transport::Grpc } else { Transport::Http };
+    let transport = if method.is_grpc {
+        Transport::Grpc
+    } else {
+        Transport::Http
+    };
     request.extensions_mut().insert(arrived);
     let span = trace::span_of(method.spec.name, transport, request.headers());
     let response = next(request).instrument(span.clone()).await;

@@ -33,7 +33,10 @@ pub(super) fn check(config: &Config, findings: &mut Vec<Finding>) {
 fn certificates(config: &Config, findings: &mut Vec<Finding>) {
     let mut certificates = Vec::new();
     if let Some(tls) = &config.tls.public {
-        certificates.push(("public", examine_public_certificate(&tls.files, tls.client_auth)));
+        certificates.push((
+            "public",
+            examine_public_certificate(&tls.files, tls.client_auth),
+        ));
     }
     if let Some(tls) = &config.tls.peer {
         certificates.push(("peer", examine_peer_certificate(&tls.files)));

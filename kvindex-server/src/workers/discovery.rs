@@ -295,7 +295,11 @@ impl Discovery {
         let is_recent = self
             .synced_since
             .is_none_or(|since| now.saturating_duration_since(since) < self.config.resync);
-        if is_recent && self.last_good_config.as_ref() != Some(&self.config) { SettingsState::Untried } else { SettingsState::Tried }
+        if is_recent && self.last_good_config.as_ref() != Some(&self.config) {
+            SettingsState::Untried
+        } else {
+            SettingsState::Tried
+        }
     }
 
     fn log_foreign(&mut self, foreign: &[WorkerId]) {

@@ -7,17 +7,14 @@ pub(super) fn description(name: &str) -> &'static str {
     Doubt::from_name(name).map_or("", Doubt::description)
 }
 
-/// Returns true if the doubt can make an answer too high or, if `too_high` is false, too low. An unknown doubt can do
-/// both.
-pub(super) fn explains(name: &str, too_high: bool) -> bool {
-    let allows = |doubt: Doubt| {
-        if too_high {
-            doubt.may_be_too_long()
-        } else {
-            doubt.may_be_too_short()
-        }
-    };
-    Doubt::from_name(name).is_none_or(allows)
+/// Returns true if the doubt can make an answer too high. An unknown doubt can.
+pub(super) fn explains_too_high(name: &str) -> bool {
+    Doubt::from_name(name).is_none_or(|doubt| doubt.may_be_too_long())
+}
+
+/// Returns true if the doubt can make an answer too low. An unknown doubt can.
+pub(super) fn explains_too_low(name: &str) -> bool {
+    Doubt::from_name(name).is_none_or(|doubt| doubt.may_be_too_short())
 }
 
 #[cfg(test)]
@@ -26,7 +23,7 @@ mod tests {
 
     #[test]
     fn a_doubt_explains_one_direction_or_both() {
-        let both = |name| (explains(name, true), explains(name, false));
+        let both = |name| (explains_too_high(name), explains_too_low(name));
         assert_eq!(both("hidden_identity"), (true, false));
         assert_eq!(both("unplaced_blocks"), (false, true));
         assert_eq!(both("repeated_reports"), (true, true));

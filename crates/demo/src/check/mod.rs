@@ -31,6 +31,15 @@ pub struct RecordingCheck {
     commands: Option<stay::SampleCommands>,
 }
 
+/// What the nodes do after a [`RecordingCheck`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum AfterCheck {
+    /// They stop.
+    Stop,
+    /// They keep running, so the report has commands to try.
+    Stay,
+}
+
 /// The result of a [`RecordingCheck`].
 #[derive(Debug)]
 pub struct CheckReport {
@@ -66,11 +75,11 @@ impl RecordingCheck {
         show::intro(&self.case, &self.setup)
     }
 
-    /// Plays the recording. With `suggests_commands`, the report has commands to try at the running node.
+    /// Plays the recording.
     ///
     /// # Errors
     /// Returns an error if a node fails, or the nodes of a cluster disagree.
-    pub fn run(&mut self, suggests_commands: bool) -> anyhow::Result<CheckReport> {
+    pub fn run(&mut self, after: AfterCheck) -> anyhow::Result<CheckReport> {
         let Self {
             case,
             setup,
@@ -81,9 +90,10 @@ impl RecordingCheck {
             &checked.tally,
             crate::recording::Baseline::of(&case.header().case),
         );
-        *commands = suggests_commands
-            .then(|| stay::SampleCommands::write(&checked, setup))
-            .transpose()?;
+        *commands = match after {
+            AfterCheck::Stop => None,
+            AfterCheck::Stay => Some(stay::SampleCommands::write(&checked, setup)?),
+        };
         let mut text = show::as_text(case, &checked, &verdict, commands.as_ref());
         let mut json = show::as_json(case, &checked, &verdict, commands.as_ref());
         if let Some(cluster) = setup.verdict()? {

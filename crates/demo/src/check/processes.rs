@@ -147,7 +147,7 @@ impl Processes {
     }
 
     async fn is_ready(&self, number: usize) -> bool {
-        let Ok(status) = self.status(number, false).await else {
+        let Ok(status) = self.status(number).await else {
             return false;
         };
         let fresh = |shard: &v1::ShardState| {
@@ -159,20 +159,19 @@ impl Processes {
     }
 
     /// Returns the status of the cluster as reported by one node.
-    pub(super) async fn status(
+    pub(super) async fn status(&self, number: usize) -> anyhow::Result<v1::ClusterStatusResponse> {
+        self.request_status(number, v1::ClusterStatusRequest::default())
+            .await
+    }
+
+    async fn request_status(
         &self,
         number: usize,
-        digests: bool,
+        request: v1::ClusterStatusRequest,
     ) -> anyhow::Result<v1::ClusterStatusResponse> {
         let address = self.address(number).context("no such node")?;
         let mut client = ClusterServiceClient::connect(format!("http://{address}")).await?;
-        Ok(client
-            .cluster_status(v1::ClusterStatusRequest {
-                digests,
-                probe: false,
-            })
-            .await?
-            .into_inner())
+        Ok(client.cluster_status(request).await?.into_inner())
     }
 
     /// Waits until all nodes have equal digests of every shard. Returns the number of shards.
@@ -181,7 +180,11 @@ impl Processes {
         loop {
             let mut all = Vec::new();
             for number in self.alive() {
-                let shards = self.status(number, true).await?.shards;
+                let request = v1::ClusterStatusRequest {
+                    digests: true,
+                    probe: false,
+                };
+                let shards = self.request_status(number, request).await?.shards;
                 all.push(
                     shards
                         .into_iter()

@@ -178,7 +178,11 @@ impl DemoSetup {
             if due {
                 self.publisher
                     .play_until_with(point, |pos| bar.set_position(pos as u64))?;
-                self.kill_or_restart(point, point == fault_points[0])?;
+                if point == fault_points[0] {
+                    self.kill_node(point)?;
+                } else {
+                    self.restart_node(point)?;
+                }
             }
         }
         self.publisher
@@ -186,39 +190,45 @@ impl DemoSetup {
         Ok(())
     }
 
-    fn kill_or_restart(&mut self, record: usize, kill: bool) -> anyhow::Result<()> {
+    fn kill_node(&mut self, record: usize) -> anyhow::Result<()> {
         let Topology::Cluster(run) = &mut self.topology else {
             return Ok(());
         };
-        if kill {
-            let status = self.runtime.block_on(run.processes.status(0, false))?;
-            // The loss of the node that leads most shards has the largest effect.
-            let led = |id: u64| {
-                status
-                    .shards
-                    .iter()
-                    .filter(|shard| shard.leader == id)
-                    .count()
-            };
-            let victim = status
-                .nodes
+        let status = self.runtime.block_on(run.processes.status(0))?;
+        // The loss of the node that leads most shards has the largest effect.
+        let led = |id: u64| {
+            status
+                .shards
                 .iter()
-                .max_by_key(|node| led(node.node_id))
-                .context("no node")?;
-            let is_victim = |number: &usize| {
-                run.processes
-                    .address(*number)
-                    .is_some_and(|a| a.to_string() == victim.address)
-            };
-            let number = run
-                .processes
-                .alive()
-                .into_iter()
-                .find(is_victim)
-                .context("the node to kill is not running")?;
-            run.processes.kill(number)?;
-            run.killed = Some((number, record));
-        } else if let Some((number, _)) = run.killed {
+                .filter(|shard| shard.leader == id)
+                .count()
+        };
+        let victim = status
+            .nodes
+            .iter()
+            .max_by_key(|node| led(node.node_id))
+            .context("no node")?;
+        let is_victim = |number: &usize| {
+            run.processes
+                .address(*number)
+                .is_some_and(|a| a.to_string() == victim.address)
+        };
+        let number = run
+            .processes
+            .alive()
+            .into_iter()
+            .find(is_victim)
+            .context("the node to kill is not running")?;
+        run.processes.kill(number)?;
+        run.killed = Some((number, record));
+        Ok(())
+    }
+
+    fn restart_node(&mut self, record: usize) -> anyhow::Result<()> {
+        let Topology::Cluster(run) = &mut self.topology else {
+            return Ok(());
+        };
+        if let Some((number, _)) = run.killed {
             run.processes.start_node(number)?;
             run.restarted_at = Some(record);
         }
@@ -441,28 +451,27 @@ async fn start_cluster(nodes: u16) -> anyhow::Result<(Topology, Vec<SocketAddr>)
     Ok((Topology::Cluster(Box::new(run)), addresses))
 }
 
-/// Worker, rank, matched blocks, matched tokens and doubts of an answer.
-type MatchSummary<'a> = (&'a str, u32, u64, u64, &'a [i32]);
+/// The answer for one rank of a worker.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct MatchSummary<'a> {
+    worker_id: &'a str,
+    dp_rank: u32,
+    matched_blocks: u64,
+    matched_tokens: u64,
+    doubts: &'a [i32],
+}
 
 /// Returns the parts of a response that must be equal on all nodes, which leaves out times and lag.
 fn match_summaries(response: &v1::MatchResponse) -> Vec<MatchSummary<'_>> {
     let mut all: Vec<MatchSummary<'_>> = Vec::with_capacity(response.workers.len());
     for worker in &response.workers {
-        let v1::WorkerMatch {
-            worker_id,
-            dp_rank,
-            matched_blocks,
-            matched_tokens,
-            doubts,
-            ..
-        } = worker;
-        all.push((
-            worker_id,
-            *dp_rank,
-            *matched_blocks,
-            *matched_tokens,
-            doubts,
-        ));
+        all.push(MatchSummary {
+            worker_id: &worker.worker_id,
+            dp_rank: worker.dp_rank,
+            matched_blocks: worker.matched_blocks,
+            matched_tokens: worker.matched_tokens,
+            doubts: &worker.doubts,
+        });
     }
     all.sort_unstable();
     all

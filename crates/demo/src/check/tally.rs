@@ -81,13 +81,13 @@ impl Tally {
         if node == engine {
             return;
         }
+        let explains = if node > engine {
+            doubts::explains_too_high
+        } else {
+            doubts::explains_too_low
+        };
         let mut explained = false;
-        for doubt in compared
-            .node
-            .doubts
-            .iter()
-            .filter(|doubt| doubts::explains(doubt, node > engine))
-        {
+        for doubt in compared.node.doubts.iter().filter(|doubt| explains(doubt)) {
             explained = true;
             let mismatches = self.by_doubt.entry(doubt.clone()).or_default();
             mismatches.answers += 1;

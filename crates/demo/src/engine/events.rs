@@ -109,7 +109,9 @@ impl Events {
 
     /// Publishes the events of one step. Does nothing if there are none.
     pub(super) fn publish(&self, events: Vec<Event>) {
-        if let (Some(sender), false) = (&self.sender, events.is_empty()) {
+        if let Some(sender) = &self.sender
+            && !events.is_empty()
+        {
             // Cannot fail: the thread runs until the sender is dropped.
             let _ = sender.send(events);
         }

@@ -71,6 +71,15 @@ pub enum EngineEvent {
     Removed(Vec<u64>),
 }
 
+/// The stages of a request that an engine computes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Stages {
+    /// A request leaves with its first token.
+    Prefill,
+    /// A request stays until its last token.
+    PrefillAndDecode,
+}
+
 /// What an engine's `/metrics` shows.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Metrics {
@@ -100,7 +109,7 @@ struct Steps {
 /// State of an engine. All times are simulated seconds.
 pub struct EngineModel {
     block_tokens: u64,
-    decodes: bool,
+    stages: Stages,
     slowness: f64,
     cache: BlockCache,
     waiting: VecDeque<Job>,
@@ -114,12 +123,12 @@ pub struct EngineModel {
 }
 
 impl EngineModel {
-    /// Creates an idle engine. Unless it `decodes`, a request leaves with its first token. `slowness` multiplies all times.
+    /// Creates an idle engine. `slowness` multiplies all times.
     #[must_use]
-    pub fn new(cache_blocks: usize, block_tokens: u64, decodes: bool, slowness: f64) -> Self {
+    pub fn new(cache_blocks: usize, block_tokens: u64, stages: Stages, slowness: f64) -> Self {
         Self {
             block_tokens,
-            decodes,
+            stages,
             slowness,
             cache: BlockCache::new(cache_blocks),
             waiting: VecDeque::new(),
@@ -196,7 +205,7 @@ impl EngineModel {
                 request: request.number,
                 saved,
             });
-            if self.decodes && request.output > 1 {
+            if self.stages == Stages::PrefillAndDecode && request.output > 1 {
                 self.context_tokens += request.tokens;
                 self.answers.insert(
                     (self.steps_done + request.output - 1, request.number),
@@ -300,7 +309,11 @@ impl EngineModel {
     }
 
     fn blocks_of(&self, request: &Job) -> usize {
-        let output = if self.decodes { request.output } else { 0 };
+        let output = if self.stages == Stages::PrefillAndDecode {
+            request.output
+        } else {
+            0
+        };
         (request.tokens + output).div_ceil(self.block_tokens) as usize
     }
 

@@ -29,7 +29,7 @@ fn run(mut engine: EngineModel, requests: &[Job]) -> Vec<(u64, EngineEvent)> {
 #[test]
 fn long_prompt_is_computed_in_chunks_and_shares_its_last_step() {
     let seen = run(
-        EngineModel::new(100, 512, false, 1.0),
+        EngineModel::new(100, 512, Stages::Prefill, 1.0),
         &[request(0, 10_240, 9, 0), request(1, 1100, 9, 0)],
     );
     // 12 ms + 8,192 × 1.125 × 55 µs. Then 12 ms + (11,840 − 9,216 + 78) × 55 µs.
@@ -73,15 +73,27 @@ fn prompt_delays_a_running_answer() {
     let requests = [request(0, 1024, 11, 0), request(1, 1024, 1, 50)];
     // A prompt takes 57.2 ms, and a step with one answer 12.08 ms.
     assert_eq!(
-        run(EngineModel::new(100, 512, true, 1.0), &requests[..1]).last(),
+        run(
+            EngineModel::new(100, 512, Stages::PrefillAndDecode, 1.0),
+            &requests[..1]
+        )
+        .last(),
         Some(&(190, Finished(0)))
     );
     assert_eq!(
-        run(EngineModel::new(100, 512, true, 1.0), &requests).last(),
+        run(
+            EngineModel::new(100, 512, Stages::PrefillAndDecode, 1.0),
+            &requests
+        )
+        .last(),
         Some(&(247, Finished(0)))
     );
     assert_eq!(
-        run(EngineModel::new(100, 512, true, 2.0), &requests[..1]).last(),
+        run(
+            EngineModel::new(100, 512, Stages::PrefillAndDecode, 2.0),
+            &requests[..1]
+        )
+        .last(),
         Some(&(380, Finished(0)))
     );
 }
@@ -89,7 +101,7 @@ fn prompt_delays_a_running_answer() {
 #[test]
 fn prompt_waits_for_memory_and_evicts_the_end_of_another() {
     let seen = run(
-        EngineModel::new(4, 512, true, 1.0),
+        EngineModel::new(4, 512, Stages::PrefillAndDecode, 1.0),
         &[request(0, 1024, 11, 0), request(1, 1024, 1, 50)],
     );
     for event in [

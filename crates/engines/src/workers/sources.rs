@@ -78,7 +78,11 @@ pub(super) fn from_streams(streams: &[RawStream]) -> Result<Vec<StreamSource>, F
             let endpoint = role
                 .parse(text)
                 .map_err(|message| field_error(role.field(), message))?;
-            let user = EndpointUser { stream: i, rank, role };
+            let user = EndpointUser {
+                stream: i,
+                rank,
+                role,
+            };
             match taken.insert(endpoint.dedup_key(), user) {
                 Some(other) if other.role != role || endpoint.binds() => Err(field_error(
                     role.field(),

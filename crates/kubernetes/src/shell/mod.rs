@@ -172,7 +172,12 @@ impl Shell<'_> {
 
     fn assign(&mut self, words: &[String], runs: Truth) {
         let words = words.iter().skip_while(|word| word.starts_with('-'));
-        for Assignment { name, appends, value } in words.map_while(|word| split_assignment(word)) {
+        for Assignment {
+            name,
+            appends,
+            value,
+        } in words.map_while(|word| split_assignment(word))
+        {
             let before = if appends {
                 self.variables.get(name).unwrap_or_default()
             } else {

@@ -312,5 +312,9 @@ pub(super) fn split_assignment(text: &str) -> Option<Assignment<'_>> {
         return None;
     }
     let value = rest.strip_prefix("+=").or(rest.strip_prefix('='))?;
-    Some(Assignment { name, appends: rest.starts_with('+'), value })
+    Some(Assignment {
+        name,
+        appends: rest.starts_with('+'),
+        value,
+    })
 }

@@ -78,17 +78,18 @@ impl ConnectionLimiter {
     }
 
     /// Returns the next connection within the limit. Cancel safe.
-    pub(crate) async fn accept(
-        &self,
-        listener: &TcpListener,
-    ) -> AcceptedConnection {
+    pub(crate) async fn accept(&self, listener: &TcpListener) -> AcceptedConnection {
         loop {
             match listener.accept().await {
                 Ok((stream, from)) => {
                     let from = canonical(from);
                     // Dropping a refused connection closes it.
                     if let Some(permit) = self.admit(from.ip()) {
-                        return AcceptedConnection { stream, from, permit };
+                        return AcceptedConnection {
+                            stream,
+                            from,
+                            permit,
+                        };
                     }
                 }
                 // The client has closed the connection.

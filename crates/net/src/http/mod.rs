@@ -17,7 +17,8 @@ pub use server::{
     ConnectionInfo, RequestHandler, Server, Timeouts, TlsMode, mark_authorized, serve,
 };
 pub use tls::{
-    CertificateReload, ClientAuth, PeerTls, TlsError, TlsFile, TlsFiles, examine_peer_certificate, examine_public_certificate,
+    CertificateReload, ClientAuth, PeerTls, TlsError, TlsFile, TlsFiles, examine_peer_certificate,
+    examine_public_certificate,
 };
 pub use tls::{PublicTls, explain_tls_error};
 

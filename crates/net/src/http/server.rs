@@ -215,13 +215,21 @@ impl<H: RequestHandler> ClientConnection<H> {
             Err(_) => return tracing::debug!(%from, "closed connection: no data received"),
         };
         if self.info.is_tls != (protocol == ClientProtocol::Tls) {
-            let reason = if self.info.is_tls { self.remote.tls_required() } else { self.remote.tls_not_used() };
+            let reason = if self.info.is_tls {
+                self.remote.tls_required()
+            } else {
+                self.remote.tls_not_used()
+            };
             self.log_refusal(reason);
             reject_connection(stream, protocol, reason).await;
         } else if self.info.is_tls {
             self.handshake(&tls_mode, stream, stopping).await;
         } else {
-            let version = if protocol == ClientProtocol::Http2 { HttpVersion::Http2 } else { HttpVersion::Http1 };
+            let version = if protocol == ClientProtocol::Http2 {
+                HttpVersion::Http2
+            } else {
+                HttpVersion::Http1
+            };
             self.drive(stream, version, stopping).await;
         }
     }
@@ -256,7 +264,11 @@ impl<H: RequestHandler> ClientConnection<H> {
             Err(_) => return tracing::debug!(%from, "TLS handshake timed out"),
         };
         let session = stream.get_ref().1;
-        let version = if session.alpn_protocol() == Some(b"h2") { HttpVersion::Http2 } else { HttpVersion::Http1 };
+        let version = if session.alpn_protocol() == Some(b"h2") {
+            HttpVersion::Http2
+        } else {
+            HttpVersion::Http1
+        };
         self.drive(stream, version, stopping).await;
     }
 
@@ -266,7 +278,10 @@ impl<H: RequestHandler> ClientConnection<H> {
     {
         let from = self.from;
         let info = self.info;
-        let version = match self.remote { Remote::Client => version, Remote::Peer => HttpVersion::Http2 };
+        let version = match self.remote {
+            Remote::Client => version,
+            Remote::Peer => HttpVersion::Http2,
+        };
         let http2 = version == HttpVersion::Http2;
         let has_request = Arc::new(AtomicBool::new(http2));
         let authorized = Authorized::default();

@@ -66,7 +66,10 @@ fn provider() -> Arc<CryptoProvider> {
 ///
 /// # Errors
 /// Returns an error that names the setting if a file cannot be read or used.
-pub fn examine_public_certificate(files: &TlsFiles, client_auth: ClientAuth) -> Result<SystemTime, TlsError> {
+pub fn examine_public_certificate(
+    files: &TlsFiles,
+    client_auth: ClientAuth,
+) -> Result<SystemTime, TlsError> {
     let (_, expiry) = listener_configs(&files.read()?, client_auth)?;
     Ok(unix_time(expiry))
 }
