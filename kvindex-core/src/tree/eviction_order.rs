@@ -78,13 +78,17 @@ fn youngest_first(tree: &PrefixTree, runs: &[NumberedRun<'_>]) -> impl Iterator<
 /// continue after missing blocks, these are all blocks of the run that contains the next known ancestor.
 fn find_parents(tree: &PrefixTree, runs: &[NumberedRun<'_>]) -> Vec<Option<RunPrefix>> {
     let mut parents = vec![None; tree.run_number_limit() as usize];
-    for level in 0..Ancestors::COUNT {
+    for distance in 0..Ancestors::COUNT {
         let wanted = |(number, run, namespace): &NumberedRun<'_>| {
-            let is_needed = level == 0 || namespace.has_holes;
+            let is_needed = distance == 0 || namespace.has_holes;
             if !is_needed || parents[*number as usize].is_some() {
                 return None;
             }
-            Some((*number, run.namespace, tree.ancestors(*number).get(level)?))
+            Some((
+                *number,
+                run.namespace,
+                tree.ancestors(*number).get(distance)?,
+            ))
         };
         let wanted: Vec<(u32, NamespaceId, SequenceHash)> =
             runs.iter().filter_map(wanted).collect();
@@ -103,7 +107,7 @@ fn find_parents(tree: &PrefixTree, runs: &[NumberedRun<'_>]) -> Vec<Option<RunPr
         });
         for (number, namespace, hash) in wanted {
             parents[number as usize] = search.position(namespace, hash).map(|at| {
-                let len = if level == 0 {
+                let len = if distance == 0 {
                     at.offset + 1
                 } else {
                     tree.run(at.run).blocks.len() as u32

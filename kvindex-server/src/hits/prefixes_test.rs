@@ -105,7 +105,7 @@ fn worker(number: usize) -> WorkerId {
 }
 
 #[test]
-fn shared_prefix_is_listed_with_its_share_and_holders() {
+fn shared_prefix_is_listed_with_its_share_and_streams() {
     let mut rig = Rig::new(3);
     rig.store(0, &prompt(0, 5));
     rig.store(1, &prompt(1, 2));

@@ -2,7 +2,7 @@
 
 use kvindex_core::BatchSeq;
 
-use super::verification::{Attempt, Verification};
+use super::verification::{ResumeAttempt, Verification};
 use super::{Action, Arrival, BatchOrigin, Replay, ReplayCause, ReplayState, Sequencer};
 
 /// Longest interval between requests to a failing replay socket, in idle periods.
@@ -205,7 +205,7 @@ impl<B> Sequencer<B> {
         // After a resume, the first failure does not delay the next request, because the index's blocks are unverified
         // until then.
         let resume = self.verification.unverified_resume();
-        if resume.is_none_or(|resume| resume.attempt != Attempt::FirstReplay) {
+        if resume.is_none_or(|resume| resume.attempt != ResumeAttempt::FirstReplay) {
             self.idle_backoff = (self.idle_backoff * 2).min(MAX_IDLE_BACKOFF);
         }
         if let Some(resume) = resume {

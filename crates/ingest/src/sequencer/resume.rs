@@ -15,7 +15,7 @@
 use std::cmp::Ordering;
 
 use super::connection::{BatchOrigin, Connection};
-use super::verification::{Attempt, UnverifiedResume, Verification};
+use super::verification::{ResumeAttempt, UnverifiedResume, Verification};
 use super::{Action, Arrival, ReplayCause, ReplayState, Resume, Sequencer};
 use crate::limits::MAX_RESUME_WAIT_MS;
 use kvindex_core::ids::Generation;
@@ -125,7 +125,7 @@ impl<B> Sequencer<B> {
     /// Returns true if a live batch must wait until a replay has verified its generation, and none is running.
     pub(super) fn needs_verification(&self) -> bool {
         let resume = self.verification.unverified_resume();
-        let wants_replay = resume.is_some_and(|resume| resume.attempt != Attempt::Numbers);
+        let wants_replay = resume.is_some_and(|resume| resume.attempt != ResumeAttempt::Numbers);
         self.replay.is_deferred() || self.config.has_replay && wants_replay
     }
 
@@ -225,14 +225,14 @@ impl<B> Sequencer<B> {
         out: &mut Vec<Action<B>>,
     ) {
         self.replay = ReplayState::NotRequested;
-        if resume.attempt == Attempt::FirstReplay {
+        if resume.attempt == ResumeAttempt::FirstReplay {
             self.verification = Verification::Resumed(UnverifiedResume {
-                attempt: Attempt::AnotherReplay,
+                attempt: ResumeAttempt::AnotherReplay,
                 ..resume
             });
         } else if self.origin == BatchOrigin::LastConnection {
             self.verification = Verification::Resumed(UnverifiedResume {
-                attempt: Attempt::Numbers,
+                attempt: ResumeAttempt::Numbers,
                 ..resume
             });
             let held = self.held.take_all();

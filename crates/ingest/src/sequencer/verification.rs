@@ -24,12 +24,12 @@ pub(super) struct UnverifiedResume {
     /// A number below the last applied one was received. The connection is either older than that batch or of another
     /// generation, so receiving the next number proves nothing.
     pub(super) saw_lower_seq: bool,
-    pub(super) attempt: Attempt,
+    pub(super) attempt: ResumeAttempt,
 }
 
 /// How a resumed stream with a replay socket tries to verify its generation.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) enum Attempt {
+pub(super) enum ResumeAttempt {
     /// By a replay; none has failed.
     #[default]
     FirstReplay,
@@ -46,10 +46,10 @@ impl Verification {
             Self::Verified | Self::Reconnected => Self::Reconnected,
             Self::ReplayFailed | Self::ReplayFailedEarlier => Self::ReplayFailed,
             Self::Resumed(resume) => Self::Resumed(match resume.attempt {
-                Attempt::FirstReplay | Attempt::AnotherReplay => resume,
+                ResumeAttempt::FirstReplay | ResumeAttempt::AnotherReplay => resume,
                 // The replay socket may work again.
-                Attempt::Numbers => UnverifiedResume {
-                    attempt: Attempt::AnotherReplay,
+                ResumeAttempt::Numbers => UnverifiedResume {
+                    attempt: ResumeAttempt::AnotherReplay,
                     ..resume
                 },
             }),

@@ -16,7 +16,7 @@ pub(super) struct RankFilter {
 
 /// The rank that a batch comes from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum BatchOrigin {
+pub(super) enum SourceRank {
     /// The followed rank.
     Followed,
     /// The stream's own rank, after another one was followed until now.
@@ -31,7 +31,7 @@ impl StreamTask {
         let origin = self.ranks.origin(payload);
         let stream = &self.source.stream;
         let endpoint = &self.source.endpoint;
-        if let BatchOrigin::Other(rank) = origin {
+        if let SourceRank::Other(rank) = origin {
             self.shared.counters.another_rank.add(1);
             if self.status.warnings.add(Warning::SeveralRanks) {
                 tracing::warn!(%stream, endpoint, rank = rank.0, "several dp ranks publish on one port; skipping this one");
@@ -44,7 +44,7 @@ impl StreamTask {
                 tracing::warn!(%stream, endpoint, rank = rank.0, "the engine publishes another dp rank; following it");
             }
         }
-        if origin == BatchOrigin::SwitchedToOwn {
+        if origin == SourceRank::SwitchedToOwn {
             self.status.warnings.clear();
             self.status.mark_unverified();
             self.buffer.replaced();
@@ -63,27 +63,27 @@ impl RankFilter {
 
     /// Returns the rank that a batch comes from. A payload without a rank, or one that cannot be read, counts as the
     /// followed rank's.
-    pub(super) fn origin(&mut self, payload: &[u8]) -> BatchOrigin {
+    pub(super) fn origin(&mut self, payload: &[u8]) -> SourceRank {
         // Fast path without skipping the events: the rank is the last field, and a rank below 256 is the last byte.
         // 0xcd starts a longer one.
         if let (Some(DpRank(followed)), [.., marker, _, last]) = (self.followed, payload)
             && followed == u32::from(*last)
             && *marker != 0xcd
         {
-            return BatchOrigin::Followed;
+            return SourceRank::Followed;
         }
         let Some(named) = rank_of(payload) else {
-            return BatchOrigin::Followed;
+            return SourceRank::Followed;
         };
         match self.followed {
-            Some(followed) if followed == named => BatchOrigin::Followed,
-            Some(_) if named != self.own => BatchOrigin::Other(named),
+            Some(followed) if followed == named => SourceRank::Followed,
+            Some(_) if named != self.own => SourceRank::Other(named),
             before => {
                 self.followed = Some(named);
                 if before.is_some() {
-                    BatchOrigin::SwitchedToOwn
+                    SourceRank::SwitchedToOwn
                 } else {
-                    BatchOrigin::Followed
+                    SourceRank::Followed
                 }
             }
         }
@@ -111,7 +111,7 @@ mod tests {
         rmp_serde::to_vec(&(0, [0; 0], rank)).unwrap()
     }
 
-    fn origins(ranks: &mut RankFilter, named: &[u32]) -> Vec<BatchOrigin> {
+    fn origins(ranks: &mut RankFilter, named: &[u32]) -> Vec<SourceRank> {
         named
             .iter()
             .map(|rank| ranks.origin(&batch(*rank)))
@@ -120,7 +120,7 @@ mod tests {
 
     #[test]
     fn own_rank_is_followed_if_several_share_a_port() {
-        use BatchOrigin::{Followed, Other, SwitchedToOwn};
+        use SourceRank::{Followed, Other, SwitchedToOwn};
         for own in [0, 1, 127, 128, 255, 256, 1000] {
             let one = own + 1;
             let two = own + 256;
@@ -159,9 +159,9 @@ mod tests {
     #[test]
     fn substitute_rank_may_change_after_a_reconnect() {
         let mut ranks = RankFilter::new(DpRank(0));
-        assert_eq!(origins(&mut ranks, &[3, 3]), [BatchOrigin::Followed; 2]);
+        assert_eq!(origins(&mut ranks, &[3, 3]), [SourceRank::Followed; 2]);
         ranks.connection_changed();
-        assert_eq!(origins(&mut ranks, &[2, 2]), [BatchOrigin::Followed; 2]);
+        assert_eq!(origins(&mut ranks, &[2, 2]), [SourceRank::Followed; 2]);
     }
 
     #[test]
@@ -177,13 +177,13 @@ mod tests {
         assert!(
             nameless
                 .iter()
-                .all(|payload| ranks.origin(payload) == BatchOrigin::Followed)
+                .all(|payload| ranks.origin(payload) == SourceRank::Followed)
         );
-        assert_eq!(origins(&mut ranks, &[1]), [BatchOrigin::Followed]);
+        assert_eq!(origins(&mut ranks, &[1]), [SourceRank::Followed]);
         assert!(
             nameless
                 .iter()
-                .all(|payload| ranks.origin(payload) == BatchOrigin::Followed)
+                .all(|payload| ranks.origin(payload) == SourceRank::Followed)
         );
     }
 }
