@@ -1,5 +1,24 @@
-//! Trust stamps: how reliable an answer about one stream is. They combine what the index has applied with the state of
-//! ingest: whether the engine is connected, and whether batches are outstanding.
+//! Trust stamps: how reliable an answer about one stream is. Three scales answer three questions:
+//!
+//! | scale | known to | question |
+//! |---|---|---|
+//! | [`Coverage`] | the index | Did it lose batches or blocks *before* its last applied batch? |
+//! | [`SyncPhase`](kvindex_ingest::sequencer::SyncPhase) | ingest | Are there batches *after* that one, or may the engine have restarted? |
+//! | [`TrustState`] | the node | In which direction may a match be wrong? |
+//!
+//! The trust state follows from the other two and from the connection. The first row that applies decides:
+//!
+//! | condition | trust state |
+//! |---|---|
+//! | the stream's task is halted | `Suspect` |
+//! | no batch was applied | `Pending` |
+//! | the node is cut off from the shard's leader | `Suspect` |
+//! | coverage is `Suspect`, or the engine's messages have the wrong frames | `Suspect` |
+//! | the engine is disconnected, or several engines are connected | `Suspect` |
+//! | the phase is `Unverified` | `Suspect` |
+//! | *behind*: the phase is `CatchingUp`, or a received batch is not applied | `Rebuilding`, until it is applied |
+//! | *incomplete*: coverage is `Incomplete` | `Rebuilding`, until the engine restarts or clears its cache |
+//! | otherwise | `Live` |
 
 use kvindex_core::ids::Generation;
 use kvindex_core::state::StreamStamp;
@@ -15,7 +34,12 @@ pub enum TrustState {
     Live,
     /// The answer may be too high or too low.
     Suspect,
-    /// The answer may be too low, never too high.
+    /// The answer may be too low. The API has this one name for two cases, which [`Trust::reason`] tells apart.
+    ///
+    /// A stream that is *behind* catches up by itself. Until then, its answers also lack the latest removals.
+    ///
+    /// An *incomplete* stream has lost batches, or blocks to the memory cap. Its answers are never too high, but nothing
+    /// rebuilds it: a lost block returns only if the engine announces it again.
     Rebuilding,
     /// No batch has been applied yet.
     Pending,
@@ -124,7 +148,6 @@ impl Trust {
 
 /// The worst condition decides: first those with answers too high or too low, then those with answers too low.
 fn state_and_reason(stamp: &StreamStamp, health: StreamHealth) -> (TrustState, &'static str) {
-    const UNREADABLE: &str = "some of the engine's messages could not be read";
     let warns = |warning| health.warnings.has(warning);
     if health.halted {
         return (
@@ -177,24 +200,32 @@ fn state_and_reason(stamp: &StreamStamp, health: StreamHealth) -> (TrustState, &
         );
     }
     if health.behind {
-        return (TrustState::Rebuilding, "some batches are not applied yet");
+        return (TrustState::Rebuilding, BEHIND);
     }
     if stamp.coverage == Coverage::Complete {
         return (TrustState::Live, live_warning(health).unwrap_or_default());
     }
-    let reason = if warns(Warning::SeveralRanks) {
-        SEVERAL_RANKS
-    } else if warns(Warning::Unreadable) {
-        UNREADABLE
-    } else if health.hash_check == HashCheck::Differs {
-        "earlier batches are unknown, or blocks were evicted or cleared, so blocks may be missing; and the engine's \
-         hashes do not match its hash_profile: queries by hashes computed with it find nothing"
-    } else {
-        "earlier batches are unknown, or blocks were evicted or cleared, so blocks may be missing"
-    };
-    (TrustState::Rebuilding, reason)
+    (TrustState::Rebuilding, incomplete_reason(health))
 }
 
+/// Returns why the index lacks blocks of a stream that is not behind.
+fn incomplete_reason(health: StreamHealth) -> &'static str {
+    if health.warnings.has(Warning::SeveralRanks) {
+        SEVERAL_RANKS
+    } else if health.warnings.has(Warning::Unreadable) {
+        UNREADABLE
+    } else if health.hash_check == HashCheck::Differs {
+        "earlier batches are unknown, or blocks were evicted or cleared, so blocks may be missing until the engine \
+         restarts or clears its cache; and the engine's hashes do not match its hash_profile: queries by hashes \
+         computed with it find nothing"
+    } else {
+        "earlier batches are unknown, or blocks were evicted or cleared, so blocks may be missing until the engine \
+         restarts or clears its cache"
+    }
+}
+
+const BEHIND: &str = "some batches are not applied yet";
+const UNREADABLE: &str = "some of the engine's messages could not be read";
 const SEVERAL_RANKS: &str = "several data-parallel ranks publish on this port, and this stream follows one of them: \
                              add a stream for each of the others";
 
@@ -264,6 +295,22 @@ mod tests {
             let case = format!("{applied:?} {coverage:?} {connected} {behind}");
             assert_eq!(judge(applied, coverage, connected, behind), state, "{case}");
         }
+    }
+
+    #[test]
+    fn reason_tells_a_stream_that_is_behind_from_an_incomplete_one() {
+        let incomplete = StreamStamp {
+            applied: Some(BatchSeq(3)),
+            coverage: Coverage::Incomplete,
+            ..StreamStamp::default()
+        };
+        let behind = StreamHealth {
+            behind: true,
+            ..StreamHealth::PUSHED
+        };
+        let reason = |health| Trust::evaluate(&incomplete, health).reason;
+        assert!(reason(behind).contains("not applied yet"));
+        assert!(reason(StreamHealth::PUSHED).contains("until the engine restarts"));
     }
 
     #[test]

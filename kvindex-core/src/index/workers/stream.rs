@@ -14,7 +14,8 @@ use crate::index::namespaces::WorkerSerial;
 use crate::tree::owner_set::{OwnerNumber, StreamNumber};
 use crate::worker::WorkerSpec;
 
-/// How reliable the index's information about a stream is.
+/// Whether the index has lost batches or blocks of a stream, up to its last applied batch. It says nothing about later
+/// batches: the index does not know whether the engine is connected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Coverage {
@@ -22,7 +23,8 @@ pub enum Coverage {
     /// it.
     #[default]
     Complete,
-    /// Earlier batches are missing, and their blocks were dropped: results may be too low, never too high.
+    /// Blocks were dropped, because batches are missing or by an eviction: results may be too low, never too high. This
+    /// lasts until the engine restarts or clears its cache.
     Incomplete,
     /// Batches are missing, and older blocks were kept: results may be too low or too high.
     Suspect,
