@@ -1,5 +1,6 @@
 //! Records which of up to 64 groups hold which part of a prompt, as a list of ranges with constant groups. The cost
-//! depends on the number of changes along the prompt, not on blocks × groups.
+//! depends on the number of changes along the prompt, not on blocks × groups. For example, if group 0 holds hash blocks
+//! 0 to 99 and group 1 holds 90 to 99, there are two ranges: `0..90` with group 0, and `90..100` with both.
 
 use std::ops::Range;
 

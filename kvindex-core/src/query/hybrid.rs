@@ -4,7 +4,8 @@
 //!
 //! Lengths are measured in hash blocks. Their size, vLLM's `hash_block_size`, is a common divisor of the block sizes. A
 //! block counts as held at its last hash block, so groups, tiers and chunks with different block sizes can be
-//! compared by position.
+//! compared by position. For example, with hash blocks of 16 tokens, a group's first block of 64 tokens counts as held
+//! at the fourth hash block.
 //!
 //! Engines choose how many groups they announce, and every query of the model pays for them. To bound the cost, the
 //! search stops at the first block missing from a group that needs every block, and groups are compared as bits of one

@@ -2,6 +2,9 @@
 //!
 //! The segments along a prompt are read in order, and a stream drops out at the first one that it lacks. This is where
 //! the blocks of a stream's tiers (device, host, disk, external) add up: see [`add_up_tiers`].
+//!
+//! For example, a stream holds the first two blocks of a prompt on the device, the third on the host, and the fourth
+//! nowhere. Its length is then 2 for the device, and 3 for the host and each slower tier.
 
 use super::PrefixTree;
 use super::owner_set::{FIRST_TIER, OwnerSet, Word};

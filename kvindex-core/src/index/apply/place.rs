@@ -1,6 +1,9 @@
 //! Finds positions for held blocks, one by one. A chain is placed below its parent, whose engine hash is looked up on
 //! all tiers and in all groups of the stream. Blocks with an unknown parent wait for it. Blocks without tokens are
 //! placed where the stream holds the same engine hash.
+//!
+//! For example, the host tier announces block B with parent A before any tier has announced A. B is then held, but has
+//! no position, so no prompt matches it. When the device announces A with its tokens, B is placed below A.
 
 use smallvec::SmallVec;
 

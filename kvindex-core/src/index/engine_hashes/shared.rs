@@ -4,6 +4,9 @@
 //! A block's shared hash is the first one it was stored with. An owner that uses the same hash needs no data except its
 //! entry in the run's segments. An owner that uses another hash for one block of a run keeps all its hashes of that run
 //! [itself](super::private). This changes the memory per entry, not the results of queries.
+//!
+//! For example, engines 1 and 2 call a block `0xa1`, and engine 3, which has another hash seed, calls it `0x7f`. If
+//! engine 1 stores it first, `0xa1` is the shared hash, engine 2 adds no hash, and engine 3 keeps `0x7f` privately.
 
 use foldhash::fast::FixedState;
 use std::hash::BuildHasher;

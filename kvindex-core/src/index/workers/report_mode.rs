@@ -1,17 +1,29 @@
 //! Distinguishes repeated hits from additional copies.
 //!
-//! In vLLM's report mode `full` (0.26 and later, enabled by a request) a hit is announced like a new copy: as a stored
-//! event without parent whose blocks are all held already. An additional physical copy looks the same. The next event
-//! of the same step reveals the mode: the request continues below the announced hit with new blocks. A request that had
-//! computed the whole prompt again would have announced them in the same event.
+//! The index counts the copies of each block, because an engine announces and removes each copy separately. But in
+//! vLLM's report mode `full` (0.26 and later, enabled by a request), a cache hit is announced like a new copy, and no
+//! removal will follow for it. The next event of the same batch tells the two apart. Say the engine holds the blocks
+//! A and B, and a request has the prompt A B C:
 //!
-//! Requests of an ordinary engine produce such a pair of events now and then, so one pair (a sign) proves nothing.
-//! After two signs close together, query results are marked as uncertain. After four, the mode is certain: such events
-//! no longer count as copies, and the copies counted so far are removed. A block that is announced as a hit is held at
-//! that moment, so one copy of it always stays.
+//! ```text
+//!   the engine computes all of it again   stored [A B C], no parent
+//!   the engine reports a hit              stored [A B], no parent; then stored [C], parent B
+//! ```
 //!
-//! In a hybrid model the other groups repeat the announcement with the same blocks, including window blocks that they
-//! no longer hold. A sign that another group confirms in this way counts twice.
+//! Such a pair of events is a *sign*. An ordinary engine produces one now and then, for example if one request computes
+//! A B again and another one adds C. So one sign proves nothing. After two signs close together, matches get a doubt.
+//! After four, the mode is certain: events like `[A B]` no longer count as copies, and the copies counted so far are
+//! removed. A block that is announced as a hit is held at that moment, so one copy of it always stays.
+//!
+//! In a hybrid model, every group reports the hit, even with window blocks that it no longer holds:
+//!
+//! ```text
+//!   group 0: stored [A B], no parent
+//!   group 1: stored [A B], no parent     confirms the first event
+//!   group 0: stored [C], parent B        completes the sign
+//! ```
+//!
+//! A confirmed sign counts as two, so two of them close together make the mode certain.
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
