@@ -2,6 +2,7 @@
 
 use anyhow::Context;
 use clap::Args;
+use kvindex_client::Scheme;
 use kvindex_client::{Client, ClientConfig};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -79,7 +80,8 @@ pub(crate) struct ServerArgs {
 impl ServerArgs {
     /// Returns the complete URL of the node. An invalid address is reported when the client connects.
     pub(crate) fn url(&self) -> String {
-        kvindex_client::server_url(&self.server, self.ca.is_some()).unwrap_or_default()
+        let scheme = if self.ca.is_some() { Scheme::Https } else { Scheme::Http };
+kvindex_client::server_url(&self.server, scheme).unwrap_or_default()
     }
 }
 

@@ -5,22 +5,36 @@ use crate::config::ConnectError;
 /// Port of an address that has neither a scheme nor a port.
 const DEFAULT_PORT: u16 = 9590;
 
+/// The scheme of a node's URL.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Scheme {
+    /// Without TLS.
+    Http,
+    /// With TLS.
+    Https,
+}
+
 /// Returns the complete URL of a node. `address` is `host`, `host:port`, or a URL without a path. Without a scheme, the
-/// port is 9590 by default, and `tls` selects `https`.
+/// port is 9590 by default, and the scheme is `default_scheme`.
 ///
 /// ```
-/// assert_eq!(kvindex_client::server_url("index", false).unwrap(), "http://index:9590");
+/// use kvindex_client::{Scheme, server_url};
+///
+/// assert_eq!(server_url("index", Scheme::Http).unwrap(), "http://index:9590");
 /// ```
 ///
 /// # Errors
 /// If the address has another form.
-pub fn server_url(address: &str, tls: bool) -> Result<String, ConnectError> {
+pub fn server_url(address: &str, default_scheme: Scheme) -> Result<String, ConnectError> {
     let invalid = |reason: &str| ConnectError::Address {
         server: address.into(),
         reason: reason.into(),
     };
     let (scheme, default_port, rest) = match address.split_once("://") {
-        None => (if tls { "https" } else { "http" }, DEFAULT_PORT, address),
+        None => match default_scheme {
+            Scheme::Http => ("http", DEFAULT_PORT, address),
+            Scheme::Https => ("https", DEFAULT_PORT, address),
+        },
         Some(("http", rest)) => ("http", 80, rest),
         Some(("https", rest)) => ("https", 443, rest),
         Some(_) => return Err(invalid("only http and https are supported")),

@@ -12,7 +12,7 @@ use kvindex_proto::v1::query_service_client::QueryServiceClient;
 use tokio::time::{Instant, sleep_until};
 use tonic::{Response, Status};
 
-use crate::balancer::{Attempt, CallChannel, Endpoint, Health};
+use crate::balancer::{Attempt, CallChannel, Endpoint, Health, Timing};
 use crate::config::Hedge;
 use crate::error::{self, CallError, Verdict};
 use crate::routing::Client;
@@ -59,6 +59,13 @@ impl QuerySize {
             Self::Ordinary
         }
     }
+}
+
+/// Whether an admin call has one answer or a stream of answers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum CallForm {
+    Unary,
+    Stream,
 }
 
 /// Whether an admin call may be made again after it failed.
@@ -207,7 +214,10 @@ impl Client {
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        let attempt = endpoint.begin(size == QuerySize::Ordinary);
+        let attempt = endpoint.begin(match size {
+            QuerySize::Ordinary => Timing::Measured,
+            QuerySize::Large => Timing::Ignored,
+        });
         let left = deadline.saturating_duration_since(Instant::now());
         let ended = match error::with_timeout(left, call(endpoint.call_channel(Some(left)))).await {
             Ok(answer) => {
@@ -263,7 +273,7 @@ impl Client {
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        self.admin_at(retry, false, call)
+        self.admin_at(retry, CallForm::Unary, call)
             .await
             .map(|(answer, _)| answer)
     }
@@ -273,7 +283,7 @@ impl Client {
     pub(crate) async fn admin_at<T, F>(
         &self,
         retry: Retry,
-        is_stream: bool,
+        form: CallForm,
         call: impl Fn(CallChannel) -> F,
     ) -> Result<(T, Arc<Endpoint>), CallError>
     where
@@ -289,8 +299,8 @@ impl Client {
             // Use half of the remaining time, so that another node can be tried if this one does not respond.
             let is_last = retry == Retry::IfUnsent || tried.len() == balancer.endpoints().len();
             let timeout = if is_last { left } else { left / 2 };
-            let channel = endpoint.call_channel((!is_stream).then_some(timeout));
-            let attempt: Attempt = endpoint.begin(false);
+            let channel = endpoint.call_channel((form == CallForm::Unary).then_some(timeout));
+            let attempt: Attempt = endpoint.begin(Timing::Ignored);
             match error::with_timeout(timeout, call(channel)).await {
                 Ok(answer) => {
                     attempt.end(&Verdict::answered());

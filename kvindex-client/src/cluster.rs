@@ -7,15 +7,23 @@ use crate::calls::Retry;
 use crate::error::CallError;
 use crate::routing::Client;
 
+/// Whether a cluster's status contains a digest of each shard's part of the index.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Digests {
+    /// No digests.
+    Skip,
+    /// The node computes them, which reads the whole index.
+    Compute,
+}
+
 impl Client {
-    /// Returns the nodes and shards of the cluster, as seen by one node. With `digests`, the node also computes a
-    /// digest of each shard's part of the index, which reads the whole index.
+    /// Returns the nodes and shards of the cluster, as seen by one node.
     ///
     /// ```no_run
-    /// use kvindex_client::{CallError, Client};
+    /// use kvindex_client::{CallError, Client, Digests};
     ///
     /// # async fn look(client: Client) -> Result<(), CallError> {
-    /// let status = client.cluster_status(false).await?;
+    /// let status = client.cluster_status(Digests::Skip).await?;
     /// let led = status.shards.iter().filter(|shard| shard.leader == status.node_id).count();
     /// println!("node {} leads {led} of {} shards", status.node_id, status.shards.len());
     /// # Ok(())
@@ -26,10 +34,10 @@ impl Client {
     /// If no node is reachable, or the node does not answer in time.
     pub async fn cluster_status(
         &self,
-        digests: bool,
+        digests: Digests,
     ) -> Result<v1::ClusterStatusResponse, CallError> {
         self.status(v1::ClusterStatusRequest {
-            digests,
+            digests: digests == Digests::Compute,
             probe: false,
         })
         .await
@@ -41,10 +49,10 @@ impl Client {
     /// As for [`Client::cluster_status`].
     pub async fn probe_cluster(
         &self,
-        digests: bool,
+        digests: Digests,
     ) -> Result<v1::ClusterStatusResponse, CallError> {
         self.status(v1::ClusterStatusRequest {
-            digests,
+            digests: digests == Digests::Compute,
             probe: true,
         })
         .await
@@ -69,16 +77,36 @@ impl Client {
     ///
     /// # async fn shrink(client: Client) -> Result<(), CallError> {
     /// // Fails if too few of the remaining nodes respond for the cluster to keep working.
-    /// client.remove_node(3, false).await?;
+    /// client.remove_node(3).await?;
     /// # Ok(())
     /// # }
     /// ```
     ///
     /// # Errors
     /// If no node is reachable, the node does not answer in time, there is no leader, or the removal is rejected: the
-    /// node does not exist, it is the last voter, or, without `force`, too few of the remaining nodes respond.
-    pub async fn remove_node(&self, node_id: u64, force: bool) -> Result<(), CallError> {
-        let request = v1::RemoveNodeRequest { node_id, force };
+    /// node does not exist, it is the last voter, or too few of the remaining nodes respond.
+    pub async fn remove_node(&self, node_id: u64) -> Result<(), CallError> {
+        self.remove(v1::RemoveNodeRequest {
+            node_id,
+            force: false,
+        })
+        .await
+    }
+
+    /// Like [`Client::remove_node`], also if too few of the remaining nodes respond. The shards then accept no writes
+    /// until they do.
+    ///
+    /// # Errors
+    /// As for [`Client::remove_node`], apart from that reason.
+    pub async fn force_remove_node(&self, node_id: u64) -> Result<(), CallError> {
+        self.remove(v1::RemoveNodeRequest {
+            node_id,
+            force: true,
+        })
+        .await
+    }
+
+    async fn remove(&self, request: v1::RemoveNodeRequest) -> Result<(), CallError> {
         let call = |channel| async move {
             ClusterServiceClient::new(channel)
                 .remove_node(request)

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tonic::transport::{Channel, Endpoint};
 
-use crate::address::server_url;
+use crate::address::{Scheme, server_url};
 use crate::error;
 use crate::tls::Tls;
 use crate::token::{Bearer, Token};
@@ -293,7 +293,12 @@ impl ClientConfig {
     /// Replaces all addresses by complete URLs.
     pub(crate) fn with_urls(mut self) -> Result<Self, ConnectError> {
         for server in &mut self.servers {
-            *server = server_url(server, !self.tls.is_unset())?;
+            let scheme = if self.tls.is_unset() {
+                Scheme::Http
+            } else {
+                Scheme::Https
+            };
+            *server = server_url(server, scheme)?;
         }
         Ok(self)
     }

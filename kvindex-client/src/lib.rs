@@ -51,9 +51,10 @@ mod tls;
 mod token;
 mod watch;
 
-pub use address::server_url;
+pub use address::{Scheme, server_url};
 pub use admin::Watcher;
 pub use answer::{Answer, UnknownReason};
+pub use cluster::Digests;
 pub use config::{
     ClientConfig, ConnectError, DEFAULT_ADMIN_TIMEOUT, DEFAULT_PROBE_INTERVAL,
     DEFAULT_ROUTING_TIMEOUT, Hedge,

@@ -22,6 +22,14 @@ const BATCH: usize = 512;
 /// Number of nodes that a batch is offered to. If none takes it, the next renewal or the lease's end does its work.
 const ATTEMPTS: usize = 2;
 
+/// When the state of an open request is sent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Urgency {
+    Now,
+    /// The node knows the state already.
+    WithNextRenewal,
+}
+
 /// The open requests of a client.
 #[derive(Debug)]
 pub(crate) struct Reports {
@@ -55,11 +63,11 @@ impl Reports {
         }
     }
 
-    /// Sets the state of an open request. Unless `is_news`, it is sent with the next renewal.
-    pub(crate) fn set(&self, id: u64, progress: v1::Progress, is_news: bool) {
+    /// Sets the state of an open request.
+    pub(crate) fn set(&self, id: u64, progress: v1::Progress, urgency: Urgency) {
         let mut table = self.table();
         table.open.insert(id, progress);
-        if is_news {
+        if urgency == Urgency::Now {
             table.changed.insert(id);
             self.request_round(&mut table);
         }

@@ -11,7 +11,7 @@ use crate::balancer::{CallChannel, Health};
 use crate::calls::{QuerySize, Retry};
 use crate::error::{CallError, with_timeout};
 use crate::prompt::{PromptHashes, PromptTokens};
-use crate::reports::LEASE_MS;
+use crate::reports::{LEASE_MS, Urgency};
 use crate::routing::{Client, age_of_freshness};
 
 /// A node answers for a held request at this interval.
@@ -137,7 +137,7 @@ impl Client {
             request_id: request.request_id,
             ..response.reservation.clone().unwrap_or_default()
         };
-        reservation.open(false);
+        reservation.open(Urgency::WithNextRenewal);
         Ok((response, reservation))
     }
 
@@ -175,7 +175,7 @@ impl Client {
     /// the prompt's length.
     pub fn announce(&self, record: v1::Reservation) -> Reservation {
         let mut reservation = Reservation::new(self, record);
-        reservation.open(true);
+        reservation.open(Urgency::Now);
         reservation
     }
 
@@ -221,9 +221,9 @@ impl Reservation {
         }
     }
 
-    fn open(&mut self, is_news: bool) {
+    fn open(&mut self, urgency: Urgency) {
         self.ending = v1::ProgressState::Ended;
-        self.publish(is_news);
+        self.publish(urgency);
     }
 
     fn message(&self) -> v1::Progress {
@@ -233,11 +233,11 @@ impl Reservation {
         }
     }
 
-    fn publish(&self, is_news: bool) {
+    fn publish(&self, urgency: Urgency) {
         self.client
             .balancer()
             .reports
-            .set(self.record.request_id, self.message(), is_news);
+            .set(self.record.request_id, self.message(), urgency);
     }
 
     /// Counts the time to first token from this moment, not from the call.
@@ -256,7 +256,7 @@ impl Reservation {
     /// Reports that the prefill engine of a pair has just answered.
     pub fn prefilled(&mut self) {
         self.progress.state = v1::ProgressState::Prefilled.into();
-        self.publish(true);
+        self.publish(Urgency::Now);
     }
 
     /// Changes the record, for example because the request went to a fallback.
@@ -264,7 +264,7 @@ impl Reservation {
         let request_id = self.record.request_id;
         change(&mut self.record);
         self.record.request_id = request_id;
-        self.publish(true);
+        self.publish(Urgency::Now);
     }
 
     /// Ends the request, with its response's `cached_tokens` for [`Client::hits`] and its number of generated tokens.

@@ -34,18 +34,33 @@ impl Token {
 
     /// Returns the shared header value, or `None` if the token contains characters that a header cannot carry.
     pub(crate) fn bearer(&self) -> Option<Bearer> {
-        let value = self.value()?.map(Arc::new);
+        let value = match self.header() {
+            TokenHeader::Unset => None,
+            TokenHeader::Valid(value) => Some(Arc::new(value)),
+            TokenHeader::Invalid => return None,
+        };
         Some(Bearer(Arc::new(ArcSwapOption::new(value))))
     }
 
-    fn value(&self) -> Option<Option<MetadataValue<Ascii>>> {
+    fn header(&self) -> TokenHeader {
         let Some(secret) = &self.0 else {
-            return Some(None);
+            return TokenHeader::Unset;
         };
-        let mut value: MetadataValue<Ascii> = format!("Bearer {}", secret.trim()).parse().ok()?;
+        let Ok(mut value) = format!("Bearer {}", secret.trim()).parse::<MetadataValue<Ascii>>()
+        else {
+            return TokenHeader::Invalid;
+        };
         value.set_sensitive(true);
-        Some(Some(value))
+        TokenHeader::Valid(value)
     }
+}
+
+/// A token as the value of the `authorization` header.
+enum TokenHeader {
+    Unset,
+    Valid(MetadataValue<Ascii>),
+    /// The token contains characters that a header cannot carry.
+    Invalid,
 }
 
 impl fmt::Debug for Token {
@@ -69,9 +84,9 @@ impl Bearer {
             let Ok(token) = tokio::task::spawn_blocking(move || Token::read(&read)).await else {
                 continue;
             };
-            match token.map(|token| token.value().flatten()) {
-                Ok(Some(value)) => self.update(value),
-                Ok(None) => {
+            match token.map(|token| token.header()) {
+                Ok(TokenHeader::Valid(value)) => self.update(value),
+                Ok(TokenHeader::Unset | TokenHeader::Invalid) => {
                     tracing::warn!(path = %path.display(), "token file ignored: line break or control character in it");
                 }
                 Err(reason) => {

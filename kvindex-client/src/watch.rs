@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 use tonic::{Code, Streaming};
 
 use crate::balancer::Endpoint;
-use crate::calls::{Retry, query_client};
+use crate::calls::{CallForm, Retry, query_client};
 use crate::error::CallError;
 use crate::routing::Client;
 
@@ -219,6 +219,6 @@ impl Client {
             let request = request.clone();
             async move { query_client(channel, max_bytes).watch(request).await }
         };
-        self.admin_at(Retry::Always, true, call).await
+        self.admin_at(Retry::Always, CallForm::Stream, call).await
     }
 }

@@ -5,6 +5,7 @@ mod tables;
 mod view;
 
 use clap::{Args, Subcommand};
+use kvindex_client::Digests;
 use kvindex_client::v1;
 use std::io::{BufRead, IsTerminal, Write};
 use std::process::ExitCode;
@@ -138,7 +139,7 @@ pub(crate) fn run(args: ClusterArgs, format: Output) -> anyhow::Result<ExitCode>
 /// Returns the cluster's status if nodes are down. Returns `None` if the token may not see the cluster.
 pub(crate) async fn outage(client: &kvindex_client::Client) -> Option<v1::ClusterStatusResponse> {
     client
-        .probe_cluster(false)
+        .probe_cluster(Digests::Skip)
         .await
         .ok()
         .filter(|status| !status.warning.is_empty())
@@ -152,7 +153,8 @@ pub(crate) fn lacks_quorum(status: &v1::ClusterStatusResponse) -> bool {
 
 fn status(args: &StatusArgs, format: Output) -> anyhow::Result<ExitCode> {
     let response = with_client(&args.server, async |client| {
-        let result = client.probe_cluster(args.digests).await;
+        let digests = if args.digests { Digests::Compute } else { Digests::Skip };
+let result = client.probe_cluster(digests).await;
         result.map_err(|error| failure::from_call(&args.server.server, error))
     })?;
     match format {
@@ -204,7 +206,8 @@ fn plan_and_apply(
 
 async fn apply(client: &Client, change: Change) -> Result<(), kvindex_client::CallError> {
     match change {
-        Change::Remove { node, force } => client.remove_node(node, force).await,
+        Change::Remove { node, force: false } => client.remove_node(node).await,
+Change::Remove { node, force: true } => client.force_remove_node(node).await,
         Change::Vote { node, voter } => client.set_voter(node, voter).await,
         Change::Transfer { shard, to } => client.hand_over(shard, to).await,
     }

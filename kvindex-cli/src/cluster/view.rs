@@ -1,6 +1,7 @@
 //! Status of a cluster, collected from all its nodes. Only the leader of a shard knows how far its followers are, and
 //! only nodes that respond count for a quorum.
 
+use kvindex_client::Digests;
 use kvindex_client::{Client, ClientConfig, v1};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -26,7 +27,7 @@ pub(super) struct ClusterView {
 impl ClusterView {
     /// Queries the node at `server` and all other nodes that it lists.
     pub(super) async fn fetch(client: &Client, server: &ServerArgs) -> anyhow::Result<Self> {
-        let queried = client.cluster_status(false).await;
+        let queried = client.cluster_status(Digests::Skip).await;
         let queried = queried.map_err(|error| failure::from_call(&server.server, error))?;
         if queried.cluster_id.is_empty() {
             anyhow::bail!(
@@ -100,7 +101,7 @@ async fn status_of(
     node: v1::ClusterNode,
     config: ClientConfig,
 ) -> Option<v1::ClusterStatusResponse> {
-    let answer = Client::connect(config).ok()?.cluster_status(false).await;
+    let answer = Client::connect(config).ok()?.cluster_status(Digests::Skip).await;
     // Another node may use this address now. It must not count as this one.
     answer.ok().filter(|answer| answer.node_id == node.node_id)
 }

@@ -2,6 +2,7 @@
 //! clock.
 
 use http::Response;
+use kvindex_client::Digests;
 use kvindex_client::v1::{self, TrustState};
 use kvindex_client::{CallError, Client};
 use kvindex_net::HttpClient;
@@ -101,7 +102,7 @@ pub(super) async fn check(server: &ServerArgs, findings: &mut Vec<Finding>) {
 }
 
 async fn cluster(client: &Client, server: &ServerArgs, findings: &mut Vec<Finding>) {
-    match client.probe_cluster(false).await {
+    match client.probe_cluster(Digests::Skip).await {
         Ok(status) if status.cluster_id.is_empty() || !status.waits_for.is_empty() => {
             let colon = if status.waits_for.is_empty() {
                 ""

@@ -2,6 +2,7 @@
 //! required, because a token may lack the rights for the others.
 
 use http::{Request, StatusCode, Uri, header};
+use kvindex_client::Digests;
 use kvindex_client::v1;
 use kvindex_client::{CallError, Client};
 use kvindex_net::{HttpClient, HttpError};
@@ -110,7 +111,7 @@ impl Sampler {
                     Instant::now(),
                 )
             },
-            self.client.probe_cluster(false),
+            self.client.probe_cluster(Digests::Skip),
             self.client.hot_prefixes(hot),
             self.client
                 .schedule_status(v1::ScheduleStatusRequest::default()),

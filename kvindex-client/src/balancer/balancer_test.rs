@@ -30,7 +30,7 @@ fn picked(balancer: &Balancer, worst: Health, times: usize) -> Vec<String> {
 
 fn break_it(endpoint: &Endpoint) {
     for _ in 0..5 {
-        endpoint.record_call(&Verdict::timed_out(), MS, true);
+        endpoint.record_call(&Verdict::timed_out(), MS, Timing::Measured);
     }
 }
 
@@ -53,14 +53,16 @@ async fn all_endpoints_are_picked_before_any_answer() {
 async fn fast_and_idle_endpoints_are_preferred() {
     let (running, endpoints) = balancer(2);
     for endpoint in &endpoints {
-        endpoint.record_call(&Verdict::answered(), 2 * MS, true);
+        endpoint.record_call(&Verdict::answered(), 2 * MS, Timing::Measured);
     }
-    endpoints[0].record_call(&Verdict::answered(), 30 * MS, true);
+    endpoints[0].record_call(&Verdict::answered(), 30 * MS, Timing::Measured);
     assert_eq!(
         picked(&running.balancer, Health::Good, 100),
         ["http://127.0.0.1:2"]
     );
-    let waiting: Vec<Attempt> = (0..40).map(|_| endpoints[1].begin(true)).collect();
+    let waiting: Vec<Attempt> = (0..40)
+        .map(|_| endpoints[1].begin(Timing::Measured))
+        .collect();
     assert_eq!(
         picked(&running.balancer, Health::Good, 100),
         ["http://127.0.0.1:1"],
@@ -72,20 +74,20 @@ async fn fast_and_idle_endpoints_are_preferred() {
 #[tokio::test(start_paused = true)]
 async fn overloaded_endpoint_is_not_treated_as_fast() {
     let (running, endpoints) = balancer(2);
-    endpoints[0].record_call(&Verdict::answered(), 5 * MS, true);
+    endpoints[0].record_call(&Verdict::answered(), 5 * MS, Timing::Measured);
     let overloaded = Verdict {
         outcome: crate::stats::Outcome::Overloaded,
         text: String::new(),
         unsent: false,
         penalty: 20 * MS,
     };
-    endpoints[1].record_call(&overloaded, MS / 10, true);
+    endpoints[1].record_call(&overloaded, MS / 10, Timing::Measured);
     assert_eq!(
         picked(&running.balancer, Health::Good, 100),
         ["http://127.0.0.1:1"]
     );
     assert_eq!(running.balancer.stats().endpoints[1].overloaded, 1);
-    (0..50).for_each(|_| endpoints[1].record_call(&overloaded, MS / 10, true));
+    (0..50).for_each(|_| endpoints[1].record_call(&overloaded, MS / 10, Timing::Measured));
     assert_eq!(
         endpoints[1].health(Instant::now()),
         Health::Good,
@@ -97,7 +99,7 @@ async fn overloaded_endpoint_is_not_treated_as_fast() {
 async fn excluded_endpoints_are_picked_if_there_is_no_other() {
     let (running, endpoints) = balancer(3);
     endpoints[0].record_probe(Err("reports that it is not ready".into()));
-    endpoints[1].record_call(&Verdict::stale(), MS, true);
+    endpoints[1].record_call(&Verdict::stale(), MS, Timing::Measured);
     assert_eq!(
         picked(&running.balancer, Health::NotReady, 100),
         ["http://127.0.0.1:3"]
@@ -151,7 +153,7 @@ async fn one_lost_probe_does_not_exclude_an_endpoint() {
         Health::HalfOpen,
         "a successful probe allows a trial"
     );
-    endpoints[0].record_call(&Verdict::answered(), MS, true);
+    endpoints[0].record_call(&Verdict::answered(), MS, Timing::Measured);
     assert_eq!(endpoints[0].health(Instant::now()), Health::Good);
 }
 
@@ -182,7 +184,7 @@ async fn only_one_first_call_tries_a_broken_endpoint() {
     );
     let first = balancer.first().unwrap();
     assert!(Arc::ptr_eq(&first, &endpoints[0]));
-    let trial = first.begin(true);
+    let trial = first.begin(Timing::Measured);
     for _ in 0..100 {
         assert!(
             !Arc::ptr_eq(&balancer.first().unwrap(), &endpoints[0]),

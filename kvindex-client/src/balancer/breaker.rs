@@ -88,14 +88,15 @@ impl Breaker {
             *self = Self::new(now);
         }
         self.consecutive_failures = 0;
-        self.count(now, false);
+        self.count_call(now);
         closes
     }
 
     /// Records a failed call. Returns true if that opened the breaker.
     pub(crate) fn record_failure(&mut self, now: Instant) -> bool {
         self.consecutive_failures = self.consecutive_failures.saturating_add(1);
-        self.count(now, true);
+        self.count_call(now);
+        self.failures = self.failures.saturating_add(1);
         match self.state {
             BreakerState::Closed
                 if self.consecutive_failures >= MAX_CONSECUTIVE_FAILURES || self.mostly_fails() =>
@@ -131,14 +132,13 @@ impl Breaker {
         self.calls >= MIN_CALLS && self.failures * 2 >= self.calls
     }
 
-    fn count(&mut self, now: Instant, failed: bool) {
+    fn count_call(&mut self, now: Instant) {
         if now.saturating_duration_since(self.since) > WINDOW {
             self.calls = 0;
             self.failures = 0;
             self.since = now;
         }
         self.calls = self.calls.saturating_add(1);
-        self.failures = self.failures.saturating_add(u32::from(failed));
     }
 }
 

@@ -42,6 +42,15 @@ pub(crate) enum Health {
     Open,
 }
 
+/// Whether a call's response time counts toward its endpoint's expected latency.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Timing {
+    /// An ordinary routing call.
+    Measured,
+    /// An admin call or a large query, which may be slow at a healthy node.
+    Ignored,
+}
+
 /// One node, or one address of a host name with [`ClientConfig::every_address`](crate::ClientConfig::every_address).
 #[derive(Debug)]
 pub(crate) struct Endpoint {
@@ -129,25 +138,27 @@ impl Endpoint {
     }
 
     /// Starts a call. If [`Attempt::end`] is not called, the call counts as cancelled.
-    pub(crate) fn begin(self: &Arc<Self>, routing: bool) -> Attempt {
+    pub(crate) fn begin(self: &Arc<Self>, timing: Timing) -> Attempt {
         let now = Instant::now();
         self.outstanding.fetch_add(1, Ordering::Relaxed);
         self.state().breaker.begin(now);
         Attempt {
             endpoint: Arc::clone(self),
             began: now,
-            routing,
+            timing,
             ended: false,
         }
     }
 
-    /// Records the outcome of a call. Only routing calls count towards the latency.
-    pub(crate) fn record_call(&self, verdict: &Verdict, took: Duration, routing: bool) {
+    /// Records the outcome of a call.
+    pub(crate) fn record_call(&self, verdict: &Verdict, took: Duration, timing: Timing) {
         let now = Instant::now();
         let mut state = self.state();
         state.counts.count(verdict.outcome, took);
         match verdict.outcome {
-            Outcome::Cancelled if routing => state.mean.observe_at_least(took, now),
+            Outcome::Cancelled if timing == Timing::Measured => {
+                state.mean.observe_at_least(took, now)
+            }
             Outcome::Cancelled => {}
             Outcome::TimedOut | Outcome::Unavailable => {
                 state.last_failure.clone_from(&verdict.text);
@@ -158,7 +169,7 @@ impl Endpoint {
                         "node excluded: calls to it fail"
                     );
                 }
-                if routing {
+                if timing == Timing::Measured {
                     state.mean.observe_at_least(took, now);
                 }
             }
@@ -174,7 +185,7 @@ impl Endpoint {
                 } else {
                     Duration::ZERO
                 };
-                if routing {
+                if timing == Timing::Measured {
                     state.mean.observe(took.max(penalty), now);
                 }
             }
@@ -298,7 +309,7 @@ impl EndpointInner {
 pub(crate) struct Attempt {
     pub(crate) endpoint: Arc<Endpoint>,
     began: Instant,
-    routing: bool,
+    timing: Timing,
     ended: bool,
 }
 
@@ -307,7 +318,7 @@ impl Attempt {
     pub(crate) fn end(mut self, verdict: &Verdict) -> Duration {
         let took = self.began.elapsed();
         self.ended = true;
-        self.endpoint.record_call(verdict, took, self.routing);
+        self.endpoint.record_call(verdict, took, self.timing);
         took
     }
 }
@@ -317,7 +328,7 @@ impl Drop for Attempt {
         self.endpoint.outstanding.fetch_sub(1, Ordering::Relaxed);
         if !self.ended {
             self.endpoint
-                .record_call(&Verdict::cancelled(), self.began.elapsed(), self.routing);
+                .record_call(&Verdict::cancelled(), self.began.elapsed(), self.timing);
         }
     }
 }

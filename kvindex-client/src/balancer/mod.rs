@@ -7,7 +7,7 @@ mod latency;
 mod probe;
 mod resolve;
 
-pub(crate) use endpoint::{Attempt, CallChannel, Endpoint, Health};
+pub(crate) use endpoint::{Attempt, CallChannel, Endpoint, Health, Timing};
 
 use kvindex_net::Tasks;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
