@@ -2,8 +2,7 @@
 
 use anyhow::Context;
 use clap::Args;
-use kvindex_client::Scheme;
-use kvindex_client::{Client, ClientConfig};
+use kvindex_client::{Client, ClientConfig, Scheme};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -80,8 +79,12 @@ pub(crate) struct ServerArgs {
 impl ServerArgs {
     /// Returns the complete URL of the node. An invalid address is reported when the client connects.
     pub(crate) fn url(&self) -> String {
-        let scheme = if self.ca.is_some() { Scheme::Https } else { Scheme::Http };
-kvindex_client::server_url(&self.server, scheme).unwrap_or_default()
+        let scheme = if self.ca.is_some() {
+            Scheme::Https
+        } else {
+            Scheme::Http
+        };
+        kvindex_client::server_url(&self.server, scheme).unwrap_or_default()
     }
 }
 

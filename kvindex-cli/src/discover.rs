@@ -47,7 +47,8 @@ pub(crate) fn run(args: &DiscoverArgs, format: Output) -> anyhow::Result<ExitCod
     let survey = runtime.block_on(survey(&config)).map_err(survey_error)?;
     match format {
         Output::Json => output::json_line(&survey)?,
-        Output::Table => output::line(&as_text(&survey, args.explain))?,
+        Output::Table if args.explain => output::line(&as_text(&survey, ShownPods::All))?,
+        Output::Table => output::line(&as_text(&survey, ShownPods::Engines))?,
     }
     let found = survey.selection.engines > 0;
     Ok(if found {
@@ -65,7 +66,14 @@ fn survey_error(error: SurveyError) -> anyhow::Error {
     }
 }
 
-fn as_text(survey: &Survey, explain: bool) -> String {
+/// Which pods get a row.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum ShownPods {
+    Engines,
+    All,
+}
+
+fn as_text(survey: &Survey, shown_pods: ShownPods) -> String {
     let Survey {
         server,
         namespace,
@@ -77,7 +85,7 @@ fn as_text(survey: &Survey, explain: bool) -> String {
     append_selectors(&mut text, selection);
     let shown: Vec<&PodReport> = pods
         .iter()
-        .filter(|report| explain || report.is_engine())
+        .filter(|report| shown_pods == ShownPods::All || report.is_engine())
         .collect();
     if !shown.is_empty() {
         let _ = writeln!(text, "\n{}\n", rows(&shown));
@@ -98,7 +106,7 @@ fn as_text(survey: &Survey, explain: bool) -> String {
     }
     append_unmatched_terms(&mut text, "pod", &survey.pod_terms);
     append_unmatched_terms(&mut text, "Service", &survey.service_terms);
-    if !explain && engines < selected {
+    if shown_pods == ShownPods::Engines && engines < selected {
         text.push_str("\n--explain shows what the other selected pods lack");
     }
     text

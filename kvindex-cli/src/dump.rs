@@ -41,57 +41,59 @@ pub(crate) fn run(args: &DumpArgs, output: Output) -> anyhow::Result<ExitCode> {
     let read = tokio::runtime::Runtime::new()?.block_on(kvindex_server::read_data_dir(&config));
     let index = read.with_context(|| format!("cannot read {}", folder.display()))?;
     let mut out = BufWriter::new(std::io::stdout().lock());
-    print(&index, args.totals, output, &mut out).and_then(|()| out.flush())?;
+    if !args.totals {
+        print_blocks(&index, output, &mut out)?;
+    }
+    print_totals(&index, output, &mut out)?;
+    out.flush()?;
     Ok(ExitCode::SUCCESS)
 }
 
-fn print(
-    index: &KvIndex,
-    totals: bool,
-    output: Output,
-    out: &mut impl Write,
-) -> std::io::Result<()> {
-    let stats = index.stats();
+fn print_blocks(index: &KvIndex, output: Output, out: &mut impl Write) -> std::io::Result<()> {
     let as_json = output == Output::Json;
-    if !totals {
-        if !as_json {
+
+    if !as_json {
+        writeln!(
+            out,
+            "{:<24} {:>4} {:<9} {:>5} {:<32} {:>16} {:>6}",
+            "worker", "dp", "tier", "group", "namespace", "sequence hash", "copies"
+        )?;
+    }
+    for HeldBlock {
+        stream,
+        tier,
+        group,
+        position,
+        copies,
+        ..
+    } in index.held_blocks()
+    {
+        let Some((namespace, hash)) = position else {
+            continue;
+        };
+        let worker = stream.worker.as_str();
+        let rank = stream.dp_rank;
+        let hash = format!("{:016x}", hash.0);
+        if as_json {
+            let entry = json!({"worker_id": worker, "dp_rank": rank, "tier": tier.name(), "group": group,
+                                   "namespace": namespace, "sequence_hash": hash, "copies": copies});
+            writeln!(out, "{entry}")?;
+        } else {
+            let namespace = describe(&namespace);
+            let tier = tier.name();
             writeln!(
                 out,
-                "{:<24} {:>4} {:<9} {:>5} {:<32} {:>16} {:>6}",
-                "worker", "dp", "tier", "group", "namespace", "sequence hash", "copies"
+                "{worker:<24} {rank:>4} {tier:<9} {group:>5} {namespace:<32} {hash} {copies:>6}"
             )?;
         }
-        for HeldBlock {
-            stream,
-            tier,
-            group,
-            position,
-            copies,
-            ..
-        } in index.held_blocks()
-        {
-            let Some((namespace, hash)) = position else {
-                continue;
-            };
-            let worker = stream.worker.as_str();
-            let rank = stream.dp_rank;
-            let hash = format!("{:016x}", hash.0);
-            if as_json {
-                let entry = json!({"worker_id": worker, "dp_rank": rank, "tier": tier.name(), "group": group,
-                                   "namespace": namespace, "sequence_hash": hash, "copies": copies});
-                writeln!(out, "{entry}")?;
-            } else {
-                let namespace = describe(&namespace);
-                let tier = tier.name();
-                writeln!(
-                    out,
-                    "{worker:<24} {rank:>4} {tier:<9} {group:>5} {namespace:<32} {hash} {copies:>6}"
-                )?;
-            }
-        }
     }
+    Ok(())
+}
+
+fn print_totals(index: &KvIndex, output: Output, out: &mut impl Write) -> std::io::Result<()> {
+    let stats = index.stats();
     let digest = format!("{:016x}", index.digest());
-    if as_json {
+    if output == Output::Json {
         let totals = json!({"totals": {"workers": stats.workers, "streams": stats.streams,
             "entries": stats.entries, "blocks": stats.blocks, "runs": stats.runs, "orphans": stats.orphans,
             "namespaces": stats.namespaces, "bytes": stats.bytes, "digest": digest}});

@@ -40,9 +40,7 @@ impl OutputStyle {
             && set("NO_COLOR").is_none()
             && set("TERM").is_none_or(|term| term != "dumb");
         Self {
-            width: usize::from(
-                stdout_width(is_terminal).clamp(*WIDTH_RANGE.start(), *WIDTH_RANGE.end()),
-            ),
+            width: usize::from(stdout_width().clamp(*WIDTH_RANGE.start(), *WIDTH_RANGE.end())),
             colours,
         }
     }
@@ -66,8 +64,8 @@ impl OutputStyle {
 }
 
 /// Returns the terminal's width, or the value of `COLUMNS` for a pipe.
-fn stdout_width(is_terminal: bool) -> u16 {
-    let from_terminal = if is_terminal {
+fn stdout_width() -> u16 {
+    let from_terminal = if std::io::stdout().is_terminal() {
         terminal::size().ok().map(|(columns, _)| columns)
     } else {
         None

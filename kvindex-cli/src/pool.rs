@@ -62,12 +62,12 @@ pub(crate) fn run(args: PoolArgs, format: Output) -> anyhow::Result<ExitCode> {
             .unwrap_or_else(|_| Err(format!("the master did not answer within {TIMEOUT:?}")))
             .map_err(anyhow::Error::msg)
     })?;
-    let matches = check.differences.is_empty() && check.found.len() == check.expected.len();
+
     match format {
         Output::Json => output::json_line(&check)?,
-        Output::Table => output::line(&report(&pool.id, &check, matches))?,
+        Output::Table => output::line(&report(&pool.id, &check))?,
     }
-    Ok(if matches {
+    Ok(if settings_match(&check) {
         ExitCode::SUCCESS
     } else {
         ExitCode::FAILURE
@@ -90,13 +90,17 @@ fn select<'a>(pools: &'a [PoolConfig], id: Option<&str>) -> anyhow::Result<&'a P
     }
 }
 
-fn report(id: &str, check: &PoolCheck, matches: bool) -> String {
+fn settings_match(check: &PoolCheck) -> bool {
+    check.differences.is_empty() && check.found.len() == check.expected.len()
+}
+
+fn report(id: &str, check: &PoolCheck) -> String {
     let keys = |keys: &[String]| match keys {
         [] => "none".to_owned(),
         [only] => only.clone(),
         [first, others @ ..] => format!("{first} and {} more", others.len()),
     };
-    let verdict = if matches && check.searched {
+    let verdict = if settings_match(check) && check.searched {
         "The settings match the pool.".to_owned()
     } else if !check.searched {
         format!(

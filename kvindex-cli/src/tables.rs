@@ -65,7 +65,7 @@ pub(crate) fn matches(response: &v1::MatchResponse) -> String {
             cell(format!(
                 "{}{}",
                 printable::shortened(&worker.worker_id, NAME_WIDTH),
-                drained_note(worker.drained)
+                if worker.drained { DRAINED_NOTE } else { "" }
             )),
             cell(worker.dp_rank),
             cell(worker.address.as_deref().unwrap_or("-")),
@@ -185,7 +185,7 @@ pub(crate) fn workers(response: &v1::ListWorkersResponse) -> String {
         let row = |stream: Option<&v1::WorkerStream>| {
             let stamp = stream.and_then(|stream| stream.trust.clone());
             vec![
-                cell(worker.worker_id.clone() + drained_note(worker.drained)),
+                cell(worker.worker_id.clone() + if worker.drained { DRAINED_NOTE } else { "" }),
                 cell(model_names(worker)),
                 cell(&worker.tenant),
                 cell(worker.engine().name()),
@@ -224,9 +224,7 @@ pub(crate) fn workers(response: &v1::ListWorkersResponse) -> String {
         }
 }
 
-fn drained_note(is_drained: bool) -> &'static str {
-    if is_drained { " (drained)" } else { "" }
-}
+const DRAINED_NOTE: &str = " (drained)";
 
 /// Returns a worker's model, with the numbers of its engine's other names and adapters.
 fn model_names(worker: &v1::Worker) -> String {

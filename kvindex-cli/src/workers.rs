@@ -129,7 +129,7 @@ pub(crate) fn list(args: WorkersArgs, format: Output) -> anyhow::Result<ExitCode
 }
 
 pub(crate) fn register(args: RegisterArgs, format: Output) -> anyhow::Result<ExitCode> {
-    let (worker_id, address) = id_and_address(args.worker, args.address, args.model.is_some())?;
+    let (worker_id, address) = id_and_address(args.worker, args.address, args.model.as_deref())?;
     let mut request = v1::RegisterRequest {
         worker_id,
         model: args.model.unwrap_or_default(),
@@ -175,38 +175,44 @@ pub(crate) fn register(args: RegisterArgs, format: Output) -> anyhow::Result<Exi
 fn id_and_address(
     worker: String,
     address: Option<String>,
-    has_model: bool,
+    model: Option<&str>,
 ) -> anyhow::Result<(String, Option<String>)> {
     match EngineAddress::parse(&worker) {
         _ if address.is_some() => Ok((worker, address)),
         Ok(engine) if engine.is_https => Ok((String::new(), Some(engine.to_string()))),
         Ok(engine) => Ok((String::new(), Some(engine.authority))),
-        Err(_) if has_model => Ok((worker, None)),
+        Err(_) if model.is_some() => Ok((worker, None)),
         Err(reason) => {
             anyhow::bail!("{worker:?} {reason}; if it is the worker's ID, add --address or --model")
         }
     }
 }
 
+/// Whether routers are to stop or to resume using a worker.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum DrainChange {
+    Drain,
+    Undrain,
+}
+
 pub(crate) fn drain(
     args: &OneWorkerArgs,
-    drained: bool,
+    change: DrainChange,
     format: Output,
 ) -> anyhow::Result<ExitCode> {
     let worker = args.worker_id.as_str();
     let changed = with_client(&args.server, async |client| {
-        let result = if drained {
-            client.drain(worker).await
-        } else {
-            client.undrain(worker).await
+        let result = match change {
+            DrainChange::Drain => client.drain(worker).await,
+            DrainChange::Undrain => client.undrain(worker).await,
         };
         result.map_err(|error| failure::from_call(&args.server.server, error))
     })?;
-    let outcome = match (drained, changed) {
-        (true, true) => "drained",
-        (true, false) => "was drained already",
-        (false, true) => "undrained",
-        (false, false) => "was not drained",
+    let outcome = match (change, changed) {
+        (DrainChange::Drain, true) => "drained",
+        (DrainChange::Drain, false) => "was drained already",
+        (DrainChange::Undrain, true) => "undrained",
+        (DrainChange::Undrain, false) => "was not drained",
     };
     match format {
         Output::Json => output::json_line(&v1::DrainResponse { changed })?,

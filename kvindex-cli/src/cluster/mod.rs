@@ -5,12 +5,11 @@ mod tables;
 mod view;
 
 use clap::{Args, Subcommand};
-use kvindex_client::Digests;
 use kvindex_client::v1;
 use std::io::{BufRead, IsTerminal, Write};
 use std::process::ExitCode;
 
-use kvindex_client::Client;
+use kvindex_client::{Client, Digests};
 
 use crate::connect::{ServerArgs, with_client};
 use crate::output::Output;
@@ -109,19 +108,13 @@ pub(crate) fn run(args: ClusterArgs, format: Output) -> anyhow::Result<ExitCode>
             plan_and_apply(change, &args.confirmation, &args.server, format)
         }
         ClusterCommand::Promote(args) => plan_and_apply(
-            Change::Vote {
-                node: args.node,
-                voter: true,
-            },
+            Change::Promote { node: args.node },
             &args.confirmation,
             &args.server,
             format,
         ),
         ClusterCommand::Demote(args) => plan_and_apply(
-            Change::Vote {
-                node: args.node,
-                voter: false,
-            },
+            Change::Demote { node: args.node },
             &args.confirmation,
             &args.server,
             format,
@@ -153,8 +146,12 @@ pub(crate) fn lacks_quorum(status: &v1::ClusterStatusResponse) -> bool {
 
 fn status(args: &StatusArgs, format: Output) -> anyhow::Result<ExitCode> {
     let response = with_client(&args.server, async |client| {
-        let digests = if args.digests { Digests::Compute } else { Digests::Skip };
-let result = client.probe_cluster(digests).await;
+        let digests = if args.digests {
+            Digests::Compute
+        } else {
+            Digests::Skip
+        };
+        let result = client.probe_cluster(digests).await;
         result.map_err(|error| failure::from_call(&args.server.server, error))
     })?;
     match format {
@@ -207,8 +204,9 @@ fn plan_and_apply(
 async fn apply(client: &Client, change: Change) -> Result<(), kvindex_client::CallError> {
     match change {
         Change::Remove { node, force: false } => client.remove_node(node).await,
-Change::Remove { node, force: true } => client.force_remove_node(node).await,
-        Change::Vote { node, voter } => client.set_voter(node, voter).await,
+        Change::Remove { node, force: true } => client.force_remove_node(node).await,
+        Change::Promote { node } => client.set_voter(node, true).await,
+        Change::Demote { node } => client.set_voter(node, false).await,
         Change::Transfer { shard, to } => client.hand_over(shard, to).await,
     }
 }

@@ -11,7 +11,8 @@ use crate::tables::{self, cell};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Change {
     Remove { node: u64, force: bool },
-    Vote { node: u64, voter: bool },
+    Promote { node: u64 },
+    Demote { node: u64 },
     Transfer { shard: u32, to: u64 },
 }
 
@@ -48,13 +49,26 @@ impl Plan {
     /// Plans a change. Returns an error if it is not possible.
     pub(super) fn new(change: Change, view: &ClusterView) -> Result<Self, String> {
         match change {
-            Change::Remove { node, force } => Self::removal(node, force, view),
-            Change::Vote { node, voter } => Self::vote(node, voter, view),
+            Change::Remove { node, force } => {
+                let mut plan = Self::removal(node, view)?;
+                if !plan.writable {
+                    let effect = if force {
+                        "the shards accept no writes until they do"
+                    } else {
+                        "the removal is refused without --force"
+                    };
+                    plan.notes
+                        .push(format!("too few of the other voters respond: {effect}"));
+                }
+                Ok(plan)
+            }
+            Change::Promote { node } => Self::promotion(node, view),
+            Change::Demote { node } => Self::demotion(node, view),
             Change::Transfer { shard, to } => Self::transfer(shard, to, view),
         }
     }
 
-    fn removal(node: u64, force: bool, view: &ClusterView) -> Result<Self, String> {
+    fn removal(node: u64, view: &ClusterView) -> Result<Self, String> {
         let address = node_address(node, view)?;
         let mut after = voters(view);
         after.remove(&node);
@@ -63,41 +77,33 @@ impl Plan {
         plan.notes.push(
             "its ID is never reused; to join again, it needs an empty server.data_dir".into(),
         );
-        if !plan.writable {
-            plan.notes.push(match force {
-                true => {
-                    "too few of the other voters respond: the shards accept no writes until they do"
-                        .into()
-                }
-                false => {
-                    "too few of the other voters respond: the removal is refused without --force"
-                        .into()
-                }
-            });
-        }
         Ok(plan)
     }
 
-    fn vote(node: u64, voter: bool, view: &ClusterView) -> Result<Self, String> {
+    fn promotion(node: u64, view: &ClusterView) -> Result<Self, String> {
         let address = node_address(node, view)?;
         let mut after = voters(view);
-        let changed = if voter {
-            after.insert(node)
+        let note = if after.insert(node) {
+            "it votes in each shard once it has caught up"
         } else {
-            after.remove(&node)
+            "it is already a voter"
         };
-        let what = match voter {
-            true => format!("promote node {node} ({address}) to voter"),
-            false => format!("demote node {node} ({address}) to learner"),
-        };
+        let what = format!("promote node {node} ({address}) to voter");
         let mut plan = Self::with_voters(what, &after, view)?;
-        match (changed, voter) {
-            (false, true) => plan.notes.push("it is already a voter".into()),
-            (false, false) => plan.notes.push("it is already a learner".into()),
-            (true, true) => plan
-                .notes
-                .push("it votes in each shard once it has caught up".into()),
-            (true, false) => plan.note_led_shards(node, view),
+        plan.notes.push(note.into());
+        Ok(plan)
+    }
+
+    fn demotion(node: u64, view: &ClusterView) -> Result<Self, String> {
+        let address = node_address(node, view)?;
+        let mut after = voters(view);
+        let was_voter = after.remove(&node);
+        let what = format!("demote node {node} ({address}) to learner");
+        let mut plan = Self::with_voters(what, &after, view)?;
+        if was_voter {
+            plan.note_led_shards(node, view);
+        } else {
+            plan.notes.push("it is already a learner".into());
         }
         Ok(plan)
     }
@@ -368,14 +374,12 @@ mod tests {
 
     #[test]
     fn notes_mention_unchanged_votes_and_demoted_leaders() {
-        let notes = |node, voter, view: &ClusterView| {
-            Plan::new(Change::Vote { node, voter }, view).unwrap().notes
-        };
         let four = view(4, 3, &[1, 2, 3, 4]);
-        assert!(notes(4, true, &four)[0].contains("once it has caught up"));
-        assert!(notes(3, true, &four)[0].contains("already"));
-        assert!(notes(4, false, &four)[0].contains("already a learner"));
-        assert!(notes(1, false, &four)[0].contains("leads shard 0"));
+        let notes = |change| Plan::new(change, &four).unwrap().notes;
+        assert!(notes(Change::Promote { node: 4 })[0].contains("once it has caught up"));
+        assert!(notes(Change::Promote { node: 3 })[0].contains("already"));
+        assert!(notes(Change::Demote { node: 4 })[0].contains("already a learner"));
+        assert!(notes(Change::Demote { node: 1 })[0].contains("leads shard 0"));
     }
 
     #[test]
@@ -393,26 +397,8 @@ mod tests {
             )
             .contains("last voter")
         );
-        assert!(
-            refused(
-                Change::Vote {
-                    node: 1,
-                    voter: false
-                },
-                &two
-            )
-            .contains("last voter")
-        );
-        assert!(
-            refused(
-                Change::Vote {
-                    node: 9,
-                    voter: true
-                },
-                &two
-            )
-            .contains("its nodes are 1, 2")
-        );
+        assert!(refused(Change::Demote { node: 1 }, &two).contains("last voter"));
+        assert!(refused(Change::Promote { node: 9 }, &two).contains("its nodes are 1, 2"));
         assert!(refused(Change::Transfer { shard: 5, to: 1 }, &two).contains("no shard 5"));
         assert!(refused(Change::Transfer { shard: 0, to: 2 }, &two).contains("promote it first"));
     }

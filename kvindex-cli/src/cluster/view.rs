@@ -1,8 +1,7 @@
 //! Status of a cluster, collected from all its nodes. Only the leader of a shard knows how far its followers are, and
 //! only nodes that respond count for a quorum.
 
-use kvindex_client::Digests;
-use kvindex_client::{Client, ClientConfig, v1};
+use kvindex_client::{Client, ClientConfig, Digests, v1};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::task::JoinSet;
@@ -101,7 +100,10 @@ async fn status_of(
     node: v1::ClusterNode,
     config: ClientConfig,
 ) -> Option<v1::ClusterStatusResponse> {
-    let answer = Client::connect(config).ok()?.cluster_status(Digests::Skip).await;
+    let answer = Client::connect(config)
+        .ok()?
+        .cluster_status(Digests::Skip)
+        .await;
     // Another node may use this address now. It must not count as this one.
     answer.ok().filter(|answer| answer.node_id == node.node_id)
 }

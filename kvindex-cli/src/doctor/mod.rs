@@ -42,7 +42,8 @@ pub(crate) fn run(args: &DoctorArgs, output: Output) -> anyhow::Result<ExitCode>
     let findings = runtime.block_on(run_checks(args));
     match output {
         Output::Json => output::json_line(&findings)?,
-        Output::Table => output::line(&table(&findings, args.all))?,
+        Output::Table if args.all => output::line(&table(&findings, PassedChecks::Listed))?,
+        Output::Table => output::line(&table(&findings, PassedChecks::Counted))?,
     }
     let failed = findings
         .iter()
@@ -64,11 +65,18 @@ async fn run_checks(args: &DoctorArgs) -> Vec<Finding> {
     findings
 }
 
-/// Formats the results, failures first. Passed checks are included only with `all`.
-fn table(findings: &[Finding], all: bool) -> String {
+/// How the checks that have passed are shown.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum PassedChecks {
+    Counted,
+    Listed,
+}
+
+/// Formats the results, failures first.
+fn table(findings: &[Finding], passed: PassedChecks) -> String {
     let mut shown: Vec<&Finding> = findings
         .iter()
-        .filter(|finding| all || finding.verdict != CheckStatus::Ok)
+        .filter(|finding| passed == PassedChecks::Listed || finding.verdict != CheckStatus::Ok)
         .collect();
     shown.sort_by_key(|finding| finding.verdict);
     let mut rows = tables::table(&["", "check", "found", "next step"]);

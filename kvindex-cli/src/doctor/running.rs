@@ -2,9 +2,8 @@
 //! clock.
 
 use http::Response;
-use kvindex_client::Digests;
 use kvindex_client::v1::{self, TrustState};
-use kvindex_client::{CallError, Client};
+use kvindex_client::{CallError, Client, Digests};
 use kvindex_net::HttpClient;
 use kvindex_server::preflight::Finding;
 use std::collections::BTreeMap;

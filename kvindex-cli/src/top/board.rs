@@ -122,15 +122,23 @@ fn schedule_rows(now: &Sample) -> Vec<ScheduleRow> {
     rows
 }
 
+/// The sample that rates are computed from, and how long ago it was taken.
+#[derive(Clone, Copy)]
+struct EarlierSample<'a> {
+    sample: &'a Sample,
+    seconds: f64,
+}
+
 impl Dashboard {
     pub(super) fn new(server: &str, now: &Sample, before: Option<&Sample>) -> Self {
         let seconds = before.map_or(0.0, |before| {
             now.at.saturating_duration_since(before.at).as_secs_f64()
         });
         // Two samples of the same moment give no rates.
-        let before = before
-            .filter(|_| seconds > 0.0)
-            .map(|before| (before, seconds));
+        let before = match before {
+            Some(sample) if seconds > 0.0 => Some(EarlierSample { sample, seconds }),
+            _ => None,
+        };
         let workers = worker_rows(now, before);
         let shards = shard_rows(now, before);
         let node = node_line(server, now, before, &workers);
@@ -168,7 +176,7 @@ impl Dashboard {
 fn node_line(
     server: &str,
     now: &Sample,
-    before: Option<(&Sample, f64)>,
+    before: Option<EarlierSample<'_>>,
     rows: &[WorkerRow],
 ) -> NodeLine {
     let mut line = NodeLine {
@@ -202,14 +210,14 @@ fn node_line(
             .filter(|shard| shard.leader == cluster.node_id)
             .count();
     }
-    // The node's own count is of the last minute and includes queries on streams, but not those of tenants that never
-    // had a block in the index. The count of calls includes those, but no streams.
+    // The node's own count is of the last minute, and leaves out tenants that never had a block in the index. The count
+    // of calls includes those, but counts a batch once.
     line.queries_per_s = now.hot.as_ref().map(|hot| hot.queries_per_s);
     let Ok(page) = &now.page else { return line };
     line.version = page.version.clone();
     line.bytes = page.bytes.map(|bytes| bytes as u64);
     line.max_bytes = page.max_bytes.map(|bytes| bytes as u64);
-    let Some((Ok(earlier), seconds)) = before.map(|(before, seconds)| (&before.page, seconds))
+    let Some((Ok(earlier), seconds)) = before.map(|before| (&before.sample.page, before.seconds))
     else {
         return line;
     };
@@ -272,8 +280,8 @@ fn applied(sample: &Sample) -> StreamPositions<'_> {
         .collect()
 }
 
-fn worker_rows(now: &Sample, before: Option<(&Sample, f64)>) -> Vec<WorkerRow> {
-    let earlier = before.map(|(sample, seconds)| (applied(sample), seconds));
+fn worker_rows(now: &Sample, before: Option<EarlierSample<'_>>) -> Vec<WorkerRow> {
+    let earlier = before.map(|before| (applied(before.sample), before.seconds));
     let mut rows = Vec::new();
     for worker in &now.workers {
         let row = WorkerRow {
@@ -313,11 +321,11 @@ fn worker_rows(now: &Sample, before: Option<(&Sample, f64)>) -> Vec<WorkerRow> {
     rows
 }
 
-fn shard_rows(now: &Sample, before: Option<(&Sample, f64)>) -> Vec<ShardRow> {
+fn shard_rows(now: &Sample, before: Option<EarlierSample<'_>>) -> Vec<ShardRow> {
     let Ok(cluster) = &now.cluster else {
         return Vec::new();
     };
-    let earlier: BTreeMap<u32, u64> = match before.map(|(before, _)| &before.cluster) {
+    let earlier: BTreeMap<u32, u64> = match before.map(|before| &before.sample.cluster) {
         Some(Ok(cluster)) => cluster
             .shards
             .iter()
@@ -325,7 +333,7 @@ fn shard_rows(now: &Sample, before: Option<(&Sample, f64)>) -> Vec<ShardRow> {
             .collect(),
         _ => BTreeMap::new(),
     };
-    let seconds = before.map_or(1.0, |(_, seconds)| seconds);
+    let seconds = before.map_or(1.0, |before| before.seconds);
     let row = |shard: &v1::ShardState| ShardRow {
         shard: shard.shard,
         role: shard.role().to_string(),

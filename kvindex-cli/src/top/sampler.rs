@@ -2,9 +2,8 @@
 //! required, because a token may lack the rights for the others.
 
 use http::{Request, StatusCode, Uri, header};
-use kvindex_client::Digests;
 use kvindex_client::v1;
-use kvindex_client::{CallError, Client};
+use kvindex_client::{CallError, Client, Digests};
 use kvindex_net::{HttpClient, HttpError};
 use std::time::{Duration, Instant};
 

@@ -39,15 +39,25 @@ pub(super) fn screen(
     let sections = if board.schedule.is_empty() { 3 } else { 5 };
     let most = (frame.area().height / sections).max(3);
     // Two more lines for the title and the headings.
-    let height = |shown: bool, rows: usize| match rows {
-        1.. if shown => {
-            u16::try_from(rows.min(SECTION_ROWS) + 2).map_or(most, |rows| rows.min(most))
-        }
+    let height = |rows: usize| match rows {
+        1.. => u16::try_from(rows.min(SECTION_ROWS) + 2).map_or(most, |rows| rows.min(most)),
         _ => 0,
     };
-    let shards = height(view.shows_shards, board.shards.len());
-    let hot = height(view.shows_hot, board.hot.len());
-    let schedule = height(view.shows_workers, board.schedule.len());
+    let shards = if view.shows_shards {
+        height(board.shards.len())
+    } else {
+        0
+    };
+    let hot = if view.shows_hot {
+        height(board.hot.len())
+    } else {
+        0
+    };
+    let schedule = if view.shows_workers {
+        height(board.schedule.len())
+    } else {
+        0
+    };
     let parts = Layout::vertical([
         Constraint::Length(3),
         Constraint::Length(notes.min(4)),
@@ -240,10 +250,14 @@ fn workers(frame: &mut Frame<'_>, area: Rect, board: &Dashboard, view: &mut View
         );
     }
     let columns = Layout::horizontal(&widths).spacing(1).split(area);
-    let name_widths = [0, 2].map(|column| usize::from(columns[column].width));
+    let layout = WorkerColumns {
+        id_width: usize::from(columns[0].width),
+        model_width: usize::from(columns[2].width),
+        has_reason: wide,
+    };
     let cells = rows
         .iter()
-        .map(|row| worker_row(row, name_widths, wide))
+        .map(|row| worker_row(row, &layout))
         .collect::<Vec<_>>();
     let table = Table::new(cells, widths)
         .header(heading(&names, &["worker", "model", "trust", "why"]))
@@ -289,7 +303,14 @@ fn schedule_table(frame: &mut Frame<'_>, area: Rect, rows: &[ScheduleRow]) {
     );
 }
 
-fn worker_row(row: &WorkerRow, [id_width, model_width]: [usize; 2], wide: bool) -> Row<'static> {
+/// The columns of the workers' table that depend on the terminal's width.
+struct WorkerColumns {
+    id_width: usize,
+    model_width: usize,
+    has_reason: bool,
+}
+
+fn worker_row(row: &WorkerRow, layout: &WorkerColumns) -> Row<'static> {
     let style = match row.trust {
         "live" if row.reason.is_empty() => Style::new().fg(Color::Green),
         "live" | "pending" | "rebuilding" => Style::new().fg(Color::Yellow),
@@ -297,19 +318,19 @@ fn worker_row(row: &WorkerRow, [id_width, model_width]: [usize; 2], wide: bool) 
         _ => DIM,
     };
     let mut cells = vec![
-        Cell::from(printable::shortened(&row.worker_id, id_width)),
+        Cell::from(printable::shortened(&row.worker_id, layout.id_width)),
         right(
             row.dp_rank
                 .map_or_else(|| "-".into(), |rank| rank.to_string()),
         ),
-        Cell::from(printable::shortened(&row.model, model_width)),
+        Cell::from(printable::shortened(&row.model, layout.model_width)),
         Cell::from(Span::styled(row.trust, style)),
         right(count(row.lag_ms)),
         right(row.generation.to_string()),
         right(count(row.blocks)),
         right(rate(row.batches_per_s)),
     ];
-    if wide {
+    if layout.has_reason {
         cells.push(Cell::from(printable::name(&row.reason).into_owned()));
     }
     Row::new(cells)
