@@ -84,10 +84,18 @@ pub(super) enum Probe {
     TimedOut,
 }
 
+/// How an engine sends its response.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) enum ResponseForm {
+    #[default]
+    Whole,
+    Streamed,
+}
+
 /// A request at the engine.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct OpenRequest {
-    pub(crate) is_streamed: bool,
+    pub(crate) response_form: ResponseForm,
     /// Prompt tokens without and with a match, until the first output.
     pub(crate) uncached_tokens: u64,
     pub(crate) cached_tokens: u64,
@@ -193,13 +201,13 @@ impl Health {
     }
 
     /// Returns true if silence is unusual for a request. One that is not streamed is silent while the engine decodes.
-    pub(super) fn expects_output(&self, is_streamed: bool) -> bool {
+    pub(super) fn expects_output(&self, form: ResponseForm) -> bool {
         let has_no_requests =
             |metrics: EngineMetrics| metrics.running == Some(0) && metrics.waiting < Some(1);
         let is_idle = self
             .metrics
             .is_some_and(|(metrics, _)| has_no_requests(metrics));
-        is_streamed || self.counts_steps || is_idle || self.stale_since.is_some()
+        form == ResponseForm::Streamed || self.counts_steps || is_idle || self.stale_since.is_some()
     }
 
     /// Lets `elapsed` pass. Silence adds up over requests, so that clients that give up early do not hide a stall.
@@ -207,7 +215,7 @@ impl Health {
         if self.has_output_within(elapsed, now)
             || !requests
                 .iter()
-                .any(|it| self.expects_output(it.is_streamed))
+                .any(|request| self.expects_output(request.response_form))
         {
             return;
         }
@@ -334,12 +342,12 @@ mod tests {
     #[test]
     fn silence_is_suspect_only_if_nothing_explains_it() {
         let whole = OpenRequest {
-            is_streamed: false,
+            response_form: ResponseForm::Whole,
             uncached_tokens: 100,
             cached_tokens: 0,
         };
         let streamed = OpenRequest {
-            is_streamed: true,
+            response_form: ResponseForm::Streamed,
             ..whole
         };
         let long = OpenRequest {

@@ -25,7 +25,7 @@ pub(crate) use address::AddressForm;
 use address::AddressTable;
 pub use backend::Backend;
 pub(crate) use backend::RankRef;
-pub(crate) use health::{Condition, OpenRequest};
+pub(crate) use health::{Condition, OpenRequest, ResponseForm};
 pub(crate) use local::{LocalReservation, LocalScheduler};
 pub(crate) use state::{LiveState, LoadGuard};
 use workers::WorkerList;

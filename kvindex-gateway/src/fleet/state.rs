@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 
-use super::health::{Condition, Health, OpenRequest};
+use super::health::{Condition, Health, OpenRequest, ResponseForm};
 
 /// The state of an engine. It outlives changes of the engine's worker.
 #[derive(Debug, Default)]
@@ -61,21 +61,16 @@ pub(crate) struct LoadGuard {
 }
 
 impl LiveState {
-    /// Adds a request to the load. Its silence counts toward a stall if it `computes`.
-    pub(crate) fn add_request(self: &Arc<Self>, request: OpenRequest, computes: bool) -> LoadGuard {
-        let is_trial = computes && self.condition() == Condition::OnTrial;
+    /// Adds a request to the load. `watched` is `None` for a request that computes nothing, whose silence does not
+    /// count toward a stall.
+    pub(crate) fn add_request(self: &Arc<Self>, watched: Option<OpenRequest>) -> LoadGuard {
+        let is_trial = watched.is_some() && self.condition() == Condition::OnTrial;
         let mut load = self.load.lock();
         let id = load
             .requests
             .last_key_value()
             .map_or(0, |(last, _)| last + 1);
-        load.requests.insert(
-            id,
-            OwnRequest {
-                watched: computes.then_some(request),
-                is_trial,
-            },
-        );
+        load.requests.insert(id, OwnRequest { watched, is_trial });
         load.last_chosen = Some(Instant::now());
         LoadGuard {
             state: Arc::clone(self),
@@ -111,10 +106,10 @@ impl LiveState {
     }
 
     /// Resolves when a probe shows that the engine hangs, and such a request cannot be close to its end.
-    pub(crate) async fn hanging(&self, is_streamed: bool) {
+    pub(crate) async fn hanging(&self, form: ResponseForm) {
         loop {
             self.hangs.notified().await;
-            if self.health.lock().expects_output(is_streamed) {
+            if self.health.lock().expects_output(form) {
                 return;
             }
         }
@@ -157,8 +152,8 @@ impl LoadGuard {
     pub(crate) fn record_output(&self) {
         if let Some(request) = self.state.load.lock().requests.get_mut(&self.id) {
             request.is_trial = false;
-            request.watched = request.watched.map(|it| OpenRequest {
-                is_streamed: it.is_streamed,
+            request.watched = request.watched.map(|watched| OpenRequest {
+                response_form: watched.response_form,
                 ..OpenRequest::default()
             });
         }

@@ -172,7 +172,7 @@ impl Exchange {
         }
         self.request_has_ended = match message.request? {
             Incoming::RequestBody(piece) if self.is_tunnel => {
-                self.send_piece(Outgoing::RequestBody, piece.body, piece.end_of_stream);
+                self.send_piece(Outgoing::RequestBody, piece);
                 return None;
             }
             // Envoy 1.35 to 1.37 repeat the last piece of a large body.
@@ -218,11 +218,7 @@ impl Exchange {
             }
             Incoming::ResponseBody(piece) => {
                 self.response_has_ended = piece.end_of_stream;
-                self.send_piece(
-                    Outgoing::ResponseBody,
-                    piece.body.clone(),
-                    piece.end_of_stream,
-                );
+                self.send_piece(Outgoing::ResponseBody, piece.clone());
                 return Some(ExchangeEvent::ResponsePiece(piece.body));
             }
             Incoming::ResponseTrailers(trailers) => {
@@ -274,15 +270,19 @@ impl Exchange {
             request.pieces = vec![body];
         }
         let last = request.pieces.pop();
-        for piece in request.pieces {
-            self.send_piece(Outgoing::RequestBody, piece, false);
+        for body in request.pieces {
+            let piece = wire::HttpBody {
+                body,
+                end_of_stream: false,
+            };
+            self.send_piece(Outgoing::RequestBody, piece);
         }
         if request.bytes > 0 {
-            self.send_piece(
-                Outgoing::RequestBody,
-                last.unwrap_or_default(),
-                !request.has_trailers,
-            );
+            let piece = wire::HttpBody {
+                body: last.unwrap_or_default(),
+                end_of_stream: !request.has_trailers,
+            };
+            self.send_piece(Outgoing::RequestBody, piece);
         }
         if request.has_trailers {
             self.send(Outgoing::RequestTrailers(wire::Trailers {}));
@@ -319,17 +319,12 @@ impl Exchange {
         self.may_close = self.skips_response_body && !self.is_tunnel;
     }
 
-    fn send_piece(
-        &mut self,
-        kind: fn(wire::PartResponse) -> Outgoing,
-        mut piece: Bytes,
-        is_last: bool,
-    ) {
+    fn send_piece(&mut self, kind: fn(wire::PartResponse) -> Outgoing, mut piece: wire::HttpBody) {
         loop {
-            let body = piece.split_to(piece.len().min(MAX_PIECE));
+            let body = piece.body.split_to(piece.body.len().min(MAX_PIECE));
             let streamed_response = Some(wire::HttpBody {
                 body,
-                end_of_stream: is_last && piece.is_empty(),
+                end_of_stream: piece.end_of_stream && piece.body.is_empty(),
             });
             let response = wire::CommonResponse {
                 header_mutation: None,
@@ -338,7 +333,7 @@ impl Exchange {
             self.send(kind(wire::PartResponse {
                 response: Some(response),
             }));
-            if piece.is_empty() {
+            if piece.body.is_empty() {
                 return;
             }
         }

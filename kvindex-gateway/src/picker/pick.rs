@@ -10,7 +10,8 @@ use super::exchange::{Exchange, GatewayRequest};
 use crate::fleet::Backend;
 use crate::headers::{DECODE, HeaderList, LLMD_PREFILL, PREFILL, RANK};
 use crate::pipeline::{
-    CREDENTIAL_HEADERS, ClientRequest, InFlight, Pipeline, RequestHead, Route, RouteOptions,
+    CREDENTIAL_HEADERS, ClientRequest, InFlight, Pipeline, RankHeader, RequestHead, Route,
+    RouteOptions,
 };
 use crate::refusal::Refusal;
 use crate::status::PickRecord;
@@ -70,13 +71,12 @@ impl Picker {
             .await?;
         let destinations = self.destinations(&route);
         let record = PickRecord::new(&request, &matched, &route);
-        let mut flight = pipeline.dispatch(
-            &request,
-            &matched,
-            &route,
-            reservations,
-            route.decode.is_none(),
-        );
+        let rank_header = if route.decode.is_none() {
+            RankHeader::Sent
+        } else {
+            RankHeader::Omitted
+        };
+        let mut flight = pipeline.dispatch(&request, &matched, &route, reservations, rank_header);
         if head.path.is_none() {
             // NGINX Gateway Fabric sends no path, and no response either.
             flight.confirm();

@@ -16,7 +16,15 @@ use super::caller::Caller;
 use super::prompt::PreparedPrompt;
 use super::request::ClientRequest;
 use super::route::{Reservations, Route, RouteTarget};
-use crate::fleet::{Backend, LoadGuard, OpenRequest};
+use crate::fleet::{Backend, LoadGuard, OpenRequest, ResponseForm};
+
+/// Whether the engines of a route get their rank header.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum RankHeader {
+    Sent,
+    /// The engine chooses the rank itself.
+    Omitted,
+}
 
 /// A request at its engines. Dropping it releases their load.
 #[derive(Debug)]
@@ -62,22 +70,21 @@ struct Unconfirmed {
 }
 
 impl Pipeline {
-    /// Records that a request is sent along `route`. `sends_rank` says whether the engines get their rank header.
-    /// Without it, an engine chooses the rank itself.
+    /// Records that a request is sent along `route`.
     pub(crate) fn dispatch(
         self: &Arc<Self>,
         request: &ClientRequest,
         matched: &PreparedPrompt,
         route: &Route,
         mut reservations: Reservations,
-        sends_rank: bool,
+        rank_header: RankHeader,
     ) -> InFlight {
         let prefill = &route.prefill;
         let is_pair = route.decode.is_some();
         let cached_tokens = prefill.scheduled.cached_tokens.min(matched.tokens);
         let uncached_tokens = matched.tokens - cached_tokens;
         let prompt = OpenRequest {
-            is_streamed: request.is_streamed(),
+            response_form: request.response_form(),
             uncached_tokens,
             cached_tokens,
         };
@@ -88,7 +95,11 @@ impl Pipeline {
             ..prompt
         };
         let stage = |(target, work): (&RouteTarget, _)| {
-            Stage::new(&target.engine, target.rank, work, request.computes)
+            Stage::new(
+                &target.engine,
+                target.rank,
+                request.computes.then_some(work),
+            )
         };
         reservations
             .shared
@@ -104,7 +115,8 @@ impl Pipeline {
                 credentials: request.credentials.clone(),
             }),
             reservations: Some(reservations),
-            is_rank_known: !prefill.engine.has_ranks() || sends_rank && prefill.rank.is_some(),
+            is_rank_known: !prefill.engine.has_ranks()
+                || rank_header == RankHeader::Sent && prefill.rank.is_some(),
             response: ResponseReader::default(),
             events: 0,
             has_output: false,
@@ -136,11 +148,11 @@ impl Pipeline {
 }
 
 impl Stage {
-    fn new(engine: &Arc<Backend>, rank: Option<u32>, request: OpenRequest, computes: bool) -> Self {
+    fn new(engine: &Arc<Backend>, rank: Option<u32>, watched: Option<OpenRequest>) -> Self {
         Self {
             engine: Arc::clone(engine),
             rank,
-            load: engine.state.add_request(request, computes),
+            load: engine.state.add_request(watched),
         }
     }
 
@@ -221,7 +233,7 @@ impl InFlight {
         let Some(Reservations { local, shared, .. }) = self
             .reservations
             .as_mut()
-            .filter(|_| self.prompt.is_streamed)
+            .filter(|_| self.prompt.response_form == ResponseForm::Streamed)
         else {
             return;
         };
@@ -273,7 +285,7 @@ impl InFlight {
     /// Moves the request to the engine that a gateway has used in place of the chosen one.
     pub(crate) fn move_to(&mut self, engine: &Arc<Backend>) {
         let rank = self.stages.first().and_then(|stage| stage.rank);
-        let stage = Stage::new(engine, rank, self.prompt, self.computes);
+        let stage = Stage::new(engine, rank, self.computes.then_some(self.prompt));
         self.is_rank_known = !engine.has_ranks();
         let moved = engine.rank_refs().min_by_key(|it| it.header != rank);
         if let (Some(Reservations { local, shared, .. }), Some(moved)) =

@@ -33,7 +33,7 @@ use crate::status::GatewayStatus;
 use affinity::LastRoutes;
 pub(crate) use caller::CREDENTIAL_HEADERS;
 use caller::Callers;
-pub(crate) use flight::InFlight;
+pub(crate) use flight::{InFlight, RankHeader};
 #[cfg(test)]
 pub(crate) use prompt::MAX_QUERY_TOKENS;
 pub(crate) use prompt::{Outcome, PreparedPrompt};

@@ -109,18 +109,19 @@ impl Rendering {
         if let Some(known) = known.take_if(|known| is_long && known.is_conclusive) {
             if !known.is_complete {
                 // Later, so that it does not delay the engine that tokenizes the request itself.
-                self.spawn(job, tokenizers, bytes, true);
+                let delay = wait_for_length(&job.request) / 2;
+                self.spawn(job, tokenizers, bytes, Some(delay));
             }
             return Rendered::Beginning(known);
         }
         let reason = if tokenizers.iter().all(Tokenizer::is_slow) {
             if is_long {
-                self.spawn(job, tokenizers, bytes, false);
+                self.spawn(job, tokenizers, bytes, None);
             }
             "tokenizer_skipped"
         } else {
             let deadline = self.timeout + wait_for_length(&job.request);
-            match timeout(deadline, self.spawn(job, tokenizers, bytes, false)).await {
+            match timeout(deadline, self.spawn(job, tokenizers, bytes, None)).await {
                 Ok(Ok(Ok(ids))) => return Rendered::Ids(ids),
                 Ok(Ok(Err(reason))) => reason,
                 Ok(Err(_)) => "tokenizer_failed",
@@ -157,7 +158,7 @@ impl Rendering {
         job: RenderJob,
         tokenizers: Vec<Tokenizer>,
         bytes: usize,
-        is_delayed: bool,
+        delay: Option<Duration>,
     ) -> tokio::task::JoinHandle<Result<Bytes, &'static str>> {
         let rendering = Arc::clone(self);
         let lease = self.budget.lease(2 * bytes + CALL_OVERHEAD);
@@ -165,8 +166,8 @@ impl Rendering {
         let first = OpenCall::new(tokenizers[0].clone(), bytes);
         tokio::spawn(async move {
             let work = async {
-                if is_delayed {
-                    sleep(wait_for_length(&job.request) / 2).await;
+                if let Some(delay) = delay {
+                    sleep(delay).await;
                 }
                 rendering
                     .render_and_remember(&job, first, tokenizers.get(1))

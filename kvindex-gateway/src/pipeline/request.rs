@@ -10,6 +10,7 @@ use super::Pipeline;
 use super::affinity::Destination;
 use super::caller::CREDENTIAL_HEADERS;
 use super::stored_responses::named_response;
+use crate::fleet::ResponseForm;
 use crate::refusal::Refusal;
 
 /// A longer `x-request-id` is not logged.
@@ -97,6 +98,14 @@ impl RequestHead<'_> {
 impl ClientRequest {
     pub(crate) fn is_streamed(&self) -> bool {
         self.body.as_ref().is_some_and(RequestBody::is_streamed)
+    }
+
+    pub(crate) fn response_form(&self) -> ResponseForm {
+        if self.is_streamed() {
+            ResponseForm::Streamed
+        } else {
+            ResponseForm::Whole
+        }
     }
 }
 

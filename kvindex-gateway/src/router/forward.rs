@@ -18,6 +18,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::Router;
+use crate::fleet::ResponseForm;
 use crate::headers::{DECODE, PREFILL, RANK, is_reserved};
 use crate::pipeline::{InFlight, Route, RouteTarget};
 use crate::refusal::{MAX_BODY, Refusal};
@@ -49,7 +50,7 @@ pub(super) struct Attempt<'a> {
     pub(super) call: EngineCall,
     /// The API and the fields of the request, for a pair of engines.
     pub(super) prompt: Option<(Api, RequestBody)>,
-    pub(super) is_streamed: bool,
+    pub(super) response_form: ResponseForm,
     /// Whether another engine could take the request. If not, it stays at an engine that seems to hang.
     pub(super) may_leave: bool,
 }
@@ -201,7 +202,7 @@ impl Attempt<'_> {
         let engine = &target.engine;
         let sent = tokio::select! {
             sent = self.exchange(&engine.address, call) => sent,
-            () = engine.state.hanging(self.is_streamed), if self.may_leave => Err(Failure::Hanging),
+            () = engine.state.hanging(self.response_form), if self.may_leave => Err(Failure::Hanging),
         };
         if let Err(Failure::Unreachable(_)) = sent {
             engine.state.record_unreachable();

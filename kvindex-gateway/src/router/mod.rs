@@ -27,8 +27,8 @@ use crate::budget::{Lease, Wait};
 use crate::fleet::{AddressForm, Backend, Fleet};
 use crate::headers::{DECODE, HeaderList, PREFILL};
 use crate::pipeline::{
-    ClientRequest, GatewayOptions, InFlight, Pipeline, PreparedPrompt, RequestHead, Reservations,
-    Route, RouteOptions,
+    ClientRequest, GatewayOptions, InFlight, Pipeline, PreparedPrompt, RankHeader, RequestHead,
+    Reservations, Route, RouteOptions,
 };
 use crate::refusal::{MAX_BODY, Refusal};
 use crate::server::Server;
@@ -203,8 +203,11 @@ impl Router {
         let mut left = MAX_ATTEMPTS - 1;
         let mut failed = Vec::new();
         loop {
-            let may_leave = left > 0 && routed.0.has_alternatives;
-            let (failure, engine) = match self.attempt(&mut kept, routed, may_leave, lease).await {
+            let (route, reservations) = routed;
+            let (failure, engine) = match self
+                .attempt(&mut kept, &route, reservations, left, lease)
+                .await
+            {
                 Ok(response) => {
                     self.pipeline.status.count_served(if failed.is_empty() {
                         "pick"
@@ -257,8 +260,9 @@ impl Router {
     async fn attempt(
         &self,
         kept: &mut Option<KeptRequest>,
-        (route, reservations): (Route, Reservations),
-        may_leave: bool,
+        route: &Route,
+        reservations: Reservations,
+        retries_left: usize,
         lease: &Lease,
     ) -> Result<Response, (Failure, Arc<Backend>)> {
         let KeptRequest {
@@ -268,11 +272,14 @@ impl Router {
         } = kept
             .as_mut()
             .expect("a request is retried only if it is kept");
-        let route = &route;
-        let sends_rank = route.decode.is_none() || self.options.proxy.is_none();
+        let rank_header = if route.decode.is_none() || self.options.proxy.is_none() {
+            RankHeader::Sent
+        } else {
+            RankHeader::Omitted
+        };
         let mut flight = self
             .pipeline
-            .dispatch(request, matched, route, reservations, sends_rank);
+            .dispatch(request, matched, route, reservations, rank_header);
         let explanation = self.explanation(request, matched, route);
         let body = self.pipeline.body_for(request, matched, route);
         let changed = body.as_ref().and_then(RequestBody::changed_text);
@@ -291,8 +298,8 @@ impl Router {
             flight: &mut flight,
             call,
             prompt,
-            is_streamed: request.is_streamed(),
-            may_leave,
+            response_form: request.response_form(),
+            may_leave: retries_left > 0 && route.has_alternatives,
         };
         let release_unless_cheap = || {
             // Only a retry needs the request now. That must not cost other requests their memory.
