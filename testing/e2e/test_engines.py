@@ -349,7 +349,7 @@ def test_lost_batches_never_make_a_match_too_long(
     relay = LossyRelay(engine)
     witness = observe(engine, Node())
     request.addfinalizer(relay.close)
-    engine.register(node, relay.port, replay)
+    engine.register(node, relay.port, replay=replay)
     observer = Observer(engine, node)
     observer.wait_for_subscription()
     observer.send(*prompt("cleared"))

@@ -213,7 +213,7 @@ class AsyncClient(RouteReports):
             events.cancel()
 
     async def cluster_status(
-        self, digests: bool = False
+        self, *, digests: bool = False
     ) -> cluster_pb2.ClusterStatusResponse:
         """Returns the nodes and shards of the cluster, as seen by one node."""
         request = cluster_pb2.ClusterStatusRequest(digests=digests)

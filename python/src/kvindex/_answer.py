@@ -128,7 +128,7 @@ _RETRYABLE = (
 class CallError(Exception):
     """A failed admin call. Invalid arguments raise Python's own exceptions instead, such as `TypeError`."""
 
-    def __init__(self, code: str, message: str, retryable: bool) -> None:
+    def __init__(self, code: str, message: str, *, retryable: bool) -> None:
         super().__init__(f"{code}: {message}")
         #: gRPC status code in lower case, such as `not_found`.
         self.code = code
@@ -140,13 +140,13 @@ class CallError(Exception):
 
 def closed() -> CallError:
     """Returns the error for calls of a closed client."""
-    return CallError("cancelled", "the client is closed", False)
+    return CallError("cancelled", "the client is closed", retryable=False)
 
 
 def call_error(error: Exception) -> CallError:
     """Converts an exception to the error of an admin call."""
     code, message = _parts(error)
-    return CallError(_word(code), message, code in _RETRYABLE)
+    return CallError(_word(code), message, retryable=code in _RETRYABLE)
 
 
 def unknown(error: Exception) -> Unknown:

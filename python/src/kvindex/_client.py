@@ -192,7 +192,7 @@ class Client(RouteReports):
             events.cancel()
 
     def cluster_status(
-        self, digests: bool = False
+        self, *, digests: bool = False
     ) -> cluster_pb2.ClusterStatusResponse:
         """Returns the nodes and shards of the cluster, as seen by one node."""
         request = cluster_pb2.ClusterStatusRequest(digests=digests)

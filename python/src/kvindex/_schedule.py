@@ -41,7 +41,7 @@ class Reporter:
         self._started = self._closed = False
 
     def report(
-        self, progress: schedule_pb2.Progress, is_open: bool, is_news: bool = True
+        self, progress: schedule_pb2.Progress, *, is_open: bool, is_news: bool = True
     ) -> None:
         request_id = progress.reservation.request_id
         with self._condition:
@@ -166,7 +166,7 @@ class Reservation:
     def _elapsed_ms(self) -> float:
         return 1000 * (time.monotonic() - self._began)
 
-    def _report(self, state: str, is_open: bool = False, **more: Any) -> None:
+    def _report(self, state: str, *, is_open: bool = False, **more: Any) -> None:
         record = self._record
         first_token_ms = self._first_token_ms
         if record is not None:
@@ -176,7 +176,7 @@ class Reservation:
                 reservation=record, state=name, first_token_ms=first_token_ms, **more
             )
             self._reporter.report(
-                progress, is_open, is_news=state != "sent" or not self
+                progress, is_open=is_open, is_news=state != "sent" or not self
             )
 
 
@@ -231,7 +231,7 @@ class ScheduleCall:
             raise CallError(
                 "deadline_exceeded",
                 "the node holds the request for longer than max_hold_ms",
-                False,
+                retryable=False,
             )
         self.request.wait_ms = _HEARTBEAT_MS
         self.request.max_hold_ms = max(left_ms, 0)

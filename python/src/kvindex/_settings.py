@@ -65,7 +65,9 @@ class Settings:
 
     def _addresses(self) -> list[str]:
         servers = [self.servers] if isinstance(self.servers, str) else self.servers
-        return [_address(server, self.ca is not None) for server in servers]
+        return [
+            _address(server, is_encrypted=self.ca is not None) for server in servers
+        ]
 
     def options(self) -> list[tuple[str, Any]]:
         """Returns the options of the gRPC channel."""
@@ -177,7 +179,7 @@ _SERVER = re.compile(
 _DEFAULT_PORTS = {None: 9590, "http": 80, "https": 443}
 
 
-def _address(server: str, is_encrypted: bool) -> str:
+def _address(server: str, *, is_encrypted: bool) -> str:
     """Returns host and port of a server."""
     found = _SERVER.fullmatch(server)
     if found is None or not 0 < int(found[3] or 1) < 65536:

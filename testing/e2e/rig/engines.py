@@ -88,7 +88,7 @@ class Engine:
         """Returns the prompt tokens that were cached, and all prompt tokens, by the engine's own counters."""
         return [web.metric(self.address, series) for series in self.token_counters]
 
-    def register(self, node, event_port=None, replay=True):
+    def register(self, node, event_port=None, *, replay=True):
         """Registers the engine by its address. `event_port` is that of a relay, which may come without `replay`."""
         sockets = []
         if event_port:

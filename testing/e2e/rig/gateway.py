@@ -183,7 +183,7 @@ class Envoy:
         listener["address"] = socket_address("127.0.0.1", port)
         manager = listener["filter_chains"][0]["filters"][0]["typed_config"]
         manager["http_filters"] = http_filters(
-            *manager["http_filters"], bool(pickers), **filter_options
+            *manager["http_filters"], has_pickers=bool(pickers), **filter_options
         )
         forward_time = {
             "key": FORWARD_TIME,
@@ -230,6 +230,7 @@ def http_filters(
     ext_proc,
     limit_retries,
     router,
+    *,
     has_pickers,
     fail_open=False,
     response_body=True,

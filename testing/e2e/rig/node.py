@@ -16,9 +16,9 @@ class Node:
         self.config.write_text(config)
         self._flags = flags
         self._env = env
-        self.start(wait)
+        self.start(wait=wait)
 
-    def start(self, wait=True, program=KVINDEX):
+    def start(self, *, wait=True, program=KVINDEX):
         command = [
             program,
             "serve",
@@ -67,7 +67,7 @@ class Node:
     def workers(self):
         return self.call("/v1/workers")["workers"]
 
-    def match(self, model, tokens, skip_hits=False, **prompt):
+    def match(self, model, tokens, *, skip_hits=False, **prompt):
         """Returns a row for each rank of each worker, the longest match first."""
         query = {
             "prompt": {"model": model, "token_ids": tokens, **prompt},
