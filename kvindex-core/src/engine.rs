@@ -1,5 +1,7 @@
 //! Engine properties that events do not show: the engine's name and release, and settings made by the operator.
 
+use std::fmt;
+
 use serde::{Deserialize, Serialize};
 
 use crate::builders::builder_methods;
@@ -8,17 +10,55 @@ use crate::ids::Group;
 use crate::worker::parse_version;
 
 /// The first SGLang release whose block hashes cover a block's prefix. Earlier ones hash only its content.
-const OLDEST_SGLANG: (u32, u32, u32) = (0, 5, 6);
+pub(crate) const OLDEST_SGLANG: Release = Release::new(0, 5, 6);
 
 /// The release that a build from source reports if its checkout has no tags. It says nothing about the build's age.
-const UNTAGGED_BUILD: (u32, u32, u32) = (0, 0, 0);
+const UNTAGGED_BUILD: Release = Release::new(0, 0, 0);
+
+/// A release of an engine, such as 0.33.0. Later releases compare greater.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Release {
+    /// First number.
+    pub major: u32,
+    /// Second number.
+    pub minor: u32,
+    /// Third number.
+    pub patch: u32,
+}
+
+impl Release {
+    /// Creates the release `major.minor.patch`.
+    #[must_use]
+    pub const fn new(major: u32, minor: u32, patch: u32) -> Self {
+        Self {
+            major,
+            minor,
+            patch,
+        }
+    }
+}
+
+impl fmt::Display for Release {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}.{}.{}", self.major, self.minor, self.patch)
+    }
+}
+
+/// Whether an event [carries extra keys](crate::BlockStored::carries_extra_keys).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum EventKeys {
+    /// The event shows the salts and items that its hashes cover.
+    Carried,
+    /// The event has no field for them.
+    Omitted,
+}
 
 /// An engine release whose events the index cannot use.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "SGLang {version} is not supported, because its events do not show where a block is in a prompt; upgrade the \
-     engine to {}.{}.{} or later",
-    OLDEST_SGLANG.0, OLDEST_SGLANG.1, OLDEST_SGLANG.2
+     engine to {} or later",
+    OLDEST_SGLANG
 )]
 pub struct UnsupportedEngine {
     version: String,
@@ -76,8 +116,8 @@ impl EngineKind {
 pub struct EngineProfile {
     /// Engine software.
     pub kind: EngineKind,
-    /// Release as (major, minor, patch); `None` if it was not registered.
-    pub version: Option<(u32, u32, u32)>,
+    /// The release; `None` if it was not registered.
+    pub version: Option<Release>,
     /// Which tiers an `AllBlocksCleared` event clears.
     pub cleared: ClearPolicy,
     /// Tokens that one local hash covers in a hybrid model: the greatest common divisor of the registered groups' block
@@ -88,16 +128,21 @@ pub struct EngineProfile {
 impl EngineProfile {
     builder_methods! {
         with_kind(kind: EngineKind),
-        with_version(version: Option<(u32, u32, u32)>),
+        with_version(version: Option<Release>),
         with_cleared(cleared: ClearPolicy),
     }
 
     /// Returns true if requests can change block hashes in a way that events never show: SGLang's `extra_key`, or with
     /// an adapter the path that it was loaded from (part of vLLM's hashes since 0.31).
-    pub(crate) fn hides_identity(&self, adapter: bool) -> bool {
+    pub(crate) fn hides_identity(&self, adapter: Option<&str>) -> bool {
         match self.kind {
             EngineKind::Sglang => true,
-            EngineKind::Vllm => adapter && self.version.is_none_or(|version| version >= (0, 31, 0)),
+            EngineKind::Vllm => {
+                adapter.is_some()
+                    && self
+                        .version
+                        .is_none_or(|version| version >= Release::new(0, 31, 0))
+            }
         }
     }
 
@@ -105,7 +150,9 @@ impl EngineProfile {
     /// later).
     pub(crate) fn may_announce_hits(&self) -> bool {
         match self.kind {
-            EngineKind::Vllm => self.version.is_none_or(|version| version >= (0, 26, 0)),
+            EngineKind::Vllm => self
+                .version
+                .is_none_or(|version| version >= Release::new(0, 26, 0)),
             EngineKind::Sglang => false,
         }
     }
@@ -114,7 +161,9 @@ impl EngineProfile {
     /// [`GroupKind::DrafterWindow`].
     pub(crate) fn may_have_drafter_windows(&self) -> bool {
         match self.kind {
-            EngineKind::Vllm => self.version.is_none_or(|version| version >= (0, 35, 0)),
+            EngineKind::Vllm => self
+                .version
+                .is_none_or(|version| version >= Release::new(0, 35, 0)),
             EngineKind::Sglang => false,
         }
     }
@@ -131,23 +180,32 @@ impl EngineProfile {
     /// Returns what the engine's block hashes cover besides tokens, according to its release and to an event: whether
     /// it [carries extra keys](crate::BlockStored::carries_extra_keys), and the number of its lookahead tokens.
     #[must_use]
-    pub fn hash_scheme(&self, carries_extra_keys: bool, lookahead: u8) -> HashScheme {
+    pub fn hash_scheme(&self, keys: EventKeys, lookahead: u8) -> HashScheme {
         match self.kind {
             EngineKind::Vllm => {
-                let bare = matches!(self.version, Some((0, 17 | 18, _)));
-                let items = match (carries_extra_keys, bare) {
-                    (false, _) => ItemForm::Hidden,
-                    (true, true) => ItemForm::Bare,
-                    (true, false) => ItemForm::WithOffset,
+                let bare = matches!(
+                    self.version,
+                    Some(Release {
+                        major: 0,
+                        minor: 17 | 18,
+                        ..
+                    })
+                );
+                let items = match keys {
+                    EventKeys::Omitted => ItemForm::Hidden,
+                    EventKeys::Carried if bare => ItemForm::Bare,
+                    EventKeys::Carried => ItemForm::WithOffset,
                 };
                 HashScheme {
-                    salt: carries_extra_keys,
+                    salt: keys == EventKeys::Carried,
                     items,
                     lookahead,
                 }
             }
             EngineKind::Sglang => HashScheme {
-                salt: self.version.is_none_or(|v| v >= (0, 5, 18)),
+                salt: self
+                    .version
+                    .is_none_or(|version| version >= Release::new(0, 5, 18)),
                 items: ItemForm::Hidden,
                 lookahead,
             },

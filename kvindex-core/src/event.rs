@@ -8,7 +8,7 @@ use std::sync::Arc;
 use crate::builders::builder_methods;
 use crate::columns::Column;
 use crate::command::{Change, Changes, StoredChain};
-use crate::engine::{ClearPolicy, EngineProfile, GroupKind, gcd};
+use crate::engine::{ClearPolicy, EngineProfile, EventKeys, GroupKind, gcd};
 use crate::hash::{BlockHasher, EngineBlockHash, ExtraKey, HashScheme, LocalBlockHash};
 use crate::ids::{DpRank, Group, Tier};
 use crate::limits::MAX_SALT_BYTES;
@@ -246,7 +246,12 @@ impl BlockStored {
             .lookahead
             .first()
             .map_or(0, |tokens| u8::try_from(tokens.len()).unwrap_or(u8::MAX));
-        engine.hash_scheme(self.carries_extra_keys, lookahead)
+        let keys = if self.carries_extra_keys {
+            EventKeys::Carried
+        } else {
+            EventKeys::Omitted
+        };
+        engine.hash_scheme(keys, lookahead)
     }
 
     fn hash_tokens(

@@ -6,7 +6,8 @@ use std::sync::Arc;
 
 use crate::builders::builder_methods;
 use crate::engine::{
-    ClearPolicy, EngineKind, EngineProfile, GroupSpec, HiddenIdentity, UnsupportedEngine, gcd,
+    ClearPolicy, EngineKind, EngineProfile, GroupSpec, HiddenIdentity, Release, UnsupportedEngine,
+    gcd,
 };
 use crate::hash::HashScheme;
 use crate::ids::{NameError, WorkerId, check_name};
@@ -183,28 +184,27 @@ impl WorkerSpec {
         }
     }
 
-    /// Returns the engine's release as (major, minor, patch); `None` if it is unknown or does not start with two
-    /// numbers.
+    /// Returns the engine's release; `None` if it is unknown or does not start with two numbers.
     #[must_use]
-    pub fn version(&self) -> Option<(u32, u32, u32)> {
+    pub fn version(&self) -> Option<Release> {
         self.engine_version.as_deref().and_then(parse_version)
     }
 }
 
 /// Parses `0.33.0`, `v0.5.4.post1` or `0.11`. Returns `None` if the text does not start with two numbers.
 #[must_use]
-pub fn parse_version(text: &str) -> Option<(u32, u32, u32)> {
+pub fn parse_version(text: &str) -> Option<Release> {
     let mut parts = text.trim_start_matches('v').split('.').map(|part| {
         let digits = part
             .find(|c: char| !c.is_ascii_digit())
             .unwrap_or(part.len());
         part[..digits].parse::<u32>().ok()
     });
-    Some((
-        parts.next()??,
-        parts.next()??,
-        parts.next().flatten().unwrap_or(0),
-    ))
+    Some(Release {
+        major: parts.next()??,
+        minor: parts.next()??,
+        patch: parts.next().flatten().unwrap_or(0),
+    })
 }
 
 /// Scope in which equal prompts have equal blocks. Blocks of different namespaces never match.
@@ -228,9 +228,9 @@ mod tests {
 
     #[test]
     fn versions_with_prefixes_and_suffixes_are_parsed() {
-        assert_eq!(parse_version("0.33.0"), Some((0, 33, 0)));
-        assert_eq!(parse_version("v0.5.4.post1"), Some((0, 5, 4)));
-        assert_eq!(parse_version("0.11rc1"), Some((0, 11, 0)));
+        assert_eq!(parse_version("0.33.0"), Some(Release::new(0, 33, 0)));
+        assert_eq!(parse_version("v0.5.4.post1"), Some(Release::new(0, 5, 4)));
+        assert_eq!(parse_version("0.11rc1"), Some(Release::new(0, 11, 0)));
         assert_eq!(parse_version("nightly"), None);
     }
 }

@@ -2,7 +2,7 @@
 //! computed engine hashes never match, and nothing else reveals the cause. So the first blocks of each generation are
 //! hashed again from the content of their events.
 
-use kvindex_core::mirror::{Comparison, Difference, HashProfile};
+use kvindex_core::mirror::{Comparison, Difference, HashProfile, ProfileRelease};
 use kvindex_core::{BlockStored, EventBatch, KvEvent, StreamId};
 
 /// Result of comparing a stream's hashes with its hash profile.
@@ -48,8 +48,7 @@ const MISMATCH_THRESHOLD: usize = 4;
 #[derive(Debug)]
 pub(super) struct ProfileCheck {
     profile: HashProfile,
-    /// True if the engine's release is known, false if the profile assumes one.
-    release_known: bool,
+    release: ProfileRelease,
     state: HashCheck,
     plain_events: usize,
     keyed_events: usize,
@@ -67,11 +66,11 @@ pub(super) struct CheckUpdate {
 }
 
 impl ProfileCheck {
-    pub(super) fn new(profile: HashProfile, release_known: bool) -> Self {
+    pub(super) fn new(profile: HashProfile, release: ProfileRelease) -> Self {
         let state = HashCheck::Unchecked;
         Self {
             profile,
-            release_known,
+            release,
             state,
             plain_events: 0,
             keyed_events: 0,
@@ -82,7 +81,7 @@ impl ProfileCheck {
 
     /// Starts over, because a restarted engine may use another hash seed.
     pub(super) fn restart(&mut self) {
-        *self = Self::new(self.profile, self.release_known);
+        *self = Self::new(self.profile, self.release);
     }
 
     /// Checks a batch. Returns a verdict if the state changed. Once enough events were compared, nothing is hashed.
@@ -96,9 +95,7 @@ impl ProfileCheck {
         for event in &batch.events {
             if let KvEvent::BlockStored(stored) = event
                 && self.should_compare(stored)
-                && let Some(compared) =
-                    self.profile
-                        .compare(stored, self.release_known, BLOCKS_PER_EVENT)
+                && let Some(compared) = self.profile.compare(stored, self.release, BLOCKS_PER_EVENT)
             {
                 let previous = self.state;
                 self.record(&compared);

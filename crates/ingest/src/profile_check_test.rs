@@ -4,6 +4,7 @@
 use std::path::Path;
 
 use kvindex_core::EngineBlockHash;
+use kvindex_core::engine::Release;
 use kvindex_core::hash::ExtraKey;
 use kvindex_demo::recording::{EngineKind, Header, Recording};
 
@@ -17,7 +18,7 @@ fn recording(case: &str) -> Recording {
 
 fn parse(header: &Header, configured: Settings<'_>) -> HashProfile {
     let version = header.version;
-    let release = (version.major, version.minor, version.patch);
+    let release = Release::new(version.major, version.minor, version.patch);
     HashProfile::parse(
         configured.algorithm,
         configured.hash_seed,
@@ -36,7 +37,7 @@ fn verdicts(recording: &Recording, profile: HashProfile) -> Vec<Vec<CheckUpdate>
     let engines = recording.header.engines.iter();
     engines
         .map(|engine| {
-            let mut check = ProfileCheck::new(profile, true);
+            let mut check = ProfileCheck::new(profile, ProfileRelease::Known);
             let records = recording
                 .records
                 .iter()
@@ -201,7 +202,7 @@ fn wrong_release_is_detected_by_salts_and_images() {
             .none_hash
             .as_deref()
             .unwrap())),
-        Some((0, 30, 0)),
+        Some(Release::new(0, 30, 0)),
     );
     assert_eq!(
         last_states(&recording, older.unwrap()),
@@ -231,7 +232,10 @@ fn difference_is_reported_once_with_both_hashes() {
 fn restarted_engine_is_checked_again() {
     let first = recording("basic");
     let second = recording("basic-pyhashseed0");
-    let mut check = ProfileCheck::new(parse(&first.header, settings("sha256", None, None)), true);
+    let mut check = ProfileCheck::new(
+        parse(&first.header, settings("sha256", None, None)),
+        ProfileRelease::Known,
+    );
     let mut states = Vec::new();
     for recording in [first, second] {
         check.restart();
@@ -254,7 +258,7 @@ fn events_without_salts_need_several_differences() {
         last_states(&recording, parse(&recording.header, right)),
         [HashCheck::Matches; 2]
     );
-    let mut check = ProfileCheck::new(parse(&recording.header, wrong), true);
+    let mut check = ProfileCheck::new(parse(&recording.header, wrong), ProfileRelease::Known);
     let is_root =
         |event: &KvEvent| matches!(event, KvEvent::BlockStored(stored) if stored.parent.is_none());
     let roots: Vec<EventBatch> = recording
@@ -300,9 +304,10 @@ fn repeated_image_is_no_proof_with_pickle_hashes() {
             ])
     };
     let proof = |algorithm, identifiers| {
-        let profile = HashProfile::parse(algorithm, Some("0"), None, Some((0, 33, 0))).unwrap();
+        let profile =
+            HashProfile::parse(algorithm, Some("0"), None, Some(Release::new(0, 33, 0))).unwrap();
         profile
-            .compare(&event(identifiers), true, BLOCKS_PER_EVENT)
+            .compare(&event(identifiers), ProfileRelease::Known, BLOCKS_PER_EVENT)
             .unwrap()
             .difference
             .unwrap()

@@ -51,7 +51,9 @@ pub(crate) struct Removal {
 
 impl Removal {
     pub(crate) fn new(
-        (block, batch, at_ms): (SequenceHash, BatchSeq, u64),
+        block: SequenceHash,
+        batch: BatchSeq,
+        at_ms: u64,
         stream: u32,
         cause: RemovalCause,
     ) -> Self {
@@ -202,7 +204,9 @@ mod tests {
 
     fn departure(at_ms: u64) -> Removal {
         Removal::new(
-            (SequenceHash(at_ms), BatchSeq(0), at_ms),
+            SequenceHash(at_ms),
+            BatchSeq(0),
+            at_ms,
             0,
             RemovalCause::Removed,
         )

@@ -31,9 +31,17 @@ pub struct Difference {
     pub conclusive: bool,
 }
 
+/// Whether a profile was made for the engine's release.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ProfileRelease {
+    /// The engine's release is known, and the profile is for that one.
+    Known,
+    /// The profile assumes a release.
+    Assumed,
+}
+
 impl HashProfile {
-    /// Compares the first `limit` blocks of an event. `release_known` states whether the profile's release is the
-    /// engine's or an assumption.
+    /// Compares the first `limit` blocks of an event.
     ///
     /// Returns `None` if the event does not show everything that the hashes cover. This is the case if it has a parent,
     /// lacks tokens, is not for device memory, belongs to a group that keeps only some blocks, or uses an adapter of
@@ -42,7 +50,7 @@ impl HashProfile {
     pub fn compare(
         &self,
         event: &BlockStored,
-        release_known: bool,
+        release: ProfileRelease,
         limit: usize,
     ) -> Option<Comparison> {
         let size = event.block_size as usize;
@@ -57,7 +65,7 @@ impl HashProfile {
             return None;
         }
         match self {
-            Self::Vllm(profile) => profile.compare(event, release_known, limit),
+            Self::Vllm(profile) => profile.compare(event, release, limit),
             Self::Sglang(profile) => profile.compare(event, limit),
         }
     }
@@ -67,7 +75,7 @@ impl VllmProfile {
     fn compare(
         &self,
         event: &BlockStored,
-        release_known: bool,
+        release: ProfileRelease,
         limit: usize,
     ) -> Option<Comparison> {
         let size = event.block_size as usize;
@@ -94,11 +102,17 @@ impl VllmProfile {
             let before = parent;
             parent = self.block(&before, &widen(tokens), &keys, &lookahead, &mut bytes);
             if mirror_hash(parent).wire != announced {
-                match self.in_smaller_hash_blocks(before, tokens, announced, keyed) {
+                let smaller = if keyed {
+                    None
+                } else {
+                    self.in_smaller_hash_blocks(before, tokens, announced)
+                };
+                match smaller {
                     Some(digest) => parent = digest,
                     None => {
-                        let conclusive =
-                            event.carries_extra_keys && !ambiguous && (release_known || !keyed);
+                        let conclusive = event.carries_extra_keys
+                            && !ambiguous
+                            && (release == ProfileRelease::Known || !keyed);
                         difference = Some(Difference {
                             expected: mirror_hash(parent).wire,
                             announced,
@@ -125,13 +139,12 @@ impl VllmProfile {
         parent: Digest,
         tokens: &[u32],
         announced: EngineBlockHash,
-        keyed: bool,
     ) -> Option<Digest> {
         let tokens = widen(tokens);
         let mut bytes = Vec::new();
         let hash_blocks = (1..tokens.len())
             .rev()
-            .filter(|hash_block_size| !keyed && tokens.len() % hash_block_size == 0);
+            .filter(|hash_block_size| tokens.len().is_multiple_of(*hash_block_size));
         hash_blocks
             .map(|hash_block_size| {
                 let mut chunks = tokens.chunks_exact(hash_block_size);

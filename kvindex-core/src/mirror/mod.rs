@@ -6,8 +6,9 @@
 //! [`SequenceHash`](crate::SequenceHash)).
 //!
 //! ```
+//! use kvindex_core::engine::Release;
 //! use kvindex_core::mirror::{HashProfile, MirrorPrompt};
-//! let vllm = HashProfile::parse("sha256", None, None, Some((0, 33, 0)))?;
+//! let vllm = HashProfile::parse("sha256", None, None, Some(Release::new(0, 33, 0)))?;
 //! let tokens: Vec<u64> = (1000..1020).collect();
 //! let hashes = vllm.block_hashes(&MirrorPrompt::tokens(&tokens), 16)?;
 //! assert_eq!(hashes.len(), 1); // the last four tokens fill no block
@@ -28,7 +29,7 @@ mod sglang;
 mod value;
 mod vllm;
 
-pub use compare::{Comparison, Difference};
+pub use compare::{Comparison, Difference, ProfileRelease};
 pub use digest::Digest;
 pub use sglang::{SglangFormat, SglangProfile};
 pub use vllm::{FIXED_SEED, KeyForm, RepeatedItems, VllmAlgorithm, VllmProfile};

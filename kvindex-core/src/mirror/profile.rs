@@ -1,18 +1,18 @@
 //! Creates a hash profile from engine settings: algorithm, seed and release.
 
-use super::sglang::FIRST_RELEASE as SGLANG_FIRST;
-use super::vllm::{FIXED_SEED, Release};
+use super::vllm::FIXED_SEED;
 use super::{
     Digest, HashProfile, KeyForm, MirrorError, RepeatedItems, SglangFormat, SglangProfile,
     VllmAlgorithm, VllmProfile,
 };
+use crate::engine::{OLDEST_SGLANG, Release};
 
 /// First vLLM release whose hashes are digests. Earlier ones are Python integers.
-const VLLM_FIRST: Release = (0, 10, 2);
+const VLLM_FIRST: Release = Release::new(0, 10, 2);
 /// First release with the xxhash algorithms.
-const VLLM_XXHASH: Release = (0, 14, 0);
+const VLLM_XXHASH: Release = Release::new(0, 14, 0);
 /// First release with a fixed seed for the sha256 algorithms.
-const VLLM_FIXED_SEED: Release = (0, 29, 0);
+const VLLM_FIXED_SEED: Release = Release::new(0, 29, 0);
 
 impl HashProfile {
     /// Algorithms accepted by [`HashProfile::parse`].
@@ -33,9 +33,10 @@ impl HashProfile {
     /// - `release`: the engine's release; `None` means the newest.
     ///
     /// ```
+    /// use kvindex_core::engine::Release;
     /// use kvindex_core::mirror::HashProfile;
-    /// assert!(HashProfile::parse("sha256", None, None, Some((0, 33, 0))).is_ok());
-    /// let error = HashProfile::parse("sha256", None, None, Some((0, 20, 2))).unwrap_err();
+    /// assert!(HashProfile::parse("sha256", None, None, Some(Release::new(0, 33, 0))).is_ok());
+    /// let error = HashProfile::parse("sha256", None, None, Some(Release::new(0, 20, 2))).unwrap_err();
     /// assert_eq!(error.field, "hash_seed");
     /// ```
     ///
@@ -73,7 +74,7 @@ impl HashProfile {
                 message: "is only for vLLM; SGLang's hashes have no seed".into(),
             });
         }
-        require_release("SGLang's chained hashes", release, SGLANG_FIRST)?;
+        require_release("SGLang's chained hashes", release, OLDEST_SGLANG)?;
         Ok(Self::Sglang(SglangProfile {
             format,
             eagle: false,
@@ -120,12 +121,7 @@ fn require_release(
     let Some(release) = release.filter(|release| *release < first) else {
         return Ok(());
     };
-    let print = |(major, minor, patch): Release| format!("{major}.{minor}.{patch}");
-    let message = format!(
-        "is {}, must be {} or later for {what}",
-        print(release),
-        print(first)
-    );
+    let message = format!("is {release}, must be {first} or later for {what}");
     Err(MirrorError {
         field: "engine_version",
         message,

@@ -3,12 +3,8 @@
 
 use sha2::{Digest as _, Sha256};
 
-use super::vllm::Release;
 use super::{MirrorHash, MirrorPrompt};
 use crate::hash::EngineBlockHash;
-
-/// First release with chained hashes. Earlier page hashes do not cover the prefix.
-pub(super) const FIRST_RELEASE: Release = (0, 5, 6);
 
 /// Value of `format` in SGLang's `--kv-events-config`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
@@ -37,7 +33,7 @@ impl SglangProfile {
         page_size: usize,
     ) -> Vec<MirrorHash> {
         let salt = non_empty(prompt.cache_salt);
-        let namespace = self.namespace(non_empty(prompt.extra_key), salt, prompt.lora.is_some());
+        let namespace = self.namespace(prompt);
         let pages = prompt.tokens.len().saturating_sub(usize::from(self.eagle)) / page_size;
         let mut parent = salt.map(salt_seed);
         let mut hashes = Vec::with_capacity(pages);
@@ -60,16 +56,13 @@ impl SglangProfile {
         hashes
     }
 
-    fn namespace(
-        &self,
-        extra_key: Option<&str>,
-        salt: Option<&str>,
-        named: bool,
-    ) -> Option<[u8; 32]> {
+    fn namespace(&self, prompt: &MirrorPrompt<'_>) -> Option<[u8; 32]> {
+        let extra_key = non_empty(prompt.extra_key);
         match self.format {
-            SglangFormat::Dynamo => namespace_seed(extra_key, salt),
+            SglangFormat::Dynamo => namespace_seed(extra_key, non_empty(prompt.cache_salt)),
             // The page hashes already cover the salt.
-            SglangFormat::Default => namespace_seed(extra_key.filter(|_| named), None),
+            SglangFormat::Default if prompt.lora.is_some() => namespace_seed(extra_key, None),
+            SglangFormat::Default => namespace_seed(None, None),
         }
     }
 }

@@ -6,10 +6,8 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use super::value::{Object, Value};
 use super::{Digest, MirrorError, MirrorHash, MirrorItem, MirrorPrompt, cbor, pickle};
+use crate::engine::Release;
 use crate::hash::EngineBlockHash;
-
-/// A release as (major, minor, patch).
-pub(super) type Release = (u32, u32, u32);
 
 /// Value of `--prefix-caching-hash-algo`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -95,8 +93,8 @@ pub enum KeyForm {
 impl KeyForm {
     /// Returns the format that a release uses.
     #[must_use]
-    pub fn of_release((major, minor, _): Release) -> Self {
-        match (major, minor) {
+    pub fn of_release(release: Release) -> Self {
+        match (release.major, release.minor) {
             (0, 0..=11) => Self::LoraId,
             (0, 12..=18) => Self::LoraName,
             (0, 19..=30) => Self::ItemOffsets,

@@ -51,7 +51,8 @@ impl Survivor {
         model: &Model,
         hashed: &HashedQuery<'_>,
         measured: &mut Measured,
-        (stream_number, length): (StreamNumber, Length),
+        stream_number: StreamNumber,
+        length: Length,
     ) -> Self {
         let query = hashed.query;
         let id = index.workers.id_of(stream_number);
@@ -121,12 +122,12 @@ impl Survivor {
             scheme,
         }: SlowMatch,
     ) -> Option<HashScheme> {
-        self.doubts
-            .add(Doubt::UnknownGroups, hit.without_drafters > hit.length);
-        self.doubts.add(
-            Doubt::GuessedChunk,
-            self.worker.offload_chunk.is_none() && hit.by_best_chunks > hit.length,
-        );
+        if hit.without_drafters > hit.length {
+            self.doubts.insert(Doubt::UnknownGroups);
+        }
+        if self.worker.offload_chunk.is_none() && hit.by_best_chunks > hit.length {
+            self.doubts.insert(Doubt::GuessedChunk);
+        }
         self.block_size = block_size;
         self.tiers = TierCounts::Listed(hit.tiers);
         scheme
@@ -148,25 +149,25 @@ impl Survivor {
             Prompt::SequenceHashes(_) => !stream.groups.has_hash_block_size(query_size),
             Prompt::EngineHashes(_) => ![0, query_size].contains(&self.block_size),
         };
-        self.doubts.add(Doubt::OtherBlockSize, other_size);
-        self.doubts
-            .add(Doubt::RepeatedReports, stream.report_mode.suspected());
-        self.doubts.add(
-            Doubt::UnknownGroups,
-            is_hybrid && stream.groups.any(&spec.groups, |shape| !shape.known),
-        );
+        if other_size {
+            self.doubts.insert(Doubt::OtherBlockSize);
+        }
+        if stream.report_mode.suspected() {
+            self.doubts.insert(Doubt::RepeatedReports);
+        }
+        if is_hybrid && stream.groups.any(&spec.groups, |shape| !shape.known) {
+            self.doubts.insert(Doubt::UnknownGroups);
+        }
         if spec.cleared == ClearPolicy::AllTiers {
             let counts_slower_tiers = query
                 .filter
                 .tier
                 .is_none_or(|name| name != Tier::Device.name());
-            self.doubts.add(
-                Doubt::SilentClear,
-                stream.silent_clear && counts_slower_tiers,
-            );
-        } else {
-            self.doubts_beyond_device
-                .add(Doubt::SilentClear, stream.silent_clear);
+            if stream.silent_clear && counts_slower_tiers {
+                self.doubts.insert(Doubt::SilentClear);
+            }
+        } else if stream.silent_clear {
+            self.doubts_beyond_device.insert(Doubt::SilentClear);
         }
         if matches!(query.prompt, Prompt::EngineHashes(_)) {
             return;
@@ -174,17 +175,17 @@ impl Survivor {
         let held = |owner: &Owner| index.blocks.owner(owner.number);
         if let Some(scheme) = scheme {
             let is_possible = spec.hidden_identity == HiddenIdentity::Possible;
-            let hides = stream.profile.hides_identity(query.lora.is_some()) || !scheme.salt;
-            self.doubts.add(
-                Doubt::HiddenIdentity,
-                query.hidden_from(scheme) || is_possible && hides,
-            );
+            let hides = stream.profile.hides_identity(query.lora) || !scheme.salt;
+            if query.hidden_from(scheme) || is_possible && hides {
+                self.doubts.insert(Doubt::HiddenIdentity);
+            }
             let by_tokens = stream
                 .owners
                 .iter()
                 .any(|owner| owner.by_tokens && held(owner).len() > 0);
-            self.doubts_beyond_device
-                .add(Doubt::HiddenIdentity, is_possible && by_tokens);
+            if is_possible && by_tokens {
+                self.doubts_beyond_device.insert(Doubt::HiddenIdentity);
+            }
         }
         // In an ordinary model, a block with an unknown parent cannot extend a match, so it causes no doubt.
         let has_unplaced = |owner: &Owner| {
@@ -195,10 +196,9 @@ impl Survivor {
                     held(owner).orphans.len()
                 }
         };
-        self.doubts.add(
-            Doubt::UnplacedBlocks,
-            stream.owners.iter().any(has_unplaced),
-        );
+        if stream.owners.iter().any(has_unplaced) {
+            self.doubts.insert(Doubt::UnplacedBlocks);
+        }
     }
 
     pub(super) fn rank(&self) -> Rank<'_> {
@@ -240,13 +240,12 @@ impl Survivor {
             doubts: self.doubts,
         };
         if self.blocks > on_device {
-            self.doubts_beyond_device
-                .iter()
-                .for_each(|doubt| found.doubts.add(doubt, true));
-            found.doubts.add(
-                Doubt::ExternalStore,
-                found.local_tokens() < found.matched_tokens,
-            );
+            for doubt in self.doubts_beyond_device.iter() {
+                found.doubts.insert(doubt);
+            }
+            if found.local_tokens() < found.matched_tokens {
+                found.doubts.insert(Doubt::ExternalStore);
+            }
         }
         found
     }

@@ -136,9 +136,8 @@ impl Doubts {
         ALL.into_iter().filter(move |doubt| self.contains(*doubt))
     }
 
-    /// Adds `doubt` if `applies` is true.
-    pub(crate) fn add(&mut self, doubt: Doubt, applies: bool) {
-        self.0 |= if applies { Self::bit(doubt) } else { 0 };
+    pub(crate) fn insert(&mut self, doubt: Doubt) {
+        self.0 |= Self::bit(doubt);
     }
 
     fn bit(doubt: Doubt) -> u16 {
@@ -163,9 +162,8 @@ mod tests {
     #[test]
     fn doubts_are_listed_in_order_and_found_by_name() {
         let mut doubts = Doubts::default();
-        doubts.add(Doubt::SilentClear, true);
-        doubts.add(Doubt::RepeatedReports, true);
-        doubts.add(Doubt::UnknownGroups, false);
+        doubts.insert(Doubt::SilentClear);
+        doubts.insert(Doubt::RepeatedReports);
         let names: Vec<&str> = doubts.iter().map(Doubt::name).collect();
         assert_eq!(names, ["repeated_reports", "silent_clear"]);
         assert!(!doubts.contains(Doubt::UnknownGroups) && !doubts.is_empty());

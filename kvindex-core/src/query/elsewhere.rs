@@ -5,7 +5,7 @@ use super::hashed::{HashedQuery, namespaces_of};
 use super::prompt::{BlockHashing, Prompt, Query};
 use crate::index::Index;
 use crate::index::workers::stream::Stream;
-use crate::tree::lengths::{Candidates, Path};
+use crate::tree::lengths::{AtHole, Candidates, Path};
 use crate::tree::owner_set::OwnerSet;
 use crate::tree::run::NamespaceId;
 use crate::worker::Namespace;
@@ -78,7 +78,12 @@ pub(super) fn longer_match_elsewhere(
     } in others
     {
         path.clear();
-        tree.follow(*namespace_id, hashed.hashes(*hashing), false, &mut path);
+        tree.follow(
+            *namespace_id,
+            hashed.hashes(*hashing),
+            AtHole::Stop,
+            &mut path,
+        );
         for (found, stream) in found
             .iter_mut()
             .zip(streams)
@@ -97,16 +102,16 @@ pub(super) fn longer_match_elsewhere(
                 longest = blocks
             });
             if longest * hashing.block_size as usize > tokens {
-                *found = Some(difference(namespace, hashing.without_extras));
+                *found = Some(difference(namespace, *hashing));
             }
         }
     }
     found
 }
 
-fn difference(namespace: &Namespace, without_extras: bool) -> String {
+fn difference(namespace: &Namespace, hashing: BlockHashing) -> String {
     match &namespace.lora {
-        _ if without_extras => "without this salt or these images".to_owned(),
+        _ if hashing.without_extras => "without this salt or these images".to_owned(),
         None => "without a LoRA adapter".to_owned(),
         Some(name) => format!("with LoRA adapter {name}"),
     }

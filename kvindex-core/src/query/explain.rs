@@ -164,20 +164,17 @@ pub(crate) fn select_hashings<'r>(
         if !matches!(query.prompt, Prompt::EngineHashes(_))
             && query.block_size.is_none_or(|it| it == block_size)
         {
-            hashed.add(
-                BlockHashing {
-                    block_size,
-                    scheme,
-                    without_extras: false,
-                },
-                true,
-            );
+            hashed.add_own(BlockHashing {
+                block_size,
+                scheme,
+                without_extras: false,
+            });
         }
     }
     let others = other_namespaces(index, query);
     others
         .iter()
-        .for_each(|other| hashed.add(other.hashing, false));
+        .for_each(|other| hashed.add_other(other.hashing));
     others
 }
 

@@ -50,7 +50,7 @@ impl<'q> HashedQuery<'q> {
     /// Selects the hashing of the namespaces that may hold the prompt in a shard.
     pub(crate) fn select(&mut self, index: &Index) -> Result<(), QueryError> {
         for (_, hashing) in namespaces_of(index, self.query) {
-            self.add(hashing, true);
+            self.add_own(hashing);
             if self.prompts.len() > MAX_HASHINGS_PER_QUERY {
                 return Err(QueryError::TooManyHashings);
             }
@@ -93,19 +93,30 @@ impl<'q> HashedQuery<'q> {
         }
     }
 
-    pub(super) fn add(&mut self, hashing: BlockHashing, is_own: bool) {
-        match self
+    /// Selects a hashing of the prompt's own namespaces.
+    pub(super) fn add_own(&mut self, hashing: BlockHashing) {
+        self.add(hashing).is_own = true;
+    }
+
+    /// Selects the hashing of another namespace that may hold the same tokens.
+    pub(super) fn add_other(&mut self, hashing: BlockHashing) {
+        self.add(hashing);
+    }
+
+    fn add(&mut self, hashing: BlockHashing) -> &mut HashedPrompt<'q> {
+        let known = self
             .prompts
-            .iter_mut()
-            .find(|prompt| prompt.hashing == hashing)
-        {
-            Some(known) => known.is_own |= is_own,
-            None => self.prompts.push(HashedPrompt {
+            .iter()
+            .position(|prompt| prompt.hashing == hashing);
+        let at = known.unwrap_or_else(|| {
+            self.prompts.push(HashedPrompt {
                 hashing,
-                is_own,
+                is_own: false,
                 hashes: None,
-            }),
-        }
+            });
+            self.prompts.len() - 1
+        });
+        &mut self.prompts[at]
     }
 
     /// Returns the prompt's hashes for `hashing`; empty if it was not selected.

@@ -58,6 +58,43 @@ pub(crate) struct StreamOwner<'a> {
     pub(crate) chunk: Chunk,
 }
 
+/// The KV-cache groups of a stream.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct StreamGroups<'a> {
+    /// Sorted by group.
+    pub(crate) shapes: &'a [GroupShape],
+    /// Bit set of the groups that may belong to a speculative drafter.
+    pub(crate) drafters: u64,
+}
+
+/// The size to assume for chunks whose size is not known for certain.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum ChunkGuess {
+    /// The size with which a match is never too long.
+    Cautious,
+    /// The size that serves most.
+    Best,
+}
+
+/// How much of a prompt is read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Extent {
+    /// Up to the first block that a group lacks and needs at any match length.
+    UpToMissingBlock,
+    WholePrompt,
+}
+
+impl Extent {
+    /// Returns the extent that suffices for one path. A chunk that is listed at its end may follow missing blocks.
+    fn of(members: &[GroupMember<'_>]) -> Self {
+        if members.iter().any(|member| member.chunk.is_listed_at_end()) {
+            Self::WholePrompt
+        } else {
+            Self::UpToMissingBlock
+        }
+    }
+}
+
 /// The part of a prompt that a stream can serve. Lengths are in hash blocks.
 #[derive(Debug, Default)]
 pub(crate) struct Hit {
@@ -70,15 +107,15 @@ pub(crate) struct Hit {
     pub(crate) without_drafters: usize,
 }
 
-/// Returns the longest hit. `shapes` are sorted by group, `owners` by tier. `drafters` is the bit set of groups that
-/// may belong to a speculative drafter.
+/// Returns the longest hit. `owners` are sorted by tier.
 pub(crate) fn longest_hit(
     blocks: &Blocks,
     source: HeldSource<'_>,
     scale: PromptScale,
-    (shapes, drafters): (&[GroupShape], u64),
+    groups: StreamGroups<'_>,
     owners: &[StreamOwner<'_>],
 ) -> Hit {
+    let StreamGroups { shapes, drafters } = groups;
     if shapes.is_empty() || shapes.len() > u64::BITS as usize {
         return Hit::default();
     }
@@ -120,7 +157,7 @@ pub(crate) fn first_lacking(
         .filter_map(|owner| GroupMember::of(owner, shapes, scale.hash_block_size))
         .collect();
     let held = source.held(blocks, &needs, &members);
-    let lacking = needs.lacking(&held.across_tiers(true), next);
+    let lacking = needs.lacking(&held.across_tiers(ChunkGuess::Best), next);
     let lacks = (0..)
         .zip(shapes)
         .filter(|(group, _)| lacking >> group & 1 == 1)
@@ -135,13 +172,16 @@ impl HeldSource<'_> {
         needs: &Requirements,
         members: &'m [GroupMember<'m>],
     ) -> HeldByTier<'m> {
-        // A chunk is listed at its end, and another path may contain a block that is missing in this one.
-        let listed_at_end = members.iter().any(|member| member.chunk.is_listed_at_end());
         match self {
             Self::Paths(paths) => {
                 let tiers = members.chunk_by(|one, next| one.tier == next.tier);
                 let tiers: Vec<GroupsOfOwners> = tiers.map(GroupsOfOwners::of).collect();
-                let to_the_end = listed_at_end || paths.len() > 1;
+                // Another path may contain a block that is missing in this one.
+                let extent = if paths.len() > 1 {
+                    Extent::WholePrompt
+                } else {
+                    Extent::of(members)
+                };
                 let held = paths.iter().map(|(size, path)| {
                     let parts =
                         in_hash_blocks(blocks.tree().segments(path), *size).map(|(end, owners)| {
@@ -150,7 +190,7 @@ impl HeldSource<'_> {
                                 owners.map_or(0, |owners| tiers[tier].of_set(owners))
                             })
                         });
-                    HeldByTier::of(parts, needs, members, to_the_end)
+                    HeldByTier::of(parts, needs, members, extent)
                 });
                 held.reduce(HeldByTier::add)
                     .unwrap_or_else(|| HeldByTier::empty(members))
@@ -183,7 +223,7 @@ impl HeldSource<'_> {
                         others.fold(listed, |groups, other| groups | other.group)
                     })
                 });
-                HeldByTier::of(parts, needs, members, listed_at_end)
+                HeldByTier::of(parts, needs, members, Extent::of(members))
             }
         }
     }
@@ -548,13 +588,13 @@ impl<'a> HeldByTier<'a> {
         Self(tiers.map(tier).collect())
     }
 
-    /// Reads the parts of a prompt until a group lacks a block that it needs at any match length, or to the end. Each
-    /// part comes with its end and a function that returns the groups that hold it on a given tier.
+    /// Reads the parts of a prompt. Each part comes with its end and a function that returns the groups that hold it on
+    /// a given tier.
     fn of<H: Fn(usize, &[GroupMember<'_>]) -> u64>(
         parts: impl Iterator<Item = (usize, H)>,
         needs: &Requirements,
         members: &'a [GroupMember<'a>],
-        to_the_end: bool,
+        extent: Extent,
     ) -> Self {
         let mut held = Self::empty(members);
         // A chunk is usable only if all of it is held, including blocks after the match.
@@ -575,7 +615,10 @@ impl<'a> HeldByTier<'a> {
                 tier.hash_blocks.push(end, groups);
                 all |= groups;
             }
-            if last == usize::MAX && !to_the_end && needs.breaks(start..end, all) {
+            if last == usize::MAX
+                && extent == Extent::UpToMissingBlock
+                && needs.breaks(start..end, all)
+            {
                 last = start.saturating_add(chunk);
             }
             if end >= last {
@@ -601,8 +644,11 @@ impl<'a> HeldByTier<'a> {
     }
 
     fn to_hit(&self, shapes: &[GroupShape], needs: &Requirements, drafters: u64) -> Hit {
-        let usable: Vec<Cow<'_, HeldRanges>> =
-            self.0.iter().map(|tier| tier.usable(false)).collect();
+        let usable: Vec<Cow<'_, HeldRanges>> = self
+            .0
+            .iter()
+            .map(|tier| tier.usable(ChunkGuess::Cautious))
+            .collect();
         let end = usable.iter().map(|here| here.end()).max().unwrap_or(0) / needs.step * needs.step;
         let mut together = HeldRanges::default();
         let mut length = 0;
@@ -617,7 +663,7 @@ impl<'a> HeldByTier<'a> {
         let prefixes: Vec<usize> = prefixes.collect();
         let guesses = |tier: &HeldOnTier<'_>| tier.members.iter().any(|m| m.chunk.is_guessed());
         let by_best_chunks = if self.0.iter().any(guesses) {
-            needs.longest(&self.across_tiers(true))
+            needs.longest(&self.across_tiers(ChunkGuess::Best))
         } else {
             length
         };
@@ -626,7 +672,7 @@ impl<'a> HeldByTier<'a> {
         } else {
             needs.longest(
                 &self
-                    .across_tiers(false)
+                    .across_tiers(ChunkGuess::Cautious)
                     .merge(&HeldRanges::default(), |held, _| held | drafters),
             )
         };
@@ -666,10 +712,10 @@ impl<'a> HeldByTier<'a> {
         hit
     }
 
-    /// Returns the hash blocks that all tiers serve together. `at_best` assumes the chunk size that serves most.
-    fn across_tiers(&self, at_best: bool) -> HeldRanges {
+    /// Returns the hash blocks that all tiers serve together.
+    fn across_tiers(&self, guess: ChunkGuess) -> HeldRanges {
         let add = |all: HeldRanges, tier: &HeldOnTier<'_>| {
-            all.merge(&tier.usable(at_best), |one, other| one | other)
+            all.merge(&tier.usable(guess), |one, other| one | other)
         };
         self.0.iter().fold(HeldRanges::default(), add)
     }
@@ -682,13 +728,12 @@ impl ScaledChunk {
 }
 
 impl HeldOnTier<'_> {
-    /// Returns the hash blocks that the tier's groups can serve in whole chunks. `at_best` assumes the chunk size that
-    /// serves most.
-    fn usable(&self, at_best: bool) -> Cow<'_, HeldRanges> {
+    /// Returns the hash blocks that the tier's groups can serve in whole chunks.
+    fn usable(&self, guess: ChunkGuess) -> Cow<'_, HeldRanges> {
         let chunked = self.members.iter().filter_map(|member| {
             let chunk = match member.chunk {
-                ScaledChunk::AllListed(_) if at_best => ScaledChunk::Single,
-                ScaledChunk::Unclear if at_best => ScaledChunk::LastListed(
+                ScaledChunk::AllListed(_) if guess == ChunkGuess::Best => ScaledChunk::Single,
+                ScaledChunk::Unclear if guess == ChunkGuess::Best => ScaledChunk::LastListed(
                     self.hash_blocks
                         .common_length(member.group, member.hashes_per_block),
                 ),

@@ -69,12 +69,11 @@ fn hit(shapes: &[GroupShape], owned: &[Owned]) -> (Hit, usize) {
             held.fold(0, |groups, member| groups | member.group)
         }
     };
-    let to_the_end = members.iter().any(|member| member.chunk.is_listed_at_end());
     let held = HeldByTier::of(
         (0..hash_blocks).map(|at| (at + 1, holds(at))),
         &needs,
         &members,
-        to_the_end,
+        Extent::of(&members),
     );
     (held.to_hit(shapes, &needs, 0), asked.get())
 }
@@ -97,13 +96,13 @@ fn serves(shape: &GroupShape, held: &Held, hash_blocks: usize) -> bool {
 }
 
 /// Returns the hash blocks that an owner's engine hashes stand for.
-fn served(held: &Held, shape: &GroupShape, chunk: Chunk, at_best: bool) -> Held {
+fn served(held: &Held, shape: &GroupShape, chunk: Chunk, guess: ChunkGuess) -> Held {
     let hashes_per_block = (shape.block_size / HASH_BLOCK_SIZE) as usize;
     let ends =
         |blocks: usize| (blocks * hashes_per_block..=held.len()).step_by(blocks * hashes_per_block);
     let named = match chunk {
         _ if shape.required == Required::State => 1,
-        Chunk::AllListed(blocks) if !at_best && blocks > 1 => {
+        Chunk::AllListed(blocks) if guess == ChunkGuess::Cautious && blocks > 1 => {
             let whole = |end: usize| {
                 (end - blocks as usize * hashes_per_block..end)
                     .skip(hashes_per_block - 1)
@@ -120,7 +119,7 @@ fn served(held: &Held, shape: &GroupShape, chunk: Chunk, at_best: bool) -> Held 
         }
         Chunk::LastListed(blocks) => blocks as usize,
         Chunk::Tokens(tokens) => (tokens / shape.block_size) as usize,
-        Chunk::Unclear if at_best => ends(1)
+        Chunk::Unclear if guess == ChunkGuess::Best => ends(1)
             .filter(|end| held[end - 1])
             .fold(0, |all, end| gcd(all, end / hashes_per_block)),
         _ => 1,
@@ -141,7 +140,7 @@ fn served(held: &Held, shape: &GroupShape, chunk: Chunk, at_best: bool) -> Held 
 fn naive_hit(
     shapes: &[GroupShape],
     owned: &[Owned],
-    at_best: bool,
+    guess: ChunkGuess,
 ) -> (usize, Vec<(usize, usize)>) {
     let hash_blocks = owned
         .first()
@@ -162,7 +161,7 @@ fn naive_hit(
         let mut here = vec![false; hash_blocks];
         for (_, group, held, chunk) in owned.iter().filter(|(at, ..)| *at == tier) {
             any = true;
-            let held = served(held, &shapes[*group], *chunk, at_best);
+            let held = served(held, &shapes[*group], *chunk, guess);
             groups[*group]
                 .iter_mut()
                 .zip(&held)
@@ -269,8 +268,8 @@ proptest! {
     fn hits_match_the_block_by_block_model((shapes, owned) in stream()) {
         let (found, _) = hit(&shapes, &owned);
         let tiers: Vec<(usize, usize)> = found.tiers.iter().map(|t| (t.blocks, t.prefix_blocks)).collect();
-        prop_assert_eq!((found.length, tiers), naive_hit(&shapes, &owned, false));
-        prop_assert_eq!(found.by_best_chunks, naive_hit(&shapes, &owned, true).0);
+        prop_assert_eq!((found.length, tiers), naive_hit(&shapes, &owned, ChunkGuess::Cautious));
+        prop_assert_eq!(found.by_best_chunks, naive_hit(&shapes, &owned, ChunkGuess::Best).0);
     }
 }
 

@@ -5,7 +5,7 @@ use super::prompt::{BlockHashing, Prompt};
 use crate::hash::HashScheme;
 use crate::index::Index;
 use crate::index::engine_hashes::HashDomain;
-use crate::tree::lengths::Path;
+use crate::tree::lengths::{AtHole, Path};
 use crate::tree::owner_set::OwnerSet;
 use crate::tree::run::NamespaceId;
 
@@ -36,13 +36,13 @@ impl Searches {
         for (namespace, hashing) in namespaces_of(index, query) {
             if matches!(query.prompt, Prompt::Tokens { .. }) {
                 // Does nothing unless the namespace was created after the prompt was hashed.
-                hashed.add(hashing, true);
+                hashed.add_own(hashing);
                 hashed.hash();
             }
             index.blocks.tree().follow(
                 namespace,
                 hashed.hashes(hashing),
-                false,
+                AtHole::Stop,
                 self.add(Some(namespace), hashing),
             );
         }
@@ -87,11 +87,13 @@ impl Search {
 
     /// Continues after blocks that no engine holds. Done once for all streams that may match there.
     pub(super) fn continue_over_holes(&mut self, index: &Index, hashed: &HashedQuery<'_>) {
-        if let Some(namespace) = self.namespace.filter(|_| !self.over_holes) {
+        if !self.over_holes
+            && let Some(namespace) = self.namespace
+        {
             index.blocks.tree().follow(
                 namespace,
                 hashed.hashes(self.hashing),
-                true,
+                AtHole::Continue,
                 &mut self.path,
             );
             self.over_holes = true;

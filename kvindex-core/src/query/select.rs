@@ -70,24 +70,35 @@ pub(super) fn counted_tiers(filter: &Filter<'_>) -> u64 {
         .map_or(0, |tier_number| FIRST_TIER << tier_number)
 }
 
-/// Fills `best` with the best `top_k` streams of a shard, best first, each with its length. `lengths` ascend. Streams
-/// with fewer than `min_tokens` or `min_blocks` are left out. O(words + √(top_k × streams)) on average.
+/// Which streams [`best_streams`] returns.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Cutoff {
+    /// Maximum number of streams.
+    pub(super) top_k: usize,
+    /// Streams whose match has fewer tokens are left out.
+    pub(super) min_tokens: usize,
+    /// Streams whose match has fewer blocks are left out.
+    pub(super) min_blocks: usize,
+}
+
+/// Fills `best` with the best streams of a shard, best first, each with its length. `lengths` ascend.
+/// O(words + √(top_k × streams)) on average.
 pub(super) fn best_streams(
     workers: &Workers,
     model: &Model,
     lengths: &[Length],
-    (top_k, min_tokens, min_blocks): (usize, usize, usize),
+    cutoff: Cutoff,
     best: &mut Vec<(StreamNumber, Length)>,
 ) {
     best.clear();
-    let counts = |length: &&Length| length.blocks as usize >= min_blocks;
+    let counts = |length: &&Length| length.blocks as usize >= cutoff.min_blocks;
     for tied in lengths
         .chunk_by(|one, next| one.tokens == next.tokens)
         .rev()
     {
         let start = best.len();
-        let wanted = top_k - best.len();
-        if wanted == 0 || (tied[0].tokens as usize) < min_tokens {
+        let wanted = cutoff.top_k - best.len();
+        if wanted == 0 || (tied[0].tokens as usize) < cutoff.min_tokens {
             return;
         }
         let sizes = tied
@@ -114,7 +125,7 @@ pub(super) fn best_streams(
                 let from = tied.partition_point(|length| length.tiers.index < index);
                 let mut same_word = tied[from..]
                     .iter()
-                    .take_while(|it| it.tiers.index == index)
+                    .take_while(|length| length.tiers.index == index)
                     .filter(counts);
                 Some((
                     *stream_number,

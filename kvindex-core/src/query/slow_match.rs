@@ -2,7 +2,9 @@
 //! engine hashes that no other engine has.
 
 use super::hashed::HashedQuery;
-use super::hybrid::{HeldSource, Hit, PromptScale, ScaledPath, StreamOwner, longest_hit};
+use super::hybrid::{
+    HeldSource, Hit, PromptScale, ScaledPath, StreamGroups, StreamOwner, longest_hit,
+};
 use super::prompt::{Prompt, Query};
 use super::search::Search;
 use crate::engine::gcd;
@@ -52,10 +54,10 @@ pub(super) fn match_stream(
     let drafters = (0..u64::BITS)
         .zip(&shapes)
         .filter(|(_, shape)| may_be_drafters(shape));
-    let groups = (
-        shapes.as_slice(),
-        drafters.fold(0, |all, (group, _)| all | 1 << group),
-    );
+    let groups = StreamGroups {
+        shapes: &shapes,
+        drafters: drafters.fold(0, |all, (group, _)| all | 1 << group),
+    };
     let Prompt::EngineHashes(hashes) = query.prompt else {
         return match_in_namespaces(index, query, searches, groups, &owners, miss);
     };
@@ -123,7 +125,7 @@ fn match_in_namespaces(
     index: &Index,
     query: &Query<'_>,
     searches: &[Search],
-    groups: (&[GroupShape], u64),
+    groups: StreamGroups<'_>,
     owners: &[StreamOwner<'_>],
     mut best: SlowMatch,
 ) -> SlowMatch {
@@ -135,7 +137,7 @@ fn match_in_namespaces(
     relevant.sort_by_key(|search| search.hashing.scheme);
     // Lengths are measured in a divisor of every group's block: a window that covers two blocks needs both.
     let with_blocks = groups
-        .0
+        .shapes
         .iter()
         .filter(|shape| shape.required != Required::State);
     let largest = with_blocks.fold(0, |size, shape| gcd(size, shape.block_size));

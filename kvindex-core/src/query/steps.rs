@@ -13,7 +13,7 @@ use super::explain::{Explanation, explain_matches};
 use super::hashed::HashedQuery;
 use super::held_prefix::{FoundPrefixes, HeldPrefix};
 use super::measure::Measured;
-use super::select::best_streams;
+use super::select::{Cutoff, best_streams};
 use crate::index::Index;
 use crate::tree::owner_set::StreamNumber;
 
@@ -46,16 +46,16 @@ impl Scratch {
         };
 
         let to_beat = self.survivors.get(last).map(Survivor::rank);
-        let limits = (
+        let cutoff = Cutoff {
             top_k,
-            to_beat.map_or(0, |(Reverse(tokens), ..)| tokens),
-            query.min_blocks,
-        );
+            min_tokens: to_beat.map_or(0, |(Reverse(tokens), ..)| tokens),
+            min_blocks: query.min_blocks,
+        };
         best_streams(
             &index.workers,
             model,
             &self.measured.lengths,
-            limits,
+            cutoff,
             &mut self.best,
         );
         let better = self.best.partition_point(|(stream_number, length)| {
@@ -65,13 +65,14 @@ impl Scratch {
             })
         });
 
-        for selected in &self.best[..better] {
+        for &(stream_number, length) in &self.best[..better] {
             self.survivors.push(Survivor::read(
                 index,
                 model,
                 hashed,
                 &mut self.measured,
-                *selected,
+                stream_number,
+                length,
             ));
         }
         true

@@ -35,12 +35,12 @@ pub struct ProposalCounters {
 }
 
 impl ProposalCounters {
-    pub(super) fn record(&self, succeeded: bool, took: Duration) {
-        if succeeded {
-            self.applied.record(took);
-        } else {
-            self.failed.fetch_add(1, Ordering::Relaxed);
-        }
+    pub(super) fn record_applied(&self, took: Duration) {
+        self.applied.record(took);
+    }
+
+    pub(super) fn record_failed(&self) {
+        self.failed.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Returns the number of entries that were rejected or whose outcome is unknown.

@@ -25,7 +25,7 @@ use super::ids::{NodeAddress, NodeId};
 use super::raft::{EncodedCommands, LogEntry, LogId, Raft, StoredMembership, Vote};
 use super::snapshot::{ShardSnapshot, SnapshotFile, format};
 use super::transport::{Transport, TransportError};
-use super::wire::{Request, Response};
+use super::wire::{Ballot, Request, Response};
 
 /// Size of a snapshot part, in bytes.
 const SNAPSHOT_PART: u64 = 1 << 20;
@@ -271,7 +271,7 @@ impl RaftNetworkV2<Raft> for PeerLink {
         option: RPCOption,
     ) -> Result<VoteResponse<Raft>, RPCError<Raft>> {
         self.rpc(
-            &Request::vote(&rpc, false),
+            &Request::vote(&rpc, Ballot::Vote),
             RPCTypes::Vote,
             option.hard_ttl(),
             Response::into_vote,
@@ -285,7 +285,7 @@ impl RaftNetworkV2<Raft> for PeerLink {
         option: RPCOption,
     ) -> Result<VoteResponse<Raft>, RPCError<Raft>> {
         self.rpc(
-            &Request::vote(&rpc, true),
+            &Request::vote(&rpc, Ballot::PreVote),
             RPCTypes::Vote,
             option.hard_ttl(),
             Response::into_vote,

@@ -19,7 +19,7 @@ use super::log_store::{LogError, LogStore};
 use super::machine::{LogPosition, StateMachine};
 use super::placement::shard_of;
 use super::settings::RaftSettings;
-use super::shard::{ProposeError, ReadError, ReadLevel, Shard, ShardDeps};
+use super::shard::{ProposeError, ReadError, ReadLevel, RemovedVoters, Shard, ShardDeps};
 use super::snapshot::SnapshotStore;
 use super::status::ShardStatus;
 use super::transport::Transport;
@@ -224,7 +224,11 @@ impl Replica {
             .shard(shard)?
             .propose_as_leader(entry, started + timeout)
             .await;
-        self.proposals.record(proposed.is_ok(), started.elapsed());
+        if proposed.is_ok() {
+            self.proposals.record_applied(started.elapsed());
+        } else {
+            self.proposals.record_failed();
+        }
         proposed
     }
 
@@ -385,7 +389,9 @@ impl Replica {
         } else {
             ChangeMembers::AddNodes(nodes)
         };
-        self.shard(shard)?.change_membership(change, false).await
+        self.shard(shard)?
+            .change_membership(change, RemovedVoters::Leave)
+            .await
     }
 
     /// Promotes a learner to voter. Only the shard's leader can do this.
@@ -394,7 +400,10 @@ impl Replica {
     /// See [`ProposeError`].
     pub async fn promote(&self, shard: ShardId, node: NodeId) -> Result<(), ProposeError> {
         self.shard(shard)?
-            .change_membership(ChangeMembers::AddVoterIds(BTreeSet::from([node])), false)
+            .change_membership(
+                ChangeMembers::AddVoterIds(BTreeSet::from([node])),
+                RemovedVoters::Leave,
+            )
             .await
     }
 
@@ -405,7 +414,10 @@ impl Replica {
     /// See [`ProposeError`].
     pub async fn finish_change(&self, shard: ShardId) -> Result<(), ProposeError> {
         self.shard(shard)?
-            .change_membership(ChangeMembers::AddVoterIds(BTreeSet::new()), true)
+            .change_membership(
+                ChangeMembers::AddVoterIds(BTreeSet::new()),
+                RemovedVoters::BecomeLearners,
+            )
             .await
     }
 
@@ -415,7 +427,10 @@ impl Replica {
     /// See [`ProposeError`].
     pub async fn demote(&self, shard: ShardId, node: NodeId) -> Result<(), ProposeError> {
         self.shard(shard)?
-            .change_membership(ChangeMembers::RemoveVoters(BTreeSet::from([node])), true)
+            .change_membership(
+                ChangeMembers::RemoveVoters(BTreeSet::from([node])),
+                RemovedVoters::BecomeLearners,
+            )
             .await
     }
 
@@ -430,12 +445,18 @@ impl Replica {
             None => Ok(()),
             Some(true) => {
                 self.shard(shard)?
-                    .change_membership(ChangeMembers::RemoveVoters(BTreeSet::from([node])), false)
+                    .change_membership(
+                        ChangeMembers::RemoveVoters(BTreeSet::from([node])),
+                        RemovedVoters::Leave,
+                    )
                     .await
             }
             Some(false) => {
                 self.shard(shard)?
-                    .change_membership(ChangeMembers::RemoveNodes(BTreeSet::from([node])), false)
+                    .change_membership(
+                        ChangeMembers::RemoveNodes(BTreeSet::from([node])),
+                        RemovedVoters::Leave,
+                    )
                     .await
             }
         }

@@ -39,6 +39,13 @@ const RETRY_DELAY: Duration = Duration::from_millis(25);
 /// entry but not send it to any follower.
 const MAX_ENTRY_BYTES: usize = MAX_BATCH_BYTES + (64 << 10);
 
+/// What happens to the voters that a change of membership removes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum RemovedVoters {
+    BecomeLearners,
+    Leave,
+}
+
 /// Consistency level of a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum ReadLevel {
@@ -481,15 +488,15 @@ impl Shard {
         next_change(&self.raft)
     }
 
-    /// Changes the membership. With `keep`, removed voters stay as learners. Only the leader can do this. Returns once
-    /// a quorum of the new members has the change.
+    /// Changes the membership. Only the leader can do this. Returns once a quorum of the new members has the change.
     pub(crate) async fn change_membership(
         &self,
         change: ChangeMembers<NodeId, NodeAddress>,
-        keep: bool,
+        removed: RemovedVoters,
     ) -> Result<(), ProposeError> {
+        let retain = removed == RemovedVoters::BecomeLearners;
         let shard = self.id;
-        match self.raft.change_membership(change, keep).await {
+        match self.raft.change_membership(change, retain).await {
             Ok(_) => Ok(()),
             Err(RaftError::APIError(ClientWriteError::ForwardToLeader(forward))) => {
                 Err(ProposeError::NotLeader {

@@ -51,8 +51,13 @@ impl From<WireVote> for Vote {
     }
 }
 
-/// Voters (one set, or two during a change of voters), and the addresses of all members, learners included.
-type MembershipParts = (Vec<BTreeSet<NodeId>>, BTreeMap<NodeId, NodeAddress>);
+#[derive(Serialize, Deserialize)]
+struct MembershipParts {
+    /// One set, or two during a change of voters.
+    voters: Vec<BTreeSet<NodeId>>,
+    /// The addresses of all members, learners included.
+    nodes: BTreeMap<NodeId, NodeAddress>,
+}
 
 /// Membership, encoded as [`MembershipParts`]. Decoding fails if a voter has no address.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -67,15 +72,18 @@ impl From<WireMembership> for MembershipParts {
             .nodes()
             .map(|(id, node)| (*id, node.clone()))
             .collect();
-        (membership.get_joint_config().clone(), nodes)
+        Self {
+            voters: membership.get_joint_config().clone(),
+            nodes,
+        }
     }
 }
 
 impl TryFrom<MembershipParts> for WireMembership {
     type Error = String;
 
-    fn try_from((voters, nodes): MembershipParts) -> Result<Self, String> {
-        Membership::new(voters, nodes)
+    fn try_from(parts: MembershipParts) -> Result<Self, String> {
+        Membership::new(parts.voters, parts.nodes)
             .map(Self)
             .map_err(|error| error.to_string())
     }
@@ -250,13 +258,21 @@ impl From<AppendEntriesRequest<Raft>> for Request {
     }
 }
 
+/// The two rounds of an election.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Ballot {
+    /// Asks whether the node would be elected, without changing any term.
+    PreVote,
+    Vote,
+}
+
 impl Request {
-    pub(crate) fn vote(rpc: &VoteRequest<Raft>, pre_vote: bool) -> Self {
+    pub(crate) fn vote(rpc: &VoteRequest<Raft>, ballot: Ballot) -> Self {
         Self::Vote {
             vote: (&rpc.vote).into(),
             last: rpc.last_log_id.map(Into::into),
             transfer: rpc.leadership_transfer,
-            trial: pre_vote,
+            trial: ballot == Ballot::PreVote,
         }
     }
 }

@@ -23,6 +23,14 @@ struct PathRange {
     start: usize,
 }
 
+/// What [`PrefixTree::follow`] does at a block that is not in the tree.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum AtHole {
+    Stop,
+    /// Continues to the end of the prompt, at the cost of one lookup per missing block.
+    Continue,
+}
+
 /// Up to sixteen streams whose prefixes are measured.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Candidates {
@@ -61,8 +69,7 @@ impl Path {
 }
 
 impl PrefixTree {
-    /// Extends `path` along `hashes`, up to the first block that is not in the tree. With `over_holes`, continues to
-    /// the end of the prompt, at the cost of one lookup per missing block. O(runs) otherwise.
+    /// Extends `path` along `hashes`. O(runs) up to the first block that is not in the tree.
     ///
     /// Only the first blocks of runs are looked up: a block inside a run is reached through the block before it, which
     /// is also part of the prompt.
@@ -70,7 +77,7 @@ impl PrefixTree {
         &self,
         namespace: NamespaceId,
         hashes: &[SequenceHash],
-        over_holes: bool,
+        at_hole: AtHole,
         path: &mut Path,
     ) {
         let mut at = path.end();
@@ -81,7 +88,7 @@ impl PrefixTree {
                     path.push(at, head.range(len));
                     at += len;
                 }
-                None if over_holes => at += 1,
+                None if at_hole == AtHole::Continue => at += 1,
                 None => return,
             }
         }
@@ -208,7 +215,7 @@ mod tests {
             let mut candidates = streams.words().iter().map(|word| Candidates { streams: *word, owners: counted }).collect();
             let mut path = Path::default();
             let mut found = Vec::new();
-            tree.follow(NamespaceId(0), &hashes, false, &mut path);
+            tree.follow(NamespaceId(0), &hashes, AtHole::Stop, &mut path);
             tree.lengths(&path, &mut candidates, |length, word| found.extend(word.owners().map(|owner| (owner.0, length))));
             found.sort_unstable();
             let holds = |owner: u32, block: usize| counted >> (owner % 64) & 1 == 1 && held[owner as usize][block];

@@ -3,10 +3,12 @@
 
 use std::collections::BTreeMap;
 
+use kvindex_core::engine::Release;
 use kvindex_core::mirror::{
     FIXED_SEED, HashProfile, KeyForm, MirrorHash, MirrorItem, MirrorLora, MirrorPrompt,
-    RepeatedItems, SglangFormat, SglangProfile, VllmAlgorithm, VllmProfile,
+    ProfileRelease, RepeatedItems, SglangFormat, SglangProfile, VllmAlgorithm, VllmProfile,
 };
+use kvindex_core::worker::parse_version;
 use kvindex_core::{BlockStored, EngineBlockHash};
 use proptest::prelude::*;
 use serde_json::Value;
@@ -48,14 +50,6 @@ fn vectors() -> Vec<Value> {
 
 fn text<'a>(value: &'a Value, key: &str) -> &'a str {
     value[key].as_str().unwrap()
-}
-
-fn release(version: &str) -> (u32, u32, u32) {
-    let parts: Vec<u32> = version
-        .split('.')
-        .map(|part| part.parse().unwrap())
-        .collect();
-    (parts[0], parts[1], parts[2])
 }
 
 fn tokens(case: &Value) -> Vec<u64> {
@@ -104,7 +98,7 @@ fn every_vllm_vector_is_reproduced() {
 /// Returns the profile as an operator would configure it, and checks its `none_hash` against the engine's.
 fn vllm_profile(vector: &Value) -> VllmProfile {
     let seed = vector["PYTHONHASHSEED"].as_str();
-    let version = release(text(vector, "version"));
+    let version = parse_version(text(vector, "version")).unwrap();
     let parsed = HashProfile::parse(text(vector, "algo"), seed, None, Some(version)).unwrap();
     let given = HashProfile::parse(
         text(vector, "algo"),
@@ -279,9 +273,13 @@ fn check_namespace(vector: &Value) {
 fn sglang_events_with_eagle_are_not_compared() {
     let profile = HashProfile::Sglang(SglangProfile::default());
     let plain = BlockStored::new(vec![EngineBlockHash(1)], vec![1, 2], 2);
-    assert!(profile.compare(&plain, true, 1).is_some());
+    assert!(profile.compare(&plain, ProfileRelease::Known, 1).is_some());
     assert_eq!(
-        profile.compare(&plain.with_lookahead(vec![vec![3]]), true, 1),
+        profile.compare(
+            &plain.with_lookahead(vec![vec![3]]),
+            ProfileRelease::Known,
+            1
+        ),
         None
     );
 }
@@ -384,9 +382,9 @@ fn hashed_adapter_fields_depend_on_the_release() {
         ..lora
     };
     for (version, by_id, by_path) in [
-        ((0, 11, 0), true, false),
-        ((0, 20, 2), false, false),
-        ((0, 33, 0), false, true),
+        (Release::new(0, 11, 0), true, false),
+        (Release::new(0, 20, 2), false, false),
+        (Release::new(0, 33, 0), false, true),
     ] {
         assert_eq!(
             hash(version, lora) != hash(version, renumbered),
@@ -400,13 +398,13 @@ fn hashed_adapter_fields_depend_on_the_release() {
         );
     }
     assert_eq!(
-        hash((0, 11, 0), MirrorLora { id: None, ..lora })
+        hash(Release::new(0, 11, 0), MirrorLora { id: None, ..lora })
             .unwrap_err()
             .field,
         "lora.id"
     );
     assert_eq!(
-        hash((0, 33, 0), MirrorLora { path: None, ..lora })
+        hash(Release::new(0, 33, 0), MirrorLora { path: None, ..lora })
             .unwrap_err()
             .field,
         "lora.path"
@@ -423,18 +421,24 @@ fn invalid_profiles_are_refused_with_the_field_name() {
         ("algorithm", parse("md5", None, None, None)),
         (
             "engine_version",
-            parse("sha256", Some("0"), None, Some((0, 10, 1))),
+            parse("sha256", Some("0"), None, Some(Release::new(0, 10, 1))),
         ),
         (
             "engine_version",
-            parse("xxhash", Some("0"), None, Some((0, 13, 0))),
+            parse("xxhash", Some("0"), None, Some(Release::new(0, 13, 0))),
         ),
         (
             "engine_version",
-            parse("sglang", None, None, Some((0, 5, 5))),
+            parse("sglang", None, None, Some(Release::new(0, 5, 5))),
         ),
-        ("hash_seed", parse("sha256", None, None, Some((0, 28, 0)))),
-        ("hash_seed", parse("xxhash", None, None, Some((0, 33, 0)))),
+        (
+            "hash_seed",
+            parse("sha256", None, None, Some(Release::new(0, 28, 0))),
+        ),
+        (
+            "hash_seed",
+            parse("xxhash", None, None, Some(Release::new(0, 33, 0))),
+        ),
         ("hash_seed", parse("sha256", Some(""), None, None)),
         ("hash_seed", parse("sha256", Some("4294967296"), None, None)),
         ("hash_seed", parse("sglang", Some("0"), None, None)),

@@ -1,6 +1,6 @@
 //! Regression tests for the position of blocks whose engine hash could belong to several positions.
 
-use kvindex_core::engine::{EngineProfile, GroupKind, HiddenIdentity};
+use kvindex_core::engine::{EngineProfile, GroupKind, HiddenIdentity, Release};
 use kvindex_core::hash::ExtraKey;
 use kvindex_core::ids::Group;
 use kvindex_core::query::Tokens;
@@ -35,7 +35,7 @@ fn adapter_blocks_are_not_placed_in_the_base_namespace() {
     rig.index.apply(&Command::register(spec));
     let profile = EngineProfile::default()
         .with_kind(EngineKind::Sglang)
-        .with_version(Some((0, 5, 22)));
+        .with_version(Some(Release::new(0, 5, 22)));
     rig.send_as("a", vec![KvEvent::BlockStored(blocks(b"x", 0))], &profile);
     let adapted = blocks(b"xy", 0).with_lora_name(Some("ad".into()));
     rig.send_as("a", vec![KvEvent::BlockStored(adapted)], &profile);

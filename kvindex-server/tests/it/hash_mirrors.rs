@@ -3,6 +3,7 @@
 
 use std::path::{Path, PathBuf};
 
+use kvindex_core::engine::Release;
 use kvindex_core::mirror::{HashProfile, MirrorItem, MirrorLora, MirrorPrompt, VllmProfile};
 use kvindex_demo::recording::{EngineHeader, EngineKind, Header, Query, Recording, Truth};
 
@@ -19,7 +20,7 @@ fn profile(header: &Header, engine: &EngineHeader) -> HashProfile {
     };
     let none_hash = engine.none_hash.as_deref().map(hex);
     let version = header.version;
-    let release = Some((version.major, version.minor, version.patch));
+    let release = Some(Release::new(version.major, version.minor, version.patch));
     let algorithm = engine.hash_algo.as_deref().unwrap();
     match HashProfile::parse(algorithm, None, none_hash.as_deref(), release).unwrap() {
         HashProfile::Vllm(profile) => HashProfile::Vllm(VllmProfile {

@@ -3,6 +3,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use kvindex_core::engine::Release;
 use kvindex_core::mirror::{HashProfile, MirrorError};
 use kvindex_core::{EngineKind, WorkerSpec};
 
@@ -32,7 +33,7 @@ impl RawHashProfile {
     }
 
     /// Returns the hash profile of an engine release; `None` means the newest.
-    pub fn for_release(&self, release: Option<(u32, u32, u32)>) -> Result<HashProfile, FieldError> {
+    pub fn for_release(&self, release: Option<Release>) -> Result<HashProfile, FieldError> {
         HashProfile::parse(
             &self.algorithm,
             self.hash_seed.as_deref(),

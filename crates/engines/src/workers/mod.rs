@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
 use kvindex_core::command::GapPolicy;
-use kvindex_core::engine::{ClearPolicy, HiddenIdentity};
+use kvindex_core::engine::{ClearPolicy, EventKeys, HiddenIdentity};
 use kvindex_core::limits::MAX_BLOCK_SIZE;
 use kvindex_core::worker::InvalidWorker;
 use kvindex_core::worker::{CopyPolicy, DEFAULT_TENANT, PodRef};
@@ -366,7 +366,7 @@ impl WorkerDefinition {
                 spec.engine,
                 // A version that becomes known matters only if it changes what the engine's hashes cover.
                 spec.engine_version.clone().filter(|_| are_versions_known),
-                spec.profile().hash_scheme(true, 0),
+                spec.profile().hash_scheme(EventKeys::Carried, 0),
                 (spec.copies, spec.cleared, spec.groups.clone()),
                 definition.streams.clone(),
             )

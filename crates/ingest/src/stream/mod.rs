@@ -15,6 +15,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use kvindex_core::BatchSeq;
+use kvindex_core::mirror::ProfileRelease;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::batcher::Batcher;
@@ -106,7 +107,10 @@ impl StreamTask {
         link: Box<dyn EngineLink>,
     ) -> Self {
         let has_replay = source.replay_endpoint.is_some();
-        let is_release_known = source.profile.version.is_some();
+        let release = match source.profile.version {
+            Some(_) => ProfileRelease::Known,
+            None => ProfileRelease::Assumed,
+        };
         Self {
             ranks: RankFilter::new(source.stream.dp_rank),
             buffer: StreamBuffer::new(SequencerConfig {
@@ -118,7 +122,7 @@ impl StreamTask {
             budget: shared.budget.share(),
             check: source
                 .hash_profile
-                .map(|profile| ProfileCheck::new(profile, is_release_known)),
+                .map(|profile| ProfileCheck::new(profile, release)),
             replay: None,
             replays_waited_ms: None,
             replayed_seq: None,

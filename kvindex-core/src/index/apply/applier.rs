@@ -1,11 +1,12 @@
 //! What all parts of applying a command share: the stream and batch at hand, follow-up work, and change events.
 
 use crate::hash::{EngineBlockHash, LocalBlockHash, SequenceHash};
-use crate::ids::{BatchSeq, Group, Tier};
+use crate::ids::{BatchSeq, Tier};
 use crate::index::Index;
 use crate::index::blocks::ClosedOwner;
 use crate::index::journal::RemovalCause;
 use crate::index::outcome::{ChangeEvent, Outcome};
+use crate::index::workers::report_mode::FalseCopies;
 use crate::index::workers::stream::{Coverage, Stream};
 use crate::tree::owner_set::{OwnerNumber, StreamNumber};
 use crate::tree::run::{Position, RunRange};
@@ -49,9 +50,7 @@ pub(super) enum Task {
         at: Position,
     },
     /// Removes this many copies of each block, last blocks first.
-    UndoCopies {
-        copies: Vec<(Group, EngineBlockHash, u32)>,
-    },
+    UndoCopies { copies: Vec<FalseCopies> },
 }
 
 /// An index during one step.

@@ -7,6 +7,7 @@ use crate::index::Index;
 use crate::index::blocks::{ClosedOwner, Removed};
 use crate::index::journal::{Removal, RemovalCause};
 use crate::index::outcome::ChangeEvent;
+use crate::index::workers::report_mode::FalseCopies;
 use crate::tree::owner_set::OwnerNumber;
 
 /// Removes one copy of each block, as the engine has announced.
@@ -47,17 +48,17 @@ pub(super) fn evict(
 }
 
 /// Removes copies that were counted for repeated hits, last ones first, up to the limit of a step.
-pub(super) fn undo_copies(
-    applier: &mut Applier<'_>,
-    mut copies: Vec<(Group, EngineBlockHash, u32)>,
-) {
+pub(super) fn undo_copies(applier: &mut Applier<'_>, mut copies: Vec<FalseCopies>) {
     while applier.has_budget()
-        && let Some((group, block, times)) = copies.pop()
+        && let Some(last) = copies.pop()
     {
         *applier.work_done += 1;
-        remove(applier, &Tier::Device, group, &[block]);
-        if times > 1 {
-            copies.push((group, block, times - 1));
+        remove(applier, &Tier::Device, last.group, &[last.block]);
+        if last.count > 1 {
+            copies.push(FalseCopies {
+                count: last.count - 1,
+                ..last
+            });
         }
     }
     if !copies.is_empty() {
@@ -80,7 +81,7 @@ pub(super) fn release(
     *applier.work_done += 1;
     let is_done = blocks.release(&mut owner, |removed| {
         for block in removed.iter().rev() {
-            journal.record(Removal::new((*block, batch, at_ms), serial, cause), &tier);
+            journal.record(Removal::new(*block, batch, at_ms, serial, cause), &tier);
         }
     });
     if !is_done {
@@ -121,7 +122,7 @@ fn remove_copies(
         let group = stream.owner(owner_number).group;
         let result = blocks.remove(owner_number, hashes, |namespace, block| {
             journal.record(
-                Removal::new((block, batch, at_ms), stream.serial, cause),
+                Removal::new(block, batch, at_ms, stream.serial, cause),
                 tier,
             );
             if let Some(on_change) = &mut applier.on_change {

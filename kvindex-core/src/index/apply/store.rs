@@ -13,10 +13,30 @@ use crate::ids::Tier;
 use crate::index::Index;
 use crate::index::engine_hashes::HeldBefore;
 use crate::index::namespaces::NamespaceKey;
+use crate::index::workers::report_mode::GroupHolds;
 use crate::limits::MAX_BLOCK_SIZE;
 use crate::tree::owner_set::OwnerNumber;
 use crate::tree::run::{NamespaceId, Position};
 use crate::worker::CopyPolicy;
+
+/// What a stream knows about the block before a chain.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Parent {
+    /// The chain starts a prompt.
+    Root,
+    /// The chain has a parent whose position is unknown.
+    Unknown,
+    At(Position),
+}
+
+impl Parent {
+    fn position(self) -> Option<Position> {
+        match self {
+            Self::At(position) => Some(position),
+            Self::Root | Self::Unknown => None,
+        }
+    }
+}
 
 impl Applier<'_> {
     /// Updates the properties of a chain's KV-cache group. Returns true if the chain has blocks to store.
@@ -61,7 +81,11 @@ impl Applier<'_> {
         let repeats = stored.parent.is_none() && blocks.iter().all(on_device);
         let continues =
             stored.parent.is_some() && stream.report_mode.expects_continuation(batch, group);
-        let new = continues && !on_device(&blocks[0]);
+        let new_below = if continues && !on_device(&blocks[0]) {
+            stored.parent
+        } else {
+            None
+        };
         let copies = |owner| {
             blocks
                 .iter()
@@ -70,16 +94,22 @@ impl Applier<'_> {
         };
         let copies: Vec<(EngineBlockHash, u32)> =
             owner.filter(|_| repeats).map(copies).unwrap_or_default();
+        let group_holds = if repeats {
+            GroupHolds::AllBlocks
+        } else {
+            GroupHolds::FewerBlocks
+        };
         let report_mode = &mut self.stream_mut().report_mode;
         if stored.parent.is_none()
-            && let Some(uncounted) = report_mode.record_confirmation(batch, group, blocks, repeats)
+            && let Some(uncounted) =
+                report_mode.record_confirmation(batch, group, blocks, group_holds)
         {
             return uncounted;
         }
         if repeats {
             return report_mode.record_repeat(batch, group, &copies);
         }
-        let copies = report_mode.record_store(batch, group, stored.parent, new);
+        let copies = report_mode.record_store(batch, group, new_below);
         if !copies.is_empty() {
             self.defer(Task::UndoCopies { copies });
         }
@@ -93,12 +123,14 @@ impl Applier<'_> {
         else {
             return self.refuse(stored);
         };
-        let counted = self.stream().spec.copies == CopyPolicy::Count
-            && !self.may_be_requested_report(announced);
+        let policy = match self.stream().spec.copies {
+            CopyPolicy::Count if self.may_be_requested_report(announced) => CopyPolicy::Set,
+            policy => policy,
+        };
         if let Some(namespace) = namespace {
-            self.store_with_tokens(namespace, owner, stored, counted);
+            self.store_with_tokens(namespace, owner, stored, policy);
         } else {
-            self.add_copies(owner, &stored.engine_hashes, counted);
+            self.add_copies(owner, &stored.engine_hashes, policy);
             self.place_by_hash(owner, &stored.engine_hashes);
         }
     }
@@ -149,21 +181,22 @@ impl Applier<'_> {
         namespace: NamespaceId,
         owner: OwnerNumber,
         stored: &StoredChain,
-        counted: bool,
+        policy: CopyPolicy,
     ) {
         let on_device = stored.tier == Tier::Device;
         let is_numbered =
             stored.hashes_per_block == 1 && stored.local_hashes.len() == stored.engine_hashes.len();
-        let find_parent = |it: &Self| {
-            stored
-                .parent
-                .map(|parent| it.position_within(namespace, owner, parent))
+        let find_parent = |applier: &Self| match stored.parent {
+            None => Parent::Root,
+            Some(parent) => applier
+                .position_within(namespace, owner, parent)
+                .map_or(Parent::Unknown, Parent::At),
         };
         let parent = find_parent(self);
-        if on_device && is_numbered && parent != Some(None) {
-            return self.store_chain(namespace, owner, parent.flatten(), stored, counted);
+        if on_device && is_numbered && parent != Parent::Unknown {
+            return self.store_chain(namespace, owner, parent.position(), stored, policy);
         }
-        self.add_copies(owner, &stored.engine_hashes, counted);
+        self.add_copies(owner, &stored.engine_hashes, policy);
         if !on_device {
             self.place_by_hash(owner, &stored.engine_hashes);
             if stored
@@ -176,21 +209,21 @@ impl Applier<'_> {
         }
         // Looked up again, because a chain may contain its own parent.
         match find_parent(self) {
-            Some(None) => self.store_orphans(namespace, owner, stored),
+            Parent::Unknown => self.store_orphans(namespace, owner, stored),
             parent if is_numbered => {
                 let blocks = &stored.engine_hashes;
                 let locals = &stored.local_hashes;
                 let placed = self.place_chain(
                     namespace,
                     owner,
-                    parent.flatten(),
+                    parent.position(),
                     blocks,
                     locals,
                     Set::default(),
                 );
                 self.queue_waiting(owner, placed);
             }
-            parent => hybrid::place(self, namespace, owner, parent.flatten(), stored),
+            parent => hybrid::place(self, namespace, owner, parent.position(), stored),
         }
     }
 
@@ -201,7 +234,7 @@ impl Applier<'_> {
         owner: OwnerNumber,
         mut last: Option<Position>,
         stored: &StoredChain,
-        counted: bool,
+        policy: CopyPolicy,
     ) {
         let chain: SmallVec<[SequenceHash; 64]> = self.chain_below(last, &stored.local_hashes);
         let blocks = &stored.engine_hashes;
@@ -226,7 +259,7 @@ impl Applier<'_> {
             if held == HeldBefore::ByTheseHashes {
                 blocks
                     .iter()
-                    .for_each(|block| self.count_copy(owner, *block, counted));
+                    .for_each(|block| self.count_copy(owner, *block, policy));
                 fresh = done;
             } else {
                 self.outcome().stored += range.len as u64;
@@ -246,7 +279,7 @@ impl Applier<'_> {
             last = Some(range.last());
         }
         if done < blocks.len() {
-            self.add_copies(owner, &blocks[done..], counted);
+            self.add_copies(owner, &blocks[done..], policy);
             let fresh = blocks[fresh..done].iter().copied().collect();
             let locals = &stored.local_hashes[done..];
             placed.extend(self.place_chain(namespace, owner, last, &blocks[done..], locals, fresh));
@@ -254,12 +287,12 @@ impl Applier<'_> {
         self.queue_waiting(owner, placed);
     }
 
-    /// Adds a copy of each block; if `counted` is false, only the first one. Blocks that were not held get no position
-    /// yet.
-    fn add_copies(&mut self, owner: OwnerNumber, blocks: &[EngineBlockHash], counted: bool) {
+    /// Adds a copy of each block; with [`CopyPolicy::Set`], only the first one. Blocks that were not held get no
+    /// position yet.
+    fn add_copies(&mut self, owner: OwnerNumber, blocks: &[EngineBlockHash], policy: CopyPolicy) {
         for &block in blocks {
             if self.index.blocks.holds(owner, block) {
-                self.count_copy(owner, block, counted);
+                self.count_copy(owner, block, policy);
             } else {
                 self.index.blocks.add(owner, block);
                 self.outcome().stored += 1;
@@ -267,9 +300,9 @@ impl Applier<'_> {
         }
     }
 
-    fn count_copy(&mut self, owner: OwnerNumber, block: EngineBlockHash, counted: bool) {
+    fn count_copy(&mut self, owner: OwnerNumber, block: EngineBlockHash, policy: CopyPolicy) {
         self.outcome().copies += 1;
-        if counted {
+        if policy == CopyPolicy::Count {
             self.index.blocks.add_copies(owner, block, 1);
         }
     }

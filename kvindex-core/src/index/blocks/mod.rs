@@ -6,7 +6,9 @@ pub(crate) mod orphans;
 mod uses;
 
 use super::checksum::{self, RunningSum};
-use super::engine_hashes::{EngineHashes, HashDomain, HashRemoval, HeldBefore, OwnerHashes};
+use super::engine_hashes::{
+    EngineHashes, HashDomain, HashRemoval, HeldBefore, Holding, OwnerHashes,
+};
 use super::namespaces::{Namespaces, WorkerSerial};
 use crate::containers::slab::Slab;
 use crate::hash::{EngineBlockHash, SequenceHash};
@@ -132,8 +134,8 @@ impl Blocks {
     /// Returns true if the owner holds a block, with or without a known position.
     pub(crate) fn holds(&self, owner_number: OwnerNumber, block: EngineBlockHash) -> bool {
         self.hashes
-            .position(&self.tree, &self.owner(owner_number).hashes, block)
-            .is_some()
+            .holding(&self.tree, &self.owner(owner_number).hashes, block)
+            != Holding::Absent
     }
 
     /// Returns the position of a block if the owner holds it at a known one.
@@ -143,8 +145,8 @@ impl Blocks {
         block: EngineBlockHash,
     ) -> Option<Position> {
         self.hashes
-            .position(&self.tree, &self.owner(owner_number).hashes, block)
-            .flatten()
+            .holding(&self.tree, &self.owner(owner_number).hashes, block)
+            .position()
     }
 
     /// Returns the engine hashes of an owner's blocks in the wanted runs; see [`EngineHashes::ranges`].

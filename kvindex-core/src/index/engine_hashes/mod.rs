@@ -60,6 +60,33 @@ pub(crate) enum HeldBefore {
     ByTheseHashes,
 }
 
+/// Whether an owner holds a block, and where.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Holding {
+    /// The owner does not hold the block.
+    Absent,
+    /// The owner holds the block, but its position is unknown.
+    Unplaced,
+    At(Position),
+}
+
+impl Holding {
+    /// Returns the state of a held block, whose position may be unknown.
+    #[inline]
+    fn of_held(position: Option<Position>) -> Self {
+        position.map_or(Self::Unplaced, Self::At)
+    }
+
+    /// Returns the position if the block is held at a known one.
+    #[inline]
+    pub(crate) fn position(self) -> Option<Position> {
+        match self {
+            Self::At(position) => Some(position),
+            Self::Absent | Self::Unplaced => None,
+        }
+    }
+}
+
 /// Result of [`EngineHashes::remove`].
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum HashRemoval {
@@ -104,7 +131,7 @@ impl OwnerHashes {
 
     /// Returns true if the block is held and its position is unknown.
     pub(crate) fn is_unplaced(&self, block: EngineBlockHash) -> bool {
-        self.unplaced_count() > 0 && self.private.position(block) == Some(None)
+        self.unplaced_count() > 0 && self.private.holding(block) == Holding::Unplaced
     }
 
     /// Returns the held blocks whose position is unknown, in no particular order.
@@ -183,19 +210,21 @@ fn decrement<K: Copy + Eq + std::hash::Hash>(counters: &mut ChunkedMap<K, u32>, 
 
 /// Lookups.
 impl EngineHashes {
-    /// Returns the position of a block: `None` if the owner does not hold it, `Some(None)` if the position is unknown.
-    pub(crate) fn position(
+    /// Returns whether the owner holds a block, and where.
+    pub(crate) fn holding(
         &self,
         tree: &PrefixTree,
         owner: &OwnerHashes,
         block: EngineBlockHash,
-    ) -> Option<Option<Position>> {
-        let private = if owner.private.len() > 0 {
-            owner.private.position(block)
-        } else {
-            None
-        };
-        private.or_else(|| self.shared_position(tree, owner, block).map(Some))
+    ) -> Holding {
+        if owner.private.len() > 0 {
+            let private = owner.private.holding(block);
+            if private != Holding::Absent {
+                return private;
+            }
+        }
+        self.shared_position(tree, owner, block)
+            .map_or(Holding::Absent, Holding::At)
     }
 
     fn shared_position(
@@ -391,7 +420,7 @@ impl EngineHashes {
         block: EngineBlockHash,
         at: Position,
     ) -> bool {
-        if self.remove_private(owner, block).is_none() {
+        if self.remove_private(owner, block) == Holding::Absent {
             owner.shared_count -= 1;
         }
         self.insert_unplaced(owner, block);
@@ -409,15 +438,15 @@ impl EngineHashes {
             return HashRemoval::Copy;
         }
         match self.remove_private(owner, hashes[0]) {
-            Some(None) => return HashRemoval::Unplaced,
-            Some(Some(at)) if decrement(&mut owner.aliases, at) => return HashRemoval::Alias(at),
-            Some(Some(at)) => {
+            Holding::Unplaced => return HashRemoval::Unplaced,
+            Holding::At(at) if decrement(&mut owner.aliases, at) => return HashRemoval::Alias(at),
+            Holding::At(at) => {
                 return HashRemoval::Range {
                     range: at.range(1),
                     backwards: false,
                 };
             }
-            None => {}
+            Holding::Absent => {}
         }
         let Some(first) = self.shared_position(tree, owner, hashes[0]) else {
             return HashRemoval::Unknown;
@@ -459,19 +488,15 @@ impl EngineHashes {
         (tree.uniform_start(range, owner.number) == (range, true)).then_some((range, backwards))
     }
 
-    fn remove_private(
-        &mut self,
-        owner: &mut OwnerHashes,
-        block: EngineBlockHash,
-    ) -> Option<Option<Position>> {
+    fn remove_private(&mut self, owner: &mut OwnerHashes, block: EngineBlockHash) -> Holding {
         if owner.private.len() == 0 {
-            return None;
+            return Holding::Absent;
         }
-        let position = owner.private.remove(block)?;
+        let removed = owner.private.remove(block);
         if owner.private.len() == 0 {
             self.with_private.remove(owner.number.word());
         }
-        Some(position)
+        removed
     }
 
     /// Moves an owner's hashes of a run from the shared table to its private one, which must not be empty. O(blocks of
@@ -555,8 +580,9 @@ impl EngineHashes {
                 "{owner_number:?} is wrongly listed as having or lacking private hashes"
             ));
         }
-        let is_stray =
-            |(block, more): &(_, u32)| *more == 0 || self.position(tree, owner, *block).is_none();
+        let is_stray = |(block, more): &(_, u32)| {
+            *more == 0 || self.holding(tree, owner, *block) == Holding::Absent
+        };
         if let Some((block, more)) = owner.extra_copies().find(is_stray) {
             return Err(format!(
                 "{more} additional copies of {block}, which is not held"

@@ -6,6 +6,7 @@
 //! half of a column consists of holes, its hashes move to the end of the newest column. So no change costs more than
 //! a column.
 
+use super::Holding;
 use crate::containers::table::NumberTable;
 use crate::hash::EngineBlockHash;
 use crate::heap::vec_bytes;
@@ -78,9 +79,12 @@ impl PrivateHashes {
             .find(block, |number| hash_at(&self.columns, number))
     }
 
-    /// Returns the position of a held block: `None` if it is not held, `Some(None)` if the position is unknown.
-    pub(super) fn position(&self, block: EngineBlockHash) -> Option<Option<Position>> {
-        self.find(block).map(|number| self.position_of(number))
+    /// Returns whether a block is held, and where.
+    pub(super) fn holding(&self, block: EngineBlockHash) -> Holding {
+        match self.find(block) {
+            Some(number) => Holding::of_held(self.position_of(number)),
+            None => Holding::Absent,
+        }
     }
 
     fn position_of(&self, number: u64) -> Option<Position> {
@@ -142,9 +146,11 @@ impl PrivateHashes {
         self.table.prefetch(blocks.iter());
     }
 
-    /// Removes a block. Returns its position like [`position`](Self::position).
-    pub(super) fn remove(&mut self, block: EngineBlockHash) -> Option<Option<Position>> {
-        let number = self.find(block)?;
+    /// Removes a block. Returns whether it was held, and where.
+    pub(super) fn remove(&mut self, block: EngineBlockHash) -> Holding {
+        let Some(number) = self.find(block) else {
+            return Holding::Absent;
+        };
         let position = self.position_of(number);
         self.table
             .remove(block, number, |number| hash_at(&self.columns, number));
@@ -154,7 +160,7 @@ impl PrivateHashes {
         } else {
             self.mark_removed(number);
         }
-        Some(position)
+        Holding::of_held(position)
     }
 
     /// Marks a hash as removed from its column. The table must no longer refer to it there.
@@ -196,8 +202,12 @@ impl PrivateHashes {
         if self.newest as usize != number {
             self.free.push(number as u32);
         }
-        for (at, block, position) in column.iter() {
-            self.relocate(block, (number << COLUMN_BITS | at) as u64, position);
+        for live in column.iter() {
+            self.relocate(
+                live.block,
+                (number << COLUMN_BITS | live.index) as u64,
+                live.position,
+            );
         }
     }
 
@@ -216,7 +226,7 @@ impl PrivateHashes {
         self.columns
             .iter()
             .flat_map(HashColumn::iter)
-            .map(|(_, block, position)| (block, position))
+            .map(|live| (live.block, live.position))
     }
 
     /// Returns the hashes of consecutive blocks, each list with the position of its first block if that is known.
@@ -242,10 +252,10 @@ impl PrivateHashes {
         for (block, position) in self.iter() {
             live += 1;
             without_position += usize::from(position.is_none());
-            if self.position(block) != Some(position) {
+            if self.holding(block) != Holding::of_held(position) {
                 return Err(format!(
                     "{block} is at {position:?}, but is found at {:?}",
-                    self.position(block)
+                    self.holding(block)
                 ));
             }
         }
@@ -267,6 +277,14 @@ impl PrivateHashes {
         }
         Ok(())
     }
+}
+
+/// A hash of a column that was not removed.
+struct LiveHash {
+    /// Index in the column.
+    index: usize,
+    block: EngineBlockHash,
+    position: Option<Position>,
 }
 
 impl HashColumn {
@@ -352,11 +370,15 @@ impl HashColumn {
         })
     }
 
-    /// Returns the hashes, each with its index in the column and its position.
-    fn iter(&self) -> impl Iterator<Item = (usize, EngineBlockHash, Option<Position>)> {
+    /// Returns the hashes that were not removed.
+    fn iter(&self) -> impl Iterator<Item = LiveHash> {
         self.ranges().flat_map(move |(range, end)| {
             let live = (range.first as usize..end).filter(|at| !self.is_hole(*at));
-            live.map(|at| (at, self.hashes[at], range.position(at)))
+            live.map(|at| LiveHash {
+                index: at,
+                block: self.hashes[at],
+                position: range.position(at),
+            })
         })
     }
 

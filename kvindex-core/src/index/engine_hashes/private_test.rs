@@ -3,10 +3,10 @@
 #![allow(clippy::unwrap_used)]
 use super::*;
 use proptest::prelude::*;
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 
 /// Returns hashes that filled several columns before most were removed, so that later changes pack and free columns.
-fn scattered(model: &mut HashMap<EngineBlockHash, Option<Position>>) -> PrivateHashes {
+fn scattered(model: &mut BTreeMap<EngineBlockHash, Option<Position>>) -> PrivateHashes {
     let mut names = PrivateHashes::default();
     for n in 0..3 * COLUMN as u64 {
         names.insert(EngineBlockHash(10_000 + n), None);
@@ -16,7 +16,7 @@ fn scattered(model: &mut HashMap<EngineBlockHash, Option<Position>>) -> PrivateH
         if n % 40 == 0 {
             model.insert(block, None);
         } else {
-            assert_eq!(names.remove(block), Some(None));
+            assert_eq!(names.remove(block), Holding::Unplaced);
         }
     }
     names
@@ -30,7 +30,7 @@ proptest! {
         used in any::<bool>(),
         steps in prop::collection::vec((0u8..8, 0u64..120, any::<bool>(), 0u32..40), 1..400),
     ) {
-        let mut model = HashMap::new();
+        let mut model = BTreeMap::new();
         let mut names = if used { scattered(&mut model) } else { PrivateHashes::default() };
         for (kind, n, high, at) in steps {
             let block = EngineBlockHash(if high { n << 57 } else { n });
@@ -55,13 +55,14 @@ proptest! {
                         model.insert(*b, Some(Position { run: position.run, offset: position.offset + i as u32 }));
                     }
                 }
-                6 => prop_assert_eq!(names.remove(block), model.remove(&block)),
+                6 => prop_assert_eq!(names.remove(block), model.remove(&block).map_or(Holding::Absent, Holding::of_held)),
                 _ => if at == 0 {
                     names.compact();
                 },
             }
             prop_assert_eq!(names.len(), model.len());
-            prop_assert_eq!(names.position(block), model.get(&block).copied());
+            let expected = model.get(&block).copied().map_or(Holding::Absent, Holding::of_held);
+            prop_assert_eq!(names.holding(block), expected);
         }
         names.check().unwrap();
         let mut all: Vec<_> = names.iter().collect();
@@ -84,10 +85,10 @@ fn removing_all_hashes_frees_all_memory() {
     assert!(full / blocks.len() < 20, "{full} bytes");
     blocks[1000..]
         .iter()
-        .for_each(|block| assert!(names.remove(*block).is_some()));
+        .for_each(|block| assert_eq!(names.remove(*block), Holding::Unplaced));
     assert!(names.heap_bytes() < full / 10);
     blocks[..1000]
         .iter()
-        .for_each(|block| assert!(names.remove(*block).is_some()));
+        .for_each(|block| assert_eq!(names.remove(*block), Holding::Unplaced));
     assert_eq!(names.heap_bytes(), 0);
 }

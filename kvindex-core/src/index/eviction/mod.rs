@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use super::Index;
 use crate::command::{Command, EvictedBlocks};
 use crate::ids::WorkerId;
-use plan::EvictionPlan;
+use plan::{EvictionPlan, OwnerVictims};
 
 /// Maximum number of blocks per command: the command fits into a log entry, and is applied in some ten milliseconds.
 const BLOCKS_PER_COMMAND: usize = 16_384;
@@ -44,7 +44,12 @@ pub(crate) fn commands(
     filter: impl Fn(&WorkerId) -> bool,
 ) -> Vec<Command> {
     let mut commands = Vec::new();
-    for (stream, owner, hashes) in EvictionPlan::new(index, budget, filter).victims() {
+    for OwnerVictims {
+        stream,
+        owner,
+        hashes,
+    } in EvictionPlan::new(index, budget, filter).victims()
+    {
         commands.extend(hashes.chunks(BLOCKS_PER_COMMAND).map(|hashes| {
             Command::Evict(EvictedBlocks {
                 stream: stream.id.clone(),

@@ -56,6 +56,13 @@ struct EvictedOwner<'a> {
     victims: Vec<Victim>,
 }
 
+/// The blocks that one owner loses, each one before its prefix.
+pub(super) struct OwnerVictims<'a> {
+    pub(super) stream: &'a Stream,
+    pub(super) owner: &'a Owner,
+    pub(super) hashes: Vec<EngineBlockHash>,
+}
+
 /// Selection of blocks to evict. Tenants are numbered in the order of their names.
 pub(super) struct EvictionPlan<'a> {
     blocks: &'a Blocks,
@@ -136,9 +143,7 @@ impl<'a> EvictionPlan<'a> {
 
     /// Returns the blocks to evict by owner, each one before its prefix. So a partly applied plan leaves an owner's
     /// blocks connected too.
-    pub(super) fn victims(
-        mut self,
-    ) -> impl Iterator<Item = (&'a Stream, &'a Owner, Vec<EngineBlockHash>)> {
+    pub(super) fn victims(mut self) -> impl Iterator<Item = OwnerVictims<'a>> {
         self.take_unplaced();
         if self.has_entries_left() {
             self.take_runs();
@@ -152,11 +157,11 @@ impl<'a> EvictionPlan<'a> {
                  ..
              }| {
                 victims.sort_unstable();
-                (
+                OwnerVictims {
                     stream,
                     owner,
-                    victims.into_iter().map(|victim| victim.block).collect(),
-                )
+                    hashes: victims.into_iter().map(|victim| victim.block).collect(),
+                }
             },
         )
     }

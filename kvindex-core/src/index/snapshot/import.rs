@@ -121,7 +121,11 @@ impl Importer<'_> {
                 ImportStage::Register(0)
             }
             ImportStage::Register(next) if next < workers.len() => {
-                self.register(applier, &workers[next], self.selected[next]);
+                if self.selected[next] {
+                    self.register(applier, &workers[next]);
+                } else {
+                    self.skip(&workers[next]);
+                }
                 ImportStage::Register(next + 1)
             }
             ImportStage::Register(_) => ImportStage::Runs(ColumnOffsets::default()),
@@ -137,17 +141,14 @@ impl Importer<'_> {
         }
     }
 
+    /// Records that the owners of a worker are not imported.
+    fn skip(&mut self, worker: &WorkerRecord) {
+        let owners = worker.streams.iter().flat_map(|stream| &stream.owners);
+        self.owner_numbers.extend(owners.map(|_| None));
+    }
+
     /// Registers a worker with its streams, its owners, and their blocks without a known position.
-    fn register(&mut self, applier: &mut Applier<'_>, worker: &WorkerRecord, is_selected: bool) {
-        if !is_selected {
-            return self.owner_numbers.extend(
-                worker
-                    .streams
-                    .iter()
-                    .flat_map(|stream| &stream.owners)
-                    .map(|_| None),
-            );
-        }
+    fn register(&mut self, applier: &mut Applier<'_>, worker: &WorkerRecord) {
         applier
             .index
             .workers

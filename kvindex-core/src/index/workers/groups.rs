@@ -133,16 +133,24 @@ impl Groups {
         })
     }
 
+    fn count(&self, configured: &[GroupSpec]) -> GroupCount {
+        if self.0.len() > 1 || !configured.is_empty() {
+            GroupCount::Several
+        } else {
+            GroupCount::One
+        }
+    }
+
     /// Returns every announced or configured group. Configured properties take precedence.
     pub(crate) fn shapes(&self, configured: &[GroupSpec]) -> Vec<GroupShape> {
-        let several = self.0.len() > 1 || !configured.is_empty();
+        let count = self.count(configured);
         let is_announced =
             |known: &&AnnouncedGroup| configured.iter().all(|spec| spec.group != known.group);
         let announced = self
             .0
             .iter()
             .filter(is_announced)
-            .map(|known| known.shape(several));
+            .map(|known| known.shape(count));
         let mut shapes: Vec<GroupShape> = configured
             .iter()
             .map(GroupShape::of)
@@ -161,8 +169,8 @@ impl Groups {
         if !configured.is_empty() {
             return self.shapes(configured).iter().any(predicate);
         }
-        let several = self.0.len() > 1;
-        self.0.iter().any(|known| predicate(&known.shape(several)))
+        let count = self.count(configured);
+        self.0.iter().any(|known| predicate(&known.shape(count)))
     }
 
     pub(crate) fn heap_bytes(&self) -> usize {
@@ -172,6 +180,13 @@ impl Groups {
     pub(crate) fn clear(&mut self) {
         self.0.clear();
     }
+}
+
+/// Whether an announced group has others beside it. The only group of a model needs every block.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum GroupCount {
+    One,
+    Several,
 }
 
 impl AnnouncedGroup {
@@ -195,12 +210,12 @@ impl AnnouncedGroup {
         !one_size || matches!(self.kind, Some(GroupKind::SlidingWindow | GroupKind::Mamba))
     }
 
-    fn shape(&self, several: bool) -> GroupShape {
+    fn shape(&self, count: GroupCount) -> GroupShape {
         let known = match self.kind {
             Some(GroupKind::SlidingWindow) => self.sliding_window.is_some(),
             Some(GroupKind::Other) => false,
             Some(_) => true,
-            None => !several,
+            None => count == GroupCount::One,
         };
         let required = required(self.kind, self.sliding_window);
         GroupShape {

@@ -55,6 +55,21 @@ pub(crate) struct ReportModeDetector {
     counted_sum: u64,
 }
 
+/// How many blocks of a repeated announcement the repeating group holds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum GroupHolds {
+    AllBlocks,
+    FewerBlocks,
+}
+
+/// Copies of a block that were counted although they were reports of hits.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct FalseCopies {
+    pub(crate) group: Group,
+    pub(crate) block: EngineBlockHash,
+    pub(crate) count: u32,
+}
+
 /// Returns the term of one counted copy in the running sum.
 fn term(group: Group, block: EngineBlockHash) -> u64 {
     checksum::of_pair(block.0, group.0.into())
@@ -106,13 +121,13 @@ impl ReportModeDetector {
     }
 
     /// Records an event without parent if it repeats what another group announced just before, and returns true if it
-    /// must not be counted. Returns `None` for other events. `held` is true if the repeating group holds all blocks.
+    /// must not be counted. Returns `None` for other events.
     pub(crate) fn record_confirmation(
         &mut self,
         batch: BatchSeq,
         group: Group,
         blocks: &[EngineBlockHash],
-        held: bool,
+        group_holds: GroupHolds,
     ) -> Option<bool> {
         let repeated = self
             .last
@@ -121,7 +136,7 @@ impl ReportModeDetector {
             return None;
         }
         self.confirmed = true;
-        if held {
+        if group_holds == GroupHolds::AllBlocks {
             self.last = repeated.map(|(batch, _, last)| (batch, group, last));
         }
         for block in if self.certain { &[] } else { blocks } {
@@ -162,15 +177,14 @@ impl ReportModeDetector {
         }
     }
 
-    /// Records any other stored event. `new` is true if its first block is new. If it is the sign that makes the mode
-    /// certain, returns the blocks whose copies must be removed, with the number of copies.
+    /// Records any other stored event. `new_below` is its parent, if it has one and its first block is new. If the
+    /// event is the sign that makes the mode certain, returns the copies that must be removed.
     pub(crate) fn record_store(
         &mut self,
         batch: BatchSeq,
         group: Group,
-        parent: Option<EngineBlockHash>,
-        new: bool,
-    ) -> Vec<(Group, EngineBlockHash, u32)> {
+        new_below: Option<EngineBlockHash>,
+    ) -> Vec<FalseCopies> {
         let last = self.last;
         if last.is_some_and(|(at, of, _)| at != batch || of == group) {
             self.last = None;
@@ -179,7 +193,7 @@ impl ReportModeDetector {
             return Vec::new();
         }
         self.weight = self.weight.saturating_sub(1);
-        if parent.is_none_or(|parent| last != Some((batch, group, parent))) || !new {
+        if new_below.is_none_or(|parent| last != Some((batch, group, parent))) {
             return Vec::new();
         }
         self.suspected |= self.weight > 0;
@@ -195,7 +209,11 @@ impl ReportModeDetector {
         self.counted_sum = 0;
         let counted = std::mem::take(&mut self.counted).into_iter();
         counted
-            .map(|((group, block), times)| (group, block, times))
+            .map(|((group, block), count)| FalseCopies {
+                group,
+                block,
+                count,
+            })
             .collect()
     }
 }
@@ -206,8 +224,8 @@ mod tests {
 
     const G: Group = Group(0);
 
-    fn copies(taken: &[(Group, EngineBlockHash, u32)]) -> u32 {
-        taken.iter().map(|(_, _, times)| times).sum()
+    fn copies(taken: &[FalseCopies]) -> u32 {
+        taken.iter().map(|copies| copies.count).sum()
     }
 
     const X: EngineBlockHash = EngineBlockHash(1);
@@ -217,7 +235,7 @@ mod tests {
     /// remove.
     fn pair(reports: &mut ReportModeDetector, batch: u64, copies: u32) -> u32 {
         reports.record_repeat(BatchSeq(batch), G, &[(X, copies), (Y, copies)]);
-        self::copies(&reports.record_store(BatchSeq(batch), G, Some(Y), true))
+        self::copies(&reports.record_store(BatchSeq(batch), G, Some(Y)))
     }
 
     #[test]
@@ -243,7 +261,7 @@ mod tests {
         for batch in 0..10 {
             assert_eq!(pair(&mut reports, batch * 100, 1), 0);
             for _ in 0..SIGN_WEIGHT {
-                reports.record_store(BatchSeq(batch * 100 + 1), G, None, true);
+                reports.record_store(BatchSeq(batch * 100 + 1), G, None);
             }
         }
         assert!(!reports.suspected());
@@ -269,8 +287,13 @@ mod tests {
         let mut reports = ReportModeDetector::default();
         let mut step = |batch: u64| {
             reports.record_repeat(BatchSeq(batch), G, &[(X, batch as u32), (Y, batch as u32)]);
-            reports.record_confirmation(BatchSeq(batch), Group(1), &[X, Y], false);
-            copies(&reports.record_store(BatchSeq(batch), G, Some(Y), true))
+            reports.record_confirmation(
+                BatchSeq(batch),
+                Group(1),
+                &[X, Y],
+                GroupHolds::FewerBlocks,
+            );
+            copies(&reports.record_store(BatchSeq(batch), G, Some(Y)))
         };
         assert_eq!(
             [step(1), step(2), step(3)],
@@ -278,7 +301,7 @@ mod tests {
             "a confirmation doubles the weight of a sign"
         );
         assert_eq!(
-            reports.record_confirmation(BatchSeq(3), Group(1), &[X, Y], false),
+            reports.record_confirmation(BatchSeq(3), Group(1), &[X, Y], GroupHolds::FewerBlocks),
             None,
             "new blocks came between"
         );
@@ -289,9 +312,9 @@ mod tests {
         let mut reports = ReportModeDetector::default();
         for batch in 0..8 {
             reports.record_repeat(BatchSeq(batch), G, &[(X, 1)]);
-            reports.record_store(BatchSeq(batch + 1), G, Some(X), true);
+            reports.record_store(BatchSeq(batch + 1), G, Some(X));
             reports.record_repeat(BatchSeq(batch), G, &[(X, 1)]);
-            reports.record_store(BatchSeq(batch), G, Some(EngineBlockHash(9)), true);
+            reports.record_store(BatchSeq(batch), G, Some(EngineBlockHash(9)));
         }
         assert!(!reports.suspected());
     }

@@ -197,16 +197,23 @@ impl Drop for Committer {
     }
 }
 
+/// The reason why the committer stops waiting.
+enum Wakeup {
+    Message(Message),
+    LazyTimerExpired,
+    /// No more messages can arrive.
+    HandlesDropped,
+}
+
 impl Committer {
     async fn run(mut self) {
         loop {
             let mut batch = CommitBatch::default();
             match self.next().await {
-                Some(Some(message)) => self.add_to_batch(message, &mut batch),
-                // The timer expired: `commit` writes the lazy changes.
-                Some(None) => {}
-                // All handles are dropped.
-                None => {
+                Wakeup::Message(message) => self.add_to_batch(message, &mut batch),
+                // `commit` writes the lazy changes.
+                Wakeup::LazyTimerExpired => {}
+                Wakeup::HandlesDropped => {
                     let _ = self.finish().await;
                     return;
                 }
@@ -231,16 +238,20 @@ impl Committer {
         }
     }
 
-    /// Returns the next message, `Some(None)` if the timer has expired, or `None` if no more messages can arrive.
-    async fn next(&mut self) -> Option<Option<Message>> {
+    /// Waits for a message, or for the timer of the lazy changes.
+    async fn next(&mut self) -> Wakeup {
         let Some(at) = self.lazy_until else {
-            return self.queue.recv().await.map(Some);
+            return self
+                .queue
+                .recv()
+                .await
+                .map_or(Wakeup::HandlesDropped, Wakeup::Message);
         };
         // `biased` makes the order deterministic: if both are ready, the message comes first.
         tokio::select! {
             biased;
-            message = self.queue.recv() => message.map(Some),
-            () = tokio::time::sleep_until(at) => Some(None),
+            message = self.queue.recv() => message.map_or(Wakeup::HandlesDropped, Wakeup::Message),
+            () = tokio::time::sleep_until(at) => Wakeup::LazyTimerExpired,
         }
     }
 

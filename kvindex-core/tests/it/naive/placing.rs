@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use kvindex_core::command::{Change, StoredChain};
+use kvindex_core::engine::Release;
 use kvindex_core::hash::LocalBlockHash;
 use kvindex_core::worker::{CopyPolicy, Namespace};
 use kvindex_core::{EngineBlockHash, Outcome, SequenceHash, Tier, WorkerSpec};
@@ -53,7 +54,7 @@ impl Applying<'_> {
             && self
                 .spec
                 .version()
-                .is_none_or(|version| version >= (0, 26, 0));
+                .is_none_or(|version| version >= Release::new(0, 26, 0));
         let is_report = can_report
             && self.stream.missed_events
             && run.parent.is_none()
