@@ -373,7 +373,10 @@ impl BlockStored {
     /// block, and the lookahead tokens.
     fn identity_of(&self, i: usize) -> Vec<ExtraKey> {
         let mut keys = self.extra_keys_of(i).to_vec();
-        if let (0, None, Some(salt)) = (i, self.parent, &self.cache_salt) {
+        if i == 0
+            && self.parent.is_none()
+            && let Some(salt) = &self.cache_salt
+        {
             keys.push(ExtraKey::Text(salt.clone()));
         }
         if let Some(tokens) = self.lookahead.get(i).filter(|tokens| !tokens.is_empty()) {

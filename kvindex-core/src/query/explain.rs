@@ -264,7 +264,10 @@ impl Explainer<'_, '_> {
 
     /// Returns the number of blocks that the stream holds after the first missing one.
     fn held_beyond(&self, matched: &WorkerMatch, broke_at: usize) -> usize {
-        let (Some(search), Some(stream)) = (self.search(matched), self.stream(matched)) else {
+        let Some(search) = self.search(matched) else {
+            return 0;
+        };
+        let Some(stream) = self.stream(matched) else {
             return 0;
         };
         let mut start = 0;

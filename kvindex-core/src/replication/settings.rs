@@ -10,9 +10,11 @@ use super::ids::ShardId;
 pub struct RaftSettings {
     /// Interval between a leader's heartbeats.
     pub heartbeat: Duration,
-    /// Minimum and maximum election timeout. A follower starts an election after a random time between them without a
-    /// heartbeat. The maximum is also the duration of a leader's lease.
-    pub election: (Duration, Duration),
+    /// Minimum election timeout. A follower starts an election after a random time between the minimum and the maximum
+    /// without a heartbeat.
+    pub min_election_timeout: Duration,
+    /// Maximum election timeout. Also the duration of a leader's lease.
+    pub max_election_timeout: Duration,
     /// Minimum growth of the log since the last snapshot, in bytes, that triggers the next one.
     pub snapshot_after: u64,
     /// Number of index entries in a piece of a snapshot. The shard waits while a piece is exported, 40 ns per entry.
@@ -31,7 +33,8 @@ impl Default for RaftSettings {
     fn default() -> Self {
         Self {
             heartbeat: Duration::from_millis(100),
-            election: (Duration::from_millis(300), Duration::from_millis(600)),
+            min_election_timeout: Duration::from_millis(300),
+            max_election_timeout: Duration::from_millis(600),
             snapshot_after: 64 << 20,
             piece_entries: 200_000,
             keep_entries: 1000,
@@ -47,8 +50,8 @@ impl RaftSettings {
         let config = Config {
             cluster_name: shard.to_string(),
             heartbeat_interval: ms(self.heartbeat),
-            election_timeout_min: ms(self.election.0),
-            election_timeout_max: ms(self.election.1),
+            election_timeout_min: ms(self.min_election_timeout),
+            election_timeout_max: ms(self.max_election_timeout),
             // Snapshots are triggered by bytes instead of entries, because the size of entries varies widely.
             snapshot_policy: SnapshotPolicy::Never,
             max_in_snapshot_log_to_keep: self.keep_entries,

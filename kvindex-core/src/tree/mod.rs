@@ -281,12 +281,6 @@ impl PrefixTree {
         hashes: &[SequenceHash],
     ) -> Location {
         let parent = parent.filter(|parent| self.contains(*parent));
-        let location = |start: Position, len, exists| Location {
-            range: start.range(len),
-            exists,
-            namespace,
-            parent,
-        };
         let next = parent.map(|parent| (parent.plus(1), self.run(parent.run).blocks()));
         let continued =
             next.filter(|(next, blocks)| blocks.get(next.offset as usize) == Some(&hashes[0]));
@@ -294,7 +288,12 @@ impl PrefixTree {
             .map(|(next, _)| next)
             .or_else(|| self.head(namespace, hashes[0]))
         {
-            return location(start, self.match_len(start, hashes), true);
+            return Location {
+                range: start.range(self.match_len(start, hashes)),
+                exists: true,
+                namespace,
+                parent,
+            };
         }
         let len = hashes.len().min(MAX_RUN_BLOCKS);
         let is_head = |hash: &SequenceHash| self.head(namespace, *hash).is_some();
@@ -302,20 +301,23 @@ impl PrefixTree {
             .iter()
             .position(is_head)
             .map_or(len, |i| i + 1);
-        match next {
+        let range = match next {
             Some((next, blocks))
                 if blocks.len() == next.offset as usize && blocks.len() < MAX_RUN_BLOCKS =>
             {
-                location(next, len.min(MAX_RUN_BLOCKS - blocks.len()), false)
+                next.range(len.min(MAX_RUN_BLOCKS - blocks.len()))
             }
-            _ => location(
-                Position {
-                    run: self.ids.peek(),
-                    offset: 0,
-                },
-                len,
-                false,
-            ),
+            _ => Position {
+                run: self.ids.peek(),
+                offset: 0,
+            }
+            .range(len),
+        };
+        Location {
+            range,
+            exists: false,
+            namespace,
+            parent,
         }
     }
 

@@ -10,14 +10,14 @@ use kvindex_core::state::ChangeEvent;
 use kvindex_core::{Command, Coverage, EngineBlockHash, IndexLimits, KvIndex, StreamId, Tier};
 
 use crate::naive::fleet::{Fleet, TenantModel};
-use crate::naive::history::{History, Step, history};
+use crate::naive::history::{FleetStep, History, history};
 use crate::naive::{Followed, Naive, View, compare, hold};
 use crate::rig::{BLOCK, by_hashes, hashes, state};
 
 /// Time limit for shrinking a failing history.
 const SHRINKING: Duration = Duration::from_secs(60);
 
-struct World<'a> {
+struct NaiveWorld<'a> {
     history: &'a History,
     naive: Naive,
     index: KvIndex,
@@ -29,7 +29,7 @@ struct World<'a> {
     sharded: KvIndex,
 }
 
-impl<'a> World<'a> {
+impl<'a> NaiveWorld<'a> {
     fn new(history: &'a History) -> Result<Self, String> {
         let limits = limits(&history.fleet);
         let naive = Naive::new(history.fleet.max_orphans);
@@ -72,10 +72,12 @@ impl<'a> World<'a> {
         Ok(())
     }
 
-    fn step(&mut self, step: &Step) -> Result<(), String> {
+    fn step(&mut self, step: &FleetStep) -> Result<(), String> {
         match step {
-            Step::Fork => self.fork(),
-            Step::Evict { percent } => self.evict((self.naive.entries() * percent).div_ceil(100)),
+            FleetStep::Fork => self.fork(),
+            FleetStep::Evict { percent } => {
+                self.evict((self.naive.entries() * percent).div_ceil(100))
+            }
             _ => match step.command(&self.history.fleet, |id| self.naive.progress(id)) {
                 Some(command) => self.apply(&command),
                 None => Ok(()),
@@ -298,7 +300,7 @@ pub(crate) fn limits(fleet: &Fleet) -> IndexLimits {
 
 fn run(history: &History) -> Result<(), String> {
     let all = || {
-        let mut world = World::new(history)?;
+        let mut world = NaiveWorld::new(history)?;
         for (at, step) in history.steps.iter().enumerate() {
             world.step(step)?;
             if at % history.every == 0 {
@@ -340,8 +342,8 @@ fn shrink(mut history: History) -> History {
     }
 }
 
-fn batches(step: &mut Step) -> Option<&mut Vec<Vec<Change>>> {
-    if let Step::Batches(_, batches) = step {
+fn batches(step: &mut FleetStep) -> Option<&mut Vec<Vec<Change>>> {
+    if let FleetStep::Batches(_, batches) = step {
         Some(batches)
     } else {
         None

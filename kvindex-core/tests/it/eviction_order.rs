@@ -41,9 +41,9 @@ const PLAIN: Engines = Engines {
 const TIERS: &[Tier] = &[Tier::Device, Tier::Host, Tier::Disk];
 
 /// A worker's number, a group and a block.
-type Entry = (usize, Group, SequenceHash);
+type EntryKey = (usize, Group, SequenceHash);
 
-struct World {
+struct ReplicaPair {
     engines: Engines,
     dice: Dice,
     /// Two replicas. The second one is restored from snapshots now and then.
@@ -64,7 +64,7 @@ fn engine_hash(worker: usize, block: SequenceHash) -> EngineBlockHash {
     EngineBlockHash(block.0 ^ (worker as u64 / 2))
 }
 
-impl World {
+impl ReplicaPair {
     fn new(engines: Engines, seed: u64) -> Self {
         let mut world = Self {
             engines,
@@ -107,7 +107,7 @@ impl World {
     }
 
     /// Returns the entries of the index, each with its number of tiers.
-    fn entries(&self) -> BTreeMap<Entry, usize> {
+    fn entries(&self) -> BTreeMap<EntryKey, usize> {
         let mut entries = BTreeMap::new();
         for block in placed(&self.indexes[0]) {
             let worker = WORKERS
@@ -124,7 +124,7 @@ impl World {
     /// Returns the number of leading tokens for which a worker holds every block of full attention.
     fn reachable(
         &self,
-        entries: &BTreeMap<Entry, usize>,
+        entries: &BTreeMap<EntryKey, usize>,
         worker: usize,
         chain: &[SequenceHash],
     ) -> usize {
@@ -331,7 +331,7 @@ impl World {
 fn check(engines: Engines, histories: u64) {
     for seed in kvindex_testkit::seeds(histories.div_ceil(5), histories) {
         println!("seed {seed} of {engines:?}");
-        let mut world = World::new(engines, seed);
+        let mut world = ReplicaPair::new(engines, seed);
         for step in 1..=48 {
             match world.dice.below(10) {
                 _ if step % 16 == 0 => world.evict(),

@@ -9,7 +9,7 @@ use crate::rig::{Rig, ask, compare_lengths, on_host, removed, spec, state, store
 const WORKERS: [&str; 3] = ["a", "b", "c"];
 
 #[derive(Debug, Clone)]
-enum Step {
+enum OracleStep {
     Store {
         worker: usize,
         host: bool,
@@ -39,38 +39,38 @@ fn path() -> impl Strategy<Value = Vec<u8>> {
     prop::collection::vec(prop::sample::select(b"xy".to_vec()), 1..9)
 }
 
-fn step() -> impl Strategy<Value = Step> {
+fn step() -> impl Strategy<Value = OracleStep> {
     let worker = 0..WORKERS.len();
     prop_oneof![
         12 => (worker.clone(), prop::bool::weighted(0.2), path(), 0usize..8).prop_map(|(worker, host, path, from)| {
             let from = from.saturating_sub(4).min(path.len() - 1);
-            Step::Store { worker, host, path, from }
+            OracleStep::Store { worker, host, path, from }
         }),
-        10 => (worker.clone(), prop::bool::weighted(0.2), path()).prop_map(|(worker, host, path)| Step::Remove { worker, host, path }),
-        1 => worker.clone().prop_map(|worker| Step::Clear { worker }),
-        1 => worker.clone().prop_map(|worker| Step::Restart { worker }),
-        1 => worker.prop_map(|worker| Step::Leave { worker }),
-        1 => Just(Step::Repeat),
-        1 => Just(Step::Snapshot),
+        10 => (worker.clone(), prop::bool::weighted(0.2), path()).prop_map(|(worker, host, path)| OracleStep::Remove { worker, host, path }),
+        1 => worker.clone().prop_map(|worker| OracleStep::Clear { worker }),
+        1 => worker.clone().prop_map(|worker| OracleStep::Restart { worker }),
+        1 => worker.prop_map(|worker| OracleStep::Leave { worker }),
+        1 => Just(OracleStep::Repeat),
+        1 => Just(OracleStep::Snapshot),
     ]
 }
 
-struct World {
+struct OracleWorld {
     rig: Rig,
     oracle: Oracle,
     last: Option<Command>,
 }
 
-impl World {
+impl OracleWorld {
     fn event(&mut self, worker: &str, event: KvEvent) {
         let command = self.rig.next_batch(worker, vec![event]);
         self.rig.index.apply(&command);
         self.last = Some(command);
     }
 
-    fn step(&mut self, step: Step) {
+    fn step(&mut self, step: OracleStep) {
         match step {
-            Step::Store {
+            OracleStep::Store {
                 worker,
                 host,
                 path,
@@ -82,17 +82,17 @@ impl World {
                 self.oracle
                     .store(worker, TIERS[usize::from(host)], &path, from);
             }
-            Step::Remove { worker, host, path } => {
+            OracleStep::Remove { worker, host, path } => {
                 let worker = WORKERS[worker];
                 let event = KvEvent::BlockRemoved(removed(worker, &path));
                 self.event(worker, if host { on_host(event) } else { event });
                 self.oracle.remove(worker, TIERS[usize::from(host)], &path);
             }
-            Step::Clear { worker } => {
+            OracleStep::Clear { worker } => {
                 self.event(WORKERS[worker], KvEvent::AllBlocksCleared);
                 self.oracle.clear(WORKERS[worker], Some("device"));
             }
-            Step::Restart { worker } => {
+            OracleStep::Restart { worker } => {
                 let worker = WORKERS[worker];
                 let now = self
                     .rig
@@ -104,7 +104,7 @@ impl World {
                 self.rig.restart(worker, now + 1);
                 self.oracle.clear(worker, None);
             }
-            Step::Leave { worker } => {
+            OracleStep::Leave { worker } => {
                 let id = WorkerId::new(WORKERS[worker]).unwrap();
                 self.rig.index.apply(&Command::Unregister { worker: id });
                 self.rig
@@ -113,14 +113,14 @@ impl World {
                 self.oracle.clear(WORKERS[worker], None);
                 self.last = None;
             }
-            Step::Repeat => {
+            OracleStep::Repeat => {
                 if let Some(Command::Events(_)) = &self.last {
                     let again = self.last.clone().unwrap();
                     let outcome = self.rig.index.apply(&again);
                     assert_eq!(outcome.batches, 0, "a batch is applied once");
                 }
             }
-            Step::Snapshot => {
+            OracleStep::Snapshot => {
                 let bytes = self.rig.index.snapshot();
                 let restored = KvIndex::restore(&bytes, IndexLimits::default()).unwrap();
                 assert_eq!(state(&restored), state(&self.rig.index));
@@ -161,10 +161,10 @@ proptest! {
 
     #[test]
     fn matches_equal_the_oracle(steps in prop::collection::vec(step(), 1..80), asked in prop::collection::vec(path(), 4)) {
-        let mut world = World { rig: Rig::new(&WORKERS), oracle: Oracle::default(), last: None };
+        let mut world = OracleWorld { rig: Rig::new(&WORKERS), oracle: Oracle::default(), last: None };
         for step in steps {
             let about = match &step {
-                Step::Store { path, .. } | Step::Remove { path, .. } => Some(path.clone()),
+                OracleStep::Store { path, .. } | OracleStep::Remove { path, .. } => Some(path.clone()),
                 _ => None,
             };
             world.step(step);

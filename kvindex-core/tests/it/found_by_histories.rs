@@ -16,7 +16,7 @@ use crate::rig::{
 };
 
 /// A block with known position, as its owner's tier and its sequence hash.
-type Held = BTreeSet<(Tier, SequenceHash)>;
+type TierBlocks = BTreeSet<(Tier, SequenceHash)>;
 
 fn chain(path: &[u8]) -> Vec<SequenceHash> {
     let mut hasher = BlockHasher::new();
@@ -40,14 +40,14 @@ fn lengths(index: &KvIndex, path: &[u8]) -> Vec<(WorkerId, usize)> {
         .collect()
 }
 
-fn held(index: &KvIndex) -> Held {
+fn held(index: &KvIndex) -> TierBlocks {
     index.check_invariants().unwrap();
     placed(index)
         .map(|block| (block.tier, block.hash))
         .collect()
 }
 
-fn on(tier: &Tier, path: &[u8], blocks: &[usize]) -> Held {
+fn on(tier: &Tier, path: &[u8], blocks: &[usize]) -> TierBlocks {
     let chain = chain(path);
     blocks
         .iter()
@@ -89,7 +89,11 @@ fn stored_parent_places_waiting_blocks_on_all_tiers() {
         .with_tier(Tier::Host);
     rig.send("a", vec![orphans]);
     rig.send("a", vec![KvEvent::BlockStored(name)]);
-    assert_eq!(held(&rig.index), Held::new(), "no position is known yet");
+    assert_eq!(
+        held(&rig.index),
+        TierBlocks::new(),
+        "no position is known yet"
+    );
     let outcome = rig.send(
         "a",
         vec![on_host(KvEvent::BlockStored(stored("a", b"r", 0)))],
@@ -115,8 +119,8 @@ fn change_events_report_positions_corrected_by_device_events() {
         on_host(KvEvent::BlockStored(stored("a", b"xy", 0))),
         KvEvent::BlockStored(salted),
     ];
-    let mut followed = Held::new();
-    let mut taken = Held::new();
+    let mut followed = TierBlocks::new();
+    let mut taken = TierBlocks::new();
     for event in events {
         let command = rig.next_batch("a", vec![event]);
         rig.index

@@ -19,7 +19,7 @@ const PATH: &[u8] = b"stuvwxyz";
 
 /// A KV-cache group.
 #[derive(Debug, Clone, Copy)]
-struct Layout {
+struct KeyedLayout {
     kind: GroupKind,
     /// Units per block.
     hashes_per_block: usize,
@@ -27,32 +27,32 @@ struct Layout {
     ends: &'static [usize],
 }
 
-const FULL: Layout = Layout {
+const FULL: KeyedLayout = KeyedLayout {
     kind: GroupKind::Full,
     hashes_per_block: 1,
     ends: &[1, 2, 3, 4, 5, 6, 7, 8],
 };
-const LARGE_FULL: Layout = Layout {
+const LARGE_FULL: KeyedLayout = KeyedLayout {
     hashes_per_block: 4,
     ends: &[4, 8],
     ..FULL
 };
 /// This group and the following ones can serve hits of 4 and of 8 units.
-const WINDOW: Layout = Layout {
+const WINDOW: KeyedLayout = KeyedLayout {
     kind: GroupKind::SlidingWindow,
     hashes_per_block: 1,
     ends: &[3, 4, 7, 8],
 };
-const WINDOW_WITH_FIRST_BLOCK: Layout = Layout {
+const WINDOW_WITH_FIRST_BLOCK: KeyedLayout = KeyedLayout {
     ends: &[1, 3, 4, 7, 8],
     ..WINDOW
 };
-const LARGE_WINDOW: Layout = Layout {
+const LARGE_WINDOW: KeyedLayout = KeyedLayout {
     hashes_per_block: 2,
     ends: &[4, 8],
     ..WINDOW
 };
-const MAMBA: Layout = Layout {
+const MAMBA: KeyedLayout = KeyedLayout {
     kind: GroupKind::Mamba,
     hashes_per_block: 1,
     ends: &[4, 8],
@@ -107,8 +107,8 @@ impl Request {
     }
 
     /// Returns the events of the step that computes `units`, one per group.
-    fn events(self, groups: [Layout; 2], units: Range<usize>) -> Vec<BlockStored> {
-        let event = |(group, layout): (u16, Layout)| {
+    fn events(self, groups: [KeyedLayout; 2], units: Range<usize>) -> Vec<BlockStored> {
+        let event = |(group, layout): (u16, KeyedLayout)| {
             let ends = layout
                 .ends
                 .iter()
@@ -162,7 +162,7 @@ fn send(rig: &mut Rig, events: Vec<BlockStored>) {
 }
 
 /// Stores the prompt in one step and in two, and checks its matches and those of the same tokens without extra keys.
-fn check(request: Request, groups: [Layout; 2]) {
+fn check(request: Request, groups: [KeyedLayout; 2]) {
     let has_first_block = groups.iter().all(|group| group.ends.contains(&1));
     let hit = |units: usize| {
         if units >= 4 {
@@ -179,9 +179,9 @@ fn check(request: Request, groups: [Layout; 2]) {
             lora: request.lora,
             ..PLAIN
         };
-        let only_full = |group: Layout| match group.kind {
+        let only_full = |group: KeyedLayout| match group.kind {
             GroupKind::Full => group,
-            _ => Layout { ends: &[], ..group },
+            _ => KeyedLayout { ends: &[], ..group },
         };
         send(&mut rig, plain.events(groups.map(only_full), 0..8));
         for from in (0..8).step_by(units_per_step) {

@@ -89,7 +89,7 @@ enum ChunkOrder {
 }
 
 #[derive(Debug, Clone)]
-enum Step {
+enum LayoutStep {
     /// A request caches `path`. Its first `from` blocks of the largest size were already cached.
     Store {
         path: Vec<u8>,
@@ -159,55 +159,55 @@ fn kept() -> impl Strategy<Value = Kept> {
     ]
 }
 
-fn step() -> impl Strategy<Value = Step> {
+fn step() -> impl Strategy<Value = LayoutStep> {
     prop_oneof![
-        8 => (path(), 0usize..3, kept()).prop_map(|(path, from, kept)| Step::Store { path, from, kept }),
+        8 => (path(), 0usize..3, kept()).prop_map(|(path, from, kept)| LayoutStep::Store { path, from, kept }),
         4 => (path(), any::<bool>()).prop_map(|(path, backwards)| {
             let order = if backwards { ChunkOrder::Backward } else { ChunkOrder::Forward };
-            Step::Offload { path, order }
+            LayoutStep::Offload { path, order }
         }),
-        8 => (0usize..4, path()).prop_map(|(group, path)| Step::Remove { group, path }),
-        2 => path().prop_map(|path| Step::RemoveFromHost { path }),
-        1 => Just(Step::Clear),
-        1 => Just(Step::Snapshot),
+        8 => (0usize..4, path()).prop_map(|(group, path)| LayoutStep::Remove { group, path }),
+        2 => path().prop_map(|path| LayoutStep::RemoveFromHost { path }),
+        1 => Just(LayoutStep::Clear),
+        1 => Just(LayoutStep::Snapshot),
     ]
 }
 
 /// Number of copies by the prefix that ends with the block.
-type Held = BTreeMap<Vec<u8>, u32>;
+type CopiesByPath = BTreeMap<Vec<u8>, u32>;
 
-struct World {
+struct LayoutWorld {
     layout: Layout,
     rig: Rig,
     /// Blocks in device memory, by group.
-    device: Vec<Held>,
-    host: Held,
+    device: Vec<CopiesByPath>,
+    host: CopiesByPath,
 }
 
-fn add(held: &mut Held, prefix: &[u8]) {
+fn add(held: &mut CopiesByPath, prefix: &[u8]) {
     *held.entry(prefix.to_vec()).or_default() += 1;
 }
 
-fn take(held: &mut Held, prefix: &[u8]) {
+fn take(held: &mut CopiesByPath, prefix: &[u8]) {
     if let Some(copies) = held.get_mut(prefix) {
         *copies -= 1;
     }
     held.retain(|_, copies| *copies > 0);
 }
 
-impl World {
+impl LayoutWorld {
     fn new(layout: Layout) -> Self {
         let rig = Rig {
             index: KvIndex::default(),
             now_ms: 1000,
         };
         rig.index.apply(&Command::register(layout.spec()));
-        let device = vec![Held::new(); layout.groups.len()];
+        let device = vec![CopiesByPath::new(); layout.groups.len()];
         Self {
             layout,
             rig,
             device,
-            host: Held::new(),
+            host: CopiesByPath::new(),
         }
     }
 
@@ -344,11 +344,11 @@ impl World {
         self.rig.send("a", vec![KvEvent::BlockRemoved(removed)]);
     }
 
-    fn step(&mut self, step: Step) {
+    fn step(&mut self, step: LayoutStep) {
         match step {
-            Step::Store { path, from, kept } => self.store(&path, from, kept),
-            Step::Offload { path, order } => self.offload(&path, order),
-            Step::Remove { group, path } => {
+            LayoutStep::Store { path, from, kept } => self.store(&path, from, kept),
+            LayoutStep::Offload { path, order } => self.offload(&path, order),
+            LayoutStep::Remove { group, path } => {
                 if self
                     .device
                     .get(group)
@@ -358,7 +358,7 @@ impl World {
                     self.remove(Tier::Device, group, vec![engine_hash("a", &path)]);
                 }
             }
-            Step::RemoveFromHost { path } => {
+            LayoutStep::RemoveFromHost { path } => {
                 if self.host.contains_key(&path) {
                     take(&mut self.host, &path);
                     let start = path.len() - self.chunk();
@@ -374,12 +374,12 @@ impl World {
                     self.remove(Tier::Host, 0, names.collect());
                 }
             }
-            Step::Clear => {
+            LayoutStep::Clear => {
                 // The event does not clear the host tier.
                 self.rig.send("a", vec![KvEvent::AllBlocksCleared]);
-                self.device.iter_mut().for_each(Held::clear);
+                self.device.iter_mut().for_each(CopiesByPath::clear);
             }
-            Step::Snapshot => {
+            LayoutStep::Snapshot => {
                 let bytes = self.rig.index.snapshot();
                 let before = state(&self.rig.index);
                 self.rig.index = KvIndex::restore(&bytes, IndexLimits::default()).unwrap();
@@ -469,14 +469,14 @@ proptest! {
         steps in prop::collection::vec(step(), 1..40),
         asked in prop::collection::vec(path(), 4),
     ) {
-        let mut world = World::new(layout);
+        let mut world = LayoutWorld::new(layout);
         // As in a real engine, the first request announces every group.
         world.store(b"xxxxxxxxxxxxxxxx", 0, Kept::All);
         for step in steps {
             let about = match &step {
-                Step::Store { path, .. } | Step::Offload { path, .. } => Some(path.clone()),
-                Step::Remove { path, .. } | Step::RemoveFromHost { path } => Some(path.clone()),
-                Step::Clear | Step::Snapshot => None,
+                LayoutStep::Store { path, .. } | LayoutStep::Offload { path, .. } => Some(path.clone()),
+                LayoutStep::Remove { path, .. } | LayoutStep::RemoveFromHost { path } => Some(path.clone()),
+                LayoutStep::Clear | LayoutStep::Snapshot => None,
             };
             world.step(step);
             world.rig.index.check_invariants().unwrap();

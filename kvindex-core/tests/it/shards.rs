@@ -10,7 +10,7 @@ use kvindex_core::{Command, IndexLimits, KvIndex, Outcome, WorkerId};
 use crate::against_naive;
 use crate::histories::{self, Answers};
 use crate::history::{self, ADAPTER, Dice, Plan, WORKERS, registration};
-use crate::naive::history::Step;
+use crate::naive::history::FleetStep;
 use crate::naive::{self, Naive, View, compare, hold};
 
 /// The complete commands of a history, by shard.
@@ -250,7 +250,7 @@ fn ordinary(seed: u64) -> Result<(), String> {
         logs.write(&index, command);
     }
     for step in &history.steps {
-        if let Step::Evict { percent } = step {
+        if let FleetStep::Evict { percent } = step {
             let plan = logs.evict(&index, (model.entries() * percent).div_ceil(100), &mut dice);
             for command in &plan {
                 model.apply(command);

@@ -243,7 +243,8 @@ fn cluster_deps(
         heartbeat: config.heartbeat,
         // The upper bound is also the lease. No node becomes a candidate before the old leader's lease is over, so an
         // election follows after six to eight heartbeats of silence.
-        election: (config.heartbeat * 2, config.heartbeat * 4),
+        min_election_timeout: config.heartbeat * 2,
+        max_election_timeout: config.heartbeat * 4,
         snapshot_after: config.snapshot_after,
         seed: getrandom::u64()?,
         ..RaftSettings::default()

@@ -150,7 +150,8 @@ impl Disk {
     /// Deletes all data.
     pub(crate) fn wipe(&self) {
         let state = &mut *self.state.lock();
-        (state.written, state.flushed) = Default::default();
+        state.written = Content::default();
+        state.flushed = Content::default();
         state.unflushed.iter_mut().for_each(VecDeque::clear);
         state.incarnation += 1;
     }

@@ -55,14 +55,14 @@ pub(crate) enum SubscriberMessage {
 
 /// A message and its time of arrival.
 #[derive(Debug)]
-struct Delivery {
+struct QueuedMessage {
     due: Instant,
     message: SubscriberMessage,
 }
 
 #[derive(Debug)]
 struct SubscriberLink {
-    sender: mpsc::Sender<Delivery>,
+    sender: mpsc::Sender<QueuedMessage>,
     last_due: Instant,
     /// Messages published before this time do not reach the subscriber.
     connected: Instant,
@@ -77,7 +77,7 @@ impl SubscriberLink {
             .last_due
             .max(Instant::now() + Duration::from_millis(delay_ms));
         // A full queue drops the message.
-        let _ = self.sender.try_send(Delivery {
+        let _ = self.sender.try_send(QueuedMessage {
             due: self.last_due,
             message,
         });
@@ -134,7 +134,7 @@ pub(crate) struct Engine {
 pub(crate) struct Subscription {
     engine: Arc<Engine>,
     node: u64,
-    receiver: mpsc::Receiver<Delivery>,
+    receiver: mpsc::Receiver<QueuedMessage>,
     /// The next message, and a timer for its arrival.
     next: Option<(Pin<Box<Sleep>>, SubscriberMessage)>,
 }
@@ -317,8 +317,8 @@ impl Subscription {
     }
 }
 
-fn with_timer(delivery: Delivery) -> (Pin<Box<Sleep>>, SubscriberMessage) {
-    (Box::pin(sleep_until(delivery.due)), delivery.message)
+fn with_timer(queued: QueuedMessage) -> (Pin<Box<Sleep>>, SubscriberMessage) {
+    (Box::pin(sleep_until(queued.due)), queued.message)
 }
 
 impl Engine {

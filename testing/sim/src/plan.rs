@@ -187,7 +187,8 @@ impl Plan {
     pub(crate) fn settings(&self, node: u64, run: u64) -> RaftSettings {
         RaftSettings {
             heartbeat: Duration::from_millis(100),
-            election: (Duration::from_millis(300), Duration::from_millis(600)),
+            min_election_timeout: Duration::from_millis(300),
+            max_election_timeout: Duration::from_millis(600),
             snapshot_after: self.snapshot_after,
             // One worker in each piece, so that entries are applied between pieces.
             piece_entries: 1,

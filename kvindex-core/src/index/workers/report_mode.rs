@@ -158,7 +158,8 @@ impl ReportModeDetector {
 
     fn clear_if_over_limit(&mut self) {
         if self.counted.len() > MAX_REMEMBERED {
-            (self.counted, self.counted_sum) = Default::default();
+            self.counted.clear();
+            self.counted_sum = 0;
         }
     }
 

@@ -16,8 +16,8 @@ use std::thread;
 use kvindex_core::{KvIndex, SequenceHash, WorkerId};
 
 use crate::rig::{BLOCK, by_hashes};
-use moments::{Answer, Depths, Moments, Proof};
-use moves::{CHAINS, Plan, WORKERS, chain, plan, registrations};
+use moments::{Depths, Moments, Observation, Proof};
+use moves::{CHAINS, RoundPlan, WORKERS, chain, plan, registrations};
 
 const READERS: usize = 2;
 /// Commands per round.
@@ -36,12 +36,12 @@ struct Progress {
 }
 
 /// State of a reader thread.
-struct Asking<'a> {
+struct Reader<'a> {
     index: &'a KvIndex,
     paths: &'a [Vec<SequenceHash>],
 }
 
-impl Asking<'_> {
+impl Reader<'_> {
     fn ask(&self, path: usize) -> Result<Depths, String> {
         let query = by_hashes(&self.paths[path], BLOCK).with_min_blocks(1);
         let found = self.index.find(&query).map_err(|error| error.to_string())?;
@@ -68,14 +68,14 @@ impl Asking<'_> {
     }
 
     /// Queries all paths in turn until the writer has finished.
-    fn ask_on(&self, progress: &Progress, first: usize) -> Result<Vec<Answer>, String> {
+    fn ask_on(&self, progress: &Progress, first: usize) -> Result<Vec<Observation>, String> {
         let mut answers = Vec::new();
         for path in (0..self.paths.len()).cycle().skip(first) {
             let over = progress.over.load(Ordering::SeqCst);
             let ended = progress.ended.load(Ordering::SeqCst);
             let depths = self.ask(path)?;
             let begun = progress.begun.load(Ordering::SeqCst);
-            answers.push(Answer {
+            answers.push(Observation {
                 path,
                 ended,
                 begun,
@@ -90,7 +90,7 @@ impl Asking<'_> {
 }
 
 /// Returns the index as it is when the readers start.
-fn begin(plan: &Plan) -> KvIndex {
+fn begin(plan: &RoundPlan) -> KvIndex {
     let index = KvIndex::default();
     for command in registrations() {
         index.apply(&command);
@@ -119,9 +119,9 @@ fn depths<'a>(matches: impl Iterator<Item = (&'a WorkerId, usize)>) -> Option<De
 }
 
 /// Runs without concurrency: an error found here is not caused by locking.
-fn alone(plan: &Plan, moments: &Moments, paths: &[Vec<SequenceHash>]) -> Result<(), String> {
+fn alone(plan: &RoundPlan, moments: &Moments, paths: &[Vec<SequenceHash>]) -> Result<(), String> {
     let index = begin(plan);
-    let asking = Asking {
+    let asking = Reader {
         index: &index,
         paths,
     };
@@ -149,7 +149,7 @@ fn round(seed: u64) -> Result<Proof, String> {
     let paths: Vec<Vec<SequenceHash>> = plan.paths.iter().map(|path| chain(path)).collect();
     alone(&plan, &moments, &paths)?;
     let index = begin(&plan);
-    let asking = Asking {
+    let asking = Reader {
         index: &index,
         paths: &paths,
     };
@@ -211,7 +211,7 @@ fn checker_refuses_impossible_and_outdated_results() {
         for ended in 1..=plan.moves.len() {
             let before = moments.at_rest(path, ended - 1);
             let now = moments.at_rest(path, ended);
-            let answer = |depths| Answer {
+            let answer = |depths| Observation {
                 path,
                 ended,
                 begun: ended,
@@ -228,7 +228,7 @@ fn checker_refuses_impossible_and_outdated_results() {
                     "outdated before the query"
                 );
                 // Both results are valid while the command runs, but only in this order.
-                let amid = |depths| Answer {
+                let amid = |depths| Observation {
                     ended: ended - 1,
                     ..answer(depths)
                 };

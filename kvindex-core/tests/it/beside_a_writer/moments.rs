@@ -3,14 +3,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::moves::{Block, Plan, Step, WORKERS};
+use super::moves::{Block, RoundPlan, WORKERS, WriterStep};
 
 /// Number of blocks that each worker holds of a path.
 pub(super) type Depths = [u16; WORKERS.len()];
 
 /// A result, and the writer's progress before and after the query.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Answer {
+pub(super) struct Observation {
     pub(super) path: usize,
     /// Commands completed before the query.
     pub(super) ended: usize,
@@ -65,7 +65,7 @@ impl State {
 }
 
 impl Moments {
-    pub(super) fn of(plan: &Plan) -> Self {
+    pub(super) fn of(plan: &RoundPlan) -> Self {
         let mut on: BTreeMap<Block, Vec<usize>> = BTreeMap::new();
         for (number, path) in plan.paths.iter().enumerate() {
             for end in 1..=path.len() {
@@ -92,9 +92,9 @@ impl Moments {
             for step in &step.steps {
                 now += 1;
                 let block = match step {
-                    Step::Stored(block) => held.insert(block.clone()).then_some(block),
-                    Step::Removed(block) => held.remove(block).then_some(block),
-                    Step::Cleared => {
+                    WriterStep::Stored(block) => held.insert(block.clone()).then_some(block),
+                    WriterStep::Removed(block) => held.remove(block).then_some(block),
+                    WriterStep::Cleared => {
                         held.clear();
                         all.clear(worker, now);
                         now += 1;
@@ -158,11 +158,11 @@ impl Moments {
 
     /// Finds a valid moment for each result of one reader: between the recorded commands, and not before the moment of
     /// the previous result. Takes the earliest one, which leaves the most choice for later results.
-    pub(super) fn explain(&self, answers: &[Answer]) -> Result<Proof, String> {
+    pub(super) fn explain(&self, answers: &[Observation]) -> Result<Proof, String> {
         let mut proof = Proof::default();
         let mut last = 0;
         for answer in answers {
-            let Answer {
+            let Observation {
                 path,
                 ended,
                 begun,

@@ -27,7 +27,7 @@ pub(super) type Block = Vec<u8>;
 
 /// The smallest change of one worker that a reader can observe.
 #[derive(Debug, Clone)]
-pub(super) enum Step {
+pub(super) enum WriterStep {
     Stored(Block),
     Removed(Block),
     /// All blocks are removed, in any order.
@@ -39,12 +39,12 @@ pub(super) enum Step {
 pub(super) struct Move {
     pub(super) worker: usize,
     pub(super) command: Command,
-    pub(super) steps: Vec<Step>,
+    pub(super) steps: Vec<WriterStep>,
 }
 
 /// Everything generated from a seed.
 #[derive(Debug)]
-pub(super) struct Plan {
+pub(super) struct RoundPlan {
     /// Blocks that the workers hold at the start.
     pub(super) before: Vec<Move>,
     pub(super) moves: Vec<Move>,
@@ -60,21 +60,21 @@ struct Engine {
     next: u64,
 }
 
-struct Generator {
+struct MoveGenerator {
     dice: Dice,
     chains: Vec<Vec<u8>>,
     engines: Vec<Engine>,
 }
 
 /// Returns the plan of a seed, with this many commands.
-pub(super) fn plan(seed: u64, commands: usize) -> Plan {
+pub(super) fn plan(seed: u64, commands: usize) -> RoundPlan {
     let mut dice = Dice::new(seed);
     let chains: Vec<Vec<u8>> = [b'a', b'A']
         .iter()
         .flat_map(|first| family(&mut dice, *first))
         .collect();
     let engines = WORKERS.map(|_| Engine::default()).into();
-    let mut generator = Generator {
+    let mut generator = MoveGenerator {
         dice,
         chains,
         engines,
@@ -101,7 +101,7 @@ pub(super) fn plan(seed: u64, commands: usize) -> Plan {
             .step_by(3)
             .map(|chain| [&chain[..chain.len() / 2], b"??"].concat()),
     );
-    Plan {
+    RoundPlan {
         before,
         moves,
         paths,
@@ -147,10 +147,10 @@ pub(super) fn registrations() -> impl Iterator<Item = Command> {
 #[derive(Default)]
 struct Batches {
     events: Vec<Vec<KvEvent>>,
-    steps: Vec<Step>,
+    steps: Vec<WriterStep>,
 }
 
-impl Generator {
+impl MoveGenerator {
     fn next(&mut self, worker: usize) -> Move {
         match self.dice.below(100) {
             0..=2 => self.restart(worker),
@@ -237,7 +237,7 @@ impl Generator {
 
     fn forget(&mut self, worker: usize, batches: &mut Batches) {
         self.engine(worker).held.clear();
-        batches.steps.push(Step::Cleared);
+        batches.steps.push(WriterStep::Cleared);
     }
 
     fn store_some(&mut self, worker: usize, batches: &mut Batches) {
@@ -261,7 +261,7 @@ impl Generator {
         batches.steps.extend(
             missing
                 .iter()
-                .map(|end| Step::Stored(path[..*end].to_vec())),
+                .map(|end| WriterStep::Stored(path[..*end].to_vec())),
         );
         let gaps = missing.chunk_by(|end, next| end + 1 == *next);
         let events = gaps.map(|gap| {
@@ -296,7 +296,9 @@ impl Generator {
         gone.retain(|block| known.remove(block));
         let name = |block: &Block| engine_hash(SALTS[worker], block);
         let block_hashes: Vec<EngineBlockHash> = gone.iter().map(name).collect();
-        batches.steps.extend(gone.into_iter().map(Step::Removed));
+        batches
+            .steps
+            .extend(gone.into_iter().map(WriterStep::Removed));
         batches
             .events
             .push(vec![KvEvent::BlockRemoved(BlockRemoved::new(block_hashes))]);

@@ -78,18 +78,18 @@ pub(crate) type Followed = BTreeMap<(StreamId, Tier), BTreeSet<(Namespace, Seque
 /// The state of the model, indexed by position.
 pub(crate) struct View<'a> {
     naive: &'a Naive,
-    streams: Vec<Stream<'a>>,
+    streams: Vec<StreamView<'a>>,
 }
 
-struct Stream<'a> {
+struct StreamView<'a> {
     worker: &'a WorkerId,
     rank: DpRank,
     model: TenantModel<'a>,
     size_known: bool,
-    tiers: Vec<Held<'a>>,
+    tiers: Vec<TierView<'a>>,
 }
 
-struct Held<'a> {
+struct TierView<'a> {
     tier: &'a Tier,
     names: &'a BTreeMap<EngineBlockHash, Name>,
     places: BTreeSet<Place>,
@@ -106,7 +106,7 @@ impl<'a> View<'a> {
         let streams = streams.map(|(spec, (rank, stream))| {
             let held = stream.tiers.iter().map(|(tier, held)| {
                 let places = held.names.values().filter_map(|name| name.place).collect();
-                Held {
+                TierView {
                     tier,
                     names: &held.names,
                     places,
@@ -118,7 +118,7 @@ impl<'a> View<'a> {
                 tenant: &spec.tenant,
                 model: &spec.model,
             };
-            Stream {
+            StreamView {
                 worker: &spec.id,
                 rank: *rank,
                 model,
@@ -175,7 +175,7 @@ impl<'a> View<'a> {
         let nothing = BTreeSet::new();
         let mut held = 0;
         for stream in &self.streams {
-            for Held { tier, places, .. } in &stream.tiers {
+            for TierView { tier, places, .. } in &stream.tiers {
                 let id = StreamId {
                     worker: stream.worker.clone(),
                     dp_rank: stream.rank,
@@ -217,7 +217,7 @@ impl<'a> View<'a> {
         let spaces: Vec<usize> = numbers
             .filter(|number| asked(&self.naive.spaces[*number]))
             .collect();
-        let answer = |stream: &Stream<'_>| {
+        let answer = |stream: &StreamView<'_>| {
             let one = |space: &usize| {
                 stream.serves(chain, |held, hash| held.places.contains(&(*space, hash)))
             };
@@ -243,7 +243,7 @@ impl<'a> View<'a> {
         model: TenantModel<'_>,
         chain: &[EngineBlockHash],
     ) -> Vec<Answer> {
-        let answer = |stream: &Stream<'_>| {
+        let answer = |stream: &StreamView<'_>| {
             let chain = if stream.size_known { chain } else { &[] };
             (
                 stream.id(),
@@ -258,14 +258,14 @@ impl<'a> View<'a> {
     }
 }
 
-impl Stream<'_> {
+impl StreamView<'_> {
     fn id(&self) -> (WorkerId, DpRank) {
         (self.worker.clone(), self.rank)
     }
 
     /// Returns the longest prefix of which every block is held on some tier.
-    fn serves<T: Copy>(&self, chain: &[T], holds: impl Fn(&Held<'_>, T) -> bool) -> Served {
-        let prefix = |tiers: &[Held<'_>]| {
+    fn serves<T: Copy>(&self, chain: &[T], holds: impl Fn(&TierView<'_>, T) -> bool) -> Served {
+        let prefix = |tiers: &[TierView<'_>]| {
             chain
                 .iter()
                 .take_while(|block| tiers.iter().any(|held| holds(held, **block)))

@@ -5,9 +5,9 @@ use kvindex_core::ids::{Generation, Registration};
 use kvindex_core::{BatchSeq, Command, StreamId};
 
 use super::fleet::Fleet;
-use super::history::Step;
+use super::history::FleetStep;
 
-impl Step {
+impl FleetStep {
     /// Returns the step as a command that continues the applied state; `None` for a fork and an eviction. `progress`
     /// returns the generation and the last applied batch of a stream.
     pub(crate) fn command(
@@ -34,10 +34,10 @@ impl Step {
             })
         };
         Some(match self {
-            Step::Batches(stream, batches) => {
+            FleetStep::Batches(stream, batches) => {
                 events(*stream, progress(*stream).0, next(*stream), batches)
             }
-            Step::Again {
+            FleetStep::Again {
                 stream,
                 back,
                 changes,
@@ -46,7 +46,7 @@ impl Step {
                 let seq = applied.map_or(0, |applied| applied.0.saturating_sub(*back));
                 events(*stream, generation, seq, std::slice::from_ref(changes))
             }
-            Step::Stale { stream, changes } => {
+            FleetStep::Stale { stream, changes } => {
                 let before = Generation(progress(*stream).0.0.checked_sub(1)?);
                 events(
                     *stream,
@@ -55,7 +55,7 @@ impl Step {
                     std::slice::from_ref(changes),
                 )
             }
-            Step::Restart { stream, first } => {
+            FleetStep::Restart { stream, first } => {
                 let generation = Generation(progress(*stream).0.0 + 1);
                 match first {
                     Some(first) => events(*stream, generation, 0, std::slice::from_ref(first)),
@@ -71,7 +71,7 @@ impl Step {
                     }
                 }
             }
-            Step::Gap {
+            FleetStep::Gap {
                 stream,
                 lost,
                 purge,
@@ -101,15 +101,15 @@ impl Step {
                     registration,
                 }
             }
-            Step::Register(spec) => Command::Register(spec.clone(), Registration::default()),
-            Step::Unregister(worker) => Command::Unregister {
+            FleetStep::Register(spec) => Command::Register(spec.clone(), Registration::default()),
+            FleetStep::Unregister(worker) => Command::Unregister {
                 worker: worker.clone(),
             },
-            Step::Clear(stream) => Command::Clear {
+            FleetStep::Clear(stream) => Command::Clear {
                 stream: streams[*stream].clone(),
                 at_ms: 7,
             },
-            Step::Evict { .. } | Step::Fork => return None,
+            FleetStep::Evict { .. } | FleetStep::Fork => return None,
         })
     }
 }

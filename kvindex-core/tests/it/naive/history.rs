@@ -19,7 +19,7 @@ use crate::rig::BLOCK;
 
 /// One step. Stream and worker numbers are indexes into the fleet's lists.
 #[derive(Debug, Clone)]
-pub(crate) enum Step {
+pub(crate) enum FleetStep {
     /// The next batches of a stream, in one command.
     Batches(usize, Vec<Vec<Change>>),
     /// A repeated batch, `back` batches before the last applied one.
@@ -61,7 +61,7 @@ pub(crate) enum Step {
 #[derive(Debug, Clone)]
 pub(crate) struct History {
     pub(crate) fleet: Fleet,
-    pub(crate) steps: Vec<Step>,
+    pub(crate) steps: Vec<FleetStep>,
     pub(crate) paths: Vec<Vec<u8>>,
     pub(crate) names: Vec<Vec<EngineBlockHash>>,
     /// Number of steps between two comparisons.
@@ -70,7 +70,7 @@ pub(crate) struct History {
 
 /// A path that a stream stored recently.
 #[derive(Debug, Clone)]
-struct Kept {
+struct RecentPath {
     path: Vec<u8>,
     naming: Naming,
     tier: Tier,
@@ -78,10 +78,10 @@ struct Kept {
     scheme: HashScheme,
 }
 
-struct Generator {
+struct FleetGenerator {
     dice: Dice,
     fleet: Fleet,
-    kept: Vec<Vec<Kept>>,
+    kept: Vec<Vec<RecentPath>>,
     /// Whether the history contains long chains.
     long: bool,
     stems: [Vec<u8>; 2],
@@ -94,7 +94,7 @@ pub(crate) fn history(seed: u64) -> History {
     let long = dice.chance(10);
     let kept = vec![Vec::new(); fleet.streams.len()];
     let stems = [220, 140].map(|length| (0..length).map(|_| b'x' ^ dice.below(2) as u8).collect());
-    let mut generator = Generator {
+    let mut generator = FleetGenerator {
         dice,
         fleet,
         kept,
@@ -122,45 +122,45 @@ pub(crate) fn history(seed: u64) -> History {
     }
 }
 
-impl Generator {
-    fn step(&mut self) -> Step {
+impl FleetGenerator {
+    fn step(&mut self) -> FleetStep {
         let stream = self.dice.below(self.fleet.streams.len());
         let worker = self.dice.below(self.fleet.workers.len());
         match self.dice.below(200) {
-            199 => Step::Clear(stream),
-            0..=1 => Step::Unregister(self.fleet.workers[worker].id.clone()),
+            199 => FleetStep::Clear(stream),
+            0..=1 => FleetStep::Unregister(self.fleet.workers[worker].id.clone()),
             2..=5 => {
                 let mut spec = self.fleet.workers[worker].clone();
                 assign(&mut spec, self.dice.pick(&self.fleet.models));
-                Step::Register(Box::new(spec))
+                FleetStep::Register(Box::new(spec))
             }
-            6 => Step::Restart {
+            6 => FleetStep::Restart {
                 stream,
                 first: None,
             },
-            7 => Step::Restart {
+            7 => FleetStep::Restart {
                 stream,
                 first: self.batches(stream).pop(),
             },
-            8..=9 => Step::Gap {
+            8..=9 => FleetStep::Gap {
                 stream,
                 lost: self.dice.below(3) as u64,
                 purge: self.dice.chance(50),
             },
-            10..=11 => Step::Again {
+            10..=11 => FleetStep::Again {
                 stream,
                 back: self.dice.below(3) as u64,
                 changes: self.batches(stream).pop().unwrap_or_default(),
             },
-            12 => Step::Stale {
+            12 => FleetStep::Stale {
                 stream,
                 changes: self.batches(stream).pop().unwrap_or_default(),
             },
-            13..=16 => Step::Fork,
-            17..=18 => Step::Evict {
+            13..=16 => FleetStep::Fork,
+            17..=18 => FleetStep::Evict {
                 percent: self.dice.pick(&[1, 10, 40, 100]),
             },
-            _ => Step::Batches(stream, self.batches(stream)),
+            _ => FleetStep::Batches(stream, self.batches(stream)),
         }
     }
 
@@ -197,7 +197,7 @@ impl Generator {
         self.dice.pick(&self.fleet.habits[stream])
     }
 
-    fn recent(&mut self, stream: usize) -> Option<Kept> {
+    fn recent(&mut self, stream: usize) -> Option<RecentPath> {
         // Sometimes a path of another stream, so that several streams hold and remove the same blocks.
         let from = if self.dice.chance(30) {
             self.dice.below(self.kept.len())
@@ -207,7 +207,7 @@ impl Generator {
         (!self.kept[from].is_empty()).then(|| self.dice.pick(&self.kept[from]))
     }
 
-    fn keep(&mut self, stream: usize, kept: Kept) {
+    fn keep(&mut self, stream: usize, kept: RecentPath) {
         let list = &mut self.kept[stream];
         if list.len() >= 10 {
             list.remove(self.dice.below(10));
@@ -263,7 +263,7 @@ impl Generator {
                     self.naming(stream)
                 };
                 let path = kept.path.clone();
-                self.stored(stream, Kept { naming, ..kept }, &path)
+                self.stored(stream, RecentPath { naming, ..kept }, &path)
             }
             (61..=64, Some(kept)) => self.moved(stream, &kept),
             (65..=67, Some(kept)) => vec![self.by_name(&kept)],
@@ -284,7 +284,7 @@ impl Generator {
         }
     }
 
-    fn fresh(&mut self, stream: usize, path: &[u8]) -> Kept {
+    fn fresh(&mut self, stream: usize, path: &[u8]) -> RecentPath {
         let mut naming = self.naming(stream);
         let tier = self.tier();
         let lora = (self.fleet.adapters && self.dice.chance(40)).then(|| self.adapter());
@@ -296,7 +296,7 @@ impl Generator {
             salt,
             ..HashScheme::default()
         };
-        Kept {
+        RecentPath {
             path: path.to_vec(),
             naming,
             tier,
@@ -315,7 +315,7 @@ impl Generator {
     }
 
     /// Stores a path as a whole, from the middle on, or its end first.
-    fn stored(&mut self, stream: usize, kept: Kept, path: &[u8]) -> Vec<Change> {
+    fn stored(&mut self, stream: usize, kept: RecentPath, path: &[u8]) -> Vec<Change> {
         let cut = self.dice.below(path.len());
         let run = |from, to| Change::Stored(kept.run(path, from, to));
         let changes = match self.dice.below(10) {
@@ -326,7 +326,7 @@ impl Generator {
         };
         self.keep(
             stream,
-            Kept {
+            RecentPath {
                 path: path.to_vec(),
                 ..kept
             },
@@ -335,7 +335,7 @@ impl Generator {
     }
 
     /// Extends a path block by block, as decoding does.
-    fn appends(&mut self, stream: usize, mut kept: Kept) -> Vec<Change> {
+    fn appends(&mut self, stream: usize, mut kept: RecentPath) -> Vec<Change> {
         let from = kept.path.len();
         kept.path.extend(self.dice.path());
         let changes =
@@ -346,7 +346,7 @@ impl Generator {
     }
 
     /// Removes the end, the start, the middle or all of a path, in one event or block by block.
-    fn removals(&mut self, kept: Kept) -> Vec<Change> {
+    fn removals(&mut self, kept: RecentPath) -> Vec<Change> {
         let mut names = kept.naming.names(&kept.path);
         let from = self.dice.below(names.len());
         let to = 1 + self.dice.below(names.len());
@@ -381,7 +381,7 @@ impl Generator {
     }
 
     /// Removes a path's engine hashes, and reuses some of them for another path.
-    fn moved(&mut self, stream: usize, kept: &Kept) -> Vec<Change> {
+    fn moved(&mut self, stream: usize, kept: &RecentPath) -> Vec<Change> {
         let names = kept.naming.names(&kept.path);
         let removed = Change::Removed {
             tier: kept.tier.clone(),
@@ -391,7 +391,7 @@ impl Generator {
         let mut path = self.dice.path();
         let from = self.dice.below(3);
         path.resize(kept.path.len(), b'y');
-        let other = Kept {
+        let other = RecentPath {
             path,
             ..kept.clone()
         };
@@ -414,7 +414,7 @@ impl Generator {
     }
 
     /// Returns a placeholder event: engine hashes without tokens, mostly of an offload tier.
-    fn by_name(&mut self, kept: &Kept) -> Change {
+    fn by_name(&mut self, kept: &RecentPath) -> Change {
         let mut run = kept.run(
             &kept.path,
             self.dice.below(kept.path.len()),
@@ -454,7 +454,7 @@ impl Generator {
     }
 }
 
-impl Kept {
+impl RecentPath {
     /// Returns the blocks `from..to` of a path, with this entry's hash method and tier.
     fn run(&self, path: &[u8], from: usize, to: usize) -> StoredChain {
         let names = self.naming.names(path);

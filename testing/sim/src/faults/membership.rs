@@ -74,10 +74,10 @@ async fn leave(fault: &mut ActiveFault) {
     if members.len() < 4 || world.engines_stopped() || world.incomplete().is_some() {
         return;
     }
-    let (Some(target), Some(leaving)) = (
-        fault.rng.pick(&members).cloned(),
-        fault.rng.pick(&members).cloned(),
-    ) else {
+    let Some(target) = fault.rng.pick(&members).cloned() else {
+        return;
+    };
+    let Some(leaving) = fault.rng.pick(&members).cloned() else {
         return;
     };
     let Some(node) = leaving.id() else { return };

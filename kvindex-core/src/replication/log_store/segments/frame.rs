@@ -179,7 +179,10 @@ pub(super) fn any_frame_after(segment: &[u8], offset: usize) -> bool {
 /// Decodes the frame at `offset`. Returns `None` if it is incomplete or damaged.
 pub(super) fn frame_at(segment: &[u8], offset: usize) -> Option<CommitFrame> {
     let mut header = header_at(segment, offset)?;
-    let [commit, oldest_segment, body_length, checksum] = [(); 4].map(|()| header.get_u64_le());
+    let commit = header.get_u64_le();
+    let oldest_segment = header.get_u64_le();
+    let body_length = header.get_u64_le();
+    let checksum = header.get_u64_le();
     let mut body = segment
         .get(offset + HEADER_BYTES..)?
         .get(..usize::try_from(body_length).ok()?)?;
