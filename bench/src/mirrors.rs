@@ -42,11 +42,8 @@ pub(crate) fn run(results: &mut Results, rounds: usize) -> anyhow::Result<()> {
             .set("÷ kvindex", cost / own);
     };
     add("kvindex", own);
-    for algorithm in HashProfile::ALGORITHMS {
-        let seed = VllmAlgorithm::ALL
-            .iter()
-            .any(|vllm| vllm.name() == algorithm)
-            .then_some("0");
+    for algorithm in HashProfile::algorithms() {
+        let seed = algorithm.parse::<VllmAlgorithm>().is_ok().then_some("0");
         let profile = HashProfile::parse(algorithm, seed, None, None)?;
         let prompt = MirrorPrompt {
             extra_key: Some("a"),

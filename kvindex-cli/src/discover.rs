@@ -5,7 +5,7 @@ use anyhow::Context;
 use clap::Args;
 use kvindex_kubernetes::DiscoveryConfig;
 use kvindex_kubernetes::{
-    NO_ENGINES_NOTE, NearTerm, PodReport, Selection, Survey, SurveyError, survey,
+    Condition, NO_ENGINES_NOTE, NearTerm, PodReport, Selection, Survey, SurveyError, survey,
 };
 use kvindex_server::config::Flags;
 use std::fmt::Write;
@@ -60,8 +60,8 @@ pub(crate) fn run(args: &DiscoverArgs, format: Output) -> anyhow::Result<ExitCod
 
 fn survey_error(error: SurveyError) -> anyhow::Error {
     match error.condition {
-        "not_configured" => failure::usage(error.to_string()),
-        "unreachable" => Failure::NoApiServer(error.to_string()).into(),
+        Condition::NotConfigured => failure::usage(error.to_string()),
+        Condition::Unreachable => Failure::NoApiServer(error.to_string()).into(),
         _ => error.into(),
     }
 }

@@ -1,7 +1,7 @@
 //! Flags of `match` and `explain` that define the prompt and select workers.
 
 use anyhow::Context;
-use clap::builder::PossibleValuesParser;
+use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{ArgGroup, Args};
 use kvindex_client::v1::{self, PromptItem};
 use kvindex_client::{CallError, Client, PromptHashes, PromptTokens};
@@ -11,6 +11,7 @@ use kvindex_server::config::PoolConfig;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead, BufReader, Read};
+use strum::VariantArray;
 use tokio::sync::OnceCell;
 use tonic::Code;
 
@@ -47,9 +48,9 @@ pub(crate) struct PromptArgs {
     #[arg(long, value_name = "PATH")]
     request: Option<String>,
     /// API of the request; needed only for Messages without `system`, which look like a chat
-    #[arg(long, value_name = "NAME", value_parser = PossibleValuesParser::new(Api::ALL.map(Api::name)),
+    #[arg(long, value_name = "NAME", value_parser = api_parser(),
         conflicts_with_all = ["tokens", "tokens_file", "text", "text_file", "sequence_hashes", "engine_hashes"])]
-    api: Option<String>,
+    api: Option<Api>,
     /// Prompt as sequence hashes of its blocks, decimal or 0x…; requires --block-size
     #[arg(long, value_name = "HASHES", requires = "block_size")]
     sequence_hashes: Option<String>,
@@ -320,9 +321,13 @@ impl PromptConverter<'_> {
     }
 
     async fn tokenize(&self, text: String, request: String) -> anyhow::Result<QueryPrompt> {
-        let flags = [&self.args.model, &self.args.tenant, &self.args.api];
-        let [model, tenant, api] = flags.map(|flag| flag.clone().unwrap_or_default());
-        let api = v1::RequestApi::named(&api).into();
+        let model = self.args.model.clone().unwrap_or_default();
+        let tenant = self.args.tenant.clone().unwrap_or_default();
+        let api = self
+            .args
+            .api
+            .map_or(v1::RequestApi::Unspecified, request_api)
+            .into();
         let response = self
             .client
             .tokenize(v1::TokenizeRequest {
@@ -474,5 +479,21 @@ pub(crate) fn parse_label(text: &str) -> Result<(String, String), String> {
     match text.split_once('=') {
         Some((key, value)) if !key.is_empty() => Ok((key.into(), value.into())),
         _ => Err("must be KEY=VALUE".into()),
+    }
+}
+
+fn api_parser() -> impl TypedValueParser<Value = Api> {
+    let names = Api::VARIANTS.iter().map(|api| api.name());
+    PossibleValuesParser::new(names).try_map(|name| name.parse::<Api>())
+}
+
+fn request_api(api: Api) -> v1::RequestApi {
+    match api {
+        Api::Chat => v1::RequestApi::Chat,
+        Api::Completions => v1::RequestApi::Completions,
+        Api::Responses => v1::RequestApi::Responses,
+        Api::Messages => v1::RequestApi::Messages,
+        Api::VllmGenerate => v1::RequestApi::VllmGenerate,
+        Api::SglangGenerate => v1::RequestApi::SglangGenerate,
     }
 }

@@ -290,15 +290,16 @@ pub(crate) fn tiers(worker: &v1::WorkerMatch) -> String {
 }
 
 /// Returns the name of a trust state, or a dash.
-pub(crate) fn trust_name(trust: Option<&v1::Trust>) -> &'static str {
-    match trust.map_or(TrustState::Unspecified, v1::Trust::state) {
+pub(crate) fn trust_name(state: TrustState) -> &'static str {
+    match state {
         TrustState::Unspecified => "-",
         state => state.name(),
     }
 }
 
 fn trust(trust: Option<&v1::Trust>, doubts: &[String]) -> String {
-    let mut text = trust_name(trust).to_owned();
+    let state = trust.map_or(TrustState::Unspecified, v1::Trust::state);
+    let mut text = trust_name(state).to_owned();
     if let Some(reason) = trust
         .map(|trust| trust.reason.as_str())
         .filter(|reason| !reason.is_empty())

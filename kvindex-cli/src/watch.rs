@@ -84,9 +84,11 @@ fn line(event: &v1::WatchResponse) -> String {
     if let Some(seq) = event.seq {
         line += &format!(" batch {seq}");
     }
-    match event.kind().name() {
-        "stored" | "removed" => line += &format!(": {} blocks on {}", event.count, event.tier),
-        "gap" => line += &format!(": {} batches lost", event.count),
+    match event.kind() {
+        v1::ChangeKind::Stored | v1::ChangeKind::Removed => {
+            line += &format!(": {} blocks on {}", event.count, event.tier);
+        }
+        v1::ChangeKind::Gap => line += &format!(": {} batches lost", event.count),
         _ => {}
     }
     if let Some(lora) = &event.lora_name {

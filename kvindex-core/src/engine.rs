@@ -65,7 +65,21 @@ pub struct UnsupportedEngine {
 }
 
 /// Engine software. Decides how to interpret events where their fields are ambiguous.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
+#[derive(
+    Debug,
+    Clone,
+    Copy,
+    PartialEq,
+    Eq,
+    Hash,
+    Default,
+    Serialize,
+    Deserialize,
+    strum::EnumString,
+    strum::IntoStaticStr,
+    strum::VariantArray,
+)]
+#[strum(serialize_all = "snake_case")]
 #[serde(rename_all = "lowercase")]
 pub enum EngineKind {
     /// vLLM and its derivatives.
@@ -76,16 +90,10 @@ pub enum EngineKind {
 }
 
 impl EngineKind {
-    /// All supported engines.
-    pub const ALL: [Self; 2] = [Self::Vllm, Self::Sglang];
-
     /// Returns the engine's name in configurations and APIs.
     #[must_use]
     pub fn name(self) -> &'static str {
-        match self {
-            Self::Vllm => "vllm",
-            Self::Sglang => "sglang",
-        }
+        self.into()
     }
 
     /// Checks that the index supports this release of the engine. An unknown release is taken for a recent one.
@@ -215,7 +223,21 @@ impl EngineProfile {
 
 /// Which tiers an `AllBlocksCleared` event clears. The event does not contain a tier. vLLM sends it after resetting the
 /// device cache, whether or not the offload tiers were reset too.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
+#[derive(
+    Debug,
+    Clone,
+    Copy,
+    PartialEq,
+    Eq,
+    Hash,
+    Default,
+    Serialize,
+    Deserialize,
+    strum::EnumString,
+    strum::IntoStaticStr,
+    strum::VariantArray,
+)]
+#[strum(serialize_all = "snake_case")]
 #[serde(rename_all = "snake_case")]
 pub enum ClearPolicy {
     /// Only device memory.
@@ -227,7 +249,21 @@ pub enum ClearPolicy {
 
 /// Whether requests may use features that change block hashes but do not appear in events: SGLang's `extra_key`, salts
 /// and images before vLLM 0.17, an adapter name that is loaded from another path (vLLM 0.31 and later).
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
+#[derive(
+    Debug,
+    Clone,
+    Copy,
+    PartialEq,
+    Eq,
+    Hash,
+    Default,
+    Serialize,
+    Deserialize,
+    strum::EnumString,
+    strum::IntoStaticStr,
+    strum::VariantArray,
+)]
+#[strum(serialize_all = "snake_case")]
 #[serde(rename_all = "snake_case")]
 pub enum HiddenIdentity {
     /// They may. Matches by tokens that could be wrong because of it carry a [`Doubt`](crate::Doubt).

@@ -174,7 +174,21 @@ impl fmt::Display for StreamId {
 }
 
 /// Storage that holds a copy of a block. [`Tier::from_medium`] converts the names that engines use.
-#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Debug,
+    Clone,
+    Default,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Hash,
+    Serialize,
+    Deserialize,
+    strum::AsRefStr,
+    strum::Display,
+)]
+#[strum(serialize_all = "snake_case")]
 pub enum Tier {
     /// Accelerator memory.
     #[default]
@@ -186,6 +200,7 @@ pub enum Tier {
     /// Storage shared with other workers.
     External,
     /// A medium that this version does not know, by its lower-case name.
+    #[strum(transparent)]
     Other(String),
 }
 
@@ -211,19 +226,7 @@ impl Tier {
     /// Returns `device`, `host`, `disk`, `external` or the name of the unknown medium.
     #[must_use]
     pub fn name(&self) -> &str {
-        match self {
-            Self::Device => "device",
-            Self::Host => "host",
-            Self::Disk => "disk",
-            Self::External => "external",
-            Self::Other(name) => name,
-        }
-    }
-}
-
-impl fmt::Display for Tier {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.name())
+        self.as_ref()
     }
 }
 

@@ -101,7 +101,21 @@ pub struct PodRef {
 }
 
 /// Whether an engine announces each physical copy of a block, or each block once.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
+#[derive(
+    Debug,
+    Clone,
+    Copy,
+    PartialEq,
+    Eq,
+    Hash,
+    Default,
+    Serialize,
+    Deserialize,
+    strum::EnumString,
+    strum::IntoStaticStr,
+    strum::VariantArray,
+)]
+#[strum(serialize_all = "snake_case")]
 #[serde(rename_all = "lowercase")]
 pub enum CopyPolicy {
     /// Every store adds a copy, every removal removes one. Current behaviour of vLLM and SGLang.

@@ -388,7 +388,7 @@ async fn page(State(pipeline): State<Arc<Pipeline>>) -> Html<String> {
                 &engine.worker
             }
             .into(),
-            format!("{:?}", engine.role).to_lowercase(),
+            engine.role.name().to_owned(),
             engine.condition_name().replace('_', " "),
             engine.state.own_requests().to_string(),
             engine.state.waiting_requests().to_string(),

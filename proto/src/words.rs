@@ -18,20 +18,6 @@ macro_rules! words {
                 Self::WORDS[self as usize]
             }
 
-            /// Returns the value for the name of the same thing in another type. Input needs [`str::parse`] instead.
-            ///
-            /// # Panics
-            /// Panics in debug builds if there is no such value. Otherwise the result is unspecified then.
-            #[must_use]
-            pub fn named(name: &str) -> Self {
-                debug_assert!(
-                    Self::WORDS.contains(&name),
-                    "{} lacks {name}",
-                    stringify!($name)
-                );
-                name.parse().unwrap_or_default()
-            }
-
             /// Returns the word for a field's number, or the number if this version does not know it.
             #[must_use]
             pub fn word(number: i32) -> String {

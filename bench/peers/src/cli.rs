@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use clap::{Args, Parser, Subcommand, ValueEnum};
+use strum::VariantArray;
 
 use crate::indexes::Implementation;
 use crate::runs;
@@ -49,23 +50,13 @@ pub(crate) enum Task {
 }
 
 /// A part of the report. Each part has its own load.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, strum::Display, strum::VariantArray)]
+#[strum(serialize_all = "kebab-case")]
 pub(crate) enum Part {
     Zipf,
     Mixed,
     Long,
     Memory,
-}
-
-impl Part {
-    pub(crate) const ALL: [Self; 4] = [Self::Zipf, Self::Mixed, Self::Long, Self::Memory];
-}
-
-impl std::fmt::Display for Part {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        self.to_possible_value()
-            .map_or(Ok(()), |value| f.write_str(value.get_name()))
-    }
 }
 
 #[derive(Args)]
@@ -79,10 +70,10 @@ pub(crate) struct ReportArgs {
     #[arg(long, default_value_t = 3000)]
     pub(crate) wait_ms: u64,
     /// Implementations to measure
-    #[arg(long, value_delimiter = ',', default_values_t = Implementation::ALL)]
+    #[arg(long, value_delimiter = ',', default_values_t = Implementation::VARIANTS)]
     pub(crate) only: Vec<Implementation>,
     /// Parts to measure
-    #[arg(long, value_delimiter = ',', default_values_t = Part::ALL)]
+    #[arg(long, value_delimiter = ',', default_values_t = Part::VARIANTS)]
     pub(crate) parts: Vec<Part>,
     /// Mooncake trace to replay as well (JSON lines, optionally gzipped)
     #[arg(long)]

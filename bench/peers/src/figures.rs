@@ -1,5 +1,7 @@
 //! Figures of the report, with their targets, which were set before measuring.
 
+use strum::VariantArray;
+
 use crate::indexes::Implementation;
 use crate::samples::{SampleSummary, Samples};
 
@@ -55,8 +57,9 @@ impl Figure {
     pub(crate) fn outcome(&self, samples: &Samples) -> Option<Outcome> {
         let ours = samples.kept(&self.samples, self.ours)?;
         let more_is_better = matches!(self.bar, Bar::AtLeast(_));
-        let peers = Implementation::ALL
-            .into_iter()
+        let peers = Implementation::VARIANTS
+            .iter()
+            .copied()
             .filter(|which| which.is_peer());
         let medians =
             peers.filter_map(|which| Some((which, samples.kept(&self.samples, which)?.median)));

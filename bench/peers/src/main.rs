@@ -30,6 +30,7 @@ use cli::{Cli, InstructionArgs, Part, ReportArgs, Task};
 use indexes::Implementation;
 use runs::Run;
 use samples::Samples;
+use strum::VariantArray;
 use work::Scale;
 use work::long::LONG_SHAPES;
 use work::zipf::ZipfLoad;
@@ -162,8 +163,13 @@ fn full_report(results: &mut Results, args: &ReportArgs) -> anyhow::Result<()> {
 }
 
 fn smoke(results: &mut Results) -> anyhow::Result<()> {
-    let mut run = new_run(Scale::smoke(42), 1, Duration::ZERO, &Implementation::ALL);
-    measure(results, &mut run, &Part::ALL, true)?;
+    let mut run = new_run(
+        Scale::smoke(42),
+        1,
+        Duration::ZERO,
+        Implementation::VARIANTS,
+    );
+    measure(results, &mut run, Part::VARIANTS, true)?;
     let first_ratio = figures::all()[0]
         .outcome(&run.samples)
         .and_then(|outcome| outcome.ratio);
@@ -172,7 +178,12 @@ fn smoke(results: &mut Results) -> anyhow::Result<()> {
 }
 
 fn probes_only(results: &mut Results) -> anyhow::Result<()> {
-    let run = new_run(Scale::smoke(42), 1, Duration::ZERO, &Implementation::ALL);
+    let run = new_run(
+        Scale::smoke(42),
+        1,
+        Duration::ZERO,
+        Implementation::VARIANTS,
+    );
     tables::probes(results, &runs::probes::run(&run)?);
     Ok(())
 }

@@ -1,6 +1,7 @@
 //! Turns samples, answers and probes into tables.
 
 use kvindex_bench_output::Results;
+use strum::VariantArray;
 
 use crate::answers::Answers;
 use crate::figures::{Bar, Figure};
@@ -22,7 +23,11 @@ fn columns(figure: &Figure, samples: &Samples) -> Vec<(&'static str, Option<Samp
         }
         _ => Some((which.name(), samples.kept(&figure.samples, which))),
     };
-    Implementation::ALL.into_iter().filter_map(column).collect()
+    Implementation::VARIANTS
+        .iter()
+        .copied()
+        .filter_map(column)
+        .collect()
 }
 
 /// Adds each implementation's median, and the comparison with the target.

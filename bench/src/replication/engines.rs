@@ -53,7 +53,7 @@ impl Engines {
             let request = v1::RegisterRequest {
                 worker_id: engine.name.clone(),
                 model: model.clone(),
-                engine: v1::EngineKind::named(&header.engine.to_string()).into(),
+                engine: v1::EngineKind::from(header.engine).into(),
                 engine_version: Some(header.version.to_string()),
                 streams: vec![stream],
                 ..v1::RegisterRequest::default()

@@ -1,9 +1,22 @@
 //! The APIs by which clients send prompts to engines.
 
+use strum::VariantArray;
+
 use crate::body::RequestBody;
 
 /// An API whose requests have a prompt.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(
+    Debug,
+    Clone,
+    Copy,
+    PartialEq,
+    Eq,
+    Hash,
+    strum::EnumString,
+    strum::IntoStaticStr,
+    strum::VariantArray,
+)]
+#[strum(serialize_all = "snake_case")]
 pub enum Api {
     /// OpenAI's chat completions.
     Chat,
@@ -27,16 +40,6 @@ const MESSAGES_MARKERS: [(&str, &str); 3] = [
 ];
 
 impl Api {
-    /// All APIs.
-    pub const ALL: [Self; 6] = [
-        Self::Chat,
-        Self::Completions,
-        Self::Responses,
-        Self::Messages,
-        Self::VllmGenerate,
-        Self::SglangGenerate,
-    ];
-
     /// Returns the path at which engines serve the API.
     #[must_use]
     pub fn path(self) -> &'static str {
@@ -53,14 +56,7 @@ impl Api {
     /// Returns the API's name in flags and calls.
     #[must_use]
     pub fn name(self) -> &'static str {
-        match self {
-            Self::Chat => "chat",
-            Self::Completions => "completions",
-            Self::Responses => "responses",
-            Self::Messages => "messages",
-            Self::VllmGenerate => "vllm_generate",
-            Self::SglangGenerate => "sglang_generate",
-        }
+        self.into()
     }
 
     /// Returns the API of a path. Only the path's end counts, because a gateway may remove a prefix later.
@@ -71,8 +67,9 @@ impl Api {
             .next()
             .unwrap_or_default()
             .trim_end_matches('/');
-        Self::ALL
-            .into_iter()
+        Self::VARIANTS
+            .iter()
+            .copied()
             .find(|api| path.ends_with(api.path().trim_start_matches("/v1")))
     }
 
@@ -112,7 +109,7 @@ mod tests {
 
     #[test]
     fn api_is_found_by_the_end_of_the_path() {
-        for api in Api::ALL {
+        for &api in Api::VARIANTS {
             assert_eq!(Api::of_path(api.path()), Some(api));
             assert_eq!(
                 Api::of_path(&format!("/team/model{}?beta=true", api.path())),

@@ -117,9 +117,7 @@ impl ModelList {
         let mut list = Self {
             served: ServedModels::default(),
             marks_adapters: cards.iter().any(|card| card.has_parent.is_some()),
-            owner: EngineKind::ALL
-                .into_iter()
-                .find(|kind| owner == Some(kind.name())),
+            owner: owner.and_then(|name| name.parse().ok()),
         };
         for card in cards.into_iter().filter(|card| is_name(&card.id)) {
             let ServedModels { names, adapters } = &mut list.served;

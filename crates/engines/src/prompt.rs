@@ -18,7 +18,8 @@ pub const HIDDEN_FIELDS: [&str; 2] = ["extra_key", "lora_path"];
 const MEDIA_FIELDS: [&str; 3] = ["image_data", "audio_data", "video_data"];
 
 /// Why a request has no token ids for a query.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 #[allow(missing_docs)] // the error texts are the documentation
 pub enum PromptError {
     #[error("the request has no prompt, or one of the wrong type")]
@@ -38,8 +39,10 @@ pub enum PromptError {
     )]
     Truncated,
     #[error("the engine refused to render the request with status {0}")]
+    #[strum(serialize = "tokenizer_rejected")]
     Rejected(u16),
     #[error("rendering failed: {0}")]
+    #[strum(serialize = "tokenizer_failed")]
     Failed(String),
 }
 
@@ -47,21 +50,13 @@ impl PromptError {
     /// Returns one word for logs, headers and metrics.
     #[must_use]
     pub fn name(&self) -> &'static str {
-        match self {
-            Self::NoPrompt => "no_prompt",
-            Self::Multimodal => "multimodal",
-            Self::TooLarge => "too_large",
-            Self::HiddenIdentity => "hidden_identity",
-            Self::NoRenderRoute => "no_render_route",
-            Self::Truncated => "truncated",
-            Self::Rejected(_) => "tokenizer_rejected",
-            Self::Failed(_) => "tokenizer_failed",
-        }
+        self.into()
     }
 }
 
 /// The part of a request that its token ids stand for, if they do not stand for all of it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub enum PartialPrompt {
     /// The text before the first image or other media.
     BeforeMedia,
@@ -73,10 +68,7 @@ impl PartialPrompt {
     /// Returns one word for logs, headers and metrics.
     #[must_use]
     pub fn name(self) -> &'static str {
-        match self {
-            Self::BeforeMedia => "before_media",
-            Self::FirstOfBatch => "first_of_batch",
-        }
+        self.into()
     }
 }
 

@@ -3,6 +3,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use kvindex_core::durations::Durations;
+use strum::VariantNames;
 
 use super::decode::{DecodeError, DecodedBatch};
 
@@ -65,7 +66,7 @@ pub struct IngestCounters {
     pub skipped_block_size: Counter,
     /// Events skipped because a field has a wrong type or range.
     pub skipped_malformed: Counter,
-    decode_errors: [Counter; DecodeError::NAMES.len()],
+    decode_errors: [Counter; DecodeError::VARIANTS.len()],
 }
 
 /// A monotonic counter.
@@ -111,17 +112,14 @@ impl Gauge {
 impl IngestCounters {
     /// Returns the number of payloads that could not be decoded, for each reason.
     pub fn decode_errors(&self) -> impl Iterator<Item = (&'static str, u64)> + '_ {
-        DecodeError::NAMES
+        DecodeError::VARIANTS
             .iter()
             .zip(&self.decode_errors)
             .map(|(name, counter)| (*name, counter.get()))
     }
 
     pub(super) fn count_decode_error(&self, error: &DecodeError) {
-        let reasons = DecodeError::NAMES.iter().zip(&self.decode_errors);
-        reasons
-            .filter(|(name, _)| **name == error.name())
-            .for_each(|(_, counter)| counter.add(1));
+        self.decode_errors[error.position()].add(1);
     }
 
     pub(super) fn count_decoded(&self, decoded: &DecodedBatch) {

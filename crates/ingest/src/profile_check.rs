@@ -6,7 +6,18 @@ use kvindex_core::mirror::{Comparison, Difference, HashProfile, ProfileRelease};
 use kvindex_core::{BlockStored, EventBatch, KvEvent, StreamId};
 
 /// Result of comparing a stream's hashes with its hash profile.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[derive(
+    Debug,
+    Clone,
+    Copy,
+    PartialEq,
+    Eq,
+    Default,
+    strum::FromRepr,
+    strum::IntoStaticStr,
+    strum::VariantArray,
+)]
+#[strum(serialize_all = "snake_case")]
 pub enum HashCheck {
     /// There is no profile, or no event so far contained everything that its hashes cover.
     #[default]
@@ -18,17 +29,10 @@ pub enum HashCheck {
 }
 
 impl HashCheck {
-    /// All states, for metrics.
-    pub const ALL: [Self; 3] = [Self::Unchecked, Self::Matches, Self::Differs];
-
     /// Returns the state's name in metrics and logs.
     #[must_use]
     pub fn name(self) -> &'static str {
-        match self {
-            Self::Unchecked => "unchecked",
-            Self::Matches => "matches",
-            Self::Differs => "differs",
-        }
+        self.into()
     }
 }
 

@@ -210,10 +210,7 @@ impl SharedStatus {
         let since = self.behind_since_ms.load(Ordering::Relaxed);
         let publishers = self.publishers.load(Ordering::Relaxed);
         let state = self.hash_check.load(Ordering::Relaxed);
-        let hash_check = HashCheck::ALL
-            .into_iter()
-            .find(|check| *check as u8 == state)
-            .unwrap_or_default();
+        let hash_check = HashCheck::from_repr(state.into()).unwrap_or_default();
         StreamStatus {
             led: self.led.load(Ordering::Relaxed),
             phase,

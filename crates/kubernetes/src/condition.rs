@@ -4,7 +4,19 @@
 use std::collections::BTreeSet;
 
 /// A problem that stops discovery from finding engines.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(
+    Debug,
+    Clone,
+    Copy,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Hash,
+    strum::IntoStaticStr,
+    strum::VariantArray,
+)]
+#[strum(serialize_all = "snake_case")]
 pub enum Condition {
     /// The configuration for the API server is missing or unusable.
     NotConfigured,
@@ -23,29 +35,10 @@ pub enum Condition {
 }
 
 impl Condition {
-    /// All conditions, for metrics.
-    pub const ALL: [Self; 7] = [
-        Self::NotConfigured,
-        Self::Unauthorized,
-        Self::Forbidden,
-        Self::Unreachable,
-        Self::SelectsNothing,
-        Self::FindsNoEngine,
-        Self::NotRegistered,
-    ];
-
     /// Returns the name used in metrics and logs.
     #[must_use]
     pub fn name(self) -> &'static str {
-        match self {
-            Self::NotConfigured => "not_configured",
-            Self::Unauthorized => "unauthorized",
-            Self::Forbidden => "forbidden",
-            Self::Unreachable => "unreachable",
-            Self::SelectsNothing => "selects_nothing",
-            Self::FindsNoEngine => "finds_no_engine",
-            Self::NotRegistered => "not_registered",
-        }
+        self.into()
     }
 
     /// Returns the remedy.

@@ -14,7 +14,9 @@ use super::objects::Pod;
 use super::roles::{self, Prefills};
 use super::streams::{PodRanks, RankPorts, ranks_of};
 use super::verdict::{PodReport, Verdict};
-use kvindex_engines::workers::{FieldError, RankRouting, RawStream, RawWorker, WorkerDefinition};
+use kvindex_engines::workers::{
+    Choice, FieldError, RankRouting, RawStream, RawWorker, WorkerDefinition,
+};
 use kvindex_net::Endpoint;
 
 /// Maximum length of label keys copied to the worker; Kubernetes allows 317 bytes.
@@ -237,8 +239,10 @@ fn describe(
         .flags()
         .is_some_and(|flags| flags.is_sglang)
         .then_some(EngineKind::Sglang);
-    let engine =
-        roles::engine(label(&keys.engine).or(facts.kind.or(by_flags).map(EngineKind::name)));
+    let engine = match label(&keys.engine) {
+        Some(text) => roles::engine(text),
+        None => Ok(facts.kind.or(by_flags).unwrap_or_default()),
+    };
     let engine = engine.map_err(|text| Verdict::Refused {
         reason: format!(
             "{}={text}: unsupported engine, must be vllm or sglang",
@@ -254,7 +258,7 @@ fn describe(
     Ok(RawWorker {
         model: model.to_owned(),
         tenant: pod.config.tenant.clone(),
-        engine: engine.to_owned(),
+        engine: Choice::Known(engine),
         engine_version: facts.version,
         pod: Some(PodRef {
             namespace: name.namespace.clone(),

@@ -46,5 +46,5 @@ pub use probe::PortState;
 pub use selector::{Selector, SelectorError};
 pub use states::{EngineState, EngineStates};
 pub use survey::{NO_ENGINES_NOTE, Survey, SurveyError, nearest_labels, survey};
-pub use verdict::{PodReport, Selection, ServiceReport, Verdict};
+pub use verdict::{PodReport, Selection, ServiceReport, Verdict, VerdictKind};
 pub use view::{View, WatchHealth};

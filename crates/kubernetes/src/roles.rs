@@ -88,23 +88,18 @@ pub(crate) fn is_known(role: &str) -> bool {
     matches!(role, AGGREGATE | DECODE | PREFILL)
 }
 
-/// Returns the engine for a label value; a missing label means vLLM.
+/// Returns the engine for a label value; an empty one means vLLM.
 ///
 /// # Errors
 /// Returns the label's value if the engine is not supported.
-pub(crate) fn engine(label: Option<&str>) -> Result<&'static str, String> {
-    let text = label.unwrap_or("").trim();
-    let name = match text.to_ascii_lowercase().as_str() {
-        "" => EngineKind::default().name().to_owned(),
+pub(crate) fn engine(label: &str) -> Result<EngineKind, String> {
+    let text = label.trim();
+    match text.to_ascii_lowercase().as_str() {
+        "" => Ok(EngineKind::default()),
         // The Ascend plugin sends the same events as vLLM.
-        "vllm-ascend" => EngineKind::Vllm.name().to_owned(),
-        name => name.to_owned(),
-    };
-    let known = EngineKind::ALL
-        .into_iter()
-        .map(EngineKind::name)
-        .find(|known| *known == name);
-    known.ok_or_else(|| text.to_owned())
+        "vllm-ascend" => Ok(EngineKind::Vllm),
+        name => name.parse().map_err(|_| text.to_owned()),
+    }
 }
 
 #[cfg(test)]
@@ -128,11 +123,11 @@ mod tests {
             ("prefill".into(), "decode".into())
         );
         assert!(is_known(PREFILL) && !is_known(&role(Some("proxy"))));
-        assert_eq!(engine(Some("vLLM-Ascend")), Ok("vllm"));
+        assert_eq!(engine("vLLM-Ascend"), Ok(EngineKind::Vllm));
         assert_eq!(
-            (engine(None), engine(Some("SGLang"))),
-            (Ok("vllm"), Ok("sglang"))
+            (engine(""), engine("SGLang")),
+            (Ok(EngineKind::Vllm), Ok(EngineKind::Sglang))
         );
-        assert_eq!(engine(Some("mindie")), Err("mindie".into()));
+        assert_eq!(engine("mindie"), Err("mindie".into()));
     }
 }

@@ -13,7 +13,10 @@ use super::roles::DECODE;
 const SILENT_AFTER: Duration = Duration::from_secs(60);
 
 /// State of a discovered engine.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, strum::IntoStaticStr, strum::VariantArray,
+)]
+#[strum(serialize_all = "snake_case")]
 pub enum EngineState {
     /// The pod is not ready, or has been ready for less than `SILENT_AFTER`.
     Loading,
@@ -28,24 +31,9 @@ pub enum EngineState {
 }
 
 impl EngineState {
-    /// All states.
-    pub const ALL: [Self; 5] = [
-        Self::Loading,
-        Self::Emitting,
-        Self::Silent,
-        Self::SilentDecode,
-        Self::EmittingDecode,
-    ];
-
     /// Returns the label in metrics.
     pub fn name(self) -> &'static str {
-        match self {
-            Self::Loading => "loading",
-            Self::Emitting => "emitting",
-            Self::Silent => "silent",
-            Self::SilentDecode => "silent_decode",
-            Self::EmittingDecode => "emitting_decode",
-        }
+        self.into()
     }
 }
 

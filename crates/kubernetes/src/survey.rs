@@ -7,7 +7,7 @@ use kvindex_core::command::GapPolicy;
 use serde::Serialize;
 
 use super::api::{self, Labels};
-use super::condition::DiscoveryFailure;
+use super::condition::{Condition, DiscoveryFailure};
 use super::engines::evaluate;
 use super::facts::KnownFacts;
 use super::nearest::{NearTerm, nearest};
@@ -42,8 +42,8 @@ pub struct Survey {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{message}\n{advice}")]
 pub struct SurveyError {
-    /// Name of the condition, such as `forbidden`.
-    pub condition: &'static str,
+    /// Kind of the failure.
+    pub condition: Condition,
     /// Cause.
     pub message: String,
     /// Remedy.
@@ -58,7 +58,7 @@ impl From<DiscoveryFailure> for SurveyError {
             advice,
         } = failure;
         Self {
-            condition: condition.name(),
+            condition,
             message,
             advice,
         }

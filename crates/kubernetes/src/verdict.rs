@@ -27,7 +27,13 @@ pub struct PodReport {
 }
 
 /// Whether a pod is an engine, and if not, why.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, strum::EnumDiscriminants)]
+#[strum_discriminants(
+    name(VerdictKind),
+    doc = "A [`Verdict`] without its details.",
+    derive(strum::IntoStaticStr, strum::VariantArray),
+    strum(serialize_all = "snake_case")
+)]
 #[serde(tag = "verdict", rename_all = "snake_case")]
 pub enum Verdict {
     /// The pod is an engine.
@@ -103,21 +109,8 @@ impl Verdict {
     /// Returns the verdict's name in metrics.
     #[must_use]
     pub fn name(&self) -> &'static str {
-        match self {
-            Self::Engine { .. } => "engine",
-            Self::NotSelected { .. } => "not_selected",
-            Self::NoPort { .. } => "no_port",
-            Self::NoRanks { .. } => "no_ranks",
-            Self::NotYet { .. } => "not_yet",
-            Self::Gone { .. } => "gone",
-            Self::Refused { .. } => "refused",
-        }
+        VerdictKind::from(self).into()
     }
-
-    /// Names of all verdicts on selected pods.
-    pub const SELECTED_NAMES: [&'static str; 6] = [
-        "engine", "no_port", "no_ranks", "not_yet", "gone", "refused",
-    ];
 
     /// Returns the reason as text; for an engine, the worker's id.
     #[must_use]

@@ -7,7 +7,18 @@ use std::net::{IpAddr, SocketAddr, UdpSocket};
 use super::address::{AddressScope, HostPort};
 
 /// IP version of the announced address.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(
+    Debug,
+    Clone,
+    Copy,
+    Default,
+    PartialEq,
+    Eq,
+    strum::EnumString,
+    strum::IntoStaticStr,
+    strum::VariantArray,
+)]
+#[strum(serialize_all = "snake_case")]
 pub enum IpFamily {
     /// IPv4 if available, otherwise IPv6.
     #[default]
@@ -19,21 +30,10 @@ pub enum IpFamily {
 }
 
 impl IpFamily {
-    /// All values with their names in the configuration; the default first.
-    pub const ALL: [(&'static str, Self); 3] = [
-        ("any", Self::Any),
-        ("ipv4", Self::Ipv4),
-        ("ipv6", Self::Ipv6),
-    ];
-
     /// Returns the name of the family, as in the configuration.
     #[must_use]
     pub fn name(self) -> &'static str {
-        match self {
-            Self::Any => "any",
-            Self::Ipv4 => "ipv4",
-            Self::Ipv6 => "ipv6",
-        }
+        self.into()
     }
 
     /// Returns true if the address belongs to the family.

@@ -10,7 +10,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 /// State of a path.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, strum::IntoStaticStr, strum::VariantArray,
+)]
+#[strum(serialize_all = "snake_case")]
 pub enum PathState {
     /// Calls succeed.
     Normal,
@@ -24,11 +27,7 @@ impl PathState {
     /// Returns the name of the state, as in metrics and logs.
     #[must_use]
     pub fn name(self) -> &'static str {
-        match self {
-            Self::Normal => "normal",
-            Self::Limited => "limited",
-            Self::Blocked => "blocked",
-        }
+        self.into()
     }
 }
 

@@ -57,7 +57,18 @@ impl Assignment {
 }
 
 /// Why a prompt goes to its engine.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(
+    Debug,
+    Clone,
+    Copy,
+    PartialEq,
+    Eq,
+    Serialize,
+    Deserialize,
+    strum::IntoStaticStr,
+    strum::VariantArray,
+)]
+#[strum(serialize_all = "snake_case")]
 pub enum Reason {
     /// No engine has less to compute or load.
     BestMatch,
@@ -76,28 +87,9 @@ pub enum Reason {
 }
 
 impl Reason {
-    /// All reasons.
-    pub const ALL: [Self; 7] = [
-        Self::BestMatch,
-        Self::BestMatchBusy,
-        Self::SameConversation,
-        Self::ConversationHash,
-        Self::LeastLoaded,
-        Self::Random,
-        Self::LengthBucket,
-    ];
-
     /// Returns one word for answers, logs and metrics.
     #[must_use]
     pub fn name(self) -> &'static str {
-        match self {
-            Self::BestMatch => "best_match",
-            Self::BestMatchBusy => "best_match_busy",
-            Self::SameConversation => "same_conversation",
-            Self::ConversationHash => "conversation_hash",
-            Self::LeastLoaded => "least_loaded",
-            Self::Random => "random",
-            Self::LengthBucket => "length_bucket",
-        }
+        self.into()
     }
 }

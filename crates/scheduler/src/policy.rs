@@ -1,10 +1,23 @@
 //! The selectable policies.
 
 use serde::{Deserialize, Serialize};
-use std::str::FromStr;
+use strum::VariantArray;
 
 /// How an engine is chosen. Only [`Policy::Cost`] holds requests.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(
+    Debug,
+    Clone,
+    Copy,
+    Default,
+    PartialEq,
+    Eq,
+    Serialize,
+    Deserialize,
+    strum::EnumString,
+    strum::IntoStaticStr,
+    strum::VariantArray,
+)]
+#[strum(serialize_all = "snake_case", parse_err_ty = String, parse_err_fn = unknown_policy)]
 pub enum Policy {
     /// By cached prefix and load.
     #[default]
@@ -17,25 +30,14 @@ pub enum Policy {
 }
 
 impl Policy {
-    /// All policies.
-    pub const ALL: [Self; 3] = [Self::Cost, Self::Random, Self::LengthBuckets];
-
     /// Returns its name in calls and flags.
     #[must_use]
     pub fn name(self) -> &'static str {
-        match self {
-            Self::Cost => "cost",
-            Self::Random => "random",
-            Self::LengthBuckets => "length_buckets",
-        }
+        self.into()
     }
 }
 
-impl FromStr for Policy {
-    type Err = String;
-
-    fn from_str(name: &str) -> Result<Self, String> {
-        let known = Self::ALL.into_iter().find(|policy| policy.name() == name);
-        known.ok_or_else(|| format!("must be one of {}", Self::ALL.map(Self::name).join(", ")))
-    }
+fn unknown_policy(_name: &str) -> String {
+    let names = Vec::from_iter(Policy::VARIANTS.iter().map(|policy| policy.name()));
+    format!("must be one of {}", names.join(", "))
 }

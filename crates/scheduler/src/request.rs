@@ -73,7 +73,10 @@ pub enum Hint {
 }
 
 /// The part of a request that an engine handles.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(
+    Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr,
+)]
+#[strum(serialize_all = "snake_case")]
 pub enum Role {
     /// All of it.
     #[default]
@@ -98,11 +101,7 @@ impl Role {
     /// Returns its label.
     #[must_use]
     pub fn name(self) -> &'static str {
-        match self {
-            Self::Aggregate => "aggregate",
-            Self::Prefill => "prefill",
-            Self::Decode => "decode",
-        }
+        self.into()
     }
 }
 

@@ -6,6 +6,7 @@ use kvindex_scheduler::{
     Prefix, Reason, Request, RequestId, Role, Scheduler,
 };
 use std::collections::BTreeSet;
+use strum::VariantArray;
 
 #[derive(Default)]
 struct Rig {
@@ -389,7 +390,7 @@ fn request_that_must_be_split_avoids_a_group_without_a_prefill_engine() {
         ..prompt(text, 9000)
     };
     let mut rig = Rig::default();
-    for (text, policy) in (0..30).zip(Policy::ALL.into_iter().cycle()) {
+    for (text, policy) in (0..30).zip(Policy::VARIANTS.iter().copied().cycle()) {
         assert_eq!(rig.serve(request(text, policy), &all), 1, "{policy:?}");
     }
     assert_eq!(
@@ -509,7 +510,7 @@ fn random_calls_assign_each_request_once_and_in_time_and_leave_no_load() {
                 it.group = random.bool().then(|| "a".into());
             }
             let request = Request {
-                policy: Policy::ALL[random.usize(..8).saturating_sub(5)],
+                policy: Policy::VARIANTS[random.usize(..8).saturating_sub(5)],
                 is_streamed: random.bool(),
                 ..prompt(random.u64(..50), random.u32(..40_000))
             };

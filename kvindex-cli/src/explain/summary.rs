@@ -18,7 +18,7 @@ pub(super) struct Summary {
     tokens: u64,
     cached_tokens: u64,
     /// By the reason for the first missing block. All later blocks count for it too.
-    missing_tokens: BTreeMap<String, u64>,
+    missing_tokens: BTreeMap<MissingReason, u64>,
     /// Tokens in blocks with which an earlier prompt also begins. A prompt that was already sent finds its own blocks
     /// in the caches, so only this shows what it could reuse.
     repeated_tokens: u64,
@@ -36,7 +36,7 @@ impl Summary {
         self.tokens += response.prompt_tokens;
         if let Some(no_match) = &response.no_match {
             self.no_match += 1;
-            return self.add_missing(no_match.reason().name(), response.prompt_tokens);
+            return self.add_missing(no_match.reason().into(), response.prompt_tokens);
         }
         let workers = response
             .workers
@@ -56,11 +56,11 @@ impl Summary {
             size => worker.prompt_blocks * u64::from(size),
         };
         self.add_missing(
-            worker.reason().name(),
+            worker.reason().into(),
             in_blocks.saturating_sub(matched.matched_tokens),
         );
         self.add_missing(
-            "partial_block",
+            MissingReason::PARTIAL_BLOCK,
             response.prompt_tokens.saturating_sub(in_blocks),
         );
     }
@@ -106,9 +106,9 @@ impl Summary {
         text
     }
 
-    fn add_missing(&mut self, reason: &str, tokens: u64) {
+    fn add_missing(&mut self, reason: MissingReason, tokens: u64) {
         if tokens > 0 {
-            *self.missing_tokens.entry(reason.into()).or_default() += tokens;
+            *self.missing_tokens.entry(reason).or_default() += tokens;
         }
     }
 
@@ -133,27 +133,60 @@ impl Summary {
             rows.add_row([
                 cell(count),
                 cell(percentage(*count, tokens)),
-                cell(description(reason)),
+                cell(reason.description),
             ]);
         }
         format!("{head}\n\n{}\n\n{}", lines(&rows), self.repetition_text())
     }
 }
 
-fn description(reason: &str) -> &str {
-    match reason {
-        "never_stored" => "never stored",
-        "before_journal" => "not stored recently",
-        "removed" => "removed by the engine (cache full)",
-        "evicted" => "evicted from the index (limits.max_index)",
-        "cleared" => "cache cleared",
-        "generation_changed" => "engine restarted",
-        "lost_in_gap" => "events lost",
-        "no_events" => "no events from the engine yet",
-        "other_namespace" => "cached with another adapter, salt or image",
-        "group_lacks" => "a KV-cache group of the hybrid model lacks its data",
-        "partial_block" => "last block not full",
-        "short_prompt" => "prompt shorter than one block",
-        other => other,
+/// Why tokens are not cached. JSON has the name, and the table has the description.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(transparent)]
+struct MissingReason {
+    name: &'static str,
+    #[serde(skip)]
+    description: &'static str,
+}
+
+impl MissingReason {
+    const PARTIAL_BLOCK: Self = Self {
+        name: "partial_block",
+        description: "last block not full",
+    };
+}
+
+impl From<v1::EndReason> for MissingReason {
+    fn from(reason: v1::EndReason) -> Self {
+        let name = reason.name();
+        let description = match reason {
+            v1::EndReason::NeverStored => "never stored",
+            v1::EndReason::BeforeJournal => "not stored recently",
+            v1::EndReason::Removed => "removed by the engine (cache full)",
+            v1::EndReason::Evicted => "evicted from the index (limits.max_index)",
+            v1::EndReason::Cleared => "cache cleared",
+            v1::EndReason::GenerationChanged => "engine restarted",
+            v1::EndReason::LostInGap => "events lost",
+            v1::EndReason::NoEvents => "no events from the engine yet",
+            v1::EndReason::OtherNamespace => "cached with another adapter, salt or image",
+            v1::EndReason::GroupLacks => "a KV-cache group of the hybrid model lacks its data",
+            v1::EndReason::Complete | v1::EndReason::Unspecified => name,
+        };
+        Self { name, description }
+    }
+}
+
+impl From<v1::NoMatchReason> for MissingReason {
+    fn from(reason: v1::NoMatchReason) -> Self {
+        let name = reason.name();
+        let description = match reason {
+            v1::NoMatchReason::ShortPrompt => "prompt shorter than one block",
+            v1::NoMatchReason::UnknownModel
+            | v1::NoMatchReason::FilteredOut
+            | v1::NoMatchReason::UnknownAdapter
+            | v1::NoMatchReason::OtherBlockSize
+            | v1::NoMatchReason::Unspecified => name,
+        };
+        Self { name, description }
     }
 }

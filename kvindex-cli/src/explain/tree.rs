@@ -225,7 +225,7 @@ impl Tree<'_> {
             .trust
             .as_ref()
             .map_or(TrustState::Unspecified, v1::Trust::state);
-        let word = tables::trust_name(matched.trust.as_ref());
+        let word = tables::trust_name(matched.trust_state());
         let colour = match state {
             TrustState::Live => Colour::Green,
             TrustState::Suspect => Colour::Red,

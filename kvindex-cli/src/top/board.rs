@@ -1,7 +1,7 @@
 //! Content of the screen, from two samples of the node: counts of the later one, and rates of the time between them.
 
 use kvindex_client::v1::{self, TrustState};
-use serde::Serialize;
+use serde::{Serialize, Serializer};
 use std::collections::BTreeMap;
 
 use super::sampler::Sample;
@@ -53,7 +53,8 @@ pub(super) struct WorkerRow {
     pub(super) tenant: String,
     pub(super) engine: String,
     pub(super) events_from: String,
-    pub(super) trust: &'static str,
+    #[serde(serialize_with = "serialize_trust")]
+    pub(super) trust: TrustState,
     pub(super) reason: String,
     pub(super) lag_ms: u64,
     pub(super) generation: u64,
@@ -61,6 +62,10 @@ pub(super) struct WorkerRow {
     pub(super) blocks: u64,
     /// `None` without an earlier sample, or if the engine restarted since.
     pub(super) batches_per_s: Option<f64>,
+}
+
+fn serialize_trust<S: Serializer>(state: &TrustState, to: S) -> Result<S::Ok, S::Error> {
+    to.serialize_str(trust_name(*state))
 }
 
 /// One shard, as this node sees it.
@@ -185,7 +190,7 @@ fn node_line(
         streams: rows.iter().filter(|row| row.dp_rank.is_some()).count(),
         live: rows
             .iter()
-            .filter(|row| row.trust == TrustState::Live.name())
+            .filter(|row| row.trust == TrustState::Live)
             .count(),
         blocks: rows.iter().map(|row| row.blocks).sum(),
         batches_per_s: before.map(|_| {
@@ -289,7 +294,7 @@ fn worker_rows(now: &Sample, before: Option<EarlierSample<'_>>) -> Vec<WorkerRow
             model: worker.model.clone(),
             tenant: worker.tenant.clone(),
             engine: worker.engine().to_string(),
-            trust: trust_name(None),
+            trust: TrustState::Unspecified,
             ..WorkerRow::default()
         };
         if worker.streams.is_empty() {
@@ -307,7 +312,7 @@ fn worker_rows(now: &Sample, before: Option<EarlierSample<'_>>) -> Vec<WorkerRow
             rows.push(WorkerRow {
                 dp_rank: Some(stream.dp_rank),
                 events_from: stream.endpoint.clone().unwrap_or_else(|| "pushed".into()),
-                trust: trust_name(Some(&trust)),
+                trust: trust.state(),
                 reason: trust.reason,
                 lag_ms: trust.lag_ms,
                 generation: trust.generation,

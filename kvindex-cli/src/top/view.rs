@@ -1,13 +1,16 @@
 //! State of the view: sort order, filter, visible sections, pause and selected row.
 
 use clap::ValueEnum;
+use kvindex_client::v1::TrustState;
 use ratatui::widgets::TableState;
 use std::cmp::Ordering;
 
 use super::board::{Dashboard, WorkerRow};
+use crate::tables::trust_name;
 
 /// Column to sort the workers by.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub(super) enum Column {
     /// By ID
     Worker,
@@ -32,14 +35,7 @@ impl Column {
     }
 
     pub(super) fn name(self) -> &'static str {
-        match self {
-            Self::Worker => "worker",
-            Self::Model => "model",
-            Self::Trust => "trust",
-            Self::Lag => "lag",
-            Self::Blocks => "blocks",
-            Self::Batches => "batches",
-        }
+        self.into()
     }
 
     fn order(self, one: &WorkerRow, other: &WorkerRow) -> Ordering {
@@ -59,11 +55,11 @@ impl Column {
 /// Returns a rank by trust state; 0 is fully trusted.
 fn trust_rank(row: &WorkerRow) -> u8 {
     match row.trust {
-        "live" if row.reason.is_empty() => 0,
-        "live" => 1,
-        "pending" => 2,
-        "rebuilding" => 3,
-        _ => 4,
+        TrustState::Live if row.reason.is_empty() => 0,
+        TrustState::Live => 1,
+        TrustState::Pending => 2,
+        TrustState::Rebuilding => 3,
+        TrustState::Suspect | TrustState::Unspecified => 4,
     }
 }
 
@@ -105,7 +101,7 @@ impl View {
         let filter = self.filter.to_lowercase();
         let has = |text: &str| text.to_lowercase().contains(&filter);
         let wanted = |row: &&WorkerRow| {
-            has(&row.worker_id) || has(&row.model) || has(&row.tenant) || has(row.trust)
+            has(&row.worker_id) || has(&row.model) || has(&row.tenant) || has(trust_name(row.trust))
         };
         let mut rows: Vec<&WorkerRow> = board.workers.iter().filter(wanted).collect();
         rows.sort_by(|one, other| self.sort.order(one, other));
@@ -120,7 +116,7 @@ impl View {
 mod tests {
     use super::*;
 
-    fn row(id: &str, trust: &'static str, lag_ms: u64, blocks: u64) -> WorkerRow {
+    fn row(id: &str, trust: TrustState, lag_ms: u64, blocks: u64) -> WorkerRow {
         WorkerRow {
             worker_id: id.into(),
             model: "Llama".into(),
@@ -134,9 +130,9 @@ mod tests {
     #[test]
     fn rows_are_sorted_by_column_then_by_name() {
         let workers = vec![
-            row("c", "live", 5, 9),
-            row("a", "live", 0, 7),
-            row("b", "suspect", 0, 9),
+            row("c", TrustState::Live, 5, 9),
+            row("a", TrustState::Live, 0, 7),
+            row("b", TrustState::Suspect, 0, 9),
         ];
         let board = Dashboard {
             workers,

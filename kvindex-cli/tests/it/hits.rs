@@ -59,9 +59,9 @@ impl Engine {
             token_ids: tokens[held * BLOCK..chain.len() * BLOCK].into(),
             block_size: BLOCK as u32,
             cache_salt: salt.map(|salt| salt.to_string()),
-            ..event("stored", chain[held..].into())
+            ..event(v1::EventType::Stored, chain[held..].into())
         };
-        let events = [event("removed", evicted), stored];
+        let events = [event(v1::EventType::Removed, evicted), stored];
         (
             held * BLOCK,
             events
@@ -72,9 +72,9 @@ impl Engine {
     }
 }
 
-fn event(kind: &str, block_hashes: Vec<u64>) -> v1::PublishEvent {
+fn event(kind: v1::EventType, block_hashes: Vec<u64>) -> v1::PublishEvent {
     v1::PublishEvent {
-        r#type: v1::EventType::named(kind).into(),
+        r#type: kind.into(),
         block_hashes,
         ..Default::default()
     }
@@ -152,7 +152,7 @@ async fn run_fleet(client: &Client, fault: &str) -> (u64, u64) {
         let (cached, mut events) = engine.serve(&tokens, salt);
         if fault == "cleared caches" {
             engine.cache = empty_cache();
-            events.push(event("cleared", Vec::new()));
+            events.push(event(v1::EventType::Cleared, Vec::new()));
         }
         if fault != "no events" && !(fault == "stale stream" && number == 1 && turn > 0) {
             let batch = v1::PublishRequest {

@@ -7,7 +7,7 @@ use crate::ids::{BatchSeq, Generation, Tier};
 use crate::limits::IndexLimits;
 
 /// Why an owner no longer holds a block.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::FromRepr)]
 pub(crate) enum RemovalCause {
     /// The engine removed the last copy.
     Removed,
@@ -23,15 +23,6 @@ pub(crate) enum RemovalCause {
     Unregistered,
 }
 
-/// All causes, in the order of their numbers.
-const CAUSES: [RemovalCause; 6] = [
-    RemovalCause::Removed,
-    RemovalCause::Cleared,
-    RemovalCause::Restarted,
-    RemovalCause::Purged,
-    RemovalCause::Evicted,
-    RemovalCause::Unregistered,
-];
 const CAUSE_BITS: u32 = 4;
 
 /// Maximum number of distinct tiers. Engines choose tier names freely, so their number must be bounded.
@@ -68,10 +59,7 @@ impl Removal {
 
     pub(crate) fn cause(&self) -> RemovalCause {
         let number = self.tier_and_cause & ((1 << CAUSE_BITS) - 1);
-        CAUSES
-            .get(number as usize)
-            .copied()
-            .unwrap_or(RemovalCause::Removed)
+        RemovalCause::from_repr(number as usize).unwrap_or(RemovalCause::Removed)
     }
 
     fn tier(&self) -> usize {

@@ -1,5 +1,7 @@
 //! Creates a hash profile from engine settings: algorithm, seed and release.
 
+use strum::VariantArray;
+
 use super::vllm::FIXED_SEED;
 use super::{
     Digest, HashProfile, KeyForm, MirrorError, RepeatedItems, SglangFormat, SglangProfile,
@@ -15,19 +17,16 @@ const VLLM_XXHASH: Release = Release::new(0, 14, 0);
 const VLLM_FIXED_SEED: Release = Release::new(0, 29, 0);
 
 impl HashProfile {
-    /// Algorithms accepted by [`HashProfile::parse`].
-    pub const ALGORITHMS: [&str; 6] = [
-        "sha256",
-        "sha256_cbor",
-        "xxhash",
-        "xxhash_cbor",
-        "sglang",
-        "sglang_dynamo",
-    ];
+    /// Returns the algorithms that [`HashProfile::parse`] accepts.
+    pub fn algorithms() -> impl Iterator<Item = &'static str> {
+        let of_vllm = VllmAlgorithm::VARIANTS.iter().map(<&str>::from);
+        let of_sglang = SglangFormat::VARIANTS.iter().map(<&str>::from);
+        of_vllm.chain(of_sglang)
+    }
 
     /// Creates a profile from an engine's settings:
     ///
-    /// - `algorithm`: one of [`HashProfile::ALGORITHMS`].
+    /// - `algorithm`: one of [`HashProfile::algorithms`].
     /// - `hash_seed`: the engine's `PYTHONHASHSEED`.
     /// - `none_hash`: if the seed is unknown, vLLM's `NONE_HASH` in hex.
     /// - `release`: the engine's release; `None` means the newest.
@@ -49,23 +48,15 @@ impl HashProfile {
         none_hash: Option<&str>,
         release: Option<Release>,
     ) -> Result<Self, MirrorError> {
-        let vllm = VllmAlgorithm::ALL
-            .into_iter()
-            .find(|known| known.name() == algorithm);
-        let format = match (vllm, algorithm) {
-            (Some(algorithm), _) => return vllm_profile(algorithm, hash_seed, none_hash, release),
-            (None, "sglang") => SglangFormat::Default,
-            (None, "sglang_dynamo") => SglangFormat::Dynamo,
-            (None, other) => {
-                let message = format!(
-                    "is {other:?}, must be one of {}",
-                    Self::ALGORITHMS.join(", ")
-                );
-                return Err(MirrorError {
-                    field: "algorithm",
-                    message,
-                });
-            }
+        if let Ok(algorithm) = algorithm.parse::<VllmAlgorithm>() {
+            return vllm_profile(algorithm, hash_seed, none_hash, release);
+        }
+        let Ok(format) = algorithm.parse::<SglangFormat>() else {
+            let known = Vec::from_iter(Self::algorithms()).join(", ");
+            return Err(MirrorError {
+                field: "algorithm",
+                message: format!("is {algorithm:?}, must be one of {known}"),
+            });
         };
         let unused = [("hash_seed", hash_seed), ("none_hash", none_hash)];
         if let Some((field, _)) = unused.into_iter().find(|(_, value)| value.is_some()) {

@@ -7,12 +7,25 @@ use super::{MirrorHash, MirrorPrompt};
 use crate::hash::EngineBlockHash;
 
 /// Value of `format` in SGLang's `--kv-events-config`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
+#[derive(
+    Debug,
+    Clone,
+    Copy,
+    PartialEq,
+    Eq,
+    Hash,
+    Default,
+    strum::EnumString,
+    strum::IntoStaticStr,
+    strum::VariantArray,
+)]
 pub enum SglangFormat {
     /// The page hash. Since 0.5.23, combined with the extra key if a LoRA name is registered for it.
     #[default]
+    #[strum(serialize = "sglang")]
     Default,
     /// The page hash, combined with the extra key and the cache salt if there are any.
+    #[strum(serialize = "sglang_dynamo")]
     Dynamo,
 }
 

@@ -10,7 +10,18 @@ use crate::engine::Release;
 use crate::hash::EngineBlockHash;
 
 /// Value of `--prefix-caching-hash-algo`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(
+    Debug,
+    Clone,
+    Copy,
+    PartialEq,
+    Eq,
+    Hash,
+    strum::EnumString,
+    strum::IntoStaticStr,
+    strum::VariantArray,
+)]
+#[strum(serialize_all = "snake_case")]
 pub enum VllmAlgorithm {
     /// SHA-256 of a pickle. The default.
     Sha256,
@@ -23,23 +34,10 @@ pub enum VllmAlgorithm {
 }
 
 impl VllmAlgorithm {
-    /// All algorithms.
-    pub const ALL: [Self; 4] = [
-        Self::Sha256,
-        Self::Sha256Cbor,
-        Self::Xxhash,
-        Self::XxhashCbor,
-    ];
-
     /// Returns vLLM's name of the algorithm.
     #[must_use]
     pub fn name(self) -> &'static str {
-        match self {
-            Self::Sha256 => "sha256",
-            Self::Sha256Cbor => "sha256_cbor",
-            Self::Xxhash => "xxhash",
-            Self::XxhashCbor => "xxhash_cbor",
-        }
+        self.into()
     }
 
     /// Returns true if the algorithm hashes a pickle, which depends on object identity; see [`RepeatedItems`].

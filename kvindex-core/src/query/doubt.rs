@@ -1,10 +1,22 @@
 //! Doubts: ambiguities in an engine's events that can make a match too long or too short.
 
-use std::fmt;
+use strum::VariantArray;
 
 /// A reason why a match may differ from the engine's actual cache although every event was applied.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-#[non_exhaustive]
+#[derive(
+    Debug,
+    Clone,
+    Copy,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Hash,
+    strum::Display,
+    strum::IntoStaticStr,
+    strum::VariantArray,
+)]
+#[strum(serialize_all = "snake_case")]
 pub enum Doubt {
     /// Requests to this engine may use features that change block hashes but do not appear in events: SGLang's
     /// `extra_key`, salts and images in old versions, an adapter loaded from another path. Equal tokens may then have
@@ -33,38 +45,11 @@ pub enum Doubt {
     ExternalStore,
 }
 
-/// All doubts, in the order of their definition.
-const ALL: [Doubt; 8] = [
-    Doubt::HiddenIdentity,
-    Doubt::RepeatedReports,
-    Doubt::UnknownGroups,
-    Doubt::UnplacedBlocks,
-    Doubt::SilentClear,
-    Doubt::GuessedChunk,
-    Doubt::OtherBlockSize,
-    Doubt::ExternalStore,
-];
-
 impl Doubt {
     /// Returns the name used in APIs, in snake case.
     #[must_use]
     pub fn name(self) -> &'static str {
-        match self {
-            Self::HiddenIdentity => "hidden_identity",
-            Self::RepeatedReports => "repeated_reports",
-            Self::UnknownGroups => "unknown_groups",
-            Self::UnplacedBlocks => "unplaced_blocks",
-            Self::SilentClear => "silent_clear",
-            Self::GuessedChunk => "guessed_chunk",
-            Self::OtherBlockSize => "other_block_size",
-            Self::ExternalStore => "external_store",
-        }
-    }
-
-    /// Returns the doubt with this name; `None` if it is unknown.
-    #[must_use]
-    pub fn from_name(name: &str) -> Option<Self> {
-        ALL.into_iter().find(|doubt| doubt.name() == name)
+        self.into()
     }
 
     /// Returns a one-sentence description.
@@ -108,12 +93,6 @@ impl Doubt {
     }
 }
 
-impl fmt::Display for Doubt {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.name())
-    }
-}
-
 /// A set of [`Doubt`]s.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Doubts(u16);
@@ -133,7 +112,10 @@ impl Doubts {
 
     /// Returns the doubts in the order of their definition.
     pub fn iter(self) -> impl Iterator<Item = Doubt> {
-        ALL.into_iter().filter(move |doubt| self.contains(*doubt))
+        Doubt::VARIANTS
+            .iter()
+            .copied()
+            .filter(move |doubt| self.contains(*doubt))
     }
 
     pub(crate) fn insert(&mut self, doubt: Doubt) {
@@ -160,17 +142,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn doubts_are_listed_in_order_and_found_by_name() {
+    fn doubts_are_listed_in_order() {
         let mut doubts = Doubts::default();
         doubts.insert(Doubt::SilentClear);
         doubts.insert(Doubt::RepeatedReports);
         let names: Vec<&str> = doubts.iter().map(Doubt::name).collect();
         assert_eq!(names, ["repeated_reports", "silent_clear"]);
         assert!(!doubts.contains(Doubt::UnknownGroups) && !doubts.is_empty());
-        assert!(
-            ALL.iter()
-                .all(|doubt| Doubt::from_name(doubt.name()) == Some(*doubt))
-        );
-        assert_eq!(Doubt::from_name("of another version"), None);
     }
 }

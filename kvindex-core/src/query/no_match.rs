@@ -12,7 +12,10 @@ use crate::tree::owner_set::LAST_TIER;
 const MAX_LISTED_MODELS: usize = 10;
 
 /// Why a query cannot match, whatever the content of its prompt is.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[derive(
+    Debug, Clone, PartialEq, Eq, thiserror::Error, strum::IntoStaticStr, strum::VariantNames,
+)]
+#[strum(serialize_all = "snake_case")]
 pub enum NoMatch {
     /// No worker of the query's tenant serves its model.
     #[error("no worker serves this model; {}", model_list(known, *more))]
@@ -49,26 +52,10 @@ pub enum NoMatch {
 }
 
 impl NoMatch {
-    /// All values of [`Self::name`].
-    pub const NAMES: [&str; 5] = [
-        "unknown_model",
-        "filtered_out",
-        "short_prompt",
-        "unknown_adapter",
-        "other_block_size",
-    ];
-
     /// Returns the name of the reason, as in the API and in metrics.
     #[must_use]
     pub fn name(&self) -> &'static str {
-        let [model, filter, short, adapter, size] = Self::NAMES;
-        match self {
-            Self::UnknownModel { .. } => model,
-            Self::FilteredOut => filter,
-            Self::ShortPrompt { .. } => short,
-            Self::UnknownAdapter => adapter,
-            Self::OtherBlockSize { .. } => size,
-        }
+        self.into()
     }
 }
 

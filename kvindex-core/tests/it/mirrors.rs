@@ -13,6 +13,7 @@ use kvindex_core::{BlockStored, EngineBlockHash};
 use proptest::prelude::*;
 use serde_json::Value;
 use sha2::{Digest as _, Sha256};
+use strum::VariantArray;
 
 /// The code that generated a vector.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -491,7 +492,7 @@ proptest! {
         size in 1usize..9,
         lookahead in 0usize..4,
         (cut, at) in (0usize..60, 0usize..60),
-        algorithm in prop::sample::select(VllmAlgorithm::ALL.to_vec()),
+        algorithm in prop::sample::select(VllmAlgorithm::VARIANTS.to_vec()),
     ) {
         let none_hash = algorithm.none_hash("0");
         let keys = KeyForm::Tagged;

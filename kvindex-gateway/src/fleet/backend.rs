@@ -66,9 +66,11 @@ impl RankRef<'_> {
 
 impl Backend {
     fn new(worker: &v1::Worker, authority: String) -> Self {
-        let kind = EngineKind::ALL
-            .into_iter()
-            .find(|kind| kind.name() == worker.engine().name());
+        let kind = match worker.engine() {
+            v1::EngineKind::Unspecified => EngineKind::default(),
+            v1::EngineKind::Vllm => EngineKind::Vllm,
+            v1::EngineKind::Sglang => EngineKind::Sglang,
+        };
         let names = |served: &v1::Served| ServedModels {
             names: served.names.clone(),
             adapters: served.adapters.clone(),
@@ -81,7 +83,7 @@ impl Backend {
             },
             model: EngineModel {
                 indexed: Some(worker.model.clone()).filter(|model| !model.is_empty()),
-                kind: kind.unwrap_or_default(),
+                kind,
                 served: worker.served.as_ref().map(names),
             },
             role: Role::of_label(worker.role.as_deref()),

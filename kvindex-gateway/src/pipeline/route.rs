@@ -2,7 +2,9 @@
 
 use kvindex_client::{CallError, Reservation, v1};
 use kvindex_core::EngineKind;
-use kvindex_scheduler::{Cached, Candidate, EngineId, Placement, Reason, Request, Role, Target};
+use kvindex_scheduler::{
+    Cached, Candidate, EngineId, Placement, Policy, Reason, Request, Role, Target,
+};
 use prost::Message;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -263,7 +265,7 @@ impl Routing<'_> {
             } else {
                 0
             }),
-            policy: v1::SchedulePolicy::named(local.policy.name()).into(),
+            policy: schedule_policy(local.policy).into(),
             fallbacks: local.fallbacks as u32,
             always_split: local.always_split,
             scope: prompt.caller.map_or(0, |caller| caller.scope),
@@ -336,11 +338,10 @@ impl Routing<'_> {
                 return Err("index_unavailable");
             }
         };
-        if let Some(reason) = Outcome::BLIND_REASONS
-            .into_iter()
-            .find(|reason| *reason == response.blind().name())
-        {
-            self.prompt.set_blind(reason);
+        match response.blind() {
+            v1::BlindReason::Unspecified => {}
+            v1::BlindReason::NotIndexed => self.prompt.set_blind("not_indexed"),
+            v1::BlindReason::Suspect => self.prompt.set_blind("suspect"),
         }
         let Some(route) = self.route_of(response) else {
             reservation.cancel();
@@ -418,9 +419,7 @@ impl Routing<'_> {
                 .iter()
                 .find(|rank| rank.dp_rank == chosen.dp_rank && has_name(rank.name))
         };
-        let reason = Reason::ALL
-            .into_iter()
-            .find(|it| it.name() == response.reason().name());
+        let reason = scheduler_reason(response.reason());
         let target = |chosen| Some(self.target(rank_of(&chosen)?, chosen));
         Some(Route {
             prefill: target(response.engine?)?,
@@ -434,7 +433,7 @@ impl Routing<'_> {
                 .filter_map(|it| Some(Arc::clone(rank_of(it)?.engine)))
                 .collect(),
             best_match: response.best_match_tokens,
-            reason: reason.unwrap_or(Reason::LeastLoaded),
+            reason,
             held: Duration::from_millis(response.held_ms.into()),
             has_alternatives: self.has_alternatives(),
         })
@@ -471,5 +470,24 @@ impl Routing<'_> {
             unmatched: self.prompt.outcome.reason().unwrap_or_default().into(),
             ..v1::Reservation::default()
         })
+    }
+}
+
+fn schedule_policy(policy: Policy) -> v1::SchedulePolicy {
+    match policy {
+        Policy::Cost => v1::SchedulePolicy::Cost,
+        Policy::Random => v1::SchedulePolicy::Random,
+        Policy::LengthBuckets => v1::SchedulePolicy::LengthBuckets,
+    }
+}
+
+fn scheduler_reason(reason: v1::ScheduleReason) -> Reason {
+    match reason {
+        v1::ScheduleReason::BestMatch => Reason::BestMatch,
+        v1::ScheduleReason::BestMatchBusy => Reason::BestMatchBusy,
+        v1::ScheduleReason::SameConversation => Reason::SameConversation,
+        v1::ScheduleReason::Random => Reason::Random,
+        v1::ScheduleReason::LengthBucket => Reason::LengthBucket,
+        v1::ScheduleReason::LeastLoaded | v1::ScheduleReason::Unspecified => Reason::LeastLoaded,
     }
 }

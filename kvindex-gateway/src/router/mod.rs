@@ -35,6 +35,7 @@ use crate::server::Server;
 use crate::serving::serve_until_failure;
 use crate::status::{PickRecord, admin_server};
 use forward::{Attempt, Failure, headers_for_engine, insert};
+use strum::VariantArray;
 
 /// Maximum number of engines tried for a request.
 const MAX_ATTEMPTS: usize = 3;
@@ -117,7 +118,10 @@ impl Router {
             let server = admin_server(&self.pipeline, Routes::new());
             tasks.spawn("admin port", server.serve(admin, std::future::pending()));
         }
-        let paths = Api::ALL.map(Api::path).into_iter().chain(OTHER_PATHS);
+        let paths = Api::VARIANTS
+            .iter()
+            .map(|api| api.path())
+            .chain(OTHER_PATHS);
         let routes = paths
             .fold(Routes::new(), |routes, path| {
                 routes.route(path, post(forward_request))
@@ -415,7 +419,7 @@ async fn unknown_route(State(router): State<Arc<Router>>, request: Request) -> R
             "the router does not forward WebSockets; use a gateway with the endpoint picker",
         )
     } else {
-        let paths = Api::ALL.map(Api::path).join(", ");
+        let paths = Vec::from_iter(Api::VARIANTS.iter().map(|api| api.path())).join(", ");
         Refusal::new(
             404,
             "other_route",

@@ -14,7 +14,8 @@ use crate::config::Config;
 use kvindex_net::Host;
 
 /// A right. No right includes another.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::EnumString, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub(crate) enum Right {
     /// Query, list workers, and watch changes.
     Read,
@@ -27,16 +28,9 @@ pub(crate) enum Right {
 }
 
 impl Right {
-    pub(super) const ALL: [Self; 4] = [Self::Read, Self::Publish, Self::Admin, Self::Metrics];
-
     /// Returns the right's name in the access file.
     pub(crate) fn name(self) -> &'static str {
-        match self {
-            Self::Read => "read",
-            Self::Publish => "publish",
-            Self::Admin => "admin",
-            Self::Metrics => "metrics",
-        }
+        self.into()
     }
 }
 

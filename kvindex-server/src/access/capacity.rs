@@ -10,6 +10,7 @@ use std::fmt;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use strum::VariantArray;
 use tokio::sync::Semaphore;
 
 use crate::config::Config;
@@ -47,7 +48,7 @@ impl fmt::Display for Account {
 }
 
 /// Something of which the node has a limited amount.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::VariantArray)]
 pub(crate) enum Resource {
     /// Calls that are not completely answered, without streams.
     Calls,
@@ -61,16 +62,12 @@ pub(crate) enum Resource {
     AnswerBytes,
 }
 
-const RESOURCES: [Resource; 5] = [
-    Resource::Calls,
-    Resource::Streams,
-    Resource::TokenizeCalls,
-    Resource::RequestBytes,
-    Resource::AnswerBytes,
-];
+/// An amount of each resource, in the order of their definition.
+type Amounts = [usize; Resource::VARIANTS.len()];
 
-/// An amount of each resource, in the order of [`RESOURCES`].
-type Amounts = [usize; RESOURCES.len()];
+fn amounts_of(amount: impl Fn(Resource) -> usize) -> Amounts {
+    std::array::from_fn(|at| amount(Resource::VARIANTS[at]))
+}
 
 impl Resource {
     /// Returns how much an account may hold for each unit that is free. With 1, an account without competition gets
@@ -151,7 +148,7 @@ struct AccountUsage {
 impl Capacity {
     /// Creates the capacity that `config` allows. `in_flight` follows the number of open calls.
     pub(crate) fn new(config: &Config, in_flight: Gauge) -> Arc<Self> {
-        let limits = RESOURCES.map(|resource| match resource {
+        let limits = amounts_of(|resource| match resource {
             Resource::Calls => config.access.open_calls,
             Resource::Streams => config.limits.streams,
             Resource::TokenizeCalls => MAX_TOKENIZE_CALLS,
@@ -227,7 +224,7 @@ impl Capacity {
 pub(crate) struct CallBudget {
     capacity: Arc<Capacity>,
     account: Account,
-    held: [AtomicUsize; RESOURCES.len()],
+    held: [AtomicUsize; Resource::VARIANTS.len()],
     is_long: AtomicBool,
 }
 
@@ -313,7 +310,7 @@ impl CallBudget {
 
 impl Drop for CallBudget {
     fn drop(&mut self) {
-        let amounts = RESOURCES.map(|resource| self.held(resource));
+        let amounts = amounts_of(|resource| self.held(resource));
         if amounts != Amounts::default() {
             self.capacity.release(&self.account, amounts);
         }

@@ -422,8 +422,7 @@ fn engines(entries: &[String]) -> Result<Vec<HostPattern>, InvalidField> {
 
 fn rights(words: &[String]) -> Result<Vec<Right>, InvalidField> {
     let right = |word: &String| {
-        let found = Right::ALL.into_iter().find(|right| right.name() == word);
-        found.ok_or_else(|| {
+        word.parse::<Right>().map_err(|_| {
             InvalidField::new(
                 "rights",
                 format!("{word:?} is not one of read, publish, admin, metrics"),

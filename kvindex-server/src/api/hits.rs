@@ -4,6 +4,7 @@ use kvindex_core::limits::MAX_PROMPT_TOKENS;
 use kvindex_core::replication::NodeId;
 use kvindex_core::{DpRank, WorkerId};
 use kvindex_proto::v1;
+use strum::VariantArray;
 
 use super::Api;
 use super::arrived::Arrived;
@@ -210,13 +211,16 @@ fn model_hits(
 ) -> v1::ModelHits {
     let total = timeline.total();
     let bin = |bin: Bin| v1::TokenBin {
-        name: v1::TokenFate::named(bin.name()).into(),
+        name: v1::TokenFate::from(bin).into(),
         description: bin.description().into(),
         tokens: total.tokens(bin),
     };
     let period = |(start_ms, counts): (u64, &HitCounts)| v1::HitPeriod {
         start_ms,
-        tokens: Bin::ALL.map(|bin| counts.tokens(bin)).into(),
+        tokens: Bin::VARIANTS
+            .iter()
+            .map(|&bin| counts.tokens(bin))
+            .collect(),
     };
     let prefix_break = |(token, prompts): &(u32, f64)| v1::PrefixBreak {
         token: *token,
@@ -244,7 +248,7 @@ fn model_hits(
             .collect(),
         hit_rate: total.hit_rate(),
         prompt_tokens: total.prompt_tokens(),
-        bins: Bin::ALL.map(bin).into(),
+        bins: Bin::VARIANTS.iter().copied().map(bin).collect(),
         periods: timeline
             .periods()
             .filter(|(_, counts)| counts.prompt_tokens() > 0)
@@ -276,11 +280,33 @@ fn model_hits(
 }
 
 fn request_group(scope: &QueryScope, requests: f64, tokens: f64) -> v1::RequestGroup {
-    let (kind, reason) = scope.names();
+    let kind = match scope {
+        QueryScope::Whole => v1::RequestKind::Matched,
+        QueryScope::KnownBeginning | QueryScope::PartialPrompt => v1::RequestKind::Estimated,
+        QueryScope::Unmatched(_) => v1::RequestKind::Unmatched,
+    };
     v1::RequestGroup {
-        kind: v1::RequestKind::named(kind).into(),
-        reason: reason.into(),
+        kind: kind.into(),
+        reason: scope.reason().into(),
         requests: requests.round() as u64,
         tokens: tokens.round() as u64,
+    }
+}
+
+impl From<Bin> for v1::TokenFate {
+    fn from(bin: Bin) -> Self {
+        match bin {
+            Bin::Reused => Self::Reused,
+            Bin::Unused => Self::Unused,
+            Bin::AtChosen => Self::AtChosen,
+            Bin::Elsewhere => Self::Elsewhere,
+            Bin::Unreported => Self::Unreported,
+            Bin::Evicted => Self::Evicted,
+            Bin::Cleared => Self::Cleared,
+            Bin::NeverSeen => Self::NeverSeen,
+            Bin::PartialBlock => Self::PartialBlock,
+            Bin::NotQueried => Self::NotQueried,
+            Bin::Unknown => Self::Unknown,
+        }
     }
 }

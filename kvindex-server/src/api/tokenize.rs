@@ -13,6 +13,7 @@ use kvindex_proto::v1;
 use serde_json::json;
 use std::collections::BTreeSet;
 use std::time::Duration;
+use strum::VariantArray;
 
 use super::Api;
 use super::error::{ApiError, ApiErrorKind};
@@ -252,21 +253,23 @@ fn read_body(request: &v1::TokenizeRequest) -> Result<(EngineApi, RequestBody), 
     if !request.model.is_empty() {
         body.set("model", json!(request.model).to_string());
     }
-    let api = if request.api == v1::RequestApi::Unspecified as i32 {
-        let fields =
-            "has no prompt; expected messages, prompt, input, text, token_ids or input_ids";
-        EngineApi::of_body(&body).ok_or_else(|| ApiError::invalid("request", fields))?
-    } else {
-        let names = || {
-            format!(
-                "must be one of {}",
-                EngineApi::ALL.map(EngineApi::name).join(", ")
-            )
-        };
-        let named = EngineApi::ALL
-            .into_iter()
-            .find(|api| api.name() == request.api().name());
-        named.ok_or_else(|| ApiError::invalid("api", names()))?
+    let api = match v1::RequestApi::try_from(request.api) {
+        Ok(v1::RequestApi::Unspecified) => {
+            let fields =
+                "has no prompt; expected messages, prompt, input, text, token_ids or input_ids";
+            EngineApi::of_body(&body).ok_or_else(|| ApiError::invalid("request", fields))?
+        }
+        Ok(v1::RequestApi::Chat) => EngineApi::Chat,
+        Ok(v1::RequestApi::Completions) => EngineApi::Completions,
+        Ok(v1::RequestApi::Responses) => EngineApi::Responses,
+        Ok(v1::RequestApi::Messages) => EngineApi::Messages,
+        Ok(v1::RequestApi::VllmGenerate) => EngineApi::VllmGenerate,
+        Ok(v1::RequestApi::SglangGenerate) => EngineApi::SglangGenerate,
+        Err(_) => {
+            let names = Vec::from_iter(EngineApi::VARIANTS.iter().map(|api| api.name()));
+            let rule = format!("must be one of {}", names.join(", "));
+            return Err(ApiError::invalid("api", rule));
+        }
     };
     Ok((api, body))
 }

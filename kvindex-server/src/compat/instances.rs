@@ -23,8 +23,7 @@ pub(super) struct RankRegistration<'a> {
     pub(super) tenant: &'a str,
     pub(super) rank: u32,
     pub(super) model: &'a str,
-    /// `vllm` or `sglang`.
-    pub(super) engine: &'static str,
+    pub(super) engine: v1::EngineKind,
     pub(super) endpoint: &'a str,
     pub(super) replay_endpoint: &'a str,
     pub(super) block_size: Option<u32>,
@@ -44,15 +43,14 @@ pub(super) fn parse_rank(worker_id: &str) -> Option<u32> {
 }
 
 /// Returns the engine for a registration's `type`.
-pub(super) fn engine_of(kind: &str) -> Result<&'static str, Refusal> {
-    match kind.to_ascii_lowercase().as_str() {
-        "vllm" => Ok("vllm"),
-        "sglang" => Ok("sglang"),
-        _ => Err(Refusal::of_field(
+pub(super) fn engine_of(kind: &str) -> Result<v1::EngineKind, Refusal> {
+    match kind.to_ascii_lowercase().parse() {
+        Ok(v1::EngineKind::Unspecified) | Err(_) => Err(Refusal::of_field(
             "type",
             "unsupported",
             format!("is {kind:?}, must be vLLM or SGLang"),
         )),
+        Ok(engine) => Ok(engine),
     }
 }
 
@@ -73,7 +71,7 @@ impl RankRegistration<'_> {
             worker_id: worker_id(tenant, self.instance, self.rank),
             model: self.model.into(),
             tenant: tenant.into(),
-            engine: v1::EngineKind::named(self.engine).into(),
+            engine: self.engine.into(),
             labels: self.labels(),
             streams: vec![v1::StreamSource {
                 dp_rank: self.rank,

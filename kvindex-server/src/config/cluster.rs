@@ -17,10 +17,7 @@ use kvindex_net::{AddressScope, HostPort};
 /// Number of shards of a new cluster if none is configured.
 pub const DEFAULT_SHARDS: u16 = 8;
 
-const LOG_STORES: [(&str, BackendKind); 2] = [
-    ("segments", BackendKind::Segments),
-    ("sled", BackendKind::Sled),
-];
+const LOG_STORES: [BackendKind; 2] = [BackendKind::Segments, BackendKind::Sled];
 
 section! {
     /// Configuration of a node's cluster and storage.

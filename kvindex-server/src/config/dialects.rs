@@ -1,6 +1,7 @@
 //! Keys for the APIs of other indexers on the public port. All are off by default.
 
 use kvindex_core::limits::MAX_BLOCK_SIZE;
+use strum::VariantArray;
 
 use super::ConfigError;
 use super::forms::{Count, LIST, OneOf, Text, ValueSyntax};
@@ -17,7 +18,7 @@ section! {
         /// What InferNex's l3_hit_ratio counts: pool (the prefix in the whole pool) or segment (only in the pod's own
         /// part of it, as in InferNex).
         pub infernex_l3: L3Source =
-            "compat.infernex_l3", "pool", OneOf(&[("pool", L3Source::Pool), ("segment", L3Source::Segment)]);
+            "compat.infernex_l3", "pool", OneOf(L3Source::VARIANTS);
         /// Model for dialect requests that name none.
         pub model: String = "compat.model", "", Text;
         /// Tenant for dialect requests that name none. Without a value: the token's only tenant, or default.
@@ -29,7 +30,10 @@ section! {
 }
 
 /// The blocks that count for a pod in InferNex's `l3_hit_ratio`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, strum::EnumString, strum::IntoStaticStr, strum::VariantArray,
+)]
+#[strum(serialize_all = "snake_case")]
 pub enum L3Source {
     /// All blocks in the pool.
     Pool,

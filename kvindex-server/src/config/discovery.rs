@@ -4,16 +4,27 @@ use std::time::Duration;
 
 use kvindex_kubernetes::{DiscoveryConfig, LabelKeys, PortRef, PortSettings, Selector};
 use kvindex_net::IpFamily;
+use strum::VariantArray;
 
 use super::ConfigError;
 use super::forms::{Name, OneOf, Optional, Parsed, Text, Time};
 use super::keys::{FromKeys, Key, Section, Shown, section};
 use super::load::Reader;
 
+/// Where engines are discovered.
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, strum::EnumString, strum::IntoStaticStr, strum::VariantArray,
+)]
+#[strum(serialize_all = "snake_case")]
+enum DiscoverySource {
+    Off,
+    Kubernetes,
+}
+
 section! {
     pub(super) struct DiscoveryKeys {
         /// Where to discover engines: off or kubernetes. Outside a cluster, KUBECONFIG selects the API server.
-        enabled: bool = "discovery.source", "off", OneOf(&[("off", false), ("kubernetes", true)]), essential, live;
+        source: DiscoverySource = "discovery.source", "off", OneOf(DiscoverySource::VARIANTS), essential, live;
         /// Namespace to search; * for all. Without a value: the node's own.
         namespace: Option<String> = "discovery.namespace", "", Optional("", Text), live;
         /// Label selector for engine pods, such as a=b,c=d; with a service selector as well, pods that match either.
@@ -35,7 +46,7 @@ section! {
         /// Tenant of discovered engines.
         tenant: String = "discovery.tenant", "default", Name, live;
         /// Preferred address family if a pod or this node has several addresses: any, ipv4 or ipv6.
-        family: IpFamily = "server.ip_family", "any", OneOf(&IpFamily::ALL);
+        family: IpFamily = "server.ip_family", "any", OneOf(IpFamily::VARIANTS);
     }
 }
 
@@ -43,13 +54,14 @@ impl FromKeys for DiscoveryConfig {
     type Keys = DiscoveryKeys;
 
     fn from_keys(keys: DiscoveryKeys, from: &Reader) -> Result<Self, ConfigError> {
-        if keys.enabled && keys.service_selector.is_none() && keys.pod_selector.is_none() {
+        let enabled = keys.source == DiscoverySource::Kubernetes;
+        if enabled && keys.service_selector.is_none() && keys.pod_selector.is_none() {
             let reason = "needs discovery.pod_selector or discovery.service_selector, or both: without them every pod \
                           would be treated as an engine";
             return Err(from.invalid("discovery.source", "kubernetes", reason));
         }
         Ok(Self {
-            enabled: keys.enabled,
+            enabled,
             namespace: keys.namespace,
             pod_selector: keys.pod_selector,
             service_selector: keys.service_selector,
@@ -69,7 +81,11 @@ impl FromKeys for DiscoveryConfig {
     fn to_keys(&self) -> DiscoveryKeys {
         let config = self.clone();
         DiscoveryKeys {
-            enabled: config.enabled,
+            source: if config.enabled {
+                DiscoverySource::Kubernetes
+            } else {
+                DiscoverySource::Off
+            },
             namespace: config.namespace,
             pod_selector: config.pod_selector,
             service_selector: config.service_selector,

@@ -121,38 +121,32 @@ impl ValueSyntax<bool> for Switch {
     }
 }
 
-/// One of several words.
-pub(super) struct OneOf<T: 'static>(pub(super) &'static [(&'static str, T)]);
+/// The name of one of these values of an enum.
+pub(super) struct OneOf<T: 'static>(pub(super) &'static [T]);
 
-impl<T: Copy + PartialEq> ValueSyntax<T> for OneOf<T> {
+impl<T: Copy + Into<&'static str>> OneOf<T> {
+    fn words(&self) -> Vec<&'static str> {
+        self.0.iter().map(|&value| value.into()).collect()
+    }
+}
+
+impl<T: Copy + FromStr + Into<&'static str> + PartialEq> ValueSyntax<T> for OneOf<T> {
     const PLACEHOLDER: &'static str = "WORD";
 
     fn parse(&self, text: &str) -> Result<T, String> {
-        let found = self
-            .0
-            .iter()
-            .find(|(word, _)| *word == text)
-            .map(|(_, value)| *value);
-        let words = || {
-            self.0
-                .iter()
-                .map(|(word, _)| *word)
-                .collect::<Vec<_>>()
-                .join(", ")
-        };
-        found.ok_or_else(|| format!("must be one of {}", words()))
+        match text.parse::<T>() {
+            Ok(value) if self.0.contains(&value) => Ok(value),
+            _ => Err(format!("must be one of {}", self.words().join(", "))),
+        }
     }
 
     fn print(&self, value: &T) -> String {
-        self.0
-            .iter()
-            .find(|(_, known)| known == value)
-            .map_or("", |(word, _)| word)
-            .into()
+        let word: &str = (*value).into();
+        word.to_owned()
     }
 
     fn schema(&self) -> Value {
-        json!({"enum": Vec::from_iter(self.0.iter().map(|(word, _)| word))})
+        json!({"enum": self.words()})
     }
 }
 

@@ -2,6 +2,7 @@
 
 use kvindex_core::command::GapPolicy;
 use std::time::Duration;
+use strum::VariantArray;
 
 use super::ConfigError;
 use super::cluster::DEFAULT_SHARDS;
@@ -13,11 +14,6 @@ use super::load::Reader;
 /// Minimum size of the backlog, so that a single large batch fits.
 const MIN_BACKLOG_BYTES: u64 = 16 << 20;
 
-const GAP_POLICIES: [(&str, GapPolicy); 2] = [
-    ("purge", GapPolicy::Purge),
-    ("keep_as_suspect", GapPolicy::KeepAsSuspect),
-];
-
 section! {
     /// Configuration of receiving events.
     #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -26,7 +22,7 @@ section! {
         pub threads: usize => cores().div_ceil(4).min(DEFAULT_SHARDS.into());
         /// What to do with a worker's blocks when lost events cannot be recovered: purge or keep_as_suspect. A worker's
         /// own definition takes precedence.
-        pub gap_policy: GapPolicy = "ingest.gap_policy", "purge", OneOf(&GAP_POLICIES);
+        pub gap_policy: GapPolicy = "ingest.gap_policy", "purge", OneOf(GapPolicy::VARIANTS);
         /// Time without events after which an engine's last batch is requested again.
         pub idle_poll: Duration => kvindex_ingest::IngestConfig::default().idle_poll;
         /// Timeout for the first and for each further batch of a replay; ten times that in total.

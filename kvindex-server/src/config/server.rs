@@ -1,6 +1,7 @@
 //! Keys for a node's logs, metrics listener and status page.
 
 use std::net::SocketAddr;
+use strum::VariantArray;
 
 use super::ConfigError;
 use super::forms::{Count, Listen, OneOf, Optional, Switch, Text};
@@ -8,15 +9,16 @@ use super::keys::{Key, Section, Shown, section};
 use super::load::Reader;
 
 /// Format of log lines.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, strum::EnumString, strum::IntoStaticStr, strum::VariantArray,
+)]
+#[strum(serialize_all = "snake_case")]
 pub enum LogFormat {
     /// Readable text.
     Text,
     /// One JSON object per line.
     Json,
 }
-
-const LOG_FORMATS: [(&str, LogFormat); 2] = [("text", LogFormat::Text), ("json", LogFormat::Json)];
 
 // The default filter suppresses messages of libraries about each late heartbeat, refused request or written table,
 // because kvindex logs their consequences itself.
@@ -25,7 +27,7 @@ section! {
     #[derive(Debug, Clone, PartialEq, Eq)]
     pub struct LogConfig {
         /// Format of log lines: text or json.
-        pub format: LogFormat = "server.log_format", "text", OneOf(&LOG_FORMATS);
+        pub format: LogFormat = "server.log_format", "text", OneOf(LogFormat::VARIANTS);
         /// Log filter, such as info or kvindex=debug.
         pub filter: String = "server.log_filter",
             "info,openraft=error,kube_runtime=error,kube_client=off", Text, essential, live;

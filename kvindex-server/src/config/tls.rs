@@ -7,6 +7,7 @@ use super::forms::{FilePath, OneOf, Optional, Text};
 use super::keys::{FromKeys, Key, Section, Shown, section};
 use super::load::Reader;
 use kvindex_net::{ClientAuth, Host, TlsFile, TlsFiles};
+use strum::VariantArray;
 
 /// Configuration of TLS.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -45,7 +46,7 @@ section! {
         client_ca: Option<PathBuf> = "tls.client_ca", "", Optional("", FilePath);
         /// Whether clients must present a certificate: require or optional. Without a value: require, if client_ca is
         /// set.
-        client_auth: Option<ClientAuth> = "tls.client_auth", "", Optional("", OneOf(&ClientAuth::ALL));
+        client_auth: Option<ClientAuth> = "tls.client_auth", "", Optional("", OneOf(ClientAuth::VARIANTS));
         /// Certificate of this node for connections between nodes, PEM, valid for server and client use.
         peer_cert: Option<PathBuf> = "tls.peer_cert", "", Optional("", FilePath);
         /// Private key of peer_cert, PEM.

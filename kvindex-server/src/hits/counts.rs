@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use strum::VariantArray;
 
 use super::RETENTION_MS;
 use super::curve::{CurvePoint, CurveSums};
@@ -12,7 +13,8 @@ const MINUTE_MS: u64 = 60_000;
 const HOUR_MS: u64 = 60 * MINUTE_MS;
 
 /// What became of a prompt token. The first bin that applies counts.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::IntoStaticStr, strum::VariantArray)]
+#[strum(serialize_all = "snake_case")]
 #[allow(missing_docs)] // see `description`
 pub enum Bin {
     Reused,
@@ -33,46 +35,27 @@ pub enum Bin {
 }
 
 impl Bin {
-    /// All bins, in order.
-    pub const ALL: [Self; 11] = [
-        Self::Reused,
-        Self::Unused,
-        Self::AtChosen,
-        Self::Elsewhere,
-        Self::Unreported,
-        Self::Evicted,
-        Self::Cleared,
-        Self::NeverSeen,
-        Self::PartialBlock,
-        Self::NotQueried,
-        Self::Unknown,
-    ];
-
     /// Returns the name in the API and in metrics.
     #[must_use]
     pub fn name(self) -> &'static str {
-        self.texts().0
+        self.into()
     }
 
     /// Returns the label in tables.
     #[must_use]
     pub fn description(self) -> &'static str {
-        self.texts().1
-    }
-
-    fn texts(self) -> (&'static str, &'static str) {
         match self {
-            Self::Reused => ("reused", "reused at the chosen worker"),
-            Self::Unused => ("unused", "cached there, but not used"),
-            Self::AtChosen => ("at_chosen", "cached at the chosen worker"),
-            Self::Elsewhere => ("elsewhere", "cached at another worker"),
-            Self::Unreported => ("unreported", "cached, but no route reported"),
-            Self::Evicted => ("evicted", "evicted before"),
-            Self::Cleared => ("cleared", "cleared, or lost in a restart"),
-            Self::NeverSeen => ("never_seen", "never seen"),
-            Self::PartialBlock => ("partial_block", "in the last partial block"),
-            Self::NotQueried => ("not_queried", "not queried, and computed"),
-            Self::Unknown => ("unknown", "not queried, outcome unknown"),
+            Self::Reused => "reused at the chosen worker",
+            Self::Unused => "cached there, but not used",
+            Self::AtChosen => "cached at the chosen worker",
+            Self::Elsewhere => "cached at another worker",
+            Self::Unreported => "cached, but no route reported",
+            Self::Evicted => "evicted before",
+            Self::Cleared => "cleared, or lost in a restart",
+            Self::NeverSeen => "never seen",
+            Self::PartialBlock => "in the last partial block",
+            Self::NotQueried => "not queried, and computed",
+            Self::Unknown => "not queried, outcome unknown",
         }
     }
 }
@@ -162,7 +145,7 @@ impl ComputedTokens {
 /// The counts of one period. Tokens and prompts are estimates for all traffic; samples and checks are not scaled.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct HitCounts {
-    pub(super) bins: [f64; Bin::ALL.len()],
+    pub(super) bins: [f64; Bin::VARIANTS.len()],
     /// The part of all bins that belongs to requests with a reported route.
     pub(super) routed_tokens: f64,
     pub(crate) requests: RequestGroups,
@@ -242,7 +225,7 @@ impl HitCounts {
     /// Returns the tokens in all bins.
     #[must_use]
     pub fn prompt_tokens(&self) -> u64 {
-        Bin::ALL.iter().map(|bin| self.tokens(*bin)).sum()
+        Bin::VARIANTS.iter().map(|bin| self.tokens(*bin)).sum()
     }
 
     /// Returns a bin's share of the prompt tokens, from 0 to 1.
@@ -253,8 +236,9 @@ impl HitCounts {
 
     /// Returns the share of the prompt tokens that any worker had cached.
     pub(super) fn cached_share(&self) -> f64 {
-        Bin::ALL
-            .into_iter()
+        Bin::VARIANTS
+            .iter()
+            .copied()
             .take_while(|bin| *bin != Bin::Evicted)
             .map(|bin| self.share(bin))
             .sum()

@@ -396,12 +396,9 @@ fn a_query_of_a_beginning_counts_the_whole_request_and_is_not_checked() {
             let groups = counts
                 .requests
                 .iter()
-                .map(|(scope, sum)| (scope.names(), sum.requests, sum.tokens));
+                .map(|(scope, sum)| (scope.reason(), sum.requests, sum.tokens));
             let tokens = prompt_tokens.unwrap_or(100) as f64;
-            assert_eq!(
-                Vec::from_iter(groups),
-                [(("estimated", "known_beginning"), 1.0, tokens)]
-            );
+            assert_eq!(Vec::from_iter(groups), [("known_beginning", 1.0, tokens)]);
         }
     }
 }

@@ -22,13 +22,13 @@ pub(crate) enum QueryScope {
 }
 
 impl QueryScope {
-    /// Returns the kind and the reason, as the API names them.
-    pub(crate) fn names(&self) -> (&'static str, &str) {
+    /// Returns why less than the whole prompt was queried, as the API names it; empty for the whole prompt.
+    pub(crate) fn reason(&self) -> &str {
         match self {
-            Self::Whole => ("matched", ""),
-            Self::KnownBeginning => ("estimated", "known_beginning"),
-            Self::PartialPrompt => ("estimated", "partial_prompt"),
-            Self::Unmatched(reason) => ("unmatched", reason),
+            Self::Whole => "",
+            Self::KnownBeginning => "known_beginning",
+            Self::PartialPrompt => "partial_prompt",
+            Self::Unmatched(reason) => reason,
         }
     }
 }

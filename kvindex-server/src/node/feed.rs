@@ -38,22 +38,6 @@ pub enum FeedKind {
     Unregistered,
 }
 
-impl FeedKind {
-    /// Returns the name of the kind, as in the API.
-    #[must_use]
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::Stored => "stored",
-            Self::Removed => "removed",
-            Self::Cleared => "cleared",
-            Self::Gap => "gap",
-            Self::Generation => "generation",
-            Self::Registered => "registered",
-            Self::Unregistered => "unregistered",
-        }
-    }
-}
-
 /// A change.
 #[derive(Debug, Clone, PartialEq)]
 pub struct FeedEvent {

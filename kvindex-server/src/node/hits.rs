@@ -7,6 +7,7 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;
 use std::sync::Arc;
+use strum::VariantArray;
 
 use super::metrics::escape_label;
 use super::{Node, RegisteredWorker, Trust, TrustState, unix_ms};
@@ -189,7 +190,7 @@ impl NodeHits<'_> {
                 ("model", escape_label(&hits.model)),
             ];
             let with = |label, value: &str| [&model[..], &[(label, value.into())]].concat();
-            for bin in Bin::ALL {
+            for &bin in Bin::VARIANTS {
                 bins.get_or_create(&with("bin", bin.name()))
                     .inc_by(total.tokens(bin));
             }

@@ -28,7 +28,8 @@ use kvindex_proto::v1;
 use kvindex_ingest::{HashCheck, Warning, Warnings};
 
 /// Reliability of an answer about one stream.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::IntoStaticStr, strum::VariantArray)]
+#[strum(serialize_all = "snake_case")]
 pub enum TrustState {
     /// Every batch of this generation is applied and the engine is connected.
     Live,
@@ -46,13 +47,10 @@ pub enum TrustState {
 }
 
 impl TrustState {
-    /// All states, for metrics.
-    pub const ALL: [Self; 4] = [Self::Live, Self::Suspect, Self::Rebuilding, Self::Pending];
-
     /// Returns the name of the state, as in the API.
     #[must_use]
     pub fn name(self) -> &'static str {
-        v1::TrustState::from(self).name()
+        self.into()
     }
 }
 

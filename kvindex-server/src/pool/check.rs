@@ -164,7 +164,7 @@ fn candidate_hashes(pool: &PoolConfig, tokens: &[u32]) -> HashMap<String, (RawHa
         .into_iter()
         .chain(SEEDS.map(Some));
     let others = seeds.flat_map(|seed| {
-        HashProfile::ALGORITHMS.map(|algorithm| RawHashProfile {
+        HashProfile::algorithms().map(move |algorithm| RawHashProfile {
             algorithm: algorithm.into(),
             hash_seed: seed.map(Into::into),
             none_hash: None,

@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use super::master::{Master, SegmentHosts};
-use super::{Pool, PoolState};
+use super::{Pool, PoolState, PoolStateKind};
 use crate::config::HASH_PLACEHOLDER;
 
 /// Time for which the master's answer about a block is reused.
@@ -139,9 +139,7 @@ impl PoolLookup {
             Ok(content) => (pool.state_when_answered(), Some(content)),
             Err(reason) => (PoolState::Unknown(reason), None),
         };
-        if let Some((_, count)) = pool.lookups.iter().find(|(name, _)| *name == state.name()) {
-            count.inc();
-        }
+        pool.lookups[PoolStateKind::from(&state) as usize].inc();
         PoolAnswer {
             pool,
             state,

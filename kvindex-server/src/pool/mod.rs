@@ -25,6 +25,7 @@ pub use check::{PoolCheck, PoolDifference, check, check_master};
 use lookup::BlockCache;
 pub(crate) use lookup::{PoolAnswer, PoolLookup};
 use master::Master;
+use strum::VariantArray;
 
 /// Pause between two probes of the master.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
@@ -34,7 +35,12 @@ const MAX_OPEN_LOOKUPS: usize = 16;
 const CACHED_BLOCKS: usize = 65_536;
 
 /// How far the result of a lookup can be relied on.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, strum::EnumDiscriminants)]
+#[strum_discriminants(
+    name(PoolStateKind),
+    derive(strum::Display, strum::VariantArray),
+    strum(serialize_all = "snake_case")
+)]
 pub(crate) enum PoolState {
     /// The master answers, and keys of the configured form exist.
     Live,
@@ -45,14 +51,6 @@ pub(crate) enum PoolState {
 }
 
 impl PoolState {
-    pub(crate) fn name(&self) -> &'static str {
-        match self {
-            Self::Live => "live",
-            Self::Unproven => "unproven",
-            Self::Unknown(_) => "unknown",
-        }
-    }
-
     pub(crate) fn reason(&self) -> &str {
         match self {
             Self::Live => "",
@@ -109,20 +107,18 @@ impl Pools {
     /// Returns the current metrics.
     pub(crate) fn registry(&self) -> Registry {
         type Labels = Vec<(&'static str, String)>;
-        let (states, lookups, keys) = <(
-            Family<Labels, Gauge>,
-            Family<Labels, Counter>,
-            Family<Labels, Counter>,
-        )>::default();
+        let states = Family::<Labels, Gauge>::default();
+        let lookups = Family::<Labels, Counter>::default();
+        let keys = Family::<Labels, Counter>::default();
         for (pool, (config, current)) in self.0.iter().zip(self.states()) {
             let id = ("pool", config.id.clone());
             keys.get_or_create(&vec![id.clone()])
                 .inc_by(pool.keys_sent.get());
-            for (state, count) in &pool.lookups {
-                let labels = vec![id.clone(), ("state", (*state).to_owned())];
+            for (&state, count) in PoolStateKind::VARIANTS.iter().zip(&pool.lookups) {
+                let labels = vec![id.clone(), ("state", state.to_string())];
                 states
                     .get_or_create(&labels)
-                    .set((*state == current.name()).into());
+                    .set((state == PoolStateKind::from(&current)).into());
                 lookups.get_or_create(&labels).inc_by(count.get());
             }
         }
@@ -148,8 +144,8 @@ struct Pool {
     has_found_block: AtomicBool,
     open_lookups: Semaphore,
     cache: BlockCache,
-    /// Lookups by [`PoolState::name`].
-    lookups: [(&'static str, Counter); 3],
+    /// Number of lookups for each [`PoolStateKind`].
+    lookups: [Counter; PoolStateKind::VARIANTS.len()],
     keys_sent: Counter,
 }
 
@@ -162,12 +158,7 @@ impl Pool {
             has_found_block: AtomicBool::new(false),
             open_lookups: Semaphore::new(MAX_OPEN_LOOKUPS),
             cache: BlockCache::new(CACHED_BLOCKS),
-            lookups: [
-                PoolState::Live,
-                PoolState::Unproven,
-                PoolState::Unknown(String::new()),
-            ]
-            .map(|state| (state.name(), Counter::default())),
+            lookups: Default::default(),
             keys_sent: Counter::default(),
         }
     }

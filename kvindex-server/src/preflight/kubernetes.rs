@@ -1,6 +1,6 @@
 //! Checks Kubernetes discovery: the API server, its version, the permissions, and the pods that the selectors match.
 
-use kvindex_kubernetes::{DiscoveryConfig, NO_ENGINES_NOTE, Survey, survey};
+use kvindex_kubernetes::{DiscoveryConfig, NO_ENGINES_NOTE, Survey, Verdict, survey};
 
 use super::finding::Finding;
 
@@ -58,11 +58,15 @@ fn check_selection(survey: &Survey, findings: &mut Vec<Finding>) {
         .pod_selector
         .as_deref()
         .is_some_and(|terms| terms.split(',').all(|term| term.contains('!')));
-    let is_expected = |verdict: &str| verdict == "no_ranks" || is_broad && verdict == "no_port";
+    let is_expected = |verdict: &Verdict| match verdict {
+        Verdict::NoRanks { .. } => true,
+        Verdict::NoPort { .. } => is_broad,
+        _ => false,
+    };
     let others = survey
         .pods
         .iter()
-        .filter(|pod| is_expected(pod.verdict.name()))
+        .filter(|pod| is_expected(&pod.verdict))
         .count();
     findings.push(match selection.no_engines_reason() {
         Some(why) => {

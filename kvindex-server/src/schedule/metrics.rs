@@ -9,6 +9,7 @@ use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
+use strum::VariantArray;
 
 use super::model::ModelScheduler;
 use super::statistics::ScheduleStatistics;
@@ -154,7 +155,7 @@ fn add_counters(registry: &mut Registry, models: &[Arc<ModelScheduler>]) {
         let labels = labels_of(model);
         let (all, _) = model.lock();
         let with = |reason: &str| [&labels[..], &[("reason", reason.into())]].concat();
-        for (reason, count) in Reason::ALL.into_iter().zip(all.statistics.by_reason) {
+        for (reason, count) in Reason::VARIANTS.iter().zip(all.statistics.by_reason) {
             requests.get_or_create(&with(reason.name())).inc_by(count);
         }
         expired

@@ -24,6 +24,7 @@ pub(crate) use messages::{
 };
 pub(crate) use metrics::registry;
 pub(crate) use model::ModelScheduler;
+pub(crate) use statistics::schedule_reason;
 
 /// Time between two checks of deadlines and of the prefills' progress.
 const TICK: Duration = Duration::from_millis(50);

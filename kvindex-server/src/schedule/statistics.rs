@@ -6,6 +6,7 @@ use kvindex_scheduler::{Assignment, EngineId, Reason, Scheduler};
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use std::collections::VecDeque;
 use std::time::Duration;
+use strum::VariantArray;
 
 use super::fleet::{FleetEngine, ModelFleet};
 
@@ -19,7 +20,7 @@ pub(super) struct ScheduleStatistics {
     pub(super) first_token: Histogram,
     pub(super) per_token: Histogram,
     pub(super) held: Histogram,
-    pub(super) by_reason: [u64; Reason::ALL.len()],
+    pub(super) by_reason: [u64; Reason::VARIANTS.len()],
     /// Reservations whose lease has ended.
     pub(super) expired: u64,
     /// Calls that this node has handled because it did not reach the model's node.
@@ -100,7 +101,7 @@ impl ScheduleStatistics {
                     .map(|stream| stream.worker.to_string())
                     .unwrap_or_default(),
                 dp_rank: stream.map_or(0, |stream| stream.dp_rank.0),
-                reason: v1::ScheduleReason::named(assignment.reason.name()).into(),
+                reason: schedule_reason(assignment.reason).into(),
                 prompt_tokens: (*tokens).into(),
                 cached_tokens: assignment.prefill.cached.all.into(),
                 best_match_tokens: assignment.best_match.into(),
@@ -109,5 +110,19 @@ impl ScheduleStatistics {
             }
         };
         self.decisions.iter().map(describe).collect()
+    }
+}
+
+/// Converts the reason for a decision to the protocol's.
+pub(crate) fn schedule_reason(reason: Reason) -> v1::ScheduleReason {
+    match reason {
+        Reason::BestMatch => v1::ScheduleReason::BestMatch,
+        Reason::BestMatchBusy => v1::ScheduleReason::BestMatchBusy,
+        Reason::SameConversation => v1::ScheduleReason::SameConversation,
+        Reason::LeastLoaded => v1::ScheduleReason::LeastLoaded,
+        Reason::Random => v1::ScheduleReason::Random,
+        Reason::LengthBucket => v1::ScheduleReason::LengthBucket,
+        // Only a gateway's own scheduler gives this reason.
+        Reason::ConversationHash => v1::ScheduleReason::Unspecified,
     }
 }

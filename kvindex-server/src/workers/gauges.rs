@@ -9,7 +9,10 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 
 use super::reconciler::ChangesetResult;
-use kvindex_kubernetes::{Condition, Conditions, EngineState, EngineStates, Evaluation, Verdict};
+use kvindex_kubernetes::{
+    Condition, Conditions, EngineState, EngineStates, Evaluation, VerdictKind,
+};
+use strum::VariantArray;
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct ConditionLabels {
@@ -85,7 +88,7 @@ impl DiscoveryMetrics {
     }
 
     pub(crate) fn set_conditions(&self, conditions: &Conditions) {
-        for condition in Condition::ALL {
+        for &condition in Condition::VARIANTS {
             let labels = ConditionLabels {
                 condition: condition.name(),
             };
@@ -96,20 +99,22 @@ impl DiscoveryMetrics {
     }
 
     pub(crate) fn set_pods(&self, found: &Evaluation, kept: usize) {
-        for verdict in Verdict::SELECTED_NAMES {
+        for kind in selected_verdicts() {
             let selected = found.pods.iter().filter(|report| report.is_selected());
             let count = selected
-                .filter(|report| report.verdict.name() == verdict)
+                .filter(|report| VerdictKind::from(&report.verdict) == kind)
                 .count();
             self.pods
-                .get_or_create(&VerdictLabels { verdict })
+                .get_or_create(&VerdictLabels {
+                    verdict: kind.into(),
+                })
                 .set(clamp(count));
         }
         self.kept.set(clamp(kept));
     }
 
     pub(crate) fn set_states(&self, states: &EngineStates) {
-        for state in EngineState::ALL {
+        for &state in EngineState::VARIANTS {
             self.engines
                 .get_or_create(&EngineStateLabels {
                     state: state.name(),
@@ -141,8 +146,12 @@ impl DiscoveryMetrics {
         self.set_active(false);
         self.set_conditions(&Conditions::default());
         self.set_states(&EngineStates::default());
-        for verdict in Verdict::SELECTED_NAMES {
-            self.pods.get_or_create(&VerdictLabels { verdict }).set(0);
+        for kind in selected_verdicts() {
+            self.pods
+                .get_or_create(&VerdictLabels {
+                    verdict: kind.into(),
+                })
+                .set(0);
         }
         self.kept.set(0);
         self.set_failing(None);
@@ -152,4 +161,10 @@ impl DiscoveryMetrics {
 
 fn clamp(count: usize) -> i64 {
     i64::try_from(count).unwrap_or(i64::MAX)
+}
+
+/// Returns the verdicts that a pod can have if the selectors match it.
+fn selected_verdicts() -> impl Iterator<Item = VerdictKind> {
+    let all = VerdictKind::VARIANTS.iter().copied();
+    all.filter(|kind| *kind != VerdictKind::NotSelected)
 }

@@ -209,12 +209,12 @@ async fn address_in_use_is_rejected_until_its_worker_is_unregistered() {
     // When the worker is registered again, or another one in its place, the port is free.
     for round in 0..20 {
         let gap_policy = if round % 2 == 0 {
-            "keep_as_suspect"
+            v1::GapPolicy::KeepAsSuspect
         } else {
-            "purge"
+            v1::GapPolicy::Purge
         };
         let again = v1::RegisterRequest {
-            gap_policy: v1::GapPolicy::named(gap_policy).into(),
+            gap_policy: gap_policy.into(),
             ..request("a")
         };
         server.ingest.register(again).await.unwrap();

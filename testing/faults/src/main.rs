@@ -28,6 +28,7 @@ use kvindex_faults::program;
 use engines::Case;
 use rows::Fault;
 use stage::{NODES, TestSettings};
+use strum::VariantArray;
 
 /// Inject faults into a cluster of three real processes and print the effect on clients
 #[derive(Debug, Parser)]
@@ -142,7 +143,7 @@ async fn run(args: Args) -> anyhow::Result<bool> {
         Some(count) => kills::run(&play, count).await?,
         None => {
             let rows = if args.only.is_empty() {
-                Fault::ALL.to_vec()
+                Fault::VARIANTS.to_vec()
             } else {
                 args.only.clone()
             };

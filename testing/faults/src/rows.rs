@@ -8,7 +8,7 @@ use crate::stage::{Harness, Outcome, TestSettings};
 use crate::{damage, partition};
 
 /// A fault with its name on the command line and in the table.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum, strum::VariantArray)]
 pub(crate) enum Fault {
     /// SIGKILL of a follower
     KillFollower,
@@ -44,23 +44,6 @@ pub(crate) const DOWNTIME_S: f64 = 3.0;
 pub(crate) const LENGTH: Duration = Duration::from_secs(15);
 
 impl Fault {
-    /// All faults in the order of the table.
-    pub(crate) const ALL: [Self; 13] = [
-        Self::KillFollower,
-        Self::KillLeader,
-        Self::KillAll,
-        Self::StopLeader,
-        Self::CutLeader,
-        Self::MuteLeader,
-        Self::DeafLeader,
-        Self::FullFollower,
-        Self::FullLeader,
-        Self::CorruptLog,
-        Self::CorruptSnapshot,
-        Self::Wipe,
-        Self::OldCopy,
-    ];
-
     /// Returns the name in the table.
     pub(crate) fn name(self) -> &'static str {
         match self {

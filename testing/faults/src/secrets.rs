@@ -12,6 +12,7 @@ use rcgen::{
     KeyUsagePurpose,
 };
 use serde::Deserialize;
+use strum::VariantArray;
 use tokio_rustls::rustls::RootCertStore;
 use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
@@ -21,7 +22,7 @@ use tonic::transport::{Certificate, ClientTlsConfig};
 use tonic::{Request, Status};
 
 /// Role of a client.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::VariantArray)]
 pub enum Role {
     /// All rights for all tenants.
     Operator,
@@ -35,8 +36,6 @@ pub enum Role {
 pub const TENANT: &str = "glutton";
 
 impl Role {
-    const ALL: [Self; 3] = [Self::Operator, Self::Router, Self::Tenant];
-
     /// Returns name, rights and tenants of the role's token.
     fn entry(self) -> (&'static str, &'static str, &'static str) {
         match self {
@@ -120,7 +119,7 @@ impl Secrets {
         }
         let mut tokens = Vec::new();
         let mut access = String::new();
-        for role in Role::ALL {
+        for &role in Role::VARIANTS {
             let made = token(program, role)?;
             access += &made.entry;
             tokens.push((role, made.token));

@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
+use strum::VariantArray;
 
 use crate::list;
 use crate::objects::{Key, Resource, text};
@@ -304,8 +305,9 @@ fn target(path: &str) -> Option<Target> {
 /// Answers discovery requests, such as `/apis` and `/version`.
 fn describe(path: &str) -> Option<Value> {
     let resources = |group: &str| {
-        let of_group = Resource::ALL
-            .into_iter()
+        let of_group = Resource::VARIANTS
+            .iter()
+            .copied()
             .filter(|resource| resource.group() == group);
         let verbs = [
             "create", "delete", "get", "list", "patch", "update", "watch",

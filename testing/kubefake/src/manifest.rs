@@ -3,6 +3,7 @@
 use anyhow::{Context, bail};
 use serde_json::Value;
 use std::collections::BTreeMap;
+use strum::VariantArray;
 
 use crate::labels;
 use crate::objects::{Key, Resource, text};
@@ -70,8 +71,9 @@ impl Manifest {
 fn key(object: &Value, namespace: &str) -> anyhow::Result<Key> {
     let kind = text(object, "/kind");
     let name = text(object, "/metadata/name");
-    let Some(resource) = Resource::ALL
-        .into_iter()
+    let Some(resource) = Resource::VARIANTS
+        .iter()
+        .copied()
         .find(|resource| resource.kind() == kind)
     else {
         bail!("{kind:?} {name:?}: only Pod, Service, EndpointSlice and InferencePool are served");

@@ -3,12 +3,25 @@
 use jiff::Timestamp;
 use serde_json::{Value, json};
 use std::sync::atomic::{AtomicU64, Ordering};
+use strum::VariantArray;
 
 /// Name of the default node of pods.
 pub const NODE: &str = "fake-node";
 
 /// A kind of object.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(
+    Debug,
+    Clone,
+    Copy,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Hash,
+    strum::IntoStaticStr,
+    strum::VariantArray,
+)]
+#[strum(serialize_all = "lowercase")]
 pub enum Resource {
     /// `v1` Pods.
     Pods,
@@ -21,20 +34,8 @@ pub enum Resource {
 }
 
 impl Resource {
-    pub(crate) const ALL: [Self; 4] = [
-        Self::Pods,
-        Self::Services,
-        Self::EndpointSlices,
-        Self::InferencePools,
-    ];
-
     pub(crate) fn plural(self) -> &'static str {
-        match self {
-            Self::Pods => "pods",
-            Self::Services => "services",
-            Self::EndpointSlices => "endpointslices",
-            Self::InferencePools => "inferencepools",
-        }
+        self.into()
     }
 
     pub(crate) fn kind(self) -> &'static str {
@@ -72,8 +73,9 @@ impl Resource {
     }
 
     pub(crate) fn of(group: &str, plural: &str) -> Option<Self> {
-        Self::ALL
-            .into_iter()
+        Self::VARIANTS
+            .iter()
+            .copied()
             .find(|resource| resource.group() == group && resource.plural() == plural)
     }
 }

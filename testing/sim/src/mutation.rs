@@ -1,9 +1,20 @@
 //! Deliberate bugs that show whether the invariants detect anything. A simulation that misses them all proves nothing.
 
-use std::str::FromStr;
+use strum::VariantArray;
 
 /// A deliberate bug.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[derive(
+    Debug,
+    Clone,
+    Copy,
+    PartialEq,
+    Eq,
+    Default,
+    strum::EnumString,
+    strum::IntoStaticStr,
+    strum::VariantArray,
+)]
+#[strum(serialize_all = "kebab-case", parse_err_ty = String, parse_err_fn = unknown_mutation)]
 pub enum Mutation {
     /// No bug.
     #[default]
@@ -27,37 +38,17 @@ pub enum Mutation {
 }
 
 impl Mutation {
-    /// All mutations with their names on the command line.
-    pub const ALL: [(Self, &'static str); 9] = [
-        (Self::None, "none"),
-        (Self::SkipFlush, "skip-flush"),
-        (Self::SkipVote, "skip-vote"),
-        (Self::SkipDedup, "skip-dedup"),
-        (Self::AnswerEarly, "answer-early"),
-        (Self::SkipBarrier, "skip-barrier"),
-        (Self::KeepOnImport, "keep-on-import"),
-        (Self::ForgetStamp, "forget-stamp"),
-        (Self::ForgetRegistration, "forget-registration"),
-    ];
-
     /// Returns the name used on the command line.
     #[must_use]
     pub fn name(self) -> &'static str {
-        Self::ALL
-            .iter()
-            .find(|(mutation, _)| *mutation == self)
-            .map_or("none", |(_, name)| name)
+        self.into()
     }
 }
 
-impl FromStr for Mutation {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        let found = Self::ALL.iter().find(|(_, name)| *name == text);
-        let names = || Self::ALL.map(|(_, name)| name).join(", ");
-        found
-            .map(|(mutation, _)| *mutation)
-            .ok_or_else(|| format!("unknown mutation \"{text}\", must be one of {}", names()))
-    }
+fn unknown_mutation(text: &str) -> String {
+    let names = Vec::from_iter(Mutation::VARIANTS.iter().map(|mutation| mutation.name()));
+    format!(
+        "unknown mutation \"{text}\", must be one of {}",
+        names.join(", ")
+    )
 }

@@ -6,6 +6,7 @@ use kvindex_core::{DpRank, StreamId, WorkerId};
 use std::fmt;
 use std::ops::Range;
 use std::time::Duration;
+use strum::VariantArray;
 
 use crate::engine::EnginePlan;
 use crate::faults::Kind;
@@ -245,7 +246,7 @@ fn engines(rng: &mut Rng) -> Vec<EnginePlan> {
 
 fn faults(rng: &mut Rng, only: &[Kind], first_fault_ms: u64) -> Vec<PlannedFault> {
     let kinds: Vec<Kind> = match only {
-        [] => Kind::ALL.iter().map(|(kind, _)| *kind).collect(),
+        [] => Kind::VARIANTS.to_vec(),
         only => only.to_vec(),
     };
     let mut faults = Vec::new();

@@ -53,7 +53,21 @@ pub(crate) fn prepare_one<I: KvIndex>(index: &I, stream: &Stream, at: usize) -> 
 }
 
 /// A compared implementation.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, ValueEnum)]
+#[derive(
+    Debug,
+    Clone,
+    Copy,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Hash,
+    ValueEnum,
+    strum::Display,
+    strum::IntoStaticStr,
+    strum::VariantArray,
+)]
+#[strum(serialize_all = "kebab-case")]
 pub(crate) enum Implementation {
     /// kvindex-core, with shared engine hashes.
     Kvindex,
@@ -78,32 +92,8 @@ pub(crate) enum Implementation {
 }
 
 impl Implementation {
-    pub(crate) const ALL: [Self; 10] = [
-        Self::Kvindex,
-        Self::KvindexPrivate,
-        Self::Sharded,
-        Self::Described,
-        Self::Crtc,
-        Self::Radix,
-        Self::Pos,
-        Self::Smg,
-        Self::Trie,
-        Self::Dashmap,
-    ];
-
     pub(crate) fn name(self) -> &'static str {
-        match self {
-            Self::Kvindex => "kvindex",
-            Self::KvindexPrivate => "kvindex-private",
-            Self::Sharded => "sharded",
-            Self::Described => "described",
-            Self::Crtc => "crtc",
-            Self::Radix => "radix",
-            Self::Pos => "pos",
-            Self::Smg => "smg",
-            Self::Trie => "trie",
-            Self::Dashmap => "dashmap",
-        }
+        self.into()
     }
 
     pub(crate) fn is_ours(self) -> bool {
@@ -117,12 +107,6 @@ impl Implementation {
     /// use the same hashes, which no peer does, and only show the benefit of a more complex index.
     pub(crate) fn is_peer(self) -> bool {
         matches!(self, Self::Crtc | Self::Radix | Self::Pos | Self::Smg)
-    }
-}
-
-impl std::fmt::Display for Implementation {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(self.name())
     }
 }
 

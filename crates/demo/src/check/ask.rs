@@ -6,6 +6,7 @@ use crate::recording::{Answer, EngineHeader, EngineKind, Header, Query, Version}
 use kvindex_client::v1;
 
 use super::MODEL;
+use super::doubts::ReportedDoubt;
 
 /// First versions whose events contain the name of the LoRA adapter.
 const VLLM_LORA_NAME_SINCE: Version = Version {
@@ -20,7 +21,7 @@ const SGLANG_LORA_NAME_SINCE: Version = Version {
 };
 
 /// How a query identifies the prompt, and which tier it is about.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, strum::VariantArray)]
 pub enum QueryMode {
     /// By token IDs, for device memory.
     Tokens,
@@ -31,9 +32,6 @@ pub enum QueryMode {
 }
 
 impl QueryMode {
-    /// All ways, in the order of the output.
-    pub const ALL: [Self; 3] = [Self::Tokens, Self::Hashes, Self::Host];
-
     /// Returns the name for text output.
     pub fn name(self) -> &'static str {
         match self {
@@ -202,8 +200,8 @@ fn lora_name<'a>(header: &Header, engine: &'a EngineHeader, query: &'a Query) ->
 pub struct NodeAnswer {
     /// Number of cached tokens.
     pub tokens: u64,
-    /// Names of the doubts that flag the answer as uncertain.
-    pub doubts: Vec<String>,
+    /// The doubts that flag the answer as uncertain.
+    pub doubts: Vec<ReportedDoubt>,
 }
 
 /// Returns the answer about a worker. A worker that is not listed has nothing cached.
@@ -216,7 +214,7 @@ pub fn node_answer(answer: Option<&v1::MatchResponse>, worker: &str) -> NodeAnsw
     found
         .map(|w| NodeAnswer {
             tokens: w.matched_tokens,
-            doubts: w.doubt_names(),
+            doubts: w.doubts.iter().copied().map(ReportedDoubt).collect(),
         })
         .unwrap_or_default()
 }

@@ -15,6 +15,7 @@ pub mod verdict;
 use std::net::SocketAddr;
 use std::path::Path;
 
+pub use doubts::ReportedDoubt;
 pub use play::progress_bar;
 pub use registration::register;
 use setup::DemoSetup;

@@ -1,6 +1,8 @@
 //! Registers recorded engines as workers of a node, one worker for each engine.
 
-use crate::recording::{EngineEndpoints, EngineHeader, GroupHeader, Header};
+use crate::recording::{
+    EngineEndpoints, EngineHeader, EngineKind, EventGroupKind, GroupHeader, Header,
+};
 use anyhow::Context;
 use kvindex_client::v1;
 use kvindex_client::v1::ingest_service_client::IngestServiceClient;
@@ -41,7 +43,7 @@ fn registration(
     v1::RegisterRequest {
         worker_id: engine.name.clone(),
         model: model.to_owned(),
-        engine: v1::EngineKind::named(&header.engine.to_string()).into(),
+        engine: v1::EngineKind::from(header.engine).into(),
         engine_version: Some(header.version.to_string()),
         streams: vec![stream],
         groups: groups(header, recorded),
@@ -59,7 +61,10 @@ fn registration(
 fn groups(header: &Header, recorded: &EngineHeader) -> Vec<v1::KvCacheGroup> {
     let group = |(group_idx, group): (u32, &GroupHeader)| v1::KvCacheGroup {
         group_idx,
-        kind: v1::GroupKind::named(group.event_kind().unwrap_or_default()).into(),
+        kind: group
+            .event_kind()
+            .map_or(v1::GroupKind::Unspecified, v1::GroupKind::from)
+            .into(),
         block_size: group.block_size,
         sliding_window: group.sliding_window.unwrap_or(0),
     };
@@ -69,4 +74,23 @@ fn groups(header: &Header, recorded: &EngineHeader) -> Vec<v1::KvCacheGroup> {
         .filter(|_| needs_groups)
         .map(group)
         .collect()
+}
+
+impl From<EngineKind> for v1::EngineKind {
+    fn from(kind: EngineKind) -> Self {
+        match kind {
+            EngineKind::Vllm => Self::Vllm,
+            EngineKind::Sglang => Self::Sglang,
+        }
+    }
+}
+
+impl From<EventGroupKind> for v1::GroupKind {
+    fn from(kind: EventGroupKind) -> Self {
+        match kind {
+            EventGroupKind::FullAttention => Self::FullAttention,
+            EventGroupKind::SlidingWindow => Self::SlidingWindow,
+            EventGroupKind::Mamba => Self::Mamba,
+        }
+    }
 }

@@ -4,13 +4,13 @@ use comfy_table::{CellAlignment, Table, presets};
 use kvindex_client::v1;
 use serde_json::{Value, json};
 
+use super::ask::QueryMode;
 use super::play::{CheckResults, SampleQuery};
 use super::setup::DemoSetup;
 use super::source::Case;
 use super::stay::SampleCommands;
 use super::tally::{Comparison, Count, DoubtMismatches};
 use super::verdict::Verdict;
-use super::{ask::QueryMode, doubts};
 
 /// Returns what is played.
 pub(super) fn intro(case: &Case, setup: &DemoSetup) -> String {
@@ -65,8 +65,12 @@ pub(super) fn as_text(
 }
 
 fn doubt_text(name: &str, mismatches: &DoubtMismatches) -> String {
-    let DoubtMismatches { answers, first } = mismatches;
-    let mut text = format!("  {name}, {answers} answers: {}", doubts::description(name));
+    let DoubtMismatches {
+        description,
+        answers,
+        first,
+    } = mismatches;
+    let mut text = format!("  {name}, {answers} answers: {description}");
     for compared in first {
         text.push_str(&format!("\n    {}", mismatch_text(compared)));
     }
@@ -165,11 +169,12 @@ pub(super) fn as_json(
 ) -> Value {
     let header = case.header();
     let compared = |c: &Comparison| {
+        let doubts = Vec::from_iter(c.node.doubts.iter().map(|doubt| doubt.name()));
         json!({"asked_by": c.mode.key(), "checkpoint": c.checkpoint, "query": c.query, "worker": c.worker,
-               "engine_tokens": c.engine, "node_tokens": c.node.tokens, "doubts": c.node.doubts})
+               "engine_tokens": c.engine, "node_tokens": c.node.tokens, "doubts": doubts})
     };
     let mismatches = |(name, mismatches): (&String, &DoubtMismatches)| {
-        json!({"doubt": name, "meaning": doubts::description(name), "answers": mismatches.answers,
+        json!({"doubt": name, "meaning": mismatches.description, "answers": mismatches.answers,
                "first": mismatches.first.iter().map(compared).collect::<Vec<_>>()})
     };
     let sample = |sample: &SampleQuery| {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::ask::{NodeAnswer, QueryMode};
-use super::doubts;
+use super::doubts::ReportedDoubt;
 
 /// Number of unexplained differences to show.
 const MAX_SHOWN: usize = 10;
@@ -52,6 +52,8 @@ pub struct Comparison {
 /// Differences that the same doubt explains.
 #[derive(Debug, Clone, Default)]
 pub struct DoubtMismatches {
+    /// Why answers with this doubt may differ; empty if the doubt is unknown.
+    pub description: &'static str,
     /// Number of answers.
     pub answers: u64,
     /// The first few answers.
@@ -82,14 +84,20 @@ impl Tally {
             return;
         }
         let explains = if node > engine {
-            doubts::explains_too_high
+            ReportedDoubt::explains_too_high
         } else {
-            doubts::explains_too_low
+            ReportedDoubt::explains_too_low
         };
         let mut explained = false;
-        for doubt in compared.node.doubts.iter().filter(|doubt| explains(doubt)) {
+        for &doubt in compared
+            .node
+            .doubts
+            .iter()
+            .filter(|doubt| explains(**doubt))
+        {
             explained = true;
-            let mismatches = self.by_doubt.entry(doubt.clone()).or_default();
+            let mismatches = self.by_doubt.entry(doubt.name()).or_default();
+            mismatches.description = doubt.description();
             mismatches.answers += 1;
             if mismatches.first.len() < MAX_SHOWN_PER_DOUBT {
                 mismatches.first.push(compared.clone());
@@ -112,12 +120,13 @@ impl Tally {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use kvindex_client::v1;
 
     #[test]
     fn differences_are_wrong_unless_a_doubt_explains_them() {
         let mut tally = Tally::default();
-        let high = Some("hidden_identity");
-        let low = Some("unplaced_blocks");
+        let high = Some(ReportedDoubt(v1::Doubt::HiddenIdentity.into()));
+        let low = Some(ReportedDoubt(v1::Doubt::UnplacedBlocks.into()));
         for (engine, tokens, doubt) in [
             (16, 16, None),
             (16, 16, high),
@@ -129,7 +138,7 @@ mod tests {
         ] {
             let node = NodeAnswer {
                 tokens,
-                doubts: doubt.map(String::from).into_iter().collect(),
+                doubts: doubt.into_iter().collect(),
             };
             let checkpoint = "0".into();
             let worker = "w".into();

@@ -1,6 +1,8 @@
 //! Judges the differences. The engines' events leave some answers open. These must be flagged as uncertain, and there
 //! may be no more of them than in the reference model of the recordings.
 
+use strum::VariantArray;
+
 use crate::recording::{Baseline, BaselineCounts};
 
 use super::ask::QueryMode;
@@ -35,7 +37,7 @@ impl Verdict {
     /// Judges the counts. Without a baseline, only differences that are not flagged count as failures.
     pub fn of(tally: &Tally, baseline: Option<Baseline>) -> Self {
         let mut verdict = Self::default();
-        for mode in QueryMode::ALL {
+        for &mode in QueryMode::VARIANTS {
             verdict.judge(mode, &tally.of(mode), allowed(mode, baseline));
         }
         verdict
@@ -120,6 +122,10 @@ mod tests {
     use super::super::ask::NodeAnswer;
     use super::super::tally::Comparison;
     use super::*;
+    use crate::check::ReportedDoubt;
+
+    /// Explains a difference in both directions.
+    const UNKNOWN_DOUBT: ReportedDoubt = ReportedDoubt(99);
 
     fn tally(mode: QueryMode, answers: &[(u64, u64, bool)]) -> Tally {
         let mut tally = Tally::default();
@@ -127,7 +133,7 @@ mod tests {
             let node = NodeAnswer {
                 tokens,
                 doubts: if flagged {
-                    vec!["a".into()]
+                    vec![UNKNOWN_DOUBT]
                 } else {
                     Vec::new()
                 },

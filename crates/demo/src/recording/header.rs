@@ -56,22 +56,14 @@ impl Header {
 }
 
 /// The engine software of a recording.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Deserialize, strum::Display)]
+#[strum(serialize_all = "lowercase")]
 #[serde(rename_all = "lowercase")]
 pub enum EngineKind {
     /// vLLM.
     Vllm,
     /// SGLang.
     Sglang,
-}
-
-impl fmt::Display for EngineKind {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Vllm => "vllm",
-            Self::Sglang => "sglang",
-        })
-    }
 }
 
 /// An engine release. Ordered, because the meaning of events differs between releases.
@@ -189,14 +181,25 @@ pub struct GroupHeader {
     pub sliding_window: Option<u32>,
 }
 
+/// A value of `kv_cache_spec_kind` in vLLM's events.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum EventGroupKind {
+    /// `full_attention`.
+    FullAttention,
+    /// `sliding_window`.
+    SlidingWindow,
+    /// `mamba`.
+    Mamba,
+}
+
 impl GroupHeader {
     /// Returns the group's kind as in `kv_cache_spec_kind` of events since vLLM 0.22, or `None` if there is no such
     /// value.
-    pub fn event_kind(&self) -> Option<&'static str> {
+    pub fn event_kind(&self) -> Option<EventGroupKind> {
         match self.kind.as_str() {
-            "FullAttentionSpec" | "radix" => Some("full_attention"),
-            "SlidingWindowSpec" => Some("sliding_window"),
-            "MambaSpec" => Some("mamba"),
+            "FullAttentionSpec" | "radix" => Some(EventGroupKind::FullAttention),
+            "SlidingWindowSpec" => Some(EventGroupKind::SlidingWindow),
+            "MambaSpec" => Some(EventGroupKind::Mamba),
             _ => None,
         }
     }

@@ -36,7 +36,7 @@ mod truth;
 
 pub use baseline::{Baseline, BaselineCounts};
 pub use container::{Record, Recording, RecordingError};
-pub use header::{EngineHeader, EngineKind, GroupHeader, Header, Version};
+pub use header::{EngineHeader, EngineKind, EventGroupKind, GroupHeader, Header, Version};
 pub use publisher::{
     EngineEndpoints, Faults, Pace, Publisher, PublisherError, PublisherOptions, PublisherStats,
     ReplayFault, ReplayFrames, SeqRange,

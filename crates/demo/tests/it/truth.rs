@@ -7,7 +7,7 @@ use std::io::Write;
 
 use flate2::Compression;
 use flate2::write::GzEncoder;
-use kvindex_demo::recording::{Checkpoint, Query, Recording, Truth, TruthError};
+use kvindex_demo::recording::{Checkpoint, EventGroupKind, Query, Recording, Truth, TruthError};
 use tempfile::TempDir;
 
 use crate::case;
@@ -160,8 +160,8 @@ fn hybrid_models_have_presence_per_group_and_hash_block() {
     assert_eq!(
         groups,
         [
-            group("full_attention", 32, None),
-            group("sliding_window", 16, Some(40))
+            group(EventGroupKind::FullAttention, 32, None),
+            group(EventGroupKind::SlidingWindow, 16, Some(40))
         ]
     );
     assert!(!header.lacks_group_kinds());

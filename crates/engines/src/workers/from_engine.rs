@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
 use super::{
-    FieldError, RankRouting, RawStream, RawWorker, StreamSource, WorkerDefinition, sources,
+    Choice, FieldError, RankRouting, RawStream, RawWorker, StreamSource, WorkerDefinition, sources,
 };
 
 /// A field of a definition that its engine can tell.
@@ -32,7 +32,7 @@ impl RawWorker {
             !is_missing(&self.address) && (self.worker_id.is_empty() || self.model.is_empty());
         let fields = [
             (EngineField::Model, self.model.is_empty()),
-            (EngineField::Engine, self.engine.is_empty()),
+            (EngineField::Engine, self.engine == Choice::Unset),
             (EngineField::EngineVersion, is_missing(&self.engine_version)),
             (EngineField::Role, is_missing(&self.role)),
             (

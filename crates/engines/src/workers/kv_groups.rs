@@ -6,7 +6,7 @@ use kvindex_core::engine::{GroupKind, GroupSpec};
 use kvindex_core::ids::Group;
 use kvindex_core::limits::MAX_BLOCK_SIZE;
 
-use super::{FieldError, parse_choice};
+use super::{Choice, FieldError};
 
 /// Maximum number of groups of one worker. The most complex hybrid models have about a dozen.
 const MAX_GROUPS: usize = 64;
@@ -17,9 +17,41 @@ const MAX_GROUPS: usize = 64;
 #[allow(missing_docs)] // documented once, in the protocol file
 pub struct RawGroup {
     pub group_idx: u32,
-    pub kind: String,
+    pub kind: Choice<RawGroupKind>,
     pub block_size: u32,
     pub sliding_window: u32,
+}
+
+/// The values of [`GroupKind`] that a definition may name.
+#[derive(
+    Debug,
+    Clone,
+    Copy,
+    PartialEq,
+    Eq,
+    strum::Display,
+    strum::EnumString,
+    strum::IntoStaticStr,
+    strum::VariantArray,
+)]
+#[strum(serialize_all = "snake_case")]
+#[allow(missing_docs)] // documented once, in the protocol file
+pub enum RawGroupKind {
+    FullAttention,
+    SlidingWindow,
+    Mamba,
+    DrafterWindow,
+}
+
+impl From<RawGroupKind> for GroupKind {
+    fn from(kind: RawGroupKind) -> Self {
+        match kind {
+            RawGroupKind::FullAttention => Self::Full,
+            RawGroupKind::SlidingWindow => Self::SlidingWindow,
+            RawGroupKind::Mamba => Self::Mamba,
+            RawGroupKind::DrafterWindow => Self::DrafterWindow,
+        }
+    }
 }
 
 /// Checks all groups of a worker and returns them ordered by group number.
@@ -55,13 +87,8 @@ fn check_one(i: usize, raw: &RawGroup) -> Result<GroupSpec, FieldError> {
         let message = format!("is {}, the limit is {}", raw.group_idx, u16::MAX);
         FieldError::new(field("group_idx"), message)
     })?;
-    let kinds = [
-        ("full_attention", GroupKind::Full),
-        ("sliding_window", GroupKind::SlidingWindow),
-        ("mamba", GroupKind::Mamba),
-        ("drafter_window", GroupKind::DrafterWindow),
-    ];
-    let kind = parse_choice(&field("kind"), &raw.kind, &kinds)?;
+    let raw_kind = raw.kind.required(&field("kind"))?;
+    let kind = GroupKind::from(raw_kind);
     if !(1..=MAX_BLOCK_SIZE).contains(&raw.block_size) {
         let message = format!("is {}, must be from 1 to {MAX_BLOCK_SIZE}", raw.block_size);
         return Err(FieldError::new(field("block_size"), message));
@@ -77,7 +104,7 @@ fn check_one(i: usize, raw: &RawGroup) -> Result<GroupSpec, FieldError> {
         }
         _ => Err(FieldError::new(
             field("sliding_window"),
-            format!("does not apply to {}", raw.kind),
+            format!("does not apply to {raw_kind}"),
         )),
     }
 }

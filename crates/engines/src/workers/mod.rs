@@ -1,6 +1,7 @@
 //! Worker definitions: as written in the configuration file or in a register call, and as checked and kept by the node.
 //! Both sources share one definition and one check.
 
+mod choice;
 mod from_engine;
 mod hash_profile;
 mod kv_groups;
@@ -17,10 +18,11 @@ use kvindex_core::worker::InvalidWorker;
 use kvindex_core::worker::{CopyPolicy, DEFAULT_TENANT, PodRef};
 use kvindex_core::{DpRank, EngineKind, WorkerId, WorkerSpec};
 
+pub use choice::Choice;
 pub use from_engine::EngineField;
 pub use from_engine::events_flag;
 pub use hash_profile::RawHashProfile;
-pub use kv_groups::RawGroup;
+pub use kv_groups::{RawGroup, RawGroupKind};
 use kvindex_net::{Host, HostPort};
 pub use rank_routing::RankRouting;
 
@@ -68,7 +70,7 @@ pub struct RawWorker {
     #[serde(skip)]
     pub rank_routing: RankRouting,
     pub tenant: String,
-    pub engine: String,
+    pub engine: Choice<EngineKind>,
     pub engine_version: Option<String>,
     pub address: Option<String>,
     pub pod: Option<PodRef>,
@@ -76,16 +78,16 @@ pub struct RawWorker {
     pub role: Option<String>,
     pub pd_group: Option<String>,
     pub labels: BTreeMap<String, String>,
-    pub copies: String,
-    pub gap_policy: String,
+    pub copies: Choice<CopyPolicy>,
+    pub gap_policy: Choice<GapPolicy>,
     pub streams: Vec<RawStream>,
     pub endpoint: String,
     pub replay_endpoint: String,
     pub topic: String,
     pub data_parallel_size: u32,
     pub groups: Vec<RawGroup>,
-    pub cleared: String,
-    pub hidden_identity: String,
+    pub cleared: Choice<ClearPolicy>,
+    pub hidden_identity: Choice<HiddenIdentity>,
     pub offload_chunk: u32,
     pub hash_profile: Option<RawHashProfile>,
 }
@@ -166,15 +168,7 @@ impl RawWorker {
             } else {
                 self.tenant
             })
-            .with_engine(if self.engine.is_empty() {
-                EngineKind::default()
-            } else {
-                parse_choice(
-                    "engine",
-                    &self.engine,
-                    &EngineKind::ALL.map(|kind| (kind.name(), kind)),
-                )?
-            })
+            .with_engine(self.engine.optional("engine")?.unwrap_or_default())
             .with_engine_version(non_empty(self.engine_version))
             .with_address(address)
             .with_pod(self.pod)
@@ -182,30 +176,20 @@ impl RawWorker {
             .with_role(non_empty(self.role))
             .with_pd_group(non_empty(self.pd_group))
             .with_labels(self.labels)
-            .with_copies(parse_choice(
-                "copies",
-                &self.copies,
-                &[
-                    ("", CopyPolicy::Count),
-                    ("count", CopyPolicy::Count),
-                    ("set", CopyPolicy::Set),
-                ],
-            )?)
+            .with_copies(self.copies.optional("copies")?.unwrap_or_default())
             .with_groups(kv_groups::check(&self.groups)?)
-            .with_cleared(parse_choice("cleared", &self.cleared, &CLEAR_POLICIES)?)
-            .with_hidden_identity(parse_choice(
-                "hidden_identity",
-                &self.hidden_identity,
-                &HIDDEN_IDENTITIES,
-            )?)
+            .with_cleared(self.cleared.optional("cleared")?.unwrap_or_default())
+            .with_hidden_identity(
+                self.hidden_identity
+                    .optional("hidden_identity")?
+                    .unwrap_or_default(),
+            )
             .with_offload_chunk(offload_chunk(self.offload_chunk)?);
         check_spec(&spec, &from_engine)?;
-        let policies = [
-            ("", gap_policy),
-            ("purge", GapPolicy::Purge),
-            ("keep_as_suspect", GapPolicy::KeepAsSuspect),
-        ];
-        let gap_policy = parse_choice("gap_policy", &self.gap_policy, &policies)?;
+        let gap_policy = self
+            .gap_policy
+            .optional("gap_policy")?
+            .unwrap_or(gap_policy);
         let hash_profile = self.hash_profile.and_then(RawHashProfile::non_empty);
         let base_names = self.base_names;
         let by_tenant = self.by_tenant;
@@ -380,18 +364,6 @@ fn non_empty(text: Option<String>) -> Option<String> {
     text.filter(|text| !text.is_empty())
 }
 
-const CLEAR_POLICIES: [(&str, ClearPolicy); 3] = [
-    ("", ClearPolicy::Device),
-    ("device", ClearPolicy::Device),
-    ("all_tiers", ClearPolicy::AllTiers),
-];
-
-const HIDDEN_IDENTITIES: [(&str, HiddenIdentity); 3] = [
-    ("", HiddenIdentity::Possible),
-    ("possible", HiddenIdentity::Possible),
-    ("unused", HiddenIdentity::Unused),
-];
-
 /// Maximum size of a chunk in blocks. vLLM uses a few; the limit only rejects obvious mistakes.
 const MAX_OFFLOAD_CHUNK: u32 = 4096;
 
@@ -401,29 +373,6 @@ fn offload_chunk(blocks: u32) -> Result<Option<u32>, FieldError> {
         return Err(FieldError::new("offload_chunk", message));
     }
     Ok(Some(blocks).filter(|blocks| *blocks > 0))
-}
-
-/// Returns the value of the word `text`.
-///
-/// # Errors
-/// Returns an error for `field` that lists the accepted words.
-pub fn parse_choice<T: Copy>(
-    field: &str,
-    text: &str,
-    choices: &[(&str, T)],
-) -> Result<T, FieldError> {
-    let found = choices.iter().find(|(word, _)| *word == text);
-    found.map(|(_, value)| *value).ok_or_else(|| {
-        let known: Vec<&str> = choices
-            .iter()
-            .map(|(word, _)| *word)
-            .filter(|word| !word.is_empty())
-            .collect();
-        FieldError::new(
-            field,
-            format!("is {text:?}, must be one of {}", known.join(", ")),
-        )
-    })
 }
 
 fn name_field(error: &kvindex_core::ids::NameError) -> &'static str {

@@ -1,7 +1,18 @@
 //! Decoding errors. Each names the field and, if there is one, the limit.
 
 /// Why a payload, or one event in it, cannot be read.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[derive(
+    Debug,
+    Clone,
+    PartialEq,
+    Eq,
+    thiserror::Error,
+    strum::EnumDiscriminants,
+    strum::IntoStaticStr,
+    strum::VariantNames,
+)]
+#[strum(serialize_all = "snake_case")]
+#[strum_discriminants(name(DecodeErrorKind), vis(pub(crate)))]
 pub enum DecodeError {
     /// The payload exceeds the size limit.
     #[error("payload has {len} bytes, the limit is {limit}")]
@@ -69,6 +80,7 @@ pub enum DecodeError {
     },
     /// An array has too few elements.
     #[error("{field}: has {len} elements, at least {least} are needed")]
+    #[strum(serialize = "too_few_elements")]
     TooFew {
         /// Name of the field.
         field: &'static str,
@@ -102,13 +114,15 @@ pub enum DecodeError {
 }
 
 /// Why one event of a batch was skipped.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub enum SkipReason {
     /// A block hash of unknown width.
     HashWidth,
     /// A block size over the limit.
     BlockSize,
     /// A field of a wrong kind or range.
+    #[strum(serialize = "malformed_event")]
     Malformed,
 }
 
@@ -116,11 +130,7 @@ impl SkipReason {
     /// Returns the reason's name in metrics.
     #[must_use]
     pub fn name(self) -> &'static str {
-        match self {
-            Self::HashWidth => "hash_width",
-            Self::BlockSize => "block_size",
-            Self::Malformed => "malformed_event",
-        }
+        self.into()
     }
 }
 
@@ -148,36 +158,14 @@ impl DecodeError {
         }
     }
 
-    /// Every name that [`DecodeError::name`] returns.
-    pub const NAMES: [&'static str; 11] = [
-        "payload_too_large",
-        "truncated",
-        "length_beyond_payload",
-        "too_many_blocks",
-        "wrong_kind",
-        "out_of_range",
-        "too_few_elements",
-        "not_utf8",
-        "too_long",
-        "hash_width",
-        "trailing_bytes",
-    ];
-
     /// Returns the error's name in metrics.
     #[must_use]
     pub fn name(&self) -> &'static str {
-        match self {
-            Self::PayloadTooLarge { .. } => "payload_too_large",
-            Self::Truncated { .. } => "truncated",
-            Self::LengthBeyondPayload { .. } => "length_beyond_payload",
-            Self::TooManyBlocks { .. } => "too_many_blocks",
-            Self::WrongKind { .. } => "wrong_kind",
-            Self::OutOfRange { .. } => "out_of_range",
-            Self::TooFew { .. } => "too_few_elements",
-            Self::NotUtf8 { .. } => "not_utf8",
-            Self::TooLong { .. } => "too_long",
-            Self::HashWidth { .. } => "hash_width",
-            Self::TrailingBytes { .. } => "trailing_bytes",
-        }
+        self.into()
+    }
+
+    /// Returns the position of this error's name in `DecodeError::VARIANTS`.
+    pub(crate) fn position(&self) -> usize {
+        DecodeErrorKind::from(self) as usize
     }
 }

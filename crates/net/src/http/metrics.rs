@@ -6,6 +6,7 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
+use strum::VariantArray;
 
 use crate::path::PathState;
 
@@ -43,8 +44,6 @@ pub struct NetMetrics {
     paths: Family<PeerLabels, Gauge>,
     transitions: Family<TransitionLabels, Counter>,
 }
-
-const STATES: [PathState; 3] = [PathState::Normal, PathState::Limited, PathState::Blocked];
 
 impl NetMetrics {
     /// Registers the metrics.
@@ -176,15 +175,14 @@ impl NetMetrics {
         self.paths.remove(&PeerLabels {
             peer: peer.to_owned(),
         });
-        for (from, to) in STATES
-            .into_iter()
-            .flat_map(|from| STATES.map(|to| (from.name(), to.name())))
-        {
-            self.transitions.remove(&TransitionLabels {
-                peer: peer.to_owned(),
-                from,
-                to,
-            });
+        for from in PathState::VARIANTS {
+            for to in PathState::VARIANTS {
+                self.transitions.remove(&TransitionLabels {
+                    peer: peer.to_owned(),
+                    from: from.name(),
+                    to: to.name(),
+                });
+            }
         }
     }
 }

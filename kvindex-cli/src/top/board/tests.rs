@@ -138,7 +138,7 @@ fn missing_data_is_noted_and_the_rest_is_shown() {
     );
     assert_eq!(
         (board.workers[1].dp_rank, board.workers[1].trust),
-        (None, "-")
+        (None, TrustState::Unspecified)
     );
 }
 

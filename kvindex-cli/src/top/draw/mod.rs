@@ -1,5 +1,6 @@
 //! Draws the screen, for a terminal and as text.
 
+use kvindex_client::v1::TrustState;
 use ratatui::backend::TestBackend;
 use ratatui::layout::{Alignment, Constraint, Layout, Rect};
 use ratatui::style::{Color, Modifier, Style};
@@ -12,6 +13,7 @@ use super::format::{bytes, count, milliseconds, rate};
 use super::keys;
 use super::view::View;
 use crate::printable;
+use crate::tables::trust_name;
 
 /// Minimum width at which the table of workers has a column for the reason.
 const WIDE: u16 = 110;
@@ -312,10 +314,12 @@ struct WorkerColumns {
 
 fn worker_row(row: &WorkerRow, layout: &WorkerColumns) -> Row<'static> {
     let style = match row.trust {
-        "live" if row.reason.is_empty() => Style::new().fg(Color::Green),
-        "live" | "pending" | "rebuilding" => Style::new().fg(Color::Yellow),
-        "suspect" => BAD,
-        _ => DIM,
+        TrustState::Live if row.reason.is_empty() => Style::new().fg(Color::Green),
+        TrustState::Live | TrustState::Pending | TrustState::Rebuilding => {
+            Style::new().fg(Color::Yellow)
+        }
+        TrustState::Suspect => BAD,
+        TrustState::Unspecified => DIM,
     };
     let mut cells = vec![
         Cell::from(printable::shortened(&row.worker_id, layout.id_width)),
@@ -324,7 +328,7 @@ fn worker_row(row: &WorkerRow, layout: &WorkerColumns) -> Row<'static> {
                 .map_or_else(|| "-".into(), |rank| rank.to_string()),
         ),
         Cell::from(printable::shortened(&row.model, layout.model_width)),
-        Cell::from(Span::styled(row.trust, style)),
+        Cell::from(Span::styled(trust_name(row.trust), style)),
         right(count(row.lag_ms)),
         right(row.generation.to_string()),
         right(count(row.blocks)),

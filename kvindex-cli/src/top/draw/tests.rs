@@ -11,7 +11,11 @@ fn board(workers: usize) -> Dashboard {
         tenant: "default".into(),
         engine: "vllm".into(),
         events_from: "tcp://10.0.0.1:5557".into(),
-        trust: if n == 1 { "suspect" } else { "live" },
+        trust: if n == 1 {
+            TrustState::Suspect
+        } else {
+            TrustState::Live
+        },
         reason: if n == 1 {
             "the engine is disconnected".into()
         } else {

@@ -5,14 +5,26 @@
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use std::fmt::{self, Debug};
-use std::str::FromStr;
+use std::fmt::Debug;
 
 use super::super::ids::ShardId;
 use super::error::LogError;
 
 /// Storage engine of the log.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
+#[derive(
+    Debug,
+    Clone,
+    Copy,
+    PartialEq,
+    Eq,
+    Hash,
+    Default,
+    strum::Display,
+    strum::EnumString,
+    strum::IntoStaticStr,
+    strum::VariantArray,
+)]
+#[strum(serialize_all = "snake_case")]
 pub enum BackendKind {
     /// Append-only files that all shards share.
     #[default]
@@ -24,43 +36,15 @@ pub enum BackendKind {
 }
 
 impl BackendKind {
-    /// All engines, with their names in the configuration.
-    pub const ALL: [(Self, &'static str); 3] = [
-        (Self::Segments, "segments"),
-        (Self::Sled, "sled"),
-        (Self::Memory, "memory"),
-    ];
-
     /// Returns the name used in the configuration.
     #[must_use]
     pub fn name(self) -> &'static str {
-        match self {
-            Self::Segments => "segments",
-            Self::Sled => "sled",
-            Self::Memory => "memory",
-        }
-    }
-}
-
-impl fmt::Display for BackendKind {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.name())
-    }
-}
-
-impl FromStr for BackendKind {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        let found = Self::ALL.iter().find(|(_, name)| *name == text);
-        found.map(|(kind, _)| *kind).ok_or_else(|| {
-            format!("unknown log store \"{text}\", must be segments, sled or memory")
-        })
+        self.into()
     }
 }
 
 /// A value stored for a shard in addition to its entries.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, strum::VariantArray)]
 pub enum StateField {
     /// The node's current vote.
     Vote,
@@ -71,9 +55,6 @@ pub enum StateField {
 }
 
 impl StateField {
-    /// All fields.
-    pub const ALL: [Self; 3] = [Self::Vote, Self::Committed, Self::Purged];
-
     /// Returns the byte that identifies the field in keys and checksums. Never changes.
     #[must_use]
     pub fn byte(self) -> u8 {

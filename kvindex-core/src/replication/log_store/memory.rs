@@ -6,6 +6,7 @@ use futures_util::future::{BoxFuture, ready};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use strum::VariantArray;
 
 use super::super::ids::ShardId;
 use super::backend::{LogBackend, LogChange, StateField, StoredShard};
@@ -95,7 +96,7 @@ impl LogBackend for MemoryBackend {
             last: entries.next_back().or(first),
             ..StoredShard::default()
         };
-        for field in StateField::ALL {
+        for &field in StateField::VARIANTS {
             *stored.field_mut(field) = log.fields.get(&(shard, field)).cloned();
         }
         ready(Ok(stored)).boxed()

@@ -7,6 +7,7 @@ use openraft::type_config::TypeConfigExt;
 use openraft::{EntryPayload, RaftLogReader};
 use proptest::prelude::*;
 use std::sync::Arc;
+use strum::VariantArray;
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
 
@@ -58,12 +59,6 @@ impl Storage {
         LogStore::start(backend)
     }
 }
-
-const ALL: [BackendKind; 3] = [
-    BackendKind::Segments,
-    BackendKind::Sled,
-    BackendKind::Memory,
-];
 
 fn entry(
     term: u64,
@@ -287,7 +282,7 @@ proptest! {
 /// and again after the store is reopened.
 #[tokio::test]
 async fn long_logs_are_read_from_the_store() {
-    for kind in ALL {
+    for &kind in BackendKind::VARIANTS {
         let storage = Storage::new(kind);
         let store = storage.open();
         let shard = ShardId(2);
@@ -360,7 +355,7 @@ async fn append_with_a_missing_index_is_refused() {
 
 #[tokio::test]
 async fn committed_log_id_is_kept_after_reopening() {
-    for kind in ALL {
+    for &kind in BackendKind::VARIANTS {
         let storage = Storage::new(kind);
         let store = storage.open();
         let mut log = store.shard_log(ShardId(0)).await.unwrap();
@@ -377,7 +372,7 @@ async fn committed_log_id_is_kept_after_reopening() {
 /// A damaged record is reported with its shard and index, and never returned. So is a record stored at the wrong index.
 #[tokio::test]
 async fn damaged_records_are_reported_with_their_index() {
-    for kind in ALL {
+    for &kind in BackendKind::VARIANTS {
         let storage = Storage::new(kind);
         let store = storage.backend().unwrap();
         let shard = ShardId(5);

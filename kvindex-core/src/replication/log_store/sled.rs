@@ -16,6 +16,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
+use strum::VariantArray;
 
 use super::super::ids::ShardId;
 use super::backend::{BackendKind, LogBackend, LogChange, StateField, StoredShard};
@@ -243,7 +244,7 @@ impl SledInner {
             last,
             ..StoredShard::default()
         };
-        for field in StateField::ALL {
+        for &field in StateField::VARIANTS {
             let value = self.db()?.get(keys::field(shard, field)).map_err(failed)?;
             *stored.field_mut(field) = value.map(|value| Bytes::copy_from_slice(&value));
         }

@@ -3,7 +3,8 @@
 use kvindex_core::engine::GroupKind;
 use kvindex_core::query::{NoMatch, Reason, TierMatch};
 use kvindex_core::worker::Namespace;
-use kvindex_core::{WorkerMatch, WorkerSpec};
+use kvindex_core::{Doubt, EngineKind, WorkerMatch, WorkerSpec};
+use kvindex_ingest::HashCheck;
 use kvindex_proto::{Encoded, v1};
 use prost::Message;
 
@@ -13,8 +14,8 @@ use crate::config::PoolConfig;
 use crate::hits::{HotPrefix, HotTenant};
 use crate::node::Trust;
 use crate::node::{
-    EngineProblem, EngineReport, ExplainResult, FeedEvent, FindResult, GroupBest, ListedWorker,
-    TrustedMatch,
+    EngineProblem, EngineReport, ExplainResult, FeedEvent, FeedKind, FindResult, GroupBest,
+    ListedWorker, TrustedMatch,
 };
 use crate::pool::{PoolAnswer, PoolState};
 use kvindex_engines::workers::WorkerDefinition;
@@ -150,7 +151,7 @@ fn pool_match(answer: &PoolAnswer) -> v1::PoolMatch {
     let hosts = content.into_iter().flat_map(|content| &content.hosts);
     v1::PoolMatch {
         pool_id: answer.pool_id().into(),
-        state: v1::PoolState::named(answer.state.name()).into(),
+        state: v1::PoolState::from(&answer.state).into(),
         reason: answer.state.reason().into(),
         matched_tokens: content.map(|content| content.end_from(0) as u64),
         age_ms: content.map_or(0, |content| content.age.as_millis() as u64),
@@ -177,14 +178,14 @@ pub(crate) fn pool((config, state): (&PoolConfig, PoolState)) -> v1::Pool {
         pool_id: config.id.clone(),
         model: config.model.clone(),
         tenant: config.tenant.clone(),
-        state: v1::PoolState::named(state.name()).into(),
+        state: v1::PoolState::from(&state).into(),
         reason: state.reason().into(),
     }
 }
 
 fn no_match(reason: &NoMatch) -> v1::NoMatch {
     v1::NoMatch {
-        reason: v1::NoMatchReason::named(reason.name()).into(),
+        reason: no_match_reason(reason).into(),
         message: reason.to_string(),
     }
 }
@@ -306,7 +307,7 @@ fn worker_match(
         ambiguous: !doubts.is_empty(),
         doubts: doubts
             .iter()
-            .map(|doubt| v1::Doubt::named(doubt.name()).into())
+            .map(|doubt| match_doubt(doubt).into())
             .collect(),
         with_pool_tokens: pool
             .and_then(|pool| pool.reachable_tokens(&found.matched))
@@ -378,7 +379,7 @@ fn write_match_fields(worker: &mut FieldWriter<'_>, found: &TrustedMatch, prompt
     worker.number(15, (!doubts.is_empty()).into()); // ambiguous
     doubts
         .iter()
-        .for_each(|doubt| worker.number(17, v1::Doubt::named(doubt.name()) as u64));
+        .for_each(|doubt| worker.number(17, match_doubt(doubt) as u64));
     worker.number(20, found.trust.drained.into());
 }
 
@@ -429,7 +430,7 @@ pub(crate) fn worker(listed: ListedWorker) -> v1::Worker {
         trust: Some(trust(&stream.trust)),
         blocks: stream.blocks as u64,
         accepts_reports: stream.accepts_reports,
-        hash_check: v1::HashCheck::named(stream.hash_check.name()).into(),
+        hash_check: hash_check(stream.hash_check).into(),
         address: listed.definition.rank_address(stream.dp_rank),
         rank_header: listed.definition.rank_header(stream.dp_rank),
     };
@@ -443,7 +444,7 @@ pub(crate) fn worker(listed: ListedWorker) -> v1::Worker {
     } = listed.definition;
     v1::Worker {
         worker_id: spec.id.as_str().to_owned(),
-        engine: v1::EngineKind::named(spec.engine.name()).into(),
+        engine: engine_kind(spec.engine).into(),
         copies: match spec.copies {
             kvindex_core::worker::CopyPolicy::Count => v1::CopyPolicy::Count,
             kvindex_core::worker::CopyPolicy::Set => v1::CopyPolicy::Set,
@@ -532,7 +533,7 @@ pub(crate) fn watch_event(event: &FeedEvent) -> v1::WatchResponse {
         generation: event.generation.0,
         seq: event.seq.map(|seq| seq.0),
         at_ms: event.at_ms,
-        kind: v1::ChangeKind::named(event.kind.name()).into(),
+        kind: v1::ChangeKind::from(event.kind).into(),
         tier: event
             .tier
             .as_ref()
@@ -546,13 +547,75 @@ pub(crate) fn watch_event(event: &FeedEvent) -> v1::WatchResponse {
     }
 }
 
+impl From<FeedKind> for v1::ChangeKind {
+    fn from(kind: FeedKind) -> Self {
+        match kind {
+            FeedKind::Stored => Self::Stored,
+            FeedKind::Removed => Self::Removed,
+            FeedKind::Cleared => Self::Cleared,
+            FeedKind::Gap => Self::Gap,
+            FeedKind::Generation => Self::Generation,
+            FeedKind::Registered => Self::Registered,
+            FeedKind::Unregistered => Self::Unregistered,
+        }
+    }
+}
+
+impl From<&PoolState> for v1::PoolState {
+    fn from(state: &PoolState) -> Self {
+        match state {
+            PoolState::Live => Self::Live,
+            PoolState::Unproven => Self::Unproven,
+            PoolState::Unknown(_) => Self::Unknown,
+        }
+    }
+}
+
+fn no_match_reason(reason: &NoMatch) -> v1::NoMatchReason {
+    match reason {
+        NoMatch::UnknownModel { .. } => v1::NoMatchReason::UnknownModel,
+        NoMatch::FilteredOut => v1::NoMatchReason::FilteredOut,
+        NoMatch::ShortPrompt { .. } => v1::NoMatchReason::ShortPrompt,
+        NoMatch::UnknownAdapter => v1::NoMatchReason::UnknownAdapter,
+        NoMatch::OtherBlockSize { .. } => v1::NoMatchReason::OtherBlockSize,
+    }
+}
+
+fn match_doubt(doubt: Doubt) -> v1::Doubt {
+    match doubt {
+        Doubt::HiddenIdentity => v1::Doubt::HiddenIdentity,
+        Doubt::RepeatedReports => v1::Doubt::RepeatedReports,
+        Doubt::UnknownGroups => v1::Doubt::UnknownGroups,
+        Doubt::UnplacedBlocks => v1::Doubt::UnplacedBlocks,
+        Doubt::SilentClear => v1::Doubt::SilentClear,
+        Doubt::GuessedChunk => v1::Doubt::GuessedChunk,
+        Doubt::OtherBlockSize => v1::Doubt::OtherBlockSize,
+        Doubt::ExternalStore => v1::Doubt::ExternalStore,
+    }
+}
+
+fn hash_check(check: HashCheck) -> v1::HashCheck {
+    match check {
+        HashCheck::Unchecked => v1::HashCheck::Unchecked,
+        HashCheck::Matches => v1::HashCheck::Matches,
+        HashCheck::Differs => v1::HashCheck::Differs,
+    }
+}
+
+fn engine_kind(kind: EngineKind) -> v1::EngineKind {
+    match kind {
+        EngineKind::Vllm => v1::EngineKind::Vllm,
+        EngineKind::Sglang => v1::EngineKind::Sglang,
+    }
+}
+
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
     use kvindex_core::ids::Generation;
     use kvindex_core::worker::PodRef;
-    use kvindex_core::{BatchSeq, Command, Doubt, DpRank, KvIndex, Query, Tier, WorkerId};
+    use kvindex_core::{BatchSeq, Command, DpRank, KvIndex, Query, Tier, WorkerId};
 
     use crate::node::TrustState;
 

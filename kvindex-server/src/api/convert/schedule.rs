@@ -18,6 +18,7 @@ use crate::node::{EngineMatches, TrustState};
 use crate::pool::PoolAnswer;
 use crate::schedule::{
     FleetEngine, ModelFleet, ModelKey, PromptBlocks, Report, RequestState, Submission,
+    schedule_reason,
 };
 
 /// Maximum number of reports in one call.
@@ -363,7 +364,7 @@ impl<'a> ValidatedSchedule<'a> {
                 .iter()
                 .map(|engine| self.describe(known, *engine))
                 .collect(),
-            reason: v1::ScheduleReason::named(assignment.reason.name()).into(),
+            reason: schedule_reason(assignment.reason).into(),
             best_match_tokens: assignment.best_match.into(),
             held_ms: (assignment.held * 1e3) as u32,
             reservation: Some(reservation),

@@ -82,11 +82,10 @@ pub(in crate::compat) async fn register(
             .map(|size| in_range("block_size", size, 1..=MAX_BLOCK_SIZE))
             .transpose()?,
         lora: body.lora_name.get("lora_name", wire)?,
-        hash_profile: body
-            .hash_profile
-            .map(hash_profile)
-            .transpose()?
-            .filter(|_| engine == "vllm"),
+        hash_profile: match body.hash_profile.map(hash_profile).transpose()? {
+            Some(profile) if engine == v1::EngineKind::Vllm => Some(profile),
+            _ => None,
+        },
     };
     if wire.is_conductor() {
         check_endpoint_unused(ctx, &rank)?;

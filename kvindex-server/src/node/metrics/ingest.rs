@@ -11,6 +11,7 @@ use prometheus_client::registry::Registry;
 use kvindex_core::durations::DurationCounts;
 
 use kvindex_ingest::{HashCheck, IngestCounters};
+use strum::VariantArray;
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct ReasonLabels {
@@ -199,7 +200,7 @@ pub(crate) fn registry(
 
 fn by_state(checks: impl Iterator<Item = HashCheck>) -> Family<HashCheckLabels, Gauge> {
     let family = Family::<HashCheckLabels, Gauge>::default();
-    for state in HashCheck::ALL {
+    for &state in HashCheck::VARIANTS {
         family
             .get_or_create(&HashCheckLabels {
                 state: state.name(),

@@ -23,6 +23,7 @@ pub(crate) use ingest::HistogramSnapshot;
 use kvindex_ingest::{HashCheck, IngestCounters};
 use kvindex_net::NetMetrics;
 use queries::QueryMetrics;
+use strum::VariantArray;
 
 /// Labels of a finished call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -384,7 +385,7 @@ impl MetricsInner {
             self.stream_generation
                 .get_or_create(&labels)
                 .set(clamp(stream.trust.generation.0));
-            for state in TrustState::ALL {
+            for &state in TrustState::VARIANTS {
                 let worker = stream.worker.clone();
                 let dp_rank = stream.dp_rank;
                 let labels = StreamStateLabels {

@@ -6,6 +6,7 @@ use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;
+use strum::{VariantArray, VariantNames};
 
 use crate::node::trust::TrustState;
 
@@ -33,7 +34,7 @@ pub(super) struct QueryMetrics {
     /// Members of the families, stored here so that a query needs no lock to find them.
     queried: Counter,
     matched: Counter,
-    by_state: [Counter; TrustState::ALL.len()],
+    by_state: [Counter; TrustState::VARIANTS.len()],
 }
 
 impl Default for QueryMetrics {
@@ -42,13 +43,13 @@ impl Default for QueryMetrics {
         let answers = Family::<TrustLabels, Counter>::default();
         let queried = tokens.get_or_create_owned(&KindLabels { kind: "asked" });
         let matched = tokens.get_or_create_owned(&KindLabels { kind: "matched" });
-        let by_state = TrustState::ALL.map(|state| {
+        let by_state = std::array::from_fn(|at| {
             answers.get_or_create_owned(&TrustLabels {
-                state: state.name(),
+                state: TrustState::VARIANTS[at].name(),
             })
         });
         let no_match = Family::<NoMatchLabels, Counter>::default();
-        for reason in NoMatch::NAMES {
+        for &reason in NoMatch::VARIANTS {
             drop(no_match.get_or_create(&NoMatchLabels { reason }));
         }
         Self {
@@ -66,15 +67,9 @@ impl QueryMetrics {
     pub(super) fn record(&self, queried: u64, best: u64, states: impl Iterator<Item = TrustState>) {
         self.queried.inc_by(queried);
         self.matched.inc_by(best);
-        let mut counts = [0; TrustState::ALL.len()];
+        let mut counts = [0; TrustState::VARIANTS.len()];
         for state in states {
-            let entry = TrustState::ALL
-                .iter()
-                .zip(&mut counts)
-                .find(|(known, _)| **known == state);
-            if let Some((_, count)) = entry {
-                *count += 1;
-            }
+            counts[state as usize] += 1;
         }
         for (counter, count) in self
             .by_state

@@ -7,7 +7,7 @@ use kvindex_core::ids::{Generation, Group, Registration};
 use kvindex_core::{
     BatchSeq, Command, DpRank, EngineKind, IndexLimits, KvIndex, StreamId, WorkerId, WorkerSpec,
 };
-use kvindex_demo::recording::{GroupHeader, Header, Record};
+use kvindex_demo::recording::{EventGroupKind, GroupHeader, Header, Record};
 use kvindex_ingest::decode::decode;
 
 /// The model that the recorded engines are registered with.
@@ -113,9 +113,12 @@ fn spec_of(header: &Header, engine: usize, setting: Setting) -> WorkerSpec {
 }
 
 fn group_of(at: u16, group: &GroupHeader) -> GroupSpec {
-    // Only the layers of a DFlash drafter have a kind that events do not contain.
-    let kind = group
-        .event_kind()
-        .map_or(GroupKind::DrafterWindow, GroupKind::from_wire);
+    let kind = match group.event_kind() {
+        Some(EventGroupKind::FullAttention) => GroupKind::Full,
+        Some(EventGroupKind::SlidingWindow) => GroupKind::SlidingWindow,
+        Some(EventGroupKind::Mamba) => GroupKind::Mamba,
+        // Only the layers of a DFlash drafter have a kind that events do not contain.
+        None => GroupKind::DrafterWindow,
+    };
     GroupSpec::new(Group(at), kind, group.block_size).with_sliding_window(group.sliding_window)
 }

@@ -17,9 +17,9 @@ mod slow_link;
 mod snapshot_now;
 mod wiped_disk;
 
-use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
+use strum::VariantArray;
 use tokio::time::sleep;
 
 use crate::node::Node;
@@ -28,7 +28,19 @@ use crate::rng::Rng;
 use crate::world::World;
 
 /// Kind of fault.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(
+    Debug,
+    Clone,
+    Copy,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    strum::EnumString,
+    strum::IntoStaticStr,
+    strum::VariantArray,
+)]
+#[strum(serialize_all = "kebab-case", parse_err_ty = String, parse_err_fn = unknown_fault)]
 pub enum Kind {
     /// A group of nodes is disconnected from the others in both directions.
     Partition,
@@ -65,46 +77,19 @@ pub enum Kind {
 }
 
 impl Kind {
-    /// All kinds with their names on the command line.
-    pub const ALL: [(Self, &'static str); 16] = [
-        (Self::Partition, "partition"),
-        (Self::OneWay, "one-way"),
-        (Self::Crash, "crash"),
-        (Self::PowerLoss, "power-loss"),
-        (Self::SlowDisk, "slow-disk"),
-        (Self::FullDisk, "full-disk"),
-        (Self::SlowLink, "slow-link"),
-        (Self::Overtaking, "overtaking"),
-        (Self::ClockJump, "clock-jump"),
-        (Self::Pause, "pause"),
-        (Self::EngineRestart, "engine-restart"),
-        (Self::EventGap, "event-gap"),
-        (Self::Membership, "membership"),
-        (Self::SnapshotNow, "snapshot-now"),
-        (Self::Registry, "registry"),
-        (Self::WipedDisk, "wiped-disk"),
-    ];
-
     /// Returns the name used on the command line.
     #[must_use]
     pub fn name(self) -> &'static str {
-        Self::ALL
-            .iter()
-            .find(|(kind, _)| *kind == self)
-            .map_or("", |(_, name)| name)
+        self.into()
     }
 }
 
-impl FromStr for Kind {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        let found = Self::ALL.iter().find(|(_, name)| *name == text);
-        let names = || Self::ALL.map(|(_, name)| name).join(", ");
-        found
-            .map(|(kind, _)| *kind)
-            .ok_or_else(|| format!("unknown fault \"{text}\", must be one of {}", names()))
-    }
+fn unknown_fault(text: &str) -> String {
+    let names = Vec::from_iter(Kind::VARIANTS.iter().map(|kind| kind.name()));
+    format!(
+        "unknown fault \"{text}\", must be one of {}",
+        names.join(", ")
+    )
 }
 
 /// Polling interval and number of polls of [`ActiveFault::wait_until_complete`].

@@ -26,7 +26,18 @@ pub use reload::CertificateReload;
 use reload::Reloadable;
 
 /// Whether clients need a certificate.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(
+    Debug,
+    Clone,
+    Copy,
+    Default,
+    PartialEq,
+    Eq,
+    strum::EnumString,
+    strum::IntoStaticStr,
+    strum::VariantArray,
+)]
+#[strum(serialize_all = "snake_case")]
 pub enum ClientAuth {
     /// A valid certificate is required.
     #[default]
@@ -36,17 +47,10 @@ pub enum ClientAuth {
 }
 
 impl ClientAuth {
-    /// All values with their names in the configuration; the default first.
-    pub const ALL: [(&'static str, Self); 2] =
-        [("require", Self::Require), ("optional", Self::Optional)];
-
     /// Returns the name of the value, as in the configuration.
     #[must_use]
     pub fn name(self) -> &'static str {
-        match self {
-            Self::Require => "require",
-            Self::Optional => "optional",
-        }
+        self.into()
     }
 }
 

@@ -21,6 +21,7 @@ use std::fs::File;
 use std::io::{self, Write};
 use std::path::Path;
 use std::sync::Arc;
+use strum::VariantArray;
 
 use self::catalog::Catalog;
 use self::files::SegmentFiles;
@@ -223,7 +224,7 @@ impl SegmentLog {
 
     fn shard(&self, shard: ShardId) -> io::Result<StoredShard> {
         let mut stored = StoredShard::default();
-        for field in StateField::ALL {
+        for &field in StateField::VARIANTS {
             let key = FrameKey::field(shard, field);
             *stored.field_mut(field) = self.read(key, key, 0)?.pop().map(|(_, record)| record);
         }

@@ -5,6 +5,7 @@ use bytes::Bytes;
 use proptest::prelude::*;
 use std::fs;
 use std::path::Path;
+use strum::VariantArray;
 use tempfile::TempDir;
 
 use super::files::name;
@@ -165,7 +166,7 @@ async fn segment_that_was_not_deleted_brings_no_entry_back() {
 fn change() -> impl Strategy<Value = LogChange> {
     let shard = || prop_oneof![1 => Just(IDLE), 9 => Just(BUSY)];
     let record = || proptest::collection::vec(any::<u8>(), 0..400).prop_map(Bytes::from);
-    let field = proptest::sample::select(StateField::ALL.to_vec());
+    let field = proptest::sample::select(StateField::VARIANTS.to_vec());
     prop_oneof![
         3 => (shard(), 0..12u64, record()).prop_map(|(shard, index, record)| LogChange::Append { shard, index, record }),
         1 => (shard(), 0..12u64, 0..6u64).prop_map(|(shard, first, more)| LogChange::Remove { shard, first, last: first + more }),

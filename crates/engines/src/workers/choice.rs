@@ -1,0 +1,69 @@
+//! Fields of a worker definition that have one of several values, such as `engine`.
+
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use std::str::FromStr;
+use strum::VariantArray;
+
+use super::FieldError;
+
+/// A value of the enum `T` as written. An unknown value is kept, so that the check can name its field.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub enum Choice<T> {
+    /// The field is missing or empty.
+    #[default]
+    Unset,
+    /// The field has this value.
+    Known(T),
+    /// The field has a word or a protocol number that is no value of `T`.
+    Unknown(String),
+}
+
+impl<T: Copy + VariantArray + Into<&'static str>> Choice<T> {
+    /// Returns the value, or `None` if it is unset.
+    pub(super) fn optional(&self, field: &str) -> Result<Option<T>, FieldError> {
+        match self {
+            Self::Unset => Ok(None),
+            Self::Known(_) | Self::Unknown(_) => self.required(field).map(Some),
+        }
+    }
+
+    /// Returns the value, or an error for `field` that lists the accepted words.
+    pub(super) fn required(&self, field: &str) -> Result<T, FieldError> {
+        let text = match self {
+            Self::Known(value) => return Ok(*value),
+            Self::Unset => "",
+            Self::Unknown(text) => text.as_str(),
+        };
+        let known: Vec<&str> = T::VARIANTS.iter().map(|&value| value.into()).collect();
+        let message = format!("is {text:?}, must be one of {}", known.join(", "));
+        Err(FieldError::new(field, message))
+    }
+}
+
+impl<T: FromStr> From<&str> for Choice<T> {
+    fn from(text: &str) -> Self {
+        if text.is_empty() {
+            return Self::Unset;
+        }
+        match text.parse() {
+            Ok(value) => Self::Known(value),
+            Err(_) => Self::Unknown(text.to_owned()),
+        }
+    }
+}
+
+impl<'de, T: FromStr> Deserialize<'de> for Choice<T> {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+        Ok(Self::from(String::deserialize(from)?.as_str()))
+    }
+}
+
+impl<T: Copy + Into<&'static str>> Serialize for Choice<T> {
+    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        match self {
+            Self::Unset => to.serialize_str(""),
+            Self::Known(value) => to.serialize_str((*value).into()),
+            Self::Unknown(text) => to.serialize_str(text),
+        }
+    }
+}
