@@ -117,25 +117,25 @@ fn secret_given_as_digest_is_not_in_the_error() {
 #[test]
 fn unchanged_limits_keep_their_usage_after_a_reload() {
     let digest = Digest::parse(DIGEST).unwrap();
-    let limited = token("queries_per_s = 1\nburst = 2\ntenants = [\"a\"]");
+    let limited = token("queries_per_s = 1\nburst = 1000\ntenants = [\"a\"]");
     let tenants = "[[tenants]]\nname = \"a\"\nmax_streams = 1\n";
     let text = format!("{limited}{tenants}");
     let before = AccessTable::parse(&text, None).unwrap();
     let caller = Caller::unrestricted().with_token(before.find(&digest).unwrap());
-    caller.charge(2).unwrap();
+    caller.charge(1000).unwrap();
     let open = caller.open_stream().unwrap();
     let after = AccessTable::parse(&text, Some(&before)).unwrap();
     let again = Caller::unrestricted().with_token(after.find(&digest).unwrap());
-    assert!(again.charge(1).is_err());
+    assert!(again.charge(500).is_err());
     assert_eq!(again.open_stream().unwrap_err(), ("a".to_owned(), 1));
     drop(open);
     assert!(again.open_stream().is_ok());
-    let other_rate = text.replace("burst = 2", "burst = 3");
+    let other_rate = text.replace("burst = 1000", "burst = 1001");
     let changed = AccessTable::parse(&other_rate, Some(&after)).unwrap();
     assert!(
         Caller::unrestricted()
             .with_token(changed.find(&digest).unwrap())
-            .charge(3)
+            .charge(1001)
             .is_ok(),
         "a changed rate starts with a full bucket"
     );

@@ -92,27 +92,21 @@ mod tests {
 
     #[test]
     fn burst_is_allowed_then_the_rate_is_limited() {
+        // The numbers are large, so that the queries which a stall refills change no outcome.
         let rate = Rate {
             per_second: 10.try_into().unwrap(),
-            burst: 3.try_into().unwrap(),
+            burst: 30_000.try_into().unwrap(),
         };
         let bucket = Bucket::new(rate);
         assert_eq!(
-            bucket.take(4),
+            bucket.take(30_001),
             Err(None),
             "more than the burst is never allowed"
         );
-        assert_eq!(bucket.take(3), Ok(()));
-        let wait = bucket.take(1).unwrap_err().unwrap();
-        assert!(
-            wait > Duration::ZERO && wait <= Duration::from_millis(100),
-            "{wait:?}"
-        );
+        assert_eq!(bucket.take(30_000), Ok(()));
+        let retry_after_s = |queries| bucket.take(queries).unwrap_err().unwrap().as_secs();
+        assert!((900..=1000).contains(&retry_after_s(10_000)));
         assert_eq!(bucket.take(0), Ok(()));
-        let wait = bucket.take(3).unwrap_err().unwrap();
-        assert!(
-            wait > Duration::from_millis(200) && wait <= Duration::from_millis(300),
-            "{wait:?}"
-        );
+        assert!((2900..=3000).contains(&retry_after_s(30_000)));
     }
 }

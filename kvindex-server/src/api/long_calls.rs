@@ -46,7 +46,6 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
     use crate::access::Caller;
-    use std::time::Duration;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
     async fn other_tasks_run_while_a_long_call_works() {
@@ -58,7 +57,7 @@ mod tests {
                 tokio::spawn(async move { done.send(()) });
                 std::future::ready(is_done)
                     .await
-                    .recv_timeout(Duration::from_secs(60))
+                    .recv_timeout(kvindex_testkit::wait::TIMEOUT)
             };
             run_call(caller.budget(), std::pin::pin!(work)).await
         });

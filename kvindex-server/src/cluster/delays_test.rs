@@ -163,12 +163,8 @@ impl Rig {
     }
 }
 
-#[tokio::test(start_paused = true)]
-async fn stream_is_led_again_although_commits_are_slow() {
-    let rig = Arc::<Rig>::default();
-    let disk = SlowDisk::default();
-    let cluster = rig.start(1, 1, disk.clone());
-    sleep(20 * SECOND).await;
+/// Registers the worker `w` with one stream.
+async fn register_worker(cluster: &Cluster) {
     let endpoint = "tcp://127.0.0.1:1".into();
     let worker = RawWorker {
         worker_id: "w".into(),
@@ -184,6 +180,15 @@ async fn stream_is_led_again_although_commits_are_slow() {
         )
         .await
         .unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn stream_is_led_again_although_commits_are_slow() {
+    let rig = Arc::<Rig>::default();
+    let disk = SlowDisk::default();
+    let cluster = rig.start(1, 1, disk.clone());
+    sleep(20 * SECOND).await;
+    register_worker(&cluster).await;
     for delay in [Duration::ZERO, SECOND / 2, 2 * SECOND] {
         *disk.delay.lock() = delay;
         rig.is_led.store(false, Relaxed);
@@ -269,4 +274,28 @@ async fn removed_node_leaves_the_shard_that_it_leads() {
             );
         }
     }
+}
+
+/// A node with a new subscription, for example after its restart, lacks the batches that the engine published just
+/// before. No engine without a replay socket can send them again.
+#[tokio::test(start_paused = true)]
+async fn preferred_node_leads_only_when_its_subscriptions_are_old() {
+    let rig = Arc::<Rig>::default();
+    let nodes = [1, 2, 3].map(|number| rig.start(number, 3, SlowDisk::default()));
+    sleep(30 * SECOND).await;
+    let worker = kvindex_core::WorkerId::new("w").unwrap();
+    let shard = nodes[0].replica().unwrap().shard_of(&worker);
+    let leader = || nodes[0].status()[usize::from(shard.0)].leader.unwrap();
+    let preferred = leader();
+    let other = NodeId(preferred.0 % 3 + 1);
+    nodes[0].transfer_leadership(shard, other).await.unwrap();
+    // Without a subscription, the other node would hand the shard back after 5 s.
+    sleep(4 * SECOND).await;
+    register_worker(&nodes[0]).await;
+    for _ in 0..4 {
+        sleep(SECOND).await;
+        assert_eq!(leader(), other);
+    }
+    sleep(4 * SECOND).await;
+    assert_eq!(leader(), preferred);
 }

@@ -4,17 +4,17 @@
 use bytes::Bytes;
 use futures_util::future::join_all;
 use kvindex_core::replication::{Transport, TransportError};
-use kvindex_testkit::ReservedPort;
+use kvindex_testkit::{ReservedPort, wait};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::{Duration, Instant};
-use tokio::net::TcpListener;
+use std::time::Duration;
+use tokio::net::{TcpListener, TcpStream};
 
 use super::{GrpcTransport, LinkSettings};
 use kvindex_testkit::test_clock::ignore_stalls;
 
 /// A call that takes this long fails with `Timeout`, so `Unreachable` shows that it did not wait.
-const SOON: Duration = Duration::from_secs(60);
+const SOON: Duration = wait::TIMEOUT;
 
 /// Returns settings whose timeouts do not expire when the test is stalled.
 fn long_timeouts() -> LinkSettings {
@@ -32,19 +32,24 @@ async fn call_error(transport: &GrpcTransport, address: &str, within: Duration) 
         .unwrap_err()
 }
 
-/// Accepts and counts connections without sending anything. Keeps them open or closes them at once.
-async fn mute(keep: bool) -> (String, Arc<AtomicUsize>) {
+/// Accepts and counts connections, and keeps them open without sending anything.
+async fn silent_listener() -> (String, Arc<AtomicUsize>) {
+    let mut kept = Vec::new();
+    counting_listener(move |stream| kept.push(stream)).await
+}
+
+/// Accepts and counts connections, and passes each to `handle`.
+async fn counting_listener(
+    mut handle: impl FnMut(TcpStream) + Send + 'static,
+) -> (String, Arc<AtomicUsize>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let seen = Arc::new(AtomicUsize::new(0));
     let count = Arc::clone(&seen);
     tokio::spawn(async move {
-        let mut kept = Vec::new();
         while let Ok((stream, _)) = listener.accept().await {
             count.fetch_add(1, Ordering::Relaxed);
-            if keep {
-                kept.push(stream);
-            }
+            handle(stream);
         }
     });
     (address, seen)
@@ -64,12 +69,7 @@ async fn full_listener() -> (String, impl Sized) {
         .unwrap();
     socket.listen(0).unwrap();
     let address = socket.local_addr().unwrap().as_socket().unwrap();
-    let connect = || {
-        tokio::time::timeout(
-            Duration::from_millis(200),
-            tokio::net::TcpStream::connect(address),
-        )
-    };
+    let connect = || tokio::time::timeout(Duration::from_millis(200), TcpStream::connect(address));
     let fill: Vec<_> = join_all((0..4).map(|_| connect())).await;
     assert!(
         fill.iter().any(Result::is_err),
@@ -113,16 +113,17 @@ async fn invalid_addresses_fail_calls_immediately() {
 
 #[tokio::test]
 async fn calls_to_a_silent_listener_share_one_connection() {
-    let (address, seen) = mute(true).await;
+    let (address, seen) = silent_listener().await;
     let transport = GrpcTransport::new(long_timeouts());
     let within = Duration::from_millis(200);
     for error in join_all((0..100).map(|_| call_error(&transport, &address, within))).await {
         assert!(matches!(error, TransportError::Timeout { .. }), "{error}");
     }
-    let began = Instant::now();
-    while seen.load(Ordering::Relaxed) == 0 && began.elapsed() < SOON {
+    wait::until("the listener has a connection", async || {
         call_error(&transport, &address, within).await;
-    }
+        seen.load(Ordering::Relaxed) > 0
+    })
+    .await;
     assert_eq!(seen.load(Ordering::Relaxed), 1);
 }
 
@@ -130,22 +131,27 @@ async fn calls_to_a_silent_listener_share_one_connection() {
 async fn only_silent_peers_are_blocked() {
     let metrics = kvindex_net::NetMetrics::default();
     let transport = GrpcTransport::with(long_timeouts(), None, metrics.clone());
-    let (mute, _) = mute(true).await;
+    let (mute, _) = silent_listener().await;
     let port = ReservedPort::new().unwrap();
     let free = port.address().to_string();
     assert!(
         transport.admits(&mute),
         "an address that was never called is admitted"
     );
-    let began = Instant::now();
-    while began.elapsed() < Duration::from_millis(2400) || transport.admits(&mute) {
-        assert!(began.elapsed() < SOON, "the silent peer is still admitted");
-        let short = Duration::from_millis(100);
+    let call_both = async || {
         tokio::join!(
-            call_error(&transport, &mute, short),
+            call_error(&transport, &mute, Duration::from_millis(100)),
             call_error(&transport, &free, SOON)
         );
-        tokio::time::sleep(Duration::from_millis(50)).await;
+    };
+    wait::until("the silent peer is blocked", async || {
+        call_both().await;
+        !transport.admits(&mute)
+    })
+    .await;
+    // The refusing peer has now failed for as long. A few more failures must not block it.
+    for _ in 0..4 {
+        call_both().await;
     }
     assert!(!transport.admits(&mute) && transport.admits(&free));
     // `call` does not check `admits`: calls are still made, and time out as before.
@@ -203,7 +209,7 @@ async fn call_does_not_get_the_result_of_an_abandoned_attempt() {
 #[tokio::test]
 async fn silent_connection_is_closed_and_reopened() {
     ignore_stalls();
-    let (address, seen) = mute(true).await;
+    let (address, seen) = silent_listener().await;
     let transport = GrpcTransport::new(LinkSettings {
         keep_alive_interval: Duration::from_millis(100),
         keep_alive_timeout: Duration::from_millis(200),
@@ -222,27 +228,23 @@ async fn silent_connection_is_closed_and_reopened() {
 
 #[tokio::test]
 async fn reconnects_to_a_closing_listener_are_rate_limited() {
-    let (address, seen) = mute(false).await;
+    ignore_stalls();
+    let (address, seen) = counting_listener(drop).await;
     let transport = GrpcTransport::new(long_timeouts());
-    let began = Instant::now();
-    let mut calls = 0;
-    while seen.load(Ordering::Relaxed) < 6 {
-        assert!(began.elapsed() < SOON, "the link does not reconnect");
+    let began = tokio::time::Instant::now();
+    wait::until("the link has connected six times", async || {
         call_error(&transport, &address, SOON).await;
-        calls += 1;
-        tokio::time::sleep(Duration::from_millis(1)).await;
-    }
-    assert!(
-        began.elapsed() >= Duration::from_millis(350),
-        "{calls} calls in {:?}",
-        began.elapsed()
-    );
+        seen.load(Ordering::Relaxed) >= 6
+    })
+    .await;
+    let took = began.elapsed();
+    assert!(took >= Duration::from_millis(350), "{took:?}");
 }
 
 #[tokio::test]
 async fn only_idle_links_are_dropped() {
-    let (address, _) = mute(true).await;
-    let (quiet, _) = mute(true).await;
+    let (address, _) = silent_listener().await;
+    let (quiet, _) = silent_listener().await;
     let idle = Duration::from_millis(200);
     let transport = Arc::new(GrpcTransport::new(LinkSettings {
         idle,
@@ -252,9 +254,7 @@ async fn only_idle_links_are_dropped() {
     call_error(&transport, &quiet, Duration::from_millis(20)).await;
     // One call that lasts longer than the idle time.
     let links = async {
-        while transport.links() > 1 {
-            tokio::time::sleep(idle / 20).await;
-        }
+        wait::until("the idle link is dropped", async || transport.links() <= 1).await;
         tokio::time::sleep(idle * 4).await;
         transport.links()
     };
@@ -263,13 +263,7 @@ async fn only_idle_links_are_dropped() {
         error = call_error(&transport, &address, SOON) => panic!("{error}"),
         links = links => assert_eq!(links, 1),
     }
-    tokio::time::timeout(SOON, async {
-        while transport.links() > 0 {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    })
-    .await
-    .unwrap();
+    wait::until("all links are dropped", async || transport.links() == 0).await;
 }
 
 #[tokio::test]
@@ -289,9 +283,8 @@ async fn a_dropped_transport_closes_its_connections() {
     };
     drop(transport);
     let mut sent = Vec::new();
-    tokio::time::timeout(SOON, stream.read_to_end(&mut sent))
+    wait::within_timeout("the connection is closed", stream.read_to_end(&mut sent))
         .await
-        .unwrap()
         .unwrap();
     assert!(sent.starts_with(b"PRI * HTTP/2.0"));
 }

@@ -4,10 +4,9 @@
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, join_all};
 use kvindex_core::replication::{Transport, TransportError};
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
@@ -15,8 +14,9 @@ use tokio::sync::watch;
 use super::link::MAX_BODY;
 use super::{GrpcTransport, LinkSettings, PeerHandler, PeerListener, serve_peers};
 use kvindex_testkit::test_clock::ignore_stalls;
+use kvindex_testkit::{ReservedPort, wait};
 
-const SOON: Duration = Duration::from_secs(60);
+const SOON: Duration = wait::TIMEOUT;
 
 /// Performs the action named by the request, and otherwise echoes it.
 #[derive(Default)]
@@ -24,20 +24,15 @@ struct Script {
     begun: AtomicUsize,
     finished: AtomicUsize,
     /// Ends the calls "held" and "stand still".
-    released: std::sync::atomic::AtomicBool,
+    released: watch::Sender<bool>,
 }
 
 impl Script {
     async fn wait_begun(&self, calls: usize) {
-        until(|| self.begun.load(Ordering::SeqCst) >= calls).await;
-    }
-}
-
-async fn until(condition: impl Fn() -> bool) {
-    let began = Instant::now();
-    while !condition() {
-        assert!(began.elapsed() < SOON);
-        tokio::time::sleep(Duration::from_millis(5)).await;
+        wait::until(format!("{calls} calls have begun"), async || {
+            self.begun.load(Ordering::SeqCst) >= calls
+        })
+        .await;
     }
 }
 
@@ -47,7 +42,8 @@ impl PeerHandler for Script {
             self.begun.fetch_add(1, Ordering::SeqCst);
             match &request[..] {
                 b"held" => {
-                    until(|| self.released.load(Ordering::SeqCst)).await;
+                    let mut released = self.released.subscribe();
+                    released.wait_for(|released| *released).await.unwrap();
                     self.finished.fetch_add(1, Ordering::Relaxed);
                     request
                 }
@@ -60,10 +56,7 @@ impl PeerHandler for Script {
                 }
                 b"stand still" => {
                     // This blocks the only thread of the server's runtime.
-                    let began = Instant::now();
-                    while !self.released.load(Ordering::SeqCst) && began.elapsed() < SOON {
-                        std::thread::sleep(Duration::from_millis(5));
-                    }
+                    wait::until_blocking("the test releases the call", || *self.released.borrow());
                     request
                 }
                 b"too much" => Bytes::from(vec![0; MAX_BODY + 1]),
@@ -76,6 +69,7 @@ impl PeerHandler for Script {
 /// A server with its own runtime, so that it can be killed like a process.
 struct Server {
     address: String,
+    port: ReservedPort,
     script: Arc<Script>,
     stop: watch::Sender<bool>,
     served: tokio::task::JoinHandle<()>,
@@ -84,22 +78,19 @@ struct Server {
 
 impl Server {
     async fn start() -> Self {
-        Self::at("127.0.0.1:0".parse().unwrap()).await
+        Self::at(ReservedPort::new().unwrap()).await
     }
 
-    async fn at(address: SocketAddr) -> Self {
+    async fn at(port: ReservedPort) -> Self {
         let mut runtime = tokio::runtime::Builder::new_multi_thread();
         let runtime = runtime.worker_threads(1).enable_all().build().unwrap();
-        let bound = runtime.spawn(async move {
-            loop {
-                match TcpListener::bind(address).await {
-                    Ok(listener) => return listener,
-                    Err(_) => tokio::time::sleep(Duration::from_millis(5)).await,
-                }
-            }
-        });
-        let listener = bound.await.unwrap();
-        let address = listener.local_addr().unwrap().to_string();
+        // The runtime of a killed server closes its listener in the background.
+        let listener = wait::until("the port is free", async || {
+            let _in_runtime = runtime.enter();
+            kvindex_net::listen(port.address())
+        })
+        .await;
+        let address = port.address().to_string();
         let (stop, stopping) = watch::channel(false);
         let script = Arc::new(Script::default());
         let handler = Arc::clone(&script) as Arc<dyn PeerHandler>;
@@ -111,6 +102,7 @@ impl Server {
         ));
         Self {
             address,
+            port,
             script,
             stop,
             served,
@@ -119,9 +111,9 @@ impl Server {
     }
 
     /// Closes every connection and drops the running calls.
-    fn kill(self) -> SocketAddr {
+    fn kill(self) -> ReservedPort {
         self.runtime.shutdown_background();
-        self.address.parse().unwrap()
+        self.port
     }
 }
 
@@ -218,8 +210,7 @@ async fn timed_out_call_still_runs_to_its_end() {
     let server = Server::start().await;
     let transport = new_transport();
     let within = Duration::from_millis(100);
-    let began = Instant::now();
-    while server.script.begun.load(Ordering::SeqCst) == 0 && began.elapsed() < SOON {
+    wait::until("the call has begun", async || {
         let given_up = transport
             .call(&server.address, Bytes::from("held"), within)
             .await;
@@ -228,11 +219,16 @@ async fn timed_out_call_still_runs_to_its_end() {
             after: within,
         };
         assert_eq!(given_up, Err(expected));
-    }
+        server.script.begun.load(Ordering::SeqCst) > 0
+    })
+    .await;
     // Other calls are not delayed, and the slow call runs to its end.
     assert_eq!(call(&transport, &server.address, "x").await.unwrap(), "x");
-    server.script.released.store(true, Ordering::SeqCst);
-    until(|| server.script.finished.load(Ordering::Relaxed) > 0).await;
+    server.script.released.send_replace(true);
+    wait::until("the call has finished", async || {
+        server.script.finished.load(Ordering::Relaxed) > 0
+    })
+    .await;
     server.kill();
 }
 
@@ -256,7 +252,7 @@ async fn stalled_node_keeps_its_connection() {
                 "{given_up:?}"
             );
         }
-        server.script.released.store(true, Ordering::SeqCst);
+        server.script.released.send_replace(true);
     });
     // The server finds hundreds of cancelled calls. These two were not cancelled, and must succeed.
     assert_eq!(open.unwrap(), "held");
@@ -280,25 +276,24 @@ async fn panic_fails_only_its_own_call() {
 
 #[tokio::test]
 async fn restarted_server_is_reachable_again() {
-    let port = kvindex_testkit::ReservedPort::new().unwrap();
-    let mut server = Server::at(port.address()).await;
+    let mut server = Server::start().await;
     let transport = new_transport();
     for _ in 0..3 {
         assert_eq!(call(&transport, &server.address, "x").await.unwrap(), "x");
         let address = server.address.clone();
-        let (hanging, at) = tokio::join!(call(&transport, &address, "hang"), async {
-            tokio::time::sleep(Duration::from_millis(100)).await;
+        let begun = server.script.begun.load(Ordering::SeqCst);
+        let (hanging, port) = tokio::join!(call(&transport, &address, "hang"), async {
+            server.script.wait_begun(begun + 1).await;
             server.kill()
         });
         // The open call fails with its connection, not by timeout.
         assert!(!reason(hanging).is_empty());
         assert!(!reason(call(&transport, &address, "x").await).is_empty());
-        server = Server::at(at).await;
-        let back = Instant::now();
-        while call(&transport, &address, "x").await.is_err() {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-            assert!(back.elapsed() < SOON, "the link does not reconnect");
-        }
+        server = Server::at(port).await;
+        wait::until("the link reconnects", async || {
+            call(&transport, &address, "x").await
+        })
+        .await;
     }
     server.kill();
 }
@@ -324,7 +319,9 @@ async fn shutdown_finishes_open_calls() {
         stop.send_replace(true);
     });
     assert_eq!(open.unwrap(), "slow");
-    tokio::time::timeout(SOON, served).await.unwrap().unwrap();
+    wait::within_timeout("the server stops", served)
+        .await
+        .unwrap();
     assert!(!reason(call(&transport, &address, "x").await).is_empty());
 }
 
@@ -338,13 +335,9 @@ async fn shutdown_cancels_calls_that_never_end() {
     });
     assert!(!reason(hanging).is_empty());
     server.served.await.unwrap();
-    let released = async {
-        while Arc::strong_count(&server.script) > 1 {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(60), released)
-        .await
-        .expect("no call keeps the handler");
+    wait::until("no call keeps the handler", async || {
+        wait::equal(Arc::strong_count(&server.script), 1)
+    })
+    .await;
     server.runtime.shutdown_background();
 }

@@ -405,7 +405,7 @@ fn a_query_of_a_beginning_counts_the_whole_request_and_is_not_checked() {
 
 #[test]
 fn sampled_and_unmatched_requests_add_up_to_the_true_hit_rate() {
-    fastrand::seed(1);
+    fastrand::seed(kvindex_testkit::seed());
     let hits = ModelHits::new("t", "m", 0);
     let hashes = hashes(0..100);
     let query = Query::new("m", Prompt::SequenceHashes(&hashes)).with_block_size(Some(1));

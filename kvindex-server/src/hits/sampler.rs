@@ -118,7 +118,7 @@ mod tests {
 
     #[test]
     fn few_samples_stand_for_all_tokens_at_any_rate() {
-        fastrand::seed(1);
+        fastrand::seed(kvindex_testkit::seed());
         for per_s in [2, 100, 5000] {
             let sampler = QuerySampler::default();
             let mut window = SamplingWindow::default();

@@ -197,6 +197,7 @@ impl Master {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
+    use kvindex_testkit::wait;
 
     /// `testing/e2e/test_pool.py` runs a real leader. These are the responses of servers that it does not run.
     #[tokio::test]
@@ -215,13 +216,12 @@ mod tests {
                 )
                 .into_future(),
             );
-            let mut error = String::new();
-            for _ in 0..30 {
-                error = Master::leader(&address).await.unwrap_err();
-                if !error.contains("no response") {
-                    break;
-                }
-            }
+            // A stall can make a probe time out.
+            let error = wait::until("the master responds", async || {
+                let error = Master::leader(&address).await.unwrap_err();
+                wait::satisfies(error, |error| !error.contains("no response"))
+            })
+            .await;
             assert!(error.contains(expected), "{error}");
         }
     }

@@ -6,13 +6,11 @@ mod seeds;
 
 use change::Random;
 use kvindex_server::fuzz;
-use std::time::Instant;
 
 /// Feeds mutated inputs to a target. A panic prints its input, so that it can become a regression test.
 fn test_target(target: &str, seeds: &[Vec<u8>], accepts: fn(&[u8]) -> bool) {
     let valid_seeds = seeds.iter().filter(|seed| accepts(seed)).count();
     assert_eq!(valid_seeds, seeds.len(), "every seed of {target} is valid");
-    let began = Instant::now();
     let count = kvindex_testkit::count(5_000u64, 10_000_000);
     let mut random = Random::new(kvindex_testkit::seed() ^ target.len() as u64);
     let mut valid = 0u64;
@@ -24,9 +22,7 @@ fn test_target(target: &str, seeds: &[Vec<u8>], accepts: fn(&[u8]) -> bool) {
             accepted.unwrap_or_else(|_| panic!("{target}: input {number} panics: {input:?}")),
         );
     }
-    let took = began.elapsed();
-    let each = took.as_secs_f64() * 1e6 / count.max(1) as f64;
-    println!("{target}: {count} inputs in {took:.0?}, {each:.1} us each, {valid} of them valid");
+    println!("{target}: {count} inputs, {valid} of them valid");
     assert!(
         valid > 0 && valid < count,
         "{target}: {valid} of {count} inputs are valid; expected some of both"

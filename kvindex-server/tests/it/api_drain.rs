@@ -85,7 +85,7 @@ async fn drain_reaches_all_nodes_and_survives_their_restart() {
         .unwrap();
     rig.wait("all nodes know it", is_drained).await;
     rig.stop_all().await;
-    rig.start_some(0..3, |_, _| ()).await;
+    rig.start_all().await;
     rig.wait("all nodes still know it", is_drained).await;
     rig.stop_all().await;
 }

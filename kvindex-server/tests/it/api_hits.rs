@@ -1,37 +1,23 @@
 //! What `Hits` counts and what it leaves out, through the API.
 
-use axum::routing::get;
 use kvindex_proto::v1;
+use kvindex_testkit::engine::{Batch, Event, EventSocket, ReplaySocket, ScriptedEngine};
+use kvindex_testkit::wait;
 use kvindex_testkit_node::TestNode;
 use kvindex_testkit_node::messages::{prompt, stored, tokens, worker};
 use serde_json::{Value, json};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
-
-use crate::api_engine::one_block;
-use crate::patience::PATIENCE;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 async fn hits_when(
     server: &mut TestNode,
     condition: impl Fn(&v1::ModelHits) -> bool,
 ) -> v1::ModelHits {
-    let deadline = Instant::now() + PATIENCE;
-    loop {
-        let hits = server
-            .query
-            .hits(v1::HitsRequest::default())
-            .await
-            .unwrap()
-            .into_inner()
-            .models
-            .remove(0);
-        if condition(&hits) {
-            return hits;
-        }
-        assert!(Instant::now() < deadline, "{hits:?}");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    wait::until("the hits are counted", async || {
+        let answer = server.query.hits(v1::HitsRequest::default()).await.unwrap();
+        wait::satisfies(answer.into_inner().models.remove(0), &condition)
+    })
+    .await
 }
 
 /// Returns the sample id of a query for 32 tokens, with further fields.
@@ -105,50 +91,34 @@ async fn bad_reports_name_their_field() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn replayed_blocks_from_before_the_registration_are_matched_but_not_counted() {
-    let [publisher, replay] = [zmq::PUB, zmq::ROUTER].map(|kind| {
-        let socket = zmq::Context::new().socket(kind).unwrap();
-        socket.set_linger(1000).unwrap();
-        socket.set_rcvtimeo(PATIENCE.as_millis() as i32).unwrap();
-        socket.bind("tcp://127.0.0.1:*").unwrap();
-        socket
-    });
-    let [endpoint, replay_endpoint] =
-        [&publisher, &replay].map(|socket| socket.get_last_endpoint().unwrap().unwrap());
+    let events = EventSocket::start();
+    let replay = ReplaySocket::start();
     let mut server = TestNode::start().await;
     server
         .register_as(v1::RegisterRequest {
-            endpoint,
-            replay_endpoint,
+            endpoint: events.endpoint(),
+            replay_endpoint: replay.endpoint(),
             ..worker("a")
         })
         .await;
 
-    let peer = tokio::task::block_in_place(|| replay.recv_multipart(0))
-        .unwrap()
-        .remove(0);
-    // Another block, of this moment: with another time, hash and first token.
-    let mut new_block = one_block();
+    let request = wait::until("the node requests a replay", async || replay.take_request()).await;
+    let old_batch = Batch::of(&[Event::stored(&[7], &tokens(16))]);
+    let new_tokens = Vec::from_iter(100..116);
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap() + Duration::from_millis(1);
-    new_block[2..10].copy_from_slice(&now.as_secs_f64().to_be_bytes());
-    new_block[25] = 8;
-    new_block[30] = 99;
-    for (seq, payload) in [(0, one_block()), (1, new_block), (u64::MAX, Vec::new())] {
-        replay
-            .send_multipart([&peer[..], b"", &seq.to_be_bytes(), &payload], 0)
-            .unwrap();
-    }
+    let new_batch = Batch {
+        timestamp: now.as_secs_f64(),
+        ..Batch::of(&[Event::stored(&[8], &new_tokens)])
+    };
+    replay.send(&request, 0, &old_batch.encode());
+    replay.send(&request, 1, &new_batch.encode());
+    replay.finish(&request);
     // Counts of the old block would come first, so the index must have both blocks before they are read.
-    let deadline = Instant::now() + PATIENCE;
-    while server
-        .find(prompt([99].into_iter().chain(1..16).collect()))
-        .await
-        .workers[0]
-        .matched_blocks
-        == 0
-    {
-        assert!(Instant::now() < deadline, "the new block is missing");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    wait::until("the new block matches", async || {
+        let answer = server.find(prompt(new_tokens.clone())).await;
+        answer.workers[0].matched_blocks > 0
+    })
+    .await;
     assert_eq!(
         server.find(prompt(tokens(16))).await.workers[0].matched_blocks,
         1
@@ -160,25 +130,21 @@ async fn replayed_blocks_from_before_the_registration_are_matched_but_not_counte
 #[tokio::test(flavor = "multi_thread")]
 async fn the_engines_own_counters_are_read() {
     // Between two readings, the engine has served 100 tokens, of which 30 were cached.
-    let readings = Arc::new(AtomicU64::new(0));
-    let metrics = move || {
+    let readings = AtomicU64::new(0);
+    let engine = ScriptedEngine::without_routes();
+    engine.answer("/v1/models", r#"{"data": [{"id": "llama"}]}"#);
+    engine.answer_with("/metrics", move |_| {
         let number = readings.fetch_add(1, SeqCst);
         let tokens = 9000 + 100 * number;
         let cached = 8000 + 30 * number;
         std::future::ready(format!(
             "vllm:prompt_tokens_total {tokens}\nvllm:prompt_tokens_cached_total {cached}\n"
         ))
-    };
-    let engine = axum::Router::new()
-        .route("/metrics", get(metrics))
-        .route("/v1/models", get(async || r#"{"data": [{"id": "llama"}]}"#));
-    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let address = Some(listener.local_addr().unwrap().to_string());
-    tokio::spawn(axum::serve(listener, engine).into_future());
+    });
     let mut server = TestNode::start().await;
     server
         .register_as(v1::RegisterRequest {
-            address,
+            address: Some(engine.address().to_string()),
             ..worker("a")
         })
         .await;

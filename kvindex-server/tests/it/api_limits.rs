@@ -2,12 +2,11 @@
 
 use kvindex_proto::v1;
 use kvindex_server::config::Config;
+use kvindex_testkit::wait;
 use kvindex_testkit_node::messages::{batch, prompt, stored, tokens, worker};
 use kvindex_testkit_node::{TestNode, config};
 use serde_json::json;
 use tonic::Code;
-
-use crate::patience::polls;
 
 async fn with(change: impl FnOnce(&mut Config)) -> TestNode {
     TestNode::with(config(change)).await
@@ -106,7 +105,11 @@ async fn batch_size_is_limited() {
 /// Counted before decoding: an empty message takes two bytes on the wire and some hundred in memory.
 #[tokio::test(flavor = "multi_thread")]
 async fn empty_messages_are_limited() {
-    let mut server = with(|c| (c.limits.body_bytes, c.limits.batch) = (1 << 20, 2)).await;
+    let mut server = with(|config| {
+        config.limits.body_bytes = 1 << 20;
+        config.limits.batch = 2;
+    })
+    .await;
     let requests = vec![v1::MatchRequest::default(); 3];
     let status = server
         .query
@@ -236,14 +239,10 @@ async fn open_streams_are_limited() {
     is_over(&status, "the node's 1 open streams");
     assert_eq!(server.http("GET", "/v1/watch", "").await.0, 429);
     drop(first);
-    // The slot is free once the server has noticed the disconnect.
-    for attempt in 0.. {
-        match server.query.watch(v1::WatchRequest::default()).await {
-            Ok(_) => return,
-            Err(status) => assert!(attempt < polls(20), "{status}"),
-        }
-        tokio::time::sleep(std::time::Duration::from_millis(20)).await;
-    }
+    wait::until("the node notices the disconnect", async || {
+        server.query.watch(v1::WatchRequest::default()).await
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -264,8 +263,11 @@ async fn registered_workers_are_limited() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn index_bytes_are_limited() {
-    let mut server =
-        with(|c| (c.limits.index_bytes, c.index.journal_removals) = (500_000, 0)).await;
+    let mut server = with(|config| {
+        config.limits.index_bytes = 500_000;
+        config.index.journal_removals = 0;
+    })
+    .await;
     server.register("a").await;
     for seq in 0..60 {
         let mut block = stored(1);
@@ -282,34 +284,20 @@ async fn index_bytes_are_limited() {
             .await
             .unwrap();
     }
-    let value_in = |metrics: &str, name: &str| -> u64 {
-        let line = metrics
-            .lines()
-            .find(|line| line.starts_with(name))
-            .unwrap_or_else(|| panic!("{metrics}"));
-        line.rsplit(' ').next().unwrap().parse().unwrap()
-    };
     // Evictions are log entries that follow the stores.
-    let names = [
-        "kvindex_index_bytes ",
-        "kvindex_index_entries ",
-        "kvindex_index_effects_total{effect=\"evicted\"}",
-    ];
-    let mut metrics = String::new();
-    for _ in 0..polls(20) {
-        metrics = server.http("GET", "/metrics", "").await.1;
-        let [bytes, entries, evicted] = names.map(|name| value_in(&metrics, name));
-        if bytes <= 500_000 && evicted + entries == 60_000 {
-            break;
-        }
-        tokio::time::sleep(std::time::Duration::from_millis(20)).await;
-    }
-    let value = |name| value_in(&metrics, name);
-    let [bytes, entries, evicted] = names.map(value);
-    assert!(
-        bytes <= 500_000 && entries > 10_000,
-        "{bytes} bytes, {entries} entries"
-    );
-    assert_eq!(evicted + entries, 60_000, "all other blocks were evicted");
-    assert!(value("kvindex_index_tenant_bytes{tenant=\"default\"}") > bytes / 2);
+    let metrics = wait::until(
+        "the index is below its cap, and all other blocks are evicted",
+        async || {
+            wait::satisfies(server.metrics().await, |metrics| {
+                let entries = metrics.count("kvindex_index_entries");
+                let evicted = metrics.count("kvindex_index_effects_total{effect=\"evicted\"}");
+                metrics.count("kvindex_index_bytes") <= 500_000 && evicted + entries == 60_000
+            })
+        },
+    )
+    .await;
+    let entries = metrics.count("kvindex_index_entries");
+    assert!(entries > 10_000, "{entries} entries");
+    let of_tenant = metrics.count("kvindex_index_tenant_bytes{tenant=\"default\"}");
+    assert!(of_tenant > metrics.count("kvindex_index_bytes") / 2);
 }

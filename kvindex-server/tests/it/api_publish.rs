@@ -1,6 +1,7 @@
 //! Pushed events: applied exactly once and in order, and never together with a subscription.
 
 use kvindex_proto::v1;
+use kvindex_testkit::engine::{Batch, Event};
 use kvindex_testkit_node::TestNode;
 use kvindex_testkit_node::messages::{batch, blocks, prompt, removed, stored, tokens, worker};
 use serde_json::json;
@@ -101,7 +102,9 @@ async fn raw_engine_payload_is_accepted() {
     let mut server = TestNode::start().await;
     server.register("a").await;
     let request = v1::PublishRequest {
-        payload: crate::api_engine::one_block().into(),
+        payload: Batch::of(&[Event::stored(&[7], &tokens(16))])
+            .encode()
+            .into(),
         ..batch("a", 1, 0, vec![])
     };
     server.ingest.publish(request).await.unwrap();

@@ -1,16 +1,17 @@
 //! Change feed: complete for fast readers, with reported losses for slow ones, and without blocking writes.
 
 use kvindex_proto::v1;
+use kvindex_testkit::http::Lines;
+use kvindex_testkit::wait;
 use kvindex_testkit_node::messages::{BLOCK, batch, removed, stored, worker};
 use kvindex_testkit_node::{TestNode, config};
-use std::io::{BufRead, BufReader};
 use tonic::Streaming;
 
-use crate::patience::PATIENCE;
-
 async fn next(changes: &mut Streaming<v1::WatchResponse>) -> v1::WatchResponse {
-    let next = tokio::time::timeout(PATIENCE, changes.message());
-    next.await.unwrap().unwrap().unwrap()
+    wait::within_timeout("a change arrives", changes.message())
+        .await
+        .unwrap()
+        .unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -112,23 +113,18 @@ async fn filters_select_workers_and_models() {
     server.push("a", 0, vec![stored(1)]).await;
     server.push("b", 0, vec![stored(1)]).await;
     server.push("c", 0, vec![stored(1)]).await;
-    for (changes, worker) in [(&mut by_worker, "b"), (&mut by_model, "c")] {
-        while next(changes).await.kind() != v1::ChangeKind::Stored {}
-        assert_eq!(changes.message().now_or_none(), None, "{worker}");
+    // Each watcher reads up to its worker's removed block, which follows changes of all workers.
+    for worker_id in ["a", "c", "b"] {
+        server.push(worker_id, 1, vec![removed(&[100])]).await;
     }
-}
-
-/// Returns the next item of a stream if it arrives within a moment.
-trait NowOrNone {
-    fn now_or_none(self) -> Option<String>;
-}
-
-impl<F: Future<Output = Result<Option<v1::WatchResponse>, tonic::Status>>> NowOrNone for F {
-    fn now_or_none(self) -> Option<String> {
-        let wait = tokio::time::timeout(std::time::Duration::from_millis(200), self);
-        tokio::task::block_in_place(|| tokio::runtime::Handle::current().block_on(wait))
-            .ok()
-            .map(|event| format!("{event:?}"))
+    for (changes, worker_id) in [(&mut by_worker, "b"), (&mut by_model, "c")] {
+        let mut kinds = Vec::new();
+        while kinds.last() != Some(&v1::ChangeKind::Removed) {
+            let change = next(changes).await;
+            assert_eq!(change.worker_id, worker_id);
+            kinds.push(change.kind());
+        }
+        assert!(kinds.contains(&v1::ChangeKind::Stored), "{kinds:?}");
     }
 }
 
@@ -169,27 +165,14 @@ async fn nightly_slow_watcher_gets_drop_counts_and_blocks_no_writes() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_feed_is_served_as_server_sent_events() {
     let mut server = TestNode::start().await;
-    let url = format!(
-        "http://{}/v1/watch?worker_ids=a,b&model=llama",
-        server.running.local_addr()
-    );
-    let response = tokio::task::spawn_blocking(move || ureq::get(url).call().unwrap())
-        .await
-        .unwrap();
+    let watch = server.request("GET", "/v1/watch?worker_ids=a,b&model=llama");
+    let response = watch.open().await.unwrap();
     assert_eq!(response.headers()["content-type"], "text/event-stream");
     server.register("a").await;
     server.push("a", 0, vec![stored(2)]).await;
-    let stored = tokio::task::spawn_blocking(move || {
-        let lines = BufReader::new(response.into_body().into_reader())
-            .lines()
-            .map(Result::unwrap);
-        let mut stored = lines.skip_while(|line| line != "event: stored");
-        stored.nth(1).unwrap()
-    });
-    let stored = tokio::time::timeout(PATIENCE, stored)
-        .await
-        .unwrap()
-        .unwrap();
+    let mut lines = Lines::of(response);
+    while lines.read().await != "event: stored" {}
+    let stored = lines.read().await;
     let event: v1::WatchResponse =
         serde_json::from_str(stored.strip_prefix("data: ").unwrap()).unwrap();
     assert_eq!(
@@ -205,13 +188,13 @@ async fn the_feed_is_served_as_server_sent_events() {
 #[tokio::test(flavor = "multi_thread")]
 async fn watchers_end_when_the_server_stops() {
     // The drain timeout must not be what ends the watcher.
-    let mut server = TestNode::with(config(|c| c.drain = PATIENCE * 2)).await;
+    let mut server = TestNode::with(config(|c| c.drain = wait::TIMEOUT * 2)).await;
     let mut changes = server
         .query
         .watch(v1::WatchRequest::default())
         .await
         .unwrap()
         .into_inner();
-    kvindex_testkit::wait::within_timeout("the node stops", server.stop()).await;
+    wait::within_timeout("the node stops", server.stop()).await;
     assert!(matches!(changes.message().await, Ok(None) | Err(_)));
 }

@@ -6,11 +6,10 @@ use kvindex_core::replication::Transport;
 use kvindex_core::replication::log_store::BackendKind;
 use kvindex_server::cluster::GrpcTransport;
 use kvindex_server::config::Config;
+use kvindex_testkit::wait;
 use kvindex_testkit_node::{SHARDS, TestCluster};
 use std::collections::BTreeMap;
 use std::path::Path;
-
-use crate::patience::PATIENCE;
 
 /// Asserts that a text contains all parts.
 fn assert_has(text: &str, parts: &[&str]) {
@@ -315,7 +314,7 @@ async fn second_node_with_the_same_id_is_rejected() {
 async fn send(address: &str, message: Vec<u8>) -> String {
     let transport = GrpcTransport::default();
     let answer = transport
-        .call(address, Bytes::from(message), PATIENCE)
+        .call(address, Bytes::from(message), wait::TIMEOUT)
         .await;
     String::from_utf8_lossy(&answer.unwrap()).into_owned()
 }

@@ -2,10 +2,9 @@
 //! tenants are evicted first.
 
 use kvindex_proto::v1;
-use kvindex_testkit_node::TestCluster;
+use kvindex_testkit::wait;
 use kvindex_testkit_node::messages::{batch, prompt, stored, worker};
-
-use crate::patience::{PATIENCE, polls};
+use kvindex_testkit_node::{MetricsPage, TestCluster};
 
 /// Blocks per batch.
 const BLOCKS: u32 = 1000;
@@ -22,56 +21,40 @@ async fn fill(rig: &mut TestCluster, worker: u32, seq: u64) {
     rig.node(worker as usize % 3).publish(published).await;
 }
 
-async fn metrics(rig: &mut TestCluster, slot: usize) -> String {
-    rig.node(slot).http("GET", "/metrics", "").await.1
-}
+const BYTES: &str = "kvindex_index_bytes";
+const ENTRIES: &str = "kvindex_index_entries";
+const EVICTED: &str = "kvindex_index_effects_total{effect=\"evicted\"}";
+const EVICTED_OF_LARGE: &str = "kvindex_index_tenant_evicted_total{tenant=\"large\"}";
 
-fn value(metrics: &str, name: &str) -> u64 {
-    let line = metrics
-        .lines()
-        .find(|line| line.starts_with(name))
-        .unwrap_or_else(|| panic!("{name}: {metrics}"));
-    line.rsplit(' ').next().unwrap().parse().unwrap()
-}
-
-async fn wait_below(rig: &mut TestCluster, caps: &[u64]) {
-    let deadline = std::time::Instant::now() + PATIENCE;
-    loop {
-        let mut bytes = Vec::new();
+/// Waits until the index in each slot is within that slot's cap.
+async fn wait_below(rig: &TestCluster, caps: &[u64]) {
+    wait::until(format!("the indexes are within {caps:?}"), async || {
+        let mut sizes = Vec::new();
         for slot in 0..caps.len() {
-            bytes.push(value(&metrics(rig, slot).await, "kvindex_index_bytes "));
+            sizes.push(rig.node_ref(slot).metrics().await.count(BYTES));
         }
-        if bytes.iter().zip(caps).all(|(bytes, cap)| bytes <= cap) {
-            return;
-        }
-        assert!(
-            std::time::Instant::now() < deadline,
-            "{bytes:?} of {caps:?}"
-        );
-        tokio::time::sleep(std::time::Duration::from_millis(20)).await;
-    }
+        wait::satisfies(sizes, |sizes| {
+            sizes.iter().zip(caps).all(|(size, cap)| size <= cap)
+        })
+    })
+    .await;
 }
 
-/// Returns metrics in which each of `stored` blocks is held or evicted. An eviction can continue in another shard after
-/// the node is below its cap, and a scrape during it reads the entries before the counters.
-async fn settled_metrics(rig: &mut TestCluster, slot: usize, stored: u64) -> String {
-    let mut poll = 0;
-    loop {
-        let text = metrics(rig, slot).await;
-        let evicted = value(&text, "kvindex_index_effects_total{effect=\"evicted\"}");
-        let of_large = value(
-            &text,
-            "kvindex_index_tenant_evicted_total{tenant=\"large\"}",
-        );
-        let agree =
-            evicted + value(&text, "kvindex_index_entries ") == stored && of_large == evicted;
-        // After the last poll, the caller's assertions report the difference.
-        if agree || poll == polls(20) {
-            return text;
-        }
-        poll += 1;
-        tokio::time::sleep(std::time::Duration::from_millis(20)).await;
-    }
+/// Returns metrics in which each of `stored` blocks is held, or evicted from the large tenant. An eviction can
+/// continue in another shard after the node is below its cap, and a scrape during it reads the entries before
+/// the counters.
+async fn settled_metrics(rig: &TestCluster, slot: usize, stored: u64) -> MetricsPage {
+    wait::until(
+        "each block is held, or evicted from the large tenant",
+        async || {
+            wait::satisfies(rig.node_ref(slot).metrics().await, |metrics| {
+                let evicted = metrics.count(EVICTED);
+                evicted + metrics.count(ENTRIES) == stored
+                    && metrics.count(EVICTED_OF_LARGE) == evicted
+            })
+        },
+    )
+    .await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -100,28 +83,18 @@ async fn nodes_respect_their_memory_caps_and_hold_equal_blocks() {
             fill(&mut rig, number, seq).await;
         }
     }
-    wait_below(&mut rig, &caps).await;
+    wait_below(&rig, &caps).await;
     rig.wait_equal().await;
-    wait_below(&mut rig, &caps).await;
+    wait_below(&rig, &caps).await;
     for (slot, cap) in caps.into_iter().enumerate() {
-        let metrics = settled_metrics(&mut rig, slot, 62_000).await;
-        let bytes = value(&metrics, "kvindex_index_bytes ");
-        let entries = value(&metrics, "kvindex_index_entries ");
+        let metrics = settled_metrics(&rig, slot, 62_000).await;
+        let bytes = metrics.count(BYTES);
+        let entries = metrics.count(ENTRIES);
         assert!(
             entries > 10_000 && bytes > 300_000,
             "evicted too much: {entries} entries, {bytes} bytes left"
         );
-        let evicted = value(&metrics, "kvindex_index_effects_total{effect=\"evicted\"}");
-        assert_eq!(evicted + entries, 62_000, "all other blocks were evicted");
-        let of_large = value(
-            &metrics,
-            "kvindex_index_tenant_evicted_total{tenant=\"large\"}",
-        );
-        assert_eq!(
-            of_large, evicted,
-            "a tenant below its share must not be evicted: {metrics}"
-        );
-        assert_eq!(value(&metrics, "kvindex_index_max_bytes "), cap);
+        assert_eq!(metrics.count("kvindex_index_max_bytes"), cap);
     }
     // Evicted blocks make answers too short, which is reported.
     let listed = rig
@@ -162,14 +135,11 @@ async fn joining_node_with_less_memory_causes_eviction() {
     })
     .await;
     rig.wait_ready().await;
-    wait_below(&mut rig, &[u64::MAX, u64::MAX, u64::MAX, 500_000]).await;
+    wait_below(&rig, &[u64::MAX, u64::MAX, u64::MAX, 500_000]).await;
     rig.wait_equal().await;
-    let metrics = metrics(&mut rig, 0).await;
-    assert!(value(&metrics, "kvindex_index_effects_total{effect=\"evicted\"}") > 0);
-    assert!(
-        value(&metrics, "kvindex_index_entries ") > 5_000,
-        "{metrics}"
-    );
+    let metrics = rig.node(0).metrics().await;
+    assert!(metrics.count(EVICTED) > 0);
+    assert!(metrics.count(ENTRIES) > 5_000, "{metrics:?}");
 }
 
 /// Returns blocks of one token each, with hashes from `first` on.
@@ -212,12 +182,12 @@ async fn nightly_prefix_that_was_announced_once_outlives_the_prompts_below_it() 
             ))
             .await;
     }
-    wait_below(&mut rig, &[CAP; 3]).await;
+    wait_below(&rig, &[CAP; 3]).await;
     rig.wait_equal().await;
     let tokens = |chains: &[u32]| {
         chains
             .iter()
-            .flat_map(|it| it * BLOCKS + 1..=(it + 1) * BLOCKS)
+            .flat_map(|chain| chain * BLOCKS + 1..=(chain + 1) * BLOCKS)
             .collect()
     };
     for slot in 0..3 {

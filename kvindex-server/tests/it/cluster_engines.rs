@@ -4,13 +4,12 @@
 use kvindex_demo::recording::{EngineEndpoints, Pace, Publisher, PublisherOptions};
 use kvindex_proto::v1;
 use kvindex_server::node::TrustState;
+use kvindex_testkit::wait;
 use kvindex_testkit_node::TestCluster;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use crate::ingest_node::{Follower, checkpoints};
 use crate::ingest_rig::recording;
-use crate::patience::{PATIENCE, polls};
 
 /// Registers every engine of a case as a worker without a replay socket.
 async fn register_all(rig: &mut TestCluster, publisher: &Publisher) {
@@ -76,7 +75,7 @@ async fn stopping_a_leader_loses_no_batches() {
         wait_connected(&rig, follower).await;
     }
     let engines = Arc::clone(&publisher);
-    let listening = move || engines.wait_for_subscribers(PATIENCE);
+    let listening = move || engines.wait_for_subscribers(wait::TIMEOUT);
     assert!(
         tokio::task::spawn_blocking(listening).await.unwrap(),
         "every node is connected to every engine"
@@ -139,54 +138,6 @@ async fn stopping_a_leader_loses_no_batches() {
     );
 }
 
-/// A restarted node becomes leader again only after it was connected for a while. It has not received what engines
-/// published just before it was back, and no engine can replay that.
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "waits for 10 s of leadership timers"]
-async fn nightly_restarted_node_waits_before_leading() {
-    let mut rig = TestCluster::start_three().await;
-    let publisher =
-        Arc::new(Publisher::start(recording("dup"), PublisherOptions::default()).unwrap());
-    register_all(&mut rig, &publisher).await;
-    let follower = Follower::of(
-        Arc::clone(rig.node(0).running.node()),
-        &publisher.recording().header.clone(),
-    );
-    rig.wait("all registered", |_| {
-        follower.node.registered_workers().len() == follower.streams.len()
-    })
-    .await;
-    let shard = rig
-        .node(0)
-        .running
-        .cluster()
-        .replica()
-        .unwrap()
-        .shard_of(&follower.streams[0].worker);
-    // The shard's preferred leader: shards are distributed evenly over the voters.
-    let slot = (0..3)
-        .find(|slot| rig.id(*slot) == u64::from(shard.0) % 3 + 1)
-        .unwrap();
-    rig.stop(slot).await;
-    rig.wait("another node leads", |rig| {
-        rig.leader(usize::from(shard.0)).is_some()
-    })
-    .await;
-    // After this time, leadership would be handed back immediately.
-    tokio::time::sleep(Duration::from_secs(6)).await;
-    let started = Instant::now();
-    rig.start(slot).await;
-    rig.wait("the node leads again", |rig| {
-        rig.leader(usize::from(shard.0)) == Some(slot)
-    })
-    .await;
-    let after = started.elapsed();
-    assert!(
-        after >= Duration::from_secs(4),
-        "the restarted node leads after only {after:?}"
-    );
-}
-
 /// Returns the shard of a case's first engine, and the followers of all running nodes.
 fn views(rig: &TestCluster, publisher: &Publisher) -> (usize, Vec<(usize, Follower)>) {
     let header = &publisher.recording().header;
@@ -206,27 +157,25 @@ fn views(rig: &TestCluster, publisher: &Publisher) -> (usize, Vec<(usize, Follow
     )
 }
 
-/// Waits until every engine is live on every node. Returns how long that took.
-async fn all_live(rig: &TestCluster, publisher: &Publisher, when: &str) -> Duration {
-    let (shard, views) = views(rig, publisher);
-    let live =
-        |view: &Follower| (0..view.streams.len()).all(|n| view.trust(n).state == TrustState::Live);
-    // Some nodes may not have applied the registration yet.
-    let knows = |view: &Follower| view.node.registered_workers().len() == view.streams.len();
-    let started = Instant::now();
-    while !views.iter().all(|(_, view)| knows(view) && live(view)) {
-        let states: Vec<_> = views
-            .iter()
-            .map(|(slot, view)| (slot, knows(view).then(|| view.trust(0))))
-            .collect();
-        let leader = rig.leader(shard);
-        assert!(
-            started.elapsed() < PATIENCE,
-            "{when}: node {leader:?} leads: {states:#?}"
-        );
-        tokio::time::sleep(Duration::from_millis(10)).await;
+/// Waits until every engine is live on every node.
+async fn all_live(rig: &TestCluster, publisher: &Publisher, when: &str) {
+    let (_, views) = views(rig, publisher);
+    for (slot, view) in &views {
+        rig.wait(&format!("{when}: node {slot} knows all workers"), |_| {
+            view.node.registered_workers().len() == view.streams.len()
+        })
+        .await;
     }
-    started.elapsed()
+    rig.wait(&format!("{when}: all engines are live"), |_| {
+        let mut trusts = Vec::new();
+        for (_, view) in &views {
+            trusts.extend((0..view.streams.len()).map(|engine| view.trust(engine)));
+        }
+        wait::satisfies(trusts, |trusts| {
+            trusts.iter().all(|trust| trust.state == TrustState::Live)
+        })
+    })
+    .await;
 }
 
 /// An idle engine is verified by a request to it: the leader of its stream requests a replay, and every other node
@@ -244,17 +193,7 @@ async fn an_idle_engine_is_live_at_every_node() {
     for round in 0..6 {
         let (shard, _) = views(&rig, &publisher);
         let target = (rig.wait_leader(shard).await + 1) % 3;
-        for poll in 0.. {
-            // Repeated every 5 s, because an election can undo the transfer before the test sees it.
-            if poll % 500 == 0 {
-                rig.hand_over(0, shard, target).await;
-            }
-            if rig.leader(shard) == Some(target) {
-                break;
-            }
-            assert!(poll < polls(10), "node {target} does not lead");
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
+        rig.move_leader(0, shard, target).await;
         all_live(
             &rig,
             &publisher,

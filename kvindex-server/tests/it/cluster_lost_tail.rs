@@ -1,11 +1,10 @@
 //! A node that starts from an old copy of its data lacks acknowledged entries, so it joins again.
 
+use kvindex_testkit::wait;
 use kvindex_testkit_node::TestCluster;
 use kvindex_testkit_node::messages::stored;
 use std::fs;
 use std::path::Path;
-
-use crate::patience::PATIENCE;
 
 async fn fill(rig: &mut TestCluster, from: u64) {
     for number in 0..6 {
@@ -37,8 +36,8 @@ async fn restored_backup_is_put_aside_and_cluster_continues() {
     rig.wait_equal().await;
     let old_id = rig.id(2);
     rig.stop(2).await;
-    let backup = rig.data_dir(2).with_extension("backup");
-    copy(rig.data_dir(2), &backup);
+    let backup = tempfile::tempdir().unwrap();
+    copy(rig.data_dir(2), backup.path());
     rig.start(2).await;
     rig.wait_ready().await;
     fill(&mut rig, 1).await;
@@ -46,14 +45,11 @@ async fn restored_backup_is_put_aside_and_cluster_continues() {
     rig.stop(2).await;
 
     rig.wipe(2);
-    copy(&backup, rig.data_dir(2));
-    fs::remove_dir_all(&backup).unwrap();
+    copy(backup.path(), rig.data_dir(2));
     rig.start(2).await;
     assert_eq!(rig.id(2), old_id);
     let cluster = rig.node(2).running.cluster().clone();
-    let failure = tokio::time::timeout(PATIENCE, cluster.until_failed())
-        .await
-        .unwrap();
+    let failure = wait::within_timeout("the node fails", cluster.until_failed()).await;
     assert!(
         failure.contains("which this node acknowledged to node"),
         "{failure}"

@@ -1,11 +1,11 @@
 //! Changes of membership: joining, promotion, leadership, removal and data loss.
 
+use kvindex_net::metric_samples;
 use kvindex_proto::v1;
-use kvindex_testkit_node::TestCluster;
+use kvindex_testkit::wait;
 use kvindex_testkit_node::messages::stored;
-use tonic::Code;
-
-use crate::patience::{PATIENCE, polls};
+use kvindex_testkit_node::{MetricsPage, TestCluster};
+use tonic::{Code, Status};
 
 const THREE: [(u64, bool); 3] = [(1, true), (2, true), (3, true)];
 
@@ -22,30 +22,48 @@ async fn filled(more: usize) -> TestCluster {
     rig
 }
 
-async fn set_voter(
-    rig: &TestCluster,
-    through: usize,
-    node_id: u64,
-    voter: bool,
-) -> Result<(), tonic::Status> {
-    let request = v1::SetVoterRequest { node_id, voter };
+async fn promote(rig: &TestCluster, through: usize, node_id: u64) -> Result<(), Status> {
+    let request = v1::SetVoterRequest {
+        node_id,
+        voter: true,
+    };
     rig.cluster_client(through)
         .set_voter(request)
         .await
-        .map(|_| ())
+        .map(drop)
 }
 
-async fn remove(
-    rig: &TestCluster,
-    through: usize,
-    node_id: u64,
-    force: bool,
-) -> Result<(), tonic::Status> {
-    let request = v1::RemoveNodeRequest { node_id, force };
+async fn demote(rig: &TestCluster, through: usize, node_id: u64) -> Result<(), Status> {
+    let request = v1::SetVoterRequest {
+        node_id,
+        voter: false,
+    };
+    rig.cluster_client(through)
+        .set_voter(request)
+        .await
+        .map(drop)
+}
+
+async fn remove(rig: &TestCluster, through: usize, node_id: u64) -> Result<(), Status> {
+    let request = v1::RemoveNodeRequest {
+        node_id,
+        force: false,
+    };
     rig.cluster_client(through)
         .remove_node(request)
         .await
-        .map(|_| ())
+        .map(drop)
+}
+
+async fn remove_by_force(rig: &TestCluster, through: usize, node_id: u64) -> Result<(), Status> {
+    let request = v1::RemoveNodeRequest {
+        node_id,
+        force: true,
+    };
+    rig.cluster_client(through)
+        .remove_node(request)
+        .await
+        .map(drop)
 }
 
 /// Returns the slot of a node.
@@ -77,16 +95,16 @@ async fn node_joins_as_learner_is_promoted_and_removed() {
     );
     rig.node(3).register("late").await;
     rig.node(3).push("late", 0, vec![stored(4)]).await;
-    set_voter(&rig, 3, 4, true).await.unwrap();
+    promote(&rig, 3, 4).await.unwrap();
     rig.wait_members(&[(1, true), (2, true), (3, true), (4, true)])
         .await;
-    set_voter(&rig, 0, 4, false).await.unwrap();
+    demote(&rig, 0, 4).await.unwrap();
     rig.wait_members(&learner).await;
-    let unknown = set_voter(&rig, 0, 9, true).await.unwrap_err();
+    let unknown = promote(&rig, 0, 9).await.unwrap_err();
     assert_eq!(unknown.code(), Code::NotFound);
     assert!(unknown.message().starts_with("node_id: "), "{unknown}");
 
-    remove(&rig, 1, 4, false).await.unwrap();
+    remove(&rig, 1, 4).await.unwrap();
     rig.wait("the removal is reported", |rig| {
         !rig.not_joined_reason(3).is_empty()
     })
@@ -98,7 +116,7 @@ async fn node_joins_as_learner_is_promoted_and_removed() {
     );
     rig.stop(3).await;
     rig.wait_members(&THREE).await;
-    let again = remove(&rig, 2, 4, false).await.unwrap_err();
+    let again = remove(&rig, 2, 4).await.unwrap_err();
     assert_eq!(again.code(), Code::NotFound);
     // A StatefulSet that is scaled up again reuses the old volume.
     rig.start(3).await;
@@ -116,7 +134,7 @@ async fn removed_node_started_first_rejoins_with_a_new_id() {
     let mut rig = filled(1).await;
     rig.start(3).await;
     rig.wait_ready().await;
-    remove(&rig, 0, 4, false).await.unwrap();
+    remove(&rig, 0, 4).await.unwrap();
     rig.wait("the removal is reported", |rig| {
         !rig.not_joined_reason(3).is_empty()
     })
@@ -130,7 +148,7 @@ async fn removed_node_started_first_rejoins_with_a_new_id() {
         rig.start(slot).await;
     }
     let failed = rig.running(3).cluster().until_failed();
-    let why = tokio::time::timeout(PATIENCE, failed).await.unwrap();
+    let why = wait::within_timeout("the node fails", failed).await;
     assert!(
         why.contains("was removed") && why.contains("start it again"),
         "{why}"
@@ -151,9 +169,7 @@ async fn leadership_is_handed_over_through_any_node() {
     for (shard, through) in [(0, 0), (1, 1), (2, 2)] {
         let leader = rig.wait_leader(shard).await;
         let target = (leader + 1) % 3;
-        rig.hand_over(through, shard, target).await;
-        rig.wait("the target leads", |rig| rig.leader(shard) == Some(target))
-            .await;
+        rig.move_leader(through, shard, target).await;
         let target = rig.id(target);
         let known = |rig: &TestCluster, slot| rig.shards(slot)[shard].leader.map(|leader| leader.0);
         rig.wait("the change is known", |rig| {
@@ -215,77 +231,70 @@ async fn removing_a_needed_voter_requires_force() {
     .await;
     // Must fail through every node, whichever shards it leads, because one of the two remaining voters would be down.
     for through in rig.running_slots() {
-        let deadline = std::time::Instant::now() + PATIENCE;
-        loop {
-            let refused = remove(&rig, through, 2, false).await.unwrap_err();
+        wait::until("the node notices the stopped voter", async || {
+            let refused = remove(&rig, through, 2).await.unwrap_err();
             assert_eq!(refused.code(), Code::FailedPrecondition, "{refused}");
-            if refused
-                .message()
-                .contains("only 1 of the 2 other voters respond; set force")
-            {
-                break;
-            }
-            assert!(std::time::Instant::now() < deadline, "{refused}");
-        }
+            wait::satisfies(refused, |refused| {
+                refused
+                    .message()
+                    .contains("only 1 of the 2 other voters respond; set force")
+            })
+        })
+        .await;
     }
     // The stopped node can be removed, because both others answer.
-    remove(&rig, rig.running_slots()[0], 3, false)
-        .await
-        .unwrap();
+    remove(&rig, rig.running_slots()[0], 3).await.unwrap();
     rig.wait_members(&[(1, true), (2, true)]).await;
     // The next removal leaves one voter; the last one cannot be removed.
-    remove(&rig, slot_of(&rig, 1), 2, true).await.unwrap();
+    remove_by_force(&rig, slot_of(&rig, 1), 2).await.unwrap();
     rig.wait("one node is left", |rig| {
         rig.known(slot_of(rig, 1)) == [(1, true)]
     })
     .await;
-    let last = remove(&rig, slot_of(&rig, 1), 1, true).await.unwrap_err();
+    let last = remove_by_force(&rig, slot_of(&rig, 1), 1)
+        .await
+        .unwrap_err();
     assert!(last.message().contains("last voter"), "{last}");
 }
 
 /// Returns the metrics of three nodes once they agree on the leaders and none is behind. Leadership can move between two
 /// scrapes, and each node learns of it at another time.
-async fn settled_metrics(rig: &mut TestCluster) -> Vec<String> {
+async fn settled_metrics(rig: &TestCluster) -> Vec<MetricsPage> {
     let shards = rig.shards(0).len();
-    let mut texts = Vec::new();
-    for _ in 0..polls(20) {
-        texts.clear();
+    wait::until("the nodes agree on the leaders", async || {
+        let mut pages = Vec::new();
         for slot in 0..3 {
-            texts.push(rig.node(slot).http("GET", "/metrics", "").await.1);
+            pages.push(rig.node_ref(slot).metrics().await);
         }
-        let count = |name: &str, value: &str| {
-            let lines = texts.iter().flat_map(|text| text.lines());
-            lines
-                .filter(|line| line.starts_with(name) && line.ends_with(value))
-                .count()
-        };
-        if count("kvindex_shard_led{", " 1") == shards
-            && count("kvindex_shard_has_leader{", " 1") == 3 * shards
-            && count("kvindex_shard_behind_entries{", " 0") == 3 * shards
-        {
-            break;
-        }
-        tokio::time::sleep(std::time::Duration::from_millis(20)).await;
-    }
-    texts
+        wait::satisfies(pages, |pages| {
+            let count = |name: &str, value: f64| {
+                let samples = pages.iter().flat_map(|page| metric_samples(&page.text));
+                samples
+                    .filter(|sample| sample.name == name && sample.value() == Some(value))
+                    .count()
+            };
+            count("kvindex_shard_led", 1.0) == shards
+                && count("kvindex_shard_has_leader", 1.0) == 3 * shards
+                && count("kvindex_shard_behind_entries", 0.0) == 3 * shards
+        })
+    })
+    .await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn metrics_show_the_shards_their_leaders_and_the_log() {
-    let mut rig = filled(0).await;
+    let rig = filled(0).await;
     rig.wait_equal().await;
     let mut led = 0;
-    for (slot, text) in settled_metrics(&mut rig).await.into_iter().enumerate() {
-        let value = |name: &str| {
-            let found = text
-                .lines()
-                .find_map(|line| line.strip_prefix(name)?.trim().parse::<f64>().ok());
-            found.unwrap_or_else(|| panic!("{name} not in\n{text}"))
+    for (slot, page) in settled_metrics(&rig).await.into_iter().enumerate() {
+        let value = |series: &str| {
+            page.get(series)
+                .unwrap_or_else(|| panic!("{series} not in {page:?}"))
         };
         let shards = rig.shards(slot).len();
         let of_shards = |name: &str| -> Vec<f64> {
             (0..shards)
-                .map(|shard| value(&format!("kvindex_{name}{{shard=\"{shard}\"}} ")))
+                .map(|shard| value(&format!("kvindex_{name}{{shard=\"{shard}\"}}")))
                 .collect()
         };
         assert_eq!(of_shards("shard_has_leader"), vec![1.0; shards]);
@@ -297,17 +306,17 @@ async fn metrics_show_the_shards_their_leaders_and_the_log() {
             .count();
         led += leads;
         assert!(
-            value("kvindex_cluster_nodes{vote=\"yes\"} ") > 2.0
-                && value("kvindex_cluster_size ") > 2.0
+            value("kvindex_cluster_nodes{vote=\"yes\"}") > 2.0
+                && value("kvindex_cluster_size") > 2.0
         );
         assert!(
-            value("kvindex_log_commit_seconds_count ") > 0.0
-                && value("kvindex_log_written_bytes_total ") > 0.0
+            value("kvindex_log_commit_seconds_count") > 0.0
+                && value("kvindex_log_written_bytes_total") > 0.0
         );
-        assert!(value("kvindex_data_dir_free_bytes ") > 0.0);
+        assert!(value("kvindex_data_dir_free_bytes") > 0.0);
         if leads == shards {
             // The leaders have proposed four registrations and four batches.
-            assert!(value("kvindex_proposal_seconds_count ") >= 8.0, "{text}");
+            assert!(value("kvindex_proposal_seconds_count") >= 8.0, "{page:?}");
         }
     }
     assert_eq!(led, rig.shards(0).len(), "each shard has one leader");

@@ -3,21 +3,20 @@
 use kvindex_core::command::GapPolicy;
 use kvindex_engines::workers::RawWorker;
 use kvindex_proto::v1;
-use kvindex_server::config::{ClusterConfig, Config};
+use kvindex_server::config::Config;
+use kvindex_testkit::wait;
 use kvindex_testkit_node::messages::{batch, blocks, prompt, removed, stored, tokens, worker};
 use kvindex_testkit_node::{TestCluster, TestNode};
 
-use crate::discovery_rig::until;
-
-fn without_peers(cluster: &mut ClusterConfig) {
-    cluster.listen = None;
-    cluster.peers = Vec::new();
+fn without_peers(config: &mut Config) {
+    config.cluster.listen = None;
+    config.cluster.peers = Vec::new();
 }
 
 /// Starts the node of slot 0 with its data directory and without a peer port.
 async fn start_alone(rig: &mut TestCluster, change: impl Fn(&mut Config)) -> &mut TestNode {
     rig.start_some(0..1, |_, config| {
-        without_peers(&mut config.cluster);
+        without_peers(config);
         change(config);
     })
     .await;
@@ -96,7 +95,7 @@ async fn stored_index_above_the_cap_is_evicted() {
     rig.stop(0).await;
 
     let server = start_alone(&mut rig, |config| config.limits.index_bytes = bytes / 2).await;
-    until("blocks are evicted", || {
+    wait::until("blocks are evicted", async || {
         server.running.node().entry_count() < 30_000
     })
     .await;
@@ -149,8 +148,11 @@ async fn log_in_memory_is_dropped_and_the_index_stays() {
     server.register("a").await;
     server.push("a", 0, vec![stored(30_000)]).await;
     let cluster = server.running.cluster();
-    until("the log ends in a snapshot", || {
-        cluster.status().iter().any(|it| it.snapshot == it.last)
+    wait::until("the log ends in a snapshot", async || {
+        cluster
+            .status()
+            .iter()
+            .any(|shard| shard.snapshot == shard.last)
     })
     .await;
     assert_eq!(server.running.node().entry_count(), 30_000);

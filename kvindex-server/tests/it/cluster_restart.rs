@@ -19,13 +19,20 @@ async fn fill(rig: &mut TestCluster, from: u64) {
     }
 }
 
-async fn check_restart(log_store: BackendKind, snapshots: bool) {
+/// What the nodes have on disk when they stop.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum OnDisk {
+    Log,
+    SnapshotsAndLog,
+}
+
+async fn check_restart(log_store: BackendKind, on_disk: OnDisk) {
     let mut rig = TestCluster::with_slots(3);
-    rig.start_some(0..3, |_, config| config.cluster.log_store = log_store)
-        .await;
+    rig.base.cluster.log_store = log_store;
+    rig.start_all().await;
     rig.wait_ready().await;
     fill(&mut rig, 0).await;
-    if snapshots {
+    if on_disk == OnDisk::SnapshotsAndLog {
         for slot in 0..3 {
             let cluster = rig.node(slot).running.cluster().clone();
             for shard in (0..SHARDS).map(ShardId) {
@@ -46,8 +53,7 @@ async fn check_restart(log_store: BackendKind, snapshots: bool) {
     let ids: Vec<u64> = (0..3).map(|slot| rig.id(slot)).collect();
     let cluster_id = rig.status(0).await.cluster_id;
     rig.stop_all().await;
-    rig.start_some(0..3, |_, config| config.cluster.log_store = log_store)
-        .await;
+    rig.start_all().await;
     rig.wait_ready().await;
     assert_eq!(rig.wait_equal().await, before);
     assert_eq!((0..3).map(|slot| rig.id(slot)).collect::<Vec<_>>(), ids);
@@ -62,24 +68,28 @@ async fn check_restart(log_store: BackendKind, snapshots: bool) {
         );
     }
     // The cluster accepts further events.
-    let next = if snapshots { 4 } else { 2 };
+    let next = if on_disk == OnDisk::SnapshotsAndLog {
+        4
+    } else {
+        2
+    };
     rig.node(0).push("w0", next, vec![stored(3)]).await;
     rig.wait_equal().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn restart_restores_state_from_the_log() {
-    check_restart(BackendKind::Segments, false).await;
+    check_restart(BackendKind::Segments, OnDisk::Log).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn restart_restores_state_from_snapshots_and_log() {
-    check_restart(BackendKind::Segments, true).await;
+    check_restart(BackendKind::Segments, OnDisk::SnapshotsAndLog).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn restart_restores_state_from_the_sled_log() {
-    check_restart(BackendKind::Sled, false).await;
+    check_restart(BackendKind::Sled, OnDisk::Log).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

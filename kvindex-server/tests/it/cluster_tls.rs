@@ -1,14 +1,12 @@
 //! Mutual TLS between nodes, and rejection of nodes without a valid certificate.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use kvindex_core::replication::Transport;
 use kvindex_net::{TlsFile, TlsFiles};
 use kvindex_server::cluster::GrpcTransport;
 use kvindex_server::config::{PeerTlsConfig, TlsConfig};
+use kvindex_testkit::wait;
 
-use crate::patience::{PATIENCE, polls};
 use kvindex_testkit::certificates::{Authority, Files as Folder};
 use kvindex_testkit_node::TestCluster;
 use kvindex_testkit_node::messages::{batch, stored, worker};
@@ -61,7 +59,7 @@ async fn nodes_without_a_valid_certificate_cannot_join() {
     let address = rig.peer_address(0);
     let ask = GrpcTransport::default();
     let error = ask
-        .call(&address, Bytes::from_static(b"x"), PATIENCE)
+        .call(&address, Bytes::from_static(b"x"), wait::TIMEOUT)
         .await
         .unwrap_err();
     assert!(
@@ -113,23 +111,16 @@ async fn cluster_continues_while_certificates_are_replaced() {
     rig.wait_ready().await;
     check_replication(&mut rig, "w-1").await;
     folder.put(&ca.sign(&["127.0.0.1"]));
-    let taken = "kvindex_tls_reloads_total{listener=\"peer\",result=\"taken\"} 1";
+    let taken = "kvindex_tls_reloads_total{listener=\"peer\",result=\"taken\"}";
     for slot in 0..3 {
-        for poll in 0.. {
-            let (_, metrics) = rig.node(slot).http("GET", "/metrics", "").await;
-            if metrics.contains(taken) {
-                break;
-            }
-            assert!(poll < polls(50), "{metrics}");
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
+        rig.node(slot).wait_for_metric(taken, 1).await;
     }
     check_replication(&mut rig, "w-2").await;
-    let (_, metrics) = rig.node(0).http("GET", "/metrics", "").await;
-    assert!(metrics.contains(taken), "{metrics}");
-    assert!(
-        metrics.contains("kvindex_tls_certificate_expiry_seconds{listener=\"peer\"} 4070908800"),
-        "{metrics}"
+    let metrics = rig.node(0).metrics().await;
+    assert_eq!(metrics.count(taken), 1);
+    assert_eq!(
+        metrics.count("kvindex_tls_certificate_expiry_seconds{listener=\"peer\"}"),
+        4_070_908_800
     );
     // A restarted node opens all its connections again, with the new certificate.
     rig.stop(2).await;

@@ -1,18 +1,13 @@
 //! Workers of the configuration file, on a single node and in a cluster. A worker that cannot be registered blocks
 //! neither the others nor later changes of the file, and is retried.
 
-use std::time::Duration;
-
 use kvindex_core::WorkerId;
 use kvindex_core::command::GapPolicy;
 use kvindex_engines::workers::{RawWorker, WorkerDefinition};
 use kvindex_server::RunningApp;
 use kvindex_server::config::Config;
+use kvindex_testkit::{ReservedPort, wait};
 use kvindex_testkit_node::{TestCluster, TestNode, config};
-
-use crate::discovery_rig::until;
-use crate::ingest_node::free_ports;
-use crate::patience::polls;
 
 fn worker(id: &str, endpoint: &str) -> WorkerDefinition {
     let worker_id = id.into();
@@ -47,32 +42,25 @@ fn known(running: &RunningApp) -> Vec<String> {
 }
 
 /// Waits until this many worker changes are waiting to be retried.
-pub(crate) async fn until_waiting(server: &TestNode, change: &str, count: usize) {
-    let line = format!("kvindex_workers_waiting{{change=\"{change}\"}} {count}");
-    for _ in 0..polls(20) {
-        let (_, metrics) = server.http("GET", "/metrics", "").await;
-        if metrics.lines().any(|found| found == line) {
-            return;
-        }
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-    panic!("metrics never contained {line}");
+pub(crate) async fn until_waiting(server: &TestNode, change: &str, count: u32) {
+    let series = format!("kvindex_workers_waiting{{change=\"{change}\"}}");
+    server.wait_for_metric(&series, count).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn worker_port_in_use_does_not_block_startup() {
-    let port = free_ports(1);
-    let listener = std::net::TcpListener::bind(("127.0.0.1", port)).unwrap();
+    let port = ReservedPort::new().unwrap();
+    let listener = std::net::TcpListener::bind(port.address()).unwrap();
     let listed = vec![
-        worker("bad", &format!("bind+tcp://127.0.0.1:{port}")),
+        worker("bad", &format!("bind+tcp://{}", port.address())),
         worker("good", ""),
     ];
     let server = TestNode::with(config(|config| config.workers = listed)).await;
     assert_eq!(known(&server.running), ["bad", "good"]);
     until_waiting(&server, "follow", 1).await;
     drop(listener);
-    until("kvindex binds the port", || {
-        std::net::TcpListener::bind(("127.0.0.1", port)).is_err()
+    wait::until("kvindex binds the port", async || {
+        std::net::TcpStream::connect(port.address())
     })
     .await;
     until_waiting(&server, "follow", 0).await;
@@ -81,16 +69,16 @@ async fn worker_port_in_use_does_not_block_startup() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn failed_worker_changes_are_retried_after_a_reload() {
-    let port = free_ports(1);
-    let listener = std::net::TcpListener::bind(("127.0.0.1", port)).unwrap();
+    let port = ReservedPort::new().unwrap();
+    let listener = std::net::TcpListener::bind(port.address()).unwrap();
     let server = TestNode::with(config(|config| config.workers = workers(&["old"]))).await;
     let listed = [
-        worker("bad", &format!("bind+tcp://127.0.0.1:{port}")),
+        worker("bad", &format!("bind+tcp://{}", port.address())),
         worker("good", ""),
     ];
     list(&server.running, listed.into());
-    until("both workers are registered", || {
-        known(&server.running) == ["bad", "good"]
+    wait::until("both workers are registered", async || {
+        wait::equal(known(&server.running), ["bad", "good"])
     })
     .await;
     until_waiting(&server, "follow", 1).await;
@@ -110,13 +98,13 @@ async fn file_removal_keeps_workers_replaced_through_the_api() {
         status == 200 && answer.contains(replaced),
         "{status} {answer}"
     );
-    list(&server.running, Vec::new());
-    until("the worker of the file is removed", || {
-        known(&server.running) == ["kept"]
+    // Registrations follow removals, so the new worker shows that all removals are done.
+    list(&server.running, workers(&["new"]));
+    wait::until("the new worker is registered", async || {
+        known(&server.running).contains(&"new".to_owned())
     })
     .await;
-    tokio::time::sleep(Duration::from_millis(200)).await;
-    assert_eq!(known(&server.running), ["kept"]);
+    assert_eq!(known(&server.running), ["kept", "new"]);
     server.stop().await;
 }
 
@@ -127,28 +115,28 @@ async fn worker_limit_does_not_block_later_configurations() {
         .await;
     rig.wait_ready().await;
     rig.node(1).register("x").await;
-    until("the worker is registered", || {
-        known(rig.running(0)) == ["x"]
+    wait::until("the worker is registered", async || {
+        wait::equal(known(rig.running(0)), ["x"])
     })
     .await;
     list(rig.running(0), workers(&["a", "b"]));
     for slot in 0..3 {
-        until("one worker is registered", || {
-            known(rig.running(slot)) == ["a", "x"]
+        wait::until("one worker is registered", async || {
+            wait::equal(known(rig.running(slot)), ["a", "x"])
         })
         .await;
     }
     list(rig.running(0), workers(&["c", "d"]));
-    until("the next list is applied", || {
-        known(rig.running(2)) == ["c", "x"]
+    wait::until("the next list is applied", async || {
+        wait::equal(known(rig.running(2)), ["c", "x"])
     })
     .await;
     until_waiting(rig.node(0), "enter", 1).await;
     let x = WorkerId::new("x").unwrap();
     rig.running(1).cluster().unregister(x).await.unwrap();
     for slot in 0..3 {
-        until("the waiting worker is registered", || {
-            known(rig.running(slot)) == ["c", "d"]
+        wait::until("the waiting worker is registered", async || {
+            wait::equal(known(rig.running(slot)), ["c", "d"])
         })
         .await;
     }
@@ -166,19 +154,18 @@ async fn worker_list_changed_without_quorum_replaces_the_old_one() {
     }
     rig.start_some(0..1, |_, config| config.workers = workers(&ids))
         .await;
-    // Lets the first attempt begin. The node does not report that.
-    tokio::time::sleep(Duration::from_millis(200)).await;
+    until_waiting(rig.node(0), "enter", 12).await;
     list(rig.running(0), workers(&["last"]));
     rig.start_some(1..3, |_, _| ()).await;
     rig.wait_ready().await;
-    until("the new list is applied", || {
+    wait::until("the new list is applied", async || {
         known(rig.running(1)).contains(&"last".to_owned())
     })
     .await;
     // Attempts run one after another, so those for the previous list have ended.
     until_waiting(rig.node(0), "enter", 0).await;
     until_waiting(rig.node(0), "leave", 0).await;
-    until("only the new list is applied", || {
+    wait::until("only the new list is applied", async || {
         (0..3).all(|slot| known(rig.running(slot)) == ["last"])
     })
     .await;

@@ -6,6 +6,7 @@
 //! ```
 
 use bytes::Bytes;
+use http_body_util::BodyExt;
 use hyper::HeaderMap;
 use hyper::body::Incoming;
 use kvindex_net::{HttpClient, HttpError, read_body};
@@ -117,6 +118,39 @@ impl Request {
             .build()
             .unwrap();
         runtime.block_on(self.try_send())
+    }
+}
+
+/// The lines of a response that is a stream, such as server-sent events.
+#[derive(Debug)]
+pub struct Lines {
+    body: Incoming,
+    /// Bytes that were received but not returned yet.
+    buffer: Vec<u8>,
+}
+
+impl Lines {
+    /// Wraps a response of [`Request::open`].
+    pub fn of(response: hyper::Response<Incoming>) -> Self {
+        Self {
+            body: response.into_body(),
+            buffer: Vec::new(),
+        }
+    }
+
+    /// Returns the next line without its line break. Panics if the stream ends first.
+    pub async fn read(&mut self) -> String {
+        loop {
+            if let Some(end) = self.buffer.iter().position(|byte| *byte == b'\n') {
+                let mut line: Vec<u8> = self.buffer.drain(..=end).collect();
+                line.pop();
+                return String::from_utf8(line).unwrap();
+            }
+            let frame = wait::within_timeout("a line arrives", self.body.frame()).await;
+            if let Ok(data) = frame.expect("the stream continues").unwrap().into_data() {
+                self.buffer.extend_from_slice(&data);
+            }
+        }
     }
 }
 

@@ -3,17 +3,18 @@
 use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
+use kvindex_net::metric_value;
 use kvindex_proto::v1;
 use kvindex_server::cluster::{PeerHandler, PeerListener, serve_peers};
+use kvindex_testkit::wait;
 use prost::Message;
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::runtime::Runtime;
 
 use super::rig::{ALL, Guarded, token};
-use crate::patience::PATIENCE;
 
 const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 const DATA: u8 = 0;
@@ -41,9 +42,15 @@ enum Ending {
     Silence,
 }
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Protocol {
+    Http1,
+    Http2,
+}
+
 #[derive(Debug, Clone)]
 struct Call {
-    is_http2: bool,
+    protocol: Protocol,
     path: &'static str,
     headers: Vec<(&'static str, &'static str)>,
     body: Vec<u8>,
@@ -57,7 +64,7 @@ impl Call {
         let body = [&[0][..], &(message.len() as u32).to_be_bytes(), &message].concat();
         let headers = vec![("content-type", "application/grpc")];
         Self {
-            is_http2: true,
+            protocol: Protocol::Http2,
             path,
             headers,
             body,
@@ -65,14 +72,27 @@ impl Call {
         }
     }
 
-    fn json(is_http2: bool) -> Self {
+    fn json(protocol: Protocol) -> Self {
         let body = br#"{"prompt": {"model": "m", "token_ids": [1]}}"#.to_vec();
         Self {
-            is_http2,
+            protocol,
             path: "/v1/match",
             headers: Vec::new(),
             body,
             is_refused: false,
+        }
+    }
+
+    fn with(&self, headers: &[(&'static str, &'static str)]) -> Self {
+        let mut call = self.clone();
+        call.headers.extend_from_slice(headers);
+        call
+    }
+
+    fn refused(self) -> Self {
+        Self {
+            is_refused: true,
+            ..self
         }
     }
 
@@ -87,7 +107,7 @@ impl Call {
         ] {
             for ending in [Ending::Reset, Ending::Close, Ending::Silence] {
                 let mut socket = TcpStream::connect(address).unwrap();
-                socket.set_read_timeout(Some(PATIENCE)).unwrap();
+                socket.set_read_timeout(Some(wait::TIMEOUT)).unwrap();
                 socket.write_all(&self.bytes_until(point)).unwrap();
                 if self.is_refused || point == Point::InAnswer {
                     self.wait_for_answer(&mut socket);
@@ -104,7 +124,7 @@ impl Call {
             Point::InBody => &self.body[..self.body.len() / 2],
             Point::BeforeAnswer | Point::InAnswer => &self.body[..],
         };
-        if !self.is_http2 {
+        if self.protocol == Protocol::Http1 {
             let lines: String = self
                 .headers
                 .iter()
@@ -161,7 +181,7 @@ impl Call {
         let mut head = [0; 9];
         loop {
             match socket.read_exact(&mut head) {
-                Ok(()) if self.is_http2 && head[3] != HEADERS => {
+                Ok(()) if self.protocol == Protocol::Http2 && head[3] != HEADERS => {
                     let length = u32::from_be_bytes([0, head[0], head[1], head[2]]);
                     let _ = socket.read_exact(&mut vec![0; length as usize]);
                 }
@@ -175,7 +195,7 @@ impl Call {
 
     fn end(&self, mut socket: TcpStream, ending: Ending) -> Option<TcpStream> {
         match ending {
-            Ending::Reset if self.is_http2 => {
+            Ending::Reset if self.protocol == Protocol::Http2 => {
                 // Fails if the server has closed the connection.
                 let _ = socket.write_all(&frame(RST_STREAM, 0, 1, &8u32.to_be_bytes()));
                 Some(socket)
@@ -212,22 +232,14 @@ fn server_runtime() -> &'static Runtime {
     Box::leak(Box::new(runtime.unwrap()))
 }
 
-fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
-    let deadline = Instant::now() + PATIENCE;
-    while !condition() {
-        assert!(Instant::now() < deadline, "still waiting until {what}");
-        std::thread::sleep(Duration::from_millis(20));
-    }
-}
-
 /// Waits until at most `tasks` tasks exist and all threads sleep.
 fn wait_until_idle(runtime: &Runtime, tasks: usize) {
     let metrics = runtime.metrics();
-    wait_until("the tasks of all calls have ended", || {
-        metrics.num_alive_tasks() <= tasks
+    wait::until_blocking("the tasks of all calls have ended", || {
+        wait::satisfies(metrics.num_alive_tasks(), |alive| *alive <= tasks)
     });
     let sleeps = |thread| metrics.worker_park_unpark_count(thread) % 2 == 1;
-    wait_until("all threads sleep", || {
+    wait::until_blocking("all threads sleep", || {
         (0..metrics.num_workers()).all(sleeps)
     });
 }
@@ -244,29 +256,24 @@ fn public_calls() -> Vec<Call> {
     };
     let queries = [
         Call::grpc("/kvindex.v1.QueryService/Match", &query),
-        Call::json(true),
-        Call::json(false),
+        Call::json(Protocol::Http2),
+        Call::json(Protocol::Http1),
     ];
     let streams = [Call::grpc(
         "/kvindex.v1.QueryService/Watch",
         &v1::WatchRequest::default(),
     )];
-    let with = |call: &Call, headers: &[(&'static str, &'static str)], is_refused| Call {
-        headers: [&call.headers, headers].concat(),
-        is_refused,
-        ..call.clone()
-    };
     let root = ("authorization", "Bearer root");
     let mut calls = Vec::new();
     for call in queries.iter().chain(&streams) {
-        calls.push(with(call, &[root], false));
-        calls.push(with(call, &[], true));
-        calls.push(with(call, &[("authorization", "Bearer engine")], true));
+        calls.push(call.with(&[root]));
+        calls.push(call.clone().refused());
+        calls.push(call.with(&[("authorization", "Bearer engine")]).refused());
     }
     for call in &queries {
-        calls.push(with(call, &[root, ("grpc-timeout", "0n")], true));
+        calls.push(call.with(&[root, ("grpc-timeout", "0n")]).refused());
         // Refused except for the first call of each second.
-        calls.push(with(call, &[("authorization", "Bearer limited")], true));
+        calls.push(call.with(&[("authorization", "Bearer limited")]).refused());
     }
     calls
 }
@@ -282,27 +289,25 @@ fn node_is_idle_after_calls_were_ended_at_any_point() {
     let node = runtime.block_on(Guarded::with(&tokens.concat(), |config| {
         config.access.body_timeout = Duration::from_millis(500);
     }));
-    let address = node.server.running.local_addr();
+    let address = node.server.address();
     let tasks = runtime.metrics().num_alive_tasks();
     // Scrapes run on this thread, because the server's threads may be stuck.
-    let client = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .unwrap();
-    let metric = |name| client.block_on(node.metric("root", name));
+    let metric = |name: &str| {
+        let scrape = node.server.request("GET", "/metrics").bearer("root");
+        metric_value(&scrape.send_blocking().text(), name)
+    };
 
     let open: Vec<_> = public_calls()
         .iter()
         .flat_map(|call| call.end_in_every_way(address))
         .collect();
-    wait_until("only the scrape is in flight", || {
-        metric("kvindex_api_in_flight") == 1
+    wait::until_blocking("only the scrape is in flight", || {
+        wait::equal(metric("kvindex_api_in_flight"), Some(1.0))
     });
     drop(open);
-    // The rig's own connection may have been accepted after the tasks were counted.
-    wait_until_idle(runtime, tasks + 1);
-    assert_eq!(metric("kvindex_api_open_streams"), 0);
-    runtime.block_on(node.server.running.shutdown()).unwrap();
+    wait_until_idle(runtime, tasks);
+    assert_eq!(metric("kvindex_api_open_streams"), Some(0.0));
+    runtime.block_on(node.server.stop());
 }
 
 struct Echo;
@@ -332,10 +337,7 @@ fn peer_port_is_idle_after_calls_were_ended_at_any_point() {
         body: vec![7; 1000].into(),
     };
     let accepted = Call::grpc("/kvindex.peer.v1.Peer/Call", &request);
-    let unknown = Call {
-        is_refused: true,
-        ..Call::grpc("/kvindex.peer.v1.Peer/Other", &request)
-    };
+    let unknown = Call::grpc("/kvindex.peer.v1.Peer/Other", &request).refused();
     drop([accepted, unknown].map(|call| call.end_in_every_way(address)));
     wait_until_idle(runtime, 1);
 }

@@ -138,7 +138,7 @@ async fn only_an_admin_of_its_tenant_clears_a_worker() {
         assert_eq!(
             node.raw(caller, "POST", "/v1/clear", r#"{"worker_id": "a/w"}"#)
                 .await
-                .0,
+                .status,
             status,
             "{caller}"
         );

@@ -1,35 +1,40 @@
 //! Rate limits of tokens and tenants, and size limits of calls, over both transports.
 
 use kvindex_proto::v1;
+use kvindex_testkit::wait;
 use serde_json::{Value, json};
-use std::time::Duration;
 
 use super::rig::{ALL, Guarded, Refusal, WAYS, Way, query, token};
-use crate::patience::polls;
 
 fn question() -> Value {
     json!({"prompt": {"model": "llama", "token_ids": [1, 2, 3]}})
 }
 
+fn batch(questions: usize) -> Value {
+    json!({"requests": vec![question(); questions]})
+}
+
+/// Asserts that a limit of one query per second has refused `queries` queries.
 #[track_caller]
-fn is_limited(refusal: &Refusal, whose: &str) {
+fn is_limited(refusal: &Refusal, whose: &str, queries: u64) {
     assert_eq!(refusal.code, "resource_exhausted", "{refusal:?}");
     assert!(refusal.message.contains(whose), "{refusal:?}");
     let retry_after: u64 = refusal.retry_after.as_ref().unwrap().parse().unwrap();
-    assert!((1..=7).contains(&retry_after), "{refusal:?}");
+    assert!((1..=queries + 1).contains(&retry_after), "{refusal:?}");
 }
 
-/// Repeats `attempt` until it takes less than a second, so that no query was refilled while it ran.
-async fn without_refill<T>(file: &str, attempt: impl AsyncFn(&Guarded) -> T) -> T {
-    for _ in 0..20 {
-        let node = Guarded::start(file).await;
-        let began = std::time::Instant::now();
-        let results = attempt(&node).await;
-        if began.elapsed() < Duration::from_secs(1) {
-            return results;
-        }
-    }
-    panic!("20 attempts took more than a second each");
+/// Repeats a call until it is refused, because each second of a stall refills one query.
+async fn until_refused(
+    node: &Guarded,
+    way: Way,
+    token: &str,
+    call: &str,
+    request: &Value,
+) -> Refusal {
+    wait::until(format!("{call} is refused"), async || {
+        node.call(way, token, call, request.clone()).await.err()
+    })
+    .await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -51,25 +56,14 @@ async fn token_rate_limit_does_not_affect_other_tokens() {
             ("match_batch", json!({"requests": [question()]})),
             ("hot_prefixes", json!({})),
         ];
-        let began = std::time::Instant::now();
-        let mut refilled = 0;
         for (call, request) in &calls {
             node.call(way, "brief", call, request.clone())
                 .await
                 .unwrap();
         }
         for (call, request) in &calls {
-            let refusal = loop {
-                if let Err(refusal) = node.call(way, "brief", call, request.clone()).await {
-                    break refusal;
-                }
-                refilled += 1;
-                assert!(
-                    refilled <= began.elapsed().as_secs(),
-                    "more calls than the rate allows"
-                );
-            };
-            is_limited(&refusal, "token \"brief\"");
+            let refusal = until_refused(&node, way, "brief", call, request).await;
+            is_limited(&refusal, "token \"brief\"", 1);
             node.call(way, "root", call, request.clone()).await.unwrap();
         }
         let limited = node
@@ -82,73 +76,69 @@ async fn token_rate_limit_does_not_affect_other_tokens() {
             .metric("root", "kvindex_api_refused_total{reason=\"rate_token\"}")
             .await;
         assert_eq!((limited, refused), (5, 5));
-        // One second refills one query.
-        for poll in 0.. {
-            if node.call(way, "brief", "match", question()).await.is_ok() {
-                break;
-            }
-            assert!(poll < 22, "no refill after 1.1 s");
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
+        wait::until("the limit allows a query again", async || {
+            node.call(way, "brief", "match", question()).await
+        })
+        .await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn rate_limit_counts_each_query_of_a_batch() {
     for way in WAYS {
-        let limit = "queries_per_s = 1\nburst = 10";
-        let batch = |questions: usize| json!({"requests": vec![question(); questions]});
-        let [never, seven, seven_more, three, one] =
-            without_refill(&token("t", ALL, "*", limit), async |node| {
-                [
-                    node.call(way, "t", "match_batch", batch(11)).await,
-                    node.call(way, "t", "match_batch", batch(7)).await,
-                    node.call(way, "t", "match_batch", batch(7)).await,
-                    node.call(way, "t", "match_batch", batch(3)).await,
-                    node.call(way, "t", "match", question()).await,
-                ]
-            })
-            .await;
-        let never = never.unwrap_err();
-        assert_eq!(
-            (never.code.as_str(), never.retry_after),
-            ("resource_exhausted", None)
-        );
+        // The batches are large, so that the queries which a stall refills change no outcome.
+        let limit = "queries_per_s = 1\nburst = 1000";
+        let node = Guarded::with(&token("t", ALL, "*", limit), |config| {
+            config.limits.batch = 2000
+        })
+        .await;
+        let send = async |questions| node.call(way, "t", "match_batch", batch(questions)).await;
+        let never = send(1001).await.unwrap_err();
+        assert_eq!(never.code, "resource_exhausted");
+        assert_eq!(never.retry_after, None);
         assert!(
-            never.message.contains("11 in one call exceed the burst"),
+            never.message.contains("1001 in one call exceed the burst"),
             "{}",
             never.message
         );
-        seven.and(three).unwrap();
-        is_limited(&seven_more.unwrap_err(), "token \"t\"");
-        is_limited(&one.unwrap_err(), "token \"t\"");
+        send(700).await.unwrap();
+        is_limited(&send(700).await.unwrap_err(), "token \"t\"", 700);
+        // The refused batches have used up nothing.
+        send(300).await.unwrap();
+        is_limited(&send(200).await.unwrap_err(), "token \"t\"", 200);
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn tokens_of_one_tenant_share_its_rate_limit() {
     for way in WAYS {
-        let tenants = "[[tenants]]\nname = \"a\"\nqueries_per_s = 1\nburst = 2\n";
+        let tenants = "[[tenants]]\nname = \"a\"\nqueries_per_s = 1\nburst = 200\n";
         let tokens = ["a1", "a2"]
             .map(|name| token(name, "read", "a", ""))
             .concat();
         let file = [tenants, &tokens, &token("b", "read", "b", "")].concat();
-        let (third, answer) = without_refill(&file, async |node| {
-            node.call(way, "a1", "match", question()).await.unwrap();
-            node.call(way, "a2", "explain", question()).await.unwrap();
-            let third = node.call(way, "a1", "match", question()).await;
-            let batch = json!({"requests": [question(), question()]});
-            let answer = node.call(way, "a2", "match_batch", batch).await.unwrap();
-            for _ in 0..5 {
-                node.call(way, "b", "match", question()).await.unwrap();
-            }
-            (third, answer)
-        })
-        .await;
-        is_limited(&third.unwrap_err(), "tenant \"a\"");
-        for result in answer["results"].as_array().unwrap() {
-            assert_eq!(result["error"]["code"], "resource_exhausted", "{answer}");
+        let node = Guarded::start(&file).await;
+        let errors_in_batch = async |token: &str| {
+            let answer = node
+                .call(way, token, "match_batch", batch(200))
+                .await
+                .unwrap();
+            let results = answer["results"].as_array().unwrap();
+            let errors = results.iter().map(|result| result["error"].clone());
+            Vec::from_iter(errors.filter(|error| !error.is_null()))
+        };
+        assert!(errors_in_batch("a1").await.is_empty());
+        // Each second of a stall lets one query pass.
+        let errors = errors_in_batch("a2").await;
+        assert!(errors.len() > 100, "{errors:?}");
+        for error in errors {
+            assert_eq!(error["code"], "resource_exhausted", "{error}");
         }
+        for (token, call) in [("a1", "match"), ("a2", "explain")] {
+            let refusal = until_refused(&node, way, token, call, &question()).await;
+            is_limited(&refusal, "tenant \"a\"", 1);
+        }
+        assert!(errors_in_batch("b").await.is_empty());
     }
 }
 
@@ -200,7 +190,7 @@ async fn tenant_limits_apply_to_workers_and_streams() {
                 .unwrap_err()
                 .message()
                 .to_owned(),
-            Way::Http => node.raw("a", "GET", "/v1/watch", "").await.2,
+            Way::Http => node.raw("a", "GET", "/v1/watch", "").await.text(),
         };
         assert!(status.contains("max_streams"), "{status}");
         query(node.channel().await, "b")
@@ -208,14 +198,10 @@ async fn tenant_limits_apply_to_workers_and_streams() {
             .await
             .unwrap();
         drop(open);
-        for attempt in 0.. {
-            let again = client.watch(v1::WatchRequest::default()).await;
-            if again.is_ok() {
-                break;
-            }
-            assert!(attempt < polls(20), "{again:?}");
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
+        wait::until("the stream is free again", async || {
+            client.watch(v1::WatchRequest::default()).await
+        })
+        .await;
     }
 }
 
@@ -324,7 +310,9 @@ async fn size_limit_errors_name_the_field_and_limit() {
         }
     }
     let path = "/v1/watch?worker_ids=a,b,c";
-    let (status, _, body) = node.raw("root", "GET", path, "").await;
+    let response = node.raw("root", "GET", path, "").await;
+    let status = response.status;
+    let body = response.text();
     assert!(
         status == 413 && body.contains("worker_ids") && body.contains("limit is 2"),
         "{status} {body}"
@@ -344,10 +332,12 @@ async fn grpc_calls_accept_only_post() {
         ("PUT", "/kv_indexer.v1.KVIndexer/MatchExternalKvPrefix"),
         ("GET", "/kv_indexer.v1.KVIndexer/MatchExternalKvPrefix"),
     ] {
-        let (status, _, body) = node.raw("root", method, path, "").await;
+        let response = node.raw("root", method, path, "").await;
+        let status = response.status;
+        let body = response.text();
         assert_eq!(status, 405, "{method} {path}: {body}");
     }
     // HEAD requests of health probes work like GET.
-    let (status, ..) = node.raw("", "HEAD", "/healthz", "").await;
+    let status = node.raw("", "HEAD", "/healthz", "").await.status;
     assert_eq!(status, 200);
 }

@@ -1,34 +1,41 @@
 //! Where calls may come from without an access file: changes from this machine only, and nothing from a web page.
 
-use axum::body::Body;
-use hyper::Request;
-use hyper::client::conn::http1;
-use hyper_util::rt::TokioIo;
 use kvindex_server::config::Config;
 use kvindex_testkit_node::TestNode;
-use tokio::net::TcpStream;
 
-const CHANGES: [(&str, &str); 10] = [
-    ("POST", "/v1/workers"),
-    ("DELETE", "/v1/workers/w"),
-    ("POST", "/v1/clear"),
-    ("POST", "/v1/drain"),
-    ("POST", "/v1/publish"),
-    ("POST", "/v1/cluster/remove_node"),
-    ("POST", "/v1/cluster/set_voter"),
-    ("POST", "/v1/cluster/hand_over"),
-    ("POST", "/register"),
-    ("POST", "/unregister"),
+#[derive(Debug, Clone, Copy)]
+struct Call {
+    method: &'static str,
+    path: &'static str,
+}
+
+impl Call {
+    const fn new(method: &'static str, path: &'static str) -> Self {
+        Self { method, path }
+    }
+}
+
+const CHANGES: [Call; 10] = [
+    Call::new("POST", "/v1/workers"),
+    Call::new("DELETE", "/v1/workers/w"),
+    Call::new("POST", "/v1/clear"),
+    Call::new("POST", "/v1/drain"),
+    Call::new("POST", "/v1/publish"),
+    Call::new("POST", "/v1/cluster/remove_node"),
+    Call::new("POST", "/v1/cluster/set_voter"),
+    Call::new("POST", "/v1/cluster/hand_over"),
+    Call::new("POST", "/register"),
+    Call::new("POST", "/unregister"),
 ];
 
-const READS: [(&str, &str); 7] = [
-    ("POST", "/v1/match"),
-    ("POST", "/v1/schedule"),
-    ("POST", "/v1/report_progress"),
-    ("POST", "/v1/report_route"),
-    ("GET", "/v1/workers"),
-    ("GET", "/v1/cluster"),
-    ("GET", "/metrics"),
+const READS: [Call; 7] = [
+    Call::new("POST", "/v1/match"),
+    Call::new("POST", "/v1/schedule"),
+    Call::new("POST", "/v1/report_progress"),
+    Call::new("POST", "/v1/report_route"),
+    Call::new("GET", "/v1/workers"),
+    Call::new("GET", "/v1/cluster"),
+    Call::new("GET", "/metrics"),
 ];
 
 /// Tests listen on loopback only, so a remote client is one behind a local proxy.
@@ -40,29 +47,13 @@ async fn server(settings: &str) -> TestNode {
 }
 
 /// Returns the error if the call is denied.
-async fn denial(
-    server: &TestNode,
-    (method, path): (&str, &str),
-    headers: &[(&str, &str)],
-) -> Option<String> {
-    let socket = TcpStream::connect(server.running.local_addr())
-        .await
-        .unwrap();
-    let (mut sender, connection) = http1::handshake(TokioIo::new(socket)).await.unwrap();
-    tokio::spawn(connection);
-    let request = Request::builder().method(method).uri(path);
-    let request = headers.iter().fold(request, |request, (name, value)| {
-        request.header(*name, *value)
-    });
-    let (head, body) = sender
-        .send_request(request.body(Body::empty()).unwrap())
-        .await
-        .unwrap()
-        .into_parts();
-    let body = axum::body::to_bytes(Body::new(body), usize::MAX)
-        .await
-        .unwrap();
-    (head.status == 403).then(|| String::from_utf8_lossy(&body).into_owned())
+async fn denial(server: &TestNode, call: Call, headers: &[(&str, &str)]) -> Option<String> {
+    let mut request = server.request(call.method, call.path);
+    for (name, value) in headers {
+        request = request.header(name, value);
+    }
+    let response = request.send().await;
+    (response.status == 403).then(|| response.text())
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -135,7 +126,7 @@ async fn web_pages_of_other_origins_are_refused() {
         }
     }
     assert_eq!(
-        denial(&server, ("GET", "/ui"), foreign[3]).await,
+        denial(&server, Call::new("GET", "/ui"), foreign[3]).await,
         None,
         "a link to the status page"
     );

@@ -6,6 +6,7 @@ use hyper::Request;
 use hyper::client::conn::http2;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use kvindex_proto::v1;
+use kvindex_testkit::wait;
 use serde_json::json;
 use std::time::Duration;
 use tokio::net::TcpStream;
@@ -14,14 +15,14 @@ use tonic::Code;
 
 use super::rig::{ALL, Guarded, Way, query, token};
 
-/// Timeout for anything on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(120);
+/// A deadline that no query reaches, even if hundreds wait before it on a busy machine.
+const LONG_DEADLINE: Duration = Duration::from_secs(120);
 
 /// Starts a node that answers one query at a time.
 async fn node_with_one_slot() -> Guarded {
     Guarded::with(&token("root", ALL, "*", ""), |config| {
         config.access.running_queries = 1;
-        config.access.body_timeout = PATIENCE;
+        config.access.body_timeout = LONG_DEADLINE;
     })
     .await
 }
@@ -66,8 +67,8 @@ async fn overload_rejects_queries_but_not_health_checks_or_events() {
     }
     let others = async {
         for seq in 1.. {
-            assert_eq!(node.raw("", "GET", "/healthz", "").await.0, 200);
-            assert_eq!(node.raw("", "GET", "/readyz", "").await.0, 200);
+            assert_eq!(node.raw("", "GET", "/healthz", "").await.status, 200);
+            assert_eq!(node.raw("", "GET", "/readyz", "").await.status, 200);
             let batch = json!({"worker_id": "w", "generation": 1, "seq": seq, "events": []});
             node.call(Way::Http, "root", "publish", batch)
                 .await
@@ -83,9 +84,7 @@ async fn overload_rejects_queries_but_not_health_checks_or_events() {
             }
         }
     };
-    tokio::time::timeout(PATIENCE, others)
-        .await
-        .expect("one query slot must reject some queries");
+    wait::within_timeout("one query slot rejects some queries", others).await;
     asking.shutdown().await;
     assert!(
         node.metric("root", "kvindex_api_refused_total{reason=\"overload\"}")
@@ -105,9 +104,7 @@ async fn overload_rejects_queries_but_not_health_checks_or_events() {
 
 /// Opens an HTTP/2 connection for JSON calls.
 async fn connect(node: &Guarded) -> http2::SendRequest<Body> {
-    let socket = TcpStream::connect(node.server.running.local_addr())
-        .await
-        .unwrap();
+    let socket = TcpStream::connect(node.server.address()).await.unwrap();
     let (sender, connection) = http2::handshake(TokioExecutor::new(), TokioIo::new(socket))
         .await
         .unwrap();
@@ -136,11 +133,11 @@ async fn queries_with_long_deadlines_all_succeed() {
             let mut json = json.clone();
             asking.spawn(async move {
                 let mut request = tonic::Request::new(question(32 << 10));
-                request.set_timeout(PATIENCE);
+                request.set_timeout(LONG_DEADLINE);
                 client.r#match(request).await.unwrap();
             });
             asking.spawn(async move {
-                let request = json_question(&format!("{}S", PATIENCE.as_secs()));
+                let request = json_question(&format!("{}S", LONG_DEADLINE.as_secs()));
                 assert_eq!(json.send_request(request).await.unwrap().status(), 200);
             });
         }

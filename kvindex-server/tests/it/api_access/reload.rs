@@ -1,24 +1,12 @@
 //! Changes of the access file while the node runs.
 
+use kvindex_testkit::wait;
 use serde_json::json;
-use std::time::Duration;
 
 use super::rig::{ALL, Guarded, Way, token};
-use crate::patience::polls;
-
-async fn until<T: PartialEq + std::fmt::Debug>(wanted: T, mut look: impl AsyncFnMut() -> T) {
-    for attempt in 0.. {
-        let found = look().await;
-        if found == wanted {
-            return;
-        }
-        assert!(attempt < polls(100), "{found:?} is not {wanted:?}");
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
-}
 
 async fn status(node: &Guarded, token: &str) -> u16 {
-    node.raw(token, "GET", "/v1/workers", "").await.0
+    node.raw(token, "GET", "/v1/workers", "").await.status
 }
 
 async fn reloads(node: &Guarded, result: &str) -> u64 {
@@ -45,37 +33,42 @@ async fn valid_access_file_is_reloaded_and_invalid_one_ignored() {
 
     node.file
         .write(&[root.clone(), token("new", "read", "*", "")].concat());
-    until(200, async || status(&node, "new").await).await;
+    wait::until("the new token is accepted", async || {
+        wait::equal(status(&node, "new").await, 200)
+    })
+    .await;
     assert_eq!(
         (status(&node, "old").await, reloads(&node, "taken").await),
         (401, 1)
     );
-    let (_, _, text) = node.raw("root", "GET", "/metrics", "").await;
+    let text = node.raw("root", "GET", "/metrics", "").await.text();
     assert!(
         text.contains("token=\"new\"") && !text.contains("token=\"old\""),
         "metrics of a removed token must be removed:\n{text}"
     );
 
-    for (wrongs, wrong) in ["[[tokens]]\nname = 1\n", "no toml", ""]
-        .into_iter()
-        .enumerate()
-    {
-        // An empty file is valid: it has no tokens, so no caller can use this node until the file is changed.
-        if wrong.is_empty() {
-            continue;
-        }
+    for (refused, wrong) in [(1, "[[tokens]]\nname = 1\n"), (2, "no toml")] {
         node.file.write(wrong);
-        until(wrongs as u64 + 1, async || reloads(&node, "refused").await).await;
+        wait::until("the file is refused", async || {
+            wait::equal(reloads(&node, "refused").await, refused)
+        })
+        .await;
         assert_eq!(
             (status(&node, "new").await, status(&node, "root").await),
             (200, 200)
         );
     }
     std::fs::remove_file(&node.file.path).unwrap();
-    until(3, async || reloads(&node, "refused").await).await;
+    wait::until("the missing file is refused", async || {
+        wait::equal(reloads(&node, "refused").await, 3)
+    })
+    .await;
     assert_eq!(status(&node, "new").await, 200);
     node.file.write(&root);
-    until(401, async || status(&node, "new").await).await;
+    wait::until("the removed token is refused", async || {
+        wait::equal(status(&node, "new").await, 401)
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -91,7 +84,10 @@ async fn reload_does_not_reset_rate_limits() {
     }
     node.file
         .write(&[root, limited, token("new", "read", "*", "")].concat());
-    until(200, async || status(&node, "new").await).await;
+    wait::until("the new token is accepted", async || {
+        wait::equal(status(&node, "new").await, 200)
+    })
+    .await;
     let refusal = node
         .call(Way::Grpc, "limited", "match_batch", batch(250))
         .await

@@ -1,11 +1,13 @@
 //! A server with an access file, and a common interface to all calls over both transports.
 
+use kvindex_net::metric_value;
 use kvindex_proto::v1;
 use kvindex_proto::v1::cluster_service_client::ClusterServiceClient;
 use kvindex_proto::v1::ingest_service_client::IngestServiceClient;
 use kvindex_proto::v1::query_service_client::QueryServiceClient;
 use kvindex_proto::v1::schedule_service_client::ScheduleServiceClient;
 use kvindex_server::config::Config;
+use kvindex_testkit::http;
 use kvindex_testkit_node::{TestNode, config};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -100,8 +102,11 @@ impl Guarded {
     }
 
     pub(super) async fn channel(&self) -> Channel {
-        let url = format!("http://{}", self.server.running.local_addr());
-        Channel::from_shared(url).unwrap().connect().await.unwrap()
+        Channel::from_shared(self.server.url())
+            .unwrap()
+            .connect()
+            .await
+            .unwrap()
     }
 
     /// Sends a call with a token; without one if it is empty.
@@ -141,16 +146,12 @@ impl Guarded {
         } else {
             String::new()
         };
-        let (status, headers, text) = self.raw(token, method, &path, body).await;
-        let answer: Value = serde_json::from_str(&text).unwrap_or(Value::Null);
+        let response = self.raw(token, method, &path, body).await;
+        let status = response.status;
+        let answer: Value = serde_json::from_slice(&response.body).unwrap_or(Value::Null);
         if status == 200 {
             return Ok(answer);
         }
-        let header = |name: &str| {
-            headers
-                .get(name)
-                .map(|value| value.to_str().unwrap().to_owned())
-        };
         let error = |field: &str| {
             answer["error"][field]
                 .as_str()
@@ -165,55 +166,38 @@ impl Guarded {
         };
         assert!(status == expected || status == 413, "{status} {answer}");
         assert_eq!(
-            header("www-authenticate").is_some(),
+            response.header("www-authenticate").is_some(),
             status == 401,
-            "{status} {headers:?}"
+            "{response:?}"
         );
         Err(Refusal {
             code: error("code"),
             message: error("message"),
-            retry_after: header("retry-after"),
+            retry_after: response.header("retry-after").map(str::to_owned),
         })
     }
 
-    /// Sends an HTTP request with a token. Returns status, headers and body.
+    /// Sends an HTTP request with a token; without one if it is empty.
     pub(super) async fn raw(
         &self,
         token: &str,
-        method: &'static str,
+        method: &str,
         path: &str,
         body: impl Into<Vec<u8>>,
-    ) -> (u16, ureq::http::HeaderMap, String) {
-        let url = format!("http://{}{path}", self.server.running.local_addr());
-        let token = token.to_owned();
-        let body = body.into();
-        tokio::task::spawn_blocking(move || {
-            let config = ureq::Agent::config_builder().http_status_as_error(false);
-            let agent = config.allow_non_standard_methods(true).build().new_agent();
-            let mut request = ureq::http::Request::builder().method(method).uri(url);
-            if !token.is_empty() {
-                request = request.header("authorization", format!("Bearer {token}"));
-            }
-            let mut response = agent.run(request.body(body).unwrap()).unwrap();
-            let headers = response.headers().clone();
-            (
-                response.status().as_u16(),
-                headers,
-                response.body_mut().read_to_string().unwrap(),
-            )
-        })
-        .await
-        .unwrap()
+    ) -> http::Response {
+        self.server
+            .request(method, path)
+            .bearer(token)
+            .body(body)
+            .send()
+            .await
     }
 
-    /// Returns the value of a metric series.
+    /// Returns the value of a metric series, or 0 if it does not exist yet.
     pub(super) async fn metric(&self, token: &str, series: &str) -> u64 {
-        let (status, _, text) = self.raw(token, "GET", "/metrics", "").await;
-        assert_eq!(status, 200, "{text}");
-        let line = text
-            .lines()
-            .find_map(|line| line.strip_prefix(series)?.strip_prefix(' '));
-        line.map_or(0, |value| value.parse().unwrap())
+        let response = self.raw(token, "GET", "/metrics", "").await;
+        assert_eq!(response.status, 200, "{response:?}");
+        metric_value(&response.text(), series).map_or(0, |value| value as u64)
     }
 }
 

@@ -5,6 +5,8 @@ use hyper::client::conn::http2;
 use hyper::{Request, StatusCode};
 use kvindex_proto::v1;
 use kvindex_server::config::Config;
+use kvindex_testkit::engine::{OTHER_PATHS, ScriptedEngine};
+use kvindex_testkit::wait;
 use serde_json::{Value, json};
 use std::time::Duration;
 use tokio::task::JoinSet;
@@ -12,7 +14,6 @@ use tokio::time::timeout;
 
 use super::rig::{ALL, Guarded, WAYS, Way, query, token};
 use super::slow::connect;
-use crate::patience::PATIENCE;
 
 /// Starts a node with the tokens `a` and `a2` of tenant a, `b` of tenant b, and `root`.
 async fn node(limits_of_a: &str, change: impl FnOnce(&mut Config)) -> Guarded {
@@ -23,7 +24,7 @@ async fn node(limits_of_a: &str, change: impl FnOnce(&mut Config)) -> Guarded {
     Guarded::with(
         &format!("{tokens}[[tenants]]\nname = \"a\"\n{limits_of_a}\n"),
         |config| {
-            config.access.body_timeout = PATIENCE * 2;
+            config.access.body_timeout = wait::TIMEOUT * 2;
             change(config);
         },
     )
@@ -90,7 +91,9 @@ async fn fill_share_of_a(
         loop {
             let sent =
                 connection.send_request(request(token, method, path, body.to_owned().into()));
-            let response = timeout(PATIENCE, sent).await.unwrap().unwrap();
+            let response = wait::within_timeout("the request is answered", sent)
+                .await
+                .unwrap();
             if response.status() == StatusCode::TOO_MANY_REQUESTS {
                 break;
             }
@@ -111,7 +114,7 @@ async fn costly_queries_of_one_tenant_do_not_get_another_refused() {
     for token in ["a", "a2", "a", "a2"] {
         let mut client = query(node.channel().await, token);
         let mut request = tonic::Request::new(long_query(1 << 20));
-        request.set_timeout(PATIENCE * 10);
+        request.set_timeout(wait::TIMEOUT * 10);
         costly.spawn(async move { client.r#match(request).await.unwrap() });
     }
     while !costly.is_empty() {
@@ -191,9 +194,8 @@ async fn open_bodies_of_one_tenant_leave_memory_for_another() {
     }
     // At most 64 of the 80 fit into the whole limit.
     for _ in 0..16 {
-        let refused = timeout(PATIENCE, uploads.join_next())
+        let refused = wait::within_timeout("an upload is refused", uploads.join_next())
             .await
-            .unwrap()
             .unwrap()
             .unwrap()
             .unwrap();
@@ -241,22 +243,19 @@ async fn unread_changes_of_a_watcher_count_toward_the_share() {
             .await
             .unwrap();
     }
-    let refused = async {
-        while node
-            .metric("root", "kvindex_watch_dropped_events_total")
+    wait::until("changes are dropped", async || {
+        node.metric("root", "kvindex_watch_dropped_events_total")
             .await
-            == 0
-        {
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-    };
-    timeout(PATIENCE, refused).await.unwrap();
+            > 0
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn streams_and_open_calls_of_one_tenant_leave_some_for_another() {
     let node = node("", |config| {
-        (config.limits.streams, config.access.open_calls) = (20, 20)
+        config.limits.streams = 20;
+        config.access.open_calls = 20;
     })
     .await;
     let mut stalled = connect(&node, 0).await;
@@ -271,8 +270,9 @@ async fn streams_and_open_calls_of_one_tenant_leave_some_for_another() {
 #[tokio::test(flavor = "multi_thread")]
 async fn tokenize_calls_of_one_tenant_leave_some_for_another() {
     let node = node("", |_| {}).await;
-    let silent_engine = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let address = silent_engine.local_addr().unwrap().to_string();
+    let silent_engine = ScriptedEngine::without_routes();
+    silent_engine.hang(OTHER_PATHS);
+    let address = silent_engine.address().to_string();
     let worker = json!({"worker_id": "w", "tenant": "a", "model": "m", "address": address});
     node.call(Way::Grpc, "root", "register", worker)
         .await
@@ -331,9 +331,11 @@ async fn errors_do_not_repeat_a_large_request() {
             );
         }
     }
-    let (status, _, text) = node
+    let response = node
         .raw("a", "POST", "/v1/match", json!({long: 1}).to_string())
         .await;
+    let status = response.status;
+    let text = response.text();
     assert!(
         status == 400 && text.len() < 6000,
         "{status}, {} bytes",
@@ -346,7 +348,9 @@ async fn clients_without_a_token_share_one_account() {
     let node = node("", |config| config.access.open_calls = 20).await;
     let mut stalled = connect(&node, 0).await;
     let _unread = fill_share_of_a(&mut stalled, "GET", "/ui", "").await;
-    let (status, _, text) = node.raw("", "GET", "/ui", "").await;
+    let response = node.raw("", "GET", "/ui", "").await;
+    let status = response.status;
+    let text = response.text();
     assert!(
         status == 429 && text.contains("clients without a token"),
         "{status} {text}"

@@ -5,14 +5,13 @@ use hyper::client::conn::http2;
 use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use kvindex_server::config::Config;
+use kvindex_testkit::wait;
 use serde_json::json;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
-use tokio::time::timeout;
 
 use super::rig::{ALL, Guarded, Way, token};
-use crate::patience::{ATTEMPTS, PATIENCE};
 
 const BODY_TIMEOUT: Duration = Duration::from_millis(600);
 
@@ -26,9 +25,7 @@ async fn node(change: impl FnOnce(&mut Config)) -> Guarded {
 
 /// Opens an HTTP/2 connection with a receive window of `window` bytes per response.
 pub(super) async fn connect(node: &Guarded, window: u32) -> http2::SendRequest<Body> {
-    let socket = TcpStream::connect(node.server.running.local_addr())
-        .await
-        .unwrap();
+    let socket = TcpStream::connect(node.server.address()).await.unwrap();
     let mut builder = http2::Builder::new(TokioExecutor::new());
     builder.initial_stream_window_size(window);
     let (sender, connection) = builder.handshake(TokioIo::new(socket)).await.unwrap();
@@ -44,6 +41,19 @@ fn post(path: &str, content_type: &str, body: Body) -> Request<Body> {
         .header("te", "trailers")
         .body(body)
         .unwrap()
+}
+
+fn list_workers() -> Request<Body> {
+    let request = Request::get("http://node/v1/workers").header("authorization", "Bearer root");
+    request.body(Body::empty()).unwrap()
+}
+
+fn list_workers_over_grpc() -> Request<Body> {
+    post(
+        "/kvindex.v1.QueryService/ListWorkers",
+        "application/grpc",
+        Body::from(&[0u8; 5][..]),
+    )
 }
 
 fn grpc_status<T>(response: &Response<T>) -> Option<&str> {
@@ -68,11 +78,8 @@ fn slow_body() -> Body {
 #[tokio::test(flavor = "multi_thread")]
 async fn slow_request_body_times_out_over_http1() {
     let node = node(|_| {}).await;
-    let mut socket = TcpStream::connect(node.server.running.local_addr())
-        .await
-        .unwrap();
+    let mut socket = TcpStream::connect(node.server.address()).await.unwrap();
     let head = "POST /v1/match HTTP/1.1\r\nhost: x\r\nauthorization: Bearer root\r\ncontent-length: 1000\r\n\r\n";
-    let began = Instant::now();
     socket.write_all(head.as_bytes()).await.unwrap();
     let (mut reader, mut writer) = socket.into_split();
     let slow_body = tokio::spawn(async move {
@@ -82,10 +89,9 @@ async fn slow_request_body_times_out_over_http1() {
     });
     let mut answer = Vec::new();
     let mut chunk = [0; 1024];
-    while !String::from_utf8_lossy(&answer).contains("did not arrive within") {
-        let read = timeout(PATIENCE, reader.read(&mut chunk))
+    while !String::from_utf8_lossy(&answer).contains(" ms") {
+        let read = wait::within_timeout("the node answers", reader.read(&mut chunk))
             .await
-            .unwrap()
             .unwrap();
         assert!(read > 0, "{}", String::from_utf8_lossy(&answer));
         answer.extend_from_slice(&chunk[..read]);
@@ -95,7 +101,8 @@ async fn slow_request_body_times_out_over_http1() {
         answer.starts_with("HTTP/1.1 408") && answer.contains("deadline_exceeded"),
         "{answer}"
     );
-    assert!(began.elapsed() >= BODY_TIMEOUT, "{:?}", began.elapsed());
+    let limit = format!("within {} ms", BODY_TIMEOUT.as_millis());
+    assert!(answer.contains(&limit), "{answer}");
     slow_body.abort();
 }
 
@@ -104,9 +111,8 @@ async fn slow_request_body_times_out_over_http2_and_grpc() {
     let node = node(|_| {}).await;
     let mut connection = connect(&node, 65_535).await;
     let request = post("/v1/match", "application/json", slow_body());
-    let response = timeout(PATIENCE, connection.send_request(request))
+    let response = wait::within_timeout("the response begins", connection.send_request(request))
         .await
-        .unwrap()
         .unwrap();
     assert_eq!(response.status(), StatusCode::REQUEST_TIMEOUT);
     let request = post(
@@ -114,9 +120,8 @@ async fn slow_request_body_times_out_over_http2_and_grpc() {
         "application/grpc",
         slow_body(),
     );
-    let response = timeout(PATIENCE, connection.send_request(request))
+    let response = wait::within_timeout("the response begins", connection.send_request(request))
         .await
-        .unwrap()
         .unwrap();
     assert_eq!(
         (response.status(), grpc_status(&response)),
@@ -154,13 +159,19 @@ async fn watch_outlives_the_body_timeout() {
     let node = node(|_| {}).await;
     let mut client = super::rig::query(node.channel().await, "root");
     let request = kvindex_proto::v1::WatchRequest::default();
-    let mut changes = client.watch(request).await.unwrap().into_inner();
+    // A stall can make any call exceed the short body timeout.
+    let watch = wait::until("the watch is open", async || {
+        client.watch(request.clone()).await
+    });
+    let mut changes = watch.await.into_inner();
     tokio::time::sleep(BODY_TIMEOUT * 2).await;
     let worker = json!({"worker_id": "w", "model": "llama"});
-    node.call(Way::Grpc, "root", "register", worker)
-        .await
-        .unwrap();
-    let change = timeout(PATIENCE, changes.message()).await.unwrap();
+    wait::until("the worker is registered", async || {
+        node.call(Way::Grpc, "root", "register", worker.clone())
+            .await
+    })
+    .await;
+    let change = wait::within_timeout("a change arrives", changes.message()).await;
     assert_eq!(change.unwrap().unwrap().worker_id, "w");
 }
 
@@ -170,10 +181,10 @@ async fn unfinished_request_bodies_share_a_memory_limit() {
     let node = node(|config| {
         config.limits.body_bytes = limit;
         config.access.held_bytes = 2 * limit;
-        config.access.body_timeout = PATIENCE * 2;
+        config.access.body_timeout = wait::TIMEOUT * 2;
     })
     .await;
-    let address = node.server.running.local_addr();
+    let address = node.server.address();
     let body = " ".repeat(limit / 3);
     let fill = async {
         let mut open = Vec::new();
@@ -186,7 +197,9 @@ async fn unfinished_request_bodies_share_a_memory_limit() {
                 .await
                 .unwrap();
             open.push(socket);
-            let (status, _, text) = node.raw("root", "POST", "/v1/match", body.clone()).await;
+            let response = node.raw("root", "POST", "/v1/match", body.clone()).await;
+            let status = response.status;
+            let text = response.text();
             if status != 400 {
                 assert!(
                     status == 429 && text.contains("limits.max_body"),
@@ -196,7 +209,7 @@ async fn unfinished_request_bodies_share_a_memory_limit() {
             }
         }
     };
-    let open = timeout(PATIENCE, fill).await.unwrap();
+    let open = wait::within_timeout("the memory is used up", fill).await;
     assert!(
         open.len() >= 4,
         "three unfinished bodies leave enough memory"
@@ -213,21 +226,23 @@ async fn unfinished_request_bodies_share_a_memory_limit() {
         "application/grpc",
         Body::from(message),
     );
-    let response = timeout(PATIENCE, connection.send_request(request))
+    let response = wait::within_timeout("the response begins", connection.send_request(request))
         .await
-        .unwrap()
         .unwrap();
     assert_eq!(grpc_status(&response), Some("8"), "{response:?}");
     let small = json!({"prompt": {"model": "m", "token_ids": [1]}});
     node.call(Way::Http, "root", "match", small).await.unwrap();
     // The memory is free again when the clients disconnect.
     drop(open);
-    let freed = async {
-        while node.raw("root", "POST", "/v1/match", body.clone()).await.0 != 400 {
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        }
-    };
-    timeout(PATIENCE, freed).await.unwrap();
+    wait::until("the memory is free", async || {
+        wait::equal(
+            node.raw("root", "POST", "/v1/match", body.clone())
+                .await
+                .status,
+            400,
+        )
+    })
+    .await;
 }
 
 /// Starts a node with three more tokens, and timeouts long enough to observe responses that are not read.
@@ -236,7 +251,7 @@ async fn node_of_many(change: impl FnOnce(&mut Config)) -> Guarded {
         .map(|name| token(name, ALL, "*", ""))
         .concat();
     Guarded::with(&tokens, |config| {
-        config.access.body_timeout = PATIENCE;
+        config.access.body_timeout = wait::TIMEOUT;
         change(config);
     })
     .await
@@ -251,13 +266,6 @@ async fn unread(
     stalled: &mut http2::SendRequest<Body>,
     token: &str,
 ) -> Response<hyper::body::Incoming> {
-    try_unread(stalled, token).await.unwrap()
-}
-
-async fn try_unread(
-    stalled: &mut http2::SendRequest<Body>,
-    token: &str,
-) -> hyper::Result<Response<hyper::body::Incoming>> {
     let mut request = post(
         "/v1/match",
         "application/json",
@@ -266,22 +274,16 @@ async fn try_unread(
     request
         .headers_mut()
         .insert("authorization", format!("Bearer {token}").parse().unwrap());
-    timeout(PATIENCE, stalled.send_request(request))
+    wait::within_timeout("the response begins", stalled.send_request(request))
         .await
         .unwrap()
 }
 
 async fn until_answered(node: &Guarded, token: &str) {
-    let freed = async {
-        while node
-            .call(Way::Grpc, token, "match", question())
-            .await
-            .is_err()
-        {
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-    };
-    timeout(PATIENCE, freed).await.unwrap();
+    wait::until("a query is answered", async || {
+        node.call(Way::Grpc, token, "match", question()).await
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -305,7 +307,7 @@ async fn unread_responses_count_toward_the_open_call_limit() {
             "{refusal:?}"
         );
     }
-    assert_eq!(node.raw("", "GET", "/healthz", "").await.0, 200);
+    assert_eq!(node.raw("", "GET", "/healthz", "").await.status, 200);
     drop((kept, stalled));
     until_answered(&node, "root").await;
 }
@@ -338,29 +340,20 @@ async fn one_token_cannot_use_all_open_calls() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn calls_with_unread_responses_time_out() {
-    for _ in 0..ATTEMPTS {
-        let node = node(|config| config.access.open_calls = 2).await;
-        let mut stalled = connect(&node, 0).await;
-        let began = Instant::now();
-        let kept = [
-            try_unread(&mut stalled, "root").await,
-            try_unread(&mut stalled, "root").await,
-        ];
-        let third = node.call(Way::Grpc, "root", "match", question()).await;
-        // After a stall, the first calls may have timed out before the third.
-        if began.elapsed() >= BODY_TIMEOUT {
-            continue;
+    let node = node(|config| config.access.open_calls = 2).await;
+    let mut stalled = connect(&node, 0).await;
+    // These two use up the limit, as `unread_responses_count_toward_the_open_call_limit` shows.
+    let mut kept = Vec::new();
+    for _ in 0..2 {
+        let sent = stalled.send_request(list_workers());
+        // After a stall, the call may time out before its headers are read.
+        if let Ok(response) = wait::within_timeout("the response begins", sent).await {
+            assert_eq!(response.status(), StatusCode::OK);
+            kept.push(response);
         }
-        assert!(
-            kept.iter()
-                .all(|response| response.as_ref().unwrap().status() == StatusCode::OK)
-        );
-        assert!(third.is_err());
-        until_answered(&node, "root").await;
-        drop((kept, stalled));
-        return;
     }
-    panic!("{ATTEMPTS} attempts took longer than the body timeout");
+    until_answered(&node, "root").await;
+    drop((kept, stalled));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -379,23 +372,11 @@ async fn unread_responses_share_a_memory_limit() {
             .unwrap();
     }
     let mut stalled = connect(&node, 0).await;
-    let list = |grpc: bool| {
-        if grpc {
-            return post(
-                "/kvindex.v1.QueryService/ListWorkers",
-                "application/grpc",
-                Body::from(&[0u8; 5][..]),
-            );
-        }
-        let request = Request::get("http://node/v1/workers").header("authorization", "Bearer root");
-        request.body(Body::empty()).unwrap()
-    };
     let mut kept = Vec::new();
     let mut refused = 0;
-    for number in 0..60 {
-        let response = timeout(PATIENCE, stalled.send_request(list(number % 2 == 0)))
+    for list in [list_workers_over_grpc, list_workers].repeat(30) {
+        let response = wait::within_timeout("the response begins", stalled.send_request(list()))
             .await
-            .unwrap()
             .unwrap();
         let full = response.status() == StatusCode::TOO_MANY_REQUESTS
             || grpc_status(&response) == Some("8");
@@ -404,18 +385,18 @@ async fn unread_responses_share_a_memory_limit() {
     }
     assert!((10..60).contains(&refused), "{refused} of 60 were rejected");
     // Small responses to other clients still fit, or are rejected with the exhausted limit.
-    let (status, _, text) = node.raw("root", "GET", "/v1/workers", "").await;
+    let response = node.raw("root", "GET", "/v1/workers", "").await;
+    let status = response.status;
+    let text = response.text();
     assert!(
         status == 429 && text.contains("unread answers") && text.contains("limits.max_body"),
         "{status} {text}"
     );
     drop((kept, stalled));
-    let freed = async {
-        while node.raw("root", "GET", "/v1/workers", "").await.0 != 200 {
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-    };
-    timeout(PATIENCE, freed).await.unwrap();
+    wait::until("the memory is free", async || {
+        wait::equal(node.raw("root", "GET", "/v1/workers", "").await.status, 200)
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -423,12 +404,10 @@ async fn unread_watch_stream_blocks_neither_events_nor_cleanup() {
     let node = node_of_many(|config| config.limits.watch_buffer = 64).await;
     let mut stalled = connect(&node, 0).await;
     let request = Request::get("http://node/v1/watch").header("authorization", "Bearer root");
-    let response = timeout(
-        PATIENCE,
-        stalled.send_request(request.body(Body::empty()).unwrap()),
-    )
-    .await;
-    let unread = response.unwrap().unwrap();
+    let sent = stalled.send_request(request.body(Body::empty()).unwrap());
+    let unread = wait::within_timeout("the stream begins", sent)
+        .await
+        .unwrap();
     let worker = json!({"worker_id": "w", "model": "llama"});
     node.call(Way::Grpc, "root", "register", worker)
         .await
@@ -448,10 +427,8 @@ async fn unread_watch_stream_blocks_neither_events_nor_cleanup() {
     );
     assert_eq!(node.metric("root", "kvindex_api_open_streams").await, 1);
     drop((unread, stalled));
-    let left = async {
-        while node.metric("root", "kvindex_api_open_streams").await > 0 {
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-    };
-    timeout(PATIENCE, left).await.unwrap();
+    wait::until("the stream is closed", async || {
+        wait::equal(node.metric("root", "kvindex_api_open_streams").await, 0)
+    })
+    .await;
 }

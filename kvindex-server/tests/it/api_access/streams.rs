@@ -1,14 +1,14 @@
 //! Long-lived calls: authorization of their content, and their end when a token or tenant is removed.
 
 use kvindex_proto::v1;
+use kvindex_testkit::http::Lines;
+use kvindex_testkit::wait;
 use serde_json::{Value, json};
 use std::time::Duration;
-use tokio::time::timeout;
 use tonic::transport::Channel;
 use tonic::{Code, Streaming};
 
 use super::rig::{ALL, Guarded, Way, query, token};
-use crate::patience::PATIENCE;
 
 fn tokens() -> String {
     [
@@ -59,9 +59,8 @@ async fn received(
         .last()
         .is_some_and(|last| last.0 == kind && last.1.starts_with(worker))
     {
-        let event = timeout(PATIENCE, changes.message())
+        let event = wait::within_timeout("a change arrives", changes.message())
             .await
-            .expect(kind)
             .unwrap()
             .unwrap();
         events.push((event.kind().to_string(), event.worker_id));
@@ -149,15 +148,13 @@ async fn removing_a_token_ends_only_its_streams() {
     let mut of_b = watch(&node, "b", v1::WatchRequest::default()).await;
     node.file
         .write(&[token("root", ALL, "*", ""), token("b", ALL, "b", "")].concat());
-    let ended = timeout(PATIENCE, of_a.message())
+    let ended = wait::within_timeout("the stream ends", of_a.message())
         .await
-        .unwrap()
         .unwrap_err();
     assert_eq!(ended.code(), Code::Unauthenticated, "{ended}");
     register(&node, "b", "b/w").await;
-    let event = timeout(PATIENCE, of_b.message())
+    let event = wait::within_timeout("a change arrives", of_b.message())
         .await
-        .unwrap()
         .unwrap()
         .unwrap();
     assert_eq!(event.kind().name(), "registered");
@@ -165,25 +162,22 @@ async fn removing_a_token_ends_only_its_streams() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stream_ends_when_its_token_expires_or_loses_the_right() {
-    let soon = jiff::Timestamp::now() + Duration::from_secs(8);
-    let expires = format!("expires = \"{soon}\"");
-    let file = [
-        token("root", ALL, "*", ""),
-        token("brief", "read", "a", &expires),
-    ]
-    .concat();
-    let node = Guarded::start(&file).await;
+    let root = token("root", ALL, "*", "");
+    let node = Guarded::start(&[root.clone(), token("brief", "read", "a", "")].concat()).await;
     let mut brief = watch(&node, "brief", v1::WatchRequest::default()).await;
     let mut of_root = watch(&node, "root", v1::WatchRequest::default()).await;
-    let ended = timeout(PATIENCE, brief.message())
+    // The expiry is set once the stream is open, so that no stall can let it pass before.
+    let soon = jiff::Timestamp::now() + Duration::from_secs(5);
+    let expires = format!("expires = \"{soon}\"");
+    node.file
+        .write(&[root, token("brief", "read", "a", &expires)].concat());
+    let ended = wait::within_timeout("the stream ends", brief.message())
         .await
-        .unwrap()
         .unwrap_err();
     assert_eq!(ended.code(), Code::Unauthenticated, "{ended}");
     node.file.write(&token("root", "admin", "*", ""));
-    let ended = timeout(PATIENCE, of_root.message())
+    let ended = wait::within_timeout("the stream ends", of_root.message())
         .await
-        .unwrap()
         .unwrap_err();
     assert_eq!(ended.code(), Code::PermissionDenied, "{ended}");
 }
@@ -191,9 +185,8 @@ async fn a_stream_ends_when_its_token_expires_or_loses_the_right() {
 #[tokio::test(flavor = "multi_thread")]
 async fn unread_stream_ends_when_its_token_is_removed() {
     let node = Guarded::with(&tokens(), |config| config.limits.streams = 1).await;
-    let url = format!("http://{}", node.server.running.local_addr());
     // A small window, so that few answers fill it.
-    let narrow = Channel::from_shared(url)
+    let narrow = Channel::from_shared(node.server.url())
         .unwrap()
         .initial_stream_window_size(1024);
     let mut client = query(narrow.connect().await.unwrap(), "a");
@@ -212,36 +205,21 @@ async fn unread_stream_ends_when_its_token_is_removed() {
     assert_eq!(open().await.unwrap_err().code(), Code::ResourceExhausted);
     node.file
         .write(&[token("root", ALL, "*", ""), token("b", ALL, "b", "")].concat());
-    let freed = timeout(PATIENCE, async {
-        while open().await.is_err() {
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
-    });
-    freed.await.expect("the slot is free again");
+    wait::until("the slot is free again", open).await;
     drop(unread);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn http_watch_reports_only_permitted_tenants() {
-    use std::io::{BufRead, BufReader};
     let node = Guarded::start(&tokens()).await;
-    let url = format!("http://{}/v1/watch", node.server.running.local_addr());
-    let lines = tokio::task::spawn_blocking(move || {
-        let response = ureq::get(url)
-            .header("authorization", "Bearer a")
-            .call()
-            .unwrap();
-        BufReader::new(response.into_body().into_reader()).lines()
-    });
-    let mut lines = lines.await.unwrap();
+    let watch = node.server.request("GET", "/v1/watch").bearer("a");
+    let mut lines = Lines::of(watch.open().await.unwrap());
     register(&node, "b", "b/w").await;
     register(&node, "a", "a/w").await;
-    let first = tokio::task::spawn_blocking(move || {
-        lines
-            .find_map(|line| line.unwrap().strip_prefix("data: ").map(str::to_owned))
-            .unwrap()
-    });
-    let first = timeout(PATIENCE, first).await.unwrap().unwrap();
+    let mut first = lines.read().await;
+    while !first.starts_with("data: ") {
+        first = lines.read().await;
+    }
     assert!(
         first.contains("\"a/w\"") && !first.contains("b/w"),
         "{first}"

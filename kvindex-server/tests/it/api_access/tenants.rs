@@ -32,28 +32,33 @@ async fn do_as(node: &Guarded, token: &str, call: &str, request: Value) {
     node.call(Way::Grpc, token, call, request).await.unwrap();
 }
 
-/// Starts a node with tenant a's worker, which holds two of three blocks, and optionally with tenant b's.
-async fn node(b_is_there: bool) -> Guarded {
+fn described(id: &str, tenant: &str) -> Value {
+    json!({"worker_id": id, "model": "llama", "tenant": tenant, "address": "10.0.0.1:8000",
+        "role": "prefill", "pd_group": "g", "labels": {"rack": tenant}})
+}
+
+/// Starts a node with tenant a's worker, which holds two of three blocks.
+async fn node_with_a() -> Guarded {
     let node = Guarded::start(&tokens()).await;
-    let described = |id: &str, tenant: &str| {
-        json!({"worker_id": id, "model": "llama", "tenant": tenant, "address": "10.0.0.1:8000",
-            "role": "prefill", "pd_group": "g", "labels": {"rack": tenant}})
-    };
     do_as(&node, "a", "register", described("a/w", "a")).await;
     let mut two = stored("a/w", 0);
     two["events"][0]["block_hashes"] = json!([100, 101]);
     two["events"][0]["token_ids"] = json!(tokens_of(32));
     do_as(&node, "a", "publish", two).await;
-    if b_is_there {
-        do_as(&node, "b", "register", described("b/w", "b")).await;
-        do_as(&node, "b", "publish", stored("b/w", 0)).await;
-        // Operators may choose names without the tenant's prefix.
-        do_as(&node, "root", "register", described("w-of-b", "b")).await;
-        do_as(&node, "root", "publish", stored("w-of-b", 0)).await;
-        // The most requested prefixes do not belong to tenant a.
-        for _ in 0..5 {
-            do_as(&node, "b", "match", json!({"prompt": prompt(&json!({}))})).await;
-        }
+    node
+}
+
+/// Like [`node_with_a`], and tenant b has workers and queries too.
+async fn node_with_a_and_b() -> Guarded {
+    let node = node_with_a().await;
+    do_as(&node, "b", "register", described("b/w", "b")).await;
+    do_as(&node, "b", "publish", stored("b/w", 0)).await;
+    // Operators may choose names without the tenant's prefix.
+    do_as(&node, "root", "register", described("w-of-b", "b")).await;
+    do_as(&node, "root", "publish", stored("w-of-b", 0)).await;
+    // The most requested prefixes do not belong to tenant a.
+    for _ in 0..5 {
+        do_as(&node, "b", "match", json!({"prompt": prompt(&json!({}))})).await;
     }
     node
 }
@@ -155,8 +160,8 @@ fn attempts() -> Vec<(&'static str, Value)> {
 #[tokio::test(flavor = "multi_thread")]
 async fn other_tenants_do_not_change_answers() {
     for way in WAYS {
-        let with_b = node(true).await;
-        let without_b = node(false).await;
+        let with_b = node_with_a_and_b().await;
+        let without_b = node_with_a().await;
         for (call, request) in attempts() {
             let actual = node_answer(&with_b, way, call, &request).await;
             let expected = node_answer(&without_b, way, call, &request).await;
@@ -184,7 +189,7 @@ async fn other_tenants_do_not_change_answers() {
 #[tokio::test(flavor = "multi_thread")]
 async fn tenants_see_and_change_only_their_own_hit_rate() {
     for way in WAYS {
-        let node = node(true).await;
+        let node = node_with_a_and_b().await;
         let found = node
             .call(
                 way,
@@ -233,7 +238,7 @@ async fn node_answer(node: &Guarded, way: Way, call: &str, request: &Value) -> A
 
 #[tokio::test(flavor = "multi_thread")]
 async fn foreign_and_unknown_workers_get_the_same_answers() {
-    let node = node(true).await;
+    let node = node_with_a_and_b().await;
     for way in WAYS {
         let refused = async |worker: &str| {
             let answer = node.call(way, "a", "publish", stored(worker, 0)).await;
@@ -282,7 +287,7 @@ async fn name_prefix_gives_no_access_to_another_tenants_worker() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn queries_default_to_the_tokens_only_tenant() {
-    let node = node(true).await;
+    let node = node_with_a_and_b().await;
     let found = async |way, token: &str| {
         let answer = node
             .call(way, token, "match", json!({"prompt": prompt(&json!({}))}))
@@ -323,7 +328,7 @@ async fn queries_default_to_the_tokens_only_tenant() {
 #[tokio::test(flavor = "multi_thread")]
 async fn tenants_see_and_end_only_their_own_reservations() {
     for way in WAYS {
-        let node = node(true).await;
+        let node = node_with_a_and_b().await;
         let request = json!({"prompt": prompt(&json!({})), "candidates": [{"names": ["a/w"], "role": "aggregate"}], "lease_ms": 600_000});
         let own = node
             .call(way, "a", "schedule", request.clone())

@@ -51,10 +51,10 @@ async fn calls_without_a_valid_token_are_rejected() {
             >= 120
     );
     for path in ["/openapi.json", "/metrics", "/no/such/route", "/v1/watch"] {
-        assert_eq!(node.raw("", "GET", path, "").await.0, 401, "{path}");
+        assert_eq!(node.raw("", "GET", path, "").await.status, 401, "{path}");
     }
     for path in ["/healthz", "/readyz", "/ui", "/ui/app.js"] {
-        assert_eq!(node.raw("", "GET", path, "").await.0, 200, "{path}");
+        assert_eq!(node.raw("", "GET", path, "").await.status, 200, "{path}");
     }
 }
 
@@ -123,12 +123,15 @@ async fn cluster_calls_and_metrics_need_rights_over_all_tenants() {
         ("", 401),
     ] {
         assert_eq!(
-            node.raw(name, "GET", "/metrics", "").await.0,
+            node.raw(name, "GET", "/metrics", "").await.status,
             status,
             "{name:?}"
         );
     }
-    assert_eq!(node.raw("scraper", "GET", "/v1/workers", "").await.0, 403);
+    assert_eq!(
+        node.raw("scraper", "GET", "/v1/workers", "").await.status,
+        403
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -158,18 +161,17 @@ async fn calls_are_counted_per_configured_token() {
         node.metric("root", &series).await
     };
     assert_eq!((count("answered").await, count("denied").await), (2, 2));
-    let (_, _, text) = node.raw("root", "GET", "/metrics", "").await;
+    let text = node.raw("root", "GET", "/metrics", "").await.text();
     assert!(!text.contains("made-up"), "{text}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn invalid_access_file_prevents_startup() {
-    use kvindex_server::{App, StartError};
+    use kvindex_server::StartError;
     let file = super::rig::AccessFile::new("[[tokens]]\nname = \"x\"\n");
     let config =
         kvindex_testkit_node::config(|config| config.access.file = Some(file.path.clone()));
-    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let error = App::start(config, listener).await.unwrap_err();
+    let error = TestNode::try_with(config).await.unwrap_err();
     assert!(
         matches!(error, StartError::Access(_)) && error.to_string().contains("tokens[0].sha256"),
         "{error}"

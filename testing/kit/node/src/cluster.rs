@@ -261,6 +261,24 @@ impl TestCluster {
         .await;
     }
 
+    /// Calls [`Self::hand_over`] and waits until the target leads. Asks again in each new term, because an election can
+    /// undo a transfer before the test sees it.
+    pub async fn move_leader(&self, through: usize, shard: usize, target: usize) {
+        let mut asked_in_term = None;
+        wait::until(format!("slot {target} leads shard {shard}"), async || {
+            if let Some(leader) = self.leader(shard)
+                && leader != target
+            {
+                let term = self.shards(leader)[shard].term;
+                if asked_in_term.replace(term) != Some(term) {
+                    self.hand_over(through, shard, target).await;
+                }
+            }
+            wait::equal(self.leader(shard), Some(target))
+        })
+        .await;
+    }
+
     /// Calls [`wait::until`]. A timeout also shows the directory and the shards of every running node.
     pub async fn wait<O: Outcome>(&self, what: &str, condition: impl Fn(&Self) -> O) -> O::Value {
         wait::until(what, || {

@@ -19,8 +19,10 @@
 mod blocking;
 mod cluster;
 pub mod messages;
+mod metrics;
 mod node;
 
 pub use blocking::BlockingNode;
 pub use cluster::{SHARDS, TestCluster};
+pub use metrics::MetricsPage;
 pub use node::{TestNode, config, raise_open_file_limit};

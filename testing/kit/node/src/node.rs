@@ -16,6 +16,7 @@ use serde_json::Value;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
+use crate::MetricsPage;
 use crate::messages::{batch, worker};
 
 /// Larger than any answer in the tests.
@@ -147,6 +148,26 @@ impl TestNode {
             status,
             serde_json::from_str(&text).unwrap_or(Value::String(text)),
         )
+    }
+
+    /// Scrapes the metrics, from their own listener if the node has one.
+    pub async fn metrics(&self) -> MetricsPage {
+        let address = self.running.metrics_addr().unwrap_or(self.address());
+        let response = Request::get(format!("http://{address}/metrics"))
+            .send()
+            .await;
+        assert_eq!(response.status, 200, "{response:?}");
+        MetricsPage {
+            text: response.text(),
+        }
+    }
+
+    /// Waits until a series has a value.
+    pub async fn wait_for_metric(&self, series: &str, value: u32) {
+        wait::until(format!("{series} is {value}"), || async {
+            wait::equal(self.metrics().await.get(series), Some(f64::from(value)))
+        })
+        .await;
     }
 
     /// Registers a new [`worker`] with an address.
