@@ -1,44 +1,13 @@
 //! A registered engine over real ZeroMQ: its events reach answers, and trust follows its link.
 
 use kvindex_proto::v1;
+use kvindex_testkit::engine::{Event, EventSocket, ScriptedEngine};
+use kvindex_testkit::wait;
 use kvindex_testkit_node::TestNode;
-use kvindex_testkit_node::messages::{prompt, tokens, worker};
-use std::time::Duration;
+use kvindex_testkit_node::messages::{blocks, prompt, tokens, worker};
 
-use crate::patience::{PATIENCE, polls};
-
-/// An engine's publisher on a port of the system's choice.
-struct Engine {
-    socket: zmq::Socket,
-    endpoint: String,
-}
-
-impl Engine {
-    fn start() -> Self {
-        let socket = zmq::Context::new().socket(zmq::PUB).unwrap();
-        socket.set_linger(0).unwrap();
-        socket.bind("tcp://127.0.0.1:*").unwrap();
-        let endpoint = socket.get_last_endpoint().unwrap().unwrap();
-        Self { socket, endpoint }
-    }
-
-    fn send(&self, seq: u64, payload: &[u8]) {
-        self.socket
-            .send_multipart([&b""[..], &seq.to_be_bytes(), payload], 0)
-            .unwrap();
-    }
-}
-
-/// `[1.0, [["BlockStored", [7], nil, [0..16], 16, nil]]]` in MessagePack.
-pub(crate) fn one_block() -> Vec<u8> {
-    let mut payload = vec![0x92, 0xcb];
-    payload.extend_from_slice(&1.0f64.to_be_bytes());
-    payload.extend_from_slice(&[0x91, 0x96, 0xab]);
-    payload.extend_from_slice(b"BlockStored");
-    payload.extend_from_slice(&[0x91, 0x07, 0xc0, 0xdc, 0x00, 0x10]);
-    payload.extend(0u8..16);
-    payload.extend_from_slice(&[0x10, 0xc0]);
-    payload
+fn one_block() -> Event {
+    Event::stored(&[7], &tokens(16))
 }
 
 async fn trust(server: &mut TestNode) -> v1::Trust {
@@ -51,27 +20,46 @@ async fn trust(server: &mut TestNode) -> v1::Trust {
     listed.workers[0].streams[0].trust.clone().unwrap()
 }
 
-async fn until(server: &mut TestNode, state: v1::TrustState, mut meanwhile: impl FnMut()) {
-    for _ in 0..polls(25) {
-        if trust(server).await.state() == state {
-            return;
-        }
-        meanwhile();
-        tokio::time::sleep(Duration::from_millis(25)).await;
-    }
-    panic!(
-        "not {state:?} after {PATIENCE:?}: {:?}",
-        trust(server).await
+async fn wait_for_trust(server: &mut TestNode, state: v1::TrustState) {
+    wait::until(format!("the stream is {state:?}"), async || {
+        wait::satisfies(trust(server).await, |trust| trust.state() == state)
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn events_of_an_engine_registered_by_its_address_appear_in_answers() {
+    let mut server = TestNode::start().await;
+    let engine = ScriptedEngine::start();
+    let address = engine.address().to_string();
+    server
+        .register_as(v1::RegisterRequest {
+            address: Some(address.clone()),
+            ..Default::default()
+        })
+        .await;
+    engine.events().wait_for_subscriber().await;
+    engine.events().publish(&[one_block()]);
+    wait_for_trust(&mut server, v1::TrustState::Live).await;
+    assert_eq!(
+        blocks(&server.find(prompt(tokens(16))).await),
+        [(address.as_str(), 1)]
     );
+    engine.events().publish(&[Event::cleared()]);
+    wait::until("the block is removed", async || {
+        let answer = server.find(prompt(tokens(16))).await;
+        wait::satisfies(answer, |answer| blocks(answer) == [(address.as_str(), 0)])
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn events_appear_in_answers_and_trust_tracks_the_connection() {
     let mut server = TestNode::start().await;
-    let engine = Engine::start();
+    let engine = EventSocket::start();
     server
         .register_as(v1::RegisterRequest {
-            endpoint: engine.endpoint.clone(),
+            endpoint: engine.endpoint(),
             ..worker("a")
         })
         .await;
@@ -81,11 +69,9 @@ async fn events_appear_in_answers_and_trust_tracks_the_connection() {
         200,
         "a silent engine must not affect readiness"
     );
-    // Sent again until the subscription has arrived; repeats are ignored.
-    until(&mut server, v1::TrustState::Live, || {
-        engine.send(0, &one_block())
-    })
-    .await;
+    engine.wait_for_subscriber().await;
+    engine.publish(&[one_block()]);
+    wait_for_trust(&mut server, v1::TrustState::Live).await;
     let answer = server.find(prompt(tokens(16))).await;
     assert_eq!(
         (
@@ -104,8 +90,8 @@ async fn events_appear_in_answers_and_trust_tracks_the_connection() {
         "{metrics}"
     );
     assert!(metrics.ends_with("# EOF\n"));
-    drop(engine);
-    until(&mut server, v1::TrustState::Suspect, || ()).await;
+    engine.stop();
+    wait_for_trust(&mut server, v1::TrustState::Suspect).await;
     assert!(trust(&mut server).await.reason.contains("disconnected"));
     assert!(
         server
@@ -124,16 +110,15 @@ async fn events_appear_in_answers_and_trust_tracks_the_connection() {
 #[tokio::test(flavor = "multi_thread")]
 async fn changing_the_address_keeps_the_stream() {
     let mut server = TestNode::start().await;
-    let engine = Engine::start();
+    let engine = EventSocket::start();
     let definition = v1::RegisterRequest {
-        endpoint: engine.endpoint.clone(),
+        endpoint: engine.endpoint(),
         ..worker("a")
     };
     server.register_as(definition.clone()).await;
-    until(&mut server, v1::TrustState::Live, || {
-        engine.send(0, &one_block())
-    })
-    .await;
+    engine.wait_for_subscriber().await;
+    engine.publish(&[one_block()]);
+    wait_for_trust(&mut server, v1::TrustState::Live).await;
     let moved = v1::RegisterRequest {
         address: Some("10.0.0.2:8000".into()),
         replace: true,
@@ -198,9 +183,9 @@ async fn unreachable_engine_is_pending_and_others_stay_live() {
 #[tokio::test(flavor = "multi_thread")]
 async fn resubscribing_keeps_a_generation_without_batches() {
     let mut server = TestNode::start().await;
-    let engine = Engine::start();
+    let engine = EventSocket::start();
     let definition = v1::RegisterRequest {
-        endpoint: engine.endpoint.clone(),
+        endpoint: engine.endpoint(),
         ..worker("a")
     };
     server.register_as(definition.clone()).await;
@@ -222,7 +207,7 @@ async fn resubscribing_keeps_a_generation_without_batches() {
     let shard = replica.shard_of(restarted.worker());
     let commands = [kvindex_core::replication::ShardCommand::Index(restarted)];
     replica
-        .propose(shard, &commands, crate::patience::PATIENCE)
+        .propose(shard, &commands, wait::TIMEOUT)
         .await
         .unwrap();
     let again = v1::RegisterRequest {
@@ -241,25 +226,17 @@ async fn resubscribing_keeps_a_generation_without_batches() {
             .name(),
         "replaced"
     );
-    for _ in 0..polls(25) {
-        engine.send(0, &one_block());
-        let answer = server.find(prompt(tokens(16))).await;
-        if answer
-            .workers
-            .first()
-            .is_some_and(|w| w.matched_blocks == 1)
-        {
-            assert_eq!(
-                trust(&mut server).await.generation,
-                3,
-                "the generation must be kept"
-            );
-            return;
-        }
-        tokio::time::sleep(Duration::from_millis(25)).await;
-    }
-    panic!(
-        "no event of the engine was applied: {:?}",
-        trust(&mut server).await
+    // Repeated, because the first subscription may get a batch before the second replaces it.
+    wait::until("the engine's block is applied", async || {
+        engine.publish_as(0, &[one_block()]);
+        wait::satisfies(server.find(prompt(tokens(16))).await, |answer| {
+            blocks(answer) == [("a", 1)]
+        })
+    })
+    .await;
+    assert_eq!(
+        trust(&mut server).await.generation,
+        3,
+        "the generation must be kept"
     );
 }

@@ -1,15 +1,13 @@
 //! Verification of hash profiles against events of a recorded engine. A wrong profile is reported by every related
 //! call.
 
-use std::time::Duration;
-
 use kvindex_demo::recording::{Publisher, PublisherOptions};
 use kvindex_proto::v1;
+use kvindex_testkit::wait;
 use kvindex_testkit_node::TestNode;
 use kvindex_testkit_node::messages::worker;
 
 use crate::ingest_rig::recording;
-use crate::patience::{PATIENCE, polls};
 
 fn profile(algorithm: &str, hash_seed: Option<&str>) -> Option<v1::HashProfile> {
     let hash_seed = hash_seed.map(str::to_owned);
@@ -34,28 +32,19 @@ async fn streams(server: &mut TestNode) -> Vec<v1::WorkerStream> {
         .collect()
 }
 
-async fn until(server: &mut TestNode, checks: &[&str]) -> Vec<v1::WorkerStream> {
-    for _ in 0..polls(25) {
-        let streams = streams(server).await;
-        let live = |s: &v1::WorkerStream| {
-            s.trust
-                .as_ref()
-                .is_some_and(|t| t.state() == v1::TrustState::Live)
-        };
-        if streams.iter().all(live)
-            && streams
-                .iter()
-                .map(|s| s.hash_check().name())
-                .eq(checks.iter().copied())
-        {
-            return streams;
-        }
-        tokio::time::sleep(Duration::from_millis(25)).await;
-    }
-    panic!(
-        "not {checks:?} after {PATIENCE:?}: {:?}",
-        streams(server).await
-    );
+/// Waits until all streams are live with these results of their hash checks, and returns them.
+async fn wait_for_checks(server: &mut TestNode, checks: &[&str]) -> Vec<v1::WorkerStream> {
+    let is_live = |stream: &v1::WorkerStream| {
+        let trust = stream.trust.as_ref();
+        trust.is_some_and(|trust| trust.state() == v1::TrustState::Live)
+    };
+    wait::until(format!("the checks are {checks:?}"), async || {
+        wait::satisfies(streams(server).await, |streams| {
+            let found = streams.iter().map(|stream| stream.hash_check().name());
+            streams.iter().all(is_live) && found.eq(checks.iter().copied())
+        })
+    })
+    .await
 }
 
 fn reason(stream: &v1::WorkerStream) -> &str {
@@ -81,7 +70,7 @@ async fn hash_profiles_are_checked_against_engine_events() {
         server.register_as(definition(id, hash_profile)).await;
     }
 
-    let listed = until(&mut server, &["matches", "differs", "unchecked"]).await;
+    let listed = wait_for_checks(&mut server, &["matches", "differs", "unchecked"]).await;
     assert_eq!((reason(&listed[0]), reason(&listed[2])), ("", ""));
     assert!(
         reason(&listed[1]).contains("hash_profile"),
@@ -130,7 +119,7 @@ async fn hash_profiles_are_checked_against_engine_events() {
             .name(),
         "replaced"
     );
-    let listed = until(&mut server, &["matches", "matches", "unchecked"]).await;
+    let listed = wait_for_checks(&mut server, &["matches", "matches", "unchecked"]).await;
     assert_eq!(reason(&listed[1]), "");
     assert!(listed[1].blocks > 0);
 }

@@ -1,69 +1,57 @@
 //! `Tokenize`: what reaches the engine, and the prompt that comes back. Real engines are in testing/e2e.
 
-use axum::http::{StatusCode, Uri};
 use kvindex_proto::v1;
+use kvindex_testkit::engine::{OTHER_PATHS, Request, ScriptedEngine, StatusCode};
+use kvindex_testkit::wait;
 use kvindex_testkit_node::messages::worker;
 use kvindex_testkit_node::{TestNode, config};
-use parking_lot::Mutex;
 use serde_json::{Value, json};
-use std::sync::Arc;
-use std::time::{Duration, Instant};
 
-use crate::patience::PATIENCE;
-
-/// A vLLM with `--enable-scale-out`, a second name and an adapter. It renders everything as the token ids 1 and 2.
-struct Engine {
-    address: String,
-    /// Path and body of each rendered request.
-    rendered: Arc<Mutex<Vec<String>>>,
+/// Starts a vLLM with `--enable-scale-out`, a second name and an adapter. It renders everything as the token ids 1 and
+/// 2.
+fn start_engine() -> ScriptedEngine {
+    let engine = ScriptedEngine::without_routes();
+    let models =
+        r#"{"data": [{"id": "served"}, {"id": "alias"}, {"id": "sql", "parent": "served"}]}"#;
+    engine.answer("/v1/models", models);
+    engine.answer_with(OTHER_PATHS, |request| async move {
+        if is_rendered(&request) {
+            (StatusCode::OK, r#"{"token_ids": [1, 2]}"#)
+        } else if request.text().contains("misspelt") {
+            (StatusCode::NOT_FOUND, r#"{"error": {"message": "secret"}}"#)
+        } else {
+            (StatusCode::NOT_FOUND, "")
+        }
+    });
+    engine
 }
 
-impl Engine {
-    async fn start() -> Self {
-        let rendered = Arc::<Mutex<Vec<String>>>::default();
-        let log = Arc::clone(&rendered);
-        let answer = async move |uri: Uri, body: String| match uri.path() {
-            "/v1/models" => (
-                StatusCode::OK,
-                r#"{"data": [{"id": "served"}, {"id": "alias"}, {"id": "sql", "parent": "served"}]}"#,
-            ),
-            _ if body.contains("misspelt") => {
-                (StatusCode::NOT_FOUND, r#"{"error": {"message": "secret"}}"#)
-            }
-            path if path.ends_with("/render") => {
-                log.lock().push(format!("{path} {body}"));
-                (StatusCode::OK, r#"{"token_ids": [1, 2]}"#)
-            }
-            _ => (StatusCode::NOT_FOUND, ""),
-        };
-        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = listener.local_addr().unwrap().to_string();
-        tokio::spawn(axum::serve(listener, axum::Router::new().fallback(answer)).into_future());
-        Self { address, rendered }
-    }
+fn is_rendered(request: &Request) -> bool {
+    request.path().ends_with("/render") && !request.text().contains("misspelt")
+}
 
-    /// Registers the engine with the model `llama`, and waits until the node knows its names.
-    async fn register(&self, server: &mut TestNode) {
-        server
-            .register_as(v1::RegisterRequest {
-                address: Some(self.address.clone()),
-                ..worker("a")
-            })
-            .await;
-        let deadline = Instant::now() + PATIENCE;
-        while !server
-            .http("GET", "/v1/workers", "")
-            .await
-            .1
-            .contains("alias")
-        {
-            assert!(
-                Instant::now() < deadline,
-                "the node has not asked the engine"
-            );
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-    }
+/// Returns path and body of each request that the engine has rendered.
+fn rendered(engine: &ScriptedEngine) -> Vec<String> {
+    let requests = engine.requests().into_iter().filter(is_rendered);
+    requests
+        .map(|request| format!("{} {}", request.path(), request.text()))
+        .collect()
+}
+
+/// Registers the engine with the model `llama`, and waits until the node knows its names.
+async fn register(server: &mut TestNode, engine: &ScriptedEngine) {
+    let address = Some(engine.address().to_string());
+    server
+        .register_as(v1::RegisterRequest {
+            address,
+            ..worker("a")
+        })
+        .await;
+    wait::until("the node has asked the engine", async || {
+        let (_, workers) = server.http("GET", "/v1/workers", "").await;
+        wait::satisfies(workers, |workers| workers.contains("alias"))
+    })
+    .await;
 }
 
 async fn tokenize(server: &TestNode, request: &str, api: &str) -> (u16, Value) {
@@ -74,9 +62,9 @@ async fn tokenize(server: &TestNode, request: &str, api: &str) -> (u16, Value) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_engine_gets_the_whole_request_at_the_route_of_its_api() {
-    let engine = Engine::start().await;
+    let engine = start_engine();
     let mut server = TestNode::start().await;
-    engine.register(&mut server).await;
+    register(&mut server, &engine).await;
     for (request, api, path) in [
         (
             r#"{"messages":[],"model":"alias","new":1,"tools":[{"b":1,"a":2}]}"#,
@@ -96,6 +84,7 @@ async fn the_engine_gets_the_whole_request_at_the_route_of_its_api() {
         (r#"{"input":"a","model":"served"}"#, "", "/v1/responses"),
         (r#"{"model":"sql","prompt":"a"}"#, "", "/v1/completions"),
     ] {
+        let before = rendered(&engine).len();
         let (status, response) = tokenize(&server, request, api).await;
         assert_eq!(
             (status, &response["prompt"]["token_ids"]),
@@ -103,11 +92,12 @@ async fn the_engine_gets_the_whole_request_at_the_route_of_its_api() {
             "{response}"
         );
         assert_eq!(
-            engine.rendered.lock().pop().unwrap(),
-            format!("{path}/render {request}")
+            rendered(&engine)[before..],
+            [format!("{path}/render {request}")]
         );
     }
     // The engine does not know the name in the index.
+    let before = rendered(&engine).len();
     assert_eq!(
         server
             .post("/v1/tokenize", &json!({"model": "llama", "text": "a"}))
@@ -116,16 +106,16 @@ async fn the_engine_gets_the_whole_request_at_the_route_of_its_api() {
         200
     );
     assert_eq!(
-        *engine.rendered.lock(),
+        rendered(&engine)[before..],
         [r#"/v1/completions/render {"model":"served","prompt":"a"}"#]
     );
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_prompt_has_the_indexed_model_the_adapter_and_the_salt() {
-    let engine = Engine::start().await;
+    let engine = start_engine();
     let mut server = TestNode::start().await;
-    engine.register(&mut server).await;
+    register(&mut server, &engine).await;
     let parts = json!([{"type": "text", "text": "a"}, {"type": "image_url", "image_url": {"url": "http://a"}}]);
     // The request; then adapter, salt, token ids, and whether it is an estimate.
     for (request, expected) in [
@@ -168,9 +158,7 @@ async fn the_prompt_has_the_indexed_model_the_adapter_and_the_salt() {
         );
     }
     assert!(
-        engine
-            .rendered
-            .lock()
+        rendered(&engine)
             .iter()
             .all(|body| !body.contains("http://a")),
         "it would download the image"
@@ -179,9 +167,9 @@ async fn the_prompt_has_the_indexed_model_the_adapter_and_the_salt() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn refused_requests_name_the_remedy_and_are_not_rendered() {
-    let engine = Engine::start().await;
+    let engine = start_engine();
     let mut server = TestNode::start().await;
-    engine.register(&mut server).await;
+    register(&mut server, &engine).await;
     let long = json!({"prompt": "a".repeat(8 << 20)}).to_string();
     for (request, api, status, part) in [
         (
@@ -243,27 +231,24 @@ async fn refused_requests_name_the_remedy_and_are_not_rendered() {
         status == 400 && error.to_string().contains("known models: llama, qwen"),
         "{error}"
     );
-    assert!(engine.rendered.lock().is_empty());
+    assert!(rendered(&engine).is_empty());
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_render_service_replaces_the_engines_of_its_model() {
-    let engine = Engine::start().await;
-    let service = Engine::start().await;
-    let address = kvindex_engines::EngineAddress::parse(&service.address).unwrap();
+    let engine = start_engine();
+    let service = start_engine();
+    let address = kvindex_engines::EngineAddress::parse(&service.address().to_string()).unwrap();
     let mut server = TestNode::with(config(|config| {
-        config.render_services = [("llama".into(), address)].into()
+        config.render_services = [("llama".into(), address)].into();
     }))
     .await;
-    engine.register(&mut server).await;
+    register(&mut server, &engine).await;
     assert_eq!(
         tokenize(&server, r#"{"model": "alias", "input": "a"}"#, "")
             .await
             .0,
         200
     );
-    assert_eq!(
-        (engine.rendered.lock().len(), service.rendered.lock().len()),
-        (0, 1)
-    );
+    assert_eq!((rendered(&engine).len(), rendered(&service).len()), (0, 1));
 }

@@ -1,67 +1,38 @@
 //! Workers that are defined by an address: what the node learns from the engine, and how it follows restarts. The
-//! engine is a server with fixed responses; the end-to-end tests use real ones.
+//! engine is scripted; the end-to-end tests use real ones.
 
-use axum::http::{HeaderMap, StatusCode, Uri, header};
 use kvindex_core::WorkerId;
 use kvindex_core::command::GapPolicy;
 use kvindex_engines::workers::RawWorker;
 use kvindex_proto::v1;
 use kvindex_server::RunningApp;
 use kvindex_server::node::EngineReport;
+use kvindex_testkit::engine::{Json, OTHER_PATHS, ScriptedEngine, StatusCode};
+use kvindex_testkit::wait;
 use kvindex_testkit_node::messages::{blocks, prompt, stored, tokens, worker};
 use kvindex_testkit_node::{TestCluster, TestNode, config};
-use parking_lot::Mutex;
-use serde_json::{Value, json};
-use std::sync::Arc;
+use serde_json::json;
 
-use crate::discovery_rig::until;
+/// The response for a route that an engine lacks. Its text must not reach the node's callers.
+const NO_ROUTE: (StatusCode, &str) = (StatusCode::NOT_FOUND, "private text");
 
-/// An engine's responses by path, and under `key` the API key that it requires.
-struct HttpEngine {
-    address: String,
-    routes: Arc<Mutex<Value>>,
+/// Starts an engine with a second name for its model, and events on port 1.
+fn start_engine() -> ScriptedEngine {
+    let models =
+        json!({"data": [{"id": "llama", "parent": null}, {"id": "latest", "parent": null}]});
+    let sources = json!({"0": {"endpoint": "tcp://*:1", "replay_endpoint": "tcp://*:11"}});
+    let engine = ScriptedEngine::start();
+    engine.answer("/v1/models", Json(models));
+    engine.answer("/kv_event_sources", Json(sources));
+    engine.answer(OTHER_PATHS, NO_ROUTE);
+    engine
 }
 
-impl HttpEngine {
-    async fn start() -> Self {
-        let routes = Arc::new(Mutex::new(json!({
-            "/v1/models": {"data": [{"id": "llama", "parent": null}, {"id": "latest", "parent": null}]},
-            "/version": {"version": "0.34.0"},
-            "/kv_event_sources": {"0": {"endpoint": "tcp://*:1", "replay_endpoint": "tcp://*:11"}},
-            "/metrics": "vllm:cache_config_info{block_size=\"16\",kv_cache_size_tokens=\"4096\"} 1",
-        })));
-        let shared = Arc::clone(&routes);
-        let respond = move |uri: Uri, headers: HeaderMap| {
-            let routes = shared.lock();
-            let is_refused = |key| {
-                headers
-                    .get(header::AUTHORIZATION)
-                    .is_none_or(|sent| *sent != format!("Bearer {key}"))
-            };
-            std::future::ready(match &routes[uri.path()] {
-                _ if routes["key"].as_str().is_some_and(is_refused) => {
-                    (StatusCode::UNAUTHORIZED, String::new())
-                }
-                Value::Null => (StatusCode::NOT_FOUND, "private text".into()),
-                Value::String(text) => (StatusCode::OK, text.clone()),
-                body => (StatusCode::OK, body.to_string()),
-            })
-        };
-        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = listener.local_addr().unwrap().to_string();
-        tokio::spawn(axum::serve(listener, axum::Router::new().fallback(respond)).into_future());
-        Self { address, routes }
-    }
-
-    fn set(&self, path: &str, response: Value) {
-        self.routes.lock()[path] = response;
-    }
-
-    fn request(&self) -> v1::RegisterRequest {
-        v1::RegisterRequest {
-            address: Some(self.address.clone()),
-            ..Default::default()
-        }
+/// Returns a registration with nothing but the engine's address.
+fn by_address(engine: &ScriptedEngine) -> v1::RegisterRequest {
+    v1::RegisterRequest {
+        address: Some(engine.address().to_string()),
+        ..Default::default()
     }
 }
 
@@ -84,15 +55,15 @@ fn summary(running: &RunningApp) -> String {
     )
 }
 
-async fn until_reported(
+async fn wait_for_report(
     server: &TestNode,
     worker: &str,
     condition: impl Fn(&EngineReport) -> bool,
 ) {
     let worker = WorkerId::new(worker).unwrap();
-    let report = || server.running.node().reports().get(&worker);
-    until("the engine has been asked", || {
-        report().is_some_and(|report| condition(&report))
+    wait::until("the engine has been asked", async || {
+        let report = server.running.node().reports().get(&worker);
+        report.is_some_and(|report| condition(&report))
     })
     .await;
 }
@@ -110,30 +81,30 @@ async fn listed(server: &mut TestNode) -> v1::Worker {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn address_is_enough_and_new_adapters_appear() {
-    let engine = HttpEngine::start().await;
+    let engine = start_engine();
     let mut server = TestNode::start().await;
     for outcome in ["created", "unchanged"] {
         let answer = server
             .ingest
-            .register(engine.request())
+            .register(by_address(&engine))
             .await
             .unwrap()
             .into_inner();
         assert_eq!(
             (answer.outcome().name(), &answer.worker_id),
-            (outcome, &engine.address)
+            (outcome, &engine.address().to_string())
         );
     }
     assert_eq!(summary(&server.running), "llama 0.34.0 :1");
-    until_reported(&server, &engine.address, |report| {
+    wait_for_report(&server, &engine.address().to_string(), |report| {
         report.description.is_some()
     })
     .await;
-    engine.set(
+    engine.answer(
         "/v1/models",
-        json!({"data": [{"id": "llama"}, {"id": "sql", "parent": "llama"}]}),
+        Json(json!({"data": [{"id": "llama"}, {"id": "sql", "parent": "llama"}]})),
     );
-    until_reported(&server, &engine.address, |report| {
+    wait_for_report(&server, &engine.address().to_string(), |report| {
         report.models.as_ref().unwrap().adapters == ["sql"]
     })
     .await;
@@ -150,24 +121,24 @@ async fn address_is_enough_and_new_adapters_appear() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn told_fields_follow_a_restart_on_all_nodes_and_written_ones_stay() {
-    let engine = HttpEngine::start().await;
+    let engine = start_engine();
     let mut rig = TestCluster::start_three().await;
     rig.node(0)
         .register_as(v1::RegisterRequest {
             model: "mine".into(),
-            ..engine.request()
+            ..by_address(&engine)
         })
         .await;
     rig.wait("it is registered", |rig| {
         summary(rig.running(2)) == "mine 0.34.0 :1"
     })
     .await;
-    engine.set("/version", json!({"version": "0.35.0"}));
-    engine.set(
+    engine.answer("/version", Json(json!({"version": "0.35.0"})));
+    engine.answer(
         "/kv_event_sources",
-        json!({"0": {"endpoint": "tcp://*:2"}, "1": {"endpoint": "tcp://*:3"}}),
+        Json(json!({"0": {"endpoint": "tcp://*:2"}, "1": {"endpoint": "tcp://*:3"}})),
     );
-    engine.set("/v1/models", json!({"data": [{"id": "qwen"}]}));
+    engine.answer("/v1/models", Json(json!({"data": [{"id": "qwen"}]})));
     rig.wait("it follows", |rig| {
         (0..3).all(|slot| summary(rig.running(slot)) == "mine 0.35.0 :2:3")
     })
@@ -177,13 +148,13 @@ async fn told_fields_follow_a_restart_on_all_nodes_and_written_ones_stay() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn server_with_some_of_the_ranks_gets_its_own_rank_headers() {
-    let engine = HttpEngine::start().await;
+    let engine = start_engine();
     let mut server = TestNode::start().await;
-    engine.set(
+    engine.answer(
         "/kv_event_sources",
-        json!({"2": {"endpoint": "tcp://*:2"}, "3": {"endpoint": "tcp://*:3"}}),
+        Json(json!({"2": {"endpoint": "tcp://*:2"}, "3": {"endpoint": "tcp://*:3"}})),
     );
-    server.register_as(engine.request()).await;
+    server.register_as(by_address(&engine)).await;
     let streams = listed(&mut server).await.streams;
     let headers: Vec<_> = streams
         .iter()
@@ -194,9 +165,12 @@ async fn server_with_some_of_the_ranks_gets_its_own_rank_headers() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn written_streams_get_the_rank_header_and_told_fields_outlast_a_silent_engine() {
-    let engine = HttpEngine::start().await;
+    let engine = start_engine();
     let mut server = TestNode::start().await;
-    engine.set("/kv_event_sources", json!({"2": {"endpoint": "tcp://*:2"}}));
+    engine.answer(
+        "/kv_event_sources",
+        Json(json!({"2": {"endpoint": "tcp://*:2"}})),
+    );
     let stream = v1::StreamSource {
         dp_rank: 2,
         endpoint: "tcp://127.0.0.1:7".into(),
@@ -206,7 +180,7 @@ async fn written_streams_get_the_rank_header_and_told_fields_outlast_a_silent_en
         model: "mine".into(),
         streams: vec![stream],
         replace: true,
-        ..engine.request()
+        ..by_address(&engine)
     };
     for outcome in ["created", "unchanged"] {
         assert_eq!(
@@ -222,35 +196,42 @@ async fn written_streams_get_the_rank_header_and_told_fields_outlast_a_silent_en
         );
         assert_eq!(summary(&server.running), "mine 0.34.0 :7");
         assert_eq!(listed(&mut server).await.streams[0].rank_header, Some(0));
-        engine.set("/v1/models", Value::Null);
+        engine.answer("/v1/models", NO_ROUTE);
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn refusal_names_the_flag_to_add() {
     let mut server = TestNode::start().await;
-    for (path, response, remedy) in [
+    type Fault = fn(&ScriptedEngine);
+    const SOURCES: &str = "/kv_event_sources";
+    let cases: [(Fault, &str); 5] = [
         (
-            "/kv_event_sources",
-            json!({}),
+            |engine| engine.answer(SOURCES, "{}"),
             "start it with --kv-events-config",
         ),
         (
-            "/kv_event_sources",
-            Value::Null,
+            |engine| engine.answer(SOURCES, NO_ROUTE),
             "--endpoint tcp://127.0.0.1:5557",
         ),
         (
-            "/kv_event_sources",
-            json!({"0": {"endpoint": "tcp://private.example:1"}}),
+            |engine| engine.answer(SOURCES, r#"{"0": {"endpoint": "tcp://private.example:1"}}"#),
             "or give --endpoint",
         ),
-        ("/v1/models", Value::Null, "the engine's HTTP port"),
-        ("key", json!("secret"), "--engine-key-file"),
-    ] {
-        let engine = HttpEngine::start().await;
-        engine.set(path, response);
-        let status = server.ingest.register(engine.request()).await.unwrap_err();
+        (
+            |engine| engine.answer("/v1/models", NO_ROUTE),
+            "the engine's HTTP port",
+        ),
+        (|engine| engine.require_key("secret"), "--engine-key-file"),
+    ];
+    for (fault, remedy) in cases {
+        let engine = start_engine();
+        fault(&engine);
+        let status = server
+            .ingest
+            .register(by_address(&engine))
+            .await
+            .unwrap_err();
         assert_eq!(status.code(), tonic::Code::FailedPrecondition);
         assert!(
             status.message().contains(remedy) && !status.message().contains("private"),
@@ -262,13 +243,13 @@ async fn refusal_names_the_flag_to_add() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn static_worker_waits_for_its_engine_and_for_the_right_key() {
-    let engine = HttpEngine::start().await;
+    let engine = start_engine();
     let folder = tempfile::tempdir().unwrap();
-    engine.set("key", json!("new"));
+    engine.require_key("new");
     let key_file = folder.path().join("key");
     std::fs::write(&key_file, "old\n").unwrap();
     let written = RawWorker {
-        address: Some(engine.address.clone()),
+        address: Some(engine.address().to_string()),
         ..RawWorker::default()
     };
     let server = TestNode::with(config(|config| {
@@ -276,19 +257,25 @@ async fn static_worker_waits_for_its_engine_and_for_the_right_key() {
         config.engine_key_file = Some(key_file.clone());
     }))
     .await;
-    crate::static_workers::until_waiting(&server, "enter", 1).await;
+    wait::until("the worker waits", async || {
+        let (_, metrics) = server.http("GET", "/metrics", "").await;
+        metrics
+            .lines()
+            .any(|line| line == r#"kvindex_workers_waiting{change="enter"} 1"#)
+    })
+    .await;
     std::fs::write(&key_file, "new\n").unwrap();
-    until("it is registered", || {
-        summary(&server.running) == "llama 0.34.0 :1"
+    wait::until("it is registered", async || {
+        wait::equal(summary(&server.running), "llama 0.34.0 :1")
     })
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn written_definition_stays_and_its_differences_are_listed() {
-    let engine = HttpEngine::start().await;
+    let engine = start_engine();
     let mut server = TestNode::start().await;
-    let address = Some(engine.address.clone());
+    let address = Some(engine.address().to_string());
     let engine_version = Some("0.20.0".into());
     let endpoint = "tcp://127.0.0.1:2".into();
     server
@@ -299,7 +286,7 @@ async fn written_definition_stays_and_its_differences_are_listed() {
             ..worker("a")
         })
         .await;
-    until_reported(&server, "a", |report| report.description.is_some()).await;
+    wait_for_report(&server, "a", |report| report.description.is_some()).await;
     let problems = format!("{:?}", listed(&mut server).await.problems);
     for part in [
         "--disable-log-stats",
@@ -315,16 +302,16 @@ async fn written_definition_stays_and_its_differences_are_listed() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn second_name_matches_unless_it_is_a_model_itself() {
-    let engine = HttpEngine::start().await;
+    let engine = start_engine();
     let mut server = TestNode::start().await;
     server
         .register_as(v1::RegisterRequest {
-            address: Some(engine.address.clone()),
+            address: Some(engine.address().to_string()),
             ..worker("a")
         })
         .await;
     server.push("a", 0, vec![stored(2)]).await;
-    until_reported(&server, "a", |report| report.models.is_some()).await;
+    wait_for_report(&server, "a", |report| report.models.is_some()).await;
     let by_second_name = v1::Prompt {
         model: "latest".into(),
         ..prompt(tokens(32))

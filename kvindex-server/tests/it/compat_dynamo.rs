@@ -2,41 +2,25 @@
 //! blocks from ZeroMQ events. Also the routes that Dynamo and Mooncake share, and their authorization.
 
 use kvindex_core::hash::BlockHasher;
-use kvindex_server::config::MooncakeJson;
+use kvindex_testkit::engine::{Event, EventSocket};
 use kvindex_testkit_node::TestNode;
 use kvindex_testkit_node::messages::{stored as pushed, worker};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
-use crate::compat_rig::{Engine, Stored, call, keys, server, server_with, until};
+use crate::compat_rig::{Dialects, keys, server, server_with, wait_for_answer};
 
-fn registration(engine: &Engine, instance: u64, rank: u32) -> Value {
-    json!({"instance_id": instance, "endpoint": engine.endpoint, "model_name": "m", "block_size": 4,
+fn registration(engine: &EventSocket, instance: u64, rank: u32) -> Value {
+    json!({"instance_id": instance, "endpoint": engine.endpoint(), "model_name": "m", "block_size": 4,
         "dp_rank": rank})
 }
 
-async fn registered(server: &TestNode, engine: &Engine, body: &Value) {
+async fn registered(server: &TestNode, engine: &EventSocket, body: &Value) {
     assert_eq!(
         server.post("/register", body).await,
         (201, json!({"status": "ok"}))
     );
-    engine.wait_for_listener();
-}
-
-fn stored<'a>(
-    medium: &'a str,
-    hashes: &'a [u64],
-    parent: Option<u64>,
-    tokens: &'a [u32],
-) -> Stored<'a> {
-    Stored {
-        medium,
-        hashes,
-        parent,
-        tokens,
-        block_size: 4,
-        lora: None,
-    }
+    engine.wait_for_subscriber().await;
 }
 
 fn query(tokens: &[u32]) -> Value {
@@ -45,18 +29,18 @@ fn query(tokens: &[u32]) -> Value {
 
 /// As in the indexer's own test: instance 7 has two blocks on the device and one on the host, instance 8 has two on the
 /// device.
-async fn two_instances() -> (TestNode, Vec<Engine>, Vec<u32>) {
-    let server = server(None, true).await;
-    let mut engines = vec![Engine::start(0), Engine::start(0)];
+async fn two_instances() -> (TestNode, Vec<EventSocket>, Vec<u32>) {
+    let server = server(Dialects::Dynamo).await;
+    let engines = vec![EventSocket::start(), EventSocket::start()];
     for (engine, instance) in engines.iter().zip([7, 8]) {
         registered(&server, engine, &registration(engine, instance, 0)).await;
     }
     let tokens: Vec<u32> = (100..112).collect();
     engines[0].publish(&[
-        stored("GPU", &[1, 2], None, &tokens[..8]),
-        stored("CPU", &[3], Some(2), &tokens[8..]),
+        Event::stored(&[1, 2], &tokens[..8]),
+        Event::stored(&[3], &tokens[8..]).after(2).on("CPU"),
     ]);
-    engines[1].publish(&[stored("GPU", &[1, 2], None, &tokens[..8])]);
+    engines[1].publish(&[Event::stored(&[1, 2], &tokens[..8])]);
     (server, engines, tokens)
 }
 
@@ -69,7 +53,7 @@ fn two_answers() -> Value {
 #[tokio::test(flavor = "multi_thread")]
 async fn queries_by_tokens_and_by_local_hashes_agree() {
     let (server, _engines, tokens) = two_instances().await;
-    until(&server, "/query", &query(&tokens), &two_answers()).await;
+    wait_for_answer(&server, "/query", &query(&tokens), &two_answers()).await;
     // Local hashes are signed and independent of earlier blocks.
     let by_hash = by_hash(&tokens, 4);
     let locals = by_hash["block_hashes"].as_array().unwrap();
@@ -77,11 +61,11 @@ async fn queries_by_tokens_and_by_local_hashes_agree() {
         locals.iter().any(|hash| hash.as_i64() < Some(0)),
         "a negative hash is among them: {locals:?}"
     );
-    until(&server, "/query_by_hash", &by_hash, &two_answers()).await;
+    wait_for_answer(&server, "/query_by_hash", &by_hash, &two_answers()).await;
     // A null salt is accepted like a missing one; other salts are rejected.
     let mut salted = by_hash.clone();
     salted["cache_salt"] = Value::Null;
-    until(&server, "/query_by_hash", &salted, &two_answers()).await;
+    wait_for_answer(&server, "/query_by_hash", &salted, &two_answers()).await;
     salted["cache_salt"] = "pepper".into();
     let (status, answer) = server.post("/query_by_hash", &salted).await;
     let error = "cache_salt is not accepted by /query_by_hash; block_hashes must already include the intended cache salt";
@@ -89,10 +73,10 @@ async fn queries_by_tokens_and_by_local_hashes_agree() {
     // Instances without a match are left out; an empty prompt matches none.
     let no_match = json!({"scores": {}, "frequencies": [], "instances": {}});
     for prompt in [&[9, 9, 9, 9][..], &[]] {
-        until(&server, "/query", &query(prompt), &no_match).await;
+        wait_for_answer(&server, "/query", &query(prompt), &no_match).await;
     }
     let salted = json!({"token_ids": tokens, "model_name": "m", "cache_salt": "pepper"});
-    until(&server, "/query", &salted, &no_match).await;
+    wait_for_answer(&server, "/query", &salted, &no_match).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -101,7 +85,7 @@ async fn queries_use_the_routing_group_and_ignore_the_tenant_id() {
     let mut question = query(&tokens);
     question["tenant_id"] = "whoever".into();
     question["routing_group"] = "default".into();
-    until(&server, "/query", &question, &two_answers()).await;
+    wait_for_answer(&server, "/query", &question, &two_answers()).await;
     question["routing_group"] = "other".into();
     for path in ["/query", "/query_by_hash"] {
         question["block_hashes"] = json!([1]);
@@ -112,8 +96,12 @@ async fn queries_use_the_routing_group_and_ignore_the_tenant_id() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn conflicting_registrations_return_dynamos_errors() {
-    let server = server(None, true).await;
-    let engines = [Engine::start(0), Engine::start(1), Engine::start(0)];
+    let server = server(Dialects::Dynamo).await;
+    let engines = [
+        EventSocket::start(),
+        EventSocket::start().with_rank(1),
+        EventSocket::start(),
+    ];
     registered(&server, &engines[0], &registration(&engines[0], 7, 0)).await;
     registered(&server, &engines[1], &registration(&engines[1], 7, 1)).await;
     let refused = async |change: Value| {
@@ -167,8 +155,8 @@ async fn conflicting_registrations_return_dynamos_errors() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn workers_are_listed_and_unregistered_by_rank_or_instance() {
-    let server = server(None, true).await;
-    let engines = [Engine::start(0), Engine::start(1)];
+    let server = server(Dialects::Dynamo).await;
+    let engines = [EventSocket::start(), EventSocket::start().with_rank(1)];
     registered(&server, &engines[0], &registration(&engines[0], 7, 0)).await;
     registered(&server, &engines[1], &registration(&engines[1], 7, 1)).await;
     let (status, listed) = server
@@ -199,7 +187,7 @@ async fn workers_are_listed_and_unregistered_by_rank_or_instance() {
     );
     assert_eq!(
         listed[0]["endpoints"],
-        json!({"0": engines[0].endpoint, "1": engines[1].endpoint})
+        json!({"0": engines[0].endpoint(), "1": engines[1].endpoint()})
     );
     assert_eq!(keys(&listed[0]["listeners"]["1"]), ["endpoint", "status"]);
     assert_eq!(
@@ -247,13 +235,13 @@ fn by_hash(tokens: &[u32], size: usize) -> Value {
 /// A query by hashes does not name its block size. Each engine's own size is used, whatever it was registered with.
 #[tokio::test(flavor = "multi_thread")]
 async fn queries_by_local_hashes_use_each_engines_block_size() {
-    let mut server = server(None, true).await;
+    let mut server = server(Dialects::Dynamo).await;
     let tokens: Vec<u32> = (0..48).collect();
     let no_match = json!({"scores": {}, "frequencies": [], "instances": {}});
     for (instance, size) in [(7, 4), (8, 8), (9, 24)] {
-        let mut engine = Engine::start(0);
+        let engine = EventSocket::start();
         registered(&server, &engine, &registration(&engine, instance, 0)).await;
-        until(
+        wait_for_answer(
             &server,
             "/query_by_hash",
             &by_hash(&tokens, size),
@@ -261,16 +249,13 @@ async fn queries_by_local_hashes_use_each_engines_block_size() {
         )
         .await;
         let hashes: Vec<u64> = (1..=48 / size as u64).collect();
-        engine.publish(&[Stored {
-            block_size: size as u32,
-            ..stored("GPU", &hashes, None, &tokens)
-        }]);
+        engine.publish(&[Event::stored(&hashes, &tokens)]);
         let held =
             json!({"longest_matched": 48, "gpu": 48, "dp": {"0": 48}, "cpu": 48, "disk": 48});
         let name = instance.to_string();
         let found =
             json!({"scores": {&name: {"0": 48}}, "frequencies": [], "instances": {&name: held}});
-        until(&server, "/query_by_hash", &by_hash(&tokens, size), &found).await;
+        wait_for_answer(&server, "/query_by_hash", &by_hash(&tokens, size), &found).await;
     }
     // A worker registered through the native API, without a block size, is listed under its own name.
     server
@@ -310,12 +295,14 @@ async fn queries_by_local_hashes_use_each_engines_block_size() {
 #[tokio::test(flavor = "multi_thread")]
 async fn trust_covers_only_the_instances_in_the_answer() {
     let (server, _engines, tokens) = two_instances().await;
-    until(&server, "/query", &query(&tokens), &two_answers()).await;
+    wait_for_answer(&server, "/query", &query(&tokens), &two_answers()).await;
     let trust = async |question: Value| {
-        let body = question.to_string().into_bytes();
-        call(&server, "POST", "/query", ("application/json", ""), body)
-            .await
-            .trust
+        let response = server
+            .request("POST", "/query")
+            .json(&question)
+            .send()
+            .await;
+        response.header("x-kvindex-trust").unwrap().to_owned()
     };
     assert_eq!(trust(query(&tokens)).await, "live");
     // An instance without a connection lowers only the trust of answers without a match, which rest on all instances.
@@ -327,18 +314,18 @@ async fn trust_covers_only_the_instances_in_the_answer() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn name_of_the_model_field_selects_dynamo_or_mooncake() {
-    let server = server(Some(MooncakeJson::Rfc), true).await;
-    let mut first = Engine::start(0);
-    let second = Engine::start(0);
+    let server = server(Dialects::Both).await;
+    let first = EventSocket::start();
+    let second = EventSocket::start();
     registered(&server, &first, &registration(&first, 7, 0)).await;
-    let mooncakes = json!({"endpoint": second.endpoint, "type": "vLLM", "modelname": "m", "instance_id": "a",
+    let mooncakes = json!({"endpoint": second.endpoint(), "type": "vLLM", "modelname": "m", "instance_id": "a",
         "block_size": 4, "dp_rank": 0});
     assert_eq!(server.post("/register", &mooncakes).await.0, 200);
     let tokens = [1, 2, 3, 4];
-    first.publish(&[stored("GPU", &[1], None, &tokens)]);
+    first.publish(&[Event::stored(&[1], &tokens)]);
     let dynamos = json!({"scores": {"7": {"0": 4}}, "frequencies": [], "instances": {
         "7": {"longest_matched": 4, "gpu": 4, "dp": {"0": 4}, "cpu": 4, "disk": 4}}});
-    until(&server, "/query", &query(&tokens), &dynamos).await;
+    wait_for_answer(&server, "/query", &query(&tokens), &dynamos).await;
     // Both APIs use the same index, so each sees the other's registrations.
     let question = json!({"model": "m", "token_ids": tokens, "block_size": 4});
     let (_, answer) = server.post("/query", &question).await;
@@ -397,22 +384,18 @@ async fn dialect_calls_require_rights_and_a_permitted_tenant() {
     ];
     std::fs::write(&file, tokens.concat()).unwrap();
     let path = file.clone();
-    let server = server_with(Some(MooncakeJson::Rfc), true, |config| {
-        config.access.file = Some(path)
-    })
-    .await;
+    let server = server_with(Dialects::Both, |config| config.access.file = Some(path)).await;
     let post = async |token: &'static str, path: &'static str, body: Value| {
-        let reply = call(
-            &server,
-            "POST",
-            path,
-            ("application/json", token),
-            body.to_string().into(),
-        )
-        .await;
+        let reply = server
+            .request("POST", path)
+            .bearer(token)
+            .header("content-type", "application/json")
+            .body(body.to_string())
+            .send()
+            .await;
         (
             reply.status,
-            serde_json::from_slice::<Value>(&reply.bytes).unwrap_or_default(),
+            serde_json::from_slice::<Value>(&reply.body).unwrap_or_default(),
         )
     };
     let register = |tenant: &str| {
@@ -450,16 +433,6 @@ async fn dialect_calls_require_rights_and_a_permitted_tenant() {
         status == 403 && answer["error"].as_str().unwrap().contains("127.0.0.1"),
         "{status} {answer}"
     );
-    assert_eq!(
-        call(&server, "GET", "/health", ("", ""), Vec::new())
-            .await
-            .status,
-        200
-    );
-    assert_eq!(
-        call(&server, "GET", "/workers", ("", ""), Vec::new())
-            .await
-            .status,
-        401
-    );
+    assert_eq!(server.request("GET", "/health").send().await.status, 200);
+    assert_eq!(server.request("GET", "/workers").send().await.status, 401);
 }

@@ -7,7 +7,7 @@ use kvindex_testkit_node::messages::{prompt, tokens, worker};
 use kvindex_testkit_node::{TestNode, config};
 use serde_json::{Value, json};
 
-use crate::compat_workers::{Guarded, blocks_of, has_counted, json, post};
+use crate::compat_workers::{Guarded, blocks_of, has_counted, json};
 
 const PATH: &str = "/kv-cache/hit-rate";
 
@@ -200,22 +200,10 @@ async fn tokens_and_tenants_are_checked_as_in_native_calls() {
         config.dialects.tenant = "a".into();
     })
     .await;
-    for (headers, expected) in [
-        (&[("authorization", "Bearer mine")][..], 200),
-        (&[("authorization", "Bearer theirs")], 403),
-        (&[], 401),
-    ] {
-        assert_eq!(
-            post(
-                &guarded.server,
-                PATH,
-                headers,
-                &request(&["a"], 1).to_string()
-            )
-            .await
-            .0,
-            expected
-        );
+    for (token, expected) in [("mine", 200), ("theirs", 403), ("", 401)] {
+        let post = guarded.server.request("POST", PATH).bearer(token);
+        let response = post.body(request(&["a"], 1).to_string()).send().await;
+        assert_eq!(response.status, expected);
     }
 }
 

@@ -10,7 +10,7 @@ use tempfile::TempDir;
 
 /// Registers a worker of model `llama` with this address; without one if it is empty.
 pub(crate) async fn register_at(server: &mut TestNode, worker_id: &str, address: &str) {
-    let address = Some(address.to_owned()).filter(|address| !address.is_empty());
+    let address = (!address.is_empty()).then(|| address.to_owned());
     server
         .register_as(v1::RegisterRequest {
             address,
@@ -76,38 +76,6 @@ impl Guarded {
             _folder: folder,
         }
     }
-}
-
-/// Sends a POST request with headers. Returns status and body.
-pub(crate) async fn post(
-    server: &TestNode,
-    path: &str,
-    headers: &[(&'static str, &str)],
-    body: &str,
-) -> (u16, String) {
-    let url = format!("http://{}{path}", server.running.local_addr());
-    let headers: Vec<_> = headers
-        .iter()
-        .map(|(name, value)| (*name, (*value).to_owned()))
-        .collect();
-    let body = body.to_owned();
-    tokio::task::spawn_blocking(move || {
-        let agent = ureq::Agent::config_builder()
-            .http_status_as_error(false)
-            .build()
-            .new_agent();
-        let mut request = ureq::http::Request::builder().method("POST").uri(url);
-        for (name, value) in headers {
-            request = request.header(name, value);
-        }
-        let mut response = agent.run(request.body(body).unwrap()).unwrap();
-        (
-            response.status().as_u16(),
-            response.body_mut().read_to_string().unwrap(),
-        )
-    })
-    .await
-    .unwrap()
 }
 
 /// Returns true if the server has counted a call with this name.

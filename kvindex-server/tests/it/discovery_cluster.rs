@@ -5,7 +5,7 @@ use kvindex_kubernetes::DiscoveryConfig;
 use kvindex_testkit_node::TestCluster;
 use std::time::Duration;
 
-use crate::discovery_rig::{EnginePod, Kube, pods, until};
+use crate::discovery_rig::{EnginePod, Kube, wait_for_pods};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn next_leader_of_shard_0_continues_discovery() {
@@ -21,12 +21,8 @@ async fn next_leader_of_shard_0_continues_discovery() {
     rig.base.discovery = settings;
     rig.start_all().await;
     rig.wait_ready().await;
-    let known = |rig: &TestCluster, slot: usize| pods(rig.running(slot));
     for slot in 0..3 {
-        until("all nodes list the workers", || {
-            known(&rig, slot) == ["vllm-0", "vllm-1", "vllm-2"]
-        })
-        .await;
+        wait_for_pods(rig.running(slot), &["vllm-0", "vllm-1", "vllm-2"]).await;
     }
     let leader = rig.wait_leader(0).await;
     rig.stop(leader).await;
@@ -34,17 +30,11 @@ async fn next_leader_of_shard_0_continues_discovery() {
     kube.delete("vllm-0", 0);
     kube.run(&EnginePod::new("vllm-3", 5557));
     for slot in rig.running_slots() {
-        until("listed by the remaining nodes", || {
-            known(&rig, slot) == ["vllm-1", "vllm-2", "vllm-3"]
-        })
-        .await;
+        wait_for_pods(rig.running(slot), &["vllm-1", "vllm-2", "vllm-3"]).await;
     }
     kube.delete("vllm-3", 0);
     for slot in rig.running_slots() {
-        until("discovery continues", || {
-            known(&rig, slot) == ["vllm-1", "vllm-2"]
-        })
-        .await;
+        wait_for_pods(rig.running(slot), &["vllm-1", "vllm-2"]).await;
     }
     rig.stop_all().await;
 }

@@ -1,18 +1,14 @@
 //! Discovery by what engines say and by their command lines: addresses and headers of ranks, roles, HTTPS.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
-use std::time::{Duration, Instant};
 
-use axum::http::{StatusCode, Uri};
 use kvindex_proto::v1;
+use kvindex_testkit::engine::{Json, OTHER_PATHS, ScriptedEngine, StatusCode};
+use kvindex_testkit::{ReservedPort, wait};
 use kvindex_testkit_node::{TestNode, config};
 use serde_json::{Value, json};
 
-use crate::discovery_rig::{Kube, discovered, key, until, wait_for_comparisons};
-use crate::ingest_node::free_ports;
-use crate::patience::PATIENCE;
+use crate::discovery_rig::{Kube, discovered, key};
 
 const EVENTS: &str = r#"--kv-events-config '{"enable_kv_cache_events":true,"publisher":"zmq"}'"#;
 
@@ -51,24 +47,20 @@ async fn start(pods: &[(&str, Value)]) -> (Kube, TestNode) {
 
 /// Returns the listed workers by pod, once there are `count`.
 async fn workers(server: &mut TestNode, count: usize) -> BTreeMap<String, v1::Worker> {
-    let deadline = Instant::now() + PATIENCE;
-    loop {
-        let listed = server
+    let listed = wait::until(format!("{count} workers are listed"), async || {
+        let response = server
             .query
             .list_workers(v1::ListWorkersRequest::default())
-            .await
-            .unwrap()
-            .into_inner()
-            .workers;
-        if listed.len() == count {
-            return listed
-                .into_iter()
-                .map(|worker| (worker.pod.clone().unwrap().name, worker))
-                .collect();
-        }
-        assert!(Instant::now() < deadline, "{listed:?}");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+            .await;
+        wait::satisfies(response.unwrap().into_inner().workers, |workers| {
+            workers.len() == count
+        })
+    })
+    .await;
+    listed
+        .into_iter()
+        .map(|worker| (worker.pod.clone().unwrap().name, worker))
+        .collect()
 }
 
 /// Returns each rank as `RANK EVENTS ADDRESS HEADER`, with hosts by their last number.
@@ -206,7 +198,7 @@ async fn followers_are_reached_through_their_own_leaders() {
     );
     // Another group's leader must not take the place of one that has ended.
     kube.delete("b", 0);
-    until("b-1 has no address", || {
+    wait::until("b-1 has no address", async || {
         let known = discovered(&server.running);
         known
             .iter()
@@ -258,55 +250,20 @@ async fn roles_of_platforms_and_https_are_recognized() {
     server.stop().await;
 }
 
-/// The routes by which vLLM describes itself, at 127.0.0.1.
-#[derive(Default)]
-struct DescribedEngine {
-    is_failing: AtomicBool,
-    /// Requests for the list of models.
-    inquiries: AtomicU32,
+/// Starts a vLLM that names ranks 2 and 3, with their events on `events` and the next port, and a rank on another host.
+fn described_engine(events: u16) -> ScriptedEngine {
+    let source = |host: &str, port: u16| json!({"publisher": "zmq", "endpoint": format!("tcp://{host}:{port}")});
+    let sources = json!({"2": source("*", events), "3": source("127.0.0.1", events + 1), "4": source("elsewhere", 1)});
+    let models = json!({"data": [{"id": "told", "owned_by": "vllm", "parent": null}]});
+    let engine = ScriptedEngine::without_routes();
+    engine.answer("/v1/models", Json(models));
+    engine.answer("/version", Json(json!({"version": "0.35.0"})));
+    engine.answer("/kv_event_sources", Json(sources));
+    engine
 }
 
-impl DescribedEngine {
-    /// Serves ranks 2 and 3 with their events on `events` and the next port. Returns the HTTP port.
-    async fn serve(self: &Arc<Self>, events: u16) -> u16 {
-        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let port = listener.local_addr().unwrap().port();
-        let engine = Arc::clone(self);
-        let routes = axum::Router::new()
-            .fallback(move |uri: Uri| std::future::ready(engine.answer(uri.path(), events)));
-        tokio::spawn(async { axum::serve(listener, routes).await });
-        port
-    }
-
-    fn answer(&self, path: &str, events: u16) -> (StatusCode, String) {
-        let source = |host: &str, port: u16| json!({"publisher": "zmq", "endpoint": format!("tcp://{host}:{port}")});
-        self.inquiries
-            .fetch_add((path == "/v1/models").into(), Ordering::SeqCst);
-        let body = match path {
-            _ if self.is_failing.load(Ordering::SeqCst) => {
-                return (StatusCode::BAD_GATEWAY, String::new());
-            }
-            "/v1/models" => json!({"data": [{"id": "told", "owned_by": "vllm", "parent": null}]}),
-            "/version" => json!({"version": "0.35.0"}),
-            "/kv_event_sources" => {
-                json!({"2": source("*", events), "3": source("127.0.0.1", events + 1), "4": source("elsewhere", 1)})
-            }
-            _ => return (StatusCode::NOT_FOUND, String::new()),
-        };
-        (StatusCode::OK, body.to_string())
-    }
-
-    async fn until_asked_twice_more(&self) {
-        let before = self.inquiries.load(Ordering::SeqCst);
-        until("two inquiries", || {
-            self.inquiries.load(Ordering::SeqCst) >= before + 2
-        })
-        .await;
-        wait_for_comparisons().await;
-    }
-}
-
-fn ready_pod(script: &str, http_port: u16) -> Value {
+fn ready_pod(script: &str, engine: &ScriptedEngine) -> Value {
+    let http_port = engine.address().port();
     let mut pod = pod(1, script);
     pod["status"] =
         json!({"podIP": "127.0.0.1", "conditions": [{"type": "Ready", "status": "True"}]});
@@ -316,26 +273,21 @@ fn ready_pod(script: &str, http_port: u16) -> Value {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn engine_tells_what_its_command_line_hides_and_failed_calls_change_nothing() {
-    let engine = Arc::<DescribedEngine>::default();
-    let other = Arc::<DescribedEngine>::default();
-    let events = free_ports(2);
-    // This port accepts connections and never answers.
-    let hanging = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let event_ports = ReservedPort::consecutive(2).unwrap();
+    let events = event_ports.port();
+    let engine = described_engine(events);
+    let other = ScriptedEngine::start();
+    let hanging = ScriptedEngine::without_routes();
+    hanging.hang(OTHER_PATHS);
     let pods = [
-        ("application", ready_pod("nginx", other.serve(1).await)),
+        ("application", ready_pod("nginx", &other)),
         (
             "hanging",
-            ready_pod(
-                "vllm serve --config /a.yaml",
-                hanging.local_addr().unwrap().port(),
-            ),
+            ready_pod("vllm serve --config /a.yaml", &hanging),
         ),
-        (
-            "hidden",
-            ready_pod("vllm serve --config /b.yaml", engine.serve(events).await),
-        ),
+        ("hidden", ready_pod("vllm serve --config /b.yaml", &engine)),
     ];
-    let (_kube, mut server) = start(&pods).await;
+    let (kube, mut server) = start(&pods).await;
     let worker = workers(&mut server, 1).await.remove("hidden").unwrap();
     assert_eq!(
         (worker.model.as_str(), worker.engine_version()),
@@ -352,11 +304,19 @@ async fn engine_tells_what_its_command_line_hides_and_failed_calls_change_nothin
     assert_eq!(routes(&worker), [0, 1].map(route));
 
     let registered = discovered(&server.running);
-    engine.is_failing.store(true, Ordering::SeqCst);
-    engine.until_asked_twice_more().await;
+    for path in ["/v1/models", "/version", "/kv_event_sources", OTHER_PATHS] {
+        engine.answer(path, StatusCode::BAD_GATEWAY);
+    }
+    let inquiries = || engine.requests_to("/v1/models").len();
+    let before = inquiries();
+    wait::until("the engine is asked twice more", async || {
+        inquiries() >= before + 2
+    })
+    .await;
+    kube.wait_for_comparisons(&server.running).await;
     assert_eq!(discovered(&server.running), registered);
     assert_eq!(
-        other.inquiries.load(Ordering::SeqCst),
+        other.requests().len(),
         0,
         "nothing shows an engine in this pod"
     );

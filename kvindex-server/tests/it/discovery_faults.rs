@@ -2,30 +2,35 @@
 //! a condition, and no worker is removed because of an incomplete list.
 
 use kubefake::{Access, Resource};
+use kvindex_testkit::wait;
 use kvindex_testkit_node::{TestNode, config};
 use serde_json::json;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use crate::discovery_rig::{EnginePod, Kube, pods, until, wait_for_comparisons};
-use crate::patience::{PATIENCE, polls};
+use crate::discovery_rig::{
+    EnginePod, Kube, discovered, discovery_metrics, pods, wait_for_metric, wait_for_pods,
+};
+use crate::ingest_rig::NEVER;
 
 async fn server(kube: &Kube) -> TestNode {
     TestNode::with(config(|config| config.discovery = kube.settings())).await
 }
 
-async fn until_metric(server: &TestNode, line: &str) {
-    for round in 0.. {
-        let (_, metrics) = server.http("GET", "/metrics", "").await;
-        if metrics.lines().any(|found| found == line) {
-            return;
-        }
-        let found: Vec<&str> = metrics
-            .lines()
-            .filter(|line| line.contains("discovery"))
-            .collect();
-        assert!(round < polls(50), "{line}: {found:#?}");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+/// Waits until a node whose watches fail has compared its workers with the pods again. Only a comparison updates the
+/// metric that is read here.
+async fn wait_for_comparison_while_failing(server: &TestNode) {
+    let failing_seconds = async || {
+        let lines = discovery_metrics(server).await;
+        let seconds = lines
+            .iter()
+            .find_map(|line| line.strip_prefix("kvindex_discovery_failing_seconds "));
+        seconds.unwrap().parse::<u64>().unwrap()
+    };
+    let before = failing_seconds().await;
+    wait::until("the failure has lasted longer", async || {
+        wait::satisfies(failing_seconds().await, |seconds| *seconds > before.max(1))
+    })
+    .await;
 }
 
 fn condition(name: &str, holds: u8) -> String {
@@ -54,15 +59,15 @@ async fn denied_access_sets_a_condition_until_it_is_granted() {
         kube.run(&EnginePod::new("vllm-0", 5557));
         kube.fake.allow(access);
         let server = server(&kube).await;
-        until_metric(&server, &condition(name, 1)).await;
+        wait_for_metric(&server, &condition(name, 1)).await;
         assert_eq!(
             server.http("GET", "/readyz", "").await.0,
             200,
             "the node stays ready"
         );
         kube.fake.allow(Access::default());
-        until("found", || pods(&server.running) == ["vllm-0"]).await;
-        until_metric(&server, &condition(name, 0)).await;
+        wait_for_pods(&server.running, &["vllm-0"]).await;
+        wait_for_metric(&server, &condition(name, 0)).await;
         server.stop().await;
     }
 }
@@ -73,25 +78,22 @@ async fn rejections_within_the_grace_period_set_no_condition() {
     let kube = Kube::start().await;
     kube.run(&EnginePod::new("vllm-0", 5557));
     let mut settings = kube.settings();
-    settings.timers.grace = PATIENCE * 2;
+    settings.timers.grace = NEVER;
     let server = TestNode::with(config(|config| config.discovery = settings)).await;
-    until("found", || pods(&server.running) == ["vllm-0"]).await;
+    wait_for_pods(&server.running, &["vllm-0"]).await;
     let forbidden = vec![("list", Resource::Pods), ("watch", Resource::Pods)];
     kube.fake.allow(Access {
         forbidden,
         ..Access::default()
     });
     kube.fake.cut_watches();
-    kube.until_requests(kube.fake.requests() + 3).await;
-    wait_for_comparisons().await;
+    kube.wait_for_requests(kube.fake.requests() + 3).await;
+    wait_for_comparison_while_failing(&server).await;
     let (_, metrics) = server.http("GET", "/metrics", "").await;
     assert!(metrics.contains(&condition("forbidden", 0)), "{metrics}");
     kube.fake.allow(Access::default());
     kube.run(&EnginePod::new("vllm-1", 5558));
-    until("both found", || {
-        pods(&server.running) == ["vllm-0", "vllm-1"]
-    })
-    .await;
+    wait_for_pods(&server.running, &["vllm-0", "vllm-1"]).await;
     server.stop().await;
 }
 
@@ -109,36 +111,33 @@ async fn renewed_kubeconfig_is_reloaded() {
     let mut settings = kube.settings();
     settings.resync = Duration::from_secs(1);
     let server = TestNode::with(config(|config| config.discovery = settings)).await;
-    until("found", || pods(&server.running) == ["vllm-0"]).await;
+    wait_for_pods(&server.running, &["vllm-0"]).await;
     // Renewed before the old token expires: discovery continues without a condition.
     kube.write_kubeconfig(Some("second"));
     kube.fake.allow(only("second"));
     kube.run(&EnginePod::new("vllm-1", 5558));
-    until("found with the second token", || {
-        pods(&server.running).len() == 2
+    wait::until("found with the second token", async || {
+        wait::equal(pods(&server.running).len(), 2)
     })
     .await;
     let (_, metrics) = server.http("GET", "/metrics", "").await;
     assert!(metrics.contains(&condition("unauthorized", 0)));
     // Renewed after the old token has expired.
     kube.fake.allow(only("third"));
-    until_metric(&server, &condition("unauthorized", 1)).await;
+    wait_for_metric(&server, &condition("unauthorized", 1)).await;
     kube.write_kubeconfig(Some("third"));
     kube.run(&EnginePod::new("vllm-2", 5559));
-    until("found with the third token", || {
-        pods(&server.running).len() == 3
+    wait::until("found with the third token", async || {
+        wait::equal(pods(&server.running).len(), 3)
     })
     .await;
-    until_metric(&server, &condition("unauthorized", 0)).await;
+    wait_for_metric(&server, &condition("unauthorized", 0)).await;
     // The API server has a new address.
     let other = Kube::start().await;
     other.run(&EnginePod::new("moved", 5560));
     kube.fake.stop();
     std::fs::copy(other.kubeconfig(), kube.kubeconfig()).unwrap();
-    until("found at the other server", || {
-        pods(&server.running) == ["moved"]
-    })
-    .await;
+    wait_for_pods(&server.running, &["moved"]).await;
     server.stop().await;
 }
 
@@ -147,23 +146,23 @@ async fn revoked_rights_remove_no_worker() {
     let kube = Kube::start().await;
     kube.run(&EnginePod::new("vllm-0", 5557));
     let server = server(&kube).await;
-    until("found", || pods(&server.running) == ["vllm-0"]).await;
+    wait_for_pods(&server.running, &["vllm-0"]).await;
     let forbidden = vec![("list", Resource::Pods), ("watch", Resource::Pods)];
     kube.fake.allow(Access {
         forbidden,
         ..Access::default()
     });
     kube.fake.cut_watches();
-    until_metric(&server, &condition("forbidden", 1)).await;
+    wait_for_metric(&server, &condition("forbidden", 1)).await;
     kube.delete("vllm-0", 0);
-    wait_for_comparisons().await;
+    wait_for_comparison_while_failing(&server).await;
     assert_eq!(
         pods(&server.running),
         ["vllm-0"],
         "the pod was not reported as deleted"
     );
     kube.fake.allow(Access::default());
-    until("gone", || pods(&server.running).is_empty()).await;
+    wait_for_pods(&server.running, &[]).await;
     server.stop().await;
 }
 
@@ -172,19 +171,16 @@ async fn unreachable_api_server_removes_no_worker() {
     let mut kube = Kube::start().await;
     kube.run(&EnginePod::new("vllm-0", 5557));
     let server = server(&kube).await;
-    until("found", || pods(&server.running) == ["vllm-0"]).await;
+    wait_for_pods(&server.running, &["vllm-0"]).await;
     kube.fake.stop();
     kube.delete("vllm-0", 0);
     kube.run(&EnginePod::new("vllm-1", 5557));
-    until_metric(&server, &condition("unreachable", 1)).await;
+    wait_for_metric(&server, &condition("unreachable", 1)).await;
     assert_eq!(pods(&server.running), ["vllm-0"]);
     kube.fake.listen().await.unwrap();
-    until("the new one at the same address", || {
-        pods(&server.running) == ["vllm-1"]
-    })
-    .await;
-    until_metric(&server, &condition("unreachable", 0)).await;
-    until_metric(&server, "kvindex_discovery_failing_seconds 0").await;
+    wait_for_pods(&server.running, &["vllm-1"]).await;
+    wait_for_metric(&server, &condition("unreachable", 0)).await;
+    wait_for_metric(&server, "kvindex_discovery_failing_seconds 0").await;
     server.stop().await;
 }
 
@@ -193,22 +189,21 @@ async fn unfinished_list_removes_no_worker() {
     let kube = Kube::start().await;
     kube.run(&EnginePod::new("vllm-0", 5557));
     let server = server(&kube).await;
-    until("found", || pods(&server.running) == ["vllm-0"]).await;
+    wait_for_pods(&server.running, &["vllm-0"]).await;
     // The list and the watch.
-    kube.until_requests(2).await;
+    kube.wait_for_requests(2).await;
     // The next complete list is slow.
     kube.fake
         .fail(|faults| faults.slow_lists = Duration::from_secs(1));
     let before = kube.fake.requests();
     kube.fake.compact();
     kube.fake.expire_watches();
-    kube.until_requests(before + 1).await;
-    wait_for_comparisons().await;
-    assert_eq!(pods(&server.running), ["vllm-0"]);
-    kube.fake.fail(|faults| faults.slow_lists = Duration::ZERO);
+    kube.wait_for_requests(before + 1).await;
     kube.run(&EnginePod::new("vllm-1", 5558));
-    until("found by the list", || {
-        pods(&server.running) == ["vllm-0", "vllm-1"]
+    wait::until("the list has reported the new pod", async || {
+        let pods = pods(&server.running);
+        assert_eq!(pods.first().map(String::as_str), Some("vllm-0"));
+        wait::equal(pods, ["vllm-0", "vllm-1"])
     })
     .await;
     server.stop().await;
@@ -224,18 +219,14 @@ async fn resync_requests_changes_instead_of_a_list() {
     settings.service_selector = Some("svc=inference".parse().unwrap());
     settings.resync = Duration::from_secs(1);
     let server = TestNode::with(config(|config| config.discovery = settings)).await;
-    until("found", || pods(&server.running) == ["vllm-0"]).await;
+    wait_for_pods(&server.running, &["vllm-0"]).await;
     // From now on, a worker that is found only by a list is found too late.
-    kube.fake
-        .fail(|faults| faults.slow_lists = Duration::from_secs(3600));
+    kube.fake.fail(|faults| faults.slow_lists = NEVER);
     // Each of the three watches has begun, and was resumed at least once.
-    kube.until_requests(kube.fake.requests() + 6).await;
+    kube.wait_for_requests(kube.fake.requests() + 6).await;
     kube.delete("vllm-0", 0);
     kube.run(&EnginePod::new("vllm-1", 5557));
-    until("reported by the watch", || {
-        pods(&server.running) == ["vllm-1"]
-    })
-    .await;
+    wait_for_pods(&server.running, &["vllm-1"]).await;
     server.stop().await;
 }
 
@@ -244,7 +235,7 @@ async fn workers_are_correct_after_every_kind_of_watch_failure() {
     let kube = Kube::start().await;
     kube.run(&EnginePod::new("vllm-0", 5557));
     let server = server(&kube).await;
-    until("found", || pods(&server.running) == ["vllm-0"]).await;
+    wait_for_pods(&server.running, &["vllm-0"]).await;
     let breaks: [(&str, &dyn Fn()); 5] = [
         ("cut", &|| kube.fake.cut_watches()),
         ("half a line", &|| kube.fake.cut_watches_mid_line()),
@@ -261,7 +252,10 @@ async fn workers_are_correct_after_every_kind_of_watch_failure() {
         let new = format!("vllm-{number}");
         kube.delete(&old, 0);
         kube.run(&EnginePod::new(&new, 5557));
-        until(what, || pods(&server.running) == [new.as_str()]).await;
+        wait::until(what, async || {
+            wait::equal(pods(&server.running), [new.as_str()])
+        })
+        .await;
     }
     server.stop().await;
 }
@@ -271,12 +265,8 @@ async fn unregistered_worker_is_discovered_again() {
     let kube = Kube::start().await;
     kube.run(&EnginePod::new("vllm-0", 5557));
     let server = server(&kube).await;
-    until("found", || pods(&server.running) == ["vllm-0"]).await;
-    let id = crate::discovery_rig::discovered(&server.running)[0]
-        .definition
-        .spec
-        .id
-        .clone();
+    wait_for_pods(&server.running, &["vllm-0"]).await;
+    let id = discovered(&server.running)[0].definition.spec.id.clone();
     assert!(
         server
             .running
@@ -285,7 +275,7 @@ async fn unregistered_worker_is_discovered_again() {
             .await
             .unwrap()
     );
-    until("found again", || pods(&server.running) == ["vllm-0"]).await;
+    wait_for_pods(&server.running, &["vllm-0"]).await;
     server.stop().await;
 }
 
@@ -296,7 +286,7 @@ async fn selector_without_a_match_reports_existing_labels() {
     let mut settings = kube.settings();
     settings.pod_selector = Some("app=vlm".parse().unwrap());
     let server = TestNode::with(config(|config| config.discovery = settings.clone())).await;
-    until_metric(&server, &condition("selects_nothing", 1)).await;
+    wait_for_metric(&server, &condition("selects_nothing", 1)).await;
     server.stop().await;
     let survey = kvindex_kubernetes::survey(&settings).await.unwrap();
     assert!(
@@ -314,13 +304,13 @@ async fn missing_kubeconfig_sets_the_not_configured_condition() {
     let mut settings = kube.settings();
     settings.kubeconfig = Some(kube.kubeconfig().with_extension("missing"));
     let server = TestNode::with(config(|config| config.discovery = settings)).await;
-    until_metric(&server, &condition("not_configured", 1)).await;
+    wait_for_metric(&server, &condition("not_configured", 1)).await;
     server.stop().await;
 }
 
 /// A Role without `watch`: lists succeed and watches are rejected.
 #[tokio::test(flavor = "multi_thread")]
-async fn missing_watch_right_sets_a_condition_and_slows_retries() {
+async fn missing_watch_right_sets_a_lasting_condition() {
     let kube = Kube::start().await;
     kube.run(&EnginePod::new("vllm-0", 5557));
     let forbidden = vec![("watch", Resource::Pods)];
@@ -330,45 +320,34 @@ async fn missing_watch_right_sets_a_condition_and_slows_retries() {
     });
     let mut settings = kube.settings();
     // A late rejection must not count as a working watch.
-    settings.timers.healthy_after = PATIENCE * 2;
-    // The shortest pause keeps within the client's rate limit, and has doubled after the grace period.
-    let min_backoff = Duration::from_millis(250);
-    settings.timers.min_backoff = min_backoff;
-    settings.timers.grace = min_backoff * 8;
+    settings.timers.healthy_after = NEVER;
+    // This pause keeps within the client's rate limit.
+    settings.timers.min_backoff = Duration::from_millis(250);
     let server = TestNode::with(config(|config| config.discovery = settings)).await;
-    until_metric(&server, &condition("forbidden", 1)).await;
-    // One list and one watch per attempt, so six requests span two or three pauses.
-    let began = Instant::now();
+    wait_for_metric(&server, &condition("forbidden", 1)).await;
+    // One list and one watch per attempt, so six requests include lists that succeed.
     let before = kube.fake.requests();
-    while kube.fake.requests() < before + 6 {
-        let (_, metrics) = server.http("GET", "/metrics", "").await;
+    wait::until("discovery has made three more attempts", async || {
+        let metrics = discovery_metrics(&server).await;
         assert!(
             metrics.contains(&condition("forbidden", 1)),
             "the condition must persist"
         );
-        assert!(began.elapsed() < PATIENCE, "no more attempts");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-    assert!(
-        began.elapsed() > min_backoff * 3,
-        "three attempts in {:?}",
-        began.elapsed()
-    );
+        kube.fake.requests() >= before + 6
+    })
+    .await;
     kube.fake.allow(Access::default());
     // Only an event shows that the watch works, and a change before the next list is no event.
     let mut pod = EnginePod::new("vllm-0", 5557);
-    while !server
-        .http("GET", "/metrics", "")
-        .await
-        .1
-        .contains(&condition("forbidden", 0))
-    {
-        assert!(began.elapsed() < PATIENCE, "the condition stays");
+    wait::until("the condition ends", async || {
         pod.ready = !pod.ready;
         kube.run(&pod);
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
-    until("found", || pods(&server.running) == ["vllm-0"]).await;
+        discovery_metrics(&server)
+            .await
+            .contains(&condition("forbidden", 0))
+    })
+    .await;
+    wait_for_pods(&server.running, &["vllm-0"]).await;
     server.stop().await;
 }
 
@@ -377,13 +356,13 @@ async fn deleted_pod_is_removed_before_the_label_survey() {
     let kube = Kube::start().await;
     kube.run(&EnginePod::new("vllm-0", 5557));
     let server = server(&kube).await;
-    until("found", || pods(&server.running) == ["vllm-0"]).await;
-    let survey = Duration::from_secs(8);
-    kube.fake.fail(|faults| faults.slow_lists = survey);
-    let started = Instant::now();
+    wait_for_pods(&server.running, &["vllm-0"]).await;
+    // The list and the watch. The next request is the survey's, which gets no answer.
+    kube.wait_for_requests(2).await;
+    kube.fake.fail(|faults| faults.slow_lists = NEVER);
+    let before = kube.fake.requests();
     kube.delete("vllm-0", 0);
-    until("gone", || pods(&server.running).is_empty()).await;
-    let took = started.elapsed();
-    assert!(took < survey, "the survey came first: {took:?}");
+    kube.wait_for_requests(before + 1).await;
+    assert_eq!(pods(&server.running), [""; 0], "the survey came first");
     server.stop().await;
 }

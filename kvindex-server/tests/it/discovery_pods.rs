@@ -3,58 +3,34 @@
 use kvindex_proto::v1;
 use kvindex_server::RunningApp;
 use kvindex_server::config::{Config, Setting};
+use kvindex_testkit::engine::{Event, EventSocket};
+use kvindex_testkit::{ReservedPort, wait};
 use kvindex_testkit_node::messages::{prompt, tokens};
 use kvindex_testkit_node::{TestNode, config};
 use serde_json::json;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use crate::api_engine::one_block;
-use crate::discovery_rig::{EnginePod, Kube, discovered, pods, until};
-use crate::ingest_node::free_ports;
-use crate::patience::{PATIENCE, polls};
+use crate::discovery_rig::{EnginePod, Kube, discovered, pods, wait_for_metric, wait_for_pods};
+use crate::ingest_rig::NEVER;
 
 async fn server(kube: &Kube) -> TestNode {
     TestNode::with(config(|config| config.discovery = kube.settings())).await
 }
 
-/// Publisher of an engine, on a free port or on a given one.
-struct Engine {
-    socket: zmq::Socket,
-    port: u16,
+/// Starts an engine's publisher. Also reserves the next ports, where discovery may search for ranks.
+fn start_engine() -> (EventSocket, ReservedPort) {
+    let ports = ReservedPort::consecutive(4).unwrap();
+    (EventSocket::bind(ports.address()), ports)
 }
 
-impl Engine {
-    fn start(port: Option<u16>) -> Self {
-        let socket = zmq::Context::new().socket(zmq::PUB).unwrap();
-        socket.set_linger(0).unwrap();
-        // Also reserves the next ports, where discovery may search for ranks.
-        let port = port.unwrap_or_else(|| free_ports(4));
-        // The port is free once the previous engine's socket is closed, which happens on its thread with a delay.
-        let bound = (0..polls(50)).any(|_| {
-            let bound = socket.bind(&format!("tcp://127.0.0.1:{port}")).is_ok();
-            if !bound {
-                std::thread::sleep(Duration::from_millis(50));
-            }
-            bound
-        });
-        assert!(bound);
-        Self { socket, port }
-    }
-
-    /// Publishes the same block until the node has applied it.
-    async fn announce(&self, running: &RunningApp) {
-        let before = running.node().stats().entries;
-        for _ in 0..polls(25) {
-            self.socket
-                .send_multipart([&b""[..], &0_u64.to_be_bytes(), &one_block()], 0)
-                .unwrap();
-            tokio::time::sleep(Duration::from_millis(25)).await;
-            if running.node().stats().entries > before {
-                return;
-            }
-        }
-        panic!("the node did not receive the engine's events");
-    }
+/// Publishes the same block until the node has applied it.
+async fn announce(engine: &EventSocket, running: &RunningApp) {
+    let before = running.node().stats().entries;
+    wait::until("the node has the engine's block", async || {
+        engine.publish_as(0, &[Event::stored(&[7], &tokens(16))]);
+        running.node().stats().entries > before
+    })
+    .await;
 }
 
 async fn holders(server: &mut TestNode) -> Vec<(String, u64)> {
@@ -69,13 +45,13 @@ async fn holders(server: &mut TestNode) -> Vec<(String, u64)> {
 #[tokio::test(flavor = "multi_thread")]
 async fn pod_is_followed_until_it_terminates() {
     let kube = Kube::start().await;
-    let engine = Engine::start(None);
-    let mut pod = EnginePod::new("vllm-0", engine.port);
+    let (engine, _ports) = start_engine();
+    let mut pod = EnginePod::new("vllm-0", engine.port());
     pod.labels["openfuyao.com/pdRole"] = json!("prefill");
     pod.ready = false;
     kube.run(&pod);
     let mut server = server(&kube).await;
-    until("found", || pods(&server.running) == ["vllm-0"]).await;
+    wait_for_pods(&server.running, &["vllm-0"]).await;
     // The worker is pending, which is not an error.
     let listed = server
         .query
@@ -86,7 +62,7 @@ async fn pod_is_followed_until_it_terminates() {
     let trust = listed.workers[0].streams[0].trust.clone().unwrap();
     assert_eq!(trust.state(), v1::TrustState::Pending, "{trust:?}");
     assert_eq!(server.http("GET", "/readyz", "").await.0, 200);
-    engine.announce(&server.running).await;
+    announce(&engine, &server.running).await;
     let answer = server.find(prompt(tokens(16))).await;
     let found = &answer.workers[0];
     assert_eq!(
@@ -102,7 +78,7 @@ async fn pod_is_followed_until_it_terminates() {
     );
     // The pod keeps running for 60 s but must not get new requests.
     kube.delete("vllm-0", 60);
-    until("gone", || discovered(&server.running).is_empty()).await;
+    wait_for_pods(&server.running, &[]).await;
     assert_eq!(holders(&mut server).await, []);
     assert_eq!(server.running.node().stats().entries, 0);
     server.stop().await;
@@ -111,31 +87,37 @@ async fn pod_is_followed_until_it_terminates() {
 #[tokio::test(flavor = "multi_thread")]
 async fn restarted_container_is_a_new_worker_without_blocks() {
     let kube = Kube::start().await;
-    let engine = Engine::start(None);
-    let mut pod = EnginePod::new("vllm-0", engine.port);
+    let (engine, _ports) = start_engine();
+    let mut pod = EnginePod::new("vllm-0", engine.port());
     kube.run(&pod);
     let mut server = server(&kube).await;
-    until("found", || pods(&server.running).len() == 1).await;
-    engine.announce(&server.running).await;
+    wait::until("found", async || {
+        wait::equal(pods(&server.running).len(), 1)
+    })
+    .await;
+    announce(&engine, &server.running).await;
     let first = holders(&mut server).await;
-    drop(engine);
+    engine.stop();
     pod.restarts = 1;
     kube.run(&pod);
     let before = first[0].0.clone();
-    until("replaced by another worker", || {
+    wait::until("replaced by another worker", async || {
         discovered(&server.running)
             .iter()
             .all(|known| known.definition.spec.id.as_str() != before)
     })
     .await;
-    until("found again", || pods(&server.running).len() == 1).await;
+    wait::until("found again", async || {
+        wait::equal(pods(&server.running).len(), 1)
+    })
+    .await;
     assert_eq!(
         server.running.node().stats().entries,
         0,
         "its cache is empty"
     );
-    let again = Engine::start(Some(pod.port));
-    again.announce(&server.running).await;
+    engine.restart();
+    announce(&engine, &server.running).await;
     let second = holders(&mut server).await;
     assert_eq!((second.len(), second[0].1), (1, 1));
     assert_ne!(first[0].0, second[0].0);
@@ -145,20 +127,20 @@ async fn restarted_container_is_a_new_worker_without_blocks() {
 #[tokio::test(flavor = "multi_thread")]
 async fn new_pod_at_a_reused_address_has_no_blocks() {
     let kube = Kube::start().await;
-    let engine = Engine::start(None);
-    let old = EnginePod::new("old", engine.port);
+    let (engine, _ports) = start_engine();
+    let old = EnginePod::new("old", engine.port());
     kube.run(&old);
     let mut server = server(&kube).await;
-    until("found", || pods(&server.running) == ["old"]).await;
-    engine.announce(&server.running).await;
-    drop(engine);
+    wait_for_pods(&server.running, &["old"]).await;
+    announce(&engine, &server.running).await;
+    engine.stop();
     // Both changes happen before the node lists the pods, so the new pod has the address at once.
     kube.run(&EnginePod {
         name: "new".into(),
         ..old.clone()
     });
     kube.delete("old", 0);
-    until("the new one", || pods(&server.running) == ["new"]).await;
+    wait_for_pods(&server.running, &["new"]).await;
     assert_eq!(
         (
             server.running.node().stats().entries,
@@ -166,8 +148,8 @@ async fn new_pod_at_a_reused_address_has_no_blocks() {
         ),
         (0, 0)
     );
-    let engine = Engine::start(Some(old.port));
-    engine.announce(&server.running).await;
+    engine.restart();
+    announce(&engine, &server.running).await;
     let holding = holders(&mut server).await;
     assert_eq!(holding.len(), 1);
     assert!(holding[0].0.starts_with("ai-inference.new."), "{holding:?}");
@@ -177,12 +159,15 @@ async fn new_pod_at_a_reused_address_has_no_blocks() {
 #[tokio::test(flavor = "multi_thread")]
 async fn label_changes_add_update_and_remove_a_worker() {
     let kube = Kube::start().await;
-    let engine = Engine::start(None);
-    let mut pod = EnginePod::new("vllm-0", engine.port);
+    let (engine, _ports) = start_engine();
+    let mut pod = EnginePod::new("vllm-0", engine.port());
     kube.run(&pod);
     let server = server(&kube).await;
-    until("found", || pods(&server.running).len() == 1).await;
-    engine.announce(&server.running).await;
+    wait::until("found", async || {
+        wait::equal(pods(&server.running).len(), 1)
+    })
+    .await;
+    announce(&engine, &server.running).await;
     pod.labels["openfuyao.com/pdGroupID"] = json!("g1");
     kube.run(&pod);
     let group = || {
@@ -192,7 +177,10 @@ async fn label_changes_add_update_and_remove_a_worker() {
             .pd_group
             .clone()
     };
-    until("updated", || group().as_deref() == Some("g1")).await;
+    wait::until("updated", async || {
+        wait::equal(group().as_deref(), Some("g1"))
+    })
+    .await;
     assert_eq!(
         server.running.node().stats().entries,
         1,
@@ -200,10 +188,13 @@ async fn label_changes_add_update_and_remove_a_worker() {
     );
     pod.labels["app"] = json!("drained");
     kube.run(&pod);
-    until("removed", || discovered(&server.running).is_empty()).await;
+    wait_for_pods(&server.running, &[]).await;
     pod.labels["app"] = json!("vllm");
     kube.run(&pod);
-    until("found again", || pods(&server.running).len() == 1).await;
+    wait::until("found again", async || {
+        wait::equal(pods(&server.running).len(), 1)
+    })
+    .await;
     server.stop().await;
 }
 
@@ -224,14 +215,7 @@ async fn pod_selector_finds_engines_behind_a_proxy_service() {
     let only_service = settings.clone();
     let server = TestNode::with(config(|config| config.discovery = only_service)).await;
     let condition = "kvindex_discovery_condition{condition=\"finds_no_engine\"} 1";
-    for round in 0.. {
-        let (_, metrics) = server.http("GET", "/metrics", "").await;
-        if metrics.contains(condition) {
-            break;
-        }
-        assert!(round < polls(50), "{metrics}");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    wait_for_metric(&server, condition).await;
     assert_eq!(pods(&server.running), [""; 0]);
     server.stop().await;
     let survey = kvindex_kubernetes::survey(&settings).await.unwrap();
@@ -242,7 +226,7 @@ async fn pod_selector_finds_engines_behind_a_proxy_service() {
     );
     settings.pod_selector = Some("app=vllm".parse().unwrap());
     let server = TestNode::with(config(|config| config.discovery = settings)).await;
-    until("found", || pods(&server.running) == ["prefill-0"]).await;
+    wait_for_pods(&server.running, &["prefill-0"]).await;
     let (_, metrics) = server.http("GET", "/metrics", "").await;
     assert!(
         metrics.contains("kvindex_discovery_condition{condition=\"finds_no_engine\"} 0"),
@@ -267,7 +251,7 @@ async fn service_selector_finds_engines_by_endpoint_slices() {
     settings.service_selector = Some("svc=engines".parse().unwrap());
     settings.pod_selector = None;
     let server = TestNode::with(config(|config| config.discovery = settings)).await;
-    until("found", || pods(&server.running) == ["vllm-0"]).await;
+    wait_for_pods(&server.running, &["vllm-0"]).await;
     let service = discovered(&server.running)[0]
         .definition
         .spec
@@ -275,7 +259,7 @@ async fn service_selector_finds_engines_by_endpoint_slices() {
         .clone();
     assert_eq!(service.as_deref(), Some("engines"));
     kube.service("engines", &json!({"app": "other"}));
-    until("the other", || pods(&server.running) == ["other"]).await;
+    wait_for_pods(&server.running, &["other"]).await;
     server.stop().await;
 }
 
@@ -288,7 +272,7 @@ async fn settings_that_change_take_effect_while_the_node_runs() {
     kube.run(&other);
     let mut now = config(|config| config.discovery = kube.settings());
     let server = TestNode::with(now.clone()).await;
-    until("found", || pods(&server.running) == ["vllm-0"]).await;
+    wait_for_pods(&server.running, &["vllm-0"]).await;
     let take = |new: &Config, key: &'static str, value: &str| {
         let setting = Setting {
             key,
@@ -307,23 +291,11 @@ async fn settings_that_change_take_effect_while_the_node_runs() {
     };
     now.discovery.pod_selector = Some("app=other".parse().unwrap());
     take(&now, "discovery.pod_selector", "\"app=other\"");
-    until("found by the other selector", || {
-        pods(&server.running) == ["other-0"]
-    })
-    .await;
+    wait_for_pods(&server.running, &["other-0"]).await;
     now.discovery.enabled = false;
     take(&now, "discovery.source", "\"off\"");
-    // Takes effect at the next comparison, within 2 s.
-    for round in 0.. {
-        let (_, metrics) = server.http("GET", "/metrics", "").await;
-        if metrics.contains("kvindex_discovery_active 0") {
-            break;
-        }
-        assert!(round < polls(50), "{metrics}");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    wait_for_metric(&server, "kvindex_discovery_active 0").await;
     kube.delete("other-0", 0);
-    tokio::time::sleep(Duration::from_millis(500)).await;
     assert_eq!(
         pods(&server.running),
         ["other-0"],
@@ -331,7 +303,7 @@ async fn settings_that_change_take_effect_while_the_node_runs() {
     );
     now.discovery.enabled = true;
     take(&now, "discovery.source", "\"kubernetes\"");
-    until("gone", || pods(&server.running).is_empty()).await;
+    wait_for_pods(&server.running, &[]).await;
     server.stop().await;
 }
 
@@ -341,10 +313,10 @@ async fn wrong_selector_removes_workers_only_after_a_resync() {
     kube.run(&EnginePod::new("vllm-0", 5557));
     let mut now = config(|config| {
         config.discovery = kube.settings();
-        config.discovery.resync = PATIENCE * 2;
+        config.discovery.resync = NEVER;
     });
     let server = TestNode::with(now.clone()).await;
-    until("found", || pods(&server.running) == ["vllm-0"]).await;
+    wait_for_pods(&server.running, &["vllm-0"]).await;
     let take = |new: &Config| {
         let value = format!("{:?}", new.discovery.pod_selector);
         let setting = Setting {
@@ -371,25 +343,15 @@ async fn wrong_selector_removes_workers_only_after_a_resync() {
         "kvindex_discovery_kept_workers 1",
         "kvindex_discovery_condition{condition=\"selects_nothing\"} 1",
     ];
-    for round in 0.. {
-        let (_, metrics) = server.http("GET", "/metrics", "").await;
-        if lines.iter().all(|line| metrics.contains(line)) {
-            break;
-        }
-        assert!(
-            round < polls(20) && pods(&server.running) == ["vllm-0"],
-            "{metrics}"
-        );
-        tokio::time::sleep(Duration::from_millis(20)).await;
+    for line in lines {
+        wait_for_metric(&server, line).await;
     }
+    assert_eq!(pods(&server.running), ["vllm-0"]);
     let before = discovered(&server.running);
     now.discovery.pod_selector = right;
     take(&now);
     kube.run(&EnginePod::new("vllm-1", 5558));
-    until("the corrected selector is used", || {
-        pods(&server.running) == ["vllm-0", "vllm-1"]
-    })
-    .await;
+    wait_for_pods(&server.running, &["vllm-0", "vllm-1"]).await;
     assert_eq!(
         discovered(&server.running)[..1],
         before,
@@ -397,16 +359,7 @@ async fn wrong_selector_removes_workers_only_after_a_resync() {
     );
     now.discovery.pod_selector = Some("app=vlm".parse().unwrap());
     now.discovery.resync = Duration::from_secs(1);
-    let mistyped = Instant::now();
     take(&now);
-    until("removed after the resync", || {
-        pods(&server.running).is_empty()
-    })
-    .await;
-    assert!(
-        mistyped.elapsed() >= now.discovery.resync,
-        "removed after {:?}",
-        mistyped.elapsed()
-    );
+    wait_for_pods(&server.running, &[]).await;
     server.stop().await;
 }

@@ -2,16 +2,15 @@
 
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use kubefake::{Fake, Key, Resource};
 use kvindex_kubernetes::{DiscoveryConfig, DiscoveryTimers};
 use kvindex_server::RunningApp;
 use kvindex_server::node::{RegisteredWorker, WorkerOrigin};
+use kvindex_testkit::{ReservedPort, wait};
+use kvindex_testkit_node::TestNode;
 use serde_json::{Value, json};
-
-use crate::ingest_node::free_ports;
-use crate::patience::PATIENCE;
 
 pub(crate) const NAMESPACE: &str = "ai-inference";
 
@@ -26,15 +25,17 @@ const SHORT_TIMERS: DiscoveryTimers = DiscoveryTimers {
 pub(crate) struct Kube {
     pub(crate) fake: Fake,
     folder: tempfile::TempDir,
+    /// Keeps the port while the server is stopped.
+    _port: ReservedPort,
 }
 
 impl Kube {
     pub(crate) async fn start() -> Self {
-        // No other test can take this port while the server is stopped.
-        let address = (Ipv4Addr::LOCALHOST, free_ports(1)).into();
+        let port = ReservedPort::new().unwrap();
         let kube = Self {
-            fake: Fake::start(address).await.unwrap(),
+            fake: Fake::start(port.address()).await.unwrap(),
             folder: tempfile::tempdir().unwrap(),
+            _port: port,
         };
         kube.write_kubeconfig(None);
         kube
@@ -62,11 +63,24 @@ impl Kube {
     }
 
     /// Waits until the server has received `count` requests since its start.
-    pub(crate) async fn until_requests(&self, count: u64) {
-        until(&format!("{count} requests"), || {
-            self.fake.requests() >= count
-        })
+    pub(crate) async fn wait_for_requests(&self, count: u64) {
+        wait::until(
+            format!("the API server has had {count} requests"),
+            async || wait::satisfies(self.fake.requests(), |requests| *requests >= count),
+        )
         .await;
+    }
+
+    /// Waits until a node has compared its workers with the pods, before a check that nothing has changed. A pod that
+    /// comes and goes shows these comparisons.
+    pub(crate) async fn wait_for_comparisons(&self, running: &RunningApp) {
+        let mut marker = EnginePod::new("marker", 1);
+        marker.address = Ipv4Addr::new(127, 0, 2, 1);
+        let is_known = || pods(running).contains(&marker.name);
+        self.run(&marker);
+        wait::until("the marker is registered", async || is_known()).await;
+        self.delete(&marker.name, 0);
+        wait::until("the marker is unregistered", async || !is_known()).await;
     }
 
     /// Starts an engine's pod.
@@ -147,15 +161,29 @@ pub(crate) fn pods(running: &RunningApp) -> Vec<String> {
     pods.map(|pod| pod.name).collect()
 }
 
-/// Gives discovery time to compare the workers a few times, before a check that nothing has changed.
-pub(crate) async fn wait_for_comparisons() {
-    tokio::time::sleep(SHORT_TIMERS.reconcile * 3).await;
+/// Waits until the discovered workers are those of the pods `expected`.
+pub(crate) async fn wait_for_pods(running: &RunningApp, expected: &[&str]) {
+    wait::until("the pods are discovered", async || {
+        wait::equal(pods(running), expected)
+    })
+    .await;
 }
 
-pub(crate) async fn until(what: &str, condition: impl Fn() -> bool) {
-    let deadline = Instant::now() + PATIENCE;
-    while !condition() {
-        assert!(Instant::now() < deadline, "{what}");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+/// Returns the lines of a node's metrics about discovery.
+pub(crate) async fn discovery_metrics(server: &TestNode) -> Vec<String> {
+    let (_, metrics) = server.http("GET", "/metrics", "").await;
+    let lines = metrics
+        .lines()
+        .filter(|line| line.starts_with("kvindex_discovery_"));
+    lines.map(String::from).collect()
+}
+
+/// Waits until a node's metrics about discovery have this line.
+pub(crate) async fn wait_for_metric(server: &TestNode, line: &str) {
+    wait::until(format!("the metrics have {line}"), async || {
+        wait::satisfies(discovery_metrics(server).await, |lines| {
+            lines.iter().any(|found| found == line)
+        })
+    })
+    .await;
 }

@@ -1,28 +1,21 @@
-//! Time to discover a thousand pods. Not run by default: `cargo test --workspace --test it -- --ignored --nocapture
-//! discovery_scale`.
+//! Discovery of a thousand pods, with the timers of a real node.
 
 use kvindex_kubernetes::DiscoveryConfig;
+use kvindex_server::RunningApp;
+use kvindex_testkit::wait;
 use kvindex_testkit_node::{TestCluster, TestNode, config};
-use std::time::{Duration, Instant};
 
 use crate::discovery_rig::{EnginePod, Kube, pods};
 
 const FLEET: u16 = 1000;
 
-async fn until_count(what: &str, count: usize, counted: impl Fn() -> usize) -> Duration {
-    let start = Instant::now();
-    while counted() != count {
-        assert!(
-            start.elapsed() < Duration::from_secs(120),
-            "{what}: {} of {count}",
-            counted()
-        );
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
-    start.elapsed()
+async fn wait_for_count(running: &RunningApp, count: u16) {
+    wait::until("the number of workers is right", async || {
+        wait::equal(pods(running).len(), usize::from(count))
+    })
+    .await;
 }
 
-/// Returns settings with the timers of a real node.
 fn settings(kube: &Kube) -> DiscoveryConfig {
     DiscoveryConfig {
         timers: DiscoveryConfig::default().timers,
@@ -31,8 +24,8 @@ fn settings(kube: &Kube) -> DiscoveryConfig {
 }
 
 /// Creates pods on addresses that refuse connections at once.
-fn fleet(kube: &Kube, size: u16) {
-    for number in 0..size {
+fn run_fleet(kube: &Kube) {
+    for number in 0..FLEET {
         let [high, low] = number.to_be_bytes();
         let mut pod = EnginePod::new(&format!("vllm-{number:04}"), 5557);
         pod.address = [127, 1, high, low].into();
@@ -41,51 +34,33 @@ fn fleet(kube: &Kube, size: u16) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "a measurement"]
-async fn a_thousand_pods_on_a_single_node() {
+#[ignore = "a thousand pods"]
+async fn nightly_a_thousand_pods_on_a_single_node() {
     let kube = Kube::start().await;
+    run_fleet(&kube);
+    // The list reports the first fleet. The watch reports its end and the second fleet.
     let server = TestNode::with(config(|config| config.discovery = settings(&kube))).await;
-    tokio::time::sleep(Duration::from_secs(1)).await;
-    let known = || pods(&server.running).len();
-    fleet(&kube, FLEET);
-    let took = until_count("reported by the watch", FLEET.into(), known).await;
-    println!("single node: {FLEET} new pods registered after {took:.2?}");
+    wait_for_count(&server.running, FLEET).await;
     for number in 0..FLEET {
         kube.delete(&format!("vllm-{number:04}"), 0);
     }
-    let took = until_count("gone", 0, known).await;
-    println!("single node: {FLEET} deleted pods unregistered after {took:.2?}");
-    server.stop().await;
-    fleet(&kube, FLEET);
-    let server = TestNode::with(config(|config| config.discovery = settings(&kube))).await;
-    let took = until_count("listed", FLEET.into(), || pods(&server.running).len()).await;
-    println!("single node: {FLEET} existing pods registered {took:.2?} after its start");
+    wait_for_count(&server.running, 0).await;
+    run_fleet(&kube);
+    wait_for_count(&server.running, FLEET).await;
     server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "a measurement"]
-async fn a_thousand_pods_in_a_cluster_of_three() {
+#[ignore = "a thousand pods"]
+async fn nightly_a_thousand_pods_in_a_cluster_of_three() {
     let kube = Kube::start().await;
-    let mut rig = TestCluster::with_slots(3);
-    rig.base.discovery = DiscoveryConfig {
-        resync: Duration::from_secs(300),
-        ..settings(&kube)
-    };
-    rig.start_all().await;
-    rig.wait_ready().await;
-    tokio::time::sleep(Duration::from_secs(3)).await;
-    fleet(&kube, FLEET);
-    let start = Instant::now();
+    let mut cluster = TestCluster::with_slots(3);
+    cluster.base.discovery = settings(&kube);
+    cluster.start_all().await;
+    cluster.wait_ready().await;
+    run_fleet(&kube);
     for slot in 0..3 {
-        until_count("registered on all nodes", FLEET.into(), || {
-            pods(rig.running(slot)).len()
-        })
-        .await;
+        wait_for_count(cluster.running(slot), FLEET).await;
     }
-    println!(
-        "three nodes: {FLEET} pods registered on all nodes after {:.2?}",
-        start.elapsed()
-    );
-    rig.stop_all().await;
+    cluster.stop_all().await;
 }

@@ -3,16 +3,17 @@
 
 use std::time::Duration;
 
+use kvindex_core::BatchSeq;
 use kvindex_core::ids::Generation;
 use kvindex_demo::recording::{
     Faults, Publisher, PublisherOptions, Recording, ReplayFault, ReplayFrames, SeqRange,
 };
 use kvindex_engines::workers::{RawStream, RawWorker};
 use kvindex_server::node::TrustState;
+use kvindex_testkit::{ReservedPort, wait};
 
-use crate::ingest_node::{Follower, checkpoints, free_ports, worker};
-use crate::ingest_rig::{REPLAY_TIMEOUT, SHORT_REPLAY_TIMEOUT, recording};
-use crate::patience::PATIENCE;
+use crate::ingest_node::{Follower, checkpoints, worker};
+use crate::ingest_rig::{NEVER, recording};
 
 fn with(faults: Faults) -> PublisherOptions {
     PublisherOptions {
@@ -39,15 +40,10 @@ fn follow_as(
     options: PublisherOptions,
     change: impl Fn(&mut RawWorker),
 ) -> (Publisher, Follower) {
-    let timeout = if options.faults.replay.is_empty() {
-        REPLAY_TIMEOUT
-    } else {
-        SHORT_REPLAY_TIMEOUT
-    };
     let publisher = Publisher::start(recording(case), options).unwrap();
-    let follower = Follower::with_replay_timeout(&publisher.recording().header, timeout);
+    let follower = Follower::start(&publisher.recording().header);
     follower.follow(publisher.endpoints(), change);
-    assert!(publisher.wait_for_subscribers(PATIENCE));
+    assert!(publisher.wait_for_subscribers(wait::TIMEOUT));
     (0..follower.streams.len()).for_each(|engine| follower.wait_connected(engine));
     (publisher, follower)
 }
@@ -99,16 +95,25 @@ fn incomplete_replay_gives_low_answers_with_a_warning() {
 
 #[test]
 fn a_replay_without_end_marker_makes_answers_exact() {
-    let replay = [(0, ReplayFault::NoEndMarker)].into();
-    let (publisher, follower) = follow(
-        "dup",
-        with(Faults {
-            replay,
-            ..dropped(10..=25)
-        }),
-    );
+    // Only the last batch reveals the gap. Batches after that one would wait for the end of the replay.
+    let publisher = Publisher::start(recording("dup"), with(dropped(10..=37))).unwrap();
+    let follower = Follower::with(&publisher.recording().header, |config| {
+        config.ingest.idle_poll = NEVER;
+        config.ingest.replay_timeout = NEVER;
+    });
+    follower.follow(publisher.endpoints(), |_| ());
+    assert!(publisher.wait_for_subscribers(wait::TIMEOUT));
+    follower.wait("the first replay has ended", |follower| {
+        follower.trust(0).state == TrustState::Live
+    });
+    publisher
+        .set_replay_fault(0, ReplayFault::NoEndMarker)
+        .unwrap();
     publisher.play_all().unwrap();
-    follower.assert_exact(checkpoints("dup").last().unwrap());
+    follower.wait("the last batch is applied", |follower| {
+        follower.trust(0).applied == Some(BatchSeq(38))
+    });
+    follower.assert_answers_are_exact(checkpoints("dup").last().unwrap());
 }
 
 #[test]
@@ -141,7 +146,7 @@ fn restart_with_higher_batch_numbers_is_detected_by_digest() {
     let publisher = Publisher::start(longer_second_run(), options).unwrap();
     let follower = Follower::start(&publisher.recording().header);
     follower.follow(publisher.endpoints(), |_| ());
-    assert!(publisher.wait_for_subscribers(PATIENCE));
+    assert!(publisher.wait_for_subscribers(wait::TIMEOUT));
     publisher.play_until(6).unwrap();
     let at_5 = |f: &Follower| f.trust(0).applied.is_some_and(|seq| seq.0 == 5);
     follower.wait("the first run", |f| {
@@ -173,8 +178,9 @@ fn restarting_engines_are_exact_at_every_checkpoint() {
 /// Consecutive ports for consecutive ranks, as engines use them: one registration for all ranks.
 #[test]
 fn dp_ranks_on_consecutive_ports_are_exact() {
-    let publish = free_ports(3);
-    let replay = free_ports(3);
+    let reserved = ReservedPort::consecutive(6).unwrap();
+    let publish = reserved.port();
+    let replay = publish + 3;
     let ports = PublisherOptions {
         port: Some(publish),
         replay_port: Some(replay),
@@ -183,7 +189,7 @@ fn dp_ranks_on_consecutive_ports_are_exact() {
     let publisher = Publisher::start(recording("dp"), ports).unwrap();
     let mut follower = Follower::start(&publisher.recording().header);
     register_ranks(&mut follower, format!("tcp://127.0.0.1:{publish}"), replay);
-    assert!(publisher.wait_for_subscribers(PATIENCE));
+    assert!(publisher.wait_for_subscribers(wait::TIMEOUT));
     publisher.play_all().unwrap();
     follower.assert_exact(checkpoints("dp").last().unwrap());
     assert_eq!(publisher.stats().dropped, 2);
@@ -229,7 +235,7 @@ fn port_of_another_rank_is_reported() {
         stream.worker = kvindex_core::WorkerId::new("dp").unwrap();
         stream.dp_rank = kvindex_core::DpRank(rank);
     }
-    assert!(publisher.wait_for_subscribers(PATIENCE));
+    assert!(publisher.wait_for_subscribers(wait::TIMEOUT));
     publisher.play_all().unwrap();
     let checkpoint = checkpoints("dp").pop().unwrap();
     let reason = |f: &Follower, rank| f.trust(rank).reason;
@@ -257,7 +263,7 @@ fn restarted_node_keeps_blocks_that_a_replay_confirms() {
     let folder = tempfile::tempdir().unwrap();
     let follower = Follower::with_data_dir(header, folder.path());
     follower.follow(publisher.endpoints(), |_| ());
-    assert!(publisher.wait_for_subscribers(PATIENCE));
+    assert!(publisher.wait_for_subscribers(wait::TIMEOUT));
     (0..follower.streams.len()).for_each(|engine| follower.wait_connected(engine));
     let checkpoints = checkpoints("basic");
     let middle = &checkpoints[checkpoints.len() / 2];

@@ -3,55 +3,21 @@
 use kvindex_core::EngineBlockHash;
 use kvindex_core::command::{Change, GapPolicy};
 use kvindex_ingest::IngestError;
+use kvindex_testkit::engine::EventSocket;
 
-use crate::ingest_rig::{LED, Rig, hashed, quick, subscription};
+use crate::ingest_rig::{LED, Rig, hashed, quick, removed, subscription};
 
-/// Returns a batch with one removed block, `[0, [["BlockRemoved", [hash]]]]`.
-pub(crate) fn removed(hash: u8) -> Vec<u8> {
-    [
-        &[0x92, 0, 0x91, 0x92, 0xac][..],
-        b"BlockRemoved",
-        &[0x91, hash],
-    ]
-    .concat()
-}
-
-pub(crate) struct RawEngine(zmq::Socket);
-
-impl RawEngine {
-    fn bind() -> (Self, String) {
-        Self::bind_to("tcp://127.0.0.1:*")
-    }
-
-    pub(crate) fn bind_to(endpoint: &str) -> (Self, String) {
-        let socket = zmq::Context::new().socket(zmq::PUB).unwrap();
-        socket.set_linger(0).unwrap();
-        socket.bind(endpoint).unwrap();
-        let endpoint = socket.get_last_endpoint().unwrap().unwrap();
-        (Self(socket), endpoint)
-    }
-
-    fn send(&self, frames: &[&[u8]]) {
-        self.0.send_multipart(frames, 0).unwrap();
-    }
-
-    pub(crate) fn batch(&self, seq: u64, payload: &[u8]) {
-        self.send(&[b"kv", &seq.to_be_bytes(), payload]);
-    }
-}
-
-/// Returns a connected raw engine without replay. PUB drops messages sent before the subscription has arrived, so batch
-/// 0 is repeated until it is received.
-fn followed() -> (RawEngine, Rig) {
-    let (engine, endpoint) = RawEngine::bind();
+/// Returns a followed engine without replay, whose batch 0 is applied.
+fn followed() -> (EventSocket, Rig) {
+    let engine = EventSocket::start();
     let rig = Rig::start(quick());
     rig.ingest
-        .subscribe(subscription(0, &endpoint, None), LED)
+        .subscribe(subscription(0, &engine.endpoint(), None), LED)
         .unwrap();
-    rig.wait("first batch", |rig| {
-        engine.batch(0, &removed(1));
-        rig.view(0).next() == 1
-    });
+    engine.wait_for_subscriber_blocking();
+    rig.wait("the engine is connected", |rig| rig.is_connected(0));
+    engine.send(0, &removed(1));
+    rig.wait_live(0, 1);
     (engine, rig)
 }
 
@@ -69,8 +35,8 @@ fn bad_frames_between_good_ones_are_counted() {
         &[b"kv", &[0xff; 8], b""],
         &[b"", b"", b"", b"", b"", b"", b"", b""],
     ];
-    bad.iter().for_each(|frames| engine.send(frames));
-    engine.batch(1, &good);
+    bad.iter().for_each(|frames| engine.send_frames(frames));
+    engine.send(1, &good);
     rig.wait_live(0, 2);
     assert_eq!(rig.view(0).batches[&1], Some(hashed(&good)));
     assert_eq!(rig.ingest.counters().bad_frames.get(), bad.len() as u64);
@@ -79,10 +45,11 @@ fn bad_frames_between_good_ones_are_counted() {
 #[test]
 fn undecodable_batches_are_declared_lost() {
     let (engine, rig) = followed();
-    engine.batch(1, b"");
-    engine.batch(2, &removed(3)[..6]);
-    engine.batch(3, b"not msgpack at all");
-    engine.batch(4, &removed(4));
+    engine.send(1, b"");
+    // Ends after the first of the 12 letters of an event's name.
+    engine.send(2, b"\x92\x00\x91\x92\xacB");
+    engine.send(3, b"not msgpack at all");
+    engine.send(4, &removed(4));
     rig.wait_live(0, 5);
     let view = rig.view(0);
     assert_eq!(view.lost(), [1, 2, 3]);
@@ -120,7 +87,7 @@ fn unusable_events_are_counted_and_the_others_applied() {
         b"AllBlocksCleared",
     ]
     .concat();
-    engine.batch(1, &odd);
+    engine.send(1, &odd);
     rig.wait_live(0, 2);
     // The unreadable event may have been a removal, so the index is informed.
     let changes = [
@@ -142,16 +109,15 @@ fn unusable_events_are_counted_and_the_others_applied() {
 
 #[test]
 fn only_batches_of_the_subscribed_topic_are_applied() {
-    let (engine, endpoint) = RawEngine::bind();
+    let engine = EventSocket::start();
     let rig = Rig::start(quick());
-    let mut source = subscription(0, &endpoint, None);
+    let mut source = subscription(0, &engine.endpoint(), None);
     source.topic = "kv-a".into();
     rig.ingest.subscribe(source, LED).unwrap();
-    rig.wait("first batch", |rig| {
-        engine.send(&[b"kv-b", &9u64.to_be_bytes(), &removed(1)]);
-        engine.send(&[b"kv-a1", &0u64.to_be_bytes(), &removed(1)]);
-        rig.view(0).next() > 0
-    });
+    engine.wait_for_subscriber_blocking();
+    engine.send_frames(&[&b"kv-b"[..], &9u64.to_be_bytes(), &removed(1)]);
+    engine.send_frames(&[&b"kv-a1"[..], &0u64.to_be_bytes(), &removed(1)]);
+    rig.wait("a batch is applied", |rig| rig.view(0).next() > 0);
     assert_eq!(rig.view(0).next(), 1);
 }
 

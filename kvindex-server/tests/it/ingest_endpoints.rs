@@ -8,37 +8,33 @@ use kvindex_demo::recording::{Publisher, PublisherOptions};
 use kvindex_ingest::sequencer::SyncPhase;
 use kvindex_proto::v1;
 use kvindex_server::node::TrustState;
+use kvindex_testkit::engine::EventSocket;
+use kvindex_testkit::{ReservedPort, wait};
 use kvindex_testkit_node::TestNode;
 use kvindex_testkit_node::messages::worker as api_worker;
 
-use crate::discovery_rig::until;
 use crate::ingest_answers::register_ranks;
-use crate::ingest_node::{Follower, checkpoints, free_ports, worker};
-use crate::ingest_rig::{LED, Rig, quick, recording, subscription};
-use crate::patience::PATIENCE;
+use crate::ingest_node::{Follower, checkpoints, worker};
+use crate::ingest_rig::{LED, Rig, quick, recording, subscription, wait_for_socket_event};
 
-/// `bind+tcp://` and `tcp://` of a free port on loopback.
-fn free() -> (String, String) {
-    let address = format!("tcp://127.0.0.1:{}", free_ports(1));
-    (format!("bind+{address}"), address)
+/// Returns the endpoint with which kvindex binds a port.
+fn ours(port: &ReservedPort) -> String {
+    format!("bind+{}", theirs(port))
 }
 
-/// Returns a rig whose stream 0 has a bound endpoint, and the address that publishers connect to.
-fn bound() -> (Rig, String) {
-    let (ours, theirs) = free();
+/// Returns the endpoint with which an engine connects to a port.
+fn theirs(port: &ReservedPort) -> String {
+    format!("tcp://{}", port.address())
+}
+
+/// Returns a rig whose stream 0 binds a port.
+fn bound() -> (Rig, ReservedPort) {
+    let port = ReservedPort::new().unwrap();
     let rig = Rig::start(quick());
     rig.ingest
-        .subscribe(subscription(0, &ours, None), LED)
+        .subscribe(subscription(0, &ours(&port), None), LED)
         .unwrap();
-    (rig, theirs)
-}
-
-/// Returns a publisher that connects to `endpoint`.
-fn engine(endpoint: &str) -> zmq::Socket {
-    let socket = zmq::Context::new().socket(zmq::PUB).unwrap();
-    socket.set_linger(0).unwrap();
-    socket.connect(endpoint).unwrap();
-    socket
+    (rig, port)
 }
 
 fn options(publish_to: &[String]) -> PublisherOptions {
@@ -52,16 +48,16 @@ fn options(publish_to: &[String]) -> PublisherOptions {
 
 #[test]
 fn engines_that_connect_to_kvindex_are_exact_across_restarts() {
-    let bound = [free(), free()];
-    let publish_to = bound.clone().map(|(_, theirs)| theirs);
+    let ports = [(); 2].map(|()| ReservedPort::new().unwrap());
+    let publish_to = ports.each_ref().map(theirs);
     let publisher = Publisher::start(recording("restart"), options(&publish_to)).unwrap();
     let follower = Follower::start(&publisher.recording().header);
-    for (engine, (ours, _)) in publisher.endpoints().iter().zip(&bound) {
+    for (engine, port) in publisher.endpoints().iter().zip(&ports) {
         follower
-            .register(worker(&engine.name, ours, &engine.replay))
+            .register(worker(&engine.name, &ours(port), &engine.replay))
             .unwrap();
     }
-    assert!(publisher.wait_for_subscribers(PATIENCE));
+    assert!(publisher.wait_for_subscribers(wait::TIMEOUT));
     for checkpoint in checkpoints("restart") {
         publisher.play_until(checkpoint.pos).unwrap();
         follower.assert_exact(&checkpoint);
@@ -73,8 +69,9 @@ fn engines_that_connect_to_kvindex_are_exact_across_restarts() {
 
 #[test]
 fn dp_ranks_that_connect_to_consecutive_ports_are_exact() {
-    let first = free_ports(3);
-    let replay = free_ports(3);
+    let reserved = ReservedPort::consecutive(6).unwrap();
+    let first = reserved.port();
+    let replay = first + 3;
     let to: Vec<_> = (first..first + 3)
         .map(|port| format!("tcp://127.0.0.1:{port}"))
         .collect();
@@ -89,21 +86,21 @@ fn dp_ranks_that_connect_to_consecutive_ports_are_exact() {
         format!("bind+tcp://127.0.0.1:{first}"),
         replay,
     );
-    assert!(publisher.wait_for_subscribers(PATIENCE));
+    assert!(publisher.wait_for_subscribers(wait::TIMEOUT));
     publisher.play_all().unwrap();
     follower.assert_exact(checkpoints("dp").last().unwrap());
 }
 
 #[test]
 fn bound_endpoint_accepts_late_and_restarted_engines() {
-    let (rig, endpoint) = bound();
+    let (rig, port) = bound();
     let status = rig.status(0);
     assert_eq!(
         (status.phase, status.binds, status.connected),
         (SyncPhase::Unverified, true, false)
     );
     for _ in 0..2 {
-        let socket = engine(&endpoint);
+        let socket = EventSocket::connect(port.address());
         rig.wait("connected", |rig| rig.is_connected(0));
         assert_eq!(rig.status(0).publishers, 1);
         drop(socket);
@@ -113,14 +110,14 @@ fn bound_endpoint_accepts_late_and_restarted_engines() {
 
 #[test]
 fn several_engines_at_one_endpoint_are_reported() {
-    let (ours, theirs) = free();
-    let publisher =
-        Publisher::start(recording("dup"), options(std::slice::from_ref(&theirs))).unwrap();
+    let port = ReservedPort::new().unwrap();
+    let ours = ours(&port);
+    let publisher = Publisher::start(recording("dup"), options(&[theirs(&port)])).unwrap();
     let follower = Follower::start(&publisher.recording().header);
     follower
         .register(worker("dup", &ours, &publisher.endpoints()[0].replay))
         .unwrap();
-    assert!(publisher.wait_for_subscribers(PATIENCE));
+    assert!(publisher.wait_for_subscribers(wait::TIMEOUT));
     publisher.play_until(20).unwrap();
     let checkpoints = checkpoints("dup");
     follower.assert_exact(
@@ -131,7 +128,7 @@ fn several_engines_at_one_endpoint_are_reported() {
     );
 
     // Another engine connects by mistake. Its numbers start from 0.
-    let other = engine(&theirs);
+    let other = EventSocket::connect(port.address());
     follower.wait("reported", |f| f.trust(0).state == TrustState::Suspect);
     assert!(
         follower.trust(0).reason.contains("several engines"),
@@ -140,8 +137,7 @@ fn several_engines_at_one_endpoint_are_reported() {
     );
     let generation = follower.trust(0).generation;
     follower.wait("its batch numbers interfere", |f| {
-        let batch: &[&[u8]] = &[b"", &0u64.to_be_bytes(), &[0x92, 0, 0x90]];
-        other.send_multipart(batch, 0).unwrap();
+        other.publish_as(0, &[]);
         f.trust(0).generation > generation
     });
 
@@ -153,35 +149,39 @@ fn several_engines_at_one_endpoint_are_reported() {
 
 #[test]
 fn bound_endpoint_ignores_connections_that_are_not_engines() {
-    let (rig, endpoint) = bound();
-    let address = endpoint.strip_prefix("tcp://").unwrap().to_owned();
+    let (rig, port) = bound();
+    let address = port.address();
     let other_connections = || {
-        drop(TcpStream::connect(&address).unwrap());
-        TcpStream::connect(&address)
+        drop(TcpStream::connect(address).unwrap());
+        TcpStream::connect(address)
             .unwrap()
             .write_all(b"GET / HTTP/1.1\r\n\r\n")
             .unwrap();
-        let wrong_kind = zmq::Context::new().socket(zmq::PUSH).unwrap();
-        wrong_kind.connect(&endpoint).unwrap();
-        std::thread::sleep(Duration::from_millis(200));
-        drop(wrong_kind);
-        std::thread::sleep(Duration::from_millis(200));
+        let context = zmq::Context::new();
+        let wrong_kind = context.socket(zmq::PUSH).unwrap();
+        wrong_kind.set_linger(0).unwrap();
+        wait_for_socket_event(
+            &context,
+            &wrong_kind,
+            zmq::SocketEvent::DISCONNECTED,
+            || {
+                wrong_kind.connect(&theirs(&port)).unwrap();
+            },
+        );
     };
     other_connections();
     assert_eq!(rig.status(0).publishers, 0);
-    let silent = TcpStream::connect(&address).unwrap();
-    let socket = engine(&endpoint);
+    let silent = TcpStream::connect(address).unwrap();
+    let socket = EventSocket::connect(port.address());
     rig.wait("connected", |rig| rig.is_connected(0));
     other_connections();
-    assert_eq!(rig.status(0).publishers, 1);
-    assert_eq!(rig.ingest.counters().extra_publishers.get(), 0);
     drop(silent);
     rig.wait("batches received despite other connections", |rig| {
-        socket
-            .send_multipart([&b""[..], &0u64.to_be_bytes(), &[0x92, 0, 0x90]], 0)
-            .unwrap();
+        socket.publish_as(0, &[]);
         rig.view(0).next() == 1
     });
+    assert_eq!(rig.status(0).publishers, 1);
+    assert_eq!(rig.ingest.counters().extra_publishers.get(), 0);
     drop(socket);
     rig.wait("gone", |rig| !rig.is_connected(0));
 }
@@ -189,7 +189,8 @@ fn bound_endpoint_ignores_connections_that_are_not_engines() {
 #[tokio::test(flavor = "multi_thread")]
 async fn address_in_use_is_rejected_until_its_worker_is_unregistered() {
     let mut server = TestNode::start().await;
-    let (ours, theirs) = free();
+    let port = ReservedPort::new().unwrap();
+    let ours = ours(&port);
     let request = |id: &str| v1::RegisterRequest {
         endpoint: ours.clone(),
         replace: true,
@@ -227,10 +228,15 @@ async fn address_in_use_is_rejected_until_its_worker_is_unregistered() {
         .await
         .unwrap();
     server.register_as(request("b")).await;
-    let bind = || zmq::Context::new().socket(zmq::SUB).unwrap().bind(&theirs);
+    let bind = || {
+        zmq::Context::new()
+            .socket(zmq::SUB)
+            .unwrap()
+            .bind(&theirs(&port))
+    };
     assert_eq!(bind(), Err(zmq::Error::EADDRINUSE));
     server.stop().await;
-    until("the port is free", || bind().is_ok()).await;
+    wait::until("the port is free", async || bind()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -256,7 +262,8 @@ async fn an_address_of_another_machine_cannot_be_bound() {
 #[tokio::test(flavor = "multi_thread")]
 async fn register_call_rejects_an_endpoint_in_use() {
     let mut server = TestNode::start().await;
-    let (ours, _) = free();
+    let port = ReservedPort::new().unwrap();
+    let ours = ours(&port);
     let definition = |id: &str| v1::RegisterRequest {
         endpoint: ours.clone(),
         ..api_worker(id)

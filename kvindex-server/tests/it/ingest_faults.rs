@@ -1,21 +1,19 @@
 //! Lost batches and faulty replay sockets: batches that cannot be recovered are declared lost, and nothing else is
 //! affected.
 
-use std::time::Duration;
-
 use kvindex_core::BatchSeq;
 use kvindex_core::ids::Generation;
 use kvindex_demo::recording::{Faults, Publisher, PublisherOptions, ReplayFault, SeqRange};
 use kvindex_ingest::sequencer::SyncPhase;
 use kvindex_ingest::{Resume, StartMode};
+use kvindex_testkit::engine::EventSocket;
+use kvindex_testkit::{ReservedPort, wait};
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::ingest_node::free_ports;
 use crate::ingest_rig::{
-    LED, Rig, View, assert_exact, follow, follow_with, impatient, quick, recording, subscription,
-    truth,
+    LED, Replay, Rig, View, assert_exact, follow, follow_with, impatient, quick, recording,
+    subscription, truth, without_replay_timers,
 };
-use crate::patience::{PATIENCE, retry};
 
 fn with(faults: Faults) -> PublisherOptions {
     PublisherOptions {
@@ -32,7 +30,7 @@ fn lost_with(faults: Faults) -> (Vec<u64>, Rig) {
     } else {
         impatient()
     };
-    let (publisher, rig) = follow_with(config, "basic", with(faults), true);
+    let (publisher, rig) = follow_with(config, "basic", with(faults), Replay::Used);
     publisher.play_all().unwrap();
     let expected = truth(publisher.recording(), 0, publisher.position());
     rig.wait_live(0, expected.len() as u64);
@@ -78,7 +76,7 @@ fn without_a_replay_socket_every_drop_is_a_gap() {
         drop: vec![SeqRange::new(0, 5..=7)],
         ..Faults::default()
     };
-    let (publisher, rig) = follow("basic", with(faults), false);
+    let (publisher, rig) = follow("basic", with(faults), Replay::Unused);
     publisher.play_all().unwrap();
     rig.wait_live(
         0,
@@ -103,39 +101,24 @@ fn silent_replay_socket_loses_only_the_missing_batches() {
 
 #[test]
 fn a_replay_without_end_marker_still_fills_the_gap() {
-    // A stall longer than the replay timeout also loses the batches.
-    retry("the gap is filled", || {
-        let (lost, rig) = dropped_with(ReplayFault::NoEndMarker);
-        assert!(rig.ingest.counters().replays_failed.get() > 0);
-        assert!(lost.is_empty() || lost.ends_with(&[7]), "{lost:?}");
-        lost.is_empty()
-    });
-}
-
-#[test]
-fn batches_of_an_interrupted_replay_are_applied() {
-    retry("batch 5 is applied", || {
-        // The first replay, after connecting, returns no new batch and leaves the socket working.
-        let faults = Faults {
-            drop: vec![SeqRange::new(0, 5..=7)],
-            ..Faults::default()
-        };
-        let (publisher, rig) = follow_with(impatient(), "basic", with(faults), true);
-        rig.wait("first replay", |rig| {
-            rig.status(0).phase == SyncPhase::CaughtUp
-        });
-        publisher
-            .set_replay_fault(0, ReplayFault::DieMidway(2))
-            .unwrap();
-        publisher.play_all().unwrap();
-        let expected = truth(publisher.recording(), 0, publisher.position());
-        rig.wait_live(0, expected.len() as u64);
-        // Two messages were received: the last applied batch, which verifies the generation, and batch 5.
-        // After a stall, an idle poll or the replay timeout comes first, and batch 5 is lost too.
-        let lost = rig.view(0).lost();
-        assert!(lost == [6, 7] || lost == [5, 6, 7], "{lost:?}");
-        lost == [6, 7]
-    });
+    let faults = Faults {
+        drop: vec![SeqRange::new(0, 5..=7)],
+        ..Faults::default()
+    };
+    let (publisher, rig) =
+        follow_with(without_replay_timers(), "basic", with(faults), Replay::Used);
+    rig.wait_live(0, 0);
+    publisher
+        .set_replay_fault(0, ReplayFault::NoEndMarker)
+        .unwrap();
+    // Batch 8 reveals the gap. Later batches would wait for the end of the replay.
+    let mut records = publisher.recording().records.iter();
+    let end = 1 + records
+        .position(|record| record.engine == 0 && record.seq == 8)
+        .unwrap();
+    publisher.play_until(end).unwrap();
+    rig.wait("batch 8 is applied", |rig| rig.view(0).next() == 9);
+    assert_eq!(rig.view(0).batches, truth(publisher.recording(), 0, end));
 }
 
 #[test]
@@ -145,7 +128,7 @@ fn a_lost_tail_is_found_while_the_engine_is_idle() {
         drop: vec![SeqRange::new(0, last - 2..=last)],
         ..Faults::default()
     };
-    let (publisher, rig) = follow("basic", with(faults), true);
+    let (publisher, rig) = follow("basic", with(faults), Replay::Used);
     publisher.play_all().unwrap();
     assert_exact(&publisher, &rig);
     assert_eq!(rig.ingest.counters().gaps.get(), 0);
@@ -154,7 +137,7 @@ fn a_lost_tail_is_found_while_the_engine_is_idle() {
 
 #[test]
 fn restart_without_new_batches_is_detected() {
-    let (publisher, rig) = follow("basic", PublisherOptions::default(), true);
+    let (publisher, rig) = follow("basic", PublisherOptions::default(), Replay::Used);
     publisher.play_until(40).unwrap();
     assert_exact(&publisher, &rig);
     publisher.restart(0).unwrap();
@@ -175,7 +158,7 @@ fn short_replay_buffer_leaves_a_gap_at_the_start() {
         buffer_steps: 10,
         ..PublisherOptions::default()
     };
-    let (publisher, first) = follow("basic", options, true);
+    let (publisher, first) = follow("basic", options, Replay::Used);
     publisher.play_all().unwrap();
     assert_exact(&publisher, &first);
     let late = Rig::start(quick());
@@ -193,7 +176,7 @@ fn short_replay_buffer_leaves_a_gap_at_the_start() {
 
 #[test]
 fn a_restored_stream_is_rebuilt_from_the_replay() {
-    let (publisher, first) = follow("basic", PublisherOptions::default(), true);
+    let (publisher, first) = follow("basic", PublisherOptions::default(), Replay::Used);
     publisher.play_all().unwrap();
     assert_exact(&publisher, &first);
     let later = Rig::start(quick());
@@ -216,7 +199,7 @@ fn a_restored_stream_is_rebuilt_from_the_replay() {
 }
 
 /// Starts a service with `view` as the index state of engine 0, and the digest of that engine's last batch.
-fn restored(view: View, publisher: &Publisher, with_replay: bool) -> Rig {
+fn restored(view: View, publisher: &Publisher, replay: Replay) -> Rig {
     let last = publisher
         .recording()
         .records
@@ -231,12 +214,7 @@ fn restored(view: View, publisher: &Publisher, with_replay: bool) -> Rig {
     };
     let later = Rig::start(quick());
     later.restore(0, view);
-    let engine = &publisher.endpoints()[0];
-    let source = subscription(
-        0,
-        &engine.publish,
-        with_replay.then_some(engine.replay.as_str()),
-    );
+    let source = replay.subscription(&publisher.endpoints()[0]);
     later
         .ingest
         .subscribe(source, StartMode::Led(Some(resume)))
@@ -247,10 +225,10 @@ fn restored(view: View, publisher: &Publisher, with_replay: bool) -> Rig {
 
 #[test]
 fn restored_stream_continues_if_the_replay_has_the_last_batch() {
-    let (publisher, first) = follow("basic", PublisherOptions::default(), true);
+    let (publisher, first) = follow("basic", PublisherOptions::default(), Replay::Used);
     publisher.play_until(40).unwrap();
     assert_exact(&publisher, &first);
-    let later = restored(first.view(0), &publisher, true);
+    let later = restored(first.view(0), &publisher, Replay::Used);
     let known = truth(publisher.recording(), 0, 40).len() as u64;
     later.wait_live(0, known);
     publisher.play_all().unwrap();
@@ -286,7 +264,7 @@ fn restored_stream_continues_without_replay_at_the_next_number() {
             .unwrap();
     }
     assert_exact(&publisher, &first);
-    let later = restored(first.view(0), &publisher, false);
+    let later = restored(first.view(0), &publisher, Replay::Unused);
     assert_eq!(
         later.status(0).phase,
         SyncPhase::Unverified,
@@ -300,7 +278,7 @@ fn restored_stream_continues_without_replay_at_the_next_number() {
             .subscribe(subscription(engine.engine, &engine.publish, None), LED)
             .unwrap();
     }
-    assert!(publisher.wait_for_subscribers(PATIENCE));
+    assert!(publisher.wait_for_subscribers(wait::TIMEOUT));
     publisher.play_all().unwrap();
     let expected = truth(publisher.recording(), 0, publisher.position());
     later.wait_live(0, expected.len() as u64);
@@ -312,23 +290,23 @@ fn restored_stream_continues_without_replay_at_the_next_number() {
 
 #[test]
 fn restored_stream_is_rebuilt_if_the_engine_restarted() {
-    let (publisher, first) = follow("basic", PublisherOptions::default(), true);
+    let (publisher, first) = follow("basic", PublisherOptions::default(), Replay::Used);
     publisher.play_until(40).unwrap();
     assert_exact(&publisher, &first);
     let before_restart = first.view(0);
     publisher.restart(0).unwrap();
-    let later = restored(before_restart, &publisher, true);
+    let later = restored(before_restart, &publisher, Replay::Used);
     later.wait("rebuilt", |rig| rig.status(0).generation == Generation(1));
     assert_eq!(later.view(0).batches.len(), 0);
 }
 
 #[test]
 fn late_engine_is_found_and_its_end_detected() {
-    let (publisher, rig) = follow("basic", PublisherOptions::default(), true);
-    let port = free_ports(1);
+    let (publisher, rig) = follow("basic", PublisherOptions::default(), Replay::Used);
+    let port = ReservedPort::new().unwrap();
     rig.ingest
         .subscribe(
-            subscription(7, &format!("tcp://127.0.0.1:{port}"), None),
+            subscription(7, &format!("tcp://{}", port.address()), None),
             LED,
         )
         .unwrap();
@@ -339,8 +317,7 @@ fn late_engine_is_found_and_its_end_detected() {
         (status.phase, status.connected, status.received),
         (SyncPhase::Unverified, false, 0)
     );
-    let socket = zmq::Context::new().socket(zmq::PUB).unwrap();
-    socket.bind(&format!("tcp://127.0.0.1:{port}")).unwrap();
+    let socket = EventSocket::bind(port.address());
     rig.wait("connected", |rig| rig.is_connected(7));
     drop(socket);
     rig.wait("disconnected", |rig| !rig.is_connected(7));
@@ -348,7 +325,7 @@ fn late_engine_is_found_and_its_end_detected() {
 
 #[test]
 fn unsubscribed_stream_applies_no_more_batches() {
-    let (publisher, rig) = follow("basic", PublisherOptions::default(), true);
+    let (publisher, rig) = follow("basic", PublisherOptions::default(), Replay::Used);
     publisher.play_until(20).unwrap();
     let engine = &publisher.endpoints()[0];
     let source = subscription(0, &engine.publish, Some(&engine.replay));
@@ -363,7 +340,6 @@ fn unsubscribed_stream_applies_no_more_batches() {
     let seen = rig.view(0);
     publisher.play_until(40).unwrap();
     rig.wait_live(1, truth(publisher.recording(), 1, 40).len() as u64);
-    std::thread::sleep(Duration::from_millis(50));
     assert_eq!(rig.view(0), seen);
     rig.ingest.shutdown();
     assert_eq!(

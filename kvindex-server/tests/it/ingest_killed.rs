@@ -6,10 +6,10 @@ use kvindex_demo::recording::{
     Faults, Publisher, PublisherOptions, Recording, ReplayFault, SeqRange,
 };
 use kvindex_server::node::TrustState;
+use kvindex_testkit::{ReservedPort, wait};
 
-use crate::ingest_node::{Follower, checkpoints, free_ports, worker};
+use crate::ingest_node::{Follower, checkpoints, worker};
 use crate::ingest_rig::recording;
-use crate::patience::PATIENCE;
 
 /// Passes the ports and the run to the child process: `publish replay run`.
 const ARGUMENTS: &str = "KVINDEX_TEST_ENGINE";
@@ -85,7 +85,7 @@ fn engine_process() {
         ..PublisherOptions::default()
     };
     let publisher = Publisher::start(recording_of_run(run), options).unwrap();
-    assert!(publisher.wait_for_subscribers(PATIENCE));
+    assert!(publisher.wait_for_subscribers(wait::TIMEOUT));
     publisher.play_all().unwrap();
     // Wait until this process or its parent is killed.
     let _ = std::io::stdin().lines().next();
@@ -93,8 +93,9 @@ fn engine_process() {
 
 #[test]
 fn engine_killed_during_a_replay_is_suspect_until_restarted() {
-    let publish = free_ports(1);
-    let replay = free_ports(1);
+    let ports = ReservedPort::consecutive(2).unwrap();
+    let publish = ports.port();
+    let replay = publish + 1;
     let follower = Follower::start(&recording_of_run(1).header);
     let [endpoint, replay_endpoint] =
         [publish, replay].map(|port| format!("tcp://127.0.0.1:{port}"));

@@ -2,31 +2,30 @@
 //! the ingest thread does meanwhile, and valid batches are still applied.
 #![cfg(target_os = "linux")]
 
+use std::fs::File;
 use std::io::{ErrorKind, Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::os::unix::net::UnixListener;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::path::Path;
+use std::sync::{Arc, OnceLock};
 
 use kvindex_ingest::sequencer::SyncPhase;
 use kvindex_ingest::{IngestConfig, StartMode};
-use kvindex_testkit::ReservedPort;
-use parking_lot::{Mutex, MutexGuard};
+use kvindex_testkit::{ReservedPort, wait};
 use socket2::Socket;
 
-use crate::ingest_bad_input::removed;
-use crate::ingest_rig::{Handle, LED, Rig, SinkFn, quick, subscription};
-use crate::patience::PATIENCE;
+use crate::ingest_rig::{Handle, LED, NEVER, Rig, SinkFn, quick, removed, subscription};
 
 const MIB: usize = 1 << 20;
 /// More than libzmq may hold with a small budget (65 MiB), and less than twice that.
 const TOO_MANY_MIB: usize = 96;
 
-/// These tests use much memory, so they run one after another.
-fn exclusive() -> MutexGuard<'static, ()> {
-    static LOCK: Mutex<()> = Mutex::new(());
-    LOCK.lock()
+/// These tests use much memory, so they run one after another. A file lock also holds between test processes.
+fn exclusive() -> File {
+    let path = Path::new(env!("CARGO_TARGET_TMPDIR")).join("ingest_memory.lock");
+    let file = File::create(path).unwrap();
+    file.lock().unwrap();
+    file
 }
 
 fn small_budget() -> IngestConfig {
@@ -36,22 +35,22 @@ fn small_budget() -> IngestConfig {
     }
 }
 
-fn frame(data: &[u8], more: bool) -> Vec<u8> {
-    [
-        &[2 | u8::from(more)][..],
-        &(data.len() as u64).to_be_bytes(),
-        data,
-    ]
-    .concat()
+/// Returns a frame that is followed by another frame of its message.
+fn frame(data: &[u8]) -> Vec<u8> {
+    const MORE: u8 = 1;
+    let mut frame = last_frame(data);
+    frame[0] |= MORE;
+    frame
+}
+
+/// Returns a frame that ends its message.
+fn last_frame(data: &[u8]) -> Vec<u8> {
+    const LONG: u8 = 2;
+    [&[LONG][..], &(data.len() as u64).to_be_bytes(), data].concat()
 }
 
 fn batch(seq: u64, payload: &[u8]) -> Vec<u8> {
-    [
-        frame(b"", true),
-        frame(&seq.to_be_bytes(), true),
-        frame(payload, false),
-    ]
-    .concat()
+    [frame(b""), frame(&seq.to_be_bytes()), last_frame(payload)].concat()
 }
 
 /// Returns a valid payload without events, `[0, [], nil, padding]`.
@@ -70,8 +69,8 @@ struct Peer(Socket);
 impl Peer {
     fn new(socket: impl Into<Socket>, kind: &str) -> Self {
         let mut peer = Self(socket.into());
-        peer.0.set_read_timeout(Some(PATIENCE)).unwrap();
-        peer.0.set_write_timeout(Some(PATIENCE)).unwrap();
+        peer.0.set_read_timeout(Some(wait::TIMEOUT)).unwrap();
+        peer.0.set_write_timeout(Some(wait::TIMEOUT)).unwrap();
         let mut greeting = [0; 64];
         greeting[..16].copy_from_slice(b"\xff\0\0\0\0\0\0\0\0\x7f\x03\0NULL");
         let ready = [
@@ -89,7 +88,7 @@ impl Peer {
 
     fn accept(listener: &TcpListener, kind: &str) -> Self {
         socket2::SockRef::from(listener)
-            .set_read_timeout(Some(PATIENCE))
+            .set_read_timeout(Some(wait::TIMEOUT))
             .unwrap();
         Self::new(listener.accept().unwrap().0, kind)
     }
@@ -100,7 +99,7 @@ impl Peer {
     }
 
     fn send_endless_message(mut self) {
-        self.send(&frame(&vec![0; MIB], true), TOO_MANY_MIB);
+        self.send(&frame(&vec![0; MIB]), TOO_MANY_MIB);
         self.assert_closed();
     }
 
@@ -179,7 +178,7 @@ fn ipc_connection_is_counted() {
     let peer = Peer::new(listener.accept().unwrap().0, "PUB");
     // Counting begins at the first check.
     rig.wait("counted", |rig| {
-        (&peer.0).write_all(&frame(&[0; 1024], true)).unwrap();
+        (&peer.0).write_all(&frame(&[0; 1024])).unwrap();
         rig.ingest.counters().zeromq_bytes.get() > 0
     });
     peer.send_endless_message();
@@ -213,10 +212,9 @@ fn only_the_offending_peer_of_a_bound_endpoint_is_closed() {
 fn closed_replay_is_requested_again() {
     let _exclusive = exclusive();
     // No timer may close the replay or request the next one.
-    let never = 10 * PATIENCE;
     let rig = Rig::start(IngestConfig {
-        replay_timeout: never,
-        idle_poll: never,
+        replay_timeout: NEVER,
+        idle_poll: NEVER,
         ..small_budget()
     });
     let (events, endpoint) = listen();
@@ -257,20 +255,22 @@ fn connect_streams(ingest: &Handle, count: u32) -> Vec<Peer> {
 struct Blocked {
     ingest: Handle,
     listener: TcpListener,
-    released: Arc<AtomicBool>,
+    /// The sink returns when this is set.
+    released: Arc<OnceLock<()>>,
     /// Engines of further streams.
     others: Vec<Peer>,
 }
 
 impl Blocked {
     fn start(others: u32) -> (Self, Peer) {
-        let entered = Arc::new(AtomicBool::new(false));
-        let released = Arc::new(AtomicBool::new(false));
-        let flags = (Arc::clone(&entered), Arc::clone(&released));
-        let sink = SinkFn(move |_| {
-            flags.0.store(true, Ordering::Relaxed);
-            while !flags.1.load(Ordering::Relaxed) {
-                std::thread::sleep(Duration::from_millis(5));
+        let entered = Arc::new(OnceLock::new());
+        let released = Arc::new(OnceLock::new());
+        let sink = SinkFn({
+            let entered = Arc::clone(&entered);
+            let released = Arc::clone(&released);
+            move |_| {
+                let _ = entered.set(());
+                released.wait();
             }
         });
         let ingest = Handle::start(small_budget(), Arc::new(sink));
@@ -281,7 +281,7 @@ impl Blocked {
         let mut peer = Peer::accept(&listener, "PUB");
         let others = connect_streams(&ingest, others);
         peer.send(&batch(0, &removed(1)), 1);
-        wait("the sink is called", || entered.load(Ordering::Relaxed));
+        wait::until_blocking("the sink is called", || entered.get().is_some());
         (
             Self {
                 ingest,
@@ -292,19 +292,15 @@ impl Blocked {
             peer,
         )
     }
+
+    fn release(&self) {
+        let _ = self.released.set(());
+    }
 }
 
 impl Drop for Blocked {
     fn drop(&mut self) {
-        self.released.store(true, Ordering::Relaxed);
-    }
-}
-
-fn wait(what: &str, condition: impl Fn() -> bool) {
-    let deadline = Instant::now() + PATIENCE;
-    while !condition() {
-        assert!(Instant::now() < deadline, "{what}");
-        std::thread::sleep(Duration::from_millis(5));
+        self.release();
     }
 }
 
@@ -316,9 +312,9 @@ fn queue_of_a_blocked_thread_is_limited_and_its_stream_is_not_live_afterwards() 
     (1..=5).for_each(|seq| peer.send(&batch(seq, &payload), 1));
     peer.assert_closed();
     let _reconnected = Peer::accept(&blocked.listener, "PUB");
-    blocked.released.store(true, Ordering::Relaxed);
+    blocked.release();
     // The complete batches are applied, but do not prove that they were the engine's last ones.
-    wait("the stream is connected, but not live", || {
+    wait::until_blocking("the stream is connected, but not live", || {
         let (_, status) = blocked.ingest.statuses().remove(0);
         status.connected && status.next.0 > 3 && status.phase != SyncPhase::CaughtUp
     });
@@ -338,21 +334,21 @@ fn queue_of_a_blocked_thread_is_limited_across_reconnects() {
         let before = held();
         peer.send(&large, 2);
         // A connection that ends between two checks is counted only by its page faults, and reused memory has none.
-        wait("the batches are counted", || {
+        wait::until_blocking("the batches are counted", || {
             held() >= before + 59 * MIB || peer.0.peer_addr().is_err()
         });
         let _ = peer.0.shutdown(Shutdown::Write);
         peer.assert_closed();
         peer = Peer::accept(&blocked.listener, "PUB");
-        wait("within twice the limit", || held() <= 130 * MIB);
+        wait::until_blocking("within twice the limit", || held() <= 130 * MIB);
     }
-    blocked.released.store(true, Ordering::Relaxed);
+    blocked.release();
     drop(peer);
-    wait("the queue is read", || counters.zeromq_bytes.get() == 0);
+    wait::until_blocking("the queue is read", || counters.zeromq_bytes.get() == 0);
     // Messages arrive in order, so the queue is empty when this one is counted.
     let mut peer = Peer::accept(&blocked.listener, "PUB");
-    peer.send(&frame(b"last", false), 1);
-    wait("the last message is read", || {
+    peer.send(&last_frame(b"last"), 1);
+    wait::until_blocking("the last message is read", || {
         counters.bad_frames.get() == 1
     });
     assert!(
@@ -375,7 +371,7 @@ fn largest_valid_batch_is_applied_among_a_thousand_streams() {
         (1..=STREAMS).for_each(|number| rig.wait_live(number, seq + 1));
         engine.send(&batch(seq, &padded(60 * MIB)), 1);
         let closed = &rig.ingest.counters().connections_closed;
-        wait("applied", || {
+        wait::until_blocking("applied", || {
             rig.view(0).applied() as u64 == seq + 1 || closed.get() > 0
         });
         assert_eq!(closed.get(), 0);
@@ -394,11 +390,11 @@ fn burst_above_the_budget_on_a_thousand_streams_is_not_lost() {
             .for_each(|peer| peer.send(&batch(seq, &padded(3_000)), 1));
     }
     let is_closed = || counters.connections_closed.get() > 0;
-    wait("counted", || {
+    wait::until_blocking("counted", || {
         counters.zeromq_bytes.get() >= 8 * 1_000 * 3_000 || is_closed()
     });
-    blocked.released.store(true, Ordering::Relaxed);
-    wait("received", || {
+    blocked.release();
+    wait::until_blocking("received", || {
         counters.received.get() == 30 * 1_000 + 1 || is_closed()
     });
     assert!(!is_closed(), "{counters:?}");

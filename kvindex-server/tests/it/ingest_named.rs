@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use kvindex_demo::recording::{Publisher, PublisherOptions};
+use kvindex_testkit::engine::EventSocket;
+use kvindex_testkit::{ReservedPort, wait};
 
-use crate::ingest_node::free_ports;
 use crate::ingest_rig::{LED, Rig, assert_exact, quick, recording, subscription};
-use crate::patience::PATIENCE;
 
 fn by_name(endpoint: &str) -> String {
     endpoint.replace("127.0.0.1", "localhost")
@@ -28,7 +28,7 @@ fn engines_are_followed_by_host_name_across_restarts() {
             .subscribe(subscription(engine.engine, &publish, Some(&replay)), LED)
             .unwrap();
     }
-    assert!(publisher.wait_for_subscribers(PATIENCE));
+    assert!(publisher.wait_for_subscribers(wait::TIMEOUT));
     publisher.play_all().unwrap();
     assert_exact(&publisher, &rig);
 }
@@ -39,17 +39,17 @@ fn unresolvable_and_late_host_names_delay_no_stream() {
     let first = publisher.endpoints()[0].clone();
     let rig = Rig::start(quick());
     // No engine listens there yet.
-    let port = free_ports(1);
+    let port = ReservedPort::new().unwrap();
     rig.ingest
         .subscribe(
-            subscription(9, &format!("tcp://localhost:{port}"), None),
+            subscription(9, &format!("tcp://localhost:{}", port.port()), None),
             LED,
         )
         .unwrap();
+    // The delay is the input: the engine starts after the first attempts to connect.
     std::thread::sleep(Duration::from_millis(500));
     assert!(!rig.is_connected(9));
-    let late = zmq::Context::new().socket(zmq::PUB).unwrap();
-    late.bind(&format!("tcp://127.0.0.1:{port}")).unwrap();
+    let _late = EventSocket::bind(port.address());
     rig.wait("the late engine", |rig| rig.is_connected(9));
     // A name that does not resolve does not delay other streams.
     let unresolvable = subscription(8, "tcp://no-such-engine.invalid:5557", None);

@@ -2,8 +2,7 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU16, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use kvindex_core::command::GapPolicy;
 use kvindex_core::query::Tokens;
@@ -13,11 +12,10 @@ use kvindex_engines::workers::{RawStream, RawWorker};
 use kvindex_server::cluster::WorkerError;
 use kvindex_server::config::Config;
 use kvindex_server::node::{Node, Trust, TrustState, WorkerOrigin};
-use kvindex_server::{App, RunningApp};
-use tokio::runtime::Runtime;
+use kvindex_testkit::wait;
+use kvindex_testkit_node::{BlockingNode, config};
 
 use crate::ingest_rig::REPLAY_TIMEOUT;
-use crate::patience::PATIENCE;
 
 const MODEL: &str = "m";
 
@@ -43,65 +41,33 @@ pub(crate) struct Follower {
     pub(crate) streams: Vec<StreamId>,
     block_sizes: Vec<u32>,
     /// `None` if the test runs the node itself.
-    process: Option<Process>,
-}
-
-/// A node on a runtime of its own. Stops when it is dropped.
-struct Process {
-    running: Option<RunningApp>,
-    runtime: Runtime,
-}
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        let stopped = self
-            .runtime
-            .block_on(self.running.take().unwrap().shutdown());
-        assert!(stopped.is_ok() || std::thread::panicking(), "{stopped:?}");
-    }
-}
-
-/// Returns a configuration with short timers.
-fn quick() -> Config {
-    let mut config = Config::defaults();
-    config.ingest.idle_poll = Duration::from_millis(300);
-    config.ingest.replay_timeout = REPLAY_TIMEOUT;
-    config
+    process: Option<BlockingNode>,
 }
 
 impl Follower {
     /// Starts a node with short timers and without workers. Every engine of the case will be a worker with the engine's
     /// name.
     pub(crate) fn start(header: &Header) -> Self {
-        Self::with_replay_timeout(header, REPLAY_TIMEOUT)
-    }
-
-    /// Like [`Self::start`], with another replay timeout.
-    pub(crate) fn with_replay_timeout(header: &Header, timeout: Duration) -> Self {
-        let mut config = quick();
-        config.ingest.replay_timeout = timeout;
-        Self::with_config(header, config)
+        Self::with(header, |_| ())
     }
 
     /// Like [`Self::start`], with a data directory.
     pub(crate) fn with_data_dir(header: &Header, folder: &Path) -> Self {
-        let mut config = quick();
-        config.cluster.data_dir = Some(folder.into());
-        Self::with_config(header, config)
+        Self::with(header, |config| {
+            config.cluster.data_dir = Some(folder.into());
+        })
     }
 
-    fn with_config(header: &Header, config: Config) -> Self {
-        let runtime = Runtime::new().unwrap();
-        let listener = runtime
-            .block_on(tokio::net::TcpListener::bind("127.0.0.1:0"))
-            .unwrap();
-        let running = runtime.block_on(App::start(config, listener)).unwrap();
-        let follower = Self::of(Arc::clone(running.node()), header);
+    /// Like [`Self::start`], with a changed configuration.
+    pub(crate) fn with(header: &Header, change: impl FnOnce(&mut Config)) -> Self {
+        let process = BlockingNode::with(config(|config| {
+            config.ingest.idle_poll = Duration::from_millis(300);
+            config.ingest.replay_timeout = REPLAY_TIMEOUT;
+            change(config);
+        }));
+        let follower = Self::of(Arc::clone(process.running.node()), header);
         Self {
-            process: Some(Process {
-                running: Some(running),
-                runtime,
-            }),
+            process: Some(process),
             ..follower
         }
     }
@@ -130,9 +96,9 @@ impl Follower {
 
     pub(crate) fn register(&self, worker: RawWorker) -> Result<(), WorkerError> {
         let definition = worker.check(GapPolicy::Purge).unwrap();
-        let Process { running, runtime } = self.process.as_ref().unwrap();
-        let cluster = running.as_ref().unwrap().cluster();
-        runtime
+        let process = self.process.as_ref().unwrap();
+        let cluster = process.running.cluster();
+        process
             .block_on(cluster.register(definition, WorkerOrigin::Registered, true))
             .map(drop)
     }
@@ -162,15 +128,16 @@ impl Follower {
             .clone()
     }
 
+    /// Waits for a condition. A timeout shows the trust of every engine.
+    #[track_caller]
     pub(crate) fn wait(&self, what: &str, condition: impl Fn(&Self) -> bool) {
-        let deadline = Instant::now() + PATIENCE;
-        while !condition(self) {
-            let trusts: Vec<_> = (0..self.streams.len())
-                .map(|engine| self.trust(engine))
-                .collect();
-            assert!(Instant::now() < deadline, "{what}: {trusts:?}");
-            std::thread::sleep(Duration::from_millis(5));
-        }
+        wait::until_blocking(what, || {
+            if condition(self) {
+                return Ok(());
+            }
+            let engines = 0..self.streams.len();
+            Err(Vec::from_iter(engines.map(|engine| self.trust(engine))))
+        });
     }
 
     /// Waits until an engine is connected, whether or not it has published.
@@ -256,6 +223,11 @@ impl Follower {
         for engine in (0..self.streams.len()).filter(|engine| checkpoint.next_seq[*engine] > 0) {
             self.wait_applied(checkpoint, engine, TrustState::Live);
         }
+        self.assert_answers_are_exact(checkpoint);
+    }
+
+    /// Compares every answer with the engines' own, whatever the streams' trust is.
+    pub(crate) fn assert_answers_are_exact(&self, checkpoint: &Checkpoint) {
         let answers = self.answers(checkpoint);
         let wrong: Vec<_> = answers
             .iter()
@@ -311,37 +283,4 @@ pub(crate) fn checkpoints(name: &str) -> Vec<Checkpoint> {
         .unwrap()
         .collect::<Result<_, _>>()
         .unwrap()
-}
-
-/// Returns the first of `count` consecutive free ports on loopback. No other call returns them. They are below the
-/// system's ephemeral range, so that no socket of another test can get one meanwhile.
-pub(crate) fn free_ports(count: u16) -> u16 {
-    const RANGE: std::ops::Range<u16> = 10_000..32_000;
-    static NEXT: AtomicU16 = AtomicU16::new(0);
-    let free = |port: u16| std::net::TcpListener::bind(("127.0.0.1", port)).is_ok();
-    // The same for every count, or calls would overlap. The ports just above the range are not ephemeral either.
-    let width = RANGE.end - RANGE.start;
-    loop {
-        let taken = NEXT.fetch_add(count, Ordering::Relaxed);
-        // Parallel test processes start at different ports.
-        let offset = std::process::id()
-            .wrapping_mul(997)
-            .wrapping_add(taken.into());
-        let first = RANGE.start + u16::try_from(offset % u32::from(width)).unwrap();
-        if (first..first + count).all(free) {
-            return first;
-        }
-    }
-}
-
-#[test]
-fn free_ports_are_never_returned_twice() {
-    let mut seen = std::collections::HashSet::new();
-    for count in (1..=4).cycle().take(2_000) {
-        let first = free_ports(count);
-        assert!(
-            (first..first + count).all(|port| seen.insert(port)),
-            "{count} ports from {first}"
-        );
-    }
 }

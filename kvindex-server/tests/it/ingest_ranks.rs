@@ -4,8 +4,8 @@
 use kvindex_core::{DpRank, Query, StreamId};
 use kvindex_engines::workers::{RawStream, RawWorker};
 use kvindex_server::node::TrustState;
+use kvindex_testkit::engine::{Batch, Event, EventSocket};
 
-use crate::compat_rig::{Engine, Stored};
 use crate::ingest_node::{Follower, worker};
 use crate::ingest_rig::recording;
 
@@ -20,12 +20,12 @@ fn prompt(rank: u32) -> Vec<u32> {
 
 /// Returns a publisher, and a node that follows it for the `listed` ranks, each as a stream of worker `dup`. The
 /// `publishing` ranks have published their batches alternately.
-fn follow(listed: &[u32], publishing: &[u32]) -> (Engine, Follower) {
-    let engine = Engine::start(0);
+fn follow(listed: &[u32], publishing: &[u32]) -> (EventSocket, Follower) {
+    let engine = EventSocket::start();
     let mut follower = Follower::start(&recording("dup").header);
     let stream = |rank: &u32| RawStream {
         dp_rank: *rank,
-        endpoint: engine.endpoint.clone(),
+        endpoint: engine.endpoint(),
         ..RawStream::default()
     };
     let streams = listed.iter().map(stream).collect();
@@ -41,23 +41,22 @@ fn follow(listed: &[u32], publishing: &[u32]) -> (Engine, Follower) {
         dp_rank: DpRank(*rank),
     });
     follower.streams = streams.collect();
-    listed.iter().for_each(|_| engine.wait_for_listener());
+    listed
+        .iter()
+        .for_each(|_| engine.wait_for_subscriber_blocking());
     (0..listed.len()).for_each(|stream| follower.wait_connected(stream));
     for number in 0..BLOCKS {
         for rank in publishing {
             let at = 4 * number as usize;
-            let hash = [1 + number];
-            let parent = number.checked_sub(1).map(|before| before + 1);
-            let tokens = &prompt(*rank)[at..at + 4];
-            let block = Stored {
-                medium: "GPU",
-                hashes: &hash,
-                parent,
-                tokens,
-                block_size: 4,
-                lora: None,
+            let mut block = Event::stored(&[number + 1], &prompt(*rank)[at..at + 4]);
+            if number > 0 {
+                block = block.after(number);
+            }
+            let batch = Batch {
+                rank: *rank,
+                ..Batch::of(&[block])
             };
-            engine.publish_of(*rank, number, &[block]);
+            engine.send(number, &batch.encode());
         }
     }
     follower.wait("everything is applied", |follower| {

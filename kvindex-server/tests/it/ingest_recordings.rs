@@ -3,7 +3,9 @@
 
 use kvindex_demo::recording::{Faults, PublisherOptions, ReplayFrames, SeqRange};
 
-use crate::ingest_rig::{LED, assert_exact, follow, play_without_unread_messages};
+use crate::ingest_rig::{
+    LED, Replay, Rig, assert_exact, follow, play_without_unread_messages, quick,
+};
 
 #[test]
 fn recordings_without_faults_are_applied_exactly() {
@@ -16,8 +18,8 @@ fn recordings_without_faults_are_applied_exactly() {
         "sglang-v0.5.14",
         "sglang-v0.5.23",
     ] {
-        for with_replay in [true, false] {
-            let (publisher, rig) = follow(case, PublisherOptions::default(), with_replay);
+        for replay in Replay::BOTH {
+            let (publisher, rig) = follow(case, PublisherOptions::default(), replay);
             publisher.play_all().unwrap();
             assert_exact(&publisher, &rig);
             let counters = rig.ingest.counters();
@@ -34,8 +36,8 @@ fn recordings_without_faults_are_applied_exactly() {
 #[test]
 fn engines_that_restart_inside_a_recording_are_followed() {
     for case in ["restart", "restart-v0.20.2"] {
-        for with_replay in [true, false] {
-            let (publisher, rig) = follow(case, PublisherOptions::default(), with_replay);
+        for replay in Replay::BOTH {
+            let (publisher, rig) = follow(case, PublisherOptions::default(), replay);
             let end = publisher.recording().records.len();
             play_without_unread_messages(&publisher, end, std::slice::from_ref(&rig.ingest));
             rig.wait("restarts", |rig| {
@@ -56,7 +58,7 @@ fn dropped_batches_are_fetched_in_both_framings() {
     for replay_frames in [ReplayFrames::Two, ReplayFrames::Three] {
         let faults = Faults {
             drop_fraction: 0.3,
-            seed: 7,
+            seed: kvindex_testkit::seed(),
             ..Faults::default()
         };
         let options = PublisherOptions {
@@ -64,7 +66,7 @@ fn dropped_batches_are_fetched_in_both_framings() {
             faults,
             ..PublisherOptions::default()
         };
-        let (publisher, rig) = follow("basic", options, true);
+        let (publisher, rig) = follow("basic", options, Replay::Used);
         publisher.play_all().unwrap();
         assert_exact(&publisher, &rig);
         assert!(publisher.stats().dropped > 10);
@@ -85,7 +87,7 @@ fn duplicate_batches_are_applied_once() {
             faults,
             ..Default::default()
         },
-        false,
+        Replay::Unused,
     );
     publisher.play_all().unwrap();
     assert_exact(&publisher, &rig);
@@ -97,14 +99,13 @@ fn duplicate_batches_are_applied_once() {
 
 #[test]
 fn a_late_subscriber_gets_everything_from_the_replay() {
-    let (publisher, rig) = follow("basic", PublisherOptions::default(), true);
+    let (publisher, rig) = follow("basic", PublisherOptions::default(), Replay::Used);
     publisher.play_all().unwrap();
     assert_exact(&publisher, &rig);
     // The same engines with a new, empty service, after the last batch was published.
-    let late = crate::ingest_rig::Rig::start(crate::ingest_rig::quick());
+    let late = Rig::start(quick());
     for engine in publisher.endpoints() {
-        let source =
-            crate::ingest_rig::subscription(engine.engine, &engine.publish, Some(&engine.replay));
+        let source = Replay::Used.subscription(engine);
         late.ingest.subscribe(source, LED).unwrap();
     }
     assert_exact(&publisher, &late);
@@ -113,8 +114,8 @@ fn a_late_subscriber_gets_everything_from_the_replay() {
 
 #[test]
 fn restarted_engine_is_followed_with_and_without_replay() {
-    for with_replay in [true, false] {
-        let (publisher, rig) = follow("basic", PublisherOptions::default(), with_replay);
+    for replay in Replay::BOTH {
+        let (publisher, rig) = follow("basic", PublisherOptions::default(), replay);
         publisher.play_until(40).unwrap();
         assert_exact(&publisher, &rig);
         publisher.restart(0).unwrap();
@@ -133,7 +134,7 @@ fn restarted_engine_is_followed_with_and_without_replay() {
 fn eight_engines_with_losses_duplicates_and_a_restart_are_exact() {
     let faults = Faults {
         drop_fraction: 0.05,
-        seed: 3,
+        seed: kvindex_testkit::seed(),
         dup: vec![SeqRange::new(2, 100..=400)],
         restart_after: vec![(4, 300)],
         ..Faults::default()
@@ -144,7 +145,7 @@ fn eight_engines_with_losses_duplicates_and_a_restart_are_exact() {
             faults,
             ..Default::default()
         },
-        true,
+        Replay::Used,
     );
     publisher.play_all().unwrap();
     assert_exact(&publisher, &rig);

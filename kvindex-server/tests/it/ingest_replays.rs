@@ -1,113 +1,80 @@
-//! Replays that never end, or return a batch only now and then. Their batches are used, and the stream continues
-//! without the missing ones.
+//! Replays that do not end properly, over real sockets. Their batches are used, and the stream continues without the
+//! missing ones. The time limits of a replay are tested with a paused clock, in `kvindex-ingest`.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::thread::JoinHandle;
-use std::time::Duration;
-
+use kvindex_ingest::IngestConfig;
 use kvindex_ingest::sequencer::SyncPhase;
+use kvindex_testkit::engine::{EventSocket, ReplaySocket};
+use kvindex_testkit::wait;
 
-use crate::ingest_bad_input::{RawEngine, removed};
-use crate::ingest_rig::{LED, Rig, impatient, subscription};
-use crate::patience::retry;
+use crate::ingest_rig::{LED, Rig, impatient, removed, subscription, without_replay_timers};
 
-/// A replay socket that answers each request with an endless series of batches, one every 20 ms.
-struct SlowReplay {
-    endpoint: String,
-    ended: Arc<AtomicBool>,
-    thread: Option<JoinHandle<()>>,
+fn follow(events: &EventSocket, replay: &ReplaySocket, config: IngestConfig) -> Rig {
+    let rig = Rig::start(config);
+    let source = subscription(0, &events.endpoint(), Some(&replay.endpoint()));
+    rig.ingest.subscribe(source, LED).unwrap();
+    events.wait_for_subscriber_blocking();
+    rig
 }
 
-impl SlowReplay {
-    /// Starts the socket. `step` is the difference between consecutive batch numbers.
-    fn start(step: u64) -> Self {
-        let socket = zmq::Context::new().socket(zmq::ROUTER).unwrap();
-        socket.set_linger(0).unwrap();
-        socket.bind("tcp://127.0.0.1:*").unwrap();
-        let endpoint = socket.get_last_endpoint().unwrap().unwrap();
-        let ended = Arc::new(AtomicBool::new(false));
-        let end = Arc::clone(&ended);
-        let thread = std::thread::spawn(move || {
-            let mut request: Option<(Vec<u8>, u64)> = None;
-            while !end.load(Ordering::Relaxed) {
-                if socket.poll(zmq::POLLIN, 20).unwrap() > 0 {
-                    let frames = socket.recv_multipart(0).unwrap();
-                    let from = u64::from_be_bytes(frames[2].as_slice().try_into().unwrap());
-                    request = Some((frames[0].clone(), from));
-                }
-                if let Some((peer, next)) = &mut request {
-                    let frames = [&peer[..], b"", &next.to_be_bytes(), &removed(1)];
-                    socket.send_multipart(frames, 0).unwrap();
-                    *next += step;
-                }
-            }
-        });
-        Self {
-            endpoint,
-            ended,
-            thread: Some(thread),
-        }
-    }
-}
-
-impl Drop for SlowReplay {
-    fn drop(&mut self) {
-        self.ended.store(true, Ordering::Relaxed);
-        self.thread.take().unwrap().join().unwrap();
-    }
-}
-
-/// Follows an engine with a slow replay socket, which then publishes batch 1000. Returns the number of used batches.
-fn assert_continues(step: u64) -> usize {
-    let (engine, endpoint) = RawEngine::bind_to("tcp://127.0.0.1:*");
-    let replay = SlowReplay::start(step);
-    let rig = Rig::start(impatient());
-    rig.ingest
-        .subscribe(subscription(0, &endpoint, Some(&replay.endpoint)), LED)
-        .unwrap();
-    rig.wait("the replay has begun", |rig| rig.view(0).next() > 0);
-    let is_live =
-        |rig: &Rig| rig.status(0).phase == SyncPhase::CaughtUp && rig.status(0).behind_ms.is_none();
-    rig.wait("the first replay is cancelled", is_live);
-    rig.wait("the live batch is applied", |rig| {
-        engine.batch(1000, &removed(2));
-        rig.view(0).next() == 1001
-    });
-    rig.wait("nothing is outstanding", is_live);
-    let view = rig.view(0);
-    assert_eq!(view.generation, 0);
-    assert!(view.lost().last() == Some(&999), "{:?}", view.lost().last());
-    view.applied()
-}
-
-#[test]
-fn endless_slow_replay_is_cancelled() {
-    // A stall longer than the replay timeout ends the replay early.
-    retry("more than 20 batches are used", || assert_continues(1) > 20);
+fn is_live_at(rig: &Rig, next: u64) -> bool {
+    let status = rig.status(0);
+    status.next.0 == next && status.phase == SyncPhase::CaughtUp && status.behind_ms.is_none()
 }
 
 #[test]
 fn endless_replay_of_one_batch_is_cancelled() {
-    assert!(assert_continues(0) > 1);
+    let events = EventSocket::start();
+    let replay = ReplaySocket::start();
+    let rig = follow(&events, &replay, impatient());
+    let mut request = None;
+    let mut repeat_until_live_at = |next: u64| {
+        wait::until_blocking(format!("the stream is live at {next}"), || {
+            if let Some(newer) = replay.take_request() {
+                request = Some(newer);
+            }
+            if let Some(request) = &request
+                && request.first == 0
+            {
+                replay.send(request, 0, &removed(1));
+            }
+            is_live_at(&rig, next)
+        });
+    };
+    repeat_until_live_at(1);
+    events.send(1000, &removed(2));
+    repeat_until_live_at(1001);
+    let view = rig.view(0);
+    assert_eq!(view.generation, 0);
+    assert_eq!(view.lost(), Vec::from_iter(1..1000));
+    assert_eq!(view.applied(), 2);
 }
 
 #[test]
-fn slow_replay_is_not_cancelled_before_its_time_limit() {
-    // A stall longer than the replay timeout ends the replay early.
-    retry("the replay still runs", || {
-        let (_engine, endpoint) = RawEngine::bind_to("tcp://127.0.0.1:*");
-        let replay = SlowReplay::start(1);
-        let rig = Rig::start(impatient());
-        rig.ingest
-            .subscribe(subscription(0, &endpoint, Some(&replay.endpoint)), LED)
-            .unwrap();
-        // Twice the pause that is allowed between two batches.
-        let pause = impatient().replay_timeout * 2;
-        rig.wait("the replay continues", |rig| {
-            rig.view(0).next() as u128 * 20 > pause.as_millis()
-        });
-        rig.status(0).phase == SyncPhase::CatchingUp
+fn batches_of_an_interrupted_replay_are_applied() {
+    let events = EventSocket::start();
+    let replay = ReplaySocket::start();
+    let rig = follow(&events, &replay, without_replay_timers());
+    rig.wait("the first replay has ended", |rig| {
+        if let Some(request) = replay.take_request() {
+            replay.finish(&request);
+        }
+        is_live_at(rig, 0)
     });
-    assert!(Duration::from_millis(20) < impatient().replay_timeout);
+    for seq in 0..5 {
+        events.send(seq, &removed(seq));
+    }
+    rig.wait_live(0, 5);
+    events.send(8, &removed(8));
+    // Each replay breaks off after batch 5. It starts with the last applied batch, which verifies the generation.
+    rig.wait("batch 8 is applied", |rig| {
+        if let Some(request) = replay.take_request() {
+            for seq in request.first..=5 {
+                replay.send(&request, seq, &removed(seq));
+            }
+            replay.send(&request, u64::MAX, b"an end marker has no payload");
+        }
+        is_live_at(rig, 9)
+    });
+    assert_eq!(rig.view(0).generation, 0);
+    assert_eq!(rig.view(0).lost(), [6, 7]);
 }

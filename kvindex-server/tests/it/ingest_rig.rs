@@ -2,9 +2,9 @@
 //! commands.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use kvindex_core::command::{Changes, GapPolicy};
@@ -12,14 +12,14 @@ use kvindex_core::engine::EngineProfile;
 use kvindex_core::hash::BlockHasher;
 use kvindex_core::ids::Registration;
 use kvindex_core::{Command, DpRank, StreamId, WorkerId};
-use kvindex_demo::recording::{Publisher, PublisherOptions, Recording};
+use kvindex_demo::recording::{EngineEndpoints, Publisher, PublisherOptions, Recording};
 use kvindex_ingest::{
     CommandSink, Ingest, IngestConfig, IngestCounters, IngestError, Rejected, Resume, StartMode,
     StreamStatus, Subscription, decode, sequencer,
 };
+use kvindex_testkit::engine::{Batch, Event};
+use kvindex_testkit::wait;
 use parking_lot::Mutex;
-
-use crate::patience::PATIENCE;
 
 /// Leads the stream from the start, with an index that has nothing of it.
 pub(crate) const LED: StartMode = StartMode::Led(None);
@@ -31,6 +31,29 @@ pub(crate) const REGISTRATION: Registration = Registration(7);
 pub(crate) const REPLAY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Replay timeout of tests that wait for it to expire.
 pub(crate) const SHORT_REPLAY_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// A time that passes in no test.
+pub(crate) const NEVER: Duration = Duration::from_secs(3600);
+
+/// Whether a subscription names the engine's replay socket.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Replay {
+    Used,
+    Unused,
+}
+
+impl Replay {
+    pub(crate) const BOTH: [Self; 2] = [Self::Used, Self::Unused];
+
+    /// Returns a subscription to a recorded engine.
+    pub(crate) fn subscription(self, engine: &EngineEndpoints) -> Subscription {
+        let replay = match self {
+            Self::Used => Some(engine.replay.as_str()),
+            Self::Unused => None,
+        };
+        subscription(engine.engine, &engine.publish, replay)
+    }
+}
 
 /// Returns a configuration with a short idle poll, so that tests with idle sockets are fast.
 pub(crate) fn quick() -> IngestConfig {
@@ -47,6 +70,20 @@ pub(crate) fn impatient() -> IngestConfig {
         replay_timeout: SHORT_REPLAY_TIMEOUT,
         ..quick()
     }
+}
+
+/// Returns a configuration with which no timer requests or ends a replay.
+pub(crate) fn without_replay_timers() -> IngestConfig {
+    IngestConfig {
+        idle_poll: NEVER,
+        replay_timeout: NEVER,
+        ..IngestConfig::default()
+    }
+}
+
+/// Returns the payload of a batch that removes one block.
+pub(crate) fn removed(hash: u64) -> Vec<u8> {
+    Batch::of(&[Event::removed(&[hash])]).encode()
 }
 
 pub(crate) fn stream_id(number: u32) -> StreamId {
@@ -191,6 +228,11 @@ impl Handle {
     pub(crate) fn counters(&self) -> &IngestCounters {
         self.ingest.statuses().counters()
     }
+
+    /// Returns true if the thread sleeps because no task has work.
+    pub(crate) fn is_parked(&self) -> bool {
+        self.runtime.metrics().worker_park_unpark_count(0) % 2 == 1
+    }
 }
 
 /// A sink that accepts all commands by a function, which runs on ingest's thread.
@@ -215,8 +257,6 @@ impl<F: Fn(Vec<Command>) + Send + Sync + 'static> CommandSink for SinkFn<F> {
 pub(crate) struct Rig {
     pub(crate) ingest: Handle,
     views: Arc<Mutex<BTreeMap<StreamId, View>>>,
-    /// Directory in `/proc` of the ingest thread that called the sink last.
-    pub(crate) thread: Arc<Mutex<PathBuf>>,
 }
 
 impl Rig {
@@ -224,11 +264,7 @@ impl Rig {
         kvindex_testkit_node::raise_open_file_limit();
         let views: Arc<Mutex<BTreeMap<StreamId, View>>> = Arc::default();
         let shared = Arc::clone(&views);
-        let thread: Arc<Mutex<PathBuf>> = Arc::default();
-        let caller = Arc::clone(&thread);
         let sink = SinkFn(move |commands: Vec<Command>| {
-            let task = std::fs::read_link("/proc/thread-self").unwrap_or_default();
-            *caller.lock() = Path::new("/proc").join(task);
             let mut views = shared.lock();
             for command in commands {
                 let stream = match &command {
@@ -242,7 +278,6 @@ impl Rig {
         Self {
             ingest: Handle::start(config, Arc::new(sink)),
             views,
-            thread,
         }
     }
 
@@ -263,26 +298,27 @@ impl Rig {
         self.ingest.status(&stream_id(number)).unwrap()
     }
 
+    /// Waits for a condition. A timeout shows the streams and the counters.
+    #[track_caller]
     pub(crate) fn wait(&self, what: &str, condition: impl Fn(&Self) -> bool) {
-        let deadline = Instant::now() + PATIENCE;
-        while !condition(self) {
-            let streams = self.ingest.statuses();
-            assert!(
-                Instant::now() < deadline,
-                "{what}: {streams:?} {:?}",
-                self.ingest.counters()
-            );
-            std::thread::sleep(Duration::from_millis(5));
-        }
+        wait::until_blocking(what, || {
+            if condition(self) {
+                Ok(())
+            } else {
+                Err((self.ingest.statuses(), self.ingest.counters()))
+            }
+        });
     }
 
     /// Waits until a stream is live and `next` is its next batch number.
+    #[track_caller]
     pub(crate) fn wait_live(&self, number: u32, next: u64) {
-        self.wait(&format!("engine {number} live at {next}"), |rig| {
-            let status = rig.status(number);
-            status.next.0 == next
-                && status.phase == sequencer::SyncPhase::CaughtUp
-                && status.behind_ms.is_none()
+        wait::until_blocking(format!("engine {number} is live at {next}"), || {
+            wait::satisfies(self.status(number), |status| {
+                status.next.0 == next
+                    && status.phase == sequencer::SyncPhase::CaughtUp
+                    && status.behind_ms.is_none()
+            })
         });
     }
 
@@ -297,8 +333,8 @@ pub(crate) fn recording(case: &str) -> Recording {
 }
 
 /// Starts recorded engines and follows them, with or without their replay sockets. Returns when all are connected.
-pub(crate) fn follow(case: &str, options: PublisherOptions, with_replay: bool) -> (Publisher, Rig) {
-    follow_with(quick(), case, options, with_replay)
+pub(crate) fn follow(case: &str, options: PublisherOptions, replay: Replay) -> (Publisher, Rig) {
+    follow_with(quick(), case, options, replay)
 }
 
 /// Like [`follow`], with another configuration.
@@ -306,17 +342,16 @@ pub(crate) fn follow_with(
     config: IngestConfig,
     case: &str,
     options: PublisherOptions,
-    with_replay: bool,
+    replay: Replay,
 ) -> (Publisher, Rig) {
     let publisher = Publisher::start(recording(case), options).unwrap();
     let rig = Rig::start(config);
     for engine in publisher.endpoints() {
-        let replay = with_replay.then_some(engine.replay.as_str());
         rig.ingest
-            .subscribe(subscription(engine.engine, &engine.publish, replay), LED)
+            .subscribe(replay.subscription(engine), LED)
             .unwrap();
     }
-    assert!(publisher.wait_for_subscribers(PATIENCE));
+    assert!(publisher.wait_for_subscribers(wait::TIMEOUT));
     for engine in publisher.endpoints() {
         rig.wait("connected", |rig| rig.is_connected(engine.engine));
     }
@@ -339,17 +374,13 @@ pub(crate) fn play_without_unread_messages(publisher: &Publisher, end: usize, se
 
 /// Waits until the services have received all published messages.
 pub(crate) fn wait_received(publisher: &Publisher, services: &[Handle]) {
-    let deadline = Instant::now() + PATIENCE;
     for service in services {
-        while service.counters().received.get() < publisher.stats().published {
-            assert!(
-                Instant::now() < deadline,
-                "{:?} {:?}",
-                publisher.stats(),
-                service.counters()
-            );
-            std::thread::sleep(Duration::from_millis(5));
-        }
+        wait::until_blocking("all published messages are received", || {
+            let published = publisher.stats().published;
+            wait::satisfies(service.counters(), |counters| {
+                counters.received.get() >= published
+            })
+        });
     }
 }
 
@@ -406,4 +437,24 @@ pub(crate) fn assert_exact(publisher: &Publisher, rig: &Rig) {
             engine.engine
         );
     }
+}
+
+/// Calls `cause`, and waits until `socket`, which belongs to `context`, reports `event`.
+pub(crate) fn wait_for_socket_event(
+    context: &zmq::Context,
+    socket: &zmq::Socket,
+    event: zmq::SocketEvent,
+    cause: impl FnOnce(),
+) {
+    socket
+        .monitor("inproc://events", event.to_raw().into())
+        .unwrap();
+    let monitor = context.socket(zmq::PAIR).unwrap();
+    monitor.connect("inproc://events").unwrap();
+    cause();
+    wait::until_blocking(format!("the socket reports {event:?}"), || {
+        monitor.recv_multipart(zmq::DONTWAIT)
+    });
+    // Ends the monitoring. An event without a receiver would block the context's I/O thread.
+    socket.monitor("inproc://unused", 0).unwrap();
 }

@@ -4,20 +4,19 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
 use kvindex_core::{Command, KvIndex, StreamId, WorkerSpec};
 use kvindex_demo::recording::{Pace, Publisher, PublisherOptions};
 use kvindex_ingest::sequencer::SyncPhase;
 use kvindex_ingest::{CommandSink, Rejected, Resume, StartMode, StreamStatus};
+use kvindex_testkit::wait;
 use parking_lot::Mutex;
 
 use crate::ingest_rig::{
-    Handle, REGISTRATION, View, play_without_unread_messages, quick, recording, stream_id,
-    subscription, truth, wait_received,
+    Handle, REGISTRATION, Replay, View, play_without_unread_messages, quick, recording, stream_id,
+    truth, wait_received,
 };
-use crate::patience::{PATIENCE, retry};
 
 /// The shared index, in place of replicated ones.
 #[derive(Default)]
@@ -61,8 +60,10 @@ impl CommandSink for SharedIndex {
     }
 
     fn position(&self, stream: &StreamId) -> Option<Resume> {
+        if self.hides_position.load(Ordering::Relaxed) {
+            return None;
+        }
         self.resume(stream)
-            .filter(|_| !self.hides_position.load(Ordering::Relaxed))
     }
 }
 
@@ -112,7 +113,7 @@ struct Fleet {
 }
 
 impl Fleet {
-    fn start(case: &str, options: PublisherOptions, services: usize, with_replay: bool) -> Self {
+    fn start(case: &str, options: PublisherOptions, services: usize, replay: Replay) -> Self {
         let options = PublisherOptions {
             subscribers: services,
             ..options
@@ -125,14 +126,14 @@ impl Fleet {
             index.apply(&Command::Register(Box::new(spec), REGISTRATION));
         }
         let services = (0..services)
-            .map(|_| Self::service(&publisher, &shared, with_replay))
+            .map(|_| Self::service(&publisher, &shared, replay))
             .collect();
         let fleet = Self {
             publisher,
             shared,
             services,
         };
-        assert!(fleet.publisher.wait_for_subscribers(PATIENCE));
+        assert!(fleet.publisher.wait_for_subscribers(wait::TIMEOUT));
         fleet.wait("connected", |fleet| {
             fleet
                 .engines()
@@ -141,11 +142,10 @@ impl Fleet {
         fleet
     }
 
-    fn service(publisher: &Publisher, shared: &Arc<SharedIndex>, with_replay: bool) -> Handle {
+    fn service(publisher: &Publisher, shared: &Arc<SharedIndex>, replay: Replay) -> Handle {
         let service = Handle::start(quick(), Arc::clone(shared));
         for engine in publisher.endpoints() {
-            let replay = with_replay.then_some(engine.replay.as_str());
-            let source = subscription(engine.engine, &engine.publish, replay);
+            let source = replay.subscription(engine);
             service.subscribe(source, StartMode::OnStandby).unwrap();
         }
         service
@@ -162,17 +162,16 @@ impl Fleet {
         self.services[service].status(&stream_id(number)).unwrap()
     }
 
+    /// Waits for a condition. A timeout shows the streams of all services.
+    #[track_caller]
     fn wait(&self, what: &str, condition: impl Fn(&Self) -> bool) {
-        let deadline = Instant::now() + PATIENCE;
-        while !condition(self) {
-            let states: Vec<_> = self
-                .services
-                .iter()
-                .map(|service| service.statuses())
-                .collect();
-            assert!(Instant::now() < deadline, "{what}: {states:?}");
-            std::thread::sleep(Duration::from_millis(5));
-        }
+        wait::until_blocking(what, || {
+            if condition(self) {
+                Ok(())
+            } else {
+                Err(Vec::from_iter(self.services.iter().map(Handle::statuses)))
+            }
+        });
     }
 
     fn lead(&self, service: usize, stream: &StreamId) {
@@ -197,9 +196,13 @@ impl Fleet {
         let records = self.publisher.recording().records.len();
         for part in 0..PARTS {
             wait_received(&self.publisher, &self.services);
+            let start = self.publisher.position();
+            let end = records * (part + 1) / PARTS;
             std::thread::scope(|scope| {
-                scope.spawn(|| self.play_until(records * (part + 1) / PARTS));
-                std::thread::sleep(Duration::from_millis(5));
+                scope.spawn(|| self.play_until(end));
+                wait::until_blocking("a part is being played", || {
+                    self.publisher.position() >= start + (end - start) / 4
+                });
                 meanwhile(part);
             });
         }
@@ -247,12 +250,11 @@ impl Fleet {
         }
     }
 
-    fn lead_again(&self, leader: usize) -> usize {
+    fn lead_again(&self, leader: usize) {
         let fell_back = std::mem::take(&mut *self.shared.fell_back.lock());
-        fell_back
-            .iter()
-            .for_each(|stream| self.lead(leader, stream));
-        fell_back.len()
+        for stream in &fell_back {
+            self.lead(leader, stream);
+        }
     }
 
     /// Asserts that new generations started only after engine restarts. A run without applied batches needs none.
@@ -277,8 +279,8 @@ fn slowly() -> PublisherOptions {
 
 #[test]
 fn leadership_moves_between_two_services_and_no_event_is_lost() {
-    for with_replay in [false, true] {
-        let fleet = Fleet::start("conv-a", slowly(), 2, with_replay);
+    for replay in Replay::BOTH {
+        let fleet = Fleet::start("conv-a", slowly(), 2, replay);
         fleet.lead_all(0);
         let mut leader = 0;
         fleet.play(|_| {
@@ -292,7 +294,7 @@ fn leadership_moves_between_two_services_and_no_event_is_lost() {
 
 #[test]
 fn standby_takes_over_from_a_stopped_service_without_loss() {
-    let mut fleet = Fleet::start("conv-a", slowly(), 2, false);
+    let mut fleet = Fleet::start("conv-a", slowly(), 2, Replay::Unused);
     fleet.lead_all(0);
     let records = fleet.publisher.recording().records.len();
     fleet.play_until(records / 2);
@@ -307,27 +309,23 @@ fn standby_takes_over_from_a_stopped_service_without_loss() {
 
 #[test]
 fn commands_rejected_by_the_sink_are_sent_again() {
-    for with_replay in [false, true] {
-        // A stalled sink gets fewer calls, so it rejects fewer.
-        retry("more than 10 streams fall back", || {
-            let fleet = Fleet::start("conv-a", slowly(), 1, with_replay);
-            fleet.lead_all(0);
-            let mut fell_back = 0;
-            fleet.play(|round| {
-                fell_back += fleet.lead_again(0);
-                fleet.shared.refusals.store(round % 3, Ordering::Relaxed);
-            });
-            fleet.shared.refusals.store(0, Ordering::Relaxed);
-            fleet.assert_exact(0);
-            fleet.assert_generations_follow_restarts();
-            fell_back > 10
+    for replay in Replay::BOTH {
+        let fleet = Fleet::start("conv-a", slowly(), 1, replay);
+        fleet.lead_all(0);
+        // The refusals add up, so all of them happen before the next part's commands are taken, also after a stall.
+        fleet.play(|part| {
+            fleet.lead_again(0);
+            fleet.shared.refusals.fetch_add(part % 3, Ordering::Relaxed);
         });
+        fleet.assert_exact(0);
+        fleet.assert_generations_follow_restarts();
+        assert!(fleet.services[0].counters().fallen_back.get() > 10);
     }
 }
 
 #[test]
 fn waiting_commands_do_not_delay_other_streams() {
-    let fleet = Fleet::start("conv-a", PublisherOptions::default(), 1, false);
+    let fleet = Fleet::start("conv-a", PublisherOptions::default(), 1, Replay::Unused);
     let blocked = fleet.shared.engine_0.blocking_lock();
     fleet.lead_all(0);
     fleet.play_until(fleet.publisher.recording().records.len());
@@ -356,8 +354,8 @@ fn waiting_commands_do_not_delay_other_streams() {
 
 #[test]
 fn engines_that_restart_while_leadership_moves_are_followed() {
-    for with_replay in [false, true] {
-        let fleet = Fleet::start("restart", slowly(), 2, with_replay);
+    for replay in Replay::BOTH {
+        let fleet = Fleet::start("restart", slowly(), 2, replay);
         fleet.lead_all(0);
         let mut leader = 0;
         fleet.play(|_| {
@@ -372,7 +370,7 @@ fn engines_that_restart_while_leadership_moves_are_followed() {
 
 #[test]
 fn standby_reports_how_far_the_index_is_behind() {
-    let fleet = Fleet::start("basic", PublisherOptions::default(), 2, false);
+    let fleet = Fleet::start("basic", PublisherOptions::default(), 2, Replay::Unused);
     assert_eq!(
         fleet.status(1, 0).phase,
         SyncPhase::Unverified,

@@ -2,15 +2,15 @@
 //! have restarted meanwhile.
 
 use std::io::{Read, Write};
-use std::net::{Shutdown, TcpListener, TcpStream};
+use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::Arc;
 
 use kvindex_core::ids::Generation;
 use kvindex_core::{BatchSeq, Query};
 use kvindex_server::node::TrustState;
+use kvindex_testkit::engine::{Event, EventSocket};
 use parking_lot::Mutex;
 
-use crate::compat_rig::{Engine, Stored};
 use crate::ingest_node::{Follower, worker};
 use crate::ingest_rig::recording;
 
@@ -21,25 +21,15 @@ fn follow(endpoint: &str) -> Follower {
     follower
 }
 
-/// Publishes a batch with the first `blocks` blocks of a prompt.
-fn publish(engine: &mut Engine, prompt: &[u32], blocks: usize) {
-    let hashes: Vec<u64> = prompt
+/// Returns an event that stores the first `blocks` blocks of a prompt.
+fn stored(prompt: &[u32], blocks: usize) -> Event {
+    let tokens = &prompt[..4 * blocks];
+    let hashes: Vec<u64> = tokens
         .iter()
         .step_by(4)
-        .take(blocks)
         .map(|token| u64::from(*token))
         .collect();
-    let tokens = &prompt[..4 * blocks];
-    let medium = "GPU";
-    let hashes = &hashes[..];
-    engine.publish(&[Stored {
-        medium,
-        hashes,
-        parent: None,
-        tokens,
-        block_size: 4,
-        lora: None,
-    }]);
+    Event::stored(&hashes, tokens)
 }
 
 fn matched(follower: &Follower, prompt: &[u32]) -> usize {
@@ -70,16 +60,14 @@ fn restarted_engine_is_suspect_and_its_old_blocks_are_removed() {
     let new: Vec<u32> = (200..216).collect();
     for first_received in [0, 1, 2, 3, 7] {
         for prompt in [&old, &new] {
-            let mut engine = Engine::start(0);
-            let endpoint = engine.endpoint.clone();
-            let follower = follow(&endpoint);
-            engine.wait_for_listener();
-            publish(&mut engine, &old, 2);
-            publish(&mut engine, &old, 4);
+            let engine = EventSocket::start();
+            let follower = follow(&engine.endpoint());
+            engine.wait_for_subscriber_blocking();
+            engine.publish(&[stored(&old, 2)]);
+            engine.publish(&[stored(&old, 4)]);
             wait_for(&follower, 1, TrustState::Live);
-            drop(engine);
-            let mut engine = Engine::start_at(&endpoint, 0);
-            engine.wait_for_listener();
+            engine.restart();
+            engine.wait_for_subscriber_blocking();
             follower.wait("suspect", |follower| {
                 follower.trust(0).reason.contains("may have restarted")
             });
@@ -87,8 +75,7 @@ fn restarted_engine_is_suspect_and_its_old_blocks_are_removed() {
                 (follower.trust(0).state, matched(&follower, &old)),
                 (TrustState::Suspect, 16)
             );
-            engine.next = first_received;
-            publish(&mut engine, prompt, 1);
+            engine.publish_as(first_received, &[stored(prompt, 1)]);
             let state = if first_received == 0 {
                 TrustState::Live
             } else {
@@ -112,8 +99,7 @@ struct Proxy {
 }
 
 impl Proxy {
-    fn to(engine: &str) -> Self {
-        let engine = engine.strip_prefix("tcp://").unwrap().to_owned();
+    fn to(engine: SocketAddr) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let endpoint = format!("tcp://{}", listener.local_addr().unwrap());
         let open: Arc<Mutex<Vec<TcpStream>>> = Arc::default();
@@ -121,7 +107,7 @@ impl Proxy {
         std::thread::spawn(move || {
             for theirs in listener.incoming() {
                 let theirs = theirs.unwrap();
-                let ours = TcpStream::connect(&engine).unwrap();
+                let ours = TcpStream::connect(engine).unwrap();
                 for (from, to) in [(&theirs, &ours), (&ours, &theirs)] {
                     let mut from = from.try_clone().unwrap();
                     let mut to = to.try_clone().unwrap();
@@ -152,16 +138,16 @@ impl Proxy {
 fn reconnected_engine_is_live_again_with_its_next_batch() {
     const BATCHES: u64 = 30_000;
     let prompt: Vec<u32> = (100..116).collect();
-    let mut engine = Engine::start(0);
-    let proxy = Proxy::to(&engine.endpoint);
+    let engine = EventSocket::start();
+    let proxy = Proxy::to(engine.address());
     let follower = follow(&proxy.endpoint);
-    engine.wait_for_listener();
-    publish(&mut engine, &prompt, 4);
+    engine.wait_for_subscriber_blocking();
+    engine.publish(&[stored(&prompt, 4)]);
     // A restarted engine could not have sent that many batches by the time the next one is received.
     (1..BATCHES).for_each(|_| engine.publish(&[]));
     wait_for(&follower, BATCHES - 1, TrustState::Live);
     proxy.cut();
-    engine.wait_for_listener();
+    engine.wait_for_subscriber_blocking();
     follower.wait("suspect", |follower| {
         follower.trust(0).reason.contains("may have restarted")
     });

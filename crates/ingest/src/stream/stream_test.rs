@@ -208,6 +208,15 @@ impl Rig {
         script.reader.take().into_iter().for_each(Waker::wake);
     }
 
+    /// Adds a batch to the running replay.
+    fn replay(&self, seq: u64) {
+        let script = &mut *self.engine.0.lock();
+        script
+            .replayed
+            .push_back(ReplayMessage::Batch(seq, EMPTY_BATCH.into()));
+        script.reader.take().into_iter().for_each(Waker::wake);
+    }
+
     fn reconnect(&self) {
         let script = &mut *self.engine.0.lock();
         script
@@ -260,6 +269,64 @@ async fn unanswered_replay_fails_and_is_requested_again() {
     rig.engine.0.lock().answers_replays = true;
     sleep(20 * SECOND).await;
     rig.assert_complete();
+}
+
+#[tokio::test(start_paused = true)]
+async fn replay_without_end_marker_fails_and_keeps_its_batches() {
+    let rig = Rig::start(3, Duration::ZERO);
+    rig.engine.0.lock().withholds_end = true;
+    sleep(IngestConfig::default().replay_timeout + SECOND / 10).await;
+    assert_eq!(rig.counters().replays_failed.get(), 1);
+    // A replay that made progress is repeated once more.
+    sleep(IngestConfig::default().replay_timeout).await;
+    rig.assert_complete();
+}
+
+#[tokio::test(start_paused = true)]
+async fn replay_that_falls_silent_loses_only_the_remaining_batches() {
+    let rig = Rig::start(5, Duration::ZERO);
+    sleep(SECOND).await;
+    rig.engine.0.lock().answers_replays = false;
+    rig.engine.0.lock().published = 8;
+    rig.publish();
+    sleep(SECOND / 10).await;
+    // Batch 4 verifies the generation.
+    rig.replay(4);
+    rig.replay(5);
+    sleep(10 * SECOND).await;
+    let position = rig.sink.position(&rig.stream).unwrap();
+    assert_eq!(position.generation.0, 0);
+    assert_eq!(position.applied, Some(BatchSeq(8)));
+    assert_eq!(rig.counters().gap_batches.get(), 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn endless_slow_replay_is_cancelled_at_its_time_limit() {
+    let pause = IngestConfig::default().replay_timeout / 2;
+    let rig = Rig::start(0, Duration::ZERO);
+    rig.engine.0.lock().answers_replays = false;
+    sleep(pause / 2).await;
+    let mut replayed = 0;
+    while rig.counters().replays_failed.get() == 0 && replayed < 100 {
+        if replayed > 0 {
+            assert_eq!(rig.status().phase, SyncPhase::CatchingUp);
+        }
+        rig.replay(replayed);
+        replayed += 1;
+        sleep(pause).await;
+    }
+    // The limit is ten timeouts, and the stream notices it when the next batch or tick comes.
+    assert!((20..=21).contains(&replayed), "{replayed} batches");
+    assert_eq!(rig.counters().applied.get(), replayed);
+    assert_eq!(rig.status().phase, SyncPhase::CaughtUp);
+
+    rig.engine.0.lock().published = 1000;
+    rig.publish();
+    sleep(10 * SECOND).await;
+    let position = rig.sink.position(&rig.stream).unwrap();
+    assert_eq!(position.generation.0, 0);
+    assert_eq!(position.applied, Some(BatchSeq(1000)));
+    assert_eq!(rig.counters().gap_batches.get(), 1000 - replayed);
 }
 
 #[tokio::test(start_paused = true)]

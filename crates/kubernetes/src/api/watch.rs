@@ -304,3 +304,24 @@ fn backoff(failing: Duration, min: Duration) -> Duration {
     let delay = (failing / 4).max(min).min(MAX_BACKOFF);
     delay.mul_f64(1.0 - 0.25 * fastrand::f64())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn backoff_grows_with_the_duration_of_the_failure() {
+        let min = Duration::from_millis(500);
+        for (failing, longest) in [
+            (Duration::ZERO, min),
+            (min * 8, min * 2),
+            (MAX_BACKOFF * 8, MAX_BACKOFF),
+        ] {
+            let pause = backoff(failing, min);
+            assert!(
+                (longest * 3 / 4..=longest).contains(&pause),
+                "{failing:?}: {pause:?}"
+            );
+        }
+    }
+}

@@ -1,16 +1,17 @@
 //! The conductor's format in JSON and MessagePack: cumulative counts, and errors with their location.
 
 use kvindex_server::config::MooncakeJson;
+use kvindex_testkit::engine::{Event, EventSocket};
 use kvindex_testkit_node::TestNode;
 use serde_json::{Value, json};
 
-use super::{query, registered, registration, stored};
-use crate::compat_rig::{Engine, call, keys, server, until};
+use super::{query, registered, registration};
+use crate::compat_rig::{Dialects, keys, msgpack, server, wait_for_answer};
 
 const MSGPACK: &str = "application/msgpack";
 
 /// Returns a registration with the fields that the conductor requires.
-fn conducted(engine: &Engine, instance: &str, rank: u32, block_size: u32) -> Value {
+fn conducted(engine: &EventSocket, instance: &str, rank: u32, block_size: u32) -> Value {
     let mut body = registration(engine, instance, rank, block_size);
     body["hash_profile"] = json!({"strategy": "vllm_v1", "algorithm": "sha256_cbor", "python_hash_seed": "0",
         "index_projection": "low64_be"});
@@ -19,18 +20,18 @@ fn conducted(engine: &Engine, instance: &str, rank: u32, block_size: u32) -> Val
 
 /// Starts a server with blocks of 16 tokens, as in the conductor's own test: two on the GPU, one on the CPU, one on
 /// disk.
-async fn conducted_server() -> (TestNode, Vec<Engine>, Vec<u32>) {
-    let server = server(Some(MooncakeJson::Conductor), false).await;
-    let mut engines = vec![Engine::start(0), Engine::start(1)];
+async fn conducted_server() -> (TestNode, Vec<EventSocket>, Vec<u32>) {
+    let server = server(Dialects::Mooncake(MooncakeJson::Conductor)).await;
+    let engines = vec![EventSocket::start(), EventSocket::start().with_rank(1)];
     for rank in 0..2 {
         let engine = &engines[rank as usize];
         registered(&server, engine, &conducted(engine, "vllm-1", rank, 16)).await;
     }
     let tokens: Vec<u32> = (0..64).collect();
     engines[0].publish(&[
-        stored("GPU", &[1, 2], None, &tokens[..32]),
-        stored("CPU", &[3], Some(2), &tokens[32..48]),
-        stored("DISK", &[4], Some(3), &tokens[48..]),
+        Event::stored(&[1, 2], &tokens[..32]),
+        Event::stored(&[3], &tokens[32..48]).after(2).on("CPU"),
+        Event::stored(&[4], &tokens[48..]).after(3).on("DISK"),
     ]);
     (server, engines, tokens)
 }
@@ -45,7 +46,7 @@ fn conducted_answer() -> Value {
 #[tokio::test(flavor = "multi_thread")]
 async fn conductor_counts_cumulatively_in_json_and_msgpack() {
     let (server, _engines, tokens) = conducted_server().await;
-    until(&server, "/query", &query(&tokens, 16), &conducted_answer()).await;
+    wait_for_answer(&server, "/query", &query(&tokens, 16), &conducted_answer()).await;
     // The same query in MessagePack, with tokens as a list of numbers and as little-endian bytes, which `Value` cannot
     // express.
     let list = rmp_serde::to_vec_named(&query(&tokens, 16)).unwrap();
@@ -71,9 +72,15 @@ async fn conductor_counts_cumulatively_in_json_and_msgpack() {
     rmp::encode::write_str(&mut packed, "block_size").unwrap();
     rmp::encode::write_uint(&mut packed, 16).unwrap();
     for body in [list, packed] {
-        let reply = call(&server, "POST", "/query", (MSGPACK, ""), body).await;
-        assert_eq!((reply.status, reply.content_type.as_str()), (200, MSGPACK));
-        assert_eq!(reply.msgpack(), conducted_answer());
+        let reply = server
+            .request("POST", "/query")
+            .header("content-type", MSGPACK)
+            .body(body)
+            .send()
+            .await;
+        assert_eq!(reply.status, 200);
+        assert_eq!(reply.header("content-type"), Some(MSGPACK));
+        assert_eq!(msgpack(&reply), conducted_answer());
     }
     // Unknown names and contexts give an empty answer.
     for (name, value) in [
@@ -99,36 +106,34 @@ async fn conductor_counts_cumulatively_in_json_and_msgpack() {
     let zeros = json!({"instances": {"vllm-1": {"longest_matched": 0, "gpu": 0, "dp": {"0": 0, "1": 0},
         "cpu": 0, "disk": 0, "rank_matches": {"0": {"gpu": 0, "cpu": 0, "disk": 0},
             "1": {"gpu": 0, "cpu": 0, "disk": 0}}}}});
-    until(&server, "/query", &query(&[], 16), &zeros).await;
+    wait_for_answer(&server, "/query", &query(&[], 16), &zeros).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn conductor_accepts_the_proxys_calls_in_msgpack() {
-    let server = server(Some(MooncakeJson::Conductor), false).await;
-    let mut engine = Engine::start(0);
+    let server = server(Dialects::Mooncake(MooncakeJson::Conductor)).await;
+    let engine = EventSocket::start();
     let post = async |path: &'static str, body: Value| {
-        let reply = call(
-            &server,
-            "POST",
-            path,
-            (MSGPACK, ""),
-            rmp_serde::to_vec_named(&body).unwrap(),
-        )
-        .await;
-        assert_eq!(reply.content_type, MSGPACK, "{path}");
-        (reply.status, reply.msgpack())
+        let reply = server
+            .request("POST", path)
+            .header("content-type", MSGPACK)
+            .body(rmp_serde::to_vec_named(&body).unwrap())
+            .send()
+            .await;
+        assert_eq!(reply.header("content-type"), Some(MSGPACK), "{path}");
+        (reply.status, msgpack(&reply))
     };
     let mut body = conducted(&engine, "p0", 0, 16);
     body["tenant_id"] = "".into();
     body["lora_name"] = "".into();
     let wanted = json!({"status": "registered successfully", "instance_id": "p0"});
     assert_eq!(post("/register", body.clone()).await, (200, wanted));
-    engine.wait_for_listener();
+    engine.wait_for_subscriber().await;
     let tokens: Vec<u32> = (0..16).collect();
-    engine.publish(&[stored("GPU", &[1], None, &tokens)]);
+    engine.publish(&[Event::stored(&[1], &tokens)]);
     let wanted = json!({"instances": {"p0": {"longest_matched": 16, "gpu": 16, "dp": {"0": 16}, "cpu": 16,
         "disk": 16, "rank_matches": {"0": {"gpu": 16, "cpu": 16, "disk": 16}}}}});
-    until(&server, "/query", &query(&tokens, 16), &wanted).await;
+    wait_for_answer(&server, "/query", &query(&tokens, 16), &wanted).await;
     let question = json!({"model": "llama", "block_size": 16, "token_ids": tokens, "tenant_id": "default",
         "lora_name": "", "cache_salt": null});
     assert_eq!(post("/query", question).await, (200, wanted));
@@ -149,8 +154,12 @@ async fn conductor_accepts_the_proxys_calls_in_msgpack() {
         (400, (&json!("invalid_registration"), &json!("endpoint"))),
         "{refused}"
     );
-    let reply = call(&server, "GET", "/services", (MSGPACK, ""), Vec::new()).await;
-    let services = reply.msgpack();
+    let reply = server
+        .request("GET", "/services")
+        .header("content-type", MSGPACK)
+        .send()
+        .await;
+    let services = msgpack(&reply);
     assert_eq!(
         keys(&services["services"][0]),
         [
@@ -167,9 +176,12 @@ async fn conductor_accepts_the_proxys_calls_in_msgpack() {
             "Type"
         ]
     );
-    let view = call(&server, "GET", "/global_view", (MSGPACK, ""), Vec::new())
-        .await
-        .msgpack();
+    let reply = server
+        .request("GET", "/global_view")
+        .header("content-type", MSGPACK)
+        .send()
+        .await;
+    let view = msgpack(&reply);
     assert_eq!(view["context_count"], 1);
     let context = &view["contexts"][0];
     assert_eq!(
@@ -189,8 +201,8 @@ async fn conductor_accepts_the_proxys_calls_in_msgpack() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn conductor_rejects_invalid_requests_with_reason_and_field() {
-    let server = server(Some(MooncakeJson::Conductor), false).await;
-    let engine = Engine::start(0);
+    let server = server(Dialects::Mooncake(MooncakeJson::Conductor)).await;
+    let engine = EventSocket::start();
     let with = |name: &str, value: Value| {
         let mut body = conducted(&engine, "a", 0, 16);
         body[name] = value;
@@ -303,9 +315,14 @@ async fn conductor_rejects_invalid_requests_with_reason_and_field() {
         ("text/csv", b"{}".to_vec(), "unsupported_content_type"),
     ];
     for (content_type, body, reason) in reasons {
-        let reply = call(&server, "POST", "/query", (content_type, ""), body).await;
+        let reply = server
+            .request("POST", "/query")
+            .header("content-type", content_type)
+            .body(body)
+            .send()
+            .await;
         let answer = if content_type == MSGPACK {
-            reply.msgpack()
+            msgpack(&reply)
         } else {
             reply.json()
         };
@@ -328,8 +345,13 @@ async fn conductor_rejects_invalid_requests_with_reason_and_field() {
             _ => rmp::encode::write_bin(&mut odd, &[1, 2, 3]).unwrap(),
         }
     }
-    let reply = call(&server, "POST", "/query", (MSGPACK, ""), odd).await;
-    let answer = reply.msgpack();
+    let reply = server
+        .request("POST", "/query")
+        .header("content-type", MSGPACK)
+        .body(odd)
+        .send()
+        .await;
+    let answer = msgpack(&reply);
     assert_eq!(
         (reply.status, &answer["field"]),
         (400, &json!("token_ids")),

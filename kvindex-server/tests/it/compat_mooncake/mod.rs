@@ -4,18 +4,22 @@
 mod conductor;
 mod rfc;
 
+use kvindex_testkit::engine::EventSocket;
 use kvindex_testkit_node::TestNode;
 use serde_json::{Value, json};
 
-use crate::compat_rig::{Engine, Stored};
-
-pub(super) fn registration(engine: &Engine, instance: &str, rank: u32, block_size: u32) -> Value {
-    json!({"endpoint": engine.endpoint, "type": "vLLM", "modelname": "llama", "instance_id": instance,
+pub(super) fn registration(
+    engine: &EventSocket,
+    instance: &str,
+    rank: u32,
+    block_size: u32,
+) -> Value {
+    json!({"endpoint": engine.endpoint(), "type": "vLLM", "modelname": "llama", "instance_id": instance,
         "block_size": block_size, "dp_rank": rank})
 }
 
 /// Registers a new rank and waits until the node has subscribed to it.
-pub(super) async fn registered(server: &TestNode, engine: &Engine, body: &Value) {
+pub(super) async fn registered(server: &TestNode, engine: &EventSocket, body: &Value) {
     let (status, answer) = server.post("/register", body).await;
     let instance = &body["instance_id"];
     assert_eq!(
@@ -25,24 +29,7 @@ pub(super) async fn registered(server: &TestNode, engine: &Engine, body: &Value)
             json!({"status": "registered successfully", "instance_id": instance})
         )
     );
-    engine.wait_for_listener();
-}
-
-pub(super) fn stored<'a>(
-    medium: &'a str,
-    hashes: &'a [u64],
-    parent: Option<u64>,
-    tokens: &'a [u32],
-) -> Stored<'a> {
-    let block_size = u32::try_from(tokens.len() / hashes.len()).unwrap();
-    Stored {
-        medium,
-        hashes,
-        parent,
-        tokens,
-        block_size,
-        lora: None,
-    }
+    engine.wait_for_subscriber().await;
 }
 
 pub(super) fn query(tokens: &[u32], block_size: u32) -> Value {

@@ -3,17 +3,18 @@
 use kvindex_core::SequenceHash;
 use kvindex_core::hash::BlockHasher;
 use kvindex_server::config::MooncakeJson;
+use kvindex_testkit::engine::{Event, EventSocket};
 use kvindex_testkit_node::TestNode;
 use serde_json::{Value, json};
 
-use super::{query, registered, registration, stored};
-use crate::compat_rig::{Engine, Stored, call, keys, server, server_with, until};
+use super::{query, registered, registration};
+use crate::compat_rig::{Dialects, keys, server, server_with, wait_for_answer};
 
 /// Starts a server with blocks of two tokens as in the documents' worked example: H1 on GPU (both ranks), CPU and DISK;
 /// H2 on GPU (rank 0) and CPU; H3 on DISK. Blocks without a rank in the example belong to rank 0.
-async fn worked_example() -> (TestNode, Vec<Engine>) {
-    let server = server(Some(MooncakeJson::Rfc), false).await;
-    let mut engines = vec![Engine::start(0), Engine::start(1)];
+async fn worked_example() -> (TestNode, Vec<EventSocket>) {
+    let server = server(Dialects::Mooncake(MooncakeJson::Rfc)).await;
+    let engines = vec![EventSocket::start(), EventSocket::start().with_rank(1)];
     registered(
         &server,
         &engines[0],
@@ -27,14 +28,14 @@ async fn worked_example() -> (TestNode, Vec<Engine>) {
     )
     .await;
     engines[0].publish(&[
-        stored("GPU", &[1, 2], None, &[1, 2, 3, 4]),
+        Event::stored(&[1, 2], &[1, 2, 3, 4]),
         // Stored one by one: blocks that an offload tier receives together are treated as a chunk.
-        stored("CPU", &[1], None, &[1, 2]),
-        stored("CPU", &[2], Some(1), &[3, 4]),
-        stored("DISK", &[1], None, &[1, 2]),
-        stored("DISK", &[3], Some(2), &[5, 6]),
+        Event::stored(&[1], &[1, 2]).on("CPU"),
+        Event::stored(&[2], &[3, 4]).after(1).on("CPU"),
+        Event::stored(&[1], &[1, 2]).on("DISK"),
+        Event::stored(&[3], &[5, 6]).after(2).on("DISK"),
     ]);
-    engines[1].publish(&[stored("GPU", &[1], None, &[1, 2])]);
+    engines[1].publish(&[Event::stored(&[1], &[1, 2])]);
     (server, engines)
 }
 
@@ -46,7 +47,7 @@ fn worked_answer() -> Value {
 #[tokio::test(flavor = "multi_thread")]
 async fn rfc_counts_match_the_documented_example() {
     let (server, _engines) = worked_example().await;
-    until(
+    wait_for_answer(
         &server,
         "/query",
         &query(&[1, 2, 3, 4, 5, 6], 2),
@@ -55,47 +56,46 @@ async fn rfc_counts_match_the_documented_example() {
     .await;
     // A partial last block is not counted, and the response includes its trust level.
     let partial = query(&[1, 2, 3, 4, 5, 6, 7], 2);
-    until(&server, "/query", &partial, &worked_answer()).await;
-    let reply = call(
-        &server,
-        "POST",
-        "/query",
-        ("application/json", ""),
-        partial.to_string().into(),
-    )
-    .await;
-    assert_eq!((reply.status, reply.trust.as_str()), (200, "live"));
+    wait_for_answer(&server, "/query", &partial, &worked_answer()).await;
+    let reply = server
+        .request("POST", "/query")
+        .header("content-type", "application/json")
+        .body(partial.to_string())
+        .send()
+        .await;
+    assert_eq!(reply.status, 200);
+    assert_eq!(reply.header("x-kvindex-trust"), Some("live"));
     // A shorter prompt, and one without a match: the instance is listed with zeros and without ranks.
     let one = json!({"default": {"vllm-1":
         {"longest_matched": 2, "GPU": 2, "DP": {"0": 2, "1": 2}, "CPU": 2, "DISK": 2}}});
-    until(&server, "/query", &query(&[1, 2, 9], 2), &one).await;
+    wait_for_answer(&server, "/query", &query(&[1, 2, 9], 2), &one).await;
     let none = json!({"default": {"vllm-1": {"longest_matched": 0, "GPU": 0, "DP": {}, "CPU": 0, "DISK": 0}}});
     for prompt in [&[9, 9][..], &[1], &[]] {
-        until(&server, "/query", &query(prompt, 2), &none).await;
+        wait_for_answer(&server, "/query", &query(prompt, 2), &none).await;
     }
     // Another block size, model or tenant is another context.
-    until(&server, "/query", &query(&[1, 2, 3, 4], 4), &json!({})).await;
+    wait_for_answer(&server, "/query", &query(&[1, 2, 3, 4], 4), &json!({})).await;
     let other = json!({"model": "other", "token_ids": [1, 2], "block_size": 2});
-    until(&server, "/query", &other, &json!({})).await;
+    wait_for_answer(&server, "/query", &other, &json!({})).await;
     let tenant = json!({"model": "llama", "token_ids": [1, 2], "block_size": 2, "tenant_id": "t"});
-    until(&server, "/query", &tenant, &json!({})).await;
+    wait_for_answer(&server, "/query", &tenant, &json!({})).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn rfc_queries_one_instance_and_by_hash() {
     let (server, _engines) = worked_example().await;
     let prompt = [1, 2, 3, 4, 5, 6];
-    until(&server, "/query", &query(&prompt, 2), &worked_answer()).await;
+    wait_for_answer(&server, "/query", &query(&prompt, 2), &worked_answer()).await;
     let mut named = query(&prompt, 2);
     named["instance_id"] = "vllm-1".into();
-    until(&server, "/query", &named, &worked_answer()).await;
+    wait_for_answer(&server, "/query", &named, &worked_answer()).await;
     named["instance_id"] = "nobody".into();
     let no_match = json!({"default": {"nobody": {"longest_matched": 0, "GPU": 0, "DP": {}, "CPU": 0, "DISK": 0}}});
-    until(&server, "/query", &named, &no_match).await;
+    wait_for_answer(&server, "/query", &named, &no_match).await;
     // Null values are treated as missing.
     let nulls = json!({"model": "llama", "token_ids": prompt, "block_size": 2, "tenant_id": null,
         "lora_name": null, "lora_id": -1, "cache_salt": null, "instance_id": null, "what_is_this": [1]});
-    until(&server, "/query", &nulls, &worked_answer()).await;
+    wait_for_answer(&server, "/query", &nulls, &worked_answer()).await;
     let mut hasher = BlockHasher::new();
     let mut parent = None;
     let mut hashes = Vec::new();
@@ -107,7 +107,7 @@ async fn rfc_queries_one_instance_and_by_hash() {
     for name in ["seq_hashes", "block_hash"] {
         let mut by_hash = json!({"model": "llama", "block_size": 2});
         by_hash[name] = json!(hashes);
-        until(&server, "/query_by_hash", &by_hash, &worked_answer()).await;
+        wait_for_answer(&server, "/query_by_hash", &by_hash, &worked_answer()).await;
     }
     let (status, answer) = server
         .post(
@@ -123,13 +123,10 @@ async fn rfc_queries_one_instance_and_by_hash() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn rfc_matches_only_the_same_adapter_and_salt() {
-    let server = server(Some(MooncakeJson::Rfc), false).await;
-    let mut engine = Engine::start(0);
+    let server = server(Dialects::Mooncake(MooncakeJson::Rfc)).await;
+    let engine = EventSocket::start();
     registered(&server, &engine, &registration(&engine, "a", 0, 2)).await;
-    engine.publish(&[Stored {
-        lora: Some("fr"),
-        ..stored("GPU", &[1], None, &[1, 2])
-    }]);
+    engine.publish(&[Event::stored(&[1], &[1, 2]).with_adapter("fr")]);
     let answer = |tokens: u64| {
         let ranks = if tokens > 0 {
             json!({"0": tokens})
@@ -140,16 +137,16 @@ async fn rfc_matches_only_the_same_adapter_and_salt() {
     };
     let mut question = query(&[1, 2], 2);
     question["lora_name"] = "fr".into();
-    until(&server, "/query", &question, &answer(2)).await;
+    wait_for_answer(&server, "/query", &question, &answer(2)).await;
     question["cache_salt"] = "pepper".into();
-    until(&server, "/query", &question, &answer(0)).await;
-    until(&server, "/query", &query(&[1, 2], 2), &answer(0)).await;
+    wait_for_answer(&server, "/query", &question, &answer(0)).await;
+    wait_for_answer(&server, "/query", &query(&[1, 2], 2), &answer(0)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn rfc_registers_lists_and_unregisters_an_instance() {
-    let server = server(Some(MooncakeJson::Rfc), false).await;
-    let engine = Engine::start(0);
+    let server = server(Dialects::Mooncake(MooncakeJson::Rfc)).await;
+    let engine = EventSocket::start();
     let body = registration(&engine, "a", 3, 16);
     registered(&server, &engine, &body).await;
     // An identical registration is accepted; a different definition is a conflict.
@@ -163,7 +160,7 @@ async fn rfc_registers_lists_and_unregisters_an_instance() {
     let services: Value = serde_json::from_str(&services).unwrap();
     assert_eq!(
         services,
-        json!({"count": 1, "services": [{"Endpoint": engine.endpoint, "ReplayEndpoint": "", "Type": "vLLM",
+        json!({"count": 1, "services": [{"Endpoint": engine.endpoint(), "ReplayEndpoint": "", "Type": "vLLM",
             "ModelName": "llama", "LoraName": "", "TenantID": "default", "InstanceID": "a", "BlockSize": 16,
             "DPRank": 3, "AdditionalSalt": ""}]})
     );
@@ -189,7 +186,7 @@ async fn rfc_registers_lists_and_unregisters_an_instance() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn dialects_cannot_unregister_native_workers() {
-    let mut server = server(Some(MooncakeJson::Rfc), true).await;
+    let mut server = server(Dialects::Both).await;
     // A native worker whose name looks like rank 0 of an instance is not treated as one.
     server.register("default/7/0").await;
     let mooncakes = json!({"instance_id": "7", "dp_rank": 0});
@@ -206,8 +203,8 @@ async fn dialects_cannot_unregister_native_workers() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn rfc_rejects_invalid_requests_with_the_documented_codes() {
-    let server = server(Some(MooncakeJson::Rfc), false).await;
-    let engine = Engine::start(0);
+    let server = server(Dialects::Mooncake(MooncakeJson::Rfc)).await;
+    let engine = EventSocket::start();
     let with = |name: &str, value: Value| {
         let mut body = registration(&engine, "a", 0, 16);
         body[name] = value;
@@ -307,7 +304,7 @@ async fn dialects_are_off_by_default_and_have_limits() {
     for path in ["/services", "/global_view", "/workers", "/health"] {
         assert_eq!(off.http("GET", path, "").await.0, 404, "{path}");
     }
-    let small = server_with(Some(MooncakeJson::Rfc), false, |config| {
+    let small = server_with(Dialects::Mooncake(MooncakeJson::Rfc), |config| {
         config.limits.body_bytes = 4096;
         config.limits.prompt_tokens = 8;
     })

@@ -95,11 +95,12 @@ impl RecordedQuery<'_> {
     /// Returns the result of `index` for this engine, or `None` if the recording has no hashes to query by.
     pub(super) fn ask(
         &self,
-        (way, view): (Way, View),
+        way: Way,
+        view: View,
         index: &KvIndex,
         stream: &StreamId,
     ) -> Option<IndexResult> {
-        let found = self.matches((way, view), index, stream)?;
+        let found = self.matches(way, view, index, stream)?;
         let ours = found.workers.iter().find(|w| w.dp_rank == stream.dp_rank);
         let ours = ours.map(|w| IndexResult {
             tokens: w.matched_tokens,
@@ -114,7 +115,8 @@ impl RecordedQuery<'_> {
     /// Returns the complete answer for this engine's worker.
     pub(super) fn matches(
         &self,
-        (way, view): (Way, View),
+        way: Way,
+        view: View,
         index: &KvIndex,
         stream: &StreamId,
     ) -> Option<Matches> {

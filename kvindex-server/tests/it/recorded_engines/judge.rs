@@ -11,9 +11,23 @@ use super::replay::Setting;
 use super::run::replay;
 use super::score::Score;
 
-/// Compares a case with the reference model, with its pinned differences (too high, too low; on the device, by tokens
-/// and by hashes), and with the documentation page. Every answer that differs must be marked.
-pub(super) fn check(case: &str, tokens: (usize, usize), hashes: (usize, usize)) {
+/// The numbers of answers that differ from the engine's own.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Differences {
+    pub(super) high: usize,
+    pub(super) low: usize,
+}
+
+/// The differences that a case must have on the device.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Pinned {
+    pub(super) by_tokens: Differences,
+    pub(super) by_hashes: Differences,
+}
+
+/// Compares a case with the reference model, with its pinned differences, and with the documentation page. Every
+/// answer that differs must be marked.
+pub(super) fn check(case: &str, pinned: Pinned) {
     let bar = Baseline::of(case).unwrap();
     for cleared in [ClearPolicy::Device, ClearPolicy::AllTiers] {
         // For engines with one tier, both policies have the same result.
@@ -37,7 +51,7 @@ pub(super) fn check(case: &str, tokens: (usize, usize), hashes: (usize, usize)) 
             );
             assert_eq!(row.wrong(), 0, "{name}: answers differ without a mark");
             match view {
-                View::Device => check_device(&name, &row, (tokens, hashes), line, bar.by_tokens),
+                View::Device => check_device(&name, &row, pinned, line, bar.by_tokens),
                 View::Host => check_host(&name, &row, line),
                 View::Both => {}
             }
@@ -65,13 +79,13 @@ fn name_of(case: &str, view: View, cleared: ClearPolicy) -> String {
 fn check_device(
     name: &str,
     row: &Row,
-    (tokens, hashes): ((usize, usize), (usize, usize)),
+    pinned: Pinned,
     by_hash: Option<BaselineCounts>,
     by_tokens: Option<BaselineCounts>,
 ) {
     for (way, score, pinned, line) in [
-        ("tokens", Some(&row.tokens), tokens, by_tokens),
-        ("hashes", row.hashes.as_ref(), hashes, by_hash),
+        ("tokens", Some(&row.tokens), pinned.by_tokens, by_tokens),
+        ("hashes", row.hashes.as_ref(), pinned.by_hashes, by_hash),
     ] {
         if let (Some(score), Some(line)) = (score, line) {
             assert_eq!(score.answers as u64, line.answers, "{name} by {way}");
@@ -82,7 +96,10 @@ fn check_device(
         }
         // Differences that the events cannot resolve are pinned, so that a regression within the reference model's
         // limit is detected.
-        let found = score.map_or((0, 0), |score| (score.high, score.low));
+        let found = score.map_or(Differences::default(), |score| Differences {
+            high: score.high,
+            low: score.low,
+        });
         assert_eq!(found, pinned, "{name} by {way}");
     }
 }

@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use kvindex_core::engine::HiddenIdentity;
 
 use ask::View;
-use judge::check;
+use judge::{Differences, Pinned, check};
 use page::Row;
 use replay::Setting;
 use run::replay;
@@ -23,10 +23,21 @@ fn cases_dir() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../crates/demo/cases")
 }
 
+macro_rules! differences {
+    ($high:literal, $low:literal) => {
+        Differences {
+            high: $high,
+            low: $low,
+        }
+    };
+}
+
 macro_rules! cases {
     ($($name:ident: $case:literal $tokens:tt $hashes:tt;)*) => {
         const TESTED: &[&str] = &[$($case),*];
-        $(#[test] fn $name() { check($case, $tokens, $hashes); })*
+        $(#[test] fn $name() {
+            check($case, Pinned { by_tokens: differences!$tokens, by_hashes: differences!$hashes });
+        })*
     };
 }
 

@@ -28,7 +28,8 @@ pub(super) fn replay(case: &str, setting: Setting) -> Vec<(View, Row)> {
             ask_all(
                 &recording,
                 &engines,
-                (&checkpoint, place),
+                &checkpoint,
+                place,
                 restored.as_ref(),
                 &mut scores,
             );
@@ -51,7 +52,8 @@ type Scores = Vec<((View, Way), Score)>;
 fn ask_all(
     recording: &Recording,
     engines: &Replayed,
-    (checkpoint, place): (&Checkpoint, usize),
+    checkpoint: &Checkpoint,
+    place: usize,
     restored: Option<&KvIndex>,
     scores: &mut Scores,
 ) {
@@ -66,12 +68,12 @@ fn ask_all(
         let stream = engines.stream(engine);
         let ways = |view: &View| [(*view, Way::Tokens), (*view, Way::Hashes)];
         for (view, way) in View::of(truth).iter().flat_map(ways) {
-            let Some(ours) = recorded.ask((way, view), &engines.index, stream) else {
+            let Some(ours) = recorded.ask(way, view, &engines.index, stream) else {
                 continue;
             };
             if let Some(restored) = restored {
-                let before = recorded.matches((way, view), &engines.index, stream);
-                assert_eq!(recorded.matches((way, view), restored, stream), before);
+                let before = recorded.matches(way, view, &engines.index, stream);
+                assert_eq!(recorded.matches(way, view, restored, stream), before);
             }
             let theirs = view.expected(truth, &header.engines[engine]);
             let found = scores

@@ -146,24 +146,34 @@ pub struct ReplayRequest {
 /// A replay socket, whose requests the test answers message by message.
 pub struct ReplaySocket {
     socket: Mutex<zmq::Socket>,
-    port: ReservedPort,
+    address: SocketAddr,
+    /// `None` if the test holds the port.
+    reserved: Option<ReservedPort>,
 }
 
 impl ReplaySocket {
     /// Starts a replay socket on a port of its own.
     pub fn start() -> Self {
         let port = ReservedPort::new().expect("a free port");
+        let mut socket = Self::bind(port.address());
+        socket.reserved = Some(port);
+        socket
+    }
+
+    /// Starts a replay socket at `address`, whose port the test has reserved.
+    pub fn bind(address: SocketAddr) -> Self {
         let socket = open(zmq::ROUTER);
-        bind(&socket, port.address());
+        bind(&socket, address);
         Self {
             socket: Mutex::new(socket),
-            port,
+            address,
+            reserved: None,
         }
     }
 
     /// Returns the socket's ZeroMQ endpoint.
     pub fn endpoint(&self) -> String {
-        endpoint(self.port.address())
+        endpoint(self.address)
     }
 
     /// Returns the oldest request that was not returned before, if there is one.
