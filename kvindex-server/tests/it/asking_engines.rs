@@ -257,13 +257,9 @@ async fn static_worker_waits_for_its_engine_and_for_the_right_key() {
         config.engine_key_file = Some(key_file.clone());
     }))
     .await;
-    wait::until("the worker waits", async || {
-        let (_, metrics) = server.http("GET", "/metrics", "").await;
-        metrics
-            .lines()
-            .any(|line| line == r#"kvindex_workers_waiting{change="enter"} 1"#)
-    })
-    .await;
+    server
+        .wait_for_metric(r#"kvindex_workers_waiting{change="enter"}"#, 1)
+        .await;
     std::fs::write(&key_file, "new\n").unwrap();
     wait::until("it is registered", async || {
         wait::equal(summary(&server.running), "llama 0.34.0 :1")

@@ -7,9 +7,7 @@ use kvindex_testkit_node::{TestNode, config};
 use serde_json::json;
 use std::time::Duration;
 
-use crate::discovery_rig::{
-    EnginePod, Kube, discovered, discovery_metrics, pods, wait_for_metric, wait_for_pods,
-};
+use crate::discovery_rig::{EnginePod, Kube, condition, discovered, pods, wait_for_pods};
 use crate::ingest_rig::NEVER;
 
 async fn server(kube: &Kube) -> TestNode {
@@ -20,21 +18,16 @@ async fn server(kube: &Kube) -> TestNode {
 /// metric that is read here.
 async fn wait_for_comparison_while_failing(server: &TestNode) {
     let failing_seconds = async || {
-        let lines = discovery_metrics(server).await;
-        let seconds = lines
-            .iter()
-            .find_map(|line| line.strip_prefix("kvindex_discovery_failing_seconds "));
-        seconds.unwrap().parse::<u64>().unwrap()
+        server
+            .metrics()
+            .await
+            .count("kvindex_discovery_failing_seconds")
     };
     let before = failing_seconds().await;
     wait::until("the failure has lasted longer", async || {
         wait::satisfies(failing_seconds().await, |seconds| *seconds > before.max(1))
     })
     .await;
-}
-
-fn condition(name: &str, holds: u8) -> String {
-    format!("kvindex_discovery_condition{{condition=\"{name}\"}} {holds}")
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -59,7 +52,7 @@ async fn denied_access_sets_a_condition_until_it_is_granted() {
         kube.run(&EnginePod::new("vllm-0", 5557));
         kube.fake.allow(access);
         let server = server(&kube).await;
-        wait_for_metric(&server, &condition(name, 1)).await;
+        server.wait_for_metric(&condition(name), 1).await;
         assert_eq!(
             server.http("GET", "/readyz", "").await.0,
             200,
@@ -67,7 +60,7 @@ async fn denied_access_sets_a_condition_until_it_is_granted() {
         );
         kube.fake.allow(Access::default());
         wait_for_pods(&server.running, &["vllm-0"]).await;
-        wait_for_metric(&server, &condition(name, 0)).await;
+        server.wait_for_metric(&condition(name), 0).await;
         server.stop().await;
     }
 }
@@ -89,8 +82,7 @@ async fn rejections_within_the_grace_period_set_no_condition() {
     kube.fake.cut_watches();
     kube.wait_for_requests(kube.fake.requests() + 3).await;
     wait_for_comparison_while_failing(&server).await;
-    let (_, metrics) = server.http("GET", "/metrics", "").await;
-    assert!(metrics.contains(&condition("forbidden", 0)), "{metrics}");
+    assert_eq!(server.metrics().await.count(&condition("forbidden")), 0);
     kube.fake.allow(Access::default());
     kube.run(&EnginePod::new("vllm-1", 5558));
     wait_for_pods(&server.running, &["vllm-0", "vllm-1"]).await;
@@ -120,18 +112,17 @@ async fn renewed_kubeconfig_is_reloaded() {
         wait::equal(pods(&server.running).len(), 2)
     })
     .await;
-    let (_, metrics) = server.http("GET", "/metrics", "").await;
-    assert!(metrics.contains(&condition("unauthorized", 0)));
+    assert_eq!(server.metrics().await.count(&condition("unauthorized")), 0);
     // Renewed after the old token has expired.
     kube.fake.allow(only("third"));
-    wait_for_metric(&server, &condition("unauthorized", 1)).await;
+    server.wait_for_metric(&condition("unauthorized"), 1).await;
     kube.write_kubeconfig(Some("third"));
     kube.run(&EnginePod::new("vllm-2", 5559));
     wait::until("found with the third token", async || {
         wait::equal(pods(&server.running).len(), 3)
     })
     .await;
-    wait_for_metric(&server, &condition("unauthorized", 0)).await;
+    server.wait_for_metric(&condition("unauthorized"), 0).await;
     // The API server has a new address.
     let other = Kube::start().await;
     other.run(&EnginePod::new("moved", 5560));
@@ -153,7 +144,7 @@ async fn revoked_rights_remove_no_worker() {
         ..Access::default()
     });
     kube.fake.cut_watches();
-    wait_for_metric(&server, &condition("forbidden", 1)).await;
+    server.wait_for_metric(&condition("forbidden"), 1).await;
     kube.delete("vllm-0", 0);
     wait_for_comparison_while_failing(&server).await;
     assert_eq!(
@@ -175,12 +166,14 @@ async fn unreachable_api_server_removes_no_worker() {
     kube.fake.stop();
     kube.delete("vllm-0", 0);
     kube.run(&EnginePod::new("vllm-1", 5557));
-    wait_for_metric(&server, &condition("unreachable", 1)).await;
+    server.wait_for_metric(&condition("unreachable"), 1).await;
     assert_eq!(pods(&server.running), ["vllm-0"]);
     kube.fake.listen().await.unwrap();
     wait_for_pods(&server.running, &["vllm-1"]).await;
-    wait_for_metric(&server, &condition("unreachable", 0)).await;
-    wait_for_metric(&server, "kvindex_discovery_failing_seconds 0").await;
+    server.wait_for_metric(&condition("unreachable"), 0).await;
+    server
+        .wait_for_metric("kvindex_discovery_failing_seconds", 0)
+        .await;
     server.stop().await;
 }
 
@@ -286,7 +279,9 @@ async fn selector_without_a_match_reports_existing_labels() {
     let mut settings = kube.settings();
     settings.pod_selector = Some("app=vlm".parse().unwrap());
     let server = TestNode::with(config(|config| config.discovery = settings.clone())).await;
-    wait_for_metric(&server, &condition("selects_nothing", 1)).await;
+    server
+        .wait_for_metric(&condition("selects_nothing"), 1)
+        .await;
     server.stop().await;
     let survey = kvindex_kubernetes::survey(&settings).await.unwrap();
     assert!(
@@ -304,7 +299,9 @@ async fn missing_kubeconfig_sets_the_not_configured_condition() {
     let mut settings = kube.settings();
     settings.kubeconfig = Some(kube.kubeconfig().with_extension("missing"));
     let server = TestNode::with(config(|config| config.discovery = settings)).await;
-    wait_for_metric(&server, &condition("not_configured", 1)).await;
+    server
+        .wait_for_metric(&condition("not_configured"), 1)
+        .await;
     server.stop().await;
 }
 
@@ -324,15 +321,12 @@ async fn missing_watch_right_sets_a_lasting_condition() {
     // This pause keeps within the client's rate limit.
     settings.timers.min_backoff = Duration::from_millis(250);
     let server = TestNode::with(config(|config| config.discovery = settings)).await;
-    wait_for_metric(&server, &condition("forbidden", 1)).await;
+    server.wait_for_metric(&condition("forbidden"), 1).await;
     // One list and one watch per attempt, so six requests include lists that succeed.
     let before = kube.fake.requests();
     wait::until("discovery has made three more attempts", async || {
-        let metrics = discovery_metrics(&server).await;
-        assert!(
-            metrics.contains(&condition("forbidden", 1)),
-            "the condition must persist"
-        );
+        let holds = server.metrics().await.count(&condition("forbidden"));
+        assert_eq!(holds, 1, "the condition must persist");
         kube.fake.requests() >= before + 6
     })
     .await;
@@ -342,9 +336,7 @@ async fn missing_watch_right_sets_a_lasting_condition() {
     wait::until("the condition ends", async || {
         pod.ready = !pod.ready;
         kube.run(&pod);
-        discovery_metrics(&server)
-            .await
-            .contains(&condition("forbidden", 0))
+        wait::equal(server.metrics().await.count(&condition("forbidden")), 0)
     })
     .await;
     wait_for_pods(&server.running, &["vllm-0"]).await;

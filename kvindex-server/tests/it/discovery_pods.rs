@@ -10,7 +10,7 @@ use kvindex_testkit_node::{TestNode, config};
 use serde_json::json;
 use std::time::Duration;
 
-use crate::discovery_rig::{EnginePod, Kube, discovered, pods, wait_for_metric, wait_for_pods};
+use crate::discovery_rig::{EnginePod, Kube, condition, discovered, pods, wait_for_pods};
 use crate::ingest_rig::NEVER;
 
 async fn server(kube: &Kube) -> TestNode {
@@ -91,10 +91,7 @@ async fn restarted_container_is_a_new_worker_without_blocks() {
     let mut pod = EnginePod::new("vllm-0", engine.port());
     kube.run(&pod);
     let mut server = server(&kube).await;
-    wait::until("found", async || {
-        wait::equal(pods(&server.running).len(), 1)
-    })
-    .await;
+    wait_for_pods(&server.running, &["vllm-0"]).await;
     announce(&engine, &server.running).await;
     let first = holders(&mut server).await;
     engine.stop();
@@ -107,10 +104,7 @@ async fn restarted_container_is_a_new_worker_without_blocks() {
             .all(|known| known.definition.spec.id.as_str() != before)
     })
     .await;
-    wait::until("found again", async || {
-        wait::equal(pods(&server.running).len(), 1)
-    })
-    .await;
+    wait_for_pods(&server.running, &["vllm-0"]).await;
     assert_eq!(
         server.running.node().stats().entries,
         0,
@@ -163,10 +157,7 @@ async fn label_changes_add_update_and_remove_a_worker() {
     let mut pod = EnginePod::new("vllm-0", engine.port());
     kube.run(&pod);
     let server = server(&kube).await;
-    wait::until("found", async || {
-        wait::equal(pods(&server.running).len(), 1)
-    })
-    .await;
+    wait_for_pods(&server.running, &["vllm-0"]).await;
     announce(&engine, &server.running).await;
     pod.labels["openfuyao.com/pdGroupID"] = json!("g1");
     kube.run(&pod);
@@ -177,10 +168,7 @@ async fn label_changes_add_update_and_remove_a_worker() {
             .pd_group
             .clone()
     };
-    wait::until("updated", async || {
-        wait::equal(group().as_deref(), Some("g1"))
-    })
-    .await;
+    wait::until("updated", async || group().as_deref() == Some("g1")).await;
     assert_eq!(
         server.running.node().stats().entries,
         1,
@@ -191,10 +179,7 @@ async fn label_changes_add_update_and_remove_a_worker() {
     wait_for_pods(&server.running, &[]).await;
     pod.labels["app"] = json!("vllm");
     kube.run(&pod);
-    wait::until("found again", async || {
-        wait::equal(pods(&server.running).len(), 1)
-    })
-    .await;
+    wait_for_pods(&server.running, &["vllm-0"]).await;
     server.stop().await;
 }
 
@@ -214,8 +199,9 @@ async fn pod_selector_finds_engines_behind_a_proxy_service() {
     settings.pod_selector = None;
     let only_service = settings.clone();
     let server = TestNode::with(config(|config| config.discovery = only_service)).await;
-    let condition = "kvindex_discovery_condition{condition=\"finds_no_engine\"} 1";
-    wait_for_metric(&server, condition).await;
+    server
+        .wait_for_metric(&condition("finds_no_engine"), 1)
+        .await;
     assert_eq!(pods(&server.running), [""; 0]);
     server.stop().await;
     let survey = kvindex_kubernetes::survey(&settings).await.unwrap();
@@ -227,15 +213,12 @@ async fn pod_selector_finds_engines_behind_a_proxy_service() {
     settings.pod_selector = Some("app=vllm".parse().unwrap());
     let server = TestNode::with(config(|config| config.discovery = settings)).await;
     wait_for_pods(&server.running, &["prefill-0"]).await;
-    let (_, metrics) = server.http("GET", "/metrics", "").await;
-    assert!(
-        metrics.contains("kvindex_discovery_condition{condition=\"finds_no_engine\"} 0"),
-        "{metrics}"
-    );
-    assert!(
-        metrics.contains("kvindex_discovery_pods{verdict=\"no_port\"} 1"),
-        "{metrics}"
-    );
+    server
+        .wait_for_metric(&condition("finds_no_engine"), 0)
+        .await;
+    server
+        .wait_for_metric(r#"kvindex_discovery_pods{verdict="no_port"}"#, 1)
+        .await;
     server.stop().await;
 }
 
@@ -294,7 +277,7 @@ async fn settings_that_change_take_effect_while_the_node_runs() {
     wait_for_pods(&server.running, &["other-0"]).await;
     now.discovery.enabled = false;
     take(&now, "discovery.source", "\"off\"");
-    wait_for_metric(&server, "kvindex_discovery_active 0").await;
+    server.wait_for_metric("kvindex_discovery_active", 0).await;
     kube.delete("other-0", 0);
     assert_eq!(
         pods(&server.running),
@@ -339,13 +322,12 @@ async fn wrong_selector_removes_workers_only_after_a_resync() {
         .pod_selector
         .replace("app=vlm".parse().unwrap());
     take(&now);
-    let lines = [
-        "kvindex_discovery_kept_workers 1",
-        "kvindex_discovery_condition{condition=\"selects_nothing\"} 1",
-    ];
-    for line in lines {
-        wait_for_metric(&server, line).await;
-    }
+    server
+        .wait_for_metric("kvindex_discovery_kept_workers", 1)
+        .await;
+    server
+        .wait_for_metric(&condition("selects_nothing"), 1)
+        .await;
     assert_eq!(pods(&server.running), ["vllm-0"]);
     let before = discovered(&server.running);
     now.discovery.pod_selector = right;

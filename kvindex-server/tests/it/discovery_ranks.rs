@@ -152,7 +152,7 @@ async fn ports_of_other_processes_are_not_followed() {
     drop((other, probes));
     engines.push(EventSocket::bind(at(1, port + 3)));
     wait::until("its own port", async || {
-        wait::equal(streams(&server.running)["p1"], of_second(3))
+        wait::equal(streams(&server.running)["p1"].clone(), of_second(3))
     })
     .await;
     server.stop().await;

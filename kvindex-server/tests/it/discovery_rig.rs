@@ -9,7 +9,6 @@ use kvindex_kubernetes::{DiscoveryConfig, DiscoveryTimers};
 use kvindex_server::RunningApp;
 use kvindex_server::node::{RegisteredWorker, WorkerOrigin};
 use kvindex_testkit::{ReservedPort, wait};
-use kvindex_testkit_node::TestNode;
 use serde_json::{Value, json};
 
 pub(crate) const NAMESPACE: &str = "ai-inference";
@@ -169,21 +168,7 @@ pub(crate) async fn wait_for_pods(running: &RunningApp, expected: &[&str]) {
     .await;
 }
 
-/// Returns the lines of a node's metrics about discovery.
-pub(crate) async fn discovery_metrics(server: &TestNode) -> Vec<String> {
-    let (_, metrics) = server.http("GET", "/metrics", "").await;
-    let lines = metrics
-        .lines()
-        .filter(|line| line.starts_with("kvindex_discovery_"));
-    lines.map(String::from).collect()
-}
-
-/// Waits until a node's metrics about discovery have this line.
-pub(crate) async fn wait_for_metric(server: &TestNode, line: &str) {
-    wait::until(format!("the metrics have {line}"), async || {
-        wait::satisfies(discovery_metrics(server).await, |lines| {
-            lines.iter().any(|found| found == line)
-        })
-    })
-    .await;
+/// Returns the series of the metric that is 1 while a condition of discovery holds.
+pub(crate) fn condition(name: &str) -> String {
+    format!("kvindex_discovery_condition{{condition=\"{name}\"}}")
 }

@@ -59,6 +59,5 @@ mod ingest_rig;
 mod ingest_standby;
 mod ingest_without_replay;
 mod net_listeners;
-mod patience;
 mod recorded_engines;
 mod static_workers;
