@@ -1,6 +1,8 @@
 //! Tests of errors: wrong usage exits with 2 and names the flag and its valid values; an unreachable server gives 3.
 
-use crate::node::{Folder, Node, nowhere, run, run_with_input};
+use kvindex_testkit_node::Finished;
+
+use crate::node::{Folder, KVINDEX, nowhere, run, run_with_input};
 
 #[test]
 fn usage_errors_name_the_flag_and_the_limit() {
@@ -119,7 +121,7 @@ fn usage_errors_name_the_flag_and_the_limit() {
         ),
     ];
     for (arguments, expected) in cases {
-        let (code, out, err) = run(arguments);
+        let Finished { code, out, err } = run(arguments);
         assert_eq!((code, out.as_str()), (2, ""), "{arguments:?}: {err}");
         for part in expected {
             assert!(
@@ -134,7 +136,7 @@ fn usage_errors_name_the_flag_and_the_limit() {
 fn invalid_token_files_are_rejected() {
     let folder = Folder::new("bad-token-file");
     let prompt = |path: &str| run(&["match", "--model", "m", "--tokens-file", path]);
-    let (code, _, err) = prompt(&folder.file("absent"));
+    let Finished { code, err, .. } = prompt(&folder.file("absent"));
     assert_eq!(code, 1);
     assert!(
         err.contains("--tokens-file") && err.contains("absent"),
@@ -142,14 +144,14 @@ fn invalid_token_files_are_rejected() {
     );
     let path = folder.file("bytes");
     std::fs::write(&path, [0xff, 0xfe]).unwrap();
-    let (code, _, err) = prompt(&path);
+    let Finished { code, err, .. } = prompt(&path);
     assert_eq!(code, 2, "{err}");
     let path = folder.file("object");
     std::fs::write(&path, r#"{"tokens": [1]}"#).unwrap();
-    let (code, _, err) = prompt(&path);
+    let Finished { code, err, .. } = prompt(&path);
     assert!(code == 2 && err.contains("is not a token ID"), "{err}");
     let too_many = "1 ".repeat((4 << 20) + 1);
-    let (code, _, err) =
+    let Finished { code, err, .. } =
         run_with_input(&["match", "--model", "m", "--tokens-file", "-"], &too_many);
     assert!(
         code == 2 && err.contains("4194305 token IDs, the limit is 4194304"),
@@ -169,7 +171,7 @@ fn unreachable_server_exits_with_3_and_suggests_a_remedy() {
         &["watch"],
     ];
     for command in commands {
-        let (code, out, err) = run(&[command, &["--server", &server]].concat());
+        let Finished { code, out, err } = run(&[command, &["--server", &server]].concat());
         assert_eq!((code, out.as_str()), (3, ""), "{command:?}: {err}");
         assert!(
             err.contains(&format!("is `kvindex serve` running at {server}?")),
@@ -182,7 +184,7 @@ fn unreachable_server_exits_with_3_and_suggests_a_remedy() {
 #[test]
 fn malformed_server_address_is_a_usage_error() {
     for server in ["localhost:port", "https://index:9590", ""] {
-        let (code, _, err) = run(&["workers", "--server", server]);
+        let Finished { code, err, .. } = run(&["workers", "--server", server]);
         assert_eq!(code, 2, "{err}");
         assert!(
             err.contains("--server") && err.contains("http://127.0.0.1:9590"),
@@ -193,7 +195,7 @@ fn malformed_server_address_is_a_usage_error() {
 
 #[test]
 fn request_error_exits_with_1_and_names_the_field() {
-    let node = Node::start(&[]);
+    let node = KVINDEX.serve(&[]);
     let cases: [(&[&str], &str); 5] = [
         (
             &["register", "https://127.0.0.1:1"],
@@ -211,7 +213,7 @@ fn request_error_exits_with_1_and_names_the_field() {
         (&["explain", "--model", "", "--tokens", "1"], "model"),
     ];
     for (command, field) in cases {
-        let (code, out, err) = node.run(command);
+        let Finished { code, out, err } = node.run(command);
         assert_eq!((code, out.as_str()), (1, ""), "{command:?}: {err}");
         assert!(
             err.contains("refused") && err.contains(field),

@@ -1,8 +1,10 @@
 //! Tests of `kvindex cluster` with a cluster of one node, and its errors before a cluster is formed.
 
+use kvindex_testkit::wait;
+use kvindex_testkit_node::{Finished, ServerProcess};
 use serde_json::json;
 
-use crate::node::{Folder, Node, nowhere, run};
+use crate::node::{Folder, KVINDEX, nowhere, run};
 
 const VERBS: [&str; 5] = ["status", "remove", "promote", "demote", "transfer"];
 
@@ -18,7 +20,7 @@ fn calls() -> [Vec<&'static str>; 5] {
 }
 
 /// Starts a cluster of one node and waits until it is formed.
-fn founded(folder: &Folder) -> Node {
+fn founded(folder: &Folder) -> ServerProcess {
     let data = folder.file("data");
     let flags = [
         "--cluster-listen",
@@ -28,9 +30,8 @@ fn founded(folder: &Folder) -> Node {
         "--cluster-shards",
         "2",
     ];
-    let node = Node::start(&[&flags[..], &["--data-dir", &data]].concat());
-    let deadline = std::time::Instant::now() + std::time::Duration::from_secs(60);
-    loop {
+    let node = KVINDEX.serve(&[&flags[..], &["--data-dir", &data]].concat());
+    wait::until_blocking("the node leads both shards", || {
         let status = node.json(&["cluster", "status"]);
         let shards = status["shards"].as_array().unwrap();
         // `last` is updated by another task than `nodes` and `applied`.
@@ -38,24 +39,26 @@ fn founded(folder: &Folder) -> Node {
             .iter()
             .filter(|shard| shard["last"] == shard["applied"]);
         let led = settled.filter(|shard| shard["role"] == "leader").count();
-        if led == 2 && status["nodes"].as_array().map(Vec::len) == Some(1) {
-            return node;
-        }
-        assert!(std::time::Instant::now() < deadline, "{status}");
-        std::thread::sleep(std::time::Duration::from_millis(50));
-    }
+        let is_formed = led == 2 && status["nodes"].as_array().map(Vec::len) == Some(1);
+        if is_formed { Ok(()) } else { Err(status) }
+    });
+    node
 }
 
 #[test]
 fn help_lists_every_verb() {
-    let (_, out, _) = run(&["cluster", "--help"]);
+    let Finished { out, .. } = run(&["cluster", "--help"]);
     for verb in VERBS {
         assert!(
             out.lines()
                 .any(|line| line.trim_start().starts_with(&format!("{verb} "))),
             "{verb}: {out}"
         );
-        let (code, help, err) = run(&["cluster", verb, "--help"]);
+        let Finished {
+            code,
+            out: help,
+            err,
+        } = run(&["cluster", verb, "--help"]);
         assert_eq!((code, err.as_str()), (0, ""), "{verb}");
         assert!(
             help.contains(&format!("Usage: kvindex cluster {verb}")),
@@ -67,7 +70,7 @@ fn help_lists_every_verb() {
             "{help}"
         );
     }
-    let (_, out, _) = run(&["completions", "bash"]);
+    let Finished { out, .. } = run(&["completions", "bash"]);
     assert!(
         VERBS
             .iter()
@@ -135,14 +138,11 @@ fn dry_run_prints_the_plan_and_changes_nothing() {
         done.contains("accepted") && done.contains("kvindex cluster status"),
         "{done}"
     );
-    let deadline = std::time::Instant::now() + std::time::Duration::from_secs(60);
-    while node.json(&["cluster", "status"])["shards"][0]["last"] == before {
-        assert!(
-            std::time::Instant::now() < deadline,
-            "the log still ends at {before}"
-        );
-        std::thread::sleep(std::time::Duration::from_millis(50));
-    }
+    wait::until_blocking("the log grows", || {
+        wait::satisfies(node.json(&["cluster", "status"]), |status| {
+            status["shards"][0]["last"] != before
+        })
+    });
 }
 
 #[test]
@@ -166,12 +166,12 @@ fn invalid_changes_are_rejected() {
         ),
     ];
     for (arguments, part) in refused {
-        let (code, out, err) = node.run(&[&["cluster"], arguments].concat());
+        let Finished { code, out, err } = node.run(&[&["cluster"], arguments].concat());
         assert_eq!((code, out.as_str()), (1, ""), "{arguments:?}: {err}");
         assert!(err.contains(part), "{arguments:?}: {err}");
     }
     // No confirmation is possible: neither a terminal nor --yes.
-    let (code, _, err) = node.run(&["cluster", "promote", "1"]);
+    let Finished { code, err, .. } = node.run(&["cluster", "promote", "1"]);
     assert!(
         code == 2 && err.contains("--yes") && err.contains("--dry-run"),
         "{code} {err}"
@@ -184,7 +184,7 @@ fn invalid_changes_are_rejected() {
     ];
     for arguments in wrong {
         assert_eq!(
-            run(&[&["cluster"], arguments].concat()).0,
+            run(&[&["cluster"], arguments].concat()).code,
             2,
             "{arguments:?}"
         );
@@ -195,24 +195,17 @@ fn invalid_changes_are_rejected() {
 fn commands_fail_without_a_formed_cluster() {
     let folder = Folder::new("cluster-waits");
     let data = folder.file("data");
-    let waits = Node::start(&["--cluster-listen", "127.0.0.1:0", "--data-dir", &data]);
-    let deadline = std::time::Instant::now() + std::time::Duration::from_secs(60);
-    while !waits
-        .ok(&["cluster", "status"])
-        .contains("not joined a cluster yet: found 1 of 3 nodes")
-    {
-        assert!(
-            std::time::Instant::now() < deadline,
-            "{}",
-            waits.ok(&["cluster", "status"])
-        );
-        std::thread::sleep(std::time::Duration::from_millis(50));
-    }
-    let (code, _, err) = waits.run(&["cluster", "remove", "1", "--yes"]);
+    let waits = KVINDEX.serve(&["--cluster-listen", "127.0.0.1:0", "--data-dir", &data]);
+    wait::until_blocking("the node has searched for peers", || {
+        wait::satisfies(waits.ok(&["cluster", "status"]), |status| {
+            status.contains("not joined a cluster yet: found 1 of 3 nodes")
+        })
+    });
+    let Finished { code, err, .. } = waits.run(&["cluster", "remove", "1", "--yes"]);
     assert!(code == 1 && err.contains("not joined"), "{err}");
     let server = nowhere();
     for call in calls() {
-        let (code, out, err) = run(&[&call[..], &["--server", &server]].concat());
+        let Finished { code, out, err } = run(&[&call[..], &["--server", &server]].concat());
         assert_eq!((code, out.as_str()), (3, ""), "{call:?}: {err}");
     }
 }

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use flate2::Compression;
 use flate2::read::MultiGzDecoder;
 use flate2::write::GzEncoder;
+use kvindex_testkit_node::Finished;
 use serde_json::Value;
 
 use crate::node::{Folder, run};
@@ -17,7 +18,7 @@ pub(crate) fn case(name: &str) -> PathBuf {
 }
 
 fn demo(case: &Path) -> (i32, String) {
-    let (code, out, err) = run(&["demo", "--recording", case.to_str().unwrap()]);
+    let Finished { code, out, err } = run(&["demo", "--recording", case.to_str().unwrap()]);
     assert_eq!(err, "", "{out}");
     (code, out)
 }
@@ -28,7 +29,7 @@ fn last_line(out: &str) -> &str {
 
 #[test]
 fn scheduler_hits_more_than_round_robin_and_the_bundled_recording_gives_equal_answers() {
-    let (code, out, err) = run(&["demo"]);
+    let Finished { code, out, err } = run(&["demo"]);
     assert!(
         code == 0 && err.is_empty() && out.ends_with(": 7408 of 7408 equal\n"),
         "{out}{err}"
@@ -267,7 +268,7 @@ fn one_wrong_answer_fails_the_demo() {
 #[test]
 fn json_output_contains_counts_and_samples() {
     let path = case("dp.kvrec.gz");
-    let (code, out, err) = run(&[
+    let Finished { code, out, err } = run(&[
         "demo",
         "--recording",
         path.to_str().unwrap(),
@@ -291,7 +292,7 @@ fn json_output_contains_counts_and_samples() {
 #[test]
 fn json_output_lists_uncertain_answers() {
     let path = case("offload-cpu");
-    let (code, out, _) = run(&[
+    let Finished { code, out, .. } = run(&[
         "demo",
         "--recording",
         path.to_str().unwrap(),
@@ -327,7 +328,7 @@ fn json_output_lists_uncertain_answers() {
 #[test]
 fn hybrid_models_are_queried_by_hash_block_size() {
     let path = case("hybrid-blocksize");
-    let (code, out, _) = run(&[
+    let Finished { code, out, .. } = run(&[
         "demo",
         "--recording",
         path.to_str().unwrap(),
@@ -356,12 +357,12 @@ fn hybrid_models_are_queried_by_hash_block_size() {
 
 #[test]
 fn missing_recording_and_used_port_are_reported() {
-    let (code, out, err) = run(&["demo", "--recording", "no/such/case"]);
+    let Finished { code, out, err } = run(&["demo", "--recording", "no/such/case"]);
     assert_eq!((code, out.as_str()), (1, ""));
     assert!(err.contains("no/such/case.kvrec.gz"), "{err}");
     // A port that is in use.
     let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let address = taken.local_addr().unwrap().to_string();
-    let (code, _, err) = run(&["demo", "--listen", &address]);
+    let Finished { code, err, .. } = run(&["demo", "--listen", &address]);
     assert!(code == 1 && err.contains(&address), "{err}");
 }

@@ -1,6 +1,7 @@
 //! Test of `kvindex demo --nodes 3`: the node that leads most shards is killed during ingest and restarted, and all
 //! answers must be equal to the engines' own. `kvindex-faults` tests all faults.
 
+use kvindex_testkit_node::Finished;
 use serde_json::Value;
 
 use crate::node::run;
@@ -8,7 +9,7 @@ use crate::node::run;
 #[test]
 #[ignore = "plays a whole recording on three processes"]
 fn nightly_answers_stay_equal_after_the_leader_is_killed() {
-    let (code, out, err) = run(&["demo", "--nodes", "3", "--output", "json"]);
+    let Finished { code, out, err } = run(&["demo", "--nodes", "3", "--output", "json"]);
     assert_eq!(code, 0, "{out}\n{err}");
     let lines: Vec<Value> = out
         .lines()

@@ -1,27 +1,16 @@
 //! Tests of `kvindex replay` into `kvindex serve`, with losses and a restart, and of `kvindex dump` on the result.
 
-use std::io::{BufRead, BufReader};
-use std::process::{Child, Stdio};
-use std::time::{Duration, Instant};
-
 use kvindex_demo::recording::{Checkpoint, Recording, Truth};
+use kvindex_testkit::wait;
+use kvindex_testkit_node::{Finished, Process, ServerProcess};
 use serde_json::Value;
 
 use crate::demo_cases::case;
-use crate::node::{Folder, Node, kvindex, run, run_with_input};
-
-/// Killed on drop, because its engines keep answering replay requests.
-struct Replay(Child);
-
-impl Drop for Replay {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
+use crate::node::{Folder, KVINDEX, kvindex, run, run_with_input};
 
 /// Plays a case into a node. Returns after the last batch is published, with the line that reports it.
-fn replay(node: &Node, name: &str, flags: &[&str]) -> (Replay, Value) {
+/// The process keeps answering replay requests until it is dropped.
+fn replay(node: &ServerProcess, name: &str, flags: &[&str]) -> (Process, Value) {
     let path = case(name);
     let basic = [
         "replay",
@@ -33,18 +22,10 @@ fn replay(node: &Node, name: &str, flags: &[&str]) -> (Replay, Value) {
     ];
     let mut command = kvindex(&basic);
     command
-        .args(["--register", &node.server, "--model", "llama"])
+        .args(["--register", &node.url, "--model", "llama"])
         .args(flags);
-    let mut child = command
-        .stdin(Stdio::null())
-        .stdout(Stdio::piped())
-        .spawn()
-        .unwrap();
-    let lines = BufReader::new(child.stdout.take().unwrap()).lines();
-    let child = Replay(child);
-    let events = lines.map(|line| serde_json::from_str::<Value>(&line.unwrap()).unwrap());
-    let played = events
-        .into_iter()
+    let mut child = Process::start(&mut command);
+    let played = std::iter::repeat_with(|| child.read_json())
         .find(|event| event["event"] == "played")
         .unwrap();
     (child, played)
@@ -60,9 +41,8 @@ fn last_checkpoint(name: &str) -> Checkpoint {
     last
 }
 
-fn wait_until_settled(node: &Node, checkpoint: &Checkpoint) {
-    let deadline = Instant::now() + Duration::from_secs(60);
-    loop {
+fn wait_until_settled(node: &ServerProcess, checkpoint: &Checkpoint) {
+    wait::until_blocking("all batches are applied", || {
         let workers = node.json(&["workers"]);
         let applied: Vec<Option<u64>> = workers["workers"]
             .as_array()
@@ -75,15 +55,8 @@ fn wait_until_settled(node: &Node, checkpoint: &Checkpoint) {
             .iter()
             .map(|next| next.checked_sub(1))
             .collect();
-        if applied == wanted {
-            return;
-        }
-        assert!(
-            Instant::now() < deadline,
-            "{applied:?} instead of {wanted:?}: {workers:#}"
-        );
-        std::thread::sleep(Duration::from_millis(50));
-    }
+        wait::equal(applied, wanted).map_err(|unequal| (unequal, workers))
+    });
 }
 
 /// Returns the last applied batch. 64-bit numbers may be strings in the JSON form of messages.
@@ -97,7 +70,7 @@ fn number(value: &Value) -> Option<u64> {
 
 #[test]
 fn matches_are_exact_after_losses_and_a_restart() {
-    let node = Node::start(&[]);
+    let node = KVINDEX.serve(&[]);
     let flags = [
         "--drop-fraction",
         "0.05",
@@ -120,20 +93,14 @@ fn matches_are_exact_after_losses_and_a_restart() {
     for query in &checkpoint.queries {
         let tokens = serde_json::to_string(&query.tokens).unwrap();
         let mut arguments = vec![
-            "match",
-            "--server",
-            &node.server,
-            "--output",
-            "json",
-            "--model",
-            "llama",
+            "match", "--server", &node.url, "--output", "json", "--model", "llama",
         ];
         arguments.extend(["--tokens-file", "-"]);
         let lora = query.lora.as_ref().map(|lora| &lora.name);
         let salt = query.salt.as_ref();
         arguments.extend(lora.iter().flat_map(|lora| ["--lora", lora]));
         arguments.extend(salt.iter().flat_map(|salt| ["--salt", salt]));
-        let (code, out, err) = run_with_input(&arguments, &tokens);
+        let Finished { code, out, err } = run_with_input(&arguments, &tokens);
         assert_eq!(code, 0, "{err}");
         let answer: Value = serde_json::from_str(&out).unwrap();
         for (engine, own) in header.engines.iter().zip(&query.engines) {
@@ -160,7 +127,7 @@ fn matches_are_exact_after_losses_and_a_restart() {
 fn dump_lists_all_entries_of_a_stopped_node() {
     let folder = Folder::new("dump");
     let file = folder.file("data");
-    let node = Node::start(&["--data-dir", &file]);
+    let node = KVINDEX.serve(&["--data-dir", &file]);
     let (engines, _) = replay(&node, "dp", &[]);
     wait_until_settled(&node, &last_checkpoint("dp"));
     let workers = node.json(&["workers"]);
@@ -173,7 +140,7 @@ fn dump_lists_all_entries_of_a_stopped_node() {
         .sum();
     drop(engines);
     assert!(node.end("-TERM").success());
-    let (code, out, err) = run(&["dump", "--data-dir", &file, "--output", "json"]);
+    let Finished { code, out, err } = run(&["dump", "--data-dir", &file, "--output", "json"]);
     assert_eq!((code, err.as_str()), (0, ""));
     let lines: Vec<Value> = out
         .lines()
@@ -189,7 +156,7 @@ fn dump_lists_all_entries_of_a_stopped_node() {
         (&"device".into(), &1.into())
     );
     assert_eq!(entries[0]["namespace"]["model"], "llama");
-    let (code, out, _) = run(&["dump", "--data-dir", &file]);
+    let Finished { code, out, .. } = run(&["dump", "--data-dir", &file]);
     let digest = totals["totals"]["digest"].as_str().unwrap();
     assert!(
         code == 0 && out.lines().count() as u64 == blocks + 2,
@@ -208,13 +175,13 @@ fn dump_lists_all_entries_of_a_stopped_node() {
 fn dump_rejects_a_directory_without_data_or_in_use() {
     let folder = Folder::new("no-dump");
     let data = folder.file("data");
-    let (code, _, err) = run(&["dump", "--data-dir", &data]);
+    let Finished { code, err, .. } = run(&["dump", "--data-dir", &data]);
     assert!(
         code == 1 && err.contains(&data) && err.contains("holds no data"),
         "{err}"
     );
-    let _node = Node::start(&["--data-dir", &data]);
-    let (code, out, err) = run(&["dump", "--data-dir", &data]);
+    let _node = KVINDEX.serve(&["--data-dir", &data]);
+    let Finished { code, out, err } = run(&["dump", "--data-dir", &data]);
     assert!(
         code == 1 && out.is_empty() && err.contains("process"),
         "{err}"
@@ -233,7 +200,9 @@ fn replay_rejects_invalid_options() {
         (&["--register", "http://127.0.0.1:1"], 3, "cannot reach"),
         (&["--wait", "1s"], 1, "not every engine got a subscriber"),
     ] {
-        let (found, _, err) = run(&[&["replay", path], flags].concat());
+        let Finished {
+            code: found, err, ..
+        } = run(&[&["replay", path], flags].concat());
         assert_eq!(found, code, "{flags:?}: {err}");
         assert!(err.contains(expected), "{flags:?}: {err}");
     }

@@ -1,7 +1,8 @@
 //! Test of `kvindex demo --stay`: the printed commands work, and Ctrl-C stops it cleanly.
 
-use std::io::{BufRead, BufReader};
-use std::process::{Command, Stdio};
+use std::process::Command;
+
+use kvindex_testkit_node::Process;
 
 use crate::demo_cases::case;
 use crate::node::kvindex;
@@ -10,16 +11,8 @@ use crate::node::kvindex;
 fn printed_commands_work_until_ctrl_c() {
     let path = case("dp");
     let mut command = kvindex(&["demo", "--stay", "--recording", path.to_str().unwrap()]);
-    let mut demo = command
-        .stdin(Stdio::null())
-        .stdout(Stdio::piped())
-        .spawn()
-        .unwrap();
-    let mut lines = BufReader::new(demo.stdout.take().unwrap())
-        .lines()
-        .map(Result::unwrap);
-    let printed: Vec<String> = lines
-        .by_ref()
+    let mut demo = Process::start(&mut command);
+    let printed: Vec<String> = std::iter::repeat_with(|| demo.read_line())
         .take_while(|line| line != "468 of 468 equal")
         .collect();
     let pasted: Vec<&String> = printed
@@ -51,14 +44,8 @@ fn printed_commands_work_until_ctrl_c() {
         .unwrap()
         .to_owned();
     assert!(std::path::Path::new(&file).exists());
-    assert!(
-        Command::new("kill")
-            .args(["-INT", &demo.id().to_string()])
-            .status()
-            .unwrap()
-            .success()
-    );
-    assert!(demo.wait().unwrap().success());
+    demo.signal("-INT");
+    assert!(demo.wait_for_exit().success());
     assert!(
         !std::path::Path::new(&file).exists(),
         "{file} is left behind"

@@ -4,6 +4,9 @@ use kubefake::{Access, Fake, Manifest, Resource};
 use serde_json::Value;
 use std::path::PathBuf;
 
+use kvindex_testkit::{ReservedPort, wait};
+use kvindex_testkit_node::Finished;
+
 use crate::doctor::Dropping;
 use crate::node::{Folder, kvindex};
 
@@ -40,6 +43,7 @@ spec: {selector: {app: proxy}}
 /// A fake API server, stopped on drop, and a kubeconfig for it.
 pub(crate) struct Kube {
     _runtime: tokio::runtime::Runtime,
+    _port: ReservedPort,
     folder: Folder,
     pub(crate) fake: Fake,
     pub(crate) kubeconfig: PathBuf,
@@ -52,9 +56,8 @@ impl Kube {
             .enable_all()
             .build()
             .unwrap();
-        let fake = runtime
-            .block_on(Fake::start(crate::node::reserved_address()))
-            .unwrap();
+        let port = ReservedPort::new().unwrap();
+        let fake = runtime.block_on(Fake::start(port.address())).unwrap();
         fake.apply(
             &Manifest::parse(PODS, "ai-inference").unwrap(),
             &Manifest::default(),
@@ -65,21 +68,18 @@ impl Kube {
             .unwrap();
         Self {
             _runtime: runtime,
+            _port: port,
             folder,
             fake,
             kubeconfig,
         }
     }
 
-    fn discover(&self, args: &[&str]) -> (i32, String, String) {
-        let mut command = kvindex(&["discover"]);
-        command.env("KUBECONFIG", &self.kubeconfig).args(args);
-        let output = command.output().unwrap();
-        let text = |bytes: Vec<u8>| String::from_utf8(bytes).unwrap();
-        (
-            output.status.code().unwrap(),
-            text(output.stdout),
-            text(output.stderr),
+    fn discover(&self, args: &[&str]) -> Finished {
+        Finished::run(
+            kvindex(&["discover"])
+                .env("KUBECONFIG", &self.kubeconfig)
+                .args(args),
         )
     }
 }
@@ -87,7 +87,7 @@ impl Kube {
 #[test]
 fn engines_are_listed_and_other_pods_explained() {
     let kube = Kube::start("discover-engines");
-    let (code, out, err) = kube.discover(&["--discovery-pod-selector", "app=vllm"]);
+    let Finished { code, out, err } = kube.discover(&["--discovery-pod-selector", "app=vllm"]);
     assert_eq!((code, err.as_str()), (0, ""), "{out}");
     assert!(
         out.contains("tcp://10.0.0.7:5557") && out.contains("prefill"),
@@ -97,7 +97,8 @@ fn engines_are_listed_and_other_pods_explained() {
         out.contains("3 pods, 2 selected, 1 engines") && !out.contains("vllm-1"),
         "{out}"
     );
-    let (code, out, _) = kube.discover(&["--discovery-pod-selector", "app=vllm", "--explain"]);
+    let Finished { code, out, .. } =
+        kube.discover(&["--discovery-pod-selector", "app=vllm", "--explain"]);
     assert_eq!(code, 0);
     assert!(
         out.contains("no label or annotation openfuyao.com/model"),
@@ -109,7 +110,7 @@ fn engines_are_listed_and_other_pods_explained() {
 #[test]
 fn json_output_contains_all_pods() {
     let kube = Kube::start("discover-json");
-    let (code, out, _) =
+    let Finished { code, out, .. } =
         kube.discover(&["--discovery-pod-selector", "app=vllm", "--output", "json"]);
     let survey: Value = serde_json::from_str(&out).unwrap();
     assert_eq!((code, survey["pods"].as_array().unwrap().len()), (0, 3));
@@ -128,10 +129,10 @@ fn configuration_file_of_a_node_is_accepted() {
     let file = kube.folder.file("kvindex.toml");
     let text = "cluster.listen = \"[::]:9591\"\ndiscovery.pod_selector = \"app=vllm\"\n";
     std::fs::write(&file, text).unwrap();
-    let (code, out, err) = kube.discover(&["--config", &file]);
+    let Finished { code, out, err } = kube.discover(&["--config", &file]);
     assert_eq!((code, err.as_str()), (0, ""), "{out}");
     std::fs::write(&file, format!("{text}discovery.pod_selektor = \"a\"\n")).unwrap();
-    let (code, _, err) = kube.discover(&["--config", &file]);
+    let Finished { code, err, .. } = kube.discover(&["--config", &file]);
     assert!(
         code == 2 && err.contains("did you mean pod_selector in [discovery]?"),
         "{err}"
@@ -141,28 +142,29 @@ fn configuration_file_of_a_node_is_accepted() {
 #[test]
 fn empty_result_shows_existing_labels_and_services() {
     let kube = Kube::start("discover-nothing");
-    let (code, out, _) = kube.discover(&["--discovery-pod-selector", "app=vlm"]);
+    let Finished { code, out, .. } = kube.discover(&["--discovery-pod-selector", "app=vlm"]);
     assert_eq!(code, 1, "{out}");
     assert!(
         out.contains("no pod matches app=vlm") && out.contains("found app=vllm (2)"),
         "{out}"
     );
-    for round in 0.. {
-        let (code, out, _) = kube.discover(&["--discovery-service-selector", "svc=pd"]);
-        if code == 1 && out.contains("Service ai-inference/pd selects 1 pods") {
-            assert!(out.contains("discovery.pod_selector"), "{out}");
-            break;
-        }
-        // Endpoint slices are created with a delay.
-        assert!(round < 1_200, "{out}");
-        std::thread::sleep(std::time::Duration::from_millis(50));
-    }
+    // Endpoint slices are created with a delay.
+    let Finished { out, .. } = wait::until_blocking("the service has its pod", || {
+        let finished = kube.discover(&["--discovery-service-selector", "svc=pd"]);
+        wait::satisfies(finished, |finished| {
+            finished.code == 1
+                && finished
+                    .out
+                    .contains("Service ai-inference/pd selects 1 pods")
+        })
+    });
+    assert!(out.contains("discovery.pod_selector"), "{out}");
 }
 
 #[test]
 fn errors_name_the_cause_and_the_remedy() {
     let mut kube = Kube::start("discover-refused");
-    let (code, _, err) = kube.discover(&[]);
+    let Finished { code, err, .. } = kube.discover(&[]);
     assert_eq!(code, 2);
     assert!(err.contains("--discovery-pod-selector"), "{err}");
     let selector = ["--discovery-pod-selector", "app=vllm"];
@@ -173,7 +175,7 @@ fn errors_name_the_cause_and_the_remedy() {
                 forbidden: vec![(verb, resource)],
                 ..Access::default()
             });
-            let (code, _, err) = kube.discover(&both);
+            let Finished { code, err, .. } = kube.discover(&both);
             assert_eq!(code, 1, "{verb} {resource:?}");
             assert!(
                 err.contains("403")
@@ -185,10 +187,10 @@ fn errors_name_the_cause_and_the_remedy() {
     }
     kube.fake.allow(Access::default());
     kube.fake.fail(|faults| faults.answer = Some(500));
-    let (code, _, err) = kube.discover(&selector);
+    let Finished { code, err, .. } = kube.discover(&selector);
     assert!(code == 3 && err.contains("returned an error"), "{err}");
     kube.fake.stop();
-    let (code, _, err) = kube.discover(&selector);
+    let Finished { code, err, .. } = kube.discover(&selector);
     assert!(
         code == 3 && err.contains("refused") && err.contains("start the API server"),
         "{err}"
@@ -200,10 +202,10 @@ fn errors_name_the_cause_and_the_remedy() {
         &dropping.address.to_string(),
     );
     std::fs::write(&kube.kubeconfig, config).unwrap();
-    let (code, _, err) = kube.discover(&selector);
+    let Finished { code, err, .. } = kube.discover(&selector);
     assert!(code == 3 && err.contains("NetworkPolicy"), "{err}");
     std::fs::remove_file(&kube.kubeconfig).unwrap();
-    let (code, _, err) = kube.discover(&["--discovery-pod-selector", "app=vllm"]);
+    let Finished { code, err, .. } = kube.discover(&["--discovery-pod-selector", "app=vllm"]);
     assert_eq!(code, 2);
     assert!(err.contains(kube.kubeconfig.to_str().unwrap()), "{err}");
 }

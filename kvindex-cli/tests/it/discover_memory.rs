@@ -3,9 +3,10 @@
 
 use kubefake::{Fake, Key, Manifest, Resource};
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
 
-use crate::node::{Folder, Node};
+use kvindex_testkit::wait;
+
+use crate::node::{Folder, KVINDEX};
 
 const NAMESPACE: &str = "ai-inference";
 const ROUNDS: usize = 100;
@@ -24,14 +25,6 @@ fn fleet() -> Manifest {
     };
     let text: String = (1..=PODS).map(pod).collect();
     Manifest::parse(&text, NAMESPACE).unwrap()
-}
-
-fn until(what: &str, condition: impl Fn() -> bool) {
-    let start = Instant::now();
-    while !condition() {
-        assert!(start.elapsed() < Duration::from_secs(60), "{what}");
-        std::thread::sleep(Duration::from_millis(20));
-    }
 }
 
 fn resident_kib(process: u32) -> f64 {
@@ -58,7 +51,7 @@ fn memory_does_not_grow_over_100_rounds_of_pods() {
     let folder = Folder::new("discover-memory");
     let kubeconfig = PathBuf::from(folder.file("kubeconfig"));
     fake.write_kubeconfig(&kubeconfig, NAMESPACE, None).unwrap();
-    let node = Node::start_with_env(
+    let node = KVINDEX.serve_with_env(
         &[
             "--discovery-source",
             "kubernetes",
@@ -75,14 +68,16 @@ fn memory_does_not_grow_over_100_rounds_of_pods() {
     let mut resident = Vec::new();
     for round in 1..=ROUNDS {
         fake.apply(&fleet(), &Manifest::default());
-        until("found", || workers() == usize::from(PODS));
+        wait::until_blocking("the pods are found", || {
+            wait::equal(workers(), usize::from(PODS))
+        });
         for number in 1..=PODS {
             let key = Key::new(Resource::Pods, NAMESPACE, &format!("vllm-{number}"));
             assert!(fake.delete(&key, 0));
         }
-        until("gone", || workers() == 0);
+        wait::until_blocking("the pods are gone", || wait::equal(workers(), 0));
         fake.compact();
-        resident.push(resident_kib(node.process()));
+        resident.push(resident_kib(node.process.id()));
         if round % 10 == 0 {
             println!(
                 "round {round}: {:.1} MiB resident",

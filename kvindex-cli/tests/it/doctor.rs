@@ -7,13 +7,34 @@ use std::process::Command;
 use serde_json::Value;
 
 use kubefake::{Access, Resource};
+use kvindex_testkit::engine::EventSocket;
+use kvindex_testkit::{ReservedPort, wait};
+use kvindex_testkit_node::Finished;
 
 use crate::discover::Kube;
-use crate::node::{Folder, Node, kvindex, reserved_address};
+use crate::node::{Folder, KVINDEX, kvindex};
 use kvindex_testkit::certificates::{Authority, Files};
 
-/// Returns the results and the exit code. `prepare` may change the command, such as to set a limit.
-fn examined(arguments: &[&str], prepare: impl FnOnce(Command) -> Command) -> (i32, Vec<Value>) {
+/// The result of `kvindex doctor --output json`.
+struct Examination {
+    code: i32,
+    found: Vec<Value>,
+}
+
+impl Examination {
+    fn run(command: &mut Command) -> Self {
+        let finished = Finished::run(command);
+        let found = serde_json::from_str(&finished.out)
+            .unwrap_or_else(|error| panic!("{error}: {finished:#?}"));
+        Self {
+            code: finished.code,
+            found,
+        }
+    }
+}
+
+/// Runs the doctor. `prepare` may change the command, such as to set a limit.
+fn examined(arguments: &[&str], prepare: impl FnOnce(Command) -> Command) -> Examination {
     let command = kvindex(
         &[
             &["doctor", "--output", "json", "--listen", "127.0.0.1:0"],
@@ -21,17 +42,13 @@ fn examined(arguments: &[&str], prepare: impl FnOnce(Command) -> Command) -> (i3
         ]
         .concat(),
     );
-    let output = prepare(command).output().unwrap();
-    let out = String::from_utf8(output.stdout).unwrap();
-    let found = serde_json::from_str(&out).unwrap_or_else(|error| {
-        panic!("{error}: {out}{}", String::from_utf8_lossy(&output.stderr))
-    });
-    (output.status.code().unwrap(), found)
+    Examination::run(&mut prepare(command))
 }
 
 /// Returns description and next step of the only failed check, which must be `check`.
 #[track_caller]
-fn wrong((code, found): (i32, Vec<Value>), check: &str) -> String {
+fn wrong(examination: Examination, check: &str) -> String {
+    let Examination { code, found } = examination;
     let wrong: Vec<&Value> = found
         .iter()
         .filter(|finding| finding["verdict"] == "failed")
@@ -60,14 +77,21 @@ fn as_is(command: Command) -> Command {
     command
 }
 
-/// Starts a program that answers each connection with these bytes, after a request or at once.
-fn answering(bytes: &'static [u8], at_once: bool) -> std::net::SocketAddr {
+/// When a program sends its answer.
+#[derive(Clone, Copy, PartialEq)]
+enum Speaks {
+    AtOnce,
+    AfterRequest,
+}
+
+/// Starts a program that answers each connection with these bytes.
+fn answering(bytes: &'static [u8], speaks: Speaks) -> std::net::SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
     std::thread::spawn(move || {
         for mut stream in listener.incoming().flatten() {
             let mut request = [0; 512];
-            if !at_once && stream.read(&mut request).is_err() {
+            if speaks == Speaks::AfterRequest && stream.read(&mut request).is_err() {
                 continue;
             }
             let _ = stream.write_all(bytes);
@@ -120,7 +144,7 @@ fn file(folder: &Folder, lines: &str) -> String {
 
 #[test]
 fn correct_setup_has_no_failed_checks() {
-    let node = Node::start(&[]);
+    let node = KVINDEX.serve(&[]);
     node.ok(&["register", "--model", "m", "a"]);
     let folder = Folder::new("doctor-well");
     let path = file(
@@ -130,7 +154,7 @@ fn correct_setup_has_no_failed_checks() {
             folder.file("s")
         ),
     );
-    let (code, found) = examined(&["--config", &path, "--server", &node.server], as_is);
+    let Examination { code, found } = examined(&["--config", &path, "--server", &node.url], as_is);
     assert!(
         found.iter().all(|finding| finding["verdict"] != "failed"),
         "{found:#?}"
@@ -151,7 +175,8 @@ fn correct_setup_has_no_failed_checks() {
             "{check}: {found:#?}"
         );
     }
-    let (code, out, _) = node.run(&["doctor", "--listen", "127.0.0.1:0", "--max-index", "0"]);
+    let Finished { code, out, .. } =
+        node.run(&["doctor", "--listen", "127.0.0.1:0", "--max-index", "0"]);
     assert!(
         code == 0 && out.contains("0 failed") && out.contains("memory"),
         "{out}"
@@ -206,13 +231,14 @@ fn configuration_and_machine_faults_are_reported() {
 fn used_port_is_a_fault_unless_the_node_runs() {
     let other = answering(
         b"HTTP/1.1 404 Not Found\r\ncontent-length: 0\r\n\r\n",
-        false,
+        Speaks::AfterRequest,
     )
     .to_string();
     let folder = Folder::new("doctor-ports");
     let data = folder.file("data");
-    let peer = reserved_address().to_string();
-    let node = Node::start(&[
+    let peer_port = ReservedPort::new().unwrap();
+    let peer = peer_port.address().to_string();
+    let node = KVINDEX.serve(&[
         "--cluster-listen",
         &peer,
         "--cluster-size",
@@ -220,19 +246,12 @@ fn used_port_is_a_fault_unless_the_node_runs() {
         "--data-dir",
         &data,
     ]);
-    let with = |listen: &str, peer: &str| -> (i32, Vec<Value>) {
+    let with = |listen: &str, peer: &str| -> Examination {
         let flags = ["--listen", listen, "--cluster-listen", peer];
-        let output = kvindex(&["doctor", "--output", "json", "--offline"])
-            .args(flags)
-            .output()
-            .unwrap();
-        (
-            output.status.code().unwrap(),
-            serde_json::from_slice(&output.stdout).unwrap(),
-        )
+        Examination::run(kvindex(&["doctor", "--output", "json", "--offline"]).args(flags))
     };
 
-    let (code, found) = with(node.server.trim_start_matches("http://"), &peer);
+    let Examination { code, found } = with(node.url.trim_start_matches("http://"), &peer);
     assert_eq!(code, 0, "{found:#?}");
     for check in ["server.listen", "cluster.listen"] {
         let finding = found
@@ -242,8 +261,9 @@ fn used_port_is_a_fault_unless_the_node_runs() {
         assert_eq!(finding["verdict"], "ok", "{finding}");
     }
 
-    let infernex = Node::start(&["--compat-dialects", "infernex"]);
-    let (code, found) = with(infernex.server.trim_start_matches("http://"), "127.0.0.1:0");
+    let infernex = KVINDEX.serve(&["--compat-dialects", "infernex"]);
+    let Examination { code, found } =
+        with(infernex.url.trim_start_matches("http://"), "127.0.0.1:0");
     assert_eq!(code, 0, "{found:#?}");
 
     let texts = [other.as_str(), "another program", "another port"];
@@ -273,7 +293,10 @@ fn network_faults_are_reported() {
 #[test]
 fn engine_faults_are_reported() {
     let folder = Folder::new("doctor-engines");
-    let http = answering(b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n", true);
+    let http = answering(
+        b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n",
+        Speaks::AtOnce,
+    );
     let path = file(&folder, &worker(&http.to_string()));
     let found = examined(&["--config", &path, "--offline"], as_is);
     assert_contains(
@@ -286,12 +309,12 @@ fn engine_faults_are_reported() {
     );
 
     // An HTTP server sends nothing before it gets a request.
-    let waiting = answering(b"", false);
-    let closed = crate::node::reserved_address();
+    let waiting = answering(b"", Speaks::AfterRequest);
+    let closed = ReservedPort::new().unwrap();
     let dropping = Dropping::new();
     for (address, reason, next) in [
         (waiting, "does not speak ZeroMQ", "kv-events port"),
-        (closed, "refused", "docs/engines.md"),
+        (closed.address(), "refused", "docs/engines.md"),
         (dropping.address, "no connection within", "firewall"),
     ] {
         let path = file(&folder, &worker(&address.to_string()));
@@ -305,13 +328,10 @@ fn engine_faults_are_reported() {
 
 #[test]
 fn zeromq_socket_passes_the_engine_check() {
-    let context = zmq::Context::new();
-    let publisher = context.socket(zmq::PUB).unwrap();
-    publisher.bind("tcp://127.0.0.1:*").unwrap();
-    let endpoint = publisher.get_last_endpoint().unwrap().unwrap();
+    let publisher = EventSocket::start();
     let folder = Folder::new("doctor-zmq");
-    let path = file(&folder, &worker(endpoint.trim_start_matches("tcp://")));
-    let (code, found) = examined(&["--config", &path, "--offline"], as_is);
+    let path = file(&folder, &worker(&publisher.address().to_string()));
+    let Examination { code, found } = examined(&["--config", &path, "--offline"], as_is);
     let well = |finding: &Value| finding["what"].as_str().unwrap().ends_with("speaks ZeroMQ");
     assert!(code == 0 && found.iter().any(well), "{found:#?}");
 }
@@ -319,8 +339,8 @@ fn zeromq_socket_passes_the_engine_check() {
 #[test]
 fn wrong_clock_is_reported() {
     // A proxy in front of a node that changes the date.
-    let node = Node::start(&[]);
-    let behind = node.server.trim_start_matches("http://").to_owned();
+    let node = KVINDEX.serve(&[]);
+    let behind = node.url.trim_start_matches("http://").to_owned();
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let server = format!("http://{}", listener.local_addr().unwrap());
     std::thread::spawn(move || {
@@ -364,7 +384,7 @@ fn certificate_and_access_file_faults_are_reported() {
         &wrong(found, "certificates"),
         &["tls.cert", "expired on", "2020"],
     );
-    let (code, found) = {
+    let Examination { code, found } = {
         files.put(&ca.sign(&["127.0.0.1"]));
         examined(
             &["--offline", "--tls-cert", &cert, "--tls-key", &key],
@@ -399,7 +419,7 @@ fn discovery_faults_are_reported() {
             },
         )
     };
-    let (code, found) = ask("app=vllm");
+    let Examination { code, found } = ask("app=vllm");
     assert_eq!(code, 0, "{found:#?}");
     // One of the two pods has no label for its model.
     let some = |finding: &Value| finding["check"] == "discovery" && finding["verdict"] == "warning";
@@ -439,7 +459,8 @@ fn cluster_that_has_not_formed_fails() {
         crate::token::made(&["--name", "reader", "--rights", "read", "--tenants", "*"]);
     let access = folder.file("access.toml");
     std::fs::write(&access, format!("{admin_entry}\n{reader_entry}")).unwrap();
-    let missing = reserved_address().to_string();
+    let missing_port = ReservedPort::new().unwrap();
+    let missing = missing_port.address().to_string();
     let data = folder.file("data");
     let flags = [
         "--cluster-listen",
@@ -450,19 +471,17 @@ fn cluster_that_has_not_formed_fails() {
         "3",
     ];
     let node =
-        Node::start(&[&flags[..], &["--data-dir", &data, "--access-file", &access]].concat());
+        KVINDEX.serve(&[&flags[..], &["--data-dir", &data, "--access-file", &access]].concat());
     // The node names the cause after its first search for peers.
-    let deadline = std::time::Instant::now() + std::time::Duration::from_secs(60);
-    let status = || {
-        kvindex(&["cluster", "status", "--server", &node.server])
-            .env("KVINDEX_TOKEN", &admin)
-            .output()
-    };
-    while !String::from_utf8_lossy(&status().unwrap().stdout).contains("of 3 nodes") {
-        assert!(std::time::Instant::now() < deadline, "{:?}", status());
-    }
+    wait::until_blocking("the node has searched for peers", || {
+        let status = Finished::run(
+            node.command(&["cluster", "status"])
+                .env("KVINDEX_TOKEN", &admin),
+        );
+        wait::satisfies(status, |status| status.out.contains("of 3 nodes"))
+    });
     for token in [&admin, &reader] {
-        let found = examined(&["--server", &node.server], |mut command| {
+        let found = examined(&["--server", &node.url], |mut command| {
             command.env("KVINDEX_TOKEN", token);
             command
         });

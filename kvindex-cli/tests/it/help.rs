@@ -2,6 +2,8 @@
 
 use std::process::Stdio;
 
+use kvindex_testkit_node::Finished;
+
 use crate::node::{Folder, kvindex, run};
 
 const COMMANDS: [&str; 23] = [
@@ -32,7 +34,7 @@ const COMMANDS: [&str; 23] = [
 
 #[test]
 fn help_lists_every_command_and_the_exit_codes() {
-    let (code, out, _) = run(&["--help"]);
+    let Finished { code, out, .. } = run(&["--help"]);
     assert_eq!(code, 0);
     for command in COMMANDS {
         assert!(
@@ -40,7 +42,11 @@ fn help_lists_every_command_and_the_exit_codes() {
                 .any(|line| line.trim_start().starts_with(&format!("{command} "))),
             "{command}: {out}"
         );
-        let (code, help, err) = run(&[command, "--help"]);
+        let Finished {
+            code,
+            out: help,
+            err,
+        } = run(&[command, "--help"]);
         assert_eq!((code, err.as_str()), (0, ""), "{command}");
         assert!(
             help.contains(&format!("Usage: kvindex {command}")),
@@ -57,7 +63,7 @@ fn help_lists_every_command_and_the_exit_codes() {
 
 #[test]
 fn version_matches_the_package() {
-    let (code, out, _) = run(&["--version"]);
+    let Finished { code, out, .. } = run(&["--version"]);
     assert_eq!(
         (code, out.trim()),
         (0, concat!("kvindex ", env!("CARGO_PKG_VERSION")))
@@ -67,14 +73,14 @@ fn version_matches_the_package() {
 #[test]
 fn completions_contain_commands_and_flags() {
     for shell in ["bash", "zsh", "fish"] {
-        let (code, out, err) = run(&["completions", shell]);
+        let Finished { code, out, err } = run(&["completions", shell]);
         assert_eq!((code, err.as_str()), (0, ""), "{shell}");
         assert!(
             out.contains("explain") && out.contains("sequence-hashes"),
             "{shell}"
         );
     }
-    assert_eq!(run(&["completions", "tcl"]).0, 2);
+    assert_eq!(run(&["completions", "tcl"]).code, 2);
 }
 
 #[test]
@@ -95,7 +101,7 @@ fn closed_output_pipe_is_not_an_error() {
 fn manual_pages_name_every_command() {
     let folder = Folder::new("man");
     let pages = folder.file("man1");
-    let (code, out, err) = run(&["man", "--dir", &pages]);
+    let Finished { code, out, err } = run(&["man", "--dir", &pages]);
     assert_eq!((code, err.as_str()), (0, ""));
     assert!(out.contains(&pages), "{out}");
     let page =
@@ -114,11 +120,11 @@ fn manual_pages_name_every_command() {
     }
     assert!(page("kvindex-top").contains("\\-\\-interval"));
     assert!(page("kvindex-cluster-transfer").contains("\\-\\-to"));
-    let (code, out, _) = run(&["man"]);
+    let Finished { code, out, .. } = run(&["man"]);
     assert_eq!((code, out.as_str()), (0, first.as_str()));
     let file = folder.file("file");
     std::fs::write(&file, "").unwrap();
-    let (code, _, err) = run(&["man", "--dir", &file]);
+    let Finished { code, err, .. } = run(&["man", "--dir", &file]);
     assert!(
         code == 1 && err.contains("--dir") && err.contains(&file),
         "{err}"

@@ -3,16 +3,16 @@
 use kvindex_client::{Client, ClientConfig, v1};
 use kvindex_demo::model::BlockCache;
 use kvindex_demo::recording::splitmix64;
-use std::time::{Duration, Instant};
+use kvindex_testkit::wait;
+use kvindex_testkit_node::Finished;
 
-use crate::node::Node;
+use crate::node::KVINDEX;
 
 const BLOCK: usize = 16;
 const WORKERS: usize = 3;
 const CONVERSATIONS: u64 = 16;
 /// With [`CONVERSATIONS`], few enough for every query to be sampled.
 const TURNS: u64 = 5;
-const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Each fault, with the cause that must be named and a part of its message.
 const FAULTS: [(&str, &str, &str); 12] = [
@@ -186,17 +186,18 @@ async fn nightly_each_planted_fault_is_named() {
 
 /// Runs a fleet for each of `faults`, which must include the wrong template.
 async fn check_findings(faults: &[(&str, &str, &str)]) {
-    let node = Node::start(&[]);
+    let node = KVINDEX.serve(&[]);
     let client = Client::connect(
-        ClientConfig::new(&*node.server)
-            .routing_timeout(PATIENCE)
-            .admin_timeout(PATIENCE),
+        ClientConfig::new(&*node.url)
+            .routing_timeout(wait::TIMEOUT)
+            .admin_timeout(wait::TIMEOUT),
     )
     .unwrap();
     let mut totals = Vec::new();
     for (fault, ..) in faults {
         totals.push(run_fleet(&client, fault).await);
     }
+    client.flush().await.unwrap();
     for (&(fault, cause, message), (queried, reused)) in faults.iter().zip(totals) {
         // The first query is not checked, because the block size is still unknown.
         let is_checked = matches!(cause, "" | "prompt_mismatch" | "stale_stream");
@@ -205,27 +206,20 @@ async fn check_findings(faults: &[(&str, &str, &str)]) {
         } else {
             0
         };
-        let deadline = Instant::now() + PATIENCE;
-        let hits = loop {
-            let hits: v1::ModelHits =
-                serde_json::from_value(node.json(&["hits", "--model", fault])["models"][0].take())
-                    .unwrap();
-            let tokens = |name: &str| {
-                hits.bins
-                    .iter()
-                    .find(|bin| bin.name().name() == name)
-                    .unwrap()
-                    .tokens
-            };
-            if hits.checks >= checks && (tokens("reused"), tokens("unreported")) == (reused, 0) {
-                break hits;
-            }
-            assert!(
-                Instant::now() < deadline,
-                "{fault}: reports or checks are missing: {hits:?}"
-            );
-            tokio::time::sleep(Duration::from_millis(200)).await;
+        let hits = wait::until_blocking(format!("{fault}: the prompts are checked"), || {
+            let mut answer = node.json(&["hits", "--model", fault]);
+            let hits: v1::ModelHits = serde_json::from_value(answer["models"][0].take()).unwrap();
+            wait::satisfies(Box::new(hits), |hits| hits.checks >= checks)
+        });
+        let tokens = |name: &str| {
+            hits.bins
+                .iter()
+                .find(|bin| bin.name().name() == name)
+                .unwrap()
+                .tokens
         };
+        assert_eq!(tokens("reused"), reused, "{fault}: {hits:?}");
+        assert_eq!(tokens("unreported"), 0, "{fault}: {hits:?}");
         let table = node.ok(&["hits", "--model", fault]);
         println!("{table}");
         assert_eq!(
@@ -240,17 +234,12 @@ async fn check_findings(faults: &[(&str, &str, &str)]) {
         );
         assert!(table.replace('\n', " ").contains(message), "{fault}");
     }
-    let (code, out, _) = node.run(&["doctor", "--listen", "127.0.0.1:0"]);
+    let Finished { code, out, .. } = node.run(&["doctor", "--listen", "127.0.0.1:0"]);
     assert!(
         code == 1 && out.contains("model wrong template: The prompt"),
         "{out}"
     );
-    let metrics = ureq::get(format!("{}/metrics", node.server))
-        .call()
-        .unwrap()
-        .into_body()
-        .read_to_string()
-        .unwrap();
+    let metrics = tokio::task::block_in_place(|| node.metrics());
     assert!(
         metrics.contains(r#"model="wrong template",result="prompt_mismatch"} 79"#),
         "{metrics}"

@@ -2,10 +2,12 @@
 
 use kvindex_demo::engine::EngineOptions;
 use kvindex_demo::testbed::{EngineSpec, Testbed};
+use kvindex_testkit_node::messages::stored;
+use kvindex_testkit_node::{Finished, ServerProcess};
 use serde_json::{Value, json};
 
-use crate::node::{Node, run_with_input};
-use crate::round_trip::{filled, push, removed, stored, tokens};
+use crate::node::{KVINDEX, run_with_input};
+use crate::round_trip::{filled, push, removed, tokens};
 
 #[test]
 fn query_that_cannot_match_says_why_and_is_counted() {
@@ -46,7 +48,8 @@ fn query_that_cannot_match_says_why_and_is_counted() {
     ];
     for (flags, reason, message) in cases {
         for command in ["match", "explain"] {
-            let (code, out, err) = node.run(&[&[command, "--output", "json"], flags].concat());
+            let Finished { code, out, err } =
+                node.run(&[&[command, "--output", "json"], flags].concat());
             assert!(
                 code == 4 && err.contains(message),
                 "{command} {flags:?}: {code} {err}"
@@ -61,12 +64,7 @@ fn query_that_cannot_match_says_why_and_is_counted() {
     node.ok(&["match", "--tokens", &tokens, "--tier", "host"]);
     node.ok(&["match", "--tokens", &format!("7,{tokens}")]);
     node.ok(&["match", "--tokens", &tokens, "--min-blocks", "9"]);
-    let metrics = ureq::get(format!("{}/metrics", node.server))
-        .call()
-        .unwrap()
-        .body_mut()
-        .read_to_string()
-        .unwrap();
+    let metrics = node.metrics();
     for (_, reason, _) in cases {
         let count = cases.iter().filter(|case| case.1 == reason).count();
         assert!(
@@ -79,7 +77,7 @@ fn query_that_cannot_match_says_why_and_is_counted() {
 }
 
 fn summary(server: &str, prompts: &str) -> Value {
-    let (code, out, err) = run_with_input(
+    let Finished { code, out, err } = run_with_input(
         &[
             "explain",
             "--prompts",
@@ -107,9 +105,9 @@ fn summary_counts_each_token_once() {
     let missing = json!({"removed": 32, "never_stored": 16, "partial_block": 1, "short_prompt": 3});
     let expected = json!({"prompts": 3, "no_match": 1, "tokens": 84, "cached_tokens": 32,
         "repeated_tokens": 0, "missing_tokens": missing});
-    assert_eq!(summary(&node.server, &prompts), expected);
-    let (code, _, err) = run_with_input(
-        &["explain", "--prompts", "-", "--server", &node.server],
+    assert_eq!(summary(&node.url, &prompts), expected);
+    let Finished { code, err, .. } = run_with_input(
+        &["explain", "--prompts", "-", "--server", &node.url],
         "[1]\n{}\n",
     );
     assert!(
@@ -124,8 +122,8 @@ fn summary_finds_a_token_that_changes_with_each_prompt() {
     let prompts: String = (0..4)
         .map(|time| format!("[{},{time},{}]\n", tokens(2), tokens(4)))
         .collect();
-    let (_, out, _) = run_with_input(
-        &["explain", "--prompts", "-", "--server", &node.server],
+    let Finished { out, .. } = run_with_input(
+        &["explain", "--prompts", "-", "--server", &node.url],
         &prompts,
     );
     assert!(
@@ -171,10 +169,10 @@ fn a_request_gives_its_salt_and_its_first_prompt_and_is_no_traffic() {
             "--output",
             "json",
             "--server",
-            &node.server,
+            &node.url,
         ];
         let request = format!(r#"{{"prompt": [[{}], [7]]{fields}}}"#, tokens(2));
-        let (_, out, err) = run_with_input(&[&arguments, flags].concat(), &request);
+        let Finished { out, err, .. } = run_with_input(&[&arguments, flags].concat(), &request);
         let found: Value = serde_json::from_str(&out).unwrap();
         assert!(
             err.contains("this is an estimate") && found["estimate"].is_string(),
@@ -193,7 +191,7 @@ fn a_request_gives_its_salt_and_its_first_prompt_and_is_no_traffic() {
 }
 
 /// Clears a worker of `node`, and checks that only its earlier blocks are gone.
-pub(crate) fn check_clear(node: &Node) {
+pub(crate) fn check_clear(node: &ServerProcess) {
     for worker in ["a", "b"] {
         node.ok(&["register", worker, "--model", "llama"]);
         push(node, worker, 0, stored(3));
@@ -230,7 +228,7 @@ pub(crate) fn check_clear(node: &Node) {
     );
     push(node, "a", 2, stored(3));
     assert_eq!(state("a"), state("b"));
-    let (code, _, err) = node.run(&["clear", "c"]);
+    let Finished { code, err, .. } = node.run(&["clear", "c"]);
     assert!(code == 1 && err.contains("not registered"), "{err}");
 }
 
@@ -245,5 +243,5 @@ fn drained_worker_is_marked_until_it_is_undrained() {
 
 #[test]
 fn clear_removes_the_blocks_of_one_worker() {
-    check_clear(&Node::start(&[]));
+    check_clear(&KVINDEX.serve(&[]));
 }

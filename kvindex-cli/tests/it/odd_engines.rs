@@ -1,8 +1,9 @@
 //! Test of engines that send unexpected messages: `kvindex workers` shows the reason, and the log has one line for it.
 
-use std::time::{Duration, Instant};
+use kvindex_testkit::engine::EventSocket;
+use kvindex_testkit::wait;
 
-use crate::node::{Folder, Node};
+use crate::node::{Folder, KVINDEX};
 
 /// The frames of a message.
 type Message = Vec<Vec<u8>>;
@@ -109,32 +110,29 @@ const CASES: [(&str, Sends, &str, &str, &str); 10] = [
 fn unexpected_messages_give_a_reason_and_one_log_line() {
     let folder = Folder::new("odd-engines");
     let log = folder.file("log");
-    let node = Node::start_logging(&[], &log);
-    let context = zmq::Context::new();
+    let node = KVINDEX.serve_with_log(&[], &log);
+
     let mut engines = Vec::new();
     for (name, ..) in CASES {
-        let engine = context.socket(zmq::XPUB).unwrap();
-        engine.set_rcvtimeo(10_000).unwrap();
-        engine.set_linger(0).unwrap();
-        engine.bind("tcp://127.0.0.1:*").unwrap();
-        let endpoint = engine.get_last_endpoint().unwrap().unwrap();
+        let engine = EventSocket::start();
+        let endpoint = engine.endpoint();
         let label = ["--label", "kvindex.io/block-size=16"];
         node.ok(&[
             &["register", name, "--model", "m", "--endpoint", &endpoint][..],
             &label,
         ]
         .concat());
-        assert_eq!(engine.recv_bytes(0).unwrap(), [1], "a subscription");
+        engine.wait_for_subscriber_blocking();
         engines.push(engine);
     }
     for number in 0..20 {
         for (engine, (_, sends, ..)) in engines.iter().zip(CASES) {
-            engine.send_multipart(sends(number), 0).unwrap();
+            engine.send_frames(&sends(number));
         }
     }
-    let deadline = Instant::now() + Duration::from_secs(60);
+
     for (name, _, state, reason, line) in CASES {
-        loop {
+        wait::until_blocking(format!("{name} is {state}"), || {
             let listed = node.json(&["workers"]);
             let workers = listed["workers"].as_array().unwrap();
             let worker = workers
@@ -143,15 +141,15 @@ fn unexpected_messages_give_a_reason_and_one_log_line() {
                 .unwrap();
             let trust = &worker["streams"][0]["trust"];
             let found = trust["reason"].as_str().unwrap_or_default();
-            if trust["state"] == state
+            let is_expected = trust["state"] == state
                 && found.contains(reason)
-                && found.is_empty() == reason.is_empty()
-            {
-                break;
+                && found.is_empty() == reason.is_empty();
+            if is_expected {
+                Ok(())
+            } else {
+                Err(trust.clone())
             }
-            assert!(Instant::now() < deadline, "{name}: {trust}");
-            std::thread::sleep(Duration::from_millis(50));
-        }
+        });
         let log = std::fs::read_to_string(&log).unwrap();
         let stream = format!("stream={name}/");
         let warned: Vec<&str> = log

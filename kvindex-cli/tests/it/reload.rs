@@ -1,26 +1,17 @@
 //! Tests of configuration changes at runtime: applied, pending and rejected ones.
 
-use std::time::{Duration, Instant};
+use kvindex_testkit::wait;
+use kvindex_testkit_node::ServerProcess;
 
-use crate::node::{Folder, Node};
+use crate::node::{Folder, KVINDEX};
 
 /// Waits until the node's metrics contain this line.
-fn wait_for_metric(node: &Node, line: &str) {
-    let deadline = Instant::now() + Duration::from_secs(60);
-    let url = format!("{}/metrics", node.server);
-    loop {
-        let text = ureq::get(&url)
-            .call()
-            .unwrap()
-            .body_mut()
-            .read_to_string()
-            .unwrap();
-        if text.lines().any(|found| found == line) {
-            return;
-        }
-        assert!(Instant::now() < deadline, "{line} is not in\n{text}");
-        std::thread::sleep(Duration::from_millis(50));
-    }
+fn wait_for_metric(node: &ServerProcess, line: &str) {
+    wait::until_blocking(format!("the metrics contain {line}"), || {
+        wait::satisfies(node.metrics(), |page| {
+            page.lines().any(|found| found == line)
+        })
+    });
 }
 
 /// Replaces a file in one step, so that the node never reads it half written.
@@ -30,7 +21,7 @@ fn replace(path: &str, text: impl AsRef<[u8]>) {
     std::fs::rename(next, path).unwrap();
 }
 
-fn worker_ids(node: &Node) -> Vec<String> {
+fn worker_ids(node: &ServerProcess) -> Vec<String> {
     let listed = node.json(&["workers"]);
     let workers = listed["workers"].as_array().unwrap();
     workers
@@ -50,7 +41,7 @@ fn valid_changes_apply_and_invalid_files_are_rejected() {
     let folder = Folder::new("reload");
     let path = folder.file("kvindex.toml");
     replace(&path, workers(&["a", "b"]));
-    let node = Node::start(&["--config", &path]);
+    let node = KVINDEX.serve(&["--config", &path]);
     assert_eq!(worker_ids(&node), ["a", "b"]);
 
     // The node detects the changed content.
@@ -64,18 +55,16 @@ fn valid_changes_apply_and_invalid_files_are_rejected() {
     wait_for_metric(&node, "kvindex_config_reloads_total{result=\"taken\"} 1");
     wait_for_metric(&node, "kvindex_config_waiting_keys 1");
     wait_for_metric(&node, "kvindex_index_workers 2");
-    let deadline = Instant::now() + Duration::from_secs(60);
-    while worker_ids(&node) != ["b", "c"] {
-        assert!(Instant::now() < deadline, "{:?}", worker_ids(&node));
-        std::thread::sleep(Duration::from_millis(20));
-    }
+    wait::until_blocking("the workers change", || {
+        wait::equal(worker_ids(&node), ["b", "c"])
+    });
 
     replace(&path, "server.drain = \"soon\"\n");
     wait_for_metric(&node, "kvindex_config_reloads_total{result=\"refused\"} 1");
     assert_eq!(worker_ids(&node), ["b", "c"]);
 
     // A signal reloads the file even if it is unchanged.
-    node.signal("-HUP");
+    node.process.signal("-HUP");
     wait_for_metric(&node, "kvindex_config_reloads_total{result=\"refused\"} 2");
     assert!(node.end("-TERM").success());
 }
@@ -86,7 +75,7 @@ fn log_filter_changes_at_runtime() {
     let path = folder.file("kvindex.toml");
     let log = folder.file("log");
     replace(&path, "server.log_filter = \"error\"\n");
-    let node = Node::start_logging(&["--config", &path], &log);
+    let node = KVINDEX.serve_with_log(&["--config", &path], &log);
     let register = ["register", "--model", "m"];
     node.ok(&[&register[..], &["quiet"]].concat());
     replace(&path, "server.log_filter = \"info\"\n");

@@ -5,7 +5,11 @@ use std::process::Stdio;
 
 use kvindex_client::{Client, ClientConfig, v1};
 
-use crate::node::{Folder, Node, kvindex, run, run_with_input};
+use kvindex_testkit::wait;
+use kvindex_testkit_node::messages::stored;
+use kvindex_testkit_node::{Finished, ServerProcess};
+
+use crate::node::{Folder, KVINDEX, kvindex, run, run_with_input};
 
 /// Returns token IDs 0, 1, 2 and so on, with 16 per block.
 pub(crate) fn tokens(blocks: u32) -> String {
@@ -13,16 +17,6 @@ pub(crate) fn tokens(blocks: u32) -> String {
         .map(|id| id.to_string())
         .collect::<Vec<_>>()
         .join(",")
-}
-
-pub(crate) fn stored(blocks: u32) -> v1::PublishEvent {
-    v1::PublishEvent {
-        r#type: v1::EventType::Stored.into(),
-        block_hashes: (0..u64::from(blocks)).map(|i| 100 + i).collect(),
-        token_ids: (0..blocks * 16).collect(),
-        block_size: 16,
-        ..v1::PublishEvent::default()
-    }
 }
 
 pub(crate) fn removed(hash: u64) -> v1::PublishEvent {
@@ -34,13 +28,14 @@ pub(crate) fn removed(hash: u64) -> v1::PublishEvent {
 }
 
 /// Publishes a batch of a worker.
-pub(crate) fn push(node: &Node, worker_id: &str, seq: u64, event: v1::PublishEvent) {
+pub(crate) fn push(node: &ServerProcess, worker_id: &str, seq: u64, event: v1::PublishEvent) {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
         .unwrap();
     let published = runtime.block_on(async {
-        let client = Client::connect(ClientConfig::new(node.server.as_str())).unwrap();
+        let config = ClientConfig::new(node.url.as_str()).admin_timeout(wait::TIMEOUT);
+        let client = Client::connect(config).unwrap();
         let request = v1::PublishRequest {
             worker_id: worker_id.into(),
             generation: 1,
@@ -54,8 +49,8 @@ pub(crate) fn push(node: &Node, worker_id: &str, seq: u64, event: v1::PublishEve
 }
 
 /// Starts a node with worker `a` (3 blocks) and worker `b` (1 block).
-pub(crate) fn filled(flags: &[&str]) -> Node {
-    let node = Node::start(flags);
+pub(crate) fn filled(flags: &[&str]) -> ServerProcess {
+    let node = KVINDEX.serve(flags);
     let out = node.ok(&[
         "register",
         "a",
@@ -113,9 +108,9 @@ fn match_accepts_tokens_files_and_hashes() {
         "--output",
         "json",
         "--server",
-        &node.server,
+        &node.url,
     ];
-    let (code, out, err) = run_with_input(&asked, &tokens(2).replace(',', "\n"));
+    let Finished { code, out, err } = run_with_input(&asked, &tokens(2).replace(',', "\n"));
     assert_eq!((code, err.as_str()), (0, ""));
     assert_eq!(
         held(&serde_json::from_str(&out).unwrap()),
@@ -150,7 +145,7 @@ fn match_filters_workers_and_separates_salts_loras_and_items() {
     ];
     let prompt = tokens(3);
     for (flags, expected) in cases {
-        let (code, out, _) = node.run(
+        let Finished { code, out, .. } = node.run(
             &[
                 &[
                     "match", "--model", "llama", "--tokens", &prompt, "--output", "json",
@@ -184,7 +179,7 @@ fn tables_show_the_main_fields() {
     for part in ["llama", "default", "vllm", "pushed", "generation", "lag ms"] {
         assert!(out.contains(part), "{part}: {out}");
     }
-    let before = run(&["--output", "json", "workers", "--server", &node.server]).1;
+    let before = run(&["--output", "json", "workers", "--server", &node.url]).out;
     assert_eq!(
         serde_json::from_str::<serde_json::Value>(&before).unwrap(),
         node.json(&["workers"])
@@ -268,7 +263,7 @@ left: tokens, D device, . not cached
 
 #[test]
 fn harmful_characters_in_names_are_escaped() {
-    let node = Node::start(&[]);
+    let node = KVINDEX.serve(&[]);
     // A node rejects control characters in names, but not characters that change the text direction.
     let evil = "w\u{202e}evil";
     node.ok(&["register", evil, "--model", "llama"]);
@@ -284,8 +279,8 @@ fn harmful_characters_in_names_are_escaped() {
             out.contains("w\\u{202e}evil") && !out.contains('\u{202e}'),
             "{command:?}: {out}"
         );
-        let json = [command, &["--output", "json", "--server", &node.server]].concat();
-        let out = run(&json).1;
+        let json = [command, &["--output", "json", "--server", &node.url]].concat();
+        let out = run(&json).out;
         assert!(
             out.contains("w\\u202eevil") && !out.contains('\u{202e}'),
             "{json:?}: {out}"
@@ -295,7 +290,7 @@ fn harmful_characters_in_names_are_escaped() {
 
 #[test]
 fn workers_are_registered_replaced_and_removed() {
-    let node = Node::start(&[]);
+    let node = KVINDEX.serve(&[]);
     assert!(node.ok(&["workers"]).contains("kvindex register"));
     assert_eq!(
         node.json(&["register", "a", "--model", "llama"])["outcome"],
@@ -305,7 +300,7 @@ fn workers_are_registered_replaced_and_removed() {
         node.json(&["register", "a", "--model", "llama"])["outcome"],
         "unchanged"
     );
-    let (code, _, err) = node.run(&["register", "a", "--model", "qwen"]);
+    let Finished { code, err, .. } = node.run(&["register", "a", "--model", "qwen"]);
     assert!(code == 1 && err.contains("worker_id"), "{err}");
     assert_eq!(
         node.ok(&["register", "a", "--model", "qwen", "--replace"]),
@@ -323,10 +318,10 @@ fn workers_are_registered_replaced_and_removed() {
 
 #[test]
 fn watch_prints_changes_of_the_selected_worker() {
-    let node = Node::start(&[]);
+    let node = KVINDEX.serve(&[]);
     let mut command = kvindex(&["watch", "--worker", "a", "--output", "json", "--count", "2"]);
     command
-        .args(["--server", &node.server])
+        .args(["--server", &node.url])
         .stdout(Stdio::piped())
         .stderr(Stdio::piped());
     let mut watch = command.spawn().unwrap();

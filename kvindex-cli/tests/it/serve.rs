@@ -2,7 +2,9 @@
 
 use std::net::TcpListener;
 
-use crate::node::{Folder, Node, kvindex, run};
+use kvindex_testkit_node::Finished;
+
+use crate::node::{Folder, KVINDEX, kvindex, run};
 use crate::round_trip::filled;
 
 #[test]
@@ -12,7 +14,7 @@ fn next_start_has_the_index_after_any_signal() {
         let path = folder.file("data");
         let node = filled(&["--data-dir", &path]);
         assert_eq!(node.end(signal).success(), signal != "-KILL");
-        let again = Node::start(&["--data-dir", &path]);
+        let again = KVINDEX.serve(&["--data-dir", &path]);
         let answer = again.json(&[
             "match",
             "--model",
@@ -63,9 +65,9 @@ fn print_config_shows_each_value_and_its_origin() {
 
 #[test]
 fn every_setting_has_a_flag() {
-    let (_, config, _) = run(&["serve", "--print-config"]);
-    let (_, help, _) = run(&["serve", "--help"]);
-    let (_, short, _) = run(&["serve", "-h"]);
+    let Finished { out: config, .. } = run(&["serve", "--print-config"]);
+    let Finished { out: help, .. } = run(&["serve", "--help"]);
+    let Finished { out: short, .. } = run(&["serve", "-h"]);
     let mut section = "";
     for line in config.lines() {
         if let Some(name) = line
@@ -126,7 +128,7 @@ fn invalid_settings_exit_with_2_and_name_the_valid_range() {
         ),
     ];
     for (flags, expected) in cases {
-        let (code, out, err) = run(&[&["serve"], flags].concat());
+        let Finished { code, out, err } = run(&[&["serve"], flags].concat());
         assert_eq!((code, out.as_str()), (2, ""), "{flags:?}: {err}");
         for part in expected {
             assert!(err.contains(part), "{flags:?}: {part} is missing in {err}");
@@ -138,7 +140,7 @@ fn invalid_settings_exit_with_2_and_name_the_valid_range() {
 fn used_port_exits_with_1_and_suggests_a_remedy() {
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = taken.local_addr().unwrap().to_string();
-    let (code, _, err) = run(&["serve", "--listen", &address]);
+    let Finished { code, err, .. } = run(&["serve", "--listen", &address]);
     assert_eq!(code, 1);
     assert!(
         err.contains(&address) && err.contains("is another kvindex running?"),
@@ -151,7 +153,7 @@ fn config_show_lists_changes_and_config_check_finds_errors() {
     let folder = Folder::new("config-show");
     let path = folder.file("kvindex.toml");
     std::fs::write(&path, "limits.max_connections = 7\n").unwrap();
-    let (code, out, _) = run(&[
+    let Finished { code, out, .. } = run(&[
         "config",
         "show",
         "--changed",
@@ -179,7 +181,7 @@ fn config_show_lists_changes_and_config_check_finds_errors() {
         "{out}"
     );
 
-    let (_, out, _) = run(&[
+    let Finished { out, .. } = run(&[
         "config",
         "show",
         "limits.max_connections",
@@ -197,22 +199,22 @@ fn config_show_lists_changes_and_config_check_finds_errors() {
     );
     assert_eq!(shown.as_object().unwrap().len(), 2);
 
-    let (code, out, err) = run(&["config", "check", "--config", &path]);
+    let Finished { code, out, err } = run(&["config", "check", "--config", &path]);
     assert_eq!((code, out.as_str(), err.as_str()), (0, "", ""));
     std::fs::write(&path, "limits.max_connections = 0\n").unwrap();
-    let (code, _, err) = run(&["config", "check", "--config", &path]);
+    let Finished { code, err, .. } = run(&["config", "check", "--config", &path]);
     assert!(
         code == 2 && err.contains("max_connections = 0") && err.contains("from 1 to 1048576"),
         "{err}"
     );
-    let (code, _, err) = run(&["config", "show", "max_bach"]);
+    let Finished { code, err, .. } = run(&["config", "show", "max_bach"]);
     assert!(code == 2 && err.contains("max_bach"), "{err}");
 }
 
 #[test]
 fn configuration_page_matches_config_keys() {
     let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/settings.md");
-    let (_, now, _) = run(&["config", "keys"]);
+    let Finished { out: now, .. } = run(&["config", "keys"]);
     if std::env::var_os("KVINDEX_WRITE_GOLDEN").is_some() {
         std::fs::write(page, &now).unwrap();
     }
@@ -236,15 +238,15 @@ fn data_directory_is_created_or_the_node_does_not_start() {
             "--data-dir",
             path,
         ])
-        .1
+        .out
     };
     assert!(!doctor(&path).contains("cannot be written"));
-    assert!(Node::start(&["--data-dir", &path]).end("-TERM").success());
+    assert!(KVINDEX.serve(&["--data-dir", &path]).end("-TERM").success());
     assert!(std::path::Path::new(&path).join("node.json").is_file());
 
     let below_a_file = format!("{path}/node.json/data");
     assert!(doctor(&below_a_file).contains("cannot be written"));
-    let (code, _, err) = run(&[
+    let Finished { code, err, .. } = run(&[
         "serve",
         "--listen",
         "127.0.0.1:0",
@@ -261,7 +263,7 @@ fn data_directory_is_created_or_the_node_does_not_start() {
 
 #[test]
 fn quotes_and_backslashes_in_names_are_escaped_in_metrics() {
-    let node = Node::start(&[]);
+    let node = KVINDEX.serve(&[]);
     let name = r#"odd"\"#;
     node.ok(&[
         "register",
@@ -273,12 +275,7 @@ fn quotes_and_backslashes_in_names_are_escaped_in_metrics() {
         "--endpoint",
         "tcp://127.0.0.1:1",
     ]);
-    let metrics = ureq::get(format!("{}/metrics", node.server))
-        .call()
-        .unwrap()
-        .into_body()
-        .read_to_string()
-        .unwrap();
+    let metrics = node.metrics();
     for label in ["worker", "model", "tenant"] {
         assert!(
             metrics.contains(&format!(r#"{label}="odd\"\\""#)),

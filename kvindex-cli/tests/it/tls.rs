@@ -1,6 +1,8 @@
 //! Tests of a node with TLS.
 
-use crate::node::{Folder, Node, kvindex, run};
+use kvindex_testkit_node::Finished;
+
+use crate::node::{Folder, KVINDEX, kvindex, run};
 
 use kvindex_testkit::certificates::{Authority, Files};
 
@@ -19,12 +21,8 @@ fn commands_use_tls_with_a_client_certificate() {
         "--tls-client-ca",
         &ca_file,
     ];
-    let node = Node::start(&flags);
-    assert!(
-        node.server.starts_with("https://127.0.0.1:"),
-        "{}",
-        node.server
-    );
+    let node = KVINDEX.serve(&flags);
+    assert!(node.url.starts_with("https://127.0.0.1:"), "{}", node.url);
     let identity = ["--client-cert", &cert, "--client-key", &key];
     let out = node.ok(&[&["workers", "--ca", &ca_file], &identity[..]].concat());
     assert!(
@@ -32,31 +30,31 @@ fn commands_use_tls_with_a_client_certificate() {
         "{out}"
     );
     // Certificates from environment variables.
-    let mut asks = kvindex(&["workers", "--server", &node.server]);
+    let mut asks = kvindex(&["workers", "--server", &node.url]);
     asks.env("KVINDEX_CA", &ca_file)
         .env("KVINDEX_CLIENT_CERT", &cert)
         .env("KVINDEX_CLIENT_KEY", &key);
     assert!(asks.output().unwrap().status.success());
-    let (code, _, err) = node.run(&["workers", "--ca", &ca_file]);
+    let Finished { code, err, .. } = node.run(&["workers", "--ca", &ca_file]);
     assert!(
         code == 3 && err.contains("client certificate"),
         "{code}: {err}"
     );
     let other = Files::of(&ca.sign(&["x"]), &Authority::new("other"));
-    let (code, _, err) = node.run(&["workers", "--ca", &other.text("ca.pem")]);
+    let Finished { code, err, .. } = node.run(&["workers", "--ca", &other.text("ca.pem")]);
     assert!(
         code == 3 && err.contains("not signed by this CA"),
         "{code}: {err}"
     );
-    let (code, _, err) = node.run(&["workers"]);
+    let Finished { code, err, .. } = node.run(&["workers"]);
     assert!(code == 2 && err.contains("needs the CA"), "{code}: {err}");
-    let (code, _, err) = node.run(&["workers", "--ca", "/no/such.pem"]);
+    let Finished { code, err, .. } = node.run(&["workers", "--ca", "/no/such.pem"]);
     assert!(
         code == 2 && err.contains("--ca: cannot read /no/such.pem"),
         "{code}: {err}"
     );
-    let plain = node.server.replace("https://", "http://");
-    let (code, _, err) = run(&["workers", "--server", &plain]);
+    let plain = node.url.replace("https://", "http://");
+    let Finished { code, err, .. } = run(&["workers", "--server", &plain]);
     assert!(code == 3 && err.contains("use https://"), "{code}: {err}");
     assert!(node.end("-TERM").success());
 }
@@ -66,12 +64,13 @@ fn node_does_not_start_with_incomplete_tls_settings() {
     let folder = Folder::new("half-tls");
     let cert = folder.file("cert.pem");
     let key = folder.file("key.pem");
-    let (code, _, err) = run(&["serve", "--listen", "127.0.0.1:0", "--tls-cert", &cert]);
+    let Finished { code, err, .. } =
+        run(&["serve", "--listen", "127.0.0.1:0", "--tls-cert", &cert]);
     assert!(
         code == 2 && err.contains("tls.cert = ") && err.contains("needs tls.key"),
         "{code}: {err}"
     );
-    let (code, _, err) = run(&[
+    let Finished { code, err, .. } = run(&[
         "serve",
         "--listen",
         "127.0.0.1:0",

@@ -4,36 +4,47 @@
 use std::io::{Read, Write};
 use std::process::{Child, ChildStdin, Command, Stdio};
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use crate::node::{Folder, Node, kvindex};
+use kvindex_testkit::{ReservedPort, wait};
+
+use crate::node::{Folder, KVINDEX, kvindex};
 use crate::round_trip::filled;
 
-/// Rows and columns of the terminal.
-const SIZE: (u16, u16) = (24, 100);
+#[derive(Clone, Copy)]
+struct Size {
+    rows: u16,
+    columns: u16,
+}
 
-/// Rows and columns of the picture in the documentation.
-const PICTURE: (u16, u16) = (38, 132);
+const TEST_SIZE: Size = Size {
+    rows: 24,
+    columns: 100,
+};
 
-/// Time limit for expected output, long enough for slow test machines.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// Size of the picture in the documentation.
+const PICTURE_SIZE: Size = Size {
+    rows: 38,
+    columns: 132,
+};
 
 /// A shell on a terminal that runs `top` and then prints the terminal's state.
 struct Terminal {
     child: Child,
     keys: ChildStdin,
     seen: Arc<Mutex<Vec<u8>>>,
-    size: (u16, u16),
+    size: Size,
     process_file: String,
     _folder: Folder,
 }
 
 impl Terminal {
     fn start(name: &str, server: &str) -> Self {
-        Self::sized(SIZE, name, server)
+        Self::sized(TEST_SIZE, name, server)
     }
 
-    fn sized(size @ (rows, columns): (u16, u16), name: &str, server: &str) -> Self {
+    fn sized(size: Size, name: &str, server: &str) -> Self {
+        let Size { rows, columns } = size;
         let folder = Folder::new(name);
         let process_file = folder.file("process");
         let top = kvindex(&["top", "--interval", "0.5s", "--server", server]);
@@ -90,21 +101,16 @@ impl Terminal {
 
     /// Returns the current screen.
     fn screen(&self) -> vt100::Parser {
-        let mut parser = vt100::Parser::new(self.size.0, self.size.1, 1000);
+        let mut parser = vt100::Parser::new(self.size.rows, self.size.columns, 1000);
         parser.process(&self.seen.lock().unwrap());
         parser
     }
 
-    fn until(&self, what: &str, there: impl Fn(&str) -> bool) -> String {
-        let deadline = Instant::now() + PATIENCE;
-        loop {
-            let text = self.screen().screen().contents();
-            if there(&text) {
-                return text;
-            }
-            assert!(Instant::now() < deadline, "never seen: {what}\n{text}");
-            std::thread::sleep(Duration::from_millis(50));
-        }
+    /// Waits until the screen's text satisfies `is_expected`, and returns the text.
+    fn until(&self, what: &str, is_expected: impl Fn(&str) -> bool) -> String {
+        wait::until_blocking(format!("the screen shows: {what}"), || {
+            wait::satisfies(self.screen().screen().contents(), |text| is_expected(text))
+        })
     }
 
     fn until_seen(&self, what: &str) -> String {
@@ -115,11 +121,7 @@ impl Terminal {
     fn ended(mut self, code: &str) {
         let text = self.until_seen("ended with ");
         assert!(text.contains(&format!("ended with {code}")), "{text}");
-        let deadline = Instant::now() + PATIENCE;
-        while self.child.try_wait().unwrap().is_none() {
-            assert!(Instant::now() < deadline, "the shell did not end");
-            std::thread::sleep(Duration::from_millis(20));
-        }
+        wait::until_blocking("the shell ends", || self.child.try_wait().unwrap());
         let text = self.until("the terminal's state", |text| text.contains("echoctl"));
         let words: Vec<&str> = text.split([' ', ';', '\n']).collect();
         for word in ["icanon", "echo", "isig", "icrnl", "opost"] {
@@ -144,7 +146,7 @@ impl Drop for Terminal {
 #[test]
 fn top_handles_keys_and_restores_the_terminal() {
     let node = filled(&[]);
-    let mut terminal = Terminal::start("top-keys", &node.server);
+    let mut terminal = Terminal::start("top-keys", &node.url);
     terminal.until_seen("2 workers, 2 streams");
     // The last line of the first screen.
     let text = terminal.until_seen("q quit");
@@ -173,10 +175,11 @@ fn top_handles_keys_and_restores_the_terminal() {
 #[ignore = "makes docs/images/top.svg"]
 fn picture_of_top() {
     let server = std::env::var("TOP_PICTURE_OF").unwrap();
-    let mut terminal = Terminal::sized(PICTURE, "top-picture", &server);
+    let mut terminal = Terminal::sized(PICTURE_SIZE, "top-picture", &server);
     terminal.until("rates", |text| {
         text.contains(" live ") && !text.contains("batches -/s")
     });
+    // The rates in the picture cover a few intervals.
     std::thread::sleep(Duration::from_secs(3));
     let parser = terminal.screen();
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/images/top.svg");
@@ -188,9 +191,9 @@ fn picture_of_top() {
 /// Regression test: after a SIGINT from another process the terminal was not restored.
 #[test]
 fn terminal_is_restored_after_signals() {
-    let node = Node::start(&[]);
+    let node = KVINDEX.serve(&[]);
     for (signal, code) in [("-TERM", "143"), ("-INT", "130"), ("-HUP", "143")] {
-        let terminal = Terminal::start("top-signals", &node.server);
+        let terminal = Terminal::start("top-signals", &node.url);
         terminal.until_seen("0 workers");
         let process = std::fs::read_to_string(&terminal.process_file).unwrap();
         assert!(
@@ -206,13 +209,13 @@ fn terminal_is_restored_after_signals() {
 
 #[test]
 fn top_reconnects_after_a_node_restart() {
-    let server = crate::node::nowhere();
-    let address = server.trim_start_matches("http://");
-    let node = Node::start_at(address);
+    let port = ReservedPort::new().unwrap();
+    let address = port.address();
+    let node = KVINDEX.serve_at(address);
     for worker in ["a", "b"] {
         node.ok(&["register", worker, "--model", "llama"]);
     }
-    let mut terminal = Terminal::start("top-gone", &server);
+    let mut terminal = Terminal::start("top-gone", &node.url);
     terminal.until_seen("2 workers");
     node.end("-KILL");
     let text = terminal.until_seen("no response from the node");
@@ -220,7 +223,7 @@ fn top_reconnects_after_a_node_restart() {
         text.contains("retrying") && text.contains("2 workers"),
         "{text}"
     );
-    let again = Node::start_at(address);
+    let again = KVINDEX.serve_at(address);
     terminal.until("the node that came back", |text| {
         text.contains("0 workers") && !text.contains("no response")
     });

@@ -10,10 +10,12 @@ use opentelemetry_proto::tonic::collector::trace::v1::{
 use opentelemetry_proto::tonic::trace::v1::Span;
 use serde_json::json;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
-use std::time::{Duration, Instant};
+
+use kvindex_testkit::http::Request;
+use kvindex_testkit::wait;
 use tokio_stream::wrappers::TcpListenerStream;
 
-use crate::node::{Node, kvindex};
+use crate::node::{KVINDEX, kvindex};
 
 /// Receives spans like a collector.
 struct Collector(SyncSender<Span>);
@@ -73,15 +75,16 @@ fn variables(collector: &str) -> [(&str, &str); 2] {
 #[test]
 fn trace_runs_from_the_router_to_the_node() {
     let (address, taken) = collector();
-    let node = Node::start_with_env(&[], &variables(&address));
+    let node = KVINDEX.serve_with_env(&[], &variables(&address));
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let engine = runtime
         .block_on(Engine::start(EngineOptions::default()))
         .unwrap();
     let worker = json!({"worker_id": "a", "model": "simulated", "address": engine.address()});
-    ureq::post(format!("{}/v1/workers", node.server))
-        .send_json(worker)
-        .unwrap();
+    let registered = Request::post(format!("{}/v1/workers", node.url))
+        .json(&worker)
+        .send_blocking();
+    assert!(registered.status < 300, "{registered:?}");
     let mut command = kvindex(&[
         "router",
         "serve",
@@ -90,19 +93,18 @@ fn trace_runs_from_the_router_to_the_node() {
         "--match-timeout",
         "1m",
     ]);
-    let router = Node::start_as(
+    let router = KVINDEX.start_server(
         command
-            .args(["--server", &node.server])
+            .args(["--server", &node.url])
             .envs(variables(&address)),
     );
     let parent = format!("00-{}-{}-01", "07".repeat(16), "09".repeat(8));
-    let request =
-        || ureq::post(format!("{}/v1/completions", router.server)).header("traceparent", &parent);
-    let deadline = Instant::now() + Duration::from_secs(60);
-    while let Err(error) = request().send_json(json!({"model": "simulated", "prompt": [1]})) {
-        assert!(Instant::now() < deadline, "{error}");
-        std::thread::sleep(Duration::from_millis(100));
-    }
+    wait::until_blocking("the router knows the engine", || {
+        let request = Request::post(format!("{}/v1/completions", router.url))
+            .header("traceparent", &parent)
+            .json(&json!({"model": "simulated", "prompt": [1]}));
+        wait::equal(request.send_blocking().status, 200)
+    });
     assert!(router.end("-TERM").success() && node.end("-TERM").success());
     let spans: Vec<Span> = taken.try_iter().collect();
     let schedule = spans.iter().find(|span| span.name == "schedule").unwrap();
@@ -119,17 +121,18 @@ fn trace_runs_from_the_router_to_the_node() {
 #[test]
 fn call_is_a_span_of_the_callers_trace() {
     let (address, taken) = collector();
-    let node = Node::start_with_env(&[], &variables(&address));
-    let ask = || {
-        ureq::post(format!("{}/v1/match", node.server)).header("content-type", "application/json")
-    };
+    let node = KVINDEX.serve_with_env(&[], &variables(&address));
     // A short token id would appear by chance in the span's times.
-    let question = r#"{"prompt": {"model": "secret-model", "token_ids": [2047114711, 4712]}}"#;
+    let question = json!({"prompt": {"model": "secret-model", "token_ids": [2047114711, 4712]}});
+    let ask = || Request::post(format!("{}/v1/match", node.url)).json(&question);
     // A call starts no trace, but the caller's decision takes precedence.
-    let _ = ask().send(question).unwrap();
+    assert_eq!(ask().send_blocking().status, 200);
     let trace = "0af7651916cd43dd8448eb211c80319c";
     let parent = format!("00-{trace}-b7ad6b7169203331-01");
-    let _ = ask().header("traceparent", &parent).send(question).unwrap();
+    assert_eq!(
+        ask().header("traceparent", &parent).send_blocking().status,
+        200
+    );
     // Queued spans are sent at shutdown.
     assert!(node.end("-TERM").success());
     let spans: Vec<Span> = taken.try_iter().collect();

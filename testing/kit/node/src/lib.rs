@@ -3,6 +3,7 @@
 //! - [`TestNode`] is one node in the test's process, with gRPC and HTTP clients.
 //! - [`BlockingNode`] is such a node on its own runtime, for a test that is not async.
 //! - [`TestCluster`] is several nodes with logs on disk, which the test starts and stops one by one.
+//! - [`Binary`] runs the real program: its commands, and a node or a router as a [`ServerProcess`].
 //! - [`messages`] builds the requests and events that most tests need.
 //!
 //! ```ignore
@@ -21,8 +22,10 @@ mod cluster;
 pub mod messages;
 mod metrics;
 mod node;
+mod process;
 
 pub use blocking::BlockingNode;
 pub use cluster::{SHARDS, TestCluster};
 pub use metrics::MetricsPage;
 pub use node::{TestNode, config, raise_open_file_limit};
+pub use process::{Binary, Finished, Process, ServerProcess};
