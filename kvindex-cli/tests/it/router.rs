@@ -22,8 +22,8 @@ async fn start_router(stage: &Testbed, index: &str, drain: &str) -> ServerProces
     let router = KVINDEX.start_server(command.args(["--index", index, "--drain", drain]));
     wait::until("the router serves", async || {
         let response = chat(&router, stage, 1).try_send().await;
-wait::equal(response.map(|response| response.status), Ok(200))
-})
+        wait::equal(response.map(|response| response.status), Ok(200))
+    })
     .await;
     router
 }

@@ -1,30 +1,26 @@
 //! Circuit breakers, hedged calls and retries, counted at the nodes.
 
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures_util::future::join_all;
 use kvindex_client::{Answer, Client, ClientConfig, EndpointState, Hedge, UnknownReason};
-use kvindex_server::config::Config;
-use kvindex_server::{App, RunningApp};
+use kvindex_testkit::wait;
+use kvindex_testkit_node::TestNode;
 use tempfile::TempDir;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
 
 use crate::link::Way;
-use crate::node::PATIENT;
-use crate::several::{SOON, ask_until, config, nodes, prompt};
+use crate::node::patient;
+use crate::several::{ask_until, config, nodes, prompt, wait_until_all_are_active};
 
 /// Returns the node's counter of finished match calls.
-async fn matches_at(node: &RunningApp) -> u64 {
-    let mut http = TcpStream::connect(node.local_addr()).await.unwrap();
-    http.write_all(
-        b"GET /metrics HTTP/1.1\r\nhost: node\r\nauthorization: Bearer abc\r\nconnection: close\r\n\r\n",
-    )
-    .await
-    .unwrap();
-    let mut text = String::new();
-    http.read_to_string(&mut text).await.unwrap();
+async fn matches_at(node: &TestNode) -> u64 {
+    let text = node
+        .request("GET", "/metrics")
+        .bearer("abc")
+        .send()
+        .await
+        .text();
     let counted = text
         .lines()
         .filter(|line| line.starts_with("kvindex_api_calls_total{method=\"match\""));
@@ -33,7 +29,23 @@ async fn matches_at(node: &RunningApp) -> u64 {
         .sum()
 }
 
-async fn matches_at_all(nodes: &[RunningApp]) -> u64 {
+/// Waits until the nodes have counted `min` match calls, which they do some time after the answer. Returns the count.
+async fn wait_for_matches(nodes: &[TestNode], min: u64) -> u64 {
+    wait::until(format!("{min} calls are counted"), async || {
+        wait::satisfies(matches_at_all(nodes).await, |count| *count >= min)
+    })
+    .await
+}
+
+async fn wait_until_answered(client: &Client) {
+    wait::until("a query is answered", async || {
+        let answer = client.match_tokens(&prompt()).await;
+        answer.known().ok_or_else(|| client.stats().endpoints)
+    })
+    .await;
+}
+
+async fn matches_at_all(nodes: &[TestNode]) -> u64 {
     join_all(nodes.iter().map(matches_at))
         .await
         .into_iter()
@@ -45,14 +57,9 @@ async fn open_breaker_fails_fast_and_closes_after_recovery() {
     let (nodes, links) = nodes(1).await;
     let client =
         Client::connect(config(&links).routing_timeout(Duration::from_millis(500))).unwrap();
-    let deadline = Instant::now() + SOON;
-    while client.match_tokens(&prompt()).await.known().is_none() {
-        assert!(Instant::now() < deadline, "{:#?}", client.stats());
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    wait_until_answered(&client).await;
     links[0].set(Way::Held);
-    let deadline = Instant::now() + SOON;
-    let (reason, stats) = loop {
+    let (reason, stats) = wait::until("the breaker opens", async || {
         let answer = client.match_tokens(&prompt()).await;
         let stats = client.stats();
         // After a stall the pause may be over, and the state is that of the probes.
@@ -60,12 +67,11 @@ async fn open_breaker_fails_fast_and_closes_after_recovery() {
         match answer {
             Answer::Unknown {
                 reason: UnknownReason::Unreachable { reason },
-            } if is_broken => {
-                break (reason, stats);
-            }
-            _ => assert!(Instant::now() < deadline, "{:#?}", client.stats()),
+            } if is_broken => Ok((reason, stats)),
+            _ => Err(stats.endpoints),
         }
-    };
+    })
+    .await;
     assert!(
         reason.contains("no usable node") && reason.contains("no answer in time"),
         "{reason}"
@@ -73,43 +79,21 @@ async fn open_breaker_fails_fast_and_closes_after_recovery() {
     let timed_out = stats.endpoints[0].timed_out;
     assert!(timed_out >= 5, "{stats:#?}");
     let before = matches_at(&nodes[0]).await;
-    let began = Instant::now();
     for _ in 0..1_000 {
         client.match_tokens(&prompt()).await;
     }
     // Trial calls may be made meanwhile.
-    assert!(
-        began.elapsed() < SOON && matches_at(&nodes[0]).await - before < 50,
-        "{:?}",
-        began.elapsed()
-    );
+    let arrived = matches_at(&nodes[0]).await - before;
+    assert!(arrived < 50, "{arrived}");
     assert!(
         client.stats().endpoints[0].timed_out < timed_out + 50,
         "{:#?}",
         client.stats()
     );
     links[0].set(Way::Open);
-    let deadline = Instant::now() + SOON;
-    while client.match_tokens(&prompt()).await.known().is_none() {
-        assert!(Instant::now() < deadline, "{:#?}", client.stats());
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    wait_until_answered(&client).await;
     assert_ne!(client.stats().endpoints[0].state, EndpointState::Broken);
     wait_until_all_are_active(&client).await;
-}
-
-/// Waits for the next probes: on a busy machine the previous ones may have timed out.
-async fn wait_until_all_are_active(client: &Client) {
-    let deadline = Instant::now() + SOON;
-    while client
-        .stats()
-        .endpoints
-        .iter()
-        .any(|endpoint| endpoint.state != EndpointState::Active)
-    {
-        assert!(Instant::now() < deadline, "{:#?}", client.stats());
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -138,21 +122,10 @@ async fn hedged_calls_are_bounded() {
         "{hedges} hedged calls for {CALLS}"
     );
     assert!(after.hedges_refused > before.hedges_refused);
-    // Totals since the start: nodes update the counter some time after the answer.
-    let deadline = Instant::now() + SOON;
-    let expected = after.routing_calls + after.hedges + after.retries;
-    // A cancelled call may finish at the node a little later, or never start there.
-    loop {
-        let arrived = matches_at_all(&nodes).await;
-        assert!(
-            arrived <= expected,
-            "{arrived} calls arrived, {expected} were made"
-        );
-        if arrived >= after.routing_calls {
-            break;
-        }
-        assert!(Instant::now() < deadline, "{arrived} of {expected}");
-    }
+    let made = after.routing_calls + after.hedges + after.retries;
+    // A cancelled call may never start at the node.
+    let arrived = wait_for_matches(&nodes, after.routing_calls).await;
+    assert!(arrived <= made, "{arrived} calls arrived, {made} were made");
 }
 
 /// SHA-256 of `abc`.
@@ -165,15 +138,15 @@ fn write(folder: &TempDir, file: &str, text: &str) -> PathBuf {
 }
 
 /// Starts a node with one access token, `abc`.
-async fn guarded(folder: &TempDir, more: &str) -> RunningApp {
+pub(crate) async fn guarded(folder: &TempDir, more: &str) -> TestNode {
     let entry = format!(
         "[[tokens]]\nname = \"router\"\nsha256 = \"{ABC}\"\nrights = [\"read\", \"metrics\"]\ntenants = [\"*\"]\n{more}"
     );
-    let mut config = Config::defaults();
-    config.drain = Duration::from_millis(500);
-    config.access.file = Some(write(folder, "access.toml", &entry));
-    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    App::start(config, listener).await.unwrap()
+    let file = write(folder, "access.toml", &entry);
+    TestNode::with(kvindex_testkit_node::config(|config| {
+        config.access.file = Some(file)
+    }))
+    .await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -185,24 +158,16 @@ async fn retries_are_bounded_when_all_nodes_refuse() {
         // A rate limit refuses calls in the same way as an overloaded node.
         nodes.push(guarded(&folder, "queries_per_s = 1\nburst = 1\n").await);
     }
-    let urls = nodes
-        .iter()
-        .map(|node| format!("http://{}", node.local_addr()));
-    let config = ClientConfig::of(urls)
+    let urls = nodes.iter().map(TestNode::url);
+    let config = patient(ClientConfig::of(urls))
         .token("abc")
-        .routing_timeout(PATIENT)
         .hedge(Hedge::Off);
     let client = Client::connect(config).unwrap();
     for _ in 0..CALLS {
         client.match_tokens(&prompt()).await;
     }
     let stats = client.stats();
-    tokio::time::sleep(Duration::from_millis(300)).await;
-    let deadline = Instant::now() + SOON;
-    while matches_at_all(&nodes).await < CALLS + stats.retries && Instant::now() < deadline {
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-    let arrived = matches_at_all(&nodes).await;
+    let arrived = wait_for_matches(&nodes, CALLS + stats.retries).await;
     // 10% of the calls, plus ten saved up.
     assert_eq!(arrived, CALLS + stats.retries, "{stats:#?}");
     assert!(
@@ -254,10 +219,8 @@ async fn token_file_is_read_again_after_a_change() {
     let folder = tempfile::tempdir().unwrap();
     let node = guarded(&folder, "").await;
     let file = write(&folder, "token", "wrong\n");
-    let url = format!("http://{}", node.local_addr());
-    let config = ClientConfig::new(&url)
-        .token_file(&file)
-        .routing_timeout(PATIENT);
+    let url = node.url();
+    let config = patient(ClientConfig::new(&url)).token_file(&file);
     let client = Client::connect(config).unwrap();
     let answer = client.match_tokens(&prompt()).await;
     let refused = matches!(
@@ -266,11 +229,7 @@ async fn token_file_is_read_again_after_a_change() {
     );
     assert!(refused, "{answer:?}");
     write(&folder, "token", "abc\n");
-    let deadline = Instant::now() + SOON;
-    while client.match_tokens(&prompt()).await.known().is_none() {
-        assert!(Instant::now() < deadline, "the new token is not used");
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+    wait_until_answered(&client).await;
     let missing = Client::connect(ClientConfig::new(&url).token_file(folder.path().join("none")))
         .unwrap_err();
     assert!(missing.to_string().contains("cannot be read"), "{missing}");

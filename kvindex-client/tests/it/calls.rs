@@ -1,8 +1,9 @@
 //! Every call against a real node.
 
 use kvindex_client::{Answer, CallError, PromptHashes, PromptTokens, UnknownReason, v1};
+use kvindex_testkit_node::messages::{blocks, tokens, worker};
 
-use crate::node::{self, blocks, store, tokens, worker};
+use crate::node::{self, store};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn tokens_and_hashes_find_the_longest_prefix() {
@@ -160,6 +161,6 @@ async fn watch_reports_later_changes_and_ends_with_the_node() {
         (stored.worker_id.as_str(), stored.count, stored.seq),
         ("a", 2, Some(0))
     );
-    running.shutdown().await.unwrap();
+    running.stop().await;
     while let Ok(Some(_)) = watcher.next().await {}
 }

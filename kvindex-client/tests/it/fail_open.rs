@@ -5,11 +5,12 @@ use std::time::Duration;
 use kvindex_client::{
     Answer, CallError, Client, ClientConfig, ConnectError, PromptTokens, UnknownReason, v1,
 };
+use kvindex_testkit::ReservedPort;
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use crate::node::reserved_address;
+use crate::node::client_of;
 
 pub(crate) const SHORT: Duration = Duration::from_millis(60);
 
@@ -38,7 +39,8 @@ fn prompt() -> PromptTokens {
 /// Regression test: timeouts too large to add to the current time made every call panic.
 #[tokio::test]
 async fn maximum_durations_are_accepted() {
-    let longest = ClientConfig::new(format!("http://{}", reserved_address()))
+    let port = ReservedPort::new().unwrap();
+    let longest = ClientConfig::new(format!("http://{}", port.address()))
         .routing_timeout(Duration::MAX)
         .admin_timeout(Duration::MAX)
         .hedge(kvindex_client::Hedge::After(Duration::MAX));
@@ -58,7 +60,8 @@ async fn maximum_durations_are_accepted() {
 
 #[tokio::test]
 async fn unreachable_server_gives_unknown() {
-    let client = crate::node::client_of(&reserved_address().to_string());
+    let port = ReservedPort::new().unwrap();
+    let client = client_of(port.address());
     let Answer::Unknown { reason } = client.match_tokens(&prompt()).await else {
         panic!("known")
     };
@@ -144,10 +147,8 @@ async fn default_deadline_is_20_ms() {
 
 #[tokio::test]
 async fn admin_errors_have_a_cause_and_are_retryable() {
-    let error = crate::node::client_of(&reserved_address().to_string())
-        .unregister("a")
-        .await
-        .unwrap_err();
+    let port = ReservedPort::new().unwrap();
+    let error = client_of(port.address()).unregister("a").await.unwrap_err();
     assert!(
         matches!(error, CallError::Unreachable { .. }) && error.is_retryable(),
         "{error:?}"

@@ -1,23 +1,24 @@
 //! Watches that continue at another node.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use axum::Router;
 use axum::routing::post;
 use kvindex_client::{Client, Followed, Follower, ResyncReason, v1};
-use kvindex_server::RunningApp;
+use kvindex_testkit::test_clock::ignore_stalls;
+use kvindex_testkit::wait;
+use kvindex_testkit_node::TestNode;
+use kvindex_testkit_node::messages::worker;
 use tokio::net::TcpListener;
+use tokio::time::Instant;
 
 use crate::link::{Link, Way};
-use crate::node::{client_of, worker};
-use crate::several::{SOON, config, nodes, prompt};
+use crate::node::client_of;
+use crate::several::{config, nodes, prompt};
 
 async fn next(follower: &mut Follower) -> Followed {
-    tokio::time::timeout(SOON, follower.next())
+    wait::within_timeout("the follower has an event", follower.next())
         .await
-        .expect("no event")
         .unwrap()
 }
 
@@ -30,8 +31,8 @@ async fn resync(follower: &mut Follower) -> (String, ResyncReason) {
 }
 
 /// Registers another worker directly at a node.
-async fn register_at(node: &RunningApp, worker_id: &str) {
-    client_of(&node.local_addr().to_string())
+async fn register_at(node: &TestNode, worker_id: &str) {
+    client_of(node.address())
         .register(worker(worker_id))
         .await
         .unwrap();
@@ -73,18 +74,15 @@ async fn watch_continues_at_another_node_and_reports_a_resync() {
         register_at(&nodes[1 - at], &late).await;
         wait_for_change(&mut follower, &late).await;
         links[at].set(Way::Open);
-        // Wait until both nodes are in use again.
-        let deadline = Instant::now() + SOON;
-        while client
-            .stats()
-            .endpoints
-            .iter()
-            .any(|endpoint| endpoint.exclusion_reason.is_some())
-        {
-            assert!(Instant::now() < deadline, "{:#?}", client.stats());
+        wait::until("both nodes are in use again", async || {
             client.match_tokens(&prompt()).await;
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
+            wait::satisfies(client.stats().endpoints, |endpoints| {
+                endpoints
+                    .iter()
+                    .all(|endpoint| endpoint.exclusion_reason.is_none())
+            })
+        })
+        .await;
     }
 }
 
@@ -106,34 +104,26 @@ async fn a_watch_waits_for_its_only_node() {
 }
 
 /// Regression test: a watch that ended immediately was restarted without a pause.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test]
 async fn watch_that_ends_immediately_is_restarted_with_backoff() {
+    ignore_stalls();
     // Like a proxy that closes every stream.
-    let begun = Arc::new(AtomicU32::new(0));
-    let counted = Arc::clone(&begun);
-    let end = move || {
-        counted.fetch_add(1, Ordering::Relaxed);
-        std::future::ready([("content-type", "application/grpc"), ("grpc-status", "0")])
-    };
+    let end = async || [("content-type", "application/grpc"), ("grpc-status", "0")];
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let client = client_of(&listener.local_addr().unwrap().to_string());
+    let client = client_of(listener.local_addr().unwrap());
     let routes = Router::new().route("/kvindex.v1.QueryService/Watch", post(end));
     tokio::spawn(async move { axum::serve(listener, routes).await });
     let mut follower = client.follow(v1::WatchRequest::default());
-    let since = Instant::now();
-    while begun.load(Ordering::Relaxed) < 2 || since.elapsed() < Duration::from_millis(1_500) {
-        assert!(since.elapsed() < SOON, "the watch was not restarted");
+    let began = Instant::now();
+    for _ in 0..5 {
         // Cancelling `next` must not shorten the pause.
-        if let Ok(followed) = tokio::time::timeout(Duration::from_millis(20), follower.next()).await
-        {
-            assert!(matches!(followed.unwrap(), Followed::Resync { .. }));
-        }
+        let followed = wait::until("the watch starts", async || {
+            tokio::time::timeout(Duration::from_millis(20), follower.next()).await
+        })
+        .await;
+        assert!(matches!(followed.unwrap(), Followed::Resync { .. }));
     }
-    let begun = begun.load(Ordering::Relaxed);
-    // A watch that takes over 20 ms to open is cancelled above, and rightly started again without a pause.
-    let cancelled = client.stats().endpoints[0].cancelled;
-    assert!(
-        u64::from(begun) <= 8 + cancelled,
-        "{begun} watches in 1.5 s, {cancelled} cancelled"
-    );
+    // Pauses of 100, 200, 400 and 800 ms, less a fifth of jitter.
+    let took = began.elapsed();
+    assert!(took >= Duration::from_millis(1_200), "{took:?}");
 }

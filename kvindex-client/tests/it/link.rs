@@ -1,14 +1,12 @@
 //! A TCP proxy in front of a real node that can cut, stall or delay connections.
 
 use std::net::SocketAddr;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use kvindex_testkit::{ReservedPort, wait};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
-
-use crate::node::reserved_address;
-use crate::several::SOON;
 
 /// State of the proxy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -27,15 +25,21 @@ pub(crate) enum Way {
 pub(crate) struct Link {
     pub(crate) address: SocketAddr,
     way: watch::Sender<Way>,
+    _port: ReservedPort,
 }
 
 impl Link {
-    pub(crate) async fn to(node: SocketAddr) -> Self {
-        let listener = TcpListener::bind(reserved_address()).await.unwrap();
-        let address = listener.local_addr().unwrap();
+    pub(crate) fn to(node: SocketAddr) -> Self {
+        let port = ReservedPort::new().unwrap();
+        let address = port.address();
+        let listener = kvindex_net::listen(address).unwrap();
         let (way, changes) = watch::channel(Way::Open);
         tokio::spawn(listen(listener, node, changes));
-        Self { address, way }
+        Self {
+            address,
+            way,
+            _port: port,
+        }
     }
 
     pub(crate) fn set(&self, way: Way) {
@@ -45,11 +49,10 @@ impl Link {
     /// Like [`Link::set`], and waits until the port accepts or refuses connections accordingly.
     pub(crate) async fn set_and_wait(&self, way: Way) {
         self.set(way);
-        let deadline = Instant::now() + SOON;
-        while TcpStream::connect(self.address).await.is_err() != (way == Way::Cut) {
-            assert!(Instant::now() < deadline, "the link is not {way:?}");
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
+        wait::until(format!("the link is {way:?}"), async || {
+            TcpStream::connect(self.address).await.is_err() == (way == Way::Cut)
+        })
+        .await;
     }
 
     pub(crate) fn url(&self) -> String {

@@ -6,6 +6,7 @@ mod budgets;
 mod calls;
 mod clustered;
 mod fail_open;
+mod flush;
 mod following;
 mod link;
 mod node;

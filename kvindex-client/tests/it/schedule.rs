@@ -1,13 +1,14 @@
 //! `Schedule` against real nodes: several callers, holding, and nodes that freeze or stop.
 
 use kvindex_client::{CallError, Client, ClientConfig, PromptTokens, Reservation, v1};
-use std::time::{Duration, Instant};
+use kvindex_testkit::wait;
+use kvindex_testkit_node::messages::{BLOCK, tokens, worker};
+use std::time::Duration;
 use tokio::task::JoinHandle;
 use tonic::Code;
 
 use crate::link::{Link, Way};
-use crate::node::{self, BLOCK, PATIENT, client_of, store, tokens, worker};
-use crate::several::SOON;
+use crate::node::{self, client_of, patient, store};
 
 type Scheduled = Result<(v1::ScheduleResponse, Reservation), CallError>;
 
@@ -22,24 +23,22 @@ fn long(text: u32) -> v1::ScheduleRequest {
     }
 }
 
+async fn status(client: &Client) -> Vec<v1::ModelSchedule> {
+    let request = v1::ScheduleStatusRequest::default();
+    client.schedule_status(request).await.unwrap().models
+}
+
 async fn until_status(
     client: &Client,
     is_expected: impl Fn(&v1::ModelSchedule) -> bool,
 ) -> v1::ModelSchedule {
-    let deadline = Instant::now() + SOON;
-    loop {
-        match client
-            .schedule_status(v1::ScheduleStatusRequest::default())
-            .await
-            .unwrap()
-            .models
-            .pop()
-        {
-            Some(model) if is_expected(&model) => return model,
-            other => assert!(Instant::now() < deadline, "{other:#?}"),
-        }
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
+    let mut models = wait::until("the scheduler has the expected status", async || {
+        wait::satisfies(status(client).await, |models| {
+            models.first().is_some_and(&is_expected)
+        })
+    })
+    .await;
+    models.remove(0)
 }
 
 /// Returns once the request is held, and its caller waits for heartbeats.
@@ -48,9 +47,10 @@ async fn hold(client: &Client, text: u32) -> JoinHandle<Scheduled> {
     let call = tokio::spawn(async move { caller.schedule(long(text)).await });
     until_status(client, |model| model.held_requests == 1).await;
     // The node's first answer may still be on its way. That call has the routing timeout, and counts as outstanding.
-    while client.stats().endpoints[0].outstanding > 0 {
-        tokio::time::sleep(Duration::from_millis(1)).await;
-    }
+    wait::until("the first call has ended", async || {
+        client.stats().endpoints[0].outstanding == 0
+    })
+    .await;
     call
 }
 
@@ -61,7 +61,7 @@ fn requests(model: &v1::ModelSchedule) -> Vec<u64> {
 #[tokio::test(flavor = "multi_thread")]
 async fn callers_share_matches_prompts_in_flight_and_statistics() {
     let (node, one) = node::start().await;
-    let other = client_of(&node.local_addr().to_string());
+    let other = client_of(node.address());
     store(&one, "a", 1).await;
     store(&one, "b", 4).await;
     let prompt = PromptTokens::new("llama", &tokens(100 * BLOCK));
@@ -83,10 +83,15 @@ async fn callers_share_matches_prompts_in_flight_and_statistics() {
         open.push(reservation);
     }
     open[0].first_token();
-    let status = until_status(&one, |model| model.engines[1].first_token_ms.is_some()).await;
-    assert_eq!((requests(&status), status.decisions.len()), (vec![1, 2], 3));
+    one.flush().await.unwrap();
+    let model = status(&one).await.remove(0);
+    assert!(model.engines[1].first_token_ms.is_some(), "{model:?}");
+    assert_eq!(requests(&model), [1, 2]);
+    assert_eq!(model.decisions.len(), 3);
     open.clear();
-    until_status(&one, |model| requests(model) == [0, 0]).await;
+    one.flush().await.unwrap();
+    other.flush().await.unwrap();
+    assert_eq!(requests(&status(&one).await[0]), [0, 0]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -244,8 +249,8 @@ async fn only_prefill_engine_is_used_although_it_is_disconnected() {
 async fn hold_ends_when_the_caller_leaves_the_engine_is_free_or_the_node_freezes() {
     let (node, direct) = node::start().await;
     store(&direct, "a", 1).await;
-    let link = Link::to(node.local_addr()).await;
-    let client = client_of(&link.address.to_string());
+    let link = Link::to(node.address());
+    let client = client_of(link.address);
     let (_, mut first) = client.schedule(long(1)).await.unwrap();
 
     hold(&client, 2).await.abort();
@@ -255,8 +260,8 @@ async fn hold_ends_when_the_caller_leaves_the_engine_is_free_or_the_node_freezes
     first.first_token();
     let _second = held.await.unwrap().unwrap();
 
-    let config = ClientConfig::new(link.url()).routing_timeout(Duration::from_secs(3));
-    let held = hold(&Client::connect(config.admin_timeout(PATIENT)).unwrap(), 4).await;
+    let config = patient(ClientConfig::new(link.url())).routing_timeout(Duration::from_secs(3));
+    let held = hold(&Client::connect(config).unwrap(), 4).await;
     link.set(Way::Held);
     let error = held.await.unwrap().unwrap_err();
     assert!(
@@ -312,39 +317,25 @@ async fn backlog_shrinks_as_the_index_receives_blocks() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn next_node_learns_the_open_requests() {
-    let data = tempfile::tempdir().unwrap();
-    let peers = crate::clustered::peers();
-    let mut nodes = Vec::new();
-    for number in 0..3 {
-        nodes.push(crate::clustered::start(&data, &peers, number).await);
-    }
-    let config = ClientConfig::of(nodes.iter().map(|node| node.local_addr().to_string()));
-    let client = Client::connect(config.routing_timeout(PATIENT).admin_timeout(PATIENT)).unwrap();
-    let deadline = Instant::now() + SOON;
+    let mut cluster = crate::clustered::cluster_with_worker().await;
+    let config = ClientConfig::of((0..3).map(|slot| cluster.node_ref(slot).url()));
+    let client = Client::connect(patient(config)).unwrap();
+    let prompt = PromptTokens::new("llama", &tokens(64));
     let mut open = Vec::new();
-    while open.len() < 9 {
-        assert!(Instant::now() < deadline, "the cluster does not form");
-        // Both calls fail until it has.
-        let _ = client.register(worker("a")).await;
-        open.extend(
-            client
-                .schedule(&PromptTokens::new("llama", &tokens(64)))
-                .await,
+    for _ in 0..9 {
+        // The call fails during an election.
+        open.push(
+            wait::until("the request is scheduled", async || {
+                client.schedule(&prompt).await
+            })
+            .await,
         );
-        tokio::time::sleep(Duration::from_millis(20)).await;
     }
     let before = until_status(&client, |model| requests(model) == [9])
         .await
         .node_id;
-    // Two nodes are a majority, so the third may not have joined yet.
-    while nodes.iter().any(|node| node.cluster().replica().is_none()) {
-        assert!(Instant::now() < deadline, "a node does not join");
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
-    let position = nodes
-        .iter()
-        .position(|node| node.cluster().replica().unwrap().identity().node.0 == before);
-    nodes.remove(position.unwrap()).shutdown().await.unwrap();
+    let scheduling = (0..3).find(|slot| cluster.id(*slot) == before);
+    cluster.stop(scheduling.unwrap()).await;
     until_status(&client, |model| {
         model.node_id != before && requests(model) == [9]
     })

@@ -1,29 +1,31 @@
 //! Several nodes, of which some fail: routing calls succeed, and failing nodes are excluded.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use kvindex_client::{
     Answer, Client, ClientConfig, ClientStats, EndpointState, Hedge, PromptTokens,
 };
-use kvindex_server::RunningApp;
+use kvindex_testkit::wait;
+use kvindex_testkit_node::TestNode;
+use kvindex_testkit_node::messages::tokens;
 
 use crate::link::{Link, Way};
-use crate::node::{self, PATIENT, store, tokens};
+use crate::node::{self, patient, store};
 
-/// Time limit for anything on a busy machine.
-pub(crate) const SOON: Duration = Duration::from_secs(60);
+/// Time until a node gets calls again after a stall: the latency of one answer that took 2 s decays for about 90 s.
+const LATENCY_DECAY: Duration = Duration::from_secs(120);
 
-/// Time limit until a node gets calls again: the latency of one answer that took 2 s decays for about 90 s.
-const LATENCY_DECAY: Duration = Duration::from_secs(180);
+/// Queries between two checks of a wait, which pauses after each check.
+const QUERIES_PER_CHECK: usize = 10;
 
 /// Starts independent real nodes with the same content, each behind a [`Link`].
-pub(crate) async fn nodes(count: usize) -> (Vec<RunningApp>, Vec<Link>) {
+pub(crate) async fn nodes(count: usize) -> (Vec<TestNode>, Vec<Link>) {
     let mut nodes = Vec::new();
     let mut links = Vec::new();
     for _ in 0..count {
         let (running, direct) = node::start().await;
         store(&direct, "a", 2).await;
-        links.push(Link::to(running.local_addr()).await);
+        links.push(Link::to(running.address()));
         nodes.push(running);
     }
     (nodes, links)
@@ -31,9 +33,7 @@ pub(crate) async fn nodes(count: usize) -> (Vec<RunningApp>, Vec<Link>) {
 
 /// Returns a configuration whose timeouts only expire after a fault.
 pub(crate) fn config(links: &[Link]) -> ClientConfig {
-    ClientConfig::of(links.iter().map(Link::url))
-        .routing_timeout(PATIENT)
-        .admin_timeout(PATIENT)
+    patient(ClientConfig::of(links.iter().map(Link::url)))
         .probe_interval(Duration::from_millis(100))
         .hedge(Hedge::Off)
 }
@@ -53,11 +53,27 @@ pub(crate) async fn ask(client: &Client) {
 
 /// Sends queries until `is_so` is true for the statistics.
 pub(crate) async fn ask_until(client: &Client, what: &str, is_so: impl Fn(&ClientStats) -> bool) {
-    let deadline = Instant::now() + LATENCY_DECAY;
-    while !is_so(&client.stats()) {
-        assert!(Instant::now() < deadline, "{what}: {:#?}", client.stats());
-        ask(client).await;
-    }
+    wait::until_with_delay(what, LATENCY_DECAY, async || {
+        for _ in 0..QUERIES_PER_CHECK {
+            if !is_so(&client.stats()) {
+                ask(client).await;
+            }
+        }
+        wait::satisfies(client.stats(), &is_so)
+    })
+    .await;
+}
+
+/// Waits until no endpoint is excluded. On a busy machine, the previous probes may have timed out.
+pub(crate) async fn wait_until_all_are_active(client: &Client) {
+    wait::until("all endpoints are active", async || {
+        wait::satisfies(client.stats().endpoints, |endpoints| {
+            endpoints
+                .iter()
+                .all(|endpoint| endpoint.state == EndpointState::Active)
+        })
+    })
+    .await;
 }
 
 fn state(stats: &ClientStats, link: &Link) -> EndpointState {
@@ -107,21 +123,15 @@ async fn calls_to_a_stalled_node_are_answered_by_another() {
     })
     .await;
     links[0].set(Way::Held);
-    let began = Instant::now();
     let excluded = |stats: &ClientStats| state(stats, &links[0]) == EndpointState::NotReady;
-    while !excluded(&client.stats()) {
-        assert!(
-            began.elapsed() < SOON,
-            "the stalled node is not excluded: {:#?}",
-            client.stats()
-        );
+    wait::until("the stalled node is excluded", async || {
         // On a busy machine the other nodes are slow too, and more calls would use up the ten saved hedges.
         if client.stats().hedges < 10 {
             ask(&client).await;
-        } else {
-            tokio::time::sleep(Duration::from_millis(20)).await;
         }
-    }
+        wait::satisfies(client.stats(), excluded)
+    })
+    .await;
     for _ in 0..100 {
         ask(&client).await;
     }
@@ -131,7 +141,6 @@ async fn calls_to_a_stalled_node_are_answered_by_another() {
         (0, 0),
         "{stats:#?}"
     );
-    assert!(began.elapsed() < SOON, "no call waits for its deadline");
     links[0].set(Way::Open);
     let back = |stats: &ClientStats| state(stats, &links[0]) == EndpointState::Active;
     ask_until(&client, "the node is used again", back).await;
@@ -146,20 +155,24 @@ async fn slow_node_gets_few_calls() {
         stats.endpoints.iter().all(|e| e.answered > 0)
     })
     .await;
-    let deadline = Instant::now() + LATENCY_DECAY;
     let mut asked = [0, 0];
-    while asked[0] + asked[1] < 200 {
-        let before = client.stats();
-        assert!(Instant::now() < deadline, "{asked:?}: {before:#?}");
-        ask(&client).await;
-        // After a stall of the machine the other node is slow too. Calls count only while it is fast.
-        if before.endpoints[1].latency < Some(Duration::from_millis(250)) {
-            let after = client.stats();
-            let answered = |at: usize| after.endpoints[at].answered - before.endpoints[at].answered;
-            assert_eq!(answered(0) + answered(1), 1);
-            asked = [asked[0] + answered(0), asked[1] + answered(1)];
+    wait::until_with_delay("200 calls have counted", LATENCY_DECAY, async || {
+        for _ in 0..QUERIES_PER_CHECK {
+            let before = client.stats();
+            ask(&client).await;
+            // After a stall of the machine the other node is slow too. Calls count only while it is fast.
+            if before.endpoints[1].latency < Some(Duration::from_millis(250)) {
+                let after = client.stats();
+                let answered =
+                    |at: usize| after.endpoints[at].answered - before.endpoints[at].answered;
+                assert_eq!(answered(0) + answered(1), 1);
+                asked[0] += answered(0);
+                asked[1] += answered(1);
+            }
         }
-    }
+        wait::satisfies(asked, |asked| asked[0] + asked[1] >= 200)
+    })
+    .await;
     assert!(asked[0] < 50, "{asked:?}");
     assert_ne!(
         state(&client.stats(), &links[0]),
@@ -174,13 +187,11 @@ async fn slow_node_gets_few_calls() {
 async fn admin_calls_fail_over_to_another_node() {
     let (_nodes, links) = nodes(2).await;
     // Disable probes, so that the calls themselves must detect the failure.
-    let client = Client::connect(config(&links).probe_interval(SOON * 10)).unwrap();
+    let client = Client::connect(config(&links).probe_interval(wait::TIMEOUT * 10)).unwrap();
     assert!(client.match_tokens(&prompt()).await.known().is_some());
     for (cut, open) in [(0, 1), (1, 0)] {
         links[open].set_and_wait(Way::Open).await;
         links[cut].set_and_wait(Way::Cut).await;
-        // Wait until the client detects the lost connection: a call sent on it may have taken effect.
-        tokio::time::sleep(Duration::from_millis(300)).await;
         let mut may_lose_call = true;
         for _ in 0..4 {
             let listed = client
@@ -188,7 +199,7 @@ async fn admin_calls_fail_over_to_another_node() {
                 .await;
             assert_eq!(listed.unwrap().workers.len(), 1);
             match client.unregister("absent").await {
-                // On a busy machine one call may still use the lost connection. A refused connection must fail over.
+                // One call may still use the lost connection. A refused connection must fail over.
                 Err(error)
                     if may_lose_call
                         && error.is_retryable()
@@ -207,31 +218,25 @@ async fn admin_calls_fail_over_to_another_node() {
 async fn each_address_of_a_name_is_an_endpoint() {
     let (running, direct) = node::start().await;
     store(&direct, "a", 2).await;
-    let url = format!("http://localhost:{}", running.local_addr().port());
+    let url = format!("http://localhost:{}", running.address().port());
     let config = ClientConfig::new(&url)
         .every_address()
-        .routing_timeout(PATIENT)
+        .routing_timeout(wait::TIMEOUT)
         .hedge(Hedge::Off);
     let client = Client::connect(config.probe_interval(Duration::from_millis(100))).unwrap();
-    let deadline = Instant::now() + SOON;
-    let at = std::net::SocketAddr::from(([127, 0, 0, 1], running.local_addr().port()));
-    loop {
-        let answer = client.match_tokens(&prompt()).await;
-        let stats = client.stats();
-        let found = stats
-            .endpoints
+    let endpoints = wait::until("the resolved address answers", async || {
+        let is_known = client.match_tokens(&prompt()).await.known().is_some();
+        wait::satisfies(client.stats().endpoints, |endpoints| {
+            is_known
+                && endpoints.iter().any(|endpoint| {
+                    endpoint.address == Some(running.address()) && endpoint.answered > 0
+                })
+        })
+    })
+    .await;
+    assert!(
+        endpoints
             .iter()
-            .find(|endpoint| endpoint.address == Some(at));
-        if found.is_some_and(|endpoint| endpoint.answered > 0) && answer.known().is_some() {
-            assert!(
-                stats
-                    .endpoints
-                    .iter()
-                    .all(|endpoint| endpoint.server == url && endpoint.address.is_some())
-            );
-            break;
-        }
-        assert!(Instant::now() < deadline, "{stats:#?}");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+            .all(|endpoint| endpoint.server == url && endpoint.address.is_some())
+    );
 }

@@ -1,42 +1,36 @@
 //! The client and a node over TLS: accepted and rejected certificates, and a certificate that changes while a stream is
 //! open.
 
-use std::time::{Duration, Instant};
-
 use kvindex_client::{Answer, Client, ClientConfig, ConnectError, PromptTokens, UnknownReason, v1};
 use kvindex_net::{ClientAuth, TlsFile, TlsFiles};
-use kvindex_server::config::{Config, PublicTlsConfig};
-use kvindex_server::{App, RunningApp};
+use kvindex_server::config::PublicTlsConfig;
+use kvindex_testkit::wait;
+use kvindex_testkit_node::TestNode;
+use kvindex_testkit_node::messages::tokens;
 
-use crate::node::{PATIENT, store, tokens};
+use crate::node::{DRAIN, patient, store};
 
 use kvindex_testkit::certificates::{Authority, Files as Folder, Signed};
 
-async fn node(folder: Option<&Folder>, clients: bool) -> RunningApp {
-    let mut config = Config::defaults();
-    config.drain = Duration::from_millis(500);
-    config.tls.public = folder.map(|folder| {
-        let named = |key, file| TlsFile::new(key, folder.path(file));
-        let ca = clients.then(|| named("tls.client_ca", "ca.pem"));
-        let files = TlsFiles {
-            cert: named("tls.cert", "cert.pem"),
-            key: named("tls.key", "key.pem"),
-            ca,
-        };
-        PublicTlsConfig {
+/// Starts a node with the certificate in `folder`. With a `client_ca` of that folder, clients need a certificate too.
+async fn tls_node(folder: &Folder, client_ca: Option<&str>) -> TestNode {
+    let files = TlsFiles {
+        cert: TlsFile::new("tls.cert", folder.path("cert.pem")),
+        key: TlsFile::new("tls.key", folder.path("key.pem")),
+        ca: client_ca.map(|file| TlsFile::new("tls.client_ca", folder.path(file))),
+    };
+    TestNode::with(kvindex_testkit_node::config(|config| {
+        config.drain = DRAIN;
+        config.tls.public = Some(PublicTlsConfig {
             files,
             client_auth: ClientAuth::Require,
-        }
-    });
-    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    App::start(config, listener).await.unwrap()
+        });
+    }))
+    .await
 }
 
-fn config(scheme: &str, node: &RunningApp) -> ClientConfig {
-    let server = format!("{scheme}://{}", node.local_addr());
-    ClientConfig::new(server)
-        .routing_timeout(PATIENT)
-        .admin_timeout(PATIENT)
+fn config(scheme: &str, node: &TestNode) -> ClientConfig {
+    patient(ClientConfig::new(format!("{scheme}://{}", node.address())))
 }
 
 /// Returns the error of a call; empty if it succeeds.
@@ -57,7 +51,7 @@ async fn calls_need_the_right_ca_name_and_scheme() {
     let ca = Authority::new("ca");
     let other = Authority::new("other");
     let folder = Folder::of(&ca.sign(&["127.0.0.1", "index.test"]), &ca);
-    let node = node(Some(&folder), false).await;
+    let node = tls_node(&folder, None).await;
     let https = config("https", &node);
     let client = Client::connect(https.clone().ca(ca.pem.as_str())).unwrap();
     store(&client, "w-0", 3).await;
@@ -79,7 +73,7 @@ async fn calls_need_the_right_ca_name_and_scheme() {
     assert!(wrong_ca.contains("not signed by this CA"), "{wrong_ca}");
     let plain = error_of(config("http", &node)).await;
     assert!(plain.contains("use https://"), "{plain}");
-    node.shutdown().await.unwrap();
+    node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -87,7 +81,7 @@ async fn only_client_certificates_of_the_ca_are_accepted() {
     let ca = Authority::new("ca");
     let other = Authority::new("other");
     let folder = Folder::of(&ca.sign(&["127.0.0.1"]), &ca);
-    let node = node(Some(&folder), true).await;
+    let node = tls_node(&folder, Some("ca.pem")).await;
     let https = config("https", &node).ca(ca.pem.as_str());
     assert_eq!(
         error_of(with_certificate(https.clone(), &ca.sign(&["router"]))).await,
@@ -99,19 +93,19 @@ async fn only_client_certificates_of_the_ca_are_accepted() {
     assert!(foreign.contains("client certificate"), "{foreign}");
     let old = error_of(with_certificate(https, &ca.sign_until(&["router"], 2021))).await;
     assert!(old.contains("client certificate"), "{old}");
-    node.shutdown().await.unwrap();
+    node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn https_to_a_node_without_tls_suggests_http() {
     let ca = Authority::new("ca");
-    let node = node(None, false).await;
+    let node = TestNode::start().await;
     let text = error_of(config("https", &node).ca(ca.pem.as_str())).await;
     assert!(
         text.contains("does not speak TLS there: use http://"),
         "{text}"
     );
-    node.shutdown().await.unwrap();
+    node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -119,7 +113,7 @@ async fn open_stream_survives_a_certificate_change() {
     let ca = Authority::new("ca");
     let next = Authority::new("next");
     let folder = Folder::of(&ca.sign(&["127.0.0.1"]), &ca);
-    let node = node(Some(&folder), false).await;
+    let node = tls_node(&folder, None).await;
     let client = Client::connect(config("https", &node).ca(ca.pem.as_str())).unwrap();
     store(&client, "w-0", 3).await;
     let mut watcher = client.watch(v1::WatchRequest::default()).await.unwrap();
@@ -127,18 +121,17 @@ async fn open_stream_survives_a_certificate_change() {
     let ask = async || client.match_tokens(&prompt).await;
     assert!(matches!(ask().await, Answer::Known(_)));
     folder.put(&next.sign(&["127.0.0.1"]));
-    let deadline = Instant::now() + Duration::from_secs(60);
-    while !error_of(config("https", &node).ca(next.pem.as_str()))
-        .await
-        .is_empty()
-    {
-        assert!(Instant::now() < deadline, "the new certificate is not used");
+    wait::until("the new certificate is used", async || {
         assert!(
             matches!(ask().await, Answer::Known(_)),
             "queries still work"
         );
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+        wait::equal(
+            error_of(config("https", &node).ca(next.pem.as_str())).await,
+            "",
+        )
+    })
+    .await;
     assert!(client.unregister("w-0").await.unwrap());
     // The stream still uses the old connection. Changes from before the removal may come first.
     while watcher.next().await.unwrap().unwrap().kind() != v1::ChangeKind::Unregistered {}
@@ -147,7 +140,7 @@ async fn open_stream_survives_a_certificate_change() {
             .await
             .contains("not signed by this CA")
     );
-    node.shutdown().await.unwrap();
+    node.stop().await;
 }
 
 #[tokio::test]

@@ -114,6 +114,19 @@ pub fn until<O: Outcome>(
     Wait::new(what.to_string(), TIMEOUT).poll(condition)
 }
 
+/// Like [`until`], for a condition that the product itself may delay for longer than [`TIMEOUT`].
+///
+/// # Panics
+/// Panics after `delay` and [`TIMEOUT`] together.
+#[track_caller]
+pub fn until_with_delay<O: Outcome>(
+    what: impl Display,
+    delay: Duration,
+    condition: impl AsyncFnMut() -> O,
+) -> impl Future<Output = O::Value> {
+    Wait::new(what.to_string(), delay + TIMEOUT).poll(condition)
+}
+
 /// Like [`until`], but blocks the thread.
 ///
 /// # Panics

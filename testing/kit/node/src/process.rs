@@ -58,7 +58,8 @@ impl Binary {
 
     /// Like [`Self::serve`], with environment variables.
     pub fn serve_with_env(self, flags: &[&str], variables: &[(&str, &str)]) -> ServerProcess {
-        let mut command = self.command(&["serve", "--listen", "127.0.0.1:0", "--log-filter", "warn"]);
+        let mut command =
+            self.command(&["serve", "--listen", "127.0.0.1:0", "--log-filter", "warn"]);
         self.start_server(command.args(flags).envs(variables.iter().copied()))
     }
 
@@ -72,16 +73,26 @@ impl Binary {
     /// Starts `kvindex serve` at the address of a reserved port.
     pub fn serve_at(self, address: SocketAddr) -> ServerProcess {
         let address = address.to_string();
-        self.start_server(&mut self.command(&["serve", "--listen", &address, "--log-filter", "warn"]))
+        self.start_server(&mut self.command(&[
+            "serve",
+            "--listen",
+            &address,
+            "--log-filter",
+            "warn",
+        ]))
     }
 
     /// Starts a command that prints its URL in its first line, such as `router serve`.
     pub fn start_server(self, command: &mut Command) -> ServerProcess {
         let mut process = Process::start(command);
         let line = process.read_line();
-        let url = line.split_whitespace().find(|word| word.contains("://127.0.0.1:"));
+        let url = line
+            .split_whitespace()
+            .find(|word| word.contains("://127.0.0.1:"));
         ServerProcess {
-            url: url.unwrap_or_else(|| panic!("no URL in {line:?}")).to_owned(),
+            url: url
+                .unwrap_or_else(|| panic!("no URL in {line:?}"))
+                .to_owned(),
             process,
             binary: self,
         }
@@ -151,7 +162,13 @@ impl Process {
     /// Sends a signal, named as for `kill`: for example `-TERM`.
     pub fn signal(&self, signal: &str) {
         let id = self.id().to_string();
-        assert!(Command::new("kill").args([signal, &id]).status().unwrap().success());
+        assert!(
+            Command::new("kill")
+                .args([signal, &id])
+                .status()
+                .unwrap()
+                .success()
+        );
     }
 
     /// Waits until the process has ended.
@@ -181,7 +198,8 @@ pub struct ServerProcess {
 impl ServerProcess {
     /// Returns a command that has this server as its `--server`.
     pub fn command(&self, arguments: &[&str]) -> Command {
-        self.binary.command(&[arguments, &["--server", &self.url]].concat())
+        self.binary
+            .command(&[arguments, &["--server", &self.url]].concat())
     }
 
     /// Runs a command against this server.
@@ -192,7 +210,10 @@ impl ServerProcess {
     /// Like [`Self::run`], and returns the standard output. Panics if the command fails or prints a warning.
     pub fn ok(&self, arguments: &[&str]) -> String {
         let finished = self.run(arguments);
-        assert!(finished.code == 0 && finished.err.is_empty(), "{arguments:?}: {finished:#?}");
+        assert!(
+            finished.code == 0 && finished.err.is_empty(),
+            "{arguments:?}: {finished:#?}"
+        );
         finished.out
     }
 
