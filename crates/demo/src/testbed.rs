@@ -187,7 +187,8 @@ impl Testbed {
         let config = ClientConfig::new(format!("http://{}", index.local_addr()));
         let config = config
             .routing_timeout(STEP_TIMEOUT)
-            .admin_timeout(STEP_TIMEOUT);
+            .admin_timeout(STEP_TIMEOUT)
+            .progress_timeout(STEP_TIMEOUT);
         let client = Client::connect(config.clone())?;
         let mut engines = Vec::new();
         for EngineSpec { id, role, group } in specs {

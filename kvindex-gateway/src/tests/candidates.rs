@@ -1,13 +1,13 @@
 //! Only engines that can serve a request get it.
 
 use futures_util::future::join_all;
+use kvindex_testkit::wait;
 use serde_json::{Value, json};
-use std::sync::atomic::Ordering;
 
-use super::rig::{ENGINE, FRONTS, Front, Rig, gateway_options, prompt, until, with};
+use super::rig::{ENGINE, FRONTS, Front, Rig, gateway_options, prompt, with};
+use super::worker::Worker;
 
 const KEY: &str = "Bearer key";
-const SERVER_ERROR: (u16, &str) = (500, "");
 
 /// Returns the address of the engine that has served a prompt which only the first engine has cached.
 async fn served_by(rig: &Rig) -> String {
@@ -24,17 +24,17 @@ async fn rig_with_cached_prompt(front: Front) -> Rig {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn engine_that_fails_in_any_way_is_ejected_and_returns_after_a_probe() {
-    let run = async |(front, failure)| {
+    let run = async |(front, (status, body))| {
         let rig = rig_with_cached_prompt(front).await;
-        let case = format!("{front:?}, {failure:?}");
+        let case = format!("{front:?}, {status}, {body:?}");
         let failing = &rig.engines[0];
         let other = &rig.engines[1];
-        *failing.script.failure.lock() = Some(failure);
+        failing.fail_prompts(status, body);
         // Another caller each time, so that the routed prompt does not count at the other engine.
         for caller in ["a", "b", "c"] {
             let reply = rig.post(caller, &prompt(&"c".repeat(4800))).await;
             // A gateway retries only by the status.
-            if front == Front::Router || failure.0 >= 500 {
+            if front == Front::Router || status >= 500 {
                 assert_eq!(
                     (reply.status, reply.header(ENGINE)),
                     (200, &*other.address),
@@ -43,19 +43,19 @@ async fn engine_that_fails_in_any_way_is_ejected_and_returns_after_a_probe() {
             }
         }
         // A probe with status 404 proves nothing, so such an engine is soon on trial.
-        until(&case, || rig.condition(failing) != "ready").await;
+        wait::until(&case, async || rig.condition(failing) != "ready").await;
         assert_eq!(rig.condition(other), "ready", "{case}");
-        *failing.script.failure.lock() = None;
-        until(&case, || rig.condition(failing) == "on_trial").await;
+        failing.serve_prompts();
+        wait::until(&case, async || rig.condition(failing) == "on_trial").await;
         assert_eq!(served_by(&rig).await, failing.address, "{case}");
-        until(&case, || rig.condition(failing) == "ready").await;
+        wait::until(&case, async || rig.condition(failing) == "ready").await;
     };
     let events = [
         "data: {\"error\": {\"code\": 500}}\n\n",
         "event: message_start\n\nevent: error\ndata: {}\n\n",
     ];
     let failures = [
-        SERVER_ERROR,
+        (500, ""),
         (503, ""),
         (429, ""),
         (404, ""),
@@ -76,14 +76,14 @@ async fn engine_that_fails_in_any_way_is_ejected_and_returns_after_a_probe() {
 async fn probe_has_the_credential_that_the_engine_has_accepted() {
     let run = async |front| {
         let rig = rig_with_cached_prompt(front).await;
-        let script = &rig.engines[0].script;
+        let failing = &rig.engines[0];
         assert_eq!(served_by(&rig).await, rig.engines[0].address);
-        *script.failure.lock() = Some(SERVER_ERROR);
+        failing.fail_prompts(500, "");
         for caller in ["a", "b", "c"] {
             rig.post(caller, &prompt(&"c".repeat(4800))).await;
         }
-        until("a probe has the credential", || {
-            *script.last_credential.lock() == KEY
+        wait::until("a probe has the credential", async || {
+            failing.prompts().last().unwrap().header("authorization") == KEY
         })
         .await;
     };
@@ -110,7 +110,7 @@ async fn errors_of_clients_eject_nothing_and_those_of_all_engines_leave_one() {
         );
         rig.engines
             .iter()
-            .for_each(|engine| *engine.script.failure.lock() = Some(SERVER_ERROR));
+            .for_each(|engine| engine.fail_prompts(500, ""));
         for _ in 0..10 {
             assert_eq!(
                 rig.post(KEY, &prompt("a")).await.status,
@@ -118,9 +118,7 @@ async fn errors_of_clients_eject_nothing_and_those_of_all_engines_leave_one() {
                 "{front:?}: the engine's own error"
             );
         }
-        rig.engines
-            .iter()
-            .for_each(|engine| *engine.script.failure.lock() = None);
+        rig.engines.iter().for_each(Worker::serve_prompts);
         assert_eq!(rig.post(KEY, &prompt("a")).await.status, 200, "{front:?}");
     }
 }
@@ -131,14 +129,23 @@ async fn sleeping_and_drained_engines_get_no_requests() {
         let rig = rig_with_cached_prompt(front).await;
         let holder = &rig.engines[0];
         let other = &rig.engines[1];
-        *holder.script.metrics.lock() = r#"vllm:engine_sleep_state{sleep_state="awake"} 0"#;
-        until("the engine sleeps", || rig.condition(holder) == "asleep").await;
+        holder.set_metrics(r#"vllm:engine_sleep_state{sleep_state="awake"} 0"#);
+        wait::until("the engine sleeps", async || {
+            rig.condition(holder) == "asleep"
+        })
+        .await;
         assert_eq!(served_by(&rig).await, other.address);
         rig.client.drain(other.address.clone()).await.unwrap();
-        until("the other is drained", || rig.condition(other) == "drained").await;
+        wait::until("the other is drained", async || {
+            rig.condition(other) == "drained"
+        })
+        .await;
         assert_eq!(rig.post(KEY, &prompt("a")).await.status, 503, "{front:?}");
-        *holder.script.metrics.lock() = "";
-        until("the engine is awake", || rig.condition(holder) == "ready").await;
+        holder.set_metrics("");
+        wait::until("the engine is awake", async || {
+            rig.condition(holder) == "ready"
+        })
+        .await;
         assert_eq!(served_by(&rig).await, holder.address);
     };
     join_all(FRONTS.map(run)).await;
@@ -173,13 +180,13 @@ async fn engine_that_serves_probes_is_not_ejected_for_a_silent_request() {
     let rig = rig_with_cached_prompt(Front::Router).await;
     let engine = &rig.engines[0];
     let silent = with(prompt(&"c".repeat(320)), "answer", "never");
-    *engine.script.metrics.lock() = "vllm:num_requests_running 0";
-    let is_probed = || {
+    engine.set_metrics("vllm:num_requests_running 0");
+    let is_probed = async || {
         assert_eq!(rig.condition(engine), "ready");
-        engine.script.prompts.load(Ordering::Relaxed) == 3
+        engine.prompts().len() >= 3
     };
     tokio::select! {
         reply = rig.post(KEY, &silent) => panic!("{reply:?}"),
-        () = until("two probes are served", is_probed) => {}
+        () = wait::until("two probes are served", is_probed) => {}
     }
 }

@@ -1,15 +1,14 @@
 //! Calls that end at every point of their life, in every way, leave nothing behind.
 
+use kvindex_testkit::wait;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::Instant;
 
 use super::ext_proc::{
-    GatewayConnection, request_headers, request_piece, response_headers, response_piece,
+    GatewayConnection, Stream, request_headers, request_piece, response_headers, response_piece,
 };
-use super::rig::{
-    Front, PATH, Rig, WRONG_KEY, gateway_options, prompt, until, wait_until_idle, with,
-};
+use super::rig::{Front, PATH, Rig, WRONG_KEY, gateway_options, prompt, wait_until_idle, with};
 use crate::budget::IDLE_TIMEOUT;
 use crate::server::CONNECTION_BYTES;
 
@@ -80,7 +79,7 @@ fn body(point: Point, verdict: Verdict) -> String {
 
 /// Waits until no lease is left, but that of an open connection, and no load. Silence ends by deadlines alone.
 async fn expect_released(rig: &Rig, ending: Ending, left_bytes: usize, case: &str) {
-    until(case, || {
+    wait::until(case, async || {
         if ending == Ending::Silence {
             rig.budget.expire(Instant::now() + 2 * IDLE_TIMEOUT);
         }
@@ -120,7 +119,7 @@ async fn router_is_idle_after_calls_that_end_anywhere() {
             Point::BeforeAnswer | Point::InAnswer => head.len() + body.len(),
         };
         let mut socket = TcpStream::connect(rig.address).await.unwrap();
-        until(&case, || rig.budget.held_bytes() > 0).await;
+        wait::until(&case, async || rig.budget.held_bytes() > 0).await;
         socket
             .write_all(&(head + &body).as_bytes()[..sent])
             .await
@@ -129,7 +128,7 @@ async fn router_is_idle_after_calls_that_end_anywhere() {
             socket.read_u8().await.unwrap();
         }
         if point >= Point::BeforeAnswer && verdict == Verdict::Accepted {
-            until(&case, || rig.load() == 1).await;
+            wait::until(&case, async || rig.load() == 1).await;
         }
         match ending {
             Ending::Reset => socket.set_zero_linger().unwrap(),
@@ -157,7 +156,7 @@ async fn picker_is_idle_after_calls_that_end_anywhere() {
             String::new()
         };
         let head = request_headers(&[("padding", &padding)]);
-        let body = request_piece(body(point, verdict), true);
+        let body = request_piece(body(point, verdict), Stream::Ends);
         match point {
             Point::InHeaders => call.send(head.slice(..head.len() / 2)),
             Point::BeforeBody => call.send(head),
@@ -168,14 +167,11 @@ async fn picker_is_idle_after_calls_that_end_anywhere() {
             }
         }
         if point == Point::InAnswer {
-            call.send(response_headers(
-                if verdict == Verdict::Accepted {
-                    200
-                } else {
-                    401
-                },
-                false,
-            ));
+            call.send(response_headers(if verdict == Verdict::Accepted {
+                200
+            } else {
+                401
+            }));
             call.send(response_piece(1000));
         }
         match ending {

@@ -18,6 +18,13 @@ use crate::picker::wire::processing_response::Response as FromPicker;
 use crate::picker::wire::{self, ProcessingRequest, ProcessingResponse};
 use kvindex_demo::testbed::{self, Reply};
 
+/// Whether a message is the last one of its request or response.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Stream {
+    Continues,
+    Ends,
+}
+
 /// Closes the connection when dropped.
 pub(super) struct GatewayConnection {
     requests: SendRequest<Bytes>,
@@ -64,9 +71,8 @@ impl GatewayConnection {
         let mut call = self.call().await;
         call.send(encode(ToPicker::RequestHeaders(http_headers(
             &[&[(":method", "POST"), (":path", path)], headers].concat(),
-            false,
         ))));
-        call.send(request_piece(body.to_string(), true));
+        call.send(request_piece(body.to_string(), Stream::Ends));
         let picked = match call.next().await {
             Some(FromPicker::RequestHeaders(picked)) => destination(picked),
             Some(FromPicker::ImmediateResponse(refusal)) => {
@@ -182,10 +188,10 @@ fn served_headers(status: u16, engine: &str) -> Bytes {
     };
     let fields = [(format!("{DESTINATION}-served"), served)].into();
     let message = ProcessingRequest {
-        request: Some(ToPicker::ResponseHeaders(http_headers(
-            &[(":status", &status.to_string())],
-            false,
-        ))),
+        request: Some(ToPicker::ResponseHeaders(http_headers(&[(
+            ":status",
+            &status.to_string(),
+        )]))),
         metadata_context: Some(wire::Metadata {
             filter_metadata: [("envoy.lb".into(), prost_types::Struct { fields })].into(),
         }),
@@ -210,7 +216,7 @@ fn encode(request: ToPicker) -> Bytes {
     )
 }
 
-fn http_headers(headers: &[(&str, &str)], end_of_stream: bool) -> wire::HttpHeaders {
+fn http_headers(headers: &[(&str, &str)]) -> wire::HttpHeaders {
     let header = |&(key, value): &(&str, &str)| wire::HeaderValue {
         key: key.into(),
         raw_value: value.to_owned().into(),
@@ -220,29 +226,28 @@ fn http_headers(headers: &[(&str, &str)], end_of_stream: bool) -> wire::HttpHead
         headers: Some(wire::HeaderMap {
             headers: headers.iter().map(header).collect(),
         }),
-        end_of_stream,
+        end_of_stream: false,
     }
 }
 
 pub(super) fn request_headers(headers: &[(&str, &str)]) -> Bytes {
     encode(ToPicker::RequestHeaders(http_headers(
         &[&[(":method", "POST"), (":path", PATH)], headers].concat(),
-        false,
     )))
 }
 
-pub(super) fn request_piece(body: impl Into<Bytes>, end_of_stream: bool) -> Bytes {
+pub(super) fn request_piece(body: impl Into<Bytes>, stream: Stream) -> Bytes {
     encode(ToPicker::RequestBody(wire::HttpBody {
         body: body.into(),
-        end_of_stream,
+        end_of_stream: stream == Stream::Ends,
     }))
 }
 
-pub(super) fn response_headers(status: u16, end_of_stream: bool) -> Bytes {
-    encode(ToPicker::ResponseHeaders(http_headers(
-        &[(":status", &status.to_string())],
-        end_of_stream,
-    )))
+pub(super) fn response_headers(status: u16) -> Bytes {
+    encode(ToPicker::ResponseHeaders(http_headers(&[(
+        ":status",
+        &status.to_string(),
+    )])))
 }
 
 pub(super) fn response_piece(bytes: usize) -> Bytes {
@@ -257,7 +262,13 @@ async fn messages_may_be_split_anywhere() {
     let rig = Rig::start(Front::Picker, gateway_options()).await;
     let gateway = GatewayConnection::open(rig.address).await;
     let body = prompt("a").to_string();
-    let request = Bytes::from([request_headers(&[]), request_piece(body.clone(), true)].concat());
+    let request = Bytes::from(
+        [
+            request_headers(&[]),
+            request_piece(body.clone(), Stream::Ends),
+        ]
+        .concat(),
+    );
     for size in 1..=request.len() {
         let mut call = gateway.call().await;
         request
@@ -297,7 +308,7 @@ async fn only_bodies_may_make_a_message_large() {
     };
     let with_body = [
         &metadata.encode_to_vec(),
-        &request_piece(vec![b' '; 1 << 20], true)[5..],
+        &request_piece(vec![b' '; 1 << 20], Stream::Ends)[5..],
     ]
     .concat();
     for (message, status) in [
@@ -325,8 +336,8 @@ async fn request_without_path_and_response_is_matched() {
     rig.announce(&rig.engines[1], 1, &cached).await;
     for _ in 0..3 {
         let mut call = gateway.call().await;
-        call.send(encode(ToPicker::RequestHeaders(http_headers(&[], false))));
-        call.send(request_piece(prompt(&cached).to_string(), true));
+        call.send(encode(ToPicker::RequestHeaders(http_headers(&[]))));
+        call.send(request_piece(prompt(&cached).to_string(), Stream::Ends));
         let Some(FromPicker::RequestHeaders(picked)) = call.next().await else {
             panic!()
         };

@@ -1,13 +1,14 @@
 //! One client fills the memory for requests, or sends huge prompts. The others are served as before.
 
+use kvindex_testkit::wait;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use super::ext_proc::{
-    GatewayConnection, request_headers, request_piece, response_headers, response_piece,
+    GatewayConnection, Stream, request_headers, request_piece, response_headers, response_piece,
 };
-use super::rig::{FRONTS, Front, PATH, Rig, gateway_options, prompt, until, wait_until_idle, with};
+use super::rig::{FRONTS, Front, PATH, Rig, gateway_options, prompt, wait_until_idle, with};
 use crate::GatewayOptions;
 use crate::budget::CLIENT_TIMEOUT;
 use crate::pipeline::MAX_QUERY_TOKENS;
@@ -27,7 +28,7 @@ async fn small_rig(front: Front) -> Rig {
 
 /// Makes the open calls older than any request of this test can get, without reaching their deadline.
 async fn expect_others_served(rig: &Rig, case: &str) {
-    until(case, || rig.budget.held_bytes() > BUDGET / 2).await;
+    wait::until(case, async || rig.budget.held_bytes() > BUDGET / 2).await;
     for bytes in [0, 300_000] {
         wait_until_idle();
         rig.budget.age(CLIENT_TIMEOUT / 4);
@@ -53,13 +54,16 @@ async fn open_uploads_at_the_router_give_way() {
         let rig = small_rig(Front::Router).await;
         let running = with(prompt("a"), "answer", "never").to_string();
         let _running = send_to_router(&rig, running.len(), running.as_bytes()).await;
-        until("a request at an engine", || rig.load() == 1).await;
+        wait::until("a request at an engine", async || rig.load() == 1).await;
         let mut uploads = Vec::new();
         for _ in 0..count {
             uploads.push(send_to_router(&rig, bytes + 1, &vec![b' '; bytes]).await);
         }
         expect_others_served(&rig, &format!("{count} uploads")).await;
-        until("the request at the engine goes on", || rig.load() == 1).await;
+        wait::until("the request at the engine goes on", async || {
+            rig.load() == 1
+        })
+        .await;
     }
 }
 
@@ -71,7 +75,10 @@ async fn unread_responses_at_the_router_give_way() {
     for _ in 0..70 {
         unread.push(send_to_router(&rig, request.len(), request.as_bytes()).await);
     }
-    until("some responses are ended", || (1..70).contains(&rig.load())).await;
+    wait::until("some responses are ended", async || {
+        (1..70).contains(&rig.load())
+    })
+    .await;
     expect_others_served(&rig, "unread responses").await;
 }
 
@@ -79,7 +86,7 @@ async fn unread_responses_at_the_router_give_way() {
 async fn router_tells_an_ended_upload_why() {
     let rig = small_rig(Front::Router).await;
     let mut upload = send_to_router(&rig, 100_001, &[b' '; 100_000]).await;
-    until("the body is read", || {
+    wait::until("the body is read", async || {
         rig.budget.held_bytes() >= crate::server::CONNECTION_BYTES + 100_000
     })
     .await;
@@ -93,11 +100,11 @@ async fn router_tells_an_ended_upload_why() {
 #[tokio::test(flavor = "multi_thread")]
 async fn open_streams_at_the_picker_give_way() {
     let head = request_headers(&[]);
-    let piece = request_piece(vec![b' '; 200_000], false);
+    let piece = request_piece(vec![b' '; 200_000], Stream::Continues);
     let answered = [
         head.clone(),
-        request_piece(prompt("a").to_string(), true),
-        response_headers(200, false),
+        request_piece(prompt("a").to_string(), Stream::Ends),
+        response_headers(200),
     ]
     .concat();
     for (case, count, bytes) in [
@@ -106,7 +113,7 @@ async fn open_streams_at_the_picker_give_way() {
         (
             "small uploads",
             300,
-            [head.clone(), request_piece("{", false)].concat(),
+            [head.clone(), request_piece("{", Stream::Continues)].concat(),
         ),
         (
             "unfinished messages",
@@ -146,7 +153,7 @@ async fn picker_tells_an_ended_upload_why_and_keeps_the_connection() {
     let rig = small_rig(Front::Picker).await;
     let gateway = GatewayConnection::open(rig.address).await;
     let mut upload = gateway.call().await;
-    upload.send(request_piece(vec![b' '; 2 * BUDGET], false));
+    upload.send(request_piece(vec![b' '; 2 * BUDGET], Stream::Continues));
     assert_eq!((upload.refusal().await, upload.next().await), (429, None));
     let mut silent = gateway.call().await;
     rig.budget.age(2 * CLIENT_TIMEOUT);
@@ -210,17 +217,20 @@ async fn bodies_at_engines_may_exceed_the_budget() {
                 let gateway = GatewayConnection::open(rig.address).await;
                 let mut call = gateway.call().await;
                 call.send(
-                    [request_headers(&[]), request_piece(request.clone(), true)]
-                        .concat()
-                        .into(),
+                    [
+                        request_headers(&[]),
+                        request_piece(request.clone(), Stream::Ends),
+                    ]
+                    .concat()
+                    .into(),
                 );
                 calls.push((
                     gateway,
                     tokio::spawn(async move { while call.next().await.is_some() {} }),
                 ));
             }
-            let is_released = || rig.load() == count && rig.budget.held_bytes() < BUDGET / 2;
-            until(&format!("{front:?} releases body {count}"), is_released).await;
+            let is_released = async || rig.load() == count && rig.budget.held_bytes() < BUDGET / 2;
+            wait::until(format!("{front:?} releases body {count}"), is_released).await;
         }
     }
 }

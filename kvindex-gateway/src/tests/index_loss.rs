@@ -1,26 +1,23 @@
 //! An index that restarts without its workers.
 
-use kvindex_net::listen;
-use kvindex_server::App;
-use kvindex_server::config::Config;
+use kvindex_testkit::wait;
+use kvindex_testkit_node::{TestNode, config};
 
-use super::rig::{FRONTS, Front, Rig, gateway_options, prompt, until};
+use super::rig::{FRONTS, Front, Rig, gateway_options, prompt};
 
 async fn run(front: Front) {
     let mut rig = Rig::start(front, gateway_options()).await;
-    rig.index.take().unwrap().shutdown().await.unwrap();
-    let _empty = App::start(
-        Config::defaults(),
-        listen(rig.index_port.address()).unwrap(),
-    )
-    .await
-    .unwrap();
-    while rig.fleet.refresh().await.is_err() {}
+    let port = rig.index.take().unwrap().stop().await;
+    let _empty = TestNode::start_on(&port, config(|_| ())).await.unwrap();
+    wait::until("the front reaches the new node", async || {
+        rig.fleet.refresh().await
+    })
+    .await;
     assert_eq!(rig.fleet.all().len(), 2, "{front:?}");
     assert_eq!(rig.post("Bearer key", &prompt("a")).await.status, 200);
 
-    rig.engines.pop().unwrap().stop().await;
-    until("the dead engine goes", || rig.fleet.all().len() == 1).await;
+    rig.engines[1].engine.stop_http();
+    wait::until("the dead engine goes", async || rig.fleet.all().len() == 1).await;
     assert_eq!(rig.fleet.all()[0].address.authority, rig.engines[0].address);
 
     rig.register(&rig.engines[0]).await;
@@ -29,7 +26,7 @@ async fn run(front: Front) {
         .unregister(rig.engines[0].address.clone())
         .await
         .unwrap();
-    until("the unregistered engine goes", || {
+    wait::until("the unregistered engine goes", async || {
         rig.fleet.all().is_empty()
     })
     .await;

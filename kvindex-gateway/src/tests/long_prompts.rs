@@ -1,10 +1,11 @@
 //! A conversation stays on its engine, however long it is, and whether it can be rendered or not.
 
+use kvindex_testkit::wait;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::rig::{ENGINE, FRONTS, Rig, gateway_options, prompt, until, wait_until_idle};
+use super::rig::{ENGINE, FRONTS, Rig, gateway_options, prompt, wait_until_idle};
 use crate::GatewayOptions;
 use kvindex_demo::testbed::Reply;
 
@@ -44,8 +45,8 @@ async fn known_beginning_is_matched_while_all_tokenizers_hang() {
             ("matched", "")
         );
         let _held = (
-            rig.engines[0].script.tokenizer.lock().await,
-            rig.engines[1].script.tokenizer.lock().await,
+            rig.engines[0].tokenizer.lock().await,
+            rig.engines[1].tokenizer.lock().await,
         );
         for question in ["Who?", "When?", "Where?"] {
             let reply = rig.post(KEY, &prompt(&(document() + question))).await;
@@ -61,7 +62,7 @@ async fn known_beginning_is_matched_while_all_tokenizers_hang() {
             let matched: usize = reply.header("x-kvindex-matched-tokens").parse().unwrap();
             assert!((60_000..=64_000).contains(&matched), "{front:?}: {matched}");
         }
-        until("each request is rendered once", || {
+        wait::until("each request is rendered once", async || {
             rig.tokenize_calls() == 4
         })
         .await;
@@ -81,21 +82,21 @@ async fn late_result_serves_the_next_request() {
         )
         .await;
         let held = (
-            rig.engines[0].script.tokenizer.lock().await,
-            rig.engines[1].script.tokenizer.lock().await,
+            rig.engines[0].tokenizer.lock().await,
+            rig.engines[1].tokenizer.lock().await,
         );
         assert_eq!(
             outcome(&rig.post(KEY, &prompt(&document())).await),
             ("estimated", "tokenizer_late")
         );
         drop(held);
-        let is_rendered = || {
+        let is_rendered = async || {
             rig.fleet
                 .all()
                 .iter()
                 .all(|engine| engine.state.renders.lock().bytes == 0)
         };
-        until("the call ends", is_rendered).await;
+        wait::until("the call ends", is_rendered).await;
         // The call's task still has to remember the result.
         wait_until_idle();
         let reply = rig.post(KEY, &prompt(&document())).await;

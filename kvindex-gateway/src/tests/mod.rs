@@ -10,3 +10,4 @@ mod index_loss;
 mod long_prompts;
 mod privacy;
 mod rig;
+mod worker;

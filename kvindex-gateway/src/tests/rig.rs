@@ -1,32 +1,20 @@
 //! A picker or a router with a real index, and engines that do what a request tells them.
 
-use axum::body::{Body, Bytes};
-use axum::extract::{DefaultBodyLimit, State};
-use axum::http::{HeaderMap, StatusCode};
-use axum::response::{IntoResponse, Response};
-use axum::routing::{get, post};
-use axum::{Json, Router as Routes};
-use futures_util::stream;
 use kvindex_client::{Client, ClientConfig, v1};
-use kvindex_net::listen;
-use kvindex_server::config::Config;
-use kvindex_server::{App, RunningApp};
-use kvindex_testkit::ReservedPort;
+use kvindex_testkit::wait;
+use kvindex_testkit_node::TestNode;
 use serde_json::{Value, json};
-use std::convert::Infallible;
 use std::future::pending;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::{Duration, Instant};
 use tokio::net::TcpListener;
-use tokio::task::JoinHandle;
 
 use super::ext_proc::GatewayConnection;
+use super::worker::Worker;
 use crate::budget::Budget;
 use crate::picker::{Picker, PickerOptions};
 use crate::{Fleet, GatewayOptions, Router, RouterOptions};
-use kvindex_demo::testbed::{self, Reply, STEP_TIMEOUT};
+use kvindex_demo::testbed::{self, Reply};
 
 pub(super) const PATH: &str = "/v1/completions";
 /// The engines refuse this credential, and accept all others.
@@ -47,35 +35,32 @@ pub(super) struct Rig {
     pub(super) address: SocketAddr,
     pub(super) budget: Arc<Budget>,
     pub(super) fleet: Arc<Fleet>,
-    pub(super) index: Option<RunningApp>,
-    pub(super) index_port: ReservedPort,
+    pub(super) index: Option<TestNode>,
     pub(super) client: Client,
-    pub(super) engines: Vec<ScriptedEngine>,
+    pub(super) engines: Vec<Worker>,
 }
 
 impl Rig {
     /// Starts a front with two engines, whose ids are their addresses.
     pub(super) async fn start(front: Front, options: GatewayOptions) -> Self {
-        let index_port = ReservedPort::new().unwrap();
-        let index = App::start(Config::defaults(), listen(index_port.address()).unwrap())
-            .await
-            .unwrap();
-        let config = ClientConfig::new(index.local_addr().to_string());
-        let client = Client::connect(
-            config
-                .routing_timeout(STEP_TIMEOUT)
-                .admin_timeout(STEP_TIMEOUT),
-        )
-        .unwrap();
-        let (address, budget, fleet) = start_front(front, &client, options).await;
-        let engines = vec![ScriptedEngine::start().await, ScriptedEngine::start().await];
+        let index = TestNode::start().await;
+        let config = ClientConfig::new(index.url())
+            .routing_timeout(wait::TIMEOUT)
+            .admin_timeout(wait::TIMEOUT)
+            .progress_timeout(wait::TIMEOUT);
+        let client = Client::connect(config).unwrap();
+        let StartedFront {
+            address,
+            budget,
+            fleet,
+        } = start_front(front, &client, options).await;
+        let engines = vec![Worker::start(), Worker::start()];
         let rig = Self {
             front,
             address,
             budget,
             fleet,
             index: Some(index),
-            index_port,
             client,
             engines,
         };
@@ -83,18 +68,26 @@ impl Rig {
             rig.register(engine).await;
             rig.announce(engine, 0, &"-".repeat(16)).await;
         }
-        until("the front has the engines", || rig.fleet.all().len() == 2).await;
+        wait::until("the front has the engines", async || {
+            rig.fleet.all().len() == 2
+        })
+        .await;
         rig
     }
 
     /// Replaces the front with a new one, which remembers nothing: another replica.
     pub(super) async fn use_new_front(&mut self) {
-        (self.address, self.budget, self.fleet) =
-            start_front(self.front, &self.client, gateway_options()).await;
-        until("the front has the engines", || self.fleet.all().len() == 2).await;
+        let started = start_front(self.front, &self.client, gateway_options()).await;
+        self.address = started.address;
+        self.budget = started.budget;
+        self.fleet = started.fleet;
+        wait::until("the front has the engines", async || {
+            self.fleet.all().len() == 2
+        })
+        .await;
     }
 
-    pub(super) async fn register(&self, engine: &ScriptedEngine) {
+    pub(super) async fn register(&self, engine: &Worker) {
         let worker_id = engine.address.clone();
         let address = Some(engine.address.clone());
         let worker = v1::RegisterRequest {
@@ -107,7 +100,7 @@ impl Rig {
     }
 
     /// Tells the index that an engine has cached a text of whole blocks, without a salt.
-    pub(super) async fn announce(&self, engine: &ScriptedEngine, seq: u64, text: &str) {
+    pub(super) async fn announce(&self, engine: &Worker, seq: u64, text: &str) {
         let event = v1::PublishEvent {
             r#type: v1::EventType::Stored.into(),
             block_hashes: (0..text.len() as u64 / 16)
@@ -143,13 +136,13 @@ impl Rig {
         body: &Value,
     ) -> Reply {
         let reply = self.post_beside_others(path, headers, body).await;
-        let began = Instant::now();
-        while self.index.is_some() && self.load_at_node().await > 0 {
-            assert!(
-                began.elapsed() < STEP_TIMEOUT,
-                "the node does not learn that the request has ended"
-            );
-            tokio::time::sleep(Duration::from_millis(2)).await;
+        if self.index.is_some() {
+            // The front may end the request after its client has the response.
+            wait::until("the front ends the request", async || {
+                self.client.stats().open_reservations == 0
+            })
+            .await;
+            self.client.flush().await.unwrap();
         }
         reply
     }
@@ -177,22 +170,8 @@ impl Rig {
         }
     }
 
-    async fn load_at_node(&self) -> u64 {
-        let status = self
-            .client
-            .schedule_status(v1::ScheduleStatusRequest::default())
-            .await
-            .unwrap();
-        status
-            .models
-            .iter()
-            .flat_map(|model| &model.engines)
-            .map(|engine| engine.requests)
-            .sum()
-    }
-
     /// Returns the condition of an engine, as the front sees it.
-    pub(super) fn condition(&self, engine: &ScriptedEngine) -> &'static str {
+    pub(super) fn condition(&self, engine: &Worker) -> &'static str {
         let known = self
             .fleet
             .all()
@@ -213,16 +192,18 @@ impl Rig {
     pub(super) fn tokenize_calls(&self) -> usize {
         self.engines
             .iter()
-            .map(|engine| engine.script.tokenize_calls.load(Ordering::Relaxed))
+            .map(|worker| worker.engine.requests_to("/tokenize").len())
             .sum()
     }
 }
 
-async fn start_front(
-    front: Front,
-    client: &Client,
-    gateway: GatewayOptions,
-) -> (SocketAddr, Arc<Budget>, Arc<Fleet>) {
+struct StartedFront {
+    address: SocketAddr,
+    budget: Arc<Budget>,
+    fleet: Arc<Fleet>,
+}
+
+async fn start_front(front: Front, client: &Client, gateway: GatewayOptions) -> StartedFront {
     let listener = bind().await;
     let address = listener.local_addr().unwrap();
     let pipeline = if front == Front::Picker {
@@ -247,17 +228,17 @@ async fn start_front(
         tokio::spawn(Arc::clone(&router).serve(listener, None, pending()));
         Arc::clone(&router.pipeline)
     };
-    (
+    StartedFront {
         address,
-        Arc::clone(&pipeline.budget),
-        Arc::clone(&pipeline.fleet),
-    )
+        budget: Arc::clone(&pipeline.budget),
+        fleet: Arc::clone(&pipeline.fleet),
+    }
 }
 
 /// Returns options with which a busy machine does not change the routing, and responses explain it.
 pub(super) fn gateway_options() -> GatewayOptions {
     GatewayOptions {
-        tokenize_timeout: STEP_TIMEOUT,
+        tokenize_timeout: wait::TIMEOUT,
         explain_headers: true,
         ..GatewayOptions::default()
     }
@@ -274,137 +255,16 @@ pub(super) fn with(mut request: Value, name: &str, value: &str) -> Value {
     request
 }
 
-pub(super) async fn until(what: &str, mut condition: impl FnMut() -> bool) {
-    let began = Instant::now();
-    while !condition() {
-        assert!(began.elapsed() < STEP_TIMEOUT, "timed out: {what}");
-        tokio::time::sleep(Duration::from_millis(2)).await;
-    }
-}
-
 /// Waits until all threads of the runtime are parked. A task that spins prevents that.
 pub(super) fn wait_until_idle() {
     let runtime = tokio::runtime::Handle::current().metrics();
-    let began = Instant::now();
     let is_parked = |worker| runtime.worker_park_unpark_count(worker) % 2 == 1;
-    while !(0..runtime.num_workers()).all(is_parked) {
-        assert!(began.elapsed() < STEP_TIMEOUT, "the runtime is not idle");
-        // Not tokio's timer, which would wake a thread.
-        std::thread::sleep(Duration::from_millis(2));
-    }
+    // Not tokio's timer, which would wake a thread.
+    wait::until_blocking("the runtime is idle", || {
+        (0..runtime.num_workers()).all(is_parked)
+    });
 }
 
 async fn bind() -> TcpListener {
     TcpListener::bind("127.0.0.1:0").await.unwrap()
-}
-
-/// An engine with a token for each byte, which renders only texts. Its tokenizer hangs on prompts that start with `slow`.
-/// The request's field `answer` may be `never`, `endless` or `invalid`.
-pub(super) struct ScriptedEngine {
-    pub(super) address: String,
-    pub(super) script: Arc<Script>,
-    stop: tokio::sync::oneshot::Sender<()>,
-    serving: JoinHandle<std::io::Result<()>>,
-}
-
-/// What a test can change about an engine, and see of it.
-#[derive(Default)]
-pub(super) struct Script {
-    address: String,
-    tokenize_calls: AtomicUsize,
-    pub(super) prompts: AtomicUsize,
-    /// The tokenizer waits while a test holds this lock.
-    pub(super) tokenizer: tokio::sync::Mutex<()>,
-    /// The status and the body with which all prompts fail.
-    pub(super) failure: parking_lot::Mutex<Option<(u16, &'static str)>>,
-    pub(super) last_credential: parking_lot::Mutex<String>,
-    pub(super) metrics: parking_lot::Mutex<&'static str>,
-}
-
-impl Script {
-    /// Returns the id of all its responses.
-    fn response_id(&self) -> String {
-        self.address.replace("127.0.0.1:", "resp_")
-    }
-}
-
-impl ScriptedEngine {
-    async fn start() -> Self {
-        let listener = bind().await;
-        let address = listener.local_addr().unwrap().to_string();
-        let script = Arc::new(Script {
-            address: address.clone(),
-            ..Script::default()
-        });
-        let routes = [PATH, "/v1/responses", "/v1/messages", "/v1/embeddings"]
-            .into_iter()
-            .fold(Routes::new(), |routes, path| {
-                routes.route(path, post(complete))
-            })
-            .route("/tokenize", post(tokenize))
-            .route(
-                &format!("/v1/responses/{}", script.response_id()),
-                get(async || "{}"),
-            )
-            .route(
-                "/metrics",
-                get(async |State(script): State<Arc<Script>>| *script.metrics.lock()),
-            )
-            .layer(DefaultBodyLimit::disable())
-            .with_state(Arc::clone(&script));
-        let (stop, stopped) = tokio::sync::oneshot::channel();
-        let serving = axum::serve(listener, routes)
-            .with_graceful_shutdown(async { stopped.await.unwrap_or(()) });
-        Self {
-            address,
-            script,
-            stop,
-            serving: tokio::spawn(serving.into_future()),
-        }
-    }
-
-    /// Closes the port and all connections.
-    pub(super) async fn stop(self) {
-        drop(self.stop);
-        self.serving.await.unwrap().unwrap();
-    }
-}
-
-async fn tokenize(State(script): State<Arc<Script>>, Json(request): Json<Value>) -> Json<Value> {
-    script.tokenize_calls.fetch_add(1, Ordering::Relaxed);
-    drop(script.tokenizer.lock().await);
-    let text = request["prompt"].as_str().unwrap_or_default();
-    if text.starts_with("slow") {
-        pending::<()>().await;
-    }
-    Json(json!({"tokens": text.as_bytes()}))
-}
-
-async fn complete(
-    State(script): State<Arc<Script>>,
-    headers: HeaderMap,
-    Json(request): Json<Value>,
-) -> Response {
-    script.prompts.fetch_add(1, Ordering::Relaxed);
-    let credential = headers
-        .get("authorization")
-        .map_or("", |key| key.to_str().unwrap());
-    *script.last_credential.lock() = credential.into();
-    if let Some((status, body)) = *script.failure.lock() {
-        return (
-            StatusCode::from_u16(status).unwrap(),
-            [(ENGINE, script.address.clone())],
-            body,
-        )
-            .into_response();
-    }
-    let endless = stream::repeat(Ok::<_, Infallible>(Bytes::from(vec![b'.'; 16 << 10])));
-    let response = match request["answer"].as_str() {
-        _ if credential == WRONG_KEY => StatusCode::UNAUTHORIZED.into_response(),
-        Some("invalid") => StatusCode::BAD_REQUEST.into_response(),
-        Some("never") => pending().await,
-        Some("endless") => Body::from_stream(endless).into_response(),
-        _ => Json(json!({"id": script.response_id(), "choices": []})).into_response(),
-    };
-    ([(ENGINE, script.address.clone())], response).into_response()
 }

@@ -1,25 +1,19 @@
 //! Headers and fields sent to engines and proxies, and engines that never answer.
 
-use axum::body::Body;
-use axum::extract::State;
-use axum::http::HeaderMap;
-use axum::routing::post;
-use axum::{Json, Router};
 use kvindex_demo::engine::EngineOptions;
 use kvindex_demo::testbed::{Testbed, gateway_options};
 use kvindex_gateway::RouterOptions;
 use kvindex_net::HostPort;
+use kvindex_testkit::engine::{Body, Json, Request, ScriptedEngine};
+use kvindex_testkit::wait;
 use serde_json::{Value, json};
 use std::convert::Infallible;
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
-use tokio::net::TcpListener;
 
 use crate::{GROUPS, ONE_AND_TWO, story};
 
-/// Time limit for anything on a busy machine.
-const SOON: Duration = Duration::from_secs(60);
+const COMPLETIONS: &str = "/v1/completions";
+const CHAT: &str = "/v1/chat/completions";
 
 const PAIR: [&str; 2] = [
     "x-openfuyao-prefill-pod-address-port",
@@ -41,23 +35,19 @@ const FORGED: [(&str, &str); 8] = [
     ("authorization", "Bearer of-the-engine"),
 ];
 
-type Requests = Arc<Mutex<Vec<(HeaderMap, Value)>>>;
+/// Starts an engine that accepts every prompt.
+fn accepting_engine() -> ScriptedEngine {
+    let engine = ScriptedEngine::without_routes();
+    for path in [COMPLETIONS, CHAT] {
+        engine.answer(path, Json(json!({"choices": []})));
+    }
+    engine
+}
 
-/// Starts a server that accepts every request and records it.
-async fn recording_server() -> (String, Requests) {
-    let requests = Requests::default();
-    let keep =
-        async |State(requests): State<Requests>, head: HeaderMap, Json(body): Json<Value>| {
-            requests.lock().unwrap().push((head, body));
-            Json(json!({"choices": []}))
-        };
-    let routes = Router::new()
-        .route("/v1/completions", post(keep))
-        .route("/v1/chat/completions", post(keep));
-    (
-        serve(routes.with_state(Arc::clone(&requests))).await,
-        requests,
-    )
+fn only_prompt(engine: &ScriptedEngine) -> Request {
+    let mut prompts = [engine.requests_to(COMPLETIONS), engine.requests_to(CHAT)].concat();
+    assert_eq!(prompts.len(), 1, "{prompts:?}");
+    prompts.remove(0)
 }
 
 fn ids(stage: &Testbed) -> Value {
@@ -71,7 +61,8 @@ fn ids(stage: &Testbed) -> Value {
 /// Regression test: engine selection and transfer fields of a client were forwarded to the engine.
 #[tokio::test(flavor = "multi_thread")]
 async fn client_cannot_select_engines_or_ranks() {
-    let (address, requests) = recording_server().await;
+    let engine = accepting_engine();
+    let address = engine.address().to_string();
     let stage = Testbed::start(&[], EngineOptions::default()).await.unwrap();
     stage.add("listens", &address).await.unwrap();
     let mut request = ids(&stage);
@@ -88,18 +79,16 @@ async fn client_cannot_select_engines_or_ranks() {
         request[field] = json!(1);
     }
     let reply = stage
-        .post_with("/v1/completions", &FORGED, &request)
+        .post_with(COMPLETIONS, &FORGED, &request)
         .await
         .unwrap();
     assert_eq!(
         (reply.status, reply.header("x-kvindex-worker")),
         (200, "listens")
     );
-    let requests = requests.lock().unwrap();
-    let [(head, body)] = requests.as_slice() else {
-        panic!("{requests:?}")
-    };
-    assert_eq!(*body, ids(&stage), "only these fields are removed");
+    let prompt = only_prompt(&engine);
+    let head = &prompt.headers;
+    assert_eq!(prompt.json(), ids(&stage), "only these fields are removed");
     for (name, value) in FORGED {
         let passed = head.get(name).map(|value| value.to_str().unwrap());
         assert_eq!(passed, (name == "authorization").then_some(value), "{name}");
@@ -108,7 +97,8 @@ async fn client_cannot_select_engines_or_ranks() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn proxy_receives_the_pair_chosen_by_the_router() {
-    let (address, requests) = recording_server().await;
+    let engine = accepting_engine();
+    let address = engine.address().to_string();
     let how = RouterOptions {
         proxy: HostPort::parse(&address).ok(),
         gateway: gateway_options(),
@@ -118,7 +108,7 @@ async fn proxy_receives_the_pair_chosen_by_the_router() {
         .await
         .unwrap();
     let reply = stage
-        .post_with("/v1/chat/completions", &FORGED, &stage.chat(&story("Hans")))
+        .post_with(CHAT, &FORGED, &stage.chat(&story("Hans")))
         .await
         .unwrap();
     assert_eq!(reply.status, 200, "{}", reply.text());
@@ -136,10 +126,7 @@ async fn proxy_receives_the_pair_chosen_by_the_router() {
     } else {
         ["p1", "d1"]
     };
-    let requests = requests.lock().unwrap();
-    let [(head, _)] = requests.as_slice() else {
-        panic!("{requests:?}")
-    };
+    let head = only_prompt(&engine).headers;
     for (name, id) in PAIR.into_iter().zip(group) {
         let values: Vec<&str> = head
             .get_all(name)
@@ -150,27 +137,6 @@ async fn proxy_receives_the_pair_chosen_by_the_router() {
         assert_eq!(reply.header(name), address(id));
     }
     assert!(head.get("x-data-parallel-rank").is_none(), "{head:?}");
-}
-
-/// Starts an engine that counts prompts and never answers them. Returns its address.
-async fn hanging_engine(called: &Arc<AtomicUsize>) -> String {
-    let hang = async |State(called): State<Arc<AtomicUsize>>| {
-        called.fetch_add(1, Ordering::Relaxed);
-        std::future::pending::<()>().await;
-    };
-    serve(
-        Router::new()
-            .route("/v1/completions", post(hang))
-            .with_state(Arc::clone(called)),
-    )
-    .await
-}
-
-async fn serve(routes: Router) -> String {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let address = listener.local_addr().unwrap().to_string();
-    tokio::spawn(async move { axum::serve(listener, routes).await });
-    address
 }
 
 /// Regression test: a request that exceeded the timeout was computed at three engines, one after the other.
@@ -184,14 +150,14 @@ async fn request_is_retried_at_one_engine_after_a_timeout() {
     let stage = Testbed::with_router(&[], EngineOptions::default(), how)
         .await
         .unwrap();
-    let called = Arc::<AtomicUsize>::default();
-    for id in ["a", "b", "c"] {
-        stage.add(id, &hanging_engine(&called).await).await.unwrap();
+    let engines = ["a", "b", "c"].map(|id| (id, ScriptedEngine::without_routes()));
+    for (id, engine) in &engines {
+        engine.hang(COMPLETIONS);
+        stage.add(id, &engine.address().to_string()).await.unwrap();
     }
     let request = ids(&stage);
-    let reply = tokio::time::timeout(SOON, stage.post("/v1/completions", &request))
+    let reply = wait::within_timeout("the router answers", stage.post(COMPLETIONS, &request))
         .await
-        .unwrap()
         .unwrap();
     assert_eq!(reply.status, 503, "{}", reply.text());
     assert!(
@@ -199,15 +165,20 @@ async fn request_is_retried_at_one_engine_after_a_timeout() {
         "{}",
         reply.text()
     );
-    assert!(called.load(Ordering::Relaxed) <= 2);
+    let prompts = engines
+        .iter()
+        .flat_map(|(_, engine)| engine.requests_to(COMPLETIONS));
+    assert!(prompts.count() <= 2);
 }
 
 /// Regression test: a request stayed at an engine that had sent the headers of a stream, and nothing else.
 #[tokio::test(flavor = "multi_thread")]
 async fn request_leaves_an_engine_that_hangs_after_its_headers() {
-    let silent =
-        async || Body::from_stream(futures_util::stream::pending::<Result<String, Infallible>>());
-    let address = serve(Router::new().route("/v1/completions", post(silent))).await;
+    let silent = ScriptedEngine::without_routes();
+    silent.answer_with(COMPLETIONS, |_| async {
+        Body::from_stream(futures_util::stream::pending::<Result<String, Infallible>>())
+    });
+    let address = silent.address().to_string();
     let stage = Testbed::start(&ONE_AND_TWO[..1], EngineOptions::default())
         .await
         .unwrap();
@@ -217,9 +188,8 @@ async fn request_leaves_an_engine_that_hangs_after_its_headers() {
     request["stream"] = true.into();
     request["max_tokens"] = 200.into();
     let send = async || {
-        tokio::time::timeout(SOON, stage.post("/v1/completions", &request))
+        wait::within_timeout("the router answers", stage.post(COMPLETIONS, &request))
             .await
-            .unwrap()
             .unwrap()
     };
     let replies = futures_util::future::join_all([send(), send()]).await;
@@ -231,9 +201,11 @@ async fn request_leaves_an_engine_that_hangs_after_its_headers() {
             reply.text()
         );
     }
-    let slowest = replies.iter().map(|reply| reply.chunks[0].0).max().unwrap();
+    let prompts = silent.requests_to(COMPLETIONS);
     assert!(
-        slowest >= Duration::from_secs(3),
+        prompts
+            .iter()
+            .any(|prompt| prompt.json()["max_tokens"] == 200),
         "the hanging engine was not tried"
     );
 }

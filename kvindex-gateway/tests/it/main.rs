@@ -5,9 +5,11 @@ mod forwarding;
 
 use kvindex_client::{Answer, Client, PromptTokens};
 use kvindex_demo::engine::{Engine, EngineOptions};
-use kvindex_demo::testbed::{EngineSpec, Reply, STEP_TIMEOUT, Testbed, post, registration};
+use kvindex_demo::testbed::{EngineSpec, Reply, Testbed, post, registration};
+use kvindex_testkit::wait;
 use serde_json::{Value, json};
-use std::time::{Duration, Instant};
+use std::cell::Cell;
+use std::time::Duration;
 
 const ONE_AND_TWO: [EngineSpec; 2] = [EngineSpec::new("one"), EngineSpec::new("two")];
 
@@ -33,26 +35,14 @@ fn cached(usage: &Value) -> u64 {
         .unwrap()
 }
 
-/// Waits until the node knows that all requests have ended. The router reports that in the background.
+/// Waits until the node knows that all requests have ended. The router may end one after its client has the response.
 async fn until_no_load(stage: &Testbed) {
-    let began = Instant::now();
-    loop {
-        let status = stage
-            .client
-            .schedule_status(Default::default())
-            .await
-            .unwrap();
-        if status
-            .models
-            .iter()
-            .flat_map(|model| &model.engines)
-            .all(|engine| engine.requests == 0)
-        {
-            return;
-        }
-        assert!(began.elapsed() < STEP_TIMEOUT, "{status:?}");
-        tokio::time::sleep(Duration::from_millis(2)).await;
-    }
+    let client = &stage.router_client;
+    wait::until("the router ends all requests", async || {
+        client.stats().open_reservations == 0
+    })
+    .await;
+    client.flush().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -103,16 +93,9 @@ async fn cached_tokens_of_whole_and_streamed_responses_are_reported() {
         stage.post("/v1/chat/completions", chat).await.unwrap();
     }
     let expected = 2 * whole_blocks(&stage.tokens(&stage.chat(&story("Hans"))).await.unwrap());
-    let reported = async {
-        while stage.client.hits(Default::default()).await.unwrap().models[0].bins[0].tokens
-            != expected
-        {
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(60), reported)
-        .await
-        .unwrap();
+    until_no_load(&stage).await;
+    let hits = stage.client.hits(Default::default()).await.unwrap();
+    assert_eq!(hits.models[0].bins[0].tokens, expected);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -238,10 +221,11 @@ async fn equal_prompts_share_an_engine_before_its_first_event() {
         unknown => panic!("{unknown:?}"),
     };
     // Sends the request once the router has this many in flight.
-    let after = async |requests| {
-        while stage.router_client.stats().open_reservations < requests {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
+    let after = async |requests: usize| {
+        wait::until(format!("{requests} requests are in flight"), async || {
+            stage.router_client.stats().open_reservations >= requests
+        })
+        .await;
         assert_eq!(
             holders(&stage.client).await,
             0,
@@ -250,9 +234,7 @@ async fn equal_prompts_share_an_engine_before_its_first_event() {
         stage.post("/v1/chat/completions", &chat).await.unwrap()
     };
     let all = async { tokio::join!(after(0), after(1)) };
-    let (first, second) = tokio::time::timeout(Duration::from_secs(60), all)
-        .await
-        .expect("both are answered");
+    let (first, second) = wait::within_timeout("both are answered", all).await;
     let routed = |reply: &Reply| {
         (
             reply.header("x-kvindex-worker").to_owned(),
@@ -321,14 +303,12 @@ async fn requests_succeed_after_an_engine_stops() {
         .address();
     stage.engines.retain(|(name, _)| *name != worker);
     // A dropped engine stops in the background.
-    let began = Instant::now();
-    while tokio::net::TcpStream::connect(address.as_str())
-        .await
-        .is_ok()
-    {
-        assert!(began.elapsed() < STEP_TIMEOUT, "the engine does not stop");
-        tokio::time::sleep(Duration::from_millis(2)).await;
-    }
+    wait::until("the engine stops", async || {
+        tokio::net::TcpStream::connect(address.as_str())
+            .await
+            .is_err()
+    })
+    .await;
     let again = stage.post("/v1/chat/completions", &chat).await.unwrap();
     assert_eq!(again.status, 200, "{}", again.text());
     assert_ne!(again.header("x-kvindex-worker"), worker);
@@ -386,20 +366,21 @@ async fn index_that_starts_late_learns_a_hot_prefix_and_its_eviction() {
     worker.streams[0].replay_endpoint.clear();
     stage.client.register(worker).await.unwrap();
     // Sends other blocks until the index has received one, and so everything before it.
-    let mut next_id = 10_000;
-    let mut synced_match = async |ids: &[u32]| loop {
-        next_id += 1;
-        assert!(next_id < 10_200, "the index receives no events");
-        post(&url, &[], &request(&[next_id; 16])).await.unwrap();
-        if tokio::time::timeout(
-            Duration::from_millis(500),
-            stage.wait_cached("late", &[next_id; 16], 16),
-        )
-        .await
-        .is_ok()
-        {
-            break stage.wait_cached("late", ids, 0).await.unwrap();
-        }
+    let next_id = Cell::new(10_000);
+    let synced_match = async |ids: &[u32]| {
+        wait::until("the index receives a block", async || {
+            let block = [next_id.replace(next_id.get() + 1); 16];
+            post(&url, &[], &request(&block)).await.unwrap();
+            // The pause keeps these blocks from filling the cache.
+            tokio::time::timeout(
+                Duration::from_millis(500),
+                stage.wait_cached("late", &block, 16),
+            )
+            .await
+            .is_ok()
+        })
+        .await;
+        stage.wait_cached("late", ids, 0).await.unwrap()
     };
     synced_match(&hot).await;
     stage.router.fleet().refresh().await.unwrap();
