@@ -1,28 +1,24 @@
 //! Tests of [`describe`] against servers that give fixed responses. The end-to-end tests ask real engines.
 #![allow(clippy::unwrap_used)]
 
-use axum::http::Uri;
+use kvindex_testkit::engine::ScriptedEngine;
 use serde_json::{Value, json};
 
 use super::*;
 
 /// Describes a server that has these routes. A number stands for a status without a body.
 async fn described(routes: Value) -> Result<EngineDescription, DescribeError> {
-    let respond = move |uri: Uri| {
-        std::future::ready(match &routes[uri.path()] {
+    let server = ScriptedEngine::without_routes();
+    for (path, response) in routes.as_object().unwrap() {
+        let (status, body) = match response {
             Value::Null => (StatusCode::NOT_FOUND, String::new()),
             Value::Number(status) => (status.to_string().parse().unwrap(), String::new()),
             Value::String(text) => (StatusCode::OK, text.clone()),
             body => (StatusCode::OK, body.to_string()),
-        })
-    };
-    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let engine = EngineAddress::parse(&format!(
-        "localhost:{}",
-        listener.local_addr().unwrap().port()
-    ))
-    .unwrap();
-    tokio::spawn(axum::serve(listener, axum::Router::new().fallback(respond)).into_future());
+        };
+        server.answer(path, (status, body));
+    }
+    let engine = EngineAddress::parse(&format!("localhost:{}", server.address().port())).unwrap();
     // Without the time limit, which a busy machine could exceed.
     Questions {
         client: &EngineClient::default(),

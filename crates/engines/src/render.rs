@@ -164,29 +164,14 @@ mod tests {
     use super::*;
     use crate::RequestBody;
     use kvindex_core::EngineKind;
-    use std::sync::{Arc, Mutex};
+    use kvindex_testkit::engine::{OTHER_PATHS, ScriptedEngine};
 
-    /// Starts an engine that knows only the model `m`. Returns its address and the paths that were called.
-    async fn start_engine(has_render_routes: bool) -> (EngineAddress, Arc<Mutex<Vec<String>>>) {
-        let paths = Arc::<Mutex<Vec<String>>>::default();
-        let called = Arc::clone(&paths);
-        let answer = async move |uri: http::Uri, body: String| {
-            called.lock().unwrap().push(uri.path().into());
-            match uri.path() {
-                "/tokenize" => (StatusCode::OK, r#"{"tokens": [1, 2]}"#),
-                "/v1/completions/render" if !has_render_routes => (
-                    StatusCode::FORBIDDEN,
-                    r#"{"error": {"message": "Restart with --enable-scale-out"}}"#,
-                ),
-                _ if !has_render_routes => (StatusCode::NOT_FOUND, r#"{"detail": "Not Found"}"#),
-                _ if body.contains("other") => (StatusCode::NOT_FOUND, r#"{"error": {}}"#),
-                _ => (StatusCode::OK, r#"[{"token_ids": [3]}]"#),
-            }
-        };
-        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = EngineAddress::parse(&listener.local_addr().unwrap().to_string()).unwrap();
-        tokio::spawn(axum::serve(listener, axum::Router::new().fallback(answer)).into_future());
-        (address, paths)
+    /// Starts an engine that answers `/tokenize`.
+    fn start_engine() -> (ScriptedEngine, EngineAddress) {
+        let server = ScriptedEngine::without_routes();
+        server.answer("/tokenize", r#"{"tokens": [1, 2]}"#);
+        let address = EngineAddress::parse(&server.address().to_string()).unwrap();
+        (server, address)
     }
 
     async fn render(
@@ -204,7 +189,13 @@ mod tests {
 
     #[tokio::test]
     async fn missing_render_route_is_tried_once() {
-        let (engine, paths) = start_engine(false).await;
+        let (server, engine) = start_engine();
+        let disabled = r#"{"error": {"message": "Restart with --enable-scale-out"}}"#;
+        server.answer("/v1/completions/render", (StatusCode::FORBIDDEN, disabled));
+        server.answer(
+            OTHER_PATHS,
+            (StatusCode::NOT_FOUND, r#"{"detail": "Not Found"}"#),
+        );
         let renderer = Renderer::new(EngineClient::default());
         for _ in 0..2 {
             assert_eq!(
@@ -216,8 +207,9 @@ mod tests {
                 Err(PromptError::NoRenderRoute)
             );
         }
+        let requests = server.requests();
         assert_eq!(
-            *paths.lock().unwrap(),
+            Vec::from_iter(requests.iter().map(|request| request.path())),
             [
                 "/v1/completions/render",
                 "/tokenize",
@@ -234,6 +226,7 @@ mod tests {
 
     #[tokio::test]
     async fn missing_route_is_found_although_the_server_reads_no_body() {
+        // Not a scripted engine, which reads every body.
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let engine = EngineAddress::parse(&listener.local_addr().unwrap().to_string()).unwrap();
         tokio::spawn(axum::serve(listener, axum::Router::new()).into_future());
@@ -246,7 +239,14 @@ mod tests {
 
     #[tokio::test]
     async fn unknown_model_does_not_hide_the_render_route() {
-        let (engine, _) = start_engine(true).await;
+        let (server, engine) = start_engine();
+        server.answer_with("/v1/completions/render", |request| async move {
+            if request.text().contains("other") {
+                (StatusCode::NOT_FOUND, r#"{"error": {}}"#)
+            } else {
+                (StatusCode::OK, r#"[{"token_ids": [3]}]"#)
+            }
+        });
         let renderer = Renderer::new(EngineClient::default());
         let other = r#"{"model": "other", "prompt": "a"}"#;
         assert_eq!(
