@@ -4,19 +4,21 @@
 default:
     @just --list
 
-# Everything CI checks. Changes nothing outside target/.
-verify:
-    bash .ci/run
+# The check for each change.
+check *args:
+    .ci/check {{ args }}
+
+# Everything CI checks; `just verify clippy` runs only this step.
+verify *steps:
+    bash .ci/run {{ steps }}
 
 # The second tier of tests, which takes hours; `just nightly sim fuzz` runs only these parts.
 nightly *parts:
     bash .ci/nightly {{ parts }}
 
-# Format all code.
-fmt:
-    cargo fmt --all
-    cargo fmt --manifest-path testing/fuzz/Cargo.toml
-    cargo fmt --manifest-path bench/peers/Cargo.toml
+# Format all code, and regenerate all generated files.
+write:
+    .ci/check --write
 
 # All tests; a filter such as `just test sequencer` runs those that match.
 test *filter:
@@ -25,10 +27,6 @@ test *filter:
 # Compare the scheduler with round robin, and the index with a recording of real engines.
 demo *args:
     cargo run --bin kvindex -- demo {{ args }}
-
-# Render the chart's golden files and the plain manifests anew.
-render:
-    testing/e2e/run test_chart.py --write
 
 # The end-to-end tests; `just e2e -k picker` runs those that match.
 e2e *args:

@@ -1,6 +1,7 @@
 """The package against real nodes, and against nodes that are unreachable or never answer.
 
-Run with `python/check`, or with KVINDEX_BIN naming the `kvindex` binary: `python -m unittest discover python/tests`.
+Run with `testing/e2e/run test_python_client.py`, or with KVINDEX_BIN naming the `kvindex` binary:
+`python -m unittest discover python/tests`.
 """
 
 import asyncio

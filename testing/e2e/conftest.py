@@ -17,8 +17,14 @@ def pytest_addoption(parser):
     parser.addoption(
         "--write",
         action="store_true",
-        help="write golden files and screenshots into the repository",
+        help="write generated files, screenshots and the protocol's baseline into the repository",
     )
+
+
+def pytest_itemcollected(item):
+    """Lets `-m generated` select the tests of all generated files."""
+    if "assert_current" in item.fixturenames:
+        item.add_marker("generated")
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -116,6 +122,20 @@ def write(request):
 
 
 @pytest.fixture
+def assert_current(write):
+    """Returns a function that compares a generated file with the text that it should have. `--write` writes it."""
+
+    def compare(path, text):
+        if write:
+            path.write_text(text)
+        assert path.read_text() == text, (
+            f"{path} is out of date; run `.ci/check --write`"
+        )
+
+    return compare
+
+
+@pytest.fixture
 def record(request, record_property):
     """Returns a function that adds a line to the measurements at the end of the run."""
     return lambda line: record_property("measured", f"{request.node.name}: {line}")
@@ -141,10 +161,11 @@ def cluster():
     return start_cluster()
 
 
-@pytest.fixture(scope="session")
-def release_files():
+@pytest.fixture(scope="module")
+def release_files(module_scope):
     """The folder with the files of a release. Needs `release.TOOLS`."""
-    return release.files()
+    with processes.within(module_scope):
+        return release.files()
 
 
 @pytest.fixture(scope="module")

@@ -26,8 +26,8 @@ def test_protocol_passes_lint():
 
 
 @pytest.mark.needs(tools.BUF)
-def test_protocol_breaks_no_client(request):
-    if request.config.getoption("--write"):
+def test_protocol_breaks_no_client(write):
+    if write:
         buf("build", PROTO, "--exclude-source-info", "--output", BASELINE)
     buf("breaking", PROTO, "--against", BASELINE)
 

@@ -1,4 +1,4 @@
-"""The objects that the Helm chart renders. With `--write`, the golden files and the plain manifests are written."""
+"""The objects that the Helm chart renders."""
 
 import functools
 import json
@@ -14,7 +14,6 @@ pytestmark = pytest.mark.needs(tools.HELM)
 each_example = pytest.mark.parametrize("example", chart.examples())
 
 GOLDEN = ROOT / "deploy/helm/golden"
-WRITE = "testing/e2e/run test_chart.py --write"
 # The oldest Kubernetes that the chart supports, and the newest one with available schemas.
 OLDEST = "1.33"
 NEWEST = "1.37"
@@ -35,12 +34,6 @@ def objects(example):
 
 def of_kind(example, *kinds):
     return [item for item in objects(example).values() if item["kind"] in kinds]
-
-
-def compare(path, text, write):
-    if write:
-        path.write_text(text)
-    assert path.read_text() == text, f"run `{WRITE}` and review the diff"
 
 
 @functools.cache
@@ -74,14 +67,13 @@ def test_is_valid_for_the_oldest_and_the_newest_kubernetes(example):
 
 
 @each_example
-def test_renders_the_golden_file(example, write):
+def test_renders_the_golden_file(example, assert_current):
     dashboard = textwrap.indent(
         (chart.CHART / "files/dashboard.json").read_text(), "    "
     ).rstrip("\n")
-    compare(
+    assert_current(
         GOLDEN / f"{example}.yaml",
         chart.rendered(example).replace(dashboard, "    (dashboard.json)"),
-        write,
     )
 
 
@@ -89,17 +81,16 @@ def test_each_golden_file_has_a_values_file():
     assert {file.stem for file in GOLDEN.glob("*.yaml")} == set(chart.examples())
 
 
-def test_plain_manifests_are_the_defaults(write):
-    head = f"# Rendered from the chart's defaults by {WRITE}.\n"
+def test_plain_manifests_are_the_defaults(assert_current):
+    head = "# Rendered from the chart's defaults by .ci/check --write.\n"
     head += "# Set the image, then: kubectl apply -f deploy/manifests/kvindex.yaml\n"
     head += f"apiVersion: v1\nkind: Namespace\nmetadata:\n  name: {chart.NAMESPACE}\n"
     helm_lines = (
         r"(?m)^( *(helm\.sh/chart|app\.kubernetes\.io/managed-by)|# Source):.*\n"
     )
-    compare(
+    assert_current(
         ROOT / "deploy/manifests/kvindex.yaml",
         head + re.sub(helm_lines, "", chart.rendered("default")),
-        write,
     )
 
 

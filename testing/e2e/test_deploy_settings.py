@@ -70,21 +70,13 @@ def config_schema():
     return {"type": "object", "additionalProperties": False, "properties": offered}
 
 
-def test_charts_schema_is_generated_from_the_settings(request):
+def test_charts_schema_is_generated_from_the_settings(assert_current):
     path = chart.CHART / "values.schema.json"
-    if request.config.getoption("--write"):
-        generated = json.dumps(config_schema(), indent=2).replace("\n", "\n    ")
-        path.write_text(
-            re.sub(
-                r'(?s)(?<=\n    "config": ).*?\n    }',
-                lambda _: generated,
-                path.read_text(),
-            )
-        )
-    written = json.loads(path.read_text())["properties"]["config"]
-    assert written == config_schema(), (
-        "run `testing/e2e/run test_deploy_settings.py --write`"
-    )
+    generated = json.dumps(config_schema(), indent=2).replace("\n", "\n    ")
+    config_section = re.compile(r'(?s)(?<=\n    "config": ).*?\n    }')
+    text, sections = config_section.subn(lambda _: generated, path.read_text())
+    assert sections == 1
+    assert_current(path, text)
 
 
 def test_chart_knows_which_settings_need_no_restart(keys):

@@ -1,4 +1,4 @@
-"""The documentation: its site, links, generated pages and commands. With --write, the generated pages are replaced."""
+"""The documentation: its site, links, generated pages and commands."""
 
 import functools
 import os
@@ -28,12 +28,8 @@ PUSH_EVENTS = "how-to/push-events.md"
     "generate",
     [reference.settings, reference.commands, reference.api, reference.metrics],
 )
-def test_reference_is_current(generate, write):
-    path = DOCS / f"reference/{generate.__name__}.md"
-    text = generate()
-    if write:
-        path.write_text(text)
-    assert path.read_text() == text, "run `testing/e2e/run test_docs.py --write`"
+def test_reference_is_current(generate, assert_current):
+    assert_current(DOCS / f"reference/{generate.__name__}.md", generate())
 
 
 def markdown_files():
@@ -175,8 +171,7 @@ def test_commands_succeed(page, own_network, folder):
     )
 
 
-def test_benchmark_tables_and_plots_are_current():
-    files = runpy.run_path(str(ROOT / "bench/report.py"))["rendered_files"]()
-    assert [path.name for path, text in files if path.read_text() != text] == [], (
-        "run `python3 bench/report.py`"
-    )
+def test_benchmark_tables_and_plots_are_current(assert_current):
+    report = runpy.run_path(str(ROOT / "bench/report.py"))
+    for path, text in report["rendered_files"]():
+        assert_current(path, text)

@@ -1,11 +1,10 @@
 """Rolls a cluster from this program to one with a newer version: other log entries, and another rule for draining."""
 
-import shutil
 import threading
 
 import pytest
 
-from rig import KVINDEX, ROOT, TARGET, processes, web
+from rig import KVINDEX, builds, web
 from rig.background import repeating
 from rig.node import Node
 from rig.processes import ports, until
@@ -17,16 +16,7 @@ TOO_OLD = "this node is too old: its cluster has version 2, it speaks up to 1; u
 
 @pytest.fixture(scope="module")
 def next_program():
-    """The program with the feature `next-version`."""
-    # With an example among the targets, the dependencies have the features of the tests' build, and are reused.
-    build = "cargo build --offline --workspace --locked --profile test --bin kvindex --example follow".split()
-    try:
-        processes.run(
-            *build, "--features", "kvindex-server/next-version", cwd=ROOT, timeout=3600
-        )
-        return shutil.copy(ROOT / "target/debug/kvindex", TARGET / "kvindex-next")
-    finally:
-        processes.run(*build, cwd=ROOT, timeout=3600)
+    return builds.next_version()
 
 
 class Clients:

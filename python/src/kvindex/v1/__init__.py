@@ -1,4 +1,4 @@
-"""The protocol messages, generated from the .proto files by `python/generate`."""
+"""The protocol messages, generated from the .proto files by `.ci/check --write`."""
 
 from .cluster_pb2 import *  # noqa: F403
 from .ingest_pb2 import *  # noqa: F403

@@ -1,0 +1,121 @@
+# The steps of .ci/check and .ci/run. Each works alone, and builds or installs what it needs.
+
+source "$(dirname "${BASH_SOURCE[0]}")/runner.sh"
+repeat_command="bash .ci/run"
+
+# Incremental compilation takes time and gigabytes, and only speeds up later builds. A CI machine has none.
+if [ "${CI:-}" = true ]; then
+    export CARGO_INCREMENTAL=0
+else
+    export CARGO_INCREMENTAL="${CARGO_INCREMENTAL:-1}"
+fi
+# An end-to-end test whose tool is missing then fails. If it were skipped, its step would pass without a test.
+export CI=true
+
+# The groups together are all steps, with the cheap ones first.
+lints=(format dependencies clippy rustdoc packages)
+rust=(build generated demo benchmarks tests)
+# These files start vLLM and SGLang. They take longest, so they start before the other files.
+engines=(e2e-engines e2e-routing e2e-readme)
+e2e=()
+for file in testing/e2e/test_*.py; do
+    name="e2e-$(basename "${file#*test_}" .py)"
+    [[ " ${engines[*]} " == *" $name "* ]] || e2e+=("$name")
+done
+all_steps=("${lints[@]}" "${rust[@]}" "${engines[@]}" "${e2e[@]}")
+
+# The fuzz targets and the comparison with peers are outside the workspace.
+manifests=(Cargo.toml testing/fuzz/Cargo.toml bench/peers/Cargo.toml)
+
+# Builds the programs with the profile and the features of `cargo test --workspace`, so that both share one build.
+build_programs() {
+    [ ! -e "$results/build-failed" ] || fail "not run, because the build has failed in an earlier step"
+    if ! cargo build --workspace --locked --profile test --bins --examples; then
+        touch "$results/build-failed"
+        return 1
+    fi
+}
+
+# Runs pytest on the programs of this build.
+pytest() {
+    build_programs
+    KVINDEX_BIN=target/debug/kvindex testing/e2e/run "$@"
+}
+
+run_e2e_file() {
+    pytest "test_$1.py" -m "not generated"
+}
+
+step_format() {
+    need "Run: rustup component add rustfmt" cargo fmt --version
+    local status=0
+    cargo fmt --all --check || status=1
+    for manifest in "${manifests[@]:1}"; do
+        cargo fmt --manifest-path "$manifest" --check || status=1
+    done
+    testing/e2e/python -m ruff format --check || status=1
+    testing/e2e/python -m ruff check || status=1
+    [ "$status" -eq 0 ] || fail "To format all files, run: .ci/check --write"
+}
+
+step_dependencies() {
+    use_tool cargo-deny
+    cargo-deny --locked check --hide-inclusion-graph bans licenses sources
+}
+
+step_clippy() {
+    need "Run: rustup component add clippy" cargo clippy --version
+    cargo clippy --workspace --all-targets --locked --keep-going -- -D warnings
+}
+
+step_rustdoc() {
+    RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps --locked --keep-going
+}
+
+step_packages() {
+    .ci/packages
+}
+
+step_build() {
+    build_programs
+}
+
+step_generated() {
+    for manifest in "${manifests[@]}"; do
+        cargo update --quiet --workspace --locked --manifest-path "$manifest" ||
+            fail "The lock file of $manifest is out of date. Run: .ci/check --write"
+    done
+    pytest -m generated --quiet --quiet
+}
+
+step_demo() {
+    build_programs
+    target/debug/kvindex demo
+    target/debug/kvindex demo --nodes 3
+}
+
+# A smoke test. Its numbers are meaningless.
+step_benchmarks() {
+    build_programs
+    target/debug/kvindex-bench --smoke | testing/e2e/python bench/report.py -
+}
+
+# The README's test command.
+step_tests() {
+    cargo test --workspace --locked --no-fail-fast
+}
+
+# Formats all code and regenerates all generated files.
+step_write() {
+    cargo fmt --all
+    for manifest in "${manifests[@]}"; do
+        cargo update --quiet --workspace --manifest-path "$manifest"
+    done
+    for manifest in "${manifests[@]:1}"; do
+        cargo fmt --manifest-path "$manifest"
+    done
+    testing/e2e/python -m ruff check --quiet --fix-only
+    testing/e2e/python -m ruff format --quiet
+    pytest -m generated --quiet --quiet --write
+    KVINDEX_WRITE_RECORDED=1 cargo test --workspace --locked --quiet --test it recorded_engines
+}
