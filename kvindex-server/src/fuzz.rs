@@ -16,7 +16,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::access::{Caller, check_access};
 use crate::api::{ValidatedQuery, parse_json, publication, raw_worker, walk_message};
-use crate::compat::{WireFormat, prompt_of};
+use crate::compat::{QueryBy, WireFormat, prompt_of};
 use crate::config::{ApiLimits, Config, Setting};
 use kvindex_ingest::decode::{blocks_of, decode};
 
@@ -100,8 +100,12 @@ pub fn dialect_body(input: &[u8]) -> bool {
         return false;
     };
     let wire = WIRES[usize::from(kind & 3)];
-    let by_hash = kind & 4 == 4;
-    let prompt = match prompt_of(wire, by_hash, body, &LIMITS) {
+    let by = if kind & 4 == 4 {
+        QueryBy::Hashes
+    } else {
+        QueryBy::Tokens
+    };
+    let prompt = match prompt_of(wire, by, body, &LIMITS) {
         Ok(prompt) => prompt,
         Err(status) => {
             assert!(status.is_client_error(), "refused with {status}");
@@ -111,7 +115,7 @@ pub fn dialect_body(input: &[u8]) -> bool {
     let items = prompt.token_ids.len() + prompt.token_ids_le.len() + prompt.sequence_hashes.len();
     assert!(items <= body.len(), "{items} of {} bytes", body.len());
     // The hashes are chained from the received ones, which are not kept.
-    if wire == WireFormat::Dynamo && by_hash {
+    if wire == WireFormat::Dynamo && by == QueryBy::Hashes {
         return true;
     }
     let prompt = unpack_tokens(prompt);
@@ -119,7 +123,7 @@ pub fn dialect_body(input: &[u8]) -> bool {
     if prompt.token_ids.len() > LIMITS.prompt_tokens {
         return true;
     }
-    let written = dialect_json(wire, by_hash, &prompt);
+    let written = dialect_json(wire, by, &prompt);
     let json = serde_json::to_vec(&written).expect("JSON can be written");
     let packed = rmp_serde::to_vec_named(&written).expect("JSON can be written as MessagePack");
     let again = match wire {
@@ -130,7 +134,7 @@ pub fn dialect_body(input: &[u8]) -> bool {
     };
     for (wire, body) in again {
         assert_eq!(
-            prompt_of(wire, by_hash, &body, &LIMITS).as_ref(),
+            prompt_of(wire, by, &body, &LIMITS).as_ref(),
             Ok(&prompt),
             "{wire:?} {written}"
         );
@@ -156,7 +160,7 @@ fn unpack_tokens(mut prompt: v1::Prompt) -> v1::Prompt {
 }
 
 /// Returns a prompt as a body of this format. Absent fields are left out.
-fn dialect_json(wire: WireFormat, by_hash: bool, prompt: &v1::Prompt) -> Value {
+fn dialect_json(wire: WireFormat, by: QueryBy, prompt: &v1::Prompt) -> Value {
     let is_dynamo = wire == WireFormat::Dynamo;
     let (model, tenant) = if is_dynamo {
         ("model_name", "routing_group")
@@ -175,7 +179,7 @@ fn dialect_json(wire: WireFormat, by_hash: bool, prompt: &v1::Prompt) -> Value {
             body[name] = text.as_str().into();
         }
     }
-    if by_hash {
+    if by == QueryBy::Hashes {
         body["seq_hashes"] = prompt.sequence_hashes.as_slice().into();
     } else {
         body["token_ids"] = prompt.token_ids.as_slice().into();

@@ -52,12 +52,12 @@ impl Reload<'_> {
         });
         match result {
             Ok(changes) => {
-                self.metrics.config_loaded(true);
+                self.metrics.config_accepted();
                 self.metrics.config_waiting(changes.needs_restart.len());
                 log_changes(&changes);
             }
             Err(error) => {
-                self.metrics.config_loaded(false);
+                self.metrics.config_refused();
                 tracing::error!(
                     error = format!("{error:#}"),
                     "configuration not reloaded; keeping the current one"

@@ -62,8 +62,15 @@ impl AccessMetrics {
         self.refused.get_or_create(&RefusalLabels { reason }).inc();
     }
 
-    pub(super) fn record_reload(&self, accepted: bool) {
-        let result = if accepted { "taken" } else { "refused" };
+    pub(super) fn record_accepted_reload(&self) {
+        self.record_reload("taken");
+    }
+
+    pub(super) fn record_refused_reload(&self) {
+        self.record_reload("refused");
+    }
+
+    fn record_reload(&self, result: &'static str) {
         self.reloads
             .get_or_create(&AccessReloadLabels { result })
             .inc();

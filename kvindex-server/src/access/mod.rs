@@ -102,19 +102,30 @@ impl Access {
     /// Checks where a request comes from, see [`origin`].
     ///
     /// # Errors
-    /// Returns an error if a web page sent the request, or if it is a change from another machine that needs no token.
+    /// Returns an error if a web page sent the request.
     pub(crate) fn check_origin<B>(
         &self,
         request: &Request<B>,
         connection: ConnectionInfo,
-        is_change: bool,
     ) -> Result<(), Denied> {
         origin::check_origin(request)?;
         if self.is_open() {
             origin::check_host(request, connection, &self.hosts)?;
-            if is_change && !self.remote_changes {
-                origin::check_local(request, connection)?;
-            }
+        }
+        Ok(())
+    }
+
+    /// Checks where a change comes from, in addition to [`Self::check_origin`].
+    ///
+    /// # Errors
+    /// Returns an error if the change needs no token and comes from another machine.
+    pub(crate) fn check_change_origin<B>(
+        &self,
+        request: &Request<B>,
+        connection: ConnectionInfo,
+    ) -> Result<(), Denied> {
+        if self.is_open() && !self.remote_changes {
+            origin::check_local(request, connection)?;
         }
         Ok(())
     }
@@ -189,10 +200,9 @@ impl Access {
         let parse = |text: String| {
             AccessTable::parse(&text, Some(&table.load())).map_err(|error| error.to_string())
         };
-        let parsed = text.and_then(parse);
-        self.metrics.record_reload(parsed.is_ok());
-        match parsed {
+        match text.and_then(parse) {
             Ok(new) => {
+                self.metrics.record_accepted_reload();
                 tracing::info!(path = %self.path.display(), tokens = new.len(), "access file reloaded");
                 let new = Arc::new(new);
                 table.store(Arc::clone(&new));
@@ -200,6 +210,7 @@ impl Access {
                 self.version.send_modify(|version| *version += 1);
             }
             Err(error) => {
+                self.metrics.record_refused_reload();
                 tracing::error!(path = %self.path.display(), %error, "reloading the access file failed; the previous one stays in effect");
             }
         }

@@ -72,8 +72,20 @@ impl CallSpec {
     }
 }
 
-/// A dialect's call, after its HTTP method or [`GRPC`], and its path.
-pub(crate) type DialectCall = (&'static str, &'static str, CallSpec);
+/// A dialect's call with its route.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct DialectCall {
+    /// The HTTP method, or [`GRPC`].
+    pub(super) method: &'static str,
+    pub(super) path: &'static str,
+    pub(super) spec: CallSpec,
+}
+
+impl DialectCall {
+    pub(crate) const fn new(method: &'static str, path: &'static str, spec: CallSpec) -> Self {
+        Self { method, path, spec }
+    }
+}
 
 /// Stands for the HTTP method of a gRPC call.
 pub(crate) const GRPC: &str = "gRPC";

@@ -12,13 +12,14 @@ use tokio::task::JoinError;
 
 use super::Api;
 use super::arrived::Arrived;
+use super::cluster::FreshnessDetail;
 use super::convert::{self, MatchAnswer, ValidatedQuery};
 use super::cost::{Cost, SLOW_BYTE_WORK, expect_encoding};
 use super::error::{ApiError, ApiErrorKind};
 use crate::access::{Caller, Right};
 use crate::node::{
-    ChangeAnswer, FindOptions, PublishError, Registered, WorkerChange, WorkerOrigin,
-    effective_query, unix_ms,
+    ChangeAnswer, FindOptions, IfDifferent, PublishError, Registered, WorkerChange, WorkerOrigin,
+    query_for_rollup, unix_ms,
 };
 use crate::pool::PoolLookup;
 use kvindex_engines::workers::{RawWorker, WorkerDefinition};
@@ -149,16 +150,17 @@ impl Api {
     ) -> Result<ChargedQuery<'a>, ApiError> {
         let validated =
             ValidatedQuery::from_match(request, &self.limits, caller)?.with_first_name(&self.node);
-        let in_index = self.node.cost(
-            &effective_query(&validated.query(), validated.group_rollup),
-            PreparedQuery::new,
-        )?;
-        let cost = Cost::of(
-            request.prompt.as_ref(),
-            &request.candidates,
-            request.pool,
-            in_index,
-        );
+        let in_index = {
+            let mut query = validated.query();
+            if validated.group_rollup {
+                query = query_for_rollup(query);
+            }
+            self.node.cost(&query, PreparedQuery::new)?
+        };
+        let mut cost = Cost::of(request.prompt.as_ref(), &request.candidates, in_index);
+        if request.pool {
+            cost.add_pool_lookup(request.prompt.as_ref());
+        }
         self.charge_cost(caller, validated.tenant, cost)?;
         if request.report_applied {
             caller.require_global(Right::Read, "report_applied")?;
@@ -182,8 +184,13 @@ impl Api {
         }: &ChargedQuery<'_>,
         decode_us: u64,
     ) -> Result<(MatchAnswer, Option<PoolLookup>), ApiError> {
+        let detail = if request.report_applied {
+            FreshnessDetail::WithApplied
+        } else {
+            FreshnessDetail::Summary
+        };
         // Read before the index is queried, so the answer is at least as fresh.
-        let freshness = self.freshness(caller, request.report_applied);
+        let freshness = self.freshness(caller, detail);
         let options = FindOptions {
             group_rollup: validated.group_rollup,
             counted: super::hits::query_context(request),
@@ -230,7 +237,8 @@ impl Api {
         let in_index = self
             .node
             .cost(&validated.query(), PreparedQuery::for_explain)?;
-        let cost = Cost::of(request.prompt.as_ref(), &request.candidates, true, in_index);
+        let mut cost = Cost::of(request.prompt.as_ref(), &request.candidates, in_index);
+        cost.add_pool_lookup(request.prompt.as_ref());
         self.charge_cost(caller, validated.tenant, cost)?;
         let slot = self.query_slot(caller, 1, cost.work, arrived).await?;
         let explained =
@@ -300,7 +308,9 @@ impl Api {
                 .map(|namespace| convert::block_hashing(&namespace))
                 .collect(),
             workers: workers.map(convert::worker).collect(),
-            pools: pools.map(convert::pool).collect(),
+            pools: pools
+                .map(|(config, state)| convert::pool(config, &state))
+                .collect(),
             process_id: self.process_id.clone(),
         })
     }
@@ -342,7 +352,7 @@ impl Api {
         caller: &Caller,
         mut request: v1::RegisterRequest,
     ) -> Result<v1::RegisterResponse, ApiError> {
-        let replace = request.replace;
+        let if_different = IfDifferent::from(request.replace);
         request.tenant = caller.tenant(Right::Admin, &request.tenant)?.to_owned();
         let written = RawWorker {
             by_tenant: !caller.has_all_tenants(),
@@ -373,7 +383,7 @@ impl Api {
         let registered = tokio::spawn(async move {
             let _guard = guard;
             cluster
-                .register(definition, WorkerOrigin::Registered, replace)
+                .register(definition, WorkerOrigin::Registered, if_different)
                 .await
         });
         let registered = registered.await.map_err(|error| unfinished(&error))??;

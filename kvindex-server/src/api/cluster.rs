@@ -18,6 +18,15 @@ const BARRIER_TIMEOUT: Duration = Duration::from_secs(3);
 /// What the caller lacks access to, for error messages.
 const CLUSTER_RESOURCE: &str = "the cluster";
 
+/// What an answer's freshness contains.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum FreshnessDetail {
+    /// The age and the number of entries behind.
+    Summary,
+    /// Also the last applied entry of each shard.
+    WithApplied,
+}
+
 /// Parses a request's `consistency`.
 pub(super) fn parse_consistency(consistency: i32) -> Result<ReadLevel, ApiError> {
     Ok(
@@ -70,7 +79,7 @@ impl Api {
     }
 
     /// Returns how fresh an answer given now is. Must be called before the index is queried.
-    pub(super) fn freshness(&self, caller: &Caller, report_applied: bool) -> v1::Freshness {
+    pub(super) fn freshness(&self, caller: &Caller, detail: FreshnessDetail) -> v1::Freshness {
         let mut freshness = v1::Freshness {
             age_ms: Some(0),
             ..v1::Freshness::default()
@@ -91,7 +100,7 @@ impl Api {
                 // all.
                 freshness.entries_behind += lag.entries;
             }
-            if report_applied {
+            if detail == FreshnessDetail::WithApplied {
                 freshness.applied.push(
                     lag.applied
                         .map_or(-1, |at| i64::try_from(at).unwrap_or(i64::MAX)),

@@ -48,7 +48,7 @@ impl Cost {
     pub(super) fn of(
         prompt: Option<&v1::Prompt>,
         candidates: &[String],
-        with_pool: bool,
+
         in_index: QueryCost,
     ) -> Self {
         let QueryCost {
@@ -57,8 +57,8 @@ impl Cost {
             streams,
         } = in_index;
         let of_prompt = |prompt: &v1::Prompt| {
-            let tokens = prompt.token_ids_le.len() + 4 * prompt.token_ids.len();
-            let slow = 8 * prompt.engine_block_hashes.len() + if with_pool { tokens } else { 0 };
+            let tokens = token_bytes(prompt);
+            let slow = 8 * prompt.engine_block_hashes.len();
             // Receiving a prompt is work even if no worker has its model.
             hashed_bytes.max(tokens) + 8 * prompt.sequence_hashes.len() + slow * SLOW_BYTE_WORK
         };
@@ -69,6 +69,15 @@ impl Cost {
             memory: 8 * blocks + streams * MATCH_BYTES,
         }
     }
+
+    /// Adds the work of hashing the prompt for a pool.
+    pub(super) fn add_pool_lookup(&mut self, prompt: Option<&v1::Prompt>) {
+        self.work += prompt.map_or(0, token_bytes) * SLOW_BYTE_WORK;
+    }
+}
+
+fn token_bytes(prompt: &v1::Prompt) -> usize {
+    prompt.token_ids_le.len() + 4 * prompt.token_ids.len()
 }
 
 impl Api {

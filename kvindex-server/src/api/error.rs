@@ -14,12 +14,13 @@ use crate::access::{AuthError, Denied, NotAdmitted, RETRY_AFTER, RateLimited, Sh
 use crate::cluster::{PushError, WorkerError};
 use crate::node::{PublishError, RegisterError};
 use kvindex_engines::workers::FieldError;
+use strum::VariantArray;
 
 /// Maximum length of an error's message and field in bytes. They may quote the request.
 const MAX_TEXT_BYTES: usize = 2 << 10;
 
 /// Kind of an API error.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::VariantArray)]
 pub(crate) enum ApiErrorKind {
     Invalid,
     NotFound,
@@ -36,62 +37,42 @@ pub(crate) enum ApiErrorKind {
 }
 
 impl ApiErrorKind {
-    /// Returns the gRPC code, HTTP status and name. The names are those of the gRPC codes.
-    fn codes(self) -> (Grpc, StatusCode, &'static str) {
+    fn grpc_code(self) -> Grpc {
         match self {
-            Self::Invalid => (
-                Grpc::InvalidArgument,
-                StatusCode::BAD_REQUEST,
-                "invalid_argument",
-            ),
-            Self::NotFound => (Grpc::NotFound, StatusCode::NOT_FOUND, "not_found"),
-            Self::Exists => (Grpc::AlreadyExists, StatusCode::CONFLICT, "already_exists"),
-            Self::Precondition => (
-                Grpc::FailedPrecondition,
-                StatusCode::PRECONDITION_FAILED,
-                "failed_precondition",
-            ),
-            Self::TooLarge => (
-                Grpc::ResourceExhausted,
-                StatusCode::PAYLOAD_TOO_LARGE,
-                "resource_exhausted",
-            ),
-            Self::Exhausted => (
-                Grpc::ResourceExhausted,
-                StatusCode::TOO_MANY_REQUESTS,
-                "resource_exhausted",
-            ),
-            Self::Unauthenticated => (
-                Grpc::Unauthenticated,
-                StatusCode::UNAUTHORIZED,
-                "unauthenticated",
-            ),
-            Self::Denied => (
-                Grpc::PermissionDenied,
-                StatusCode::FORBIDDEN,
-                "permission_denied",
-            ),
-            Self::TimedOut => (
-                Grpc::DeadlineExceeded,
-                StatusCode::REQUEST_TIMEOUT,
-                "deadline_exceeded",
-            ),
-            Self::MethodNotAllowed => (
-                Grpc::Unimplemented,
-                StatusCode::METHOD_NOT_ALLOWED,
-                "unimplemented",
-            ),
-            Self::Unavailable => (
-                Grpc::Unavailable,
-                StatusCode::SERVICE_UNAVAILABLE,
-                "unavailable",
-            ),
-            Self::Internal => (
-                Grpc::Internal,
-                StatusCode::INTERNAL_SERVER_ERROR,
-                "internal",
-            ),
+            Self::Invalid => Grpc::InvalidArgument,
+            Self::NotFound => Grpc::NotFound,
+            Self::Exists => Grpc::AlreadyExists,
+            Self::Precondition => Grpc::FailedPrecondition,
+            Self::TooLarge | Self::Exhausted => Grpc::ResourceExhausted,
+            Self::Unauthenticated => Grpc::Unauthenticated,
+            Self::Denied => Grpc::PermissionDenied,
+            Self::TimedOut => Grpc::DeadlineExceeded,
+            Self::MethodNotAllowed => Grpc::Unimplemented,
+            Self::Unavailable => Grpc::Unavailable,
+            Self::Internal => Grpc::Internal,
         }
+    }
+
+    fn http_status(self) -> StatusCode {
+        match self {
+            Self::Invalid => StatusCode::BAD_REQUEST,
+            Self::NotFound => StatusCode::NOT_FOUND,
+            Self::Exists => StatusCode::CONFLICT,
+            Self::Precondition => StatusCode::PRECONDITION_FAILED,
+            Self::TooLarge => StatusCode::PAYLOAD_TOO_LARGE,
+            Self::Exhausted => StatusCode::TOO_MANY_REQUESTS,
+            Self::Unauthenticated => StatusCode::UNAUTHORIZED,
+            Self::Denied => StatusCode::FORBIDDEN,
+            Self::TimedOut => StatusCode::REQUEST_TIMEOUT,
+            Self::MethodNotAllowed => StatusCode::METHOD_NOT_ALLOWED,
+            Self::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
+            Self::Internal => StatusCode::INTERNAL_SERVER_ERROR,
+        }
+    }
+
+    /// Returns the name in JSON and metrics, which is that of the gRPC code.
+    fn name(self) -> &'static str {
+        grpc_code_name(self.grpc_code())
     }
 }
 
@@ -178,9 +159,8 @@ impl ApiError {
 
     /// Converts the error to a protocol message.
     pub(crate) fn to_message(&self) -> v1::Error {
-        let (_, _, name) = self.kind.codes();
         v1::Error {
-            code: name.into(),
+            code: self.kind.name().into(),
             message: self.message.clone(),
             field: self.field.clone(),
         }
@@ -194,13 +174,14 @@ pub(crate) fn shortened(text: String) -> String {
     }
     let bytes = text.as_bytes();
     let half = MAX_TEXT_BYTES / 2;
-    let [start, end] = [&bytes[..half], &bytes[bytes.len() - half..]].map(String::from_utf8_lossy);
+    let start = String::from_utf8_lossy(&bytes[..half]);
+    let end = String::from_utf8_lossy(&bytes[bytes.len() - half..]);
     format!("{start}…{end}")
 }
 
 impl From<ApiError> for tonic::Status {
     fn from(error: ApiError) -> Self {
-        let mut status = Self::new(error.kind.codes().0, error.message);
+        let mut status = Self::new(error.kind.grpc_code(), error.message);
         if let Some(after) = error.retry_after {
             // gRPC libraries that retry automatically use the second one.
             status
@@ -228,7 +209,7 @@ pub(crate) struct ErrorBody {
 
 impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
-        let (_, status, _) = self.kind.codes();
+        let status = self.kind.http_status();
         let mut response = (
             status,
             Json(ErrorBody {
@@ -253,22 +234,9 @@ impl IntoResponse for ApiError {
 
 /// Returns the name of an HTTP status, for metrics.
 pub(crate) fn http_code_name(status: StatusCode) -> &'static str {
-    let kinds = [
-        ApiErrorKind::Invalid,
-        ApiErrorKind::NotFound,
-        ApiErrorKind::Exists,
-        ApiErrorKind::Precondition,
-        ApiErrorKind::TooLarge,
-        ApiErrorKind::Exhausted,
-        ApiErrorKind::Unauthenticated,
-        ApiErrorKind::Denied,
-        ApiErrorKind::TimedOut,
-        ApiErrorKind::MethodNotAllowed,
-        ApiErrorKind::Unavailable,
-    ];
-    let rows = kinds.into_iter().map(ApiErrorKind::codes);
-    match rows.into_iter().find(|row| row.1 == status) {
-        Some((_, _, name)) => name,
+    let mut kinds = ApiErrorKind::VARIANTS.iter();
+    match kinds.find(|kind| kind.http_status() == status) {
+        Some(kind) => kind.name(),
         None if status.is_success() => "ok",
         None => "internal",
     }

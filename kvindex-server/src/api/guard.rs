@@ -99,8 +99,10 @@ impl Api {
     ) -> Result<(), ApiError> {
         // Other pages may link to the status page, whose files contain no data.
         if method.spec.kind != CallKind::Page {
-            self.access
-                .check_origin(request, connection, method.spec.kind.is_change())?;
+            self.access.check_origin(request, connection)?;
+        }
+        if method.spec.kind.is_change() {
+            self.access.check_change_origin(request, connection)?;
         }
         if let Some(right) = method.spec.kind.right() {
             caller.require(right)?;

@@ -29,17 +29,27 @@ pub(crate) struct Routes {
 }
 
 impl Routes {
-    /// Returns the routes of the public port: the native ones and those of `dialects`. `with_metrics` is false if
-    /// metrics have a port of their own.
-    pub(crate) fn public(api: &Arc<Api>, dialects: Router, with_metrics: bool) -> Self {
+    /// Returns the routes of the public port: the native ones and those of `dialects`.
+    pub(crate) fn public(api: &Arc<Api>, dialects: Router) -> Self {
+        Self::with_status_page(api, dialects, |_| true)
+    }
+
+    /// Returns the routes of the public port if metrics have a port of their own.
+    pub(crate) fn public_without_metrics(api: &Arc<Api>, dialects: Router) -> Self {
+        Self::with_status_page(api, dialects, |kind| kind != CallKind::Metrics)
+    }
+
+    fn with_status_page(
+        api: &Arc<Api>,
+        dialects: Router,
+        serves: impl Fn(CallKind) -> bool,
+    ) -> Self {
         let page = if api.serves_ui {
             crate::ui::router()
         } else {
             Router::new()
         };
-        Self::new(api, dialects.merge(page), |kind| {
-            with_metrics || kind != CallKind::Metrics
-        })
+        Self::new(api, dialects.merge(page), serves)
     }
 
     /// Returns the routes of the metrics port: metrics, health and readiness.
@@ -99,10 +109,10 @@ impl Routes {
         let (spec, is_grpc) =
             if let Some(call) = self.calls.iter().find(|call| call.has_route(verb, path)) {
                 (call.spec, false)
-            } else if let Some((method, _, spec)) =
-                dialects.find(|(method, own, _)| *own == path && [verb, GRPC].contains(method))
+            } else if let Some(call) =
+                dialects.find(|call| call.path == path && [verb, GRPC].contains(&call.method))
             {
-                (*spec, *method == GRPC)
+                (call.spec, call.method == GRPC)
             } else if verb == "GET" && (matches!(path, "/" | "/ui") || path.starts_with("/ui/")) {
                 (CallSpec::new("ui", CallKind::Page), false)
             } else {

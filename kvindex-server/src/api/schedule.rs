@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use super::Api;
 use super::arrived::Arrived;
+use super::cluster::FreshnessDetail;
 use super::convert::{self, MAX_REPORTS, MatchedFleet, ValidatedQuery, ValidatedSchedule};
 use super::cost::Cost;
 use super::error::{ApiError, ApiErrorKind};
@@ -212,10 +213,8 @@ impl ScheduleCall<'_> {
             )
         };
         let fleet = api.cluster.schedulers.of(key).ok_or_else(unknown)?.fleet();
-        let freshness = Some(api.freshness(self.caller, false));
-        let mut known = self
-            .match_engines(&fleet, arrived, held_for.is_none())
-            .await?;
+        let freshness = Some(api.freshness(self.caller, FreshnessDetail::Summary));
+        let mut known = self.match_engines(&fleet, arrived, held_for).await?;
         let candidates = validated.candidates(&known);
         let blind = validated
             .blind_reason(&known.matches, &candidates)
@@ -230,18 +229,20 @@ impl ScheduleCall<'_> {
             ..validated.submission(&mut known, candidates, held_for.unwrap_or_default())
         };
         let call = SchedulerCall::Submit(Box::new(submission));
-        let assigned = match call_scheduler(&api.cluster, key, call, arrived.remote_wait_limit())
+        let response = match call_scheduler(&api.cluster, key, call, arrived.remote_wait_limit())
             .await
             .0
         {
-            SchedulerReply::Assigned(assignment, sample_id) => Some((assignment, sample_id)),
-            SchedulerReply::Held => None,
+            SchedulerReply::Assigned(assignment, sample_id) => {
+                validated.assigned_response(key, &known, &assignment, sample_id)
+            }
+            SchedulerReply::Held => validated.held_response(key, &known),
             refusal => return Err(refused(&refusal)),
         };
         let response = v1::ScheduleResponse {
             blind,
             freshness,
-            ..validated.response(key, &known, assigned)
+            ..response
         };
         if response
             .engine
@@ -269,8 +270,9 @@ impl ScheduleCall<'_> {
         &self,
         fleet: &'f ModelFleet,
         arrived: Arrived,
-        is_first: bool,
+        held_for: Option<Duration>,
     ) -> Result<MatchedFleet<'f>, ApiError> {
+        let is_first_round = held_for.is_none();
         let api = self.api;
         let caller = self.caller;
         let message = self.message;
@@ -288,14 +290,12 @@ impl ScheduleCall<'_> {
             .as_ref()
             .map(|query| api.node.cost(query, PreparedQuery::new))
             .transpose()?;
-        let mut cost = Cost::of(
-            message.prompt.as_ref(),
-            &[],
-            uses_pool,
-            in_index.unwrap_or_default(),
-        );
+        let mut cost = Cost::of(message.prompt.as_ref(), &[], in_index.unwrap_or_default());
+        if uses_pool {
+            cost.add_pool_lookup(message.prompt.as_ref());
+        }
         cost.work += CANDIDATE_WORK * self.validated.name_count.max(fleet.engines.len());
-        if is_first {
+        if is_first_round {
             api.charge_cost(caller, &self.key.tenant, cost)?;
         }
         let slot = api.query_slot(caller, 1, cost.work, arrived).await?;
@@ -310,7 +310,7 @@ impl ScheduleCall<'_> {
             will_report: true,
             total_tokens: capped(message.total_tokens),
         };
-        let counted = (is_first && !message.skip_hits).then_some(context);
+        let counted = (is_first_round && !message.skip_hits).then_some(context);
         let matches = api.with_memory(caller, cost, || {
             api.node.match_engines(&query, fleet.block_size, counted)
         })??;

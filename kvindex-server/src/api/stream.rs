@@ -22,8 +22,11 @@ const QUEUE_CAPACITY: usize = 64;
 /// How long to wait until a client reads the error that ends its stream.
 const FINAL_ERROR_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Memory of a watched change and of each of its blocks, in bytes: the message and its encoding as JSON.
-const CHANGE_BYTES: (usize, usize) = (1 << 10, 32);
+/// Memory of a watched change without its blocks, in bytes: the message and its encoding as JSON.
+const CHANGE_BYTES: usize = 1 << 10;
+
+/// Memory of each block of a watched change, in bytes.
+const CHANGE_BLOCK_BYTES: usize = 32;
 
 /// Number of changes after which a watcher lets other tasks run. One change can wake a thousand watchers.
 const CHANGES_PER_TURN: u64 = 4;
@@ -100,11 +103,11 @@ impl StreamCaller {
     /// read blocks only its own stream, and delays neither the stream's end nor the server's shutdown.
     async fn send<T>(
         &mut self,
-        to: &mpsc::Sender<Queued<T>>,
-        answer: T,
-        is_final: bool,
+        to: &mpsc::Sender<Queued<Result<T, ApiError>>>,
+        answer: Result<T, ApiError>,
         stopping: &mut watch::Receiver<bool>,
     ) -> bool {
+        let is_final = answer.is_err();
         let budget = self.caller.budget();
         let memory = budget.split_off(Resource::AnswerBytes, budget.held(Resource::AnswerBytes));
         let aborted = async {
@@ -184,7 +187,7 @@ impl Api {
                 };
                 let event = match next {
                     Some(Ok(Ok(event))) if filter.accepts(&event) => {
-                        let bytes = CHANGE_BYTES.0 + CHANGE_BYTES.1 * event.blocks.len();
+                        let bytes = CHANGE_BYTES + CHANGE_BLOCK_BYTES * event.blocks.len();
                         let reserved = client.caller.budget().take(Resource::AnswerBytes, bytes);
                         Ok(reserved.map_or_else(|_| dropped(1), |()| convert::watch_event(&event)))
                     }
@@ -193,8 +196,7 @@ impl Api {
                     Some(Err(error)) => Err(error),
                     None => return,
                 };
-                let is_final = event.is_err();
-                if !client.send(&changes, event, is_final, &mut stopping).await {
+                if !client.send(&changes, event, &mut stopping).await {
                     return;
                 }
             }

@@ -16,7 +16,7 @@ use kvindex_ingest::{Ingest, IngestError};
 use super::{StartError, StopError, listeners};
 use crate::cluster::{
     Cluster, ClusterDeps, ClusterSettings, DataDirectory, GrpcTransport, InMemory, LinkSettings,
-    NoPeers, NodeStorage, PeerHandler, PeerListener, serve_peers,
+    NoPeers, NodeStorage, PeerHandler, PeerListener, SnapshotContent, serve_peers,
 };
 use crate::config::{ClusterConfig, Config};
 use crate::node::{Metrics, Node};
@@ -96,7 +96,7 @@ pub(crate) async fn start(
     let (ingest_runtime, ingest) = IngestRuntime::start(config, node)?;
     let cluster = match config.cluster.listen {
         Some(listen) => {
-            start_with_peers(config, (listen, public), node, &ingest, &mut peer_tasks).await?
+            start_with_peers(config, listen, public, node, &ingest, &mut peer_tasks).await?
         }
         None => {
             let address = NodeAddress {
@@ -128,7 +128,8 @@ pub(crate) async fn start(
 
 async fn start_with_peers(
     config: &Config,
-    (listen, public): (SocketAddr, SocketAddr),
+    listen: SocketAddr,
+    public: SocketAddr,
     node: &Arc<Node>,
     ingest: &Arc<Ingest>,
     tasks: &mut Tasks,
@@ -137,7 +138,7 @@ async fn start_with_peers(
     let local = listener.local_addr().map_err(StartError::Listener)?;
     let tls = peer_tls(config, node, tasks)?;
     let metrics = node.metrics().net().clone();
-    let address = addresses(&config.cluster, (local, public), config.discovery.family)?;
+    let address = addresses(&config.cluster, local, public, config.discovery.family)?;
     tracing::info!(
         peer = address.peer,
         public = address.public,
@@ -209,7 +210,8 @@ fn peer_tls(
 /// Returns the addresses to advertise: the configured ones, else the listen addresses, else an address of this machine.
 fn addresses(
     config: &ClusterConfig,
-    (local, public): (SocketAddr, SocketAddr),
+    local: SocketAddr,
+    public: SocketAddr,
     family: IpFamily,
 ) -> Result<NodeAddress, StartError> {
     let no_address = |key| move |reason| StartError::NoAddress { key, reason };
@@ -249,8 +251,12 @@ fn cluster_deps(
         seed: getrandom::u64()?,
         ..RaftSettings::default()
     };
-    let keeps_snapshots = config.data_dir.is_some() || config.listen.is_some();
-    if !keeps_snapshots {
+    let snapshot_content = if config.data_dir.is_some() || config.listen.is_some() {
+        SnapshotContent::Full
+    } else {
+        SnapshotContent::Empty
+    };
+    if snapshot_content == SnapshotContent::Empty {
         raft.snapshot_after = UNREAD_LOG_BYTES;
         raft.keep_entries = 0;
     }
@@ -273,7 +279,7 @@ fn cluster_deps(
             },
             shards: config.shards,
             raft,
-            keeps_snapshots,
+            snapshot_content,
             change_timeout: CHANGE_TIMEOUT,
             checkpoint_interval: CHECKPOINT_INTERVAL,
         },

@@ -111,7 +111,11 @@ pub(crate) fn serve(
         tls_mode: tls_mode(TlsMode::Public),
         timeouts,
     };
-    let routes = api::Routes::public(api, dialects, !separate_metrics);
+    let routes = if separate_metrics {
+        api::Routes::public_without_metrics(api, dialects)
+    } else {
+        api::Routes::public(api, dialects)
+    };
     tasks.spawn_graceful(
         "public listener",
         serve_and_drain(public, routes, live.clone(), tasks.stopping()),

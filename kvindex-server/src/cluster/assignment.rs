@@ -276,7 +276,8 @@ impl StreamAssignment {
             self.assign(
                 &mut assignments,
                 &member.proposer,
-                (stream, wanted),
+                stream,
+                wanted,
                 leader_term,
             )
             .await;
@@ -392,7 +393,8 @@ impl StreamAssignment {
         &self,
         assignments: &mut Assignments,
         proposer: &Arc<Proposer>,
-        (stream, wanted): (StreamId, DesiredStream),
+        stream: StreamId,
+        wanted: DesiredStream,
         leader_term: Option<u64>,
     ) {
         if !assignments.subscriptions.contains_key(&stream) {

@@ -14,7 +14,8 @@ use super::directory::{DirectoryAnswer, DirectoryChange};
 use super::messages::{Greeting, HostCommand, MemberRequest, NodeRequest, NodeResponse};
 use super::state_machine::DIRECTORY_SHARD;
 use crate::node::{
-    ChangeAnswer, PublishError, Published, RegisterError, Registered, WorkerChange, WorkerOrigin,
+    ChangeAnswer, IfDifferent, PublishError, Published, RegisterError, Registered, WorkerChange,
+    WorkerOrigin,
 };
 use kvindex_engines::workers::WorkerDefinition;
 
@@ -105,7 +106,7 @@ impl Cluster {
         &self,
         definition: WorkerDefinition,
         origin: WorkerOrigin,
-        replace: bool,
+        if_different: IfDifferent,
     ) -> Result<Registered, WorkerError> {
         self.node.check_worker_limit(&definition.spec.id, 0)?;
         let worker = definition.spec.id.clone();
@@ -115,7 +116,7 @@ impl Cluster {
             .change(WorkerChange::Register {
                 definition,
                 origin,
-                replace,
+                if_different,
             })
             .await?;
         match answer {

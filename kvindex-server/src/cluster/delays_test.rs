@@ -18,7 +18,7 @@ use tokio::time::sleep;
 
 use super::*;
 use crate::config::Config;
-use crate::node::{Metrics, WorkerOrigin};
+use crate::node::{IfDifferent, Metrics, WorkerOrigin};
 use kvindex_engines::workers::RawWorker;
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -141,7 +141,7 @@ impl Rig {
                     seed: number.into(),
                     ..RaftSettings::default()
                 },
-                keeps_snapshots: true,
+                snapshot_content: SnapshotContent::Full,
                 change_timeout: 10 * SECOND,
                 checkpoint_interval: 60 * SECOND,
             },
@@ -176,7 +176,7 @@ async fn register_worker(cluster: &Cluster) {
         .register(
             worker.check(GapPolicy::Purge).unwrap(),
             WorkerOrigin::Registered,
-            false,
+            IfDifferent::Refuse,
         )
         .await
         .unwrap();

@@ -15,7 +15,7 @@ use serde_json::json;
 use super::messages::{BootstrapPlan, Greeting, is_node_message, read, write};
 use super::*;
 use crate::config::Config;
-use crate::node::{Metrics, WorkerChange, WorkerOrigin};
+use crate::node::{IfDifferent, Metrics, WorkerChange, WorkerOrigin};
 use kvindex_engines::workers::{EngineField, RankRouting, RawWorker, WorkerDefinition};
 
 /// Returns a definition with all optional fields.
@@ -77,7 +77,7 @@ fn worker_changes() -> Vec<WorkerChange> {
         WorkerChange::Register {
             definition,
             origin: WorkerOrigin::Registered,
-            replace: true,
+            if_different: IfDifferent::Replace,
         },
         WorkerChange::Publish { events },
         WorkerChange::Drain {
@@ -213,7 +213,7 @@ fn snapshot_header_version_1() {
     let nodes = [(); 2].map(|()| Arc::new(Node::new(&Config::defaults(), Metrics::new())));
     let [written, restored] = nodes
         .clone()
-        .map(|node| NodeStateMachine::new(node, 1, true));
+        .map(|node| NodeStateMachine::new(node, 1, SnapshotContent::Full));
     let shard = ShardId(0);
     let version = Version(1);
     let founders = [(

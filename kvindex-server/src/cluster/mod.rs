@@ -35,7 +35,7 @@ pub use identity::{IdentityError, NodeRecord};
 pub use link::LinkSettings;
 pub use messages::HostCommand;
 pub use service::{PeerHandler, PeerListener, serve_peers};
-pub use settings::ClusterSettings;
+pub use settings::{ClusterSettings, SnapshotContent};
 pub use state_machine::{ApplyObserver, NodeStateMachine};
 pub use storage::{DataDirectory, InMemory, NodeStorage, StorageError};
 pub use streams::Streams;
@@ -285,7 +285,7 @@ impl Cluster {
         let machine = Arc::new(NodeStateMachine::new(
             Arc::clone(&self.node),
             identity.shards,
-            self.settings.keeps_snapshots,
+            self.settings.snapshot_content,
         ));
         let logs = LogStore::start(self.storage.logs()?);
         let observed = match &self.observer {

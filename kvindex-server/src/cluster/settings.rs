@@ -18,8 +18,8 @@ pub struct ClusterSettings {
     pub shards: Option<u16>,
     /// Raft timing and snapshot settings of the shards.
     pub raft: RaftSettings,
-    /// False if neither a peer nor a restart can read a snapshot. Snapshots then hold nothing, and only end the log.
-    pub keeps_snapshots: bool,
+    /// What snapshots hold.
+    pub snapshot_content: SnapshotContent,
     /// Time limit for a change.
     pub change_timeout: Duration,
     /// Time between two comparisons of the digests of a shard that changes.
@@ -32,4 +32,13 @@ impl ClusterSettings {
     pub fn is_alone(&self) -> bool {
         self.address.peer.is_empty()
     }
+}
+
+/// What snapshots hold.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SnapshotContent {
+    /// The shard's state.
+    Full,
+    /// Nothing, because neither a peer nor a restart can read a snapshot. It then only ends the log.
+    Empty,
 }

@@ -16,6 +16,7 @@ use kvindex_core::{KvIndex, WorkerId};
 use super::checkpoints::{Checkpoint, Checkpoints};
 use super::directory::{Directory, DirectoryAnswer};
 use super::messages::HostCommand;
+use super::settings::SnapshotContent;
 use crate::node::{Node, RegisteredWorker, in_place};
 
 /// The shard that replicates the directory of nodes.
@@ -32,8 +33,7 @@ pub trait ApplyObserver: std::fmt::Debug + Send + Sync + 'static {
 pub struct NodeStateMachine {
     node: Arc<Node>,
     shards: u16,
-    /// See [`ClusterSettings::keeps_snapshots`](super::ClusterSettings::keeps_snapshots).
-    keeps_snapshots: bool,
+    snapshot_content: SnapshotContent,
     directory: RwLock<Directory>,
     /// The newest version in the directory, an entry or a snapshot. Another shard may show it before shard 0 does.
     version: AtomicU8,
@@ -58,13 +58,13 @@ struct HeaderVersion {
 }
 
 impl NodeStateMachine {
-    pub(crate) fn new(node: Arc<Node>, shards: u16, keeps_snapshots: bool) -> Self {
+    pub(crate) fn new(node: Arc<Node>, shards: u16, snapshot_content: SnapshotContent) -> Self {
         node.set_shard_count(shards);
         let (changed, _) = tokio::sync::watch::channel(0);
         Self {
             node,
             shards,
-            keeps_snapshots,
+            snapshot_content,
             directory: RwLock::default(),
             version: AtomicU8::new(Versions::OWN.oldest.0),
             checkpoints: Mutex::default(),
@@ -236,7 +236,7 @@ impl StateMachine for NodeStateMachine {
     }
 
     fn export(&self, shard: ShardId, after: Option<&WorkerId>, max_entries: usize) -> Piece {
-        if !self.keeps_snapshots {
+        if self.snapshot_content == SnapshotContent::Empty {
             return Piece {
                 last: None,
                 bytes: Bytes::new(),

@@ -12,8 +12,8 @@ use kvindex_core::{
 use super::*;
 use crate::config::Config;
 use crate::node::{
-    FeedKind, FindOptions, Metrics, PushedBatch, PushedContent, TrustState, WorkerChange,
-    WorkerOrigin,
+    FeedKind, FindOptions, IfDifferent, Metrics, PushedBatch, PushedContent, TrustState,
+    WorkerChange, WorkerOrigin,
 };
 use kvindex_engines::workers::RawWorker;
 
@@ -64,13 +64,13 @@ fn replica_with<'a>(workers: impl IntoIterator<Item = &'a str>) -> NodeStateMach
             WorkerChange::Register {
                 definition,
                 origin: WorkerOrigin::Registered,
-                replace: false,
+                if_different: IfDifferent::Refuse,
             },
             at,
         );
         node.publish(batch(worker, 0, &PROMPT)).unwrap();
     }
-    NodeStateMachine::new(node, 1, true)
+    NodeStateMachine::new(node, 1, SnapshotContent::Full)
 }
 
 /// Returns the matched tokens and the trust state of each worker, ordered by id.

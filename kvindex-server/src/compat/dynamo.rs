@@ -15,6 +15,7 @@ use super::fold::{INSTANCE_LABEL, RankMatches, fold};
 use super::instances::{RankRegistration, engine_of};
 use super::native_query::QueryResult;
 use super::refusal::Refusal;
+use super::wire::QueryBy;
 use crate::access::Right;
 use crate::api::{ApiError, CallKind, CallSpec, DialectCall, RequestContext};
 use kvindex_engines::workers::BLOCK_SIZE_LABEL;
@@ -22,28 +23,28 @@ use kvindex_engines::workers::BLOCK_SIZE_LABEL;
 /// Routes. `/metrics` is kvindex's own; `/dump` and the calls for peers expose Dynamo's internal state and are not
 /// served.
 pub(super) const ROUTES: [DialectCall; 6] = [
-    ("POST", "/query", CallSpec::new(QUERY, CallKind::Query)),
-    (
+    DialectCall::new("POST", "/query", CallSpec::new(QUERY, CallKind::Query)),
+    DialectCall::new(
         "POST",
         "/query_by_hash",
         CallSpec::new(QUERY_BY_HASH, CallKind::Query),
     ),
-    (
+    DialectCall::new(
         "POST",
         "/register",
         CallSpec::new(REGISTER, CallKind::Change),
     ),
-    (
+    DialectCall::new(
         "POST",
         "/unregister",
         CallSpec::new(UNREGISTER, CallKind::Change),
     ),
-    (
+    DialectCall::new(
         "GET",
         "/workers",
         CallSpec::new("dynamo_workers", CallKind::Query),
     ),
-    (
+    DialectCall::new(
         "GET",
         "/health",
         CallSpec::new("dynamo_health", CallKind::Probe),
@@ -157,13 +158,13 @@ impl DynamoInstanceMatch {
 #[derive(Debug)]
 pub(super) struct DynamoQuery {
     pub(super) prompt: v1::Prompt,
-    by_hash: bool,
+    by: QueryBy,
 }
 
 impl DynamoQuery {
     /// Reads a query by token ids or by local hashes. Local hashes do not depend on preceding blocks; kvindex's
     /// sequence hashes are computed from them.
-    pub(super) fn read(body: DialectBody<'_>, by_hash: bool) -> Result<Self, Refusal> {
+    pub(super) fn read(body: DialectBody<'_>, by: QueryBy) -> Result<Self, Refusal> {
         let DynamoQueryBody {
             model_name: model,
             routing_group,
@@ -184,7 +185,7 @@ impl DynamoQuery {
                 );
             }
         }
-        if !by_hash {
+        if by == QueryBy::Tokens {
             let tokens = token_ids
                 .ok_or_else(|| Refusal::missing("token_ids"))?
                 .into_prompt(body.limits)?;
@@ -196,7 +197,7 @@ impl DynamoQuery {
                     cache_salt,
                     ..tokens
                 },
-                by_hash,
+                by,
             });
         }
         if cache_salt.is_some() {
@@ -221,7 +222,7 @@ impl DynamoQuery {
                 sequence_hashes,
                 ..v1::Prompt::default()
             },
-            by_hash,
+            by,
         })
     }
 
@@ -231,9 +232,9 @@ impl DynamoQuery {
         ctx: &RequestContext,
     ) -> Result<(QueryResult, DynamoAnswer), Refusal> {
         let model = self.prompt.model.clone();
-        let mut found = match self.by_hash {
-            true => query_by_hash(ctx, self.prompt).await?,
-            false => ctx.query(self.prompt).await?,
+        let mut found = match self.by {
+            QueryBy::Hashes => query_by_hash(ctx, self.prompt).await?,
+            QueryBy::Tokens => ctx.query(self.prompt).await?,
         };
         // Every worker of the model is listed, with a match or without.
         if found.workers.is_empty() {

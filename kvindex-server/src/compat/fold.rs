@@ -99,7 +99,10 @@ fn rank(worker: &v1::WorkerMatch) -> RankMatch {
                 rank.on_device = tier.blocks * size;
                 rank.device = prefix;
             }
-            "host" => (rank.on_host, rank.host) = (tier.blocks * size, prefix),
+            "host" => {
+                rank.on_host = tier.blocks * size;
+                rank.host = prefix;
+            }
             "disk" => rank.on_disk = tier.blocks * size,
             _ => rank.on_external += tier.blocks * size,
         }

@@ -17,26 +17,34 @@ use super::body::DialectBody;
 use super::dynamo;
 use super::mooncake::{self, conductor, listing, rank, rfc};
 use super::refusal::Refusal;
-use super::wire::WireFormat;
+use super::wire::{QueryBy, WireFormat};
 use crate::api::{Api, RequestContext, read_query_body, read_small_body};
 
 pub(super) fn router(api: &Arc<Api>) -> Router {
     let mut routes = Router::new()
         .route(
             "/query",
-            post(|ctx: RequestContext, request: Request| handle_query(ctx, request, false)),
+            post(|ctx: RequestContext, request: Request| {
+                handle_query(ctx, request, QueryBy::Tokens)
+            }),
         )
         .route(
             "/query_by_hash",
-            post(|ctx: RequestContext, request: Request| handle_query(ctx, request, true)),
+            post(|ctx: RequestContext, request: Request| {
+                handle_query(ctx, request, QueryBy::Hashes)
+            }),
         )
         .route(
             "/register",
-            post(|ctx: RequestContext, request: Request| handle_registration(ctx, request, true)),
+            post(|ctx: RequestContext, request: Request| {
+                handle_registration(ctx, request, RankChange::Register)
+            }),
         )
         .route(
             "/unregister",
-            post(|ctx: RequestContext, request: Request| handle_registration(ctx, request, false)),
+            post(|ctx: RequestContext, request: Request| {
+                handle_registration(ctx, request, RankChange::Unregister)
+            }),
         );
     if api.dialects().served.mooncake.is_some() {
         routes = routes
@@ -93,10 +101,10 @@ pub(super) enum DialectQuery {
 }
 
 impl DialectQuery {
-    pub(super) fn read(body: DialectBody<'_>, by_hash: bool) -> Result<Self, Refusal> {
+    pub(super) fn read(body: DialectBody<'_>, by: QueryBy) -> Result<Self, Refusal> {
         match body.wire {
-            WireFormat::Dynamo => dynamo::DynamoQuery::read(body, by_hash).map(Self::Dynamo),
-            _ => mooncake::MooncakeQuery::read(body, by_hash).map(Self::Mooncake),
+            WireFormat::Dynamo => dynamo::DynamoQuery::read(body, by).map(Self::Dynamo),
+            _ => mooncake::MooncakeQuery::read(body, by).map(Self::Mooncake),
         }
     }
 
@@ -128,7 +136,7 @@ impl DialectQuery {
 }
 
 /// Handles `/query` and `/query_by_hash`.
-async fn handle_query(ctx: RequestContext, request: Request, by_hash: bool) -> Response {
+async fn handle_query(ctx: RequestContext, request: Request, by: QueryBy) -> Response {
     let header_format = WireFormat::of(&ctx.api, request.headers());
     // Large bodies wait for a slot, which covers everything that this closure does.
     let read = |bytes: &Bytes| {
@@ -141,7 +149,7 @@ async fn handle_query(ctx: RequestContext, request: Request, by_hash: bool) -> R
                     bytes,
                     limits: ctx.limits(),
                 },
-                by_hash,
+                by,
             ),
         ))
     };
@@ -160,16 +168,26 @@ async fn handle_query(ctx: RequestContext, request: Request, by_hash: bool) -> R
     let answer = answer.unwrap_or_else(|refusal| wire.error_response(refusal));
     wire.with_call_name(
         answer,
-        if by_hash {
-            dynamo::QUERY_BY_HASH
-        } else {
-            dynamo::QUERY
+        match by {
+            QueryBy::Tokens => dynamo::QUERY,
+            QueryBy::Hashes => dynamo::QUERY_BY_HASH,
         },
     )
 }
 
+/// What a request does with its rank.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum RankChange {
+    Register,
+    Unregister,
+}
+
 /// Handles `/register` and `/unregister`.
-async fn handle_registration(ctx: RequestContext, request: Request, is_register: bool) -> Response {
+async fn handle_registration(
+    ctx: RequestContext,
+    request: Request,
+    change: RankChange,
+) -> Response {
     let header_format = WireFormat::of(&ctx.api, request.headers());
     let bytes = async {
         header_format.check_content_type(request.headers())?;
@@ -187,16 +205,15 @@ async fn handle_registration(ctx: RequestContext, request: Request, is_register:
             bytes: &bytes,
             limits: ctx.limits(),
         },
-        is_register,
+        change,
     )
     .await;
     let answer = answer.unwrap_or_else(|refusal| wire.error_response(refusal));
     wire.with_call_name(
         answer,
-        if is_register {
-            dynamo::REGISTER
-        } else {
-            dynamo::UNREGISTER
+        match change {
+            RankChange::Register => dynamo::REGISTER,
+            RankChange::Unregister => dynamo::UNREGISTER,
         },
     )
 }
@@ -204,25 +221,25 @@ async fn handle_registration(ctx: RequestContext, request: Request, is_register:
 async fn change_rank(
     ctx: &RequestContext,
     body: DialectBody<'_>,
-    is_register: bool,
+    change: RankChange,
 ) -> Result<Response, Refusal> {
     let wire = body.wire;
     let headers = HeaderMap::new();
-    Ok(match (wire, is_register) {
-        (WireFormat::Dynamo, true) => {
+    Ok(match (wire, change) {
+        (WireFormat::Dynamo, RankChange::Register) => {
             dynamo::register(ctx, body.parse()?).await?;
             wire.answer(StatusCode::CREATED, headers, &json!({"status": "ok"}))
         }
-        (WireFormat::Dynamo, false) => {
+        (WireFormat::Dynamo, RankChange::Unregister) => {
             dynamo::unregister(ctx, body.parse()?).await?;
             wire.answer(StatusCode::OK, headers, &json!({"status": "ok"}))
         }
-        (_, true) => wire.answer(
+        (_, RankChange::Register) => wire.answer(
             StatusCode::OK,
             headers,
             &rank::register(ctx, body.parse()?, wire).await?,
         ),
-        (_, false) => wire.answer(
+        (_, RankChange::Unregister) => wire.answer(
             StatusCode::OK,
             headers,
             &rank::unregister(ctx, body.parse()?, wire).await?,

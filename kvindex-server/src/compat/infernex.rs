@@ -29,7 +29,7 @@ use kvindex_net::{Endpoint, Host};
 
 const PATH: &str = "/kv-cache/hit-rate";
 
-pub(super) const ROUTES: [DialectCall; 1] = [(
+pub(super) const ROUTES: [DialectCall; 1] = [DialectCall::new(
     "POST",
     PATH,
     CallSpec::new("infernex_hit_rate", CallKind::Query),
@@ -121,8 +121,11 @@ async fn scores(context: &RequestContext, request: Request) -> Result<Vec<Server
     let api = &context.api;
     let model = named::model(request.headers(), api.dialects())?;
     let tenant = context.tenant(Right::Read, &api.dialects().tenant)?;
-    let (addresses, prompt, block_size) =
-        read_query_body(api, request, MAX_BYTES, |body| parse(body, api.limits())).await?;
+    let HitRateQuery {
+        addresses,
+        prompt,
+        block_size,
+    } = read_query_body(api, request, MAX_BYTES, |body| parse(body, api.limits())).await?;
     let hosts: Vec<Option<Host>> = addresses
         .iter()
         .map(|address| Host::parse(address).ok())
@@ -160,11 +163,16 @@ async fn scores(context: &RequestContext, request: Request) -> Result<Vec<Server
     Ok(addresses.into_iter().zip(hosts).map(score).collect())
 }
 
-/// Returns the pods' addresses, the prompt and the router's block size.
-fn parse(
-    body: &Bytes,
-    limits: &ApiLimits,
-) -> Result<(Vec<String>, v1::Prompt, NonZeroU64), Refusal> {
+/// A checked request.
+struct HitRateQuery {
+    /// Addresses of the pods.
+    addresses: Vec<String>,
+    prompt: v1::Prompt,
+    /// The router's block size in tokens.
+    block_size: NonZeroU64,
+}
+
+fn parse(body: &Bytes, limits: &ApiLimits) -> Result<HitRateQuery, Refusal> {
     let invalid = |message: &str| Refusal::new(StatusCode::BAD_REQUEST, "invalid_value", message);
     if body.trim_ascii().is_empty() {
         return Err(invalid("empty request body"));
@@ -192,15 +200,15 @@ fn parse(
     } = request.body.unwrap_or_default();
     let block_size = block_size.and_then(|size| NonZeroU64::new(size.try_into().ok()?));
     let block_size = block_size.ok_or_else(|| invalid("body.block_size must be > 0"))?;
-    Ok((
+    Ok(HitRateQuery {
         addresses,
-        v1::Prompt {
+        prompt: v1::Prompt {
             token_ids: token_ids.unwrap_or_default(),
             cache_salt,
             ..v1::Prompt::default()
         },
         block_size,
-    ))
+    })
 }
 
 /// Fills in the matches of `pods`. If the prompt has no model, each pod is matched with the model that it serves.

@@ -26,7 +26,7 @@ use std::sync::Arc;
 use crate::api::{Api, DialectCall};
 use crate::config::{ApiLimits, DialectsConfig};
 use indexer::DialectQuery;
-pub(crate) use wire::WireFormat;
+pub(crate) use wire::{QueryBy, WireFormat};
 
 /// Returns the calls of all enabled dialects.
 pub(crate) fn calls(config: &DialectsConfig) -> Vec<DialectCall> {
@@ -65,7 +65,7 @@ pub(crate) fn router(api: &Arc<Api>) -> Router {
 /// Returns the HTTP status with which the request is rejected.
 pub(crate) fn prompt_of(
     wire: WireFormat,
-    by_hash: bool,
+    by: QueryBy,
     body: &[u8],
     limits: &ApiLimits,
 ) -> Result<v1::Prompt, StatusCode> {
@@ -75,7 +75,7 @@ pub(crate) fn prompt_of(
             bytes: body,
             limits,
         },
-        by_hash,
+        by,
     );
     query
         .map(DialectQuery::into_prompt)

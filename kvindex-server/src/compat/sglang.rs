@@ -19,18 +19,18 @@ use crate::config::{ApiLimits, DialectsConfig};
 
 /// Routes.
 pub(super) const ROUTES: [DialectCall; 4] = [
-    (
+    DialectCall::new(
         GRPC,
         MATCH,
         CallSpec::new("sglang_match_prefix", CallKind::Query),
     ),
-    (GRPC, "/kv_indexer.v1.KVIndexer/MatchExternalKv", NOT_SERVED),
-    (
+    DialectCall::new(GRPC, "/kv_indexer.v1.KVIndexer/MatchExternalKv", NOT_SERVED),
+    DialectCall::new(
         GRPC,
         "/kv_indexer.v1.KVIndexer/GetExternalKvHitCounts",
         NOT_SERVED,
     ),
-    (
+    DialectCall::new(
         GRPC,
         "/kv_indexer.v1.KVIndexer/ApplyExternalKvBatch",
         NOT_SERVED,

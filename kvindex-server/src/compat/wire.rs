@@ -13,6 +13,15 @@ use crate::config::{Dialects, MooncakeJson};
 
 const MSGPACK: &str = "application/msgpack";
 
+/// How a query gives its prompt.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum QueryBy {
+    /// As token ids, at `/query`.
+    Tokens,
+    /// As hashes of its blocks, at `/query_by_hash`.
+    Hashes,
+}
+
 /// Message format of a call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum WireFormat {

@@ -54,7 +54,8 @@ type Polled = HashMap<WorkerId, (WorkerDefinition, AbortHandle)>;
 
 impl Poller {
     pub(crate) fn new(engines: Arc<Engines>, node: Arc<Node>, cluster: Arc<Cluster>) -> Self {
-        let [slots, slots_after_failure] = [MAX_CONCURRENT_POLLS; 2].map(Semaphore::new);
+        let slots = Semaphore::new(MAX_CONCURRENT_POLLS);
+        let slots_after_failure = Semaphore::new(MAX_CONCURRENT_POLLS);
         Self {
             engines,
             node,
@@ -311,7 +312,12 @@ impl WorkerPoll<'_> {
             self.report.problems = vec![problem];
             return;
         }
-        self.report.problems = problems::find(worker, &told, node.is_connected(worker));
+        let connected = if node.is_connected(worker) {
+            problems::Connected::AllStreams
+        } else {
+            problems::Connected::NotAllStreams
+        };
+        self.report.problems = problems::find(worker, &told, connected);
         let updated = match worker.completed(&told) {
             Ok(completed) if completed == *worker => {
                 self.is_unsettled = false;

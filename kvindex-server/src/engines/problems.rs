@@ -10,21 +10,26 @@ use kvindex_engines::workers::{EngineField, WorkerDefinition, events_flag};
 const REGISTER_AGAIN: &str =
     "correct the worker's definition; `kvindex register HOST:PORT` takes it from the engine";
 
-/// Returns all problems of a worker. `is_connected` tells whether the node receives all its streams.
+/// Whether the node receives all of a worker's streams.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Connected {
+    AllStreams,
+    NotAllStreams,
+}
+
+/// Returns all problems of a worker.
 pub(super) fn find(
     worker: &WorkerDefinition,
     told: &EngineDescription,
-    is_connected: bool,
+    connected: Connected,
 ) -> Vec<EngineProblem> {
-    // Decode workers often have neither a prefix cache nor events, because they get no prompts to compute.
-    let is_decode = told.role.or(worker.spec.role.as_deref()) == Some("decode");
-    let mut problems = missing_flags(told, is_decode);
+    let mut problems = missing_flags(worker, told);
     problems.extend(differences(worker, told));
     match told.events.as_deref() {
         // The events are pushed, or the engine tells nothing about them.
         _ if worker.streams.is_empty() => {}
         None => {}
-        Some([]) if is_decode => {}
+        Some([]) if is_decode(worker, told) => {}
         Some([]) => {
             let remedy = format!(
                 "start the engine with {}",
@@ -37,16 +42,21 @@ pub(super) fn find(
         }
         Some(sources) => {
             problems.extend(replay_problem(worker, sources));
-            problems.extend(stream_problem(worker, sources, is_connected));
+            problems.extend(stream_problem(worker, sources, connected));
         }
     }
     problems
 }
 
-fn missing_flags(told: &EngineDescription, is_decode: bool) -> Vec<EngineProblem> {
+/// Decode workers often have neither a prefix cache nor events, because they get no prompts to compute.
+fn is_decode(worker: &WorkerDefinition, told: &EngineDescription) -> bool {
+    told.role.or(worker.spec.role.as_deref()) == Some("decode")
+}
+
+fn missing_flags(worker: &WorkerDefinition, told: &EngineDescription) -> Vec<EngineProblem> {
     let is_sglang = told.kind == Some(EngineKind::Sglang);
     let mut problems = Vec::new();
-    if told.caches_prefixes == Some(false) && !is_decode {
+    if told.caches_prefixes == Some(false) && !is_decode(worker, told) {
         let flag = if is_sglang {
             "without --disable-radix-cache"
         } else {
@@ -146,7 +156,7 @@ fn replay_problem(worker: &WorkerDefinition, sources: &[EventSource]) -> Option<
 fn stream_problem(
     worker: &WorkerDefinition,
     sources: &[EventSource],
-    is_connected: bool,
+    connected: Connected,
 ) -> Option<EngineProblem> {
     let stream_of = |source: &EventSource| {
         worker
@@ -164,7 +174,10 @@ fn stream_problem(
         return Some(EngineProblem::warning(message, REGISTER_AGAIN));
     }
     // A connected stream may use another port: that of a relay, or one that a container maps.
-    sources.iter().filter(|_| !is_connected).find_map(|source| {
+    if connected == Connected::AllStreams {
+        return None;
+    }
+    sources.iter().find_map(|source| {
         let port = source.publisher.as_ref()?.port;
         let endpoint = &stream_of(source)?.endpoint;
         let message = format!(

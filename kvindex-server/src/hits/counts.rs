@@ -126,11 +126,20 @@ pub struct ComputedTokens {
 }
 
 impl ComputedTokens {
-    /// Adds a tracked block that stands for `tokens`.
-    pub(super) fn add_block(&mut self, tokens: f64, is_recomputed: bool) {
+    /// Adds a tracked block that stands for `tokens`, and that no other engine had cached.
+    pub(super) fn add_new_block(&mut self, tokens: f64) {
         self.merge(Self {
             all: tokens,
-            recomputed: if is_recomputed { tokens } else { 0.0 },
+            recomputed: 0.0,
+            blocks: 1,
+        });
+    }
+
+    /// Adds a tracked block that stands for `tokens`, and that another engine had cached.
+    pub(super) fn add_recomputed_block(&mut self, tokens: f64) {
+        self.merge(Self {
+            all: tokens,
+            recomputed: tokens,
             blocks: 1,
         });
     }

@@ -343,12 +343,14 @@ impl BlockHistory {
                     if block.0 > self.threshold || visits > MAX_VISITS => {}
                 BlockChange::Stored(block, tier) => {
                     let source = (tier == DEVICE).then(|| self.source(key, block));
-                    if let Some(source @ (BlockSource::Computed | BlockSource::Recomputed)) = source
-                    {
-                        computed.add_block(
-                            block_size * self.weight(),
-                            source == BlockSource::Recomputed,
-                        );
+                    match source {
+                        Some(BlockSource::Computed) => {
+                            computed.add_new_block(block_size * self.weight());
+                        }
+                        Some(BlockSource::Recomputed) => {
+                            computed.add_recomputed_block(block_size * self.weight());
+                        }
+                        _ => {}
                     }
                     visits += self.update_copy(key, block, now_ms, |tiers| tiers | (1 << tier));
                 }

@@ -163,6 +163,14 @@ struct QuerySample {
     route: Option<ChosenStream>,
 }
 
+/// The hashes of a prompt's blocks, with the block size and scheme that the history uses.
+#[derive(Debug)]
+struct HashedPrompt {
+    block_size: u32,
+    scheme: HashScheme,
+    hashes: Vec<SequenceHash>,
+}
+
 #[derive(Debug)]
 struct ChosenStream {
     report: RouteReport,
@@ -174,9 +182,9 @@ struct ChosenStream {
 }
 
 impl ChosenStream {
-    /// Returns true if a later report replaces this one. Reports may arrive in any order.
-    fn is_replaced_by(&self, is_decoder: bool) -> bool {
-        match (self.is_decoder, is_decoder) {
+    /// Returns true if a later report about `worker` replaces this one. Reports may arrive in any order.
+    fn is_replaced_by(&self, worker: &WorkerSpec) -> bool {
+        match (self.is_decoder, is_decoder(worker)) {
             // Of a prefill-decode pair, the prefill worker counts.
             (true, false) => true,
             (false, true) => false,
@@ -325,10 +333,13 @@ impl ModelHits {
         let hashing = self.state.lock().history.hashing;
         let hashing =
             hashing.filter(|(size, _)| query.block_size.is_none_or(|asked| asked == *size));
-        let hashes = hashing.map(|(size, scheme)| query.block_hashes(size, scheme).into_owned());
+        let hashed = hashing.map(|(block_size, scheme)| HashedPrompt {
+            block_size,
+            scheme,
+            hashes: query.block_hashes(block_size, scheme).into_owned(),
+        });
         let state = &mut *self.state.lock();
-        let (mut sample, visits) =
-            state.analyse(weight, query, context, matches, hashing.zip(hashes), now_ms);
+        let (mut sample, visits) = state.analyse(weight, query, context, matches, hashed, now_ms);
         let work = visits + sample.hashes.len() + WORK_PER_STREAM * matches.streams.len();
         self.sampler.adapt(
             &mut state.window,
@@ -367,7 +378,7 @@ impl ModelHits {
         if sample
             .route
             .as_ref()
-            .is_some_and(|route| !route.is_replaced_by(is_decoder))
+            .is_some_and(|route| !route.is_replaced_by(worker))
         {
             return;
         }
@@ -528,10 +539,12 @@ impl ModelState {
         query: &Query<'_>,
         context: QueryContext,
         matches: &FleetMatches,
-        hashed: Option<((u32, HashScheme), Vec<SequenceHash>)>,
+        hashed: Option<HashedPrompt>,
         now_ms: u64,
     ) -> (QuerySample, usize) {
-        let (hashing, hashes) = hashed.unzip();
+        let hashing = hashed
+            .as_ref()
+            .map(|prompt| (prompt.block_size, prompt.scheme));
         let block_size = hashing.map_or(matches.block_size, |(size, _)| size);
         let matches = &matches.streams;
         let size = block_size.max(1) as usize;
@@ -542,7 +555,7 @@ impl ModelState {
         // An engine always computes the last token, and so its whole block.
         let has_last_token = is_whole && matches!(query.prompt, Prompt::Tokens { .. });
         let blocks = (query.prompt_tokens() - usize::from(has_last_token)) / size;
-        let mut hashes = hashes.unwrap_or_default();
+        let mut hashes = hashed.map(|prompt| prompt.hashes).unwrap_or_default();
         hashes.truncate(blocks);
 
         let matched_blocks = |found: &FleetMatch| (found.key, blocks.min(found.tokens / size));

@@ -24,8 +24,9 @@ pub enum WorkerChange {
         definition: Box<WorkerDefinition>,
         /// Source of the registration.
         origin: WorkerOrigin,
-        /// Replace an existing, different definition.
-        replace: bool,
+        /// What to do if the worker is registered with another definition.
+        #[serde(rename = "replace")]
+        if_different: IfDifferent,
     },
     /// Removes a worker and all its blocks.
     Unregister {
@@ -58,6 +59,28 @@ pub enum WorkerChange {
         /// False if they may.
         drained: bool,
     },
+}
+
+/// What a registration does if its worker has another definition. The log stores it as the boolean `replace`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "bool", into = "bool")]
+pub enum IfDifferent {
+    /// Keeps the registered definition, and returns the differences.
+    Refuse,
+    /// Replaces the registered definition.
+    Replace,
+}
+
+impl From<bool> for IfDifferent {
+    fn from(replace: bool) -> Self {
+        if replace { Self::Replace } else { Self::Refuse }
+    }
+}
+
+impl From<IfDifferent> for bool {
+    fn from(if_different: IfDifferent) -> Self {
+        if_different == IfDifferent::Replace
+    }
 }
 
 /// Result of a [`WorkerChange`], returned to its caller.
@@ -156,22 +179,22 @@ impl Node {
             WorkerChange::Register {
                 definition,
                 origin,
-                replace,
-            } => self.apply_register(*definition, origin, replace, at),
+                if_different,
+            } => self.apply_register(*definition, origin, if_different, at),
             WorkerChange::Unregister { worker } => {
                 ChangeAnswer::Unregistered(self.remove_worker(&worker))
             }
             WorkerChange::Publish { events } => self.apply_published(*events),
             WorkerChange::Clear { worker, at_ms } => self.apply_clear(&worker, at_ms),
             WorkerChange::Update { before, after } => match self.origin_if_defined_as(&before) {
-                Some(origin) => self.apply_register(*after, origin, true, at),
+                Some(origin) => self.apply_register(*after, origin, IfDifferent::Replace, at),
                 None => ChangeAnswer::OtherRegistration,
             },
-            WorkerChange::Drain { worker, drained } => self.apply_drain(&worker, drained),
+            WorkerChange::Drain { worker, drained } => self.set_drained(&worker, drained),
         }
     }
 
-    fn apply_drain(&self, worker: &WorkerId, drained: bool) -> ChangeAnswer {
+    fn set_drained(&self, worker: &WorkerId, drained: bool) -> ChangeAnswer {
         let Some(known) = self.registered_worker(worker) else {
             return ChangeAnswer::UnknownWorker;
         };
@@ -201,7 +224,7 @@ impl Node {
         &self,
         definition: WorkerDefinition,
         origin: WorkerOrigin,
-        replace: bool,
+        if_different: IfDifferent,
         at: u64,
     ) -> ChangeAnswer {
         let id = definition.spec.id.clone();
@@ -211,7 +234,7 @@ impl Node {
             if known.definition == definition {
                 return ChangeAnswer::Registered(Registered::Unchanged);
             }
-            if !replace {
+            if if_different == IfDifferent::Refuse {
                 return ChangeAnswer::Differs(known.definition.differences(&definition));
             }
             if known.can_keep_streams(&definition) {
@@ -438,7 +461,7 @@ mod tests {
         let change = WorkerChange::Register {
             definition,
             origin: WorkerOrigin::Registered,
-            replace: true,
+            if_different: IfDifferent::Replace,
         };
         assert!(matches!(
             node.apply_change(change, at),

@@ -180,8 +180,11 @@ impl NodeHits<'_> {
 
     /// Returns the counters of all models.
     pub(crate) fn metrics(self) -> Registry {
-        let [bins, checks, computed, recomputed] =
-            <[Family<Vec<(&str, String)>, Counter>; 4]>::default();
+        type Counters = Family<Vec<(&'static str, String)>, Counter>;
+        let bins = Counters::default();
+        let checks = Counters::default();
+        let computed = Counters::default();
+        let recomputed = Counters::default();
         for hits in self.node.hits.all(unix_ms()) {
             self.run_checks(&hits);
             let total = hits.total();

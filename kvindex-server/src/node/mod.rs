@@ -32,7 +32,7 @@ use kvindex_ingest::{StreamStatuses, Subscription};
 
 use crate::config::{Config, DEFAULT_SHARDS};
 use crate::hits::HitTracker;
-pub use change::{ChangeAnswer, WorkerChange};
+pub use change::{ChangeAnswer, IfDifferent, WorkerChange};
 #[cfg(test)]
 pub(crate) use engines::CUT_OFF_AFTER;
 pub(crate) use engines::is_cut_off;
@@ -42,7 +42,7 @@ use kvindex_engines::workers::WorkerDefinition;
 pub(crate) use matches::{EngineMatches, engine_id};
 pub use metrics::Metrics;
 pub use publish::{PublishError, Published, PushedBatch, PushedContent};
-pub(crate) use query::effective_query;
+pub(crate) use query::query_for_rollup;
 pub use query::{ExplainResult, FindOptions, FindResult, ListedStream, ListedWorker, TrustedMatch};
 pub use registry::{RegisterError, Registered, RegisteredWorker, WorkerOrigin};
 pub use served::{EngineProblem, EngineReport, EngineReports};

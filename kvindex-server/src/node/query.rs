@@ -137,7 +137,11 @@ impl Node {
             group_rollup,
             counted,
         } = options;
-        let effective = &effective_query(query, group_rollup);
+        let effective = &if group_rollup {
+            query_for_rollup(query.clone())
+        } else {
+            query.clone()
+        };
         let index = self.index.load();
         let mut prepared = PreparedQuery::new(&index, effective)?;
         let hash_us = hash(&mut prepared);
@@ -348,13 +352,9 @@ impl Node {
     }
 }
 
-/// Returns the query that the index gets. The best workers of each group are selected from all streams.
-pub(crate) fn effective_query<'a>(query: &Query<'a>, group_rollup: bool) -> Query<'a> {
-    if group_rollup {
-        query.clone().with_top_k(None).with_min_blocks(0)
-    } else {
-        query.clone()
-    }
+/// Returns the query that the index gets for a rollup, which selects the best workers of each group from all streams.
+pub(crate) fn query_for_rollup(query: Query<'_>) -> Query<'_> {
+    query.with_top_k(None).with_min_blocks(0)
 }
 
 /// Hashes the prompt of a query. Returns the microseconds that it took.

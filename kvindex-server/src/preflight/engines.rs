@@ -18,8 +18,10 @@ const REFUSED_HINT: &str =
     "start the engine with KV events enabled (docs/engines.md); a running node keeps retrying";
 /// Next step if the connection times out or fails otherwise.
 const UNREACHABLE_HINT: &str = "allow the connection (NetworkPolicy, firewall), or correct the address; a running node keeps retrying";
-/// First and last of the ten bytes that a ZeroMQ peer sends first (ZMTP 3.1, greeting).
-const SIGNATURE: (u8, u8) = (0xff, 0x7f);
+/// First of the ten bytes with which a ZeroMQ peer begins (ZMTP 3.1, greeting).
+const SIGNATURE_START: u8 = 0xff;
+/// Last of these ten bytes.
+const SIGNATURE_END: u8 = 0x7f;
 
 pub(super) async fn check(config: &Config, findings: &mut Vec<Finding>) {
     let engines = match Engines::open(config.engine_key_file.as_deref()) {
@@ -128,5 +130,5 @@ async fn check_endpoint(field: &str, endpoint: &str, subject: &str) -> Finding {
 async fn speaks_zeromq(mut stream: TcpStream) -> bool {
     let mut signature = [0; 10];
     let read = tokio::time::timeout(TIMEOUT, stream.read_exact(&mut signature)).await;
-    matches!(read, Ok(Ok(_))) && (signature[0], signature[9]) == SIGNATURE
+    matches!(read, Ok(Ok(_))) && signature[0] == SIGNATURE_START && signature[9] == SIGNATURE_END
 }

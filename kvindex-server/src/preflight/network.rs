@@ -19,12 +19,23 @@ const NODE_ANSWERS: [&str; 3] = ["ready", r#"{"status":"ok"}"#, "this port requi
 /// A longer response to `/readyz` is not from a node.
 const MAX_ANSWER_BYTES: usize = 4096;
 
+/// Whether a node answers at the configured public address.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum LocalNode {
+    Running,
+    NotRunning,
+}
+
 pub(super) async fn check(config: &Config, findings: &mut Vec<Finding>) {
     check_address_families(findings);
-    let is_running = answers_as_kvindex(config.listen).await;
-    findings.push(listen_address("server.listen", config.listen, is_running).await);
+    let node = if answers_as_kvindex(config.listen).await {
+        LocalNode::Running
+    } else {
+        LocalNode::NotRunning
+    };
+    findings.push(listen_address("server.listen", config.listen, node).await);
     if let Some(listen) = config.cluster.listen {
-        findings.push(listen_address("cluster.listen", listen, is_running).await);
+        findings.push(listen_address("cluster.listen", listen, node).await);
         check_addresses(config, &config.cluster, findings).await;
         peers(&config.cluster.peers, findings).await;
     }
@@ -51,13 +62,15 @@ fn check_address_families(findings: &mut Vec<Finding>) {
 
 /// Checks that a listen address is free, or that the node already runs. The peer port does not support HTTP/1, so only
 /// the public port can tell that.
-async fn listen_address(key: &'static str, address: SocketAddr, is_running: bool) -> Finding {
+async fn listen_address(key: &'static str, address: SocketAddr, node: LocalNode) -> Finding {
     match TcpListener::bind(address).await {
         Ok(_) => Finding::ok(key, format!("{address} is free")),
-        Err(error) if error.kind() == io::ErrorKind::AddrInUse && is_running => Finding::ok(
-            key,
-            format!("{address} is in use, probably by the kvindex node that runs here"),
-        ),
+        Err(error) if error.kind() == io::ErrorKind::AddrInUse && node == LocalNode::Running => {
+            Finding::ok(
+                key,
+                format!("{address} is in use, probably by the kvindex node that runs here"),
+            )
+        }
         Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
             let next = format!("stop the other program, or set {key} to another port");
             Finding::failed(

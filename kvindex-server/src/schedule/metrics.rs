@@ -17,71 +17,83 @@ use crate::node::metrics::escape_label;
 
 type Labels = Vec<(&'static str, String)>;
 type Gauges = Family<Labels, Gauge<f64, AtomicU64>>;
-/// Name, help, and how to read the value.
-type Metric<T, V> = (&'static str, &'static str, fn(&T) -> V);
+
+/// A metric whose value is read from a `T`.
+struct Metric<T, V> {
+    name: &'static str,
+    help: &'static str,
+    read: fn(&T) -> V,
+}
 
 const OF_MODEL: [Metric<v1::ModelSchedule, u64>; 2] = [
-    ("held_requests", "Requests that wait for an engine", |it| {
-        it.held_requests
-    }),
-    (
-        "waiting_tokens",
-        "Prompt tokens to compute: those of held requests and of all backlogs",
-        |it| {
-            it.held_tokens
-                + it.engines
+    Metric {
+        name: "held_requests",
+        help: "Requests that wait for an engine",
+        read: |model| model.held_requests,
+    },
+    Metric {
+        name: "waiting_tokens",
+        help: "Prompt tokens to compute: those of held requests and of all backlogs",
+        read: |model| {
+            model.held_tokens
+                + model
+                    .engines
                     .iter()
                     .map(|engine| engine.backlog_tokens)
                     .sum::<u64>()
         },
-    ),
+    },
 ];
 
 const OF_ENGINE: [Metric<v1::EngineSchedule, Option<f64>>; 6] = [
-    ("engine_requests", "Scheduled requests in flight", |it| {
-        Some(it.requests as f64)
-    }),
-    (
-        "engine_held_requests",
-        "Held requests whose best engine this is",
-        |it| Some(it.held_requests as f64),
-    ),
-    (
-        "engine_backlog_tokens",
-        "Prompt tokens that were sent and are not computed yet",
-        |it| Some(it.backlog_tokens as f64),
-    ),
-    (
-        "engine_other_requests",
-        "Requests of other clients, which turn holding off",
-        |it| Some(it.other_requests as f64),
-    ),
-    (
-        "engine_slowness",
-        "Time for a prompt, relative to the usual engine",
-        |it| Some(it.slowness),
-    ),
-    (
-        "engine_first_token_seconds",
-        "Mean time to first token of the last requests",
-        |it| Some(it.first_token_ms? / 1e3),
-    ),
+    Metric {
+        name: "engine_requests",
+        help: "Scheduled requests in flight",
+        read: |engine| Some(engine.requests as f64),
+    },
+    Metric {
+        name: "engine_held_requests",
+        help: "Held requests whose best engine this is",
+        read: |engine| Some(engine.held_requests as f64),
+    },
+    Metric {
+        name: "engine_backlog_tokens",
+        help: "Prompt tokens that were sent and are not computed yet",
+        read: |engine| Some(engine.backlog_tokens as f64),
+    },
+    Metric {
+        name: "engine_other_requests",
+        help: "Requests of other clients, which turn holding off",
+        read: |engine| Some(engine.other_requests as f64),
+    },
+    Metric {
+        name: "engine_slowness",
+        help: "Time for a prompt, relative to the usual engine",
+        read: |engine| Some(engine.slowness),
+    },
+    Metric {
+        name: "engine_first_token_seconds",
+        help: "Mean time to first token of the last requests",
+        read: |engine| Some(engine.first_token_ms? / 1e3),
+    },
 ];
 
 const HISTOGRAMS: [Metric<ScheduleStatistics, Histogram>; 3] = [
-    (
-        "first_token_seconds",
-        "Time to first token of streamed requests, with holding",
-        |it| it.first_token.clone(),
-    ),
-    (
-        "token_seconds",
-        "Mean time for each further token of a streamed request",
-        |it| it.per_token.clone(),
-    ),
-    ("hold_seconds", "Time for which requests were held", |it| {
-        it.held.clone()
-    }),
+    Metric {
+        name: "first_token_seconds",
+        help: "Time to first token of streamed requests, with holding",
+        read: |statistics| statistics.first_token.clone(),
+    },
+    Metric {
+        name: "token_seconds",
+        help: "Mean time for each further token of a streamed request",
+        read: |statistics| statistics.per_token.clone(),
+    },
+    Metric {
+        name: "hold_seconds",
+        help: "Time for which requests were held",
+        read: |statistics| statistics.held.clone(),
+    },
 ];
 
 /// Returns the counters of `all` models, and the gauges of those that are `scheduled_here`.
@@ -99,7 +111,7 @@ pub(crate) fn registry(
         ),
     );
     add_counters(&mut registry, all);
-    for (name, help, read) in HISTOGRAMS {
+    for Metric { name, help, read } in HISTOGRAMS {
         // A family creates its histograms itself, so its constructor hands out the existing ones in order.
         let existing = Vec::from_iter(all.iter().map(|model| read(&model.lock().0.statistics)));
         let next = parking_lot::Mutex::new(existing.into_iter());
@@ -121,14 +133,14 @@ fn labels_of(model: &ModelScheduler) -> Labels {
 }
 
 fn add_gauges(registry: &mut Registry, models: &[(Labels, v1::ModelSchedule)]) {
-    for (name, help, read) in OF_MODEL {
+    for Metric { name, help, read } in OF_MODEL {
         let family = Gauges::default();
         for (labels, model) in models {
             family.get_or_create(labels).set(read(model) as f64);
         }
         registry.register(name, help, family);
     }
-    for (name, help, read) in OF_ENGINE {
+    for Metric { name, help, read } in OF_ENGINE {
         let family = Gauges::default();
         for (labels, model) in models {
             for (engine, value) in model
@@ -150,7 +162,9 @@ fn add_gauges(registry: &mut Registry, models: &[(Labels, v1::ModelSchedule)]) {
 }
 
 fn add_counters(registry: &mut Registry, models: &[Arc<ModelScheduler>]) {
-    let [requests, expired, unforwarded] = <[Family<Labels, Counter>; 3]>::default();
+    let requests = Family::<Labels, Counter>::default();
+    let expired = Family::<Labels, Counter>::default();
+    let unforwarded = Family::<Labels, Counter>::default();
     for model in models {
         let labels = labels_of(model);
         let (all, _) = model.lock();

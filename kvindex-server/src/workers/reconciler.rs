@@ -9,7 +9,7 @@ use kvindex_core::WorkerId;
 use kvindex_core::replication::{Role, ShardId};
 
 use crate::cluster::{Cluster, ClusterError, WorkerError};
-use crate::node::{Node, RegisteredWorker, WorkerOrigin};
+use crate::node::{IfDifferent, Node, RegisteredWorker, WorkerOrigin};
 use kvindex_engines::workers::WorkerDefinition;
 
 /// Maximum number of concurrent changes. Each waits for a quorum, and they share its round trips.
@@ -237,7 +237,10 @@ async fn register(
             reason: SHARD_UNAVAILABLE.into(),
         });
     }
-    match cluster.register(definition, origin, true).await {
+    match cluster
+        .register(definition, origin, IfDifferent::Replace)
+        .await
+    {
         Ok(_) => Ok(()),
         Err(error) => {
             if let WorkerError::Cluster(error) = &error {

@@ -20,8 +20,10 @@ use crate::engines::Engines;
 use crate::node::{Node, WorkerOrigin};
 use kvindex_engines::workers::WorkerDefinition;
 
-/// First and longest delay before failed changes are retried.
-const BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(10));
+/// First delay before failed changes are retried.
+const FIRST_BACKOFF: Duration = Duration::from_secs(1);
+/// Longest delay before failed changes are retried.
+const MAX_BACKOFF: Duration = Duration::from_secs(10);
 /// Number of engines that are asked for their settings at the same time.
 const MAX_CONCURRENT_QUESTIONS: usize = 32;
 /// Maximum number of workers named in one log line.
@@ -73,7 +75,7 @@ impl StaticWorkers {
             to_register: Vec::new(),
             to_unregister: BTreeMap::new(),
             unfollowed: Vec::new(),
-            backoff: BACKOFF.0,
+            backoff: FIRST_BACKOFF,
             last_logged: BTreeSet::new(),
             waiting,
         }
@@ -120,7 +122,7 @@ impl StaticWorkers {
             self.to_unregister.remove(&worker.spec.id);
         }
         self.to_register = workers;
-        self.backoff = BACKOFF.0;
+        self.backoff = FIRST_BACKOFF;
     }
 
     /// Tries the pending changes that need no engine, and returns those that have failed.
@@ -200,9 +202,9 @@ impl StaticWorkers {
             .map(|(worker, reason)| FailedChange { worker, reason })
             .collect();
         self.backoff = if failed.is_empty() && self.unfollowed.is_empty() {
-            BACKOFF.1
+            MAX_BACKOFF
         } else {
-            (self.backoff * 2).min(BACKOFF.1)
+            (self.backoff * 2).min(MAX_BACKOFF)
         };
         self.log_failures(&failed);
     }

@@ -11,7 +11,7 @@ use kvindex_demo::recording::{Checkpoint, EngineEndpoints, Header, Truth};
 use kvindex_engines::workers::{RawStream, RawWorker};
 use kvindex_server::cluster::WorkerError;
 use kvindex_server::config::Config;
-use kvindex_server::node::{Node, Trust, TrustState, WorkerOrigin};
+use kvindex_server::node::{IfDifferent, Node, Trust, TrustState, WorkerOrigin};
 use kvindex_testkit::wait;
 use kvindex_testkit_node::{BlockingNode, config};
 
@@ -99,7 +99,7 @@ impl Follower {
         let process = self.process.as_ref().unwrap();
         let cluster = process.running.cluster();
         process
-            .block_on(cluster.register(definition, WorkerOrigin::Registered, true))
+            .block_on(cluster.register(definition, WorkerOrigin::Registered, IfDifferent::Replace))
             .map(drop)
     }
 

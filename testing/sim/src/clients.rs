@@ -3,7 +3,7 @@
 
 use kvindex_core::replication::{ReadLevel, ShardId};
 use kvindex_server::cluster::{ClusterError, WorkerError};
-use kvindex_server::node::WorkerOrigin;
+use kvindex_server::node::{IfDifferent, WorkerOrigin};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::sleep;
@@ -65,7 +65,11 @@ async fn write_register(world: &Arc<World>, running: &Arc<Running>, shard: Shard
         remote.process.pause.wait().await;
         let written = remote
             .cluster
-            .register(register(id, value), WorkerOrigin::Registered, true)
+            .register(
+                register(id, value),
+                WorkerOrigin::Registered,
+                IfDifferent::Replace,
+            )
             .await;
         remote.process.pause.wait().await;
         written

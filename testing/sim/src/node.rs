@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use kvindex_core::replication::{NodeId, Replica, Role, ShardId};
-use kvindex_server::cluster::{Cluster, ClusterDeps, ClusterSettings};
+use kvindex_server::cluster::{Cluster, ClusterDeps, ClusterSettings, SnapshotContent};
 use kvindex_server::config::Config;
 use kvindex_server::node::{Metrics, Node as Server};
 use parking_lot::Mutex;
@@ -175,7 +175,7 @@ fn build(world: &Arc<World>, node: &Arc<Node>, process: &Arc<ProcessRun>) -> Run
             size: plan.size_for(node.number),
             shards: Some(plan.shards),
             raft: plan.settings(node.number, process.number),
-            keeps_snapshots: true,
+            snapshot_content: SnapshotContent::Full,
             change_timeout: CHANGE_TIMEOUT,
             checkpoint_interval: CHECKPOINT_INTERVAL,
         },

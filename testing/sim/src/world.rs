@@ -2,7 +2,7 @@
 
 use kvindex_core::replication::ShardId;
 use kvindex_engines::workers::WorkerDefinition;
-use kvindex_server::node::WorkerOrigin;
+use kvindex_server::node::{IfDifferent, WorkerOrigin};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -280,7 +280,7 @@ impl World {
             remote.process.pause.wait().await;
             let registered = remote
                 .cluster
-                .register(worker, WorkerOrigin::Registered, true)
+                .register(worker, WorkerOrigin::Registered, IfDifferent::Replace)
                 .await;
             remote.process.pause.wait().await;
             registered.is_ok()

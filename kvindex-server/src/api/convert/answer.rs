@@ -117,7 +117,7 @@ pub(crate) fn explain_response(
     };
     let tokens = explained.prompt_tokens;
     let worker = |(worker, trust): (kvindex_core::query::WorkerExplanation, Trust)| {
-        let (at_ms, seq, tier) = reason_details(&worker.reason);
+        let ReasonDetails { at_ms, seq, tier } = reason_details(&worker.reason);
         v1::WorkerExplanation {
             prompt_blocks: worker.prompt_blocks as u64,
             broke_at: worker.broke_at.map(|block| block as u64),
@@ -173,12 +173,12 @@ pub(crate) fn block_hashing(namespace: &Namespace) -> v1::BlockHashing {
 }
 
 /// Converts a configured pool.
-pub(crate) fn pool((config, state): (&PoolConfig, PoolState)) -> v1::Pool {
+pub(crate) fn pool(config: &PoolConfig, state: &PoolState) -> v1::Pool {
     v1::Pool {
         pool_id: config.id.clone(),
         model: config.model.clone(),
         tenant: config.tenant.clone(),
-        state: v1::PoolState::from(&state).into(),
+        state: v1::PoolState::from(state).into(),
         reason: state.reason().into(),
     }
 }
@@ -255,23 +255,42 @@ fn end_reason(reason: &Reason) -> v1::EndReason {
     }
 }
 
-/// Returns when the reason occurred, and the batch and tier involved.
-fn reason_details(reason: &Reason) -> (Option<u64>, Option<u64>, Option<String>) {
+/// When a reason occurred, and the batch and tier involved.
+#[derive(Debug, Default)]
+struct ReasonDetails {
+    at_ms: Option<u64>,
+    seq: Option<u64>,
+    tier: Option<String>,
+}
+
+fn reason_details(reason: &Reason) -> ReasonDetails {
     match reason {
-        Reason::Removed { tier, at_ms, batch } => {
-            (Some(*at_ms), Some(batch.0), Some(tier.name().to_owned()))
-        }
-        Reason::Cleared { at_ms, batch } => (Some(*at_ms), Some(batch.0), None),
-        Reason::LostInGap { at_ms, first, .. } => (Some(*at_ms), Some(first.0), None),
-        Reason::Evicted { at_ms } | Reason::GenerationChanged { at_ms } => {
-            (Some(*at_ms), None, None)
-        }
+        Reason::Removed { tier, at_ms, batch } => ReasonDetails {
+            at_ms: Some(*at_ms),
+            seq: Some(batch.0),
+            tier: Some(tier.name().to_owned()),
+        },
+        Reason::Cleared { at_ms, batch } => ReasonDetails {
+            at_ms: Some(*at_ms),
+            seq: Some(batch.0),
+            tier: None,
+        },
+        Reason::LostInGap { at_ms, first, .. } => ReasonDetails {
+            at_ms: Some(*at_ms),
+            seq: Some(first.0),
+            tier: None,
+        },
+        Reason::Evicted { at_ms } | Reason::GenerationChanged { at_ms } => ReasonDetails {
+            at_ms: Some(*at_ms),
+            seq: None,
+            tier: None,
+        },
         Reason::Complete
         | Reason::NeverStored
         | Reason::OtherNamespace { .. }
         | Reason::GroupLacks { .. }
         | Reason::NoEvents
-        | Reason::BeforeJournal { .. } => (None, None, None),
+        | Reason::BeforeJournal { .. } => ReasonDetails::default(),
     }
 }
 

@@ -314,14 +314,8 @@ impl<'a> ValidatedSchedule<'a> {
         }
     }
 
-    /// Returns the response for an assignment with its sample id, or for a held request.
-    pub(crate) fn response(
-        &self,
-        key: &ModelKey,
-        known: &MatchedFleet<'_>,
-        assigned: Option<(Assignment, u64)>,
-    ) -> v1::ScheduleResponse {
-        let mut reservation = v1::Reservation {
+    fn reservation(&self, key: &ModelKey, known: &MatchedFleet<'_>) -> v1::Reservation {
+        v1::Reservation {
             request_id: self.id.0,
             model: key.model.clone(),
             tenant: key.tenant.clone(),
@@ -330,13 +324,30 @@ impl<'a> ValidatedSchedule<'a> {
             lease_ms: self.message.lease_ms,
             unmatched: self.message.unmatched.clone(),
             ..v1::Reservation::default()
-        };
-        let Some((assignment, sample_id)) = assigned else {
-            return v1::ScheduleResponse {
-                reservation: Some(reservation),
-                ..v1::ScheduleResponse::default()
-            };
-        };
+        }
+    }
+
+    /// Returns the response for a held request.
+    pub(crate) fn held_response(
+        &self,
+        key: &ModelKey,
+        known: &MatchedFleet<'_>,
+    ) -> v1::ScheduleResponse {
+        v1::ScheduleResponse {
+            reservation: Some(self.reservation(key, known)),
+            ..v1::ScheduleResponse::default()
+        }
+    }
+
+    /// Returns the response for an assignment.
+    pub(crate) fn assigned_response(
+        &self,
+        key: &ModelKey,
+        known: &MatchedFleet<'_>,
+        assignment: &Assignment,
+        sample_id: u64,
+    ) -> v1::ScheduleResponse {
+        let mut reservation = self.reservation(key, known);
         let describe = |Target {
                             engine,
                             cached,

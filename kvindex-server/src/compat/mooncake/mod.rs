@@ -13,38 +13,38 @@ use super::body::{DialectBody, Numbers, in_range, non_empty};
 use super::fold::{Instances, fold, has_other_block_size, instance};
 use super::native_query::QueryResult;
 use super::refusal::Refusal;
-use super::wire::WireFormat;
+use super::wire::{QueryBy, WireFormat};
 use crate::api::{CallKind, CallSpec, DialectCall, RequestContext};
 use kvindex_core::limits::MAX_BLOCK_SIZE;
 
 /// Routes, for all formats.
 pub(super) const ROUTES: [DialectCall; 6] = [
-    (
+    DialectCall::new(
         "POST",
         "/query",
         CallSpec::new("mooncake_query", CallKind::Query),
     ),
-    (
+    DialectCall::new(
         "POST",
         "/query_by_hash",
         CallSpec::new("mooncake_query_by_hash", CallKind::Query),
     ),
-    (
+    DialectCall::new(
         "POST",
         "/register",
         CallSpec::new("mooncake_register", CallKind::Change),
     ),
-    (
+    DialectCall::new(
         "POST",
         "/unregister",
         CallSpec::new("mooncake_unregister", CallKind::Change),
     ),
-    (
+    DialectCall::new(
         "GET",
         "/services",
         CallSpec::new("mooncake_services", CallKind::Query),
     ),
-    (
+    DialectCall::new(
         "GET",
         "/global_view",
         CallSpec::new("mooncake_global_view", CallKind::Query),
@@ -90,13 +90,14 @@ impl OptionalName {
 
 impl MooncakeQueryBody {
     /// Refuses the fields that this format or this call does not have.
-    fn check_fields(&self, wire: WireFormat, by_hash: bool) -> Result<(), Refusal> {
+    fn check_fields(&self, wire: WireFormat, by: QueryBy) -> Result<(), Refusal> {
+        let by_hashes = by == QueryBy::Hashes;
         let foreign = [
             ("lora_id", self.lora_id.is_some()),
-            ("token_ids", by_hash && self.token_ids.is_some()),
-            ("cache_salt", by_hash && self.cache_salt.is_some()),
-            ("seq_hashes", !by_hash && self.seq_hashes.is_some()),
-            ("block_hash", !by_hash && self.block_hash.is_some()),
+            ("token_ids", by_hashes && self.token_ids.is_some()),
+            ("cache_salt", by_hashes && self.cache_salt.is_some()),
+            ("seq_hashes", !by_hashes && self.seq_hashes.is_some()),
+            ("block_hash", !by_hashes && self.block_hash.is_some()),
         ];
         if let Some((name, _)) = foreign
             .into_iter()
@@ -131,10 +132,10 @@ pub(super) struct MooncakeResult {
 
 impl MooncakeQuery {
     /// Reads a query by token ids or by rolling sequence hashes, which are the same as kvindex's.
-    pub(super) fn read(body: DialectBody<'_>, by_hash: bool) -> Result<Self, Refusal> {
+    pub(super) fn read(body: DialectBody<'_>, by: QueryBy) -> Result<Self, Refusal> {
         let query: MooncakeQueryBody = body.parse()?;
-        query.check_fields(body.wire, by_hash)?;
-        let content = if by_hash {
+        query.check_fields(body.wire, by)?;
+        let content = if by == QueryBy::Hashes {
             let hashes = query
                 .seq_hashes
                 .or(query.block_hash)

@@ -191,9 +191,17 @@ impl Metrics {
         seconds.observe(took.as_secs_f64());
     }
 
-    /// Counts a reload of the configuration. `accepted` is false if it was rejected.
-    pub fn config_loaded(&self, accepted: bool) {
-        let result = if accepted { "taken" } else { "refused" };
+    /// Counts a reload of the configuration that took effect.
+    pub fn config_accepted(&self) {
+        self.count_config_reload("taken");
+    }
+
+    /// Counts a reload of the configuration that was rejected.
+    pub fn config_refused(&self) {
+        self.count_config_reload("refused");
+    }
+
+    fn count_config_reload(&self, result: &'static str) {
         self.inner
             .config_reloads
             .get_or_create(&ConfigReloadLabels { result })

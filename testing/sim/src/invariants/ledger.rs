@@ -8,7 +8,7 @@ use kvindex_core::replication::{LogPosition, ShardCommand, ShardId, Versions, en
 use kvindex_core::{BatchSeq, Command, EngineBlockHash, StreamId, Tier, WorkerId};
 use kvindex_engines::workers::WorkerDefinition;
 use kvindex_server::cluster::HostCommand;
-use kvindex_server::node::WorkerChange;
+use kvindex_server::node::{IfDifferent, WorkerChange};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use xxhash_rust::xxh3::xxh3_64;
@@ -260,12 +260,14 @@ impl Ledger {
         match change {
             HostCommand::Worker(WorkerChange::Register {
                 definition,
-                replace,
+                if_different,
                 ..
             }) => {
                 let id = definition.spec.id.clone();
                 let known = self.registered.get(&id);
-                if known.is_some_and(|(_, known)| !replace || *known == *definition) {
+                if known.is_some_and(|(_, known)| {
+                    if_different == IfDifferent::Refuse || *known == *definition
+                }) {
                     return Vec::new();
                 }
                 let registration =
