@@ -3,9 +3,9 @@
 
 mod forwarding;
 
-use kvindex_client::{Answer, Client, PromptTokens};
+use kvindex_client::PromptTokens;
 use kvindex_demo::engine::{Engine, EngineOptions};
-use kvindex_demo::testbed::{EngineSpec, Reply, Testbed, post, registration};
+use kvindex_demo::testbed::{EngineSpec, Testbed, post, registration};
 use kvindex_testkit::wait;
 use serde_json::{Value, json};
 use std::cell::Cell;
@@ -203,49 +203,50 @@ async fn repeated_prompt_returns_to_its_data_parallel_rank() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn equal_prompts_share_an_engine_before_its_first_event() {
-    // The prompt takes about two seconds, so both requests are routed before any event.
+    // The prompt takes about an hour, so both requests are routed before any event.
     let options = EngineOptions {
-        slowness: 60.0,
+        slowness: 100_000.0,
         ..EngineOptions::default()
     };
     let stage = Testbed::start(&ONE_AND_TWO, options).await.unwrap();
     let chat = stage.chat(&story("Hans"));
     let tokens = stage.tokens(&chat).await.unwrap();
     let prompt = PromptTokens::new(chat["model"].as_str().unwrap(), &tokens);
-    let holders = async |client: &Client| match client.match_tokens(&prompt).await {
-        Answer::Known(answer) => answer
-            .workers
-            .iter()
-            .filter(|row| row.matched_tokens > 0)
-            .count(),
-        unknown => panic!("{unknown:?}"),
-    };
-    // Sends the request once the router has this many in flight.
-    let after = async |requests: usize| {
-        wait::until(format!("{requests} requests are in flight"), async || {
-            stage.router_client.stats().open_reservations >= requests
+    let decisions = async |count: usize| {
+        wait::until(format!("the node has made {count} decisions"), async || {
+            let status = stage
+                .client
+                .schedule_status(Default::default())
+                .await
+                .unwrap();
+            let decisions = status.models.into_iter().flat_map(|model| model.decisions);
+            wait::satisfies(Vec::from_iter(decisions), |decisions| {
+                decisions.len() >= count
+            })
         })
-        .await;
-        assert_eq!(
-            holders(&stage.client).await,
-            0,
-            "no engine has announced the prompt yet"
-        );
-        stage.post("/v1/chat/completions", &chat).await.unwrap()
+        .await
     };
-    let all = async { tokio::join!(after(0), after(1)) };
-    let (first, second) = wait::within_timeout("both are answered", all).await;
-    let routed = |reply: &Reply| {
-        (
-            reply.header("x-kvindex-worker").to_owned(),
-            reply.header("x-kvindex-matched-tokens") != "0",
-        )
+    let send_after = async |count: usize| {
+        decisions(count).await;
+        stage.post("/v1/chat/completions", &chat).await
     };
-    let (engine, was_cached) = routed(&first);
-    assert!(!was_cached);
-    assert_eq!(
-        routed(&second),
-        (engine, true),
+    let mut decisions = tokio::select! {
+        reply = send_after(0) => panic!("{reply:?}"),
+        reply = send_after(1) => panic!("{reply:?}"),
+        decisions = decisions(2) => decisions,
+    };
+    let answer = stage.client.match_tokens(&prompt).await.known().unwrap();
+    assert!(
+        answer.workers.iter().all(|row| row.matched_tokens == 0),
+        "no engine has announced the prompt yet"
+    );
+    // The oldest decision comes last.
+    let first = decisions.pop().unwrap();
+    let second = decisions.pop().unwrap();
+    assert_eq!(first.cached_tokens, 0);
+    assert_eq!(second.worker_id, first.worker_id);
+    assert!(
+        second.cached_tokens > 0,
         "a prompt in flight counts as cached"
     );
 }
