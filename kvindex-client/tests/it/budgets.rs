@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use kvindex_client::{Answer, Client, ClientConfig, EndpointState, Hedge, UnknownReason};
+use kvindex_net::metric_samples;
 use kvindex_testkit::wait;
 use kvindex_testkit_node::TestNode;
 use tempfile::TempDir;
@@ -21,11 +22,10 @@ async fn matches_at(node: &TestNode) -> u64 {
         .send()
         .await
         .text();
-    let counted = text
-        .lines()
-        .filter(|line| line.starts_with("kvindex_api_calls_total{method=\"match\""));
-    counted
-        .filter_map(|line| line.rsplit(' ').next()?.parse::<u64>().ok())
+    metric_samples(&text)
+        .filter(|sample| sample.name == "kvindex_api_calls_total")
+        .filter(|sample| sample.label("method") == Some("match"))
+        .map(|sample| sample.value().unwrap() as u64)
         .sum()
 }
 

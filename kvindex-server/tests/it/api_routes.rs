@@ -1,5 +1,6 @@
 //! Other routes: OpenAPI, metrics and health, and errors for unknown routes.
 
+use kvindex_net::metric_value;
 use kvindex_proto::v1;
 use kvindex_testkit_node::TestNode;
 use kvindex_testkit_node::messages::{prompt, stored, tokens};
@@ -215,16 +216,14 @@ async fn metrics_show_calls_index_and_streams() {
     };
     assert!(text.lines().all(ours), "{text}");
     let used = |name: &str| {
-        let value = text
-            .lines()
-            .find_map(|line| line.strip_prefix(name)?.trim().parse::<f64>().ok());
+        let value = metric_value(&text, name);
         value.unwrap_or_else(|| panic!("{name} not in\n{text}"))
     };
     assert!(
-        used("process_resident_memory_bytes ") > 1e6 && used("process_open_fds ") > 3.0,
+        used("process_resident_memory_bytes") > 1e6 && used("process_open_fds") > 3.0,
         "{text}"
     );
-    let age = unix_seconds() - used("process_start_time_seconds ");
+    let age = unix_seconds() - used("process_start_time_seconds");
     assert!((-2.0..3600.0).contains(&age), "started {age} s ago");
     server.http("DELETE", "/v1/workers/a", "").await;
     let (_, text) = server.http("GET", "/metrics", "").await;
