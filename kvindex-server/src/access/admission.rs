@@ -284,7 +284,11 @@ impl AccountQueues {
 }
 
 /// Order in the queue: latest start, then arrival.
-type QueueKey = (Instant, u64);
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct QueueKey {
+    latest_start: Instant,
+    ticket: u64,
+}
 
 /// Outcome for a query that enters the queue.
 #[derive(Debug)]
@@ -337,7 +341,12 @@ impl QueueState {
         }
         let behind: u64 = self
             .waiting
-            .range((latest_start, u64::MAX)..)
+            .range(
+                QueueKey {
+                    latest_start,
+                    ticket: u64::MAX,
+                }..,
+            )
             .map(|(_, (units, _))| units)
             .sum();
         let wait = (self.units - behind) as f64 * self.unit_s / self.slots as f64;
@@ -355,7 +364,10 @@ impl QueueState {
             return EnterOutcome::Late;
         }
         let (sender, slot) = oneshot::channel();
-        let key = (latest_start, self.next_ticket);
+        let key = QueueKey {
+            latest_start,
+            ticket: self.next_ticket,
+        };
         self.next_ticket += 1;
         self.units += units;
         self.waiting_since.get_or_insert(now);
@@ -390,10 +402,10 @@ impl QueueState {
     /// Gives the free slots to the next queries that are not too late.
     fn start_waiting(&mut self, now: Instant) {
         while self.running < self.slots
-            && let Some(((latest_start, _), (units, slot))) = self.waiting.pop_first()
+            && let Some((key, (units, slot))) = self.waiting.pop_first()
         {
             self.units -= units;
-            if now <= latest_start && slot.send(now).is_ok() {
+            if now <= key.latest_start && slot.send(now).is_ok() {
                 self.running += 1;
             }
         }

@@ -28,13 +28,34 @@ const DEVICE: usize = 0;
 const EXTERNAL: usize = 3;
 const TIERS: usize = 4;
 
-/// A hash of the worker id, and the rank.
-pub(super) type StreamKey = (u64, DpRank);
-/// The sequence hash, and a hash of the adapter's name.
-type BlockKey = (u64, u64);
+/// Identifies a stream.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(super) struct StreamKey {
+    /// Hash of the worker id.
+    worker: u64,
+    dp_rank: DpRank,
+}
+
+/// Identifies a block.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+struct BlockKey {
+    /// The sequence hash.
+    hash: u64,
+    /// Hash of the adapter's name.
+    lora: u64,
+}
+
+impl BlockKey {
+    fn new(hash: SequenceHash, lora: u64) -> Self {
+        Self { hash: hash.0, lora }
+    }
+}
 
 pub(super) fn stream_key(stream: StreamRef<'_>) -> StreamKey {
-    (name_hash(Some(stream.worker.as_str())), stream.dp_rank)
+    StreamKey {
+        worker: name_hash(Some(stream.worker.as_str())),
+        dp_rank: stream.dp_rank,
+    }
 }
 
 pub(super) fn name_hash(name: Option<&str>) -> u64 {
@@ -136,13 +157,13 @@ impl BlockChanges {
                         .take(blocks.len() * MAX_SEARCH_PER_BLOCK)
                         .find(is_tracked);
                     self.tracked
-                        .extend(used.map(|block| BlockChange::Used((block.0, lora))));
+                        .extend(used.map(|block| BlockChange::Used(BlockKey::new(*block, lora))));
                 }
                 self.tracked.extend(
                     blocks
                         .iter()
                         .filter(is_tracked)
-                        .map(|block| BlockChange::Stored((block.0, lora), tier)),
+                        .map(|block| BlockChange::Stored(BlockKey::new(*block, lora), tier)),
                 );
             }
             ChangeEvent::Removed {
@@ -157,7 +178,7 @@ impl BlockChanges {
                 self.removed += 1;
                 self.removed_from_device += usize::from(matches!(tier, Tier::Device));
                 if is_tracked(&&block) && group == Group(0) {
-                    let key = (block.0, name_hash(namespace.lora.as_deref()));
+                    let key = BlockKey::new(block, name_hash(namespace.lora.as_deref()));
                     self.tracked
                         .push(BlockChange::Removed(key, tier_number(tier)));
                 }
@@ -340,7 +361,7 @@ impl BlockHistory {
                 BlockChange::Stored(block, _)
                 | BlockChange::Removed(block, _)
                 | BlockChange::Used(block)
-                    if block.0 > self.threshold || visits > MAX_VISITS => {}
+                    if block.hash > self.threshold || visits > MAX_VISITS => {}
                 BlockChange::Stored(block, tier) => {
                     let source = (tier == DEVICE).then(|| self.source(key, block));
                     match source {
@@ -367,7 +388,7 @@ impl BlockHistory {
     /// Removes a worker's streams. Their blocks then count as cleared.
     pub(super) fn remove_worker(&mut self, worker: &WorkerId) {
         let worker = name_hash(Some(worker.as_str()));
-        self.streams.retain(|key, _| key.0 != worker);
+        self.streams.retain(|key, _| key.worker != worker);
     }
 
     fn update_stream(&mut self, key: StreamKey, changes: &BlockChanges, now_ms: u64) {
@@ -465,7 +486,7 @@ impl BlockHistory {
         let mut visits = 0;
         for hash in hashes {
             if hash.0 <= self.threshold && visits <= MAX_VISITS {
-                visits += self.mark_used(key, (hash.0, lora), now_ms);
+                visits += self.mark_used(key, BlockKey::new(*hash, lora), now_ms);
             }
         }
     }
@@ -515,7 +536,7 @@ impl BlockHistory {
         {
             let copies = self
                 .blocks
-                .get(&(hash.0, lora))
+                .get(&BlockKey::new(*hash, lora))
                 .map_or(&[][..], SmallVec::as_slice);
             found.visits += 1 + copies.len();
             if found.visits > MAX_VISITS {
@@ -571,7 +592,8 @@ impl BlockHistory {
         self.copies = 0;
         self.blocks.retain(|block, copies| {
             copies.retain(|copy| {
-                block.0 < self.threshold && !copy.is_expired(self.streams.get(&copy.stream), now_ms)
+                block.hash < self.threshold
+                    && !copy.is_expired(self.streams.get(&copy.stream), now_ms)
             });
             self.copies += copies.len();
             !copies.is_empty()
