@@ -1,6 +1,9 @@
 //! Eviction across all shards. The limit and the tenants' shares apply to the whole index: max-min fair in bytes.
 //! Tenants above a common level are reduced to it, and the others lose nothing. Ages are counted per shard, so a
 //! tenant's loss is divided among the shards in proportion to its entries there.
+//!
+//! A tenant's loss in bytes is converted to entries at its average bytes per entry. That average includes the fixed
+//! memory of its workers and a share of the tables, so tenants at the same level may keep different numbers of entries.
 
 use super::KvIndex;
 use crate::command::Command;
