@@ -66,4 +66,4 @@ pub use prompt::{PromptHashes, PromptTokens};
 pub use routing::Client;
 pub use schedule::Reservation;
 pub use stats::{ClientStats, EndpointState, EndpointStats, LATENCY_BOUNDS};
-pub use watch::{Followed, Follower, ResyncReason};
+pub use watch::{Followed, ReconnectingWatcher, ResyncReason};

@@ -24,7 +24,7 @@ const HEALTH_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A stream of index changes from any available node. Created by [`Client::follow`].
 #[derive(Debug)]
-pub struct Follower {
+pub struct ReconnectingWatcher {
     client: Client,
     request: v1::WatchRequest,
     open: Option<OpenWatch>,
@@ -42,7 +42,7 @@ struct OpenWatch {
     since: Instant,
 }
 
-/// An item of a [`Follower`].
+/// An item of a [`ReconnectingWatcher`].
 #[derive(Debug, Clone, PartialEq)]
 #[non_exhaustive]
 pub enum Followed {
@@ -76,7 +76,7 @@ pub enum ResyncReason {
     },
 }
 
-impl Follower {
+impl ReconnectingWatcher {
     /// Returns the next change, or a [`Followed::Resync`]. Waits while there are no changes or no node is available.
     /// Cancel safe: dropping the future loses no change.
     ///
@@ -151,7 +151,7 @@ impl Follower {
         }
     }
 
-    /// Delays the next watch and doubles the pause. Jitter prevents all followers from reconnecting at once.
+    /// Delays the next watch and doubles the pause. Jitter prevents all watchers from reconnecting at once.
     fn back_off(&mut self) {
         self.not_before = Instant::now() + self.pause.mul_f64(0.8 + 0.4 * fastrand::f64());
         self.pause = (self.pause * 2).min(MAX_PAUSE);
@@ -197,10 +197,10 @@ impl Client {
     /// # }
     /// ```
     #[must_use]
-    pub fn follow(&self, request: v1::WatchRequest) -> Follower {
+    pub fn follow(&self, request: v1::WatchRequest) -> ReconnectingWatcher {
         let client = self.clone();
         let reason = ResyncReason::Started;
-        Follower {
+        ReconnectingWatcher {
             client,
             request,
             open: None,

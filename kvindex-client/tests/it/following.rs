@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use axum::Router;
 use axum::routing::post;
-use kvindex_client::{Client, Followed, Follower, ResyncReason, v1};
+use kvindex_client::{Client, Followed, ReconnectingWatcher, ResyncReason, v1};
 use kvindex_testkit::test_clock::ignore_stalls;
 use kvindex_testkit::wait;
 use kvindex_testkit_node::TestNode;
@@ -16,15 +16,15 @@ use crate::link::{Link, Way};
 use crate::node::client_of;
 use crate::several::{config, nodes, prompt};
 
-async fn next(follower: &mut Follower) -> Followed {
-    wait::within_timeout("the follower has an event", follower.next())
+async fn next(watcher: &mut ReconnectingWatcher) -> Followed {
+    wait::within_timeout("the watcher has an event", watcher.next())
         .await
         .unwrap()
 }
 
-async fn resync(follower: &mut Follower) -> (String, ResyncReason) {
+async fn resync(watcher: &mut ReconnectingWatcher) -> (String, ResyncReason) {
     loop {
-        if let Followed::Resync { server, reason } = next(follower).await {
+        if let Followed::Resync { server, reason } = next(watcher).await {
             return (server, reason);
         }
     }
@@ -38,9 +38,9 @@ async fn register_at(node: &TestNode, worker_id: &str) {
         .unwrap();
 }
 
-async fn wait_for_change(follower: &mut Follower, worker_id: &str) {
+async fn wait_for_change(watcher: &mut ReconnectingWatcher, worker_id: &str) {
     loop {
-        if matches!(next(follower).await, Followed::Change(change) if change.worker_id == worker_id)
+        if matches!(next(watcher).await, Followed::Change(change) if change.worker_id == worker_id)
         {
             return;
         }
@@ -55,16 +55,16 @@ fn watched(links: &[Link], server: &str) -> usize {
 async fn watch_continues_at_another_node_and_reports_a_resync() {
     let (nodes, links) = nodes(2).await;
     let client = Client::connect(config(&links)).unwrap();
-    let mut follower = client.follow(v1::WatchRequest::default());
-    let (server, reason) = resync(&mut follower).await;
+    let mut watcher = client.follow(v1::WatchRequest::default());
+    let (server, reason) = resync(&mut watcher).await;
     assert_eq!(reason, ResyncReason::Started);
     let first = watched(&links, &server);
     register_at(&nodes[first], "early").await;
-    wait_for_change(&mut follower, "early").await;
+    wait_for_change(&mut watcher, "early").await;
     for way in [Way::Cut, Way::Held] {
         let at = if way == Way::Cut { first } else { 1 - first };
         links[at].set(way);
-        let (server, reason) = resync(&mut follower).await;
+        let (server, reason) = resync(&mut watcher).await;
         assert!(
             matches!(&reason, ResyncReason::Interrupted { how } if !how.is_empty()),
             "{reason:?}"
@@ -72,7 +72,7 @@ async fn watch_continues_at_another_node_and_reports_a_resync() {
         assert_eq!(watched(&links, &server), 1 - at);
         let late = format!("late-{at}");
         register_at(&nodes[1 - at], &late).await;
-        wait_for_change(&mut follower, &late).await;
+        wait_for_change(&mut watcher, &late).await;
         links[at].set(Way::Open);
         wait::until("both nodes are in use again", async || {
             client.match_tokens(&prompt()).await;
@@ -91,16 +91,16 @@ async fn a_watch_waits_for_its_only_node() {
     let (nodes, links) = nodes(1).await;
     let client = Client::connect(config(&links)).unwrap();
     links[0].set_and_wait(Way::Cut).await;
-    let mut follower = client.follow(v1::WatchRequest::default());
+    let mut watcher = client.follow(v1::WatchRequest::default());
     assert!(
-        tokio::time::timeout(Duration::from_millis(300), follower.next())
+        tokio::time::timeout(Duration::from_millis(300), watcher.next())
             .await
             .is_err()
     );
     links[0].set(Way::Open);
-    assert_eq!(resync(&mut follower).await.1, ResyncReason::Started);
+    assert_eq!(resync(&mut watcher).await.1, ResyncReason::Started);
     register_at(&nodes[0], "b").await;
-    wait_for_change(&mut follower, "b").await;
+    wait_for_change(&mut watcher, "b").await;
 }
 
 /// Regression test: a watch that ended immediately was restarted without a pause.
@@ -113,12 +113,12 @@ async fn watch_that_ends_immediately_is_restarted_with_backoff() {
     let client = client_of(listener.local_addr().unwrap());
     let routes = Router::new().route("/kvindex.v1.QueryService/Watch", post(end));
     tokio::spawn(async move { axum::serve(listener, routes).await });
-    let mut follower = client.follow(v1::WatchRequest::default());
+    let mut watcher = client.follow(v1::WatchRequest::default());
     let began = Instant::now();
     for _ in 0..5 {
         // Cancelling `next` must not shorten the pause.
         let followed = wait::until("the watch starts", async || {
-            tokio::time::timeout(Duration::from_millis(20), follower.next()).await
+            tokio::time::timeout(Duration::from_millis(20), watcher.next()).await
         })
         .await;
         assert!(matches!(followed.unwrap(), Followed::Resync { .. }));

@@ -165,7 +165,7 @@ struct QuerySample {
 
 /// The hashes of a prompt's blocks, with the block size and scheme that the history uses.
 #[derive(Debug)]
-struct HashedPrompt {
+struct HistoryHashes {
     block_size: u32,
     scheme: HashScheme,
     hashes: Vec<SequenceHash>,
@@ -333,7 +333,7 @@ impl ModelHits {
         let hashing = self.state.lock().history.hashing;
         let hashing =
             hashing.filter(|(size, _)| query.block_size.is_none_or(|asked| asked == *size));
-        let hashed = hashing.map(|(block_size, scheme)| HashedPrompt {
+        let hashed = hashing.map(|(block_size, scheme)| HistoryHashes {
             block_size,
             scheme,
             hashes: query.block_hashes(block_size, scheme).into_owned(),
@@ -539,7 +539,7 @@ impl ModelState {
         query: &Query<'_>,
         context: QueryContext,
         matches: &FleetMatches,
-        hashed: Option<HashedPrompt>,
+        hashed: Option<HistoryHashes>,
         now_ms: u64,
     ) -> (QuerySample, usize) {
         let hashing = hashed
