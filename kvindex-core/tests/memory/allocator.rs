@@ -8,7 +8,14 @@ use std::cell::Cell;
 
 thread_local! {
     static LIVE: Cell<isize> = const { Cell::new(0) };
-    static MOVED: Cell<usize> = const { Cell::new(0) };
+    static TRAFFIC: Cell<Traffic> = const { Cell::new(Traffic { allocated: 0, freed: 0 }) };
+}
+
+/// Bytes that a thread allocated and freed.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Traffic {
+    pub(crate) allocated: usize,
+    pub(crate) freed: usize,
 }
 
 struct Counting;
@@ -30,7 +37,15 @@ fn size(at: *mut u8, asked: usize) -> isize {
 fn count(bytes: isize) {
     // Fails only while the thread exits, when nothing is measured.
     let _ = LIVE.try_with(|live| live.set(live.get() + bytes));
-    let _ = MOVED.try_with(|moved| moved.set(moved.get() + bytes.unsigned_abs()));
+    let _ = TRAFFIC.try_with(|cell| {
+        let mut traffic = cell.get();
+        if bytes > 0 {
+            traffic.allocated += bytes.unsigned_abs();
+        } else {
+            traffic.freed += bytes.unsigned_abs();
+        }
+        cell.set(traffic);
+    });
 }
 
 // SAFETY: every method hands its arguments unchanged to `System`, which upholds the contract.
@@ -66,8 +81,8 @@ unsafe impl GlobalAlloc for Counting {
 }
 
 /// Returns the number of bytes that this thread allocated and freed since the last call.
-pub(crate) fn take_moved() -> usize {
-    MOVED.with(Cell::take)
+pub(crate) fn take_traffic() -> Traffic {
+    TRAFFIC.with(Cell::take)
 }
 
 /// Returns the number of bytes that this thread currently has allocated.

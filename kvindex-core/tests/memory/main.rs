@@ -3,7 +3,7 @@
 
 mod allocator;
 
-use allocator::{live, take_moved};
+use allocator::{live, take_traffic};
 use kvindex_core::command::{Batch, Change, Column, StoredChain, StreamEvents};
 use kvindex_core::hash::{HashScheme, LocalBlockHash};
 use kvindex_core::ids::{Generation, Group, Registration};
@@ -323,10 +323,29 @@ fn removing_all_workers_frees_their_memory() {
     );
 }
 
+/// The largest costs of single events, in bytes.
+#[derive(Debug, Default)]
+struct Peaks {
+    allocated: usize,
+    freed: usize,
+    /// Copying or rehashing both allocates and frees, whereas a new chunk is only allocated.
+    moved: usize,
+}
+
+impl Peaks {
+    /// Records the event since the last call of [`take_traffic`].
+    fn record(&mut self) {
+        let traffic = take_traffic();
+        self.allocated = self.allocated.max(traffic.allocated);
+        self.freed = self.freed.max(traffic.freed);
+        self.moved = self.moved.max(traffic.allocated.min(traffic.freed));
+    }
+}
+
 /// Stores small events until the index has `runs` runs, then removes everything in the same order. Half of the runs are
-/// also held under private engine hashes, and some blocks have two copies or no position. Returns the most bytes that
-/// a single event allocates and frees while the index grows, and while it shrinks.
-fn most_bytes_moved(runs: u64) -> (usize, usize) {
+/// also held under private engine hashes, and some blocks have two copies or no position. Returns the largest costs of
+/// its events.
+fn grow_and_shrink(runs: u64) -> Peaks {
     let mut load = Load::new(4);
     // Exclude memory with a fixed limit: the journal, and vLLM's repeated hits, which are remembered for a while.
     load.index = KvIndex::new(IndexLimits {
@@ -338,51 +357,46 @@ fn most_bytes_moved(runs: u64) -> (usize, usize) {
         load.index.apply(&Command::register(spec));
     }
     let salt = |number: u64| number % 4;
-    let mut most = 0;
+    let mut peaks = Peaks::default();
     for number in 0..runs {
         let content = chain(number, 1 + number % 3);
-        take_moved();
+        take_traffic();
         load.store(0, None, &content, 0);
-        most = most.max(take_moved());
+        peaks.record();
         if number % 2 == 0 {
             load.store(2, None, &content, salt(number));
-            most = most.max(take_moved());
+            peaks.record();
         }
         if number % 8 == 0 {
             load.store(2, None, &content, salt(number));
-            most = most.max(take_moved());
+            peaks.record();
             load.store(1, Some(u64::MAX - number), &[u64::MAX / 2 - number], 0);
-            most = most.max(take_moved());
+            peaks.record();
         }
     }
     assert_eq!(load.index.stats().runs as u64, runs);
-    let up = most;
-    most = 0;
     for number in 0..runs {
         for block in chain(number, 1 + number % 3).into_iter().rev() {
-            take_moved();
+            take_traffic();
             load.remove(0, block, 0);
-            most = most.max(take_moved());
+            peaks.record();
             for _ in 0..if number % 8 == 0 { 2 } else { 1 - number % 2 } {
                 load.remove(2, block, salt(number));
-                most = most.max(take_moved());
+                peaks.record();
             }
         }
     }
     assert_eq!(load.index.stats().runs, 0);
     load.index.check_invariants().unwrap();
-    (up, most)
+    peaks
 }
 
 /// Rehashing a full table or copying a large vector at once would move many megabytes here.
 #[test]
 fn bytes_moved_by_a_single_event_are_bounded() {
-    let (up, down) = most_bytes_moved(400_000);
-    println!(
-        "at most {up} bytes moved by an event of three blocks while growing, {down} while shrinking"
-    );
-    assert!(
-        up.max(down) < 1 << 20,
-        "{up} and {down} bytes moved by an event of three blocks"
-    );
+    let peaks = grow_and_shrink(400_000);
+    println!("events of three blocks: {peaks:?}");
+    assert!(peaks.moved < 512 << 10, "{peaks:?}");
+    assert!(peaks.allocated < 1 << 20, "{peaks:?}");
+    assert!(peaks.freed < 1 << 20, "{peaks:?}");
 }
