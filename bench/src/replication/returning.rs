@@ -126,7 +126,7 @@ async fn join(
     let started = Instant::now();
     cluster.run(number)?;
     let id = loop {
-        let said = cluster.status(number, false).await;
+        let said = cluster.status(number).await;
         if let Ok(id) = said.map(|status| status.node_id)
             && id > 0
         {

@@ -137,7 +137,7 @@ pub(crate) async fn run(
     let until = Instant::now() + IDLE_TIME;
     let digests = async {
         while Instant::now() < until {
-            cluster.status(0, true).await?;
+            cluster.status_with_digests(0).await?;
         }
         Ok(())
     };

@@ -106,10 +106,17 @@ impl Clients {
         Self { board, tasks }
     }
 
-    /// Sets whether a node is expected to answer.
-    pub(crate) fn expect(&self, number: usize, up: bool) {
+    /// Expects a node to answer from now on.
+    pub(crate) fn expect_up(&self, number: usize) {
         if let Some(flag) = self.board.up.get(number) {
-            flag.store(up, Ordering::SeqCst);
+            flag.store(true, Ordering::SeqCst);
+        }
+    }
+
+    /// Expects no answers of a node from now on.
+    pub(crate) fn expect_down(&self, number: usize) {
+        if let Some(flag) = self.board.up.get(number) {
+            flag.store(false, Ordering::SeqCst);
         }
     }
 

@@ -378,16 +378,30 @@ impl Cluster {
     }
 
     /// Returns the cluster status as seen by one node.
-    pub async fn status(
+    pub async fn status(&self, number: usize) -> anyhow::Result<v1::ClusterStatusResponse> {
+        self.request_status(number, v1::ClusterStatusRequest::default())
+            .await
+    }
+
+    /// Like [`Self::status`], with a digest of each shard.
+    pub async fn status_with_digests(
         &self,
         number: usize,
-        digests: bool,
+    ) -> anyhow::Result<v1::ClusterStatusResponse> {
+        let request = v1::ClusterStatusRequest {
+            digests: true,
+            probe: false,
+        };
+        self.request_status(number, request).await
+    }
+
+    async fn request_status(
+        &self,
+        number: usize,
+        request: v1::ClusterStatusRequest,
     ) -> anyhow::Result<v1::ClusterStatusResponse> {
         let mut client = ClusterServiceClient::new(self.channel(number)?);
-        let call = client.cluster_status(v1::ClusterStatusRequest {
-            digests,
-            probe: false,
-        });
+        let call = client.cluster_status(request);
         Ok(tokio::time::timeout(CALL_TIMEOUT, call)
             .await
             .context("request timed out")??
@@ -422,7 +436,7 @@ impl Cluster {
     }
 
     async fn is_ready(&self, number: usize) -> anyhow::Result<()> {
-        let status = self.status(number, false).await?;
+        let status = self.status(number).await?;
         let me = status.node_id;
         let count = self.founders;
         if status.nodes.len() != count || status.shards.is_empty() {
@@ -451,7 +465,7 @@ impl Cluster {
     pub async fn until_balanced(&self) -> anyhow::Result<()> {
         let end = Instant::now() + Duration::from_secs(15);
         while Instant::now() < end {
-            let status = self.status(0, false).await?;
+            let status = self.status(0).await?;
             let mut ids: Vec<u64> = status.nodes.iter().map(|node| node.node_id).collect();
             ids.sort_unstable();
             let preferred = |shard: u32| ids.get(shard as usize % ids.len().max(1)).copied();
@@ -469,7 +483,7 @@ impl Cluster {
 
     /// Returns the shards that each node leads, according to the first node that answers.
     pub async fn leaders(&self, asked: usize) -> anyhow::Result<Vec<Vec<u32>>> {
-        let status = self.status(asked, false).await?;
+        let status = self.status(asked).await?;
         let id_of = |number| {
             let address = self.address(number);
             status
@@ -495,7 +509,7 @@ impl Cluster {
         loop {
             let mut all = Vec::new();
             for number in self.all() {
-                let shards = self.status(number, true).await?.shards;
+                let shards = self.status_with_digests(number).await?.shards;
                 all.push(
                     shards
                         .into_iter()

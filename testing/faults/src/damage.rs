@@ -9,8 +9,9 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail, ensure};
 use kvindex_faults::cluster::Cluster;
 
+use crate::engines::Replay;
 use crate::rows::{DOWNTIME_S, LENGTH, others};
-use crate::stage::{Harness, Outcome, TestSettings};
+use crate::stage::{Harness, Outcome, TestSettings, Victim};
 
 /// Time in which a node must stop after its disk is full.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -44,23 +45,18 @@ fn fill(folder: &Path) -> anyhow::Result<PathBuf> {
 
 /// A node with a full disk must stop and log the reason, must not stay up after a restart, and must recover once the
 /// disk has space.
-pub(crate) async fn disk_full(play: &TestSettings, leader: bool) -> anyhow::Result<Outcome> {
-    let name = if leader {
-        "full-leader"
-    } else {
-        "full-follower"
+pub(crate) async fn disk_full(play: &TestSettings, victim: Victim) -> anyhow::Result<Outcome> {
+    let name = match victim {
+        Victim::Leader => "full-leader",
+        Victim::Follower => "full-follower",
     };
     let prepare = |cluster: &Cluster| {
         cluster
             .all()
             .try_for_each(|number| small_disk(cluster, number, 24))
     };
-    let mut stage = Harness::set_up_with(play, name, LENGTH, false, prepare).await?;
-    let victim = if leader {
-        stage.leader().await?
-    } else {
-        stage.follower().await?
-    };
+    let mut stage = Harness::set_up_with(play, name, LENGTH, Replay::Off, prepare).await?;
+    let victim = stage.find(victim).await?;
     let fault = Instant::now();
     let filler = fill(&stage.cluster.data(victim))?;
     // The node answers queries until its next write fails.
@@ -82,14 +78,14 @@ async fn until_stopped(stage: &mut Harness, victim: usize, fault: Instant) -> an
     while !stage.cluster.has_ended(victim)? {
         if stage.cluster.log(victim).contains("must stop") {
             // The node is shutting down and rejects new calls.
-            stage.clients.expect(victim, false);
+            stage.clients.expect_down(victim);
         }
         if fault.elapsed() > STOP_TIMEOUT {
             bail!("node {} still runs although it cannot write", victim + 1);
         }
         tokio::time::sleep(Duration::from_millis(2)).await;
     }
-    stage.clients.expect(victim, false);
+    stage.clients.expect_down(victim);
     Ok(())
 }
 
@@ -153,7 +149,7 @@ async fn expect_rejoin(mut stage: Harness, victim: usize, named: &str) -> anyhow
 
 /// Corrupts the newest log file.
 pub(crate) async fn corrupt_log(play: &TestSettings) -> anyhow::Result<Outcome> {
-    let mut stage = Harness::set_up(play, "corrupt-log", LENGTH, false).await?;
+    let mut stage = Harness::set_up(play, "corrupt-log", LENGTH, Replay::Off).await?;
     let victim = stage.leader().await?;
     let fault = Instant::now();
     stage.kill(victim).await?;
@@ -180,7 +176,7 @@ pub(crate) async fn corrupt_snapshot(play: &TestSettings) -> anyhow::Result<Outc
         .flags
         .extend(["--cluster-snapshot-log", "1MiB", "--cluster-shards", "1"].map(String::from));
     play.rate *= 2.0;
-    let mut stage = Harness::set_up(&play, "corrupt-snapshot", LENGTH, false).await?;
+    let mut stage = Harness::set_up(&play, "corrupt-snapshot", LENGTH, Replay::Off).await?;
     let victim = stage.leader().await?;
     let folder = stage.cluster.data(victim).join("snapshots");
     let is_snapshot = |path: &Path| path.extension().is_some_and(|end| end == "snapshot");
@@ -205,7 +201,7 @@ pub(crate) async fn corrupt_snapshot(play: &TestSettings) -> anyhow::Result<Outc
 
 /// Deletes a node's data directory.
 pub(crate) async fn wipe(play: &TestSettings) -> anyhow::Result<Outcome> {
-    let mut stage = Harness::set_up(play, "wipe", LENGTH, false).await?;
+    let mut stage = Harness::set_up(play, "wipe", LENGTH, Replay::Off).await?;
     let victim = stage.leader().await?;
     let before = stage.cluster.node_id(victim)?;
     let fault = Instant::now();
@@ -233,7 +229,7 @@ fn copy(from: &Path, to: &Path) -> anyhow::Result<()> {
 /// Starts a node from an outdated copy of its data. It must detect that, stop, and rejoin under a new id without
 /// disturbing the leaders.
 pub(crate) async fn old_copy(play: &TestSettings) -> anyhow::Result<Outcome> {
-    let mut stage = Harness::set_up(play, "old-copy", LENGTH, false).await?;
+    let mut stage = Harness::set_up(play, "old-copy", LENGTH, Replay::Off).await?;
     let victim = stage.follower().await?;
     let before = stage.cluster.node_id(victim)?;
     let data = stage.cluster.data(victim);

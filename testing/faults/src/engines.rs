@@ -71,11 +71,18 @@ impl Case {
     }
 }
 
+/// Whether the engines are registered with their replay endpoints.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Replay {
+    On,
+    Off,
+}
+
 /// Engines that play a recording.
 pub(crate) struct Engines {
     case: Arc<Case>,
     publisher: Arc<Publisher>,
-    replay: bool,
+    replay: Replay,
 }
 
 impl Engines {
@@ -86,7 +93,7 @@ impl Engines {
         host: &str,
         rate: f64,
         nodes: usize,
-        replay: bool,
+        replay: Replay,
     ) -> anyhow::Result<Self> {
         let options = PublisherOptions {
             host: host.to_owned(),
@@ -114,7 +121,7 @@ impl Engines {
             let stream = v1::StreamSource {
                 dp_rank: engine.dp_rank,
                 endpoint: engine.publish.clone(),
-                replay_endpoint: if self.replay {
+                replay_endpoint: if self.replay == Replay::On {
                     engine.replay.clone()
                 } else {
                     String::new()

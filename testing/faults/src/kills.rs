@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use crate::engines::Replay;
 use crate::report;
 use crate::rows::others;
 use crate::stage::{Harness, Outcome, TestSettings};
@@ -55,7 +56,7 @@ async fn round(play: &TestSettings, most: usize, number: usize) -> anyhow::Resul
         play,
         &format!("kills-{number}"),
         Duration::from_secs(3600),
-        false,
+        Replay::Off,
     )
     .await?;
     let mut done = 0;

@@ -27,6 +27,7 @@ use kvindex_faults::program;
 
 use engines::Case;
 use rows::Fault;
+use soak::Security;
 use stage::{NODES, TestSettings};
 use strum::VariantArray;
 
@@ -139,7 +140,14 @@ async fn run(args: Args) -> anyhow::Result<bool> {
         play.rate
     );
     let (text, good) = match args.kills {
-        _ if args.soak => soak::run(&play, args.minutes, !args.plain).await?,
+        _ if args.soak => {
+            let security = if args.plain {
+                Security::Plain
+            } else {
+                Security::TlsAndTokens
+            };
+            soak::run(&play, args.minutes, security).await?
+        }
         Some(count) => kills::run(&play, count).await?,
         None => {
             let rows = if args.only.is_empty() {

@@ -30,10 +30,6 @@ fn ms(time: Duration) -> String {
     time.as_millis().to_string()
 }
 
-fn yes(flag: bool) -> String {
-    if flag { "yes".into() } else { "NO".into() }
-}
-
 impl Report {
     /// Adds a result. An error makes the report fail.
     pub(crate) fn add(&mut self, name: &str, outcome: &anyhow::Result<Outcome>) {
@@ -51,8 +47,8 @@ impl Report {
                     ms(outcome.seen.worst),
                     gaps.join(", "),
                     outcome.lost.to_string(),
-                    yes(outcome.equal),
-                    yes(outcome.truth),
+                    if outcome.equal { "yes" } else { "NO" }.to_owned(),
+                    if outcome.truth { "yes" } else { "NO" }.to_owned(),
                 ]
             }
             Err(error) => {

@@ -4,8 +4,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 
-use crate::stage::{Harness, Outcome, TestSettings};
-use crate::{damage, partition};
+use crate::damage;
+use crate::engines::Replay;
+use crate::partition::{self, Dropped};
+use crate::stage::{Harness, Outcome, TestSettings, Victim};
 
 /// A fault with its name on the command line and in the table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum, strum::VariantArray)]
@@ -69,15 +71,15 @@ impl Fault {
             return None;
         }
         Some(match self {
-            Self::KillFollower => kill_one(play, false).await,
-            Self::KillLeader => kill_one(play, true).await,
+            Self::KillFollower => kill_one(play, Victim::Follower).await,
+            Self::KillLeader => kill_one(play, Victim::Leader).await,
             Self::KillAll => kill_all(play).await,
             Self::StopLeader => stop_leader(play).await,
-            Self::CutLeader => partition::leader(play, "cut-leader", true, true).await,
-            Self::MuteLeader => partition::leader(play, "mute-leader", true, false).await,
-            Self::DeafLeader => partition::leader(play, "deaf-leader", false, true).await,
-            Self::FullFollower => damage::disk_full(play, false).await,
-            Self::FullLeader => damage::disk_full(play, true).await,
+            Self::CutLeader => partition::leader(play, "cut-leader", Dropped::Both).await,
+            Self::MuteLeader => partition::leader(play, "mute-leader", Dropped::Sent).await,
+            Self::DeafLeader => partition::leader(play, "deaf-leader", Dropped::Received).await,
+            Self::FullFollower => damage::disk_full(play, Victim::Follower).await,
+            Self::FullLeader => damage::disk_full(play, Victim::Leader).await,
             Self::CorruptLog => damage::corrupt_log(play).await,
             Self::CorruptSnapshot => damage::corrupt_snapshot(play).await,
             Self::Wipe => damage::wipe(play).await,
@@ -107,18 +109,13 @@ pub(crate) fn others(stage: &Harness, victim: usize) -> Vec<usize> {
         .collect()
 }
 
-async fn kill_one(play: &TestSettings, leader: bool) -> anyhow::Result<Outcome> {
-    let name = if leader {
-        "kill-leader"
-    } else {
-        "kill-follower"
+async fn kill_one(play: &TestSettings, victim: Victim) -> anyhow::Result<Outcome> {
+    let name = match victim {
+        Victim::Leader => "kill-leader",
+        Victim::Follower => "kill-follower",
     };
-    let mut stage = Harness::set_up(play, name, LENGTH, false).await?;
-    let victim = if leader {
-        stage.leader().await?
-    } else {
-        stage.follower().await?
-    };
+    let mut stage = Harness::set_up(play, name, LENGTH, Replay::Off).await?;
+    let victim = stage.find(victim).await?;
     let fault = Instant::now();
     stage.kill(victim).await?;
     stage.measure_gap(fault, &others(&stage, victim)).await?;
@@ -129,7 +126,7 @@ async fn kill_one(play: &TestSettings, leader: bool) -> anyhow::Result<Outcome> 
 
 /// Replay sockets are enabled here, because no node receives batches while all are down.
 async fn kill_all(play: &TestSettings) -> anyhow::Result<Outcome> {
-    let mut stage = Harness::set_up(play, "kill-all", LENGTH, true).await?;
+    let mut stage = Harness::set_up(play, "kill-all", LENGTH, Replay::On).await?;
     let all: Vec<usize> = stage.cluster.all().collect();
     let fault = Instant::now();
     for number in &all {
@@ -143,9 +140,9 @@ async fn kill_all(play: &TestSettings) -> anyhow::Result<Outcome> {
 }
 
 async fn stop_leader(play: &TestSettings) -> anyhow::Result<Outcome> {
-    let mut stage = Harness::set_up(play, "stop-leader", LENGTH, false).await?;
+    let mut stage = Harness::set_up(play, "stop-leader", LENGTH, Replay::Off).await?;
     let victim = stage.leader().await?;
-    stage.clients.expect(victim, false);
+    stage.clients.expect_down(victim);
     let fault = Instant::now();
     stage.cluster.signal(victim, "STOP")?;
     stage

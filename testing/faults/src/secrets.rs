@@ -35,13 +35,31 @@ pub enum Role {
 /// The tenant with its own token.
 pub const TENANT: &str = "glutton";
 
+/// The arguments of `kvindex token new` for a role's token.
+struct TokenEntry {
+    name: &'static str,
+    rights: &'static str,
+    tenants: &'static str,
+}
+
 impl Role {
-    /// Returns name, rights and tenants of the role's token.
-    fn entry(self) -> (&'static str, &'static str, &'static str) {
+    fn entry(self) -> TokenEntry {
         match self {
-            Self::Operator => ("operator", "read,publish,admin,metrics", "*"),
-            Self::Router => ("router", "read", "*"),
-            Self::Tenant => ("tenant", "read,publish,admin", TENANT),
+            Self::Operator => TokenEntry {
+                name: "operator",
+                rights: "read,publish,admin,metrics",
+                tenants: "*",
+            },
+            Self::Router => TokenEntry {
+                name: "router",
+                rights: "read",
+                tenants: "*",
+            },
+            Self::Tenant => TokenEntry {
+                name: "tenant",
+                rights: "read,publish,admin",
+                tenants: TENANT,
+            },
         }
     }
 }
@@ -198,7 +216,11 @@ impl Secrets {
 }
 
 fn token(program: &Path, role: Role) -> anyhow::Result<NewToken> {
-    let (name, rights, tenants) = role.entry();
+    let TokenEntry {
+        name,
+        rights,
+        tenants,
+    } = role.entry();
     let mut command = Command::new(program);
     command.args([
         "token",

@@ -13,7 +13,7 @@ use kvindex_faults::cluster::{Channel, Cluster, Options};
 use kvindex_faults::progress;
 
 use crate::clients::{ClientResults, Clients};
-use crate::engines::{Case, Engines};
+use crate::engines::{Case, Engines, Replay};
 use crate::truth;
 use kvindex_demo::check::ask;
 
@@ -47,6 +47,15 @@ pub(crate) struct Outcome {
     pub(crate) notes: Vec<String>,
 }
 
+/// The node that a fault hits.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Victim {
+    /// See [`Harness::leader`].
+    Leader,
+    /// See [`Harness::follower`].
+    Follower,
+}
+
 /// A running test.
 pub(crate) struct Harness {
     pub(crate) cluster: Cluster,
@@ -65,7 +74,7 @@ impl Harness {
         play: &TestSettings,
         name: &str,
         length: Duration,
-        replay: bool,
+        replay: Replay,
     ) -> anyhow::Result<Self> {
         Self::set_up_with(play, name, length, replay, |_| Ok(())).await
     }
@@ -75,7 +84,7 @@ impl Harness {
         play: &TestSettings,
         name: &str,
         length: Duration,
-        replay: bool,
+        replay: Replay,
         prepare: impl FnOnce(&Cluster) -> anyhow::Result<()>,
     ) -> anyhow::Result<Self> {
         let mut cluster = Cluster::start(play.options.clone(), name, NODES)?;
@@ -137,7 +146,7 @@ impl Harness {
 
     /// Returns the number of engines that each node leads.
     pub(crate) async fn led(&self, asked: usize) -> anyhow::Result<Vec<usize>> {
-        let shards = self.cluster.status(asked, false).await?.shards.len() as u16;
+        let shards = self.cluster.status(asked).await?.shards.len() as u16;
         let leaders = self.cluster.leaders(asked).await?;
         let of = |led: &Vec<u32>| {
             let engines = &self.case.recording.header.engines;
@@ -148,6 +157,14 @@ impl Harness {
                 .count()
         };
         Ok(leaders.iter().map(of).collect())
+    }
+
+    /// Returns the number of the node that a fault hits.
+    pub(crate) async fn find(&self, victim: Victim) -> anyhow::Result<usize> {
+        match victim {
+            Victim::Leader => self.leader().await,
+            Victim::Follower => self.follower().await,
+        }
     }
 
     /// Returns the node that leads the most engines, whose failure has the largest effect.
@@ -176,7 +193,7 @@ impl Harness {
     /// Kills a node after saving its count of lost batches.
     pub(crate) async fn kill(&mut self, number: usize) -> anyhow::Result<()> {
         self.lost += progress::lost_in_gaps(&self.cluster, number).await;
-        self.clients.expect(number, false);
+        self.clients.expect_down(number);
         self.cluster.kill(number)
     }
 
@@ -200,7 +217,7 @@ impl Harness {
     pub(crate) async fn until_ready(&mut self) -> anyhow::Result<()> {
         self.cluster.until_ready().await?;
         for number in self.cluster.all() {
-            self.clients.expect(number, true);
+            self.clients.expect_up(number);
         }
         Ok(())
     }

@@ -21,7 +21,8 @@ impl Access {
     pub(crate) fn check(
         &self,
         headers: &HeaderMap,
-        (verb, resource): (&str, Resource),
+        verb: &str,
+        resource: Resource,
         namespace: Option<&str>,
     ) -> Result<(), Refusal> {
         if let Some(token) = &self.token {

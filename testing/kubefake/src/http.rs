@@ -108,7 +108,8 @@ async fn dispatch(world: &Arc<World>, request: Request) -> Result<Response, Refu
     let access = world.access.lock().clone();
     access.check(
         request.headers(),
-        (verb, target.resource),
+        verb,
+        target.resource,
         target.namespace.as_deref(),
     )?;
     let accepts = request
@@ -128,7 +129,12 @@ async fn dispatch(world: &Arc<World>, request: Request) -> Result<Response, Refu
             namespace,
             name,
         };
-        return one(world, &key, target.status, (verb, &query), request).await;
+        let part = if target.status {
+            Part::Status
+        } else {
+            Part::Main
+        };
+        return one(world, &key, part, verb, &query, request).await;
     }
     let selection = Selection::parse(
         query.get("labelSelector"),
@@ -184,11 +190,11 @@ async fn create(
 async fn one(
     world: &Arc<World>,
     key: &Key,
-    status: bool,
-    (verb, query): (&str, &Query),
+    part: Part,
+    verb: &str,
+    query: &Query,
     request: Request,
 ) -> Result<Response, Refusal> {
-    let part = if status { Part::Status } else { Part::Main };
     match verb {
         "get" => {
             let store = world.store.lock();

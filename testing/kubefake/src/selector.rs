@@ -10,8 +10,18 @@ use crate::objects::text;
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Selection {
     labels: Vec<(String, Op)>,
-    fields: Vec<(String, bool, String)>,
+    fields: Vec<FieldTerm>,
     pub(crate) namespace: Option<String>,
+}
+
+/// One term of a field selector.
+#[derive(Debug, Clone)]
+struct FieldTerm {
+    /// JSON pointer to the field.
+    pointer: String,
+    /// False for `!=`.
+    must_equal: bool,
+    value: String,
 }
 
 #[derive(Debug, Clone)]
@@ -57,7 +67,7 @@ impl Selection {
             && self
                 .fields
                 .iter()
-                .all(|(path, equal, value)| (text(object, path) == value) == *equal)
+                .all(|term| (text(object, &term.pointer) == term.value) == term.must_equal)
     }
 }
 
@@ -140,7 +150,7 @@ impl Op {
     }
 }
 
-fn field(text: &str) -> Result<(String, bool, String), String> {
+fn field(text: &str) -> Result<FieldTerm, String> {
     let (path, equal, value) = match text.split_once("!=") {
         Some((path, value)) => (path, false, value),
         None => match text.split_once("==").or_else(|| text.split_once('=')) {
@@ -149,11 +159,13 @@ fn field(text: &str) -> Result<(String, bool, String), String> {
         },
     };
     match path {
-        "metadata.name" | "metadata.namespace" | "spec.nodeName" | "status.phase" => Ok((
-            format!("/{}", path.replace('.', "/")),
-            equal,
-            value.to_owned(),
-        )),
+        "metadata.name" | "metadata.namespace" | "spec.nodeName" | "status.phase" => {
+            Ok(FieldTerm {
+                pointer: format!("/{}", path.replace('.', "/")),
+                must_equal: equal,
+                value: value.to_owned(),
+            })
+        }
         _ => Err(format!("field label not supported: {path}")),
     }
 }

@@ -64,7 +64,11 @@ pub(crate) fn watch(
         first.extend(selected.map(|object| line("ADDED", object)));
     }
     if initial && bookmarks {
-        first.push(bookmark(resource, version, true));
+        first.push(bookmark(
+            resource,
+            version,
+            BookmarkKind::EndOfInitialEvents,
+        ));
     }
     if version < store.compacted() && !world.faults.lock().expire_in_stream {
         let message = format!(
@@ -117,13 +121,13 @@ impl Watch {
                 () = sleep_until(end) => {
                     // A final bookmark, so that the next watch can start from a recent version.
                     if self.bookmarks {
-                        let _ = self.lines.send(Ok(bookmark(self.resource, self.version, false))).await;
+                        let _ = self.lines.send(Ok(bookmark(self.resource, self.version, BookmarkKind::Progress))).await;
                     }
                     return;
                 }
                 () = self.lines.closed() => return,
                 _ = due.tick(), if self.bookmarks => {
-                    let line = bookmark(self.resource, self.version, false);
+                    let line = bookmark(self.resource, self.version, BookmarkKind::Progress);
                     if self.lines.send(Ok(line)).await.is_err() {
                         return;
                     }
@@ -229,9 +233,15 @@ fn expired(version: u64) -> Bytes {
     )
 }
 
-fn bookmark(resource: Resource, version: u64, ends_initial: bool) -> Bytes {
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum BookmarkKind {
+    Progress,
+    EndOfInitialEvents,
+}
+
+fn bookmark(resource: Resource, version: u64, kind: BookmarkKind) -> Bytes {
     let mut metadata = json!({"resourceVersion": version.to_string(), "creationTimestamp": null});
-    if ends_initial {
+    if kind == BookmarkKind::EndOfInitialEvents {
         metadata["annotations"] = json!({"k8s.io/initial-events-end": "true"});
     }
     let object = json!({"kind": resource.kind(), "apiVersion": resource.api_version(), "metadata": metadata});

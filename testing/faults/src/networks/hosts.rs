@@ -15,6 +15,14 @@ const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(40);
 const POLL: Duration = Duration::from_millis(20);
 const ENGINE_PORT: u16 = 5557;
 
+/// What a node tells its peers to dial.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Advertised {
+    /// The address that the node detects itself.
+    DetectedAddress,
+    Name,
+}
+
 /// The nodes and other processes on the hosts. All are killed on drop.
 pub(crate) struct Hosts<'a> {
     wires: &'a NetNamespaces,
@@ -24,12 +32,12 @@ pub(crate) struct Hosts<'a> {
 }
 
 impl<'a> Hosts<'a> {
-    /// Starts a node on each host. The nodes detect their own addresses unless they are to be reached by name.
+    /// Starts a node on each host.
     pub(crate) fn start(
         wires: &'a NetNamespaces,
         program: &Path,
         listen: &str,
-        by_name: bool,
+        advertised: Advertised,
     ) -> anyhow::Result<Self> {
         let folder = std::env::temp_dir().join(format!("kvindex-networks-{}", std::process::id()));
         std::fs::create_dir_all(&folder).context("cannot create the nodes' folder")?;
@@ -52,7 +60,7 @@ impl<'a> Hosts<'a> {
             command.args(["--access-remote-changes", "true"]);
             command.args(["--cluster-size", "2", "--cluster-shards", "1"]);
             command.args(["--cluster-peers", "one.test:9591,two.test:9591"]);
-            if by_name {
+            if advertised == Advertised::Name {
                 command.args(["--cluster-advertise", name]);
             }
             command

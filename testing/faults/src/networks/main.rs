@@ -13,7 +13,7 @@ use std::time::Duration;
 use clap::Parser;
 use kvindex_faults::program;
 
-use hosts::Hosts;
+use hosts::{Advertised, Hosts};
 use wires::{BLACKHOLED, Families, NetNamespaces, v4, v6};
 
 /// Test nodes, clients and engines on IPv4, IPv6 and dual-stack networks
@@ -122,7 +122,12 @@ impl NetworkCase {
 
     fn measure(&self, program: &std::path::Path) -> anyhow::Result<Timings> {
         let wires = NetNamespaces::make(self.families, &self.names())?;
-        let mut hosts = Hosts::start(&wires, program, self.listen, self.swallowed.is_some())?;
+        let advertised = if self.swallowed.is_some() {
+            Advertised::Name
+        } else {
+            Advertised::DetectedAddress
+        };
+        let mut hosts = Hosts::start(&wires, program, self.listen, advertised)?;
         Ok(Timings {
             peers: hosts.until_bootstrapped()?,
             client: hosts.query_by_name()?,
@@ -196,12 +201,12 @@ fn main() -> anyhow::Result<ExitCode> {
 fn one_way(program: &std::path::Path) -> anyhow::Result<String> {
     let network = &NETWORKS[2];
     let wires = NetNamespaces::make(network.families, &network.names())?;
-    let mut hosts = Hosts::start(&wires, program, network.listen, false)?;
+    let mut hosts = Hosts::start(&wires, program, network.listen, Advertised::DetectedAddress)?;
     hosts.until_bootstrapped()?;
-    wires.cut(true, 1, 2)?;
+    wires.cut(1, 2)?;
     let all_blocked = |states: &[u64]| !states.is_empty() && states.iter().all(|state| *state == 2);
     let blocked = hosts.until_paths(all_blocked, Duration::from_secs(30))?;
-    wires.cut(false, 1, 2)?;
+    wires.heal(1, 2)?;
     // Only the leader sends requests all the time, so only its path is sure to recover soon.
     let back = hosts.until_paths(|states| states.contains(&0), Duration::from_secs(40))?;
     Ok(format!(

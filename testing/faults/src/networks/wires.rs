@@ -144,12 +144,20 @@ impl NetNamespaces {
         command
     }
 
-    /// Drops packets from `from` to `to`, or ends that.
-    pub(crate) fn cut(&self, cut: bool, from: usize, to: usize) -> anyhow::Result<()> {
-        let what = if cut { "add" } else { "del" };
+    /// Drops packets from `from` to `to`.
+    pub(crate) fn cut(&self, from: usize, to: usize) -> anyhow::Result<()> {
+        self.change_blackhole("add", from, to)
+    }
+
+    /// Ends a [`cut`](Self::cut).
+    pub(crate) fn heal(&self, from: usize, to: usize) -> anyhow::Result<()> {
+        self.change_blackhole("del", from, to)
+    }
+
+    fn change_blackhole(&self, verb: &str, from: usize, to: usize) -> anyhow::Result<()> {
         if self.families.v4 {
             ip(&format!(
-                "-n {} rule {what} from {} to {} blackhole",
+                "-n {} rule {verb} from {} to {} blackhole",
                 self.hub(),
                 v4(from),
                 v4(to)
@@ -157,7 +165,7 @@ impl NetNamespaces {
         }
         if self.families.v6 {
             ip(&format!(
-                "-n {} -6 rule {what} from {} to {} blackhole",
+                "-n {} -6 rule {verb} from {} to {} blackhole",
                 self.hub(),
                 v6(from),
                 v6(to)

@@ -11,7 +11,7 @@ use kvindex_faults::cluster::Channel;
 use kvindex_faults::progress;
 
 use super::RunFlag;
-use crate::engines::{Case, Engines};
+use crate::engines::{Case, Engines, Replay};
 use crate::truth;
 
 /// Time in which all published batches must be applied on all nodes.
@@ -93,7 +93,7 @@ impl Fleet {
             .get(some)
             .context("the recording has no checkpoint")?;
         let nodes = self.nodes.len();
-        let engines = Engines::start(&self.case, &self.host, f64::INFINITY, nodes, true)?;
+        let engines = Engines::start(&self.case, &self.host, f64::INFINITY, nodes, Replay::On)?;
         let through = turn % nodes;
         engines.register(self.nodes[through].clone()).await?;
         let said = engines.play_until(checkpoint.pos);

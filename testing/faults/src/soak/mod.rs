@@ -46,14 +46,21 @@ impl RunFlag {
     }
 }
 
+/// How the nodes protect their ports.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Security {
+    Plain,
+    TlsAndTokens,
+}
+
 /// Runs the soak test. Returns the report and whether the test passed.
 pub(crate) async fn run(
     play: &TestSettings,
     minutes: f64,
-    locked: bool,
+    security: Security,
 ) -> anyhow::Result<(String, bool)> {
     let length = Duration::from_secs_f64(minutes * 60.0);
-    let mut cluster = started(play, locked).await?;
+    let mut cluster = started(play, security).await?;
     let going = RunFlag::default();
     let begun = Instant::now();
     let checkpoint = play
@@ -182,13 +189,12 @@ async fn tls_status(cluster: &Cluster) -> (String, bool) {
     (text, all)
 }
 
-async fn started(play: &TestSettings, locked: bool) -> anyhow::Result<Cluster> {
+async fn started(play: &TestSettings, security: Security) -> anyhow::Result<Cluster> {
     let mut flags = vec!["--max-index".to_owned(), format!("{CAP_BYTES}B")];
     flags.extend(play.options.flags.iter().cloned());
-    let start = if locked {
-        Cluster::start_secured
-    } else {
-        Cluster::start
+    let start = match security {
+        Security::TlsAndTokens => Cluster::start_secured,
+        Security::Plain => Cluster::start,
     };
     let mut cluster = start(
         Options {
