@@ -23,6 +23,14 @@ const BATCHES_PER_ENTRY: usize = 48;
 /// Added to the recordings' times, which start at 0, because realistic timestamps take more bytes.
 const BASE_MS: u64 = 1_760_000_000_000;
 
+/// How commands are put into entries.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Packing {
+    /// Entries are filled as a shard's leader fills them.
+    Gathered,
+    OneCommand,
+}
+
 /// Size of all entries in bytes, and their number.
 #[derive(Debug, Clone, Copy, Default)]
 struct Log {
@@ -57,15 +65,14 @@ fn recorded(recording: &Recording) -> anyhow::Result<Vec<(u64, ShardCommand)>> {
 }
 
 impl Log {
-    /// Encodes the commands as entries. With `gathered`, entries are filled as a shard's leader does; otherwise each
-    /// has one command.
-    fn of(commands: &[(u64, ShardCommand)], gathered: bool) -> anyhow::Result<Self> {
+    /// Encodes the commands as entries.
+    fn of(commands: &[(u64, ShardCommand)], packing: Packing) -> anyhow::Result<Self> {
         let mut log = Self::default();
         let mut entry = EntryEncoder::new();
         let mut opened = 0;
         for (at, command) in commands {
             let full = entry.size() >= ENTRY_BYTES || at - opened >= ENTRY_US;
-            if !entry.is_empty() && (full || !gathered) {
+            if !entry.is_empty() && (full || packing == Packing::OneCommand) {
                 log.add(std::mem::take(&mut entry))?;
             }
             if entry.is_empty() {
@@ -85,10 +92,10 @@ impl Log {
 }
 
 impl Cost {
-    fn of(commands: &[(u64, ShardCommand)], gathered: bool) -> anyhow::Result<Self> {
-        let stores = Log::of(&without_removals(commands), gathered)?;
+    fn of(commands: &[(u64, ShardCommand)], packing: Packing) -> anyhow::Result<Self> {
+        let stores = Log::of(&without_removals(commands), packing)?;
         Ok(Self {
-            all: Log::of(commands, gathered)?,
+            all: Log::of(commands, packing)?,
             stores,
         })
     }
@@ -144,8 +151,8 @@ fn add_sizes(
             Change::Cleared { .. } | Change::Unreadable => {}
         }
     }
-    let gathered = Cost::of(commands, true)?;
-    let alone = Cost::of(commands, false)?;
+    let gathered = Cost::of(commands, Packing::Gathered)?;
+    let alone = Cost::of(commands, Packing::OneCommand)?;
     let [per_stored, per_removed, total] = gathered.shares(stored, removed);
     let [alone_per_stored, _, alone_total] = alone.shares(stored, removed);
     results

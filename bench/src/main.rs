@@ -189,7 +189,8 @@ fn main() -> anyhow::Result<()> {
     let mut results = Results::default();
     let outcome = match cli.command {
         Some(task) => run(&mut results, task),
-        None => everything(&mut results, cli.smoke),
+        None if cli.smoke => everything(&mut results, RunSize::Smoke),
+        None => everything(&mut results, RunSize::Full),
     };
     results.print();
     outcome
@@ -267,7 +268,15 @@ fn replicate(results: &mut Results, args: ReplicationArgs) -> anyhow::Result<()>
     ))
 }
 
-fn everything(results: &mut Results, smoke: bool) -> anyhow::Result<()> {
+/// Whether a run measures, or only checks that the benchmarks work.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum RunSize {
+    Full,
+    Smoke,
+}
+
+fn everything(results: &mut Results, size: RunSize) -> anyhow::Result<()> {
+    let smoke = size == RunSize::Smoke;
     let rounds = if smoke { 1 } else { ROUNDS };
     let recording = Recording::open(&PathBuf::from(RECORDING))?;
     ingest::run(results, &recording, rounds)?;
@@ -275,7 +284,8 @@ fn everything(results: &mut Results, smoke: bool) -> anyhow::Result<()> {
     memory::run(results, &recording)?;
     mirrors::run(results, rounds)?;
     prompt::run(results, TOKENS, rounds)?;
-    let (runs, sequences) = if smoke { (1_000, 5) } else { (1_000_000, 200) };
+    let runs = if smoke { 1_000 } else { 1_000_000 };
+    let sequences = if smoke { 5 } else { 200 };
     steps::run(results, runs, sequences);
     let program = replication::program()?;
     if !program.exists() {

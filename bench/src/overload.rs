@@ -50,6 +50,15 @@ pub(crate) struct Plan {
     pub(crate) load: Option<f64>,
 }
 
+/// One query that has ended.
+#[derive(Clone, Copy)]
+struct EndedCall {
+    /// How long after its planned time the query was sent.
+    late: Duration,
+    took: Duration,
+    outcome: Outcome,
+}
+
 /// Results of the calls of one part.
 #[derive(Debug, Default)]
 struct Calls {
@@ -61,7 +70,12 @@ struct Calls {
 }
 
 impl Calls {
-    fn add(&mut self, (late, took, outcome): (Duration, Duration, Outcome)) {
+    fn add(&mut self, call: EndedCall) {
+        let EndedCall {
+            late,
+            took,
+            outcome,
+        } = call;
         self.late.push(late);
         match outcome {
             Outcome::Answered => self.answered.push(took),
@@ -170,7 +184,11 @@ impl OverloadSetup {
                 while began.elapsed() < time {
                     let asked = Instant::now();
                     let outcome = asker.query(patience).await;
-                    ended.push((Duration::ZERO, asked.elapsed(), outcome));
+                    ended.push(EndedCall {
+                        late: Duration::ZERO,
+                        took: asked.elapsed(),
+                        outcome,
+                    });
                 }
                 ended
             });
@@ -201,7 +219,11 @@ impl OverloadSetup {
                 asking.spawn(async move {
                     let late = when.elapsed();
                     let outcome = asker.query(CALL_TIMEOUT).await;
-                    (late, when.elapsed(), outcome)
+                    EndedCall {
+                        late,
+                        took: when.elapsed(),
+                        outcome,
+                    }
                 });
             }
             while let Some(done) = asking.try_join_next() {

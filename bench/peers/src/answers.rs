@@ -59,6 +59,13 @@ impl Wrong {
 #[derive(Default)]
 pub(crate) struct Answers(BTreeMap<(String, Implementation), Wrong>);
 
+/// The answers of one implementation on one load.
+pub(crate) struct LoadAnswers<'a> {
+    pub(crate) load: &'a str,
+    pub(crate) which: Implementation,
+    pub(crate) counts: &'a Wrong,
+}
+
 impl Answers {
     pub(crate) fn add(&mut self, load: &str, which: Implementation, wrong: Wrong) {
         self.0
@@ -67,17 +74,19 @@ impl Answers {
             .add(wrong);
     }
 
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (&str, Implementation, &Wrong)> {
-        self.0
-            .iter()
-            .map(|((load, which), wrong)| (load.as_str(), *which, wrong))
+    pub(crate) fn iter(&self) -> impl Iterator<Item = LoadAnswers<'_>> {
+        self.0.iter().map(|((load, which), counts)| LoadAnswers {
+            load,
+            which: *which,
+            counts,
+        })
     }
 
     /// Returns the number of wrong answers of one implementation on all loads.
     pub(crate) fn wrong(&self, which: Implementation) -> u64 {
         self.iter()
-            .filter(|(_, of, _)| *of == which)
-            .map(|(_, _, wrong)| wrong.wrong)
+            .filter(|answers| answers.which == which)
+            .map(|answers| answers.counts.wrong)
             .sum()
     }
 
@@ -85,15 +94,21 @@ impl Answers {
     pub(crate) fn ours(&self) -> Vec<String> {
         let bad = self
             .iter()
-            .filter(|(_, which, wrong)| which.is_ours() && wrong.wrong > 0);
-        bad.map(|(load, which, wrong)| {
-            format!(
-                "{}: {} of {} answers wrong on {load}",
-                which.name(),
-                wrong.wrong,
-                wrong.asked
-            )
-        })
+            .filter(|answers| answers.which.is_ours() && answers.counts.wrong > 0);
+        bad.map(
+            |LoadAnswers {
+                 load,
+                 which,
+                 counts: wrong,
+             }| {
+                format!(
+                    "{}: {} of {} answers wrong on {load}",
+                    which.name(),
+                    wrong.wrong,
+                    wrong.asked
+                )
+            },
+        )
         .collect()
     }
 }

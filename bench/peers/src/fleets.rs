@@ -13,6 +13,7 @@ use kvindex_core::{
 
 use crate::allocator;
 use crate::indexes::kvindex::{BLOCK_SIZE, MODEL, NODE_SHARDS, command, removed, stored, stream};
+use crate::work::RunSize;
 use crate::work::random::mix;
 use crate::work::stream::Block;
 
@@ -169,12 +170,15 @@ impl Fleet {
 }
 
 /// Measures each fleet size. Fails if an answer is wrong.
-pub(crate) fn run(results: &mut Results, smoke: bool) -> anyhow::Result<()> {
-    let (sizes, millis, commands) = if smoke {
-        (&[64][..], 1, 256)
+pub(crate) fn run(results: &mut Results, size: RunSize) -> anyhow::Result<()> {
+    let is_smoke = size == RunSize::Smoke;
+    let sizes = if is_smoke {
+        &[64][..]
     } else {
-        (&[64, 1000, 10_000][..], 500, 100_000)
+        &[64, 1000, 10_000][..]
     };
+    let millis = if is_smoke { 1 } else { 500 };
+    let commands = if is_smoke { 256 } else { 100_000 };
     let duration = Duration::from_millis(millis);
     for (engines, shards) in sizes
         .iter()
@@ -184,8 +188,9 @@ pub(crate) fn run(results: &mut Results, smoke: bool) -> anyhow::Result<()> {
         let prompts: Vec<_> = (1..64)
             .map(|number| hashes(&conversation(number, OWN_BLOCKS)))
             .collect();
-        let [lengths, best, all] =
-            [Some(0), Some(TOP_K), None].map(|top_k| fleet.time(&prompts, top_k, duration));
+        let lengths = fleet.time(&prompts, Some(0), duration);
+        let best = fleet.time(&prompts, Some(TOP_K), duration);
+        let all = fleet.time(&prompts, None, duration);
         let long = fleet.time(
             &[hashes(&conversation(0, LONG_BLOCKS))],
             Some(TOP_K),

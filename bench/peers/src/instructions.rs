@@ -12,7 +12,7 @@ use crate::samples::Samples;
 use crate::work::long::{LONG_SHAPES, LongLoad};
 use crate::work::stream::Stream;
 use crate::work::zipf::ZipfLoad;
-use crate::work::{Question, Scale};
+use crate::work::{Question, RunSize, Scale};
 
 /// Marks the end of a phase. Valgrind dumps and resets its counts on entry.
 #[inline(never)]
@@ -33,7 +33,7 @@ pub(crate) fn run(
     implementations: &[Implementation],
     loads: &[String],
     seed: u64,
-    smoke: bool,
+    size: RunSize,
 ) -> anyhow::Result<Samples> {
     let version = Command::new("valgrind")
         .arg("--version")
@@ -48,7 +48,7 @@ pub(crate) fn run(
     for load in loads {
         for which in implementations {
             eprintln!("instructions, {load}: {}", which.name());
-            for (figure, count) in count(*which, load, seed, smoke)? {
+            for (figure, count) in count(*which, load, seed, size)? {
                 samples.add(&figure, *which, count, 0.0);
             }
         }
@@ -70,7 +70,7 @@ fn count(
     which: Implementation,
     load: &str,
     seed: u64,
-    smoke: bool,
+    size: RunSize,
 ) -> anyhow::Result<Vec<(String, f64)>> {
     let name = format!(
         "kvindex-callgrind-{}-{}-{load}",
@@ -88,7 +88,7 @@ fn count(
         .arg(std::env::current_exe()?)
         .args(["phases-of", which.name(), "--load", load]);
     child.args(["--seed", &seed.to_string()]);
-    if smoke {
+    if size == RunSize::Smoke {
         child.arg("--smoke");
     }
     let output = child.output().context("cannot start valgrind")?;

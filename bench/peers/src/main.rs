@@ -31,9 +31,9 @@ use indexes::Implementation;
 use runs::Run;
 use samples::Samples;
 use strum::VariantArray;
-use work::Scale;
 use work::long::LONG_SHAPES;
 use work::zipf::ZipfLoad;
+use work::{RunSize, Scale};
 
 #[global_allocator]
 static ALLOCATOR: allocator::Counting = allocator::Counting;
@@ -57,7 +57,7 @@ fn run_command(results: &mut Results, cli: Cli) -> anyhow::Result<()> {
         }
         Some(Task::Report(args)) => full_report(results, &args),
         Some(Task::Instructions(args)) => count_instructions(results, &args),
-        Some(Task::Fleets) => fleets::run(results, false),
+        Some(Task::Fleets) => fleets::run(results, RunSize::Full),
         Some(Task::Probes) => probes_only(results),
         Some(Task::Service(args)) => service::run(results, &args),
         Some(Task::DynamoServer { threads }) => service::dynamo(threads),
@@ -87,7 +87,7 @@ fn measure(
     results: &mut Results,
     run: &mut Run,
     parts: &[Part],
-    smoke: bool,
+    size: RunSize,
 ) -> anyhow::Result<()> {
     let probes = runs::probes::run(run)?;
     let load = ZipfLoad::new(&run.scale);
@@ -108,7 +108,7 @@ fn measure(
         runs::trace::run(run, &file)?;
     }
     if parts.contains(&Part::Memory) {
-        runs::memory::run(run, smoke)?;
+        runs::memory::run(run, size)?;
     }
     for which in run.implementations.clone() {
         let wrong = probes
@@ -143,7 +143,7 @@ fn full_report(results: &mut Results, args: &ReportArgs) -> anyhow::Result<()> {
     let patience = Duration::from_millis(args.wait_ms);
     let mut run = new_run(Scale::full(args.seed), args.rounds, patience, &args.only);
     run.trace.clone_from(&args.trace);
-    measure(results, &mut run, &args.parts, false)?;
+    measure(results, &mut run, &args.parts, RunSize::Full)?;
     results
         .conditions
         .set("rounds", run.rounds)
@@ -169,12 +169,12 @@ fn smoke(results: &mut Results) -> anyhow::Result<()> {
         Duration::ZERO,
         Implementation::VARIANTS,
     );
-    measure(results, &mut run, Part::VARIANTS, true)?;
+    measure(results, &mut run, Part::VARIANTS, RunSize::Smoke)?;
     let first_ratio = figures::all()[0]
         .outcome(&run.samples)
         .and_then(|outcome| outcome.ratio);
     anyhow::ensure!(first_ratio.is_some(), "the report is incomplete");
-    fleets::run(results, true)
+    fleets::run(results, RunSize::Smoke)
 }
 
 fn probes_only(results: &mut Results) -> anyhow::Result<()> {
@@ -189,7 +189,12 @@ fn probes_only(results: &mut Results) -> anyhow::Result<()> {
 }
 
 fn count_instructions(results: &mut Results, args: &InstructionArgs) -> anyhow::Result<()> {
-    let samples = instructions::run(&args.only, &args.loads, args.seed, args.smoke)?;
+    let size = if args.smoke {
+        RunSize::Smoke
+    } else {
+        RunSize::Full
+    };
+    let samples = instructions::run(&args.only, &args.loads, args.seed, size)?;
     let scale = if args.smoke {
         Scale::smoke(args.seed)
     } else {

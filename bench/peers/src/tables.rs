@@ -3,7 +3,7 @@
 use kvindex_bench_output::Results;
 use strum::VariantArray;
 
-use crate::answers::Answers;
+use crate::answers::{Answers, LoadAnswers};
 use crate::figures::{Bar, Figure};
 use crate::indexes::Implementation;
 use crate::runs::probes::Probe;
@@ -95,7 +95,12 @@ pub(crate) fn spreads(results: &mut Results, figures: &[Figure], samples: &Sampl
 }
 
 pub(crate) fn answers(results: &mut Results, answers: &Answers) {
-    for (load, which, counts) in answers.iter() {
+    for LoadAnswers {
+        load,
+        which,
+        counts,
+    } in answers.iter()
+    {
         results
             .row("answers")
             .set("load", load)

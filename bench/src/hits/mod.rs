@@ -203,7 +203,8 @@ impl HitObserver {
             .iter()
             .flat_map(|feed| &feed.nodes)
             .map(|node| node.hits.timeline(RETENTION_MS, 0));
-        let [single, mut cluster] = [(); 2].map(|()| nodes.next().unwrap_or_default());
+        let single = nodes.next().unwrap_or_default();
+        let mut cluster = nodes.next().unwrap_or_default();
         nodes.for_each(|node| cluster.add_node(node));
         [single.total(), cluster.total()]
     }

@@ -119,11 +119,8 @@ impl QuerySetup {
         let mut follower = QueryServiceClient::new(self.cluster.channel(self.follower)?);
         let mut found = 0;
         for question in &self.queries {
-            let [one, other] = [
-                alone.r#match(question.clone()).await?.into_inner(),
-                follower.r#match(question.clone()).await?.into_inner(),
-            ]
-            .map(matched);
+            let one = matched(alone.r#match(question.clone()).await?.into_inner());
+            let other = matched(follower.r#match(question.clone()).await?.into_inner());
             ensure!(
                 one == other,
                 "answers differ: follower {other:?}, single node {one:?}"

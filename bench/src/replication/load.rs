@@ -114,9 +114,16 @@ pub(super) fn model(fleet: usize) -> String {
     format!("bench-{fleet}")
 }
 
+/// Whether all engines give a block the same hash.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum EngineHashes {
+    Equal,
+    Different,
+}
+
 /// Returns prefills with at least `entries` (block, holder) entries: conversations with shared system prompts, each
-/// held by two engines. With `alike`, all engines use the same hashes.
-pub(super) fn prefills(case: &RecordedCase, entries: usize, alike: bool) -> EventLoad {
+/// held by two engines.
+pub(super) fn prefills(case: &RecordedCase, entries: usize, hashes: EngineHashes) -> EventLoad {
     let mut recording = Recording {
         header: case.recording.header.clone(),
         records: Vec::new(),
@@ -140,7 +147,7 @@ pub(super) fn prefills(case: &RecordedCase, entries: usize, alike: bool) -> Even
     let mut load = Prefills {
         records: Vec::new(),
         next: vec![0; ENGINES as usize],
-        alike,
+        hashes,
     };
     let mut held = BTreeSet::new();
     let mut stored = 0;
@@ -156,7 +163,7 @@ pub(super) fn prefills(case: &RecordedCase, entries: usize, alike: bool) -> Even
                 SYSTEM
             };
             let to = length.min(from + (entries - stored) as u64);
-            load.prefill(engine, (prompt, conversation), from..to);
+            load.prefill(engine, prompt, conversation, from..to);
             stored += to.saturating_sub(from) as usize;
         }
         conversation += 1;
@@ -173,14 +180,15 @@ struct Prefills {
     records: Vec<Record>,
     /// Number of the next batch of each engine.
     next: Vec<u64>,
-    alike: bool,
+    hashes: EngineHashes,
 }
 
 impl Prefills {
     fn prefill(
         &mut self,
         engine: u32,
-        (prompt, conversation): (u64, u64),
+        prompt: u64,
+        conversation: u64,
         range: std::ops::Range<u64>,
     ) {
         // A block's hash depends on the whole prompt up to it.
@@ -191,7 +199,10 @@ impl Prefills {
                 (1 << 63) | conversation << 16 | at
             }
         };
-        let salt = if self.alike { 0 } else { u64::from(engine) + 1 };
+        let salt = match self.hashes {
+            EngineHashes::Equal => 0,
+            EngineHashes::Different => u64::from(engine) + 1,
+        };
         let name = |at: u64| splitmix64(splitmix64(seed(at)) ^ salt);
         let range: Vec<u64> = range.collect();
         for step in range.chunks(STEP) {

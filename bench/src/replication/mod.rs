@@ -20,7 +20,7 @@ use kvindex_faults::cluster::Options;
 use kvindex_faults::network::Network;
 
 use intake::Topology;
-use load::RecordedCase;
+use load::{EngineHashes, RecordedCase};
 
 /// Number of nodes of every cluster.
 const NODES: usize = 3;
@@ -207,13 +207,13 @@ pub(crate) async fn run(
         tables::queries(results, &answers::rounds(&bench).await?);
     }
     let names = if bench.scale.whole {
-        &[true, false][..]
+        &[EngineHashes::Equal, EngineHashes::Different][..]
     } else {
-        &[true]
+        &[EngineHashes::Equal]
     };
-    for alike in names.iter().filter(|_| wanted(Part::Return)) {
+    for hashes in names.iter().filter(|_| wanted(Part::Return)) {
         eprintln!("measuring restart and catch-up");
-        tables::rejoin(results, &returning::rounds(&bench, *alike).await?);
+        tables::rejoin(results, &returning::rounds(&bench, *hashes).await?);
     }
     Ok(())
 }

@@ -10,7 +10,7 @@ use kvindex_proto::v1::cluster_service_client::ClusterServiceClient;
 
 use super::engines::Engines;
 use super::intake::started;
-use super::load::prefills;
+use super::load::{EngineHashes, prefills};
 use super::{Bench, NODES, TIMEOUT};
 use crate::machine::bytes_in;
 
@@ -22,7 +22,7 @@ const KILLED: usize = NODES - 1;
 #[derive(Debug, Clone)]
 pub(super) struct RejoinResults {
     /// True if all engines use the same hashes.
-    pub(super) alike: bool,
+    pub(super) hashes: EngineHashes,
     pub(super) entries: u64,
     /// Total size of the killed node's snapshots in bytes.
     pub(super) snapshots: u64,
@@ -42,8 +42,15 @@ pub(super) struct Joined {
     pub(super) bytes: u64,
 }
 
+/// A cluster, and the engines whose entries it holds.
+struct FilledCluster {
+    cluster: Cluster,
+    engines: Engines,
+    entries: u64,
+}
+
 /// Starts a cluster with all entries, mostly in snapshots.
-async fn filled(bench: &Bench, alike: bool) -> anyhow::Result<(Cluster, Engines, u64)> {
+async fn filled(bench: &Bench, hashes: EngineHashes) -> anyhow::Result<FilledCluster> {
     // Take snapshots often, so that little of the log remains after the last one.
     let shards = bench.scale.shards.to_string();
     let options = bench.options(&[
@@ -52,9 +59,12 @@ async fn filled(bench: &Bench, alike: bool) -> anyhow::Result<(Cluster, Engines,
         "--cluster-shards",
         &shards,
     ]);
-    let name = if alike { "alike" } else { "private" };
+    let name = match hashes {
+        EngineHashes::Equal => "alike",
+        EngineHashes::Different => "private",
+    };
     let cluster = started(Cluster::start(options, name, NODES)?, NODES).await?;
-    let load = prefills(&bench.case, bench.scale.entries, alike);
+    let load = prefills(&bench.case, bench.scale.entries, hashes);
     let entries = load.blocks as u64;
     let engines = Engines::start(load, Pace::Rate(bench.scale.fill_batches), NODES)?;
     engines.register(cluster.channel(0)?).await?;
@@ -69,7 +79,11 @@ async fn filled(bench: &Bench, alike: bool) -> anyhow::Result<(Cluster, Engines,
     for number in cluster.all() {
         check_entries(&cluster, number, entries).await?;
     }
-    Ok((cluster, engines, entries))
+    Ok(FilledCluster {
+        cluster,
+        engines,
+        entries,
+    })
 }
 
 /// Waits until no node takes a snapshot any more. Returns their total size in bytes.
@@ -119,7 +133,8 @@ async fn restart(cluster: &mut Cluster, entries: u64) -> anyhow::Result<Duration
 /// Adds an empty node, waits until it has caught up, and removes it again.
 async fn join(
     bench: &Bench,
-    (cluster, engines): (&mut Cluster, &Engines),
+    cluster: &mut Cluster,
+    engines: &Engines,
     entries: u64,
 ) -> anyhow::Result<Joined> {
     let number = cluster.add_node()?;
@@ -171,8 +186,12 @@ async fn join(
 }
 
 /// Runs all rounds on one cluster.
-pub(super) async fn rounds(bench: &Bench, alike: bool) -> anyhow::Result<RejoinResults> {
-    let (mut cluster, engines, entries) = filled(bench, alike).await?;
+pub(super) async fn rounds(bench: &Bench, hashes: EngineHashes) -> anyhow::Result<RejoinResults> {
+    let FilledCluster {
+        mut cluster,
+        engines,
+        entries,
+    } = filled(bench, hashes).await?;
     let snapshots = settled_snapshots(&cluster).await?;
     let mut restarts = Vec::new();
     let mut joins = Vec::new();
@@ -180,10 +199,10 @@ pub(super) async fn rounds(bench: &Bench, alike: bool) -> anyhow::Result<RejoinR
         restarts.push(restart(&mut cluster, entries).await?);
     }
     for _ in 0..bench.scale.rounds {
-        joins.push(join(bench, (&mut cluster, &engines), entries).await?);
+        joins.push(join(bench, &mut cluster, &engines, entries).await?);
     }
     Ok(RejoinResults {
-        alike,
+        hashes,
         entries,
         snapshots,
         restarts,

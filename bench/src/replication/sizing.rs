@@ -13,7 +13,7 @@ use kvindex_proto::v1::query_service_client::QueryServiceClient;
 
 use super::engines::Engines;
 use super::intake::started;
-use super::load::{RecordedCase, prefills};
+use super::load::{EngineHashes, RecordedCase, prefills};
 use super::pushed_fleet::{MEDIA, PushedEngine};
 use super::{Bench, Scale};
 use crate::cpu::{Server, fill, queries, run_load};
@@ -46,8 +46,11 @@ pub(crate) async fn run(
         .conditions
         .set("entries", entries)
         .set("tokens", TOKENS);
-    for (name, alike) in [("equal", true), ("different", false)] {
-        round(results, &bench, (name, alike), entries, time).await?;
+    for (name, hashes) in [
+        ("equal", EngineHashes::Equal),
+        ("different", EngineHashes::Different),
+    ] {
+        round(results, &bench, name, hashes, entries, time).await?;
     }
     for (engines, tiers) in [64, 1000, 4000]
         .into_iter()
@@ -110,7 +113,8 @@ async fn fleet_round(
 async fn round(
     results: &mut Results,
     bench: &Bench,
-    (name, alike): (&str, bool),
+    name: &str,
+    hashes: EngineHashes,
     entries: usize,
     time: Duration,
 ) -> anyhow::Result<()> {
@@ -123,7 +127,7 @@ async fn round(
     fill(cluster.channel(0)?, &tokens).await?;
     let query = queries(&tokens).pop().context("no query")?.body();
 
-    let load = prefills(&bench.case, entries, alike);
+    let load = prefills(&bench.case, entries, hashes);
     let records = load.recording.records.len();
     let pace = Pace::Rate(records as f64 / 2.0 / time.as_secs_f64());
     let engines = Engines::start(load, pace, 1)?;

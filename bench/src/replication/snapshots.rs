@@ -158,14 +158,15 @@ pub(crate) async fn run(
         },
     ) in rows
     {
-        let [period, query, event] =
-            [period, query * 1000, event * 1000].map(|time| time.as_secs_f64());
+        let seconds = period.as_secs_f64();
+        let query_ms = (query * 1000).as_secs_f64();
+        let event_ms = (event * 1000).as_secs_f64();
         let row = results
             .row("waits")
             .set("during", name)
-            .set("seconds", period);
-        row.set("longest query, ms", query)
-            .set("longest event, ms", event);
+            .set("seconds", seconds);
+        row.set("longest query, ms", query_ms)
+            .set("longest event, ms", event_ms);
     }
     memory_and_restart(results, &mut cluster, &folder).await
 }

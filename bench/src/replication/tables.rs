@@ -6,6 +6,7 @@ use kvindex_bench_output::{Results, median};
 
 use super::answers::{Pair, QueryRound};
 use super::intake::{IngestRound, Topology};
+use super::load::EngineHashes;
 use super::returning::RejoinResults;
 use crate::machine::cores;
 use crate::stopwatch::micros;
@@ -120,7 +121,10 @@ pub(super) fn queries(results: &mut Results, rounds: &[QueryRound]) {
 }
 
 pub(super) fn rejoin(results: &mut Results, rejoin: &RejoinResults) {
-    let hashes = if rejoin.alike { "same" } else { "different" };
+    let hashes = match rejoin.hashes {
+        EngineHashes::Equal => "same",
+        EngineHashes::Different => "different",
+    };
     let entries = rejoin.entries as f64;
     let joins = || rejoin.joins.iter();
     let restarts = rejoin.restarts.iter().map(Duration::as_secs_f64);

@@ -23,29 +23,35 @@ pub(crate) const MODEL: &str = "bench";
 /// Shards of a node.
 pub(crate) const NODE_SHARDS: u16 = 8;
 
+/// Whether all engines give a block the same hash.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum EngineHashes {
+    Equal,
+    Different,
+}
+
 /// The index, and each worker's stream with its next batch number.
 pub(crate) struct Kvindex {
     index: kvindex_core::KvIndex,
     streams: Mutex<Vec<(StreamId, u64)>>,
-    /// True if each engine uses its own block hashes.
-    private: bool,
+    hashes: EngineHashes,
     /// Number of workers that a query describes.
     top_k: usize,
 }
 
 impl Kvindex {
-    pub(crate) fn new(shards: u16, private: bool, top_k: usize) -> Self {
+    pub(crate) fn new(shards: u16, hashes: EngineHashes, top_k: usize) -> Self {
         let index = kvindex_core::KvIndex::with_shards(shards, IndexLimits::default());
         Self {
             index,
             streams: Mutex::default(),
-            private,
+            hashes,
             top_k,
         }
     }
 
     fn engine_hash(&self, worker: u32, hash: u64) -> u64 {
-        if self.private {
+        if self.hashes == EngineHashes::Different {
             mix(hash ^ mix(u64::from(worker) + 1))
         } else {
             hash

@@ -144,18 +144,24 @@ impl<I: KvIndex + Sync> Shared<I> {
 pub(crate) fn visit(which: Implementation, visitor: &mut impl Visitor) -> anyhow::Result<()> {
     use Implementation as Is;
     match which {
-        Is::Kvindex => visitor.visit(which, &|| kvindex::Kvindex::new(1, false, 0), Shared::new()),
-        Is::KvindexPrivate => {
-            visitor.visit(which, &|| kvindex::Kvindex::new(1, true, 0), Shared::new())
-        }
+        Is::Kvindex => visitor.visit(
+            which,
+            &|| kvindex::Kvindex::new(1, kvindex::EngineHashes::Equal, 0),
+            Shared::new(),
+        ),
+        Is::KvindexPrivate => visitor.visit(
+            which,
+            &|| kvindex::Kvindex::new(1, kvindex::EngineHashes::Different, 0),
+            Shared::new(),
+        ),
         Is::Sharded => visitor.visit(
             which,
-            &|| kvindex::Kvindex::new(kvindex::NODE_SHARDS, false, 0),
+            &|| kvindex::Kvindex::new(kvindex::NODE_SHARDS, kvindex::EngineHashes::Equal, 0),
             Shared::new(),
         ),
         Is::Described => visitor.visit(
             which,
-            &|| kvindex::Kvindex::new(kvindex::NODE_SHARDS, false, 16),
+            &|| kvindex::Kvindex::new(kvindex::NODE_SHARDS, kvindex::EngineHashes::Equal, 16),
             Shared::new(),
         ),
         Is::Crtc => visitor.visit(which, &dynamo::compressed, Shared::new()),

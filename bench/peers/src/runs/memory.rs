@@ -10,16 +10,16 @@ use crate::allocator::{live, start_counting, trim};
 use crate::indexes::{Implementation, KvIndex, Shared, Visitor, visit};
 use crate::machine::resident;
 use crate::timing::apply_in_chunks;
-use crate::work::Scale;
 use crate::work::long::{LONG_SHAPES, LongLoad};
 use crate::work::stream::Stream;
 use crate::work::zipf::ZipfLoad;
+use crate::work::{RunSize, Scale};
 
 /// Loads whose memory is measured.
 pub(crate) const LOADS: [&str; 5] = ["zipf", "full64", "full1000", "stagger64", "stagger1000"];
 
 /// Measures all implementations in child processes.
-pub(crate) fn run(run: &mut Run, smoke: bool) -> anyhow::Result<()> {
+pub(crate) fn run(run: &mut Run, size: RunSize) -> anyhow::Result<()> {
     for load in LOADS {
         for which in run.implementations.clone() {
             eprintln!("memory, {load}: {}", which.name());
@@ -27,7 +27,7 @@ pub(crate) fn run(run: &mut Run, smoke: bool) -> anyhow::Result<()> {
             let mut child = Command::new(own);
             child.args(["memory-of", which.name(), "--load", load]);
             child.args(["--seed", &run.scale.seed.to_string()]);
-            if smoke {
+            if size == RunSize::Smoke {
                 child.arg("--smoke");
             }
             let output = child

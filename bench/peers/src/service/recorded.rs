@@ -134,8 +134,8 @@ pub(super) fn compare(pair: &mut Pair, folder: &Path, case: &str) -> anyhow::Res
         let checkpoint = checkpoint?;
         publisher.play_until(checkpoint.pos)?;
         let questions = questions(&pools, &checkpoint);
-        for (question, answers) in questions.iter().zip(settled(pair, &questions)?) {
-            compared.add(&checkpoint, question, &answers);
+        for (question, [ours, theirs]) in questions.iter().zip(settled(pair, &questions)?) {
+            compared.add(&checkpoint, question, &ours, &theirs);
         }
     }
     let instances = pools.iter().flat_map(|pool| {
@@ -255,7 +255,8 @@ impl Compared {
         &mut self,
         checkpoint: &Checkpoint,
         question: &Question<'_>,
-        [ours, theirs]: &[Answer; 2],
+        ours: &Answer,
+        theirs: &Answer,
     ) {
         let query = question.query;
         self.questions += 1;

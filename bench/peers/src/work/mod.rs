@@ -18,6 +18,13 @@ pub(crate) struct Question {
     pub(crate) right: Vec<Credit>,
 }
 
+/// Whether a run measures, or only checks that the benchmarks work.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum RunSize {
+    Full,
+    Smoke,
+}
+
 /// Size of the loads.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Scale {
