@@ -330,3 +330,37 @@ async fn second_name_matches_unless_it_is_a_model_itself() {
     server.push("b", 0, vec![stored(1)]).await;
     assert_eq!(blocks(&server.find(by_second_name).await), [("b", 1)]);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn old_sglang_is_refused_or_reported_with_the_oldest_supported_version() {
+    let names_both_versions = |text: &str| {
+        text.contains("SGLang 0.5.5 is not supported") && text.contains("0.5.6 or later")
+    };
+    let engine = start_engine();
+    engine.answer(
+        "/get_server_info",
+        Json(json!({"version": "0.5.5", "page_size": 16})),
+    );
+    let mut server = TestNode::start().await;
+    let written = v1::RegisterRequest {
+        engine: v1::EngineKind::Sglang.into(),
+        engine_version: Some("0.5.5".into()),
+        ..worker("a")
+    };
+    for request in [written, by_address(&engine)] {
+        let refusal = server.ingest.register(request).await.unwrap_err();
+        assert!(names_both_versions(refusal.message()), "{refusal}");
+    }
+    assert_eq!(summary(&server.running), "");
+
+    // With an id and a model, the engine is asked only after the registration.
+    let without_version = v1::RegisterRequest {
+        engine: v1::EngineKind::Sglang.into(),
+        address: Some(engine.address().to_string()),
+        ..worker("a")
+    };
+    server.register_as(without_version).await;
+    wait_for_report(&server, "a", |report| report.description.is_some()).await;
+    let problems = format!("{:?}", listed(&mut server).await.problems);
+    assert!(names_both_versions(&problems), "{problems}");
+}
