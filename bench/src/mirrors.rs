@@ -51,7 +51,7 @@ pub(crate) fn run(results: &mut Results, rounds: usize) -> anyhow::Result<()> {
         };
         profile.block_hashes(&prompt, BLOCK_SIZE)?;
         let cost = nanos(rounds, &mut || {
-            drop(black_box(profile.block_hashes(&prompt, BLOCK_SIZE)))
+            drop(black_box(profile.block_hashes(&prompt, BLOCK_SIZE)));
         });
         add(algorithm, cost);
     }

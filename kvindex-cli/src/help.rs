@@ -325,7 +325,7 @@ mod tests {
                             if !is_block
                                 && ![InvalidSubcommand, UnknownArgument].contains(&kind) => {}
                         Some(kind) => {
-                            wrong.push(format!("{}: {}: {kind}", file.display(), words.join(" ")))
+                            wrong.push(format!("{}: {}: {kind}", file.display(), words.join(" ")));
                         }
                     }
                 }

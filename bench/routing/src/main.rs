@@ -89,7 +89,7 @@ impl Cell<'_> {
                 low = load;
                 rate = figures.rate;
             } else {
-                high = load
+                high = load;
             }
         }
         (low, rate)

@@ -249,7 +249,7 @@ fn stored(names: &[u64], parent: Option<u64>, tokens: &[u32]) -> Vec<u8> {
         match parent {
             Some(parent) => write_uint(&mut out, parent).map(drop)?,
             None => {
-                write_nil(&mut out).map_err(rmp::encode::ValueWriteError::InvalidMarkerWrite)?
+                write_nil(&mut out).map_err(rmp::encode::ValueWriteError::InvalidMarkerWrite)?;
             }
         }
         write_array_len(&mut out, tokens.len() as u32)?;

@@ -71,7 +71,7 @@ impl Renderer {
                 .await
             {
                 Err(PromptError::NoRenderRoute) => {
-                    self.missing_routes.insert(route, Instant::now())
+                    self.missing_routes.insert(route, Instant::now());
                 }
                 // A proxy may allow only the routes that it knows.
                 Err(PromptError::Rejected(403 | 404)) if has_tokenize => {}

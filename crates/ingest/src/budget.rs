@@ -207,7 +207,7 @@ impl Drop for BudgetShare {
     fn drop(&mut self) {
         self.record(0, 0);
         self.budget.change_streams(|backlogs| {
-            backlogs.retain(|backlog| !Arc::ptr_eq(backlog, &self.backlog))
+            backlogs.retain(|backlog| !Arc::ptr_eq(backlog, &self.backlog));
         });
     }
 }

@@ -341,7 +341,7 @@ fn missing_ports_and_unknown_roles_are_noted() {
         drop(
             pod.labels
                 .insert("openfuyao.com/pdRole".into(), "router".into()),
-        )
+        );
     });
     assert_eq!((report.is_engine(), report.role.as_str()), (true, "router"));
     assert!(report.notes[0].contains("unknown role"), "{report:?}");
@@ -385,7 +385,7 @@ fn preferred_ip_family_is_used_if_available() {
     );
     assert!(report.notes[0].contains("ip_family"), "{report:?}");
     let report = verdict(|pod, _| {
-        pod.addresses = vec!["fe80::1".parse().unwrap(), "10.0.0.2".parse().unwrap()]
+        pod.addresses = vec!["fe80::1".parse().unwrap(), "10.0.0.2".parse().unwrap()];
     });
     assert_eq!(
         report.streams,

@@ -190,7 +190,7 @@ impl Fleet {
             requests * waiting as f64 / all.max(1) as f64 * self.mean_tokens.unwrap_or(0.0);
         ranks.iter().for_each(|rank| {
             self.engine_mut(*rank)
-                .set_other_clients(now, requests, backlog)
+                .set_other_clients(now, requests, backlog);
         });
     }
 

@@ -46,9 +46,9 @@ impl Prefix {
             while common < end {
                 let middle = common.midpoint(end);
                 if is_equal(middle) {
-                    common = middle + 1
+                    common = middle + 1;
                 } else {
-                    end = middle
+                    end = middle;
                 }
             }
         }

@@ -142,7 +142,7 @@ impl Scheduler {
             Policy::Random => keep_random(id, &mut candidates),
             Policy::LengthBuckets => {
                 self.buckets
-                    .keep_group(&self.fleet, request.tokens, &mut candidates)
+                    .keep_group(&self.fleet, request.tokens, &mut candidates);
             }
         }
         if self.queue.len() >= MAX_HELD {

@@ -115,7 +115,7 @@ async fn cluster(client: &Client, server: &ServerArgs, findings: &mut Vec<Findin
             findings.push(Finding::failed("cluster", what, FORM_CLUSTER));
         }
         Ok(status) if status.warning.is_empty() => {
-            findings.push(Finding::ok("cluster", "all nodes respond"))
+            findings.push(Finding::ok("cluster", "all nodes respond"));
         }
         Ok(status) => {
             let finding = if crate::cluster::lacks_quorum(&status) {

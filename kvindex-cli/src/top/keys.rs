@@ -80,7 +80,7 @@ fn edit_filter(code: KeyCode, view: &mut View) {
         }
         // Names of workers, models and tenants are not longer.
         KeyCode::Char(c) if view.filter.len() < kvindex_core::limits::MAX_NAME_BYTES => {
-            view.filter.push(c)
+            view.filter.push(c);
         }
         _ => {}
     }

@@ -28,7 +28,7 @@ impl MetricsPage {
                 }
                 "kvindex_index_bytes" => page.bytes = sample.value(),
                 "kvindex_index_max_bytes" => {
-                    page.max_bytes = sample.value().filter(|bytes| *bytes > 0.0)
+                    page.max_bytes = sample.value().filter(|bytes| *bytes > 0.0);
                 }
                 "process_cpu_seconds_total" | "kvindex_process_cpu_seconds_total" => {
                     page.cpu_seconds = sample.value();

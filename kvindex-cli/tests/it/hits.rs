@@ -109,7 +109,7 @@ async fn run_fleet(client: &Client, fault: &str) -> (u64, u64) {
             .collect();
         match fault {
             "changing header" => {
-                drop(tokens.splice(40..40, text(100 + request, 2 + request % 3 * 2)))
+                drop(tokens.splice(40..40, text(100 + request, 2 + request % 3 * 2)));
             }
             "short prompts" if request > 0 => tokens.truncate(12),
             _ => {}

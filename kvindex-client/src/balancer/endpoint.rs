@@ -157,7 +157,7 @@ impl Endpoint {
         state.counts.count(verdict.outcome, took);
         match verdict.outcome {
             Outcome::Cancelled if timing == Timing::Measured => {
-                state.mean.observe_at_least(took, now)
+                state.mean.observe_at_least(took, now);
             }
             Outcome::Cancelled => {}
             Outcome::TimedOut | Outcome::Unavailable => {

@@ -144,7 +144,7 @@ pub(crate) async fn guarded(folder: &TempDir, more: &str) -> TestNode {
     );
     let file = write(folder, "access.toml", &entry);
     TestNode::with(kvindex_testkit_node::config(|config| {
-        config.access.file = Some(file)
+        config.access.file = Some(file);
     }))
     .await
 }

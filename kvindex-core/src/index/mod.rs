@@ -126,7 +126,7 @@ impl Index {
     pub(crate) fn free_namespaces(&mut self) {
         let on_freed = |freed: &Namespace| {
             self.journal
-                .record_freed_scheme(freed.block_size, freed.scheme)
+                .record_freed_scheme(freed.block_size, freed.scheme);
         };
         self.blocks.namespaces_mut().free_unused(on_freed);
     }

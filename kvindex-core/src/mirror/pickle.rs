@@ -75,7 +75,7 @@ impl<'v> Pickler<'_, 'v> {
             Value::Bytes(bytes) => self.bytes(bytes),
             Value::Tuple(items) => {
                 self.tuple(items.len(), |writer| {
-                    items.iter().for_each(|item| writer.save(item))
+                    items.iter().for_each(|item| writer.save(item));
                 });
             }
             Value::Tokens(tokens) => self.tuple(tokens.len(), |writer| {

@@ -99,7 +99,7 @@ pub(super) fn longer_match_elsewhere(
             });
             let mut longest = 0;
             tree.lengths(&path, &mut candidates.collect(), |blocks, _| {
-                longest = blocks
+                longest = blocks;
             });
             if longest * hashing.block_size as usize > tokens {
                 *found = Some(difference(namespace, *hashing));

@@ -143,7 +143,7 @@ impl Measured {
                 let tiers = stream_number.owner_on(tier_number).word();
                 match self.lengths.last_mut() {
                     Some(faster) if tier_number > 0 && faster.blocks == blocks => {
-                        faster.tiers.bits |= tiers.bits
+                        faster.tiers.bits |= tiers.bits;
                     }
                     _ => self.lengths.push(Length {
                         tiers,

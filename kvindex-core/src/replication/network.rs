@@ -250,7 +250,7 @@ impl RaftNetworkV2<Raft> for PeerLink {
             .await?;
         match &answer {
             AppendEntriesResponse::Success => {
-                self.network.acked_entries.record(self.target, &vote, end)
+                self.network.acked_entries.record(self.target, &vote, end);
             }
             AppendEntriesResponse::PartialSuccess(at) => {
                 self.network.acked_entries.record(self.target, &vote, *at);

@@ -103,7 +103,7 @@ fn find_parents(tree: &PrefixTree, runs: &[NumberedRun<'_>]) -> Vec<Option<RunPr
                     offset: 0,
                 },
                 run,
-            )
+            );
         });
         for (number, namespace, hash) in wanted {
             parents[number as usize] = search.position(namespace, hash).map(|at| {

@@ -420,7 +420,7 @@ impl PrefixTree {
                     offset: 1,
                 },
                 run,
-            )
+            );
         });
         search
     }

@@ -137,9 +137,9 @@ impl Run {
         while low < high {
             let middle = (low + high) / 2;
             if blocks[middle] == hashes[middle] {
-                low = middle + 1
+                low = middle + 1;
             } else {
-                high = middle
+                high = middle;
             }
         }
         low

@@ -72,7 +72,7 @@ impl Sizes {
                 size.runs as isize,
                 size.blocks as isize,
                 size.bytes as isize,
-            )
+            );
         });
         all
     }

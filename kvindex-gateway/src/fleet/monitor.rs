@@ -136,10 +136,10 @@ impl Fleet {
                 self.ejections.get_or_create(&[("reason", name)]).inc();
             }
             Condition::Asleep => {
-                tracing::info!(endpoint, worker, "engine sleeps; it gets no requests")
+                tracing::info!(endpoint, worker, "engine sleeps; it gets no requests");
             }
             Condition::OnTrial => {
-                tracing::info!(endpoint, worker, "engine answered a probe; it is on trial")
+                tracing::info!(endpoint, worker, "engine answered a probe; it is on trial");
             }
             Condition::Ready => tracing::info!(endpoint, worker, "engine is back"),
         }

@@ -197,7 +197,7 @@ impl Rendering {
         };
         if let Some(hashing) = job.hashing {
             large_work::run(ids.len(), || {
-                self.memory.remember(job.scope, &job.request, &ids, hashing)
+                self.memory.remember(job.scope, &job.request, &ids, hashing);
             })
             .await;
         }

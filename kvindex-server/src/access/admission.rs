@@ -199,7 +199,7 @@ impl Drop for QuerySlot<'_> {
     fn drop(&mut self) {
         let now = Instant::now();
         self.queues.lock().change(&self.account, |queue| {
-            queue.finish(now, now - self.since, self.units)
+            queue.finish(now, now - self.since, self.units);
         });
     }
 }

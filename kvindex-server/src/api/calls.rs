@@ -427,7 +427,7 @@ impl Api {
                 // A port or path of this machine. Binding it would reveal whether it is in use, or take it from another
                 // worker.
                 None => {
-                    caller.require_global(Right::Admin, "an endpoint on the node's own machine")?
+                    caller.require_global(Right::Admin, "an endpoint on the node's own machine")?;
                 }
             }
         }

@@ -169,7 +169,7 @@ impl Connector {
             _ if is_repeated => {}
             None => tracing::info!(peer = %self.address, "peer link up"),
             Some((_, reason)) => {
-                tracing::info!(peer = %self.address, reason, "peer cannot be reached")
+                tracing::info!(peer = %self.address, reason, "peer cannot be reached");
             }
         }
         *last = Some(Attempt {

@@ -224,7 +224,7 @@ impl Proposer {
             match result.try_recv() {
                 Ok(()) => return Ok(()),
                 Err(oneshot::error::TryRecvError::Empty) => {
-                    self.propose_waiting(shard, queue).await
+                    self.propose_waiting(shard, queue).await;
                 }
                 Err(oneshot::error::TryRecvError::Closed) => {
                     self.assignment.fell_back(stream.clone());

@@ -67,7 +67,7 @@ pub(crate) async fn call_scheduler(
             match Box::pin(forward(cluster, node, key, call.clone(), wait_limit)).await {
                 Ok(reply) => return (reply, Some(node)),
                 Err(error) => {
-                    tracing::debug!(%node, error, "scheduler not reached; scheduling on this node")
+                    tracing::debug!(%node, error, "scheduler not reached; scheduling on this node");
                 }
             }
         }

@@ -65,7 +65,7 @@ impl Engines {
                 match watcher.changed().await {
                     Ok(credentials) => engines.credentials.store(Arc::new(credentials)),
                     Err(error) => {
-                        tracing::warn!(%error, "engine key not reloaded; keeping the previous one")
+                        tracing::warn!(%error, "engine key not reloaded; keeping the previous one");
                     }
                 }
             }

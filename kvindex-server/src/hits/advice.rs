@@ -104,7 +104,7 @@ pub fn findings(counts: &HitCounts) -> Vec<HitFinding> {
             is_alarm: false,
             message,
             remedy,
-        })
+        });
     };
     let has_samples = counts.samples >= MIN_SAMPLES;
     let of_prompts = |prompts| {
@@ -289,7 +289,7 @@ fn alarms(counts: &HitCounts) -> Vec<HitFinding> {
             is_alarm: true,
             message,
             remedy,
-        })
+        });
     };
     let evidence = |failed: &FailedChecks, min_share: f64| {
         let mut workers: Vec<&str> = failed

@@ -153,9 +153,9 @@ async fn nightly_slow_watcher_gets_drop_counts_and_blocks_no_writes() {
     while received + dropped < 4000 {
         let event = next(&mut changes).await;
         if event.kind() == v1::ChangeKind::Dropped {
-            dropped += event.count
+            dropped += event.count;
         } else {
-            received += 1
+            received += 1;
         }
     }
     assert!(dropped > 0, "the test must cause dropped events");

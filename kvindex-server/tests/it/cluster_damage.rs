@@ -72,7 +72,7 @@ async fn a_damaged_log_is_put_aside() {
 async fn a_damaged_snapshot_is_put_aside() {
     let mut rig = cluster_of_one();
     restart_after(&mut rig, |data| {
-        flip(&data.join("snapshots/shard-1.snapshot"))
+        flip(&data.join("snapshots/shard-1.snapshot"));
     })
     .await;
 }

@@ -22,9 +22,9 @@ fn copy(from: &Path, to: &Path) {
         let from = entry.path();
         let to = to.join(entry.file_name());
         if from.is_dir() {
-            copy(&from, &to)
+            copy(&from, &to);
         } else {
-            fs::copy(&from, &to).map(|_| ()).unwrap()
+            fs::copy(&from, &to).map(|_| ()).unwrap();
         }
     }
 }

@@ -257,7 +257,7 @@ impl CommandSink for ObservedSink {
             let acknowledge = || {
                 acknowledged
                     .iter()
-                    .for_each(|command| world.checker.acknowledged(command))
+                    .for_each(|command| world.checker.acknowledged(command));
             };
             if world.mutation == Mutation::AnswerEarly {
                 acknowledge();

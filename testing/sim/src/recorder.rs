@@ -186,7 +186,7 @@ impl StateMachine for RecordedMachine {
         let checker = &self.recorder.checker;
         self.recorder
             .with_replica(&self.machine, shard, progress, |replica| {
-                checker.exported(replica)
+                checker.exported(replica);
             });
         self.machine.export(shard, after, max_entries)
     }
@@ -222,7 +222,7 @@ impl StateMachine for RecordedMachine {
         let checker = &self.recorder.checker;
         self.recorder
             .with_replica(&self.machine, shard, progress, |replica| {
-                checker.installed(replica, at)
+                checker.installed(replica, at);
             });
     }
 }

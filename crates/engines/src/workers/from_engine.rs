@@ -105,7 +105,7 @@ impl WorkerDefinition {
         for field in &self.from_engine {
             match field {
                 EngineField::Model => {
-                    spec.model = told.models.first_name().unwrap_or_default().into()
+                    spec.model = told.models.first_name().unwrap_or_default().into();
                 }
                 EngineField::Engine => spec.engine = told.kind.unwrap_or_default(),
                 EngineField::EngineVersion => spec.engine_version.clone_from(&told.version),

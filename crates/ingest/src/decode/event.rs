@@ -186,7 +186,7 @@ impl EventFields {
             "block_hashes" => self.block_hashes = Some(hash_list(reader, "block_hashes")?),
             "seq_hashes" => self.seq_hashes = Some(hash_list(reader, "seq_hashes")?),
             "parent_block_hash" => {
-                self.parent = optional_hash(reader, "parent_block_hash")?.or(self.parent)
+                self.parent = optional_hash(reader, "parent_block_hash")?.or(self.parent);
             }
             "parent_hash" => self.parent = self.parent.or(optional_hash(reader, "parent_hash")?),
             "token_ids" => self.read_tokens(reader)?,

@@ -108,7 +108,7 @@ impl ReconnectTracker {
             }
             SocketEvent::HANDSHAKE_SUCCEEDED => self.state = LinkState::Publishing(now_ms),
             SocketEvent::HANDSHAKE_FAILED_AUTH => {
-                self.handshake_failure = Some(LinkFailure::Authentication)
+                self.handshake_failure = Some(LinkFailure::Authentication);
             }
             SocketEvent::HANDSHAKE_FAILED_PROTOCOL if value == MECHANISM_MISMATCH => {
                 self.handshake_failure = Some(LinkFailure::Authentication);

@@ -177,7 +177,7 @@ impl<'a> Scanner<'a> {
                 '"' => is_quoted = !is_quoted,
                 '\'' if !is_quoted => text.push_str(self.take_until('\'')),
                 '\\' if is_quoted && !self.rest.starts_with(['"', '\\', '$', '`', '\n']) => {
-                    text.push(next)
+                    text.push(next);
                 }
                 '\\' => text.extend(self.advance().filter(|escaped| *escaped != '\n')),
                 '`' => {

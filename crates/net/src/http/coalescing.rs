@@ -101,7 +101,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Flusher<S> {
             match inner.poll_send(cx) {
                 // The connection gets the error when it is polled again.
                 Poll::Ready(Err(error)) if inner.error.is_none() => {
-                    inner.error = Some(error.kind())
+                    inner.error = Some(error.kind());
                 }
                 _ => return Poll::Pending,
             }

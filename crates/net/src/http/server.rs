@@ -239,7 +239,7 @@ impl<H: RequestHandler> ClientConnection<H> {
         match self.remote {
             Remote::Client => tracing::debug!(from = %self.from, reason, "refused connection"),
             Remote::Peer => {
-                tracing::info!(from = %self.from, reason, "refused connection to the peer port")
+                tracing::info!(from = %self.from, reason, "refused connection to the peer port");
             }
         }
     }

@@ -140,7 +140,7 @@ impl Cursor<'_> {
                 return true;
             }
             Command::Register(spec, registration) => {
-                streams::register(applier, spec, *registration)
+                streams::register(applier, spec, *registration);
             }
             Command::Unregister { worker } => streams::unregister(applier, worker),
             Command::NewGeneration {

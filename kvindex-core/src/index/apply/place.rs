@@ -188,7 +188,7 @@ impl Applier<'_> {
                         owner: owner_number,
                         block,
                         at,
-                    })
+                    });
                 });
             }
         }

@@ -198,7 +198,7 @@ async fn shards_share_a_flush() {
             store
                 .write(append(shard), WriteMode::Flushed)
                 .await
-                .unwrap()
+                .unwrap();
         }
     });
     futures_util::future::join_all(shards).await;

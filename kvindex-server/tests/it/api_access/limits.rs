@@ -89,7 +89,7 @@ async fn rate_limit_counts_each_query_of_a_batch() {
         // The batches are large, so that the queries which a stall refills change no outcome.
         let limit = "queries_per_s = 1\nburst = 1000";
         let node = Guarded::with(&token("t", ALL, "*", limit), |config| {
-            config.limits.batch = 2000
+            config.limits.batch = 2000;
         })
         .await;
         let send = async |questions| node.call(way, "t", "match_batch", batch(questions)).await;
@@ -323,7 +323,7 @@ async fn size_limit_errors_name_the_field_and_limit() {
 #[tokio::test(flavor = "multi_thread")]
 async fn grpc_calls_accept_only_post() {
     let node = Guarded::with(&token("root", ALL, "*", ""), |config| {
-        config.dialects.served.sglang = true
+        config.dialects.served.sglang = true;
     })
     .await;
     for (method, path) in [

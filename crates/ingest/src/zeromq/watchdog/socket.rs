@@ -282,7 +282,7 @@ impl Meter {
             match event {
                 // A connecting socket has one connection at most, and does not report an end that kvindex requested.
                 SocketEvent::CONNECTED | SocketEvent::CONNECT_RETRIED => {
-                    self.end_connections(|_| true)
+                    self.end_connections(|_| true);
                 }
                 SocketEvent::DISCONNECTED => {
                     self.end_connections(|connection| connection.descriptor.number() == fd);
