@@ -8,7 +8,7 @@ use kvindex_testkit::wait;
 use kvindex_testkit_node::TestCluster;
 use std::sync::Arc;
 
-use crate::ingest_node::{Follower, checkpoints};
+use crate::ingest_node::{IngestNode, checkpoints};
 use crate::ingest_rig::recording;
 
 /// Registers every engine of a case as a worker without a replay socket.
@@ -44,9 +44,9 @@ async fn play(publisher: &Arc<Publisher>, until: usize) {
 }
 
 /// Waits until a node is connected to every engine.
-async fn wait_connected(rig: &TestCluster, follower: &Follower) {
-    let up = |engine| !follower.trust(engine).reason.contains("connected to");
-    rig.wait("connected", |_| (0..follower.streams.len()).all(up))
+async fn wait_connected(rig: &TestCluster, ingest_node: &IngestNode) {
+    let up = |engine| !ingest_node.trust(engine).reason.contains("connected to");
+    rig.wait("connected", |_| (0..ingest_node.streams.len()).all(up))
         .await;
 }
 
@@ -64,15 +64,15 @@ async fn stopping_a_leader_loses_no_batches() {
     let publisher = Arc::new(Publisher::start(recording("dup"), options).unwrap());
     register_all(&mut rig, &publisher).await;
     let header = publisher.recording().header.clone();
-    let followers: Vec<Follower> = (0..3)
-        .map(|slot| Follower::of(Arc::clone(rig.node(slot).running.node()), &header))
+    let ingest_nodes: Vec<IngestNode> = (0..3)
+        .map(|slot| IngestNode::of(Arc::clone(rig.node(slot).running.node()), &header))
         .collect();
-    for follower in &followers {
+    for ingest_node in &ingest_nodes {
         rig.wait("all registered", |_| {
-            follower.node.registered_workers().len() == follower.streams.len()
+            ingest_node.node.registered_workers().len() == ingest_node.streams.len()
         })
         .await;
-        wait_connected(&rig, follower).await;
+        wait_connected(&rig, ingest_node).await;
     }
     let engines = Arc::clone(&publisher);
     let listening = move || engines.wait_for_subscribers(wait::TIMEOUT);
@@ -83,7 +83,7 @@ async fn stopping_a_leader_loses_no_batches() {
     play(&publisher, half.pos).await;
 
     // Engines publish while the node that leads their streams stops.
-    let worker = &followers[0].streams[0].worker;
+    let worker = &ingest_nodes[0].streams[0].worker;
     let shard = rig
         .node(0)
         .running
@@ -95,11 +95,11 @@ async fn stopping_a_leader_loses_no_batches() {
     tokio::join!(play(&publisher, last.pos), rig.stop(leader));
     let left = rig.running_slots();
     for slot in &left {
-        let follower = &followers[*slot];
-        for engine in 0..follower.streams.len() {
+        let ingest_node = &ingest_nodes[*slot];
+        for engine in 0..ingest_node.streams.len() {
             let last = last.next_seq[engine].checked_sub(1);
             let there = |_: &TestCluster| {
-                let trust = follower.trust(engine);
+                let trust = ingest_node.trust(engine);
                 trust.applied.map(|seq| seq.0) == last && trust.state == TrustState::Live
             };
             rig.wait(
@@ -108,7 +108,7 @@ async fn stopping_a_leader_loses_no_batches() {
             )
             .await;
         }
-        let answers = follower.answers(last);
+        let answers = ingest_node.answers(last);
         let wrong: Vec<_> = answers
             .iter()
             .filter(|answer| answer.ours != answer.theirs)
@@ -130,7 +130,7 @@ async fn stopping_a_leader_loses_no_batches() {
     rig.start(leader).await;
     rig.wait_ready().await;
     rig.wait_equal().await;
-    let back = Follower::of(Arc::clone(rig.node(leader).running.node()), &header);
+    let back = IngestNode::of(Arc::clone(rig.node(leader).running.node()), &header);
     assert!(
         back.answers(last)
             .iter()
@@ -138,14 +138,14 @@ async fn stopping_a_leader_loses_no_batches() {
     );
 }
 
-/// Returns the shard of a case's first engine, and the followers of all running nodes.
-fn views(rig: &TestCluster, publisher: &Publisher) -> (usize, Vec<(usize, Follower)>) {
+/// Returns the shard of a case's first engine, and all running nodes.
+fn views(rig: &TestCluster, publisher: &Publisher) -> (usize, Vec<(usize, IngestNode)>) {
     let header = &publisher.recording().header;
     let views: Vec<_> = (rig.running_slots().into_iter())
         .map(|slot| {
             (
                 slot,
-                Follower::of(Arc::clone(rig.running(slot).node()), header),
+                IngestNode::of(Arc::clone(rig.running(slot).node()), header),
             )
         })
         .collect();

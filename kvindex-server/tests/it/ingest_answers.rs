@@ -12,7 +12,7 @@ use kvindex_engines::workers::{RawStream, RawWorker};
 use kvindex_server::node::TrustState;
 use kvindex_testkit::{ReservedPort, wait};
 
-use crate::ingest_node::{Follower, checkpoints, worker};
+use crate::ingest_node::{IngestNode, checkpoints, worker};
 use crate::ingest_rig::{NEVER, recording};
 
 fn with(faults: Faults) -> PublisherOptions {
@@ -31,7 +31,7 @@ fn dropped(seqs: std::ops::RangeInclusive<u64>) -> Faults {
 }
 
 /// Starts a case's engines and a node that is connected to them.
-fn follow(case: &str, options: PublisherOptions) -> (Publisher, Follower) {
+fn follow(case: &str, options: PublisherOptions) -> (Publisher, IngestNode) {
     follow_as(case, options, |_| ())
 }
 
@@ -39,13 +39,13 @@ fn follow_as(
     case: &str,
     options: PublisherOptions,
     change: impl Fn(&mut RawWorker),
-) -> (Publisher, Follower) {
+) -> (Publisher, IngestNode) {
     let publisher = Publisher::start(recording(case), options).unwrap();
-    let follower = Follower::start(&publisher.recording().header);
-    follower.follow(publisher.endpoints(), change);
+    let ingest_node = IngestNode::start(&publisher.recording().header);
+    ingest_node.follow(publisher.endpoints(), change);
     assert!(publisher.wait_for_subscribers(wait::TIMEOUT));
-    (0..follower.streams.len()).for_each(|engine| follower.wait_connected(engine));
-    (publisher, follower)
+    (0..ingest_node.streams.len()).for_each(|engine| ingest_node.wait_connected(engine));
+    (publisher, ingest_node)
 }
 
 #[test]
@@ -55,11 +55,11 @@ fn replay_makes_answers_exact_in_both_framings() {
             replay_frames,
             ..with(dropped(10..=25))
         };
-        let (publisher, follower) = follow("dup", options);
+        let (publisher, ingest_node) = follow("dup", options);
         publisher.play_all().unwrap();
-        follower.assert_exact(checkpoints("dup").last().unwrap());
+        ingest_node.assert_exact(checkpoints("dup").last().unwrap());
         // The publisher counts a replay after it has sent it.
-        follower.wait("the replay is counted", |_| {
+        ingest_node.wait("the replay is counted", |_| {
             publisher.stats().replayed >= 16
         });
         let stats = publisher.stats();
@@ -74,54 +74,54 @@ fn incomplete_replay_gives_low_answers_with_a_warning() {
         buffer_steps: 5,
         ..with(dropped(10..=25))
     };
-    let (publisher, follower) = follow("dup", options.clone());
+    let (publisher, ingest_node) = follow("dup", options.clone());
     publisher.play_all().unwrap();
     let checkpoints = checkpoints("dup");
     let last = checkpoints.last().unwrap();
-    follower.wait_applied(last, 0, TrustState::Rebuilding);
-    follower.assert_never_too_high(last, 0);
+    ingest_node.wait_applied(last, 0, TrustState::Rebuilding);
+    ingest_node.assert_never_too_high(last, 0);
     assert_eq!(
-        follower.trust(0).generation,
+        ingest_node.trust(0).generation,
         Generation(0),
         "the same generation, with a gap"
     );
-    follower.wait("the replay is counted", |_| publisher.stats().replayed > 0);
+    ingest_node.wait("the replay is counted", |_| publisher.stats().replayed > 0);
     // The earlier blocks may be kept instead, and are marked as suspect then.
-    let (publisher, follower) =
+    let (publisher, ingest_node) =
         follow_as("dup", options, |w| w.gap_policy = "keep_as_suspect".into());
     publisher.play_all().unwrap();
-    follower.wait_applied(last, 0, TrustState::Suspect);
+    ingest_node.wait_applied(last, 0, TrustState::Suspect);
 }
 
 #[test]
 fn a_replay_without_end_marker_makes_answers_exact() {
     // Only the last batch reveals the gap. Batches after that one would wait for the end of the replay.
     let publisher = Publisher::start(recording("dup"), with(dropped(10..=37))).unwrap();
-    let follower = Follower::with(&publisher.recording().header, |config| {
+    let ingest_node = IngestNode::with(&publisher.recording().header, |config| {
         config.ingest.idle_poll = NEVER;
         config.ingest.replay_timeout = NEVER;
     });
-    follower.follow(publisher.endpoints(), |_| ());
+    ingest_node.follow(publisher.endpoints(), |_| ());
     assert!(publisher.wait_for_subscribers(wait::TIMEOUT));
-    follower.wait("the first replay has ended", |follower| {
-        follower.trust(0).state == TrustState::Live
+    ingest_node.wait("the first replay has ended", |ingest_node| {
+        ingest_node.trust(0).state == TrustState::Live
     });
     publisher
         .set_replay_fault(0, ReplayFault::NoEndMarker)
         .unwrap();
     publisher.play_all().unwrap();
-    follower.wait("the last batch is applied", |follower| {
-        follower.trust(0).applied == Some(BatchSeq(38))
+    ingest_node.wait("the last batch is applied", |ingest_node| {
+        ingest_node.trust(0).applied == Some(BatchSeq(38))
     });
-    follower.assert_answers_are_exact(checkpoints("dup").last().unwrap());
+    ingest_node.assert_answers_are_exact(checkpoints("dup").last().unwrap());
 }
 
 #[test]
 fn a_lost_tail_is_found_while_the_engine_is_idle() {
-    let (publisher, follower) = follow("dup", with(dropped(30..=38)));
+    let (publisher, ingest_node) = follow("dup", with(dropped(30..=38)));
     publisher.play_all().unwrap();
     // Nothing is published after batch 29, so only a replay reveals the loss.
-    follower.assert_exact(checkpoints("dup").last().unwrap());
+    ingest_node.assert_exact(checkpoints("dup").last().unwrap());
     assert_eq!(publisher.stats().dropped, 9);
 }
 
@@ -144,15 +144,15 @@ fn restart_with_higher_batch_numbers_is_detected_by_digest() {
         ..with(Faults::default())
     };
     let publisher = Publisher::start(longer_second_run(), options).unwrap();
-    let follower = Follower::start(&publisher.recording().header);
-    follower.follow(publisher.endpoints(), |_| ());
+    let ingest_node = IngestNode::start(&publisher.recording().header);
+    ingest_node.follow(publisher.endpoints(), |_| ());
     assert!(publisher.wait_for_subscribers(wait::TIMEOUT));
     publisher.play_until(6).unwrap();
-    let at_5 = |f: &Follower| f.trust(0).applied.is_some_and(|seq| seq.0 == 5);
-    follower.wait("the first run", |f| {
+    let at_5 = |f: &IngestNode| f.trust(0).applied.is_some_and(|seq| seq.0 == 5);
+    ingest_node.wait("the first run", |f| {
         at_5(f) && f.trust(0).state == TrustState::Live
     });
-    let before = follower.trust(0);
+    let before = ingest_node.trust(0);
     // All but the last record of the new run are published before the subscription is back.
     publisher.play_until(16).unwrap();
     publisher.play_all().unwrap();
@@ -161,17 +161,17 @@ fn restart_with_higher_batch_numbers_is_detected_by_digest() {
         .iter()
         .find(|checkpoint| checkpoint.pos == 12)
         .unwrap();
-    follower.assert_exact(truth);
-    assert!(follower.trust(0).generation > before.generation);
+    ingest_node.assert_exact(truth);
+    assert!(ingest_node.trust(0).generation > before.generation);
     assert_eq!(publisher.stats().restarts, 1);
 }
 
 #[test]
 fn restarting_engines_are_exact_at_every_checkpoint() {
-    let (publisher, follower) = follow("restart", with(Faults::default()));
+    let (publisher, ingest_node) = follow("restart", with(Faults::default()));
     for checkpoint in checkpoints("restart") {
         publisher.play_until(checkpoint.pos).unwrap();
-        follower.assert_exact(&checkpoint);
+        ingest_node.assert_exact(&checkpoint);
     }
 }
 
@@ -187,16 +187,20 @@ fn dp_ranks_on_consecutive_ports_are_exact() {
         ..with(dropped(2..=3))
     };
     let publisher = Publisher::start(recording("dp"), ports).unwrap();
-    let mut follower = Follower::start(&publisher.recording().header);
-    register_ranks(&mut follower, format!("tcp://127.0.0.1:{publish}"), replay);
+    let mut ingest_node = IngestNode::start(&publisher.recording().header);
+    register_ranks(
+        &mut ingest_node,
+        format!("tcp://127.0.0.1:{publish}"),
+        replay,
+    );
     assert!(publisher.wait_for_subscribers(wait::TIMEOUT));
     publisher.play_all().unwrap();
-    follower.assert_exact(checkpoints("dp").last().unwrap());
+    ingest_node.assert_exact(checkpoints("dp").last().unwrap());
     assert_eq!(publisher.stats().dropped, 2);
 }
 
 /// Registers one worker with three ranks, one for each recorded engine.
-pub(crate) fn register_ranks(follower: &mut Follower, endpoint: String, replay_port: u16) {
+pub(crate) fn register_ranks(ingest_node: &mut IngestNode, endpoint: String, replay_port: u16) {
     let definition = RawWorker {
         streams: Vec::new(),
         endpoint,
@@ -204,8 +208,8 @@ pub(crate) fn register_ranks(follower: &mut Follower, endpoint: String, replay_p
         data_parallel_size: 3,
         ..worker("dp", "", "")
     };
-    follower.register(definition).unwrap();
-    for (rank, stream) in (0..).zip(&mut follower.streams) {
+    ingest_node.register(definition).unwrap();
+    for (rank, stream) in (0..).zip(&mut ingest_node.streams) {
         stream.worker = kvindex_core::WorkerId::new("dp").unwrap();
         stream.dp_rank = kvindex_core::DpRank(rank);
     }
@@ -216,7 +220,7 @@ pub(crate) fn register_ranks(follower: &mut Follower, endpoint: String, replay_p
 #[test]
 fn port_of_another_rank_is_reported() {
     let publisher = Publisher::start(recording("dp"), with(Faults::default())).unwrap();
-    let mut follower = Follower::start(&publisher.recording().header);
+    let mut ingest_node = IngestNode::start(&publisher.recording().header);
     let engines = publisher.endpoints();
     let stream = |dp_rank: u32, at: usize| RawStream {
         dp_rank,
@@ -225,28 +229,28 @@ fn port_of_another_rank_is_reported() {
         ..RawStream::default()
     };
     let streams = vec![stream(0, 1), stream(1, 0), stream(2, 2)];
-    follower
+    ingest_node
         .register(RawWorker {
             streams,
             ..worker("dp", "", "")
         })
         .unwrap();
-    for (rank, stream) in (0..).zip(&mut follower.streams) {
+    for (rank, stream) in (0..).zip(&mut ingest_node.streams) {
         stream.worker = kvindex_core::WorkerId::new("dp").unwrap();
         stream.dp_rank = kvindex_core::DpRank(rank);
     }
     assert!(publisher.wait_for_subscribers(wait::TIMEOUT));
     publisher.play_all().unwrap();
     let checkpoint = checkpoints("dp").pop().unwrap();
-    let reason = |f: &Follower, rank| f.trust(rank).reason;
-    follower.wait_applied(&checkpoint, 2, TrustState::Live);
+    let reason = |f: &IngestNode, rank| f.trust(rank).reason;
+    ingest_node.wait_applied(&checkpoint, 2, TrustState::Live);
     for rank in 0..2 {
-        follower.wait("reported", |f| {
+        ingest_node.wait("reported", |f| {
             reason(f, rank).contains("name another data-parallel rank")
         });
     }
     // It counts as behind while commands of the other streams are in flight.
-    follower.wait("the correct stream has no warning", |f| {
+    ingest_node.wait("the correct stream has no warning", |f| {
         reason(f, 2).is_empty()
     });
 }
@@ -261,22 +265,22 @@ fn restarted_node_keeps_blocks_that_a_replay_confirms() {
     let publisher = Publisher::start(recording("basic"), options).unwrap();
     let header = &publisher.recording().header;
     let folder = tempfile::tempdir().unwrap();
-    let follower = Follower::with_data_dir(header, folder.path());
-    follower.follow(publisher.endpoints(), |_| ());
+    let ingest_node = IngestNode::with_data_dir(header, folder.path());
+    ingest_node.follow(publisher.endpoints(), |_| ());
     assert!(publisher.wait_for_subscribers(wait::TIMEOUT));
-    (0..follower.streams.len()).for_each(|engine| follower.wait_connected(engine));
+    (0..ingest_node.streams.len()).for_each(|engine| ingest_node.wait_connected(engine));
     let checkpoints = checkpoints("basic");
     let middle = &checkpoints[checkpoints.len() / 2];
     let last = checkpoints.last().unwrap();
     publisher.play_until(middle.pos).unwrap();
-    follower.assert_exact(middle);
-    drop(follower);
-    let follower = Follower::with_data_dir(header, folder.path());
-    follower.assert_exact(middle);
+    ingest_node.assert_exact(middle);
+    drop(ingest_node);
+    let ingest_node = IngestNode::with_data_dir(header, folder.path());
+    ingest_node.assert_exact(middle);
     publisher.play_all().unwrap();
-    follower.assert_exact(last);
+    ingest_node.assert_exact(last);
     assert!(
-        (0..follower.streams.len())
-            .all(|engine| follower.trust(engine).generation == Generation(0))
+        (0..ingest_node.streams.len())
+            .all(|engine| ingest_node.trust(engine).generation == Generation(0))
     );
 }

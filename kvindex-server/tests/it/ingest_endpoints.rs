@@ -14,7 +14,7 @@ use kvindex_testkit_node::TestNode;
 use kvindex_testkit_node::messages::worker as api_worker;
 
 use crate::ingest_answers::register_ranks;
-use crate::ingest_node::{Follower, checkpoints, worker};
+use crate::ingest_node::{IngestNode, checkpoints, worker};
 use crate::ingest_rig::{LED, Rig, quick, recording, subscription, wait_for_socket_event};
 
 /// Returns the endpoint with which kvindex binds a port.
@@ -51,20 +51,20 @@ fn engines_that_connect_to_kvindex_are_exact_across_restarts() {
     let ports = [(); 2].map(|()| ReservedPort::new().unwrap());
     let publish_to = ports.each_ref().map(theirs);
     let publisher = Publisher::start(recording("restart"), options(&publish_to)).unwrap();
-    let follower = Follower::start(&publisher.recording().header);
+    let ingest_node = IngestNode::start(&publisher.recording().header);
     for (engine, port) in publisher.endpoints().iter().zip(&ports) {
-        follower
+        ingest_node
             .register(worker(&engine.name, &ours(port), &engine.replay))
             .unwrap();
     }
     assert!(publisher.wait_for_subscribers(wait::TIMEOUT));
     for checkpoint in checkpoints("restart") {
         publisher.play_until(checkpoint.pos).unwrap();
-        follower.assert_exact(&checkpoint);
+        ingest_node.assert_exact(&checkpoint);
     }
     publisher.stop().unwrap();
-    follower.wait("gone", |f| f.trust(0).reason.contains("disconnected"));
-    assert_eq!(follower.trust(0).state, TrustState::Suspect);
+    ingest_node.wait("gone", |f| f.trust(0).reason.contains("disconnected"));
+    assert_eq!(ingest_node.trust(0).state, TrustState::Suspect);
 }
 
 #[test]
@@ -80,15 +80,15 @@ fn dp_ranks_that_connect_to_consecutive_ports_are_exact() {
         ..options(&to)
     };
     let publisher = Publisher::start(recording("dp"), ports).unwrap();
-    let mut follower = Follower::start(&publisher.recording().header);
+    let mut ingest_node = IngestNode::start(&publisher.recording().header);
     register_ranks(
-        &mut follower,
+        &mut ingest_node,
         format!("bind+tcp://127.0.0.1:{first}"),
         replay,
     );
     assert!(publisher.wait_for_subscribers(wait::TIMEOUT));
     publisher.play_all().unwrap();
-    follower.assert_exact(checkpoints("dp").last().unwrap());
+    ingest_node.assert_exact(checkpoints("dp").last().unwrap());
 }
 
 #[test]
@@ -113,14 +113,14 @@ fn several_engines_at_one_endpoint_are_reported() {
     let port = ReservedPort::new().unwrap();
     let ours = ours(&port);
     let publisher = Publisher::start(recording("dup"), options(&[theirs(&port)])).unwrap();
-    let follower = Follower::start(&publisher.recording().header);
-    follower
+    let ingest_node = IngestNode::start(&publisher.recording().header);
+    ingest_node
         .register(worker("dup", &ours, &publisher.endpoints()[0].replay))
         .unwrap();
     assert!(publisher.wait_for_subscribers(wait::TIMEOUT));
     publisher.play_until(20).unwrap();
     let checkpoints = checkpoints("dup");
-    follower.assert_exact(
+    ingest_node.assert_exact(
         checkpoints
             .iter()
             .find(|checkpoint| checkpoint.pos == 20)
@@ -129,14 +129,14 @@ fn several_engines_at_one_endpoint_are_reported() {
 
     // Another engine connects by mistake. Its numbers start from 0.
     let other = EventSocket::connect(port.address());
-    follower.wait("reported", |f| f.trust(0).state == TrustState::Suspect);
+    ingest_node.wait("reported", |f| f.trust(0).state == TrustState::Suspect);
     assert!(
-        follower.trust(0).reason.contains("several engines"),
+        ingest_node.trust(0).reason.contains("several engines"),
         "{:?}",
-        follower.trust(0)
+        ingest_node.trust(0)
     );
-    let generation = follower.trust(0).generation;
-    follower.wait("its batch numbers interfere", |f| {
+    let generation = ingest_node.trust(0).generation;
+    ingest_node.wait("its batch numbers interfere", |f| {
         other.publish_as(0, &[]);
         f.trust(0).generation > generation
     });
@@ -144,7 +144,7 @@ fn several_engines_at_one_endpoint_are_reported() {
     // After it disconnects, a replay from the correct engine restores the blocks.
     drop(other);
     publisher.play_all().unwrap();
-    follower.assert_exact(checkpoints.last().unwrap());
+    ingest_node.assert_exact(checkpoints.last().unwrap());
 }
 
 #[test]

@@ -8,7 +8,7 @@ use kvindex_demo::recording::{
 use kvindex_server::node::TrustState;
 use kvindex_testkit::{ReservedPort, wait};
 
-use crate::ingest_node::{Follower, checkpoints, worker};
+use crate::ingest_node::{IngestNode, checkpoints, worker};
 use crate::ingest_rig::recording;
 
 /// Passes the ports and the run to the child process: `publish replay run`.
@@ -96,31 +96,31 @@ fn engine_killed_during_a_replay_is_suspect_until_restarted() {
     let ports = ReservedPort::consecutive(2).unwrap();
     let publish = ports.port();
     let replay = publish + 1;
-    let follower = Follower::start(&recording_of_run(1).header);
+    let ingest_node = IngestNode::start(&recording_of_run(1).header);
     let [endpoint, replay_endpoint] =
         [publish, replay].map(|port| format!("tcp://127.0.0.1:{port}"));
-    follower
+    ingest_node
         .register(worker("dup", &endpoint, &replay_endpoint))
         .unwrap();
     let first = Engine::start(publish, replay, 1);
     // Batches 0 to 9 are received live. The replay starts with 9, which verifies the generation, and hangs after 16.
     let reached =
-        |seq: u64| move |f: &Follower| f.trust(0).applied.is_some_and(|applied| applied.0 >= seq);
-    follower.wait("the replay's first part", reached(9 + REPLAYED as u64 - 1));
+        |seq: u64| move |f: &IngestNode| f.trust(0).applied.is_some_and(|applied| applied.0 >= seq);
+    ingest_node.wait("the replay's first part", reached(9 + REPLAYED as u64 - 1));
     assert_eq!(
-        follower.trust(0).state,
+        ingest_node.trust(0).state,
         TrustState::Rebuilding,
         "missing batches are being fetched"
     );
-    let before = follower.trust(0).generation;
+    let before = ingest_node.trust(0).generation;
     first.kill();
-    follower.wait("the disconnect", |f| {
+    ingest_node.wait("the disconnect", |f| {
         f.trust(0).reason.contains("disconnected")
     });
-    assert_eq!(follower.trust(0).state, TrustState::Suspect);
+    assert_eq!(ingest_node.trust(0).state, TrustState::Suspect);
 
     let _second = Engine::start(publish, replay, 2);
     let last = checkpoints("dup").pop().unwrap();
-    follower.assert_exact(&last);
-    assert!(follower.trust(0).generation > before);
+    ingest_node.assert_exact(&last);
+    assert!(ingest_node.trust(0).generation > before);
 }

@@ -36,7 +36,7 @@ pub(crate) struct Answered {
 }
 
 /// The node, and the stream of each recorded engine.
-pub(crate) struct Follower {
+pub(crate) struct IngestNode {
     pub(crate) node: Arc<Node>,
     pub(crate) streams: Vec<StreamId>,
     block_sizes: Vec<u32>,
@@ -44,7 +44,7 @@ pub(crate) struct Follower {
     process: Option<BlockingNode>,
 }
 
-impl Follower {
+impl IngestNode {
     /// Starts a node with short timers and without workers. Every engine of the case will be a worker with the engine's
     /// name.
     pub(crate) fn start(header: &Header) -> Self {
@@ -65,10 +65,10 @@ impl Follower {
             config.ingest.replay_timeout = REPLAY_TIMEOUT;
             change(config);
         }));
-        let follower = Self::of(Arc::clone(process.running.node()), header);
+        let ingest_node = Self::of(Arc::clone(process.running.node()), header);
         Self {
             process: Some(process),
-            ..follower
+            ..ingest_node
         }
     }
 
@@ -142,8 +142,8 @@ impl Follower {
 
     /// Waits until an engine is connected, whether or not it has published.
     pub(crate) fn wait_connected(&self, engine: usize) {
-        self.wait("connected", |follower| {
-            !follower.trust(engine).reason.contains("connected to")
+        self.wait("connected", |ingest_node| {
+            !ingest_node.trust(engine).reason.contains("connected to")
         });
     }
 
@@ -152,8 +152,8 @@ impl Follower {
         let last = checkpoint.next_seq[engine].checked_sub(1);
         self.wait(
             &format!("engine {engine} {state:?} at {last:?}"),
-            |follower| {
-                let trust = follower.trust(engine);
+            |ingest_node| {
+                let trust = ingest_node.trust(engine);
                 trust.state == state && trust.applied.map(|seq| seq.0) == last
             },
         );

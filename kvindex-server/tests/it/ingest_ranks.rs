@@ -6,7 +6,7 @@ use kvindex_engines::workers::{RawStream, RawWorker};
 use kvindex_server::node::TrustState;
 use kvindex_testkit::engine::{Batch, Event, EventSocket};
 
-use crate::ingest_node::{Follower, worker};
+use crate::ingest_node::{IngestNode, worker};
 use crate::ingest_rig::recording;
 
 const BLOCKS: u64 = 10;
@@ -20,31 +20,31 @@ fn prompt(rank: u32) -> Vec<u32> {
 
 /// Returns a publisher, and a node that follows it for the `listed` ranks, each as a stream of worker `dup`. The
 /// `publishing` ranks have published their batches alternately.
-fn follow(listed: &[u32], publishing: &[u32]) -> (EventSocket, Follower) {
+fn follow(listed: &[u32], publishing: &[u32]) -> (EventSocket, IngestNode) {
     let engine = EventSocket::start();
-    let mut follower = Follower::start(&recording("dup").header);
+    let mut ingest_node = IngestNode::start(&recording("dup").header);
     let stream = |rank: &u32| RawStream {
         dp_rank: *rank,
         endpoint: engine.endpoint(),
         ..RawStream::default()
     };
     let streams = listed.iter().map(stream).collect();
-    follower
+    ingest_node
         .register(RawWorker {
             streams,
             ..worker("dup", "", "")
         })
         .unwrap();
-    let worker = follower.streams[0].worker.clone();
+    let worker = ingest_node.streams[0].worker.clone();
     let streams = listed.iter().map(|rank| StreamId {
         worker: worker.clone(),
         dp_rank: DpRank(*rank),
     });
-    follower.streams = streams.collect();
+    ingest_node.streams = streams.collect();
     listed
         .iter()
         .for_each(|_| engine.wait_for_subscriber_blocking());
-    (0..listed.len()).for_each(|stream| follower.wait_connected(stream));
+    (0..listed.len()).for_each(|stream| ingest_node.wait_connected(stream));
     for number in 0..BLOCKS {
         for rank in publishing {
             let at = 4 * number as usize;
@@ -59,16 +59,16 @@ fn follow(listed: &[u32], publishing: &[u32]) -> (EventSocket, Follower) {
             engine.send(number, &batch.encode());
         }
     }
-    follower.wait("everything is applied", |follower| {
-        let applied = |stream| follower.trust(stream).applied.map(|seq| seq.0);
+    ingest_node.wait("everything is applied", |ingest_node| {
+        let applied = |stream| ingest_node.trust(stream).applied.map(|seq| seq.0);
         (0..listed.len()).all(|stream| applied(stream) == Some(BLOCKS - 1))
     });
-    (engine, follower)
+    (engine, ingest_node)
 }
 
 /// Returns the ranks that have cached part of a rank's prompt, with the number of tokens.
-fn holders(follower: &Follower, rank: u32) -> Vec<(u32, usize)> {
-    let found = follower
+fn holders(ingest_node: &IngestNode, rank: u32) -> Vec<(u32, usize)> {
+    let found = ingest_node
         .node
         .find(&Query::tokens("m", &prompt(rank)), Default::default())
         .unwrap();
@@ -82,15 +82,15 @@ fn holders(follower: &Follower, rank: u32) -> Vec<(u32, usize)> {
 #[test]
 fn registered_ranks_on_one_port_are_followed_separately() {
     for publishing in [[0, 1, 2], [2, 1, 0], [1, 0, 2]] {
-        let (_engine, follower) = follow(&[0, 1, 2], &publishing);
+        let (_engine, ingest_node) = follow(&[0, 1, 2], &publishing);
         for rank in 0..3 {
             assert_eq!(
-                holders(&follower, rank),
+                holders(&ingest_node, rank),
                 [(rank, 4 * BLOCKS as usize)],
                 "{publishing:?}"
             );
-            follower.wait("the rank is live", |follower| {
-                follower.trust(rank as usize).state == TrustState::Live
+            ingest_node.wait("the rank is live", |ingest_node| {
+                ingest_node.trust(rank as usize).state == TrustState::Live
             });
         }
     }
@@ -100,16 +100,16 @@ fn registered_ranks_on_one_port_are_followed_separately() {
 fn unregistered_ranks_on_a_port_are_ignored_and_reported() {
     // The stream's own rank is followed if it publishes there, otherwise the first one received.
     for (publishing, followed) in [([0, 1], 0), ([1, 0], 0), ([3, 2], 3)] {
-        let (_engine, follower) = follow(&[0], &publishing);
-        follower.wait("the warning", |follower| {
-            follower
+        let (_engine, ingest_node) = follow(&[0], &publishing);
+        ingest_node.wait("the warning", |ingest_node| {
+            ingest_node
                 .trust(0)
                 .reason
                 .contains("several data-parallel ranks")
         });
-        let trust = follower.trust(0);
+        let trust = ingest_node.trust(0);
         assert_eq!(
-            holders(&follower, followed),
+            holders(&ingest_node, followed),
             [(0, 4 * BLOCKS as usize)],
             "{publishing:?}: {trust:?}"
         );
@@ -117,7 +117,7 @@ fn unregistered_ranks_on_a_port_are_ignored_and_reported() {
             .into_iter()
             .find(|rank| *rank != followed)
             .unwrap();
-        assert!(holders(&follower, other).is_empty(), "{publishing:?}");
+        assert!(holders(&ingest_node, other).is_empty(), "{publishing:?}");
         // The mixed numbers of two ranks do not count as restarts. At most one generation starts, if another rank was
         // received first.
         assert!(trust.generation.0 <= 1, "{publishing:?}: {trust:?}");

@@ -11,14 +11,14 @@ use kvindex_server::node::TrustState;
 use kvindex_testkit::engine::{Event, EventSocket};
 use parking_lot::Mutex;
 
-use crate::ingest_node::{Follower, worker};
+use crate::ingest_node::{IngestNode, worker};
 use crate::ingest_rig::recording;
 
 /// Returns a node that follows one publisher as the worker `dup`.
-fn follow(endpoint: &str) -> Follower {
-    let follower = Follower::start(&recording("dup").header);
-    follower.register(worker("dup", endpoint, "")).unwrap();
-    follower
+fn follow(endpoint: &str) -> IngestNode {
+    let ingest_node = IngestNode::start(&recording("dup").header);
+    ingest_node.register(worker("dup", endpoint, "")).unwrap();
+    ingest_node
 }
 
 /// Returns an event that stores the first `blocks` blocks of a prompt.
@@ -32,8 +32,8 @@ fn stored(prompt: &[u32], blocks: usize) -> Event {
     Event::stored(&hashes, tokens)
 }
 
-fn matched(follower: &Follower, prompt: &[u32]) -> usize {
-    let found = follower
+fn matched(ingest_node: &IngestNode, prompt: &[u32]) -> usize {
+    let found = ingest_node
         .node
         .find(&Query::tokens("m", prompt), Default::default())
         .unwrap();
@@ -45,9 +45,9 @@ fn matched(follower: &Follower, prompt: &[u32]) -> usize {
         .unwrap()
 }
 
-fn wait_for(follower: &Follower, applied: u64, state: TrustState) {
-    follower.wait(&format!("{state:?} at {applied}"), |follower| {
-        let trust = follower.trust(0);
+fn wait_for(ingest_node: &IngestNode, applied: u64, state: TrustState) {
+    ingest_node.wait(&format!("{state:?} at {applied}"), |ingest_node| {
+        let trust = ingest_node.trust(0);
         (trust.applied, trust.state) == (Some(BatchSeq(applied)), state)
     });
 }
@@ -61,18 +61,18 @@ fn restarted_engine_is_suspect_and_its_old_blocks_are_removed() {
     for first_received in [0, 1, 2, 3, 7] {
         for prompt in [&old, &new] {
             let engine = EventSocket::start();
-            let follower = follow(&engine.endpoint());
+            let ingest_node = follow(&engine.endpoint());
             engine.wait_for_subscriber_blocking();
             engine.publish(&[stored(&old, 2)]);
             engine.publish(&[stored(&old, 4)]);
-            wait_for(&follower, 1, TrustState::Live);
+            wait_for(&ingest_node, 1, TrustState::Live);
             engine.restart();
             engine.wait_for_subscriber_blocking();
-            follower.wait("suspect", |follower| {
-                follower.trust(0).reason.contains("may have restarted")
+            ingest_node.wait("suspect", |ingest_node| {
+                ingest_node.trust(0).reason.contains("may have restarted")
             });
             assert_eq!(
-                (follower.trust(0).state, matched(&follower, &old)),
+                (ingest_node.trust(0).state, matched(&ingest_node, &old)),
                 (TrustState::Suspect, 16)
             );
             engine.publish_as(first_received, &[stored(prompt, 1)]);
@@ -81,10 +81,10 @@ fn restarted_engine_is_suspect_and_its_old_blocks_are_removed() {
             } else {
                 TrustState::Rebuilding
             };
-            wait_for(&follower, first_received, state);
+            wait_for(&ingest_node, first_received, state);
             let held = if *prompt == old { (4, 0) } else { (0, 4) };
             assert_eq!(
-                (matched(&follower, &old), matched(&follower, &new)),
+                (matched(&ingest_node, &old), matched(&ingest_node, &new)),
                 held,
                 "first received: {first_received}"
             );
@@ -140,21 +140,24 @@ fn reconnected_engine_is_live_again_with_its_next_batch() {
     let prompt: Vec<u32> = (100..116).collect();
     let engine = EventSocket::start();
     let proxy = Proxy::to(engine.address());
-    let follower = follow(&proxy.endpoint);
+    let ingest_node = follow(&proxy.endpoint);
     engine.wait_for_subscriber_blocking();
     engine.publish(&[stored(&prompt, 4)]);
     // A restarted engine could not have sent that many batches by the time the next one is received.
     (1..BATCHES).for_each(|_| engine.publish(&[]));
-    wait_for(&follower, BATCHES - 1, TrustState::Live);
+    wait_for(&ingest_node, BATCHES - 1, TrustState::Live);
     proxy.cut();
     engine.wait_for_subscriber_blocking();
-    follower.wait("suspect", |follower| {
-        follower.trust(0).reason.contains("may have restarted")
+    ingest_node.wait("suspect", |ingest_node| {
+        ingest_node.trust(0).reason.contains("may have restarted")
     });
     engine.publish(&[]);
-    wait_for(&follower, BATCHES, TrustState::Live);
+    wait_for(&ingest_node, BATCHES, TrustState::Live);
     assert_eq!(
-        (follower.trust(0).generation, matched(&follower, &prompt)),
+        (
+            ingest_node.trust(0).generation,
+            matched(&ingest_node, &prompt)
+        ),
         (Generation(0), 16)
     );
 }
