@@ -103,8 +103,10 @@ fn a_replay_without_end_marker_makes_answers_exact() {
     });
     ingest_node.follow(publisher.endpoints(), |_| ());
     assert!(publisher.wait_for_subscribers(wait::TIMEOUT));
+    publisher.play_until(10).unwrap();
     ingest_node.wait("the first replay has ended", |ingest_node| {
-        ingest_node.trust(0).state == TrustState::Live
+        let trust = ingest_node.trust(0);
+        trust.state == TrustState::Live && trust.applied == Some(BatchSeq(9))
     });
     publisher
         .set_replay_fault(0, ReplayFault::NoEndMarker)
