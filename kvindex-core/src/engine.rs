@@ -7,7 +7,6 @@ use serde::{Deserialize, Serialize};
 use crate::builders::builder_methods;
 use crate::hash::{HashScheme, ItemForm};
 use crate::ids::Group;
-use crate::worker::parse_version;
 
 /// The first SGLang release whose block hashes cover a block's prefix. Earlier ones hash only its content.
 pub(crate) const OLDEST_SGLANG: Release = Release::new(0, 5, 6);
@@ -334,6 +333,22 @@ impl GroupSpec {
     }
 }
 
+/// Parses `0.33.0`, `v0.5.4.post1` or `0.11`. Returns `None` if the text does not start with two numbers.
+#[must_use]
+pub fn parse_version(text: &str) -> Option<Release> {
+    let mut parts = text.trim_start_matches('v').split('.').map(|part| {
+        let digits = part
+            .find(|c: char| !c.is_ascii_digit())
+            .unwrap_or(part.len());
+        part[..digits].parse::<u32>().ok()
+    });
+    Some(Release {
+        major: parts.next()??,
+        minor: parts.next()??,
+        patch: parts.next().flatten().unwrap_or(0),
+    })
+}
+
 /// Returns the greatest common divisor. If one argument is 0, returns the other.
 pub(crate) fn gcd<T: Copy + Default + PartialEq + std::ops::Rem<Output = T>>(a: T, b: T) -> T {
     if b == T::default() { a } else { gcd(b, a % b) }
@@ -342,6 +357,14 @@ pub(crate) fn gcd<T: Copy + Default + PartialEq + std::ops::Rem<Output = T>>(a: 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn versions_with_prefixes_and_suffixes_are_parsed() {
+        assert_eq!(parse_version("0.33.0"), Some(Release::new(0, 33, 0)));
+        assert_eq!(parse_version("v0.5.4.post1"), Some(Release::new(0, 5, 4)));
+        assert_eq!(parse_version("0.11rc1"), Some(Release::new(0, 11, 0)));
+        assert_eq!(parse_version("nightly"), None);
+    }
 
     #[test]
     fn sglang_is_supported_from_0_5_6_on() {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use crate::builders::builder_methods;
 use crate::engine::{
     ClearPolicy, EngineKind, EngineProfile, GroupSpec, HiddenIdentity, Release, UnsupportedEngine,
-    gcd,
+    gcd, parse_version,
 };
 use crate::hash::HashScheme;
 use crate::ids::{NameError, WorkerId, check_name};
@@ -205,22 +205,6 @@ impl WorkerSpec {
     }
 }
 
-/// Parses `0.33.0`, `v0.5.4.post1` or `0.11`. Returns `None` if the text does not start with two numbers.
-#[must_use]
-pub fn parse_version(text: &str) -> Option<Release> {
-    let mut parts = text.trim_start_matches('v').split('.').map(|part| {
-        let digits = part
-            .find(|c: char| !c.is_ascii_digit())
-            .unwrap_or(part.len());
-        part[..digits].parse::<u32>().ok()
-    });
-    Some(Release {
-        major: parts.next()??,
-        minor: parts.next()??,
-        patch: parts.next().flatten().unwrap_or(0),
-    })
-}
-
 /// Scope in which equal prompts have equal blocks. Blocks of different namespaces never match.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Namespace {
@@ -234,17 +218,4 @@ pub struct Namespace {
     pub block_size: u32,
     /// What the block hashes cover besides tokens.
     pub scheme: HashScheme,
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn versions_with_prefixes_and_suffixes_are_parsed() {
-        assert_eq!(parse_version("0.33.0"), Some(Release::new(0, 33, 0)));
-        assert_eq!(parse_version("v0.5.4.post1"), Some(Release::new(0, 5, 4)));
-        assert_eq!(parse_version("0.11rc1"), Some(Release::new(0, 11, 0)));
-        assert_eq!(parse_version("nightly"), None);
-    }
 }

@@ -4,11 +4,11 @@
 use std::collections::BTreeMap;
 
 use kvindex_core::engine::Release;
+use kvindex_core::engine::parse_version;
 use kvindex_core::mirror::{
     FIXED_SEED, HashProfile, KeyForm, MirrorHash, MirrorItem, MirrorLora, MirrorPrompt,
     ProfileRelease, RepeatedItems, SglangFormat, SglangProfile, VllmAlgorithm, VllmProfile,
 };
-use kvindex_core::worker::parse_version;
 use kvindex_core::{BlockStored, EngineBlockHash};
 use proptest::prelude::*;
 use serde_json::Value;

@@ -1,9 +1,10 @@
 //! Pools, defined in the file as `[[pools]]`, and the keys under which engines store blocks there. docs/pools.md
 //! describes the fields.
 
+use kvindex_core::engine::parse_version;
 use kvindex_core::limits::MAX_BLOCK_SIZE;
 use kvindex_core::mirror::HashProfile;
-use kvindex_core::worker::{DEFAULT_TENANT, parse_version};
+use kvindex_core::worker::DEFAULT_TENANT;
 use serde::Deserialize;
 use std::time::Duration;
 

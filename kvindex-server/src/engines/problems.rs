@@ -1,7 +1,7 @@
 //! Compares a worker's definition with its engine's own account, and finds the engine flags that are missing.
 
 use kvindex_core::EngineKind;
-use kvindex_core::worker::parse_version;
+use kvindex_core::engine::parse_version;
 use kvindex_engines::{EngineDescription, EventSource};
 
 use crate::node::EngineProblem;
