@@ -2,7 +2,7 @@
 
 use kvindex_proto::v1;
 use kvindex_testkit_node::messages::{blocks, prompt, stored, tokens, worker};
-use kvindex_testkit_node::{TestCluster, TestNode};
+use kvindex_testkit_node::{TestCluster, TestNode, until_available};
 use serde_json::json;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -75,12 +75,11 @@ async fn drain_reaches_all_nodes_and_survives_their_restart() {
     };
     let mut rig = TestCluster::start_three().await;
     rig.node(0).register_as(worker("a")).await;
-    rig.node(1)
-        .ingest
-        .drain(v1::DrainRequest {
-            worker_id: "a".into(),
-            undrain: false,
-        })
+    let drain = v1::DrainRequest {
+        worker_id: "a".into(),
+        undrain: false,
+    };
+    until_available(async || rig.node(1).ingest.drain(drain.clone()).await)
         .await
         .unwrap();
     rig.wait("all nodes know it", is_drained).await;

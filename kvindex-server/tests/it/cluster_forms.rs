@@ -2,8 +2,9 @@
 
 use kvindex_proto::v1;
 use kvindex_proto::v1::Consistency::{Lease, Linearizable, Local, Unspecified};
+use kvindex_testkit::wait;
 use kvindex_testkit_node::messages::{batch, blocks, prompt, removed, stored, tokens, worker};
-use kvindex_testkit_node::{SHARDS, TestCluster};
+use kvindex_testkit_node::{SHARDS, TestCluster, until_available};
 use serde_json::json;
 use tonic::Code;
 
@@ -20,11 +21,15 @@ async fn ask(
         report_applied: true,
         ..v1::MatchRequest::default()
     };
-    rig.node(slot)
-        .query
-        .r#match(request)
-        .await
-        .map(tonic::Response::into_inner)
+    until_available(async || rig.node(slot).query.r#match(request.clone()).await).await
+}
+
+async fn publish(
+    rig: &mut TestCluster,
+    slot: usize,
+    request: v1::PublishRequest,
+) -> Result<v1::PublishResponse, tonic::Status> {
+    until_available(async || rig.node(slot).ingest.publish(request.clone()).await).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -146,24 +151,17 @@ async fn every_node_accepts_changes_and_answers_queries() {
     let gone = v1::UnregisterRequest {
         worker_id: "w4".into(),
     };
-    assert!(
-        rig.node(2)
-            .ingest
-            .unregister(gone.clone())
-            .await
-            .unwrap()
-            .into_inner()
-            .removed
-    );
-    assert!(
-        !rig.node(0)
-            .ingest
-            .unregister(gone)
-            .await
-            .unwrap()
-            .into_inner()
-            .removed
-    );
+    let mut calls = 0;
+    let first = until_available(async || {
+        calls += 1;
+        rig.node(2).ingest.unregister(gone.clone()).await
+    })
+    .await
+    .unwrap();
+    // A failed call may have been applied too.
+    assert!(first.removed || calls > 1);
+    let second = until_available(async || rig.node(0).ingest.unregister(gone.clone()).await).await;
+    assert!(!second.unwrap().removed);
     let answer = ask(&mut rig, 1, 48, Linearizable).await.unwrap();
     assert!(answer.workers.len() == 8 && blocks(&answer).iter().all(|(worker, _)| *worker != "w4"));
 }
@@ -176,18 +174,12 @@ async fn cluster_rejects_the_same_requests_as_a_single_node() {
     for slot in 0..3 {
         let seen = ask(&mut rig, slot, 16, Linearizable).await.unwrap();
         assert_eq!(blocks(&seen), [("a", 0)]);
-        let status = rig
-            .node(slot)
-            .ingest
-            .publish(batch("a", 1, 5, vec![]))
+        let status = publish(&mut rig, slot, batch("a", 1, 5, vec![]))
             .await
             .unwrap_err();
         assert_eq!(status.code(), Code::FailedPrecondition);
         assert!(status.message().contains("expected 0"), "{status}");
-        let status = rig
-            .node(slot)
-            .ingest
-            .publish(batch("nobody", 1, 0, vec![]))
+        let status = publish(&mut rig, slot, batch("nobody", 1, 0, vec![]))
             .await
             .unwrap_err();
         assert_eq!(status.code(), Code::NotFound, "{status}");
@@ -195,16 +187,18 @@ async fn cluster_rejects_the_same_requests_as_a_single_node() {
     rig.node(1).push("a", 0, vec![stored(2)]).await;
     rig.node(2).push("a", 1, vec![stored(2)]).await;
     for slot in 0..3 {
-        let again = rig
-            .node(slot)
-            .ingest
-            .publish(batch("a", 1, 1, vec![stored(2)]))
+        let again = publish(&mut rig, slot, batch("a", 1, 1, vec![stored(2)]))
             .await
-            .unwrap()
-            .into_inner();
+            .unwrap();
         assert_eq!((again.applied_seq, again.duplicate), (1, true));
         let gap = json!({"worker_id": "a", "generation": 1, "seq": 3});
-        let (code, body) = rig.node(slot).post("/v1/publish", &gap).await;
+        let (code, body) = wait::until("the call is available", async || {
+            wait::satisfies(
+                rig.node(slot).post("/v1/publish", &gap).await,
+                |(code, _)| *code != 503,
+            )
+        })
+        .await;
         assert_eq!((code, &body["error"]["field"]), (412, &json!("seq")));
         assert!(
             body["error"]["message"]
@@ -220,9 +214,7 @@ async fn cluster_rejects_the_same_requests_as_a_single_node() {
         blocks(&ask(&mut rig, 1, 32, Linearizable).await.unwrap()),
         [("a", 2)]
     );
-    rig.node(1)
-        .ingest
-        .publish(batch("a", 2, 0, vec![stored(1)]))
+    publish(&mut rig, 1, batch("a", 2, 0, vec![stored(1)]))
         .await
         .unwrap();
     for slot in 0..3 {
@@ -230,10 +222,7 @@ async fn cluster_rejects_the_same_requests_as_a_single_node() {
             blocks(&ask(&mut rig, slot, 32, Linearizable).await.unwrap()),
             [("a", 1)]
         );
-        let status = rig
-            .node(slot)
-            .ingest
-            .publish(batch("a", 1, 3, vec![]))
+        let status = publish(&mut rig, slot, batch("a", 1, 3, vec![]))
             .await
             .unwrap_err();
         assert_eq!(status.code(), Code::FailedPrecondition);
@@ -243,7 +232,9 @@ async fn cluster_rejects_the_same_requests_as_a_single_node() {
             model: "qwen".into(),
             ..worker("a")
         };
-        let status = rig.node(slot).ingest.register(other).await.unwrap_err();
+        let status = until_available(async || rig.node(slot).ingest.register(other.clone()).await)
+            .await
+            .unwrap_err();
         assert!(status.message().starts_with("worker_id: "), "{status}");
     }
 }

@@ -4,7 +4,7 @@ use kvindex_net::metric_samples;
 use kvindex_proto::v1;
 use kvindex_testkit::wait;
 use kvindex_testkit_node::messages::stored;
-use kvindex_testkit_node::{MetricsPage, TestCluster};
+use kvindex_testkit_node::{MetricsPage, TestCluster, until_available};
 use tonic::{Code, Status};
 
 const THREE: [(u64, bool); 3] = [(1, true), (2, true), (3, true)];
@@ -27,8 +27,7 @@ async fn promote(rig: &TestCluster, through: usize, node_id: u64) -> Result<(), 
         node_id,
         voter: true,
     };
-    rig.cluster_client(through)
-        .set_voter(request)
+    until_available(async || rig.cluster_client(through).set_voter(request).await)
         .await
         .map(drop)
 }
@@ -38,8 +37,7 @@ async fn demote(rig: &TestCluster, through: usize, node_id: u64) -> Result<(), S
         node_id,
         voter: false,
     };
-    rig.cluster_client(through)
-        .set_voter(request)
+    until_available(async || rig.cluster_client(through).set_voter(request).await)
         .await
         .map(drop)
 }
@@ -49,8 +47,7 @@ async fn remove(rig: &TestCluster, through: usize, node_id: u64) -> Result<(), S
         node_id,
         force: false,
     };
-    rig.cluster_client(through)
-        .remove_node(request)
+    until_available(async || rig.cluster_client(through).remove_node(request).await)
         .await
         .map(drop)
 }
@@ -60,8 +57,7 @@ async fn remove_by_force(rig: &TestCluster, through: usize, node_id: u64) -> Res
         node_id,
         force: true,
     };
-    rig.cluster_client(through)
-        .remove_node(request)
+    until_available(async || rig.cluster_client(through).remove_node(request).await)
         .await
         .map(drop)
 }

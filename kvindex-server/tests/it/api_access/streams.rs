@@ -129,7 +129,11 @@ async fn other_tenants_events_do_not_overflow_a_watcher() {
     let event = |i: u64| json!({"type": "stored", "block_hashes": [i + 1], "token_ids": [i, 1, 2, 3], "block_size": 4});
     let events: Vec<Value> = (0..20_000).map(event).collect();
     let batch = json!({"worker_id": "b/w", "generation": 1, "seq": 0, "events": events});
-    node.call(Way::Grpc, "b", "publish", batch).await.unwrap();
+    // On a busy machine, applying so many events can exceed the time limit of a change.
+    wait::until("the batch is applied", async || {
+        node.call(Way::Grpc, "b", "publish", batch.clone()).await
+    })
+    .await;
     publish(&node, "a", "a/w", 0).await;
     received(&mut of_b, "dropped", "").await;
     let a = received(&mut of_a, "stored", "a/w").await;

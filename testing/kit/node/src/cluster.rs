@@ -15,7 +15,7 @@ use kvindex_testkit::wait::{self, Outcome};
 use tempfile::TempDir;
 use tonic::transport::Channel;
 
-use crate::node::{TestNode, apply_change, config};
+use crate::node::{TestNode, config, until_available};
 
 /// Number of shards. Few keep the tests fast, and with three each of three nodes leads one.
 pub const SHARDS: u16 = 3;
@@ -254,11 +254,10 @@ impl TestCluster {
             shard: shard as u32,
             node_id: self.id(target),
         };
-        apply_change("the shard is handed over", || {
-            let mut client = self.cluster_client(through);
-            async move { client.hand_over(request).await }
-        })
-        .await;
+        let mut client = self.cluster_client(through);
+        until_available(async || client.hand_over(request).await)
+            .await
+            .unwrap();
     }
 
     /// Calls [`Self::hand_over`] and waits until the target leads. Asks again in each new term, because an election can

@@ -27,5 +27,5 @@ mod process;
 pub use blocking::BlockingNode;
 pub use cluster::{SHARDS, TestCluster};
 pub use metrics::MetricsPage;
-pub use node::{TestNode, config, raise_open_file_limit};
+pub use node::{TestNode, config, raise_open_file_limit, until_available};
 pub use process::{Binary, Finished, Process, ServerProcess};

@@ -181,16 +181,18 @@ impl TestNode {
 
     /// Registers a new worker.
     pub async fn register_as(&mut self, request: v1::RegisterRequest) {
-        let change = apply_change("the worker is registered", || {
-            let mut ingest = self.ingest.clone();
-            let request = request.clone();
-            async move { ingest.register(request).await }
+        let mut calls = 0;
+        let answer = until_available(async || {
+            calls += 1;
+            self.ingest.register(request.clone()).await
         })
-        .await;
-        match change.answer.outcome() {
+        .await
+        .unwrap();
+        match answer.outcome() {
             v1::RegisterOutcome::Created => {}
-            v1::RegisterOutcome::Unchanged if change.was_repeated => {}
-            _ => panic!("the worker is not new: {:?}", change.answer),
+            // A failed call may have been applied too.
+            v1::RegisterOutcome::Unchanged if calls > 1 => {}
+            _ => panic!("the worker is not new: {answer:?}"),
         }
     }
 
@@ -201,18 +203,16 @@ impl TestNode {
 
     /// Pushes a new batch.
     pub async fn publish(&mut self, request: v1::PublishRequest) {
-        let change = apply_change("the batch is applied", || {
-            let mut ingest = self.ingest.clone();
-            let request = request.clone();
-            async move { ingest.publish(request).await }
+        let mut calls = 0;
+        let answer = until_available(async || {
+            calls += 1;
+            self.ingest.publish(request.clone()).await
         })
-        .await;
-        assert_eq!(change.answer.applied_seq, request.seq);
-        assert!(
-            change.was_repeated || !change.answer.duplicate,
-            "{:?}",
-            change.answer
-        );
+        .await
+        .unwrap();
+        assert_eq!(answer.applied_seq, request.seq);
+        // A failed call may have been applied too.
+        assert!(calls > 1 || !answer.duplicate, "{answer:?}");
     }
 
     /// Queries a prompt over gRPC.
@@ -231,32 +231,17 @@ fn lazy_channel(address: SocketAddr) -> Channel {
         .connect_lazy()
 }
 
-pub(crate) struct AppliedChange<T> {
-    answer: T,
-    /// A failed call may have been applied too, so its repetition may be a duplicate.
-    was_repeated: bool,
-}
-
-/// Sends a change until a leader accepts it, because a stall of the machine can cause an election at any time.
-pub(crate) async fn apply_change<T, F>(what: &str, mut call: impl FnMut() -> F) -> AppliedChange<T>
-where
-    F: Future<Output = Result<tonic::Response<T>, Status>>,
-{
-    let mut calls = 0;
-    let answer = wait::until(what, || {
-        calls += 1;
-        let response = call();
-        async move {
-            match response.await {
-                Ok(response) => Ok(response.into_inner()),
-                Err(status) if status.code() == Code::Unavailable => Err(status),
-                Err(status) => panic!("{status:?}"),
-            }
-        }
+/// Repeats a call while it is unavailable, and returns its first other result. In a cluster, a stall of the machine can
+/// cause an election at any time.
+///
+/// # Errors
+/// Returns every status other than `Unavailable`.
+pub async fn until_available<T>(
+    mut call: impl AsyncFnMut() -> Result<tonic::Response<T>, Status>,
+) -> Result<T, Status> {
+    wait::until("the call is available", async || match call().await {
+        Err(status) if status.code() == Code::Unavailable => Err(status),
+        result => Ok(result.map(tonic::Response::into_inner)),
     })
-    .await;
-    AppliedChange {
-        answer,
-        was_repeated: calls > 1,
-    }
+    .await
 }
