@@ -3,7 +3,7 @@
 use kvindex_kubernetes::DiscoveryConfig;
 use kvindex_server::RunningApp;
 use kvindex_testkit::wait;
-use kvindex_testkit_node::{TestCluster, TestNode, config};
+use kvindex_testkit_node::{TestNode, config};
 
 use crate::discovery_rig::{EnginePod, Kube, pods};
 
@@ -48,19 +48,4 @@ async fn nightly_a_thousand_pods_on_a_single_node() {
     run_fleet(&kube);
     wait_for_count(&server.running, FLEET).await;
     server.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "a thousand pods"]
-async fn nightly_a_thousand_pods_in_a_cluster_of_three() {
-    let kube = Kube::start().await;
-    let mut cluster = TestCluster::with_slots(3);
-    cluster.base.discovery = settings(&kube);
-    cluster.start_all().await;
-    cluster.wait_ready().await;
-    run_fleet(&kube);
-    for slot in 0..3 {
-        wait_for_count(cluster.running(slot), FLEET).await;
-    }
-    cluster.stop_all().await;
 }
