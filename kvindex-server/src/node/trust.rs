@@ -255,28 +255,6 @@ fn live_warning(health: StreamHealth) -> Option<&'static str> {
 mod tests {
     use super::*;
 
-    fn judge(
-        applied: Option<u64>,
-        coverage: Coverage,
-        connected: bool,
-        behind: bool,
-    ) -> TrustState {
-        let stamp = StreamStamp {
-            applied: applied.map(BatchSeq),
-            coverage,
-            ..StreamStamp::default()
-        };
-        Trust::evaluate(
-            &stamp,
-            StreamHealth {
-                connected,
-                behind,
-                ..StreamHealth::PUSHED
-            },
-        )
-        .state
-    }
-
     #[test]
     fn worst_condition_determines_the_state() {
         use Coverage::{Complete, Incomplete, Suspect};
@@ -290,8 +268,18 @@ mod tests {
             (Some(3), Incomplete, false, true, TrustState::Suspect),
             (Some(3), Suspect, true, false, TrustState::Suspect),
         ] {
+            let stamp = StreamStamp {
+                applied: applied.map(BatchSeq),
+                coverage,
+                ..StreamStamp::default()
+            };
+            let health = StreamHealth {
+                connected,
+                behind,
+                ..StreamHealth::PUSHED
+            };
             let case = format!("{applied:?} {coverage:?} {connected} {behind}");
-            assert_eq!(judge(applied, coverage, connected, behind), state, "{case}");
+            assert_eq!(Trust::evaluate(&stamp, health).state, state, "{case}");
         }
     }
 
