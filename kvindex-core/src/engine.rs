@@ -105,7 +105,7 @@ impl EngineKind {
         };
         let is_too_old = |release| match self {
             Self::Vllm => false,
-            Self::Sglang => release < OLDEST_SGLANG && release != UNTAGGED_BUILD,
+            Self::Sglang => release < OLDEST_SGLANG,
         };
         if parse_version(version).is_some_and(is_too_old) {
             return Err(UnsupportedEngine {
@@ -333,7 +333,8 @@ impl GroupSpec {
     }
 }
 
-/// Parses `0.33.0`, `v0.5.4.post1` or `0.11`. Returns `None` if the text does not start with two numbers.
+/// Parses `0.33.0`, `v0.5.4.post1` or `0.11`. Returns `None` if the text does not start with two numbers, and for
+/// `0.0.0`, which a build without tags reports whatever its age.
 #[must_use]
 pub fn parse_version(text: &str) -> Option<Release> {
     let mut parts = text.trim_start_matches('v').split('.').map(|part| {
@@ -342,11 +343,12 @@ pub fn parse_version(text: &str) -> Option<Release> {
             .unwrap_or(part.len());
         part[..digits].parse::<u32>().ok()
     });
-    Some(Release {
+    let release = Release {
         major: parts.next()??,
         minor: parts.next()??,
         patch: parts.next().flatten().unwrap_or(0),
-    })
+    };
+    (release != UNTAGGED_BUILD).then_some(release)
 }
 
 /// Returns the greatest common divisor. If one argument is 0, returns the other.
@@ -364,6 +366,7 @@ mod tests {
         assert_eq!(parse_version("v0.5.4.post1"), Some(Release::new(0, 5, 4)));
         assert_eq!(parse_version("0.11rc1"), Some(Release::new(0, 11, 0)));
         assert_eq!(parse_version("nightly"), None);
+        assert_eq!(parse_version("0.0.0.dev0"), None);
     }
 
     #[test]

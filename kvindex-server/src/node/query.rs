@@ -248,6 +248,7 @@ impl Node {
     /// with a source that ingest does not follow counts as not connected.
     pub(super) fn health_lookup(&self) -> impl Fn(StreamRef<'_>) -> StreamHealth {
         let late = Some(self.lags.load()).filter(|lags| lags.iter().any(is_cut_off));
+        let unsupported = self.reports().unsupported();
         let statuses = self.streams.lookup();
         let registry = self.registry.read();
         move |stream| {
@@ -260,8 +261,12 @@ impl Node {
                 .as_ref()
                 .and_then(|lags| lags.of_worker(stream.worker))
                 .is_some_and(is_cut_off);
+            let unsupported_engine = unsupported
+                .as_ref()
+                .is_some_and(|workers| workers.contains(stream.worker));
             StreamHealth {
                 cut_off,
+                unsupported_engine,
                 drained: registry.is_drained(stream.worker),
                 ..health
             }

@@ -4,7 +4,7 @@
 use kvindex_core::{WorkerId, WorkerSpec};
 use kvindex_engines::{EngineDescription, ServedModels};
 use parking_lot::RwLock;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 
 use kvindex_engines::workers::WorkerDefinition;
@@ -18,6 +18,13 @@ pub struct EngineReport {
     pub description: Option<Arc<EngineDescription>>,
     /// Missing engine flags, differences to the definition, or why the engine cannot be asked.
     pub problems: Vec<EngineProblem>,
+}
+
+impl EngineReport {
+    fn is_of_unsupported_engine(&self) -> bool {
+        let description = self.description.as_ref();
+        description.is_some_and(|told| told.check_version().is_err())
+    }
 }
 
 /// Something to correct about an engine or its worker.
@@ -76,6 +83,8 @@ struct ReportTable {
     /// By tenant.
     second_names: HashMap<String, SecondNames>,
     candidates: Arc<BTreeMap<WorkerId, WorkerDefinition>>,
+    /// Workers whose engine has told a version that the index does not support.
+    unsupported: Arc<HashSet<WorkerId>>,
 }
 
 impl ReportTable {
@@ -89,6 +98,9 @@ impl ReportTable {
                 .entry(Arc::clone(&stored.model))
                 .or_default() += 1;
         }
+        if stored.report.is_of_unsupported_engine() {
+            Arc::make_mut(&mut self.unsupported).insert(worker.clone());
+        }
         self.workers.insert(worker, stored);
     }
 
@@ -96,6 +108,9 @@ impl ReportTable {
         let Some(stored) = self.workers.remove(worker) else {
             return;
         };
+        if self.unsupported.contains(worker) {
+            Arc::make_mut(&mut self.unsupported).remove(worker);
+        }
         let Some(names) = self.second_names.get_mut(&stored.tenant) else {
             return;
         };
@@ -136,6 +151,15 @@ impl EngineReports {
     /// answer to register it.
     pub(crate) fn candidates(&self) -> Arc<BTreeMap<WorkerId, WorkerDefinition>> {
         Arc::clone(&self.0.read().candidates)
+    }
+
+    /// Returns the workers whose engine is too old for the index; `None` in the usual case that there is none.
+    pub(super) fn unsupported(&self) -> Option<Arc<HashSet<WorkerId>>> {
+        let table = self.0.read();
+        if table.unsupported.is_empty() {
+            return None;
+        }
+        Some(Arc::clone(&table.unsupported))
     }
 
     pub(super) fn set_candidates(&self, candidates: BTreeMap<WorkerId, WorkerDefinition>) {

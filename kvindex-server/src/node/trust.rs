@@ -12,6 +12,7 @@
 //! |---|---|
 //! | the stream's task is halted | `Suspect` |
 //! | no batch was applied | `Pending` |
+//! | the engine's version is not supported | `Suspect` |
 //! | the node is cut off from the shard's leader | `Suspect` |
 //! | coverage is `Suspect`, or the engine's messages have the wrong frames | `Suspect` |
 //! | the engine is disconnected, or several engines are connected | `Suspect` |
@@ -107,6 +108,8 @@ pub struct StreamHealth {
     pub halted: bool,
     /// This node belongs to a cluster, but has no recent contact with a leader of the stream's shard.
     pub cut_off: bool,
+    /// After its registration, the engine has told a version that the index does not support.
+    pub unsupported_engine: bool,
     /// The stream's worker is drained. This does not affect its events.
     pub drained: bool,
 }
@@ -124,6 +127,7 @@ impl StreamHealth {
         hash_check: HashCheck::Unchecked,
         halted: false,
         cut_off: false,
+        unsupported_engine: false,
         drained: false,
     };
 }
@@ -166,6 +170,12 @@ fn state_and_reason(stamp: &StreamStamp, health: StreamHealth) -> (TrustState, &
             (true, false) => "connected, but the engine has announced nothing yet",
         };
         return (TrustState::Pending, reason);
+    }
+    if health.unsupported_engine {
+        return (
+            TrustState::Suspect,
+            "the engine is too old; `kvindex doctor` names the oldest supported version",
+        );
     }
     if health.cut_off {
         return (

@@ -363,4 +363,21 @@ async fn old_sglang_is_refused_or_reported_with_the_oldest_supported_version() {
     wait_for_report(&server, "a", |report| report.description.is_some()).await;
     let problems = format!("{:?}", listed(&mut server).await.problems);
     assert!(names_both_versions(&problems), "{problems}");
+
+    // Its matches are suspect for as long as the engine is too old.
+    server.push("a", 0, vec![stored(2)]).await;
+    assert_eq!(trust_state(&mut server).await, v1::TrustState::Suspect);
+    engine.answer(
+        "/get_server_info",
+        Json(json!({"version": "0.5.6", "page_size": 16})),
+    );
+    wait::until("the match is live", async || {
+        wait::equal(trust_state(&mut server).await, v1::TrustState::Live)
+    })
+    .await;
+}
+
+async fn trust_state(server: &mut TestNode) -> v1::TrustState {
+    let answer = server.find(prompt(tokens(32))).await;
+    answer.workers[0].trust.as_ref().unwrap().state()
 }
