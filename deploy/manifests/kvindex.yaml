@@ -1,4 +1,4 @@
-# Rendered from the chart's defaults by testing/e2e/run test_chart.py --write.
+# Rendered from the chart's defaults by .ci/check --write.
 # Set the image, then: kubectl apply -f deploy/manifests/kvindex.yaml
 apiVersion: v1
 kind: Namespace

@@ -25,7 +25,6 @@ class Doubt(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
     DOUBT_UNSPECIFIED: _ClassVar[Doubt]
     DOUBT_HIDDEN_IDENTITY: _ClassVar[Doubt]
-    DOUBT_CONTENT_HASHES: _ClassVar[Doubt]
     DOUBT_REPEATED_REPORTS: _ClassVar[Doubt]
     DOUBT_UNKNOWN_GROUPS: _ClassVar[Doubt]
     DOUBT_UNPLACED_BLOCKS: _ClassVar[Doubt]
@@ -164,7 +163,6 @@ TRUST_STATE_REBUILDING: TrustState
 TRUST_STATE_PENDING: TrustState
 DOUBT_UNSPECIFIED: Doubt
 DOUBT_HIDDEN_IDENTITY: Doubt
-DOUBT_CONTENT_HASHES: Doubt
 DOUBT_REPEATED_REPORTS: Doubt
 DOUBT_UNKNOWN_GROUPS: Doubt
 DOUBT_UNPLACED_BLOCKS: Doubt
@@ -570,26 +568,6 @@ class Error(_message.Message):
     field: str
     def __init__(self, code: _Optional[str] = ..., message: _Optional[str] = ..., field: _Optional[str] = ...) -> None: ...
 
-class MatchStreamRequest(_message.Message):
-    __slots__ = ("id", "request", "timeout_ms")
-    ID_FIELD_NUMBER: _ClassVar[int]
-    REQUEST_FIELD_NUMBER: _ClassVar[int]
-    TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
-    id: int
-    request: MatchRequest
-    timeout_ms: int
-    def __init__(self, id: _Optional[int] = ..., request: _Optional[_Union[MatchRequest, _Mapping]] = ..., timeout_ms: _Optional[int] = ...) -> None: ...
-
-class MatchStreamResponse(_message.Message):
-    __slots__ = ("id", "response", "error")
-    ID_FIELD_NUMBER: _ClassVar[int]
-    RESPONSE_FIELD_NUMBER: _ClassVar[int]
-    ERROR_FIELD_NUMBER: _ClassVar[int]
-    id: int
-    response: MatchResponse
-    error: Error
-    def __init__(self, id: _Optional[int] = ..., response: _Optional[_Union[MatchResponse, _Mapping]] = ..., error: _Optional[_Union[Error, _Mapping]] = ...) -> None: ...
-
 class ExplainRequest(_message.Message):
     __slots__ = ("prompt", "candidates", "role", "pd_group", "labels", "tier", "top_k", "consistency")
     class LabelsEntry(_message.Message):
@@ -696,20 +674,18 @@ class ListWorkersResponse(_message.Message):
     def __init__(self, workers: _Optional[_Iterable[_Union[Worker, _Mapping]]] = ..., pools: _Optional[_Iterable[_Union[Pool, _Mapping]]] = ..., process_id: _Optional[str] = ..., hashings: _Optional[_Iterable[_Union[BlockHashing, _Mapping]]] = ...) -> None: ...
 
 class BlockHashing(_message.Message):
-    __slots__ = ("tenant", "model", "block_size", "salt", "lookahead", "content_only")
+    __slots__ = ("tenant", "model", "block_size", "salt", "lookahead")
     TENANT_FIELD_NUMBER: _ClassVar[int]
     MODEL_FIELD_NUMBER: _ClassVar[int]
     BLOCK_SIZE_FIELD_NUMBER: _ClassVar[int]
     SALT_FIELD_NUMBER: _ClassVar[int]
     LOOKAHEAD_FIELD_NUMBER: _ClassVar[int]
-    CONTENT_ONLY_FIELD_NUMBER: _ClassVar[int]
     tenant: str
     model: str
     block_size: int
     salt: bool
     lookahead: int
-    content_only: bool
-    def __init__(self, tenant: _Optional[str] = ..., model: _Optional[str] = ..., block_size: _Optional[int] = ..., salt: bool = ..., lookahead: _Optional[int] = ..., content_only: bool = ...) -> None: ...
+    def __init__(self, tenant: _Optional[str] = ..., model: _Optional[str] = ..., block_size: _Optional[int] = ..., salt: bool = ..., lookahead: _Optional[int] = ...) -> None: ...
 
 class Pool(_message.Message):
     __slots__ = ("pool_id", "model", "tenant", "state", "reason")
