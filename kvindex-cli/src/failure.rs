@@ -4,6 +4,7 @@ use kvindex_client::{CallError, UnknownReason, v1};
 use std::fmt;
 use std::io;
 use std::process::ExitCode;
+use tonic::Code;
 
 use crate::printable;
 
@@ -59,7 +60,7 @@ pub(crate) fn from_call(server: &str, error: CallError) -> anyhow::Error {
         }
         .into(),
         CallError::Refused { code, message } => {
-            let next = next_step(&format!("{code:?}"));
+            let next = next_step(code);
             anyhow::anyhow!("the server at {server} refused: {message}{next}")
         }
     }
@@ -78,24 +79,26 @@ pub(crate) fn from_unknown(server: &str, reason: &UnknownReason) -> anyhow::Erro
         UnknownReason::Refused { code, message } => {
             anyhow::anyhow!(
                 "the server at {server} refused: {message}{}",
-                next_step(code)
+                next_step(*code)
             )
         }
     }
 }
 
-/// Returns the next step for a rejected call, by its status code. Accepts both spellings: `NotFound` and `NOT_FOUND`.
-fn next_step(code: &str) -> &'static str {
-    match code.replace('_', "").to_ascii_lowercase().as_str() {
-        "unauthenticated" => {
+/// Returns the next step for a rejected call, by its status code.
+fn next_step(code: Code) -> &'static str {
+    match code {
+        Code::Unauthenticated => {
             "\nset a token with --token-file or KVINDEX_TOKEN; `kvindex token new` creates one"
         }
-        "permissiondenied" => "\nuse a token with this right for this tenant: see docs/security.md",
-        "resourceexhausted" => {
+        Code::PermissionDenied => {
+            "\nuse a token with this right for this tenant: see docs/security.md"
+        }
+        Code::ResourceExhausted => {
             "\nsend a smaller request or retry later; docs/limits.md lists the limits"
         }
-        "unavailable" | "aborted" => "\nretry; `kvindex doctor` checks the node",
-        "unimplemented" => {
+        Code::Unavailable | Code::Aborted => "\nretry; `kvindex doctor` checks the node",
+        Code::Unimplemented => {
             "\nthe node is older than this program; `kvindex --version` prints this version"
         }
         _ => "",

@@ -4,7 +4,7 @@ use std::fmt;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-use kvindex_proto::v1;
+use kvindex_proto::{code_name, parse_code, v1};
 use tonic::Code;
 
 use crate::error::CallError;
@@ -41,8 +41,8 @@ pub enum UnknownReason {
     },
     /// The node rejected the query: it is invalid or exceeds a limit of the node.
     Refused {
-        /// gRPC status code in snake case, such as `invalid_argument`.
-        code: String,
+        /// The gRPC status code.
+        code: Code,
         /// The node's error message. Starts with the invalid field, if there is one.
         message: String,
     },
@@ -87,10 +87,7 @@ impl Answer {
         let reason = match error {
             CallError::TimedOut { after } => UnknownReason::TimedOut { after },
             CallError::Unreachable { reason } => UnknownReason::Unreachable { reason },
-            CallError::Refused { code, message } => UnknownReason::Refused {
-                code: code_name(code),
-                message,
-            },
+            CallError::Refused { code, message } => UnknownReason::Refused { code, message },
         };
         Self::logged(reason)
     }
@@ -104,7 +101,7 @@ impl Answer {
         let Some(response) = response else {
             let error = error.unwrap_or_default();
             return Self::logged(UnknownReason::Refused {
-                code: error.code,
+                code: parse_code(&error.code),
                 message: error.message,
             });
         };
@@ -149,21 +146,11 @@ impl fmt::Display for UnknownReason {
         match self {
             Self::TimedOut { after } => write!(f, "no answer within {} ms", after.as_millis()),
             Self::Unreachable { reason } => write!(f, "cannot reach the server: {reason}"),
-            Self::Refused { code, message } => write!(f, "refused ({code}): {message}"),
+            Self::Refused { code, message } => {
+                write!(f, "refused ({}): {message}", code_name(*code))
+            }
         }
     }
-}
-
-/// Returns the code's name in snake case, as in `v1::Error::code`.
-fn code_name(code: Code) -> String {
-    let mut word = String::new();
-    for letter in format!("{code:?}").chars() {
-        if letter.is_ascii_uppercase() && !word.is_empty() {
-            word.push('_');
-        }
-        word.push(letter.to_ascii_lowercase());
-    }
-    word
 }
 
 #[cfg(test)]

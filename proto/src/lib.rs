@@ -6,12 +6,14 @@
 
 #[cfg(feature = "server")]
 mod base64_bytes;
+mod codes;
 mod encoded;
 #[cfg(feature = "server")]
 mod json_words;
 mod lengths;
 mod words;
 
+pub use codes::{code_name, parse_code};
 pub use encoded::Encoded;
 
 /// Package `kvindex.v1`.

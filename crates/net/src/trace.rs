@@ -14,7 +14,8 @@ pub const CALL_TARGET: &str = "kvindex::call";
 const MAX_HEADER_BYTES: usize = 512;
 
 /// The protocol by which a call arrived.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub enum Transport {
     /// gRPC.
     Grpc,
@@ -26,10 +27,7 @@ impl Transport {
     /// Returns the name that spans and metrics use.
     #[must_use]
     pub fn name(self) -> &'static str {
-        match self {
-            Self::Grpc => "grpc",
-            Self::Http => "http",
-        }
+        self.into()
     }
 }
 

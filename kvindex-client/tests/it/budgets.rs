@@ -225,7 +225,7 @@ async fn token_file_is_read_again_after_a_change() {
     let answer = client.match_tokens(&prompt()).await;
     let refused = matches!(
         &answer,
-        Answer::Unknown { reason: UnknownReason::Refused { code, .. } } if code == "unauthenticated"
+        Answer::Unknown { reason: UnknownReason::Refused { code, .. } } if *code == tonic::Code::Unauthenticated
     );
     assert!(refused, "{answer:?}");
     write(&folder, "token", "abc\n");

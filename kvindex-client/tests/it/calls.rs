@@ -72,7 +72,7 @@ async fn each_query_in_a_batch_gets_its_own_answer() {
     else {
         panic!("{answers:?}");
     };
-    assert_eq!(code, "invalid_argument");
+    assert_eq!(*code, tonic::Code::InvalidArgument);
     assert!(message.contains("block_size"), "{message}");
     assert!(matches!(&answers[2], Answer::Known(_)), "{answers:?}");
 }
@@ -87,7 +87,7 @@ async fn rejected_query_is_unknown_and_names_the_field() {
         panic!("{answer:?}")
     };
     assert!(
-        matches!(&reason, UnknownReason::Refused { code, .. } if code == "invalid_argument"),
+        matches!(&reason, UnknownReason::Refused { code, .. } if *code == tonic::Code::InvalidArgument),
         "{reason:?}"
     );
     assert!(reason.to_string().contains("model"), "{reason}");

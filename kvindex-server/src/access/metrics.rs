@@ -7,6 +7,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use strum::VariantArray;
 
 use parking_lot::Mutex;
 
@@ -37,12 +38,18 @@ pub(crate) struct AccessMetrics {
     names: Arc<Mutex<BTreeSet<String>>>,
 }
 
-/// Values of the label `outcome`.
-const OUTCOMES: [&str; 3] = ["answered", "denied", "limited"];
+/// How a call with a token has ended: the label `outcome`.
+#[derive(Debug, Clone, Copy, strum::IntoStaticStr, strum::VariantArray)]
+#[strum(serialize_all = "snake_case")]
+pub(crate) enum TokenOutcome {
+    Answered,
+    Denied,
+    Limited,
+}
 
 impl AccessMetrics {
     /// Counts a call, if its token is still in the access file.
-    pub(crate) fn record_call(&self, token: &str, outcome: &'static str) {
+    pub(crate) fn record_call(&self, token: &str, outcome: TokenOutcome) {
         // Locked until the call is counted. Otherwise a call that ends after its token was removed could create the
         // series again.
         let names = self.names.lock();
@@ -52,7 +59,7 @@ impl AccessMetrics {
         self.calls
             .get_or_create(&TokenLabels {
                 token: token.to_owned(),
-                outcome,
+                outcome: outcome.into(),
             })
             .inc();
     }
@@ -85,10 +92,10 @@ impl AccessMetrics {
     pub(super) fn set_tokens(&self, tokens: &BTreeSet<&str>) {
         let mut names = self.names.lock();
         for token in names.iter().filter(|name| !tokens.contains(name.as_str())) {
-            for outcome in OUTCOMES {
+            for outcome in TokenOutcome::VARIANTS {
                 self.calls.remove(&TokenLabels {
                     token: token.clone(),
-                    outcome,
+                    outcome: outcome.into(),
                 });
             }
         }
@@ -137,11 +144,11 @@ mod tests {
         };
         metrics.set_tokens(&BTreeSet::from(["router", "operator"]));
         for token in ["router", "operator"] {
-            metrics.record_call(token, "answered");
+            metrics.record_call(token, TokenOutcome::Answered);
             assert!(series(token), "{token}");
         }
         metrics.set_tokens(&BTreeSet::from(["operator"]));
-        metrics.record_call("router", "answered");
+        metrics.record_call("router", TokenOutcome::Answered);
         assert!(series("operator") && !series("router"));
     }
 }

@@ -26,7 +26,7 @@ pub(crate) use admission::{AdmissionQueue, NotAdmitted, QuerySlot, RETRY_AFTER, 
 pub(crate) use caller::{AuthError, Caller, Denied, Right, TenantStreamGuard};
 pub(crate) use capacity::{CallBudget, LONG_WORK, Resource, ShareExceeded};
 pub use file::{AccessError, check_access};
-pub(crate) use metrics::AccessMetrics;
+pub(crate) use metrics::{AccessMetrics, TokenOutcome};
 pub(crate) use quota::RateLimited;
 pub use token::{NewToken, RandomError};
 

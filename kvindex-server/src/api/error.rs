@@ -245,20 +245,8 @@ pub(crate) fn http_code_name(status: StatusCode) -> &'static str {
 /// Returns the name of a gRPC status, for metrics.
 pub(crate) fn grpc_code_name(code: Grpc) -> &'static str {
     match code {
-        Grpc::Ok => "ok",
-        Grpc::InvalidArgument => "invalid_argument",
-        Grpc::NotFound => "not_found",
-        Grpc::AlreadyExists => "already_exists",
-        Grpc::FailedPrecondition => "failed_precondition",
-        Grpc::ResourceExhausted => "resource_exhausted",
-        Grpc::Unimplemented => "unimplemented",
-        Grpc::Unavailable => "unavailable",
-        Grpc::Cancelled => "cancelled",
-        Grpc::Unauthenticated => "unauthenticated",
-        Grpc::PermissionDenied => "permission_denied",
-        Grpc::DeadlineExceeded => "deadline_exceeded",
-        Grpc::OutOfRange => "out_of_range",
-        _ => "internal",
+        Grpc::Unknown | Grpc::Aborted | Grpc::DataLoss => "internal",
+        _ => kvindex_proto::code_name(code),
     }
 }
 

@@ -13,7 +13,7 @@ use super::body_limits::{BodyLimiter, count_response, discard};
 use super::call::{CallKind, Method};
 use super::error::{ApiError, ApiErrorKind};
 use super::long_calls::run_call;
-use crate::access::{AuthError, Caller, NotAdmitted, RateLimited, Resource};
+use crate::access::{AuthError, Caller, NotAdmitted, RateLimited, Resource, TokenOutcome};
 use kvindex_net::{ConnectionInfo, mark_authorized};
 
 /// Adds the caller to the request and passes it on, or refuses the call.
@@ -180,9 +180,9 @@ impl Api {
             self.access.metrics().record_call(
                 name,
                 if error.is_denied() {
-                    "denied"
+                    TokenOutcome::Denied
                 } else {
-                    "limited"
+                    TokenOutcome::Limited
                 },
             );
         }
@@ -197,11 +197,11 @@ impl Api {
             |grpc: tonic::Code, http: u16| code == Some(grpc) || response.status().as_u16() == http;
         let outcome = if is(tonic::Code::PermissionDenied, 403) {
             self.access.metrics().record_refusal("denied");
-            "denied"
+            TokenOutcome::Denied
         } else if response.headers().contains_key(header::RETRY_AFTER) {
-            "limited"
+            TokenOutcome::Limited
         } else {
-            "answered"
+            TokenOutcome::Answered
         };
         if let Some(name) = caller.name() {
             self.access.metrics().record_call(name, outcome);
