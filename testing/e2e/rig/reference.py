@@ -155,7 +155,7 @@ def registered_metrics():
                 if prefix
                 else ""
             )
-            inline = r'"(?P<name>[a-z_]+)",\s+"(?P<help>[A-Z1(][^"]* [^"]*)"'
+            inline = r'"(?P<name>[a-z_]+)",\s+(?:help: )?"(?P<help>[A-Z1(][^"]* [^"]*)"'
             by_variable = (
                 r'let help =\s+"(?P<help>[^"]+)";[^"]*"(?P<name>[a-z_]+)",\s+help'
             )
