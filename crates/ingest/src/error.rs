@@ -1,8 +1,6 @@
 //! Errors of ingest, and panics as errors.
 
-use std::any::Any;
 use std::io;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use kvindex_core::StreamId;
 
@@ -79,14 +77,7 @@ fn bind_error_text(error: zmq::Error) -> String {
 /// Runs `call` and converts a panic into an error. Needed because the `zmq` crate panics on libzmq error numbers that
 /// it does not know, such as `ENFILE`.
 pub(crate) fn catch_panic<T>(call: impl FnOnce() -> T) -> io::Result<T> {
-    catch_unwind(AssertUnwindSafe(call)).map_err(|panic| io::Error::other(panic_message(&*panic)))
-}
-
-pub(crate) fn panic_message(panic: &(dyn Any + Send)) -> &str {
-    let formatted = panic.downcast_ref::<String>().map(String::as_str);
-    formatted
-        .or_else(|| panic.downcast_ref::<&str>().copied())
-        .unwrap_or("no message")
+    kvindex_net::catch_panic(call).map_err(io::Error::other)
 }
 
 #[cfg(test)]

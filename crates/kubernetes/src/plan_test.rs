@@ -21,10 +21,20 @@ fn found(pods: Vec<Pod>) -> Evaluation {
     )
 }
 
-fn known(found: &Evaluation, is_discovered: bool) -> Vec<KnownWorker> {
+/// Returns the found workers as if a call had registered them.
+fn registered(found: &Evaluation) -> Vec<KnownWorker> {
+    let mut workers = discovered(found);
+    for worker in &mut workers {
+        worker.is_discovered = false;
+    }
+    workers
+}
+
+/// Returns the found workers as if discovery had registered them.
+fn discovered(found: &Evaluation) -> Vec<KnownWorker> {
     let known = |definition: &WorkerDefinition| KnownWorker {
         definition: definition.clone(),
-        is_discovered,
+        is_discovered: true,
     };
     found
         .engines
@@ -42,7 +52,7 @@ fn numbers(plan: &ReconcilePlan) -> (usize, usize, usize) {
 fn found_workers_are_registered_once() {
     let there = found(vec![pod("a", "10.0.0.1"), pod("b", "10.0.0.2")]);
     assert_eq!(numbers(&plan(&there, &[], CURRENT, Tried)), (2, 0, 0));
-    assert!(plan(&there, &known(&there, true), CURRENT, Tried).is_empty());
+    assert!(plan(&there, &discovered(&there), CURRENT, Tried).is_empty());
 }
 
 #[test]
@@ -50,7 +60,7 @@ fn restarted_container_replaces_its_worker_at_the_same_address() {
     let before = found(vec![pod("a", "10.0.0.1")]);
     let mut again = pod("a", "10.0.0.1");
     again.containers[0].run.as_mut().unwrap().restarts = 1;
-    let plan = plan(&found(vec![again]), &known(&before, true), CURRENT, Tried);
+    let plan = plan(&found(vec![again]), &discovered(&before), CURRENT, Tried);
     assert_eq!(numbers(&plan), (1, 1, 0));
     assert_eq!(plan.unregister[0].streams, plan.register[0].streams);
     assert_ne!(plan.unregister[0].spec.id, plan.register[0].spec.id);
@@ -65,7 +75,7 @@ fn changed_labels_update_the_worker() {
         .insert("openfuyao.com/pdRole".into(), "decode".into());
     let plan = plan(
         &found(vec![relabelled]),
-        &known(&before, true),
+        &discovered(&before),
         CURRENT,
         Tried,
     );
@@ -81,11 +91,11 @@ fn no_worker_is_removed_while_the_pod_watch_fails() {
         selection: true,
     };
     assert_eq!(
-        numbers(&plan(&gone, &known(&before, true), stale, Tried)),
+        numbers(&plan(&gone, &discovered(&before), stale, Tried)),
         (0, 0, 1)
     );
     assert_eq!(
-        numbers(&plan(&gone, &known(&before, true), CURRENT, Tried)),
+        numbers(&plan(&gone, &discovered(&before), CURRENT, Tried)),
         (1, 1, 0)
     );
 }
@@ -93,7 +103,7 @@ fn no_worker_is_removed_while_the_pod_watch_fails() {
 #[test]
 fn failing_service_watch_removes_only_ended_pods() {
     let before = found(vec![pod("a", "10.0.0.1")]);
-    let known = known(&before, true);
+    let known = discovered(&before);
     let stale = WatchHealth {
         pods: true,
         selection: false,
@@ -129,17 +139,17 @@ fn failing_service_watch_removes_only_ended_pods() {
 fn static_and_registered_workers_are_not_changed() {
     let there = found(vec![pod("a", "10.0.0.1")]);
     assert_eq!(
-        numbers(&plan(&found(vec![]), &known(&there, false), CURRENT, Tried)),
+        numbers(&plan(&found(vec![]), &registered(&there), CURRENT, Tried)),
         (0, 0, 0)
     );
-    let plan = plan(&there, &known(&there, false), CURRENT, Tried);
+    let plan = plan(&there, &registered(&there), CURRENT, Tried);
     assert_eq!((numbers(&plan), plan.foreign.len()), ((0, 0, 0), 1));
 }
 
 #[test]
 fn untried_settings_remove_only_ended_pods() {
     let before = found(vec![pod("a", "10.0.0.1")]);
-    let known = known(&before, true);
+    let known = discovered(&before);
     assert_eq!(
         numbers(&plan(&found(vec![]), &known, CURRENT, Untried)),
         (0, 0, 1)

@@ -32,4 +32,4 @@ pub use path::{CallOutcome, PathHealth, PathState};
 pub use port::ReservedPort;
 pub use prometheus::{MetricSample, metric_samples, metric_value};
 pub use remote::{Http2Settings, Remote};
-pub use tasks::{TaskFailure, Tasks, catch_panic};
+pub use tasks::{TaskFailure, Tasks, catch_panic, panic_message};

@@ -135,7 +135,9 @@ pub fn catch_panic<T>(work: impl FnOnce() -> T) -> Result<T, String> {
     catch_unwind(AssertUnwindSafe(work)).map_err(|panic| panic_message(&*panic).to_owned())
 }
 
-fn panic_message(panic: &(dyn Any + Send)) -> &str {
+/// Returns the text of a caught panic, or `no message` if its payload is not a string.
+#[must_use]
+pub fn panic_message(panic: &(dyn Any + Send)) -> &str {
     let formatted = panic.downcast_ref::<String>().map(String::as_str);
     formatted
         .or_else(|| panic.downcast_ref::<&str>().copied())

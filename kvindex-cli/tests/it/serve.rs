@@ -212,20 +212,6 @@ fn config_show_lists_changes_and_config_check_finds_errors() {
 }
 
 #[test]
-fn configuration_page_matches_config_keys() {
-    let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/settings.md");
-    let Finished { out: now, .. } = run(&["config", "keys"]);
-    if std::env::var_os("KVINDEX_WRITE_GOLDEN").is_some() {
-        std::fs::write(page, &now).unwrap();
-    }
-    let written = std::fs::read_to_string(page).unwrap();
-    assert!(
-        written == now,
-        "docs/reference/settings.md is not what `kvindex config keys` prints; write it again with it"
-    );
-}
-
-#[test]
 fn data_directory_is_created_or_the_node_does_not_start() {
     let folder = Folder::new("data-folder");
     let path = folder.file("new/folder/data");

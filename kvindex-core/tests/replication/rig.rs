@@ -49,28 +49,10 @@ pub(crate) fn settings(node: u64) -> RaftSettings {
     }
 }
 
-/// Pauses tokio's clock, so that a stalled test causes no election and no timeout.
-fn pause_clock() {
-    const STEP: Duration = Duration::from_millis(1);
-    tokio::time::pause();
-    // A paused clock advances only while all tasks are idle. These steps advance it while a task is busy.
-    let (tick, mut ticks) = tokio::sync::mpsc::channel(1);
-    std::thread::spawn(move || {
-        while tick.blocking_send(()).is_ok() {
-            std::thread::sleep(STEP);
-        }
-    });
-    tokio::spawn(async move {
-        while ticks.recv().await.is_some() {
-            tokio::time::advance(STEP).await;
-        }
-    });
-}
-
 impl Rig {
     /// Pauses the clock, starts the nodes 1 to `nodes` and creates a cluster of them. Call it once per test.
     pub(crate) async fn found(nodes: u64, shards: u16) -> Self {
-        pause_clock();
+        kvindex_testkit::test_clock::skip_idle_time();
         let mut rig = Self {
             wires: Arc::default(),
             disks: BTreeMap::new(),

@@ -437,10 +437,17 @@ mod tests {
         (exchange, event)
     }
 
-    fn piece(body: &Bytes, end_of_stream: bool) -> ProcessingRequest {
+    fn piece(body: &Bytes) -> ProcessingRequest {
         message(Incoming::RequestBody(wire::HttpBody {
             body: body.clone(),
-            end_of_stream,
+            end_of_stream: false,
+        }))
+    }
+
+    fn last_piece(body: &Bytes) -> ProcessingRequest {
+        message(Incoming::RequestBody(wire::HttpBody {
+            body: body.clone(),
+            end_of_stream: true,
         }))
     }
 
@@ -461,15 +468,15 @@ mod tests {
         let (mut exchange, _) = begin(FULL_DUPLEX_STREAMED, FULL_DUPLEX_STREAMED);
         let first = Bytes::from(vec![1; MAX_PIECE + 1]);
         let last = Bytes::from("last");
-        assert_eq!(exchange.receive(piece(&first, false)), None);
+        assert_eq!(exchange.receive(piece(&first)), None);
         assert_eq!(
-            exchange.receive(piece(&last, true)),
+            exchange.receive(last_piece(&last)),
             Some(ExchangeEvent::Request)
         );
-        assert_eq!(exchange.receive(piece(&last, true)), None);
+        assert_eq!(exchange.receive(last_piece(&last)), None);
         assert!(exchange.output.is_empty());
         exchange.forward("10.0.0.1:8000", Vec::new(), None);
-        assert_eq!(exchange.receive(piece(&last, true)), None);
+        assert_eq!(exchange.receive(last_piece(&last)), None);
         assert_eq!(
             pieces(&exchange),
             [
@@ -484,7 +491,7 @@ mod tests {
     fn trailers_end_the_body() {
         let (mut exchange, _) = begin(FULL_DUPLEX_STREAMED, NONE);
         let body = Bytes::from("{}");
-        exchange.receive(piece(&body, false));
+        exchange.receive(piece(&body));
         assert_eq!(
             exchange.receive(message(Incoming::RequestTrailers(wire::Trailers {}))),
             Some(ExchangeEvent::Request)
@@ -501,7 +508,7 @@ mod tests {
     fn stream_ends_early_only_if_the_response_body_does_not_pass() {
         for mode in [NONE, FULL_DUPLEX_STREAMED] {
             let (mut exchange, _) = begin(FULL_DUPLEX_STREAMED, mode);
-            exchange.receive(piece(&Bytes::new(), true));
+            exchange.receive(last_piece(&Bytes::new()));
             exchange.forward("10.0.0.1:8000", Vec::new(), None);
             assert!(!exchange.may_close);
             exchange.receive(message(Incoming::ResponseHeaders(
@@ -538,7 +545,7 @@ mod tests {
                 exchange.receive(message(Incoming::ResponseHeaders(
                     wire::HttpHeaders::default(),
                 )));
-                assert_eq!(exchange.receive(piece(&frame, false)), None);
+                assert_eq!(exchange.receive(piece(&frame)), None);
                 assert_eq!(pieces(&exchange), [(frame.as_ptr(), 5, false)]);
             }
         }
@@ -555,14 +562,14 @@ mod tests {
         };
         assert_eq!(status(begin(2, NONE).1), Some(500));
         assert_eq!(
-            status(Exchange::default().receive(piece(&Bytes::new(), true))),
+            status(Exchange::default().receive(last_piece(&Bytes::new()))),
             Some(500),
             "no headers"
         );
         let (mut exchange, _) = begin(FULL_DUPLEX_STREAMED, NONE);
         let body = Bytes::from(vec![0; 1 << 20]);
         assert_eq!(
-            (0..64).find_map(|_| status(exchange.receive(piece(&body, false)))),
+            (0..64).find_map(|_| status(exchange.receive(piece(&body)))),
             Some(413)
         );
     }

@@ -24,3 +24,22 @@ pub fn ignore_stalls() {
         }
     });
 }
+
+/// Like [`ignore_stalls`], but the clock jumps to the next timer while all tasks are idle. This is faster, and suits
+/// only tests without sockets, because a task that waits for a socket is idle too.
+pub fn skip_idle_time() {
+    const STEP: Duration = Duration::from_millis(1);
+    tokio::time::pause();
+    // A paused clock advances only while all tasks are idle. These steps advance it while a task is busy.
+    let (tick, mut ticks) = tokio::sync::mpsc::channel(1);
+    std::thread::spawn(move || {
+        while tick.blocking_send(()).is_ok() {
+            std::thread::sleep(STEP);
+        }
+    });
+    tokio::spawn(async move {
+        while ticks.recv().await.is_some() {
+            tokio::time::advance(STEP).await;
+        }
+    });
+}

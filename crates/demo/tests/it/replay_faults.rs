@@ -29,25 +29,25 @@ fn with(fault: ReplayFault) -> PublisherOptions {
     }
 }
 
+/// The batch numbers of a replay, and how it ended.
+#[derive(Debug, PartialEq)]
+enum Replay {
+    WithEndMarker(Vec<u64>),
+    WithoutEndMarker(Vec<u64>),
+}
+
 /// Requests a replay from `start` on. Checks the received seqs, and whether the end marker arrived.
 #[track_caller]
-fn assert_answer(
-    publisher: &Publisher,
-    context: &Context,
-    start: u64,
-    expected: &(Vec<u64>, bool),
-) {
-    let messages = expected.0.len() + usize::from(expected.1);
+fn assert_answer(publisher: &Publisher, context: &Context, start: u64, expected: &Replay) {
+    let messages = match expected {
+        Replay::WithEndMarker(seqs) => seqs.len() + 1,
+        Replay::WithoutEndMarker(seqs) => seqs.len(),
+    };
     assert_eq!(&answer(publisher, context, start, messages), expected);
 }
 
 /// Waits for `messages` messages of a replay, then receives until no more arrive.
-fn answer(
-    publisher: &Publisher,
-    context: &Context,
-    start: u64,
-    messages: usize,
-) -> (Vec<u64>, bool) {
+fn answer(publisher: &Publisher, context: &Context, start: u64, messages: usize) -> Replay {
     let mut asked = Asked::new(context, &publisher.endpoints()[0].replay, start);
     let mut seqs = Vec::new();
     while let Some(frames) = asked.next_frames(if seqs.len() < messages {
@@ -60,19 +60,24 @@ fn answer(
         let seq = u64::from_be_bytes(seq.try_into().unwrap());
         if seq == u64::MAX {
             assert!(topic.is_empty() && payload.is_empty());
-            return (seqs, true);
+            return Replay::WithEndMarker(seqs);
         }
         assert_eq!(topic, b"kv-events");
         seqs.push(seq);
     }
-    (seqs, false)
+    Replay::WithoutEndMarker(seqs)
 }
 
 #[test]
 fn replay_ends_with_the_end_marker() {
     let (publisher, context) = played(with(ReplayFault::None));
-    assert_answer(&publisher, &context, 40, &((40..46).collect(), true));
-    assert_answer(&publisher, &context, 1000, &(vec![], true));
+    assert_answer(
+        &publisher,
+        &context,
+        40,
+        &Replay::WithEndMarker((40..46).collect()),
+    );
+    assert_answer(&publisher, &context, 1000, &Replay::WithEndMarker(vec![]));
     assert_eq!(publisher.stats().replay_requests, 2);
 }
 
@@ -83,14 +88,19 @@ fn only_the_buffer_is_replayed() {
         ..PublisherOptions::default()
     };
     let (publisher, context) = played(options);
-    assert_answer(&publisher, &context, 0, &((42..46).collect(), true));
+    assert_answer(
+        &publisher,
+        &context,
+        0,
+        &Replay::WithEndMarker((42..46).collect()),
+    );
 }
 
 #[test]
 fn a_restarted_engine_has_nothing_to_replay() {
     let (publisher, context) = played(with(ReplayFault::None));
     publisher.restart(0).unwrap();
-    assert_answer(&publisher, &context, 0, &(vec![], true));
+    assert_answer(&publisher, &context, 0, &Replay::WithEndMarker(vec![]));
 }
 
 #[test]
@@ -152,7 +162,12 @@ fn silent_socket_never_answers() {
 #[test]
 fn end_marker_is_omitted_on_request() {
     let (publisher, context) = played(with(ReplayFault::NoEndMarker));
-    assert_answer(&publisher, &context, 44, &(vec![44, 45], false));
+    assert_answer(
+        &publisher,
+        &context,
+        44,
+        &Replay::WithoutEndMarker(vec![44, 45]),
+    );
 }
 
 #[test]
@@ -174,7 +189,12 @@ fn garbage_fault_sends_invalid_messages() {
 fn stalled_socket_stays_open() {
     let (publisher, context) = played(with(ReplayFault::StallAfter(3)));
     for _ in 0..2 {
-        assert_answer(&publisher, &context, 10, &(vec![10, 11, 12], false));
+        assert_answer(
+            &publisher,
+            &context,
+            10,
+            &Replay::WithoutEndMarker(vec![10, 11, 12]),
+        );
     }
     assert_eq!(
         publisher.stats().replay_requests,
@@ -186,10 +206,20 @@ fn stalled_socket_stays_open() {
 #[test]
 fn closed_socket_reopens_when_the_fault_is_cleared() {
     let (publisher, context) = played(with(ReplayFault::DieMidway(3)));
-    assert_answer(&publisher, &context, 0, &(vec![0, 1, 2], false));
+    assert_answer(
+        &publisher,
+        &context,
+        0,
+        &Replay::WithoutEndMarker(vec![0, 1, 2]),
+    );
     let mut asked = Asked::new(&context, &publisher.endpoints()[0].replay, 0);
     assert_eq!(asked.next_frames(NOT_AT_ALL), None, "the socket is closed");
     drop(asked);
     publisher.set_replay_fault(0, ReplayFault::None).unwrap();
-    assert_answer(&publisher, &context, 43, &((43..46).collect(), true));
+    assert_answer(
+        &publisher,
+        &context,
+        43,
+        &Replay::WithEndMarker((43..46).collect()),
+    );
 }

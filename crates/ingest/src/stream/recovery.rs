@@ -9,8 +9,9 @@ use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::time::{Instant, sleep_until};
 
 use super::{Order, StreamTask};
-use crate::error::{catch_panic, panic_message};
+use crate::error::catch_panic;
 use crate::sink::Rejected;
+use kvindex_net::panic_message;
 
 /// Shortest delay before a stream that failed recently is reopened.
 const MIN_BACKOFF: Duration = Duration::from_secs(1);

@@ -10,26 +10,33 @@ use tokio_rustls::rustls::pki_types::pem::PemObject;
 use super::*;
 use kvindex_testkit::certificates::{Authority, Files as Folder, Signed};
 
-fn files(folder: &Folder, with_ca: bool) -> TlsFiles {
+fn files(folder: &Folder) -> TlsFiles {
     TlsFiles {
         cert: TlsFile::new("tls.cert", folder.path("cert.pem")),
         key: TlsFile::new("tls.key", folder.path("key.pem")),
-        ca: with_ca.then(|| TlsFile::new("tls.client_ca", folder.path("ca.pem"))),
+        ca: None,
+    }
+}
+
+fn files_with_ca(folder: &Folder) -> TlsFiles {
+    TlsFiles {
+        ca: Some(TlsFile::new("tls.client_ca", folder.path("ca.pem"))),
+        ..files(folder)
     }
 }
 
 fn public(folder: &Folder, auth: Option<ClientAuth>) -> Result<PublicTls, TlsError> {
+    let files = if auth.is_some() {
+        files_with_ca(folder)
+    } else {
+        files(folder)
+    };
     let auth_or = auth.unwrap_or_default();
-    PublicTls::load(
-        &files(folder, auth.is_some()),
-        auth_or,
-        &NetMetrics::default(),
-    )
-    .map(|(tls, _)| tls)
+    PublicTls::load(&files, auth_or, &NetMetrics::default()).map(|(tls, _)| tls)
 }
 
 fn peer(folder: &Folder, name: Option<&str>) -> PeerTls {
-    PeerTls::load(&files(folder, true), name, &NetMetrics::default())
+    PeerTls::load(&files_with_ca(folder), name, &NetMetrics::default())
         .unwrap()
         .0
 }
@@ -208,8 +215,7 @@ async fn valid_certificates_are_reloaded_and_invalid_ones_rejected() {
     let next = Authority::new("next");
     let folder = Folder::of(&ca.sign(&["index.test"]), &ca);
     let metrics = NetMetrics::default();
-    let (tls, reload) =
-        PublicTls::load(&files(&folder, false), ClientAuth::default(), &metrics).unwrap();
+    let (tls, reload) = PublicTls::load(&files(&folder), ClientAuth::default(), &metrics).unwrap();
     tokio::spawn(reload);
     let works = async |ca: &Authority| {
         exchange(tls.public(), client(ca, None), "index.test")
