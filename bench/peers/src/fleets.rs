@@ -151,7 +151,7 @@ impl Fleet {
                 scope.spawn(|| {
                     (0..)
                         .take_while(|_| !is_done.load(Relaxed))
-                        .for_each(|i| work(fleet, i))
+                        .for_each(|i| work(fleet, i));
                 });
             }
             let started = Instant::now();
@@ -216,7 +216,7 @@ pub(crate) fn run(results: &mut Results, size: RunSize) -> anyhow::Result<()> {
         let ratios = [(); 5].map(|()| {
             let spinning = fleet.ingest_rate(rounds, |_, i| _ = black_box(mix(i as u64)));
             let query = |fleet: &Fleet, i: usize| {
-                drop(fleet.find(&prompts[i % prompts.len()], Some(TOP_K)))
+                drop(fleet.find(&prompts[i % prompts.len()], Some(TOP_K)));
             };
             fleet.ingest_rate(rounds, query) / spinning
         });
