@@ -70,9 +70,9 @@ run_steps() {
     for name in "$@"; do
         [[ "$name" == e2e-* ]] || run_step "$name"
     done
-    # Background jobs ignore Ctrl-C unless they have their own process groups. So the signal is passed on to those.
+    # Background jobs ignore Ctrl-C. Each gets its own process group, so that the trap can end all its processes.
     set -m
-    trap 'kill -INT -- $(jobs -p | sed "s/^/-/") 2>/dev/null; wait; exit 130' INT TERM
+    trap 'kill -TERM -- $(jobs -p | sed "s/^/-/") 2>/dev/null; wait; exit 130' INT TERM
     for name in "$@"; do
         [[ "$name" == e2e-* ]] || continue
         while [ "$(jobs -pr | wc -l)" -ge "$parallel_files" ]; do
