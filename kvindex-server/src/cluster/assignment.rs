@@ -16,7 +16,7 @@ use tokio::time::{Instant, timeout};
 use kvindex_core::replication::{Replica, Role, ShardId};
 use kvindex_core::{StreamId, WorkerId};
 
-use super::catch_up::{MIN_SUBSCRIPTION_AGE, transfer_if_subscriptions_are_new};
+use super::leadership::{MIN_SUBSCRIPTION_AGE, decline_new_leadership};
 use super::proposer::Proposer;
 use super::streams::{DesiredStream, Streams};
 use super::{Cluster, MemberState};
@@ -201,7 +201,7 @@ impl StreamAssignment {
     }
 
     /// Returns true if this node opened all subscriptions of the shard long enough ago, connected or not; see
-    /// [`catch_up`](super::catch_up).
+    /// [`leadership`](super::leadership).
     pub(super) fn has_old_subscriptions(
         &self,
         node: &Node,
@@ -334,7 +334,7 @@ impl StreamAssignment {
             .iter()
             .filter(|(shard, _)| !assignments.ready.contains_key(shard));
         let committed = new.map(async |(shard, term)| {
-            if transfer_if_subscriptions_are_new(cluster, *shard).await {
+            if decline_new_leadership(cluster, replica, *shard).await {
                 return None;
             }
             // A stream whose stand-by was cancelled may still propose.

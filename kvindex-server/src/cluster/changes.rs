@@ -425,7 +425,7 @@ impl Cluster {
             return Ok(());
         }
         if status.role == Role::Leader {
-            return Ok(replica.transfer_leadership(shard, to).await?);
+            return Ok(super::leadership::transfer_on_request(self, replica, shard, to).await?);
         }
         let address = &status
             .members

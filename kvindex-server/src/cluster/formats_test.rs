@@ -166,7 +166,7 @@ fn requests() -> Vec<NodeRequest> {
             shard: ShardId(1),
             to: NodeId(2),
         }),
-        member(MemberRequest::HasOldSubscriptions { shard: ShardId(1) }),
+        member(MemberRequest::Candidacy { shard: ShardId(1) }),
         member(MemberRequest::Evict {
             node: NodeId(2),
             keep: 1 << 40,

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use kvindex_core::replication::{ClusterId, NodeAddress, NodeId, ShardId, Version, Versions};
 
 use super::directory::{DirectoryChange, KnownNode};
+use super::leadership::Candidacy;
 use crate::hits::{ModelTimeline, RouteReport};
 use crate::node::WorkerChange;
 use crate::schedule::{ModelKey, SchedulerCall, SchedulerReply};
@@ -84,9 +85,8 @@ pub(crate) enum MemberRequest {
     },
     /// Asks the shard's leader to transfer leadership to `to`.
     HandOver { shard: ShardId, to: NodeId },
-    /// Asks whether the receiver opened its subscriptions to the shard's streams long enough ago.
-    #[serde(rename = "Warm")]
-    HasOldSubscriptions { shard: ShardId },
+    /// Asks how well the receiver could lead the shard.
+    Candidacy { shard: ShardId },
     /// Asks shard 0's leader to evict blocks until `keep` entries are left, the most that `node` can hold.
     Evict { node: NodeId, keep: u64 },
     /// Passes on a router's report about a query that the receiver has sampled.
@@ -123,6 +123,7 @@ pub(crate) enum NodeResponse {
     Removed,
     Hits(Vec<ModelTimeline>),
     Schedule(SchedulerReply),
+    Candidacy(Candidacy),
 }
 
 impl NodeResponse {

@@ -4,7 +4,6 @@
 
 mod assignment;
 mod bootstrap;
-mod catch_up;
 mod changes;
 mod checkpoints;
 mod directory;
@@ -12,6 +11,7 @@ mod discovery;
 mod eviction;
 pub(crate) mod hits;
 mod identity;
+mod leadership;
 mod link;
 mod membership;
 mod messages;
@@ -252,8 +252,8 @@ impl Cluster {
     /// Returns the tasks that join the cluster and then do the work of a member, with their names. The caller must run
     /// them. None of them returns; drop them to stop.
     #[must_use]
-    pub fn tasks(self: &Arc<Self>) -> [(&'static str, BoxFuture<'static, ()>); 7] {
-        [
+    pub fn tasks(self: &Arc<Self>) -> Vec<(&'static str, BoxFuture<'static, ()>)> {
+        vec![
             (
                 "cluster bootstrap",
                 bootstrap::run(Arc::clone(self)).boxed(),
@@ -266,6 +266,7 @@ impl Cluster {
                 "stream assignment",
                 assignment::run(Arc::clone(self)).boxed(),
             ),
+            ("leadership", leadership::run(Arc::clone(self)).boxed()),
             ("eviction", eviction::run(Arc::clone(self)).boxed()),
             (
                 "digest comparison",
@@ -482,7 +483,7 @@ impl Cluster {
     /// Transfers leadership of this node's shards to other voters where possible.
     pub async fn transfer_all_leadership(&self) {
         if let Some(replica) = self.replica() {
-            membership::transfer_all_leadership(self, replica).await;
+            leadership::transfer_all(self, replica).await;
         }
     }
 

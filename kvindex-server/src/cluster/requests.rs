@@ -3,7 +3,7 @@
 use kvindex_core::replication::Replica;
 
 use super::messages::{MemberRequest, NodeRequest, NodeResponse};
-use super::{Cluster, catch_up, eviction};
+use super::{Cluster, eviction, leadership};
 
 pub(super) async fn handle(cluster: &Cluster, request: NodeRequest) -> NodeResponse {
     match request {
@@ -28,19 +28,15 @@ async fn of_member(cluster: &Cluster, replica: &Replica, request: MemberRequest)
         MemberRequest::Change { shard, command } => {
             cluster.handle_change(replica, shard, command).await
         }
-        MemberRequest::HandOver { shard, to } => match replica.transfer_leadership(shard, to).await
-        {
-            Ok(()) => NodeResponse::Done,
-            Err(error) => NodeResponse::Refused(error.to_string()),
-        },
-        MemberRequest::HasOldSubscriptions { shard }
-            if catch_up::has_old_subscriptions(cluster, shard) =>
-        {
-            NodeResponse::Done
+        MemberRequest::HandOver { shard, to } => {
+            match leadership::transfer_on_request(cluster, replica, shard, to).await {
+                Ok(()) => NodeResponse::Done,
+                Err(error) => NodeResponse::Refused(error.to_string()),
+            }
         }
-        MemberRequest::HasOldSubscriptions { shard } => NodeResponse::Refused(format!(
-            "this node has not been subscribed to the engines of {shard} for long enough"
-        )),
+        MemberRequest::Candidacy { shard } => {
+            NodeResponse::Candidacy(leadership::own_candidacy(cluster, replica, shard))
+        }
         MemberRequest::Evict { node, keep } => eviction::handle(cluster, replica, node, keep).await,
         MemberRequest::Report(report) => {
             cluster.node.hits().report_route(report);

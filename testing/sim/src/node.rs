@@ -221,8 +221,9 @@ async fn run(world: Arc<World>, node: Arc<Node>, process: Arc<ProcessRun>) {
         running
             .cluster
             .tasks()
+            .into_iter()
             .map(|(_, task)| tokio::spawn(task))
-            .into(),
+            .collect(),
     );
     process.spawn(watch_digests(Arc::clone(&world), Arc::clone(&running)));
     process.spawn(supervise(world, node, running));
