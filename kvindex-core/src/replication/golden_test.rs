@@ -6,18 +6,34 @@ use bytes::{BufMut, Bytes, BytesMut};
 use openraft::{EntryPayload, Membership};
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::envelope::{ClusterId, Envelope, Refusal};
+use super::envelope::{
+    ClusterId, Envelope, ReceivedRequest, Refusal, ShardSender, decode_response, encode_response,
+};
 use super::ids::{NodeAddress, NodeId, ShardId};
 use super::raft::{EncodedCommands, LogEntry, LogId, SnapshotMeta, StoredMembership, Vote};
+use super::replica::NodeIdentity;
 use super::snapshot::format::{Frame, Reader, Writer, verify};
 use super::snapshot::{MemorySnapshotStore, SnapshotStore};
 use super::wire::{Request, Response};
 
-const ENVELOPE: Envelope = Envelope {
+const RECEIVER: NodeIdentity = NodeIdentity {
     cluster: ClusterId(0x1234),
-    from: NodeId(1),
-    shard: ShardId(3),
+    node: NodeId(2),
+    shards: 8,
 };
+
+const ENVELOPE: Envelope = Envelope::Shard {
+    sender: ShardSender {
+        cluster: RECEIVER.cluster,
+        from: NodeId(1),
+        shard: ShardId(3),
+    },
+    to: RECEIVER.node,
+};
+
+fn receive(bytes: &[u8]) -> Result<Request, Refusal> {
+    ReceivedRequest::parse(bytes)?.body_for(Some(RECEIVER))
+}
 
 fn golden(name: &str, bytes: &[u8]) {
     let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR"))
@@ -132,36 +148,30 @@ fn peer_messages_version_1() {
         message
     };
     for request in requests() {
-        let bytes = keep(ENVELOPE.encode_request(NodeId(2), &request));
-        let opened = Envelope::decode_request(ENVELOPE.cluster, NodeId(2), 8, &bytes).unwrap();
-        assert_eq!(
-            (opened.from, opened.shard, opened.request),
-            (NodeId(1), ShardId(3), request)
-        );
+        let bytes = keep(ENVELOPE.encode_request(&request));
+        assert_eq!(ReceivedRequest::parse(&bytes).unwrap().envelope(), ENVELOPE);
+        assert_eq!(receive(&bytes).unwrap(), request);
     }
     for response in responses() {
-        let bytes = keep(Envelope::encode_response(&Ok(response.clone())));
-        assert_eq!(Envelope::decode_response(&bytes).unwrap(), response);
+        let bytes = keep(encode_response(&response));
+        assert_eq!(decode_response::<Response>(&bytes).unwrap(), response);
     }
-    keep(Envelope::encode_response(&Err(Refusal::NotJoined)));
+    keep(Refusal::NotJoined.to_response());
     golden("peer-messages-v1.bin", &all);
 }
 
 #[test]
 fn truncated_messages_are_refused_and_changed_ones_never_panic() {
     for request in requests() {
-        let bytes = ENVELOPE.encode_request(NodeId(2), &request);
+        let bytes = ENVELOPE.encode_request(&request);
         for end in 0..bytes.len() {
-            assert!(
-                Envelope::decode_request(ENVELOPE.cluster, NodeId(2), 8, &bytes[..end]).is_err(),
-                "{request:?} to {end}"
-            );
+            assert!(receive(&bytes[..end]).is_err(), "{request:?} to {end}");
         }
         for place in 0..bytes.len() {
             let mut flipped = bytes.to_vec();
             flipped[place] ^= 0x41;
             // Must not panic. The transport is responsible for integrity.
-            let _ = Envelope::decode_request(ENVELOPE.cluster, NodeId(2), 8, &flipped);
+            let _ = receive(&flipped);
         }
     }
 }

@@ -36,7 +36,10 @@ pub use atomic_file::replace_file;
 pub use command::ShardCommand;
 pub use counters::{LogCounters, ProposalCounters};
 pub use entry::{CodecError, Entry, EntryEncoder, decode, encode};
-pub use envelope::{ClusterId, Refusal};
+pub use envelope::{
+    ClusterId, Envelope, ReceivedRequest, Refusal, ReplyError, ShardSender, decode_response,
+    encode_response,
+};
 pub use ids::{NodeAddress, NodeId, ShardId};
 pub use lags::ShardLags;
 pub use machine::{LogPosition, Piece, StateMachine, WorkerRange};

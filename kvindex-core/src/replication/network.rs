@@ -20,7 +20,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use super::acked_entries::AckedEntries;
-use super::envelope::{Envelope, ReplyError};
+use super::envelope::{Envelope, ReplyError, ShardSender, decode_response};
 use super::ids::{NodeAddress, NodeId};
 use super::raft::{EncodedCommands, LogEntry, LogId, Raft, StoredMembership, Vote};
 use super::snapshot::{ShardSnapshot, SnapshotFile, format};
@@ -54,7 +54,7 @@ fn payload_bytes(entry: &LogEntry) -> usize {
 /// Creates connections from a shard to its replicas on other nodes.
 #[derive(Debug, Clone)]
 pub(crate) struct Network {
-    pub(crate) envelope: Envelope,
+    pub(crate) sender: ShardSender,
     pub(crate) transport: Arc<dyn Transport>,
     pub(crate) transfers: Arc<AtomicU64>,
     /// Addresses from the last applied membership. A connection outlives changes of its node's address.
@@ -81,12 +81,12 @@ impl Addresses {
 
 impl Network {
     pub(crate) fn new(
-        envelope: Envelope,
+        sender: ShardSender,
         transport: Arc<dyn Transport>,
         addresses: Addresses,
     ) -> Self {
         Self {
-            envelope,
+            sender,
             transport,
             transfers: Arc::default(),
             addresses,
@@ -138,11 +138,15 @@ impl PeerLink {
         request: &Request,
         timeout: Duration,
     ) -> Result<Response, CallError> {
-        let bytes = self.network.envelope.encode_request(self.target, request);
+        let envelope = Envelope::Shard {
+            sender: self.network.sender,
+            to: self.target,
+        };
+        let bytes = envelope.encode_request(request);
         let current = self.network.addresses.get(self.target);
         let address = current.as_ref().unwrap_or(&self.address);
         let answer = self.network.transport.call(address, bytes, timeout).await?;
-        Ok(Envelope::decode_response(&answer)?)
+        Ok(decode_response(&answer)?)
     }
 
     async fn rpc<T>(
@@ -162,7 +166,7 @@ impl PeerLink {
             Err(CallError::Transport(TransportError::Timeout { .. })) => {
                 Err(RPCError::Timeout(Timeout {
                     action: kind,
-                    id: self.network.envelope.from,
+                    id: self.network.sender.from,
                     target: self.target,
                     timeout,
                 }))
@@ -179,7 +183,7 @@ impl PeerLink {
             .await
             .is_ok();
         let error = CallError::LogLoss(acked);
-        let shard = self.network.envelope.shard;
+        let shard = self.network.sender.shard;
         tracing::error!(%shard, node = %self.target, %error, notified, "follower lost acknowledged entries");
         RPCError::Unreachable(Unreachable::new(&error))
     }
@@ -320,7 +324,7 @@ impl RaftNetworkV2<Raft> for PeerLink {
                 if matches!(error, CallError::Failed(_))
                     && std::mem::replace(&mut self.verified, last) != last
                     && let Err(damage) =
-                        format::verify(self.network.envelope.shard, &*snapshot.snapshot).await
+                        format::verify(self.network.sender.shard, &*snapshot.snapshot).await
                     && !matches!(damage, format::SnapshotFileError::Io(_))
                 {
                     return Err(

@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep};
 use super::command::ShardCommand;
 use super::counters::{LogCounters, ProposalCounters};
 use super::entry::{self, CodecError};
-use super::envelope::{ClusterId, Envelope, Refusal};
+use super::envelope::{ClusterId, Envelope, ReceivedRequest, Refusal, encode_response};
 use super::ids::{NodeAddress, NodeId, ShardId};
 use super::lags::ShardLags;
 use super::log_store::{LogError, LogStore};
@@ -287,27 +287,25 @@ impl Replica {
             .collect()
     }
 
-    /// Handles a request from another node and returns the response.
+    /// Handles a request of another node for one of the shards, and returns the response.
     pub async fn handle(&self, request: &[u8]) -> Bytes {
-        let NodeIdentity {
-            cluster,
-            node,
-            shards,
-        } = self.identity;
-        let answer = match Envelope::decode_request(cluster, node, shards, request) {
-            Ok(opened) => match self.shards.get(usize::from(opened.shard.0)) {
-                Some(shard) => Ok(shard.handle(opened.from, opened.request).await),
-                None => Err(Refusal::NoShard {
-                    shards,
-                    asked: opened.shard,
-                }),
-            },
-            Err(refusal) => {
-                self.log_refusal(&refusal);
-                Err(refusal)
-            }
+        self.pass_to_shard(request).await.unwrap_or_else(|refusal| {
+            self.log_refusal(&refusal);
+            refusal.to_response()
+        })
+    }
+
+    async fn pass_to_shard(&self, request: &[u8]) -> Result<Bytes, Refusal> {
+        let request = ReceivedRequest::parse(request)?;
+        let Envelope::Shard { sender, .. } = request.envelope() else {
+            return Err(Refusal::Malformed);
         };
-        Envelope::encode_response(&answer)
+        let body = request.body_for(Some(self.identity))?;
+        let shard = self.shard(sender.shard).map_err(|_| Refusal::NoShard {
+            shards: self.identity.shards,
+            asked: sender.shard,
+        })?;
+        Ok(encode_response(&shard.handle(sender.from, body).await))
     }
 
     /// Logs a rejected request. Repetitions are suppressed, because a misconfigured node sends many requests per
@@ -320,12 +318,6 @@ impl Replica {
             tracing::warn!(%refusal, "rejected a request from another node");
             *last_refusal = Some((refusal.clone(), Instant::now()));
         }
-    }
-
-    /// Returns the response of a node that has not joined a cluster yet.
-    #[must_use]
-    pub fn not_joined_response() -> Bytes {
-        Envelope::encode_response(&Err(Refusal::NotJoined))
     }
 
     /// Returns the status of all shards as seen by this node.

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::envelope::{ClusterId, Envelope};
+use super::envelope::{ClusterId, ShardSender};
 use super::ids::{NodeAddress, NodeId, ShardId};
 use super::lags::{LagReader, since_quorum_ack};
 use super::log_store::ShardLog;
@@ -164,12 +164,12 @@ impl Shard {
             addresses.clone(),
         )
         .await?;
-        let envelope = Envelope {
+        let sender = ShardSender {
             cluster,
             from: node,
             shard,
         };
-        let network = Network::new(envelope, transport, addresses);
+        let network = Network::new(sender, transport, addresses);
         let config = Arc::new(settings.raft_config(shard).map_err(StartError::Other)?);
         let raft = openraft::Raft::new(node, config, network.clone(), log.clone(), state);
         let raft = DeterministicRng::<openraft::TokioRuntime>::scope(settings.seed_of(shard), raft);

@@ -10,7 +10,7 @@ use kvindex_core::replication::log_store::{
     LogBackend, LogChange, LogError, MemoryBackend, StoredShard,
 };
 use kvindex_core::replication::{
-    NodeAddress, RaftSettings, Role, SnapshotStore, TransportError, Versions,
+    NodeAddress, RaftSettings, ReceivedRequest, Role, SnapshotStore, TransportError, Versions,
 };
 use kvindex_ingest::{CommandSink, IngestError, Resume, Subscription};
 use parking_lot::Mutex;
@@ -22,8 +22,6 @@ use crate::node::{IfDifferent, Metrics, WorkerOrigin};
 use kvindex_engines::workers::RawWorker;
 
 const SECOND: Duration = Duration::from_secs(1);
-/// Place of the shard's number in a message between shards.
-const SHARD_BYTES: std::ops::Range<usize> = 33..35;
 
 /// A log in memory whose commits take time.
 #[derive(Debug, Clone, Default)]
@@ -92,7 +90,9 @@ impl Transport for Rig {
         request: Bytes,
         _: Duration,
     ) -> BoxFuture<'a, Result<Bytes, TransportError>> {
-        let is_of_shard_0 = !messages::is_node_message(&request) && request[SHARD_BYTES] == [0, 0];
+        let envelope = ReceivedRequest::parse(&request).unwrap().envelope();
+        let is_of_shard_0 =
+            matches!(envelope, Envelope::Shard { sender, .. } if sender.shard == ShardId(0));
         let is_lost = is_of_shard_0 && self.lagging.lock().as_deref() == Some(address);
         let node = self.nodes.lock().get(address).filter(|_| !is_lost).cloned();
         Box::pin(async move {

@@ -7,12 +7,13 @@ use kvindex_core::command::{Batch, GapPolicy, StreamEvents};
 use kvindex_core::hash::BlockHasher;
 use kvindex_core::ids::{Generation, Registration};
 use kvindex_core::replication::{
-    Entry, LogPosition, NodeAddress, ShardCommand, StateMachine, Version, Versions, WorkerRange,
+    Entry, LogPosition, NodeAddress, NodeIdentity, ReceivedRequest, ShardCommand, StateMachine,
+    Version, Versions, WorkerRange,
 };
 use kvindex_core::{BatchSeq, BlockStored, DpRank, EngineBlockHash, EventBatch, KvEvent, StreamId};
 use serde_json::json;
 
-use super::messages::{BootstrapPlan, Greeting, is_node_message, read, write};
+use super::messages::{BootstrapPlan, Greeting};
 use super::*;
 use crate::config::Config;
 use crate::node::{IfDifferent, Metrics, WorkerChange, WorkerOrigin};
@@ -94,8 +95,26 @@ fn address() -> NodeAddress {
     }
 }
 
-fn requests() -> Vec<NodeRequest> {
-    let cluster = ClusterId(0x1234);
+const RECEIVER: NodeIdentity = NodeIdentity {
+    cluster: ClusterId(0x1234),
+    node: NodeId(2),
+    shards: 8,
+};
+
+/// Encodes a request, and checks that its receiver decodes the same.
+fn encoded<T>(envelope: Envelope, request: &T) -> Bytes
+where
+    T: serde::Serialize + serde::de::DeserializeOwned + PartialEq + std::fmt::Debug,
+{
+    let bytes = envelope.encode_request(request);
+    let received = ReceivedRequest::parse(&bytes).unwrap();
+    assert_eq!(received.envelope(), envelope);
+    assert_eq!(received.body_for::<T>(Some(RECEIVER)).unwrap(), *request);
+    bytes
+}
+
+fn requests() -> Vec<Bytes> {
+    let cluster = RECEIVER.cluster;
     let versions = Versions {
         oldest: Version(1),
         newest: Version(2),
@@ -116,7 +135,8 @@ fn requests() -> Vec<NodeRequest> {
         voter: true,
     };
     let nodes = BTreeMap::from([(NodeId(1), known)]);
-    let member = |request| NodeRequest::Member(cluster, request);
+    let any_node = |request: NodeRequest| encoded(Envelope::AnyNode, &request);
+    let member = |request: MemberRequest| encoded(Envelope::Member(cluster), &request);
     let change = |command| {
         member(MemberRequest::Change {
             shard: ShardId(1),
@@ -124,17 +144,17 @@ fn requests() -> Vec<NodeRequest> {
         })
     };
     let mut requests = vec![
-        NodeRequest::Hello(greeting),
-        NodeRequest::Found(BootstrapPlan {
+        any_node(NodeRequest::Hello(greeting)),
+        any_node(NodeRequest::Found(BootstrapPlan {
             cluster,
             shards: 8,
             nodes: nodes.clone(),
-        }),
-        NodeRequest::Join {
+        })),
+        any_node(NodeRequest::Join {
             address: address(),
             nonce: 7,
             versions,
-        },
+        }),
         change(HostCommand::Checkpoint(Some(Checkpoint {
             index: 3,
             digest: u64::MAX,
@@ -197,10 +217,7 @@ fn assert_golden(name: &str, bytes: &[u8]) {
 #[test]
 fn node_messages_version_1() {
     let mut all = Vec::new();
-    for request in requests() {
-        let bytes = write(&request);
-        assert!(is_node_message(&bytes));
-        assert_eq!(read::<NodeRequest>(&bytes).unwrap(), request);
+    for bytes in requests() {
         all.extend_from_slice(&(bytes.len() as u32).to_le_bytes());
         all.extend_from_slice(&bytes);
     }

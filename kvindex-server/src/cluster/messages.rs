@@ -1,7 +1,7 @@
 //! Messages between nodes, apart from the shards' Raft messages: greetings, bootstrap, joining, and changes for the
-//! leader of a shard. Encoded as msgpack after two bytes: 0, which no shard message starts with, and the version.
+//! leader of a shard. They travel in the same [`Envelope`](kvindex_core::replication::Envelope) as those of the shards.
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -12,10 +12,6 @@ use super::leadership::Candidacy;
 use crate::hits::{ModelTimeline, RouteReport};
 use crate::node::WorkerChange;
 use crate::schedule::{ModelKey, SchedulerCall, SchedulerReply};
-
-/// First byte of a node message.
-const NODE_MESSAGE_TAG: u8 = 0;
-const VERSION: u8 = 1;
 
 /// A node's identity and the cluster that it belongs to or wants to found. Nodes of any version must be able to read it,
 /// so its format never changes.
@@ -58,7 +54,7 @@ pub enum HostCommand {
     Checkpoint(Option<super::Checkpoint>),
 }
 
-/// Request from one node to another.
+/// Request that every node accepts, also one that belongs to another cluster or to none.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) enum NodeRequest {
     /// Asks for the greeting of the receiver.
@@ -71,8 +67,6 @@ pub(crate) enum NodeRequest {
         nonce: u64,
         versions: Versions,
     },
-    /// A request that the receiver refuses unless it is a member of this cluster.
-    Member(ClusterId, MemberRequest),
 }
 
 /// Request from one member of a cluster to another.
@@ -100,7 +94,7 @@ pub(crate) enum MemberRequest {
     Schedule(ModelKey, SchedulerCall),
 }
 
-/// Reply to a [`NodeRequest`].
+/// Reply to a [`NodeRequest`] or a [`MemberRequest`].
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) enum NodeResponse {
     Hello(Greeting),
@@ -137,60 +131,19 @@ impl NodeResponse {
     }
 }
 
-/// Returns true for a node message, and false for a shard's message.
-pub(crate) fn is_node_message(bytes: &[u8]) -> bool {
-    bytes.first() == Some(&NODE_MESSAGE_TAG)
-}
-
-pub(crate) fn write(message: &impl Serialize) -> Bytes {
-    let mut bytes = BytesMut::new();
-    bytes.put_slice(&[NODE_MESSAGE_TAG, VERSION]);
-    let mut writer = bytes.writer();
-    // Writing into memory does not fail.
-    let _ = rmp_serde::encode::write(&mut writer, message);
-    writer.into_inner().freeze()
-}
-
-pub(crate) fn read<T: for<'de> Deserialize<'de>>(bytes: &[u8]) -> Result<T, String> {
-    match bytes {
-        [NODE_MESSAGE_TAG, VERSION, body @ ..] => rmp_serde::from_slice(body)
-            .map_err(|error| format!("the message cannot be read: {error}")),
-        [NODE_MESSAGE_TAG, version, ..] if *version > VERSION => Err(format!(
-            "the message has version {version}, this node supports up to {VERSION}: upgrade this node"
-        )),
-        _ => Err("not a message of a kvindex node; check the address".into()),
-    }
-}
-
 impl HostCommand {
-    /// Encodes the command for a log entry.
+    /// Encodes the command for a log entry, as msgpack. The entry's version covers this format.
     #[must_use]
     pub fn to_bytes(&self) -> Bytes {
-        write(self)
+        // Writing into memory does not fail.
+        rmp_serde::to_vec(self).unwrap_or_default().into()
     }
 
     /// Decodes the command from a log entry.
     ///
     /// # Errors
-    /// Returns an error if the bytes are not a command, or if their version is newer.
+    /// Returns an error if the bytes are not a command.
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, String> {
-        read(bytes)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    #![allow(clippy::unwrap_used)]
-    use super::*;
-
-    #[test]
-    fn errors_for_foreign_and_newer_messages_name_a_remedy() {
-        let error = |bytes: &[u8]| read::<NodeRequest>(bytes).unwrap_err();
-        assert!(error(b"GET / HTTP/1.1").contains("check the address"));
-        assert!(
-            error(&[0, 9, 1, 2])
-                .contains("has version 9, this node supports up to 1: upgrade this node")
-        );
-        assert!(error(&[0, 1, 0xc1]).contains("cannot be read"));
+        rmp_serde::from_slice(bytes).map_err(|error| format!("the command cannot be read: {error}"))
     }
 }

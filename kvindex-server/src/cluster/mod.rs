@@ -61,7 +61,7 @@ use tokio::sync::watch;
 use kvindex_core::WorkerId;
 use kvindex_core::replication::log_store::LogStore;
 use kvindex_core::replication::{
-    ClusterId, NodeId, ReadError, ReadLevel, Replica, ReplicaDeps, ShardId, ShardStatus,
+    ClusterId, Envelope, NodeId, ReadError, ReadLevel, Replica, ReplicaDeps, ShardId, ShardStatus,
     StartError, Transport, VersionError,
 };
 
@@ -404,29 +404,20 @@ impl Cluster {
 
     /// Handles a message from another node and returns the reply.
     pub async fn handle(&self, request: Bytes) -> Bytes {
-        if messages::is_node_message(&request) {
-            return messages::write(&match messages::read(&request) {
-                Ok(request) => requests::handle(self, request).await,
-                Err(reason) => NodeResponse::Refused(reason),
-            });
-        }
-        match self.replica() {
-            Some(replica) => replica.handle(&request).await,
-            None => Replica::not_joined_response(),
-        }
+        requests::handle(self, &request)
+            .await
+            .unwrap_or_else(|refusal| refusal.to_response())
     }
 
+    /// Calls a node that need not be a member of this node's cluster.
     async fn call_peer(
         &self,
         address: &str,
         request: &NodeRequest,
         timeout: Duration,
     ) -> Result<NodeResponse, String> {
-        let answer = self
-            .transport
-            .call(address, messages::write(request), timeout)
-            .await;
-        messages::read(&answer.map_err(|error| error.to_string())?)
+        let request = Envelope::AnyNode.encode_request(request);
+        requests::send(&*self.transport, address, request, timeout).await
     }
 
     /// Calls another member of this node's cluster.
@@ -441,8 +432,8 @@ impl Cluster {
             .ok_or("this node has not joined a cluster yet")?
             .identity()
             .cluster;
-        self.call_peer(address, &NodeRequest::Member(cluster, request), timeout)
-            .await
+        let request = Envelope::Member(cluster).encode_request(&request);
+        requests::send(&*self.transport, address, request, timeout).await
     }
 
     /// Returns true if this node's digest of a shard differed from the leader's at the last comparison.

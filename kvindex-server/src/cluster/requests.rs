@@ -1,11 +1,45 @@
-//! Passes each request of another node to its handler.
+//! Sends requests to other nodes, and passes each request of another node to its handler.
 
-use kvindex_core::replication::Replica;
+use bytes::Bytes;
+use std::time::Duration;
+
+use kvindex_core::replication::{
+    Envelope, ReceivedRequest, Refusal, Replica, ReplyError, Transport, decode_response,
+    encode_response,
+};
 
 use super::messages::{MemberRequest, NodeRequest, NodeResponse};
 use super::{Cluster, eviction, leadership};
 
-pub(super) async fn handle(cluster: &Cluster, request: NodeRequest) -> NodeResponse {
+/// Sends an encoded request. After an error, the other node may or may not have processed it.
+pub(super) async fn send(
+    transport: &dyn Transport,
+    address: &str,
+    request: Bytes,
+    timeout: Duration,
+) -> Result<NodeResponse, String> {
+    let response = transport.call(address, request, timeout).await;
+    match decode_response(&response.map_err(|error| error.to_string())?) {
+        Ok(response) => Ok(response),
+        Err(ReplyError::Refused(reason)) => Ok(NodeResponse::Refused(reason)),
+        Err(error) => Err(error.to_string()),
+    }
+}
+
+/// Returns the encoded response to an encoded request.
+pub(super) async fn handle(cluster: &Cluster, bytes: &[u8]) -> Result<Bytes, Refusal> {
+    let request = ReceivedRequest::parse(bytes)?;
+    let receiver = cluster.replica().map(|replica| replica.identity());
+    let replica = cluster.replica().ok_or(Refusal::NotJoined);
+    let response = match request.envelope() {
+        Envelope::AnyNode => of_any_node(cluster, request.body_for(receiver)?).await,
+        Envelope::Member(_) => of_member(cluster, replica?, request.body_for(receiver)?).await,
+        Envelope::Shard { .. } => return Ok(replica?.handle(bytes).await),
+    };
+    Ok(encode_response(&response))
+}
+
+async fn of_any_node(cluster: &Cluster, request: NodeRequest) -> NodeResponse {
     match request {
         NodeRequest::Hello(other) => cluster.handle_hello(&other),
         NodeRequest::Found(plan) => cluster.accept_plan(&plan).await,
@@ -14,12 +48,6 @@ pub(super) async fn handle(cluster: &Cluster, request: NodeRequest) -> NodeRespo
             nonce,
             versions,
         } => cluster.admit(address, nonce, versions).await,
-        NodeRequest::Member(id, request) => match cluster.replica() {
-            Some(replica) if replica.identity().cluster == id => {
-                of_member(cluster, replica, request).await
-            }
-            _ => NodeResponse::Refused("this node belongs to another cluster, or to none".into()),
-        },
     }
 }
 

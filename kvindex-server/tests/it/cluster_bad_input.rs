@@ -2,7 +2,7 @@
 //! messages and configurations.
 
 use bytes::Bytes;
-use kvindex_core::replication::Transport;
+use kvindex_core::replication::{ClusterId, Envelope, NodeId, ShardId, ShardSender, Transport};
 use kvindex_core::replication::log_store::BackendKind;
 use kvindex_server::cluster::GrpcTransport;
 use kvindex_server::config::Config;
@@ -50,6 +50,17 @@ fn copy(from: &Path, to: &Path) {
     }
 }
 
+/// Returns a request for shard 0 of node 1, from a node of the cluster with this hexadecimal id.
+fn message_for_node_1(cluster: &str, from: NodeId) -> Vec<u8> {
+    let sender = ShardSender {
+        cluster: ClusterId(u128::from_str_radix(cluster, 16).unwrap()),
+        from,
+        shard: ShardId(0),
+    };
+    let to = NodeId(1);
+    Envelope::Shard { sender, to }.encode_request(&()).to_vec()
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn data_of_another_cluster_is_rejected() {
     let mut theirs = single_node(1).await;
@@ -70,15 +81,7 @@ async fn data_of_another_cluster_is_rejected() {
         ],
     );
     // Peer messages of the other cluster are rejected too.
-    let cluster = u128::from_str_radix(&other, 16).unwrap().to_le_bytes();
-    let message = [
-        &[1],
-        &cluster[..],
-        &7u64.to_le_bytes(),
-        &1u64.to_le_bytes(),
-        &[0, 0],
-    ]
-    .concat();
+    let message = message_for_node_1(&other, NodeId(7));
     let answer = send(&rig.peer_address(0), message).await;
     assert_has(&answer, &[&ours, &other, "list of peers"]);
     // With an empty data directory the node joins.
@@ -283,17 +286,7 @@ async fn second_node_with_the_same_id_is_rejected() {
         ],
     );
     // The running node rejects peer messages with its own id.
-    let cluster = u128::from_str_radix(&rig.status(0).await.cluster_id, 16)
-        .unwrap()
-        .to_le_bytes();
-    let message = [
-        &[1],
-        &cluster[..],
-        &1u64.to_le_bytes(),
-        &1u64.to_le_bytes(),
-        &[0, 0],
-    ]
-    .concat();
+    let message = message_for_node_1(&rig.status(0).await.cluster_id, NodeId(1));
     assert_has(
         &send(&rig.peer_address(0), message).await,
         &["also node 1", "copy"],
@@ -324,7 +317,7 @@ async fn newer_or_invalid_peer_messages_get_errors() {
     let rig = single_node(1).await;
     let address = rig.peer_address(0);
     assert_has(
-        &send(&address, vec![0, 2, 1, 2, 3]).await,
+        &send(&address, vec![2, 0, 1, 2, 3]).await,
         &["version 2", "upgrade this node"],
     );
     assert_has(
@@ -335,7 +328,7 @@ async fn newer_or_invalid_peer_messages_get_errors() {
         &send(&address, vec![0]).await,
         &["not a message of a kvindex node"],
     );
-    assert_has(&send(&address, vec![0, 1, 0xc1]).await, &["cannot be read"]);
+    assert_has(&send(&address, vec![1, 0, 0xc1]).await, &["cannot be read"]);
     assert_has(
         &send(&address, Vec::new()).await,
         &["not a message of a kvindex node"],
