@@ -48,7 +48,7 @@ pub struct IngestCounters {
     pub reopened: Counter,
     /// New generations, one for each detected engine restart.
     pub new_generations: Counter,
-    /// Messages that do not have three frames, or whose sequence number is not 8 bytes long.
+    /// Messages that do not have three frames, or whose sequence frame is shorter than 8 bytes.
     pub bad_frames: Counter,
     /// Socket errors. The stream stays open and retries.
     pub socket_errors: Counter,

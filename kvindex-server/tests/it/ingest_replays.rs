@@ -78,3 +78,31 @@ fn batches_of_an_interrupted_replay_are_applied() {
     assert_eq!(rig.view(0).generation, 0);
     assert_eq!(rig.view(0).lost(), [6, 7]);
 }
+
+#[test]
+fn bytes_after_the_sequence_number_are_ignored_live_and_in_replays() {
+    for extra_bytes in [1, 16, 1000] {
+        let frame = |seq: u64| [seq.to_be_bytes().to_vec(), vec![0xff; extra_bytes]].concat();
+        let events = EventSocket::start();
+        let replay = ReplaySocket::start();
+        let rig = follow(&events, &replay, crate::ingest_rig::quick());
+        let replay_two_until_live_at = |next: u64| {
+            wait::until_blocking(format!("the stream is live at {next}"), || {
+                if let Some(request) = replay.take_request() {
+                    for seq in request.first..2 {
+                        replay.send_with_frame(&request, &frame(seq), &removed(seq));
+                    }
+                    replay.send_with_frame(&request, &frame(u64::MAX), b"");
+                }
+                is_live_at(&rig, next)
+            });
+        };
+        replay_two_until_live_at(2);
+        events.send_frames(&[Vec::new(), frame(2), removed(2)]);
+        rig.wait("the live batch is applied", |rig| {
+            rig.view(0).batches.contains_key(&2)
+        });
+        assert_eq!(rig.view(0).applied(), 3);
+        assert_eq!(rig.ingest.counters().bad_frames.get(), 0);
+    }
+}

@@ -18,6 +18,7 @@ use super::peers::{MonitorEvent, PublisherTracker};
 use super::readiness::AsyncSocket;
 use super::replay;
 use super::resolver::{ResolvedEndpoint, find_reachable};
+use super::sequence_frame;
 use super::watchdog::{MeteredContext, MeteredSocket};
 use crate::error::catch_panic;
 use crate::limits::MAX_FRAME_BYTES;
@@ -266,9 +267,9 @@ impl EngineLink for ZeroMqLink {
         let [_, seq, payload] = &frames[..] else {
             return Ok(LiveMessage::Malformed(frames.len()));
         };
-        Ok(match <[u8; 8]>::try_from(&**seq).map(u64::from_be_bytes) {
+        Ok(match sequence_frame::number(seq) {
             // A copy, because a message keeps the properties of its peer's handshake alive, which may be large.
-            Ok(seq) if seq != u64::MAX => LiveMessage::Batch(seq, Arc::from(&**payload)),
+            Some(seq) if seq != u64::MAX => LiveMessage::Batch(seq, Arc::from(&**payload)),
             _ => LiveMessage::Malformed(frames.len()),
         })
     }

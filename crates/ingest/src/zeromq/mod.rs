@@ -7,6 +7,7 @@ mod peers;
 mod readiness;
 mod replay;
 mod resolver;
+mod sequence_frame;
 mod watchdog;
 
 use std::io;

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use kvindex_core::{BatchSeq, StreamId};
 
 use super::readiness::AsyncSocket;
+use super::sequence_frame;
 use super::watchdog::{MeteredContext, MeteredSocket};
 use crate::limits::MAX_FRAME_BYTES;
 use crate::link::ReplayMessage;
@@ -42,11 +43,11 @@ pub(super) fn next_message(socket: &MeteredSocket) -> zmq::Result<ReplayMessage>
     let ([delimiter, seq, payload] | [delimiter, _, seq, payload]) = &frames[..] else {
         return Ok(ReplayMessage::Invalid);
     };
-    Ok(match <[u8; 8]>::try_from(&**seq).map(u64::from_be_bytes) {
+    Ok(match sequence_frame::number(seq) {
         _ if !delimiter.is_empty() => ReplayMessage::Invalid,
-        Ok(END_SEQ) if payload.is_empty() => ReplayMessage::End,
-        Ok(END_SEQ) | Err(_) => ReplayMessage::Invalid,
-        Ok(seq) => ReplayMessage::Batch(seq, Arc::from(&**payload)),
+        Some(END_SEQ) if payload.is_empty() => ReplayMessage::End,
+        Some(END_SEQ) | None => ReplayMessage::Invalid,
+        Some(seq) => ReplayMessage::Batch(seq, Arc::from(&**payload)),
     })
 }
 

@@ -186,7 +186,12 @@ impl ReplaySocket {
 
     /// Sends one batch in reply to `request`.
     pub fn send(&self, request: &ReplayRequest, seq: u64, payload: &[u8]) {
-        let frames = [&request.peer[..], b"", &seq.to_be_bytes(), payload];
+        self.send_with_frame(request, &seq.to_be_bytes(), payload);
+    }
+
+    /// Like [`Self::send`], with any bytes as the sequence frame.
+    pub fn send_with_frame(&self, request: &ReplayRequest, sequence_frame: &[u8], payload: &[u8]) {
+        let frames = [&request.peer[..], b"", sequence_frame, payload];
         let socket = self.socket.lock();
         socket.send_multipart(frames, 0).expect("an open socket");
     }
