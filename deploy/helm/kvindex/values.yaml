@@ -159,7 +159,8 @@ monitoring:
     labels:
       grafana_dashboard: "1"
 
-# No CPU limit, because throttling would delay heartbeats. The cap on the index is derived from the memory limit.
+# No CPU limit, because throttling would delay heartbeats. The index may take half of the memory limit above 320 MiB:
+# 1.8 GiB of 4 GiB. A pod with a full index uses more than this request, so raise the request if the index will fill.
 resources:
   requests:
     cpu: 500m

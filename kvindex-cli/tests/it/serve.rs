@@ -164,7 +164,7 @@ fn config_show_lists_changes_and_config_check_finds_errors() {
     ]);
     assert_eq!(code, 0);
     let has_cap =
-        |line: &str| line.contains("limits.max_index") && line.contains("1/4 of the memory");
+        |line: &str| line.contains("limits.max_index") && line.contains("1/2 of the memory");
     assert!(out.lines().any(has_cap), "{out}");
     // Whether the other one follows from the memory depends on the machine.
     let derived = ["limits.max_index", "limits.max_workers"];

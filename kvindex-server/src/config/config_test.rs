@@ -151,12 +151,15 @@ fn sizes_default_to_shares_of_the_memory() {
         let none = Flags::default();
         let loaded = load(&none, memory(2048));
         assert_eq!(loaded.config.ingest.backlog_bytes, 256 << 20);
-        let origin = "1/4 of the memory above 320MiB; memory.max is 2GiB";
-        assert_eq!(value(&loaded, "limits.max_index"), ("\"432MiB\"", origin));
+        let origin = "1/2 of the memory above 320MiB; memory.max is 2GiB";
+        assert_eq!(value(&loaded, "limits.max_index"), ("\"864MiB\"", origin));
         assert_eq!(
             value(&loaded, "limits.max_workers"),
-            ("6912", "follows from limits.max_index")
+            ("13824", "follows from limits.max_index")
         );
+        let in_memory = load(&flags(&["--cluster-listen", "127.0.0.1:9591"]), memory(2048));
+        let origin = "1/4 of the memory above 320MiB; memory.max is 2GiB";
+        assert_eq!(value(&in_memory, "limits.max_index"), ("\"432MiB\"", origin));
         let small = load(&none, memory(64));
         assert_eq!(small.config.ingest.backlog_bytes, 16 << 20);
         assert_eq!(
@@ -175,8 +178,8 @@ fn sizes_default_to_shares_of_the_memory() {
                 },
             );
             assert_eq!(machine.config.ingest.backlog_bytes, 512 << 20);
-            let origin = "1/4 of the memory above 320MiB; the physical memory is 2GiB";
-            assert_eq!(value(&machine, "limits.max_index"), ("\"432MiB\"", origin));
+            let origin = "1/2 of the memory above 320MiB; the physical memory is 2GiB";
+            assert_eq!(value(&machine, "limits.max_index"), ("\"864MiB\"", origin));
         }
         let given = flags(&["--max-index", "1GiB", "--max-workers", "5"]);
         let given = load(&given, memory(2048));

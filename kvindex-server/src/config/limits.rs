@@ -47,8 +47,9 @@ section! {
         /// Maximum registered workers. The default is higher if max_index is above 256 MiB: one worker for every
         /// 64 KiB.
         pub workers: usize = "limits.max_workers", "4096", Count(1..=MAX_WORKERS);
-        /// Maximum memory of the index; above it blocks are evicted, 0 for no limit. Unless it is set, it is a
-        /// quarter of the memory above 320 MiB: of the machine, or of the control group if that has less.
+        /// Maximum memory of the index; above it blocks are evicted, 0 for no limit. Unless it is set, it is half
+        /// of the memory above 320 MiB: of the machine, or of the control group if that has less. It is a quarter for
+        /// a node with cluster.listen but without server.data_dir.
         pub index_bytes: usize = "limits.max_index", "0", OrZero(ByteSize(MIN_INDEX_BYTES..=1 << 44)), essential;
     }
 }

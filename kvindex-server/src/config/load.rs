@@ -216,14 +216,15 @@ impl Config {
         let mut config = Self::checked(&reader)?;
         let derives_index = !reader.is_set(INDEX_CAP);
         if derives_index {
-            config.limits.cap_index(memory.index_bytes());
+            let index_bytes = memory.index_bytes(&config.cluster);
+            config.limits.cap_index(index_bytes);
         }
         let derives_workers = config.limits.derive_workers(&reader);
         if memory.file.is_some() {
             config.ingest.limit_backlog(memory.backlog_bytes());
         }
         let settings = config.settings_from(|key| match key {
-            INDEX_CAP if derives_index => memory.index_origin(),
+            INDEX_CAP if derives_index => memory.index_origin(&config.cluster),
             WORKER_LIMIT if derives_workers => format!("follows from {INDEX_CAP}"),
             _ => reader.origin(key),
         });

@@ -4,13 +4,17 @@
 use std::fs;
 use std::path::{Component, Path, PathBuf};
 
+use super::ClusterConfig;
 use super::forms::size;
 
 /// Memory used by everything that does not grow with the index: process, log store, connections.
 const BASE_BYTES: u64 = 320 << 20;
-/// Peak memory beyond [`BASE_BYTES`], as a multiple of the index size. Snapshots are written, received and read while
-/// the index is full, and the log holds later entries. Both values are measured in `docs/decisions/0017-memory-cap.md`.
-const PEAK_FACTOR: u64 = 4;
+/// Peak memory beyond [`BASE_BYTES`], as a multiple of the index size. `docs/sizing.md` measures 1.5 while snapshots are
+/// written and read.
+const PEAK_FACTOR: u64 = 2;
+/// Like [`PEAK_FACTOR`], for a node that keeps its log and its snapshots in memory. Together they take up to twice the
+/// index.
+const PEAK_FACTOR_IN_MEMORY: u64 = 4;
 
 /// Divisor of the memory limit that gives the default size of the event backlog.
 const BACKLOG_DIVISOR: u64 = 8;
@@ -66,8 +70,8 @@ impl MemoryLimit {
     }
 
     /// Returns the maximum index size for this limit.
-    pub(super) fn index_bytes(&self) -> u64 {
-        self.bytes.saturating_sub(BASE_BYTES) / PEAK_FACTOR
+    pub(super) fn index_bytes(&self, cluster: &ClusterConfig) -> u64 {
+        self.bytes.saturating_sub(BASE_BYTES) / peak_factor(cluster)
     }
 
     /// Returns the maximum size of the event backlog for this limit.
@@ -76,13 +80,24 @@ impl MemoryLimit {
     }
 
     /// Returns the origin of the index's maximum size, as shown in printed configurations.
-    pub(super) fn index_origin(&self) -> String {
+    pub(super) fn index_origin(&self, cluster: &ClusterConfig) -> String {
+        let factor = peak_factor(cluster);
         let base = size(BASE_BYTES);
         format!(
-            "1/{PEAK_FACTOR} of the memory above {base}; {} is {}",
+            "1/{factor} of the memory above {base}; {} is {}",
             self.source(),
             size(self.bytes)
         )
+    }
+}
+
+/// Returns a node's peak memory as a multiple of its index. A node with neither peers nor a data directory keeps no
+/// snapshots, because nothing would read them.
+fn peak_factor(cluster: &ClusterConfig) -> u64 {
+    if cluster.listen.is_some() && cluster.data_dir.is_none() {
+        PEAK_FACTOR_IN_MEMORY
+    } else {
+        PEAK_FACTOR
     }
 }
 
@@ -155,14 +170,22 @@ mod tests {
 
     #[test]
     fn index_share_reserves_memory_for_the_process() {
-        let index_mib = |mib: u64| {
-            let limit = MemoryLimit {
-                bytes: mib << 20,
-                file: None,
-            };
-            limit.index_bytes() >> 20
+        let index_mib = |settings: &str| {
+            let cluster = crate::config::Config::from_toml(settings).unwrap().cluster;
+            [256, 512, 2048, 16_384].map(|mib: u64| {
+                let limit = MemoryLimit {
+                    bytes: mib << 20,
+                    file: None,
+                };
+                limit.index_bytes(&cluster) >> 20
+            })
         };
-        assert_eq!([256, 512, 2048, 16_384].map(index_mib), [0, 48, 432, 4016]);
+        let peers = "cluster.listen = '127.0.0.1:9591'\n";
+        let disk = "server.data_dir = 'data'\n";
+        assert_eq!(index_mib(peers), [0, 48, 432, 4016]);
+        for settings in ["", disk, &format!("{peers}{disk}")] {
+            assert_eq!(index_mib(settings), [0, 96, 864, 8032], "{settings}");
+        }
     }
 
     #[test]

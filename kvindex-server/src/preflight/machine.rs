@@ -69,7 +69,7 @@ fn memory(config: &Config, findings: &mut Vec<Finding>) {
     let source = limit.source();
     let cap = config.limits.index_bytes as u64;
     let what = format!("{available} bytes ({source}); limits.max_index is {cap} bytes");
-    let next = "set limits.max_index to about a quarter of the memory; logs, snapshots and queries need the rest";
+    let next = "remove limits.max_index, so that it follows from the memory; logs, snapshots and queries need half or more";
     findings.push(match cap {
         0 => Finding::warning(
             "memory",
