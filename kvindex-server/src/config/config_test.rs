@@ -157,9 +157,15 @@ fn sizes_default_to_shares_of_the_memory() {
             value(&loaded, "limits.max_workers"),
             ("13824", "follows from limits.max_index")
         );
-        let in_memory = load(&flags(&["--cluster-listen", "127.0.0.1:9591"]), memory(2048));
+        let in_memory = load(
+            &flags(&["--cluster-listen", "127.0.0.1:9591"]),
+            memory(2048),
+        );
         let origin = "1/4 of the memory above 320MiB; memory.max is 2GiB";
-        assert_eq!(value(&in_memory, "limits.max_index"), ("\"432MiB\"", origin));
+        assert_eq!(
+            value(&in_memory, "limits.max_index"),
+            ("\"432MiB\"", origin)
+        );
         let small = load(&none, memory(64));
         assert_eq!(small.config.ingest.backlog_bytes, 16 << 20);
         assert_eq!(

@@ -295,7 +295,7 @@ PYTORCH = ("python=3.12", "pytorch=2.13.0=cpu*", "torchvision=*=cpu*")
 VLLM = Tool(
     "vllm",
     conda=PYTORCH,
-    wheels=("vllm==0.35.0",),
+    wheels=("vllm==0.36.0",),
     without=(*NOT_FOR_CPU, "triton"),
     has_lock=True,
 )
