@@ -7,15 +7,10 @@ use crate::tables::{cell, lines, table};
 /// Formats the response to `cluster status`.
 pub(super) fn status(response: &v1::ClusterStatusResponse) -> String {
     if response.cluster_id.is_empty() {
-        let colon = if response.waits_for.is_empty() {
-            ""
-        } else {
-            ": "
-        };
-        return format!(
-            "this node has not joined a cluster yet{colon}{}",
-            response.waits_for
-        );
+        if response.waits_for.is_empty() {
+            return "the node has not joined a cluster yet".into();
+        }
+        return response.waits_for.clone();
     }
     let mut summary = format!(
         "cluster {}, {} shards, as node {} sees it",
@@ -24,7 +19,7 @@ pub(super) fn status(response: &v1::ClusterStatusResponse) -> String {
         response.node_id
     );
     if !response.waits_for.is_empty() {
-        summary += &format!("\n{}", response.waits_for);
+        summary += &format!("\nnot ready: {}", response.waits_for);
     }
     if !response.warning.is_empty() {
         summary += &format!("\nwarning: {}", response.warning);

@@ -29,11 +29,7 @@ impl ClusterView {
         let queried = client.cluster_status(Digests::Skip).await;
         let queried = queried.map_err(|error| failure::from_call(&server.server, error))?;
         if queried.cluster_id.is_empty() {
-            anyhow::bail!(
-                "the node at {} has not joined a cluster yet: {}",
-                server.server,
-                queried.waits_for
-            );
+            anyhow::bail!("{} is not ready: {}", server.server, queried.waits_for);
         }
         let others = queried
             .nodes

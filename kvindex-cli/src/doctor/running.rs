@@ -19,9 +19,8 @@ const MAX_CLOCK_SKEW: Duration = Duration::from_secs(5);
 /// Size limit of the response to a probe, which is a few lines.
 const MAX_PROBE_BYTES: usize = 1 << 20;
 
-/// Remedy for a node that is not a member of its cluster.
-const FORM_CLUSTER: &str = "start all `cluster.size` nodes (in Kubernetes, look for Pending pods), and check that they \
-                            reach each other at `cluster.peers`: see docs/operations.md";
+/// Advice for a node that is not ready. The node's own reason names the remedy.
+const NOT_READY: &str = "in Kubernetes, also look for Pending pods; see docs/operations.md";
 
 pub(super) async fn check(server: &ServerArgs, findings: &mut Vec<Finding>) {
     let connected = connect::config(server).and_then(|config| {
@@ -102,17 +101,9 @@ pub(super) async fn check(server: &ServerArgs, findings: &mut Vec<Finding>) {
 
 async fn cluster(client: &Client, server: &ServerArgs, findings: &mut Vec<Finding>) {
     match client.probe_cluster(Digests::Skip).await {
-        Ok(status) if status.cluster_id.is_empty() || !status.waits_for.is_empty() => {
-            let colon = if status.waits_for.is_empty() {
-                ""
-            } else {
-                ": "
-            };
-            let what = format!(
-                "the node is not a member of a cluster{colon}{}",
-                status.waits_for
-            );
-            findings.push(Finding::failed("cluster", what, FORM_CLUSTER));
+        Ok(status) if !status.waits_for.is_empty() => {
+            let what = format!("not ready: {}", status.waits_for);
+            findings.push(Finding::failed("cluster", what, NOT_READY));
         }
         Ok(status) if status.warning.is_empty() => {
             findings.push(Finding::ok("cluster", "all nodes respond"));
@@ -131,7 +122,7 @@ async fn cluster(client: &Client, server: &ServerArgs, findings: &mut Vec<Findin
         }
         Err(error) => findings.push(match http_get(server, "/readyz").await {
             Some(response) if response.status().is_server_error() => {
-                Finding::failed("cluster", response.body().trim(), FORM_CLUSTER)
+                Finding::failed("cluster", response.body().trim(), NOT_READY)
             }
             _ => Finding::skipped("cluster", error.to_string()),
         }),

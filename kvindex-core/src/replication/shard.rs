@@ -456,11 +456,16 @@ impl Shard {
         let membership = &metrics.membership_config;
         let voters: BTreeSet<NodeId> = membership.voter_ids().collect();
         let matched = |node: &NodeId| metrics.replication.as_ref()?.get(node)?.map(|at| at.index);
+        let silent_for = |node: &NodeId| {
+            let acknowledged = metrics.heartbeat.as_ref()?.get(node)?.as_ref()?;
+            Some(openraft::Instant::elapsed(&**acknowledged))
+        };
         let member = |(id, address): (&NodeId, &NodeAddress)| {
             let member = MemberStatus {
                 address: address.clone(),
                 voter: voters.contains(id),
                 matched: matched(id),
+                silent_for: silent_for(id),
             };
             (*id, member)
         };
@@ -474,6 +479,7 @@ impl Shard {
             snapshot: metrics.snapshot.map(|at| at.index),
             members: membership.nodes().map(member).collect(),
             changing_voters: membership.get_joint_config().len() > 1,
+            members_committed: metrics.committed_membership_config.log_id() == membership.log_id(),
             stopped: metrics
                 .running_state
                 .as_ref()

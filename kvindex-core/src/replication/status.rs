@@ -3,6 +3,7 @@
 use openraft::async_runtime::WatchReceiver;
 use openraft::metrics::{RaftMetrics, RaftServerMetrics};
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use super::ids::{NodeAddress, NodeId, ShardId};
 use super::progress::ShardLag;
@@ -33,6 +34,9 @@ pub struct MemberStatus {
     pub voter: bool,
     /// Index of the last entry known to be replicated to the node. `None` if unknown; only the leader tracks it.
     pub matched: Option<u64>,
+    /// Time since the leader sent the last message that the node acknowledged. `None` if there is none; only the leader
+    /// tracks it.
+    pub silent_for: Option<Duration>,
 }
 
 /// Status of a shard as seen by one node.
@@ -57,8 +61,18 @@ pub struct ShardStatus {
     /// Whether a change of voters is in progress. Until it completes, entries need a majority of both the old and the
     /// new voters.
     pub changing_voters: bool,
+    /// Whether this node knows that the entry with these members is committed.
+    pub members_committed: bool,
     /// Why the shard stopped on this node; `None` while it runs.
     pub stopped: Option<String>,
+}
+
+impl ShardStatus {
+    /// Returns true if the members are committed, and no change of voters is in progress.
+    #[must_use]
+    pub fn has_settled_members(&self) -> bool {
+        self.members_committed && !self.changing_voters
+    }
 }
 
 /// Returns a future that resolves once leader, term or membership have changed since the call and the shard's status

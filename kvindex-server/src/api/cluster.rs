@@ -147,13 +147,12 @@ impl Api {
                     shard_state(shard, digest)
                 })
                 .collect(),
-            waits_for: cluster.not_joined_reason(),
+            waits_for: cluster
+                .readiness()
+                .err()
+                .map(|reason| reason.to_string())
+                .unwrap_or_default(),
         })
-    }
-
-    /// Returns what the node is waiting for before it is ready; empty if there is nothing to report.
-    pub(super) fn waits_for(&self) -> String {
-        self.cluster.not_joined_reason()
     }
 
     pub(super) async fn remove_node(

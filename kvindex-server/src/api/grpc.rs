@@ -43,7 +43,7 @@ pub(super) async fn watch(api: Arc<Api>, request: Request) -> Response {
 /// `grpc.health.v1.Health/Check`. The node and each of its services are serving while `/readyz` succeeds.
 pub(super) async fn health(api: Arc<Api>, request: Request) -> Response {
     let mut server = grpc_server(&api).max_decoding_message_size(MAX_HEALTH_BYTES);
-    let status = if api.why_not_ready().is_none() {
+    let status = if api.cluster.readiness().is_ok() {
         ServingStatus::Serving
     } else {
         ServingStatus::NotServing

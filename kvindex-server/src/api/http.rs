@@ -80,9 +80,9 @@ pub(super) async fn healthz(api: Arc<Api>, _: Request) -> Response {
 }
 
 pub(super) async fn readyz(api: Arc<Api>, _: Request) -> Response {
-    match api.why_not_ready() {
-        None => healthy(&api, "ready\n"),
-        Some(reason) => (
+    match api.cluster.readiness() {
+        Ok(()) => healthy(&api, "ready\n"),
+        Err(reason) => (
             StatusCode::SERVICE_UNAVAILABLE,
             format!("not ready: {reason}\n"),
         )

@@ -32,7 +32,6 @@ use kvindex_net::Tasks;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::sync::watch;
 
@@ -81,7 +80,6 @@ pub(crate) struct Api {
     gap_policy: kvindex_core::command::GapPolicy,
     /// Becomes true when the server stops, which ends long-lived calls.
     stopping: watch::Receiver<bool>,
-    ready: AtomicBool,
     /// Whether the status page is served.
     serves_ui: bool,
     /// The node's data directory; `None` if it stores nothing.
@@ -115,14 +113,9 @@ impl Api {
             dialect_calls,
             gap_policy: config.ingest.gap_policy,
             stopping: tasks.stopping(),
-            ready: AtomicBool::new(false),
             serves_ui: config.net.ui,
             data_dir: config.cluster.data_dir.clone(),
         }
-    }
-
-    pub(crate) fn set_ready(&self, ready: bool) {
-        self.ready.store(ready, Ordering::Release);
     }
 
     /// Returns which APIs of other indexers are enabled.
@@ -176,17 +169,5 @@ impl Api {
             ),
         ];
         self.node.render_metrics(&others)
-    }
-
-    /// Returns `None` while the node accepts calls.
-    fn why_not_ready(&self) -> Option<String> {
-        let waits_for = Some(self.waits_for()).filter(|reason| !reason.is_empty());
-        waits_for.or_else(|| {
-            (!self.is_ready()).then(|| "the node is starting, catching up or stopping".into())
-        })
-    }
-
-    fn is_ready(&self) -> bool {
-        self.ready.load(Ordering::Acquire)
     }
 }

@@ -26,8 +26,6 @@ use kvindex_net::{HostPort, IpFamily, PeerTls, TaskFailure, Tasks, advertised_ad
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time between two comparisons of digests.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(60);
-/// Interval of the readiness check.
-const READY_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 /// Size of a log that no peer and no restart reads, in bytes, above which it is dropped.
 const UNREAD_LOG_BYTES: u64 = 256 << 10;
 
@@ -294,33 +292,15 @@ fn cluster_deps(
 }
 
 impl ClusterRuntime {
-    /// Resolves once the cluster is founded, and this node has applied everything that was committed before it started
-    /// and is not so far behind that it counts as cut off.
-    pub(crate) fn ready(&self) -> impl Future<Output = ()> + Send + use<> {
-        let cluster = Arc::clone(&self.cluster);
-        async move {
-            cluster.until_joined().await;
-            // No node can join before the directory lists the founding nodes.
-            while cluster.directory().is_empty() || !cluster.is_up_to_date() {
-                tokio::time::sleep(READY_CHECK_INTERVAL).await;
-            }
-        }
-    }
-
-    /// Waits until the node is [ready](Self::ready). Stops it if it fails before.
+    /// Waits until the node is [ready](Cluster::readiness). Stops it if it fails before.
     pub(crate) async fn until_ready(mut self) -> Result<Self, StopError> {
-        let ready = self.ready();
+        let cluster = Arc::clone(&self.cluster);
         let failure = tokio::select! {
-            () = ready => return Ok(self),
+            () = cluster.until_started() => return Ok(self),
             failure = self.failed() => failure,
         };
         self.shutdown().await?;
         Err(failure)
-    }
-
-    /// Transfers leadership to other nodes. Ingest still runs, so no event is lost in between.
-    pub(crate) async fn transfer_leadership(&self) {
-        self.cluster.transfer_all_leadership().await;
     }
 
     /// Resolves when the node must stop, because a shard or a task has failed.

@@ -153,8 +153,7 @@ impl App {
             Arc::clone(&engines),
             live.subscribe(),
         );
-        let is_alone = cluster.settings().is_alone();
-        if is_alone {
+        if cluster.settings().is_alone() {
             // It waits for no other node, so its first answer can have all stored and listed workers.
             member = member.until_ready().await?;
             listed.apply_once().await;
@@ -206,21 +205,12 @@ impl App {
         );
         discovery::start(&node, cluster, live.subscribe(), &mut tasks);
         tasks.spawn("static workers", listed.run());
-        api.set_ready(is_alone);
-        let waiting_api = Arc::clone(&api);
-        let ready = member.ready();
-        tasks.spawn("readiness", async move {
-            ready.await;
-            waiting_api.set_ready(true);
-            std::future::pending::<()>().await;
-        });
         tracing::info!(%local_addr, workers = node.stats().workers, "serving");
         Ok(RunningApp {
             local_addr,
             metrics_addr,
             live,
             node,
-            api,
             tasks,
             member,
         })
@@ -245,7 +235,6 @@ pub struct RunningApp {
     metrics_addr: Option<SocketAddr>,
     live: LiveConfig,
     node: Arc<Node>,
-    api: Arc<Api>,
     tasks: Tasks,
     member: ClusterRuntime,
 }
@@ -313,8 +302,8 @@ impl RunningApp {
     /// # Errors
     /// Returns an error if a task has failed.
     pub async fn shutdown(mut self) -> Result<(), StopError> {
-        self.api.set_ready(false);
-        self.member.transfer_leadership().await;
+        // Ingest still runs, so no event is lost while other nodes take over.
+        self.member.cluster.prepare_stop().await;
         let stopped = self.tasks.stop().await;
         Ok(stopped.and(self.member.shutdown().await)?)
     }

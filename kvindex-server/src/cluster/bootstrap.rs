@@ -38,14 +38,20 @@ pub(super) async fn run(cluster: Arc<Cluster>) {
     while cluster.replica().is_none() {
         if let Err(obstacle) = cluster.join_or_bootstrap().await {
             rounds += 1;
-            if cluster.set_wait_reason(&obstacle) || rounds.is_multiple_of(LOG_EVERY_ROUNDS) {
+            if cluster.lifecycle.set_obstacle(&obstacle) || rounds.is_multiple_of(LOG_EVERY_ROUNDS)
+            {
                 tracing::info!(reason = %obstacle, "not a member of a cluster yet");
             }
             tokio::time::sleep(RETRY_DELAY).await;
         }
     }
     cluster.finish_bootstrap().await;
-    tokio::join!(cluster.announce_address(), cluster.watch_membership());
+    // The start must be noticed also if no client asks for readiness.
+    tokio::join!(
+        cluster.until_started(),
+        cluster.announce_address(),
+        cluster.watch_membership()
+    );
     // The node was removed from its cluster. It keeps running and reports that it is not ready.
     std::future::pending::<()>().await;
 }
@@ -75,16 +81,6 @@ impl GreetingReplies {
 }
 
 impl Cluster {
-    /// Records why this node is not a member. Returns true if the reason is new. Does nothing on a member.
-    fn set_wait_reason(&self, obstacle: &str) -> bool {
-        let mut last = self.wait_reason.lock();
-        if self.replica().is_some() || *last == obstacle {
-            return false;
-        }
-        obstacle.clone_into(&mut last);
-        true
-    }
-
     pub(super) fn greeting(&self) -> Greeting {
         let identity = self.replica().map(|replica| replica.identity());
         Greeting {
@@ -102,7 +98,7 @@ impl Cluster {
     }
 
     /// Returns true if this node is a member, and is not cut off from any shard.
-    pub(crate) fn is_up_to_date(&self) -> bool {
+    fn is_up_to_date(&self) -> bool {
         self.replica()
             .is_some_and(|replica| !replica.lags().iter().any(is_cut_off))
     }
@@ -409,9 +405,7 @@ impl Cluster {
             let removed = format!("{node} was removed from its cluster (reported by {by})");
             if was_member {
                 tracing::warn!(%removed, "node is no longer ready");
-                *self.wait_reason.lock() = format!(
-                    "{removed}: stop this process; when it is started again it joins as a new node"
-                );
+                self.lifecycle.set_removed(node);
             } else {
                 // Set only here, and once.
                 let _ = self.removed.set(format!(

@@ -17,6 +17,7 @@ mod membership;
 mod messages;
 pub(crate) mod metrics;
 mod proposer;
+mod readiness;
 mod rejoin;
 mod requests;
 pub(crate) mod schedule;
@@ -34,6 +35,7 @@ pub use directory::{Directory, DirectoryAnswer, DirectoryChange, KnownNode};
 pub use identity::{IdentityError, NodeRecord};
 pub use link::LinkSettings;
 pub use messages::HostCommand;
+pub use readiness::NotReady;
 pub use service::{PeerHandler, PeerListener, serve_peers};
 pub use settings::{ClusterSettings, SnapshotContent};
 pub use state_machine::{ApplyObserver, NodeStateMachine};
@@ -150,8 +152,7 @@ pub struct Cluster {
     member: OnceLock<MemberState>,
     /// Turns true once the node is a member.
     joined: watch::Sender<bool>,
-    /// Reason why the node is not a member yet.
-    wait_reason: parking_lot::Mutex<String>,
+    lifecycle: readiness::Lifecycle,
     /// Set if this node was removed from its cluster before it started: it must be restarted to join as a new node.
     removed: OnceLock<String>,
     /// Held during an eviction round; contains the last one that was logged.
@@ -212,7 +213,7 @@ impl Cluster {
             join_lock: tokio::sync::Mutex::default(),
             member: OnceLock::new(),
             joined,
-            wait_reason: parking_lot::Mutex::default(),
+            lifecycle: readiness::Lifecycle::default(),
             removed: OnceLock::new(),
             evicting: tokio::sync::Mutex::default(),
         })
@@ -318,7 +319,6 @@ impl Cluster {
             .is_ok()
         {
             tracing::info!(cluster = %identity.cluster, node = identity.node.0, shards = identity.shards, "joined");
-            self.wait_reason.lock().clear();
             self.joined.send_replace(true);
         }
         Ok(())
@@ -345,10 +345,17 @@ impl Cluster {
         &self.settings
     }
 
-    /// Returns the reason why this node is not a member, or no longer one; empty while it is a member.
-    #[must_use]
-    pub fn not_joined_reason(&self) -> String {
-        self.wait_reason.lock().clone()
+    /// Checks whether this node is ready: it can answer, and its cluster does not depend on the node that it replaces.
+    ///
+    /// # Errors
+    /// Returns the first reason why it is not.
+    pub fn readiness(&self) -> Result<(), NotReady> {
+        readiness::check(self)
+    }
+
+    /// Resolves once this node has been [ready](Self::readiness), or can no longer become ready.
+    pub async fn until_started(&self) {
+        readiness::until_started(self).await;
     }
 
     /// Resolves once this node is a member.
@@ -471,8 +478,9 @@ impl Cluster {
         }
     }
 
-    /// Transfers leadership of this node's shards to other voters where possible.
-    pub async fn transfer_all_leadership(&self) {
+    /// Prepares a planned stop: ends readiness, and transfers leadership of this node's shards where possible.
+    pub async fn prepare_stop(&self) {
+        self.lifecycle.set_stopping();
         if let Some(replica) = self.replica() {
             leadership::transfer_all(self, replica).await;
         }

@@ -112,7 +112,7 @@ function clusterNotices(cluster) {
     if (shards.length > 0) notices.push({ level, text: `${count(shards.length, "shard")} ${text}`, details: `shard ${numbers}` });
   };
   if (cluster.warning !== "") notices.push({ level: "bad", text: `Cluster: ${cluster.warning}`, details: "" });
-  if (cluster.waits_for !== "") notices.push({ level: "bad", text: `This node is not a member of the cluster: ${cluster.waits_for}`, details: "" });
+  if (cluster.waits_for !== "") notices.push({ level: "bad", text: `This node is not ready: ${cluster.waits_for}`, details: "" });
   report("bad", cluster.shards.filter((shard) => shard.stopped !== ""), "stopped on this node");
   report("bad", cluster.shards.filter((shard) => shard.stopped === "" && shard.leader === 0), "without a known leader");
   report("warn", cluster.shards.filter(isOutdated), "outdated on this node");

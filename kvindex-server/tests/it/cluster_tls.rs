@@ -37,7 +37,7 @@ async fn check_replication(rig: &mut TestCluster, id: &str) {
 
 /// Waits until a node's attempt to join has failed.
 async fn wait_rejected(rig: &TestCluster, slot: usize) {
-    let reason = |rig: &TestCluster| rig.running(slot).cluster().not_joined_reason();
+    let reason = |rig: &TestCluster| rig.not_joined_reason(slot);
     rig.wait("the attempt to join fails", |rig| !reason(rig).is_empty())
         .await;
 }

@@ -25,9 +25,9 @@ impl World {
             };
             let Some(id) = running.id() else {
                 return Some(format!(
-                    "node {} is not a member: {}",
+                    "node {} is not a member: {:?}",
                     node.number,
-                    running.cluster.not_joined_reason()
+                    running.cluster.readiness()
                 ));
             };
             listed.insert(id, address(node.number));

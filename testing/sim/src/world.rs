@@ -240,16 +240,12 @@ impl World {
         fine
     }
 
-    /// Returns the reason why each node is not a member yet.
+    /// Returns the reason why each node is not ready.
     fn join_blockers(&self) -> String {
         let running = self.network.all_running();
-        let obstacles = running.iter().map(|one| {
-            format!(
-                "node {}: {}",
-                one.process.node,
-                one.cluster.not_joined_reason()
-            )
-        });
+        let obstacles = running
+            .iter()
+            .map(|one| format!("node {}: {:?}", one.process.node, one.cluster.readiness()));
         obstacles.collect::<Vec<_>>().join("; ")
     }
 

@@ -8,6 +8,7 @@ use futures_util::future::join_all;
 use kvindex_core::replication::{Role, ShardStatus};
 use kvindex_proto::v1;
 use kvindex_proto::v1::cluster_service_client::ClusterServiceClient;
+use kvindex_server::cluster::NotReady;
 use kvindex_server::config::Config;
 use kvindex_server::{RunningApp, StartError};
 use kvindex_testkit::ReservedPort;
@@ -188,9 +189,14 @@ impl TestCluster {
         replica.map_or(0, |replica| replica.identity().node.0)
     }
 
-    /// Returns the reason why a node is not a member yet.
+    /// Returns the reason why a node is not a member yet, or no longer one; empty while it is a member.
     pub fn not_joined_reason(&self, slot: usize) -> String {
-        self.running(slot).cluster().not_joined_reason()
+        match self.running(slot).cluster().readiness() {
+            Err(reason @ (NotReady::NotJoined { .. } | NotReady::Removed { .. })) => {
+                reason.to_string()
+            }
+            _ => String::new(),
+        }
     }
 
     /// Returns the slot that leads a shard, according to the leader itself.

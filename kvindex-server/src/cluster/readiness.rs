@@ -1,0 +1,192 @@
+//! Decides whether a node is ready. Start-up, `/readyz`, gRPC's health check and `kvindex doctor` all ask
+//! [`Cluster::readiness`].
+//!
+//! Readiness has two readers. Clients ask whether the node can answer. An operator, or Kubernetes, asks whether the next
+//! node may be stopped. A starting node is therefore ready only when it has caught up *and* has its vote in every
+//! shard. These conditions are checked until they hold once: a node that is cut off later still answers queries, and a
+//! later change of members must not make all nodes unready at the same time.
+
+use parking_lot::Mutex;
+use std::time::Duration;
+
+use kvindex_core::replication::{NodeId, ShardId, ShardStatus};
+
+use super::{Cluster, Directory};
+use crate::node::is_cut_off;
+
+/// Interval at which a starting node checks whether it is ready.
+const CHECK_INTERVAL: Duration = Duration::from_millis(10);
+
+/// Reason why a node is not ready. Its text names the cause and the remedy.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum NotReady {
+    /// The node has no id in a cluster yet.
+    #[error(
+        "the node has not joined a cluster yet: {obstacle}; start all `cluster.size` nodes, and check that they \
+         reach each other at `cluster.peers`"
+    )]
+    NotJoined {
+        /// Result of the last attempt to join or to found a cluster.
+        obstacle: String,
+    },
+    /// The node has not applied everything that was committed before it started.
+    #[error(
+        "the node is catching up in {shard}; if this does not end, check that a majority of the voters runs and \
+         reaches this node"
+    )]
+    CatchingUp {
+        /// The first shard in which the node is behind.
+        shard: ShardId,
+    },
+    /// The node is meant to vote, but a shard does not count on it yet.
+    #[error("the node has no vote in {shard} yet; do not stop another node until it is ready")]
+    NoVote {
+        /// The first such shard.
+        shard: ShardId,
+    },
+    /// A shard still counts the vote of the lost node whose address this node has taken.
+    #[error(
+        "{replaced}, which this node replaces, is still a voter of {shard}; do not stop another node until this one \
+         is ready"
+    )]
+    ReplacedNodeVotes {
+        /// The first such shard.
+        shard: ShardId,
+        /// Id of the lost node.
+        replaced: NodeId,
+    },
+    /// The node's removal is accepted, but not complete.
+    #[error("the node is leaving its cluster; keep it running until the removal is complete")]
+    Leaving,
+    /// The node is no longer a member.
+    #[error(
+        "{node} was removed from its cluster: stop this process; when it is started again it joins as a new node"
+    )]
+    Removed {
+        /// The id that the node had.
+        node: NodeId,
+    },
+    /// The node is shutting down.
+    #[error("the node is stopping; use another node")]
+    Stopping,
+}
+
+/// The part of a node's life that readiness depends on. A node never returns to an earlier phase.
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum Phase {
+    /// The node has not been ready yet.
+    Starting {
+        /// Result of the last attempt to join; unused once the node is a member.
+        obstacle: String,
+    },
+    /// The node has been ready.
+    Started,
+    Removed(NodeId),
+    Stopping,
+}
+
+/// The phase of a node.
+#[derive(Debug)]
+pub(super) struct Lifecycle(Mutex<Phase>);
+
+impl Default for Lifecycle {
+    fn default() -> Self {
+        let obstacle = "it is looking for other nodes".into();
+        Self(Mutex::new(Phase::Starting { obstacle }))
+    }
+}
+
+impl Lifecycle {
+    /// Records why the node cannot join. Returns true if the reason is new.
+    pub(super) fn set_obstacle(&self, new: &str) -> bool {
+        match &mut *self.0.lock() {
+            Phase::Starting { obstacle } if obstacle != new => {
+                new.clone_into(obstacle);
+                true
+            }
+            _ => false,
+        }
+    }
+
+    pub(super) fn set_removed(&self, node: NodeId) {
+        let mut phase = self.0.lock();
+        if *phase != Phase::Stopping {
+            *phase = Phase::Removed(node);
+        }
+    }
+
+    pub(super) fn set_stopping(&self) {
+        *self.0.lock() = Phase::Stopping;
+    }
+
+    fn set_started(&self) {
+        let mut phase = self.0.lock();
+        if matches!(*phase, Phase::Starting { .. }) {
+            *phase = Phase::Started;
+        }
+    }
+
+    fn phase(&self) -> Phase {
+        self.0.lock().clone()
+    }
+}
+
+/// See [`Cluster::readiness`].
+pub(super) fn check(cluster: &Cluster) -> Result<(), NotReady> {
+    match cluster.lifecycle.phase() {
+        Phase::Stopping => Err(NotReady::Stopping),
+        Phase::Removed(node) => Err(NotReady::Removed { node }),
+        Phase::Started => check_running(cluster),
+        Phase::Starting { obstacle } => {
+            check_running(cluster)?;
+            let replica = cluster.replica().ok_or(NotReady::NotJoined { obstacle })?;
+            let me = replica.identity().node;
+            check_start(me, &cluster.directory(), &replica.status())?;
+            cluster.lifecycle.set_started();
+            Ok(())
+        }
+    }
+}
+
+/// Checks the conditions that must hold at all times.
+fn check_running(cluster: &Cluster) -> Result<(), NotReady> {
+    if let Some(replica) = cluster.replica()
+        && cluster.directory().was_removed(replica.identity().node)
+    {
+        return Err(NotReady::Leaving);
+    }
+    Ok(())
+}
+
+/// Checks the conditions that must hold once after the start.
+fn check_start(me: NodeId, directory: &Directory, shards: &[ShardStatus]) -> Result<(), NotReady> {
+    let catching_up = |shard| NotReady::CatchingUp { shard };
+    if let Some(behind) = shards.iter().find(|status| is_cut_off(status.lag)) {
+        return Err(catching_up(behind.shard));
+    }
+    let listed = directory.get(me).ok_or(catching_up(ShardId(0)))?;
+    for status in shards {
+        let shard = status.shard;
+        let own = status.members.get(&me).ok_or(catching_up(shard))?;
+        if listed.voter && !(own.voter && status.has_settled_members()) {
+            return Err(NotReady::NoVote { shard });
+        }
+        let replaced = status.members.iter().find(|(node, member)| {
+            member.voter
+                && member.address.peer == listed.address.peer
+                && directory.was_removed(**node)
+        });
+        if let Some((&replaced, _)) = replaced {
+            return Err(NotReady::ReplacedNodeVotes { shard, replaced });
+        }
+    }
+    Ok(())
+}
+
+/// Resolves once the node has been ready, or can no longer become ready.
+pub(super) async fn until_started(cluster: &Cluster) {
+    cluster.until_joined().await;
+    while check(cluster).is_err() && matches!(cluster.lifecycle.phase(), Phase::Starting { .. }) {
+        tokio::time::sleep(CHECK_INTERVAL).await;
+    }
+}
