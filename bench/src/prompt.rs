@@ -7,7 +7,7 @@ use bytes::Bytes;
 use kvindex_bench_output::Results;
 use kvindex_core::hash::BlockHasher;
 use kvindex_core::query::Tokens;
-use kvindex_core::replication::ShardCommand;
+use kvindex_core::replication::{ReadLevel, ShardCommand};
 use kvindex_core::sharded::PreparedQuery;
 use kvindex_core::{KvIndex, Query, QueryError, SequenceHash};
 use kvindex_proto::v1;
@@ -238,15 +238,16 @@ fn filled_index(packed: &[u8]) -> kvindex_core::KvIndex {
 
 pub(crate) async fn fill(server: &RunningApp, ids: &[u32]) -> anyhow::Result<()> {
     let replica = server.cluster().replica().context("the node has no log")?;
+    let timeout = Duration::from_secs(60);
+    // Waits until the node leads its shards.
+    server
+        .cluster()
+        .barrier(ReadLevel::Linearizable, timeout)
+        .await?;
     for command in commands(ids) {
         let shard = replica.shard_of(command.worker());
-        replica
-            .propose(
-                shard,
-                &[ShardCommand::Index(command)],
-                Duration::from_secs(60),
-            )
-            .await?;
+        let entry = replica.encode(&[ShardCommand::Index(command)])?;
+        replica.propose_as_leader(shard, entry, timeout).await?;
     }
     Ok(())
 }

@@ -106,7 +106,6 @@ fn requests() -> Vec<Request> {
             part: Bytes::from_static(b"parts"),
         },
         Request::ReadPosition { lease: true },
-        Request::Propose(Bytes::from_static(b"entry")),
         Request::LogLoss {
             had: at(7, 9).into(),
         },
@@ -130,9 +129,7 @@ fn responses() -> Vec<Response> {
         Response::SnapshotTaken(Some((&vote).into())),
         Response::SnapshotLost,
         Response::ReadPosition(at(7, 9).into()),
-        Response::Proposed(at(7, 9).into(), Bytes::from_static(b"answer")),
         Response::NotLeader(Some(NodeId(2))),
-        Response::Unsure("why".into()),
         Response::Failed("why".into()),
         Response::Noted,
     ]

@@ -209,7 +209,8 @@ impl Replica {
     }
 
     /// Proposes an encoded entry (see [`Replica::encode`]) if this node leads the shard. Returns its log position
-    /// and the result of [`StateMachine::apply`].
+    /// and the result of [`StateMachine::apply`]. A follower does not forward the entry: the host application sends its
+    /// change to the leader, which may have to prepare for it.
     ///
     /// # Errors
     /// See [`ProposeError`].
@@ -242,28 +243,6 @@ impl Replica {
     #[must_use]
     pub fn log_counters(&self) -> &LogCounters {
         self.logs.counters()
-    }
-
-    /// Proposes commands through the shard's leader, on any node. Waits if there is no leader. Returns the log position
-    /// of the entry and the result of [`StateMachine::apply`].
-    ///
-    /// # Errors
-    /// See [`ProposeError`].
-    pub async fn propose(
-        &self,
-        shard: ShardId,
-        commands: &[ShardCommand],
-        timeout: Duration,
-    ) -> Result<(LogPosition, Bytes), ProposeError> {
-        let entry = self
-            .encode(commands)
-            .map_err(|error| ProposeError::Refused {
-                shard,
-                reason: error.to_string(),
-            })?;
-        self.shard(shard)?
-            .propose(entry, Instant::now() + timeout)
-            .await
     }
 
     /// Waits until reads of `shards` on this node satisfy `level`.

@@ -234,58 +234,6 @@ impl Shard {
         }
     }
 
-    /// Proposes an entry through the leader, on any node. Retries until `deadline` while there is no leader.
-    pub(crate) async fn propose(
-        &self,
-        entry: Bytes,
-        deadline: Instant,
-    ) -> Result<(LogPosition, Bytes), ProposeError> {
-        loop {
-            let failed = match self.propose_as_leader(entry.clone(), deadline).await {
-                Err(ProposeError::NotLeader { leader, .. }) => {
-                    match self.forward(leader, &entry, deadline).await {
-                        Err(error @ ProposeError::NotLeader { .. }) => error,
-                        result => return result,
-                    }
-                }
-                result => return result,
-            };
-            if Instant::now() + RETRY_DELAY >= deadline {
-                return Err(failed);
-            }
-            sleep(RETRY_DELAY).await;
-        }
-    }
-
-    async fn forward(
-        &self,
-        leader: Option<NodeId>,
-        entry: &Bytes,
-        deadline: Instant,
-    ) -> Result<(LogPosition, Bytes), ProposeError> {
-        let shard = self.id;
-        let not_leader = ProposeError::NotLeader { shard, leader };
-        let Some((leader, address)) = leader.and_then(|id| Some((id, self.address_of(id)?))) else {
-            return Err(not_leader);
-        };
-        let remaining = deadline.saturating_duration_since(Instant::now());
-        let link = self.network.link_to(leader, &address);
-        match link.call(&Request::Propose(entry.clone()), remaining).await {
-            Ok(Response::Proposed(at, answer)) => Ok((position(at.into()), answer)),
-            Ok(Response::NotLeader(_)) => Err(not_leader),
-            Ok(Response::Failed(reason)) => Err(ProposeError::Refused { shard, reason }),
-            Ok(Response::Unsure(reason)) => Err(ProposeError::UnknownOutcome { shard, reason }),
-            Ok(_) => Err(ProposeError::UnknownOutcome {
-                shard,
-                reason: "unexpected kind of response".into(),
-            }),
-            Err(error) => Err(ProposeError::UnknownOutcome {
-                shard,
-                reason: error.to_string(),
-            }),
-        }
-    }
-
     /// Waits until this node has applied everything that `level` requires.
     pub(crate) async fn barrier(
         &self,
@@ -428,17 +376,6 @@ impl Shard {
                 self.log.report_loss(from, had.into());
                 Response::Noted
             }
-            Request::Propose(entry) => {
-                match self
-                    .propose_as_leader(entry, Instant::now() + Duration::from_secs(10))
-                    .await
-                {
-                    Ok((at, answer)) => Response::Proposed(wire(at), answer),
-                    Err(ProposeError::NotLeader { leader, .. }) => Response::NotLeader(leader),
-                    Err(ProposeError::UnknownOutcome { reason, .. }) => Response::Unsure(reason),
-                    Err(ProposeError::Refused { reason, .. }) => Response::Failed(reason),
-                }
-            }
         }
     }
 
@@ -575,8 +512,4 @@ fn position(id: LogId) -> LogPosition {
         term: id.leader_id.term,
         index: id.index,
     }
-}
-
-fn wire(at: LogPosition) -> WirePosition {
-    LogId::new_term_index(at.term, at.index).into()
 }

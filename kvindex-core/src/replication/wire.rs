@@ -198,8 +198,6 @@ pub(crate) enum Request {
         /// Whether the leader may rely on its lease instead of asking a quorum.
         lease: bool,
     },
-    /// Proposes commands, encoded as a log entry.
-    Propose(Bytes),
     /// Reports to a follower that its log lacks entries that it has acknowledged.
     LogLoss {
         /// Last entry that the follower has acknowledged to the sender, its leader.
@@ -235,12 +233,8 @@ pub(crate) enum Response {
     SnapshotLost,
     /// Position that a node must have applied to serve the read.
     ReadPosition(WirePosition),
-    /// The proposal was applied: its log position, and the result of applying it.
-    Proposed(WirePosition, Bytes),
     /// Not the leader; contains the current leader, if known. Nothing was changed.
     NotLeader(Option<NodeId>),
-    /// The outcome is unknown: the proposal may still be applied.
-    Unsure(String),
     /// The request failed and nothing was changed; contains the reason.
     Failed(String),
     /// The notification was received.

@@ -1,15 +1,39 @@
 //! Eviction across all shards. The limit and the tenants' shares apply to the whole index: max-min fair in bytes.
-//! Tenants above a common level are reduced to it, and the others lose nothing. Ages are counted per shard, so a
-//! tenant's loss is divided among the shards in proportion to its entries there.
+//! Tenants above a common level are reduced to it, and the others lose nothing.
 //!
 //! A tenant's loss in bytes is converted to entries at its average bytes per entry. That average includes the fixed
 //! memory of its workers and a share of the tables, so tenants at the same level may keep different numbers of entries.
+//!
+//! Ages are counted per shard, so the entries that a tenant keeps are divided among the shards first: max-min fair in
+//! entries per stream. For example, a tenant may keep 900 of its 1,600 entries:
+//!
+//! | shard | streams | entries | keeps |
+//! |---|---|---|---|
+//! | 0 | 1 | 700 | 300 |
+//! | 1 | 1 | 600 | 300 |
+//! | 2 | 2 | 300 | 300 |
+//!
+//! The level is 300 entries per stream, and shard 2 is below it. After shard 0 alone has evicted, the division of 900
+//! entries is still the same. So the shards can evict independently, at the same time or in any order.
+
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 
 use super::KvIndex;
 use crate::command::Command;
 use crate::ids::WorkerId;
-use crate::index::eviction::{self, EvictionBudget};
-use crate::index::usage::TenantUsage;
+use crate::index::eviction::{self, EvictionBudget, TenantHolding, TenantHoldings};
+use crate::index::usage::{TenantUsage, Usage};
+
+/// The entries that one shard may keep, from [`KvIndex::shard_limits`]. Replicas of an index hold the same entries in
+/// different amounts of memory, so a limit in entries means the same on all of them, however often it is applied.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ShardLimit {
+    /// Entries that all shards together may keep. The shard evicts nothing if they hold no more.
+    pub index_entries: usize,
+    /// Entries that each tenant may keep in the shard. Tenants that are not listed keep all.
+    pub tenants: BTreeMap<String, usize>,
+}
 
 impl KvIndex {
     /// Returns how many entries to evict so that the index takes at most `target` bytes. This is an estimate, because
@@ -21,16 +45,8 @@ impl KvIndex {
         target: usize,
         filter: impl Fn(&WorkerId) -> bool,
     ) -> EvictionBudget {
-        let tenants = self.evictable_usage(filter);
-        let above = self.bytes().saturating_sub(target);
-        let level = level(&tenants, |level| {
-            tenants
-                .iter()
-                .map(|tenant| above_level(tenant, level))
-                .sum::<usize>()
-                >= above
-        });
-        budget(&tenants, level)
+        let usage = self.evictable_usage(filter);
+        budget_for_bytes(&usage.tenants, usage.bytes.saturating_sub(target))
     }
 
     /// Returns how many entries to evict so that the index holds at most `target` entries. `filter` selects the workers
@@ -41,7 +57,7 @@ impl KvIndex {
         target: usize,
         filter: impl Fn(&WorkerId) -> bool,
     ) -> EvictionBudget {
-        let tenants = self.evictable_usage(filter);
+        let tenants = self.evictable_usage(filter).tenants;
         let above = self.entry_count().saturating_sub(target);
         let level = level(&tenants, |level| {
             tenants
@@ -81,23 +97,11 @@ impl KvIndex {
         at_ms: u64,
         filter: impl Fn(&WorkerId) -> bool,
     ) -> Vec<Command> {
-        let by_shard = self.evictable_entries(&filter);
-        let mut evicted = budget.clone();
-        let mut held = sum(&by_shard);
+        let by_shard = self.holdings(&filter);
+        let kept = kept_by_shard(&by_shard, budget);
         let mut commands = Vec::new();
-        for (shard, entries) in self.shards.iter().zip(by_shard) {
-            let mut share = EvictionBudget::new();
-            for (tenant, here) in entries {
-                let Some((evicted, held)) = evicted.get_mut(&tenant).zip(held.get_mut(&tenant))
-                else {
-                    continue;
-                };
-                let evicted_here =
-                    ((*evicted as u128 * here as u128 / *held as u128) as usize).min(here);
-                *evicted -= evicted_here;
-                *held -= here;
-                share.extend((evicted_here > 0).then_some((tenant, evicted_here)));
-            }
+        for ((shard, holdings), kept) in self.shards.iter().zip(&by_shard).zip(&kept) {
+            let share = budget_for_limits(holdings, kept, usize::MAX);
             if !share.is_empty() {
                 commands.extend(
                     shard.between_commands(|index| {
@@ -109,47 +113,162 @@ impl KvIndex {
         commands
     }
 
-    /// Returns for each shard the entries that the selected workers of each tenant hold.
-    fn evictable_entries(&self, filter: impl Fn(&WorkerId) -> bool) -> Vec<EvictionBudget> {
+    /// Returns the limits of the shards that must evict so that the index takes at most `target` bytes, by shard
+    /// number. This is an estimate, like [`eviction_to_bytes`](Self::eviction_to_bytes), at the same cost.
+    #[must_use]
+    pub fn shard_limits(&self, target: usize) -> BTreeMap<u16, ShardLimit> {
+        // One reading of each shard: with two, an eviction between them would be subtracted twice.
+        let mut by_shard = Vec::new();
+        let usage = self.usage_and(|index| by_shard.push(eviction::holdings(index, |_| true)));
+        let Usage {
+            bytes, mut tenants, ..
+        } = usage;
+        tenants.retain(|tenant| tenant.entries > 0);
+        let budget = budget_for_bytes(&tenants, bytes.saturating_sub(target));
+        let held: usize = tenants.iter().map(|tenant| tenant.entries).sum();
+        let index_entries = held.saturating_sub(budget.values().sum());
+        let mut limits = BTreeMap::new();
+        for (shard, tenants) in (0..).zip(kept_by_shard(&by_shard, &budget)) {
+            if !tenants.is_empty() {
+                limits.insert(
+                    shard,
+                    ShardLimit {
+                        index_entries,
+                        tenants,
+                    },
+                );
+            }
+        }
+        limits
+    }
+
+    /// Returns commands that evict blocks of one shard down to its limit, but about `max_entries` at most. The limit
+    /// may come from another replica. The order is that of [`plan_eviction`](Self::plan_eviction). O(shard); its
+    /// changes wait meanwhile.
+    ///
+    /// # Panics
+    /// Panics if the shard does not exist.
+    #[must_use]
+    pub fn plan_shard_eviction(
+        &self,
+        shard: u16,
+        limit: &ShardLimit,
+        max_entries: usize,
+        at_ms: u64,
+    ) -> Vec<Command> {
+        // The limit may be old, and other shards may have shrunk since.
+        let excess = self.entry_count().saturating_sub(limit.index_entries);
+        self.shards[usize::from(shard)].between_commands(|index| {
+            let holdings = eviction::holdings(index, |_| true);
+            let budget = budget_for_limits(&holdings, &limit.tenants, excess.min(max_entries));
+            if budget.is_empty() {
+                return Vec::new();
+            }
+            eviction::commands(index, &budget, at_ms, |_| true)
+        })
+    }
+
+    /// Returns for each shard what the selected workers of each tenant hold.
+    fn holdings(&self, filter: impl Fn(&WorkerId) -> bool) -> Vec<TenantHoldings> {
         let shards = self.shards.iter();
         shards
-            .map(|shard| {
-                shard.between_commands(|index| eviction::evictable_entries(index, &filter))
-            })
+            .map(|shard| shard.between_commands(|index| eviction::holdings(index, &filter)))
             .collect()
     }
 
-    /// Returns the tenants, with the share of their entries and bytes that the selected workers hold.
-    fn evictable_usage(&self, filter: impl Fn(&WorkerId) -> bool) -> Vec<TenantUsage> {
-        let chosen = sum(&self.evictable_entries(filter));
-        let share_of = |usage: TenantUsage| {
-            let entries = chosen
-                .get(usage.tenant.as_str())
-                .copied()
-                .filter(|entries| *entries > 0)?;
-            let bytes =
-                (usage.bytes as u128 * entries as u128 / usage.entries.max(1) as u128) as usize;
-            Some(TenantUsage {
-                entries,
-                bytes,
-                ..usage
-            })
-        };
-        self.usage()
-            .tenants
-            .into_iter()
-            .filter_map(share_of)
-            .collect()
+    /// Returns the memory use, in which each tenant has the share of its entries and bytes that the selected workers
+    /// hold.
+    fn evictable_usage(&self, filter: impl Fn(&WorkerId) -> bool) -> Usage {
+        let mut by_shard = Vec::new();
+        let mut usage = self.usage_and(|index| by_shard.push(eviction::holdings(index, &filter)));
+        for tenant in &mut usage.tenants {
+            let entries = total_entries(&holdings_of(&by_shard, &tenant.tenant));
+            tenant.bytes =
+                (tenant.bytes as u128 * entries as u128 / tenant.entries.max(1) as u128) as usize;
+            tenant.entries = entries;
+        }
+        usage.tenants.retain(|tenant| tenant.entries > 0);
+        usage
     }
 }
 
-fn sum(by_shard: &[EvictionBudget]) -> EvictionBudget {
-    let mut all = EvictionBudget::new();
+/// Returns what a tenant holds in each shard.
+fn holdings_of(by_shard: &[TenantHoldings], tenant: &str) -> Vec<TenantHolding> {
     by_shard
         .iter()
-        .flatten()
-        .for_each(|(tenant, entries)| *all.entry(tenant.clone()).or_default() += entries);
-    all
+        .map(|holdings| holdings.get(tenant).copied().unwrap_or_default())
+        .collect()
+}
+
+fn total_entries(holdings: &[TenantHolding]) -> usize {
+    holdings.iter().map(|holding| holding.entries).sum()
+}
+
+/// Divides a budget among the shards. Returns for each shard the tenants that lose entries there, and how many they keep.
+fn kept_by_shard(
+    by_shard: &[TenantHoldings],
+    budget: &EvictionBudget,
+) -> Vec<BTreeMap<String, usize>> {
+    let mut limits = vec![BTreeMap::new(); by_shard.len()];
+    for (tenant, evicted) in budget {
+        let holdings = holdings_of(by_shard, tenant);
+        let keep = total_entries(&holdings).saturating_sub(*evicted);
+        for (shard, kept) in divide(&holdings, keep).into_iter().enumerate() {
+            if kept < holdings[shard].entries {
+                limits[shard].insert(tenant.clone(), kept);
+            }
+        }
+    }
+    limits
+}
+
+/// Returns how many of `keep` entries of a tenant each shard keeps. The module's header has an example.
+fn divide(holdings: &[TenantHolding], keep: usize) -> Vec<usize> {
+    let kept_at = |holding: &TenantHolding, level: usize| {
+        holding.entries.min(holding.streams.saturating_mul(level))
+    };
+    let total_at =
+        |level| -> usize { holdings.iter().map(|holding| kept_at(holding, level)).sum() };
+    let level = highest_level(keep, |level| total_at(level) <= keep);
+    // The next level would keep too much, so only the first shards reach it.
+    let mut rest = keep - total_at(level);
+    let mut kept = Vec::with_capacity(holdings.len());
+    for holding in holdings {
+        let at_level = kept_at(holding, level);
+        let above_level = rest.min(kept_at(holding, level + 1) - at_level);
+        rest -= above_level;
+        kept.push(at_level + above_level);
+    }
+    kept
+}
+
+/// Returns the entries of a shard that exceed the tenants' limits, up to `max_entries` in sum.
+fn budget_for_limits(
+    holdings: &TenantHoldings,
+    limits: &BTreeMap<String, usize>,
+    mut max_entries: usize,
+) -> EvictionBudget {
+    let mut budget = EvictionBudget::new();
+    for (tenant, limit) in limits {
+        let held = holdings.get(tenant).map_or(0, |holding| holding.entries);
+        let evicted = held.saturating_sub(*limit).min(max_entries);
+        if evicted > 0 {
+            max_entries -= evicted;
+            budget.insert(tenant.clone(), evicted);
+        }
+    }
+    budget
+}
+
+/// Returns the entries that the tenants must lose to free `bytes` bytes.
+fn budget_for_bytes(tenants: &[TenantUsage], bytes: usize) -> EvictionBudget {
+    let freed_at = |level| -> usize {
+        tenants
+            .iter()
+            .map(|tenant| above_level(tenant, level))
+            .sum()
+    };
+    budget(tenants, level(tenants, |level| freed_at(level) >= bytes))
 }
 
 fn above_level(tenant: &TenantUsage, level: usize) -> usize {
@@ -162,10 +281,15 @@ fn entries_to_evict(tenant: &TenantUsage, level: usize) -> usize {
     (tenant.entries as u128 * above).div_ceil(tenant.bytes.max(1) as u128) as usize
 }
 
-/// Returns the highest level for which `enough` returns true; 0 if there is none.
+/// Returns the highest level of bytes for which `enough` returns true; 0 if there is none.
 fn level(tenants: &[TenantUsage], enough: impl Fn(usize) -> bool) -> usize {
+    let largest = tenants.iter().map(|tenant| tenant.bytes).max();
+    highest_level(largest.unwrap_or(0), enough)
+}
+
+/// Returns the highest level up to `high` for which `enough` returns true; 0 if there is none.
+fn highest_level(mut high: usize, enough: impl Fn(usize) -> bool) -> usize {
     let mut low = 0;
-    let mut high = tenants.iter().map(|tenant| tenant.bytes).max().unwrap_or(0);
     while low < high {
         let middle = low + (high - low).div_ceil(2);
         if enough(middle) {
@@ -197,16 +321,47 @@ mod tests {
     }
 
     fn given(tenants: &[TenantUsage], above: usize) -> Vec<(String, usize)> {
-        let enough = |level| {
-            tenants
-                .iter()
-                .map(|tenant| above_level(tenant, level))
-                .sum::<usize>()
-                >= above
-        };
-        budget(tenants, level(tenants, enough))
-            .into_iter()
-            .collect()
+        budget_for_bytes(tenants, above).into_iter().collect()
+    }
+
+    #[test]
+    fn shards_keep_the_same_number_of_entries_per_stream() {
+        let holding = |streams, entries| TenantHolding { entries, streams };
+        let holdings = [
+            holding(1, 700),
+            holding(0, 0),
+            holding(1, 600),
+            holding(2, 300),
+        ];
+        assert_eq!(divide(&holdings, 900), [300, 0, 300, 300]);
+        assert_eq!(divide(&holdings, 400), [100, 0, 100, 200]);
+        assert_eq!(divide(&holdings, 403), [101, 0, 101, 201]);
+        assert_eq!(divide(&holdings, 0), [0; 4]);
+        assert_eq!(divide(&holdings, 5_000), [700, 0, 600, 300]);
+    }
+
+    #[test]
+    fn division_stays_the_same_after_any_shards_have_evicted() {
+        let holding = |streams, entries| TenantHolding { entries, streams };
+        let before = [
+            holding(1, 700),
+            holding(3, 90),
+            holding(1, 3),
+            holding(2, 301),
+        ];
+        for keep in 0..=total_entries(&before) {
+            let kept = divide(&before, keep);
+            assert_eq!(kept.iter().sum::<usize>(), keep);
+            for evicted_shards in 0..1 << before.len() {
+                let mut after = before;
+                for (shard, holding) in after.iter_mut().enumerate() {
+                    if evicted_shards & (1 << shard) != 0 {
+                        holding.entries = kept[shard];
+                    }
+                }
+                assert_eq!(divide(&after, keep), kept, "{keep} of {after:?}");
+            }
+        }
     }
 
     #[test]

@@ -28,6 +28,7 @@ use shard::IndexShard;
 
 pub use crate::index::eviction::EvictionBudget;
 pub use crate::index::snapshot::SnapshotError;
+pub use eviction::ShardLimit;
 pub use prepared::PreparedQuery;
 pub use shard::{Recovery, ShardWriter};
 
@@ -320,10 +321,16 @@ impl KvIndex {
     /// Returns the memory use by tenant, accurate to a few per cent. O(workers + owners + namespaces).
     #[must_use]
     pub fn usage(&self) -> Usage {
+        self.usage_and(|_| {})
+    }
+
+    /// Like [`usage`](Self::usage), and calls `read` with each shard in the state in which it is counted.
+    fn usage_and(&self, mut read: impl FnMut(&Index)) -> Usage {
         let mut bytes = 0;
         let mut tenants = BTreeMap::<String, (usize, usize)>::new();
         for shard in &self.shards {
             shard.between_commands(|index| {
+                read(index);
                 bytes += usage::bytes(index);
                 for (tenant, (entries, bytes)) in usage::of_tenants(index) {
                     let sum = tenants.entry(tenant.to_owned()).or_default();

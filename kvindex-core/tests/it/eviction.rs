@@ -311,3 +311,74 @@ fn tenants_are_compared_by_bytes() {
     );
     rig.index.check_invariants().unwrap();
 }
+
+/// Returns a rig with eight shards, in which worker `wN` of one tenant holds `blocks[N]` blocks.
+fn sharded_fleet(blocks: &[usize]) -> Rig {
+    let mut rig = Rig::new(&[]);
+    let limits = IndexLimits {
+        journal_removals: 0,
+        ..IndexLimits::default()
+    };
+    rig.index = KvIndex::with_shards(8, limits);
+    for (number, blocks) in blocks.iter().enumerate() {
+        let name = format!("w{number}");
+        rig.index.apply(&Command::register(spec(&name)));
+        fill(&mut rig, &name, *blocks);
+    }
+    rig
+}
+
+/// The leaders of all shards evict at once, and each gets its limit again from other nodes.
+#[test]
+fn shards_that_evict_independently_reach_the_limit_in_sum() {
+    kvindex_testkit::print_seed();
+    let one_huge = [20_000, 100, 100, 100, 100, 100, 100, 100, 100];
+    let fewer_than_shards = [6_000, 3_000];
+    let even = [1_000; 20];
+    for blocks in [&one_huge[..], &fewer_than_shards, &even] {
+        let rig = sharded_fleet(blocks);
+        let index = &rig.index;
+        let limits = index.shard_limits(index.bytes() / 3 * 2);
+        let plan = |(shard, limit)| index.plan_shard_eviction(shard, &limit, usize::MAX, 9);
+        let at_once: Vec<Command> = limits.clone().into_iter().flat_map(plan).collect();
+        for command in &at_once {
+            index.apply(command);
+        }
+        let keep = limits.values().next().unwrap().index_entries;
+        let kept = index.entry_count();
+        // All workers of a shard lose a block together.
+        assert!(
+            kept <= keep && kept + blocks.len() > keep,
+            "{kept} entries of {blocks:?} are left, the limit is {keep}"
+        );
+        assert!(keep > blocks.iter().sum::<usize>() / 4, "{keep}");
+        assert_eq!(limits.into_iter().flat_map(plan).count(), 0);
+    }
+}
+
+#[test]
+fn shards_below_their_share_have_no_limit() {
+    kvindex_testkit::print_seed();
+    let rig = sharded_fleet(&[20_000, 100, 100, 100, 100, 100, 100, 100, 100]);
+    let limits = rig.index.shard_limits(rig.index.bytes() / 3 * 2);
+    let of_huge_worker = rig.index.shard_of(&stream("w0").worker);
+    assert_eq!(Vec::from_iter(limits.into_keys()), [of_huge_worker]);
+}
+
+/// A node that lags behind computes its limits from blocks that are gone by now.
+#[test]
+fn old_limit_evicts_nothing_from_an_index_that_has_shrunk() {
+    kvindex_testkit::print_seed();
+    let rig = sharded_fleet(&[1_000; 20]);
+    let index = &rig.index;
+    let mut limits = index.shard_limits(index.bytes() / 3 * 2);
+    let (shard, limit) = limits.pop_first().unwrap();
+    assert!(!index.plan_shard_eviction(shard, &limit, 1, 9).is_empty());
+    for known in index.workers() {
+        let worker = known.worker.id.clone();
+        if index.shard_of(&worker) != shard {
+            index.apply(&Command::Unregister { worker });
+        }
+    }
+    assert_eq!(index.plan_shard_eviction(shard, &limit, usize::MAX, 9), []);
+}

@@ -1,7 +1,7 @@
 //! Adding and removing members. Members that are far behind receive a snapshot.
 
 use kvindex_core::replication::{NodeAddress, NodeId, Role, ShardId};
-use kvindex_testkit::wait::{self, TIMEOUT};
+use kvindex_testkit::wait;
 use std::time::Duration;
 use tokio::time::timeout;
 
@@ -14,10 +14,7 @@ async fn new_node_receives_a_snapshot_and_can_be_promoted() {
     let mut words = Vec::new();
     for n in 0..30 {
         words.push(format!("w{n}"));
-        rig.replica(1)
-            .propose(ShardId(0), &word(&words[n]), TIMEOUT)
-            .await
-            .unwrap();
+        rig.propose(ShardId(0), &word(&words[n])).await;
     }
     rig.replica(1).snapshot(ShardId(0)).await.unwrap();
     rig.until("there is a snapshot", |rig| {
@@ -49,10 +46,7 @@ async fn new_node_receives_a_snapshot_and_can_be_promoted() {
         .await;
     rig.replica(2).remove(ShardId(0), NodeId(1)).await.unwrap();
     rig.stop(1).await;
-    rig.replica(2)
-        .propose(ShardId(0), &word("alone"), TIMEOUT)
-        .await
-        .unwrap();
+    rig.propose(ShardId(0), &word("alone")).await;
     assert_eq!(rig.nodes[&2].machine.words(0).last().unwrap(), "alone");
 }
 
@@ -71,10 +65,7 @@ async fn moved_node_is_reached_at_its_new_address() {
         .add(ShardId(0), NodeId(moved), address)
         .await
         .unwrap();
-    rig.replica(leader)
-        .propose(ShardId(0), &word("after"), TIMEOUT)
-        .await
-        .unwrap();
+    rig.propose(ShardId(0), &word("after")).await;
     rig.until_all_have(0, &["after"]).await;
 }
 
@@ -85,10 +76,7 @@ async fn node_with_lost_entries_reports_damage() {
     let mut rig = Rig::found(3, 1).await;
     let leader = rig.leader(0).unwrap();
     let lost = (1..=3).find(|node| *node != leader).unwrap();
-    rig.replica(leader)
-        .propose(ShardId(0), &word("before"), TIMEOUT)
-        .await
-        .unwrap();
+    rig.propose(ShardId(0), &word("before")).await;
     rig.until_all_have(0, &["before"]).await;
     rig.stop(lost).await;
     rig.disks.remove(&lost);
@@ -102,10 +90,7 @@ async fn node_with_lost_entries_reports_damage() {
         text.contains("shard 0: the log") && text.contains("which this node acknowledged to node"),
         "{text}"
     );
-    rig.replica(leader)
-        .propose(ShardId(0), &word("after"), TIMEOUT)
-        .await
-        .unwrap();
+    rig.propose(ShardId(0), &word("after")).await;
     rig.stop(lost).await;
     assert_eq!(rig.leader(0), Some(leader));
     rig.until_all_have(0, &["before", "after"]).await;
@@ -115,10 +100,7 @@ async fn node_with_lost_entries_reports_damage() {
 async fn restarted_node_loads_its_snapshot() {
     let mut rig = Rig::found(1, 2).await;
     for text in ["a", "b", "c", "d", "e", "f"] {
-        rig.replica(1)
-            .propose(ShardId(1), &word(text), TIMEOUT)
-            .await
-            .unwrap();
+        rig.propose(ShardId(1), &word(text)).await;
     }
     rig.replica(1).snapshot(ShardId(1)).await.unwrap();
     rig.until("there is a snapshot", |rig| {
@@ -129,10 +111,7 @@ async fn restarted_node_loads_its_snapshot() {
             .is_some_and(|at| at >= 6)
     })
     .await;
-    rig.replica(1)
-        .propose(ShardId(1), &word("g"), TIMEOUT)
-        .await
-        .unwrap();
+    rig.propose(ShardId(1), &word("g")).await;
     rig.stop(1).await;
     rig.start(1).await;
     rig.until_all_have(1, &["a", "b", "c", "d", "e", "f", "g"])
@@ -170,10 +149,7 @@ async fn next_leader_can_finish_a_voter_change() {
     rig.start(4).await;
     let leader = rig.leader(0).unwrap();
     // Once this is committed, the initial voters are committed too.
-    rig.replica(leader)
-        .propose(shard, &word("first"), TIMEOUT)
-        .await
-        .unwrap();
+    rig.propose(shard, &word("first")).await;
     rig.replica(leader)
         .add(shard, NodeId(4), address(4))
         .await
@@ -205,10 +181,7 @@ async fn next_leader_can_finish_a_voter_change() {
     rig.wires.heal();
     rig.until("another node leads", |rig| rig.leader(0) == Some(next))
         .await;
-    rig.replica(next)
-        .propose(shard, &word("between"), TIMEOUT)
-        .await
-        .unwrap();
+    rig.propose(shard, &word("between")).await;
     assert!(changing(&rig));
     rig.replica(next).finish_change(shard).await.unwrap();
     assert!(!changing(&rig));

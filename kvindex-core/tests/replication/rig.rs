@@ -1,9 +1,10 @@
 //! A cluster in one process.
 
+use bytes::Bytes;
 use kvindex_core::replication::log_store::{LogBackend, LogStore, MemoryBackend};
 use kvindex_core::replication::{
-    ClusterId, MemorySnapshotStore, NodeAddress, NodeId, NodeIdentity, RaftSettings, Replica,
-    ReplicaDeps, Role, ShardId,
+    ClusterId, LogPosition, MemorySnapshotStore, NodeAddress, NodeId, NodeIdentity, ProposeError,
+    RaftSettings, Replica, ReplicaDeps, Role, ShardCommand, ShardId,
 };
 use kvindex_testkit::wait;
 use std::collections::BTreeMap;
@@ -131,6 +132,37 @@ impl Rig {
 
     pub(crate) fn replica(&self, node: u64) -> &Arc<Replica> {
         &self.nodes[&node].replica
+    }
+
+    /// Proposes commands on the shard's leader, once there is one. Returns their position and the result of applying
+    /// them.
+    pub(crate) async fn propose(
+        &self,
+        shard: ShardId,
+        commands: &[ShardCommand],
+    ) -> (LogPosition, Bytes) {
+        wait::until("a leader accepts the commands", async || {
+            let leader = self.replica(self.leader(shard.0)?);
+            let entry = leader.encode(commands).unwrap();
+            match leader.propose_as_leader(shard, entry, wait::TIMEOUT).await {
+                Err(ProposeError::NotLeader { .. }) => None,
+                result => Some(result.unwrap()),
+            }
+        })
+        .await
+    }
+
+    /// Transfers the leadership of a shard to `node`.
+    pub(crate) async fn make_leader(&self, shard: ShardId, node: u64) {
+        let leader = wait::until("the shard has a leader", async || self.leader(shard.0)).await;
+        if leader != node {
+            let transfer = self
+                .replica(leader)
+                .transfer_leadership(shard, NodeId(node));
+            transfer.await.unwrap();
+        }
+        self.until("the node leads", |rig| rig.leader(shard.0) == Some(node))
+            .await;
     }
 
     /// Waits until `holds` returns true. A timeout shows the status of every shard on every node.

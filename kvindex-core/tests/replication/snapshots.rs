@@ -6,8 +6,8 @@ use kvindex_core::WorkerId;
 use kvindex_core::replication::log_store::LogStore;
 use kvindex_core::replication::{
     ClusterId, Entry, FileSnapshotStore, LogPosition, MemorySnapshotStore, NodeId, NodeIdentity,
-    Piece, RaftSettings, Replica, ReplicaDeps, ShardCommand, ShardId, SnapshotFile, SnapshotStore,
-    StateMachine, WorkerRange,
+    Piece, RaftSettings, ReadLevel, Replica, ReplicaDeps, ShardCommand, ShardId, SnapshotFile,
+    SnapshotStore, StateMachine, WorkerRange,
 };
 use kvindex_testkit::wait::TIMEOUT;
 use parking_lot::Mutex;
@@ -176,10 +176,17 @@ async fn entries_between_pieces_are_restored_exactly_once() {
         .initialize(&BTreeMap::from([(NodeId(1), address(1))]))
         .await
         .unwrap();
+    replica
+        .barrier([SHARD], ReadLevel::Linearizable, TIMEOUT)
+        .await
+        .unwrap();
     for n in 0..300 {
         // Scattered ids: known and new workers, on both sides of the last exported one.
+        let entry = replica
+            .encode(&unregister(&format!("w{}", n * 37 % 120)))
+            .unwrap();
         replica
-            .propose(SHARD, &unregister(&format!("w{}", n * 37 % 120)), TIMEOUT)
+            .propose_as_leader(SHARD, entry, TIMEOUT)
             .await
             .unwrap();
         sleep(STEP).await;

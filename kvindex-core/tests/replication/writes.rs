@@ -16,11 +16,8 @@ use super::rig::{Rig, address};
 async fn proposals_of_all_nodes_are_applied_in_one_order() {
     let rig = Rig::found(3, 2).await;
     for (node, text) in [(1, "a"), (2, "b"), (3, "c")] {
-        let (at, answer) = rig
-            .replica(node)
-            .propose(ShardId(1), &word(text), TIMEOUT)
-            .await
-            .unwrap();
+        rig.make_leader(ShardId(1), node).await;
+        let (at, answer) = rig.propose(ShardId(1), &word(text)).await;
         assert!(at.index > 0);
         assert_eq!(answer, ["1", "2", "3"][usize::try_from(node).unwrap() - 1]);
     }
@@ -53,10 +50,7 @@ async fn follower_error_names_the_leader() {
 async fn only_the_majority_accepts_writes_during_a_partition() {
     let rig = Rig::found(3, 1).await;
     let old = rig.leader(0).unwrap();
-    rig.replica(old)
-        .propose(ShardId(0), &word("before"), TIMEOUT)
-        .await
-        .unwrap();
+    rig.propose(ShardId(0), &word("before")).await;
     rig.until_all_have(0, &["before"]).await;
     let others: Vec<u64> = (1..=3).filter(|node| *node != old).collect();
     let names: Vec<String> = others.iter().map(|node| address(*node).peer).collect();
@@ -66,9 +60,10 @@ async fn only_the_majority_accepts_writes_during_a_partition() {
     );
 
     let short = Duration::from_millis(1500);
+    let entry = rig.replica(old).encode(&word("lost")).unwrap();
     let refused = rig
         .replica(old)
-        .propose(ShardId(0), &word("lost"), short)
+        .propose_as_leader(ShardId(0), entry, short)
         .await
         .unwrap_err();
     assert!(
@@ -91,10 +86,7 @@ async fn only_the_majority_accepts_writes_during_a_partition() {
         .await
         .unwrap();
 
-    rig.replica(others[0])
-        .propose(ShardId(0), &word("during"), TIMEOUT)
-        .await
-        .unwrap();
+    rig.propose(ShardId(0), &word("during")).await;
     rig.wires.heal();
     rig.replica(old)
         .barrier([ShardId(0)], ReadLevel::Linearizable, TIMEOUT)
@@ -121,12 +113,9 @@ async fn only_the_majority_accepts_writes_during_a_partition() {
 async fn reads_see_writes_acknowledged_by_other_nodes() {
     let rig = Rig::found(3, 1).await;
     for n in 0..20 {
-        let writer = n % 3 + 1;
+        rig.make_leader(ShardId(0), n % 3 + 1).await;
         let reader = (n + 1) % 3 + 1;
-        rig.replica(writer)
-            .propose(ShardId(0), &word("x"), TIMEOUT)
-            .await
-            .unwrap();
+        rig.propose(ShardId(0), &word("x")).await;
         let level = if n % 2 == 0 {
             ReadLevel::Linearizable
         } else {
@@ -145,10 +134,7 @@ async fn disconnected_nodes_report_their_lag() {
     let rig = Rig::found(3, 1).await;
     let leader = rig.leader(0).unwrap();
     let follower = (1..=3).find(|node| *node != leader).unwrap();
-    rig.replica(leader)
-        .propose(ShardId(0), &word("x"), TIMEOUT)
-        .await
-        .unwrap();
+    rig.propose(ShardId(0), &word("x")).await;
     rig.until_all_have(0, &["x"]).await;
     let lag = |node: u64| rig.replica(node).shard_status(ShardId(0)).unwrap().lag;
     rig.until("the leader's quorum is fresh", |_| {
@@ -188,10 +174,7 @@ async fn disconnected_nodes_report_their_lag() {
 async fn restarted_nodes_keep_acknowledged_entries() {
     let mut rig = Rig::found(3, 2).await;
     for text in ["a", "b"] {
-        rig.replica(1)
-            .propose(ShardId(0), &word(text), TIMEOUT)
-            .await
-            .unwrap();
+        rig.propose(ShardId(0), &word(text)).await;
     }
     for node in 1..=3 {
         rig.stop(node).await;
@@ -199,10 +182,7 @@ async fn restarted_nodes_keep_acknowledged_entries() {
     for node in 1..=3 {
         rig.start(node).await;
     }
-    rig.replica(2)
-        .propose(ShardId(0), &word("c"), TIMEOUT)
-        .await
-        .unwrap();
+    rig.propose(ShardId(0), &word("c")).await;
     rig.until_all_have(0, &["a", "b", "c"]).await;
 }
 
@@ -210,10 +190,7 @@ async fn restarted_nodes_keep_acknowledged_entries() {
 #[tokio::test]
 async fn node_is_not_fresh_before_applying_all_acknowledged_entries() {
     let mut rig = Rig::found(3, 1).await;
-    rig.replica(1)
-        .propose(ShardId(0), &word("first"), TIMEOUT)
-        .await
-        .unwrap();
+    rig.propose(ShardId(0), &word("first")).await;
     rig.until_all_have(0, &["first"]).await;
     // After a crash, a node's recorded commit index is out of date.
     let mut known = BTreeMap::new();
@@ -230,10 +207,7 @@ async fn node_is_not_fresh_before_applying_all_acknowledged_entries() {
         .chain((0..40).map(|n| format!("w{n}")))
         .collect();
     for text in &words[1..] {
-        rig.replica(1)
-            .propose(ShardId(0), &word(text), TIMEOUT)
-            .await
-            .unwrap();
+        rig.propose(ShardId(0), &word(text)).await;
     }
     for node in 1..=3 {
         rig.stop(node).await;

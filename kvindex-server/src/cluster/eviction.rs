@@ -1,37 +1,70 @@
 //! Eviction: keeps every node's index below that node's memory cap.
 //!
-//! Replicas must stay equal, so only the leader of shard 0 selects the blocks to evict. It proposes their removal as
-//! ordinary entries of their shards. Memory use differs between nodes (tables, hashes, caps), the number of index
-//! entries does not: a node above its cap computes how many entries it can hold, and asks the leader to keep no more.
-//! Repeated and concurrent requests contain the same number and, with equal indexes, select the same blocks, so nothing
-//! is evicted twice.
+//! Replicas must stay equal, so only a shard's leader selects the blocks to evict there, and proposes their removal as
+//! ordinary entries. Memory use differs between nodes (tables, hashes, caps), the number of index entries does not. So a
+//! node above its cap computes how many entries each tenant may keep in each shard, and sends each [`ShardLimit`] to
+//! that shard's leader. A limit that is already met evicts nothing, so repeated and concurrent requests do not add up.
 
+use futures_util::future::join_all;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use kvindex_core::replication::{NodeId, ReadLevel, Replica, Role, ShardCommand, ShardId};
-use kvindex_core::{Command, KvIndex, WorkerId};
+use kvindex_core::sharded::ShardLimit;
+use kvindex_core::{Command, KvIndex};
+use serde::{Deserialize, Serialize};
 
 use super::Cluster;
 use super::messages::{MemberRequest, NodeResponse};
-use super::state_machine::DIRECTORY_SHARD;
 use crate::node::in_place;
 
 /// Interval between two checks of the index's memory use.
 const PERIOD: Duration = Duration::from_millis(100);
 /// Time limit for each request, barrier and proposal.
 const TIMEOUT: Duration = Duration::from_secs(5);
-/// Continuous eviction is logged again after this time.
+/// Continuous eviction for one node is logged again after this time.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// Approximate number of blocks in one entry: 128 KiB, applied in about ten milliseconds.
 const BLOCKS_PER_ENTRY: usize = 16_384;
-/// Maximum number of blocks evicted in one round. Memory use is then measured again.
+/// Maximum number of blocks that a shard evicts in one round. Memory use is then measured again.
 const MAX_BLOCKS_PER_ROUND: usize = 1 << 20;
 
-/// Node and time of the last eviction that was logged.
-pub(super) type LastEvictionLog = Option<(NodeId, Instant)>;
+/// Asks a shard's leader to evict blocks.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct EvictionRequest {
+    /// The node that is above its cap.
+    pub(super) node: NodeId,
+    pub(super) shard: ShardId,
+    pub(super) limit: ShardLimit,
+}
+
+/// The eviction rounds of the shards that this node leads.
+#[derive(Debug, Default)]
+pub(super) struct EvictionRounds {
+    /// The lock of a shard is held during its round.
+    running: parking_lot::Mutex<BTreeMap<ShardId, Arc<tokio::sync::Mutex<()>>>>,
+    /// The requesting nodes that were logged within [`LOG_INTERVAL`], and when.
+    logged: parking_lot::Mutex<BTreeMap<NodeId, Instant>>,
+}
+
+impl EvictionRounds {
+    /// Starts a round, which lasts until the guard is dropped. Returns `None` if the shard has one already.
+    fn try_start(&self, shard: ShardId) -> Option<tokio::sync::OwnedMutexGuard<()>> {
+        let lock = Arc::clone(self.running.lock().entry(shard).or_default());
+        lock.try_lock_owned().ok()
+    }
+
+    /// Returns true if a round for `node` should be logged now.
+    fn should_log(&self, node: NodeId) -> bool {
+        let mut logged = self.logged.lock();
+        logged.retain(|_, when| when.elapsed() < LOG_INTERVAL);
+        let is_new = !logged.contains_key(&node);
+        logged.entry(node).or_insert_with(Instant::now);
+        is_new
+    }
+}
 
 /// Checks the index's memory use for as long as the node runs.
 pub(super) async fn run(cluster: Arc<Cluster>) {
@@ -40,153 +73,104 @@ pub(super) async fn run(cluster: Arc<Cluster>) {
     if cap == 0 {
         return std::future::pending().await;
     }
+    let Some(replica) = cluster.replica() else {
+        return;
+    };
+    let node = replica.identity().node;
     loop {
         sleep(PERIOD).await;
-        let Some(keep) = in_place(|| entries_to_keep(&cluster.node.index(), cap)) else {
-            continue;
-        };
-        if let Err(reason) = request_eviction(&cluster, keep).await {
-            tracing::debug!(%reason, "eviction failed; retrying");
-        }
+        let limits = in_place(|| limits_for_cap(&cluster.node.index(), cap));
+        let requests = limits.into_iter().map(async |(shard, limit)| {
+            let shard = ShardId(shard);
+            let request = EvictionRequest { node, shard, limit };
+            if let Err(reason) = send_to_leader(&cluster, replica, request).await {
+                tracing::debug!(%shard, %reason, "eviction failed; retrying");
+            }
+        });
+        join_all(requests).await;
     }
 }
 
-/// Returns the number of entries that fit below `cap` bytes, by the current memory use; `None` if the index is below it.
-fn entries_to_keep(index: &KvIndex, cap: usize) -> Option<u64> {
+/// Returns the limits of the shards that must evict; none if the index takes at most `cap` bytes.
+fn limits_for_cap(index: &KvIndex, cap: usize) -> BTreeMap<u16, ShardLimit> {
     if index.bytes() <= cap {
-        return None;
+        return BTreeMap::new();
     }
     // 5 % below the cap, so that evictions are not needed constantly.
-    let evicted = index
-        .eviction_to_bytes(cap / 20 * 19, |_| true)
-        .values()
-        .sum::<usize>();
-    (evicted > 0).then(|| index.entry_count().saturating_sub(evicted) as u64)
+    index.shard_limits(cap / 20 * 19)
 }
 
-/// Returns one round of commands that evict blocks of the workers that `filter` accepts, down to `keep` entries.
-fn plan(
-    index: &KvIndex,
-    keep: u64,
-    now_ms: u64,
-    filter: impl Fn(&WorkerId) -> bool,
-) -> Vec<Command> {
-    let at_least = index.entry_count().saturating_sub(MAX_BLOCKS_PER_ROUND);
-    let budget = index.eviction_to_entries(
-        usize::try_from(keep).unwrap_or(usize::MAX).max(at_least),
-        &filter,
-    );
-    if budget.is_empty() {
-        Vec::new()
-    } else {
-        index.plan_eviction(&budget, now_ms, filter)
-    }
-}
-
-/// Asks the leader of shard 0 to evict blocks until `keep` entries are left.
-async fn request_eviction(cluster: &Cluster, keep: u64) -> Result<(), String> {
-    let replica = cluster
-        .replica()
-        .ok_or("this node has not joined a cluster yet")?;
-    let me = replica.identity();
+/// Has the shard's leader run one round, and waits for its end.
+async fn send_to_leader(
+    cluster: &Cluster,
+    replica: &Replica,
+    request: EvictionRequest,
+) -> Result<(), String> {
     let status = replica
-        .shard_status(DIRECTORY_SHARD)
-        .ok_or("there is no shard 0")?;
+        .shard_status(request.shard)
+        .ok_or("there is no such shard")?;
     if status.role == Role::Leader {
-        return evict(cluster, replica, me.node, keep).await;
+        return evict(cluster, replica, &request).await;
     }
     let leader = status.leader.and_then(|leader| status.members.get(&leader));
-    let address = &leader.ok_or("shard 0 has no leader")?.address.peer;
+    let address = &leader.ok_or("the shard has no leader")?.address.peer;
     match cluster
-        .call_member(
-            address,
-            MemberRequest::Evict {
-                node: me.node,
-                keep,
-            },
-            TIMEOUT,
-        )
+        .call_member(address, MemberRequest::Evict(request), TIMEOUT)
         .await?
     {
         NodeResponse::Done => Ok(()),
-        other => Err(format!("{address}: {other:?}")),
+        other => Err(format!("{address}: {}", other.into_reason())),
     }
 }
 
-/// Handles the request of another node to keep no more than `keep` entries.
+/// Handles the request of another node.
 pub(super) async fn handle(
     cluster: &Cluster,
     replica: &Replica,
-    node: NodeId,
-    keep: u64,
+    request: &EvictionRequest,
 ) -> NodeResponse {
-    if !leads_shard_0(replica) {
+    let status = replica.shard_status(request.shard);
+    if status.is_none_or(|status| status.role != Role::Leader) {
         return NodeResponse::NotLeader(None);
     }
-    evict(cluster, replica, node, keep)
+    evict(cluster, replica, request)
         .await
         .map_or_else(NodeResponse::Unsure, |()| NodeResponse::Done)
 }
 
-/// Runs one eviction round: waits until all committed entries are applied, selects blocks and proposes their
-/// removal. A node that needs more asks again.
+/// Runs one round in a shard that this node leads: waits until its committed entries are applied, selects blocks and
+/// proposes their removal. A node that needs more asks again.
 async fn evict(
     cluster: &Cluster,
     replica: &Replica,
-    node: NodeId,
-    keep: u64,
+    request: &EvictionRequest,
 ) -> Result<(), String> {
+    let EvictionRequest { node, shard, limit } = request;
     // A round is running already; the requesting node measures again afterwards.
-    let Ok(mut last_logged) = cluster.evicting.try_lock() else {
+    let Some(_round) = cluster.evictions.try_start(*shard) else {
         return Ok(());
     };
-    // Shards without a leader cannot evict blocks, and do not grow either. The others evict in their place.
-    let led: Vec<ShardId> = replica
-        .status()
-        .iter()
-        .filter(|s| s.leader.is_some())
-        .map(|s| s.shard)
-        .collect();
-    let barrier = replica
-        .barrier(led.iter().copied(), ReadLevel::Linearizable, TIMEOUT)
-        .await;
-    barrier.map_err(|error| error.to_string())?;
-    let has_leader = |worker: &WorkerId| led.contains(&replica.shard_of(worker));
-    let commands = in_place(|| plan(&cluster.node.index(), keep, (cluster.clock)(), has_leader));
-    if commands.is_empty() {
-        return Ok(());
+    let barrier = replica.barrier([*shard], ReadLevel::Linearizable, TIMEOUT);
+    barrier.await.map_err(|error| error.to_string())?;
+    let commands = in_place(|| {
+        let index = cluster.node.index();
+        index.plan_shard_eviction(shard.0, limit, MAX_BLOCKS_PER_ROUND, (cluster.clock)())
+    });
+    if !commands.is_empty() && cluster.evictions.should_log(*node) {
+        let keep = limit.index_entries;
+        let now = cluster.node.entry_count();
+        tracing::info!(%node, keep, now, "evicting blocks to keep the node below its memory cap");
     }
-    let blocks = commands.iter().map(blocks_in).sum::<usize>();
-    let now = cluster.node.entry_count();
-    if last_logged.is_none_or(|(last, when)| last != node || when.elapsed() > LOG_INTERVAL) {
-        *last_logged = Some((node, Instant::now()));
-        tracing::info!(%node, keep, now, blocks, "evicting blocks to keep the node below its memory cap");
+    for commands in group_into_entries(commands) {
+        let entry = replica
+            .encode(&commands)
+            .map_err(|error| error.to_string())?;
+        replica
+            .propose_as_leader(*shard, entry, TIMEOUT)
+            .await
+            .map_err(|error| error.to_string())?;
     }
-    let proposed = entries(replica, commands)
-        .into_iter()
-        .map(async |(shard, entries)| {
-            for entry in entries {
-                if !leads_shard_0(replica) {
-                    return Err("this node no longer leads shard 0".to_owned());
-                }
-                replica
-                    .propose(shard, &entry, TIMEOUT)
-                    .await
-                    .map_err(|error| error.to_string())?;
-            }
-            Ok(())
-        });
-    futures_util::future::join_all(proposed)
-        .await
-        .into_iter()
-        .collect()
-}
-
-/// Returns true if this node selects the blocks to evict.
-fn leads_shard_0(replica: &Replica) -> bool {
-    replica
-        .shard_status(DIRECTORY_SHARD)
-        .is_some_and(|status| status.role == Role::Leader)
+    Ok(())
 }
 
 fn blocks_in(command: &Command) -> usize {
@@ -197,28 +181,20 @@ fn blocks_in(command: &Command) -> usize {
     }
 }
 
-/// Groups commands by shard, into entries of about [`BLOCKS_PER_ENTRY`] blocks.
-fn entries(replica: &Replica, commands: Vec<Command>) -> BTreeMap<ShardId, Vec<Vec<ShardCommand>>> {
-    let mut shards: BTreeMap<ShardId, (usize, Vec<Vec<ShardCommand>>)> = BTreeMap::new();
+/// Groups commands into entries of about [`BLOCKS_PER_ENTRY`] blocks.
+fn group_into_entries(commands: Vec<Command>) -> Vec<Vec<ShardCommand>> {
+    let mut entries: Vec<Vec<ShardCommand>> = Vec::new();
+    let mut remaining = 0;
     for command in commands {
-        let Command::Evict(evict) = &command else {
-            continue;
-        };
-        let (remaining, entries) = shards
-            .entry(replica.shard_of(&evict.stream.worker))
-            .or_default();
         let blocks = blocks_in(&command);
-        if blocks > *remaining {
-            *remaining = BLOCKS_PER_ENTRY;
-            entries.push(Vec::new());
+        match entries.last_mut() {
+            Some(entry) if blocks <= remaining => entry.push(ShardCommand::Index(command)),
+            _ => {
+                remaining = BLOCKS_PER_ENTRY;
+                entries.push(vec![ShardCommand::Index(command)]);
+            }
         }
-        *remaining = remaining.saturating_sub(blocks);
-        if let Some(entry) = entries.last_mut() {
-            entry.push(ShardCommand::Index(command));
-        }
+        remaining = remaining.saturating_sub(blocks);
     }
-    shards
-        .into_iter()
-        .map(|(shard, (_, entries))| (shard, entries))
-        .collect()
+    entries
 }

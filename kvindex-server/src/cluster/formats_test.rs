@@ -187,10 +187,14 @@ fn requests() -> Vec<Bytes> {
             to: NodeId(2),
         }),
         member(MemberRequest::Candidacy { shard: ShardId(1) }),
-        member(MemberRequest::Evict {
+        member(MemberRequest::Evict(eviction::EvictionRequest {
             node: NodeId(2),
-            keep: 1 << 40,
-        }),
+            shard: ShardId(1),
+            limit: kvindex_core::sharded::ShardLimit {
+                index_entries: 1 << 30,
+                tenants: [("t".to_owned(), 1 << 20)].into(),
+            },
+        })),
     ];
     requests.extend(
         worker_changes()

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use kvindex_core::replication::{ClusterId, NodeAddress, NodeId, ShardId, Version, Versions};
 
 use super::directory::{DirectoryChange, KnownNode};
+use super::eviction::EvictionRequest;
 use super::leadership::Candidacy;
 use crate::hits::{ModelTimeline, RouteReport};
 use crate::node::WorkerChange;
@@ -81,8 +82,8 @@ pub(crate) enum MemberRequest {
     HandOver { shard: ShardId, to: NodeId },
     /// Asks how well the receiver could lead the shard.
     Candidacy { shard: ShardId },
-    /// Asks shard 0's leader to evict blocks until `keep` entries are left, the most that `node` can hold.
-    Evict { node: NodeId, keep: u64 },
+    /// Asks a shard's leader to evict blocks.
+    Evict(EvictionRequest),
     /// Passes on a router's report about a query that the receiver has sampled.
     Report(RouteReport),
     /// Asks for the receiver's hit statistics of some tenants' models.

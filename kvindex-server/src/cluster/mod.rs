@@ -155,8 +155,7 @@ pub struct Cluster {
     lifecycle: readiness::Lifecycle,
     /// Set if this node was removed from its cluster before it started: it must be restarted to join as a new node.
     removed: OnceLock<String>,
-    /// Held during an eviction round; contains the last one that was logged.
-    evicting: tokio::sync::Mutex<eviction::LastEvictionLog>,
+    evictions: eviction::EvictionRounds,
     assignment: StreamAssignment,
     pub(crate) schedulers: Schedulers,
 }
@@ -215,7 +214,7 @@ impl Cluster {
             joined,
             lifecycle: readiness::Lifecycle::default(),
             removed: OnceLock::new(),
-            evicting: tokio::sync::Mutex::default(),
+            evictions: eviction::EvictionRounds::default(),
         })
     }
 

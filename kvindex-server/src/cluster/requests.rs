@@ -65,7 +65,7 @@ async fn of_member(cluster: &Cluster, replica: &Replica, request: MemberRequest)
         MemberRequest::Candidacy { shard } => {
             NodeResponse::Candidacy(leadership::own_candidacy(cluster, replica, shard))
         }
-        MemberRequest::Evict { node, keep } => eviction::handle(cluster, replica, node, keep).await,
+        MemberRequest::Evict(request) => eviction::handle(cluster, replica, &request).await,
         MemberRequest::Report(report) => {
             cluster.node.hits().report_route(report);
             NodeResponse::Done

@@ -207,7 +207,7 @@ async fn resubscribing_keeps_a_generation_without_batches() {
     let shard = replica.shard_of(restarted.worker());
     let commands = [kvindex_core::replication::ShardCommand::Index(restarted)];
     replica
-        .propose(shard, &commands, wait::TIMEOUT)
+        .propose_as_leader(shard, replica.encode(&commands).unwrap(), wait::TIMEOUT)
         .await
         .unwrap();
     let again = v1::RegisterRequest {

@@ -142,6 +142,43 @@ async fn joining_node_with_less_memory_causes_eviction() {
     assert!(metrics.count(ENTRIES) > 5_000, "{metrics:?}");
 }
 
+/// All nodes exceed the same cap at the same time, and each of them leads some of the shards that must evict.
+#[tokio::test(flavor = "multi_thread")]
+async fn leaders_of_uneven_shards_evict_no_more_than_needed_in_sum() {
+    const CAP: u64 = 700_000;
+    // Batches of each worker: one is much larger than the others.
+    const BATCHES: [u64; 6] = [30, 8, 8, 8, 8, 1];
+    let mut rig = TestCluster::with_slots(3);
+    rig.start_some(0..3, |_, config| {
+        config.limits.index_bytes = CAP as usize;
+        config.index.journal_removals = 0;
+    })
+    .await;
+    rig.wait_ready().await;
+    for shard in 0..rig.shards(0).len() {
+        rig.move_leader(0, shard, shard % 3).await;
+    }
+    for (number, batches) in (0..).zip(BATCHES) {
+        let tenant = if batches == 1 { "small" } else { "large" };
+        let spec = v1::RegisterRequest {
+            tenant: tenant.into(),
+            ..worker(&format!("w{number}"))
+        };
+        rig.node(0).register_as(spec).await;
+        for seq in 0..batches {
+            fill(&mut rig, number, seq).await;
+        }
+    }
+    rig.wait_equal().await;
+    wait_below(&rig, &[CAP; 3]).await;
+    let stored = BATCHES.iter().sum::<u64>() * u64::from(BLOCKS);
+    for slot in 0..3 {
+        let metrics = settled_metrics(&rig, slot, stored).await;
+        let bytes = metrics.count(BYTES);
+        assert!(bytes > CAP / 2, "evicted too much: {bytes} bytes left");
+    }
+}
+
 /// Returns blocks of one token each, with hashes from `first` on.
 fn chain(first: u32, parent: Option<u32>) -> v1::PublishEvent {
     let mut blocks = stored(1);

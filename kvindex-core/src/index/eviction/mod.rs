@@ -15,23 +15,34 @@ const BLOCKS_PER_COMMAND: usize = 16_384;
 /// Number of (block, owner) entries to evict, by tenant.
 pub type EvictionBudget = BTreeMap<String, usize>;
 
-/// Returns the number of entries that the selected workers of each tenant hold, if they hold any. O(owners).
-pub(crate) fn evictable_entries(
-    index: &Index,
-    filter: impl Fn(&WorkerId) -> bool,
-) -> EvictionBudget {
-    let mut tenants: BTreeMap<&str, usize> = BTreeMap::new();
+/// What the selected workers of one tenant have in one shard.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(crate) struct TenantHolding {
+    /// (Block, owner) entries.
+    pub(crate) entries: usize,
+    /// Streams, with or without entries. An eviction does not change this number.
+    pub(crate) streams: usize,
+}
+
+/// The holdings in one shard, by tenant.
+pub(crate) type TenantHoldings = BTreeMap<String, TenantHolding>;
+
+/// Returns what the selected workers of each tenant have, if they hold any entries. O(owners).
+pub(crate) fn holdings(index: &Index, filter: impl Fn(&WorkerId) -> bool) -> TenantHoldings {
+    let mut tenants: BTreeMap<&str, TenantHolding> = BTreeMap::new();
     for stream in index
         .workers
         .streams()
         .filter(|stream| filter(&stream.id.worker))
     {
-        *tenants.entry(&stream.spec.tenant).or_default() += index.entries_of(stream);
+        let holding = tenants.entry(&stream.spec.tenant).or_default();
+        holding.entries += index.entries_of(stream);
+        holding.streams += 1;
     }
     tenants
         .into_iter()
-        .filter(|(_, entries)| *entries > 0)
-        .map(|(name, entries)| (name.into(), entries))
+        .filter(|(_, holding)| holding.entries > 0)
+        .map(|(name, holding)| (name.into(), holding))
         .collect()
 }
 

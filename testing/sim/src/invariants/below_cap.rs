@@ -24,7 +24,7 @@ impl Invariant for BelowCap {
 
     /// Evictions aim at 5 % below the lowest cap. Entry sizes are estimates and tables shrink by half, so only an index
     /// below half of the lowest cap counts as over-evicted. A node that joins or restarts is small for another reason:
-    /// it lacks entries of other shards.
+    /// it lacks entries of other shards. The shards' leaders evict independently, so this checks their sum.
     fn applied(&mut self, applied: &Applied<'_>, ledger: &Ledger) -> CheckResult {
         let replica = applied.replica;
         let at = applied.at.index;
