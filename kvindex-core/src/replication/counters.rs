@@ -11,9 +11,18 @@ pub struct LogCounters {
     /// Duration of each commit, including the flush if there was one.
     pub commits: Durations,
     bytes: AtomicU64,
+    /// Incomplete commits that were dropped when the log was opened.
+    pub torn_writes: u64,
 }
 
 impl LogCounters {
+    pub(super) fn new(torn_writes: u64) -> Self {
+        Self {
+            torn_writes,
+            ..Self::default()
+        }
+    }
+
     pub(super) fn committed(&self, bytes: usize, took: Duration) {
         self.commits.record(took);
         self.bytes.fetch_add(bytes as u64, Ordering::Relaxed);

@@ -235,9 +235,10 @@ async fn damaged_foreign_and_newer_snapshots_are_refused() {
     for place in 0..bytes.len() {
         let mut flipped = bytes.to_vec();
         flipped[place] ^= 1;
+        let error = verified(&flipped, 3).await.unwrap_err();
         assert!(
-            verified(&flipped, 3).await.is_err(),
-            "changed byte {place} was accepted"
+            error.starts_with("damaged") || error == "not a snapshot of a shard",
+            "changed byte {place}: {error}"
         );
         assert!(
             verified(&bytes[..place], 3).await.is_err(),
@@ -245,15 +246,16 @@ async fn damaged_foreign_and_newer_snapshots_are_refused() {
         );
     }
     assert_eq!(
-        verified(b"something else", 3).await.unwrap_err(),
+        verified(b"something else, as long as a header", 3)
+            .await
+            .unwrap_err(),
         "not a snapshot of a shard"
     );
     assert_eq!(
         verified(&bytes, 4).await.unwrap_err(),
         "it belongs to shard 3"
     );
-    let mut newer = bytes.to_vec();
-    newer[8] = 9;
+    let newer = super::snapshot::format::encode_header(9, ShardId(3));
     let error = verified(&newer, 3).await.unwrap_err();
     assert!(
         error.contains("has format version 9, this program reads up to 1: upgrade this node first")

@@ -15,6 +15,7 @@ mod lags;
 pub mod log_store;
 mod machine;
 mod network;
+mod open_files;
 mod placement;
 mod progress;
 mod raft;
@@ -43,6 +44,7 @@ pub use envelope::{
 pub use ids::{NodeAddress, NodeId, ShardId};
 pub use lags::ShardLags;
 pub use machine::{LogPosition, Piece, StateMachine, WorkerRange};
+pub use open_files::max_storage_files;
 pub use placement::shard_of;
 pub use progress::ShardLag;
 pub use replica::{NodeIdentity, Replica, ReplicaDeps, StartError};

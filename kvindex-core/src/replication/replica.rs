@@ -15,7 +15,7 @@ use super::entry::{self, CodecError};
 use super::envelope::{ClusterId, Envelope, ReceivedRequest, Refusal, encode_response};
 use super::ids::{NodeAddress, NodeId, ShardId};
 use super::lags::ShardLags;
-use super::log_store::{LogError, LogStore};
+use super::log_store::{DiskFault, DiskSpace, LogError, LogStore};
 use super::machine::{LogPosition, StateMachine};
 use super::placement::shard_of;
 use super::settings::RaftSettings;
@@ -329,6 +329,18 @@ impl Replica {
         })
     }
 
+    /// Returns why this node cannot store anything at the moment.
+    #[must_use]
+    pub fn disk_fault(&self) -> Option<DiskFault> {
+        self.logs.disk_fault()
+    }
+
+    /// Returns the space on the log's disk about a second ago; `None` for a log in memory.
+    #[must_use]
+    pub fn disk_space(&self) -> Option<DiskSpace> {
+        self.logs.disk_space()
+    }
+
     /// Returns the damage found in the log, if any.
     #[must_use]
     pub fn damage(&self) -> Option<LogError> {
@@ -489,6 +501,7 @@ impl Replica {
 
     /// Stops all shards and closes the log.
     pub async fn shutdown(&self) {
+        self.logs.stop_waiting();
         for shard in &self.shards {
             shard.shutdown().await;
         }

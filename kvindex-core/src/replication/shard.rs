@@ -164,6 +164,7 @@ impl Shard {
             addresses.clone(),
         )
         .await?;
+        snapshots.check_covers(log.purged_index())?;
         let sender = ShardSender {
             cluster,
             from: node,

@@ -15,12 +15,16 @@ use crate::stores::{ON_DISK, append, checked_length, open};
 const SHARD: ShardId = ShardId(0);
 const BATCHES: u64 = 12;
 
-/// Writes a log in batches of three entries. Returns it with the end of its file after each batch.
+/// Writes a log in batches of three entries, and leaves it as a crash during the last batch does: the commit counter
+/// lacks that batch. Returns the log with the end of its file after each batch.
 async fn written(kind: BackendKind, bytes: usize) -> (TempDir, Vec<u64>) {
     let folder = TempDir::new().unwrap();
     let backend = open(kind, folder.path()).unwrap();
     let mut ends = Vec::new();
+    let counter_file = folder.path().join("commits");
+    let mut counter = Vec::new();
     for batch in 0..BATCHES {
+        counter = fs::read(&counter_file).unwrap();
         let changes = (batch * 3..batch * 3 + 3)
             .map(|index| append(SHARD, index, bytes))
             .collect();
@@ -28,6 +32,7 @@ async fn written(kind: BackendKind, bytes: usize) -> (TempDir, Vec<u64>) {
         ends.push(end_of_data(&log_file(kind, folder.path())));
     }
     drop(backend);
+    fs::write(&counter_file, counter).unwrap();
     (folder, ends)
 }
 
@@ -133,10 +138,7 @@ async fn truncated_files_open_or_are_refused() {
                 }
                 Err(error) => {
                     refused += 1;
-                    assert!(
-                        error.to_string().contains("empty data directory"),
-                        "{error}"
-                    );
+                    assert!(error.is_damage(), "{error}");
                     assert!(
                         kind == BackendKind::Sled || cut < before,
                         "{cut} of {before}, {last}: {error}"
@@ -168,6 +170,9 @@ async fn incomplete_last_batch_is_dropped() {
                 from,
                 usize::try_from(length).unwrap(),
             );
+            let backend = open(BackendKind::Segments, folder.path()).unwrap();
+            assert_eq!(backend.torn_writes(), 1, "sector at {from}");
+            drop(backend);
             let length = entries_of_usable(BackendKind::Segments, folder.path(), bytes).await;
             assert_eq!(length, (BATCHES - 1) * 3, "sector at {from}");
         }
@@ -186,13 +191,8 @@ async fn damage_inside_a_segment_is_refused() {
             Ok(backend) => assert_eq!(checked_length(&*backend, SHARD, 700).await, Ok(BATCHES * 3)),
             Err(error) => {
                 let text = error.to_string();
-                for part in [
-                    "1.segment is damaged at byte",
-                    "empty data directory",
-                    "new id",
-                ] {
-                    assert!(text.contains(part), "{text}");
-                }
+                assert!(error.is_damage(), "{text}");
+                assert!(text.contains("1.segment is damaged at byte"), "{text}");
             }
         }
     }

@@ -4,10 +4,12 @@
 //! depend on Raft: entries and fields are opaque bytes.
 
 use bytes::Bytes;
-use futures_util::future::BoxFuture;
+use futures_util::FutureExt;
+use futures_util::future::{BoxFuture, ready};
 use std::fmt::Debug;
 
 use super::super::ids::ShardId;
+use super::disk_watch::DiskSpace;
 use super::error::LogError;
 
 /// Storage engine of the log.
@@ -143,7 +145,8 @@ impl StoredShard {
 pub trait LogBackend: Debug + Send + Sync + 'static {
     /// Applies all changes in order and flushes them. Once the future completes, they survive a power failure. After a
     /// crash during a commit, possibly only the first of the changes are stored, and a removal may be incomplete: it
-    /// starts at its last index. Calls do not overlap, and there are none after an error.
+    /// starts at its last index. Calls do not overlap. After a [temporary](LogError::is_temporary) error nothing is
+    /// stored, and the call may be repeated. No call follows any other error.
     fn commit(&self, changes: Vec<LogChange>) -> BoxFuture<'_, Result<(), LogError>>;
 
     /// Returns the stored records from index `first` to `last` (inclusive), in order. Returns up to `max_bytes`, but at
@@ -159,8 +162,19 @@ pub trait LogBackend: Debug + Send + Sync + 'static {
     /// Returns the stored state of a shard, which is empty if the shard was never written.
     fn shard(&self, shard: ShardId) -> BoxFuture<'_, Result<StoredShard, LogError>>;
 
-    /// Records that the last commit is complete, so that damage to it is not taken for a torn write. No other call
-    /// follows.
+    /// Checks that the log's files are still at their path, and writes and flushes a few bytes. Returns the space on
+    /// the disk, or `None` for a log without one. Does not overlap with a commit.
+    fn probe(&self) -> BoxFuture<'_, Result<Option<DiskSpace>, LogError>> {
+        ready(Ok(None)).boxed()
+    }
+
+    /// Returns the number of incomplete commits that were dropped when the log was opened.
+    fn torn_writes(&self) -> u64 {
+        0
+    }
+
+    /// Records durably that the last commit is complete, so that damage to it is not taken for a torn write. No other
+    /// call follows.
     fn close(&self) -> BoxFuture<'_, Result<(), LogError>>;
 
     /// Returns the location of the log, for messages.

@@ -2,8 +2,9 @@
 //!
 //! A log whose end is cut off looks complete, and sled silently discards damaged data and everything after it.
 //! Therefore every commit stores its number in the log, and a separate file holds the number of the last commit known
-//! to be flushed. That file is written with the next commit, so its number can be too low but never too high. It has
-//! two slots that are written in turn, so that a torn write leaves the other one intact.
+//! to be flushed. That file is written after the log's flush and before the commit is acknowledged, so a killed process
+//! leaves the exact number. It is flushed only once a second, so a power failure can leave a number that is too low, but
+//! never one that is too high. It has two slots that are written in turn, so that a torn write leaves the other intact.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -15,7 +16,7 @@ use xxhash_rust::xxh3::xxh3_64;
 const SLOT_DISTANCE: u64 = 4096;
 
 /// Name of the file, in the log's directory.
-const NAME: &str = "commits";
+pub(super) const NAME: &str = "commits";
 
 /// Numbers the commits of a log.
 #[derive(Debug)]
@@ -33,8 +34,8 @@ impl CommitCounter {
         })
     }
 
-    /// Continues an existing log whose last commit has the number `last`. The caller must flush the log before the next
-    /// commit. Missing commits are reported as [`io::ErrorKind::InvalidData`].
+    /// Continues an existing log whose last commit has the number `last`. The caller must flush the log before any other
+    /// call. Missing commits are reported as [`io::ErrorKind::InvalidData`].
     pub(super) fn resume(folder: &Path, last: u64) -> io::Result<Self> {
         let damage = |why: String| io::Error::new(io::ErrorKind::InvalidData, why);
         let (commit_file, known) = CommitFile::open(&folder.join(NAME))
@@ -49,18 +50,21 @@ impl CommitCounter {
         Ok(Self { commit_file, last })
     }
 
-    /// Writes the number of the last commit, which must be flushed, to the file. Returns the number of the next commit,
-    /// which must be stored in the log with it.
-    pub(super) fn next(&mut self) -> io::Result<u64> {
-        self.commit_file.write(self.last)?;
-        self.last += 1;
-        Ok(self.last)
+    /// Returns the number of the next commit, which must be stored in the log with it.
+    pub(super) fn next_number(&self) -> u64 {
+        self.last + 1
     }
 
-    /// Writes the final number durably. Requires that all commits are flushed, and that none follows.
-    pub(super) fn close(&mut self) -> io::Result<()> {
+    /// Counts the next commit, which must be flushed.
+    pub(super) fn count_flushed(&mut self) -> io::Result<()> {
+        self.last += 1;
+        self.commit_file.write(self.last)
+    }
+
+    /// Writes the number durably. It is written even if it has not changed, so that the call always reaches the disk.
+    pub(super) fn flush(&mut self) -> io::Result<()> {
         self.commit_file.write(self.last)?;
-        self.commit_file.file.sync_all()
+        self.commit_file.file.sync_data()
     }
 }
 
@@ -68,8 +72,6 @@ impl CommitCounter {
 #[derive(Debug)]
 struct CommitFile {
     file: File,
-    /// Number in the file.
-    number: u64,
     /// Slot of the next write: 0 or 1.
     slot: u64,
 }
@@ -83,11 +85,7 @@ impl CommitFile {
             .create(true)
             .truncate(true)
             .open(path)?;
-        let mut commit_file = Self {
-            file,
-            number: u64::MAX,
-            slot: 0,
-        };
+        let mut commit_file = Self { file, slot: 0 };
         commit_file.write(0)?;
         commit_file.file.sync_all()?;
         Ok(commit_file)
@@ -109,24 +107,14 @@ impl CommitFile {
         let number = first.max(second);
         // The next write replaces the older number.
         let slot = u64::from(first > second);
-        Ok((
-            Self {
-                file,
-                number: number.unwrap_or(u64::MAX),
-                slot,
-            },
-            number,
-        ))
+        Ok((Self { file, slot }, number))
     }
 
     /// Writes the number of the last flushed commit. It is durable after the next flush of the file system.
     fn write(&mut self, flushed: u64) -> io::Result<()> {
-        if self.number != flushed {
-            self.file
-                .write_all_at(&encode(flushed), self.slot * SLOT_DISTANCE)?;
-            self.number = flushed;
-            self.slot = 1 - self.slot;
-        }
+        self.file
+            .write_all_at(&encode(flushed), self.slot * SLOT_DISTANCE)?;
+        self.slot = 1 - self.slot;
         Ok(())
     }
 }

@@ -1,5 +1,6 @@
 //! Group commit: one task collects the writes of all shards of a node, commits them together, and notifies each shard.
 
+use bytes::Bytes;
 use std::fmt;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -7,7 +8,9 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
 use super::backend::{LogBackend, LogChange};
+use super::disk_watch::{DiskFault, DiskSpace, DiskWatch};
 use super::error::LogError;
+use crate::replication::ShardId;
 use crate::replication::counters::LogCounters;
 
 /// Maximum number of queued requests; further senders wait. openraft has few in flight for each shard.
@@ -16,6 +19,8 @@ const QUEUE_CAPACITY: usize = 1024;
 const BATCH_BYTES: usize = 8 << 20;
 /// Maximum time that a lazy change waits to be written with another commit.
 const MAX_LAZY_DELAY: Duration = Duration::from_millis(100);
+/// Time between two probes of the disk.
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Durability that a request waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -47,6 +52,7 @@ pub struct LogStore {
     /// The first failure, which is permanent.
     failure: Arc<OnceLock<LogError>>,
     counters: Arc<LogCounters>,
+    disk: Arc<DiskWatch>,
 }
 
 impl fmt::Debug for LogStore {
@@ -76,14 +82,17 @@ impl LogStore {
     pub fn start(backend: Arc<dyn LogBackend>) -> Self {
         let (messages, queue) = mpsc::channel(QUEUE_CAPACITY);
         let failure = Arc::new(OnceLock::new());
-        let counters = Arc::new(LogCounters::default());
+        let counters = Arc::new(LogCounters::new(backend.torn_writes()));
+        let disk = Arc::new(DiskWatch::new(backend.location()));
         let committer = Committer {
             backend: backend.clone(),
             failure: failure.clone(),
             counters: Arc::clone(&counters),
+            disk: Arc::clone(&disk),
             queue,
             lazy: Vec::new(),
             lazy_until: None,
+            next_probe: Instant::now(),
         };
         tokio::spawn(committer.run());
         Self {
@@ -91,6 +100,7 @@ impl LogStore {
             messages,
             failure,
             counters,
+            disk,
         }
     }
 
@@ -116,6 +126,7 @@ impl LogStore {
     /// # Errors
     /// Returns an error if this fails, or if an earlier write has failed.
     pub async fn close(&self) -> Result<(), LogError> {
+        self.stop_waiting();
         let (sender, receiver) = oneshot::channel();
         if self.messages.send(Message::Close(sender)).await.is_err() {
             return Err(self.stopped());
@@ -133,6 +144,36 @@ impl LogStore {
     #[must_use]
     pub fn failure(&self) -> Option<LogError> {
         self.failure.get().cloned()
+    }
+
+    /// Returns why writes wait at the moment, if the disk is the reason.
+    #[must_use]
+    pub fn disk_fault(&self) -> Option<DiskFault> {
+        self.disk.fault()
+    }
+
+    /// Returns the space on the disk at the last probe, without accessing the disk. `None` for a log in memory.
+    #[must_use]
+    pub fn disk_space(&self) -> Option<DiskSpace> {
+        *self.disk.space.lock()
+    }
+
+    /// Lets operations fail instead of waiting for a file or a descriptor, so that the shards can stop.
+    pub(crate) fn stop_waiting(&self) {
+        self.disk.stop_waiting();
+    }
+
+    /// Calls [`LogBackend::read`] until it has no temporary error.
+    pub(super) async fn read(
+        &self,
+        shard: ShardId,
+        first: u64,
+        last: u64,
+        max_bytes: usize,
+    ) -> Result<Vec<(u64, Bytes)>, LogError> {
+        let backend = self.backend();
+        let attempt = || backend.read(shard, first, last, max_bytes);
+        self.disk.read(attempt).await
     }
 
     /// Stops all writes and reads, because the stored log is damaged or incomplete.
@@ -168,10 +209,12 @@ struct Committer {
     backend: Arc<dyn LogBackend>,
     failure: Arc<OnceLock<LogError>>,
     counters: Arc<LogCounters>,
+    disk: Arc<DiskWatch>,
     queue: mpsc::Receiver<Message>,
     /// Lazy changes, in order. A later value of a state field replaces an earlier one.
     lazy: Vec<LogChange>,
     lazy_until: Option<Instant>,
+    next_probe: Instant,
 }
 
 /// Requests of one commit.
@@ -200,7 +243,8 @@ impl Drop for Committer {
 /// The reason why the committer stops waiting.
 enum Wakeup {
     Message(Message),
-    LazyTimerExpired,
+    /// The lazy changes or a probe are due.
+    TimerExpired,
     /// No more messages can arrive.
     HandlesDropped,
 }
@@ -208,11 +252,12 @@ enum Wakeup {
 impl Committer {
     async fn run(mut self) {
         loop {
+            self.probe_if_due().await;
             let mut batch = CommitBatch::default();
             match self.next().await {
                 Wakeup::Message(message) => self.add_to_batch(message, &mut batch),
                 // `commit` writes the lazy changes.
-                Wakeup::LazyTimerExpired => {}
+                Wakeup::TimerExpired => {}
                 Wakeup::HandlesDropped => {
                     let _ = self.finish().await;
                     return;
@@ -238,20 +283,16 @@ impl Committer {
         }
     }
 
-    /// Waits for a message, or for the timer of the lazy changes.
+    /// Waits for a message, or until the lazy changes or a probe are due.
     async fn next(&mut self) -> Wakeup {
-        let Some(at) = self.lazy_until else {
-            return self
-                .queue
-                .recv()
-                .await
-                .map_or(Wakeup::HandlesDropped, Wakeup::Message);
-        };
+        let at = self
+            .lazy_until
+            .map_or(self.next_probe, |lazy| lazy.min(self.next_probe));
         // `biased` makes the order deterministic: if both are ready, the message comes first.
         tokio::select! {
             biased;
             message = self.queue.recv() => message.map_or(Wakeup::HandlesDropped, Wakeup::Message),
-            () = tokio::time::sleep_until(at) => Wakeup::LazyTimerExpired,
+            () = tokio::time::sleep_until(at) => Wakeup::TimerExpired,
         }
     }
 
@@ -323,11 +364,30 @@ impl Committer {
         }
         let mut result = Ok(());
         if !changes.is_empty() {
-            result = self.backend.commit(changes).await;
+            result = self.write(&changes).await;
             self.counters.committed(batch.bytes, now.elapsed());
         }
         self.record_failure(&result);
         batch.done.into_iter().for_each(|done| done(result.clone()));
+    }
+
+    async fn write(&self, changes: &[LogChange]) -> Result<(), LogError> {
+        let backend = &*self.backend;
+        self.disk.write(|| backend.commit(changes.to_vec())).await
+    }
+
+    async fn probe_if_due(&mut self) {
+        if Instant::now() < self.next_probe {
+            return;
+        }
+        if self.failure.get().is_none() {
+            let backend = &*self.backend;
+            match self.disk.write(|| backend.probe()).await {
+                Ok(space) => *self.disk.space.lock() = space,
+                Err(error) => self.record_failure(&Err(error)),
+            }
+        }
+        self.next_probe = Instant::now() + PROBE_INTERVAL;
     }
 
     async fn finish(&mut self) -> Result<(), LogError> {
@@ -338,7 +398,7 @@ impl Committer {
         let mut result = if lazy.is_empty() {
             Ok(())
         } else {
-            self.backend.commit(lazy).await
+            self.write(&lazy).await
         };
         if result.is_ok() {
             result = self.backend.close().await;

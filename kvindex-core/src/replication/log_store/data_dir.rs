@@ -1,13 +1,19 @@
 //! Directory of a log on disk: its lock and its marker.
 //!
 //! The marker `log-store`, next to the engine's own directory, stores which engine wrote the log and whether the engine
-//! has created its files. It is replaced atomically and flushed whenever the log is opened.
+//! has created its files. It is replaced atomically and flushed whenever the log is opened. In every format, its last line
+//! is the checksum of the others, so that a damaged marker is not taken for that of another format or engine.
 
-use std::fs::{self, File, TryLockError};
+use std::fmt::Display;
+use std::fs::{self, File, Metadata, TryLockError};
 use std::io::{self, Write as _};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::backend::BackendKind;
+use super::commit_counter;
+use super::disk_watch::DiskSpace;
 use super::error::LogError;
 use crate::replication::atomic_file::replace_file;
 
@@ -15,8 +21,6 @@ const MARKER: &str = "log-store";
 const LOCK: &str = "lock";
 const TITLE: &str = "kvindex log store";
 const FORMAT: &str = "1";
-/// Last line of the file. Without it, the file is incomplete.
-const END: &str = "end";
 
 /// Content of the marker file.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -29,9 +33,12 @@ struct Marker {
 impl Marker {
     fn text(&self) -> String {
         let Self { backend, created } = self;
-        format!("{TITLE}\nformat {FORMAT}\nbackend {backend}\ncreated {created}\n{END}\n")
+        with_checksum(&format!(
+            "{TITLE}\nformat {FORMAT}\nbackend {backend}\ncreated {created}\n"
+        ))
     }
 
+    /// Parses a text whose checksum is correct.
     fn parse(text: &str) -> Result<Self, String> {
         let mut lines = text.lines();
         if lines.next() != Some(TITLE) {
@@ -54,11 +61,18 @@ impl Marker {
         let created = value("created")?
             .parse()
             .map_err(|_| format!("{MARKER} has an invalid line \"created\""))?;
-        if lines.next() != Some(END) {
-            return Err(format!("{MARKER} is truncated"));
-        }
         Ok(Self { backend, created })
     }
+}
+
+/// Appends the line with the checksum to the other lines of a marker.
+pub(super) fn with_checksum(lines: &str) -> String {
+    format!("{lines}checksum {:016x}\n", xxh3_64(lines.as_bytes()))
+}
+
+fn has_correct_checksum(text: &str) -> bool {
+    text.rsplit_once("checksum ")
+        .is_some_and(|(lines, _)| with_checksum(lines) == text)
 }
 
 /// The directory of an open log, locked by this process.
@@ -66,6 +80,8 @@ impl Marker {
 pub(super) struct DataDir {
     path: PathBuf,
     marker: Marker,
+    /// The directory for the engine's files. While it is open, no other directory can get its inode.
+    engine: File,
     /// Keeps the directory locked while the log is open.
     _lock: File,
 }
@@ -90,14 +106,36 @@ impl DataDir {
             backend: backend.name().into(),
             created: !fresh,
         };
-        let dir = Self {
+        write_marker(path, &marker)?;
+        fs::create_dir_all(&engine).map_err(io)?;
+        Ok(Self {
             path: path.to_owned(),
             marker,
+            engine: File::open(&engine).map_err(io)?,
             _lock: lock,
-        };
-        dir.write_marker()?;
-        fs::create_dir_all(&engine).map_err(io)?;
-        Ok(dir)
+        })
+    }
+
+    /// Checks that the next start would find this log at its path. Reports the opposite as [`gone`].
+    pub(super) fn check_in_place(&self) -> io::Result<()> {
+        check_same_file(&self.engine_folder(), &self.engine)?;
+        check_exists(&self.path.join(MARKER))?;
+        check_exists(&self.path.join(commit_counter::NAME))?;
+        Ok(())
+    }
+
+    /// Returns the space on the directory's disk, or `None` if the file system does not tell it.
+    pub(super) fn space(&self) -> Option<DiskSpace> {
+        let disk = rustix::fs::fstatvfs(&self.engine).ok()?;
+        Some(DiskSpace {
+            free_bytes: disk.f_bavail.saturating_mul(disk.f_frsize),
+            total_bytes: disk.f_blocks.saturating_mul(disk.f_frsize),
+        })
+    }
+
+    /// Flushes the whole file system of the directory.
+    pub(super) fn flush_file_system(&self) -> io::Result<()> {
+        Ok(rustix::fs::syncfs(&self.engine)?)
     }
 
     /// Returns the directory for the engine's files.
@@ -114,16 +152,44 @@ impl DataDir {
     pub(super) fn mark_created(&mut self) -> Result<(), LogError> {
         if !self.marker.created {
             self.marker.created = true;
-            self.write_marker()?;
+            write_marker(&self.path, &self.marker)?;
         }
         Ok(())
     }
+}
 
-    fn write_marker(&self) -> Result<(), LogError> {
-        replace_file(&self.path.join(MARKER), |file| {
-            file.write_all(self.marker.text().as_bytes())
-        })
-        .map_err(|error| refused(&self.path, format!("{MARKER} cannot be written: {error}")))
+fn write_marker(path: &Path, marker: &Marker) -> Result<(), LogError> {
+    replace_file(&path.join(MARKER), |file| {
+        file.write_all(marker.text().as_bytes())
+    })
+    .map_err(|error| refused(path, format!("{MARKER} cannot be written: {error}")))
+}
+
+/// Returns the error for a file of an open log that is no longer at its path. Its kind is [`io::ErrorKind::NotFound`].
+pub(super) fn gone(path: &Path, cause: &dyn Display) -> io::Error {
+    let why = format!("{}: {cause}", path.display());
+    io::Error::new(io::ErrorKind::NotFound, why)
+}
+
+/// Returns the metadata at `path`. Any error counts as [`gone`], because a lost mount causes many different ones.
+pub(super) fn check_exists(path: &Path) -> io::Result<Metadata> {
+    fs::metadata(path).map_err(|error| gone(path, &error))
+}
+
+/// Like [`check_exists`], and also checks that `path` leads to the open file.
+pub(super) fn check_same_file(path: &Path, open: &File) -> io::Result<Metadata> {
+    let found = check_exists(path)?;
+    let expected = open.metadata().map_err(|error| gone(path, &error))?;
+    if found.dev() != expected.dev() || found.ino() != expected.ino() {
+        return Err(gone(path, &"it was replaced"));
+    }
+    Ok(found)
+}
+
+fn broken(path: &Path, why: String) -> LogError {
+    LogError::Broken {
+        path: path.to_owned(),
+        why,
     }
 }
 
@@ -151,10 +217,16 @@ fn lock(path: &Path) -> Result<File, LogError> {
 /// Returns the marker, or `None` if the directory contains at most the files of an interrupted creation.
 fn read_marker(path: &Path) -> Result<Option<Marker>, LogError> {
     const REMEDY: &str = "Move this directory aside so that the node rejoins with a new id, or configure another directory";
-    match fs::read_to_string(path.join(MARKER)) {
-        Ok(text) => Marker::parse(&text)
-            .map(Some)
-            .map_err(|why| refused(path, format!("not a usable log: {why}. {REMEDY}"))),
+    match fs::read(path.join(MARKER)) {
+        Ok(bytes) => {
+            let text = String::from_utf8_lossy(&bytes);
+            if !has_correct_checksum(&text) {
+                return Err(broken(path, format!("{MARKER} is damaged: wrong checksum")));
+            }
+            Marker::parse(&text)
+                .map(Some)
+                .map_err(|why| refused(path, format!("not a usable log: {why}. {REMEDY}")))
+        }
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             let entries = fs::read_dir(path)
                 .map_err(|error| refused(path, format!("cannot be read: {error}")))?;
@@ -195,11 +267,7 @@ fn check_existing(
         return Err(refused(path, why));
     }
     if old.created && !engine.is_dir() {
-        let why = format!(
-            "the folder {backend} is missing, so the log is incomplete. Move this directory aside so that the node \
-             rejoins with a new id"
-        );
-        return Err(refused(path, why));
+        return Err(broken(path, format!("the folder {backend} is missing")));
     }
     Ok(())
 }

@@ -6,7 +6,7 @@ use std::path::Path;
 use tempfile::TempDir;
 
 use super::backend::BackendKind;
-use super::data_dir::DataDir;
+use super::data_dir::{DataDir, with_checksum};
 use super::{SegmentBackend, SledBackend};
 
 fn open_error(path: &Path) -> String {
@@ -17,6 +17,12 @@ fn assert_contains(text: &str, parts: &[&str]) {
     for part in parts {
         assert!(text.contains(part), "\"{part}\" is not in: {text}");
     }
+}
+
+fn assert_damaged(path: &Path, reason: &str) {
+    let error = SegmentBackend::open(path).unwrap_err();
+    assert!(error.is_damage(), "{error}");
+    assert_contains(&error.to_string(), &[reason]);
 }
 
 #[test]
@@ -61,23 +67,17 @@ fn truncated_directories_are_refused() {
     let whole = fs::read_to_string(&marker).unwrap();
     for length in 0..whole.len() - 1 {
         fs::write(&marker, &whole[..length]).unwrap();
-        assert_contains(
-            &open_error(folder.path()),
-            &["not a usable log", "Move this directory aside"],
-        );
+        assert_damaged(folder.path(), "log-store is damaged");
     }
     fs::write(&marker, whole.replace("format 1", "format 2")).unwrap();
+    assert_damaged(folder.path(), "log-store is damaged");
+    fs::write(&marker, with_checksum("kvindex log store\nformat 2\n")).unwrap();
+    assert!(!SegmentBackend::open(folder.path()).unwrap_err().is_damage());
     assert_contains(&open_error(folder.path()), &["has format 2"]);
     fs::write(&marker, &whole).unwrap();
     drop(SegmentBackend::open(folder.path()).unwrap());
     fs::remove_dir_all(folder.path().join("segments")).unwrap();
-    assert_contains(
-        &open_error(folder.path()),
-        &[
-            "the folder segments is missing",
-            "Move this directory aside",
-        ],
-    );
+    assert_damaged(folder.path(), "the folder segments is missing");
 }
 
 #[test]

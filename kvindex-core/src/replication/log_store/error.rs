@@ -1,4 +1,4 @@
-//! Errors of the log store. Their messages state the remedy.
+//! Errors of the log store. The remedy for damage depends on the node's cluster, so the host application names it.
 
 use std::io;
 use std::path::PathBuf;
@@ -11,9 +11,7 @@ use super::super::ids::{NodeId, ShardId};
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum LogError {
     /// A stored entry or state field is damaged.
-    #[error(
-        "{shard}, {what}, in {place} is damaged: {why}. The node must rejoin with an empty data directory and a new id"
-    )]
+    #[error("{shard}, {what}, in {place} is damaged: {why}")]
     Damaged {
         /// Shard of the log.
         shard: ShardId,
@@ -41,10 +39,7 @@ pub enum LogError {
         known: u8,
     },
     /// Entries are missing in the middle of the log.
-    #[error(
-        "{shard}: entry {missing} is missing from the log in {place}. The node must rejoin with an empty data \
-         directory and a new id"
-    )]
+    #[error("{shard}: entry {missing} is missing from the log in {place}")]
     Hole {
         /// Shard of the log.
         shard: ShardId,
@@ -62,7 +57,7 @@ pub enum LogError {
         why: String,
     },
     /// The files of the log are damaged.
-    #[error("{}: {why}. The node must rejoin with an empty data directory and a new id", path.display())]
+    #[error("{}: {why}", path.display())]
     Broken {
         /// Directory of the log.
         path: PathBuf,
@@ -72,7 +67,7 @@ pub enum LogError {
     /// The log lacks entries that it had acknowledged, although its content is intact.
     #[error(
         "{shard}: the log in {place} lacks entry {had}, which this node acknowledged to {leader}: the log is an old \
-         copy, or a power failure destroyed its end. The node must rejoin with an empty data directory and a new id"
+         copy, or a power failure destroyed its end"
     )]
     LogLoss {
         /// Shard of the log.
@@ -81,6 +76,20 @@ pub enum LogError {
         leader: NodeId,
         /// Index of the last acknowledged entry.
         had: u64,
+        /// Directory of the log.
+        place: String,
+    },
+    /// A file of the open log is no longer at its path.
+    #[error("{why}")]
+    Gone {
+        /// The file, and what was found in its place.
+        why: String,
+    },
+    /// A file cannot be opened, because there is no file descriptor left.
+    #[error("{doing} failed in {place}: too many open files; raise the limit (`ulimit -n`)")]
+    NoDescriptor {
+        /// Operation that failed.
+        doing: &'static str,
         /// Directory of the log.
         place: String,
     },
@@ -113,14 +122,20 @@ pub enum LogError {
 }
 
 impl LogError {
-    /// Returns whether the log is damaged or lacks acknowledged entries. This is permanent: the node must rejoin under
-    /// a new id. Other errors, such as a full disk, may be temporary.
+    /// Returns whether the log is damaged or lacks acknowledged entries. The node must not use this log again.
+    /// Other errors, such as a full disk, may be gone at the next start.
     #[must_use]
     pub fn is_damage(&self) -> bool {
         matches!(
             self,
             Self::Damaged { .. } | Self::Hole { .. } | Self::Broken { .. } | Self::LogLoss { .. }
         )
+    }
+
+    /// Returns whether the operation has changed nothing, and may succeed if it is repeated later.
+    #[must_use]
+    pub fn is_temporary(&self) -> bool {
+        matches!(self, Self::Gone { .. } | Self::NoDescriptor { .. })
     }
 }
 
@@ -143,6 +158,8 @@ impl From<LogError> for io::Error {
             | LogError::LogLoss { .. } => io::ErrorKind::InvalidData,
             LogError::NotNext { .. } => io::ErrorKind::InvalidInput,
             LogError::Directory { .. }
+            | LogError::Gone { .. }
+            | LogError::NoDescriptor { .. }
             | LogError::Engine { .. }
             | LogError::Panicked
             | LogError::Closed => io::ErrorKind::Other,

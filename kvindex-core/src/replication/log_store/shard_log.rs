@@ -143,6 +143,11 @@ impl ShardLog {
         state.end.saturating_sub(state.begin)
     }
 
+    /// Returns the index of the last entry that was removed because a snapshot contains it.
+    pub(crate) fn purged_index(&self) -> Option<u64> {
+        self.state.lock().purged.map(|purged| purged.index)
+    }
+
     /// Stops the node's log store if this log lacks the entry `had`, which this node acknowledged to `leader`.
     pub(crate) fn report_loss(&self, leader: NodeId, had: LogId) {
         if self.state.lock().last >= Some(had) {
@@ -159,11 +164,7 @@ impl ShardLog {
 
     /// Reads an entry from the store. Returns it with its stored size in bytes.
     async fn read_one(&self, index: u64) -> Result<(StoredEntry, u64), LogError> {
-        let found = self
-            .store
-            .backend()
-            .read(self.shard, index, index, 0)
-            .await?;
+        let found = self.store.read(self.shard, index, index, 0).await?;
         let place = self.store.backend().location();
         let Some((_, bytes)) = found.first() else {
             return Err(LogError::Hole {
@@ -189,11 +190,7 @@ impl ShardLog {
         let place = self.store.backend().location();
         let mut entries = Vec::new();
         let mut size = 0;
-        let found = self
-            .store
-            .backend()
-            .read(self.shard, first, last, max_bytes)
-            .await?;
+        let found = self.store.read(self.shard, first, last, max_bytes).await?;
         for (expected, (index, bytes)) in (first..).zip(&found) {
             if expected != *index {
                 return Err(LogError::Hole {

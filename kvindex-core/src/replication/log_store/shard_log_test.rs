@@ -422,12 +422,7 @@ async fn damage(
     let text = error.to_string();
     assert!(matches!(error, LogError::Damaged { .. }), "{text}");
     assert_eq!(store.failure(), Some(error), "the store must stop");
-    for part in [
-        "shard 5",
-        &format!("entry {index}"),
-        &place,
-        "empty data directory",
-    ] {
+    for part in ["shard 5", &format!("entry {index}"), &place] {
         assert!(text.contains(part), "{text}");
     }
 }

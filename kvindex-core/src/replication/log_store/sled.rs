@@ -11,7 +11,6 @@ use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use sled::{Db, IVec};
 use std::fmt;
-use std::fs::File;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 use std::sync::Arc;
@@ -23,6 +22,7 @@ use super::backend::{BackendKind, LogBackend, LogChange, StateField, StoredShard
 use super::blocking::blocking;
 use super::commit_counter::CommitCounter;
 use super::data_dir::DataDir;
+use super::disk_watch::DiskSpace;
 use super::error::{LogError, indicates_damage};
 use super::keys;
 use super::sled_flush;
@@ -42,8 +42,6 @@ struct SledInner {
     location: String,
     /// `None` only while the value is dropped.
     db: Option<Db>,
-    /// Directory of the database, used to flush its file system.
-    folder: File,
     commits: Mutex<CommitCounter>,
     /// Declared last, so that the directory stays locked until the database is dropped.
     dir: DataDir,
@@ -87,7 +85,6 @@ impl SledBackend {
             .print_profile_on_drop(false);
         let db = open_engine(&config)
             .map_err(|error| error.map_or_else(|| broken(&"its files are damaged"), failed))?;
-        let folder_file = File::open(&engine).map_err(|error| refused(&error))?;
         let commits = if dir.is_fresh() {
             CommitCounter::create(folder)
         } else {
@@ -102,7 +99,6 @@ impl SledBackend {
             location: folder.display().to_string(),
             dir,
             db: Some(db),
-            folder: folder_file,
             commits: Mutex::new(commits),
         };
         inner.flush()?;
@@ -154,15 +150,28 @@ impl SledInner {
 
     fn flush(&self) -> Result<(), LogError> {
         sled_flush::flush(self.db()?).map_err(|error| self.failed("flushing the log", &error))?;
-        rustix::fs::syncfs(&self.folder).map_err(|error| self.failed("flushing the log", &error))
+        self.dir
+            .flush_file_system()
+            .map_err(|error| self.failed("flushing the log", &error))
+    }
+
+    fn check_in_place(&self) -> Result<(), LogError> {
+        self.dir.check_in_place().map_err(|error| LogError::Gone {
+            why: error.to_string(),
+        })
+    }
+
+    fn probe(&self) -> Result<Option<DiskSpace>, LogError> {
+        self.check_in_place()?;
+        self.flush_counter("writing the log")?;
+        Ok(self.dir.space())
     }
 
     fn commit(&self, changes: Vec<LogChange>) -> Result<(), LogError> {
         let failed = |error: ::sled::Error| self.failed("writing the log", &error);
+        self.check_in_place()?;
         let mut commits = self.commits.lock();
-        let number = commits
-            .next()
-            .map_err(|error| self.failed("writing the log", &error))?;
+        let number = commits.next_number();
         let db = self.db()?;
         for change in changes {
             Self::change(db, change).map_err(failed)?;
@@ -170,7 +179,10 @@ impl SledInner {
         // Written last, so that the number is stored only if the whole commit is.
         db.insert(COMMIT_KEY, &number.to_be_bytes())
             .map_err(failed)?;
-        self.flush()
+        self.flush()?;
+        commits
+            .count_flushed()
+            .map_err(|error| self.failed("writing the log", &error))
     }
 
     /// Applies one change. Does not use sled's batches, because they take a lock that all databases of a process share.
@@ -251,11 +263,11 @@ impl SledInner {
         Ok(stored)
     }
 
-    fn close(&self) -> Result<(), LogError> {
+    fn flush_counter(&self, doing: &'static str) -> Result<(), LogError> {
         self.commits
             .lock()
-            .close()
-            .map_err(|error| self.failed("closing the log", &error))
+            .flush()
+            .map_err(|error| self.failed(doing, &error))
     }
 }
 
@@ -298,9 +310,15 @@ impl LogBackend for SledBackend {
         .boxed()
     }
 
+    fn probe(&self) -> BoxFuture<'_, Result<Option<DiskSpace>, LogError>> {
+        let inner = self.inner.clone();
+        blocking(self.location(), "writing the log", move || inner.probe()).boxed()
+    }
+
     fn close(&self) -> BoxFuture<'_, Result<(), LogError>> {
         let inner = self.inner.clone();
-        blocking(self.location(), "closing the log", move || inner.close()).boxed()
+        let doing = "closing the log";
+        blocking(self.location(), doing, move || inner.flush_counter(doing)).boxed()
     }
 
     fn location(&self) -> String {

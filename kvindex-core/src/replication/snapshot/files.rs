@@ -23,6 +23,8 @@ static NEXT_TEMPORARY: AtomicU64 = AtomicU64::new(0);
 #[derive(Debug, Clone)]
 pub struct FileSnapshotStore {
     folder: PathBuf,
+    /// Stays open, so that the commit of a snapshot needs no further descriptor.
+    open_folder: Arc<File>,
 }
 
 impl FileSnapshotStore {
@@ -40,6 +42,7 @@ impl FileSnapshotStore {
         }
         Ok(Self {
             folder: folder.to_path_buf(),
+            open_folder: Arc::new(File::open(folder)?),
         })
     }
 
@@ -53,11 +56,12 @@ impl FileSnapshotStore {
 impl SnapshotStore for FileSnapshotStore {
     fn create(&self, shard: ShardId) -> BoxFuture<'_, io::Result<Arc<dyn SnapshotFile>>> {
         let path = self.file(shard);
-        let temporary = path.with_extension(format!(
-            "{}.tmp",
-            NEXT_TEMPORARY.fetch_add(1, Ordering::Relaxed)
-        ));
-        blocking(move || DiskFile::wrap(File::create_new(&temporary)?, path, Some(temporary)))
+        let number = NEXT_TEMPORARY.fetch_add(1, Ordering::Relaxed);
+        let temporary = Temporary {
+            path: path.with_extension(format!("{number}.tmp")),
+            folder: Arc::clone(&self.open_folder),
+        };
+        blocking(move || DiskFile::wrap(File::create_new(&temporary.path)?, path, Some(temporary)))
     }
 
     fn load(&self, shard: ShardId) -> BoxFuture<'_, io::Result<Option<Arc<dyn SnapshotFile>>>> {
@@ -76,15 +80,22 @@ struct DiskFile {
     size: AtomicU64,
     /// Path after the commit.
     path: PathBuf,
-    /// Path before the commit; `None` for a loaded file.
-    temporary: Option<PathBuf>,
+    /// `None` for a loaded file.
+    temporary: Option<Temporary>,
+}
+
+/// The place of a snapshot before its commit.
+#[derive(Debug, Clone)]
+struct Temporary {
+    path: PathBuf,
+    folder: Arc<File>,
 }
 
 impl DiskFile {
     fn wrap(
         file: File,
         path: PathBuf,
-        temporary: Option<PathBuf>,
+        temporary: Option<Temporary>,
     ) -> io::Result<Arc<dyn SnapshotFile>> {
         let size = AtomicU64::new(file.metadata()?.len());
         Ok(Arc::new(Self {
@@ -133,9 +144,9 @@ impl SnapshotFile for DiskFile {
                 return Ok(());
             };
             file.sync_all()?;
-            fs::rename(temporary, &path)?;
+            fs::rename(&temporary.path, &path)?;
             // The rename is durable only after the folder is synced.
-            File::open(path.parent().unwrap_or(Path::new(".")))?.sync_all()
+            temporary.folder.sync_all()
         })
     }
 }
@@ -144,7 +155,7 @@ impl Drop for DiskFile {
     fn drop(&mut self) {
         if let Some(temporary) = &self.temporary {
             // Fails after a commit, which has renamed the file.
-            let _ = fs::remove_file(temporary);
+            let _ = fs::remove_file(&temporary.path);
         }
     }
 }

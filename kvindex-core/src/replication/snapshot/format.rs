@@ -1,13 +1,16 @@
 //! Byte format of a shard's snapshot, on disk and between nodes.
 //!
-//! Layout, little-endian: `KVXSHARD`, version (u16), shard (u16), frames. A frame is its length (u32), a checksum
-//! (u64), and a [`Frame`] as msgpack in an LZ4 block with its size. The checksum is XXH3-64 of the block, seeded with
-//! the previous checksum, so that a missing frame is detected. The first seed is the shard.
+//! Layout, little-endian: a header, then frames. The header is `KVXSHARD`, version (u16), shard (u16), and XXH3-64 of
+//! these. It has this layout in every version, so that a damaged version is not taken for a newer one.
+//!
+//! A frame is its length (u32), a checksum (u64), and a [`Frame`] as msgpack in an LZ4 block with its size. The checksum
+//! is XXH3-64 of the block, seeded with the previous checksum, so that a missing frame is detected. The first seed is
+//! the shard.
 
 use bytes::{Buf, Bytes};
 use serde::{Deserialize, Serialize};
 use std::io;
-use xxhash_rust::xxh3::xxh3_64_with_seed;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::store::SnapshotFile;
 use crate::ids::WorkerId;
@@ -18,7 +21,7 @@ use crate::replication::wire::{WirePosition, WireStoredMembership};
 
 const MAGIC: &[u8; 8] = b"KVXSHARD";
 const VERSION: u16 = 1;
-const HEADER_BYTES: usize = 12;
+const HEADER_BYTES: usize = 20;
 const FRAME_HEADER_BYTES: usize = 12;
 /// LZ4 cannot compress by more than this factor.
 const MAX_RATIO: usize = 255;
@@ -73,6 +76,13 @@ impl Frame {
     }
 }
 
+pub(crate) fn encode_header(version: u16, shard: ShardId) -> Bytes {
+    let mut header = [&MAGIC[..], &version.to_le_bytes(), &shard.0.to_le_bytes()].concat();
+    let checksum = xxh3_64(&header);
+    header.extend(checksum.to_le_bytes());
+    header.into()
+}
+
 /// Writes frames to a file.
 pub(crate) struct Writer<'a> {
     file: &'a dyn SnapshotFile,
@@ -81,12 +91,7 @@ pub(crate) struct Writer<'a> {
 
 impl<'a> Writer<'a> {
     pub(crate) async fn start(shard: ShardId, file: &'a dyn SnapshotFile) -> io::Result<Self> {
-        file.append(
-            [&MAGIC[..], &VERSION.to_le_bytes(), &shard.0.to_le_bytes()]
-                .concat()
-                .into(),
-        )
-        .await?;
+        file.append(encode_header(VERSION, shard)).await?;
         Ok(Self {
             file,
             checksum: shard.0.into(),
@@ -134,15 +139,22 @@ impl<'a> Reader<'a> {
             offset: 0,
             checksum: shard.0.into(),
         };
-        let mut header = reader.take(HEADER_BYTES).await?;
-        if header.split_to(MAGIC.len()) != MAGIC[..] {
+        let header = reader.take(HEADER_BYTES).await?;
+        let Some(mut fields) = header.strip_prefix(MAGIC) else {
             return Err(SnapshotFileError::NotASnapshot);
+        };
+        let version = fields.get_u16_le();
+        let found = ShardId(fields.get_u16_le());
+        if header != encode_header(version, found) {
+            return Err(SnapshotFileError::Damaged("wrong checksum in the header"));
         }
-        match (header.get_u16_le(), ShardId(header.get_u16_le())) {
-            (VERSION, found) if found == shard => Ok(reader),
-            (VERSION, found) => Err(SnapshotFileError::OtherShard(found)),
-            (version, _) => Err(SnapshotFileError::Version(version)),
+        if version != VERSION {
+            return Err(SnapshotFileError::Version(version));
         }
+        if found != shard {
+            return Err(SnapshotFileError::OtherShard(found));
+        }
+        Ok(reader)
     }
 
     /// Returns the next frame for [`Frame::decode`], with its checksum verified.

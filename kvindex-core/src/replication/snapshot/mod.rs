@@ -17,10 +17,13 @@ use openraft::storage::Snapshot;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 use tokio::sync::{Mutex, MutexGuard, Notify};
 
 use super::machine::{StateMachine, WorkerRange};
+use super::open_files::lacks_descriptors;
 use super::raft::{LogId, Raft, SnapshotMeta};
+use super::replica::StartError;
 use super::state::{position, run_blocking};
 use super::wire::WirePosition;
 use super::{NodeAddress, NodeId, ShardId, entry};
@@ -36,6 +39,8 @@ pub(crate) type ShardSnapshot = Snapshot<
 
 /// The shard waits for a slow disk once this many bytes of entries are not written to the snapshot yet.
 const MAX_BACKLOG_BYTES: usize = 32 << 20;
+/// Delay before the file of a snapshot is created again, if there was no descriptor for it.
+const CREATE_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Position of a shard's state. Locked while an entry is applied, a piece is exported or a snapshot is imported.
 #[derive(Debug, Default)]
@@ -110,6 +115,19 @@ impl Snapshots {
         self.current.lock().clone()
     }
 
+    /// Checks that the stored snapshot contains the entries that the log has dropped, up to the index `purged`.
+    pub(crate) fn check_covers(&self, purged: Option<u64>) -> Result<(), StartError> {
+        let stored = self.current().and_then(|current| current.meta.last_log_id);
+        let covered = stored.map(|last| last.index);
+        match purged {
+            Some(index) if covered < purged => Err(StartError::Damaged(format!(
+                "the snapshot of {} is missing or outdated, and the log lacks the entries up to {index}",
+                self.shard
+            ))),
+            _ => Ok(()),
+        }
+    }
+
     /// Locks the state to apply an entry. Waits while the backlog of a build is full.
     pub(crate) async fn lock_for_apply(&self) -> MutexGuard<'_, Applied> {
         loop {
@@ -140,8 +158,21 @@ impl Snapshots {
         Ok(snapshot)
     }
 
+    /// Creates the file of a build. Waits for a free descriptor, because an error would stop the shard.
+    async fn create_file(&self) -> io::Result<Arc<dyn SnapshotFile>> {
+        loop {
+            match self.store.create(self.shard).await {
+                Err(error) if lacks_descriptors(&error) && !self.closed.load(Ordering::Relaxed) => {
+                    tracing::warn!(shard = %self.shard, %error, "cannot create a snapshot; retrying in 1 s");
+                }
+                created => return created,
+            }
+            tokio::time::sleep(CREATE_RETRY_DELAY).await;
+        }
+    }
+
     async fn write(&self) -> io::Result<ShardSnapshot> {
-        let file = self.store.create(self.shard).await?;
+        let file = self.create_file().await?;
         let mut writer = Writer::start(self.shard, &*file).await?;
         let mut after = None;
         while let Some(frame) = self.next_frame(after.as_ref()).await {

@@ -30,9 +30,11 @@ use self::recovery::{Recovered, recover};
 use super::backend::{BackendKind, LogBackend, LogChange, StateField, StoredShard};
 use super::blocking::blocking;
 use super::commit_counter::CommitCounter;
-use super::data_dir::DataDir;
+use super::data_dir::{DataDir, check_exists, check_same_file};
+use super::disk_watch::DiskSpace;
 use super::error::{LogError, indicates_damage};
 use crate::replication::ShardId;
+use crate::replication::open_files::lacks_descriptors;
 
 /// Size in bytes after which the next commit starts a new segment. One commit copies at most one segment.
 const SEGMENT_BYTES: u64 = 16 << 20;
@@ -51,15 +53,17 @@ struct SegmentLog {
     appender: Mutex<Appender>,
     /// A segment's file exists while a read guard is alive.
     catalog: RwLock<Catalog>,
+    /// Size of the incomplete commit that was dropped when the log was opened, in bytes.
+    torn_bytes: u64,
     /// Keeps the directory locked.
-    _dir: DataDir,
+    dir: DataDir,
 }
 
 /// The end of the log.
 struct Appender {
     commits: CommitCounter,
     segment: u64,
-    file: File,
+    file: Arc<File>,
     /// Size of the file in bytes.
     length: u64,
 }
@@ -96,12 +100,13 @@ impl SegmentBackend {
             }
         };
         let mut dir = DataDir::open(folder, BackendKind::Segments)?;
-        let files = SegmentFiles(dir.engine_folder());
+        let files = SegmentFiles::open(dir.engine_folder()).map_err(failed)?;
         let Recovered {
             catalog,
             last_commit,
             segment,
             length,
+            torn_bytes,
         } = recover(&files).map_err(failed)?;
         let commits = if dir.is_fresh() {
             CommitCounter::create(folder).map_err(refused)?
@@ -110,6 +115,13 @@ impl SegmentBackend {
         };
         let file = files.open_for_append(segment, length).map_err(refused)?;
         dir.mark_created()?;
+        if torn_bytes > 0 {
+            tracing::warn!(
+                path = %files.path(segment).display(),
+                bytes = torn_bytes,
+                "the log ends in a torn write; dropped this incomplete commit"
+            );
+        }
         let log = SegmentLog {
             location: folder.display().to_string(),
             segment_bytes,
@@ -121,7 +133,8 @@ impl SegmentBackend {
                 length,
             }),
             catalog: RwLock::new(catalog),
-            _dir: dir,
+            torn_bytes,
+            dir,
         };
         Ok(Self { log: Arc::new(log) })
     }
@@ -142,6 +155,17 @@ impl SegmentBackend {
 
 impl SegmentLog {
     fn failed(&self, doing: &'static str, error: &io::Error) -> LogError {
+        if error.kind() == io::ErrorKind::NotFound {
+            return LogError::Gone {
+                why: error.to_string(),
+            };
+        }
+        if lacks_descriptors(error) {
+            return LogError::NoDescriptor {
+                doing,
+                place: self.location.clone(),
+            };
+        }
         if indicates_damage(error) {
             return LogError::Broken {
                 path: self.location.clone().into(),
@@ -157,11 +181,10 @@ impl SegmentLog {
 
     fn commit(&self, changes: &[LogChange]) -> io::Result<()> {
         let mut appender = self.appender.lock();
-        let commit = appender.commits.next()?;
+        self.check_end(&appender)?;
+        let commit = appender.commits.next_number();
         if appender.length >= self.segment_bytes {
-            appender.file = self.files.open_for_append(commit, 0)?;
-            appender.segment = commit;
-            appender.length = 0;
+            self.start_segment(&mut appender, commit)?;
         }
         let mut writer = FrameWriter::new(appender.length);
         // The copies come first, so that the changes replace or remove them.
@@ -176,6 +199,7 @@ impl SegmentLog {
 
         appender.file.write_all(&bytes)?;
         appender.file.sync_data()?;
+        appender.commits.count_flushed()?;
         appender.length += bytes.len() as u64;
         self.catalog.write().apply(appender.segment, &frame);
         if let Some(segment) = reclaimed {
@@ -185,6 +209,40 @@ impl SegmentLog {
         Ok(())
     }
 
+    /// Checks that the next start would find a commit that is appended now.
+    fn check_end(&self, appender: &Appender) -> io::Result<()> {
+        let path = self.files.path(appender.segment);
+        let found = check_same_file(&path, &appender.file)?.len();
+        let expected = appender.length;
+        if found != expected {
+            let why = format!("{} has {found} bytes, not {expected}", path.display());
+            return Err(io::Error::new(io::ErrorKind::InvalidData, why));
+        }
+        Ok(())
+    }
+
+    /// Continues the log in a new segment. Without a free descriptor, the present one grows until a later commit.
+    fn start_segment(&self, appender: &mut Appender, segment: u64) -> io::Result<()> {
+        appender.file = match self.files.open_for_append(segment, 0) {
+            Err(error) if lacks_descriptors(&error) => return Ok(()),
+            opened => opened?,
+        };
+        appender.segment = segment;
+        appender.length = 0;
+        Ok(())
+    }
+
+    fn probe(&self) -> io::Result<Option<DiskSpace>> {
+        let mut appender = self.appender.lock();
+        self.dir.check_in_place()?;
+        for segment in self.catalog.read().segments() {
+            check_exists(&self.files.path(segment))?;
+        }
+        self.check_end(&appender)?;
+        appender.commits.flush()?;
+        Ok(self.dir.space())
+    }
+
     /// If the oldest segment should be deleted, copies its live records to `writer` and returns the segment.
     fn copy_oldest_segment(&self, writer: &mut FrameWriter) -> io::Result<Option<u64>> {
         let catalog = self.catalog.read();
@@ -192,7 +250,12 @@ impl SegmentLog {
             return Ok(None);
         };
         let (keys, locations): (Vec<_>, Vec<_>) = catalog.records_in(segment).into_iter().unzip();
-        for (key, record) in keys.into_iter().zip(self.files.read(&locations)?) {
+        let records = match self.files.read(&locations) {
+            // A later commit deletes the segment.
+            Err(error) if lacks_descriptors(&error) => return Ok(None),
+            read => read?,
+        };
+        for (key, record) in keys.into_iter().zip(records) {
             writer.put(key, &record);
         }
         Ok(Some(segment))
@@ -263,8 +326,16 @@ impl LogBackend for SegmentBackend {
         self.run("reading the log", move |log| log.shard(shard))
     }
 
+    fn probe(&self) -> BoxFuture<'_, Result<Option<DiskSpace>, LogError>> {
+        self.run("writing the log", SegmentLog::probe)
+    }
+
+    fn torn_writes(&self) -> u64 {
+        u64::from(self.log.torn_bytes > 0)
+    }
+
     fn close(&self) -> BoxFuture<'_, Result<(), LogError>> {
-        self.run("closing the log", |log| log.appender.lock().commits.close())
+        self.run("closing the log", |log| log.appender.lock().commits.flush())
     }
 
     fn location(&self) -> String {

@@ -1,7 +1,7 @@
 //! Reads and verifies all segments when the log is opened.
 //!
 //! Each commit is flushed before the next one begins, so a crash can tear only the last frame of the last segment. That
-//! frame was never acknowledged and is dropped. Any other frame that cannot be read is damage.
+//! frame is dropped, unless the commit counter shows that it was flushed. Any other frame that cannot be read is damage.
 
 use std::fs;
 use std::io;
@@ -19,6 +19,8 @@ pub(super) struct Recovered {
     pub(super) segment: u64,
     /// Size of the intact frames in that segment, in bytes.
     pub(super) length: u64,
+    /// Number of bytes after these frames.
+    pub(super) torn_bytes: u64,
 }
 
 /// Reads the log without changing it. Damage is reported as [`io::ErrorKind::InvalidData`].
@@ -31,6 +33,7 @@ pub(super) fn recover(files: &SegmentFiles) -> io::Result<Recovered> {
         last_commit,
         segment: first,
         length: 0,
+        torn_bytes: 0,
     };
     let mut oldest_needed = 1;
     for &segment in &segments {
@@ -59,6 +62,7 @@ pub(super) fn recover(files: &SegmentFiles) -> io::Result<Recovered> {
         }
         log.segment = segment;
         log.length = offset as u64;
+        log.torn_bytes = (bytes.len() - offset) as u64;
     }
     if first > oldest_needed {
         return Err(damage(format!("{} is missing", name(oldest_needed))));

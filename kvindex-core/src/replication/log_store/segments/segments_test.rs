@@ -113,11 +113,46 @@ async fn missing_or_shortened_segment_is_damage() {
 }
 
 #[tokio::test]
-async fn segment_that_disappears_while_the_log_is_open_is_damage() {
+async fn segment_that_disappears_while_the_log_is_open_is_reported() {
     let (folder, segments) = several_segments().await;
     let backend = open(folder.path()).unwrap();
     fs::remove_file(backend.log.files.path(segments[0])).unwrap();
-    assert!(backend.read(BUSY, 0, 0, 0).await.unwrap_err().is_damage());
+    assert_eq!(backend.read(BUSY, 0, 0, 0).await.unwrap().len(), 1);
+    let error = backend.probe().await.unwrap_err();
+    assert!(matches!(error, LogError::Gone { .. }), "{error}");
+    drop(backend);
+    assert!(open(folder.path()).unwrap_err().is_damage());
+}
+
+#[tokio::test]
+async fn segment_that_is_truncated_while_the_log_is_open_is_damage() {
+    let (folder, segments) = several_segments().await;
+    let backend = open(folder.path()).unwrap();
+    fs::write(backend.log.files.path(segments[3]), "").unwrap();
+    let error = backend.commit(vec![append(BUSY, 15)]).await.unwrap_err();
+    assert!(error.is_damage(), "{error}");
+}
+
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn long_log_keeps_a_bounded_number_of_files_open() {
+    use crate::replication::open_files::MAX_OPEN_SEGMENTS;
+
+    let folder = TempDir::new().unwrap();
+    let backend = SegmentBackend::with_segment_bytes(folder.path(), 1).unwrap();
+    let entries = MAX_OPEN_SEGMENTS + 8;
+    for index in 0..entries as u64 {
+        backend.commit(vec![append(BUSY, index)]).await.unwrap();
+    }
+    let read = backend.read(BUSY, 0, u64::MAX, usize::MAX).await.unwrap();
+    assert_eq!(read.len(), entries);
+
+    let log_folder = folder.path().canonicalize().unwrap();
+    let descriptors = fs::read_dir("/proc/self/fd").unwrap().flatten();
+    let open_segments = descriptors
+        .filter_map(|descriptor| fs::read_link(descriptor.path()).ok())
+        .filter(|file| file.starts_with(&log_folder) && file.extension().is_some());
+    assert_eq!(open_segments.count(), MAX_OPEN_SEGMENTS);
 }
 
 /// A crash can occur after a segment is created and before its first frame is written.
