@@ -1,6 +1,7 @@
 //! Digests: compare the content of two indexes by eight bytes. A digest covers all that affects queries and later
 //! commands. It does not cover the order of other workers' commands, the division into shards and runs, how engine
-//! hashes are stored, ages of runs, times, or the journal.
+//! hashes are stored, ages of runs, times, or the journal. It also leaves out an owner's `has_neighbours`, which
+//! depends on the division into runs.
 //!
 //! Each owner keeps a running sum of its blocks, so no digest reads a block.
 
@@ -71,12 +72,14 @@ fn of_owner(
         tier,
         group,
         chunk,
+        block_size,
         by_tokens,
         ..
     }: &Owner,
 ) -> u64 {
     let blocks = index.blocks.owner(*number);
-    checksum::of_record(&(tier, group, chunk, by_tokens, blocks.len(), blocks.digest()))
+    let shape = (tier, group, chunk, block_size, by_tokens);
+    checksum::of_record(&(shape, blocks.len(), blocks.digest()))
 }
 
 /// Returns a digest of the division into runs, and of each run's age and ancestors. O(runs).

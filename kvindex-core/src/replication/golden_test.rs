@@ -109,6 +109,10 @@ fn requests() -> Vec<Request> {
         Request::LogLoss {
             had: at(7, 9).into(),
         },
+        Request::Copy {
+            min_index: 9,
+            offset: 4,
+        },
     ]
 }
 
@@ -132,6 +136,12 @@ fn responses() -> Vec<Response> {
         Response::NotLeader(Some(NodeId(2))),
         Response::Failed("why".into()),
         Response::Noted,
+        Response::CopyPending,
+        Response::CopyPart {
+            index: 9,
+            total: 9,
+            part: Bytes::from_static(b"parts"),
+        },
     ]
 }
 

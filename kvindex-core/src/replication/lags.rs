@@ -1,4 +1,5 @@
-//! Reads how far a node's shards are behind, without access to the shards. Every query does this.
+//! Reads how far a node's shards are behind and whether they agree with the other nodes, without access to the shards.
+//! Every query does this.
 
 use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
@@ -7,6 +8,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::agreement::{Agreement, Standing};
 use super::placement::shard_of;
 use super::progress::{LagTracker, ShardLag};
 use super::raft::Raft;
@@ -20,6 +22,7 @@ pub struct ShardLags(pub(super) Vec<LagReader>);
 pub(crate) struct LagReader {
     pub(super) metrics: WatchReceiverOf<Raft, openraft::RaftMetrics<Raft>>,
     pub(super) progress: Arc<LagTracker>,
+    pub(super) standing: Arc<Standing>,
 }
 
 impl ShardLags {
@@ -31,10 +34,26 @@ impl ShardLags {
     /// Returns the lag in the shard of a worker; `None` if there are no shards.
     #[must_use]
     pub fn of_worker(&self, worker: &WorkerId) -> Option<ShardLag> {
+        self.reader_of(worker).map(LagReader::read)
+    }
+
+    /// Returns true if no shard is known to differ from its other replicas.
+    #[must_use]
+    pub fn all_agree(&self) -> bool {
+        self.0.iter().all(LagReader::agrees)
+    }
+
+    /// Returns true unless the shard of a worker is known to differ from its other replicas.
+    #[must_use]
+    pub fn agrees_on(&self, worker: &WorkerId) -> bool {
+        self.reader_of(worker).is_none_or(LagReader::agrees)
+    }
+
+    fn reader_of(&self, worker: &WorkerId) -> Option<&LagReader> {
         let shards = u16::try_from(self.0.len())
             .ok()
             .filter(|shards| *shards > 0)?;
-        Some(self.0[usize::from(shard_of(worker, shards).0)].read())
+        self.0.get(usize::from(shard_of(worker, shards).0))
     }
 }
 
@@ -45,6 +64,10 @@ impl fmt::Debug for ShardLags {
 }
 
 impl LagReader {
+    fn agrees(&self) -> bool {
+        self.standing.agreement() == Agreement::Agrees
+    }
+
     fn read(&self) -> ShardLag {
         self.progress
             .lag(since_quorum_ack(&self.metrics.borrow_watched()))

@@ -5,8 +5,10 @@
 //! of a node apply their entries to the same index, which the host application owns.
 
 mod acked_entries;
+mod agreement;
 mod atomic_file;
 mod command;
+mod copy;
 mod counters;
 mod entry;
 mod envelope;
@@ -33,8 +35,10 @@ mod wire;
 #[cfg(test)]
 mod golden_test;
 
+pub use agreement::Agreement;
 pub use atomic_file::replace_file;
 pub use command::ShardCommand;
+pub use copy::CopyError;
 pub use counters::{LogCounters, ProposalCounters};
 pub use entry::{CodecError, Entry, EntryEncoder, decode, encode};
 pub use envelope::{

@@ -20,6 +20,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use super::acked_entries::AckedEntries;
+use super::agreement::{Agreement, Standing};
 use super::envelope::{Envelope, ReplyError, ShardSender, decode_response};
 use super::ids::{NodeAddress, NodeId};
 use super::raft::{EncodedCommands, LogEntry, LogId, Raft, StoredMembership, Vote};
@@ -28,7 +29,7 @@ use super::transport::{Transport, TransportError};
 use super::wire::{Ballot, Request, Response};
 
 /// Size of a snapshot part, in bytes.
-const SNAPSHOT_PART: u64 = 1 << 20;
+pub(super) const SNAPSHOT_PART: u64 = 1 << 20;
 
 /// Timeout of an append with entries, in heartbeat intervals and before the time for its size is added. The follower
 /// responds only after its disk has flushed. With a shorter timeout, the leader would send the same entries again
@@ -60,6 +61,7 @@ pub(crate) struct Network {
     /// Addresses from the last applied membership. A connection outlives changes of its node's address.
     pub(crate) addresses: Addresses,
     acked_entries: AckedEntries,
+    standing: Arc<Standing>,
 }
 
 /// Addresses of a shard's members. Updated by the state machine.
@@ -84,6 +86,7 @@ impl Network {
         sender: ShardSender,
         transport: Arc<dyn Transport>,
         addresses: Addresses,
+        standing: Arc<Standing>,
     ) -> Self {
         Self {
             sender,
@@ -91,6 +94,7 @@ impl Network {
             transfers: Arc::default(),
             addresses,
             acked_entries: AckedEntries::default(),
+            standing,
         }
     }
 
@@ -119,6 +123,8 @@ pub(crate) enum CallError {
         "its log lacks entries that it acknowledged, up to {0}; the node must rejoin with a new id"
     )]
     LogLoss(LogId),
+    #[error("the replica differs from the others, and must copy the shard first")]
+    Diverged,
 }
 
 /// Connection to the replica of a shard on another node.
@@ -198,6 +204,9 @@ impl PeerLink {
         let total = file.size();
         let mut offset = 0;
         loop {
+            if self.network.standing.agreement() == Agreement::Diverged {
+                return Err(CallError::Diverged);
+            }
             let end = (offset + SNAPSHOT_PART).min(total);
             let part = file.read(offset, (end - offset) as usize).await;
             let part = part.map_err(|error| CallError::Failed(error.to_string()))?;
@@ -288,6 +297,11 @@ impl RaftNetworkV2<Raft> for PeerLink {
         rpc: VoteRequest<Raft>,
         option: RPCOption,
     ) -> Result<VoteResponse<Raft>, RPCError<Raft>> {
+        if self.network.standing.defers_election() {
+            return Err(RPCError::Unreachable(Unreachable::new(
+                &CallError::Diverged,
+            )));
+        }
         self.rpc(
             &Request::vote(&rpc, Ballot::PreVote),
             RPCTypes::Vote,

@@ -9,7 +9,9 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
+use super::agreement::Agreement;
 use super::command::ShardCommand;
+use super::copy::CopyError;
 use super::counters::{LogCounters, ProposalCounters};
 use super::entry::{self, CodecError};
 use super::envelope::{ClusterId, Envelope, ReceivedRequest, Refusal, encode_response};
@@ -476,6 +478,34 @@ impl Replica {
     pub async fn snapshot(&self, shard: ShardId) -> Result<(), ProposeError> {
         let taken = self.shard(shard)?.snapshot().await;
         taken.map_err(|reason| ProposeError::Refused { shard, reason })
+    }
+
+    /// Returns the last value of [`set_agreement`](Self::set_agreement); `Agrees` after a start, and for a shard that does
+    /// not exist.
+    #[must_use]
+    pub fn agreement(&self, shard: ShardId) -> Agreement {
+        self.shard(shard)
+            .map_or(Agreement::Agrees, |shard| shard.standing().agreement())
+    }
+
+    /// Reports how this node's state of a shard compares with that of the voters.
+    pub fn set_agreement(&self, shard: ShardId, agreement: Agreement) {
+        if let Ok(shard) = self.shard(shard) {
+            shard.standing().set_agreement(agreement);
+        }
+    }
+
+    /// Replaces this node's state and stored snapshot of a shard by those of the member `source`. The node keeps its
+    /// vote and its log, but applies no entries meanwhile. During the import, a worker can show an earlier state than
+    /// before.
+    ///
+    /// # Errors
+    /// See [`CopyError`].
+    pub async fn copy_shard(&self, shard: ShardId, source: NodeId) -> Result<(), CopyError> {
+        let shard = self
+            .shard(shard)
+            .map_err(|error| CopyError::Failed(error.to_string()))?;
+        shard.copy_from(source).await
     }
 
     /// Takes a snapshot whenever a shard's log has grown by `snapshot_after` bytes and by the size of its last

@@ -14,6 +14,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout_at};
 
+use super::agreement::Standing;
+use super::copy::{Copier, CopyError};
 use super::envelope::{ClusterId, ShardSender};
 use super::ids::{NodeAddress, NodeId, ShardId};
 use super::lags::{LagReader, since_quorum_ack};
@@ -123,6 +125,8 @@ pub(crate) struct Shard {
     progress: Arc<LagTracker>,
     incoming: IncomingSnapshot,
     snapshots: Arc<Snapshots>,
+    standing: Arc<Standing>,
+    copier: Copier,
 }
 
 impl Shard {
@@ -141,16 +145,16 @@ impl Shard {
             shard,
             settings,
             log,
-            snapshots,
+            snapshots: store,
             build_lock,
             machine,
             transport,
         } = deps;
-        let incoming = IncomingSnapshot::new(shard, Arc::clone(&snapshots));
+        let incoming = IncomingSnapshot::new(shard, Arc::clone(&store));
         let snapshots = Arc::new(Snapshots::new(
             shard,
             Arc::clone(&machine),
-            snapshots,
+            Arc::clone(&store),
             settings.piece_entries,
             build_lock,
         ));
@@ -170,13 +174,21 @@ impl Shard {
             from: node,
             shard,
         };
-        let network = Network::new(sender, transport, addresses);
+        let standing = Arc::new(Standing::new(&settings));
+        let network = Network::new(sender, transport, addresses, Arc::clone(&standing));
         let config = Arc::new(settings.raft_config(shard).map_err(StartError::Other)?);
         let raft = openraft::Raft::new(node, config, network.clone(), log.clone(), state);
         let raft = DeterministicRng::<openraft::TokioRuntime>::scope(settings.seed_of(shard), raft);
         let raft = raft
             .await
             .map_err(|error| StartError::Other(format!("{shard}: {error}")))?;
+        let copier = Copier {
+            shard,
+            raft: raft.clone(),
+            snapshots: Arc::clone(&snapshots),
+            store,
+            standing: Arc::clone(&standing),
+        };
         Ok(Self {
             id: shard,
             node,
@@ -186,6 +198,8 @@ impl Shard {
             progress,
             incoming,
             snapshots,
+            standing,
+            copier,
         })
     }
 
@@ -329,6 +343,9 @@ impl Shard {
 
     /// Handles a request from another node.
     pub(crate) async fn handle(&self, from: NodeId, request: Request) -> Response {
+        if matches!(request, Request::Append { .. }) {
+            self.standing.record_append();
+        }
         match request {
             Request::Append { .. } | Request::Vote { .. } | Request::Transfer { .. } => {
                 super::serving::handle_raft(&self.raft, &self.progress, request).await
@@ -373,6 +390,7 @@ impl Shard {
                     .await
                     .map_or_else(|failed| failed, Response::ReadPosition)
             }
+            Request::Copy { min_index, offset } => self.copier.serve(min_index, offset).await,
             Request::LogLoss { had } => {
                 self.log.report_loss(from, had.into());
                 Response::Noted
@@ -384,7 +402,21 @@ impl Shard {
         LagReader {
             metrics: self.raft.metrics(),
             progress: Arc::clone(&self.progress),
+            standing: Arc::clone(&self.standing),
         }
+    }
+
+    pub(crate) fn standing(&self) -> &Standing {
+        &self.standing
+    }
+
+    /// Replaces the state of this replica by that of another member.
+    pub(crate) async fn copy_from(&self, source: NodeId) -> Result<(), CopyError> {
+        let address = self
+            .address_of(source)
+            .ok_or_else(|| CopyError::Failed(format!("{source} is not a member of the shard")))?;
+        let link = self.network.link_to(source, &address);
+        self.copier.copy_from(source, &link).await
     }
 
     /// Returns the status of the shard as seen by this node.

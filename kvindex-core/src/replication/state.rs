@@ -142,7 +142,7 @@ impl RaftStateMachine<Raft> for ShardState {
             } else {
                 0
             };
-            let mut applied = self.snapshots.lock_for_apply().await;
+            let mut applied = self.snapshots.lock_for_entry(entry.log_id.index).await;
             let answer = if bytes >= YIELD_AFTER_BYTES {
                 run_blocking(|| self.apply_entry(&mut applied, entry.log_id, entry.payload))?
             } else {

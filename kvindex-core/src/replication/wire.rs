@@ -203,6 +203,13 @@ pub(crate) enum Request {
         /// Last entry that the follower has acknowledged to the sender, its leader.
         had: WirePosition,
     },
+    /// Asks for a part of a snapshot that is to replace the sender's state.
+    Copy {
+        /// Index of an entry that the snapshot must contain.
+        min_index: u64,
+        /// Offset of the part in the snapshot, in bytes.
+        offset: u64,
+    },
 }
 
 /// Response to a [`Request`].
@@ -239,6 +246,17 @@ pub(crate) enum Response {
     Failed(String),
     /// The notification was received.
     Noted,
+    /// The snapshot for a copy is being built. The sender must ask again.
+    CopyPending,
+    /// A part of the snapshot for a copy.
+    CopyPart {
+        /// Index of the snapshot's last entry.
+        index: u64,
+        /// Size of the whole snapshot, in bytes.
+        total: u64,
+        /// Bytes of this part.
+        part: Bytes,
+    },
 }
 
 impl From<AppendEntriesRequest<Raft>> for Request {

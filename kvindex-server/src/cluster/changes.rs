@@ -178,7 +178,7 @@ impl Cluster {
         decode_answer(&answer)
     }
 
-    async fn change_shard(
+    pub(super) async fn change_shard(
         &self,
         shard: ShardId,
         command: HostCommand,
@@ -256,7 +256,7 @@ impl Cluster {
             .map_err(|error| ClusterError::Refused(error.to_string()))?;
         let with_streams = match command {
             HostCommand::Worker(change) => self.worker_with_changing_streams(change),
-            HostCommand::Directory(_) | HostCommand::Checkpoint(_) => None,
+            HostCommand::Directory(_) | HostCommand::Checkpoint => None,
         };
         let paused = match with_streams {
             Some(worker) => Some(self.assignment.pause(worker).await),

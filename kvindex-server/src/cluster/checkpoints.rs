@@ -1,92 +1,58 @@
-//! Nodes compare their digests by themselves. At a checkpoint entry, every node records its digest of the shard. The
-//! next checkpoint carries the leader's digest, and every node compares it with its own.
+//! The digests that a node has recorded at the checkpoint entries of one shard. All nodes apply such an entry at the
+//! same position, so their digests there must be equal.
 
-use serde::{Deserialize, Serialize};
-use std::sync::Arc;
-use std::time::Duration;
+use std::collections::VecDeque;
 
-use kvindex_core::replication::{Role, ShardCommand, ShardId};
-
-use super::{Cluster, HostCommand};
+/// Number of checkpoints that a node remembers, for nodes that are behind.
+const KEPT: usize = 16;
 
 /// A node's digest of a shard at a checkpoint entry.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Checkpoint {
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Checkpoint {
     /// Index of the entry.
-    pub index: u64,
-    /// Digest of the shard's workers.
-    pub digest: u64,
+    pub(super) index: u64,
+    pub(super) digest: u64,
 }
 
 /// Checkpoints of one shard on this node. They are in no snapshot.
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Default)]
 pub(super) struct Checkpoints {
-    last: Option<Checkpoint>,
-    /// Number of checkpoints until the last change is compared.
-    needed: u8,
-    /// Whether the last comparison found a difference.
-    pub(super) diverged: bool,
+    /// Oldest first.
+    recent: VecDeque<Checkpoint>,
+    /// Whether the shard has changed since the latest checkpoint.
+    has_new_changes: bool,
 }
 
 impl Checkpoints {
-    /// Notes a change of the shard. It takes one checkpoint to record the digests, and one to compare them.
     pub(super) fn record_change(&mut self) {
-        self.needed = 2;
+        self.has_new_changes = true;
     }
 
-    /// Returns the command for a leader to propose; `None` if all changes are compared.
-    pub(super) fn next_command(&self) -> Option<HostCommand> {
-        (self.needed > 0).then_some(HostCommand::Checkpoint(self.last))
-    }
-
-    /// Applies a checkpoint entry. Compares nothing if this node has skipped the leader's entry by a snapshot.
-    pub(super) fn apply(&mut self, shard: ShardId, leader: Option<Checkpoint>, now: Checkpoint) {
-        self.needed = self.needed.saturating_sub(1);
-        let pair = self.last.replace(now).zip(leader);
-        let Some((own, leader)) = pair.filter(|(own, leader)| own.index == leader.index) else {
-            return;
-        };
-        let differs = own.digest != leader.digest;
-        if differs && !self.diverged {
-            tracing::error!(%shard, entry = own.index, "digest differs from the leader's; answers may differ");
+    pub(super) fn record(&mut self, checkpoint: Checkpoint) {
+        if self.recent.len() == KEPT {
+            self.recent.pop_front();
         }
-        self.diverged = differs;
+        self.recent.push_back(checkpoint);
+        self.has_new_changes = false;
     }
-}
 
-/// Time limit for a proposal.
-const TIMEOUT: Duration = Duration::from_secs(5);
+    /// Forgets all checkpoints, because the state that they describe was replaced.
+    pub(super) fn forget(&mut self) {
+        self.recent.clear();
+    }
 
-/// Proposes checkpoints for the shards that this node leads, for as long as the node runs.
-pub(super) async fn run(cluster: Arc<Cluster>) {
-    cluster.until_joined().await;
-    let Some(member) = cluster.member.get() else {
-        return;
-    };
-    loop {
-        tokio::time::sleep(cluster.settings.checkpoint_interval).await;
-        for status in member
-            .replica
-            .status()
-            .into_iter()
-            .filter(|status| status.role == Role::Leader)
-        {
-            let Some(command) = member.machine.checkpoints(status.shard).next_command() else {
-                continue;
-            };
-            let Ok(entry) = member
-                .replica
-                .encode(&[ShardCommand::Host(command.to_bytes())])
-            else {
-                continue;
-            };
-            if let Err(error) = member
-                .replica
-                .propose_as_leader(status.shard, entry, TIMEOUT)
-                .await
-            {
-                tracing::debug!(%error, "checkpoint failed; retrying at the next interval");
-            }
-        }
+    pub(super) fn has_new_changes(&self) -> bool {
+        self.has_new_changes
+    }
+
+    /// Returns `None` if the present state was never part of a checkpoint, as after a start or an import.
+    pub(super) fn latest(&self) -> Option<Checkpoint> {
+        self.recent.back().copied()
+    }
+
+    pub(super) fn digest_at(&self, index: u64) -> Option<u64> {
+        let mut recent = self.recent.iter();
+        let checkpoint = recent.find(|checkpoint| checkpoint.index == index)?;
+        Some(checkpoint.digest)
     }
 }

@@ -155,10 +155,7 @@ fn requests() -> Vec<Bytes> {
             nonce: 7,
             versions,
         }),
-        change(HostCommand::Checkpoint(Some(Checkpoint {
-            index: 3,
-            digest: u64::MAX,
-        }))),
+        change(HostCommand::Checkpoint),
         change(HostCommand::Directory(DirectoryChange::Admit {
             address: address(),
             nonce: 7,
@@ -182,6 +179,10 @@ fn requests() -> Vec<Bytes> {
             nodes: vec![NodeId(1)],
         })),
         change(HostCommand::Directory(DirectoryChange::Remove(NodeId(2)))),
+        member(MemberRequest::Digest {
+            shard: ShardId(1),
+            index: 3,
+        }),
         member(MemberRequest::HandOver {
             shard: ShardId(1),
             to: NodeId(2),

@@ -7,7 +7,9 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use futures_util::future::join_all;
-use kvindex_core::replication::{NodeId, ProposeError, Replica, Role, ShardId, ShardStatus};
+use kvindex_core::replication::{
+    Agreement, NodeId, ProposeError, Replica, Role, ShardId, ShardStatus,
+};
 use serde::{Deserialize, Serialize};
 
 use super::Cluster;
@@ -33,6 +35,11 @@ fn reason_not_to_lead(cluster: &Cluster, shard: ShardId) -> Option<String> {
     let status = cluster.replica()?.shard_status(shard)?;
     if let Some(cause) = status.stopped {
         return Some(format!("the shard has stopped there: {cause}"));
+    }
+    if cluster.replica()?.agreement(shard) == Agreement::Diverged {
+        return Some(
+            "its digest differs from the other nodes, and it must copy the shard first".into(),
+        );
     }
     None
 }

@@ -51,8 +51,8 @@ pub enum HostCommand {
     Worker(WorkerChange),
     /// Changes the directory of nodes; only in shard 0.
     Directory(DirectoryChange),
-    /// Makes every node record its digest of the shard. Carries the leader's previous record, for comparison.
-    Checkpoint(Option<super::Checkpoint>),
+    /// Makes every node record its digest of the shard.
+    Checkpoint,
 }
 
 /// Request that every node accepts, also one that belongs to another cluster or to none.
@@ -84,6 +84,8 @@ pub(crate) enum MemberRequest {
     Candidacy { shard: ShardId },
     /// Asks a shard's leader to evict blocks.
     Evict(EvictionRequest),
+    /// Asks for the receiver's digest of a shard at the checkpoint entry `index`.
+    Digest { shard: ShardId, index: u64 },
     /// Passes on a router's report about a query that the receiver has sampled.
     Report(RouteReport),
     /// Asks for the receiver's hit statistics of some tenants' models.
@@ -116,6 +118,12 @@ pub(crate) enum NodeResponse {
     Refused(String),
     /// Reply to a greeting from a node that was removed from this cluster.
     Removed,
+    /// Digest at a checkpoint; `None` if the node has not recorded it. It names the node, because a new node may have
+    /// taken over the address of a voter.
+    Digest {
+        from: NodeId,
+        digest: Option<u64>,
+    },
     Hits(Vec<ModelTimeline>),
     Schedule(SchedulerReply),
     Candidacy(Candidacy),

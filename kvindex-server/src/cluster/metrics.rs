@@ -6,6 +6,7 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::registry::Registry;
+use std::sync::atomic::Ordering::Relaxed;
 
 use kvindex_core::replication::{Role, ShardStatus, Version, Versions};
 
@@ -29,6 +30,10 @@ pub(crate) fn registry(cluster: &Cluster) -> Registry {
     let mut registry = Registry::with_prefix("kvindex");
     nodes(&mut registry, cluster);
     shards(&mut registry, cluster);
+    let copies = Counter::<u64>::default();
+    copies.inc_by(cluster.shard_copies.load(Relaxed));
+    let help = "Shards that this node has copied from another node because their digests differed";
+    registry.register("shard_copies", help, copies);
     if let Some(replica) = cluster.replica() {
         let proposals = replica.proposals();
         let log = replica.log_counters();
@@ -128,7 +133,7 @@ fn shards(registry: &mut Registry, cluster: &Cluster) {
     );
     put(
         "shard_diverged",
-        "1 for shards whose digest differed from the leader's at the last comparison",
+        "1 for shards whose digest differs from a voter's and has no majority; their streams are suspect",
         &|shard| Some(cluster.has_diverged(shard.shard).into()),
     );
     put(

@@ -6,6 +6,7 @@ mod assignment;
 mod bootstrap;
 mod changes;
 mod checkpoints;
+mod comparison;
 mod directory;
 mod discovery;
 mod eviction;
@@ -28,9 +29,9 @@ mod storage;
 mod streams;
 mod transport;
 mod upgrade;
+mod verdict;
 
 pub use changes::{ClusterError, PushError, WorkerError};
-pub use checkpoints::Checkpoint;
 pub use directory::{Directory, DirectoryAnswer, DirectoryChange, KnownNode};
 pub use identity::{IdentityError, NodeRecord};
 pub use link::LinkSettings;
@@ -56,6 +57,7 @@ mod transport_test;
 use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
+use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::watch;
@@ -63,8 +65,8 @@ use tokio::sync::watch;
 use kvindex_core::WorkerId;
 use kvindex_core::replication::log_store::LogStore;
 use kvindex_core::replication::{
-    ClusterId, Envelope, NodeId, ReadError, ReadLevel, Replica, ReplicaDeps, ShardId, ShardStatus,
-    StartError, Transport, VersionError,
+    Agreement, ClusterId, Envelope, NodeId, ReadError, ReadLevel, Replica, ReplicaDeps, ShardId,
+    ShardStatus, StartError, Transport, VersionError,
 };
 
 use crate::node::Node;
@@ -157,6 +159,8 @@ pub struct Cluster {
     removed: OnceLock<String>,
     evictions: eviction::EvictionRounds,
     assignment: StreamAssignment,
+    /// Number of times that this node has copied a shard because it differed.
+    shard_copies: AtomicU64,
     pub(crate) schedulers: Schedulers,
 }
 
@@ -201,6 +205,7 @@ impl Cluster {
         let (joined, _) = watch::channel(false);
         Arc::new(Self {
             assignment: StreamAssignment::new(streams),
+            shard_copies: AtomicU64::new(0),
             schedulers: Schedulers::new(Arc::clone(&node)),
             settings,
             node,
@@ -270,7 +275,7 @@ impl Cluster {
             ("eviction", eviction::run(Arc::clone(self)).boxed()),
             (
                 "digest comparison",
-                checkpoints::run(Arc::clone(self)).boxed(),
+                comparison::run(Arc::clone(self)).boxed(),
             ),
             ("cluster version", upgrade::run(Arc::clone(self)).boxed()),
             ("log compaction", Arc::clone(self).compact_logs().boxed()),
@@ -442,12 +447,12 @@ impl Cluster {
         requests::send(&*self.transport, address, request, timeout).await
     }
 
-    /// Returns true if this node's digest of a shard differed from the leader's at the last comparison.
+    /// Returns true if this node's digest of a shard has differed from a voter's, and has not agreed with a majority
+    /// since. The shard's streams are then suspect on this node.
     #[must_use]
     pub fn has_diverged(&self, shard: ShardId) -> bool {
-        self.member
-            .get()
-            .is_some_and(|member| member.machine.checkpoints(shard).diverged)
+        self.replica()
+            .is_some_and(|replica| replica.agreement(shard) != Agreement::Agrees)
     }
 
     async fn compact_logs(self: Arc<Self>) {

@@ -9,7 +9,7 @@ use kvindex_core::replication::{
 };
 
 use super::messages::{MemberRequest, NodeRequest, NodeResponse};
-use super::{Cluster, eviction, leadership};
+use super::{Cluster, comparison, eviction, leadership};
 
 /// Sends an encoded request. After an error, the other node may or may not have processed it.
 pub(super) async fn send(
@@ -66,6 +66,10 @@ async fn of_member(cluster: &Cluster, replica: &Replica, request: MemberRequest)
             NodeResponse::Candidacy(leadership::own_candidacy(cluster, replica, shard))
         }
         MemberRequest::Evict(request) => eviction::handle(cluster, replica, &request).await,
+        MemberRequest::Digest { shard, index } => NodeResponse::Digest {
+            from: replica.identity().node,
+            digest: comparison::own_digest(cluster, shard, index).await,
+        },
         MemberRequest::Report(report) => {
             cluster.node.hits().report_route(report);
             NodeResponse::Done

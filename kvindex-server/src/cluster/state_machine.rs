@@ -1,11 +1,11 @@
 //! A node's state machine: applies the shards' logs to the index, the workers and the directory of nodes.
 
 use bytes::Bytes;
-use parking_lot::{Mutex, RwLock};
+use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering::Relaxed};
+use tokio::sync::watch;
 
 use kvindex_core::replication::{
     Entry, LogPosition, Piece, ShardCommand, ShardId, StateMachine, Version, Versions, WorkerRange,
@@ -37,9 +37,10 @@ pub struct NodeStateMachine {
     directory: RwLock<Directory>,
     /// The newest version in the directory, an entry or a snapshot. Another shard may show it before shard 0 does.
     version: AtomicU8,
-    checkpoints: Mutex<BTreeMap<ShardId, Checkpoints>>,
+    /// By shard.
+    checkpoints: Vec<watch::Sender<Checkpoints>>,
     /// Incremented after the workers' streams may have changed.
-    changed: tokio::sync::watch::Sender<u64>,
+    changed: watch::Sender<u64>,
 }
 
 /// Everything of a piece except the index. A piece is this header as one line of JSON, and the index's export.
@@ -60,14 +61,14 @@ struct HeaderVersion {
 impl NodeStateMachine {
     pub(crate) fn new(node: Arc<Node>, shards: u16, snapshot_content: SnapshotContent) -> Self {
         node.set_shard_count(shards);
-        let (changed, _) = tokio::sync::watch::channel(0);
+        let (changed, _) = watch::channel(0);
         Self {
             node,
             shards,
             snapshot_content,
             directory: RwLock::default(),
             version: AtomicU8::new(Versions::OWN.oldest.0),
-            checkpoints: Mutex::default(),
+            checkpoints: (0..shards).map(|_| watch::Sender::default()).collect(),
             changed,
         }
     }
@@ -79,24 +80,19 @@ impl NodeStateMachine {
     }
 
     /// Returns a receiver that is notified when the workers' streams may have changed.
-    pub(crate) fn changes(&self) -> tokio::sync::watch::Receiver<u64> {
+    pub(crate) fn changes(&self) -> watch::Receiver<u64> {
         self.changed.subscribe()
     }
 
-    pub(super) fn checkpoints(&self, shard: ShardId) -> Checkpoints {
-        self.checkpoints
-            .lock()
-            .get(&shard)
-            .copied()
-            .unwrap_or_default()
+    /// Returns the checkpoints of a shard; `None` if there is no such shard.
+    pub(super) fn checkpoints(&self, shard: ShardId) -> Option<&watch::Sender<Checkpoints>> {
+        self.checkpoints.get(usize::from(shard.0))
     }
 
-    fn record_change(&self, shard: ShardId) {
-        self.checkpoints
-            .lock()
-            .entry(shard)
-            .or_default()
-            .record_change();
+    fn update_checkpoints(&self, shard: ShardId, update: impl FnOnce(&mut Checkpoints)) {
+        if let Some(checkpoints) = self.checkpoints(shard) {
+            checkpoints.send_modify(update);
+        }
     }
 
     fn apply_host(
@@ -109,20 +105,15 @@ impl NodeStateMachine {
             matches!(&command, HostCommand::Worker(change) if change.affects_streams());
         let answer = match command {
             HostCommand::Worker(change) => {
-                self.record_change(shard);
+                self.update_checkpoints(shard, Checkpoints::record_change);
                 self.node.apply_change(change, at.index).to_bytes()
             }
-            HostCommand::Checkpoint(leader) => {
-                let digest = self.node.shard_digest(shard.0);
-                let now = Checkpoint {
+            HostCommand::Checkpoint => {
+                let checkpoint = Checkpoint {
                     index: at.index,
-                    digest,
+                    digest: self.node.shard_digest(shard.0),
                 };
-                self.checkpoints
-                    .lock()
-                    .entry(shard)
-                    .or_default()
-                    .apply(shard, leader, now);
+                self.update_checkpoints(shard, |checkpoints| checkpoints.record(checkpoint));
                 return Ok(Bytes::new());
             }
             HostCommand::Directory(change) => {
@@ -214,7 +205,7 @@ impl StateMachine for NodeStateMachine {
             .iter()
             .any(|command| matches!(command, ShardCommand::Index(_)))
         {
-            self.record_change(shard);
+            self.update_checkpoints(shard, Checkpoints::record_change);
         }
         let mut answer = Bytes::new();
         let mut index = Vec::with_capacity(commands.len());
@@ -323,7 +314,7 @@ impl StateMachine for NodeStateMachine {
 
     fn imported(&self, shard: ShardId, _: LogPosition) {
         self.node.index().writer(shard.0).end_imports();
-        self.record_change(shard);
+        self.update_checkpoints(shard, Checkpoints::forget);
         self.changed.send_modify(|version| *version += 1);
     }
 }

@@ -189,31 +189,32 @@ fn second_panic_while_blocks_are_copied_costs_all_blocks_but_no_worker() {
 }
 
 #[test]
-fn only_a_diverged_replica_reports_a_difference_and_checkpoints_then_stop() {
-    let [leader, equal, diverged, restored] = [(); 4].map(|()| replica());
-    diverged.node.publish(batch("a", 1, &[9])).unwrap();
-    leader.record_change(SHARD);
-    for index in [3, 4] {
-        let command =
-            ShardCommand::Host(leader.checkpoints(SHARD).next_command().unwrap().to_bytes());
-        // The restored replica has missed the first checkpoint.
-        for replica in [&leader, &equal, &diverged]
-            .into_iter()
-            .chain((index == 4).then_some(&restored))
-        {
-            replica
-                .apply(
-                    SHARD,
-                    LogPosition { term: 1, index },
-                    entry(vec![command.clone()]),
-                )
-                .unwrap();
-        }
-    }
-    let reports =
-        [&leader, &equal, &diverged, &restored].map(|replica| replica.checkpoints(SHARD).diverged);
-    assert_eq!(reports, [false, false, true, false]);
-    assert_eq!(leader.checkpoints(SHARD).next_command(), None);
+fn checkpoint_shows_a_difference_in_blocks_or_in_the_registry() {
+    let [original, equal, other_blocks, drained] = [(); 4].map(|()| replica());
+    other_blocks.node.publish(batch("a", 1, &[9])).unwrap();
+    let drain = WorkerChange::Drain {
+        worker: WorkerId::new("a").unwrap(),
+        drained: true,
+    };
+    drained.node.apply_change(drain, 3);
+    let digest = |replica: &NodeStateMachine| {
+        replica.update_checkpoints(SHARD, Checkpoints::record_change);
+        let command = ShardCommand::Host(HostCommand::Checkpoint.to_bytes());
+        let at = LogPosition { term: 1, index: 4 };
+        replica.apply(SHARD, at, entry(vec![command])).unwrap();
+        let checkpoints = replica.checkpoints(SHARD).unwrap().borrow();
+        assert!(
+            !checkpoints.has_new_changes(),
+            "an idle shard needs no more"
+        );
+        checkpoints.digest_at(4).unwrap()
+    };
+    let expected = digest(&original);
+    let is_equal = [&equal, &other_blocks, &drained].map(|replica| digest(replica) == expected);
+    assert_eq!(is_equal, [true, false, false]);
+
+    equal.imported(SHARD, LogPosition { term: 1, index: 9 });
+    assert_eq!(equal.checkpoints(SHARD).unwrap().borrow().latest(), None);
 }
 
 #[test]

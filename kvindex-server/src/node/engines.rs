@@ -29,6 +29,7 @@ pub(super) fn health_of(status: StreamStatus) -> StreamHealth {
         hash_check: status.hash_check,
         halted: status.halted,
         cut_off: false,
+        diverged: false,
         unsupported_engine: false,
         drained: false,
     }

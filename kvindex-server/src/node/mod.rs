@@ -172,10 +172,19 @@ impl Node {
         in_place(|| self.index.load().digest())
     }
 
-    /// Returns a digest of one shard. Equal on nodes that applied the same commands there. O(its streams).
+    /// Returns a digest of one shard's index and registered workers. Equal on nodes that applied the same entries
+    /// there. O(its streams + all workers).
     #[must_use]
     pub fn shard_digest(&self, shard: u16) -> u64 {
-        in_place(|| self.index.load().shard_digest(shard))
+        in_place(|| {
+            let index = self.index.load();
+            let of_index = index.shard_digest(shard);
+            let registry = self.registry.read();
+            let workers = registry
+                .all()
+                .filter(|known| index.shard_of(&known.definition.spec.id) == shard);
+            workers.fold(of_index, |digest, known| known.add_to_digest(digest))
+        })
     }
 
     /// Subscribes to all changes from now on. The watcher ends when the node is dropped.

@@ -248,6 +248,7 @@ impl Node {
     /// with a source that ingest does not follow counts as not connected.
     pub(super) fn health_lookup(&self) -> impl Fn(StreamRef<'_>) -> StreamHealth {
         let late = Some(self.lags.load()).filter(|lags| lags.iter().any(is_cut_off));
+        let differing = Some(self.lags.load()).filter(|lags| !lags.all_agree());
         let unsupported = self.reports().unsupported();
         let statuses = self.streams.lookup();
         let registry = self.registry.read();
@@ -261,11 +262,15 @@ impl Node {
                 .as_ref()
                 .and_then(|lags| lags.of_worker(stream.worker))
                 .is_some_and(is_cut_off);
+            let diverged = differing
+                .as_ref()
+                .is_some_and(|lags| !lags.agrees_on(stream.worker));
             let unsupported_engine = unsupported
                 .as_ref()
                 .is_some_and(|workers| workers.contains(stream.worker));
             StreamHealth {
                 cut_off,
+                diverged,
                 unsupported_engine,
                 drained: registry.is_drained(stream.worker),
                 ..health

@@ -43,6 +43,13 @@ pub struct RegisteredWorker {
 }
 
 impl RegisteredWorker {
+    /// Returns a digest of `before` and of this worker as a snapshot stores it.
+    pub(super) fn add_to_digest(&self, before: u64) -> u64 {
+        // Writing into memory does not fail.
+        let stored = serde_json::to_vec(self).unwrap_or_default();
+        xxhash_rust::xxh3::xxh3_64_with_seed(&stored, before)
+    }
+
     /// Returns true if the streams can continue with the new definition, because only descriptive fields differ.
     pub(super) fn can_keep_streams(&self, definition: &WorkerDefinition) -> bool {
         let known = &self.definition;

@@ -11,6 +11,7 @@
 //! | condition | trust state |
 //! |---|---|
 //! | the stream's task is halted | `Suspect` |
+//! | the shard's digest differs from other nodes | `Suspect` |
 //! | no batch was applied | `Pending` |
 //! | the engine's version is not supported | `Suspect` |
 //! | the node is cut off from the shard's leader | `Suspect` |
@@ -108,6 +109,8 @@ pub struct StreamHealth {
     pub halted: bool,
     /// This node belongs to a cluster, but has no recent contact with a leader of the stream's shard.
     pub cut_off: bool,
+    /// This node's digest of the stream's shard differs from a voter's, and no majority confirms it.
+    pub diverged: bool,
     /// After its registration, the engine has told a version that the index does not support.
     pub unsupported_engine: bool,
     /// The stream's worker is drained. This does not affect its events.
@@ -127,6 +130,7 @@ impl StreamHealth {
         hash_check: HashCheck::Unchecked,
         halted: false,
         cut_off: false,
+        diverged: false,
         unsupported_engine: false,
         drained: false,
     };
@@ -155,6 +159,12 @@ fn state_and_reason(stamp: &StreamStamp, health: StreamHealth) -> (TrustState, &
         return (
             TrustState::Suspect,
             "the engine's events are not being applied: its task has failed, or has not run for 3 s",
+        );
+    }
+    if health.diverged {
+        return (
+            TrustState::Suspect,
+            "this node's digest of the shard differs from other nodes; the nodes repair this by copying the shard",
         );
     }
     if stamp.applied.is_none() {

@@ -7,6 +7,7 @@
 mod files;
 pub(super) mod format;
 pub(super) mod incoming;
+pub(super) mod replace;
 mod store;
 
 pub use files::FileSnapshotStore;
@@ -18,7 +19,7 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
-use tokio::sync::{Mutex, MutexGuard, Notify};
+use tokio::sync::{Mutex, MutexGuard, Notify, watch};
 
 use super::machine::{StateMachine, WorkerRange};
 use super::open_files::lacks_descriptors;
@@ -82,6 +83,9 @@ pub(crate) struct Snapshots {
     /// Shared by the shards of a node, so that one builds at a time.
     build_lock: Arc<Mutex<()>>,
     applied: Mutex<Applied>,
+    /// Index of the last entry that may be applied.
+    apply_limit: watch::Sender<u64>,
+    pause_lock: Mutex<()>,
     backlog_taken: Notify,
     commit_lock: Mutex<()>,
     current: parking_lot::Mutex<Option<ShardSnapshot>>,
@@ -103,6 +107,8 @@ impl Snapshots {
             piece_entries,
             build_lock,
             applied: Mutex::default(),
+            apply_limit: watch::Sender::new(replace::NO_LIMIT),
+            pause_lock: Mutex::default(),
             backlog_taken: Notify::new(),
             commit_lock: Mutex::default(),
             current: parking_lot::Mutex::default(),
@@ -226,7 +232,7 @@ impl Snapshots {
         }
         if self
             .current()
-            .is_none_or(|current| current.meta.last_log_id < snapshot.meta.last_log_id)
+            .is_none_or(|current| current.meta.last_log_id <= snapshot.meta.last_log_id)
         {
             snapshot.snapshot.commit().await?;
             let replaced = self.current.lock().replace(snapshot);
@@ -257,8 +263,19 @@ impl Snapshots {
         file: &dyn SnapshotFile,
     ) -> Result<(), SnapshotFileError> {
         let mut applied = self.applied.lock().await;
-        applied.build = Build::Idle;
         let own = applied.meta.last_log_id;
+        self.import_after(own, &mut applied, meta, file).await
+    }
+
+    /// Imports the parts of a snapshot that are later than `own`, or all parts if that is `None`.
+    async fn import_after(
+        &self,
+        own: Option<LogId>,
+        applied: &mut Applied,
+        meta: &SnapshotMeta,
+        file: &dyn SnapshotFile,
+    ) -> Result<(), SnapshotFileError> {
+        applied.build = Build::Idle;
         let prepare = |frame: Frame| {
             if is_new(frame.applied, own) {
                 self.machine.prepare_import(&frame.piece);

@@ -287,7 +287,7 @@ impl Ledger {
                 | WorkerChange::Drain { .. },
             )
             | HostCommand::Directory(_)
-            | HostCommand::Checkpoint(_) => Vec::new(),
+            | HostCommand::Checkpoint => Vec::new(),
         }
     }
 
