@@ -41,6 +41,6 @@ pub use sequencer::Resume;
 pub use service::{Ingest, IngestConfig, StartMode};
 pub use sink::{CommandSink, Rejected};
 pub use standby::SETTLED_MS;
-pub use status::{StreamStatus, StreamStatuses};
+pub use status::{Reception, StreamStatus, StreamStatuses};
 pub use subscription::Subscription;
 pub use warnings::{Warning, Warnings};

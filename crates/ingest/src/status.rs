@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, AtomicU64, Ordering};
+use std::time::Duration;
 
 use kvindex_core::ids::{Generation, StreamRef};
 use kvindex_core::{BatchSeq, StreamId};
@@ -35,7 +36,8 @@ pub struct StreamStatus {
     pub halted: bool,
     /// Whether the engine's block hashes match its hash profile.
     pub hash_check: HashCheck,
-    /// Age in milliseconds of the oldest batch known to exist and not yet applied; `None` when there is none.
+    /// Age in milliseconds of the oldest batch known to exist and not yet applied. If batches are being fetched whose
+    /// age is unknown, the time since that began. `None` if the stream is not behind.
     pub behind_ms: Option<u64>,
     /// Current generation.
     pub generation: Generation,
@@ -45,6 +47,17 @@ pub struct StreamStatus {
     pub received: u64,
     /// Gaps recorded.
     pub gaps: u64,
+}
+
+/// What arrives on a connected subscription. Shows which of several subscribers receive an engine's events.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Reception {
+    /// Age of the present connection.
+    pub connected_for: Duration,
+    /// Number and age of the last published batch that was received, on any connection. Replays do not count.
+    pub last_batch: Option<(BatchSeq, Duration)>,
+    /// Like [`StreamStatus::behind_ms`]; zero if the stream is not behind.
+    pub lag: Duration,
 }
 
 /// The states of all streams of an [`Ingest`](crate::Ingest), and its counters.
@@ -68,6 +81,15 @@ impl StreamStatuses {
         let now_ms = self.clock.now_ms();
         let table = self.table.read();
         move |stream| table.get(&stream).map(|status| status.read(now_ms))
+    }
+
+    /// Returns what a stream receives; `None` if it is not followed, not connected or halted.
+    #[must_use]
+    pub fn reception(&self, stream: &StreamId) -> Option<Reception> {
+        self.table
+            .read()
+            .get(stream)?
+            .reception(self.clock.now_ms())
     }
 
     /// Returns every followed stream with its status.
@@ -99,6 +121,7 @@ pub(super) struct StreamProgress {
 }
 
 const NOT_BEHIND: u64 = u64::MAX;
+const NOTHING_RECEIVED: u64 = u64::MAX;
 
 /// A task runs at least once a second. After this many milliseconds without that, its thread hangs or is overloaded.
 const HALTED_AFTER_MS: u64 = 3_000;
@@ -110,6 +133,11 @@ pub(super) struct SharedStatus {
     led: AtomicBool,
     phase: AtomicU8,
     publishers: AtomicU32,
+    /// Time of the last change of `publishers`.
+    connected_ms: AtomicU64,
+    /// Number and arrival time of the last published batch.
+    last_seq: AtomicU64,
+    last_batch_ms: AtomicU64,
     pub(super) warnings: SharedWarnings,
     /// The stream counts as halted from this time on.
     halted_from_ms: AtomicU64,
@@ -129,6 +157,9 @@ impl SharedStatus {
             led: AtomicBool::new(false),
             phase: AtomicU8::new(0),
             publishers: AtomicU32::new(0),
+            connected_ms: AtomicU64::new(now_ms),
+            last_seq: AtomicU64::new(0),
+            last_batch_ms: AtomicU64::new(NOTHING_RECEIVED),
             warnings: SharedWarnings::default(),
             halted_from_ms: AtomicU64::new(now_ms + HALTED_AFTER_MS),
             hash_check: AtomicU8::new(0),
@@ -141,7 +172,7 @@ impl SharedStatus {
     }
 
     /// Publishes the stream's progress. Call it after the commands were applied.
-    pub(super) fn publish(&self, progress: &StreamProgress) {
+    pub(super) fn publish(&self, progress: &StreamProgress, now_ms: u64) {
         let phase = match progress.phase {
             SyncPhase::Unverified => 0,
             SyncPhase::CatchingUp => 1,
@@ -151,10 +182,11 @@ impl SharedStatus {
         self.generation
             .store(progress.generation.0, Ordering::Relaxed);
         self.next.store(progress.next.0, Ordering::Relaxed);
-        self.behind_since_ms.store(
-            progress.behind_since_ms.unwrap_or(NOT_BEHIND),
-            Ordering::Relaxed,
-        );
+        match progress.behind_since_ms {
+            Some(since_ms) => self.behind_since_ms.store(since_ms, Ordering::Relaxed),
+            None if progress.phase == SyncPhase::CatchingUp => self.mark_behind(now_ms),
+            None => self.behind_since_ms.store(NOT_BEHIND, Ordering::Relaxed),
+        }
         self.phase.store(phase, Ordering::Release);
     }
 
@@ -173,7 +205,8 @@ impl SharedStatus {
         self.phase.store(0, Ordering::Release);
     }
 
-    pub(super) fn set_publishers(&self, publishers: usize) {
+    pub(super) fn set_publishers(&self, publishers: usize, now_ms: u64) {
+        self.connected_ms.store(now_ms, Ordering::Relaxed);
         self.publishers.store(
             u32::try_from(publishers).unwrap_or(u32::MAX),
             Ordering::Relaxed,
@@ -195,6 +228,27 @@ impl SharedStatus {
 
     pub(super) fn count_received(&self) {
         self.received.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Records a batch that the subscription has received.
+    pub(super) fn record_published(&self, seq: u64, now_ms: u64) {
+        self.last_seq.store(seq, Ordering::Relaxed);
+        self.last_batch_ms.store(now_ms, Ordering::Relaxed);
+    }
+
+    fn reception(&self, now_ms: u64) -> Option<Reception> {
+        let status = self.read(now_ms);
+        if !status.connected || status.halted {
+            return None;
+        }
+        let age = |at_ms: u64| Duration::from_millis(now_ms.saturating_sub(at_ms));
+        let last_seq = BatchSeq(self.last_seq.load(Ordering::Relaxed));
+        let last_batch_ms = self.last_batch_ms.load(Ordering::Relaxed);
+        Some(Reception {
+            connected_for: age(self.connected_ms.load(Ordering::Relaxed)),
+            last_batch: (last_batch_ms != NOTHING_RECEIVED).then(|| (last_seq, age(last_batch_ms))),
+            lag: Duration::from_millis(status.behind_ms.unwrap_or(0)),
+        })
     }
 
     pub(super) fn count_gap(&self) {

@@ -38,7 +38,8 @@
 //! ```
 //!
 //! **`Verification`** records whether that connection's batches belong to the followed generation. A replay that begins
-//! with the last applied batch leads from every state to `Verified`, and so does a new generation.
+//! with the last applied batch leads from every state to `Verified`, and so does a new generation,
+//! or a complete replay from 0 after which no batch is held back.
 //!
 //! ```text
 //!   state                 event                                               next state

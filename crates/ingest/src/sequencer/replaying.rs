@@ -187,6 +187,8 @@ impl<B> Sequencer<B> {
         if self.held.is_empty() {
             // The replay is complete, so a higher number seen before belongs to the last generation or is lost.
             self.newest = self.newest.filter(|newest| *newest < self.next);
+            // A replay from 0 compares no batch, but it leaves none that would need a comparison.
+            self.verification = Verification::Verified;
         }
         self.finish(replay, ReplayOutcome::Complete, out);
     }

@@ -117,6 +117,27 @@ fn first_replay_starts_at_0_and_holds_live_batches_back() {
 }
 
 #[test]
+fn complete_replay_from_0_ends_a_failed_verification() {
+    let mut story = Story::new(WithReplay);
+    // The held-back batch makes the second connection need a comparison, and is dropped when that fails.
+    story.sequencer.set_origin(super::BatchOrigin::Unclear);
+    story
+        .check(Input::Connected, "ask0")
+        .check(live(1, 0), "")
+        .check(Input::Connected, "ask0")
+        .check(Input::ReplayFailed, "");
+    story
+        .sequencer
+        .set_origin(super::BatchOrigin::LastConnection);
+    story
+        .check(Input::Connected, "ask0")
+        .check(replayed(1, 0), "a1.0")
+        .check(Input::ReplayEnd, "")
+        .phase_without_lag(SyncPhase::CaughtUp)
+        .check(live(1, 1), "a1.1");
+}
+
+#[test]
 fn empty_engine_is_live_after_the_first_replay() {
     Story::new(WithReplay)
         .check(Input::Connected, "ask0")

@@ -64,6 +64,15 @@ pub(super) struct DroppedBatch {
     pub(super) was_read: bool,
 }
 
+/// Unread batches that were dropped to free memory. The index may lack them, so they still count for its lag.
+#[derive(Debug, Clone, Copy)]
+struct MissingBatches {
+    /// Arrival time of the first one.
+    since_ms: u64,
+    /// Number and digest of the last one.
+    last: (u64, u64),
+}
+
 /// A queue that the sequencer reads from the front.
 #[derive(Debug)]
 pub(super) struct Backlog<B> {
@@ -73,6 +82,7 @@ pub(super) struct Backlog<B> {
     batches: usize,
     bytes: usize,
     searched: Option<BatchSearch>,
+    missing: Option<MissingBatches>,
     /// Verified position before the first item: a batch in the index that was received on the same connection.
     verified: Option<VerifiedPosition>,
     /// The first item may belong to either of two connections.
@@ -88,6 +98,7 @@ impl<B: Clone> Backlog<B> {
             batches: 0,
             bytes: 0,
             searched: None,
+            missing: None,
             verified: None,
             origin_unclear: false,
             last_ms: 0,
@@ -111,6 +122,7 @@ impl<B: Clone> Backlog<B> {
             .iter()
             .position(|(item, _)| item.mark().is_none())?;
         let was_read = at < self.read;
+        let since_ms = self.oldest_ms()?;
         let item = if changes == UnreadChanges::Keep && !was_read && at > 0 {
             self.searched = None;
             self.items.remove(at).map(|(item, _)| self.subtract(item))
@@ -121,11 +133,20 @@ impl<B: Clone> Backlog<B> {
         let Some(BacklogItem::Batch(Arrival { seq, digest, .. })) = item else {
             return None;
         };
+        if !was_read {
+            let last = (seq, digest);
+            self.missing = Some(MissingBatches { since_ms, last });
+        }
         Some(DroppedBatch {
             seq,
             digest,
             was_read,
         })
+    }
+
+    /// Forgets the dropped batches, because a complete replay has shown what the engine still has of them.
+    pub(super) fn forget_missing(&mut self) {
+        self.missing = None;
     }
 
     /// Returns the size of the batches in bytes.
@@ -158,6 +179,10 @@ impl<B: Clone> Backlog<B> {
     pub(super) fn next(&mut self) -> Option<(BacklogItem<B>, u64)> {
         let item = self.items.get(self.read)?.clone();
         self.read += 1;
+        if item.0.mark().is_none() {
+            // This batch shows the sequencer which ones are missing before it.
+            self.missing = None;
+        }
         Some(item)
     }
 
@@ -173,7 +198,7 @@ impl<B: Clone> Backlog<B> {
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.items.is_empty()
+        self.items.is_empty() && self.missing.is_none()
     }
 
     /// Restarts reading from the front, for a new sequencer.
@@ -212,6 +237,25 @@ impl<B: Clone> Backlog<B> {
     /// Drops batches that the index has. Keeps batches after the index's last one, and all of them if its position in
     /// the backlog is unknown.
     pub(super) fn trim(&mut self, applied: &Resume) {
+        let batches_before = self.batches;
+        self.trim_items(applied);
+        let has_later_batch = self.batches < batches_before;
+        if has_later_batch || self.has_reached_missing(applied) {
+            self.missing = None;
+        }
+    }
+
+    /// Returns true if the index is known to be at the last dropped batch, or past it.
+    fn has_reached_missing(&self, applied: &Resume) -> bool {
+        let Some((missing, last_applied)) = self.missing.zip(applied.applied) else {
+            return false;
+        };
+        let (seq, _) = missing.last;
+        let is_same_generation = self.verified_in(applied).is_some();
+        applied.last() == Some(missing.last) || is_same_generation && last_applied.0 >= seq
+    }
+
+    fn trim_items(&mut self, applied: &Resume) {
         let Some(last) = applied.applied.map(|seq| seq.0) else {
             return;
         };
@@ -300,17 +344,20 @@ impl<B: Clone> Backlog<B> {
         self.batches > LARGE_BATCHES || self.bytes > LARGE_BYTES
     }
 
-    /// Returns the arrival time of the oldest batch.
+    /// Returns the arrival time of the oldest batch, including dropped ones that the index may lack.
     pub(super) fn oldest_ms(&self) -> Option<u64> {
         self.received_ms(0)
     }
 
-    /// Returns the arrival time of the oldest unread batch.
+    /// Like [`Self::oldest_ms`], without the batches that were read.
     pub(super) fn unread_ms(&self) -> Option<u64> {
         self.received_ms(self.read)
     }
 
     fn received_ms(&self, from: usize) -> Option<u64> {
+        if let Some(missing) = self.missing {
+            return Some(missing.since_ms);
+        }
         let mut items = self.items.range(from..);
         items
             .find(|(item, _)| item.mark().is_none())

@@ -393,6 +393,37 @@ fn oldest_batches_are_dropped_first() {
 }
 
 #[test]
+fn dropped_batches_count_for_the_lag_until_the_index_has_them() {
+    let late_ms = GRACE_MS + 100;
+    for dropped in 1..=3 {
+        let mut story = BufferStory::new(WithoutReplay);
+        story
+            .receive(&[batch(1, 5)])
+            .trim_all(at(0, batch(1, 5)))
+            .receive(&[batch(1, 6), batch(1, 7), batch(1, 8)]);
+        for _ in 0..dropped {
+            story.0.drop_oldest();
+        }
+        story
+            .trim_not_all(at(0, batch(1, 5)))
+            .standing(late_ms, SyncPhase::CatchingUp, Some(6))
+            .trim_all(at(0, batch(1, 8)))
+            .standing(late_ms, SyncPhase::CaughtUp, None);
+    }
+}
+
+#[test]
+fn leader_is_behind_after_dropping_the_last_batch_until_it_knows_of_the_gap() {
+    let mut story = BufferStory::new(WithoutReplay);
+    story.lead(None, "").receive(&[batch(1, 0)]).read("0:a1.0");
+    story.0.commands_accepted();
+    story.receive(&[batch(1, 1)]).0.drop_oldest();
+    assert_eq!(story.0.progress().behind_since_ms, Some(1));
+    story.receive(&[batch(1, 2)]).read("gap1-1 0:a1.2");
+    assert_eq!(story.0.progress().behind_since_ms, None);
+}
+
+#[test]
 fn batches_held_for_a_replay_can_be_dropped_and_requested() {
     let mut story = BufferStory::new(WithReplay);
     story

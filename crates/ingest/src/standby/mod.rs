@@ -296,6 +296,9 @@ impl<B: Clone> StreamBuffer<B> {
     pub fn step(&mut self, input: Input<B>, now_ms: u64, out: &mut Vec<Action<B>>) {
         if let Some(sequencer) = &mut self.sequencer {
             self.clock_ms = self.clock_ms.max(now_ms);
+            if matches!(input, Input::ReplayEnd) {
+                self.backlog.forget_missing();
+            }
             sequencer.set_origin(match self.overlap {
                 Overlap::WithoutBatches | Overlap::WithBatches => BatchOrigin::Unclear,
                 Overlap::None => BatchOrigin::LastConnection,
@@ -375,6 +378,7 @@ impl<B: Clone> StreamBuffer<B> {
     pub(super) fn probe_ended(&mut self, outcome: ReplayOutcome, now_ms: u64) {
         if self.probe.finish(outcome, now_ms, self.config.idle_poll_ms) {
             self.not_applied = None; // the engine does not have the missing batches either
+            self.backlog.forget_missing();
         }
     }
 

@@ -221,7 +221,7 @@ impl StreamTask {
             return;
         }
         let progress = self.buffer.progress();
-        self.status.publish(&progress);
+        self.status.publish(&progress, self.now_ms);
         if progress.phase != std::mem::replace(&mut self.phase, progress.phase) {
             let stream = &self.source.stream;
             let phase = progress.phase;

@@ -73,7 +73,7 @@ impl StreamTask {
             LinkEvent::Failed(reason) => return self.connection_failed(reason),
         };
         self.status.mark_unverified();
-        self.status.set_publishers(publishers);
+        self.status.set_publishers(publishers, self.now_ms);
         let stream = &self.source.stream;
         let endpoint = &self.source.endpoint;
         tracing::info!(%stream, endpoint, publishers, "engine connections changed");
@@ -139,6 +139,7 @@ impl StreamTask {
                 Ok(LiveMessage::Batch(seq, payload)) => {
                     received += 1;
                     self.shared.counters.received.add(1);
+                    self.status.record_published(seq, self.now_ms);
                     self.budget.add(payload.len());
                     self.buffer.receive(self.arrival(seq, payload), self.now_ms);
                 }

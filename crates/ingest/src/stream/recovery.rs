@@ -58,7 +58,7 @@ impl StreamTask {
             ..
         } = self;
         status.mark_halted();
-        status.set_publishers(0);
+        status.set_publishers(0, shared.clock.now_ms());
         // Closing a socket may panic too.
         let _ = catch_panic(|| drop((link, buffer, budget)));
         let mut due = Instant::now() + delay;

@@ -356,6 +356,34 @@ async fn stream_receives_and_is_behind_during_a_proposal_and_orders_wait_for_it(
 }
 
 #[tokio::test(start_paused = true)]
+async fn stream_that_fetches_batches_of_unknown_age_reports_a_growing_lag() {
+    let rig = Rig::start(0, Duration::ZERO);
+    rig.engine.0.lock().answers_replays = false;
+    sleep(SECOND / 2).await;
+    for seq in 0..5 {
+        rig.replay(seq);
+        sleep(SECOND).await;
+    }
+    let status = rig.status();
+    assert_eq!(status.phase, SyncPhase::CatchingUp);
+    assert!(status.behind_ms >= Some(5000), "{status:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn reception_shows_the_connection_and_the_last_published_batch() {
+    let rig = Rig::start(3, Duration::ZERO);
+    let reception = || rig.ingest.statuses().reception(&rig.stream).unwrap();
+    sleep(SECOND).await;
+    assert_eq!(reception().last_batch, None, "replays do not count");
+    rig.publish();
+    sleep(SECOND).await;
+    rig.reconnect();
+    sleep(SECOND).await;
+    assert_eq!(reception().connected_for, SECOND);
+    assert_eq!(reception().last_batch, Some((BatchSeq(3), 2 * SECOND)));
+}
+
+#[tokio::test(start_paused = true)]
 async fn stream_is_reopened_after_panics_with_growing_pauses() {
     let rig = Rig::start(3, Duration::ZERO);
     sleep(SECOND).await;
