@@ -230,6 +230,29 @@ impl Tier {
     }
 }
 
+/// A version of formats and rules. Each entry of a replicated log has one, and is applied by the rules of that version,
+/// so that an old and a new program get the same result. An index without replicas uses [`Version::NEWEST`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Version(pub u8);
+
+impl Version {
+    /// The newest version that this program has rules for.
+    pub const NEWEST: Self = Self(if cfg!(feature = "next-version") { 2 } else { 1 });
+
+    /// Returns true for the version that the feature `next-version` adds. Its rules exist only for the test of upgrades.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_test_rules(self) -> bool {
+        cfg!(feature = "next-version") && self == Self::NEWEST
+    }
+}
+
+impl fmt::Display for Version {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]

@@ -1,4 +1,8 @@
-"""Rolls a cluster from this program to one with a newer version: other log entries, and another rule for draining."""
+"""Rolls a cluster from this program to one with a newer version: other log entries, and other rules.
+
+By the rules of version 2, a worker loses its blocks when it is drained, which the node decides, and when its definition
+changes, which the index decides.
+"""
 
 import threading
 
@@ -87,7 +91,9 @@ def test_rolling_upgrade_with_a_rollback_loses_nothing(next_program, cluster, re
                 clients.replace(first, next_program)
                 clients.replace(second, next_program)
                 assert metrics(cluster, "newest_version") == [2, 2, 1]
-                # By the rule of version 2, this would drop the workers' blocks.
+                # By the rules of version 2, each of these would drop the workers' blocks. The
+                # new program applies them now, and again from its log after each restart.
+                engines.register(first, "m", labels={"step": "1"}, replace=True)
                 for worker in workers:
                     first.change("/v1/drain", {"worker_id": worker})
                     first.change("/v1/drain", {"worker_id": worker, "undrain": True})
@@ -125,10 +131,17 @@ def test_rolling_upgrade_with_a_rollback_loses_nothing(next_program, cluster, re
 
         first.change("/v1/drain", {"worker_id": workers[0]})
         until(
-            "the new rule applies",
+            "the node's new rule applies",
             lambda: max(metrics(cluster, "index_entries")) < entries,
         )
         assert have_equal_digests(cluster)
+
+        engines.register(first, "m", labels={"step": "2"}, replace=True)
+        until(
+            "the index's new rule applies",
+            lambda: metrics(cluster, "index_entries") == [0] * 3,
+        )
+        until("the digests are equal", lambda: have_equal_digests(cluster))
 
 
 def test_node_that_is_too_old_says_so_and_does_not_join(next_program, cluster):

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use kvindex_bench_output::{Results, median};
 use kvindex_core::hash::LocalBlockHash;
+use kvindex_core::ids::Version;
 use kvindex_core::{
     Command, IndexLimits, KvIndex, Matches, Prompt, Query, SequenceHash, Tier, WorkerSpec,
 };
@@ -158,7 +159,9 @@ impl Fleet {
             let mut blocks = 0;
             for (shard, commands) in &entries {
                 let mut writer = fleet.index.writer(*shard);
-                let outcomes = commands.iter().map(|command| writer.apply(command, None));
+                let outcomes = commands
+                    .iter()
+                    .map(|command| writer.apply(command, Version::NEWEST, None));
                 blocks += outcomes
                     .map(|outcome| outcome.stored + outcome.removed)
                     .sum::<u64>();

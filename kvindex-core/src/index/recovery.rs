@@ -11,11 +11,12 @@ use super::snapshot::records::StreamRecord;
 use super::workers::report_mode::ReportModeDetector;
 use super::workers::stream::Coverage;
 use crate::command::{Change, Command};
+use crate::ids::Version;
 
 /// Returns the replacement for an index in which `failed` has panicked. It has the workers and stream positions that
 /// the command would have left, and no blocks; every stream is [`Coverage::Incomplete`], as after a gap. The result
 /// does not depend on how far the command got, so replicas agree. O(streams + size of the command).
-pub(crate) fn after_panic(damaged: &Index, failed: &Command) -> Index {
+pub(crate) fn after_panic(damaged: &Index, failed: &Command, version: Version) -> Index {
     let mut index = Index::new(damaged.limits);
     for worker in damaged.workers.iter() {
         index
@@ -26,7 +27,7 @@ pub(crate) fn after_panic(damaged: &Index, failed: &Command) -> Index {
         }
     }
     // Applying a command twice has no further effect, so this completes whatever was done of it.
-    apply_at_once(&mut index, &without_blocks(failed));
+    apply_at_once(&mut index, &without_blocks(failed), version);
     for stream_number in index
         .workers
         .streams()

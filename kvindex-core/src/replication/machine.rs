@@ -47,7 +47,10 @@ impl WorkerRange {
 /// The replicated state of a node, shared by all its shards. Calls for different shards may be concurrent; calls for
 /// one shard are sequential.
 pub trait StateMachine: Debug + Send + Sync + 'static {
-    /// Applies one log entry, by the rules of its version. Must be deterministic: the same entries in the same order lead to the
+    /// Applies one log entry, by the rules of its version: pass that on to
+    /// [`ShardWriter::apply`](crate::sharded::ShardWriter::apply).
+    ///
+    /// Must be deterministic: the same entries in the same order lead to the
     /// same state on every node. On the leader, the returned bytes are sent to the proposer; other nodes drop them.
     ///
     /// # Errors

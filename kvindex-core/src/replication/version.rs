@@ -2,17 +2,8 @@
 //! can be upgraded one at a time. See docs/decisions/0041-cluster-version.md.
 
 use serde::{Deserialize, Serialize};
-use std::fmt;
 
-/// A version of formats and rules. Each log entry has one, and is applied by the rules of that version.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Version(pub u8);
-
-impl fmt::Display for Version {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
-    }
-}
+pub use crate::ids::Version;
 
 /// The versions that a program speaks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -27,7 +18,7 @@ impl Versions {
     /// The versions of this program.
     pub const OWN: Self = Self {
         oldest: Version(1),
-        newest: Version(if cfg!(feature = "next-version") { 2 } else { 1 }),
+        newest: Version::NEWEST,
     };
 
     /// Checks that a program speaks the version of a cluster.

@@ -13,7 +13,7 @@ use crate::command::{Batch, Command, StreamEvents};
 use crate::containers::Set;
 use crate::event::EventBatch;
 use crate::hash::BlockHasher;
-use crate::ids::{BatchSeq, Generation, Registration, StreamId, WorkerId};
+use crate::ids::{BatchSeq, Generation, Registration, StreamId, Version, WorkerId};
 use crate::index::checksum::RunningSum;
 use crate::index::outcome::{ChangeEvent, Outcome};
 use crate::index::snapshot::Snapshot;
@@ -103,6 +103,9 @@ impl KvIndex {
     /// Applies a command. Commands cannot fail: invalid ones are ignored and counted in the [`Outcome`]. Queries run
     /// between the steps of a large command. O(blocks that it lists, drops or places).
     ///
+    /// The newest rules apply. Replicas that may run different programs use [`ShardWriter::apply`], which takes a
+    /// [`Version`].
+    ///
     /// # Panics
     /// Panics only because of a bug. The index has then dropped the worker's blocks, and can be used again.
     pub fn apply(&self, command: &Command) -> Outcome {
@@ -160,8 +163,9 @@ fn apply_or_recover(
     command: &Command,
     on_change: Option<&mut dyn FnMut(ChangeEvent<'_>)>,
 ) -> Outcome {
-    catch_unwind(AssertUnwindSafe(|| writer.apply(command, on_change))).unwrap_or_else(|panic| {
-        writer.recover(command);
+    let apply = AssertUnwindSafe(|| writer.apply(command, Version::NEWEST, on_change));
+    catch_unwind(apply).unwrap_or_else(|panic| {
+        writer.recover(command, Version::NEWEST);
         resume_unwind(panic)
     })
 }

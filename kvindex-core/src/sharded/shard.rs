@@ -11,7 +11,7 @@ use std::sync::Arc;
 use super::placement::shard_of;
 use crate::command::Command;
 use crate::hash::SequenceHash;
-use crate::ids::{Registration, StreamId, WorkerId};
+use crate::ids::{Registration, StreamId, Version, WorkerId};
 use crate::index::apply::Progress;
 use crate::index::apply::applier::{OnChange, STEP_BUDGET};
 use crate::index::outcome::{ChangeEvent, Outcome};
@@ -112,12 +112,15 @@ impl ShardWriter<'_> {
     /// Applies a command for a worker of this shard, and calls `on_change` for each change, in order. `on_change` must
     /// not use the index. O(blocks that the command lists, drops or places).
     ///
+    /// The rules of `version` apply: pass that of the command's log entry, or [`Version::NEWEST`] without replicas.
+    ///
     /// # Panics
     /// Panics if the command registers a worker of another shard, and otherwise only because of a bug. Catch the panic
     /// and call [`recover`](Self::recover) before the writer is dropped.
     pub fn apply(
         &mut self,
         command: &Command,
+        version: Version,
         mut on_change: Option<&mut dyn FnMut(ChangeEvent<'_>)>,
     ) -> Outcome {
         if let Command::Register(spec, _) = command {
@@ -128,7 +131,7 @@ impl ShardWriter<'_> {
                 spec.id
             );
         }
-        let mut progress = Progress::new(command);
+        let mut progress = Progress::new(command, version);
         loop {
             let (index, work_done) = self.next_step();
             if progress.step(
@@ -182,16 +185,18 @@ impl ShardWriter<'_> {
     /// lost. Queries continue while the blocks of other workers are copied; their matches are too short then, and
     /// marked as incomplete. O(shard).
     ///
+    /// `version` is the one that `failed` was applied with.
+    ///
     /// After [`MAX_PANICS_PER_GENERATION`](crate::limits::MAX_PANICS_PER_GENERATION) panics, the blocks of the
     /// command's stream are refused until its next generation.
     ///
     /// # Panics
     /// Panics if not even the workers and stream positions can be read. The index must not be used then.
-    pub fn recover(&mut self, failed: &Command) -> Recovery {
+    pub fn recover(&mut self, failed: &Command, version: Version) -> Recovery {
         let index = self.locked.get_or_insert_with(|| self.shard.index.write());
         let mut lost: Vec<WorkerStreams> = index.all_worker_streams().collect();
-        let replacement = after_panic(index, failed);
-        let fallback = after_panic(index, failed);
+        let replacement = after_panic(index, failed, version);
+        let fallback = after_panic(index, failed, version);
         let damaged = std::mem::replace(&mut **index, replacement);
         self.unlock();
         let others: Vec<&WorkerStreams> = lost

@@ -1,5 +1,6 @@
 //! Prompts that are hashed without access to the index, and filters with many candidates.
 
+use kvindex_core::ids::Version;
 use kvindex_core::limits::MAX_HASHINGS_PER_QUERY;
 use kvindex_core::sharded::PreparedQuery;
 use kvindex_core::{
@@ -127,7 +128,9 @@ fn query_is_refused_if_all_workers_together_have_too_many_block_sizes() {
 fn writer_of_another_shard_refuses_a_worker() {
     let index = KvIndex::with_shards(2, IndexLimits::default());
     let worker = spec("a");
-    index
-        .writer(1 - index.shard_of(&worker.id))
-        .apply(&Command::register(worker), None);
+    index.writer(1 - index.shard_of(&worker.id)).apply(
+        &Command::register(worker),
+        Version::NEWEST,
+        None,
+    );
 }

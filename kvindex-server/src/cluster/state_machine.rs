@@ -17,7 +17,7 @@ use super::checkpoints::{Checkpoint, Checkpoints};
 use super::directory::{Directory, DirectoryAnswer};
 use super::messages::HostCommand;
 use super::settings::SnapshotContent;
-use crate::node::{Node, RegisteredWorker, in_place};
+use crate::node::{AppliedEntry, Node, RegisteredWorker, in_place};
 
 /// The shard that replicates the directory of nodes.
 pub(crate) const DIRECTORY_SHARD: ShardId = ShardId(0);
@@ -99,14 +99,14 @@ impl NodeStateMachine {
         &self,
         shard: ShardId,
         command: HostCommand,
-        at: LogPosition,
+        at: AppliedEntry,
     ) -> Result<Bytes, String> {
         let affects_streams =
             matches!(&command, HostCommand::Worker(change) if change.affects_streams());
         let answer = match command {
             HostCommand::Worker(change) => {
                 self.update_checkpoints(shard, Checkpoints::record_change);
-                self.node.apply_change(change, at.index).to_bytes()
+                self.node.apply_change(change, at).to_bytes()
             }
             HostCommand::Checkpoint => {
                 let checkpoint = Checkpoint {
@@ -197,8 +197,6 @@ fn answer_bytes(answer: DirectoryAnswer) -> Bytes {
 
 impl StateMachine for NodeStateMachine {
     fn apply(&self, shard: ShardId, at: LogPosition, entry: Entry) -> Result<Bytes, String> {
-        #[cfg(feature = "next-version")]
-        let entry = super::upgrade::apply_next_rules(entry);
         let Entry { version, commands } = entry;
         self.follow_version(version)?;
         if commands
@@ -207,18 +205,22 @@ impl StateMachine for NodeStateMachine {
         {
             self.update_checkpoints(shard, Checkpoints::record_change);
         }
+        let at = AppliedEntry {
+            index: at.index,
+            version,
+        };
         let mut answer = Bytes::new();
         let mut index = Vec::with_capacity(commands.len());
         for command in commands {
             match command {
                 ShardCommand::Index(command) => index.push(command),
                 ShardCommand::Host(bytes) => {
-                    self.node.apply(&std::mem::take(&mut index));
+                    self.node.apply(&std::mem::take(&mut index), version);
                     answer = self.apply_host(shard, HostCommand::from_bytes(&bytes)?, at)?;
                 }
             }
         }
-        self.node.apply(&index);
+        self.node.apply(&index, version);
         Ok(answer)
     }
 

@@ -66,7 +66,7 @@ fn replica_with<'a>(workers: impl IntoIterator<Item = &'a str>) -> NodeStateMach
                 origin: WorkerOrigin::Registered,
                 if_different: IfDifferent::Refuse,
             },
-            at,
+            AppliedEntry::at(at),
         );
         node.publish(batch(worker, 0, &PROMPT)).unwrap();
     }
@@ -173,7 +173,10 @@ fn second_panic_while_blocks_are_copied_costs_all_blocks_but_no_worker() {
     let all_lost = |period: u64| {
         let node = replica().node;
         inject_panics(1, period);
-        node.apply(&[Command::Events(batch("a", 1, &[4]).hash(&node).unwrap())]);
+        node.apply(
+            &[Command::Events(batch("a", 1, &[4]).hash(&node).unwrap())],
+            Version::NEWEST,
+        );
         inject_panics(0, 0);
         node.index().check_invariants().unwrap();
         (node.entry_count() == 0).then_some(node)
@@ -196,7 +199,7 @@ fn checkpoint_shows_a_difference_in_blocks_or_in_the_registry() {
         worker: WorkerId::new("a").unwrap(),
         drained: true,
     };
-    drained.node.apply_change(drain, 3);
+    drained.node.apply_change(drain, AppliedEntry::at(3));
     let digest = |replica: &NodeStateMachine| {
         replica.update_checkpoints(SHARD, Checkpoints::record_change);
         let command = ShardCommand::Host(HostCommand::Checkpoint.to_bytes());

@@ -53,27 +53,3 @@ async fn possible_upgrade(cluster: &Cluster) -> Option<DirectoryChange> {
     let nodes = directory.nodes().map(|(node, _)| node).collect();
     (Some(version) > directory.version()).then_some(DirectoryChange::Upgrade { version, nodes })
 }
-
-/// The rule of the version 2 that the test of upgrades uses: a worker that is drained loses its blocks.
-#[cfg(feature = "next-version")]
-pub(super) fn apply_next_rules(
-    mut entry: kvindex_core::replication::Entry,
-) -> kvindex_core::replication::Entry {
-    use super::HostCommand;
-    use crate::node::WorkerChange;
-    use kvindex_core::replication::{ShardCommand, Version};
-
-    if entry.version >= Version(2)
-        && let [ShardCommand::Host(command)] = &entry.commands[..]
-        && let Ok(HostCommand::Worker(WorkerChange::Drain {
-            worker,
-            drained: true,
-        })) = HostCommand::from_bytes(command)
-    {
-        let clear = HostCommand::Worker(WorkerChange::Clear { worker, at_ms: 0 });
-        entry
-            .commands
-            .insert(0, ShardCommand::Host(clear.to_bytes()));
-    }
-    entry
-}

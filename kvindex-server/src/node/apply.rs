@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use kvindex_core::ids::Version;
 use kvindex_core::sharded::{Recovery, ShardWriter};
 use kvindex_core::state::{ChangeEvent, WorkerStreams};
 use kvindex_core::{Command, KvIndex, Outcome, StreamId};
@@ -40,8 +41,8 @@ impl<'a> NodeWriter<'a> {
         }
     }
 
-    /// Applies a command for a worker of the shard.
-    pub(super) fn apply(&mut self, command: &Command) -> Outcome {
+    /// Applies a command for a worker of the shard, by the rules of `version`.
+    pub(super) fn apply(&mut self, command: &Command, version: Version) -> Outcome {
         if self.watched.len().max(self.counted.len()) >= MAX_PENDING {
             self.pass_on();
         }
@@ -65,11 +66,11 @@ impl<'a> NodeWriter<'a> {
                 .iter_mut()
                 .for_each(|(changes, _)| changes.record(event));
         };
-        let applied = catch_panic(|| self.shard.apply(command, Some(&mut on_change)));
+        let applied = catch_panic(|| self.shard.apply(command, version, Some(&mut on_change)));
         self.watched.extend(watched);
         let outcome = match applied {
             Ok(outcome) => outcome,
-            Err(panic) => return in_place(|| self.recover(command, &panic)),
+            Err(panic) => return in_place(|| self.recover(command, version, &panic)),
         };
         if let (Some((changes, _)), Command::Events(events)) = (&mut counted, command) {
             changes.events_ms = Some(events.at_ms);
@@ -110,11 +111,12 @@ impl<'a> NodeWriter<'a> {
     }
 
     /// Rebuilds the shard in which `failed` has panicked. O(shard).
-    fn recover(&mut self, failed: &Command, panic: &str) -> Outcome {
+    fn recover(&mut self, failed: &Command, version: Version, panic: &str) -> Outcome {
         let worker = failed.worker();
         self.node.metrics.record_panic();
         tracing::error!(%worker, panic, "applying a command panicked; dropping the worker's blocks; report this bug");
-        let Recovery { lost, error, .. } = catch_panic(|| self.shard.recover(failed)).unwrap_or_else(|panic| {
+        let recovered = catch_panic(|| self.shard.recover(failed, version));
+        let Recovery { lost, error, .. } = recovered.unwrap_or_else(|panic| {
             // Without the streams' positions, this node could accept other batches than its peers.
             tracing::error!(%worker, panic, "recovery of workers and stream positions panicked; aborting the process");
             std::process::abort()

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
 use kvindex_core::command::{Batch, StreamEvents};
-use kvindex_core::ids::{Generation, Registration};
+use kvindex_core::ids::{Generation, Registration, Version};
 use kvindex_core::{BatchSeq, Command, StreamId, WorkerId};
 
 use super::Node;
@@ -172,9 +172,28 @@ impl ChangeAnswer {
     }
 }
 
+/// The log entry that contains a change.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct AppliedEntry {
+    /// Index of the entry in its shard's log.
+    pub(crate) index: u64,
+    /// Version whose rules apply.
+    pub(crate) version: Version,
+}
+
+#[cfg(test)]
+impl AppliedEntry {
+    /// Returns the entry at `index`, with the newest version.
+    pub(crate) fn at(index: u64) -> Self {
+        let version = Version::NEWEST;
+        Self { index, version }
+    }
+}
+
 impl Node {
-    /// Applies the change in entry `at` of its shard's log. Nodes with equal state return equal results.
-    pub(crate) fn apply_change(&self, change: WorkerChange, at: u64) -> ChangeAnswer {
+    /// Applies a change by the rules of its entry's version. Nodes with equal state return equal results.
+    pub(crate) fn apply_change(&self, change: WorkerChange, at: AppliedEntry) -> ChangeAnswer {
+        let version = at.version;
         match change {
             WorkerChange::Register {
                 definition,
@@ -182,15 +201,21 @@ impl Node {
                 if_different,
             } => self.apply_register(*definition, origin, if_different, at),
             WorkerChange::Unregister { worker } => {
-                ChangeAnswer::Unregistered(self.remove_worker(&worker))
+                ChangeAnswer::Unregistered(self.remove_worker(&worker, version))
             }
-            WorkerChange::Publish { events } => self.apply_published(*events),
-            WorkerChange::Clear { worker, at_ms } => self.apply_clear(&worker, at_ms),
+            WorkerChange::Publish { events } => self.apply_published(*events, version),
+            WorkerChange::Clear { worker, at_ms } => self.apply_clear(&worker, at_ms, version),
             WorkerChange::Update { before, after } => match self.origin_if_defined_as(&before) {
                 Some(origin) => self.apply_register(*after, origin, IfDifferent::Replace, at),
                 None => ChangeAnswer::OtherRegistration,
             },
-            WorkerChange::Drain { worker, drained } => self.set_drained(&worker, drained),
+            WorkerChange::Drain { worker, drained } => {
+                // In the test of upgrades, a drained worker loses its blocks.
+                if drained && version.has_test_rules() {
+                    self.apply_clear(&worker, 0, version);
+                }
+                self.set_drained(&worker, drained)
+            }
         }
     }
 
@@ -205,7 +230,7 @@ impl Node {
         ChangeAnswer::Drained(has_changed)
     }
 
-    fn apply_clear(&self, worker: &WorkerId, at_ms: u64) -> ChangeAnswer {
+    fn apply_clear(&self, worker: &WorkerId, at_ms: u64, version: Version) -> ChangeAnswer {
         let known = self.index.load().worker_streams(worker);
         let Some(known) = known else {
             return ChangeAnswer::UnknownWorker;
@@ -217,7 +242,7 @@ impl Node {
         let commands: Vec<Command> = streams
             .map(|stream| Command::Clear { stream, at_ms })
             .collect();
-        ChangeAnswer::Cleared(self.apply(&commands).dropped)
+        ChangeAnswer::Cleared(self.apply(&commands, version).dropped)
     }
 
     fn apply_register(
@@ -225,11 +250,11 @@ impl Node {
         definition: WorkerDefinition,
         origin: WorkerOrigin,
         if_different: IfDifferent,
-        at: u64,
+        at: AppliedEntry,
     ) -> ChangeAnswer {
         let id = definition.spec.id.clone();
         let known = self.registry.read().get(&id).cloned();
-        let mut since = at;
+        let mut since = at.index;
         if let Some(known) = &known {
             if known.definition == definition {
                 return ChangeAnswer::Registered(Registered::Unchanged);
@@ -240,10 +265,10 @@ impl Node {
             if known.can_keep_streams(&definition) {
                 since = known.since;
             } else if !known.definition.keeps_blocks_of(&definition) {
-                self.apply(&[Command::Unregister { worker: id.clone() }]);
+                self.apply(&[Command::Unregister { worker: id.clone() }], at.version);
             }
         }
-        let registration = self.register_in_index(&definition, Registration(at));
+        let registration = self.register_in_index(&definition, at);
         let drained = known.as_ref().is_some_and(|known| known.drained);
         self.store_worker(RegisteredWorker {
             definition,
@@ -260,7 +285,7 @@ impl Node {
     }
 
     /// Applies a pushed batch if it is the next one of its stream.
-    fn apply_published(&self, events: StreamEvents) -> ChangeAnswer {
+    fn apply_published(&self, events: StreamEvents, version: Version) -> ChangeAnswer {
         let index = self.index.load();
         let mut writer = NodeWriter::new(self, &index, index.shard_of(&events.stream.worker));
         let registration = writer
@@ -300,7 +325,7 @@ impl Node {
             _ if seq != expected => return ChangeAnswer::PublishGap { expected },
             _ => {}
         }
-        writer.apply(&Command::Events(events));
+        writer.apply(&Command::Events(events), version);
         writer.finish();
         ChangeAnswer::Published {
             applied: seq,
@@ -312,7 +337,8 @@ impl Node {
     #[cfg(test)]
     pub(crate) fn publish(&self, batch: super::PushedBatch) -> Result<Published, PublishError> {
         let events = batch.hash(self)?;
-        self.apply_published(events.clone()).published(&events)
+        self.apply_published(events.clone(), Version::NEWEST)
+            .published(&events)
     }
 
     /// Replaces the workers in `before` by `workers`, whose blocks are in `export`.
@@ -327,7 +353,7 @@ impl Node {
             .map(|known| &known.definition.spec.id)
             .collect();
         for worker in before.iter().filter(|id| !kept.contains(id)) {
-            self.remove_worker(worker);
+            self.remove_worker(worker, Version::NEWEST);
         }
         if !export.is_empty() {
             self.index
@@ -359,7 +385,7 @@ impl Node {
     /// Removes all workers and their blocks.
     pub(crate) fn remove_all_workers(&self) {
         for worker in self.registered_workers() {
-            self.remove_worker(&worker.definition.spec.id);
+            self.remove_worker(&worker.definition.spec.id, Version::NEWEST);
         }
     }
 
@@ -372,14 +398,12 @@ impl Node {
             .map(|known| known.origin)
     }
 
-    /// Registers a worker in the index with `number`, or updates its definition if it is registered. Returns its
-    /// registration number.
-    fn register_in_index(
-        &self,
-        definition: &WorkerDefinition,
-        number: Registration,
-    ) -> Registration {
-        self.apply(&[Command::Register(Box::new(definition.spec.clone()), number)]);
+    /// Registers a worker in the index with the entry's index as its number, or updates its definition if it is
+    /// registered. Returns its registration number.
+    fn register_in_index(&self, definition: &WorkerDefinition, at: AppliedEntry) -> Registration {
+        let number = Registration(at.index);
+        let register = Command::Register(Box::new(definition.spec.clone()), number);
+        self.apply(&[register], at.version);
         self.index
             .load()
             .registration(&definition.spec.id)
@@ -387,10 +411,11 @@ impl Node {
     }
 
     /// Removes a worker and its blocks. Returns false if it was not registered.
-    fn remove_worker(&self, worker: &WorkerId) -> bool {
-        self.apply(&[Command::Unregister {
+    fn remove_worker(&self, worker: &WorkerId, version: Version) -> bool {
+        let unregister = Command::Unregister {
             worker: worker.clone(),
-        }]);
+        };
+        self.apply(&[unregister], version);
         let known = self.registry.write().remove(worker);
         self.registry_changed.notify_one();
         known.iter().for_each(|known| self.drop_unused_stats(known));
@@ -464,7 +489,7 @@ mod tests {
             if_different: IfDifferent::Replace,
         };
         assert!(matches!(
-            node.apply_change(change, at),
+            node.apply_change(change, AppliedEntry::at(at)),
             ChangeAnswer::Registered(_)
         ));
         let known = node.registered_worker(&worker()).unwrap().registration;
@@ -512,7 +537,10 @@ mod tests {
             register(&node, definition("n", "decode"), 13),
             Registration(13)
         );
-        node.apply_change(WorkerChange::Unregister { worker: worker() }, 14);
+        node.apply_change(
+            WorkerChange::Unregister { worker: worker() },
+            AppliedEntry::at(14),
+        );
         assert_eq!(
             register(&node, definition("n", "decode"), 15),
             Registration(15)
@@ -525,7 +553,7 @@ mod tests {
         let model_after_update = |at| {
             let before = Box::new(definition("m", "prefill"));
             let after = Box::new(definition("n", "prefill"));
-            node.apply_change(WorkerChange::Update { before, after }, at);
+            node.apply_change(WorkerChange::Update { before, after }, AppliedEntry::at(at));
             node.registered_worker(&worker())
                 .map(|known| known.definition.spec.model)
         };
@@ -546,14 +574,17 @@ mod tests {
             applied: BatchSeq(0),
             duplicate: false,
         };
-        assert_eq!(node.apply_change(late.clone(), 11), first);
-        node.apply_change(WorkerChange::Unregister { worker: worker() }, 12);
+        assert_eq!(node.apply_change(late.clone(), AppliedEntry::at(11)), first);
+        node.apply_change(
+            WorkerChange::Unregister { worker: worker() },
+            AppliedEntry::at(12),
+        );
         assert_eq!(
-            node.apply_change(again.clone(), 13),
+            node.apply_change(again.clone(), AppliedEntry::at(13)),
             ChangeAnswer::UnknownWorker
         );
         register(&node, definition("m", "prefill"), 14);
-        let refused = node.apply_change(again, 15);
+        let refused = node.apply_change(again, AppliedEntry::at(15));
         assert_eq!(refused, ChangeAnswer::OtherRegistration);
         let WorkerChange::Publish { events } = late else {
             unreachable!()
@@ -563,7 +594,10 @@ mod tests {
             error.starts_with("worker a was registered again after"),
             "{error}"
         );
-        assert_eq!(node.apply_change(pushed(&node, 0), 16), first);
+        assert_eq!(
+            node.apply_change(pushed(&node, 0), AppliedEntry::at(16)),
+            first
+        );
     }
 
     #[test]
@@ -613,7 +647,10 @@ mod tests {
             "the worker has left the first model"
         );
         assert!(has_series());
-        node.apply_change(WorkerChange::Unregister { worker: worker() }, 3);
+        node.apply_change(
+            WorkerChange::Unregister { worker: worker() },
+            AppliedEntry::at(3),
+        );
         assert!(node.hits().hot_prefixes(|_| true).is_empty() && !has_series());
         assert_eq!(hot_models("m", 4), ["m"]);
     }

@@ -25,6 +25,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::Notify;
 
+use kvindex_core::ids::Version;
 use kvindex_core::replication::ShardLags;
 use kvindex_core::state::{IndexStats, StreamStamp, Usage};
 use kvindex_core::{Command, IndexLimits, KvIndex, Outcome, StreamId, WorkerId};
@@ -32,6 +33,7 @@ use kvindex_ingest::{StreamStatuses, Subscription};
 
 use crate::config::{Config, DEFAULT_SHARDS};
 use crate::hits::HitTracker;
+pub(crate) use change::AppliedEntry;
 pub use change::{ChangeAnswer, IfDifferent, WorkerChange};
 #[cfg(test)]
 pub(crate) use engines::CUT_OFF_AFTER;
@@ -97,9 +99,9 @@ impl Node {
         }
     }
 
-    /// Applies the commands of a log entry, those of each shard in order. Queries of a shard run after every thousand
-    /// blocks or so.
-    pub(crate) fn apply(&self, commands: &[Command]) -> Outcome {
+    /// Applies the commands of a log entry by the rules of its version, those of each shard in order. Queries of a
+    /// shard run after every thousand blocks or so.
+    pub(crate) fn apply(&self, commands: &[Command], version: Version) -> Outcome {
         let index = self.index.load();
         let mut total = Outcome::default();
         let mut by_shard: Vec<_> = commands
@@ -111,7 +113,7 @@ impl Node {
             let mut writer = NodeWriter::new(self, &index, commands[0].0);
             commands
                 .iter()
-                .for_each(|(_, command)| total += writer.apply(command));
+                .for_each(|(_, command)| total += writer.apply(command, version));
             writer.finish();
         }
         total

@@ -1,7 +1,7 @@
 //! What all parts of applying a command share: the stream and batch at hand, follow-up work, and change events.
 
 use crate::hash::{EngineBlockHash, LocalBlockHash, SequenceHash};
-use crate::ids::{BatchSeq, Tier};
+use crate::ids::{BatchSeq, Tier, Version};
 use crate::index::Index;
 use crate::index::blocks::ClosedOwner;
 use crate::index::journal::RemovalCause;
@@ -18,11 +18,23 @@ pub(crate) const STEP_BUDGET: usize = 1024;
 pub(crate) type OnChange<'a> = &'a mut dyn FnMut(ChangeEvent<'_>);
 
 /// The state that lasts from one step to the next.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct CarryOver {
+    version: Version,
     /// Follow-up work, to be done before the next change. The last item is done first.
     pub(super) tasks: Vec<(Origin, Task)>,
     pub(crate) outcome: Outcome,
+}
+
+impl CarryOver {
+    /// Creates the state before the first step of a command that follows the rules of `version`.
+    pub(crate) fn new(version: Version) -> Self {
+        Self {
+            version,
+            tasks: Vec::new(),
+            outcome: Outcome::default(),
+        }
+    }
 }
 
 /// The stream and batch that cause a change.
@@ -77,6 +89,11 @@ impl<'a> Applier<'a> {
             on_change,
             origin: Origin::default(),
         }
+    }
+
+    /// Returns the version whose rules apply. A changed rule must keep its old result for all earlier versions.
+    pub(super) fn version(&self) -> Version {
+        self.carry_over.version
     }
 
     /// Returns true while the step may do more work.

@@ -19,7 +19,7 @@ use super::Index;
 use super::outcome::Outcome;
 use super::workers::stream::Coverage;
 use crate::command::{Batch, Change, Command, EvictedBlocks, GapPolicy, StoredChain, StreamEvents};
-use crate::ids::BatchSeq;
+use crate::ids::{BatchSeq, Version};
 use crate::limits::MAX_PANICS_PER_GENERATION;
 use crate::tree::owner_set::StreamNumber;
 use applier::{Applier, CarryOver, OnChange, Origin, STEP_BUDGET, Task};
@@ -62,7 +62,7 @@ enum Stage {
 }
 
 impl<'c> Progress<'c> {
-    pub(crate) fn new(command: &'c Command) -> Self {
+    pub(crate) fn new(command: &'c Command, version: Version) -> Self {
         let cursor = Cursor {
             command,
             stream_number: None,
@@ -72,7 +72,7 @@ impl<'c> Progress<'c> {
         };
         Self {
             cursor,
-            carry_over: CarryOver::default(),
+            carry_over: CarryOver::new(version),
         }
     }
 
@@ -105,8 +105,8 @@ impl<'c> Progress<'c> {
 }
 
 /// Applies a whole command to an index that no query can read.
-pub(crate) fn apply_at_once(index: &mut Index, command: &Command) {
-    let mut progress = Progress::new(command);
+pub(crate) fn apply_at_once(index: &mut Index, command: &Command, version: Version) {
+    let mut progress = Progress::new(command, version);
     while !progress.step(index, &mut 0, None) {}
 }
 

@@ -25,7 +25,10 @@ pub(super) fn register(applier: &mut Applier<'_>, spec: &WorkerSpec, registratio
         .workers
         .get(&spec.id)
         .map(|worker| &worker.spec);
-    if known.is_some_and(|known| (&known.tenant, &known.model) != (&spec.tenant, &spec.model)) {
+    let has_moved =
+        known.is_some_and(|known| (&known.tenant, &known.model) != (&spec.tenant, &spec.model));
+    // In the test of upgrades, every new description drops the blocks.
+    if has_moved || applier.version().has_test_rules() {
         unregister(applier, &spec.id);
     }
     applier.index.workers.register(spec.clone(), registration);

@@ -12,7 +12,7 @@
 use super::records::WorkerRecord;
 use super::{ColumnOffsets, HeldRange, RunRecord, Snapshot, SnapshotError};
 use crate::hash::{EngineBlockHash, SequenceHash};
-use crate::ids::WorkerId;
+use crate::ids::{Version, WorkerId};
 use crate::index::Index;
 use crate::index::apply::applier::{Applier, CarryOver};
 use crate::index::apply::{run_task, streams};
@@ -68,7 +68,8 @@ impl<'a> Import<'a> {
             coverage: Vec::new(),
         };
         Self {
-            carry_over: CarryOver::default(),
+            // An import replaces its workers completely, so no rule of a version affects its result.
+            carry_over: CarryOver::new(Version::NEWEST),
             importer,
         }
     }
