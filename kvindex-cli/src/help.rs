@@ -30,7 +30,7 @@ const ADVANCED_FLAGS: &str = "ca client-cert client-key server-name timeout toke
     gap-policy topic";
 
 /// Examples by command and subcommand.
-const EXAMPLES: [(&[&str], &str); 40] = [
+const EXAMPLES: [(&[&str], &str); 41] = [
     (
         &["serve"],
         "kvindex serve --listen 127.0.0.1:9590\n  kvindex serve --config kvindex.toml",
@@ -85,6 +85,10 @@ const EXAMPLES: [(&[&str], &str); 40] = [
     (
         &["cluster", "transfer"],
         "kvindex cluster transfer 0 --to 2",
+    ),
+    (
+        &["cluster", "recover"],
+        "kvindex cluster recover --data-dir /var/lib/kvindex/node",
     ),
     (&["config"], "kvindex config show --changed"),
     (

@@ -1,6 +1,7 @@
 //! `kvindex cluster`: shows the status of a cluster and changes its nodes. Changes show their effect first.
 
 mod plan;
+mod recover;
 mod tables;
 mod view;
 
@@ -36,6 +37,12 @@ enum ClusterCommand {
     Demote(NodeArgs),
     /// Transfer the leadership of a shard; later the cluster spreads its leaders evenly again
     Transfer(TransferArgs),
+    /// Make a cluster of one from a stopped node's data, after the majority is lost
+    ///
+    /// Keeps everything that this node has stored, and shows what may be lost before it changes anything. The cluster
+    /// gets a new ID, so its former nodes can only join with empty data directories. Run it on one node only, as the
+    /// user that runs the node.
+    Recover(recover::RecoverArgs),
 }
 
 #[derive(Debug, Args)]
@@ -100,6 +107,7 @@ struct ConfirmArgs {
 pub(crate) fn run(args: ClusterArgs, format: Output) -> anyhow::Result<ExitCode> {
     match args.command {
         ClusterCommand::Status(args) => status(&args, format),
+        ClusterCommand::Recover(args) => recover::run(&args, format),
         ClusterCommand::Remove(args) => {
             let change = Change::Remove {
                 node: args.node,
@@ -182,7 +190,7 @@ fn plan_and_apply(
             }
             return Ok(ExitCode::SUCCESS);
         }
-        if !confirmation.yes && !confirm(&plan)? {
+        if !confirmation.yes && !confirm(&plan.text())? {
             return Err(anyhow::anyhow!("cancelled; nothing was changed"));
         }
         apply(&client, change)
@@ -212,14 +220,14 @@ async fn apply(client: &Client, change: Change) -> Result<(), kvindex_client::Ca
 }
 
 /// Shows the plan and asks for confirmation, on standard error because standard output is for the result.
-fn confirm(plan: &Plan) -> anyhow::Result<bool> {
+fn confirm(plan: &str) -> anyhow::Result<bool> {
     let stdin = std::io::stdin();
     if !stdin.is_terminal() {
         let message = "cannot ask for confirmation because standard input is not a terminal: use --yes or --dry-run";
         return Err(failure::usage(message));
     }
     let mut stderr = std::io::stderr().lock();
-    write!(stderr, "{}\nContinue? [y/N] ", plan.text())?;
+    write!(stderr, "{plan}\nContinue? [y/N] ")?;
     stderr.flush()?;
     let mut answer = String::new();
     stdin.lock().read_line(&mut answer)?;

@@ -12,10 +12,10 @@
 //! A response is the format version, then 0 and its body as msgpack, or 1 and the reason for the rejection as text.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
-use std::fmt;
 
+use super::cluster_id::ClusterId;
 use super::ids::{NodeId, ShardId};
 use super::replica::NodeIdentity;
 
@@ -30,18 +30,6 @@ const REFUSED: u8 = 1;
 
 /// Initial size of a message's buffer, in bytes. A heartbeat fits.
 const SMALL_MESSAGE_BYTES: usize = 128;
-
-/// Id of a cluster, chosen at random when the cluster is created.
-#[derive(
-    Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Default, Serialize, Deserialize,
-)]
-pub struct ClusterId(pub u128);
-
-impl fmt::Display for ClusterId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:032x}", self.0)
-    }
-}
 
 /// The replica of a shard that sends a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

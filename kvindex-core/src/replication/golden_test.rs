@@ -6,8 +6,9 @@ use bytes::{BufMut, Bytes, BytesMut};
 use openraft::{EntryPayload, Membership};
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::cluster_id::ClusterId;
 use super::envelope::{
-    ClusterId, Envelope, ReceivedRequest, Refusal, ShardSender, decode_response, encode_response,
+    Envelope, ReceivedRequest, Refusal, ShardSender, decode_response, encode_response,
 };
 use super::ids::{NodeAddress, NodeId, ShardId};
 use super::raft::{EncodedCommands, LogEntry, LogId, SnapshotMeta, StoredMembership, Vote};

@@ -7,6 +7,7 @@
 mod acked_entries;
 mod agreement;
 mod atomic_file;
+mod cluster_id;
 mod command;
 mod copy;
 mod counters;
@@ -21,6 +22,7 @@ mod open_files;
 mod placement;
 mod progress;
 mod raft;
+mod recovery;
 mod replica;
 mod serving;
 mod settings;
@@ -37,13 +39,13 @@ mod golden_test;
 
 pub use agreement::Agreement;
 pub use atomic_file::replace_file;
+pub use cluster_id::ClusterId;
 pub use command::ShardCommand;
 pub use copy::CopyError;
 pub use counters::{LogCounters, ProposalCounters};
 pub use entry::{CodecError, Entry, EntryEncoder, decode, encode};
 pub use envelope::{
-    ClusterId, Envelope, ReceivedRequest, Refusal, ReplyError, ShardSender, decode_response,
-    encode_response,
+    Envelope, ReceivedRequest, Refusal, ReplyError, ShardSender, decode_response, encode_response,
 };
 pub use ids::{NodeAddress, NodeId, ShardId};
 pub use lags::ShardLags;
@@ -51,6 +53,7 @@ pub use machine::{LogPosition, Piece, StateMachine, WorkerRange};
 pub use open_files::max_storage_files;
 pub use placement::shard_of;
 pub use progress::ShardLag;
+pub use recovery::StoppedReplica;
 pub use replica::{NodeIdentity, Replica, ReplicaDeps, StartError};
 pub use settings::RaftSettings;
 pub use shard::{ProposeError, ReadError, ReadLevel};

@@ -10,11 +10,12 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use super::agreement::Agreement;
+use super::cluster_id::ClusterId;
 use super::command::ShardCommand;
 use super::copy::CopyError;
 use super::counters::{LogCounters, ProposalCounters};
 use super::entry::{self, CodecError};
-use super::envelope::{ClusterId, Envelope, ReceivedRequest, Refusal, encode_response};
+use super::envelope::{Envelope, ReceivedRequest, Refusal, encode_response};
 use super::ids::{NodeAddress, NodeId, ShardId};
 use super::lags::ShardLags;
 use super::log_store::{DiskFault, DiskSpace, LogError, LogStore};

@@ -15,8 +15,9 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::agreement::Standing;
+use super::cluster_id::ClusterId;
 use super::copy::{Copier, CopyError};
-use super::envelope::{ClusterId, ShardSender};
+use super::envelope::ShardSender;
 use super::ids::{NodeAddress, NodeId, ShardId};
 use super::lags::{LagReader, since_quorum_ack};
 use super::log_store::ShardLog;

@@ -17,7 +17,7 @@ use kvindex_core::replication::{
 use super::changes::ClusterError;
 use super::directory::{DirectoryAnswer, DirectoryChange, KnownNode};
 use super::messages::{BootstrapPlan, Greeting, NodeRequest, NodeResponse};
-use super::{Cluster, NodeRecord, discovery};
+use super::{Cluster, NodeRecord, discovery, succession};
 use crate::config::DEFAULT_SHARDS;
 use crate::node::is_cut_off;
 
@@ -103,10 +103,10 @@ impl Cluster {
             .is_some_and(|replica| !replica.lags().iter().any(is_cut_off))
     }
 
-    /// Greets all configured peers, and ignores this process itself.
+    /// Greets all configured peers. Ignores this process itself, and the members of a replaced cluster.
     pub(super) async fn greet(&self, own: Greeting) -> GreetingReplies {
         let addresses = discovery::addresses(&self.settings.peers).await;
-        let request = NodeRequest::Hello(own);
+        let request = NodeRequest::Hello(own.clone());
         let calls = addresses.iter().map(async |address| {
             (
                 address,
@@ -117,6 +117,7 @@ impl Cluster {
         for (address, answer) in futures_util::future::join_all(calls).await {
             match answer {
                 Ok(NodeResponse::Hello(greeting)) if greeting.run != self.process_nonce => {
+                    succession::stop_if_replaced(self, &own, &greeting);
                     replies
                         .greetings
                         .insert(greeting.run, (address.clone(), greeting));
@@ -129,6 +130,7 @@ impl Cluster {
                 Err(reason) => replies.errors.push(reason),
             }
         }
+        succession::ignore_former_members(&mut replies, &own);
         replies
     }
 
@@ -270,8 +272,7 @@ impl Cluster {
             .zip(greetings.iter().take(size))
             .map(founder)
             .collect();
-        let cluster =
-            ClusterId(u128::from(self.process_nonce) << 64 | u128::from(fingerprint(&founders)));
+        let cluster = ClusterId::founded(self.process_nonce, fingerprint(&founders));
         let identity = NodeIdentity {
             cluster,
             node: NodeId(1),
@@ -423,7 +424,9 @@ impl Cluster {
         {
             return NodeResponse::Removed;
         }
-        NodeResponse::Hello(self.greeting())
+        let own = self.greeting();
+        succession::stop_if_replaced(self, &own, other);
+        NodeResponse::Hello(own)
     }
 
     pub(super) async fn accept_plan(&self, plan: &BootstrapPlan) -> NodeResponse {

@@ -69,6 +69,17 @@ pub enum DirectoryChange {
         /// The nodes that have announced it.
         nodes: Vec<NodeId>,
     },
+    /// Makes a node the only one, and a voter. Only `kvindex cluster recover` writes this, into a stopped node's log.
+    Recover {
+        /// Id of the surviving node.
+        node: NodeId,
+        /// Addresses of the node.
+        address: NodeAddress,
+        /// The highest id that the node knows. Other shards may contain an id that the directory lacks.
+        last_id: NodeId,
+        /// The newest version in the node's logs.
+        version: Version,
+    },
 }
 
 /// Result of a [`DirectoryChange`].
@@ -146,6 +157,24 @@ impl Directory {
                     return DirectoryAnswer::Unknown;
                 }
                 self.version = self.version.max(Some(version));
+                DirectoryAnswer::Done
+            }
+            DirectoryChange::Recover {
+                node,
+                address,
+                last_id,
+                version,
+            } => {
+                let survivor = KnownNode {
+                    address,
+                    nonce: 0,
+                    voter: true,
+                };
+                *self = Self {
+                    last_id: self.last_id.max(last_id.0),
+                    nodes: BTreeMap::from([(node, survivor)]),
+                    version: Some(version),
+                };
                 DirectoryAnswer::Done
             }
             DirectoryChange::Vote { node, voter } => self.update(node, |known| known.voter = voter),

@@ -55,6 +55,14 @@ pub enum IdentityError {
         /// Version of the file.
         found: u32,
     },
+    /// A recovery has begun to change the directory, and has not finished.
+    #[error(
+        "the recovery of {path} is not finished: run `kvindex cluster recover --data-dir {path}` again"
+    )]
+    Recovering {
+        /// Path of the directory.
+        path: PathBuf,
+    },
     /// The configured number of shards differs from the cluster's.
     #[error(
         "{path}: the cluster has {stored} shards, but cluster.shards is {configured}: set it to {stored}, because a \
@@ -80,6 +88,22 @@ struct IdentityFile {
     /// The founding nodes, while this node bootstraps the cluster; otherwise empty.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     founders: BTreeMap<u64, KnownNode>,
+    /// True while a recovery changes the log, which may then no longer fit to `cluster`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    recovering: bool,
+}
+
+impl IdentityFile {
+    fn new(identity: NodeIdentity) -> Self {
+        Self {
+            version: VERSION,
+            cluster: identity.cluster.to_string(),
+            node: identity.node.0,
+            shards: identity.shards,
+            founders: BTreeMap::new(),
+            recovering: false,
+        }
+    }
 }
 
 /// A node's identity and the state of its bootstrap.
@@ -96,6 +120,35 @@ pub(crate) fn load(
     directory: &Path,
     shards: Option<u16>,
 ) -> Result<Option<NodeRecord>, IdentityError> {
+    let Some((identity, stored)) = read(directory)? else {
+        return Ok(None);
+    };
+    if stored.recovering {
+        return Err(IdentityError::Recovering {
+            path: directory.to_owned(),
+        });
+    }
+    if let Some(configured) = shards.filter(|shards| *shards != stored.shards) {
+        return Err(IdentityError::Shards {
+            path: directory.join(FILE),
+            stored: stored.shards,
+            configured,
+        });
+    }
+    let founders = stored
+        .founders
+        .into_iter()
+        .map(|(id, node)| (NodeId(id), node))
+        .collect();
+    Ok(Some(NodeRecord { identity, founders }))
+}
+
+/// Like [`load`], but also reads the identity of a directory whose recovery was interrupted.
+pub(super) fn load_for_recovery(directory: &Path) -> Result<Option<NodeIdentity>, IdentityError> {
+    Ok(read(directory)?.map(|(identity, _)| identity))
+}
+
+fn read(directory: &Path) -> Result<Option<(NodeIdentity, IdentityFile)>, IdentityError> {
     let path = directory.join(FILE);
     let text = match fs::read(&path) {
         Ok(text) => text,
@@ -125,49 +178,40 @@ pub(crate) fn load(
     if stored.shards == 0 || stored.node == 0 {
         return Err(malformed("node and shards must not be 0".into()));
     }
-    if let Some(configured) = shards.filter(|shards| *shards != stored.shards) {
-        return Err(IdentityError::Shards {
-            path,
-            stored: stored.shards,
-            configured,
-        });
-    }
     let identity = NodeIdentity {
         cluster: ClusterId(cluster),
         node: NodeId(stored.node),
         shards: stored.shards,
     };
-    let founders = stored
-        .founders
-        .into_iter()
-        .map(|(id, node)| (NodeId(id), node))
-        .collect();
-    Ok(Some(NodeRecord { identity, founders }))
+    Ok(Some((identity, stored)))
 }
 
 /// Writes the identity. It is durable when this returns.
 pub(crate) fn store(directory: &Path, record: &NodeRecord) -> Result<(), IdentityError> {
-    let path = directory.join(FILE);
-    let NodeIdentity {
-        cluster,
-        node,
-        shards,
-    } = record.identity;
-    let founders = record
+    let mut stored = IdentityFile::new(record.identity);
+    stored.founders = record
         .founders
         .iter()
         .map(|(id, node)| (id.0, node.clone()))
         .collect();
-    let stored = IdentityFile {
-        version: VERSION,
-        cluster: cluster.to_string(),
-        node: node.0,
-        shards,
-        founders,
-    };
+    write(directory, &stored)
+}
+
+/// Writes the identity with a mark that makes [`load`] fail until the next [`store`].
+pub(super) fn store_recovering(
+    directory: &Path,
+    identity: NodeIdentity,
+) -> Result<(), IdentityError> {
+    let mut stored = IdentityFile::new(identity);
+    stored.recovering = true;
+    write(directory, &stored)
+}
+
+fn write(directory: &Path, stored: &IdentityFile) -> Result<(), IdentityError> {
+    let path = directory.join(FILE);
     let write = || {
         fs::create_dir_all(directory)?;
-        let mut text = serde_json::to_vec_pretty(&stored)?;
+        let mut text = serde_json::to_vec_pretty(stored)?;
         text.push(b'\n');
         replace_file(&path, |file| file.write_all(&text))
     };

@@ -19,6 +19,7 @@ mod messages;
 pub(crate) mod metrics;
 mod proposer;
 mod readiness;
+mod recovery;
 mod rejoin;
 mod requests;
 pub(crate) mod schedule;
@@ -27,6 +28,7 @@ mod settings;
 mod state_machine;
 mod storage;
 mod streams;
+mod succession;
 mod transport;
 mod upgrade;
 mod verdict;
@@ -37,11 +39,13 @@ pub use identity::{IdentityError, NodeRecord};
 pub use link::LinkSettings;
 pub use messages::HostCommand;
 pub use readiness::NotReady;
+pub use recovery::{Recovery, RecoveryError, Survivor};
 pub use service::{PeerHandler, PeerListener, serve_peers};
 pub use settings::{ClusterSettings, SnapshotContent};
 pub use state_machine::{ApplyObserver, NodeStateMachine};
 pub use storage::{DataDirectory, InMemory, NodeStorage, StorageError};
 pub use streams::Streams;
+pub use succession::Replaced;
 pub use transport::GrpcTransport;
 pub(crate) use transport::NoPeers;
 
@@ -92,6 +96,12 @@ pub enum JoinError {
     /// There is no stored data to read.
     #[error("server.data_dir holds no data of a node")]
     NoData,
+    /// A recovered cluster has replaced the one that the stored data belong to.
+    #[error(transparent)]
+    Replaced(#[from] Replaced),
+    /// A recovery has changed the stored identity after this node had read it.
+    #[error("server.data_dir was recovered while this node started: start the node again")]
+    RecoveredMeanwhile,
     /// Another process runs as this node.
     #[error(
         "{node} of this cluster already runs at {address}: stop that process, or start this one with an empty \
@@ -158,6 +168,8 @@ pub struct Cluster {
     /// Set if this node was removed from its cluster before it started: it must be restarted to join as a new node.
     removed: OnceLock<String>,
     evictions: eviction::EvictionRounds,
+    /// Set once this node has met a cluster that was recovered from its own. The node must stop.
+    replaced: OnceLock<Replaced>,
     assignment: StreamAssignment,
     /// Number of times that this node has copied a shard because it differed.
     shard_copies: AtomicU64,
@@ -220,6 +232,7 @@ impl Cluster {
             lifecycle: readiness::Lifecycle::default(),
             removed: OnceLock::new(),
             evictions: eviction::EvictionRounds::default(),
+            replaced: OnceLock::new(),
         })
     }
 
@@ -293,7 +306,13 @@ impl Cluster {
             identity.shards,
             self.settings.snapshot_content,
         ));
-        let logs = LogStore::start(self.storage.logs()?);
+        let backend = self.storage.logs()?;
+        // Only the open log keeps a recovery out of the data directory.
+        let stored = self.storage.load().map_err(StorageError::from)?;
+        if stored.is_some_and(|stored| stored.identity != identity) {
+            return Err(JoinError::RecoveredMeanwhile);
+        }
+        let logs = LogStore::start(backend);
         let observed = match &self.observer {
             Some(observer) => observer.wrap(Arc::clone(&machine)),
             None => Arc::clone(&machine) as _,
@@ -468,13 +487,15 @@ impl Cluster {
     }
 
     /// Resolves with the reason when this node must stop: its log is damaged or cannot be written, a shard has stopped,
-    /// or the node was removed from its cluster before it started. It then acknowledges no further changes.
+    /// the node was removed from its cluster before it started, or a recovered cluster has replaced its own. It then
+    /// acknowledges no further changes.
     pub async fn until_failed(&self) -> String {
         loop {
             let log = self.replica().and_then(|replica| replica.failure());
             if let Some(failure) = log
                 .or_else(|| self.stop_reason())
                 .or_else(|| self.removed.get().cloned())
+                .or_else(|| self.replaced.get().map(Replaced::to_string))
             {
                 return failure;
             }

@@ -28,6 +28,9 @@ pub(super) async fn rejoin_if_known(cluster: &Cluster) -> Result<(), JoinError> 
             ..cluster.greeting()
         })
         .await;
+    if let Some(replaced) = cluster.replaced.get() {
+        return Err(replaced.clone().into());
+    }
     if let Some((address, _)) = replies
         .greetings
         .values()

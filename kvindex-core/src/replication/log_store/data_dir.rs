@@ -193,6 +193,26 @@ fn broken(path: &Path, why: String) -> LogError {
     }
 }
 
+/// Returns the storage engine that has written the log in `path`; `None` if there is no log. Changes nothing.
+///
+/// # Errors
+/// Returns an error if the directory is not a log, or if its marker is damaged.
+pub fn stored_backend(path: &Path) -> Result<Option<BackendKind>, LogError> {
+    if !path.exists() {
+        return Ok(None);
+    }
+    let Some(marker) = read_marker(path)?.filter(|marker| marker.created) else {
+        return Ok(None);
+    };
+    match marker.backend.parse() {
+        Ok(backend @ (BackendKind::Segments | BackendKind::Sled)) => Ok(Some(backend)),
+        Ok(BackendKind::Memory) | Err(_) => Err(refused(
+            path,
+            format!("{MARKER} names the unknown log store {}", marker.backend),
+        )),
+    }
+}
+
 fn refused(path: &Path, why: String) -> LogError {
     LogError::Directory {
         path: path.to_owned(),
@@ -205,11 +225,9 @@ fn lock(path: &Path) -> Result<File, LogError> {
         .map_err(|error| refused(path, format!("cannot be used: {error}")))?;
     match file.try_lock() {
         Ok(()) => Ok(file),
-        Err(TryLockError::WouldBlock) => Err(refused(
-            path,
-            "another process has this log open: stop it, or give this node its own directory"
-                .into(),
-        )),
+        Err(TryLockError::WouldBlock) => Err(LogError::InUse {
+            path: path.to_owned(),
+        }),
         Err(TryLockError::Error(error)) => Err(refused(path, format!("cannot be locked: {error}"))),
     }
 }

@@ -56,6 +56,12 @@ pub enum LogError {
         /// Cause and remedy.
         why: String,
     },
+    /// Another process has locked the directory.
+    #[error("{}: another process has this log open: stop it, or give this node its own directory", path.display())]
+    InUse {
+        /// Path of the directory.
+        path: PathBuf,
+    },
     /// The files of the log are damaged.
     #[error("{}: {why}", path.display())]
     Broken {
@@ -160,6 +166,7 @@ impl From<LogError> for io::Error {
             LogError::Directory { .. }
             | LogError::Gone { .. }
             | LogError::NoDescriptor { .. }
+            | LogError::InUse { .. }
             | LogError::Engine { .. }
             | LogError::Panicked
             | LogError::Closed => io::ErrorKind::Other,

@@ -1,0 +1,60 @@
+//! Keeps the members of a lost cluster apart from the cluster that was recovered from it.
+//!
+//! Both have the same `cluster.peers`, so they greet each other. Their ids show which cluster is the later one (see
+//! [`ClusterId::replaces`]), and that cluster always wins: its members and new nodes ignore the former members, and a
+//! former member stops.
+
+use kvindex_core::replication::ClusterId;
+
+use super::Cluster;
+use super::bootstrap::GreetingReplies;
+use super::messages::Greeting;
+
+/// A node's cluster was replaced by a recovered one. The node must stop, and keeps its data.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "this node belongs to cluster {ours}, which `kvindex cluster recover` has replaced by cluster {theirs} at \
+     {address}: empty the data directory, and start this node again to let it join there"
+)]
+pub struct Replaced {
+    /// Cluster of this node.
+    ours: ClusterId,
+    /// The recovered cluster.
+    theirs: ClusterId,
+    /// Peer address of a member of the recovered cluster.
+    address: String,
+}
+
+/// Makes this node stop if `other` comes from a cluster that replaces the one in this node's greeting.
+pub(super) fn stop_if_replaced(cluster: &Cluster, own: &Greeting, other: &Greeting) {
+    if let Some(ours) = cluster_of(own)
+        && let Some(theirs) = cluster_of(other)
+        && theirs.replaces(ours)
+    {
+        cluster.replaced.get_or_init(|| Replaced {
+            ours,
+            theirs,
+            address: other.address.peer.clone(),
+        });
+    }
+}
+
+/// Removes the greetings of former members: those whose cluster is replaced by this node's, or by that of another peer.
+pub(super) fn ignore_former_members(replies: &mut GreetingReplies, own: &Greeting) {
+    let peers = replies.greetings.values().map(|(_, greeting)| greeting);
+    let clusters: Vec<ClusterId> = peers.chain([own]).filter_map(cluster_of).collect();
+    replies.greetings.retain(|_, (address, greeting)| {
+        let Some(former) = cluster_of(greeting) else {
+            return true;
+        };
+        let Some(recovered) = clusters.iter().find(|cluster| cluster.replaces(former)) else {
+            return true;
+        };
+        tracing::warn!(%address, %former, %recovered, "peer belongs to a replaced cluster; ignored");
+        false
+    });
+}
+
+fn cluster_of(greeting: &Greeting) -> Option<ClusterId> {
+    greeting.member.map(|(cluster, _)| cluster)
+}
