@@ -100,7 +100,11 @@ pub(super) async fn check(server: &ServerArgs, findings: &mut Vec<Finding>) {
 }
 
 async fn cluster(client: &Client, server: &ServerArgs, findings: &mut Vec<Finding>) {
-    match client.probe_cluster(Digests::Skip).await {
+    let status = client.probe_cluster(Digests::Skip).await;
+    if let Ok(status) = &status {
+        findings.extend(diverged_shards(status));
+    }
+    match status {
         Ok(status) if !status.waits_for.is_empty() => {
             let what = format!("not ready: {}", status.waits_for);
             findings.push(Finding::failed("cluster", what, NOT_READY));
@@ -127,6 +131,22 @@ async fn cluster(client: &Client, server: &ServerArgs, findings: &mut Vec<Findin
             _ => Finding::skipped("cluster", error.to_string()),
         }),
     }
+}
+
+/// Returns a finding for each shard that differs between the queried node and other nodes.
+fn diverged_shards(status: &v1::ClusterStatusResponse) -> Vec<Finding> {
+    let finding = |shard: &v1::ShardState| {
+        Finding::failed(
+            "digests",
+            format!(
+                "shard {} differs from other nodes, so its streams are suspect on this node",
+                shard.shard
+            ),
+            "start all voters and wait for the node to copy the shard: see docs/runbook.md#kvindexnodesdiverged",
+        )
+    };
+    let diverged = status.shards.iter().filter(|shard| shard.diverged);
+    diverged.map(finding).collect()
 }
 
 /// Returns the node's response to a request without a token, or `None` if there is none or the node uses TLS.

@@ -1,6 +1,7 @@
 //! Replicas on an in-process network: elections, proposals, read levels, snapshots, membership changes.
 #![allow(clippy::unwrap_used)]
 
+mod copies;
 mod machine;
 mod members;
 mod network;

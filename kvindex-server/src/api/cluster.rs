@@ -144,7 +144,10 @@ impl Api {
                 .into_iter()
                 .map(|shard| {
                     let digest = digest(shard.shard);
-                    shard_state(shard, digest)
+                    v1::ShardState {
+                        diverged: cluster.has_diverged(shard.shard),
+                        ..shard_state(shard, digest)
+                    }
                 })
                 .collect(),
             waits_for: cluster
@@ -305,6 +308,7 @@ fn shard_state(shard: ShardStatus, digest: Option<u64>) -> v1::ShardState {
         changing: shard.changing_voters,
         stopped: shard.stopped.unwrap_or_default(),
         digest,
+        diverged: false,
     }
 }
 

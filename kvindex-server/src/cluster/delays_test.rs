@@ -25,7 +25,7 @@ const SECOND: Duration = Duration::from_secs(1);
 
 /// A log in memory whose commits take time.
 #[derive(Debug, Clone, Default)]
-struct SlowDisk {
+pub(super) struct SlowDisk {
     log: MemoryBackend,
     delay: Arc<Mutex<Duration>>,
 }
@@ -76,10 +76,12 @@ impl NodeStorage for SlowDisk {
 
 /// The network between the nodes, and the ingest of one stream.
 #[derive(Debug, Default)]
-struct Rig {
+pub(super) struct Rig {
     nodes: Mutex<BTreeMap<String, Arc<Cluster>>>,
     /// Address of the node that receives no messages of shard 0.
     lagging: Mutex<Option<String>>,
+    /// Whether all requests for the copy of a shard are lost.
+    pub(super) loses_copies: AtomicBool,
     is_led: AtomicBool,
 }
 
@@ -94,6 +96,9 @@ impl Transport for Rig {
         let is_of_shard_0 =
             matches!(envelope, Envelope::Shard { sender, .. } if sender.shard == ShardId(0));
         let is_lost = is_of_shard_0 && self.lagging.lock().as_deref() == Some(address);
+        // msgpack contains the name of the request.
+        let is_copy = request.windows(4).any(|bytes| bytes == b"Copy");
+        let is_lost = is_lost || (is_copy && self.loses_copies.load(Relaxed));
         let node = self.nodes.lock().get(address).filter(|_| !is_lost).cloned();
         Box::pin(async move {
             sleep(SECOND / 1000).await;
@@ -130,7 +135,7 @@ fn address(number: u16) -> NodeAddress {
 
 impl Rig {
     /// Starts one of `size` founding nodes, with three shards.
-    fn start(self: &Arc<Self>, number: u16, size: u16, disk: SlowDisk) -> Arc<Cluster> {
+    pub(super) fn start(self: &Arc<Self>, number: u16, size: u16, disk: SlowDisk) -> Arc<Cluster> {
         let cluster = Cluster::new(ClusterDeps {
             settings: ClusterSettings {
                 address: address(number),

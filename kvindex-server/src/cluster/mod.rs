@@ -50,6 +50,8 @@ pub use transport::GrpcTransport;
 pub(crate) use transport::NoPeers;
 
 #[cfg(test)]
+mod comparison_test;
+#[cfg(test)]
 mod delays_test;
 #[cfg(test)]
 mod formats_test;

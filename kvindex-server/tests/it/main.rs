@@ -21,6 +21,7 @@ mod asking_engines;
 mod cluster_bad_input;
 mod cluster_cap;
 mod cluster_damage;
+mod cluster_diverged;
 mod cluster_engines;
 mod cluster_forms;
 mod cluster_lost_tail;

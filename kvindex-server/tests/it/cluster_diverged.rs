@@ -1,0 +1,81 @@
+//! A node whose shard differs from the other nodes' is suspect, and copies the shard again.
+
+use kvindex_core::replication::ShardId;
+use kvindex_core::{Command, DpRank, StreamId, WorkerId};
+use kvindex_proto::v1::TrustState;
+use kvindex_testkit::wait;
+use kvindex_testkit_node::TestCluster;
+use kvindex_testkit_node::messages::{prompt, stored, tokens};
+
+const SHARD: ShardId = ShardId(0);
+
+/// Waits until the node in `slot` matches this many blocks in this trust state.
+async fn wait_for_answer(rig: &mut TestCluster, slot: usize, blocks: u64, state: TrustState) {
+    let what = format!("slot {slot} matches {blocks} blocks as {state:?}");
+    wait::until(what, async || {
+        let answer = rig.node(slot).find(prompt(tokens(48))).await;
+        let best = answer.workers.first();
+        let found = best.and_then(|best| Some((best.matched_blocks, best.trust.as_ref()?.state())));
+        wait::equal(found, Some((blocks, state)))
+    })
+    .await;
+}
+
+/// Drops the worker's blocks on one node, without a log entry.
+fn drop_blocks(rig: &TestCluster, slot: usize) {
+    let stream = StreamId {
+        worker: WorkerId::new("w").unwrap(),
+        dp_rank: DpRank(0),
+    };
+    let index = rig.running(slot).node().index();
+    let outcome = index.apply(&Command::Clear { stream, at_ms: 0 });
+    assert_eq!(outcome.dropped, 3);
+}
+
+/// Stores a snapshot of everything that the node has applied. A restart then begins without a checkpoint.
+async fn store_snapshot(rig: &TestCluster, slot: usize) {
+    let replica = rig.running(slot).cluster().replica().unwrap();
+    let applied = rig.shards(slot)[0].lag.applied;
+    replica.snapshot(SHARD).await.unwrap();
+    rig.wait("the snapshot is stored", |rig| {
+        rig.shards(slot)[0].snapshot >= applied
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn difference_is_suspect_until_a_majority_decides_and_is_then_repaired_for_good() {
+    let mut rig = TestCluster::with_slots(3);
+    rig.base.cluster.shards = Some(1);
+    rig.start_all().await;
+    rig.wait_ready().await;
+    rig.node(0).register("w").await;
+    rig.node(0).push("w", 0, vec![stored(3)]).await;
+    let before = rig.wait_equal().await;
+
+    rig.stop(2).await;
+    drop_blocks(&rig, 0);
+    store_snapshot(&rig, 0).await;
+    rig.stop(0).await;
+    rig.start(0).await;
+    rig.wait("both nodes report the difference", |rig| {
+        (0..2).all(|slot| rig.running(slot).cluster().has_diverged(SHARD))
+    })
+    .await;
+    wait_for_answer(&mut rig, 1, 3, TrustState::Suspect).await;
+    assert!(rig.status(1).await.shards[0].diverged);
+    rig.move_leader(1, 0, 0).await;
+
+    rig.start(2).await;
+    for slot in 0..3 {
+        wait_for_answer(&mut rig, slot, 3, TrustState::Live).await;
+    }
+    assert_eq!(rig.wait_equal().await, before);
+    let metrics = rig.node_ref(0).metrics().await;
+    assert!(metrics.count("kvindex_shard_copies_total") >= 1);
+
+    // Alone, the node can only show what it has stored.
+    rig.stop_all().await;
+    rig.start(0).await;
+    assert_eq!(rig.running(0).node().entry_count(), 3);
+}
