@@ -115,7 +115,8 @@ async fn diverged_replica_loses_elections_unless_only_it_can_lead() {
     for (stopped, other) in [(1, 2), (2, 1)].repeat(5) {
         sleep(Duration::from_secs(2)).await;
         rig.stop(stopped).await;
-        rig.until("a node leads", |rig| rig.leader(0).is_some()).await;
+        rig.until("a node leads", |rig| rig.leader(0).is_some())
+            .await;
         assert!(leads(&rig, other));
         rig.start(stopped).await;
     }

@@ -15,7 +15,8 @@ use tokio::time::sleep;
 use super::delays_test::{Rig, SlowDisk};
 use super::*;
 use crate::node::{
-    AppliedEntry, FindOptions, IfDifferent, PushedBatch, PushedContent, TrustState, WorkerChange, WorkerOrigin,
+    AppliedEntry, FindOptions, IfDifferent, PushedBatch, PushedContent, TrustState, WorkerChange,
+    WorkerOrigin,
 };
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -180,7 +181,9 @@ async fn difference_that_returns_after_each_copy_stays_suspect_and_causes_few_co
         drained: true,
     };
     for step in 0..2000 {
-        follower.node.apply_change(drain.clone(), AppliedEntry::at(0));
+        follower
+            .node
+            .apply_change(drain.clone(), AppliedEntry::at(0));
         sleep(SECOND / 10).await;
         assert!(step < 700 || follower.has_diverged(nodes.shard), "{step}");
     }

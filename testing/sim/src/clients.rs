@@ -116,6 +116,13 @@ async fn send_query(
             running.cluster.barrier(level, REQUEST_TIMEOUT).await.ok()?;
         }
         running.process.pause.wait().await;
+        // During a copy, workers can go back in time. The node's answers are then suspect.
+        if world
+            .shards()
+            .any(|shard| running.cluster.has_diverged(shard))
+        {
+            return None;
+        }
         let answer = running.answer(shard, &path, world.plan.shards);
         let node = running.process.node;
         let run = running.process.number;

@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
 use crate::disk::{Disk, OpenDisk};
+use crate::faults::Kind;
 use crate::ingest;
 use crate::network::{SimTransport, address};
 use crate::plan::CHANGE_TIMEOUT;
@@ -229,8 +230,12 @@ async fn run(world: Arc<World>, node: Arc<Node>, process: Arc<ProcessRun>) {
     process.spawn(supervise(world, node, running));
 }
 
-/// Fails the run if the node reports that its digest differs from a leader's.
+/// Fails the run if the node reports a different digest, unless a fault of the plan causes one.
 async fn watch_digests(world: Arc<World>, running: Arc<Running>) {
+    let mut faults = world.plan.faults.iter();
+    if faults.any(|fault| fault.kind == Kind::Divergence) {
+        return;
+    }
     loop {
         tokio::time::sleep(CHECKPOINT_INTERVAL / 2).await;
         if let Some(shard) = world

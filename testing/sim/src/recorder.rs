@@ -60,6 +60,11 @@ impl Recorder {
         }
     }
 
+    /// Returns the state machine without its observer; `None` before the node is a member.
+    pub(crate) fn machine(&self) -> Option<Arc<NodeStateMachine>> {
+        self.state.lock().machine.clone()
+    }
+
     /// Returns the index of the last entry of a shard that was applied here.
     pub(crate) fn applied(&self, shard: ShardId) -> Option<u64> {
         Some(self.state.lock().progress.get(&shard)?.at?.index)

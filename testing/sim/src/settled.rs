@@ -86,6 +86,13 @@ impl World {
                     "node {number} has applied {shard} up to {found:?}, the leader up to {applied:?}"
                 ));
             }
+            if running.cluster.has_diverged(shard)
+                || running.server.shard_digest(shard.0) != leader.server.shard_digest(shard.0)
+            {
+                return Some(format!(
+                    "node {number} has not repaired its digest of {shard}"
+                ));
+            }
             let stats = running.server.stats();
             let cap = self
                 .plan

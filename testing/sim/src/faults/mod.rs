@@ -2,6 +2,7 @@
 
 mod clock_jump;
 mod crash;
+mod divergence;
 mod engine_restart;
 mod event_gap;
 mod full_disk;
@@ -74,6 +75,8 @@ pub enum Kind {
     Registry,
     /// A node loses all its data and joins again.
     WipedDisk,
+    /// The state of a shard changes on some nodes without a log entry.
+    Divergence,
 }
 
 impl Kind {
@@ -170,6 +173,7 @@ pub(crate) async fn inject(world: Arc<World>, planned: PlannedFault) {
         Kind::Membership => membership::inject(fault).await,
         Kind::SnapshotNow => snapshot_now::inject(fault).await,
         Kind::Registry => registry::inject(fault).await,
+        Kind::Divergence => divergence::inject(fault).await,
         Kind::WipedDisk => wiped_disk::inject(fault).await,
     }
 }

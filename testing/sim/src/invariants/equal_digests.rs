@@ -2,6 +2,7 @@
 //! snapshot.
 
 use kvindex_core::replication::{LogPosition, ShardId, shard_of};
+use kvindex_server::node::RegisteredWorker;
 use std::collections::BTreeMap;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -50,6 +51,11 @@ fn replica_digest(replica: &ShardReplica<'_>, shards: u16) -> u64 {
         .workers
         .iter()
         .filter(|worker| shard_of(&worker.definition.spec.id, shards) == shard)
+        // Only the fault `divergence` drains workers. The end of the run checks that the nodes have repaired it.
+        .map(|worker| RegisteredWorker {
+            drained: false,
+            ..worker.clone()
+        })
         .collect();
     let directory = (shard == ShardId(0)).then(|| replica.machine.directory());
     let mut bytes = format!("{registered:?} {directory:?}").into_bytes();
