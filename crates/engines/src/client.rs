@@ -138,6 +138,7 @@ impl Default for EngineClient {
             idle_timeout: IDLE_TIMEOUT,
             max_buffer_bytes: Some(BUFFER_BYTES),
             trust: ServerTrust::AnyCertificate,
+            ..HttpClientOptions::default()
         }))
     }
 }

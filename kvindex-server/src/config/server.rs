@@ -40,7 +40,7 @@ section! {
     pub struct NetConfig {
         /// Separate address and port for metrics and health probes; the public port then serves no metrics.
         pub metrics_listen: Option<SocketAddr> = "server.metrics_listen", "", Optional("", Listen(9592));
-        /// Maximum open client connections; further ones are closed immediately.
+        /// Maximum open client connections; fewer if the limit of open files is low. A further one replaces an idle one.
         pub max_connections: usize = "limits.max_connections", "4096", Count(1..=1 << 20);
         /// Serve the status page at /ui on the public port; its data needs a token if an access file is set.
         pub ui: bool = "server.ui", "true", Switch;

@@ -1,6 +1,6 @@
 //! Listeners of a node: separate metrics port, limited connections, and IPv4 and IPv6 on one socket.
 
-use std::net::{SocketAddr, TcpStream};
+use std::net::SocketAddr;
 
 use kvindex_server::{App, Listeners};
 use kvindex_testkit::http::{Request, Response};
@@ -49,9 +49,12 @@ async fn metrics_listener_answers_when_public_connections_are_exhausted() {
         config.net.metrics_listen = Some("127.0.0.1:0".parse().unwrap());
     }))
     .await;
-    let kept: Vec<_> = (0..3)
-        .map(|_| TcpStream::connect(server.address()).unwrap())
-        .collect();
+    let mut kept = Vec::new();
+    for _ in 0..3 {
+        let watch = server.request("GET", "/v1/watch").open().await.unwrap();
+        assert_eq!(watch.status(), 200);
+        kept.push(watch);
+    }
     server
         .wait_for_metric("kvindex_connections{listener=\"public\"}", 3)
         .await;

@@ -20,6 +20,8 @@ use tokio_rustls::rustls::{
     self, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme,
 };
 
+use super::connector::{BudgetedConnector, ConnectionBudget};
+
 /// The default of hyper's pool.
 const DEFAULT_IDLE_TIMEOUT: Duration = Duration::from_secs(90);
 
@@ -35,7 +37,7 @@ pub enum ServerTrust {
 /// The settings of an [`HttpClient`].
 #[derive(Debug, Clone)]
 pub struct HttpClientOptions {
-    /// Time limit for a TCP connection. By default, only the limit of the whole call applies.
+    /// Time limit for a TCP connection. By default 30 s, which include the TLS handshake.
     pub connect_timeout: Option<Duration>,
     /// Time for which an idle connection is reused; 90 s by default.
     pub idle_timeout: Duration,
@@ -43,6 +45,8 @@ pub struct HttpClientOptions {
     pub max_buffer_bytes: Option<usize>,
     /// The servers that are accepted for HTTPS; none by default.
     pub trust: ServerTrust,
+    /// The connections that may be open; unlimited by default. A call waits until it gets one.
+    pub budget: ConnectionBudget,
 }
 
 impl Default for HttpClientOptions {
@@ -52,6 +56,7 @@ impl Default for HttpClientOptions {
             idle_timeout: DEFAULT_IDLE_TIMEOUT,
             max_buffer_bytes: None,
             trust: ServerTrust::Authorities(RootCertStore::empty()),
+            budget: ConnectionBudget::default(),
         }
     }
 }
@@ -85,7 +90,7 @@ pub enum HttpError {
 /// # }
 /// ```
 #[derive(Debug, Clone)]
-pub struct HttpClient(Client<HttpsConnector<HttpConnector>, Full<Bytes>>);
+pub struct HttpClient(Client<BudgetedConnector, Full<Bytes>>);
 
 impl Default for HttpClient {
     fn default() -> Self {
@@ -111,7 +116,10 @@ impl HttpClient {
         if let Some(bytes) = options.max_buffer_bytes {
             builder.http1_max_buf_size(bytes);
         }
-        Self(builder.build(HttpsConnector::from((tcp, tls_config(options.trust)))))
+        Self(builder.build(BudgetedConnector {
+            connector: HttpsConnector::from((tcp, tls_config(options.trust))),
+            budget: options.budget,
+        }))
     }
 
     /// Sends a request, and returns when the response's headers have arrived. Only connecting has a time limit.
@@ -186,6 +194,20 @@ pub async fn read_body(
         .await
         .map_err(|error| HttpError::Broken(root_cause(&*error)))?;
     Ok(Response::from_parts(head, body.to_bytes()))
+}
+
+/// Returns the next bytes of a response from [`HttpClient::send`], without a time limit; `None` at its end.
+///
+/// # Errors
+/// If the body is incomplete.
+pub async fn next_chunk(body: &mut Incoming) -> Result<Option<Bytes>, HttpError> {
+    while let Some(frame) = body.frame().await {
+        let frame = frame.map_err(|error| HttpError::Broken(root_cause(&error)))?;
+        if let Ok(chunk) = frame.into_data() {
+            return Ok(Some(chunk));
+        }
+    }
+    Ok(None)
 }
 
 fn root_cause(error: &dyn Error) -> String {
@@ -293,6 +315,23 @@ mod tests {
                 is_reused,
                 "status {status}, body {body:?}"
             );
+        }
+    }
+
+    #[tokio::test]
+    async fn connections_beyond_half_of_the_budget_are_not_kept() {
+        let client = HttpClient::new(HttpClientOptions {
+            budget: ConnectionBudget::new(4),
+            ..HttpClientOptions::default()
+        });
+        let answer = async |ConnectInfo::<SocketAddr>(from)| from.to_string();
+        for server in 0..8 {
+            let url = serve(Router::new().fallback(answer)).await;
+            let first = client.get(&url, 100, NEVER).await.unwrap();
+            if server >= 2 {
+                let second = client.get(&url, 100, NEVER).await.unwrap();
+                assert_ne!(first.body(), second.body(), "server {server}");
+            }
         }
     }
 

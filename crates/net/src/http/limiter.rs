@@ -1,8 +1,14 @@
-//! Limits the number of connections of a listener. Connections above the limit are closed immediately: a client that is
-//! refused at once tries another node, one that waits in a queue does not.
+//! Limits the number of connections of a listener.
 //!
 //! No address can use the whole limit. The more connections an address has, the more must be free before it gets
 //! another one. New clients can still connect then, and a proxy with one address for all its clients is still served.
+//!
+//! A connection above the limit replaces the longest idle connection of its own address, or of an address that has
+//! more. So idle and slow connections keep no client out. A connection on which an authorized call is being answered is
+//! replaced only by the first connection of another address, and only if it is not the last one of its own.
+//!
+//! If no connection can be replaced, the new one is closed immediately: a client that is refused at once tries another
+//! node, one that waits in a queue does not.
 
 use parking_lot::Mutex;
 use rustix::io::Errno;
@@ -12,7 +18,9 @@ use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
+use super::activity::{Activity, ConnectionUse};
 use super::metrics::NetMetrics;
 use crate::address::canonical;
 use crate::log_throttle::LogThrottle;
@@ -27,13 +35,19 @@ const IPV6_PREFIX: u32 = 64;
 /// Pause after a failed accept. The usual cause, a lack of file descriptors, does not pass at once.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 
+/// Descriptors above the limit, for a connection that is being judged and for replaced ones that are being closed.
+const SPARE_DESCRIPTORS: usize = 4;
+
 /// Counts and limits the connections of a listener.
 #[derive(Debug)]
 pub struct ConnectionLimiter {
     listener: &'static str,
     limit: usize,
     open: Arc<Mutex<OpenConnections>>,
+    /// One permit for each socket that may be open.
+    descriptors: Arc<Semaphore>,
     metrics: NetMetrics,
+    evictions: LogThrottle,
     refusals: LogThrottle,
     failures: LogThrottle,
 }
@@ -42,7 +56,61 @@ pub struct ConnectionLimiter {
 #[derive(Debug, Default)]
 struct OpenConnections {
     total: usize,
-    by_address: HashMap<IpAddr, usize>,
+    last_id: u64,
+    by_address: HashMap<IpAddr, HashMap<u64, Arc<Activity>>>,
+}
+
+/// Identifies an open connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct ConnectionKey {
+    id: u64,
+    address: IpAddr,
+}
+
+impl OpenConnections {
+    fn count_of(&self, address: IpAddr) -> usize {
+        self.by_address.get(&address).map_or(0, HashMap::len)
+    }
+
+    fn insert(&mut self, address: IpAddr, activity: Arc<Activity>) -> ConnectionKey {
+        self.total += 1;
+        self.last_id += 1;
+        let id = self.last_id;
+        self.by_address
+            .entry(address)
+            .or_default()
+            .insert(id, activity);
+        ConnectionKey { id, address }
+    }
+
+    /// Returns `None` if the connection was removed before.
+    fn remove(&mut self, key: ConnectionKey) -> Option<Arc<Activity>> {
+        let connections = self.by_address.get_mut(&key.address)?;
+        let activity = connections.remove(&key.id)?;
+        if connections.is_empty() {
+            self.by_address.remove(&key.address);
+        }
+        self.total -= 1;
+        Some(activity)
+    }
+
+    /// Returns the connection that a new one from `newcomer` may replace. O(connections).
+    fn replaceable_by(&self, newcomer: IpAddr) -> Option<ConnectionKey> {
+        let held = self.count_of(newcomer);
+        let mut least_used = None;
+        for (&address, connections) in &self.by_address {
+            if address != newcomer && connections.len() <= held {
+                continue;
+            }
+            let may_be_busy = held == 0 && connections.len() > 1;
+            let candidates = connections
+                .iter()
+                .map(|(&id, activity)| (activity.current_use(), ConnectionKey { id, address }))
+                .filter(|(usage, _)| may_be_busy || *usage != ConnectionUse::Busy);
+            least_used = candidates.chain(least_used).min();
+        }
+        least_used.map(|(_, key)| key)
+    }
 }
 
 /// Permit for a connection. Released when dropped.
@@ -50,7 +118,8 @@ struct OpenConnections {
 pub(crate) struct ConnectionPermit {
     listener: &'static str,
     metrics: NetMetrics,
-    address: IpAddr,
+    key: ConnectionKey,
+    pub(super) activity: Arc<Activity>,
     open: Arc<Mutex<OpenConnections>>,
 }
 
@@ -60,6 +129,8 @@ pub(crate) struct AcceptedConnection {
     /// The address of the client.
     pub(crate) from: SocketAddr,
     pub(crate) permit: ConnectionPermit,
+    /// Must be kept until the socket is closed.
+    pub(crate) descriptor: OwnedSemaphorePermit,
 }
 
 impl ConnectionLimiter {
@@ -71,7 +142,9 @@ impl ConnectionLimiter {
             listener,
             limit,
             open: Arc::default(),
+            descriptors: Arc::new(Semaphore::new(limit + SPARE_DESCRIPTORS)),
             metrics,
+            evictions: LogThrottle::default(),
             refusals,
             failures,
         }
@@ -79,6 +152,8 @@ impl ConnectionLimiter {
 
     /// Returns the next connection within the limit. Cancel safe.
     pub(crate) async fn accept(&self, listener: &TcpListener) -> AcceptedConnection {
+        let descriptor = Arc::clone(&self.descriptors).acquire_owned().await;
+        let descriptor = descriptor.expect("the semaphore is never closed");
         loop {
             match listener.accept().await {
                 Ok((stream, from)) => {
@@ -89,6 +164,7 @@ impl ConnectionLimiter {
                             stream,
                             from,
                             permit,
+                            descriptor,
                         };
                     }
                 }
@@ -106,46 +182,62 @@ impl ConnectionLimiter {
         }
     }
 
-    /// Counts a connection; returns `None` if it exceeds the limit.
+    /// Counts a connection, in place of another one if it exceeds the limit. Returns `None` if it is refused.
     fn admit(&self, from: IpAddr) -> Option<ConnectionPermit> {
+        let listener = self.listener;
+        let limit = self.limit;
         let address = counted_address(from);
         let mut open = self.open.lock();
-        let free = self.limit.saturating_sub(open.total);
-        let has = open.by_address.get(&address).copied().unwrap_or(0);
+        let free = limit.saturating_sub(open.total);
+        let has = open.count_of(address);
+        let mut replaced = None;
         if !is_within_fair_share(has, free) {
-            drop(open);
-            self.metrics.refused(self.listener);
-            if self.refusals.is_due() {
-                let listener = self.listener;
-                let limit = self.limit;
-                tracing::warn!(listener, limit, free, %address, has, "connection refused: too many open connections");
+            replaced = open
+                .replaceable_by(address)
+                .and_then(|key| open.remove(key));
+            if replaced.is_none() {
+                drop(open);
+                self.metrics.refused(listener);
+                if self.refusals.is_due() {
+                    tracing::warn!(listener, limit, free, %address, has, "connection refused: too many open connections");
+                }
+                return None;
             }
-            return None;
         }
-        open.total += 1;
-        *open.by_address.entry(address).or_default() += 1;
+        let activity = Arc::new(Activity::new());
+        let key = open.insert(address, Arc::clone(&activity));
         drop(open);
-        self.metrics.opened(self.listener);
+        if let Some(replaced) = replaced {
+            replaced.evict();
+            self.metrics.evicted(listener);
+            if self.evictions.is_due() {
+                tracing::warn!(listener, limit, free, %address, has, "too many open connections; closed the least used one");
+            }
+        }
+        self.metrics.opened(listener);
         Some(ConnectionPermit {
-            listener: self.listener,
+            listener,
             metrics: self.metrics.clone(),
-            address,
+            key,
+            activity,
             open: Arc::clone(&self.open),
         })
     }
 }
 
+impl ConnectionPermit {
+    /// Runs `served`, which owns the connection, until it ends or another connection replaces this one.
+    pub(super) async fn until_evicted(self, served: impl Future<Output = ()>) {
+        tokio::select! {
+            () = served => {}
+            () = self.activity.evicted() => {}
+        }
+    }
+}
+
 impl Drop for ConnectionPermit {
     fn drop(&mut self) {
-        let mut open = self.open.lock();
-        open.total -= 1;
-        if let Some(count) = open.by_address.get_mut(&self.address) {
-            *count -= 1;
-            if *count == 0 {
-                open.by_address.remove(&self.address);
-            }
-        }
-        drop(open);
+        self.open.lock().remove(self.key);
         self.metrics.closed(self.listener);
     }
 }
@@ -184,17 +276,51 @@ fn remedy(error: &io::Error) -> &'static str {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
+    use crate::http::activity::OpenCall;
+    use futures_util::FutureExt;
     use socket2::SockRef;
 
-    fn admitted(limiter: &ConnectionLimiter, from: &str, tries: usize) -> Vec<ConnectionPermit> {
+    /// Returns the connections that are admitted. An authorized call is being answered on each.
+    fn admitted(
+        limiter: &ConnectionLimiter,
+        from: &str,
+        tries: usize,
+    ) -> Vec<(ConnectionPermit, Arc<OpenCall>)> {
+        let with_call = |permit: ConnectionPermit| {
+            permit.activity.authorize();
+            let call = OpenCall::begin(Arc::clone(&permit.activity));
+            call.mark_received();
+            (permit, call)
+        };
         (0..tries)
             .filter_map(|_| limiter.admit(from.parse().unwrap()))
+            .map(with_call)
             .collect()
+    }
+
+    fn is_evicted(permit: &ConnectionPermit) -> bool {
+        permit.activity.evicted().now_or_never().is_some()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn flood_replaces_only_anonymous_connections() {
+        let limiter = ConnectionLimiter::new("public", 8, NetMetrics::default());
+        let busy = admitted(&limiter, "192.0.2.1", 2);
+        let (between_calls, call) = admitted(&limiter, "192.0.2.1", 1).remove(0);
+        drop(call);
+        let flood: Vec<_> = (0..200)
+            .map(|n| limiter.admit([203, 0, 113, n % 50].into()))
+            .collect();
+        assert!(!is_evicted(&between_calls));
+        assert!(!busy.iter().any(|(permit, _)| is_evicted(permit)));
+        let kept = flood.iter().flatten().filter(|permit| !is_evicted(permit));
+        assert_eq!(kept.count(), 5);
+        assert!(limiter.admit([198, 51, 100, 1].into()).is_some());
     }
 
     #[test]
     fn one_address_cannot_use_all_connections() {
-        for (limit, one, other) in [(1, 1, 0), (2, 2, 0), (20, 18, 2), (4096, 3687, 369)] {
+        for (limit, one, other) in [(1, 1, 0), (2, 2, 1), (20, 18, 2), (4096, 3687, 369)] {
             let limiter = ConnectionLimiter::new("public", limit, NetMetrics::default());
             let first = admitted(&limiter, "192.0.2.1", limit);
             assert_eq!(first.len(), one, "of {limit}");
@@ -216,7 +342,7 @@ mod tests {
     fn many_addresses_can_connect_beside_a_greedy_one() {
         let limiter = ConnectionLimiter::new("public", 4096, NetMetrics::default());
         let _greedy = admitted(&limiter, "192.0.2.1", 4096);
-        let others: Vec<ConnectionPermit> = (0..200)
+        let others: Vec<_> = (0..200)
             .flat_map(|n| admitted(&limiter, &format!("198.51.100.{n}"), 2))
             .collect();
         assert_eq!(others.len(), 400);

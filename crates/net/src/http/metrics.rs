@@ -38,6 +38,7 @@ struct TransitionLabels {
 pub struct NetMetrics {
     connections: Family<ListenerLabels, Gauge>,
     refused: Family<ListenerLabels, Counter>,
+    evicted: Family<ListenerLabels, Counter>,
     accept_failures: Family<ListenerLabels, Counter>,
     expiry: Family<ListenerLabels, Gauge>,
     reloads: Family<ReloadLabels, Counter>,
@@ -57,6 +58,11 @@ impl NetMetrics {
             "connections_refused",
             "Connections closed immediately because too many were open",
             self.refused.clone(),
+        );
+        registry.register(
+            "connections_evicted",
+            "Connections closed in favour of a new one, because too many were open",
+            self.evicted.clone(),
         );
         registry.register(
             "accept_failures",
@@ -99,6 +105,12 @@ impl NetMetrics {
 
     pub(super) fn refused(&self, listener: &'static str) {
         self.refused
+            .get_or_create(&ListenerLabels { listener })
+            .inc();
+    }
+
+    pub(super) fn evicted(&self, listener: &'static str) {
+        self.evicted
             .get_or_create(&ListenerLabels { listener })
             .inc();
     }

@@ -1,7 +1,9 @@
 //! The HTTP server and client, with TLS and connection limits. A program that only follows engines builds none of it.
 
+mod activity;
 mod client;
 mod coalescing;
+mod connector;
 mod limiter;
 mod metrics;
 mod protocol_detection;
@@ -9,7 +11,8 @@ mod response_body;
 mod server;
 mod tls;
 
-pub use client::{HttpClient, HttpClientOptions, HttpError, ServerTrust, read_body};
+pub use client::{HttpClient, HttpClientOptions, HttpError, ServerTrust, next_chunk, read_body};
+pub use connector::ConnectionBudget;
 pub use limiter::{ConnectionLimiter, is_within_fair_share};
 pub use metrics::NetMetrics;
 pub use response_body::size_hint_with;

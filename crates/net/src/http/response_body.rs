@@ -16,6 +16,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::time::{MissedTickBehavior, interval};
 
+use super::activity::OpenCall;
 use super::protocol_detection::HttpVersion;
 
 /// Maximum size of a piece: the default frame size of HTTP/2.
@@ -90,10 +91,16 @@ pub(super) struct ResponseBody {
     version: HttpVersion,
     stalls: Arc<StallDetector>,
     since: Option<usize>,
+    _call: Arc<OpenCall>,
 }
 
 impl ResponseBody {
-    pub(super) fn new(body: Body, version: HttpVersion, stalls: Arc<StallDetector>) -> Self {
+    pub(super) fn new(
+        body: Body,
+        version: HttpVersion,
+        stalls: Arc<StallDetector>,
+        call: Arc<OpenCall>,
+    ) -> Self {
         Self {
             body,
             rest: Bytes::new(),
@@ -101,6 +108,7 @@ impl ResponseBody {
             version,
             stalls,
             since: None,
+            _call: call,
         }
     }
 

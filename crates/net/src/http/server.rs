@@ -19,8 +19,9 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_rustls::server::TlsStream;
 
+use super::activity::{Activity, OpenCall, WatchedRequest};
 use super::coalescing::{CountingExecutor, coalesce_writes};
-use super::limiter::{AcceptedConnection, ConnectionLimiter, ConnectionPermit, counted_address};
+use super::limiter::{AcceptedConnection, ConnectionLimiter, counted_address};
 use super::protocol_detection::{ClientProtocol, HttpVersion, detect_protocol, reject_connection};
 use super::response_body::{ResponseBody, StallDetector};
 use super::tls::{PeerTls, PublicTls, explain_tls_error};
@@ -36,14 +37,11 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(75);
 /// Time limit for a client to read the next piece of a response.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Whether a request on this connection was authenticated; an extension of every request.
-#[derive(Debug, Clone, Default)]
-struct Authorized(Arc<AtomicBool>);
-
-/// Marks the connection of a request as authenticated, so that it is not closed when [`Timeouts::idle`] is over.
+/// Marks the connection of a request as authenticated. It is then not closed when [`Timeouts::idle`] is over, and a
+/// full listener closes other connections first.
 pub fn mark_authorized(request: &Extensions) {
-    if let Some(authorized) = request.get::<Authorized>() {
-        authorized.0.store(true, Ordering::Relaxed);
+    if let Some(activity) = request.get::<Arc<Activity>>() {
+        activity.authorize();
     }
 }
 
@@ -159,12 +157,17 @@ pub async fn serve(
             () = stopped(&mut stopping) => break,
             Some(ended) = connections.join_next() => log_panic(ended),
             accepted = limiter.accept(&listener) => {
-                let AcceptedConnection { stream, from, permit } = accepted;
+                let AcceptedConnection { stream, from, permit, descriptor } = accepted;
                 // Fails if the connection is already closed.
                 let Ok(to) = stream.local_addr() else { continue };
                 let info = ConnectionInfo::new(from, to, &tls_mode);
-                let client = ClientConnection { from, remote, info, handler: Arc::clone(&handler), timeouts, _permit: permit };
-                connections.spawn(client.serve(stream, tls_mode.clone(), stopping.clone()));
+                let activity = Arc::clone(&permit.activity);
+                let client = ClientConnection { from, remote, info, handler: Arc::clone(&handler), timeouts, activity };
+                let served = Box::pin(client.serve(stream, tls_mode.clone(), stopping.clone()));
+                connections.spawn(async move {
+                    let _descriptor = descriptor;
+                    permit.until_evicted(served).await;
+                });
             }
         }
     }
@@ -191,7 +194,7 @@ struct ClientConnection<H> {
     info: ConnectionInfo,
     handler: Arc<H>,
     timeouts: Timeouts,
-    _permit: ConnectionPermit,
+    activity: Arc<Activity>,
 }
 
 impl<H: RequestHandler> ClientConnection<H> {
@@ -284,27 +287,31 @@ impl<H: RequestHandler> ClientConnection<H> {
         };
         let http2 = version == HttpVersion::Http2;
         let has_request = Arc::new(AtomicBool::new(http2));
-        let authorized = Authorized::default();
         let stalls = Arc::new(StallDetector::default());
         let handler = Arc::clone(&self.handler);
         let service_has_request = Arc::clone(&has_request);
-        let service_authorized = authorized.clone();
+        let activity = Arc::clone(&self.activity);
         let service_stalls = Arc::clone(&stalls);
         let service = service_fn(move |mut request: Request<Incoming>| {
             service_has_request.store(true, Ordering::Relaxed);
-            request.extensions_mut().insert(service_authorized.clone());
+            request.extensions_mut().insert(Arc::clone(&activity));
+            let call = OpenCall::begin(Arc::clone(&activity));
             request.extensions_mut().insert(info);
             let handler = Arc::clone(&handler);
             let stalls = Arc::clone(&service_stalls);
             // Boxed, because hyper and tokio move the future several times.
             Box::pin(async move {
                 let is_head = request.method() == axum::http::Method::HEAD;
-                let mut response = handler.handle(request.map(Body::new)).await;
+                let request =
+                    request.map(|body| Body::new(WatchedRequest::new(body, Arc::clone(&call))));
+                let mut response = handler.handle(request).await;
                 if is_head && http2 {
                     // hyper drops the body only on HTTP/1.
                     *response.body_mut() = Body::empty();
                 }
-                Ok::<_, Infallible>(response.map(|body| ResponseBody::new(body, version, stalls)))
+                Ok::<_, Infallible>(
+                    response.map(|body| ResponseBody::new(body, version, stalls, call)),
+                )
             })
         });
         let executor = CountingExecutor::default();
@@ -334,7 +341,7 @@ impl<H: RequestHandler> ClientConnection<H> {
                 }
                 () = &mut auth_deadline, if awaits_auth => {
                     awaits_auth = false;
-                    if !authorized.0.load(Ordering::Relaxed) {
+                    if !self.activity.is_authorized() {
                         return tracing::debug!(%from, "closed idle unauthenticated connection");
                     }
                 }

@@ -28,6 +28,8 @@ const SHORT_TIMEOUTS: Timeouts = Timeouts {
     write: NEVER,
 };
 const GET: &[u8] = b"GET / HTTP/1.1\r\nhost: x\r\n\r\n";
+/// An authorized call whose response never ends.
+const GET_ENDLESS: &[u8] = b"GET /endless HTTP/1.1\r\nhost: x\r\n\r\n";
 
 impl RequestHandler for axum::Router {
     async fn handle(&self, request: Request<Body>) -> Response<Body> {
@@ -92,7 +94,16 @@ fn open_with(limit: usize, scheme: Scheme, timeouts: Timeouts) -> Served {
         mark_authorized(request.extensions());
         "known"
     };
+    let endless = |request: Request<Body>| async move {
+        mark_authorized(request.extensions());
+        Body::from_stream(futures_util::stream::pending::<std::io::Result<Vec<u8>>>())
+    };
+    let upload = |request: Request<Body>| async move {
+        mark_authorized(request.extensions());
+        let _ = axum::body::to_bytes(request.into_body(), LARGE).await;
+    };
     let router = axum::Router::new()
+        .route("/endless", get(endless).post(upload))
         .route("/", get(|| async { "ok" }))
         .route("/slow", get(slow))
         .route("/known", get(known))
@@ -227,7 +238,7 @@ async fn full_listener_refuses_connections() {
     let mut kept = Vec::new();
     for _ in 0..2 {
         let mut stream = TcpStream::connect(server.address).await.unwrap();
-        stream.write_all(GET).await.unwrap();
+        stream.write_all(GET_ENDLESS).await.unwrap();
         let mut head = [0; 12];
         stream.read_exact(&mut head).await.unwrap();
         assert_eq!(&head, b"HTTP/1.1 200");
@@ -250,6 +261,34 @@ async fn full_listener_refuses_connections() {
 }
 
 #[tokio::test]
+async fn idle_and_slow_connections_keep_no_client_out() {
+    let beginnings: [&[u8]; 6] = [
+        b"",
+        b"GET / HTTP/1.1\r\nhost",
+        b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n",
+        GET,
+        b"GET /known HTTP/1.1\r\nhost: x\r\n\r\n",
+        b"POST /endless HTTP/1.1\r\nhost: x\r\ncontent-length: 9\r\n\r\n1",
+    ];
+    for words in beginnings {
+        let server = open(4, Scheme::Http);
+        let mut kept = Vec::new();
+        for _ in 0..20 {
+            let mut stream = TcpStream::connect(server.address).await.unwrap();
+            // The server may have closed the connection already.
+            let _ = stream.write_all(words).await;
+            kept.push(stream);
+        }
+        let (answer, _) = server.exchange(b"GET / HTTP/1.0\r\n\r\n").await;
+        assert!(answer.contains(" 200 "), "{words:?}: {answer}");
+        wait::until("the replaced connections are closed", async || {
+            server.shows("connections{listener=\"public\"} 3")
+        })
+        .await;
+    }
+}
+
+#[tokio::test]
 async fn one_address_cannot_use_all_connections() {
     let server = open(20, Scheme::Http);
     // On Linux, every address of 127.0.0.0/8 is local.
@@ -257,7 +296,7 @@ async fn one_address_cannot_use_all_connections() {
         let socket = tokio::net::TcpSocket::new_v4().unwrap();
         socket.bind((from, 0).into()).unwrap();
         let mut stream = socket.connect(server.address).await.unwrap();
-        let _ = stream.write_all(GET).await;
+        let _ = stream.write_all(GET_ENDLESS).await;
         let mut head = [0; 12];
         let served = stream.read_exact(&mut head).await.is_ok();
         (served && &head == b"HTTP/1.1 200").then_some(stream)
