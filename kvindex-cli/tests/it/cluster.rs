@@ -209,3 +209,43 @@ fn commands_fail_without_a_formed_cluster() {
         assert_eq!((code, out.as_str()), (3, ""), "{call:?}: {err}");
     }
 }
+
+#[test]
+fn recover_needs_consent_and_a_stopped_node() {
+    let folder = Folder::new("cluster-recover");
+    let data = folder.file("data");
+    let recover = ["cluster", "recover", "--data-dir", &data, "--yes"];
+    let empty = run(&recover);
+    assert!(
+        empty.code == 1 && empty.err.contains("holds no data"),
+        "{empty:?}"
+    );
+
+    let node = founded(&folder);
+    node.ok(&["register", "a", "--model", "m"]);
+    let former = node.json(&["cluster", "status"])["cluster_id"].clone();
+    let in_use = run(&recover);
+    assert!(
+        in_use.code == 1 && in_use.err.contains("stop the node"),
+        "{in_use:?}"
+    );
+    node.end("-KILL");
+
+    let identity = || std::fs::read(folder.file("data/node.json")).unwrap();
+    let before = identity();
+    let unconfirmed = crate::node::run_with_input(&recover[..4], "");
+    assert_eq!(unconfirmed.code, 2, "{unconfirmed:?}");
+    assert!(unconfirmed.err.contains("--yes") && unconfirmed.err.contains("are lost"));
+    assert_eq!(identity(), before);
+
+    let Finished { code, out, err } = run(&recover);
+    assert_eq!(code, 0, "{err}");
+    for part in [former.as_str().unwrap(), "node 1", "workers: 1", "are lost"] {
+        assert!(err.contains(part), "{part}: {err}");
+    }
+    let node = founded(&folder);
+    let recovered = node.json(&["cluster", "status"])["cluster_id"].clone();
+    assert_ne!(recovered, former);
+    assert!(out.contains(recovered.as_str().unwrap()), "{out}");
+    assert_eq!(node.json(&["workers"])["workers"][0]["worker_id"], "a");
+}

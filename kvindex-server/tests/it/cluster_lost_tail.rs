@@ -16,7 +16,7 @@ async fn fill(rig: &mut TestCluster, from: u64) {
     }
 }
 
-fn copy(from: &Path, to: &Path) {
+pub(crate) fn copy(from: &Path, to: &Path) {
     fs::create_dir_all(to).unwrap();
     for entry in fs::read_dir(from).unwrap().flatten() {
         let from = entry.path();

@@ -27,6 +27,7 @@ mod cluster_forms;
 mod cluster_lost_tail;
 mod cluster_members;
 mod cluster_of_one;
+mod cluster_recovery;
 mod cluster_restart;
 mod cluster_tls;
 mod compat_dynamo;
