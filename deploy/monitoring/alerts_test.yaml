@@ -586,7 +586,7 @@ tests:
               description: 'The node is disconnected from its peers or overloaded.'
               runbook_url: 'docs/runbook.md#kvindexanswersold'
               summary: 'Local answers of 10.0.0.1:9590 are 1.8M ms out of date'
-  - name: one node differs from the leader of one shard
+  - name: one node differs in one shard
     interval: 1m
     input_series:
       - series: 'kvindex_shard_diverged{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",shard="3"}'
@@ -606,9 +606,30 @@ tests:
               severity: 'warning'
               shard: '3'
             exp_annotations:
-              description: 'Nodes that applied the same entries have different digests, so their answers may differ.'
+              description: 'Nodes that applied the same entries have different digests, and have not repaired this yet.'
               runbook_url: 'docs/runbook.md#kvindexnodesdiverged'
               summary: 'Nodes hold different data of shard 3'
+  - name: one node copies a shard
+    interval: 1m
+    input_series:
+      - series: 'kvindex_shard_copies_total{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590"}'
+        values: '0x10 1x50'
+    alert_rule_test:
+      - eval_time: 5m
+        alertname: KvindexShardCopied
+        exp_alerts: []
+      - eval_time: 20m
+        alertname: KvindexShardCopied
+        exp_alerts:
+          - exp_labels:
+              instance: '10.0.0.1:9590'
+              job: 'kvindex-peers'
+              namespace: 'ai-inference'
+              severity: 'warning'
+            exp_annotations:
+              description: 'The node repairs itself, but the cause is a bug.'
+              runbook_url: 'docs/runbook.md#kvindexshardcopied'
+              summary: '10.0.0.1:9590 differed from the other nodes and copied a shard'
   - name: two new terms per minute
     interval: 1m
     input_series:

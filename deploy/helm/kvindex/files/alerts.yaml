@@ -295,8 +295,17 @@ groups:
           severity: warning
         annotations:
           summary: "Nodes hold different data of shard {{ $labels.shard }}"
-          description: "Nodes that applied the same entries have different digests, so their answers may differ."
+          description: "Nodes that applied the same entries have different digests, and have not repaired this yet."
           runbook_url: docs/runbook.md#kvindexnodesdiverged
+      - alert: KvindexShardCopied
+        expr: 'increase(kvindex_shard_copies_total[30m]) > 0'
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} differed from the other nodes and copied a shard"
+          description: "The node repairs itself, but the cause is a bug."
+          runbook_url: docs/runbook.md#kvindexshardcopied
       - alert: KvindexFrequentElections
         expr: 'max by (namespace, job) (sum by (namespace, job, shard) (changes(kvindex_shard_term[15m]))) > 15'
         for: 5m
