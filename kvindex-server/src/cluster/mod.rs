@@ -172,6 +172,8 @@ pub struct Cluster {
     evictions: eviction::EvictionRounds,
     /// Set once this node has met a cluster that was recovered from its own. The node must stop.
     replaced: OnceLock<Replaced>,
+    /// Notified at each request from a cluster that this node's has replaced.
+    former_member_seen: tokio::sync::Notify,
     assignment: StreamAssignment,
     /// Number of times that this node has copied a shard because it differed.
     shard_copies: AtomicU64,
@@ -235,6 +237,7 @@ impl Cluster {
             removed: OnceLock::new(),
             evictions: eviction::EvictionRounds::default(),
             replaced: OnceLock::new(),
+            former_member_seen: tokio::sync::Notify::new(),
         })
     }
 
@@ -292,6 +295,7 @@ impl Cluster {
                 "digest comparison",
                 comparison::run(Arc::clone(self)).boxed(),
             ),
+            ("former members", succession::run(Arc::clone(self)).boxed()),
             ("cluster version", upgrade::run(Arc::clone(self)).boxed()),
             ("log compaction", Arc::clone(self).compact_logs().boxed()),
         ]

@@ -9,7 +9,7 @@ use kvindex_core::replication::{
 };
 
 use super::messages::{MemberRequest, NodeRequest, NodeResponse};
-use super::{Cluster, comparison, eviction, leadership};
+use super::{Cluster, comparison, eviction, leadership, succession};
 
 /// Sends an encoded request. After an error, the other node may or may not have processed it.
 pub(super) async fn send(
@@ -29,6 +29,7 @@ pub(super) async fn send(
 /// Returns the encoded response to an encoded request.
 pub(super) async fn handle(cluster: &Cluster, bytes: &[u8]) -> Result<Bytes, Refusal> {
     let request = ReceivedRequest::parse(bytes)?;
+    succession::note_request(cluster, request.envelope());
     let receiver = cluster.replica().map(|replica| replica.identity());
     let replica = cluster.replica().ok_or(Refusal::NotJoined);
     let response = match request.envelope() {

@@ -4,11 +4,17 @@
 //! [`ClusterId::replaces`]), and that cluster always wins: its members and new nodes ignore the former members, and a
 //! former member stops.
 
-use kvindex_core::replication::ClusterId;
+use std::sync::Arc;
+use std::time::Duration;
+
+use kvindex_core::replication::{ClusterId, Envelope};
 
 use super::Cluster;
 use super::bootstrap::GreetingReplies;
 use super::messages::Greeting;
+
+/// Shortest time between two rounds of greetings that requests of former members cause.
+const GREETING_PAUSE: Duration = Duration::from_secs(1);
 
 /// A node's cluster was replaced by a recovered one. The node must stop, and keeps its data.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -23,6 +29,26 @@ pub struct Replaced {
     theirs: ClusterId,
     /// Peer address of a member of the recovered cluster.
     address: String,
+}
+
+/// Greets the peers whenever a former member has sent a request, so that it stops. Former members that form a majority
+/// greet no node by themselves, but their leaders keep sending to the survivor's address.
+pub(super) async fn run(cluster: Arc<Cluster>) {
+    loop {
+        cluster.former_member_seen.notified().await;
+        cluster.greet(cluster.greeting()).await;
+        tokio::time::sleep(GREETING_PAUSE).await;
+    }
+}
+
+/// Wakes [`run`] if a request comes from a cluster that this node's has replaced.
+pub(super) fn note_request(cluster: &Cluster, envelope: Envelope) {
+    if let Envelope::Shard { sender, .. } = envelope
+        && let Some(replica) = cluster.replica()
+        && replica.identity().cluster.replaces(sender.cluster)
+    {
+        cluster.former_member_seen.notify_one();
+    }
 }
 
 /// Makes this node stop if `other` comes from a cluster that replaces the one in this node's greeting.

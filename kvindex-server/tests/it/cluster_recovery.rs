@@ -279,6 +279,23 @@ async fn former_members_stop_and_all_other_nodes_ignore_them() {
     rig.stop_all().await;
 }
 
+/// If all nodes start at the same time, no greeting of the start is answered.
+#[tokio::test(flavor = "multi_thread")]
+async fn former_majority_stops_without_a_greeting_at_its_start() {
+    let mut rig = TestCluster::start_three().await;
+    rig.stop_all().await;
+    recover(rig.data_dir(0)).await;
+    rig.start(0).await;
+    rig.start_some(1..3, |_, config| config.cluster.peers.clear())
+        .await;
+    for slot in [1, 2] {
+        let failure = rig.running(slot).cluster().until_failed();
+        let reason = wait::within_timeout("the former member must stop", failure).await;
+        assert!(reason.contains("has replaced"), "{reason}");
+    }
+    rig.stop_all().await;
+}
+
 /// Polls a recovery's writes `polls` times and then abandons them. Returns true if they were complete by then.
 async fn recover_until_poll(data: &Path, polls: usize) -> bool {
     let mut finish = pin!(Recovery::prepare(data).await.unwrap().finish());
