@@ -154,13 +154,26 @@ impl SequenceHash {
     #[must_use]
     pub fn chain(parent: Option<Self>, local: LocalBlockHash) -> Self {
         let Some(parent) = parent else {
-            return Self(local.0);
+            return Self::of(local.0);
         };
         let mut bytes = [0u8; 16];
         bytes[..8].copy_from_slice(&parent.0.to_le_bytes());
         bytes[8..].copy_from_slice(&local.0.to_le_bytes());
-        Self(xxh3_64_with_seed(&bytes, HASH_SEED))
+        Self::of(xxh3_64_with_seed(&bytes, HASH_SEED))
     }
+
+    #[inline]
+    fn of(hash: u64) -> Self {
+        #[cfg(test)]
+        let hash = hash & SEQUENCE_HASH_MASK.get();
+        Self(hash)
+    }
+}
+
+#[cfg(test)]
+thread_local! {
+    /// The bits that a sequence hash keeps on this thread. Unit tests clear most of them to cause collisions.
+    pub(crate) static SEQUENCE_HASH_MASK: std::cell::Cell<u64> = const { std::cell::Cell::new(u64::MAX) };
 }
 
 /// What an engine's block hashes cover besides tokens, as far as its events show it. Part of the namespace, so that

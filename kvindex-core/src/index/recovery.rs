@@ -1,4 +1,4 @@
-//! Recovery from a panic in the middle of a command.
+//! Recovery from a panic in the middle of a command or of an import.
 //!
 //! Runs and engine hashes are shared by all workers of a shard, and a panic can leave them half changed. They cannot be
 //! repaired in place, so the index is replaced. Only registrations and stream positions are copied directly: they are
@@ -13,10 +13,18 @@ use super::workers::stream::Coverage;
 use crate::command::{Change, Command};
 use crate::ids::Version;
 
+/// A command that has panicked, and the version by whose rules it was applied.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct FailedCommand<'a> {
+    pub(crate) command: &'a Command,
+    pub(crate) version: Version,
+}
+
 /// Returns the replacement for an index in which `failed` has panicked. It has the workers and stream positions that
 /// the command would have left, and no blocks; every stream is [`Coverage::Incomplete`], as after a gap. The result
-/// does not depend on how far the command got, so replicas agree. O(streams + size of the command).
-pub(crate) fn after_panic(damaged: &Index, failed: &Command, version: Version) -> Index {
+/// does not depend on how far the command got, so replicas agree. `failed` is `None` if an import has panicked.
+/// O(streams + size of the command).
+pub(crate) fn after_panic(damaged: &Index, failed: Option<FailedCommand<'_>>) -> Index {
     let mut index = Index::new(damaged.limits);
     for worker in damaged.workers.iter() {
         index
@@ -26,8 +34,10 @@ pub(crate) fn after_panic(damaged: &Index, failed: &Command, version: Version) -
             StreamRecord::of(stream, Vec::new()).restore(&mut index, &worker.spec.id);
         }
     }
-    // Applying a command twice has no further effect, so this completes whatever was done of it.
-    apply_at_once(&mut index, &without_blocks(failed), version);
+    if let Some(FailedCommand { command, version }) = failed {
+        // Applying a command twice has no further effect, so this completes whatever was done of it.
+        apply_at_once(&mut index, &without_blocks(command), version);
+    }
     for stream_number in index
         .workers
         .streams()
@@ -40,8 +50,9 @@ pub(crate) fn after_panic(damaged: &Index, failed: &Command, version: Version) -
         stream.other_tiers = false;
         stream.silent_clear = false;
         stream.report_mode = ReportModeDetector::default();
-        if failed.stream() == Some(&stream.id) {
+        if failed.and_then(|failed| failed.command.stream()) == Some(&stream.id) {
             stream.panics = stream.panics.saturating_add(1);
+            stream.is_coupled = true;
         }
     }
     index.workers.update_masks();

@@ -189,7 +189,10 @@ fn frames() -> [Frame; 2] {
         entries: Vec::new(),
         applied: Some(at(7, 8).into()),
         membership: (&StoredMembership::new(Some(at(2, 1)), members())).into(),
-        last: Some(crate::WorkerId::new("a").unwrap()),
+        last: Some(crate::StreamId {
+            worker: crate::WorkerId::new("a").unwrap(),
+            dp_rank: crate::DpRank(3),
+        }),
         piece: Bytes::from_static(b"first piece"),
     };
     let entries = vec![(at(7, 9).into(), Bytes::from_static(b"entry"))];

@@ -7,7 +7,8 @@ use std::fmt::Debug;
 use super::entry::Entry;
 use super::ids::ShardId;
 use super::version::{Version, Versions};
-use crate::ids::WorkerId;
+use crate::ids::StreamId;
+use crate::sharded::StreamRange;
 
 /// Position of an entry in a shard's log. The positions applied in a shard only increase.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Default)]
@@ -18,30 +19,14 @@ pub struct LogPosition {
     pub index: u64,
 }
 
-/// The state of some consecutive workers of a shard.
+/// The state of some consecutive streams of a shard, and of their workers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Piece {
-    /// Last id that the piece covers. `None` for the last piece, which also holds the state that belongs to no worker.
-    pub last: Option<WorkerId>,
+    /// End of the piece's [`StreamRange`]. `None` for the last piece, which also holds the state that belongs to no
+    /// worker.
+    pub last: Option<StreamId>,
     /// The state, for [`StateMachine::import`].
     pub bytes: Bytes,
-}
-
-/// The ids that a [`Piece`] covers.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct WorkerRange {
-    /// Exclusive lower bound, if any.
-    pub after: Option<WorkerId>,
-    /// Inclusive upper bound, if any.
-    pub last: Option<WorkerId>,
-}
-
-impl WorkerRange {
-    /// Returns true if the id is in the range.
-    #[must_use]
-    pub fn contains(&self, worker: &WorkerId) -> bool {
-        self.after.as_ref() < Some(worker) && self.last.as_ref().is_none_or(|last| worker <= last)
-    }
 }
 
 /// The replicated state of a node, shared by all its shards. Calls for different shards may be concurrent; calls for
@@ -63,21 +48,22 @@ pub trait StateMachine: Debug + Send + Sync + 'static {
         Versions::OWN.oldest
     }
 
-    /// Exports the next workers whose ids are greater than `after`: up to `max_entries` index entries, but at least one
-    /// worker. The shard applies entries between two calls.
-    fn export(&self, shard: ShardId, after: Option<&WorkerId>, max_entries: usize) -> Piece;
+    /// Exports the next streams whose ids are greater than `after`: up to `max_entries` index entries, but at least one
+    /// stream. The shard applies entries between two calls.
+    fn export(&self, shard: ShardId, after: Option<&StreamId>, max_entries: usize) -> Piece;
 
     /// Shows a piece that will be imported. Called for all pieces of a snapshot before the first import, so that they
     /// can share work. It must not change the state; [`import`](Self::import) reports a piece that cannot be used.
     fn prepare_import(&self, _piece: &Bytes) {}
 
-    /// Replaces all of the shard's workers in a range by those of a piece.
+    /// Replaces the shard's streams in a range, and their workers, by those of a piece.
     ///
     /// # Errors
     /// Returns the reason if the piece cannot be used.
-    fn import(&self, shard: ShardId, workers: &WorkerRange, piece: &Bytes) -> Result<(), String>;
+    fn import(&self, shard: ShardId, streams: &StreamRange, piece: &Bytes) -> Result<(), String>;
 
-    /// Applies only the commands for workers up to `last`, of an entry that was applied between two pieces.
+    /// Applies a part of an entry that was applied between two pieces: the commands for streams up to `last`, and for
+    /// the workers of these streams as a whole.
     ///
     /// # Errors
     /// See [`StateMachine::apply`].
@@ -86,7 +72,7 @@ pub trait StateMachine: Debug + Send + Sync + 'static {
         shard: ShardId,
         at: LogPosition,
         entry: Entry,
-        last: &WorkerId,
+        last: &StreamId,
     ) -> Result<(), String>;
 
     /// Reports that a snapshot is imported completely. `at` is the position of its last entry.

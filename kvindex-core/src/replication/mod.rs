@@ -37,6 +37,7 @@ mod wire;
 #[cfg(test)]
 mod golden_test;
 
+pub use crate::sharded::StreamRange;
 pub use agreement::Agreement;
 pub use atomic_file::replace_file;
 pub use cluster_id::ClusterId;
@@ -49,7 +50,7 @@ pub use envelope::{
 };
 pub use ids::{NodeAddress, NodeId, ShardId};
 pub use lags::ShardLags;
-pub use machine::{LogPosition, Piece, StateMachine, WorkerRange};
+pub use machine::{LogPosition, Piece, StateMachine};
 pub use open_files::max_storage_files;
 pub use placement::shard_of;
 pub use progress::ShardLag;

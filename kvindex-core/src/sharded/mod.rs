@@ -1,6 +1,7 @@
 //! The public index: one shard or several, each with its own lock and writer. Each worker belongs to one shard.
 
 mod eviction;
+mod pieces;
 pub(crate) mod placement;
 mod prepared;
 mod shard;
@@ -28,7 +29,9 @@ use shard::IndexShard;
 
 pub use crate::index::eviction::EvictionBudget;
 pub use crate::index::snapshot::SnapshotError;
+pub use crate::index::snapshot::pieces::StreamRange;
 pub use eviction::ShardLimit;
+pub use pieces::{ExportedPiece, LostBlocks};
 pub use prepared::PreparedQuery;
 pub use shard::{Recovery, ShardWriter};
 
@@ -400,8 +403,18 @@ impl KvIndex {
     /// Checks that all parts of the index agree. O(index); for tests and simulations.
     ///
     /// # Errors
-    /// Returns an error if they do not agree, with a description of the first difference.
+    /// Returns an error if they do not agree, with a description of the first difference. Also returns one if a
+    /// sequence hash is stored twice, which is a bug unless the test has made hashes collide.
     pub fn check_invariants(&self) -> Result<(), String> {
+        self.check_structure()?;
+        let check_unique = |index: &Index| index.blocks.tree().check_unique();
+        self.shards
+            .iter()
+            .try_for_each(|shard| shard.between_commands(check_unique))
+    }
+
+    /// Checks the invariants that also hold after collisions.
+    pub(crate) fn check_structure(&self) -> Result<(), String> {
         self.shards
             .iter()
             .try_for_each(|shard| shard.between_commands(Index::check))
@@ -419,14 +432,16 @@ impl KvIndex {
                 .or_default()
                 .insert(worker);
         }
+        let all_streams = StreamRange::default();
         let exports = by_shard.into_iter().map(|(shard, workers)| {
-            self.shards[usize::from(shard)].between_commands(|index| export(index, workers))
+            self.shards[usize::from(shard)]
+                .between_commands(|index| export(index, workers, &all_streams))
         });
         let all = exports.reduce(|mut all, next| {
             all.extend(next);
             all
         });
-        all.unwrap_or_else(|| export(&self.shards[0].read(), []))
+        all.unwrap_or_else(|| export(&self.shards[0].read(), [], &all_streams))
     }
 
     /// Returns an [export](Self::export) of all workers. O(entries).
@@ -449,14 +464,14 @@ impl KvIndex {
     /// [share](Self::prepare_import) this pass.
     ///
     /// # Errors
-    /// Returns an error if the bytes are not a snapshot, have another format version, or are damaged; the index is
-    /// unchanged then. Also returns an error if the blocks cannot be added; some of the workers are missing then.
+    /// Returns an error if the bytes are not a snapshot, have another format version, or are damaged or invalid; the
+    /// index is unchanged then. Also returns an error if the blocks cannot be added; some of the workers are missing then.
     pub fn import(&self, bytes: &[u8]) -> Result<Vec<WorkerId>, SnapshotError> {
         let snapshots = Snapshot::read_all(bytes)?;
         for snapshot in &snapshots {
             for shard in self.shards_of(snapshot) {
                 self.writer(shard)
-                    .import(snapshot, |id| self.shard_of(id) == shard)?;
+                    .import(snapshot, &StreamRange::default())?;
             }
         }
         Ok(snapshots
@@ -492,7 +507,7 @@ impl KvIndex {
     pub fn restore(bytes: &[u8], limits: IndexLimits) -> Result<Self, SnapshotError> {
         let index = Self::new(limits);
         index.import(bytes)?;
-        index.check_invariants().map_err(SnapshotError::Damaged)?;
+        index.check_structure().map_err(SnapshotError::Invalid)?;
         Ok(index)
     }
 }

@@ -5,9 +5,11 @@
 //! it again before a waiting query has woken; `parking_lot` hands the lock to such queries within about 1 ms.
 
 use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
+use super::pieces::LostBlocks;
 use super::placement::shard_of;
 use crate::command::Command;
 use crate::hash::SequenceHash;
@@ -15,9 +17,10 @@ use crate::ids::{Registration, StreamId, Version, WorkerId};
 use crate::index::apply::Progress;
 use crate::index::apply::applier::{OnChange, STEP_BUDGET};
 use crate::index::outcome::{ChangeEvent, Outcome};
-use crate::index::recovery::after_panic;
+use crate::index::recovery::{FailedCommand, after_panic};
 use crate::index::snapshot::export::export;
 use crate::index::snapshot::import::Import;
+use crate::index::snapshot::pieces::StreamRange;
 use crate::index::snapshot::{Snapshot, SnapshotError};
 use crate::index::workers::stream::StreamStamp;
 use crate::index::{Index, WorkerStreams};
@@ -181,7 +184,7 @@ impl ShardWriter<'_> {
         })
     }
 
-    /// Replaces the shard's index after `failed` has panicked, so that only the blocks of that command's worker are
+    /// Replaces the shard's index after `command` has panicked, so that only the blocks of that command's worker are
     /// lost. Queries continue while the blocks of other workers are copied; their matches are too short then, and
     /// marked as incomplete. O(shard).
     ///
@@ -192,23 +195,34 @@ impl ShardWriter<'_> {
     ///
     /// # Panics
     /// Panics if not even the workers and stream positions can be read. The index must not be used then.
-    pub fn recover(&mut self, failed: &Command, version: Version) -> Recovery {
+    pub fn recover(&mut self, command: &Command, version: Version) -> Recovery {
+        let failed = FailedCommand { command, version };
+        self.rebuild(Some(failed), |worker| worker == command.worker())
+    }
+
+    /// Replaces the shard's index after a panic in the command `failed`, or in an import. Copies the blocks of all
+    /// workers that are not lost.
+    fn rebuild(
+        &mut self,
+        failed: Option<FailedCommand<'_>>,
+        is_lost: impl Fn(&WorkerId) -> bool,
+    ) -> Recovery {
         let index = self.locked.get_or_insert_with(|| self.shard.index.write());
         let mut lost: Vec<WorkerStreams> = index.all_worker_streams().collect();
-        let replacement = after_panic(index, failed, version);
-        let fallback = after_panic(index, failed, version);
+        let replacement = after_panic(index, failed);
+        let fallback = after_panic(index, failed);
         let damaged = std::mem::replace(&mut **index, replacement);
         self.unlock();
         let others: Vec<&WorkerStreams> = lost
             .iter()
-            .filter(|it| it.worker.id != *failed.worker())
+            .filter(|known| !is_lost(&known.worker.id))
             .collect();
         let copied = catch_unwind(AssertUnwindSafe(|| self.copy_blocks(damaged, &others)));
         let error = copied
             .unwrap_or_else(|_| Err("copying panicked".to_owned()))
             .err();
         match error {
-            None => lost.retain(|it| it.worker.id == *failed.worker()),
+            None => lost.retain(|known| is_lost(&known.worker.id)),
             Some(_) => **self.locked.get_or_insert_with(|| self.shard.index.write()) = fallback,
         }
         self.unlock();
@@ -216,12 +230,17 @@ impl ShardWriter<'_> {
     }
 
     fn copy_blocks(&mut self, damaged: Index, workers: &[&WorkerStreams]) -> Result<(), String> {
-        let bytes = export(&damaged, workers.iter().map(|it| &it.worker.id));
+        let all_streams = StreamRange::default();
+        let bytes = export(
+            &damaged,
+            workers.iter().map(|known| &known.worker.id),
+            &all_streams,
+        );
         // Freed early, because each of them is about as large as the new index.
         drop(damaged);
         let snapshots = Snapshot::read_all(&bytes).map_err(|error| error.to_string())?;
         drop(bytes);
-        self.import(&snapshots[0], |_| true)
+        self.import(&snapshots[0], &all_streams)
             .map_err(|error| error.to_string())?;
         // The workers have counted their entries themselves. The export differs if the panic has damaged a shared run.
         let expected: usize = workers.iter().map(|worker| worker.entries()).sum();
@@ -244,14 +263,41 @@ impl ShardWriter<'_> {
         self.track(None);
     }
 
-    /// Replaces everything that the shard holds of the selected workers of a snapshot.
+    /// Checks and imports a snapshot. If that fails or panics, imports only its workers and stream positions.
+    pub(super) fn import_or_drop_blocks(
+        &mut self,
+        mut snapshot: Snapshot,
+        range: &StreamRange,
+    ) -> Result<Option<LostBlocks>, SnapshotError> {
+        let attempt = catch_unwind(AssertUnwindSafe(|| {
+            snapshot.check()?;
+            self.import(&snapshot, range)
+        }));
+        let mut workers: BTreeSet<WorkerId> = snapshot.worker_ids().cloned().collect();
+        let reason = match attempt {
+            Ok(Ok(())) => return Ok(None),
+            Ok(Err(error)) => error.to_string(),
+            Err(_) => {
+                let recovery = self.rebuild(None, |worker| workers.contains(worker));
+                workers.extend(recovery.lost.iter().map(|lost| lost.worker.id.clone()));
+                "the import panicked".to_owned()
+            }
+        };
+        snapshot.drop_blocks();
+        self.import(&snapshot, range)?;
+        Ok(Some(LostBlocks { workers, reason }))
+    }
+
+    /// Replaces the streams in `range` of the snapshot's workers that belong to this shard.
     pub(super) fn import(
         &mut self,
         snapshot: &Snapshot,
-        select: impl Fn(&WorkerId) -> bool,
+        range: &StreamRange,
     ) -> Result<(), SnapshotError> {
         self.track_first_blocks(snapshot);
-        let imported = self.run_import(Import::new(snapshot, select));
+        let shard = self.shard;
+        let is_own = |worker: &WorkerId| shard_of(worker, shard.count) == shard.number;
+        let imported = self.run_import(Import::new(snapshot, range, is_own));
         if self.prepared.first_blocks.is_empty() {
             self.track(None);
         }

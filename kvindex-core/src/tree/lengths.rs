@@ -84,7 +84,7 @@ impl PrefixTree {
         while let Some(first) = hashes.get(at) {
             match self.head(namespace, *first) {
                 Some(head) => {
-                    let len = self.match_len(head, &hashes[at..]);
+                    let len = self.run(head.run).match_len(0, &hashes[at..]);
                     path.push(at, head.range(len));
                     at += len;
                 }

@@ -7,6 +7,11 @@
 //! too. A chain that branches off in the middle of a run starts a new run, and the existing run is not split. So a
 //! position stays valid while any owner holds the block.
 //!
+//! Hashes can collide. A block in the middle of a run is found only through the block before it, so the same hash below
+//! another parent gets a second position, unless it starts a run. Which of the two happens depends on history. Code
+//! that changes the index therefore compares every hash of a chain, and compares blocks by namespace and hash instead
+//! of by position. Only queries rely on one hash for a whole prefix.
+//!
 //! [`PrefixTree::store`], [`PrefixTree::remove`] and [`PrefixTree::clear`] change it. [`PrefixTree::lengths`] answers
 //! queries.
 
@@ -289,7 +294,7 @@ impl PrefixTree {
             .or_else(|| self.head(namespace, hashes[0]))
         {
             return Location {
-                range: start.range(self.match_len(start, hashes)),
+                range: self.equal_range(start, hashes),
                 exists: true,
                 namespace,
                 parent,
@@ -333,9 +338,20 @@ impl PrefixTree {
         })
     }
 
-    /// Returns how many of `hashes` equal the blocks from `start` on.
-    pub(crate) fn match_len(&self, start: Position, hashes: &[SequenceHash]) -> usize {
-        self.run(start.run).match_len(start.offset as usize, hashes)
+    /// Returns the blocks from `start` on that equal the first of `hashes`. Compares each of them. O(these blocks).
+    pub(crate) fn equal_range(&self, start: Position, hashes: &[SequenceHash]) -> RunRange {
+        let blocks = &self.run(start.run).blocks[start.offset as usize..];
+        let pairs = blocks.iter().zip(hashes);
+        start.range(pairs.take_while(|(block, hash)| block == hash).count())
+    }
+
+    /// Returns true if the blocks at two positions have the same namespace and hash.
+    pub(crate) fn is_same_block(&self, one: Position, other: Position) -> bool {
+        let key = |at: Position| {
+            let run = self.run(at.run);
+            (run.namespace, run.blocks[at.offset as usize])
+        };
+        one == other || key(one) == key(other)
     }
 
     /// Returns a run. Panics if it does not exist.
@@ -437,17 +453,18 @@ impl PrefixTree {
             .is_some_and(|tracked| tracked.wants(hash))
     }
 
-    /// Returns the position of a tracked block if it is in the middle of a run.
+    /// Returns the position of a tracked block if it is in the middle of a run, and follows `parent` there.
     pub(crate) fn tracked_position(
         &self,
         namespace: NamespaceId,
+        parent: SequenceHash,
         hash: SequenceHash,
     ) -> Option<Position> {
         let at = self.tracked.as_ref()?.position(namespace, hash)?;
         // The block may have been removed since, and its position reused.
         let run = self.get(at.run)?;
-        (run.namespace == namespace && run.blocks.get(at.offset as usize) == Some(&hash))
-            .then_some(at)
+        let up_to_block = run.blocks.get(..=at.offset as usize)?;
+        (run.namespace == namespace && up_to_block.ends_with(&[parent, hash])).then_some(at)
     }
 }
 
@@ -515,6 +532,19 @@ impl PrefixTree {
             + self.ancestors.heap_bytes()
     }
 
+    /// Checks that no block has two positions. That holds unless hashes have collided. O(tree).
+    pub(crate) fn check_unique(&self) -> Result<(), String> {
+        let blocks = self
+            .runs()
+            .flat_map(|(_, run)| run.blocks.iter().map(|block| (run.namespace, *block)));
+        let mut blocks: Vec<(NamespaceId, SequenceHash)> = blocks.collect();
+        blocks.sort_unstable();
+        match blocks.windows(2).find(|pair| pair[0] == pair[1]) {
+            Some(pair) => Err(format!("duplicate block {} in {:?}", pair[0].1, pair[0].0)),
+            None => Ok(()),
+        }
+    }
+
     /// Checks that runs, tables and counters agree. Returns the number of (block, owner) pairs. O(tree).
     pub(crate) fn check(&self) -> Result<usize, String> {
         let size = |run: &Run| Size {
@@ -524,14 +554,6 @@ impl PrefixTree {
         };
         self.sizes
             .check(self.runs().map(|(_, run)| (run.namespace, size(run))))?;
-        let blocks = self
-            .runs()
-            .flat_map(|(_, run)| run.blocks.iter().map(|block| (run.namespace, *block)));
-        let mut blocks: Vec<(NamespaceId, SequenceHash)> = blocks.collect();
-        blocks.sort_unstable();
-        if let Some(pair) = blocks.windows(2).find(|pair| pair[0] == pair[1]) {
-            return Err(format!("duplicate block {} in {:?}", pair[0].1, pair[0].0));
-        }
         let mut runs_of: Slab<BTreeSet<u32>> = Slab::default();
         for (number, run) in self.runs() {
             run.owners.check(run.blocks.len())?;

@@ -2,9 +2,9 @@
 
 use bytes::Bytes;
 use kvindex_core::replication::{
-    Entry, LogPosition, Piece, ShardCommand, ShardId, StateMachine, WorkerRange,
+    Entry, LogPosition, Piece, ShardCommand, ShardId, StateMachine, StreamRange,
 };
-use kvindex_core::{Command, KvIndex, WorkerId};
+use kvindex_core::{Command, KvIndex, StreamId};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 
@@ -40,21 +40,21 @@ impl StateMachine for Counting {
         Ok(answer.into())
     }
 
-    fn export(&self, shard: ShardId, _: Option<&WorkerId>, _: usize) -> Piece {
+    fn export(&self, shard: ShardId, _: Option<&StreamId>, _: usize) -> Piece {
         Piece {
             last: None,
             bytes: rmp_serde::to_vec(&self.words(shard.0)).unwrap().into(),
         }
     }
 
-    fn import(&self, shard: ShardId, _: &WorkerRange, piece: &Bytes) -> Result<(), String> {
+    fn import(&self, shard: ShardId, _: &StreamRange, piece: &Bytes) -> Result<(), String> {
         self.words
             .lock()
             .insert(shard, rmp_serde::from_slice(piece).unwrap());
         Ok(())
     }
 
-    fn replay(&self, _: ShardId, _: LogPosition, _: Entry, _: &WorkerId) -> Result<(), String> {
+    fn replay(&self, _: ShardId, _: LogPosition, _: Entry, _: &StreamId) -> Result<(), String> {
         Err("a snapshot of one piece has no entries".into())
     }
 

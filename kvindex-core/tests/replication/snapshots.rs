@@ -2,13 +2,13 @@
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use kvindex_core::WorkerId;
 use kvindex_core::replication::log_store::LogStore;
 use kvindex_core::replication::{
     ClusterId, Entry, FileSnapshotStore, LogPosition, MemorySnapshotStore, NodeId, NodeIdentity,
     Piece, RaftSettings, ReadLevel, Replica, ReplicaDeps, ShardCommand, ShardId, SnapshotFile,
-    SnapshotStore, StateMachine, WorkerRange,
+    SnapshotStore, StateMachine, StreamRange,
 };
+use kvindex_core::{Command, DpRank, StreamId, WorkerId};
 use kvindex_testkit::wait::TIMEOUT;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -17,15 +17,14 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::sleep;
 
-use super::machine::unregister;
 use super::network::Wire;
 use super::rig::{Disk, address};
 
 const SHARD: ShardId = ShardId(0);
 const STEP: Duration = Duration::from_millis(1);
 
-/// Indexes of the entries that named each worker.
-type Histories = BTreeMap<WorkerId, Vec<u64>>;
+/// Indexes of the entries that named each stream.
+type Histories = BTreeMap<StreamId, Vec<u64>>;
 
 #[derive(Debug, Default)]
 struct Recording {
@@ -38,14 +37,15 @@ struct Recording {
 }
 
 impl Recording {
-    fn record(&self, at: LogPosition, commands: &[ShardCommand], workers: &WorkerRange) {
+    fn record(&self, at: LogPosition, commands: &[ShardCommand], streams: &StreamRange) {
         for command in commands {
             if let ShardCommand::Index(command) = command
-                && workers.contains(command.worker())
+                && let Some(stream) = command.stream()
+                && streams.contains(stream)
             {
                 self.histories
                     .lock()
-                    .entry(command.worker().clone())
+                    .entry(stream.clone())
                     .or_default()
                     .push(at.index);
             }
@@ -60,11 +60,11 @@ impl StateMachine for Recording {
         at: LogPosition,
         Entry { commands, .. }: Entry,
     ) -> Result<Bytes, String> {
-        self.record(at, &commands, &WorkerRange::default());
+        self.record(at, &commands, &StreamRange::default());
         Ok(Bytes::new())
     }
 
-    fn export(&self, _: ShardId, after: Option<&WorkerId>, _: usize) -> Piece {
+    fn export(&self, _: ShardId, after: Option<&StreamId>, _: usize) -> Piece {
         let histories = self.histories.lock();
         let next = histories.iter().find(|(id, _)| Some(*id) > after);
         Piece {
@@ -77,10 +77,10 @@ impl StateMachine for Recording {
         self.prepared.lock().push(piece.clone());
     }
 
-    fn import(&self, _: ShardId, _: &WorkerRange, piece: &Bytes) -> Result<(), String> {
+    fn import(&self, _: ShardId, _: &StreamRange, piece: &Bytes) -> Result<(), String> {
         assert_eq!(self.prepared.lock().remove(0), piece);
-        let worker: Option<(WorkerId, Vec<u64>)> = rmp_serde::from_slice(piece).unwrap();
-        self.histories.lock().extend(worker);
+        let stream: Option<(StreamId, Vec<u64>)> = rmp_serde::from_slice(piece).unwrap();
+        self.histories.lock().extend(stream);
         Ok(())
     }
 
@@ -89,13 +89,13 @@ impl StateMachine for Recording {
         _: ShardId,
         at: LogPosition,
         Entry { commands, .. }: Entry,
-        last: &WorkerId,
+        last: &StreamId,
     ) -> Result<(), String> {
         *self.replayed.lock() += 1;
         self.record(
             at,
             &commands,
-            &WorkerRange {
+            &StreamRange {
                 after: None,
                 last: Some(last.clone()),
             },
@@ -144,6 +144,15 @@ impl SnapshotFile for Slow<dyn SnapshotFile> {
     }
 }
 
+/// Returns a command for the stream with this number. Each worker has three streams.
+fn clear(number: u32) -> Vec<ShardCommand> {
+    let stream = StreamId {
+        worker: WorkerId::new(format!("w{}", number / 3)).unwrap(),
+        dp_rank: DpRank(number % 3),
+    };
+    vec![ShardCommand::Index(Command::Clear { stream, at_ms: 0 })]
+}
+
 async fn start(disk: &Disk) -> (Replica, Arc<Recording>) {
     let machine = Arc::new(Recording::default());
     let deps = ReplicaDeps {
@@ -181,10 +190,8 @@ async fn entries_between_pieces_are_restored_exactly_once() {
         .await
         .unwrap();
     for n in 0..300 {
-        // Scattered ids: known and new workers, on both sides of the last exported one.
-        let entry = replica
-            .encode(&unregister(&format!("w{}", n * 37 % 120)))
-            .unwrap();
+        // Scattered ids: known and new streams, on both sides of the last exported one.
+        let entry = replica.encode(&clear(n * 37 % 120)).unwrap();
         replica
             .propose_as_leader(SHARD, entry, TIMEOUT)
             .await

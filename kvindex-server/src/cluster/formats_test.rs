@@ -8,7 +8,7 @@ use kvindex_core::hash::BlockHasher;
 use kvindex_core::ids::{Generation, Registration};
 use kvindex_core::replication::{
     Entry, LogPosition, NodeAddress, NodeIdentity, ReceivedRequest, ShardCommand, StateMachine,
-    Version, Versions, WorkerRange,
+    StreamRange, Version, Versions,
 };
 use kvindex_core::{BatchSeq, BlockStored, DpRank, EngineBlockHash, EventBatch, KvEvent, StreamId};
 use serde_json::json;
@@ -272,7 +272,7 @@ fn snapshot_header_version_1() {
         piece.split_inclusive(|byte| *byte == b'\n').next().unwrap(),
     );
     restored
-        .import(shard, &WorkerRange::default(), &piece)
+        .import(shard, &StreamRange::default(), &piece)
         .unwrap();
     assert_eq!(restored.directory(), written.directory());
     assert_eq!(nodes[1].registered_workers(), nodes[0].registered_workers());

@@ -8,16 +8,19 @@ use std::sync::atomic::{AtomicU8, Ordering::Relaxed};
 use tokio::sync::watch;
 
 use kvindex_core::replication::{
-    Entry, LogPosition, Piece, ShardCommand, ShardId, StateMachine, Version, Versions, WorkerRange,
+    Entry, LogPosition, Piece, ShardCommand, ShardId, StateMachine, StreamRange, Version, Versions,
     shard_of,
 };
-use kvindex_core::{KvIndex, WorkerId};
+use kvindex_core::sharded::ExportedPiece;
+use kvindex_core::{StreamId, WorkerId};
 
 use super::checkpoints::{Checkpoint, Checkpoints};
 use super::directory::{Directory, DirectoryAnswer};
 use super::messages::HostCommand;
 use super::settings::SnapshotContent;
-use crate::node::{AppliedEntry, Node, RegisteredWorker, in_place};
+use crate::node::{
+    AppliedEntry, ImportedPiece, Node, RegisteredWorker, clear_later_ranks, in_place,
+};
 
 /// The shard that replicates the directory of nodes.
 pub(crate) const DIRECTORY_SHARD: ShardId = ShardId(0);
@@ -149,12 +152,12 @@ impl NodeStateMachine {
         Ok(())
     }
 
-    /// Returns the ids of a shard's workers in a range, in order.
-    fn workers_in(&self, shard: ShardId, range: &WorkerRange) -> Vec<WorkerId> {
+    /// Returns the ids of a shard's workers that overlap a range, in order.
+    fn workers_in(&self, shard: ShardId, range: &StreamRange) -> Vec<WorkerId> {
         let mut ids = Vec::new();
         self.node.for_each_worker(|definition| {
             let id = &definition.spec.id;
-            if range.contains(id) && shard_of(id, self.shards) == shard {
+            if range.overlaps(id) && shard_of(id, self.shards) == shard {
                 ids.push(id.clone());
             }
         });
@@ -162,27 +165,19 @@ impl NodeStateMachine {
     }
 }
 
-/// Exports the first of `workers`, up to `max_entries` but at least one, and returns them too. Meanwhile changes of their
-/// shard wait, queries do not.
-fn export_first(
-    index: &KvIndex,
-    mut workers: Vec<WorkerId>,
-    max_entries: usize,
-) -> (Vec<WorkerId>, Vec<u8>) {
-    let mut entries = 0;
-    let fitting = workers.iter().take_while(|worker| {
-        entries += 1 + index
-            .worker_streams(worker)
-            .map_or(0, |known| known.entries());
-        entries <= max_entries
-    });
-    workers.truncate(fitting.count().max(1));
-    let export = if workers.is_empty() {
-        Vec::new()
-    } else {
-        index.export(&workers)
+/// Returns true if a command of the log can change a stream in the range.
+fn changes_range(command: &ShardCommand, range: &StreamRange) -> Result<bool, String> {
+    let bytes = match command {
+        ShardCommand::Index(command) => return Ok(range.is_changed_by(command)),
+        ShardCommand::Host(bytes) => bytes,
     };
-    (workers, export)
+    let HostCommand::Worker(change) = HostCommand::from_bytes(bytes)? else {
+        return Ok(false);
+    };
+    Ok(match change.stream() {
+        Some(stream) => range.contains(stream),
+        None => range.overlaps(change.worker()),
+    })
 }
 
 /// Returns the header of a piece and the index's export.
@@ -228,23 +223,18 @@ impl StateMachine for NodeStateMachine {
         Version(self.version.load(Relaxed))
     }
 
-    fn export(&self, shard: ShardId, after: Option<&WorkerId>, max_entries: usize) -> Piece {
+    fn export(&self, shard: ShardId, after: Option<&StreamId>, max_entries: usize) -> Piece {
         if self.snapshot_content == SnapshotContent::Empty {
             return Piece {
                 last: None,
                 bytes: Bytes::new(),
             };
         }
-        let remaining = self.workers_in(
-            shard,
-            &WorkerRange {
-                after: after.cloned(),
-                last: None,
-            },
-        );
-        let count = remaining.len();
-        let (ids, index) = in_place(|| export_first(&self.node.index(), remaining, max_entries));
-        let last = ids.last().filter(|_| ids.len() < count).cloned();
+        let ExportedPiece { range, bytes, .. } =
+            in_place(|| self.node.index().export_piece(shard.0, after, max_entries));
+        let ids = self.workers_in(shard, &range);
+        let index = if ids.is_empty() { Vec::new() } else { bytes };
+        let last = range.last;
         let workers = ids
             .iter()
             .filter_map(|id| self.node.registered_worker(id))
@@ -269,7 +259,7 @@ impl StateMachine for NodeStateMachine {
         }
     }
 
-    fn import(&self, shard: ShardId, workers: &WorkerRange, piece: &Bytes) -> Result<(), String> {
+    fn import(&self, shard: ShardId, streams: &StreamRange, piece: &Bytes) -> Result<(), String> {
         let (first, index) = split_piece(piece).ok_or("the list of workers is missing")?;
         let invalid = |error| format!("invalid list of workers: {error}");
         self.follow_version(
@@ -278,8 +268,13 @@ impl StateMachine for NodeStateMachine {
                 .version,
         )?;
         let header: SnapshotHeader = serde_json::from_slice(first).map_err(invalid)?;
-        self.node
-            .import(&self.workers_in(shard, workers), header.workers, index)?;
+        let piece = ImportedPiece {
+            shard: shard.0,
+            streams,
+            workers: header.workers,
+            export: index,
+        };
+        self.node.import(&self.workers_in(shard, streams), piece)?;
         if let Some(directory) = header.directory {
             self.set_directory(directory)?;
         }
@@ -291,18 +286,22 @@ impl StateMachine for NodeStateMachine {
         shard: ShardId,
         at: LogPosition,
         Entry { version, commands }: Entry,
-        last: &WorkerId,
+        last: &StreamId,
     ) -> Result<(), String> {
+        let imported = StreamRange {
+            after: None,
+            last: Some(last.clone()),
+        };
         let mut covered = Vec::new();
         for command in commands {
-            let is_covered = match &command {
-                ShardCommand::Index(command) => command.worker() <= last,
-                ShardCommand::Host(bytes) => {
-                    matches!(HostCommand::from_bytes(bytes)?, HostCommand::Worker(change) if change.worker() <= last)
-                }
-            };
-            covered.extend(is_covered.then_some(command));
+            if changes_range(&command, &imported)? {
+                covered.push(command);
+            }
         }
+        if covered.is_empty() {
+            return Ok(());
+        }
+        clear_later_ranks(&self.node, last);
         self.apply(
             shard,
             at,
@@ -321,6 +320,9 @@ impl StateMachine for NodeStateMachine {
     }
 }
 
+#[cfg(all(test, debug_assertions))]
+#[path = "pieces_test.rs"]
+mod pieces_test;
 #[cfg(all(test, debug_assertions))]
 #[path = "state_machine_test.rs"]
 mod tests;

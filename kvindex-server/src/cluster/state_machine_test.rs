@@ -127,7 +127,7 @@ fn replicas_are_equal_after_a_panic_at_any_point_of_an_entry() {
     restored
         .import(
             SHARD,
-            &WorkerRange::default(),
+            &StreamRange::default(),
             &replicas[0].export(SHARD, None, usize::MAX).bytes,
         )
         .unwrap();
@@ -224,7 +224,7 @@ fn checkpoint_shows_a_difference_in_blocks_or_in_the_registry() {
 fn snapshot_of_a_newer_version_is_refused_with_the_remedy() {
     let piece = Bytes::from_static(b"{\"version\": 9, \"workers\": \"another format\"}\n");
     let error = replica()
-        .import(SHARD, &WorkerRange::default(), &piece)
+        .import(SHARD, &StreamRange::default(), &piece)
         .unwrap_err();
     assert!(
         error.starts_with("this node is too old: its cluster has version 9"),
@@ -247,9 +247,9 @@ fn import_work(workers: u32) -> u64 {
         .iter()
         .for_each(|piece| target.prepare_import(&piece.bytes));
     let before = visits::total();
-    let mut range = WorkerRange::default();
+    let mut range = StreamRange::default();
     for piece in pieces {
-        range = WorkerRange {
+        range = StreamRange {
             after: range.last,
             last: piece.last,
         };

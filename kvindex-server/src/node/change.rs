@@ -11,6 +11,7 @@ use kvindex_core::{BatchSeq, Command, StreamId, WorkerId};
 
 use super::Node;
 use super::apply::NodeWriter;
+use super::pieces::ImportedPiece;
 use super::publish::{PublishError, Published};
 use super::registry::{Registered, RegisteredWorker, WorkerOrigin};
 use kvindex_engines::workers::WorkerDefinition;
@@ -132,6 +133,18 @@ impl WorkerChange {
             | Self::Clear { worker, .. }
             | Self::Drain { worker, .. } => worker,
             Self::Publish { events } => &events.stream.worker,
+        }
+    }
+
+    /// Returns the stream that changes; `None` for a change of a whole worker.
+    pub(crate) fn stream(&self) -> Option<&StreamId> {
+        match self {
+            Self::Publish { events } => Some(&events.stream),
+            Self::Register { .. }
+            | Self::Update { .. }
+            | Self::Unregister { .. }
+            | Self::Clear { .. }
+            | Self::Drain { .. } => None,
         }
     }
 
@@ -341,26 +354,22 @@ impl Node {
             .published(&events)
     }
 
-    /// Replaces the workers in `before` by `workers`, whose blocks are in `export`.
+    /// Replaces the workers in `before` by those of a piece, and their streams in the piece's range.
     pub(crate) fn import(
         &self,
         before: &[WorkerId],
-        workers: Vec<RegisteredWorker>,
-        export: &[u8],
+        piece: ImportedPiece<'_>,
     ) -> Result<(), String> {
-        let kept: BTreeSet<&WorkerId> = workers
+        let kept: BTreeSet<&WorkerId> = piece
+            .workers
             .iter()
             .map(|known| &known.definition.spec.id)
             .collect();
         for worker in before.iter().filter(|id| !kept.contains(id)) {
             self.remove_worker(worker, Version::NEWEST);
         }
-        if !export.is_empty() {
-            self.index
-                .load()
-                .import(export)
-                .map_err(|error| error.to_string())?;
-        }
+        piece.import_streams(self)?;
+        let workers = piece.workers;
         for worker in &workers {
             self.hits().add_worker(worker);
             let spec = &worker.definition.spec;

@@ -2,9 +2,9 @@
 //! to the checker.
 
 use bytes::Bytes;
-use kvindex_core::WorkerId;
+use kvindex_core::StreamId;
 use kvindex_core::replication::{
-    Entry, LogPosition, Piece, ShardId, StateMachine, Version, WorkerRange, encode,
+    Entry, LogPosition, Piece, ShardId, StateMachine, StreamRange, Version, encode,
 };
 use kvindex_server::cluster::{self, NodeStateMachine};
 use kvindex_server::node::Node;
@@ -179,7 +179,7 @@ impl StateMachine for RecordedMachine {
         self.machine.version()
     }
 
-    fn export(&self, shard: ShardId, after: Option<&WorkerId>, max_entries: usize) -> Piece {
+    fn export(&self, shard: ShardId, after: Option<&StreamId>, max_entries: usize) -> Piece {
         let progress = self
             .recorder
             .state
@@ -200,13 +200,13 @@ impl StateMachine for RecordedMachine {
         self.machine.prepare_import(piece);
     }
 
-    fn import(&self, shard: ShardId, workers: &WorkerRange, piece: &Bytes) -> Result<(), String> {
+    fn import(&self, shard: ShardId, streams: &StreamRange, piece: &Bytes) -> Result<(), String> {
         let mut piece = piece.clone();
         if self.recorder.mutation == Mutation::KeepOnImport {
             // The first line lists the workers, the rest has their blocks.
             piece.truncate(piece.iter().take_while(|byte| **byte != b'\n').count() + 1);
         }
-        self.machine.import(shard, workers, &piece)
+        self.machine.import(shard, streams, &piece)
     }
 
     fn replay(
@@ -214,7 +214,7 @@ impl StateMachine for RecordedMachine {
         shard: ShardId,
         at: LogPosition,
         entry: Entry,
-        last: &WorkerId,
+        last: &StreamId,
     ) -> Result<(), String> {
         self.machine.replay(shard, at, entry, last)
     }

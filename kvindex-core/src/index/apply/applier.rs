@@ -59,7 +59,6 @@ pub(super) enum Task {
     PlaceWaiting {
         owner: OwnerNumber,
         block: EngineBlockHash,
-        at: Position,
     },
     /// Removes this many copies of each block, last blocks first.
     UndoCopies { copies: Vec<FalseCopies> },

@@ -59,7 +59,7 @@ pub(super) fn place(
             // If an event lists an engine hash twice, the first position counts.
             if applier.position(owner, block).is_none() {
                 applier.place(owner, block, range.start.plus(index - at));
-                placed.push((block, range.start.plus(index - at)));
+                placed.push(block);
             }
         }
         touched.push(range.start.run);

@@ -123,7 +123,7 @@ pub(crate) fn run_task(applier: &mut Applier<'_>) -> bool {
             serial,
             cause,
         } => remove::release(applier, owner, tier, serial, cause),
-        Task::PlaceWaiting { owner, block, at } => applier.place_waiting(owner, block, at),
+        Task::PlaceWaiting { owner, block } => applier.place_waiting(owner, block),
         Task::UndoCopies { copies } => remove::undo_copies(applier, copies),
     }
     true

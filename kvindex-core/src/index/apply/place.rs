@@ -19,7 +19,7 @@ use crate::tree::owner_set::OwnerNumber;
 use crate::tree::run::{NamespaceId, Position};
 
 /// Blocks that have just got a position.
-pub(super) type Placed = Vec<(EngineBlockHash, Position)>;
+pub(super) type Placed = Vec<EngineBlockHash>;
 
 impl Applier<'_> {
     pub(super) fn position(&self, owner: OwnerNumber, block: EngineBlockHash) -> Option<Position> {
@@ -119,26 +119,20 @@ impl Applier<'_> {
         if !placed.is_empty() && self.has_waiting(owner) {
             placed
                 .into_iter()
-                .for_each(|(block, at)| self.defer(Task::PlaceWaiting { owner, block, at }));
+                .for_each(|block| self.defer(Task::PlaceWaiting { owner, block }));
         }
     }
 
-    /// Places the blocks that waited for a block which `owner` holds at `at`: its children, and the same engine hash of
+    /// Places the blocks that waited for a block which `owner` has placed: its children, and the same engine hash of
     /// other owners. This includes blocks of `owner` itself, which may get a position when children of other owners are
     /// placed.
-    pub(super) fn place_waiting(
-        &mut self,
-        owner: OwnerNumber,
-        block: EngineBlockHash,
-        at: Position,
-    ) {
+    pub(super) fn place_waiting(&mut self, owner: OwnerNumber, block: EngineBlockHash) {
         let siblings: SmallVec<[OwnerNumber; 8]> =
             self.stream().owners.iter().map(|it| it.number).collect();
         *self.work_done += siblings.len();
-        // A later task has corrected the position, and has placed the waiting blocks there.
-        if self.position(owner, block) != Some(at) {
+        let Some(at) = self.position(owner, block) else {
             return;
-        }
+        };
         let namespace = self.index.blocks.namespace_at(at);
         let is_on_device = self.stream().owner(owner).tier == Tier::Device;
         for owner_number in siblings {
@@ -168,7 +162,7 @@ impl Applier<'_> {
             *self.work_done += children.len();
             if children.len() == STEP_BUDGET {
                 // There may be more.
-                self.defer(Task::PlaceWaiting { owner, block, at });
+                self.defer(Task::PlaceWaiting { owner, block });
             }
             for child in children
                 .into_iter()
@@ -183,11 +177,10 @@ impl Applier<'_> {
                     &[child.local],
                     Set::default(),
                 );
-                placed.into_iter().for_each(|(block, at)| {
+                placed.into_iter().for_each(|block| {
                     self.defer(Task::PlaceWaiting {
                         owner: owner_number,
                         block,
-                        at,
                     });
                 });
             }
@@ -203,7 +196,7 @@ impl Applier<'_> {
     ) {
         let Some(old) = self
             .position(owner_number, engine_hash)
-            .filter(|old| *old != at)
+            .filter(|old| !self.index.blocks.tree().is_same_block(*old, at))
         else {
             return;
         };
@@ -230,7 +223,7 @@ impl Applier<'_> {
         self.place_like_sibling(owner_number, engine_hash, at);
     }
 
-    /// Places held blocks, each one below the previous one. Returns all newly placed ones with their positions. `fresh`
+    /// Places held blocks, each one below the previous one. Returns all newly placed ones. `fresh`
     /// are blocks that the same event placed just before: a repetition of their engine hashes is ignored.
     pub(super) fn place_chain(
         &mut self,
@@ -267,11 +260,7 @@ impl Applier<'_> {
                 let blocks = &blocks[from..to];
                 let chain: Vec<_> = self.chain_below(parent, &locals[from..to]);
                 self.place_on_chain(namespace, owner, parent, blocks, &chain);
-                placed.extend(
-                    blocks
-                        .iter()
-                        .filter_map(|block| Some((*block, self.position(owner, *block)?))),
-                );
+                placed.extend_from_slice(blocks);
                 parent = self.position(owner, blocks[blocks.len() - 1]);
                 from = to;
             }
@@ -290,6 +279,7 @@ impl Applier<'_> {
         chain: &[SequenceHash],
     ) {
         let mut from = 0;
+        let mut touched: SmallVec<[u32; 4]> = SmallVec::new();
         while from < chain.len() {
             let range = self
                 .index
@@ -301,9 +291,13 @@ impl Applier<'_> {
                     self.place(owner, *block, range.start.plus(i));
                 }
             }
-            self.index.blocks.trim(range.start.run);
+            touched.push(range.start.run);
             parent = Some(range.last());
             from += range.len;
+        }
+        // Not earlier: a new run records its parent, and an import finds the run's place by that record.
+        for run in touched {
+            self.index.blocks.trim(run);
         }
     }
 

@@ -38,6 +38,15 @@ impl Parent {
     }
 }
 
+/// Returns true if an engine hash is in both lists. O(1) if the first one is empty.
+fn have_common_block(first: &[EngineBlockHash], second: &[EngineBlockHash]) -> bool {
+    if first.is_empty() {
+        return false;
+    }
+    let first: Set<&EngineBlockHash> = first.iter().collect();
+    second.iter().any(|block| first.contains(block))
+}
+
 impl Applier<'_> {
     /// Updates the properties of a chain's KV-cache group. Returns true if the chain has blocks to store.
     pub(super) fn begin_store(&mut self, stored: &StoredChain) -> bool {
@@ -151,15 +160,19 @@ impl Applier<'_> {
             model: &stream.spec.model,
             lora: stored.lora.as_deref(),
         };
-        let namespace = match stored.local_hashes.len() {
-            0 => None,
-            _ => Some(blocks.namespaces_mut().admit(
+        let mut namespace = None;
+        if !stored.local_hashes.is_empty() {
+            namespace = blocks.namespaces_mut().admit(
                 stream.worker_serial,
                 key,
                 stored.block_size,
                 stored.scheme,
-            )?),
-        };
+            );
+            if namespace.is_none() {
+                self.stream_mut().is_coupled = true;
+                return None;
+            }
+        }
         let in_chunks = stream.profile.offloads_in_chunks() && stored.tier != Tier::Device;
         let owner_number =
             self.index
@@ -254,7 +267,13 @@ impl Applier<'_> {
                 .blocks
                 .store(owner, location, &chain[done..], &blocks[done..]);
             let Some((range, held)) = result else { break };
+            let before = &blocks[fresh..done];
             let blocks = &blocks[done..done + range.len];
+            // With a collision, a chain can return to a block that it has just stored. Whether it finds the same
+            // position depends on the division into runs, so `place_chain` handles the repetition in both cases.
+            if held == HeldBefore::ByTheseHashes && have_common_block(before, blocks) {
+                break;
+            }
             done += range.len;
             if held == HeldBefore::ByTheseHashes {
                 blocks
@@ -264,12 +283,7 @@ impl Applier<'_> {
             } else {
                 self.outcome().stored += range.len as u64;
                 if has_waiting {
-                    placed.extend(
-                        blocks
-                            .iter()
-                            .enumerate()
-                            .map(|(i, block)| (*block, range.start.plus(i))),
-                    );
+                    placed.extend_from_slice(blocks);
                 }
             }
             if held == HeldBefore::No {

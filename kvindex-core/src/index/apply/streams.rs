@@ -53,6 +53,17 @@ pub(crate) fn unregister(applier: &mut Applier<'_>, worker: &WorkerId) {
     applier.notify(ChangeEvent::Unregistered { worker });
 }
 
+/// Removes a stream that is not the only one of its worker, and queues the release of its blocks.
+pub(crate) fn close(applier: &mut Applier<'_>, stream_number: StreamNumber) {
+    applier.origin = Origin {
+        stream_number,
+        ..Origin::default()
+    };
+    drop_blocks(applier, None, RemovalCause::Unregistered);
+    applier.index.workers.close_stream(stream_number);
+    *applier.work_done += REGISTRATION_WORK;
+}
+
 /// Makes a stream the origin of the next changes, and returns its number. If `generation` is newer than the current one,
 /// drops the stream's blocks. Returns `None` if `generation` is older, the worker is not registered, or the command is
 /// for another registration.

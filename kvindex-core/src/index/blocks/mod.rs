@@ -333,8 +333,8 @@ impl Blocks {
         copies: u32,
     ) {
         let owner = &mut self.owners[owner_number.0];
-        owner.hashes.add_copies(block, copies);
-        owner.digest.add(copies_term(block, copies));
+        let added = owner.hashes.add_copies(block, copies);
+        owner.digest.add(copies_term(block, added));
     }
 
     /// Gives a position to a held block that has none. Returns true if the owner is new there.

@@ -153,9 +153,12 @@ impl OwnerHashes {
         self.extra_copies.iter().map(|(block, more)| (block, *more))
     }
 
-    /// Adds copies of a held block.
-    pub(crate) fn add_copies(&mut self, block: EngineBlockHash, copies: u32) {
-        *self.extra_copies.get_or_default(block) += copies;
+    /// Adds copies of a held block, up to `u32::MAX` with the first one. Returns the number of added copies.
+    pub(crate) fn add_copies(&mut self, block: EngineBlockHash, copies: u32) -> u32 {
+        let extra = self.extra_copies.get_or_default(block);
+        let added = copies.min(u32::MAX - 1 - *extra);
+        *extra += added;
+        added
     }
 
     /// Removes all copies of a block except one. Returns their number.

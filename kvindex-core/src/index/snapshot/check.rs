@@ -16,23 +16,29 @@ impl Snapshot {
     /// Reads and checks one or more snapshots that follow each other.
     pub(crate) fn read_all(bytes: &[u8]) -> Result<Vec<Self>, SnapshotError> {
         let mut all = Self::decode_all(bytes)?;
-        all.iter_mut()
-            .try_for_each(Self::check)
-            .map_err(|reason| SnapshotError::Damaged(reason.to_owned()))?;
+        all.iter_mut().try_for_each(Self::check)?;
         Ok(all)
     }
 
-    /// Reads snapshots without checking their content. They must not be imported.
+    /// Reads snapshots without checking their content. Each must pass [`check`](Self::check) before its import.
     pub(crate) fn decode_all(mut bytes: &[u8]) -> Result<Vec<Self>, SnapshotError> {
         let mut all = Vec::new();
         while all.is_empty() || !bytes.is_empty() {
             let body = ENVELOPE.open_next(&mut bytes)?;
             all.push(
                 rmp_serde::from_slice(body)
-                    .map_err(|error| SnapshotError::Damaged(error.to_string()))?,
+                    .map_err(|error| SnapshotError::Invalid(error.to_string()))?,
             );
         }
         Ok(all)
+    }
+
+    /// Like [`decode_all`](Self::decode_all), for bytes that hold exactly one snapshot.
+    pub(crate) fn decode_one(bytes: &[u8]) -> Result<Self, SnapshotError> {
+        let [snapshot]: [Self; 1] = Self::decode_all(bytes)?
+            .try_into()
+            .map_err(|_| SnapshotError::Invalid("a piece has several parts".to_owned()))?;
+        Ok(snapshot)
     }
 
     /// Returns the first block of each run.
@@ -46,7 +52,12 @@ impl Snapshot {
         self.workers.iter().map(|worker| &worker.spec.id)
     }
 
-    fn check(&mut self) -> Result<(), CheckError> {
+    pub(crate) fn check(&mut self) -> Result<(), SnapshotError> {
+        self.check_content()
+            .map_err(|reason| SnapshotError::Invalid(reason.to_owned()))
+    }
+
+    fn check_content(&mut self) -> Result<(), CheckError> {
         if !distinct(self.namespaces.iter()) {
             return Err("duplicate namespace");
         }
@@ -81,13 +92,6 @@ impl Snapshot {
         if !unique {
             return Err("duplicate worker, stream or owner");
         }
-        if self
-            .workers
-            .iter()
-            .any(|worker| worker.spec.check_engine().is_err())
-        {
-            return Err("a worker's engine is too old");
-        }
         let within_limit = streams().all(|stream| stream.owners.len() <= MAX_OWNERS_PER_STREAM);
         if within_limit {
             Ok(())
@@ -105,7 +109,6 @@ impl Snapshot {
             .flat_map(|stream| &stream.owners);
         let mut held: Vec<Vec<EngineBlockHash>> =
             owners.map(|owner| owner.hashes.clone()).collect();
-        let mut blocks: Vec<(u32, SequenceHash)> = Vec::with_capacity(self.blocks.len());
         for run in self.runs() {
             let run = run.ok_or("columns have wrong lengths")?;
             if run.namespace_number as usize >= self.namespaces.len() {
@@ -114,15 +117,7 @@ impl Snapshot {
             if !(1..=MAX_RUN_BLOCKS).contains(&run.blocks.len()) {
                 return Err("a run is empty or too long");
             }
-            blocks.extend(
-                run.blocks
-                    .iter()
-                    .map(|block| (run.namespace_number, *block)),
-            );
             check_ranges(run, &mut held)?;
-        }
-        if has_duplicates(&mut blocks) {
-            return Err("duplicate block");
         }
         Ok(held)
     }

@@ -1,5 +1,6 @@
 //! Writes a snapshot: lists the blocks of each owner, and sorts them by run.
 
+use super::pieces::{StreamRange, exported_streams};
 use super::records::{OwnerRecord, StreamRecord, WorkerRecord};
 use super::{ENVELOPE, Snapshot};
 use crate::containers::Map;
@@ -27,11 +28,12 @@ struct Export<'a> {
     ranges: Vec<OwnerRange<'a>>,
 }
 
-/// Returns a snapshot of these workers, which must be distinct: their registrations, their streams with stamps, and all
-/// their blocks. Skips unknown workers. O(entries of the workers).
+/// Returns a snapshot of these workers, which must be distinct: their registrations, their streams in `range` with
+/// stamps, and all blocks of these. Skips unknown workers. O(exported entries).
 pub(crate) fn export<'w>(
     index: &Index,
     workers: impl IntoIterator<Item = &'w WorkerId>,
+    range: &StreamRange,
 ) -> Vec<u8> {
     let mut export = Export {
         index,
@@ -41,7 +43,7 @@ pub(crate) fn export<'w>(
         ranges: Vec::new(),
     };
     for worker in workers.into_iter().filter_map(|id| index.workers.get(id)) {
-        let streams = index.workers.streams_of(worker).map(|stream| {
+        let streams = exported_streams(index, worker, range).map(|stream| {
             StreamRecord::of(
                 stream,
                 stream

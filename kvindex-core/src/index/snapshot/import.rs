@@ -6,9 +6,13 @@
 //! or new. First blocks that start no run in the index may be in the middle of one, so the tree must
 //! [track](crate::tree::PrefixTree::track) them during the import.
 //!
+//! A first block joins the middle of a run only below the parent that the snapshot records for it. If the same hash
+//! follows another block there, hashes have collided, and queries for the first block would not get to that position.
+//!
 //! The import trusts that consecutive blocks in the snapshot follow each other: only their tokens could prove it, and
 //! snapshots come from our own nodes with a checksum.
 
+use super::pieces::StreamRange;
 use super::records::WorkerRecord;
 use super::{ColumnOffsets, HeldRange, RunRecord, Snapshot, SnapshotError};
 use crate::hash::{EngineBlockHash, SequenceHash};
@@ -19,7 +23,7 @@ use crate::index::apply::{run_task, streams};
 use crate::index::blocks::Blocks;
 use crate::index::engine_hashes::HeldBefore;
 use crate::index::namespaces::NamespaceKey;
-use crate::index::workers::stream::Coverage;
+use crate::index::workers::stream::{Coverage, Stream};
 use crate::tree::owner_set::{OwnerNumber, StreamNumber};
 use crate::tree::run::{NamespaceId, RunRange};
 
@@ -31,6 +35,8 @@ pub(crate) struct Import<'a> {
 
 struct Importer<'a> {
     snapshot: &'a Snapshot,
+    /// The streams that are replaced, besides those that the snapshot contains.
+    range: &'a StreamRange,
     /// For each worker of the snapshot, whether it is imported.
     selected: Vec<bool>,
     stage: ImportStage,
@@ -45,22 +51,27 @@ struct Importer<'a> {
 /// Progress of an import.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ImportStage {
-    /// Drops what the index holds of the snapshot's workers, from this one on.
+    /// Drops the streams that are replaced, from this worker on.
     Replace(usize),
     /// Registers the workers from this one on, with their blocks that have no known position.
     Register(usize),
     /// Adds the snapshot's runs, from this one on.
     Runs(ColumnOffsets),
     Done,
-    /// The workers were dropped again.
+    /// The imported streams were dropped again.
     Failed,
 }
 
 impl<'a> Import<'a> {
-    /// Prepares to replace everything that an index holds of the selected workers of a snapshot.
-    pub(crate) fn new(snapshot: &'a Snapshot, select: impl Fn(&WorkerId) -> bool) -> Self {
+    /// Prepares to replace the streams in `range` of the selected workers of a snapshot.
+    pub(crate) fn new(
+        snapshot: &'a Snapshot,
+        range: &'a StreamRange,
+        select: impl Fn(&WorkerId) -> bool,
+    ) -> Self {
         let importer = Importer {
             snapshot,
+            range,
             selected: snapshot.worker_ids().map(select).collect(),
             stage: ImportStage::Replace(0),
             namespaces: Vec::new(),
@@ -78,7 +89,7 @@ impl<'a> Import<'a> {
     /// queries may run before the next step. Until the import is done, the [`Coverage`] of its streams is incomplete.
     ///
     /// # Errors
-    /// Returns an error if the blocks cannot be added; the index then holds nothing of the selected workers.
+    /// Returns an error if the blocks cannot be added; the index then holds none of the replaced streams.
     pub(crate) fn step(
         &mut self,
         index: &mut Index,
@@ -95,7 +106,7 @@ impl<'a> Import<'a> {
             index.free_namespaces();
         }
         match self.importer.stage {
-            ImportStage::Failed if is_done => Err(SnapshotError::Damaged(
+            ImportStage::Failed if is_done => Err(SnapshotError::Invalid(
                 "an owner holds a block twice".to_owned(),
             )),
             _ => Ok(is_done),
@@ -110,7 +121,7 @@ impl Importer<'_> {
         *applier.work_done += 1;
         self.stage = match self.stage {
             ImportStage::Replace(next) if next < workers.len() => {
-                self.drop_worker(applier, next);
+                self.drop_streams(applier, next);
                 ImportStage::Replace(next + 1)
             }
             ImportStage::Replace(_) => {
@@ -136,9 +147,30 @@ impl Importer<'_> {
         true
     }
 
-    fn drop_worker(&self, applier: &mut Applier<'_>, number: usize) {
-        if self.selected[number] {
-            streams::unregister(applier, &self.snapshot.workers[number].spec.id);
+    /// Drops the streams of a worker that the snapshot replaces, and all streams of another registration.
+    fn drop_streams(&self, applier: &mut Applier<'_>, number: usize) {
+        let record = &self.snapshot.workers[number];
+        let workers = &applier.index.workers;
+        if !self.selected[number] {
+            return;
+        }
+        let Some(known) = workers.get(&record.spec.id) else {
+            return;
+        };
+        let is_same_registration = known.registration == record.registration
+            && known.spec.tenant == record.spec.tenant
+            && known.spec.model == record.spec.model;
+        let is_replaced = |stream: &&Stream| {
+            let mut ranks = record.streams.iter().map(|imported| imported.dp_rank);
+            self.range.contains(&stream.id) || ranks.any(|rank| rank == stream.id.dp_rank)
+        };
+        let replaced = workers.streams_of(known).filter(is_replaced);
+        let replaced: Vec<StreamNumber> = replaced.map(|stream| stream.number).collect();
+        if !is_same_registration || replaced.len() == known.streams.len() {
+            return streams::unregister(applier, &record.spec.id);
+        }
+        for stream_number in replaced {
+            streams::close(applier, stream_number);
         }
     }
 
@@ -183,7 +215,7 @@ impl Importer<'_> {
         if self.import_run(&mut applier.index.blocks, run).is_some() {
             return ImportStage::Runs(next);
         }
-        (0..self.selected.len()).for_each(|number| self.drop_worker(applier, number));
+        (0..self.selected.len()).for_each(|number| self.drop_streams(applier, number));
         ImportStage::Failed
     }
 
@@ -201,6 +233,7 @@ impl Importer<'_> {
         let located = extend_chain(
             blocks,
             self.namespaces[run.namespace_number as usize],
+            run.ancestors.get(0),
             &run.blocks[..len],
         );
         if let Some((first, false)) = located.first() {
@@ -221,21 +254,21 @@ impl Importer<'_> {
     }
 }
 
-/// Finds or creates the blocks of a chain. Returns their ranges, each with true if it existed.
+/// Finds or creates the blocks of a chain below `parent`. Returns their ranges, each with true if it existed.
 fn extend_chain(
     blocks: &mut Blocks,
     namespace: NamespaceId,
+    parent: Option<SequenceHash>,
     chain: &[SequenceHash],
 ) -> Vec<(RunRange, bool)> {
     let found = chain
         .first()
-        .and_then(|first| blocks.tree().tracked_position(namespace, *first));
-    let mut located =
-        Vec::from_iter(found.map(|at| (at.range(blocks.tree().match_len(at, chain)), true)));
+        .and_then(|first| blocks.tree().tracked_position(namespace, parent?, *first));
+    let mut located = Vec::from_iter(found.map(|at| (blocks.tree().equal_range(at, chain), true)));
     let mut from = located.first().map_or(0, |(range, _)| range.len);
     while from < chain.len() {
-        let parent = located.last().map(|(range, _)| range.last());
-        let location = blocks.extend_chain(namespace, parent, &chain[from..]);
+        let previous = located.last().map(|(range, _)| range.last());
+        let location = blocks.extend_chain(namespace, previous, &chain[from..]);
         located.push((location.range, location.exists));
         from += location.range.len;
     }

@@ -4,11 +4,15 @@
 //! columns as little-endian byte strings. Each run is stored once, as far as the workers hold it, and so are the engine
 //! hashes that most of its owners have in common. The journal is not included. The division into runs depends on
 //! history, so indexes with equal content may have different snapshots: compare their digests.
+//!
+//! The import accepts every state that commands can reach. So [`check`] rejects only what the format's own structure
+//! forbids, and applies no limit or rule of commands again. In particular, a sequence hash may occur several times.
 
 mod check;
 pub(crate) mod envelope;
 pub(crate) mod export;
 pub(crate) mod import;
+pub(crate) mod pieces;
 pub(crate) mod records;
 
 use serde::{Deserialize, Serialize};
@@ -18,7 +22,7 @@ use crate::hash::{EngineBlockHash, SequenceHash};
 use crate::tree::ancestors::Ancestors;
 use crate::worker::Namespace;
 use envelope::EnvelopeFormat;
-use records::WorkerRecord;
+use records::{StreamRecord, WorkerRecord};
 
 const ENVELOPE: EnvelopeFormat = EnvelopeFormat {
     magic: b"KVXSNAP\0",
@@ -42,6 +46,9 @@ pub enum SnapshotError {
     /// The snapshot is truncated or corrupt.
     #[error("snapshot is damaged: {0}")]
     Damaged(String),
+    /// The checksum is right, but the content cannot be used. The program that wrote the snapshot has a bug.
+    #[error("snapshot is invalid: {0}")]
+    Invalid(String),
 }
 
 /// Content of a snapshot. Owners are numbered in the order of `workers`, namespaces in the order of `namespaces`.
@@ -147,6 +154,21 @@ struct ColumnOffsets {
 }
 
 impl Snapshot {
+    /// Keeps only the workers and the positions of their streams, which become incomplete.
+    pub(crate) fn drop_blocks(&mut self) {
+        let mut workers = std::mem::take(&mut self.workers);
+        for worker in &mut workers {
+            worker
+                .streams
+                .iter_mut()
+                .for_each(StreamRecord::drop_blocks);
+        }
+        *self = Self {
+            workers,
+            ..Self::default()
+        };
+    }
+
     /// Returns a run, and where the next one begins, or `None` if the columns do not agree.
     fn run_at(&self, at: ColumnOffsets) -> Option<(RunRecord<'_>, ColumnOffsets)> {
         let mut layout = self.layout.get(at.layout..)?;
@@ -203,3 +225,8 @@ impl Snapshot {
         })
     }
 }
+
+#[cfg(test)]
+mod collisions_test;
+#[cfg(test)]
+mod invalid_test;

@@ -76,6 +76,15 @@ impl StreamRecord {
         }
     }
 
+    /// Removes the owners, and records the loss of their blocks as a gap would.
+    pub(super) fn drop_blocks(&mut self) {
+        self.owners.clear();
+        self.coverage = Coverage::Incomplete;
+        self.missed = true;
+        self.silent_clear = false;
+        self.reports = ReportModeDetector::default();
+    }
+
     /// Restores the stream without its owners, and returns its number. Its worker must be registered.
     pub(crate) fn restore(&self, index: &mut Index, worker: &WorkerId) -> StreamNumber {
         let id = StreamId {

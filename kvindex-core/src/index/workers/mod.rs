@@ -226,6 +226,16 @@ impl Workers {
         true
     }
 
+    /// Removes a stream, which must have no owners and must not be the only one of its worker.
+    pub(crate) fn close_stream(&mut self, stream_number: StreamNumber) {
+        let stream = self.streams.remove(stream_number.0);
+        self.number_of.remove(&stream.id);
+        if let Some(worker) = self.by_id.get_mut(&stream.id.worker) {
+            worker.streams.remove(&stream.id.dp_rank);
+        }
+        self.release_number(stream_number, &stream.spec);
+    }
+
     /// Returns the number of a stream, and creates the stream if it is new. `made_for` is the command's registration.
     pub(crate) fn open_stream(
         &mut self,
@@ -263,6 +273,7 @@ impl Workers {
             silent_clear: false,
             missed_events: false,
             panics: 0,
+            is_coupled: false,
             groups: Groups::default(),
             report_mode: ReportModeDetector::default(),
         };

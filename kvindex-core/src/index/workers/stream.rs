@@ -74,6 +74,9 @@ pub(crate) struct Stream {
     pub(crate) missed_events: bool,
     /// Number of commands of this generation that panicked.
     pub(crate) panics: u8,
+    /// Whether a command of this stream has ever depended on the worker's other streams, or changed them: it reached the
+    /// worker's limit of namespaces, or it panicked. Only decides where this node cuts its snapshots.
+    pub(crate) is_coupled: bool,
     pub(crate) groups: Groups,
     pub(crate) report_mode: ReportModeDetector,
 }

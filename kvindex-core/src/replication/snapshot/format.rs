@@ -13,7 +13,7 @@ use std::io;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::store::SnapshotFile;
-use crate::ids::WorkerId;
+use crate::ids::StreamId;
 use crate::replication::ShardId;
 use crate::replication::raft::SnapshotMeta;
 use crate::replication::state::run_blocking;
@@ -52,8 +52,8 @@ pub(crate) struct Frame {
     /// Last applied entry when the piece was exported.
     pub(crate) applied: Option<WirePosition>,
     pub(crate) membership: WireStoredMembership,
-    /// Last worker that the piece covers; `None` in the last frame.
-    pub(crate) last: Option<WorkerId>,
+    /// End of the streams that the piece covers; `None` in the last frame.
+    pub(crate) last: Option<StreamId>,
     pub(crate) piece: Bytes,
 }
 
@@ -107,7 +107,7 @@ impl<'a> Writer<'a> {
         let bytes = rmp_serde::to_vec(frame).map_err(io::Error::other)?;
         if bytes.len() > i32::MAX as usize {
             return Err(io::Error::other(
-                "one worker takes more than 2 GiB; lower limits.max_index",
+                "one piece of a snapshot takes more than 2 GiB; lower limits.max_index",
             ));
         }
         let block = lz4_flex::block::compress_prepend_size(&bytes);

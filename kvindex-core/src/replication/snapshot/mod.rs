@@ -1,7 +1,7 @@
 //! Snapshots of a shard, built while the shard applies entries.
 //!
-//! Commands of different workers commute. So the workers are exported in order of id, one piece at a time, and the
-//! entries that are applied between two pieces are stored between them. An import replays these entries for the workers
+//! Commands of different streams commute. So the streams are exported in order of id, one piece at a time, and the
+//! entries that are applied between two pieces are stored between them. An import replays these entries for the streams
 //! of earlier pieces. The result is the state at the position of the last piece.
 
 mod files;
@@ -21,14 +21,15 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::sync::{Mutex, MutexGuard, Notify, watch};
 
-use super::machine::{StateMachine, WorkerRange};
+use super::machine::StateMachine;
 use super::open_files::lacks_descriptors;
 use super::raft::{LogId, Raft, SnapshotMeta};
 use super::replica::StartError;
 use super::state::{position, run_blocking};
 use super::wire::WirePosition;
 use super::{NodeAddress, NodeId, ShardId, entry};
-use crate::ids::WorkerId;
+use crate::ids::StreamId;
+use crate::sharded::StreamRange;
 use format::{Frame, SnapshotFileError, Writer};
 
 pub(crate) type ShardSnapshot = Snapshot<
@@ -199,7 +200,7 @@ impl Snapshots {
     }
 
     /// Exports the next piece. Returns `None` if the build is cancelled.
-    async fn next_frame(&self, after: Option<&WorkerId>) -> Option<Frame> {
+    async fn next_frame(&self, after: Option<&StreamId>) -> Option<Frame> {
         let mut applied = self.applied.lock().await;
         let entries = match std::mem::take(&mut applied.build) {
             _ if self.closed.load(Ordering::Relaxed) => return None,
@@ -283,13 +284,13 @@ impl Snapshots {
             Ok(())
         };
         format::for_each_frame(self.shard, file, prepare).await?;
-        let mut workers = WorkerRange::default();
+        let mut streams = StreamRange::default();
         let import = |frame: Frame| {
-            workers = WorkerRange {
-                after: workers.last.take(),
+            streams = StreamRange {
+                after: streams.last.take(),
                 last: frame.last.clone(),
             };
-            self.import_frame(&frame, &workers, own)
+            self.import_frame(&frame, &streams, own)
                 .map_err(SnapshotFileError::Rejected)
         };
         format::for_each_frame(self.shard, file, import).await?;
@@ -301,11 +302,11 @@ impl Snapshots {
         Ok(())
     }
 
-    /// Skips what is not later than `own`, this node's position: no worker may go back in time.
+    /// Skips what is not later than `own`, this node's position: no stream may go back in time.
     fn import_frame(
         &self,
         frame: &Frame,
-        workers: &WorkerRange,
+        streams: &StreamRange,
         own: Option<LogId>,
     ) -> Result<(), String> {
         for (at, entry) in frame
@@ -313,7 +314,7 @@ impl Snapshots {
             .iter()
             .filter(|(at, _)| is_new(Some(*at), own))
         {
-            let last = workers
+            let last = streams
                 .after
                 .as_ref()
                 .ok_or("an entry precedes the first piece")?;
@@ -322,7 +323,7 @@ impl Snapshots {
                 .replay(self.shard, position((*at).into()), entry, last)?;
         }
         if is_new(frame.applied, own) {
-            self.machine.import(self.shard, workers, &frame.piece)
+            self.machine.import(self.shard, streams, &frame.piece)
         } else {
             Ok(())
         }

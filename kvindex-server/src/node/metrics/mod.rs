@@ -94,6 +94,7 @@ struct MetricsInner {
     watch_dropped: Counter,
     effects: Family<EffectLabels, Counter>,
     panics: Counter,
+    failed_pieces: Counter,
     workers: Gauge,
     streams: Gauge,
     entries: Gauge,
@@ -146,6 +147,7 @@ impl Metrics {
             watch_dropped: Counter::default(),
             effects: Family::default(),
             panics: Counter::default(),
+            failed_pieces: Counter::default(),
             workers: Gauge::default(),
             streams: Gauge::default(),
             entries: Gauge::default(),
@@ -277,6 +279,11 @@ impl Metrics {
     /// Counts a panic while a command was applied.
     pub(crate) fn record_panic(&self) {
         self.inner.panics.inc();
+    }
+
+    /// Counts a piece of a snapshot that was imported without its blocks.
+    pub(crate) fn record_failed_piece(&self) {
+        self.inner.failed_pieces.inc();
     }
 
     /// Counts a tenant's evicted entries. The first tenants have their own series, all others share one.
@@ -442,6 +449,11 @@ impl MetricsInner {
             "index_panics",
             "Panics while a command was applied; each one is a bug",
             self.panics.clone(),
+        );
+        r.register(
+            "index_failed_pieces",
+            "Pieces of snapshots that were imported without their blocks; each one is a bug",
+            self.failed_pieces.clone(),
         );
         r.register("index_workers", "Registered workers", self.workers.clone());
         r.register(

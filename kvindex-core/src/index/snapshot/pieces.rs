@@ -1,0 +1,128 @@
+//! Cuts a shard into pieces of consecutive streams, so that no export stops the shard for long.
+//!
+//! For example, worker `a` has ranks 0 to 2, worker `b` has rank 0, and two streams fit into a piece. The first piece
+//! then ends at `a/dp1`. The second one has `a/dp2` and `b/dp0`. Both contain the description of `a`.
+//!
+//! Commands are applied between two pieces, and an import replays them for the streams of earlier pieces. That requires
+//! a stream's commands to have the same effect without the worker's other streams. They do, unless the stream
+//! [is coupled](Stream::is_coupled). A worker with such a stream is exported as a whole, even if earlier pieces already
+//! contain some of its streams.
+
+use crate::command::Command;
+use crate::ids::{DpRank, StreamId, WorkerId};
+use crate::index::Index;
+use crate::index::workers::Worker;
+use crate::index::workers::stream::Stream;
+
+/// A range that ends at this rank includes the rest of the worker, whatever ranks it has.
+const LAST_RANK: DpRank = DpRank(u32::MAX);
+
+/// Consecutive streams, ordered by worker and rank. The default range has all streams.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct StreamRange {
+    /// Exclusive lower bound, if any.
+    pub after: Option<StreamId>,
+    /// Inclusive upper bound, if any. The stream need not exist.
+    pub last: Option<StreamId>,
+}
+
+impl StreamRange {
+    /// Returns true if the stream is in the range.
+    #[must_use]
+    pub fn contains(&self, stream: &StreamId) -> bool {
+        self.after.as_ref() < Some(stream) && self.last.as_ref().is_none_or(|last| stream <= last)
+    }
+
+    /// Returns true if the range has a rank of the worker, whether or not its stream exists.
+    #[must_use]
+    pub fn overlaps(&self, worker: &WorkerId) -> bool {
+        let is_before_end = |after: &StreamId| (&after.worker, after.dp_rank) < (worker, LAST_RANK);
+        self.after.as_ref().is_none_or(is_before_end)
+            && self.last.as_ref().is_none_or(|last| *worker <= last.worker)
+    }
+
+    /// Returns true if the command can change a stream in the range.
+    #[must_use]
+    pub fn is_changed_by(&self, command: &Command) -> bool {
+        match command.stream() {
+            Some(stream) => self.contains(stream),
+            None => self.overlaps(command.worker()),
+        }
+    }
+}
+
+/// A place at which a piece may end.
+struct PieceEnd {
+    last: StreamId,
+    /// Entries since the previous place.
+    entries: usize,
+}
+
+/// Returns the range of the piece that follows `after`: up to `max_entries`, but at least one stream or worker. It has
+/// no upper bound if nothing is left after it. O(workers + owners in the piece).
+pub(crate) fn next_piece(
+    index: &Index,
+    after: Option<&StreamId>,
+    max_entries: usize,
+) -> StreamRange {
+    let remaining = StreamRange {
+        after: after.cloned(),
+        last: None,
+    };
+    let workers = index.workers.iter();
+    let ends = workers
+        .filter(|worker| remaining.overlaps(&worker.spec.id))
+        .flat_map(|worker| possible_ends(index, worker, &remaining));
+    let mut last = None;
+    let mut entries = 0;
+    for end in ends {
+        entries += 1 + end.entries;
+        if entries > max_entries && last.is_some() {
+            return StreamRange {
+                after: after.cloned(),
+                last,
+            };
+        }
+        last = Some(end.last);
+    }
+    remaining
+}
+
+/// Returns the places in a worker's remaining streams at which a piece may end. The last one is the worker's end.
+fn possible_ends(index: &Index, worker: &Worker, remaining: &StreamRange) -> Vec<PieceEnd> {
+    let streams = exported_streams(index, worker, remaining);
+    let mut ends: Vec<PieceEnd> = streams
+        .map(|stream| PieceEnd {
+            last: stream.id.clone(),
+            entries: index.entries_of(stream),
+        })
+        .collect();
+    let separate = if can_be_cut(index, worker) {
+        ends.len().saturating_sub(1)
+    } else {
+        0
+    };
+    let entries = ends.drain(separate..).map(|end| end.entries).sum();
+    let last = StreamId {
+        worker: worker.spec.id.clone(),
+        dp_rank: LAST_RANK,
+    };
+    ends.push(PieceEnd { last, entries });
+    ends
+}
+
+/// Returns the streams of a worker that the piece with this range contains.
+pub(super) fn exported_streams<'a>(
+    index: &'a Index,
+    worker: &'a Worker,
+    range: &StreamRange,
+) -> impl Iterator<Item = &'a Stream> {
+    let is_whole = !can_be_cut(index, worker);
+    let streams = index.workers.streams_of(worker);
+    streams.filter(move |stream| is_whole || range.contains(&stream.id))
+}
+
+fn can_be_cut(index: &Index, worker: &Worker) -> bool {
+    let mut streams = index.workers.streams_of(worker);
+    !streams.any(|stream| stream.is_coupled)
+}

@@ -1,0 +1,75 @@
+//! Export and import of one shard in pieces, between which it applies commands.
+
+use std::collections::BTreeSet;
+
+use super::{KvIndex, SnapshotError, StreamRange};
+use crate::ids::{StreamId, WorkerId};
+use crate::index::snapshot::Snapshot;
+use crate::index::snapshot::export::export;
+use crate::index::snapshot::pieces::next_piece;
+
+/// Consecutive streams of a shard, with the descriptions of their workers.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ExportedPiece {
+    /// The streams that the piece covers. The last piece has no upper bound.
+    pub range: StreamRange,
+    /// The content, for [`KvIndex::import_piece`].
+    pub bytes: Vec<u8>,
+}
+
+/// The blocks that an import has dropped, because their piece failed its checks or the import panicked.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct LostBlocks {
+    /// The workers that have lost blocks. They are registered, and the affected streams are incomplete.
+    pub workers: BTreeSet<WorkerId>,
+    /// What went wrong, for a log line.
+    pub reason: String,
+}
+
+/// Snapshots in pieces.
+impl KvIndex {
+    /// Exports the streams of a shard that follow `after`: up to `max_entries`, but at least one stream. Changes of the
+    /// shard wait meanwhile, about 40 ns an entry; queries do not.
+    ///
+    /// # Panics
+    /// Panics if the shard does not exist.
+    #[must_use]
+    pub fn export_piece(
+        &self,
+        shard: u16,
+        after: Option<&StreamId>,
+        max_entries: usize,
+    ) -> ExportedPiece {
+        self.shards[usize::from(shard)].between_commands(|index| {
+            let range = next_piece(index, after, max_entries);
+            let workers = index.workers.iter().map(|worker| &worker.spec.id);
+            let workers = workers.filter(|worker| range.overlaps(worker));
+            let bytes = export(index, workers, &range);
+            ExportedPiece { range, bytes }
+        })
+    }
+
+    /// Replaces the streams in `range` of the workers that a [piece](Self::export_piece) contains. Their other streams
+    /// stay, unless they belong to another registration. Other workers do not change.
+    ///
+    /// If the piece fails its checks or the import panics, the streams get their positions without blocks, and the
+    /// result says so.
+    ///
+    /// # Errors
+    /// Returns an error if the bytes are not a snapshot, have another format version or a wrong checksum. Returns
+    /// [`SnapshotError::Invalid`] if not even the workers can be decoded. The index is unchanged then.
+    ///
+    /// # Panics
+    /// Panics if the shard does not exist, or if it cannot even keep its workers. The index must not be used then.
+    pub fn import_piece(
+        &self,
+        shard: u16,
+        range: &StreamRange,
+        bytes: &[u8],
+    ) -> Result<Option<LostBlocks>, SnapshotError> {
+        let snapshot = Snapshot::decode_one(bytes)?;
+        self.writer(shard).import_or_drop_blocks(snapshot, range)
+    }
+}
