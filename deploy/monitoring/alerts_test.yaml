@@ -709,6 +709,27 @@ tests:
               description: 'The disk is slow and delays all shards that this node leads.'
               runbook_url: 'docs/runbook.md#kvindexlogslow'
               summary: 'Log commits at 10.0.0.1:9590 take 497.5ms (p99)'
+  - name: the disk hangs
+    interval: 1m
+    input_series:
+      - series: 'kvindex_data_dir_fault{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",fault="hangs"}'
+        values: '0x10 1x50'
+      - series: 'kvindex_data_dir_fault{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",fault="gone"}'
+        values: '0x60'
+    alert_rule_test:
+      - eval_time: 30m
+        alertname: KvindexDiskFails
+        exp_alerts:
+          - exp_labels:
+              fault: 'hangs'
+              instance: '10.0.0.1:9590'
+              job: 'kvindex-peers'
+              namespace: 'ai-inference'
+              severity: 'critical'
+            exp_annotations:
+              description: 'The node is not ready and stores nothing. A single node accepts no changes.'
+              runbook_url: 'docs/runbook.md#kvindexdiskfails'
+              summary: '10.0.0.1:9590 cannot write to its data directory (hangs)'
   - name: 5 % of the disk is free
     interval: 1m
     input_series:
@@ -1132,6 +1153,8 @@ tests:
         values: '0+600x150'
       - series: 'kvindex_log_commit_seconds_bucket{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",le="+Inf"}'
         values: '0+600x150'
+      - series: 'kvindex_data_dir_fault{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",fault="hangs"}'
+        values: '0x150'
       - series: 'kvindex_data_dir_free_bytes{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590"}'
         values: '500x150'
       - series: 'kvindex_data_dir_total_bytes{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590"}'
@@ -1193,6 +1216,7 @@ tests:
       - {eval_time: 140m, alertname: KvindexProposalsFail, exp_alerts: []}
       - {eval_time: 140m, alertname: KvindexVotersMissing, exp_alerts: []}
       - {eval_time: 140m, alertname: KvindexLogSlow, exp_alerts: []}
+      - {eval_time: 140m, alertname: KvindexDiskFails, exp_alerts: []}
       - {eval_time: 140m, alertname: KvindexDiskFills, exp_alerts: []}
       - {eval_time: 140m, alertname: KvindexRestarts, exp_alerts: []}
       - {eval_time: 140m, alertname: KvindexFileDescriptorsLow, exp_alerts: []}

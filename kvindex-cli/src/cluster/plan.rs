@@ -321,6 +321,7 @@ mod tests {
             shards: vec![shard.clone()],
             waits_for: String::new(),
             warning: String::new(),
+            disk_faults: Vec::new(),
         };
         ClusterView::new(
             status(1),

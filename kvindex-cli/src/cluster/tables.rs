@@ -168,6 +168,7 @@ mod tests {
             shards: vec![led, stopped],
             waits_for: String::new(),
             warning: "node 4 is down".into(),
+            disk_faults: Vec::new(),
         };
         let expected = "\
 cluster c1, 2 shards, as node 1 sees it

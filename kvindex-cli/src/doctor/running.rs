@@ -103,6 +103,10 @@ async fn cluster(client: &Client, server: &ServerArgs, findings: &mut Vec<Findin
     let status = client.probe_cluster(Digests::Skip).await;
     if let Ok(status) = &status {
         findings.extend(diverged_shards(status));
+        for fault in &status.disk_faults {
+            let next = "see \"A failing disk\" in docs/operations.md";
+            findings.push(Finding::failed("disk", fault, next));
+        }
     }
     match status {
         Ok(status) if !status.waits_for.is_empty() => {

@@ -491,3 +491,20 @@ fn cluster_that_has_not_formed_fails() {
         );
     }
 }
+
+#[test]
+fn data_directory_that_has_gone_fails() {
+    let folder = Folder::new("doctor-gone");
+    let data = folder.file("data");
+    let node = KVINDEX.serve(&["--data-dir", &data]);
+    std::fs::remove_dir_all(&data).unwrap();
+    let examination = wait::until_blocking("the doctor fails", || {
+        let examination = examined(&["--server", &node.url], |command| command);
+        (examination.code != 0).then_some(examination)
+    });
+    assert_contains(
+        &wrong(examination, "cluster"),
+        &["the data directory has gone", &data, "restart the node"],
+    );
+    assert!(node.end("-TERM").success());
+}

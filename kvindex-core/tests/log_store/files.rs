@@ -295,3 +295,47 @@ async fn wrong_byte_in_a_segment_is_refused_or_harmless() {
         }
     }
 }
+
+/// Returns the contents that a file can have after a changed bit in any byte, and after any truncation. Leaves out the
+/// unused space between the slots of the commit counter.
+fn damaged_versions(intact: &[u8]) -> Vec<Vec<u8>> {
+    let is_used = |offset: &usize| intact.len() < 4096 || offset % 4096 < 16;
+    let mut versions = Vec::new();
+    for offset in (0..intact.len()).filter(is_used) {
+        let mut changed = intact.to_vec();
+        changed[offset] ^= 1 << (offset % 8);
+        versions.push(changed);
+        versions.push(intact[..offset].to_vec());
+    }
+    versions
+}
+
+/// The log is not closed, as after a killed process. Even its last commit was acknowledged, so it is not a torn write.
+#[tokio::test]
+async fn any_damage_to_any_file_is_reported_or_loses_nothing() {
+    let kind = BackendKind::Segments;
+    let whole = TempDir::new().unwrap();
+    let backend = open(kind, whole.path()).unwrap();
+    for index in 0..2 {
+        backend.commit(vec![append(SHARD, index, 1)]).await.unwrap();
+    }
+    drop(backend);
+    for name in [
+        "log-store",
+        "commits",
+        "segments/00000000000000000001.segment",
+    ] {
+        let intact = fs::read(whole.path().join(name)).unwrap();
+        for content in damaged_versions(&intact) {
+            let folder = copy(whole.path());
+            fs::write(folder.path().join(name), &content).unwrap();
+            match open(kind, folder.path()) {
+                Ok(backend) => {
+                    let length = checked_length(&*backend, SHARD, 1).await;
+                    assert_eq!(length, Ok(2), "{name}: {content:?}");
+                }
+                Err(error) => assert!(error.is_damage(), "{name}: {content:?}: {error}"),
+            }
+        }
+    }
+}

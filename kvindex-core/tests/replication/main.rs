@@ -8,4 +8,5 @@ mod network;
 mod refusals;
 mod rig;
 mod snapshots;
+mod storage;
 mod writes;

@@ -126,7 +126,14 @@ impl Api {
             voter: known.voter,
             down: request.probe && !cluster.responds(id, &known.address.peer).await,
         });
-        let nodes = join_all(nodes).await;
+        let disk_faults = async {
+            if request.probe {
+                crate::cluster::disk::faults_of_others(cluster).await
+            } else {
+                Vec::new()
+            }
+        };
+        let (nodes, disk_faults) = tokio::join!(join_all(nodes), disk_faults);
         let shards = cluster.status();
         if request.digests {
             // Reads every worker.
@@ -139,6 +146,7 @@ impl Api {
                 .unwrap_or_default(),
             node_id: identity.map_or(0, |identity| identity.node.0),
             warning: outage_warning(&nodes),
+            disk_faults,
             nodes,
             shards: shards
                 .into_iter()

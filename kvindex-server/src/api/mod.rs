@@ -30,7 +30,6 @@ use kvindex_core::WorkerId;
 use kvindex_engines::EngineAddress;
 use kvindex_net::Tasks;
 use std::collections::BTreeMap;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -82,8 +81,6 @@ pub(crate) struct Api {
     stopping: watch::Receiver<bool>,
     /// Whether the status page is served.
     serves_ui: bool,
-    /// The node's data directory; `None` if it stores nothing.
-    data_dir: Option<PathBuf>,
 }
 
 impl Api {
@@ -114,7 +111,6 @@ impl Api {
             gap_policy: config.ingest.gap_policy,
             stopping: tasks.stopping(),
             serves_ui: config.net.ui,
-            data_dir: config.cluster.data_dir.clone(),
         }
     }
 
@@ -159,7 +155,7 @@ impl Api {
     async fn render_metrics(&self) -> String {
         let _one_at_a_time = self.scrape.lock().await;
         let others = [
-            metrics::process::registry(self.data_dir.as_deref()),
+            metrics::process::registry(),
             self.pools.registry(),
             self.node.hits().metrics(),
             crate::cluster::metrics::registry(&self.cluster),

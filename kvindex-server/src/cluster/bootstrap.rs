@@ -156,7 +156,7 @@ impl Cluster {
         self.bootstrap(greetings, &errors).await
     }
 
-    async fn join(&self, address: &str) -> Result<(), String> {
+    pub(super) async fn join(&self, address: &str) -> Result<(), String> {
         let request = NodeRequest::Join {
             address: self.settings.address.clone(),
             nonce: self.process_nonce,
@@ -203,14 +203,14 @@ impl Cluster {
         }
     }
 
-    /// Stores this node's identity and starts its shards.
+    /// Stores this node's identity in place of any earlier data, and starts its shards.
     async fn become_member(&self, record: NodeRecord) -> Result<(), String> {
         let _guard = self.join_lock.lock().await;
         if self.replica().is_some() {
             return Ok(());
         }
         self.storage
-            .store(&record)
+            .create(&record)
             .map_err(|error| error.to_string())?;
         self.start_shards(&record)
             .await
@@ -222,6 +222,13 @@ impl Cluster {
         replies: BTreeMap<u64, (String, Greeting)>,
         errors: &[String],
     ) -> Result<(), String> {
+        // A node with data gives it up only for the data of a running cluster.
+        if let Some(earlier) = self.storage.load().map_err(|error| error.to_string())? {
+            return Err(format!(
+                "no member of cluster {} responds, whose data is in server.data_dir (empty it to create a new cluster)",
+                earlier.identity.cluster
+            ));
+        }
         let own = self.greeting();
         let mut greetings: Vec<Greeting> = replies
             .into_values()

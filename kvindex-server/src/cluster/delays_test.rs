@@ -69,9 +69,6 @@ impl NodeStorage for SlowDisk {
     fn snapshots(&self) -> Result<Arc<dyn SnapshotStore>, StorageError> {
         InMemory.snapshots()
     }
-    fn move_aside(&self) -> Result<String, StorageError> {
-        InMemory.move_aside()
-    }
 }
 
 /// The network between the nodes, and the ingest of one stream.

@@ -1,5 +1,8 @@
 //! A node's identity, stored as `node.json` in its data directory and replaced atomically. A directory without this
 //! file belongs to a new node.
+//!
+//! In every version the file is a JSON object whose field `checksum` covers the other fields, so that a damaged file is
+//! not taken for that of another node, cluster or version.
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -11,7 +14,8 @@ use kvindex_core::replication::{ClusterId, NodeId, NodeIdentity, replace_file};
 
 use super::directory::KnownNode;
 
-const FILE: &str = "node.json";
+pub(super) const FILE: &str = "node.json";
+const CHECKSUM_FIELD: &str = "checksum";
 const VERSION: u32 = 1;
 
 /// Reason why a data directory cannot be used.
@@ -29,8 +33,8 @@ pub enum IdentityError {
     },
     /// The identity file is malformed.
     #[error(
-        "{path} is not a node's identity: {reason}. Set server.data_dir to this node's own directory, or to an \
-         empty one to let the node join with a new id"
+        "{path} is damaged, or is not a node's identity: {reason}. Restore the file, or set server.data_dir to an \
+         empty directory: the node then gets the data from its cluster or, as a single node, starts empty"
     )]
     Malformed {
         /// Path of the identity file.
@@ -40,8 +44,8 @@ pub enum IdentityError {
     },
     /// The directory contains a log, but no identity file.
     #[error(
-        "{path} holds a log, but no {FILE} with the node's identity: restore the file, or empty the directory to let \
-         the node join with a new id"
+        "{path} holds a log, but no {FILE} with the node's identity: restore the file, or empty the directory: the \
+         node then gets the data from its cluster or, as a single node, starts empty"
     )]
     Missing {
         /// Path of the directory.
@@ -88,9 +92,18 @@ struct IdentityFile {
     /// The founding nodes, while this node bootstraps the cluster; otherwise empty.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     founders: BTreeMap<u64, KnownNode>,
-    /// True while a recovery changes the log, which may then no longer fit to `cluster`.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    recovering: bool,
+    log: LogPhase,
+}
+
+/// How the directory's log relates to the identity.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum LogPhase {
+    /// The node has not used its id yet, so a missing log is no loss.
+    Awaited,
+    Created,
+    /// A recovery changes the log, which may then no longer fit to the cluster id.
+    Recovering,
 }
 
 impl IdentityFile {
@@ -101,7 +114,15 @@ impl IdentityFile {
             node: identity.node.0,
             shards: identity.shards,
             founders: BTreeMap::new(),
-            recovering: false,
+            log: LogPhase::Created,
+        }
+    }
+
+    fn of(record: &NodeRecord) -> Self {
+        let founders = record.founders.iter();
+        Self {
+            founders: founders.map(|(id, node)| (id.0, node.clone())).collect(),
+            ..Self::new(record.identity)
         }
     }
 }
@@ -123,7 +144,7 @@ pub(crate) fn load(
     let Some((identity, stored)) = read(directory)? else {
         return Ok(None);
     };
-    if stored.recovering {
+    if stored.log == LogPhase::Recovering {
         return Err(IdentityError::Recovering {
             path: directory.to_owned(),
         });
@@ -159,8 +180,14 @@ fn read(directory: &Path) -> Result<Option<(NodeIdentity, IdentityFile)>, Identi
         path: path.clone(),
         reason,
     };
-    let found: serde_json::Value =
+    let mut found: serde_json::Value =
         serde_json::from_slice(&text).map_err(|error| malformed(error.to_string()))?;
+    let stored_checksum = found
+        .as_object_mut()
+        .and_then(|fields| fields.remove(CHECKSUM_FIELD));
+    if stored_checksum != Some(checksum(&found).into()) {
+        return Err(malformed("wrong checksum".into()));
+    }
     let version = found
         .get("version")
         .and_then(serde_json::Value::as_u64)
@@ -186,15 +213,43 @@ fn read(directory: &Path) -> Result<Option<(NodeIdentity, IdentityFile)>, Identi
     Ok(Some((identity, stored)))
 }
 
-/// Writes the identity. It is durable when this returns.
+/// Returns XXH3-64 of the fields as compact JSON with sorted keys, so that the file's layout does not matter.
+fn checksum(fields: &serde_json::Value) -> String {
+    let mut sorted = fields.clone();
+    sorted.sort_all_objects();
+    let text = sorted.to_string();
+    format!("{:016x}", xxhash_rust::xxh3::xxh3_64(text.as_bytes()))
+}
+
+/// Writes the identity of a node that has a log. It is durable when this returns.
 pub(crate) fn store(directory: &Path, record: &NodeRecord) -> Result<(), IdentityError> {
-    let mut stored = IdentityFile::new(record.identity);
-    stored.founders = record
-        .founders
-        .iter()
-        .map(|(id, node)| (id.0, node.clone()))
-        .collect();
+    write(directory, &IdentityFile::of(record))
+}
+
+/// Like [`store`], for a node that still has to create its log, and then calls [`confirm_log`].
+pub(super) fn store_without_log(
+    directory: &Path,
+    record: &NodeRecord,
+) -> Result<(), IdentityError> {
+    let mut stored = IdentityFile::of(record);
+    stored.log = LogPhase::Awaited;
     write(directory, &stored)
+}
+
+/// Returns true between [`store_without_log`] and [`confirm_log`].
+pub(super) fn awaits_log(directory: &Path) -> bool {
+    matches!(read(directory), Ok(Some((_, stored))) if stored.log == LogPhase::Awaited)
+}
+
+/// Records that the log exists. From now on, a missing log is damage.
+pub(super) fn confirm_log(directory: &Path) -> Result<(), IdentityError> {
+    match read(directory)? {
+        Some((_, mut stored)) if stored.log == LogPhase::Awaited => {
+            stored.log = LogPhase::Created;
+            write(directory, &stored)
+        }
+        _ => Ok(()),
+    }
 }
 
 /// Writes the identity with a mark that makes [`load`] fail until the next [`store`].
@@ -203,7 +258,7 @@ pub(super) fn store_recovering(
     identity: NodeIdentity,
 ) -> Result<(), IdentityError> {
     let mut stored = IdentityFile::new(identity);
-    stored.recovering = true;
+    stored.log = LogPhase::Recovering;
     write(directory, &stored)
 }
 
@@ -211,7 +266,9 @@ fn write(directory: &Path, stored: &IdentityFile) -> Result<(), IdentityError> {
     let path = directory.join(FILE);
     let write = || {
         fs::create_dir_all(directory)?;
-        let mut text = serde_json::to_vec_pretty(stored)?;
+        let mut fields = serde_json::to_value(stored)?;
+        fields[CHECKSUM_FIELD] = checksum(&fields).into();
+        let mut text = serde_json::to_vec_pretty(&fields)?;
         text.push(b'\n');
         replace_file(&path, |file| file.write_all(&text))
     };

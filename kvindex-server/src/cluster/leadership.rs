@@ -36,6 +36,9 @@ fn reason_not_to_lead(cluster: &Cluster, shard: ShardId) -> Option<String> {
     if let Some(cause) = status.stopped {
         return Some(format!("the shard has stopped there: {cause}"));
     }
+    if let Some(fault) = super::disk::own_fault(cluster) {
+        return Some(fault.to_string());
+    }
     if cluster.replica()?.agreement(shard) == Agreement::Diverged {
         return Some(
             "its digest differs from the other nodes, and it must copy the shard first".into(),

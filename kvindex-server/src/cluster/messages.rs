@@ -95,6 +95,8 @@ pub(crate) enum MemberRequest {
     },
     /// Passes on a call for a model that the receiver schedules.
     Schedule(ModelKey, SchedulerCall),
+    /// Asks whether the receiver can write to its disk. It replies [`NodeResponse::Done`] if it can.
+    DiskFault,
 }
 
 /// Reply to a [`NodeRequest`] or a [`MemberRequest`].
@@ -127,6 +129,8 @@ pub(crate) enum NodeResponse {
     Hits(Vec<ModelTimeline>),
     Schedule(SchedulerReply),
     Candidacy(Candidacy),
+    /// The replying node cannot write to its disk: its id, the cause and the remedy.
+    DiskFault(String),
 }
 
 impl NodeResponse {

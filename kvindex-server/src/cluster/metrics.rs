@@ -8,7 +8,8 @@ use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::registry::Registry;
 use std::sync::atomic::Ordering::Relaxed;
 
-use kvindex_core::replication::{Role, ShardStatus, Version, Versions};
+use kvindex_core::replication::log_store::DiskFault;
+use kvindex_core::replication::{Replica, Role, ShardStatus, Version, Versions};
 
 use super::Cluster;
 use crate::node::metrics::HistogramSnapshot;
@@ -23,6 +24,11 @@ struct VoteLabels {
     vote: &'static str,
 }
 
+#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct FaultLabels {
+    fault: &'static str,
+}
+
 type ByShard = Family<ShardLabels, Gauge>;
 
 /// Returns the cluster's metrics as this node sees them now.
@@ -35,6 +41,7 @@ pub(crate) fn registry(cluster: &Cluster) -> Registry {
     let help = "Shards that this node has copied from another node because their digests differed";
     registry.register("shard_copies", help, copies);
     if let Some(replica) = cluster.replica() {
+        disk(&mut registry, replica);
         let proposals = replica.proposals();
         let log = replica.log_counters();
         let help = "Time from proposing a log entry on this node until it is applied here";
@@ -65,6 +72,36 @@ pub(crate) fn registry(cluster: &Cluster) -> Registry {
         );
     }
     registry
+}
+
+/// Reports what the log's last probe has found. A scrape must not access a disk, which may hang.
+fn disk(registry: &mut Registry, replica: &Replica) {
+    let fault = replica.disk_fault();
+    let faults = Family::<FaultLabels, Gauge>::default();
+    let hangs = matches!(fault, Some(DiskFault::Hangs { .. }));
+    let is_gone = matches!(fault, Some(DiskFault::Gone { .. }));
+    for (fault, is_present) in [("hangs", hangs), ("gone", is_gone)] {
+        let labels = FaultLabels { fault };
+        faults.get_or_create(&labels).set(i64::from(is_present));
+    }
+    let help = "1 while writes wait because the disk hangs or the data directory has gone";
+    registry.register("data_dir_fault", help, faults);
+    let torn_writes = Counter::<u64>::default();
+    torn_writes.inc_by(replica.log_counters().torn_writes);
+    let help = "Incomplete commits that were dropped from the end of the log at the start";
+    registry.register("log_torn_writes", help, torn_writes);
+    if let Some(space) = replica.disk_space() {
+        registry.register(
+            "data_dir_free_bytes",
+            "Free space on the disk of the data directory",
+            ConstGauge::new(gauge_value(space.free_bytes)),
+        );
+        registry.register(
+            "data_dir_total_bytes",
+            "Size of the disk of the data directory",
+            ConstGauge::new(gauge_value(space.total_bytes)),
+        );
+    }
 }
 
 fn nodes(registry: &mut Registry, cluster: &Cluster) {

@@ -9,6 +9,7 @@ mod checkpoints;
 mod comparison;
 mod directory;
 mod discovery;
+pub(crate) mod disk;
 mod eviction;
 pub(crate) mod hits;
 mod identity;
@@ -58,6 +59,8 @@ mod formats_test;
 #[cfg(test)]
 mod link_test;
 #[cfg(test)]
+mod storage_test;
+#[cfg(test)]
 mod transport_test;
 
 use bytes::Bytes;
@@ -69,7 +72,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 use kvindex_core::WorkerId;
-use kvindex_core::replication::log_store::LogStore;
+use kvindex_core::replication::log_store::{DiskFault, LogStore};
 use kvindex_core::replication::{
     Agreement, ClusterId, Envelope, NodeId, ReadError, ReadLevel, Replica, ReplicaDeps, ShardId,
     ShardStatus, StartError, Transport, VersionError,
@@ -95,6 +98,29 @@ pub enum JoinError {
     /// A node without a peer port cannot create its cluster.
     #[error("{0}")]
     NotCreated(String),
+    /// The stored data is damaged, and the node has no peers that could replace it.
+    #[error(
+        "server.data_dir is damaged: {damage}. The node has no peers that could replace the data, so it keeps its \
+         files. If it has a cluster, set cluster.peers. Otherwise restore a copy of the directory, or empty it to \
+         start without workers and blocks"
+    )]
+    DamagedAlone {
+        /// The damaged file, and what is wrong with it.
+        damage: String,
+    },
+    /// The stored data is damaged, and the node's cluster has not admitted it under a new id.
+    #[error(
+        "server.data_dir is damaged: {damage}. The cluster cannot replace the data ({obstacle}), so the node keeps its \
+         files. Start the other nodes, and then this one. If most of them are lost, run `kvindex cluster recover` on \
+         an intact one. If none is intact, restore copies of the directories, or empty them to start without workers \
+         and blocks"
+    )]
+    DamagedWithoutCluster {
+        /// The damaged file, and what is wrong with it.
+        damage: String,
+        /// Why the last request for admission failed.
+        obstacle: String,
+    },
     /// There is no stored data to read.
     #[error("server.data_dir holds no data of a node")]
     NoData,
@@ -260,12 +286,11 @@ impl Cluster {
     /// place.
     pub(crate) async fn read_stored(&self) -> Result<(), JoinError> {
         let record = self.storage.load().map_err(StorageError::from)?;
-        self.start_shards(
-            &record
-                .filter(|_| self.storage.has_log())
-                .ok_or(JoinError::NoData)?,
-        )
-        .await?;
+        let record = record.ok_or(JoinError::NoData)?;
+        if let Some(damage) = self.storage.known_damage() {
+            return Err(StartError::Damaged(damage).into());
+        }
+        self.start_shards(&record).await?;
         if let Some(replica) = self.replica() {
             replica.shutdown().await;
         }
@@ -497,6 +522,16 @@ impl Cluster {
     /// acknowledges no further changes.
     pub async fn until_failed(&self) -> String {
         loop {
+            // A service manager would restart the node with an empty directory, which hides the loss.
+            if matches!(disk::own_fault(self), Some(DiskFault::Gone { .. })) {
+                tokio::time::sleep(FAILURE_CHECK_INTERVAL).await;
+                continue;
+            }
+            if let Some(damage) = self.replica().and_then(|replica| replica.damage()) {
+                return format!(
+                    "{damage}. Start the node again: it gets the data from its cluster, or names another remedy"
+                );
+            }
             let log = self.replica().and_then(|replica| replica.failure());
             if let Some(failure) = log
                 .or_else(|| self.stop_reason())
@@ -517,7 +552,7 @@ impl Cluster {
         }
     }
 
-    /// Stops the shards. If the log is damaged, moves the node's data aside so that the next start joins as a new node.
+    /// Stops the shards. If the log is damaged, leaves a note for the next start, which may not notice that by itself.
     pub async fn shutdown(&self) {
         let Some(replica) = self.replica() else {
             return;
@@ -526,13 +561,8 @@ impl Cluster {
         let Some(damage) = replica.damage() else {
             return;
         };
-        match self.storage.move_aside() {
-            Ok(aside) => {
-                tracing::error!(%damage, aside, "moved damaged data aside; the next start joins as a new node");
-            }
-            Err(error) => {
-                tracing::error!(%damage, %error, "cannot move damaged data aside; empty the data directory by hand");
-            }
+        if let Err(error) = self.storage.note_damage(&damage) {
+            tracing::error!(%damage, %error, "cannot note the damage; do not start the node with this data directory");
         }
     }
 }

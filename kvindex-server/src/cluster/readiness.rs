@@ -9,9 +9,10 @@
 use parking_lot::Mutex;
 use std::time::Duration;
 
+use kvindex_core::replication::log_store::DiskFault;
 use kvindex_core::replication::{NodeId, ShardId, ShardStatus};
 
-use super::{Cluster, Directory};
+use super::{Cluster, Directory, disk};
 use crate::node::is_cut_off;
 
 /// Interval at which a starting node checks whether it is ready.
@@ -66,6 +67,9 @@ pub enum NotReady {
         /// The id that the node had.
         node: NodeId,
     },
+    /// The node's disk hangs, or its data directory has gone.
+    #[error("{0}; {remedy}", remedy = .0.remedy())]
+    Disk(DiskFault),
     /// The node is shutting down.
     #[error("the node is stopping; use another node")]
     Stopping,
@@ -150,6 +154,9 @@ pub(super) fn check(cluster: &Cluster) -> Result<(), NotReady> {
 
 /// Checks the conditions that must hold at all times.
 fn check_running(cluster: &Cluster) -> Result<(), NotReady> {
+    if let Some(fault) = disk::own_fault(cluster) {
+        return Err(NotReady::Disk(fault));
+    }
     if let Some(replica) = cluster.replica()
         && cluster.directory().was_removed(replica.identity().node)
     {

@@ -22,7 +22,7 @@ use super::identity::{self, IdentityError, NodeRecord};
 use super::messages::HostCommand;
 use super::settings::SnapshotContent;
 use super::state_machine::{DIRECTORY_SHARD, NodeStateMachine};
-use super::storage::{DataDirectory, NodeStorage, StorageError};
+use super::storage::{DataDirectory, NodeStorage, StorageError, delete_damage_note};
 use crate::config::Config;
 use crate::node::{Metrics, Node};
 
@@ -183,6 +183,8 @@ impl Recovery {
             .make_only_member(old.node, &self.address, DIRECTORY_SHARD, command)
             .await
             .map_err(|error| unfinished(path, error))?;
+        // All of the log was readable, and entries that it lacks are part of the accepted loss.
+        delete_damage_note(path).map_err(|error| unfinished(path, error))?;
         let record = NodeRecord {
             identity: NodeIdentity { cluster, ..old },
             founders: Default::default(),

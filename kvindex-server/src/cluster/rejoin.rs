@@ -1,9 +1,20 @@
-//! Rejoining with the data of an earlier run. If this data is not reliable, the node joins as a new one.
+//! Rejoining with the data of an earlier run.
+//!
+//! A node gives up its data only if a running cluster can give it back. So damaged data stays in place until the node's
+//! own cluster has admitted it under a new id, which takes a majority of the other nodes. Otherwise the start fails.
 
-use kvindex_core::replication::NodeIdentity;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+use kvindex_core::replication::{ClusterId, NodeIdentity};
 
 use super::messages::Greeting;
 use super::{Cluster, JoinError, StorageError};
+
+/// How long a node with damaged data asks for admission. The other nodes may have to elect leaders first.
+const ADMISSION_TIMEOUT: Duration = Duration::from_secs(5);
+/// Delay between two requests for admission.
+const RETRY_DELAY: Duration = Duration::from_millis(300);
 
 /// Rejoins under the stored identity, unless another process uses it or the cluster has removed the node.
 pub(super) async fn rejoin_if_known(cluster: &Cluster) -> Result<(), JoinError> {
@@ -15,11 +26,6 @@ pub(super) async fn rejoin_if_known(cluster: &Cluster) -> Result<(), JoinError> 
         node,
         shards,
     } = record.identity;
-    if !cluster.storage.has_log() {
-        let aside = cluster.storage.move_aside()?;
-        tracing::warn!(%node, aside, "log is missing; moved the remaining data aside, joining as a new node");
-        return Ok(());
-    }
     let me = Some((ours, node));
     let replies = cluster
         .greet(Greeting {
@@ -43,8 +49,7 @@ pub(super) async fn rejoin_if_known(cluster: &Cluster) -> Result<(), JoinError> 
     }
     replies.check_version_of(ours)?;
     if let Some(reported_by) = replies.removed_by {
-        let aside = cluster.storage.move_aside()?;
-        tracing::warn!(%node, reported_by, aside, "removed from cluster; moved data aside, joining as a new node");
+        tracing::warn!(%node, reported_by, "removed from cluster; joining as a new node");
         return Ok(());
     }
     let clusters = replies
@@ -59,18 +64,62 @@ pub(super) async fn rejoin_if_known(cluster: &Cluster) -> Result<(), JoinError> 
             address: (*address).clone(),
         });
     }
-    let _guard = cluster.join_lock.lock().await;
-    match cluster.start_shards(&record).await {
-        Err(error) if error.is_damage() => reset_after_damage(cluster, &error),
+    if let Some(damage) = cluster.storage.known_damage() {
+        return replace_damaged_data(cluster, ours, damage).await;
+    }
+    let started = {
+        let _guard = cluster.join_lock.lock().await;
+        cluster.start_shards(&record).await
+    };
+    match started {
+        Err(error) if error.is_damage() => {
+            // Snapshots of some shards may already be loaded.
+            cluster.node.remove_all_workers();
+            replace_damaged_data(cluster, ours, error.to_string()).await
+        }
         result => result,
     }
 }
 
-/// Moves damaged data aside. The node then joins as a new one and receives all data from the others.
-fn reset_after_damage(cluster: &Cluster, error: &JoinError) -> Result<(), JoinError> {
-    // Snapshots of some shards may already be loaded.
-    cluster.node.remove_all_workers();
-    let aside = cluster.storage.move_aside()?;
-    tracing::error!(%error, aside, "moved damaged data aside, joining as a new node");
-    Ok(())
+/// Joins the cluster `ours` as a new node, which then receives all data from the others.
+async fn replace_damaged_data(
+    cluster: &Cluster,
+    ours: ClusterId,
+    damage: String,
+) -> Result<(), JoinError> {
+    let settings = &cluster.settings;
+    let has_peers = settings
+        .peers
+        .iter()
+        .any(|peer| *peer != settings.address.peer);
+    if settings.is_alone() || !has_peers {
+        return Err(JoinError::DamagedAlone { damage });
+    }
+    tracing::error!(
+        damage,
+        "stored data is damaged; asking the cluster to replace it"
+    );
+    let deadline = Instant::now() + ADMISSION_TIMEOUT;
+    loop {
+        let is_last_attempt = Instant::now() >= deadline;
+        match ask_for_admission(cluster, ours).await {
+            Ok(()) => return Ok(()),
+            Err(obstacle) if is_last_attempt => {
+                return Err(JoinError::DamagedWithoutCluster { damage, obstacle });
+            }
+            Err(_) => sleep(RETRY_DELAY).await,
+        }
+    }
+}
+
+/// Asks a member for a new id, if it has a leader in every shard. The error is the reason why the node got none.
+async fn ask_for_admission(cluster: &Cluster, ours: ClusterId) -> Result<(), String> {
+    let replies = cluster.greet(cluster.greeting()).await;
+    let running = replies.greetings.values().find(|(_, greeting)| {
+        greeting.led && greeting.member.is_some_and(|(theirs, _)| theirs == ours)
+    });
+    match running {
+        Some((address, _)) => cluster.join(address).await,
+        None => Err("no node in cluster.peers has a leader for every shard".into()),
+    }
 }

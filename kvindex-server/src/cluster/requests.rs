@@ -9,7 +9,7 @@ use kvindex_core::replication::{
 };
 
 use super::messages::{MemberRequest, NodeRequest, NodeResponse};
-use super::{Cluster, comparison, eviction, leadership, succession};
+use super::{Cluster, comparison, disk, eviction, leadership, succession};
 
 /// Sends an encoded request. After an error, the other node may or may not have processed it.
 pub(super) async fn send(
@@ -71,6 +71,7 @@ async fn of_member(cluster: &Cluster, replica: &Replica, request: MemberRequest)
             from: replica.identity().node,
             digest: comparison::own_digest(cluster, shard, index).await,
         },
+        MemberRequest::DiskFault => disk::handle(cluster),
         MemberRequest::Report(report) => {
             cluster.node.hits().report_route(report);
             NodeResponse::Done

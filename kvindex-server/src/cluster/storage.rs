@@ -1,15 +1,27 @@
 //! Persistent storage of a node: a data directory, or none.
 
 use std::fmt::Debug;
-use std::path::PathBuf;
+use std::fs;
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use kvindex_core::replication::log_store::{
     BackendKind, LogBackend, LogError, MemoryBackend, SegmentBackend, SledBackend,
 };
-use kvindex_core::replication::{FileSnapshotStore, MemorySnapshotStore, SnapshotStore};
+use kvindex_core::replication::{
+    FileSnapshotStore, MemorySnapshotStore, SnapshotStore, replace_file,
+};
 
 use super::identity::{self, IdentityError, NodeRecord};
+
+const LOG: &str = "log";
+const SNAPSHOTS: &str = "snapshots";
+/// File that describes damage which the node found while it ran. It is inside the log's directory, so that it leaves
+/// together with the log.
+const DAMAGE_NOTE: &str = "log/damaged";
+/// Start of the name of a folder with earlier data. A number follows.
+const ASIDE_PREFIX: &str = "aside-";
 
 /// Reason why a node's storage cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -22,7 +34,7 @@ pub enum StorageError {
     Log(#[from] LogError),
     /// The snapshot directory cannot be used.
     #[error("snapshots: {0}")]
-    Snapshots(#[from] std::io::Error),
+    Snapshots(#[from] io::Error),
 }
 
 /// Persistent storage of a node.
@@ -33,16 +45,33 @@ pub trait NodeStorage: Debug + Send + Sync + 'static {
     /// Returns an error if the identity cannot be read or is malformed.
     fn load(&self) -> Result<Option<NodeRecord>, IdentityError>;
 
-    /// Stores the identity. It is durable when this returns.
+    /// Stores the identity of a node that has just got its id, and has no log yet. Moves the data of an earlier id
+    /// aside. A crash during the call leaves the earlier identity or the new one, never none.
+    ///
+    /// # Errors
+    /// Returns an error if the earlier data cannot be moved, or the identity cannot be written.
+    fn create(&self, record: &NodeRecord) -> Result<(), IdentityError> {
+        self.store(record)
+    }
+
+    /// Replaces the stored identity, and keeps the data. It is durable when this returns.
     ///
     /// # Errors
     /// Returns an error if the identity cannot be written.
     fn store(&self, record: &NodeRecord) -> Result<(), IdentityError>;
 
-    /// Returns true if there is a log, as on every member. Without its log a node does not know its earlier votes, so
-    /// it must not use its old id.
-    fn has_log(&self) -> bool {
-        true
+    /// Returns the damage of a member's data that opening it would not show: a missing log, or what
+    /// [`note_damage`](Self::note_damage) has stored.
+    fn known_damage(&self) -> Option<String> {
+        None
+    }
+
+    /// Stores for the next start that the log is damaged or incomplete.
+    ///
+    /// # Errors
+    /// Returns an error if the note cannot be written.
+    fn note_damage(&self, _damage: &LogError) -> io::Result<()> {
+        Ok(())
     }
 
     /// Opens the log.
@@ -56,13 +85,6 @@ pub trait NodeStorage: Debug + Send + Sync + 'static {
     /// # Errors
     /// Returns an error if the snapshot store cannot be opened.
     fn snapshots(&self) -> Result<Arc<dyn SnapshotStore>, StorageError>;
-
-    /// Moves all data aside, because it is damaged or incomplete, and returns the new location. The node then joins as
-    /// a new one.
-    ///
-    /// # Errors
-    /// Returns an error if the data cannot be moved.
-    fn move_aside(&self) -> Result<String, StorageError>;
 }
 
 /// Storage of a node without a data directory. Its log does not survive a restart, so its id must not either.
@@ -85,10 +107,6 @@ impl NodeStorage for InMemory {
     fn snapshots(&self) -> Result<Arc<dyn SnapshotStore>, StorageError> {
         Ok(Arc::new(MemorySnapshotStore::default()))
     }
-
-    fn move_aside(&self) -> Result<String, StorageError> {
-        Ok("nowhere: the data was in memory".into())
-    }
 }
 
 /// A data directory: `node.json`, `log/`, `snapshots/`.
@@ -102,10 +120,80 @@ pub struct DataDirectory {
     pub shards: Option<u16>,
 }
 
+impl DataDirectory {
+    fn unusable(&self, source: io::Error) -> IdentityError {
+        IdentityError::Unusable {
+            path: self.path.clone(),
+            source,
+        }
+    }
+
+    /// Returns the numbers of the `aside-N` folders in ascending order.
+    fn aside_numbers(&self) -> io::Result<Vec<u64>> {
+        let mut numbers = Vec::new();
+        for entry in fs::read_dir(&self.path)? {
+            let name = entry?.file_name();
+            let number = name
+                .to_str()
+                .and_then(|name| name.strip_prefix(ASIDE_PREFIX));
+            numbers.extend(number.and_then(|number| number.parse::<u64>().ok()));
+        }
+        numbers.sort_unstable();
+        Ok(numbers)
+    }
+
+    fn aside(&self, number: u64) -> PathBuf {
+        self.path.join(format!("{ASIDE_PREFIX}{number}"))
+    }
+
+    /// Moves log and snapshots to a new `aside-N`. The identity is only copied, because a directory without one could
+    /// found an empty cluster after a crash.
+    fn move_aside(&self) -> io::Result<PathBuf> {
+        let last = self.aside_numbers()?.pop().unwrap_or(0);
+        let aside = self.aside(last.saturating_add(1));
+        fs::create_dir_all(&aside)?;
+        fs::copy(self.path.join(identity::FILE), aside.join(identity::FILE))?;
+        // The log comes first: without it, the next start knows that the rest is incomplete.
+        for part in [LOG, SNAPSHOTS] {
+            let from = self.path.join(part);
+            if from.try_exists()? {
+                fs::rename(from, aside.join(part))?;
+                fs::File::open(&self.path)?.sync_all()?;
+            }
+        }
+        Ok(aside)
+    }
+
+    /// Deletes all `aside-N` folders but the newest, which stays for finding the cause of the damage.
+    fn delete_older_asides(&self) -> io::Result<()> {
+        let mut older = self.aside_numbers()?;
+        older.pop();
+        for number in older {
+            let aside = self.aside(number);
+            fs::remove_dir_all(&aside)?;
+            tracing::info!(path = %aside.display(), "deleted data that was moved aside earlier");
+        }
+        Ok(())
+    }
+}
+
+/// Deletes the note of [`NodeStorage::note_damage`] from a data directory, if there is one.
+pub(super) fn delete_damage_note(directory: &Path) -> io::Result<()> {
+    match fs::remove_file(directory.join(DAMAGE_NOTE)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        result => result,
+    }
+}
+
+fn has_files(folder: &Path) -> bool {
+    fs::read_dir(folder).is_ok_and(|mut entries| entries.next().is_some())
+}
+
 impl NodeStorage for DataDirectory {
     fn load(&self) -> Result<Option<NodeRecord>, IdentityError> {
         let record = identity::load(&self.path, self.shards)?;
-        if record.is_none() && self.has_log() {
+        let has_data = || has_files(&self.path.join(LOG)) || has_files(&self.path.join(SNAPSHOTS));
+        if record.is_none() && has_data() {
             return Err(IdentityError::Missing {
                 path: self.path.clone(),
             });
@@ -113,45 +201,66 @@ impl NodeStorage for DataDirectory {
         Ok(record)
     }
 
-    fn has_log(&self) -> bool {
-        self.path.join("log").join("log-store").exists()
+    fn create(&self, record: &NodeRecord) -> Result<(), IdentityError> {
+        if let Some(earlier) = self.load()? {
+            if earlier.identity == record.identity {
+                return Ok(());
+            }
+            let aside = self.move_aside().map_err(|error| self.unusable(error))?;
+            tracing::warn!(
+                old = %earlier.identity.node,
+                new = %record.identity.node,
+                aside = %aside.display(),
+                "joined as a new node; moved the earlier data aside"
+            );
+        }
+        identity::store_without_log(&self.path, record)
     }
 
     fn store(&self, record: &NodeRecord) -> Result<(), IdentityError> {
         identity::store(&self.path, record)
     }
 
-    fn logs(&self) -> Result<Arc<dyn LogBackend>, StorageError> {
-        let folder = self.path.join("log");
-        Ok(match self.backend {
-            BackendKind::Segments => Arc::new(SegmentBackend::open(&folder)?),
-            BackendKind::Sled => Arc::new(SledBackend::open(&folder)?),
-            BackendKind::Memory => unreachable!("cluster.log_store names a store on disk"),
+    fn known_damage(&self) -> Option<String> {
+        let note = self.path.join(DAMAGE_NOTE);
+        if let Ok(damage) = fs::read(&note) {
+            let damage = String::from_utf8_lossy(&damage);
+            return Some(format!("{damage} (noted in {})", note.display()));
+        }
+        // Opening the log reports any other error.
+        let marker = self.path.join(LOG).join("log-store");
+        let is_missing = matches!(marker.try_exists(), Ok(false));
+        if is_missing && !identity::awaits_log(&self.path) {
+            return Some(format!(
+                "the log is missing: there is no {}",
+                marker.display()
+            ));
+        }
+        None
+    }
+
+    fn note_damage(&self, damage: &LogError) -> io::Result<()> {
+        replace_file(&self.path.join(DAMAGE_NOTE), |file| {
+            file.write_all(damage.to_string().as_bytes())
         })
     }
 
-    fn snapshots(&self) -> Result<Arc<dyn SnapshotStore>, StorageError> {
-        Ok(Arc::new(FileSnapshotStore::open(
-            &self.path.join("snapshots"),
-        )?))
+    fn logs(&self) -> Result<Arc<dyn LogBackend>, StorageError> {
+        let folder = self.path.join(LOG);
+        let log: Arc<dyn LogBackend> = match self.backend {
+            BackendKind::Segments => Arc::new(SegmentBackend::open(&folder)?),
+            BackendKind::Sled => Arc::new(SledBackend::open(&folder)?),
+            BackendKind::Memory => unreachable!("cluster.log_store names a store on disk"),
+        };
+        identity::confirm_log(&self.path)?;
+        if let Err(error) = self.delete_older_asides() {
+            tracing::warn!(%error, "cannot delete older aside-N folders; delete them by hand");
+        }
+        Ok(log)
     }
 
-    fn move_aside(&self) -> Result<String, StorageError> {
-        let mut number = 1;
-        let aside = loop {
-            let aside = self.path.join(format!("aside-{number}"));
-            if !aside.exists() {
-                break aside;
-            }
-            number += 1;
-        };
-        std::fs::create_dir_all(&aside)?;
-        for part in ["node.json", "log", "snapshots"] {
-            let from = self.path.join(part);
-            if from.exists() {
-                std::fs::rename(from, aside.join(part))?;
-            }
-        }
-        Ok(aside.display().to_string())
+    fn snapshots(&self) -> Result<Arc<dyn SnapshotStore>, StorageError> {
+        let folder = self.path.join(SNAPSHOTS);
+        Ok(Arc::new(FileSnapshotStore::open(&folder)?))
     }
 }

@@ -20,6 +20,8 @@ const LOW_FREE_PERCENT: u64 = 10;
 const SLOW_FLUSH: Duration = Duration::from_millis(20);
 /// Number of flushes to time, of which the median counts.
 const FLUSHES: usize = 9;
+/// Time for all these flushes after which the disk counts as hanging.
+const DISK_TIMEOUT: Duration = Duration::from_secs(15);
 
 pub(super) async fn check(config: &Config, findings: &mut Vec<Finding>) {
     files(config, findings);
@@ -31,11 +33,18 @@ pub(super) async fn check(config: &Config, findings: &mut Vec<Finding>) {
         ));
         return;
     };
-    let probed = tokio::task::spawn_blocking(move || disk(&folder)).await;
-    probed
-        .unwrap_or_default()
-        .into_iter()
-        .for_each(|finding| findings.push(finding));
+    let name = folder.display().to_string();
+    let (sender, receiver) = tokio::sync::oneshot::channel();
+    // Not a thread of the runtime, which would wait for it at its end.
+    std::thread::spawn(move || sender.send(disk(&folder)));
+    match tokio::time::timeout(DISK_TIMEOUT, receiver).await {
+        Ok(probed) => findings.extend(probed.unwrap_or_default()),
+        Err(_) => findings.push(Finding::failed(
+            "disk",
+            format!("the disk of {name} hangs: a few small writes took more than {DISK_TIMEOUT:?}"),
+            "check the disk or the network volume",
+        )),
+    }
 }
 
 fn files(config: &Config, findings: &mut Vec<Finding>) {

@@ -10,6 +10,7 @@ use kvindex_testkit::wait;
 use kvindex_testkit_node::{SHARDS, TestCluster};
 use std::collections::BTreeMap;
 use std::path::Path;
+use xxhash_rust::xxh3::xxh3_64;
 
 /// Asserts that a text contains all parts.
 fn assert_has(text: &str, parts: &[&str]) {
@@ -202,8 +203,12 @@ async fn invalid_node_identity_prevents_startup() {
             good.replace("\"cluster\": \"", "\"cluster\": \"x"),
             &foreign,
         ),
+        (good.replace("\"version\": 1", "\"version\": 2"), &foreign),
         (
-            good.replace("\"version\": 1", "\"version\": 2"),
+            format!(
+                "{{\"version\": 2, \"checksum\": \"{:016x}\"}}",
+                xxh3_64(b"{\"version\":2}")
+            ),
             &["version 2", "upgrade this node", &path],
         ),
     ];
@@ -250,9 +255,10 @@ async fn log_of_another_store_or_format_prevents_startup() {
     );
     let marker = rig.data_dir(0).join("log/log-store");
     let good = std::fs::read_to_string(&marker).unwrap();
+    let newer = "kvindex log store\nformat 2\n";
     for (text, parts) in [
         (
-            good.replace("format 1", "format 2"),
+            format!("{newer}checksum {:016x}\n", xxh3_64(newer.as_bytes())),
             ["has format 2", "log"],
         ),
         (good[..good.len() / 2].to_owned(), ["log-store", "log"]),

@@ -56,12 +56,13 @@ async fn restored_backup_is_put_aside_and_cluster_continues() {
     );
     drop(cluster);
     rig.stop(2).await;
-    assert!(rig.data_dir(2).join("aside-1/node.json").exists());
+    assert!(rig.data_dir(2).join("log/damaged").exists());
     // The other nodes are not affected.
     fill(&mut rig, 2).await;
     rig.start(2).await;
     rig.wait_ready().await;
     assert_ne!(rig.id(2), old_id);
+    assert!(rig.data_dir(2).join("aside-1/node.json").exists());
     fill(&mut rig, 3).await;
     rig.wait_equal().await;
 }

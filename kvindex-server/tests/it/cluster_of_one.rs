@@ -130,15 +130,19 @@ async fn workers_removed_from_the_configuration_are_not_restored() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn node_without_its_log_moves_its_data_aside_and_starts_empty() {
+async fn node_without_its_log_starts_only_after_its_directory_is_emptied() {
     let mut rig = TestCluster::with_slots(1);
     start_alone(&mut rig, |_| ()).await.register("a").await;
     rig.stop(0).await;
     let data = rig.data_dir(0).to_owned();
     std::fs::remove_dir_all(data.join("log")).unwrap();
+    for _ in 0..2 {
+        let refused = rig.start_as(0, without_peers).await.unwrap_err();
+        assert!(refused.to_string().contains("log is missing"), "{refused}");
+    }
+    rig.wipe(0);
     let server = start_alone(&mut rig, |_| ()).await;
     assert!(server.running.node().registered_workers().is_empty());
-    assert!(data.join("aside-1/node.json").exists());
     server.register("a").await;
 }
 

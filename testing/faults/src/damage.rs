@@ -142,7 +142,7 @@ async fn expect_rejoin(mut stage: Harness, victim: usize, named: &str) -> anyhow
         stage.cluster.log(victim).contains(named),
         "the node's log does not mention {named}"
     );
-    stage.note_log(victim, &["moved damaged data aside"]);
+    stage.note_log(victim, &["moved the earlier data aside"]);
     stage.note(format!("node {before} rejoined as node {after}"));
     stage.finish().await
 }

@@ -42,8 +42,16 @@ impl cluster::NodeStorage for SimStorage {
         Ok(())
     }
 
-    fn has_log(&self) -> bool {
-        self.disk.has_log()
+    fn create(&self, record: &NodeRecord) -> Result<(), IdentityError> {
+        let earlier = self.disk.record();
+        if earlier.is_some_and(|earlier| earlier.identity != record.identity) {
+            self.disk.put_aside().map_err(|why| self.unusable(why))?;
+        }
+        self.store(record)
+    }
+
+    fn known_damage(&self) -> Option<String> {
+        (!self.disk.has_log()).then(|| "the log is missing".into())
     }
 
     fn logs(&self) -> Result<Arc<dyn LogBackend>, StorageError> {
@@ -53,10 +61,5 @@ impl cluster::NodeStorage for SimStorage {
 
     fn snapshots(&self) -> Result<Arc<dyn SnapshotStore>, StorageError> {
         Ok(Arc::clone(&self.disk) as _)
-    }
-
-    fn move_aside(&self) -> Result<String, StorageError> {
-        self.disk.put_aside().map_err(|why| self.unusable(why))?;
-        Ok("aside".into())
     }
 }

@@ -342,6 +342,15 @@ groups:
           summary: "Log commits at {{ $labels.instance }} take {{ $value | humanizeDuration }} (p99)"
           description: "The disk is slow and delays all shards that this node leads."
           runbook_url: docs/runbook.md#kvindexlogslow
+      - alert: KvindexDiskFails
+        expr: 'kvindex_data_dir_fault == 1'
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.instance }} cannot write to its data directory ({{ $labels.fault }})"
+          description: "The node is not ready and stores nothing. A single node accepts no changes."
+          runbook_url: docs/runbook.md#kvindexdiskfails
       - alert: KvindexDiskFills
         expr: 'kvindex_data_dir_free_bytes / kvindex_data_dir_total_bytes < 0.1'
         for: 5m

@@ -25,6 +25,8 @@ mod committer_test;
 #[cfg(test)]
 mod data_dir_test;
 #[cfg(test)]
+mod disk_watch_test;
+#[cfg(test)]
 mod record_test;
 #[cfg(test)]
 mod shard_log_test;

@@ -1,11 +1,10 @@
-//! Metrics of the process and its data directory. The names of the process metrics are those of the Prometheus client
+//! Metrics of the process. Their names are those of the Prometheus client
 //! libraries, so that existing dashboards and alerts work.
 
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
-use std::path::Path;
 use std::sync::atomic::AtomicU64;
 
 type FloatGauge = Gauge<f64, AtomicU64>;
@@ -15,8 +14,8 @@ struct VersionLabels {
     version: &'static str,
 }
 
-/// Returns the current usage of resources. `data_dir` is the directory to which the node writes, if any.
-pub(crate) fn registry(data_dir: Option<&Path>) -> Registry {
+/// Returns the current usage of resources.
+pub(crate) fn registry() -> Registry {
     let mut registry = Registry::default();
     let build = Family::<VersionLabels, Gauge>::default();
     build
@@ -27,21 +26,6 @@ pub(crate) fn registry(data_dir: Option<&Path>) -> Registry {
     registry.register("kvindex_build", "Version of kvindex, as a label", build);
     // Values that cannot be read are omitted, for example on systems without /proc.
     let _ = usage(&mut registry);
-    if let Some(disk) = data_dir.and_then(|path| rustix::fs::statvfs(path).ok()) {
-        let block = disk.f_frsize as f64;
-        register_gauge(
-            &mut registry,
-            "kvindex_data_dir_free_bytes",
-            "Free space on the disk of the data directory",
-            disk.f_bavail as f64 * block,
-        );
-        register_gauge(
-            &mut registry,
-            "kvindex_data_dir_total_bytes",
-            "Size of the disk of the data directory",
-            disk.f_blocks as f64 * block,
-        );
-    }
     registry
 }
 

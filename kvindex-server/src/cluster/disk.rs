@@ -1,0 +1,47 @@
+//! Tells which nodes cannot write to their disk. Each node's log notices this; see [`DiskFault`].
+
+use futures_util::future::join_all;
+use std::time::Duration;
+
+use kvindex_core::replication::log_store::DiskFault;
+
+use super::Cluster;
+use super::messages::{MemberRequest, NodeResponse};
+
+/// Timeout of the request to another node, which answers from memory.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Returns why this node cannot store anything at the moment.
+pub(super) fn own_fault(cluster: &Cluster) -> Option<DiskFault> {
+    cluster.replica()?.disk_fault()
+}
+
+/// Answers [`MemberRequest::DiskFault`].
+pub(super) fn handle(cluster: &Cluster) -> NodeResponse {
+    let (Some(replica), Some(fault)) = (cluster.replica(), own_fault(cluster)) else {
+        return NodeResponse::Done;
+    };
+    let node = replica.identity().node;
+    NodeResponse::DiskFault(format!("{node}: {fault}; {}", fault.remedy()))
+}
+
+/// Asks all other nodes about their disks. Returns node, cause and remedy of each fault. Leaves out nodes that do not
+/// respond.
+pub(crate) async fn faults_of_others(cluster: &Cluster) -> Vec<String> {
+    let me = cluster.replica().map(|replica| replica.identity().node);
+    let directory = cluster.directory();
+    let mut calls = Vec::new();
+    for (node, known) in directory.nodes() {
+        if Some(node) != me {
+            let request = MemberRequest::DiskFault;
+            calls.push(cluster.call_member(&known.address.peer, request, REQUEST_TIMEOUT));
+        }
+    }
+    let mut faults = Vec::new();
+    for response in join_all(calls).await {
+        if let Ok(NodeResponse::DiskFault(fault)) = response {
+            faults.push(fault);
+        }
+    }
+    faults
+}
