@@ -10,7 +10,7 @@ use kvindex_core::replication::log_store::{
     BackendKind, LogBackend, LogError, MemoryBackend, SegmentBackend, SledBackend,
 };
 use kvindex_core::replication::{
-    FileSnapshotStore, MemorySnapshotStore, SnapshotStore, replace_file,
+    FileSnapshotStore, MemorySnapshotStore, ShardId, SnapshotStore, replace_file,
 };
 
 use super::identity::{self, IdentityError, NodeRecord};
@@ -126,6 +126,18 @@ impl DataDirectory {
             path: self.path.clone(),
             source,
         }
+    }
+
+    /// Returns the paths of the other files that the next start needs.
+    fn files_beside_the_log(&self) -> Result<Vec<PathBuf>, IdentityError> {
+        let stored = identity::load_for_recovery(&self.path)?;
+        let shards = stored.map_or(0, |identity| identity.shards);
+        let snapshots = self.path.join(SNAPSHOTS);
+        let mut files = vec![self.path.join(identity::FILE), snapshots.clone()];
+        for shard in (0..shards).map(ShardId) {
+            files.push(FileSnapshotStore::file_in(&snapshots, shard));
+        }
+        Ok(files)
     }
 
     /// Returns the numbers of the `aside-N` folders in ascending order.
@@ -253,6 +265,9 @@ impl NodeStorage for DataDirectory {
             BackendKind::Memory => unreachable!("cluster.log_store names a store on disk"),
         };
         identity::confirm_log(&self.path)?;
+        for file in self.files_beside_the_log()? {
+            log.watch_file(file);
+        }
         if let Err(error) = self.delete_older_asides() {
             tracing::warn!(%error, "cannot delete older aside-N folders; delete them by hand");
         }

@@ -4,7 +4,7 @@
 use std::fs;
 use tempfile::TempDir;
 
-use kvindex_core::replication::log_store::BackendKind;
+use kvindex_core::replication::log_store::{BackendKind, LogError};
 use kvindex_core::replication::{ClusterId, NodeId, NodeIdentity};
 
 use super::{DataDirectory, IdentityError, NodeRecord, NodeStorage};
@@ -74,6 +74,33 @@ fn log_is_missing_only_if_it_has_existed() {
     fs::remove_dir_all(folder.path().join("log")).unwrap();
     let damage = storage.known_damage().unwrap();
     assert!(damage.contains("the log is missing"), "{damage}");
+}
+
+#[tokio::test]
+async fn probe_notices_every_file_that_the_next_start_would_miss() {
+    let folder = TempDir::new().unwrap();
+    let storage = directory(&folder);
+    storage.create(&record(1)).unwrap();
+    let log = storage.logs().unwrap();
+    storage.snapshots().unwrap();
+    fs::write(folder.path().join("snapshots/shard-3.snapshot"), "").unwrap();
+    let moved = folder.path().join("moved");
+    for name in [
+        "node.json",
+        "snapshots",
+        "snapshots/shard-3.snapshot",
+        "log/log-store",
+        "log/commits",
+        "log/segments/00000000000000000001.segment",
+    ] {
+        log.probe().await.unwrap();
+        let file = folder.path().join(name);
+        fs::rename(&file, &moved).unwrap();
+        let probed = log.probe().await;
+        let is_gone = matches!(probed, Err(LogError::Gone { .. }));
+        assert!(is_gone, "{name}: {probed:?}");
+        fs::rename(&moved, &file).unwrap();
+    }
 }
 
 #[test]

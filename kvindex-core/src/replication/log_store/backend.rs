@@ -7,6 +7,7 @@ use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, ready};
 use std::fmt::Debug;
+use std::path::PathBuf;
 
 use super::super::ids::ShardId;
 use super::disk_watch::DiskSpace;
@@ -167,6 +168,10 @@ pub trait LogBackend: Debug + Send + Sync + 'static {
     fn probe(&self) -> BoxFuture<'_, Result<Option<DiskSpace>, LogError>> {
         ready(Ok(None)).boxed()
     }
+
+    /// Names a file without which the log is useless, such as a snapshot. It may not exist yet. Once a probe has seen
+    /// it, later probes fail while it is missing.
+    fn watch_file(&self, _path: PathBuf) {}
 
     /// Returns the number of incomplete commits that were dropped when the log was opened.
     fn torn_writes(&self) -> u64 {

@@ -4,6 +4,7 @@
 //! has created its files. It is replaced atomically and flushed whenever the log is opened. In every format, its last line
 //! is the checksum of the others, so that a damaged marker is not taken for that of another format or engine.
 
+use parking_lot::Mutex;
 use std::fmt::Display;
 use std::fs::{self, File, Metadata, TryLockError};
 use std::io::{self, Write as _};
@@ -75,6 +76,13 @@ fn has_correct_checksum(text: &str) -> bool {
         .is_some_and(|(lines, _)| with_checksum(lines) == text)
 }
 
+/// A file that must stay at its path once it has been there.
+#[derive(Debug)]
+struct WatchedFile {
+    path: PathBuf,
+    was_seen: bool,
+}
+
 /// The directory of an open log, locked by this process.
 #[derive(Debug)]
 pub(super) struct DataDir {
@@ -82,6 +90,7 @@ pub(super) struct DataDir {
     marker: Marker,
     /// The directory for the engine's files. While it is open, no other directory can get its inode.
     engine: File,
+    watched: Mutex<Vec<WatchedFile>>,
     /// Keeps the directory locked while the log is open.
     _lock: File,
 }
@@ -112,8 +121,15 @@ impl DataDir {
             path: path.to_owned(),
             marker,
             engine: File::open(&engine).map_err(io)?,
+            watched: Mutex::default(),
             _lock: lock,
         })
+    }
+
+    /// Adds a file to those of [`check_in_place`](Self::check_in_place), from the moment at which it exists.
+    pub(super) fn watch_file(&self, path: PathBuf) {
+        let was_seen = path.exists();
+        self.watched.lock().push(WatchedFile { path, was_seen });
     }
 
     /// Checks that the next start would find this log at its path. Reports the opposite as [`gone`].
@@ -121,6 +137,13 @@ impl DataDir {
         check_same_file(&self.engine_folder(), &self.engine)?;
         check_exists(&self.path.join(MARKER))?;
         check_exists(&self.path.join(commit_counter::NAME))?;
+        for file in self.watched.lock().iter_mut() {
+            match check_exists(&file.path) {
+                Ok(_) => file.was_seen = true,
+                Err(error) if file.was_seen => return Err(error),
+                Err(_) => {}
+            }
+        }
         Ok(())
     }
 

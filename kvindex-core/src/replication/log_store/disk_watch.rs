@@ -25,7 +25,7 @@ pub enum DiskFault {
         /// Directory of the log.
         place: String,
     },
-    /// The log's files are no longer at their path, so a restart would not find them.
+    /// The log, or a file that belongs to it, is no longer at its path, so a restart would not find it.
     #[error("the data directory has gone: {why}")]
     Gone {
         /// The file that is missing or was replaced.
@@ -43,7 +43,7 @@ impl DiskFault {
             }
             Self::Gone { .. } => {
                 "move or mount the directory back, and the node continues; if it is lost, restart the node, which then \
-                 gets the data from its cluster or, as a single node, starts empty"
+                 gets the data from its cluster; a single node loses its workers and blocks"
             }
         }
     }

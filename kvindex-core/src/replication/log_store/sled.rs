@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use sled::{Db, IVec};
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 use strum::VariantArray;
@@ -313,6 +313,10 @@ impl LogBackend for SledBackend {
     fn probe(&self) -> BoxFuture<'_, Result<Option<DiskSpace>, LogError>> {
         let inner = self.inner.clone();
         blocking(self.location(), "writing the log", move || inner.probe()).boxed()
+    }
+
+    fn watch_file(&self, path: PathBuf) {
+        self.inner.dir.watch_file(path);
     }
 
     fn close(&self) -> BoxFuture<'_, Result<(), LogError>> {

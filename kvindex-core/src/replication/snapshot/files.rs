@@ -49,7 +49,13 @@ impl FileSnapshotStore {
     /// Returns the path of a shard's snapshot file.
     #[must_use]
     pub fn file(&self, shard: ShardId) -> PathBuf {
-        self.folder.join(format!("shard-{}.snapshot", shard.0))
+        Self::file_in(&self.folder, shard)
+    }
+
+    /// Like [`Self::file`], for a store in `folder` that need not be open.
+    #[must_use]
+    pub fn file_in(folder: &Path, shard: ShardId) -> PathBuf {
+        folder.join(format!("shard-{}.snapshot", shard.0))
     }
 }
 

@@ -19,7 +19,7 @@ use parking_lot::{Mutex, RwLock};
 use std::fmt;
 use std::fs::File;
 use std::io::{self, Write};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use strum::VariantArray;
 
@@ -328,6 +328,10 @@ impl LogBackend for SegmentBackend {
 
     fn probe(&self) -> BoxFuture<'_, Result<Option<DiskSpace>, LogError>> {
         self.run("writing the log", SegmentLog::probe)
+    }
+
+    fn watch_file(&self, path: PathBuf) {
+        self.log.dir.watch_file(path);
     }
 
     fn torn_writes(&self) -> u64 {
