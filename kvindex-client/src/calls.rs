@@ -61,10 +61,15 @@ impl QuerySize {
     }
 }
 
+/// Time that a change of members gets in addition to the admin timeout. The node answers after about 20 s at the latest.
+const MEMBER_CHANGE_TIME: Duration = Duration::from_secs(30);
+
 /// Whether an admin call has one answer or a stream of answers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum CallForm {
     Unary,
+    /// One answer, for which the node waits until all shards have changed their members.
+    MemberChange,
     Stream,
 }
 
@@ -290,7 +295,11 @@ impl Client {
         F: Future<Output = Result<Response<T>, Status>>,
     {
         let balancer = self.balancer();
-        let deadline = Instant::now() + self.config.admin_timeout;
+        let time_limit = match form {
+            CallForm::Unary | CallForm::Stream => self.config.admin_timeout,
+            CallForm::MemberChange => self.config.admin_timeout + MEMBER_CHANGE_TIME,
+        };
+        let deadline = Instant::now() + time_limit;
         let mut tried: Vec<Arc<Endpoint>> = Vec::new();
         let mut last = None;
         while let Some(endpoint) = balancer.pick(Health::Open, &tried) {
@@ -299,7 +308,7 @@ impl Client {
             // Use half of the remaining time, so that another node can be tried if this one does not respond.
             let is_last = retry == Retry::IfUnsent || tried.len() == balancer.endpoints().len();
             let timeout = if is_last { left } else { left / 2 };
-            let channel = endpoint.call_channel((form == CallForm::Unary).then_some(timeout));
+            let channel = endpoint.call_channel((form != CallForm::Stream).then_some(timeout));
             let attempt: Attempt = endpoint.begin(Timing::Ignored);
             match error::with_timeout(timeout, call(channel)).await {
                 Ok(answer) => {
@@ -317,9 +326,7 @@ impl Client {
             }
         }
         Err(match last {
-            Some(CallError::TimedOut { .. }) => CallError::TimedOut {
-                after: self.config.admin_timeout,
-            },
+            Some(CallError::TimedOut { .. }) => CallError::TimedOut { after: time_limit },
             Some(error) => error,
             None => balancer.no_usable_endpoint(),
         })

@@ -3,7 +3,7 @@
 use kvindex_proto::v1;
 use kvindex_proto::v1::cluster_service_client::ClusterServiceClient;
 
-use crate::calls::Retry;
+use crate::calls::{CallForm, Retry};
 use crate::error::CallError;
 use crate::routing::Client;
 
@@ -70,7 +70,8 @@ impl Client {
         self.admin(Retry::Always, call).await
     }
 
-    /// Removes a node permanently. Its id is never reused. The shards apply the change within seconds.
+    /// Removes a node permanently. Its id is never reused. Returns when the node has left all shards, so that it can be
+    /// stopped at once. The call may take 30 s longer than other admin calls; repeating it waits again.
     ///
     /// ```no_run
     /// use kvindex_client::{CallError, Client};
@@ -84,39 +85,23 @@ impl Client {
     ///
     /// # Errors
     /// If no node is reachable, the node does not answer in time, there is no leader, or the removal is rejected: the
-    /// node does not exist, it is the last voter, or too few of the remaining nodes respond.
+    /// node never existed, it is the last voter, or too few of the remaining voters respond. Also if the removal is
+    /// accepted but not complete in time; the node must then keep running.
     pub async fn remove_node(&self, node_id: u64) -> Result<(), CallError> {
-        self.remove(v1::RemoveNodeRequest {
-            node_id,
-            force: false,
-        })
-        .await
-    }
-
-    /// Like [`Client::remove_node`], also if too few of the remaining nodes respond. The shards then accept no writes
-    /// until they do.
-    ///
-    /// # Errors
-    /// As for [`Client::remove_node`], apart from that reason.
-    pub async fn force_remove_node(&self, node_id: u64) -> Result<(), CallError> {
-        self.remove(v1::RemoveNodeRequest {
-            node_id,
-            force: true,
-        })
-        .await
-    }
-
-    async fn remove(&self, request: v1::RemoveNodeRequest) -> Result<(), CallError> {
+        let request = v1::RemoveNodeRequest { node_id };
         let call = |channel| async move {
             ClusterServiceClient::new(channel)
                 .remove_node(request)
                 .await
         };
-        self.admin(Retry::IfUnsent, call).await.map(|_| ())
+        // A retry at another node would use up the time, and hide what is pending.
+        self.admin_at(Retry::IfUnsent, CallForm::MemberChange, call)
+            .await
+            .map(|_| ())
     }
 
     /// Makes a node a voter or a learner. A learner replicates the log and answers queries, but does not vote.
-    /// Repeating the call succeeds.
+    /// Returns when the change is complete in all shards, like [`Client::remove_node`]. Repeating the call succeeds.
     ///
     /// ```no_run
     /// use kvindex_client::{CallError, Client};
@@ -129,12 +114,14 @@ impl Client {
     ///
     /// # Errors
     /// If no node is reachable, the node does not answer in time, there is no leader, or the change is rejected: the
-    /// node does not exist, or it is the last voter.
+    /// node does not exist, it is the last voter, or too few nodes respond. Also if the change is not complete in time.
     pub async fn set_voter(&self, node_id: u64, voter: bool) -> Result<(), CallError> {
         let request = v1::SetVoterRequest { node_id, voter };
         let call =
             |channel| async move { ClusterServiceClient::new(channel).set_voter(request).await };
-        self.admin(Retry::Always, call).await.map(|_| ())
+        self.admin_at(Retry::IfUnsent, CallForm::MemberChange, call)
+            .await
+            .map(|_| ())
     }
 
     /// Transfers the leadership of a shard to another node. The new leader takes over once its log is complete;

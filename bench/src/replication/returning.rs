@@ -166,14 +166,9 @@ async fn join(
     let bytes = bytes_in(&snapshots, ".snapshot")?;
     let mut client = ClusterServiceClient::new(cluster.channel(0)?);
     let removed = client
-        .remove_node(v1::RemoveNodeRequest {
-            node_id: id,
-            force: false,
-        })
+        .remove_node(v1::RemoveNodeRequest { node_id: id })
         .await;
     removed.context("cannot remove the node that joined")?;
-    // Wait until the leaders know about the removal, or they would wait for the node.
-    tokio::time::sleep(bench.scale.settle).await;
     cluster.kill(number)?;
     std::fs::remove_dir_all(cluster.data(number))
         .context("cannot delete the removed node's data")?;

@@ -183,5 +183,6 @@ extraVolumeMounts: []
 
 # Seconds between the removal of the pod's endpoint and SIGTERM, so that routers can react.
 preStopSeconds: 5
-# Seconds for the transfer of leadership and closing the log, in addition to config.server.drain.
+# Seconds for the transfer of leadership and closing the log, in addition to config.server.drain. Without persistence,
+# the node also needs up to 10 s to leave its cluster.
 handOverSeconds: 30

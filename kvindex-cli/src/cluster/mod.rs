@@ -29,8 +29,8 @@ pub(crate) struct ClusterArgs {
 enum ClusterCommand {
     /// Show all nodes, and all shards as seen by the queried node
     Status(StatusArgs),
-    /// Remove a node permanently; its ID is never reused
-    Remove(RemoveArgs),
+    /// Remove a node permanently, and wait until it can be stopped; its ID is never reused
+    Remove(NodeArgs),
     /// Make a learner a voter
     Promote(NodeArgs),
     /// Make a voter a learner; it still follows the log and answers queries
@@ -50,20 +50,6 @@ struct StatusArgs {
     /// Also show a digest of each shard's index, which is equal on nodes that applied the same entries
     #[arg(long)]
     digests: bool,
-    #[command(flatten)]
-    server: ServerArgs,
-}
-
-#[derive(Debug, Args)]
-struct RemoveArgs {
-    /// ID of the node
-    #[arg(value_name = "NODE", value_parser = clap::value_parser!(u64).range(1..))]
-    node: u64,
-    /// Remove the node even if the remaining voters that respond are too few for a quorum
-    #[arg(long)]
-    force: bool,
-    #[command(flatten)]
-    confirmation: ConfirmArgs,
     #[command(flatten)]
     server: ServerArgs,
 }
@@ -109,10 +95,7 @@ pub(crate) fn run(args: ClusterArgs, format: Output) -> anyhow::Result<ExitCode>
         ClusterCommand::Status(args) => status(&args, format),
         ClusterCommand::Recover(args) => recover::run(&args, format),
         ClusterCommand::Remove(args) => {
-            let change = Change::Remove {
-                node: args.node,
-                force: args.force,
-            };
+            let change = Change::Remove { node: args.node };
             plan_and_apply(change, &args.confirmation, &args.server, format)
         }
         ClusterCommand::Promote(args) => plan_and_apply(
@@ -198,21 +181,24 @@ fn plan_and_apply(
             .map_err(|error| failure::from_call(&server.server, error))?;
         match format {
             Output::Json => output::json_line(&plan)?,
-            Output::Table => {
-                output::line(&format!(
-                    "{}: accepted; `kvindex cluster status` shows the progress",
-                    plan.what
-                ))?;
-            }
+            Output::Table => output::line(&format!("{}: {}", plan.what, outcome(change)))?,
         }
         Ok(ExitCode::SUCCESS)
     })
 }
 
+/// Describes what the success of a change means.
+fn outcome(change: Change) -> &'static str {
+    match change {
+        Change::Remove { .. } => "complete in all shards; stop its process for good",
+        Change::Promote { .. } | Change::Demote { .. } => "complete in all shards",
+        Change::Transfer { .. } => "accepted; `kvindex cluster status` shows the progress",
+    }
+}
+
 async fn apply(client: &Client, change: Change) -> Result<(), kvindex_client::CallError> {
     match change {
-        Change::Remove { node, force: false } => client.remove_node(node).await,
-        Change::Remove { node, force: true } => client.force_remove_node(node).await,
+        Change::Remove { node } => client.remove_node(node).await,
         Change::Promote { node } => client.set_voter(node, true).await,
         Change::Demote { node } => client.set_voter(node, false).await,
         Change::Transfer { shard, to } => client.hand_over(shard, to).await,

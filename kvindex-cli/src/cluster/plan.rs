@@ -10,7 +10,7 @@ use crate::tables::{self, cell};
 /// A change of the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Change {
-    Remove { node: u64, force: bool },
+    Remove { node: u64 },
     Promote { node: u64 },
     Demote { node: u64 },
     Transfer { shard: u32, to: u64 },
@@ -49,19 +49,7 @@ impl Plan {
     /// Plans a change. Returns an error if it is not possible.
     pub(super) fn new(change: Change, view: &ClusterView) -> Result<Self, String> {
         match change {
-            Change::Remove { node, force } => {
-                let mut plan = Self::removal(node, view)?;
-                if !plan.writable {
-                    let effect = if force {
-                        "the shards accept no writes until they do"
-                    } else {
-                        "the removal is refused without --force"
-                    };
-                    plan.notes
-                        .push(format!("too few of the other voters respond: {effect}"));
-                }
-                Ok(plan)
-            }
+            Change::Remove { node } => Self::removal(node, view),
             Change::Promote { node } => Self::promotion(node, view),
             Change::Demote { node } => Self::demotion(node, view),
             Change::Transfer { shard, to } => Self::transfer(shard, to, view),
@@ -69,10 +57,15 @@ impl Plan {
     }
 
     fn removal(node: u64, view: &ClusterView) -> Result<Self, String> {
-        let address = node_address(node, view)?;
+        // The command may be a repetition. Only the node can tell a removed id from one that never existed.
+        let address = node_address(node, view).unwrap_or("not listed");
         let mut after = voters(view);
         after.remove(&node);
         let mut plan = Self::with_voters(format!("remove node {node} ({address})"), &after, view)?;
+        if !plan.writable {
+            plan.notes
+                .push("too few of the other voters respond: the removal is refused".into());
+        }
         plan.note_led_shards(node, view);
         plan.notes.push(
             "its ID is never reused; to join again, it needs an empty server.data_dir".into(),
@@ -334,14 +327,7 @@ mod tests {
 
     #[test]
     fn removal_counts_the_remaining_voters_that_respond() {
-        let plan = Plan::new(
-            Change::Remove {
-                node: 3,
-                force: false,
-            },
-            &view(3, 3, &[1, 2, 3]),
-        )
-        .unwrap();
+        let plan = Plan::new(Change::Remove { node: 3 }, &view(3, 3, &[1, 2, 3])).unwrap();
         assert!(plan.writable);
         let shard = &plan.shards[0];
         assert_eq!(
@@ -353,18 +339,11 @@ mod tests {
             ),
             (3, 2, 2, 2)
         );
-        let plan = Plan::new(
-            Change::Remove {
-                node: 3,
-                force: false,
-            },
-            &view(3, 3, &[1, 3]),
-        )
-        .unwrap();
+        let plan = Plan::new(Change::Remove { node: 3 }, &view(3, 3, &[1, 3])).unwrap();
         assert!(!plan.writable);
         let text = plan.text();
         assert!(
-            text.contains("refused without --force") && text.contains("not writable"),
+            text.contains("the removal is refused") && text.contains("not writable"),
             "{text}"
         );
         assert!(
@@ -388,16 +367,7 @@ mod tests {
         let refused = |change, view: &ClusterView| Plan::new(change, view).unwrap_err();
         let alone = view(1, 1, &[1]);
         let two = view(2, 1, &[1, 2]);
-        assert!(
-            refused(
-                Change::Remove {
-                    node: 1,
-                    force: true
-                },
-                &alone
-            )
-            .contains("last voter")
-        );
+        assert!(refused(Change::Remove { node: 1 }, &alone).contains("last voter"));
         assert!(refused(Change::Demote { node: 1 }, &two).contains("last voter"));
         assert!(refused(Change::Promote { node: 9 }, &two).contains("its nodes are 1, 2"));
         assert!(refused(Change::Transfer { shard: 5, to: 1 }, &two).contains("no shard 5"));

@@ -134,10 +134,7 @@ fn dry_run_prints_the_plan_and_changes_nothing() {
     );
     // Now without --dry-run.
     let done = node.ok(&["cluster", "promote", "1", "--yes"]);
-    assert!(
-        done.contains("accepted") && done.contains("kvindex cluster status"),
-        "{done}"
-    );
+    assert!(done.contains("complete in all shards"), "{done}");
     wait::until_blocking("the log grows", || {
         wait::satisfies(node.json(&["cluster", "status"]), |status| {
             status["shards"][0]["last"] != before
@@ -150,7 +147,7 @@ fn invalid_changes_are_rejected() {
     let folder = Folder::new("cluster-refused");
     let node = founded(&folder);
     let refused: [(&[&str], &str); 5] = [
-        (&["remove", "1", "--force", "--yes"], "last voter"),
+        (&["remove", "1", "--yes"], "last voter"),
         (&["demote", "1", "--dry-run"], "last voter"),
         (
             &["remove", "7", "--yes"],

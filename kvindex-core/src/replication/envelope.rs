@@ -91,10 +91,20 @@ pub enum Refusal {
         /// Cluster of the sender.
         theirs: ClusterId,
     },
-    /// Addressed to another node.
+    /// Addressed to a node that had this address earlier.
     #[error(
-        "this is {ours}, but the request is for {wanted}: two nodes share an address, or a node rejoined with a new \
-         id; remove the old id from the cluster"
+        "this is {ours}, but the request is for {wanted}, which had this address before; the cluster removes that id \
+         by itself"
+    )]
+    ReplacedNode {
+        /// Id of this node.
+        ours: NodeId,
+        /// Id that the request is addressed to.
+        wanted: NodeId,
+    },
+    /// Addressed to a node that joined later than this one.
+    #[error(
+        "this is {ours}, but the request is for {wanted}: two nodes share an address; give each its own cluster.advertise"
     )]
     OtherNode {
         /// Id of this node.
@@ -195,7 +205,14 @@ impl Envelope {
         let Self::Shard { sender, to } = self else {
             return Ok(());
         };
-        if to != receiver.node {
+        // Ids are given out in order, and an admission removes the earlier node at the same address.
+        if to < receiver.node {
+            return Err(Refusal::ReplacedNode {
+                ours: receiver.node,
+                wanted: to,
+            });
+        }
+        if to > receiver.node {
             return Err(Refusal::OtherNode {
                 ours: receiver.node,
                 wanted: to,

@@ -22,7 +22,7 @@ use super::log_store::{DiskFault, DiskSpace, LogError, LogStore};
 use super::machine::{LogPosition, StateMachine};
 use super::placement::shard_of;
 use super::settings::RaftSettings;
-use super::shard::{ProposeError, ReadError, ReadLevel, RemovedVoters, Shard, ShardDeps};
+use super::shard::{ProposeError, ReadError, ReadLevel, Shard, ShardDeps};
 use super::snapshot::SnapshotStore;
 use super::status::ShardStatus;
 use super::transport::Transport;
@@ -297,7 +297,11 @@ impl Replica {
         let known =
             |(what, when): &(Refusal, Instant)| what == refusal && when.elapsed() < LOG_INTERVAL;
         if !last_refusal.as_ref().is_some_and(known) {
-            tracing::warn!(%refusal, "rejected a request from another node");
+            if matches!(refusal, Refusal::ReplacedNode { .. }) {
+                tracing::info!(%refusal, "rejected a request for the earlier node at this address");
+            } else {
+                tracing::warn!(%refusal, "rejected a request from another node");
+            }
             *last_refusal = Some((refusal.clone(), Instant::now()));
         }
     }
@@ -375,22 +379,21 @@ impl Replica {
         } else {
             ChangeMembers::AddNodes(nodes)
         };
-        self.shard(shard)?
-            .change_membership(change, RemovedVoters::Leave)
-            .await
+        self.shard(shard)?.change_membership(change).await
     }
 
-    /// Promotes a learner to voter. Only the shard's leader can do this.
+    /// Replaces the voters by these members. The other voters become learners. The change needs a majority of both the
+    /// old and the new voters. Only the shard's leader can do this.
     ///
     /// # Errors
     /// See [`ProposeError`].
-    pub async fn promote(&self, shard: ShardId, node: NodeId) -> Result<(), ProposeError> {
-        self.shard(shard)?
-            .change_membership(
-                ChangeMembers::AddVoterIds(BTreeSet::from([node])),
-                RemovedVoters::Leave,
-            )
-            .await
+    pub async fn set_voters(
+        &self,
+        shard: ShardId,
+        voters: BTreeSet<NodeId>,
+    ) -> Result<(), ProposeError> {
+        let change = ChangeMembers::ReplaceAllVoters(voters);
+        self.shard(shard)?.change_membership(change).await
     }
 
     /// Completes a change of voters that an earlier leader began. Until then, entries need a majority of both the old
@@ -400,52 +403,17 @@ impl Replica {
     /// See [`ProposeError`].
     pub async fn finish_change(&self, shard: ShardId) -> Result<(), ProposeError> {
         self.shard(shard)?
-            .change_membership(
-                ChangeMembers::AddVoterIds(BTreeSet::new()),
-                RemovedVoters::BecomeLearners,
-            )
+            .change_membership(ChangeMembers::AddVoterIds(BTreeSet::new()))
             .await
     }
 
-    /// Demotes a voter to learner. Only the shard's leader can do this.
+    /// Removes a learner from the shard. Only the shard's leader can do this.
     ///
     /// # Errors
-    /// See [`ProposeError`].
-    pub async fn demote(&self, shard: ShardId, node: NodeId) -> Result<(), ProposeError> {
-        self.shard(shard)?
-            .change_membership(
-                ChangeMembers::RemoveVoters(BTreeSet::from([node])),
-                RemovedVoters::BecomeLearners,
-            )
-            .await
-    }
-
-    /// Removes a voter or learner from the shard. Only the shard's leader can do this.
-    ///
-    /// # Errors
-    /// See [`ProposeError`].
-    pub async fn remove(&self, shard: ShardId, node: NodeId) -> Result<(), ProposeError> {
-        let status = self.shard_status(shard);
-        let member = status.as_ref().and_then(|status| status.members.get(&node));
-        match member.map(|member| member.voter) {
-            None => Ok(()),
-            Some(true) => {
-                self.shard(shard)?
-                    .change_membership(
-                        ChangeMembers::RemoveVoters(BTreeSet::from([node])),
-                        RemovedVoters::Leave,
-                    )
-                    .await
-            }
-            Some(false) => {
-                self.shard(shard)?
-                    .change_membership(
-                        ChangeMembers::RemoveNodes(BTreeSet::from([node])),
-                        RemovedVoters::Leave,
-                    )
-                    .await
-            }
-        }
+    /// See [`ProposeError`]. The removal of a voter is refused.
+    pub async fn remove_learner(&self, shard: ShardId, node: NodeId) -> Result<(), ProposeError> {
+        let change = ChangeMembers::RemoveNodes(BTreeSet::from([node]));
+        self.shard(shard)?.change_membership(change).await
     }
 
     /// Starts a transfer of leadership to another voter. Has no effect if this node does not lead the shard.

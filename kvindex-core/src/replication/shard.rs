@@ -42,13 +42,6 @@ const RETRY_DELAY: Duration = Duration::from_millis(25);
 /// entry but not send it to any follower.
 const MAX_ENTRY_BYTES: usize = MAX_BATCH_BYTES + (64 << 10);
 
-/// What happens to the voters that a change of membership removes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum RemovedVoters {
-    BecomeLearners,
-    Leave,
-}
-
 /// Consistency level of a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum ReadLevel {
@@ -469,9 +462,9 @@ impl Shard {
     pub(crate) async fn change_membership(
         &self,
         change: ChangeMembers<NodeId, NodeAddress>,
-        removed: RemovedVoters,
     ) -> Result<(), ProposeError> {
-        let retain = removed == RemovedVoters::BecomeLearners;
+        // A voter that loses its vote stays a learner until it is removed explicitly.
+        let retain = true;
         let shard = self.id;
         match self.raft.change_membership(change, retain).await {
             Ok(_) => Ok(()),

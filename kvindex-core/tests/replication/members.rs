@@ -34,7 +34,10 @@ async fn new_node_receives_a_snapshot_and_can_be_promoted() {
     rig.until_all_have(0, &words).await;
     let role = |rig: &Rig, node| rig.replica(node).shard_status(ShardId(0)).unwrap().role;
     assert_eq!(role(&rig, 2), Role::Learner);
-    rig.replica(1).promote(ShardId(0), NodeId(2)).await.unwrap();
+    rig.replica(1)
+        .set_voters(ShardId(0), [1, 2].map(NodeId).into())
+        .await
+        .unwrap();
     rig.until("node 2 votes", |rig| role(rig, 2) == Role::Follower)
         .await;
 
@@ -44,7 +47,14 @@ async fn new_node_receives_a_snapshot_and_can_be_promoted() {
         .unwrap();
     rig.until("node 2 leads", |rig| rig.leader(0) == Some(2))
         .await;
-    rig.replica(2).remove(ShardId(0), NodeId(1)).await.unwrap();
+    rig.replica(2)
+        .set_voters(ShardId(0), [NodeId(2)].into())
+        .await
+        .unwrap();
+    rig.replica(2)
+        .remove_learner(ShardId(0), NodeId(1))
+        .await
+        .unwrap();
     rig.stop(1).await;
     rig.propose(ShardId(0), &word("alone")).await;
     assert_eq!(rig.nodes[&2].machine.words(0).last().unwrap(), "alone");
@@ -168,7 +178,11 @@ async fn next_leader_can_finish_a_voter_change() {
         rig.wires.isolate(&address(node).peer, &all);
     }
     let promoting = std::sync::Arc::clone(rig.replica(leader));
-    let promotion = tokio::spawn(async move { promoting.promote(shard, NodeId(4)).await });
+    let promotion = tokio::spawn(async move {
+        promoting
+            .set_voters(shard, [1, 2, 3, 4].map(NodeId).into())
+            .await
+    });
     let changing = |rig: &Rig| {
         rig.replica(next)
             .shard_status(shard)

@@ -10,7 +10,7 @@ use kvindex_proto::v1;
 use super::Api;
 use super::error::{ApiError, ApiErrorKind};
 use crate::access::{Caller, Right};
-use crate::cluster::{ClusterError, DirectoryAnswer, DirectoryChange};
+use crate::cluster::{ClusterError, MemberCommand, MemberError};
 
 /// How long to wait for the requested consistency: enough for a leader to fail and another to be elected.
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(3);
@@ -172,31 +172,9 @@ impl Api {
         request: v1::RemoveNodeRequest,
     ) -> Result<v1::RemoveNodeResponse, ApiError> {
         caller.require_global(Right::Admin, CLUSTER_RESOURCE)?;
-        let cluster = &self.cluster;
-        let node = NodeId(request.node_id);
-        let directory = cluster.directory();
-        let left = directory
-            .nodes()
-            .filter(|(id, known)| known.voter && *id != node)
-            .count();
-        if left == 0 && directory.get(node).is_some() {
-            return Err(ApiError::for_field(
-                ApiErrorKind::Precondition,
-                "node_id",
-                "is the last voter; promote another node first",
-            ));
-        }
-        // For an unknown node, `change_directory` returns the error.
-        if !request.force && directory.get(node).is_some() {
-            let refused = |reason| format!("{reason}; set force to remove it anyway");
-            let quorum_check = cluster.check_quorum_without(node).await.map_err(refused);
-            quorum_check.map_err(|reason| {
-                ApiError::for_field(ApiErrorKind::Precondition, "node_id", reason)
-            })?;
-        }
-        self.change_directory(DirectoryChange::Remove(node))
-            .await
-            .map(|()| v1::RemoveNodeResponse {})
+        let command = MemberCommand::Remove(NodeId(request.node_id));
+        self.cluster.change_members(command).await?;
+        Ok(v1::RemoveNodeResponse {})
     }
 
     pub(super) async fn set_voter(
@@ -206,48 +184,13 @@ impl Api {
     ) -> Result<v1::SetVoterResponse, ApiError> {
         caller.require_global(Right::Admin, CLUSTER_RESOURCE)?;
         let node = NodeId(request.node_id);
-        let voter = request.voter;
-        let cluster = &self.cluster;
-        let directory = cluster.directory();
-        let voters = directory
-            .nodes()
-            .filter(|(id, known)| known.voter && *id != node)
-            .count();
-        if !voter && voters == 0 && directory.get(node).is_some() {
-            return Err(ApiError::for_field(
-                ApiErrorKind::Precondition,
-                "node_id",
-                "is the last voter; promote another node first",
-            ));
-        }
-        if !voter && directory.get(node).is_some_and(|known| known.voter) {
-            let refused = |reason| format!("{reason}; first remove the nodes that do not respond");
-            let quorum_check = cluster.check_quorum_without(node).await.map_err(refused);
-            quorum_check.map_err(|reason| {
-                ApiError::for_field(ApiErrorKind::Precondition, "node_id", reason)
-            })?;
-        }
-        self.change_directory(DirectoryChange::Vote { node, voter })
-            .await
-            .map(|()| v1::SetVoterResponse {})
-    }
-
-    async fn change_directory(&self, change: DirectoryChange) -> Result<(), ApiError> {
-        match self.cluster.change_directory(change).await? {
-            DirectoryAnswer::Done | DirectoryAnswer::Admitted(_) => Ok(()),
-            DirectoryAnswer::NotFounded => Err(ApiError::new(
-                ApiErrorKind::Unavailable,
-                "the cluster is still being created; retry later",
-            )),
-            DirectoryAnswer::Incompatible(error) => {
-                Err(ApiError::new(ApiErrorKind::Precondition, error.to_string()))
-            }
-            DirectoryAnswer::Unknown => Err(ApiError::for_field(
-                ApiErrorKind::NotFound,
-                "node_id",
-                "is not a node of this cluster",
-            )),
-        }
+        let command = if request.voter {
+            MemberCommand::Promote(node)
+        } else {
+            MemberCommand::Demote(node)
+        };
+        self.cluster.change_members(command).await?;
+        Ok(v1::SetVoterResponse {})
     }
 
     pub(super) async fn hand_over(
@@ -329,6 +272,28 @@ impl From<ClusterError> for ApiError {
             ClusterError::Refused(_) => ApiErrorKind::Precondition,
         };
         Self::new(kind, error.to_string())
+    }
+}
+
+impl From<MemberError> for ApiError {
+    fn from(error: MemberError) -> Self {
+        let text = error.to_string();
+        match error {
+            MemberError::UnknownNode { .. } => {
+                Self::for_field(ApiErrorKind::NotFound, "node_id", text)
+            }
+            MemberError::LastVoter(_)
+            | MemberError::TooFewLiveVoters { .. }
+            | MemberError::NotLive(_)
+            | MemberError::VoteIsChanging(_)
+            | MemberError::Superseded(_) => {
+                Self::for_field(ApiErrorKind::Precondition, "node_id", text)
+            }
+            MemberError::NoQuorum(_) | MemberError::Contended | MemberError::Pending(_) => {
+                Self::new(ApiErrorKind::Unavailable, text)
+            }
+            MemberError::Cluster(error) => error.into(),
+        }
     }
 }
 

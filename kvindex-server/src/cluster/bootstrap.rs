@@ -15,9 +15,10 @@ use kvindex_core::replication::{
 };
 
 use super::changes::ClusterError;
-use super::directory::{DirectoryAnswer, DirectoryChange, KnownNode};
+use super::directory::{DirectoryAnswer, DirectoryChange, KnownNode, MemberCommand};
+use super::member_commands::{self, CommandProgress};
 use super::messages::{BootstrapPlan, Greeting, NodeRequest, NodeResponse};
-use super::{Cluster, NodeRecord, discovery, succession};
+use super::{Cluster, NodeRecord, discovery, membership, succession};
 use crate::config::DEFAULT_SHARDS;
 use crate::node::is_cut_off;
 
@@ -98,7 +99,7 @@ impl Cluster {
     }
 
     /// Returns true if this node is a member, and is not cut off from any shard.
-    fn is_up_to_date(&self) -> bool {
+    pub(super) fn is_up_to_date(&self) -> bool {
         self.replica()
             .is_some_and(|replica| !replica.lags().iter().any(is_cut_off))
     }
@@ -307,11 +308,14 @@ impl Cluster {
         };
         for (_, founder) in nodes.iter().filter(|(id, _)| **id != identity.node) {
             let address = &founder.address.peer;
-            while !matches!(
-                self.call_peer(address, &NodeRequest::Found(plan.clone()), GREETING_TIMEOUT)
-                    .await,
-                Ok(NodeResponse::Founding)
-            ) {
+            // Once the cluster exists, an empty node at this address is a replacement, and must not get the old id.
+            while self.directory().is_empty()
+                && !matches!(
+                    self.call_peer(address, &NodeRequest::Found(plan.clone()), GREETING_TIMEOUT)
+                        .await,
+                    Ok(NodeResponse::Founding)
+                )
+            {
                 tracing::debug!(address, "founder does not respond; retrying");
                 tokio::time::sleep(RETRY_DELAY).await;
             }
@@ -379,7 +383,7 @@ impl Cluster {
         }
     }
 
-    pub(super) async fn directory_is_fresh(&self, replica: &Replica) -> bool {
+    async fn directory_is_fresh(&self, replica: &Replica) -> bool {
         replica
             .barrier([ShardId(0)], ReadLevel::Linearizable, DIRECTORY_TIMEOUT)
             .await
@@ -399,16 +403,12 @@ impl Cluster {
             tokio::time::sleep(MEMBERSHIP_CHECK_INTERVAL).await;
             let greeting = self.greeting();
             was_member |= greeting.led;
-            // A node that was removed while it was down does not learn this from the log.
-            let by = if member.machine.directory().was_removed(node) {
-                "the cluster's directory".to_owned()
-            } else if greeting.led {
+            let is_listed = !member.machine.directory().was_removed(node);
+            if is_listed && greeting.led {
                 continue;
-            } else {
-                let Some(address) = self.greet(greeting).await.removed_by else {
-                    continue;
-                };
-                address
+            }
+            let Some(by) = self.witness_of_removal(node, greeting).await else {
+                continue;
             };
             let removed = format!("{node} was removed from its cluster (reported by {by})");
             if was_member {
@@ -424,10 +424,25 @@ impl Cluster {
         }
     }
 
+    /// Returns who reports that this node has left all shards. Its own log cannot tell: the shards stop replicating to
+    /// it, and it may have been removed while it was down.
+    async fn witness_of_removal(&self, node: NodeId, greeting: Greeting) -> Option<String> {
+        if let Some(address) = self.greet(greeting).await.removed_by {
+            return Some(address);
+        }
+        // `cluster.peers` may name none of the remaining members.
+        if !self.directory().was_removed(node) {
+            return None;
+        }
+        let progress = member_commands::progress(self, MemberCommand::Remove(node)).await;
+        (progress == Ok(CommandProgress::Complete)).then(|| "another member".to_owned())
+    }
+
     pub(super) fn handle_hello(&self, other: &Greeting) -> NodeResponse {
         if let (Some(member), Some((cluster, node))) = (self.member.get(), other.member)
             && cluster == member.replica.identity().cluster
-            && member.machine.directory().was_removed(node)
+            // The node gives up its data when it hears this, so no shard may still need its vote.
+            && membership::has_left(&member.replica, &member.machine.directory(), node)
         {
             return NodeResponse::Removed;
         }

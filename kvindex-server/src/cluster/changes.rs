@@ -1,7 +1,6 @@
 //! Forwards changes of workers and nodes to the leader of their shard, and returns the result.
 
 use bytes::Bytes;
-use futures_util::future::join_all;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
@@ -10,7 +9,8 @@ use kvindex_core::command::StreamEvents;
 use kvindex_core::replication::{NodeId, ProposeError, Replica, Role, ShardCommand, ShardId};
 
 use super::Cluster;
-use super::directory::{DirectoryAnswer, DirectoryChange};
+use super::directory::{DirectoryAnswer, DirectoryChange, MemberCommand};
+use super::member_commands::{self, MemberError};
 use super::messages::{Greeting, HostCommand, MemberRequest, NodeRequest, NodeResponse};
 use super::state_machine::DIRECTORY_SHARD;
 use crate::node::{
@@ -322,31 +322,13 @@ impl Cluster {
         }
     }
 
-    /// Checks that the shards keep a responding quorum if `node` stops.
+    /// Removes, promotes or demotes a node, and returns when the change is complete in all shards. Repeating a command
+    /// waits again.
     ///
     /// # Errors
-    /// Returns the reason if too few of the other voters respond or have caught up.
-    pub async fn check_quorum_without(&self, node: NodeId) -> Result<(), String> {
-        let directory = self.directory();
-        let others: Vec<_> = directory
-            .nodes()
-            .filter(|(id, known)| known.voter && *id != node)
-            .collect();
-        let probes = others
-            .iter()
-            .map(async |(id, known)| self.responds(*id, &known.address.peer).await);
-        let answering = join_all(probes)
-            .await
-            .into_iter()
-            .filter(|responds| *responds)
-            .count();
-        if answering <= others.len() / 2 {
-            return Err(format!(
-                "only {answering} of the {} other voters respond",
-                others.len()
-            ));
-        }
-        self.check_caught_up_without(node)
+    /// Returns an error if a shard would be left without a live majority, or if the change is not complete in time.
+    pub async fn change_members(&self, command: MemberCommand) -> Result<(), MemberError> {
+        member_commands::run(self, command).await
     }
 
     /// Returns true if a node responds at `address` and has the id `node`.
@@ -369,34 +351,6 @@ impl Cluster {
             }
             _ => None,
         }
-    }
-
-    /// Checks that a quorum of each shard led by this node has caught up, without counting `node`.
-    fn check_caught_up_without(&self, node: NodeId) -> Result<(), String> {
-        for status in self.status() {
-            let Some(last) = status.last.filter(|_| status.role == Role::Leader) else {
-                continue;
-            };
-            let others: Vec<_> = status
-                .members
-                .iter()
-                .filter(|(id, member)| member.voter && **id != node)
-                .collect();
-            let me = self.replica().map(|replica| replica.identity().node);
-            let caught_up =
-                |(id, member): &&(&NodeId, &kvindex_core::replication::MemberStatus)| {
-                    Some(**id) == me || member.matched.is_some_and(|matched| matched + 1000 >= last)
-                };
-            let answering = others.iter().filter(caught_up).count();
-            if answering <= others.len() / 2 {
-                return Err(format!(
-                    "only {answering} of the {} other voters have caught up in {}",
-                    others.len(),
-                    status.shard
-                ));
-            }
-        }
-        Ok(())
     }
 
     /// Asks the shard's leader to transfer leadership to `to`.

@@ -265,10 +265,10 @@ async fn removed_node_leaves_the_shard_that_it_leads() {
                 .any(|shard| shard.leader == Some(removed))
         );
         other
-            .change_directory(DirectoryChange::Remove(removed))
+            .change_members(MemberCommand::Remove(removed))
             .await
             .unwrap();
-        sleep(10 * SECOND).await;
+        sleep(SECOND).await;
         for shard in other.status() {
             assert!(
                 shard.members.len() == 2 && !shard.members.contains_key(&removed),

@@ -23,6 +23,28 @@ pub struct Directory {
     last_id: u64,
     nodes: BTreeMap<NodeId, KnownNode>,
     version: Option<Version>,
+    revision: u64,
+}
+
+/// An operator's change of one node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum MemberCommand {
+    /// Removes the node permanently.
+    Remove(NodeId),
+    /// Makes the node a voter.
+    Promote(NodeId),
+    /// Makes the node a learner.
+    Demote(NodeId),
+}
+
+impl MemberCommand {
+    /// Returns the node that the command changes.
+    #[must_use]
+    pub fn node(self) -> NodeId {
+        match self {
+            Self::Remove(node) | Self::Promote(node) | Self::Demote(node) => node,
+        }
+    }
 }
 
 /// A change of the directory.
@@ -46,12 +68,12 @@ pub enum DirectoryChange {
         /// Versions that the node speaks. They must include the cluster's.
         versions: Versions,
     },
-    /// Makes a node a voter or a learner.
-    Vote {
-        /// Id of the node.
-        node: NodeId,
-        /// True for a voter, false for a learner.
-        voter: bool,
+    /// Records an operator's command, unless the nodes have changed since it was judged.
+    Command {
+        /// The command.
+        command: MemberCommand,
+        /// The [revision](Directory::revision) by which it was judged.
+        revision: u64,
     },
     /// Changes the addresses of a node.
     Move {
@@ -60,8 +82,6 @@ pub enum DirectoryChange {
         /// New addresses of the node.
         address: NodeAddress,
     },
-    /// Removes a node permanently.
-    Remove(NodeId),
     /// Raises the cluster's version, unless a node has joined that is not in `nodes`.
     Upgrade {
         /// The new version.
@@ -91,6 +111,8 @@ pub enum DirectoryAnswer {
     Done,
     /// The directory does not contain the node, or has one that the change does not know.
     Unknown,
+    /// The nodes have changed since the command was judged. Nothing is applied.
+    Outdated,
     /// The cluster is still being founded; retry later.
     NotFounded,
     /// The node is not admitted because of its versions.
@@ -128,8 +150,33 @@ impl Directory {
         self.nodes.is_empty() && self.last_id == 0
     }
 
+    /// Returns a number that grows with every change of the nodes, their addresses or their votes.
+    #[must_use]
+    pub fn revision(&self) -> u64 {
+        self.revision
+    }
+
+    /// Returns true if the directory is as the command leaves it.
+    #[must_use]
+    pub fn asks_for(&self, command: MemberCommand) -> bool {
+        match command {
+            MemberCommand::Remove(node) => node.0 > 0 && self.was_removed(node),
+            MemberCommand::Promote(node) => self.get(node).is_some_and(|known| known.voter),
+            MemberCommand::Demote(node) => self.get(node).is_some_and(|known| !known.voter),
+        }
+    }
+
     /// Applies a change.
     pub fn apply(&mut self, change: DirectoryChange) -> DirectoryAnswer {
+        let before = self.nodes.clone();
+        let answer = self.apply_to_nodes(change);
+        if self.nodes != before {
+            self.revision += 1;
+        }
+        answer
+    }
+
+    fn apply_to_nodes(&mut self, change: DirectoryChange) -> DirectoryAnswer {
         match change {
             DirectoryChange::Found { nodes, version } => {
                 if self.is_empty() {
@@ -174,14 +221,25 @@ impl Directory {
                     last_id: self.last_id.max(last_id.0),
                     nodes: BTreeMap::from([(node, survivor)]),
                     version: Some(version),
+                    revision: self.revision,
                 };
                 DirectoryAnswer::Done
             }
-            DirectoryChange::Vote { node, voter } => self.update(node, |known| known.voter = voter),
             DirectoryChange::Move { node, address } => {
                 self.update(node, |known| known.address = address)
             }
-            DirectoryChange::Remove(node) => match self.nodes.remove(&node) {
+            DirectoryChange::Command { revision, .. } if revision != self.revision => {
+                DirectoryAnswer::Outdated
+            }
+            DirectoryChange::Command { command, .. } => self.record(command),
+        }
+    }
+
+    fn record(&mut self, command: MemberCommand) -> DirectoryAnswer {
+        match command {
+            MemberCommand::Promote(node) => self.update(node, |known| known.voter = true),
+            MemberCommand::Demote(node) => self.update(node, |known| known.voter = false),
+            MemberCommand::Remove(node) => match self.nodes.remove(&node) {
                 None => DirectoryAnswer::Unknown,
                 Some(_) => DirectoryAnswer::Done,
             },
@@ -256,6 +314,23 @@ mod tests {
         })
     }
 
+    fn command(directory: &mut Directory, command: MemberCommand) -> DirectoryAnswer {
+        let revision = directory.revision();
+        directory.apply(DirectoryChange::Command { command, revision })
+    }
+
+    #[test]
+    fn only_one_command_passes_on_the_same_revision() {
+        let mut directory = founded();
+        let revision = directory.revision();
+        let answers = [1, 2].map(|node| {
+            let command = MemberCommand::Remove(NodeId(node));
+            directory.apply(DirectoryChange::Command { command, revision })
+        });
+        assert_eq!(answers, [DirectoryAnswer::Done, DirectoryAnswer::Outdated]);
+        assert!(directory.get(NodeId(2)).is_some());
+    }
+
     #[test]
     fn node_ids_are_assigned_once() {
         let mut directory = founded();
@@ -268,11 +343,11 @@ mod tests {
             DirectoryAnswer::Admitted(NodeId(3))
         );
         assert_eq!(
-            directory.apply(DirectoryChange::Remove(NodeId(3))),
+            command(&mut directory, MemberCommand::Remove(NodeId(3))),
             DirectoryAnswer::Done
         );
         assert_eq!(
-            directory.apply(DirectoryChange::Remove(NodeId(3))),
+            command(&mut directory, MemberCommand::Remove(NodeId(3))),
             DirectoryAnswer::Unknown
         );
         assert_eq!(
@@ -320,10 +395,7 @@ mod tests {
         let mut directory = founded();
         admit(&mut directory, 5, 1);
         assert!(directory.get(NodeId(3)).is_some_and(|known| !known.voter));
-        directory.apply(DirectoryChange::Vote {
-            node: NodeId(3),
-            voter: true,
-        });
+        command(&mut directory, MemberCommand::Promote(NodeId(3)));
         assert!(directory.get(NodeId(3)).is_some_and(|known| known.voter));
     }
 

@@ -162,9 +162,9 @@ fn requests() -> Vec<Bytes> {
             size: 3,
             versions,
         })),
-        change(HostCommand::Directory(DirectoryChange::Vote {
-            node: NodeId(2),
-            voter: true,
+        change(HostCommand::Directory(DirectoryChange::Command {
+            command: super::MemberCommand::Promote(NodeId(2)),
+            revision: 5,
         })),
         change(HostCommand::Directory(DirectoryChange::Move {
             node: NodeId(2),
@@ -178,11 +178,14 @@ fn requests() -> Vec<Bytes> {
             version: Version(2),
             nodes: vec![NodeId(1)],
         })),
-        change(HostCommand::Directory(DirectoryChange::Remove(NodeId(2)))),
         member(MemberRequest::Digest {
             shard: ShardId(1),
             index: 3,
         }),
+        member(MemberRequest::CanVote(NodeId(2))),
+        member(MemberRequest::Progress(super::MemberCommand::Remove(
+            NodeId(2),
+        ))),
         member(MemberRequest::HandOver {
             shard: ShardId(1),
             to: NodeId(2),

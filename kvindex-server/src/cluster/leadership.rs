@@ -44,6 +44,11 @@ fn reason_not_to_lead(cluster: &Cluster, shard: ShardId) -> Option<String> {
             "its digest differs from the other nodes, and it must copy the shard first".into(),
         );
     }
+    let directory = cluster.directory();
+    let me = cluster.replica()?.identity().node;
+    if directory.was_removed(me) || directory.get(me).is_some_and(|known| !known.voter) {
+        return Some("it is giving up its vote".into());
+    }
     None
 }
 

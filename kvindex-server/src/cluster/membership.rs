@@ -1,143 +1,263 @@
-//! Keeps each shard's membership equal to the directory. The leader adds listed nodes as learners, removes unlisted
-//! ones, and promotes learners that have caught up.
+//! Moves each shard's members towards the directory. The shard's leader does this in steps, and never takes one after
+//! which a majority of the voters would not respond.
+//!
+//! For example, node 3 of three loses its data and joins again as node 4. The directory then lists 1, 2 and 4, and each
+//! leader takes these steps (`*` marks a voter):
+//!
+//! | step | members afterwards |
+//! |---|---|
+//! | add 4 as a learner | `1* 2* 3* 4` |
+//! | take the vote of 3, which cannot come back | `1* 2* 3 4` |
+//! | drop 3 | `1* 2* 4` |
+//! | give 4 its vote, once it has caught up | `1* 2* 4*` |
+//!
+//! Two voters need the same two nodes as three of which one is lost, so no step weakens the shard.
+//!
+//! A removed node stays a learner of shard 0 until it has left all other shards. It therefore still receives the
+//! directory, and hands over the shards that it leads.
 
-use std::collections::BTreeMap;
+use futures_util::future::join_all;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::sleep;
 
 use kvindex_core::replication::{
-    NodeAddress, NodeId, ProposeError, Replica, Role, ShardId, ShardStatus,
+    NodeAddress, NodeId, ProposeError, ReadLevel, Replica, Role, ShardId, ShardStatus,
 };
 
 use super::leadership::is_caught_up;
+use super::state_machine::DIRECTORY_SHARD;
 use super::{Cluster, Directory};
 
-/// Interval between two rounds.
-const PERIOD: Duration = Duration::from_millis(500);
+/// Interval at which a leader looks for a step.
+const PERIOD: Duration = Duration::from_millis(100);
+/// Time after a step, in which the shard's status comes to show it.
+const STEP_DELAY: Duration = Duration::from_millis(5);
+/// How long a leader waits for the latest directory before a step.
+const BARRIER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Updates the memberships for as long as the node runs.
+/// Updates the memberships for as long as the node runs. A shard that is stuck does not delay the others.
 pub(super) async fn run(cluster: Arc<Cluster>) {
     cluster.until_joined().await;
-    let Some(member) = cluster.member.get() else {
+    let Some(replica) = cluster.replica() else {
         return;
     };
+    let shards = (0..replica.identity().shards).map(ShardId);
+    join_all(shards.map(|shard| update_shard(&cluster, replica, shard))).await;
+}
+
+async fn update_shard(cluster: &Cluster, replica: &Replica, shard: ShardId) {
     loop {
-        sleep(PERIOD).await;
-        let shards = member.replica.status();
-        let mut changes = due_changes(&cluster, &member.replica, &shards).await;
-        for status in shards {
-            if status.role != Role::Leader {
-                continue;
-            }
-            if cluster.directory().is_empty() {
-                continue;
-            }
-            let change = changes.remove(&status.shard);
-            if let Err(error) = step(&member.replica, change, &status).await {
+        let Some(step) = confirmed_step(cluster, replica, shard).await else {
+            sleep(PERIOD).await;
+            continue;
+        };
+        match step.propose(replica, shard).await {
+            Ok(()) => sleep(STEP_DELAY).await,
+            Err(error) => {
                 tracing::debug!(%error, "membership change failed; retrying");
+                sleep(PERIOD).await;
             }
         }
     }
 }
 
-/// Returns the next change of each led shard, but only by a fresh directory. This node may be far behind in shard 0, and
-/// would then undo the changes of an earlier leader.
-async fn due_changes(
-    cluster: &Cluster,
-    replica: &Replica,
-    shards: &[ShardStatus],
-) -> BTreeMap<ShardId, MemberChange> {
-    let me = replica.identity().node;
-    let changes = |directory: &Directory| -> BTreeMap<_, _> {
-        let led = shards
-            .iter()
-            .filter(|status| status.role == Role::Leader && !directory.is_empty());
-        led.filter_map(|status| Some((status.shard, next_change(directory, status, me)?)))
-            .collect()
+/// Returns the next step, but only by the latest directory. This node may be far behind in shard 0, and would then undo
+/// the steps of an earlier leader.
+async fn confirmed_step(cluster: &Cluster, replica: &Replica, shard: ShardId) -> Option<Step> {
+    let step = due_step(cluster, replica, shard)?;
+    let reads_all_shards = shard == DIRECTORY_SHARD && matches!(step, Step::Drop(_));
+    let level = ReadLevel::Linearizable;
+    let barrier = if reads_all_shards {
+        cluster.barrier(level, BARRIER_TIMEOUT).await
+    } else {
+        replica
+            .barrier([DIRECTORY_SHARD], level, BARRIER_TIMEOUT)
+            .await
     };
-    let known = cluster.directory();
-    // A removed node gets no fresher directory, and must still leave its shards.
-    if !changes(&known).is_empty()
-        && (known.was_removed(me) || cluster.directory_is_fresh(replica).await)
-    {
-        return changes(&cluster.directory());
-    }
-    BTreeMap::new()
+    barrier.ok()?;
+    due_step(cluster, replica, shard).filter(|confirmed| *confirmed == step)
 }
 
-/// Makes at most one membership change, because each change alters the quorum that commits the next one.
-async fn step(
-    replica: &Replica,
-    change: Option<MemberChange>,
-    status: &ShardStatus,
-) -> Result<(), ProposeError> {
-    let shard = status.shard;
-    if status.changing_voters {
-        // This node waits for its own changes, so an earlier leader has started this one.
-        tracing::info!(%shard, "finishing a membership change of an earlier leader");
-        return replica.finish_change(shard).await;
+/// Returns the next step according to what this node has applied; `None` if it does not lead the shard.
+fn due_step(cluster: &Cluster, replica: &Replica, shard: ShardId) -> Option<Step> {
+    let status = replica.shard_status(shard)?;
+    if status.role != Role::Leader {
+        return None;
     }
-    if let Some(change) = change {
-        return change.propose(replica, shard).await;
+    let directory = cluster.directory();
+    if directory.is_empty() || follows_directory(&status, &directory) {
+        return None;
     }
-    Ok(())
+    let view = LeaderView {
+        leader: replica.identity().node,
+        directory: &directory,
+        status: &status,
+        all_shards: &replica.status(),
+        max_silence: cluster.settings.raft.max_election_timeout,
+    };
+    view.next_step()
+}
+
+/// Returns true if the shard has exactly the listed members, with their addresses and votes.
+fn follows_directory(status: &ShardStatus, directory: &Directory) -> bool {
+    let members = status.members.iter();
+    let members = members.map(|(node, member)| (*node, &member.address, member.voter));
+    let listed = directory.nodes();
+    let listed = listed.map(|(node, known)| (node, &known.address, known.voter));
+    !status.changing_voters && members.eq(listed)
+}
+
+/// Returns the voters of a shard. During a change, these are the old and the new ones.
+pub(super) fn voters_of(status: &ShardStatus) -> BTreeSet<NodeId> {
+    let voters = status.members.iter().filter(|(_, member)| member.voter);
+    voters.map(|(node, _)| *node).collect()
+}
+
+/// Returns true if more than half of `voters` are in `live`.
+pub(super) fn has_majority(voters: &BTreeSet<NodeId>, live: &BTreeSet<NodeId>) -> bool {
+    2 * voters.intersection(live).count() > voters.len()
+}
+
+/// Returns true if `node` was removed and has left all shards, so that none can need its vote or its data.
+pub(super) fn has_left(replica: &Replica, directory: &Directory, node: NodeId) -> bool {
+    // Shard 0 is the last one that drops a node.
+    let members = replica.shard_status(DIRECTORY_SHARD);
+    let members = members.map(|status| status.members).unwrap_or_default();
+    directory.was_removed(node) && !members.is_empty() && !members.contains_key(&node)
 }
 
 /// One step from a shard's members towards the directory.
-enum MemberChange {
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum Step {
+    /// Completes a change of voters that an earlier leader began.
+    Finish,
     /// Adds a learner, or changes a member's address.
     Add(NodeId, NodeAddress),
-    Promote(NodeId),
-    Demote(NodeId),
-    Remove(NodeId),
+    /// Replaces the voters. Those that lose their vote become learners.
+    SetVoters(BTreeSet<NodeId>),
+    /// Removes a learner.
+    Drop(NodeId),
 }
 
-impl MemberChange {
+impl Step {
     async fn propose(self, replica: &Replica, shard: ShardId) -> Result<(), ProposeError> {
         match self {
+            Self::Finish => {
+                tracing::info!(%shard, "finishing a membership change of an earlier leader");
+                replica.finish_change(shard).await
+            }
             Self::Add(node, address) => {
                 tracing::info!(%shard, %node, %address, "adding node as learner");
                 replica.add(shard, node, address).await
             }
-            Self::Promote(node) => {
-                tracing::info!(%shard, %node, "promoting learner to voter");
-                replica.promote(shard, node).await
+            Self::SetVoters(voters) => {
+                let ids: Vec<u64> = voters.iter().map(|node| node.0).collect();
+                tracing::info!(%shard, voters = ?ids, "changing voters");
+                replica.set_voters(shard, voters).await
             }
-            Self::Demote(node) => {
-                tracing::info!(%shard, %node, "demoting voter to learner");
-                replica.demote(shard, node).await
-            }
-            Self::Remove(node) => {
+            Self::Drop(node) => {
                 tracing::info!(%shard, %node, "removing node");
-                replica.remove(shard, node).await
+                replica.remove_learner(shard, node).await
             }
         }
     }
 }
 
-fn next_change(
-    directory: &Directory,
-    status: &ShardStatus,
+/// What a shard's leader knows when it chooses a step.
+struct LeaderView<'a> {
     leader: NodeId,
-) -> Option<MemberChange> {
-    for (node, known) in directory.nodes() {
-        if status
-            .members
-            .get(&node)
-            .is_none_or(|member| member.address != known.address)
-        {
-            return Some(MemberChange::Add(node, known.address.clone()));
-        }
-    }
-    status.members.iter().find_map(|(&node, member)| {
-        match (member.voter, directory.get(node).map(|known| known.voter)) {
-            (false, Some(true)) if node == leader || is_caught_up(status, node) => {
-                Some(MemberChange::Promote(node))
-            }
-            (true, Some(false)) => Some(MemberChange::Demote(node)),
-            (_, None) => Some(MemberChange::Remove(node)),
-            _ => None,
-        }
-    })
+    directory: &'a Directory,
+    /// The shard that is changed.
+    status: &'a ShardStatus,
+    /// All shards, starting with shard 0.
+    all_shards: &'a [ShardStatus],
+    /// A member that has acknowledged nothing for this time is not live.
+    max_silence: Duration,
 }
+
+impl LeaderView<'_> {
+    fn next_step(&self) -> Option<Step> {
+        if !self.status.members_committed {
+            return None;
+        }
+        if self.status.changing_voters {
+            return Some(Step::Finish);
+        }
+        self.addition()
+            .or_else(|| self.next_voters().map(Step::SetVoters))
+            .or_else(|| self.droppable_learner().map(Step::Drop))
+    }
+
+    fn addition(&self) -> Option<Step> {
+        let (node, known) = self.directory.nodes().find(|(node, known)| {
+            let member = self.status.members.get(node);
+            member.is_none_or(|member| member.address != known.address)
+        })?;
+        Some(Step::Add(node, known.address.clone()))
+    }
+
+    /// Returns the voters that are closest to the directory's and have a live majority; `None` if these are the present
+    /// ones.
+    fn next_voters(&self) -> Option<BTreeSet<NodeId>> {
+        let present = voters_of(self.status);
+        let live = self.live_members();
+        if !has_majority(&present, &live) {
+            return None;
+        }
+        let listed = self.directory.nodes().filter(|(_, known)| known.voter);
+        let mut wanted: BTreeSet<NodeId> = listed.map(|(node, _)| node).collect();
+        wanted
+            .retain(|node| present.contains(node) || (live.contains(node) && self.can_vote(*node)));
+        // A leader that must give up its vote hands the shard over first, and its successor takes the step.
+        if present.contains(&self.leader) {
+            wanted.insert(self.leader);
+        }
+        if !has_majority(&wanted, &live) {
+            // The shard still needs the live voters that the directory no longer wants.
+            wanted.extend(present.intersection(&live));
+        }
+        (wanted != present && has_majority(&wanted, &live)).then_some(wanted)
+    }
+
+    fn live_members(&self) -> BTreeSet<NodeId> {
+        let mut live = BTreeSet::from([self.leader]);
+        for (node, member) in &self.status.members {
+            if member
+                .silent_for
+                .is_some_and(|silence| silence <= self.max_silence)
+            {
+                live.insert(*node);
+            }
+        }
+        live
+    }
+
+    /// Returns true if a learner has caught up, and receives the directory, which it needs as a leader.
+    fn can_vote(&self, node: NodeId) -> bool {
+        let receives_directory = self
+            .all_shards
+            .first()
+            .is_some_and(|first| first.members_committed && first.members.contains_key(&node));
+        receives_directory && (node == self.leader || is_caught_up(self.status, node))
+    }
+
+    fn droppable_learner(&self) -> Option<NodeId> {
+        let members = self.status.members.iter();
+        let learners = members.filter(|(_, member)| !member.voter);
+        learners.map(|(node, _)| *node).find(|node| {
+            let must_stay = self.status.shard == DIRECTORY_SHARD && self.is_in_other_shards(*node);
+            self.directory.was_removed(*node) && *node != self.leader && !must_stay
+        })
+    }
+
+    fn is_in_other_shards(&self, node: NodeId) -> bool {
+        let mut others = self.all_shards.iter().skip(1);
+        others.any(|other| !other.members_committed || other.members.contains_key(&node))
+    }
+}
+
+#[cfg(test)]
+#[path = "membership_test.rs"]
+mod tests;

@@ -7,9 +7,10 @@ use std::collections::BTreeMap;
 
 use kvindex_core::replication::{ClusterId, NodeAddress, NodeId, ShardId, Version, Versions};
 
-use super::directory::{DirectoryChange, KnownNode};
+use super::directory::{DirectoryChange, KnownNode, MemberCommand};
 use super::eviction::EvictionRequest;
 use super::leadership::Candidacy;
+use super::member_commands::CommandProgress;
 use crate::hits::{ModelTimeline, RouteReport};
 use crate::node::WorkerChange;
 use crate::schedule::{ModelKey, SchedulerCall, SchedulerReply};
@@ -97,6 +98,10 @@ pub(crate) enum MemberRequest {
     Schedule(ModelKey, SchedulerCall),
     /// Asks whether the receiver can write to its disk. It replies [`NodeResponse::Done`] if it can.
     DiskFault,
+    /// Asks whether the receiver is this node, and the shards can count on its vote.
+    CanVote(NodeId),
+    /// Asks how far the shards are with a command.
+    Progress(MemberCommand),
 }
 
 /// Reply to a [`NodeRequest`] or a [`MemberRequest`].
@@ -128,6 +133,7 @@ pub(crate) enum NodeResponse {
     },
     Hits(Vec<ModelTimeline>),
     Schedule(SchedulerReply),
+    Progress(CommandProgress),
     Candidacy(Candidacy),
     /// The replying node cannot write to its disk: its id, the cause and the remedy.
     DiskFault(String),

@@ -15,6 +15,7 @@ pub(crate) mod hits;
 mod identity;
 mod leadership;
 mod link;
+mod member_commands;
 mod membership;
 mod messages;
 pub(crate) mod metrics;
@@ -35,9 +36,10 @@ mod upgrade;
 mod verdict;
 
 pub use changes::{ClusterError, PushError, WorkerError};
-pub use directory::{Directory, DirectoryAnswer, DirectoryChange, KnownNode};
+pub use directory::{Directory, DirectoryAnswer, DirectoryChange, KnownNode, MemberCommand};
 pub use identity::{IdentityError, NodeRecord};
 pub use link::LinkSettings;
+pub use member_commands::MemberError;
 pub use messages::HostCommand;
 pub use readiness::NotReady;
 pub use recovery::{Recovery, RecoveryError, Survivor};
@@ -544,8 +546,16 @@ impl Cluster {
         }
     }
 
-    /// Prepares a planned stop: ends readiness, and transfers leadership of this node's shards where possible.
+    /// Prepares a planned stop: ends readiness, and transfers leadership of this node's shards where possible. A node
+    /// without a data directory first leaves its cluster, because it cannot come back as the same voter.
     pub async fn prepare_stop(&self) {
+        if let Some(replica) = self.replica()
+            && !self.storage.survives_restart()
+            && !self.settings.is_alone()
+            && self.lifecycle.begin_leaving()
+        {
+            member_commands::leave(self, replica.identity().node).await;
+        }
         self.lifecycle.set_stopping();
         if let Some(replica) = self.replica() {
             leadership::transfer_all(self, replica).await;

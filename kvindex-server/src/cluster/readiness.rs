@@ -56,7 +56,7 @@ pub enum NotReady {
         /// Id of the lost node.
         replaced: NodeId,
     },
-    /// The node's removal is accepted, but not complete.
+    /// The node's removal has begun, but is not complete.
     #[error("the node is leaving its cluster; keep it running until the removal is complete")]
     Leaving,
     /// The node is no longer a member.
@@ -85,6 +85,8 @@ enum Phase {
     },
     /// The node has been ready.
     Started,
+    /// The node removes itself from its cluster before it stops.
+    Leaving,
     Removed(NodeId),
     Stopping,
 }
@@ -119,6 +121,16 @@ impl Lifecycle {
         }
     }
 
+    /// Returns false if the node has no membership to give up, or is already stopping.
+    pub(super) fn begin_leaving(&self) -> bool {
+        let mut phase = self.0.lock();
+        let is_member = matches!(*phase, Phase::Starting { .. } | Phase::Started);
+        if is_member {
+            *phase = Phase::Leaving;
+        }
+        is_member
+    }
+
     pub(super) fn set_stopping(&self) {
         *self.0.lock() = Phase::Stopping;
     }
@@ -139,6 +151,7 @@ impl Lifecycle {
 pub(super) fn check(cluster: &Cluster) -> Result<(), NotReady> {
     match cluster.lifecycle.phase() {
         Phase::Stopping => Err(NotReady::Stopping),
+        Phase::Leaving => Err(NotReady::Leaving),
         Phase::Removed(node) => Err(NotReady::Removed { node }),
         Phase::Started => check_running(cluster),
         Phase::Starting { obstacle } => {

@@ -9,7 +9,7 @@ use kvindex_core::replication::{
 };
 
 use super::messages::{MemberRequest, NodeRequest, NodeResponse};
-use super::{Cluster, comparison, disk, eviction, leadership, succession};
+use super::{Cluster, comparison, disk, eviction, leadership, member_commands, succession};
 
 /// Sends an encoded request. After an error, the other node may or may not have processed it.
 pub(super) async fn send(
@@ -72,6 +72,10 @@ async fn of_member(cluster: &Cluster, replica: &Replica, request: MemberRequest)
             digest: comparison::own_digest(cluster, shard, index).await,
         },
         MemberRequest::DiskFault => disk::handle(cluster),
+        MemberRequest::CanVote(node) => member_commands::can_vote(cluster, node),
+        MemberRequest::Progress(command) => {
+            member_commands::report_progress(cluster, command).await
+        }
         MemberRequest::Report(report) => {
             cluster.node.hits().report_route(report);
             NodeResponse::Done

@@ -74,6 +74,11 @@ pub trait NodeStorage: Debug + Send + Sync + 'static {
         Ok(())
     }
 
+    /// Returns true if the next process finds what this one has stored.
+    fn survives_restart(&self) -> bool {
+        true
+    }
+
     /// Opens the log.
     ///
     /// # Errors
@@ -92,6 +97,10 @@ pub trait NodeStorage: Debug + Send + Sync + 'static {
 pub struct InMemory;
 
 impl NodeStorage for InMemory {
+    fn survives_restart(&self) -> bool {
+        false
+    }
+
     fn load(&self) -> Result<Option<NodeRecord>, IdentityError> {
         Ok(None)
     }

@@ -62,7 +62,7 @@ async fn openapi_lists_every_route_and_describes_the_messages() {
         let method: &'static str = method.leak();
         if path != "/v1/watch" {
             let (status, body) = server.http(method, &path, "{}").await;
-            let is_unknown_route = status == 404 && !body.contains("is not a node of this cluster");
+            let is_unknown_route = status == 404 && !body.contains("is not in the cluster");
             assert!(
                 !is_unknown_route && status != 405,
                 "{method} {path}: {status} {body}"

@@ -1,7 +1,11 @@
 //! Changes of membership: joining, promotion, leadership, removal and data loss.
 
+use std::collections::BTreeMap;
+
+use kvindex_core::WorkerId;
 use kvindex_net::metric_samples;
 use kvindex_proto::v1;
+use kvindex_server::config::Config;
 use kvindex_testkit::wait;
 use kvindex_testkit_node::messages::stored;
 use kvindex_testkit_node::{MetricsPage, TestCluster, until_available};
@@ -43,23 +47,46 @@ async fn demote(rig: &TestCluster, through: usize, node_id: u64) -> Result<(), S
 }
 
 async fn remove(rig: &TestCluster, through: usize, node_id: u64) -> Result<(), Status> {
-    let request = v1::RemoveNodeRequest {
-        node_id,
-        force: false,
-    };
+    let request = v1::RemoveNodeRequest { node_id };
     until_available(async || rig.cluster_client(through).remove_node(request).await)
         .await
         .map(drop)
 }
 
-async fn remove_by_force(rig: &TestCluster, through: usize, node_id: u64) -> Result<(), Status> {
-    let request = v1::RemoveNodeRequest {
-        node_id,
-        force: true,
-    };
-    until_available(async || rig.cluster_client(through).remove_node(request).await)
-        .await
-        .map(drop)
+/// Repeats a removal that is refused because a node has missed a probe, as it may on a busy machine.
+async fn remove_safely(rig: &TestCluster, through: usize, node_id: u64) {
+    wait::until("the removal is accepted", async || {
+        remove(rig, through, node_id).await
+    })
+    .await;
+}
+
+/// Registers a worker in every shard, which needs a quorum of each. Works once through each node id.
+async fn assert_writable(rig: &mut TestCluster, through: usize) {
+    let replica = rig.running(through).cluster().replica().unwrap();
+    let mut by_shard = BTreeMap::new();
+    for number in 0..50 {
+        let name = format!("probe-{}-{number}", rig.id(through));
+        by_shard.insert(replica.shard_of(&WorkerId::new(&*name).unwrap()), name);
+    }
+    assert_eq!(by_shard.len(), usize::from(replica.identity().shards));
+    for name in by_shard.into_values() {
+        rig.node(through).register(&name).await;
+    }
+}
+
+/// Waits for the first moment at which a node is ready, and checks that the cluster then counts on this node only.
+async fn assert_votes_once_ready(rig: &TestCluster, slot: usize, replaced: u64) {
+    let cluster = rig.running(slot).cluster();
+    wait::within_timeout("the node is ready", cluster.until_started()).await;
+    for members in rig.members(slot) {
+        assert!(members.contains(&(rig.id(slot), true)), "{members:?}");
+        assert!(!members.contains(&(replaced, true)), "{members:?}");
+    }
+}
+
+fn in_memory(config: &mut Config) {
+    config.cluster.data_dir = None;
 }
 
 /// Returns the slot of a node.
@@ -112,8 +139,10 @@ async fn node_joins_as_learner_is_promoted_and_removed() {
     );
     rig.stop(3).await;
     rig.wait_members(&THREE).await;
-    let again = remove(&rig, 2, 4).await.unwrap_err();
-    assert_eq!(again.code(), Code::NotFound);
+    // A repeated removal waits for the first one.
+    remove(&rig, 2, 4).await.unwrap();
+    let unknown = remove(&rig, 2, 9).await.unwrap_err();
+    assert_eq!(unknown.code(), Code::NotFound);
     // A StatefulSet that is scaled up again reuses the old volume.
     rig.start(3).await;
     rig.wait_ready().await;
@@ -217,7 +246,7 @@ async fn node_without_data_rejoins_and_replaces_its_old_voter() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn removing_a_needed_voter_requires_force() {
+async fn needed_voter_cannot_be_removed_or_demoted() {
     let mut rig = filled(0).await;
     let gone = slot_of(&rig, 3);
     rig.stop(gone).await;
@@ -233,24 +262,117 @@ async fn removing_a_needed_voter_requires_force() {
             wait::satisfies(refused, |refused| {
                 refused
                     .message()
-                    .contains("only 1 of the 2 other voters respond; set force")
+                    .contains("only 1 of the 2 other voters of shard 0 respond")
             })
         })
         .await;
+        let refused = demote(&rig, through, 2).await.unwrap_err();
+        assert_eq!(refused.code(), Code::FailedPrecondition, "{refused}");
     }
     // The stopped node can be removed, because both others answer.
     remove(&rig, rig.running_slots()[0], 3).await.unwrap();
     rig.wait_members(&[(1, true), (2, true)]).await;
     // The next removal leaves one voter; the last one cannot be removed.
-    remove_by_force(&rig, slot_of(&rig, 1), 2).await.unwrap();
+    remove(&rig, slot_of(&rig, 1), 2).await.unwrap();
     rig.wait("one node is left", |rig| {
         rig.known(slot_of(rig, 1)) == [(1, true)]
     })
     .await;
-    let last = remove_by_force(&rig, slot_of(&rig, 1), 1)
-        .await
-        .unwrap_err();
+    let last = remove(&rig, slot_of(&rig, 1), 1).await.unwrap_err();
     assert!(last.message().contains("last voter"), "{last}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn nodes_are_replaced_one_after_the_other_as_soon_as_each_is_ready() {
+    let mut rig = filled(0).await;
+    for slot in [0, 1, 2, 0] {
+        let replaced = rig.id(slot);
+        rig.stop(slot).await;
+        rig.wipe(slot);
+        rig.start(slot).await;
+        assert_votes_once_ready(&rig, slot, replaced).await;
+    }
+    assert_writable(&mut rig, 1).await;
+}
+
+/// Each of two voters is needed, so the cluster survives only if a stopping node gives up its vote.
+#[tokio::test(flavor = "multi_thread")]
+async fn two_voters_without_data_directories_survive_a_rolling_restart() {
+    let mut rig = TestCluster::with_slots(3);
+    rig.start_some(0..3, |_, config| in_memory(config)).await;
+    rig.wait_ready().await;
+    remove_safely(&rig, 0, rig.id(2)).await;
+    rig.stop(2).await;
+    for (slot, other) in [(0, 1), (1, 0)] {
+        let replaced = rig.id(slot);
+        rig.stop(slot).await;
+        assert_writable(&mut rig, other).await;
+        rig.start_as(slot, in_memory).await.unwrap();
+        assert_votes_once_ready(&rig, slot, replaced).await;
+    }
+    assert_writable(&mut rig, 1).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn dead_and_then_live_voter_are_removed_and_can_stop_at_once() {
+    // The second command goes to the node that stays, or to the one that leaves.
+    for through in [1, 2] {
+        let mut rig = filled(0).await;
+        rig.stop(slot_of(&rig, 3)).await;
+        remove(&rig, slot_of(&rig, 1), 3).await.unwrap();
+        remove_safely(&rig, slot_of(&rig, through), 2).await;
+        rig.stop(slot_of(&rig, 2)).await;
+        let last = slot_of(&rig, 1);
+        for members in rig.members(last) {
+            assert_eq!(members, [(1, true)]);
+        }
+        assert_writable(&mut rig, last).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn concurrent_commands_cannot_take_all_votes() {
+    let mut rig = filled(0).await;
+    let slots = [1, 2, 3].map(|id| slot_of(&rig, id));
+    let results = tokio::join!(
+        demote(&rig, slots[0], 1),
+        demote(&rig, slots[1], 2),
+        demote(&rig, slots[2], 3),
+    );
+    let results = <[_; 3]>::from(results);
+    assert!(results.iter().any(Result::is_err), "{results:?}");
+    let expected: Vec<_> = (1..).zip(results.iter().map(Result::is_err)).collect();
+    rig.wait_members(&expected).await;
+    assert_writable(&mut rig, 0).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn dead_learner_is_not_promoted() {
+    let mut rig = filled(1).await;
+    rig.start(3).await;
+    rig.wait_ready().await;
+    rig.stop(3).await;
+    let refused = promote(&rig, 0, 4).await.unwrap_err();
+    assert!(refused.message().contains("does not respond"), "{refused}");
+    assert_eq!(rig.known(0).last(), Some(&(4, false)));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn removal_without_a_quorum_names_the_way_back() {
+    let mut rig = filled(0).await;
+    rig.stop(slot_of(&rig, 2)).await;
+    rig.stop(slot_of(&rig, 3)).await;
+    let last = slot_of(&rig, 1);
+    let request = v1::RemoveNodeRequest { node_id: 3 };
+    let refused = rig.cluster_client(last).remove_node(request).await;
+    let refused = refused.unwrap_err();
+    assert!(
+        refused.message().contains("kvindex cluster recover"),
+        "{refused}"
+    );
+    assert_eq!(rig.known(last), THREE);
+    // The node has been ready, and still answers queries.
+    assert_eq!(rig.node(last).http("GET", "/readyz", "").await.0, 200);
 }
 
 /// Returns the metrics of three nodes once they agree on the leaders and none is behind. Leadership can move between two

@@ -7,7 +7,7 @@ use futures_util::future::BoxFuture;
 use kvindex_core::replication::log_store::{
     LogBackend, LogChange, LogError, StateField, StoredShard,
 };
-use kvindex_core::replication::{ShardId, SnapshotFile, SnapshotStore};
+use kvindex_core::replication::{NodeId, ShardId, SnapshotFile, SnapshotStore};
 use kvindex_server::cluster::NodeRecord;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, VecDeque};
@@ -91,6 +91,7 @@ struct DiskState {
     latency: Latency,
     full: bool,
     was_full: bool,
+    is_doomed: bool,
     /// Number of times that the data was wiped or set aside, plus 1. A node id belongs to one incarnation.
     incarnation: u64,
 }
@@ -117,6 +118,7 @@ impl Disk {
             latency: usual_latency,
             full: false,
             was_full: false,
+            is_doomed: false,
             incarnation: 1,
         };
         Self {
@@ -154,6 +156,22 @@ impl Disk {
         state.flushed = Content::default();
         state.unflushed.iter_mut().for_each(VecDeque::clear);
         state.incarnation += 1;
+    }
+
+    /// Returns the id of the node whose data the disk holds.
+    pub(crate) fn node_id(&self) -> Option<NodeId> {
+        let state = self.state.lock();
+        Some(state.written.record.as_ref()?.identity.node)
+    }
+
+    /// Sets whether an operator is about to discard the disk. Its node then stops like one without a data directory.
+    pub(crate) fn set_doomed(&self, is_doomed: bool) {
+        self.state.lock().is_doomed = is_doomed;
+    }
+
+    /// See [`Self::set_doomed`].
+    pub(crate) fn is_doomed(&self) -> bool {
+        self.state.lock().is_doomed
     }
 
     /// Sets the range of write durations; `None` restores the usual one.

@@ -35,6 +35,10 @@ pub enum Mutation {
     ForgetStamp,
     /// Commands for a stream do not name the registration of its worker.
     ForgetRegistration,
+    /// A node is ready when it has caught up, before it has its vote.
+    ReadyBeforeVoting,
+    /// A removal is judged by the directory, and returns before the shards have changed.
+    RemoveByDirectory,
 }
 
 impl Mutation {

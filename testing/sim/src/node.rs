@@ -114,7 +114,7 @@ impl Node {
             .is_some_and(|process| !process.is_killed())
     }
 
-    /// Starts a process unless one is running or the node is being removed, because a removed node would join again.
+    /// Starts a process unless one is running or the node was removed, because a removed node would join again.
     pub(crate) fn start(self: &Arc<Self>, world: &Arc<World>) {
         if self.is_running() || world.is_removed(self.number) {
             return;
@@ -173,7 +173,7 @@ fn build(world: &Arc<World>, node: &Arc<Node>, process: &Arc<ProcessRun>) -> Run
         settings: ClusterSettings {
             address: address(node.number),
             peers: plan.peers(),
-            size: plan.size_for(node.number),
+            size: plan.size_with(world.nodes_created()),
             shards: Some(plan.shards),
             raft: plan.settings(node.number, process.number),
             snapshot_content: SnapshotContent::Full,

@@ -16,6 +16,9 @@ use crate::rng::{Latency, Rng};
 /// Time of the first fault. The cluster needs some content before it.
 const FIRST_FAULT_MS: u64 = 1_500;
 
+/// Share of the runs in which operators are the only faults. Some of their steps are safe only then.
+const OPERATOR_RUNS_PERCENT: u32 = 15;
+
 /// Maximum number of nodes in a run.
 pub(crate) const MAX_NODES: u64 = 7;
 /// Range of the lowest memory cap in bytes. Workers alone take about 10 KiB, the engines' blocks as much again.
@@ -140,6 +143,12 @@ impl Plan {
         } else {
             FIRST_FAULT_MS
         };
+        let is_for_operators = Rng::of(seed, "operators").percent(OPERATOR_RUNS_PERCENT);
+        let only = if only.is_empty() && is_for_operators {
+            &[Kind::Membership][..]
+        } else {
+            only
+        };
         let faults = faults(&mut rng, only, first_fault_ms);
         let faults_end_ms = faults
             .iter()
@@ -171,11 +180,20 @@ impl Plan {
         (1..=MAX_NODES).map(|node| address(node).peer).collect()
     }
 
-    /// Returns the cluster size that a node is configured with. A node that joins a cluster of one gets a larger size,
-    /// so that it does not bootstrap a second cluster while the first is unreachable.
+    /// Returns true if only operators disturb the cluster, and the network loses no messages.
+    pub(crate) fn has_only_operators(&self) -> bool {
+        self.link.lost == 0
+            && self
+                .faults
+                .iter()
+                .all(|fault| fault.kind == Kind::Membership)
+    }
+
+    /// Returns the cluster size that a starting node is configured with. Once a cluster of one has grown, the size is
+    /// larger, so that an empty node does not bootstrap a second cluster while the first is unreachable.
     #[must_use]
-    pub(crate) fn size_for(&self, node: u64) -> u16 {
-        let size = if self.nodes == 1 && node > 1 {
+    pub(crate) fn size_with(&self, nodes_created: u64) -> u16 {
+        let size = if self.nodes == 1 && nodes_created > 1 {
             MAX_NODES
         } else {
             self.nodes

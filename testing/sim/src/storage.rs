@@ -54,6 +54,10 @@ impl cluster::NodeStorage for SimStorage {
         (!self.disk.has_log()).then(|| "the log is missing".into())
     }
 
+    fn survives_restart(&self) -> bool {
+        !self.disk.disk.is_doomed()
+    }
+
     fn logs(&self) -> Result<Arc<dyn LogBackend>, StorageError> {
         self.disk.open_log().map_err(|why| self.unusable(why))?;
         Ok(Arc::clone(&self.disk) as _)

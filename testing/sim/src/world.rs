@@ -50,8 +50,6 @@ pub(crate) struct World {
     nodes: Mutex<BTreeMap<u64, Arc<Node>>>,
     /// Nodes that were removed from the cluster.
     removed: Mutex<BTreeSet<u64>>,
-    /// Nodes that are being removed.
-    being_removed: Mutex<BTreeSet<u64>>,
     /// Held while a node or its data is taken away, until the cluster has recovered. Allows one such change at a time.
     pub operator: tokio::sync::Mutex<()>,
     engines_stopped: AtomicBool,
@@ -76,7 +74,6 @@ impl World {
             engines: plan.engines.iter().map(engine).collect(),
             nodes: Mutex::default(),
             removed: Mutex::default(),
-            being_removed: Mutex::default(),
             operator: tokio::sync::Mutex::default(),
             engines_stopped: AtomicBool::new(false),
             numbers: AtomicU64::new(1),
@@ -123,14 +120,9 @@ impl World {
         number
     }
 
-    /// Marks a node as being removed, so that it is not restarted.
-    pub(crate) fn mark_removed(&self, number: u64) {
-        self.being_removed.lock().insert(number);
-    }
-
-    /// Returns true if a node was removed or is being removed.
+    /// Returns true if a node was removed.
     pub(crate) fn is_removed(&self, number: u64) -> bool {
-        self.being_removed.lock().contains(&number)
+        self.removed.lock().contains(&number)
     }
 
     /// Removes a node for good.
@@ -189,10 +181,11 @@ impl World {
         }
     }
 
-    /// Reports that a process stopped by itself, which is a violation unless the disk was full.
+    /// Reports that a process stopped by itself, which is a violation unless the disk was full or the node is
+    /// being removed.
     pub(crate) fn stopped_itself(&self, node: &Node, reason: &str) {
         self.trace.log("stops", node.number, reason);
-        if !node.disk.was_full() {
+        if !node.disk.was_full() && !node.disk.is_doomed() {
             self.checker.fail(
                 "node does not exit by itself",
                 format!("node {}: {reason}", node.number),
@@ -241,7 +234,7 @@ impl World {
     }
 
     /// Returns the reason why each node is not ready.
-    fn join_blockers(&self) -> String {
+    pub(crate) fn join_blockers(&self) -> String {
         let running = self.network.all_running();
         let obstacles = running
             .iter()
@@ -320,6 +313,8 @@ impl World {
         sleep(ENGINES_CONTINUE).await;
         // Some faults may have been active after the first repair.
         self.heal();
+        // Operators finish their steps, each of which has its own time limit.
+        drop(self.operator.lock().await);
         self.engines_stopped.store(true, Ordering::Relaxed);
         let unsettled = Mutex::new(String::new());
         let settled = || match self.unsettled() {

@@ -8,6 +8,7 @@ mod event_gap;
 mod full_disk;
 mod membership;
 mod one_way;
+mod operator;
 mod overtaking;
 mod partition;
 mod pause;
@@ -67,7 +68,7 @@ pub enum Kind {
     EngineRestart,
     /// Batches are lost between engines and subscribers.
     EventGap,
-    /// Nodes join, are promoted or leave; leadership is transferred.
+    /// An operator adds, removes, replaces or restarts nodes, changes votes, or transfers leadership.
     Membership,
     /// A snapshot is taken at once and the log before it is purged.
     SnapshotNow,

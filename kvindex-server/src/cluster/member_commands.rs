@@ -1,0 +1,358 @@
+//! Runs an operator's commands that change the members: remove, promote and demote.
+//!
+//! A command has three parts. The node *judges* it by the voters that each shard really has, and by which of them
+//! respond. It then *records* the command in the directory, unless the directory has changed since the judgement.
+//! Finally it *waits* until every shard's leader has taken its steps, so that the operator may stop a node at once.
+
+use futures_util::FutureExt;
+use futures_util::future::{join_all, select_ok};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+use tokio::time::{Instant, sleep, timeout};
+
+use kvindex_core::replication::{NodeId, ReadError, ReadLevel, ShardId, ShardStatus};
+
+use super::directory::{DirectoryAnswer, DirectoryChange, MemberCommand};
+use super::membership::{has_majority, voters_of};
+use super::messages::{MemberRequest, NodeResponse};
+use super::{Cluster, ClusterError, Directory, NotReady};
+
+/// Time after which a command stops waiting. Clients allow 30 s.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(20);
+/// Time after which a stopping node gives up leaving its cluster. Service managers allow 30 s or more for a stop.
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(10);
+/// A cluster that does not answer for this time has no quorum. It is enough for several elections.
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(3);
+/// Timeout of the check whether a node can vote.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Delay between two attempts, and between two checks of the progress.
+const RETRY_DELAY: Duration = Duration::from_millis(50);
+
+/// Reason why a [`MemberCommand`] was refused, or is not complete.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum MemberError {
+    /// The cluster has no such node.
+    #[error("{node} is not in the cluster; its nodes are {listed}")]
+    UnknownNode {
+        /// The id that the command names.
+        node: NodeId,
+        /// The ids in the directory, separated by commas.
+        listed: String,
+    },
+    /// A shard would have no voter.
+    #[error("{0} is the last voter; promote another node first")]
+    LastVoter(NodeId),
+    /// A shard would have no live majority.
+    #[error(
+        "only {live} of the {voters} other voters of {shard} respond and are up to date; start or remove the others first"
+    )]
+    TooFewLiveVoters {
+        /// The first such shard.
+        shard: ShardId,
+        /// Number of voters that the shard would have.
+        voters: usize,
+        /// How many of them are live.
+        live: usize,
+    },
+    /// The node that should get a vote is not live.
+    #[error("{0} does not respond or has not caught up; promote it when it is ready")]
+    NotLive(NodeId),
+    /// The shards are still making the opposite change.
+    #[error("the last change of the vote of {0} is not complete; wait for it, or remove the node")]
+    VoteIsChanging(NodeId),
+    /// The command cannot be judged. Nothing was changed.
+    #[error(
+        "{0}; start the voters that are down, or see `kvindex cluster recover --help` if their data is lost"
+    )]
+    NoQuorum(ReadError),
+    /// Other changes came first, again and again. Nothing was changed.
+    #[error("the members keep changing; repeat the command")]
+    Contended,
+    /// The command is recorded, and the shards go on with it.
+    #[error(
+        "the change is accepted but not complete: {0}; keep all nodes running, and repeat the command to wait again"
+    )]
+    Pending(String),
+    /// A later command has undone this one.
+    #[error("another command has changed {0} meanwhile; check `kvindex cluster status`")]
+    Superseded(NodeId),
+    /// The directory could not be changed.
+    #[error(transparent)]
+    Cluster(#[from] ClusterError),
+}
+
+/// How far the shards are with a command.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum CommandProgress {
+    Complete,
+    /// Contains what is missing.
+    Pending(String),
+    /// The directory no longer asks for the change.
+    Superseded,
+}
+
+/// See [`Cluster::change_members`].
+pub(super) async fn run(cluster: &Cluster, command: MemberCommand) -> Result<(), MemberError> {
+    let deadline = Instant::now() + COMMAND_TIMEOUT;
+    record(cluster, command, deadline).await?;
+    wait_until_complete(cluster, command, deadline).await
+}
+
+/// Removes this node from its cluster, because it is about to stop and cannot come back under its id.
+pub(super) async fn leave(cluster: &Cluster, me: NodeId) {
+    let left = timeout(LEAVE_TIMEOUT, try_to_leave(cluster, me)).await;
+    let timed_out = || MemberError::Pending("the time for leaving is over".into());
+    match left.unwrap_or_else(|_| Err(timed_out())) {
+        Ok(()) => {
+            tracing::info!(node = %me, "left the cluster, because this node has no data directory");
+        }
+        Err(MemberError::LastVoter(_)) => {
+            tracing::warn!(
+                "the last voter stops without a data directory; the cluster ends with it"
+            );
+        }
+        Err(error) => tracing::warn!(%error, "cannot leave the cluster; stopping as a lost member"),
+    }
+}
+
+async fn try_to_leave(cluster: &Cluster, me: NodeId) -> Result<(), MemberError> {
+    let command = MemberCommand::Remove(me);
+    let deadline = Instant::now() + QUORUM_TIMEOUT;
+    // No operator can repeat this command, and another voter may have missed only one probe.
+    while let Err(error) = record(cluster, command, deadline).await {
+        if matches!(error, MemberError::LastVoter(_)) || Instant::now() >= deadline {
+            return Err(error);
+        }
+        sleep(RETRY_DELAY).await;
+    }
+    wait_until_complete(cluster, command, Instant::now() + LEAVE_TIMEOUT).await
+}
+
+/// Judges the command and records it in the directory.
+async fn record(
+    cluster: &Cluster,
+    command: MemberCommand,
+    deadline: Instant,
+) -> Result<(), MemberError> {
+    cluster.replica().ok_or(ClusterError::NotJoined)?;
+    loop {
+        // A removal is final, so even an old directory proves it. A removed node gets no newer one.
+        if matches!(command, MemberCommand::Remove(_)) && cluster.directory().asks_for(command) {
+            return Ok(());
+        }
+        let barrier = cluster.barrier(ReadLevel::Linearizable, QUORUM_TIMEOUT);
+        barrier.await.map_err(MemberError::NoQuorum)?;
+        let directory = cluster.directory();
+        if !directory.asks_for(command) {
+            let shards = cluster.status();
+            let live = live_nodes(cluster, &shards).await;
+            judge(command, &directory, &shards, &live)?;
+        }
+        let revision = directory.revision();
+        let change = DirectoryChange::Command { command, revision };
+        let failure = match cluster.change_directory(change).await {
+            Ok(DirectoryAnswer::Done) => return Ok(()),
+            Ok(_) => MemberError::Contended,
+            Err(error @ ClusterError::UnknownOutcome { .. }) => error.into(),
+            Err(error) => return Err(error.into()),
+        };
+        if Instant::now() >= deadline {
+            return Err(failure);
+        }
+        sleep(RETRY_DELAY).await;
+    }
+}
+
+/// Returns the members of any shard that [can vote](can_vote) now.
+async fn live_nodes(cluster: &Cluster, shards: &[ShardStatus]) -> BTreeSet<NodeId> {
+    let members = shards.iter().flat_map(|status| &status.members);
+    let addresses: BTreeMap<NodeId, &str> = members
+        .map(|(node, member)| (*node, member.address.peer.as_str()))
+        .collect();
+    let mut probes = Vec::new();
+    for (node, address) in addresses {
+        probes.push(async move {
+            let request = MemberRequest::CanVote(node);
+            let answer = ask(cluster, node, address, request, PROBE_TIMEOUT).await;
+            (answer == Ok(NodeResponse::Done)).then_some(node)
+        });
+    }
+    join_all(probes).await.into_iter().flatten().collect()
+}
+
+/// Answers whether this node is `node`, is up to date in all shards, and will go on voting.
+pub(super) fn can_vote(cluster: &Cluster, node: NodeId) -> NodeResponse {
+    let me = cluster.replica().map(|replica| replica.identity().node);
+    let keeps_voting = match cluster.readiness() {
+        // A node that is leaving keeps its vote until the shards no longer need it.
+        Ok(())
+        | Err(NotReady::NoVote { .. } | NotReady::ReplacedNodeVotes { .. } | NotReady::Leaving) => {
+            true
+        }
+        Err(_) => false,
+    };
+    if me == Some(node) && keeps_voting && cluster.is_up_to_date() {
+        NodeResponse::Done
+    } else {
+        NodeResponse::Refused(format!("this node cannot vote as {node}"))
+    }
+}
+
+/// Checks that every shard has a live majority after the command. Nodes that are only about to get a vote do not count,
+/// nor do those that are about to lose it.
+fn judge(
+    command: MemberCommand,
+    directory: &Directory,
+    shards: &[ShardStatus],
+    live: &BTreeSet<NodeId>,
+) -> Result<(), MemberError> {
+    let node = command.node();
+    if directory.get(node).is_none() {
+        let ids: Vec<String> = directory.nodes().map(|(id, _)| id.0.to_string()).collect();
+        let listed = ids.join(", ");
+        return Err(MemberError::UnknownNode { node, listed });
+    }
+    let opposite = match command {
+        MemberCommand::Remove(_) => None,
+        MemberCommand::Promote(_) => Some(MemberCommand::Demote(node)),
+        MemberCommand::Demote(_) => Some(MemberCommand::Promote(node)),
+    };
+    // A leader may be about to take a step of the opposite change, after this one seems complete.
+    if let Some(opposite) = opposite
+        && !shards.iter().all(|status| shows(status, opposite))
+    {
+        return Err(MemberError::VoteIsChanging(node));
+    }
+    if command == MemberCommand::Promote(node) {
+        // One more live voter never costs a live majority.
+        return live.get(&node).map(drop).ok_or(MemberError::NotLive(node));
+    }
+    for status in shards {
+        let present = voters_of(status);
+        let mut voters = present.clone();
+        voters.retain(|voter| directory.get(*voter).is_some_and(|known| known.voter));
+        // An earlier change may be stuck because nodes have failed since. Their removal lets it go on.
+        let helps_earlier_change = voters != present && !live.contains(&node);
+        voters.remove(&node);
+        if voters.is_empty() {
+            return Err(MemberError::LastVoter(node));
+        }
+        if !has_majority(&voters, live) && !helps_earlier_change {
+            return Err(MemberError::TooFewLiveVoters {
+                shard: status.shard,
+                voters: voters.len(),
+                live: voters.intersection(live).count(),
+            });
+        }
+    }
+    Ok(())
+}
+
+async fn wait_until_complete(
+    cluster: &Cluster,
+    command: MemberCommand,
+    deadline: Instant,
+) -> Result<(), MemberError> {
+    let mut last_answer = Instant::now();
+    loop {
+        let missing = match progress(cluster, command).await {
+            Ok(CommandProgress::Complete) => return Ok(()),
+            Ok(CommandProgress::Superseded) => return Err(MemberError::Superseded(command.node())),
+            Ok(CommandProgress::Pending(missing)) => {
+                last_answer = Instant::now();
+                missing
+            }
+            Err(reason) => reason,
+        };
+        if Instant::now() >= deadline || last_answer.elapsed() > 2 * QUORUM_TIMEOUT {
+            return Err(MemberError::Pending(missing));
+        }
+        sleep(RETRY_DELAY).await;
+    }
+}
+
+/// Returns the progress as the first listed node to answer reports it. This node's own view is not enough, because the
+/// shards stop replicating to it if it is removed.
+pub(super) async fn progress(
+    cluster: &Cluster,
+    command: MemberCommand,
+) -> Result<CommandProgress, String> {
+    let directory = cluster.directory();
+    let mut calls = Vec::new();
+    for (node, known) in directory.nodes() {
+        let call = async move {
+            let request = MemberRequest::Progress(command);
+            let patience = QUORUM_TIMEOUT + PROBE_TIMEOUT;
+            match ask(cluster, node, &known.address.peer, request, patience).await? {
+                NodeResponse::Progress(progress) => Ok(progress),
+                other => Err(other.into_reason()),
+            }
+        };
+        calls.push(call.boxed());
+    }
+    if calls.is_empty() {
+        return Err("the cluster is still being created".into());
+    }
+    let first_answer = select_ok(calls).await;
+    first_answer.map(|(progress, _)| progress)
+}
+
+/// Answers how far the shards are with a command, by their latest members.
+pub(super) async fn report_progress(cluster: &Cluster, command: MemberCommand) -> NodeResponse {
+    if let Err(error) = cluster
+        .barrier(ReadLevel::Linearizable, QUORUM_TIMEOUT)
+        .await
+    {
+        return NodeResponse::Refused(error.to_string());
+    }
+    if !cluster.directory().asks_for(command) {
+        return NodeResponse::Progress(CommandProgress::Superseded);
+    }
+    let node = command.node();
+    let progress = match (first_pending(command, &cluster.status()), command) {
+        (None, _) => CommandProgress::Complete,
+        (Some(shard), MemberCommand::Promote(_)) => CommandProgress::Pending(format!(
+            "{node} gets its vote in {shard} when it responds and has caught up"
+        )),
+        (Some(shard), _) => CommandProgress::Pending(format!(
+            "{shard} needs {node} until a majority of its other voters responds and one of them leads"
+        )),
+    };
+    NodeResponse::Progress(progress)
+}
+
+/// Returns the first shard whose committed members do not show the command.
+fn first_pending(command: MemberCommand, shards: &[ShardStatus]) -> Option<ShardId> {
+    let is_complete = |status: &ShardStatus| status.has_settled_members() && shows(status, command);
+    let pending = shards.iter().find(|status| !is_complete(status));
+    pending.map(|status| status.shard)
+}
+
+/// Returns true if the shard's members are as the command leaves them.
+fn shows(status: &ShardStatus, command: MemberCommand) -> bool {
+    let member = status.members.get(&command.node());
+    match command {
+        MemberCommand::Remove(_) => member.is_none(),
+        MemberCommand::Promote(_) => member.is_some_and(|member| member.voter),
+        MemberCommand::Demote(_) => member.is_none_or(|member| !member.voter),
+    }
+}
+
+/// Sends [`MemberRequest::CanVote`] or [`MemberRequest::Progress`] to a node, which may be this one.
+async fn ask(
+    cluster: &Cluster,
+    node: NodeId,
+    address: &str,
+    request: MemberRequest,
+    timeout: Duration,
+) -> Result<NodeResponse, String> {
+    let me = cluster.replica().map(|replica| replica.identity().node);
+    match request {
+        MemberRequest::CanVote(_) if me == Some(node) => Ok(can_vote(cluster, node)),
+        MemberRequest::Progress(command) if me == Some(node) => {
+            Ok(report_progress(cluster, command).await)
+        }
+        request => cluster.call_member(address, request, timeout).await,
+    }
+}
