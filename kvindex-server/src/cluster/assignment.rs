@@ -16,7 +16,7 @@ use tokio::time::{Instant, timeout};
 use kvindex_core::replication::{Replica, Role, ShardId};
 use kvindex_core::{StreamId, WorkerId};
 
-use super::leadership::{MIN_SUBSCRIPTION_AGE, decline_new_leadership};
+use super::leadership::decline_new_leadership;
 use super::proposer::Proposer;
 use super::streams::{DesiredStream, Streams};
 use super::{Cluster, MemberState};
@@ -35,12 +35,10 @@ const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// State of the assignment task, and its inputs from other tasks.
 #[derive(Debug)]
 pub(super) struct StreamAssignment {
-    streams: Arc<dyn Streams>,
+    pub(super) streams: Arc<dyn Streams>,
     assignments: tokio::sync::Mutex<Assignments>,
     /// Workers that are being changed, with the number of running changes.
     paused: Mutex<BTreeMap<WorkerId, usize>>,
-    /// When this node opened each stream's subscription. It may have connected later, or never.
-    opened_at: Mutex<BTreeMap<StreamId, Instant>>,
     /// Streams that cannot be subscribed to, with the last error.
     failed: Mutex<BTreeMap<StreamId, String>>,
     pub(super) wakeups: Arc<Wakeups>,
@@ -185,7 +183,6 @@ impl StreamAssignment {
             streams,
             assignments: tokio::sync::Mutex::default(),
             paused: Mutex::default(),
-            opened_at: Mutex::default(),
             failed: Mutex::default(),
             wakeups: Arc::default(),
             rounds: watch::Sender::default(),
@@ -198,26 +195,6 @@ impl StreamAssignment {
             .iter()
             .map(|(stream, error)| (stream.worker.clone(), error.clone()))
             .collect()
-    }
-
-    /// Returns true if this node opened all subscriptions of the shard long enough ago, connected or not; see
-    /// [`leadership`](super::leadership).
-    pub(super) fn has_old_subscriptions(
-        &self,
-        node: &Node,
-        replica: &Replica,
-        shard: ShardId,
-    ) -> bool {
-        let opened_at = self.opened_at.lock();
-        let is_old = |stream: &StreamId| {
-            opened_at
-                .get(stream)
-                .is_some_and(|since| since.elapsed() >= MIN_SUBSCRIPTION_AGE)
-        };
-        wanted(node)
-            .keys()
-            .filter(|stream| replica.shard_of(&stream.worker) == shard)
-            .all(is_old)
     }
 
     /// Stops proposing the worker's events until the returned guard is dropped.
@@ -379,7 +356,6 @@ impl StreamAssignment {
         for stream in gone {
             self.streams.unsubscribe(&stream).await;
             assignments.subscriptions.remove(&stream);
-            self.opened_at.lock().remove(&stream);
             let has_profile = wanted
                 .get(&stream)
                 .is_some_and(|wanted| wanted.source.hash_profile.is_some());
@@ -415,7 +391,6 @@ impl StreamAssignment {
                 return;
             }
             self.failed.lock().remove(&stream);
-            self.opened_at.lock().insert(stream.clone(), Instant::now());
             assignments.subscriptions.insert(
                 stream.clone(),
                 OpenSubscription {
@@ -514,6 +489,9 @@ mod tests {
             pending().boxed()
         }
         fn lead(&self, _: &StreamId, _: Option<Resume>) {}
+        fn reception(&self, _: &StreamId) -> Option<kvindex_ingest::Reception> {
+            None
+        }
         fn stand_by<'a>(&'a self, _: &'a StreamId) -> BoxFuture<'a, ()> {
             pending().boxed()
         }

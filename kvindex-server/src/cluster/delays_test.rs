@@ -12,13 +12,13 @@ use kvindex_core::replication::log_store::{
 use kvindex_core::replication::{
     NodeAddress, RaftSettings, ReceivedRequest, Role, SnapshotStore, TransportError, Versions,
 };
-use kvindex_ingest::{CommandSink, IngestError, Resume, Subscription};
+use kvindex_ingest::{CommandSink, IngestError, Reception, Resume, Subscription};
 use parking_lot::Mutex;
 use tokio::time::sleep;
 
 use super::*;
 use crate::config::Config;
-use crate::node::{IfDifferent, Metrics, WorkerOrigin};
+use crate::node::{IfDifferent, Metrics, PushedBatch, PushedContent, TrustState, WorkerOrigin};
 use kvindex_engines::workers::RawWorker;
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -80,6 +80,8 @@ pub(super) struct Rig {
     /// Whether all requests for the copy of a shard are lost.
     pub(super) loses_copies: AtomicBool,
     is_led: AtomicBool,
+    /// When the last node subscribed. All nodes count as connected since then.
+    subscribed_at: Mutex<Option<tokio::time::Instant>>,
 }
 
 impl Transport for Rig {
@@ -110,7 +112,15 @@ impl Transport for Rig {
 
 impl Streams for Rig {
     fn subscribe(&self, _: Subscription, _: Arc<dyn CommandSink>) -> Result<(), IngestError> {
+        *self.subscribed_at.lock() = Some(tokio::time::Instant::now());
         Ok(())
+    }
+    fn reception(&self, _: &StreamId) -> Option<Reception> {
+        self.subscribed_at.lock().map(|at| Reception {
+            connected_for: at.elapsed(),
+            last_batch: None,
+            lag: Duration::ZERO,
+        })
     }
     fn unsubscribe<'a>(&'a self, stream: &'a StreamId) -> BoxFuture<'a, ()> {
         self.stand_by(stream)
@@ -133,6 +143,17 @@ fn address(number: u16) -> NodeAddress {
 impl Rig {
     /// Starts one of `size` founding nodes, with three shards.
     pub(super) fn start(self: &Arc<Self>, number: u16, size: u16, disk: SlowDisk) -> Arc<Cluster> {
+        self.start_with_streams(number, size, disk, Arc::clone(self) as _)
+    }
+
+    /// Like [`Self::start`], for a node with an ingest of its own.
+    pub(super) fn start_with_streams(
+        self: &Arc<Self>,
+        number: u16,
+        size: u16,
+        disk: SlowDisk,
+        streams: Arc<dyn Streams>,
+    ) -> Arc<Cluster> {
         let cluster = Cluster::new(ClusterDeps {
             settings: ClusterSettings {
                 address: address(number),
@@ -150,7 +171,7 @@ impl Rig {
             node: Arc::new(Node::new(&Config::defaults(), Metrics::new())),
             storage: Arc::new(disk),
             transport: Arc::clone(self) as _,
-            streams: Arc::clone(self) as _,
+            streams,
             observer: None,
             process_nonce: number.into(),
             clock: || 0,
@@ -166,7 +187,7 @@ impl Rig {
 }
 
 /// Registers the worker `w` with one stream.
-async fn register_worker(cluster: &Cluster) {
+pub(super) async fn register_worker(cluster: &Cluster) {
     let endpoint = "tcp://127.0.0.1:1".into();
     let worker = RawWorker {
         worker_id: "w".into(),
@@ -201,6 +222,46 @@ async fn stream_is_led_again_although_commits_are_slow() {
         sleep(30 * SECOND).await;
         assert!(rig.is_led.load(Relaxed), "commits take {delay:?}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn pushed_stream_is_suspect_while_its_batch_waits_for_the_disk() {
+    let disk = SlowDisk::default();
+    let cluster = Arc::<Rig>::default().start(1, 1, disk.clone());
+    sleep(20 * SECOND).await;
+    let worker = RawWorker {
+        worker_id: "w".into(),
+        model: "m".into(),
+        ..RawWorker::default()
+    };
+    let definition = worker.check(GapPolicy::Purge).unwrap();
+    let stream = StreamId {
+        worker: definition.spec.id.clone(),
+        dp_rank: kvindex_core::DpRank(0),
+    };
+    cluster
+        .register(definition, WorkerOrigin::Registered, IfDifferent::Refuse)
+        .await
+        .unwrap();
+    let push = |seq| {
+        let batch = PushedBatch {
+            stream: stream.clone(),
+            generation: kvindex_core::ids::Generation(0),
+            seq: kvindex_core::BatchSeq(seq),
+            content: PushedContent::Events(kvindex_core::EventBatch::new(Vec::new())),
+        };
+        cluster.publish(batch.hash(&cluster.node).unwrap())
+    };
+    let state_after = async |seconds: u32| {
+        sleep(seconds * SECOND).await;
+        cluster.node.list_workers()[0].streams[0].trust.state
+    };
+    push(0).await.unwrap();
+    *disk.delay.lock() = 6 * SECOND;
+    let (pushed, early, late) = tokio::join!(push(1), state_after(2), state_after(4));
+    pushed.unwrap();
+    assert_eq!((early, late), (TrustState::Live, TrustState::Suspect));
+    assert_eq!(state_after(1).await, TrustState::Live);
 }
 
 #[tokio::test(start_paused = true)]

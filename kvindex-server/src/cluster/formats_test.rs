@@ -190,7 +190,9 @@ fn requests() -> Vec<Bytes> {
             shard: ShardId(1),
             to: NodeId(2),
         }),
-        member(MemberRequest::Candidacy { shard: ShardId(1) }),
+        member(MemberRequest::Candidacies {
+            shards: [ShardId(1)].into(),
+        }),
         member(MemberRequest::Evict(eviction::EvictionRequest {
             node: NodeId(2),
             shard: ShardId(1),

@@ -1,33 +1,46 @@
-//! Chooses each shard's leader. Raft elects any voter whose log is complete; that leader then hands the shard over if
-//! another voter suits it better. Every transfer of leadership starts in this module.
+//! Hands shards over to better leaders. Raft elects any voter whose log is complete; that leader then asks the other
+//! voters how well they could lead, and [`leader_choice`](super::leader_choice) decides. Every transfer of leadership
+//! starts in this module.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use futures_util::future::join_all;
+use kvindex_core::StreamId;
 use kvindex_core::replication::{
     Agreement, NodeId, ProposeError, Replica, Role, ShardId, ShardStatus,
 };
-use serde::{Deserialize, Serialize};
+use parking_lot::Mutex;
 
 use super::Cluster;
+use super::leader_choice::{
+    Candidacy, ConnectedStream, LeaderStage, MIN_CONNECTION_AGE, OtherVoter, Tenure, Transfer,
+    TransferCause, Voters,
+};
 use super::messages::{MemberRequest, NodeResponse};
+use crate::node::{MAX_DELAY, is_cut_off};
 
-/// Minimum age of a subscription. It then covers all events that the index still lacks, because it is longer than an
-/// election and than the time that events are queued on a busy node.
-pub(super) const MIN_SUBSCRIPTION_AGE: Duration = Duration::from_secs(5);
-/// Timeout of the request to another node. The shard's streams wait meanwhile.
-const PROBE_TIMEOUT: Duration = Duration::from_millis(200);
 /// Interval between two rounds.
 const PERIOD: Duration = Duration::from_millis(500);
-/// A leader that is not the preferred one keeps the leadership for at least this time.
-const MIN_LEADER_TENURE: Duration = Duration::from_secs(5);
+/// Timeout of the request to another voter.
+const SURVEY_TIMEOUT: Duration = Duration::from_millis(500);
+/// The same for a leader that was just elected. The shard's streams wait meanwhile.
+const ELECTED_SURVEY_TIMEOUT: Duration = Duration::from_millis(200);
 /// A node that lacks at most this number of entries counts as caught up.
 const MAX_LAG_ENTRIES: u64 = 100;
-/// How long a stopping node waits for other nodes to take over leadership.
+/// How long a stopping node waits for other nodes to take over leadership, and an operator for the chosen node.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time for which a node that has handed a shard to a voter with better connections does not get it back for balance.
+const PAUSE_AFTER_YIELDING: Duration = Duration::from_secs(300);
+
+/// What this node remembers for its candidacies.
+#[derive(Debug, Default)]
+pub(super) struct Leadership {
+    /// When this node last handed each shard to a voter with better connections.
+    yielded_at: Mutex<BTreeMap<ShardId, Instant>>,
+}
 
 /// Returns why this node must not lead the shard; `None` if it may. A leader with a reason hands the shard over at
 /// once, and no transfer goes to a node with one. The text follows "node 2 must not lead shard 0: ".
@@ -49,65 +62,163 @@ fn reason_not_to_lead(cluster: &Cluster, shard: ShardId) -> Option<String> {
     if directory.was_removed(me) || directory.get(me).is_some_and(|known| !known.voter) {
         return Some("it is giving up its vote".into());
     }
+    if cluster.lifecycle.is_stopping() {
+        return Some("it is stopping".into());
+    }
     None
 }
 
-/// How well a node could lead a shard, as reported by that node.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Candidacy {
-    /// Result of [`reason_not_to_lead`].
-    obstacle: Option<String>,
-    /// The node opened all subscriptions of the shard at least [`MIN_SUBSCRIPTION_AGE`] ago.
-    has_old_subscriptions: bool,
+/// Returns the streams of the registered workers in each shard. O(workers × shards).
+fn streams_by_shard(cluster: &Cluster, replica: &Replica) -> BTreeMap<ShardId, Vec<StreamId>> {
+    let mut streams: BTreeMap<ShardId, Vec<StreamId>> = BTreeMap::new();
+    cluster.node.for_each_worker(|definition| {
+        let worker = &definition.spec.id;
+        let ids = definition.streams.iter().map(|source| StreamId {
+            worker: worker.clone(),
+            dp_rank: source.dp_rank,
+        });
+        let shard = replica.shard_of(worker);
+        streams.entry(shard).or_default().extend(ids);
+    });
+    streams
 }
 
-/// Returns the candidacy of this node.
-pub(super) fn own_candidacy(cluster: &Cluster, replica: &Replica, shard: ShardId) -> Candidacy {
-    let assignment = &cluster.assignment;
+/// Returns the candidacies of this node for some shards.
+pub(super) fn own_candidacies(
+    cluster: &Cluster,
+    replica: &Replica,
+    shards: &BTreeSet<ShardId>,
+) -> BTreeMap<ShardId, Candidacy> {
+    let mut streams = streams_by_shard(cluster, replica);
+    let mut candidacies = BTreeMap::new();
+    for status in replica.status() {
+        if shards.contains(&status.shard) {
+            let streams = streams.remove(&status.shard).unwrap_or_default();
+            candidacies.insert(status.shard, own_candidacy(cluster, &status, streams));
+        }
+    }
+    candidacies
+}
+
+fn own_candidacy(cluster: &Cluster, status: &ShardStatus, streams: Vec<StreamId>) -> Candidacy {
+    let connected = |stream: StreamId| {
+        let reception = cluster.assignment.streams.reception(&stream)?;
+        let connected = ConnectedStream {
+            age: reception.connected_for,
+            last_batch: reception.last_batch.map(|(seq, age)| (seq.0, age)),
+            is_overdue: reception.lag > MAX_DELAY && !is_cut_off(status.lag),
+        };
+        Some((stream, connected))
+    };
+    let yielded_at = cluster
+        .leadership
+        .yielded_at
+        .lock()
+        .get(&status.shard)
+        .copied();
     Candidacy {
-        obstacle: reason_not_to_lead(cluster, shard),
-        has_old_subscriptions: assignment.has_old_subscriptions(&cluster.node, replica, shard),
+        obstacle: reason_not_to_lead(cluster, status.shard),
+        has_yielded: yielded_at.is_some_and(|at| at.elapsed() < PAUSE_AFTER_YIELDING),
+        applied: status.lag.applied,
+        streams: streams.into_iter().filter_map(connected).collect(),
     }
 }
 
-/// Asks another member for its candidacy.
-async fn candidacy_of(
+/// Asks the member at `address` for its candidacies.
+async fn candidacies_at(
     cluster: &Cluster,
-    status: &ShardStatus,
-    node: NodeId,
+    address: &str,
+    shards: BTreeSet<ShardId>,
     timeout: Duration,
-) -> Result<Candidacy, String> {
-    let shard = status.shard;
-    let member = status.members.get(&node).ok_or("it is not a member")?;
-    let request = MemberRequest::Candidacy { shard };
-    match cluster
-        .call_member(&member.address.peer, request, timeout)
-        .await?
-    {
-        NodeResponse::Candidacy(candidacy) => Ok(candidacy),
+) -> Result<BTreeMap<ShardId, Candidacy>, String> {
+    let request = MemberRequest::Candidacies { shards };
+    match cluster.call_member(address, request, timeout).await? {
+        NodeResponse::Candidacies(candidacies) => Ok(candidacies),
         other => Err(other.into_reason()),
     }
 }
 
-/// Returns the best of the other voters that may lead: one with old subscriptions, and then with the most log entries.
-async fn best_successor(
+/// Returns the shards that this node leads and that have other voters.
+fn transferable_shards(replica: &Replica) -> Vec<ShardStatus> {
+    let me = replica.identity().node;
+    let mut shards = replica.status();
+    shards.retain(|status| status.role == Role::Leader && voters_of(status).any(|node| node != me));
+    shards
+}
+
+fn voters_of(status: &ShardStatus) -> impl Iterator<Item = NodeId> {
+    let voters = status.members.iter().filter(|(_, member)| member.voter);
+    voters.map(|(node, _)| *node)
+}
+
+/// Asks the other voters of some led shards for their candidacies, with one request to each.
+async fn survey(
     cluster: &Cluster,
-    me: NodeId,
-    status: &ShardStatus,
-) -> Option<(NodeId, Candidacy)> {
-    let others = status
-        .members
-        .iter()
-        .filter(|(node, member)| member.voter && **node != me);
-    let probes = others.map(async |(node, member)| {
-        let candidacy = candidacy_of(cluster, status, *node, PROBE_TIMEOUT).await;
-        Some((*node, member.matched, candidacy.ok()?))
-    });
-    let answers = join_all(probes).await.into_iter().flatten();
-    answers
-        .filter(|(_, _, candidacy)| candidacy.obstacle.is_none())
-        .max_by_key(|(_, matched, candidacy)| (candidacy.has_old_subscriptions, *matched))
-        .map(|(node, _, candidacy)| (node, candidacy))
+    replica: &Replica,
+    led: Vec<ShardStatus>,
+    timeout: Duration,
+) -> Vec<(ShardStatus, Voters)> {
+    if led.is_empty() {
+        return Vec::new();
+    }
+    let me = replica.identity().node;
+    let shards: BTreeSet<ShardId> = led.iter().map(|status| status.shard).collect();
+    let mut addresses = BTreeMap::new();
+    for (node, member) in led.iter().flat_map(|status| &status.members) {
+        if member.voter && *node != me {
+            addresses.insert(*node, member.address.peer.clone());
+        }
+    }
+    let mut requests = Vec::new();
+    for address in addresses.values() {
+        requests.push(candidacies_at(cluster, address, shards.clone(), timeout));
+    }
+    let mut own = own_candidacies(cluster, replica, &shards);
+    let answers = join_all(requests).await;
+    let answers = answers.into_iter().map(Result::unwrap_or_default);
+    let mut answers: BTreeMap<NodeId, _> = addresses.keys().copied().zip(answers).collect();
+
+    let mut surveyed = Vec::new();
+    for status in led {
+        let others = voters_of(&status).filter_map(|node| {
+            let candidacy = answers.get_mut(&node)?.remove(&status.shard)?;
+            Some(other_voter(&status, node, candidacy))
+        });
+        let voters = Voters {
+            others: others.collect(),
+            leader: own.remove(&status.shard).unwrap_or_default(),
+            preferred: preferred_leader(&status),
+        };
+        surveyed.push((status, voters));
+    }
+    surveyed
+}
+
+fn other_voter(status: &ShardStatus, node: NodeId, candidacy: Candidacy) -> OtherVoter {
+    let matched = status.members.get(&node).and_then(|member| member.matched);
+    OtherVoter {
+        node,
+        // A leader that was just elected does not know yet which entries the others hold.
+        is_caught_up: is_caught_up(status, node) || is_near_end(status, candidacy.applied),
+        matched: matched.max(candidacy.applied),
+        candidacy,
+    }
+}
+
+/// Returns true if `node` holds nearly all entries of the shard. Only the shard's leader knows this.
+pub(super) fn is_caught_up(status: &ShardStatus, node: NodeId) -> bool {
+    let matched = status.members.get(&node).and_then(|member| member.matched);
+    is_near_end(status, matched)
+}
+
+fn is_near_end(status: &ShardStatus, entry: Option<u64>) -> bool {
+    entry.is_some_and(|entry| entry.saturating_add(MAX_LAG_ENTRIES) >= status.last.unwrap_or(0))
+}
+
+/// Returns the preferred leader: the voters in order of their ids, round-robin over the shards.
+fn preferred_leader(status: &ShardStatus) -> Option<NodeId> {
+    let count = voters_of(status).count().max(1);
+    voters_of(status).nth(usize::from(status.shard.0) % count)
 }
 
 /// Hands led shards over to better leaders, for as long as the node runs.
@@ -116,93 +227,98 @@ pub(super) async fn run(cluster: Arc<Cluster>) {
     let Some(replica) = cluster.replica() else {
         return;
     };
-    let me = replica.identity().node;
-    let mut since: BTreeMap<ShardId, Instant> = BTreeMap::new();
+    let mut tenures: BTreeMap<ShardId, Tenure> = BTreeMap::new();
     loop {
         sleep(PERIOD).await;
-        for status in replica.status() {
-            let shard = status.shard;
-            if status.role != Role::Leader {
-                since.remove(&shard);
-                continue;
+        let led = transferable_shards(replica);
+        let surveyed = survey(&cluster, replica, led, SURVEY_TIMEOUT).await;
+        let mut missed = Vec::new();
+        for (_, voters) in &surveyed {
+            missed.extend(voters.missed_by_leader().cloned());
+        }
+        cluster.node.delays().set_missed_streams(missed);
+        for (status, voters) in surveyed {
+            let now = Instant::now();
+            let begin = || Tenure::begin(status.term, now);
+            let tenure = tenures.entry(status.shard).or_insert_with(begin);
+            if tenure.term != status.term {
+                *tenure = begin();
             }
-            let led_since = *since.entry(shard).or_insert_with(Instant::now);
-            let Some(successor) = due_successor(&cluster, me, &status, led_since).await else {
-                continue;
-            };
-            tracing::info!(%shard, to = %successor, "transferring leadership");
-            if let Err(error) = replica.transfer_leadership(shard, successor).await {
-                tracing::debug!(%error, "transfer of leadership failed; retrying");
+            if let Some(transfer) = tenure.due(voters.choose(LeaderStage::Established), now) {
+                start_transfer(&cluster, replica, &status, transfer).await;
             }
         }
     }
 }
 
-async fn due_successor(
+/// Returns true if the transfer has begun. Otherwise a later round repeats it.
+async fn start_transfer(
     cluster: &Cluster,
-    me: NodeId,
+    replica: &Replica,
     status: &ShardStatus,
-    led_since: Instant,
-) -> Option<NodeId> {
-    if reason_not_to_lead(cluster, status.shard).is_some() {
-        let (successor, _) = best_successor(cluster, me, status).await?;
-        return Some(successor);
+    Transfer { to, cause }: Transfer,
+) -> bool {
+    let shard = status.shard;
+    // During a change of voters, the shard may still need the vote of a node that is about to stop.
+    let is_stopping = cluster.lifecycle.is_stopping();
+    if status.changing_voters && (is_stopping || cause == TransferCause::Balance) {
+        return false;
     }
-    let preferred = preferred_leader(status)?;
-    if preferred == me
-        || status.changing_voters
-        || !is_caught_up(status, preferred)
-        || led_since.elapsed() < MIN_LEADER_TENURE
-    {
-        return None;
+    if let Err(error) = replica.transfer_leadership(shard, to).await {
+        tracing::debug!(%error, "transfer of leadership failed; retrying");
+        return false;
     }
-    let candidacy = candidacy_of(cluster, status, preferred, PROBE_TIMEOUT)
-        .await
-        .ok()?;
-    (candidacy.obstacle.is_none() && candidacy.has_old_subscriptions).then_some(preferred)
+    match cause {
+        TransferCause::Obstacle => {
+            let reason = reason_not_to_lead(cluster, shard).unwrap_or_default();
+            tracing::info!(%shard, %to, reason, "this node must not lead; transferring leadership");
+        }
+        TransferCause::Election => {
+            tracing::info!(%shard, %to, "transferring leadership to a node with older engine connections");
+        }
+        TransferCause::Connections => {
+            let mut yielded_at = cluster.leadership.yielded_at.lock();
+            yielded_at.insert(shard, Instant::now());
+            tracing::warn!(%shard, %to, "another node receives more engines' events; transferring leadership");
+        }
+        TransferCause::Balance => {
+            tracing::info!(%shard, %to, "transferring leadership to balance the load");
+        }
+    }
+    true
 }
 
-/// Returns true if `node` holds nearly all entries of the shard. Only the shard's leader knows this.
-pub(super) fn is_caught_up(status: &ShardStatus, node: NodeId) -> bool {
-    let matched = status.members.get(&node).and_then(|member| member.matched);
-    matched.is_some_and(|matched| matched + MAX_LAG_ENTRIES >= status.last.unwrap_or(0))
-}
-
-/// Returns the preferred leader: the voters in order of their ids, round-robin over the shards.
-fn preferred_leader(status: &ShardStatus) -> Option<NodeId> {
-    let voters: Vec<NodeId> = status
-        .members
-        .iter()
-        .filter(|(_, member)| member.voter)
-        .map(|(node, _)| *node)
-        .collect();
-    let count = voters.len().max(1);
-    voters.get(usize::from(status.shard.0) % count).copied()
-}
-
-/// Transfers a shard that this node has begun to lead, if it must not lead, or if its subscriptions are new and another
-/// voter's are old. Returns true if it did.
+/// Hands over a shard that this node has begun to lead, if another voter should propose its events. Returns true if it
+/// did.
 pub(super) async fn decline_new_leadership(
     cluster: &Cluster,
     replica: &Replica,
     shard: ShardId,
 ) -> bool {
-    let own = own_candidacy(cluster, replica, shard);
-    if own.obstacle.is_none() && own.has_old_subscriptions {
+    let mut led = transferable_shards(replica);
+    led.retain(|status| status.shard == shard);
+    if led.is_empty() || cannot_be_outdone(cluster, replica, shard) {
         return false;
     }
-    let Some(status) = replica.shard_status(shard) else {
+    let mut surveyed = survey(cluster, replica, led, ELECTED_SURVEY_TIMEOUT).await;
+    let Some((status, voters)) = surveyed.pop() else {
         return false;
     };
-    let me = replica.identity().node;
-    let Some((successor, candidacy)) = best_successor(cluster, me, &status).await else {
+    let Some(transfer) = voters.choose(LeaderStage::Elected) else {
         return false;
     };
-    if own.obstacle.is_none() && !candidacy.has_old_subscriptions {
-        return false;
-    }
-    tracing::info!(%shard, to = %successor, "transferring leadership");
-    replica.transfer_leadership(shard, successor).await.is_ok()
+    start_transfer(cluster, replica, &status, transfer).await
+}
+
+/// Returns true if this node may lead the shard and has old connections to all its engines. A fail-over then need not
+/// wait for the answer of the failed node.
+fn cannot_be_outdone(cluster: &Cluster, replica: &Replica, shard: ShardId) -> bool {
+    let is_old = |stream: &StreamId| {
+        let reception = cluster.assignment.streams.reception(stream);
+        reception.is_some_and(|reception| reception.connected_for >= MIN_CONNECTION_AGE)
+    };
+    let streams = streams_by_shard(cluster, replica).remove(&shard);
+    reason_not_to_lead(cluster, shard).is_none() && streams.iter().flatten().all(is_old)
 }
 
 /// Transfers a shard that this node leads to the voter that an operator has chosen.
@@ -212,49 +328,44 @@ pub(super) async fn transfer_on_request(
     shard: ShardId,
     to: NodeId,
 ) -> Result<(), ProposeError> {
-    let refused = |reason| ProposeError::Refused { shard, reason };
-    let status = replica
+    let refused = |cause: String| ProposeError::Refused {
+        shard,
+        reason: format!("{cause}; choose another voter"),
+    };
+    let member = replica
         .shard_status(shard)
-        .ok_or_else(|| refused("there is no such shard".into()))?;
-    let candidacy = candidacy_of(cluster, &status, to, TRANSFER_TIMEOUT)
+        .and_then(|mut status| status.members.remove(&to))
+        .ok_or_else(|| refused(format!("{to} is not a member")))?;
+    let address = &member.address.peer;
+    let mut candidacies = candidacies_at(cluster, address, [shard].into(), TRANSFER_TIMEOUT)
         .await
-        .map_err(|cause| {
-            refused(format!(
-                "{to} does not answer: {cause}; choose another voter"
-            ))
-        })?;
-    if let Some(obstacle) = candidacy.obstacle {
-        return Err(refused(format!(
-            "{to} must not lead {shard}: {obstacle}; choose another voter"
-        )));
+        .map_err(|cause| refused(format!("{to} does not answer: {cause}")))?;
+    if let Some(obstacle) = candidacies
+        .remove(&shard)
+        .and_then(|candidacy| candidacy.obstacle)
+    {
+        return Err(refused(format!("{to} must not lead {shard}: {obstacle}")));
     }
     replica.transfer_leadership(shard, to).await
 }
 
-/// Transfers leadership of all shards before the node stops.
+/// Transfers leadership of all shards of a node that is stopping.
 pub(super) async fn transfer_all(cluster: &Cluster, replica: &Replica) {
     let deadline = Instant::now() + TRANSFER_TIMEOUT;
-    let me = replica.identity().node;
     loop {
-        let mut left = 0;
-        for status in replica.status() {
-            let mut members = status.members.iter();
-            let has_other_voters = members.any(|(node, member)| member.voter && *node != me);
-            if status.role != Role::Leader || !has_other_voters {
-                continue;
-            }
-            left += 1;
-            // During a change of voters, the shard may still need the vote of this node.
-            if !status.changing_voters
-                && let Some((successor, _)) = best_successor(cluster, me, &status).await
-            {
-                // Retried in the next iteration.
-                let _ = replica.transfer_leadership(status.shard, successor).await;
-            }
-        }
-        if left == 0 || Instant::now() >= deadline {
+        let led = transferable_shards(replica);
+        if led.is_empty() || Instant::now() >= deadline {
             return;
+        }
+        for (status, voters) in survey(cluster, replica, led, SURVEY_TIMEOUT).await {
+            if let Some(transfer) = voters.choose(LeaderStage::Established) {
+                start_transfer(cluster, replica, &status, transfer).await;
+            }
         }
         sleep(Duration::from_millis(100)).await;
     }
 }
+
+#[cfg(test)]
+#[path = "leadership_test.rs"]
+mod tests;

@@ -3,13 +3,13 @@
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use kvindex_core::replication::{ClusterId, NodeAddress, NodeId, ShardId, Version, Versions};
 
 use super::directory::{DirectoryChange, KnownNode, MemberCommand};
 use super::eviction::EvictionRequest;
-use super::leadership::Candidacy;
+use super::leader_choice::Candidacy;
 use super::member_commands::CommandProgress;
 use crate::hits::{ModelTimeline, RouteReport};
 use crate::node::WorkerChange;
@@ -81,8 +81,8 @@ pub(crate) enum MemberRequest {
     },
     /// Asks the shard's leader to transfer leadership to `to`.
     HandOver { shard: ShardId, to: NodeId },
-    /// Asks how well the receiver could lead the shard.
-    Candidacy { shard: ShardId },
+    /// Asks how well the receiver could lead some shards.
+    Candidacies { shards: BTreeSet<ShardId> },
     /// Asks a shard's leader to evict blocks.
     Evict(EvictionRequest),
     /// Asks for the receiver's digest of a shard at the checkpoint entry `index`.
@@ -134,7 +134,7 @@ pub(crate) enum NodeResponse {
     Hits(Vec<ModelTimeline>),
     Schedule(SchedulerReply),
     Progress(CommandProgress),
-    Candidacy(Candidacy),
+    Candidacies(BTreeMap<ShardId, Candidacy>),
     /// The replying node cannot write to its disk: its id, the cause and the remedy.
     DiskFault(String),
 }

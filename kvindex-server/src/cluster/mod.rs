@@ -13,6 +13,7 @@ pub(crate) mod disk;
 mod eviction;
 pub(crate) mod hits;
 mod identity;
+mod leader_choice;
 mod leadership;
 mod link;
 mod member_commands;
@@ -27,6 +28,7 @@ mod requests;
 pub(crate) mod schedule;
 mod service;
 mod settings;
+mod stalls;
 mod state_machine;
 mod storage;
 mod streams;
@@ -203,6 +205,7 @@ pub struct Cluster {
     /// Notified at each request from a cluster that this node's has replaced.
     former_member_seen: tokio::sync::Notify,
     assignment: StreamAssignment,
+    leadership: leadership::Leadership,
     /// Number of times that this node has copied a shard because it differed.
     shard_copies: AtomicU64,
     pub(crate) schedulers: Schedulers,
@@ -249,6 +252,7 @@ impl Cluster {
         let (joined, _) = watch::channel(false);
         Arc::new(Self {
             assignment: StreamAssignment::new(streams),
+            leadership: leadership::Leadership::default(),
             shard_copies: AtomicU64::new(0),
             schedulers: Schedulers::new(Arc::clone(&node)),
             settings,
@@ -316,6 +320,7 @@ impl Cluster {
                 "stream assignment",
                 assignment::run(Arc::clone(self)).boxed(),
             ),
+            ("stalled shards", stalls::run(Arc::clone(self)).boxed()),
             ("leadership", leadership::run(Arc::clone(self)).boxed()),
             ("eviction", eviction::run(Arc::clone(self)).boxed()),
             (

@@ -135,6 +135,10 @@ impl Lifecycle {
         *self.0.lock() = Phase::Stopping;
     }
 
+    pub(super) fn is_stopping(&self) -> bool {
+        *self.0.lock() == Phase::Stopping
+    }
+
     fn set_started(&self) {
         let mut phase = self.0.lock();
         if matches!(*phase, Phase::Starting { .. }) {

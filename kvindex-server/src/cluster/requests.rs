@@ -63,8 +63,8 @@ async fn of_member(cluster: &Cluster, replica: &Replica, request: MemberRequest)
                 Err(error) => NodeResponse::Refused(error.to_string()),
             }
         }
-        MemberRequest::Candidacy { shard } => {
-            NodeResponse::Candidacy(leadership::own_candidacy(cluster, replica, shard))
+        MemberRequest::Candidacies { shards } => {
+            NodeResponse::Candidacies(leadership::own_candidacies(cluster, replica, &shards))
         }
         MemberRequest::Evict(request) => eviction::handle(cluster, replica, &request).await,
         MemberRequest::Digest { shard, index } => NodeResponse::Digest {

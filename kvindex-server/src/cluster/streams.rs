@@ -8,7 +8,9 @@ use std::sync::Arc;
 
 use kvindex_core::{StreamId, WorkerId};
 
-use kvindex_ingest::{CommandSink, Ingest, IngestError, Resume, StartMode, Subscription};
+use kvindex_ingest::{
+    CommandSink, Ingest, IngestError, Reception, Resume, StartMode, Subscription,
+};
 
 /// Controls the subscriptions to the engines' event streams.
 pub trait Streams: Debug + Send + Sync + 'static {
@@ -30,6 +32,9 @@ pub trait Streams: Debug + Send + Sync + 'static {
 
     /// Moves the stream to standby. Once this resolves, no further events of the stream are proposed.
     fn stand_by<'a>(&'a self, stream: &'a StreamId) -> BoxFuture<'a, ()>;
+
+    /// Returns what this node receives of a stream; `None` if it is not connected to the engine.
+    fn reception(&self, stream: &StreamId) -> Option<Reception>;
 }
 
 impl Streams for Ingest {
@@ -51,6 +56,10 @@ impl Streams for Ingest {
 
     fn stand_by<'a>(&'a self, stream: &'a StreamId) -> BoxFuture<'a, ()> {
         self.stand_by(stream).map(drop).boxed()
+    }
+
+    fn reception(&self, stream: &StreamId) -> Option<Reception> {
+        self.statuses().reception(stream)
     }
 }
 

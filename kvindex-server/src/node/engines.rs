@@ -6,6 +6,7 @@ use kvindex_ingest::sequencer::SyncPhase;
 use kvindex_ingest::{StreamStatus, Subscription};
 use std::time::Duration;
 
+use super::delays::{Delay, MAX_DELAY};
 use super::registry::RegisteredWorker;
 use super::trust::StreamHealth;
 
@@ -18,11 +19,13 @@ pub(crate) fn is_cut_off(lag: ShardLag) -> bool {
 }
 
 pub(super) fn health_of(status: StreamStatus) -> StreamHealth {
+    let lag = Duration::from_millis(status.behind_ms.unwrap_or(0));
     StreamHealth {
         connected: status.connected,
         generation_confirmed: status.phase != SyncPhase::Unverified,
         behind: status.phase == SyncPhase::CatchingUp || status.behind_ms.is_some(),
         lag_ms: status.behind_ms.unwrap_or(0),
+        delay: (lag > MAX_DELAY).then_some(Delay::Ingest),
         binds: status.binds,
         multiple_publishers: status.publishers > 1,
         warnings: status.warnings,

@@ -4,6 +4,7 @@
 mod apply;
 mod block_sizes;
 mod change;
+mod delays;
 mod engines;
 mod feed;
 mod groups;
@@ -36,6 +37,7 @@ use crate::config::{Config, DEFAULT_SHARDS};
 use crate::hits::HitTracker;
 pub(crate) use change::AppliedEntry;
 pub use change::{ChangeAnswer, IfDifferent, WorkerChange};
+pub(crate) use delays::MAX_DELAY;
 #[cfg(test)]
 pub(crate) use engines::CUT_OFF_AFTER;
 pub(crate) use engines::is_cut_off;
@@ -53,6 +55,7 @@ pub use served::{EngineProblem, EngineReport, EngineReports};
 pub use trust::{Trust, TrustState};
 
 use apply::NodeWriter;
+use delays::Delays;
 use feed::Feed;
 use hits::NodeHits;
 use registry::Registry;
@@ -78,6 +81,7 @@ pub struct Node {
     index_cap: usize,
     /// Empty until the shards have started.
     lags: ArcSwap<ShardLags>,
+    delays: Delays,
 }
 
 impl Node {
@@ -98,6 +102,7 @@ impl Node {
             max_workers: config.limits.workers,
             index_cap: config.limits.index_bytes,
             lags: ArcSwap::default(),
+            delays: Delays::default(),
         }
     }
 
@@ -251,6 +256,11 @@ impl Node {
     #[must_use]
     pub fn stream_statuses(&self) -> &Arc<StreamStatuses> {
         &self.streams
+    }
+
+    /// Returns the delays that the cluster must report, for the trust stamps.
+    pub(crate) fn delays(&self) -> &Delays {
+        &self.delays
     }
 
     /// Lets the trust stamps follow the lags of the node's shards, once these have started.

@@ -249,6 +249,7 @@ impl Node {
     pub(super) fn health_lookup(&self) -> impl Fn(StreamRef<'_>) -> StreamHealth {
         let late = Some(self.lags.load()).filter(|lags| lags.iter().any(is_cut_off));
         let differing = Some(self.lags.load()).filter(|lags| !lags.all_agree());
+        let delays = self.delays.lookup(self.index.load().shard_count());
         let unsupported = self.reports().unsupported();
         let statuses = self.streams.lookup();
         let registry = self.registry.read();
@@ -269,6 +270,7 @@ impl Node {
                 .as_ref()
                 .is_some_and(|workers| workers.contains(stream.worker));
             StreamHealth {
+                delay: health.delay.or_else(|| delays(stream)),
                 cut_off,
                 diverged,
                 unsupported_engine,

@@ -18,6 +18,7 @@
 //! | coverage is `Suspect`, or the engine's messages have the wrong frames | `Suspect` |
 //! | the engine is disconnected, or several engines are connected | `Suspect` |
 //! | the phase is `Unverified` | `Suspect` |
+//! | a batch has waited for more than [`MAX_DELAY`](super::MAX_DELAY): here, in the log or on another node | `Suspect` |
 //! | *behind*: the phase is `CatchingUp`, or a received batch is not applied | `Rebuilding`, until it is applied |
 //! | *incomplete*: coverage is `Incomplete` | `Rebuilding`, until the engine restarts or clears its cache |
 //! | otherwise | `Live` |
@@ -29,6 +30,8 @@ use kvindex_proto::v1;
 
 use kvindex_ingest::{HashCheck, Warning, Warnings};
 
+use super::delays::Delay;
+
 /// Reliability of an answer about one stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, strum::IntoStaticStr, strum::VariantArray)]
 #[strum(serialize_all = "snake_case")]
@@ -39,7 +42,8 @@ pub enum TrustState {
     Suspect,
     /// The answer may be too low. The API has this one name for two cases, which [`Trust::reason`] tells apart.
     ///
-    /// A stream that is *behind* catches up by itself. Until then, its answers also lack the latest removals.
+    /// A stream that is *behind* catches up by itself. Its answers may lack the removals of the last 3 s, as those of a
+    /// live stream may lack the latest ones. With older batches waiting, it is suspect.
     ///
     /// An *incomplete* stream has lost batches, or blocks to the memory cap. Its answers are never too high, but nothing
     /// rebuilds it: a lost block returns only if the engine announces it again.
@@ -97,6 +101,8 @@ pub struct StreamHealth {
     pub behind: bool,
     /// Age in milliseconds of the oldest of them; 0 if there are none.
     pub lag_ms: u64,
+    /// Where batches of the stream have waited for too long, if anywhere.
+    pub(super) delay: Option<Delay>,
     /// kvindex binds the endpoint of the stream, and the engine connects to it.
     pub binds: bool,
     /// Several engines publish into this stream, so its events describe several caches.
@@ -124,6 +130,7 @@ impl StreamHealth {
         generation_confirmed: true,
         behind: false,
         lag_ms: 0,
+        delay: None,
         binds: false,
         multiple_publishers: false,
         warnings: Warnings::NONE,
@@ -217,6 +224,9 @@ fn state_and_reason(stamp: &StreamStamp, health: StreamHealth) -> (TrustState, &
             "the engine has sent nothing since it was connected: it may have restarted",
         );
     }
+    if let Some(delay) = health.delay {
+        return (TrustState::Suspect, delay_reason(delay));
+    }
     if health.behind {
         return (TrustState::Rebuilding, BEHIND);
     }
@@ -224,6 +234,21 @@ fn state_and_reason(stamp: &StreamStamp, health: StreamHealth) -> (TrustState, &
         return (TrustState::Live, live_warning(health).unwrap_or_default());
     }
     (TrustState::Rebuilding, incomplete_reason(health))
+}
+
+fn delay_reason(delay: Delay) -> &'static str {
+    match delay {
+        Delay::Ingest => {
+            "batches have waited for more than 3 s: the shard's leader is slow or does not receive them, or a replay \
+             is running"
+        }
+        Delay::Log => {
+            "the shard's log entries have waited for more than 3 s: a disk is slow, or this node is overloaded"
+        }
+        Delay::OtherNodes => {
+            "other nodes have received batches that did not reach this node: check its network path to the engine"
+        }
+    }
 }
 
 /// Returns why the index lacks blocks of a stream that is not behind.
@@ -317,6 +342,25 @@ mod tests {
         let reason = |health| Trust::evaluate(&incomplete, health).reason;
         assert!(reason(behind).contains("not applied yet"));
         assert!(reason(StreamHealth::PUSHED).contains("until the engine restarts"));
+    }
+
+    #[test]
+    fn stream_with_delayed_batches_is_suspect_at_any_coverage() {
+        for delay in [Delay::Ingest, Delay::Log, Delay::OtherNodes] {
+            for coverage in [Coverage::Complete, Coverage::Incomplete] {
+                let stamp = StreamStamp {
+                    applied: Some(BatchSeq(3)),
+                    coverage,
+                    ..StreamStamp::default()
+                };
+                let health = StreamHealth {
+                    behind: delay == Delay::Ingest,
+                    delay: Some(delay),
+                    ..StreamHealth::PUSHED
+                };
+                assert_eq!(Trust::evaluate(&stamp, health).state, TrustState::Suspect);
+            }
+        }
     }
 
     #[test]

@@ -107,11 +107,10 @@ fn engine_killed_during_a_replay_is_suspect_until_restarted() {
     let reached =
         |seq: u64| move |f: &IngestNode| f.trust(0).applied.is_some_and(|applied| applied.0 >= seq);
     ingest_node.wait("the replay's first part", reached(9 + REPLAYED as u64 - 1));
-    assert_eq!(
-        ingest_node.trust(0).state,
-        TrustState::Rebuilding,
-        "missing batches are being fetched"
-    );
+    ingest_node.wait("the missing batches are overdue", |ingest_node| {
+        let trust = ingest_node.trust(0);
+        trust.state == TrustState::Suspect && trust.reason.contains("batches have waited")
+    });
     let before = ingest_node.trust(0).generation;
     first.kill();
     ingest_node.wait("the disconnect", |f| {

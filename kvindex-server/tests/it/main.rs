@@ -22,6 +22,7 @@ mod cluster_bad_input;
 mod cluster_cap;
 mod cluster_damage;
 mod cluster_diverged;
+mod cluster_engine_links;
 mod cluster_engines;
 mod cluster_forms;
 mod cluster_lost_tail;

@@ -1,7 +1,7 @@
 //! Simulated engine: a cache that publishes its events in numbered batches over a lossy socket and keeps a buffer for
 //! replays. After a restart the cache is empty and batch numbers start at 0.
 
-use kvindex_core::{EventBatch, StreamId};
+use kvindex_core::{BatchSeq, EventBatch, StreamId};
 use kvindex_ingest::decode::decode;
 use kvindex_ingest::link::{LinkEvent, Payload};
 use parking_lot::Mutex;
@@ -66,6 +66,10 @@ struct SubscriberLink {
     last_due: Instant,
     /// Messages published before this time do not reach the subscriber.
     connected: Instant,
+    /// The subscriber cannot reach the engine.
+    is_cut: bool,
+    /// Last live batch of this run that was sent and not lost.
+    last_sent: Option<BatchSeq>,
     /// Message loss in ‰.
     lost: u32,
 }
@@ -73,6 +77,12 @@ struct SubscriberLink {
 impl SubscriberLink {
     /// Queues a message. Messages of one connection stay in order.
     fn send(&mut self, delay_ms: u64, message: SubscriberMessage) {
+        if self.is_cut {
+            return;
+        }
+        if let SubscriberMessage::Live(publication) = &message {
+            self.last_sent = Some(BatchSeq(publication.seq));
+        }
         self.last_due = self
             .last_due
             .max(Instant::now() + Duration::from_millis(delay_ms));
@@ -218,12 +228,35 @@ impl Engine {
         state.buffer.clear();
         state.cache = self.plan.cache(state.run);
         for link in state.links.values_mut() {
+            link.last_sent = None;
             link.send(0, SubscriberMessage::Connection(LinkEvent::Left(0)));
             let again = state.rng.within(20..200);
             link.connected = Instant::now() + Duration::from_millis(again);
             link.send(again, SubscriberMessage::Connection(LinkEvent::Joined(1)));
         }
         state.run
+    }
+
+    /// Breaks a node's connection until [`Self::reconnect`], or until the node subscribes again.
+    pub(crate) fn disconnect(&self, node: u64) {
+        if let Some(link) = self.state.lock().links.get_mut(&node) {
+            link.send(0, SubscriberMessage::Connection(LinkEvent::Left(0)));
+            link.is_cut = true;
+        }
+    }
+
+    /// Restores a connection that [`Self::disconnect`] broke.
+    pub(crate) fn reconnect(&self, node: u64) {
+        if let Some(link) = self.state.lock().links.get_mut(&node)
+            && std::mem::take(&mut link.is_cut)
+        {
+            link.send(0, SubscriberMessage::Connection(LinkEvent::Joined(1)));
+        }
+    }
+
+    /// Returns the last batch of this run that was published to a node and not lost.
+    pub(crate) fn last_sent_to(&self, node: u64) -> Option<BatchSeq> {
+        self.state.lock().links.get(&node)?.last_sent
     }
 
     /// Sets the message loss in ‰ on the way to one node, or to all.
@@ -263,6 +296,8 @@ impl Engine {
             sender,
             last_due: now,
             connected,
+            is_cut: false,
+            last_sent: None,
             lost: 0,
         };
         link.send(again, SubscriberMessage::Connection(LinkEvent::Joined(1)));

@@ -8,7 +8,8 @@ use kvindex_ingest::link::{
     EarlierMessages, EngineLink, Environment, Interest, LinkEvent, LiveMessage, ReplayMessage,
 };
 use kvindex_ingest::{
-    CommandSink, Ingest, IngestConfig, IngestError, Rejected, Resume, Subscription as Source,
+    CommandSink, Ingest, IngestConfig, IngestError, Reception, Rejected, Resume,
+    Subscription as Source,
 };
 use kvindex_server::cluster;
 use kvindex_server::node::Node as Server;
@@ -234,6 +235,10 @@ impl cluster::Streams for Streams {
     fn stand_by<'a>(&'a self, stream: &'a StreamId) -> BoxFuture<'a, ()> {
         self.host.log("standby", stream.to_string());
         cluster::Streams::stand_by(&self.ingest, stream)
+    }
+
+    fn reception(&self, stream: &StreamId) -> Option<Reception> {
+        cluster::Streams::reception(&self.ingest, stream)
     }
 }
 

@@ -15,6 +15,7 @@ mod invariants;
 mod mutation;
 mod network;
 mod node;
+mod overdue;
 mod payload;
 mod plan;
 mod process;

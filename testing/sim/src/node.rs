@@ -227,6 +227,10 @@ async fn run(world: Arc<World>, node: Arc<Node>, process: Arc<ProcessRun>) {
             .collect(),
     );
     process.spawn(watch_digests(Arc::clone(&world), Arc::clone(&running)));
+    process.spawn(crate::overdue::watch(
+        Arc::clone(&world),
+        Arc::clone(&running),
+    ));
     process.spawn(supervise(world, node, running));
 }
 

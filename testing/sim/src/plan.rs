@@ -278,6 +278,11 @@ fn faults(rng: &mut Rng, only: &[Kind], first_fault_ms: u64) -> Vec<PlannedFault
             rng.within(300..1_500),
             rng.within(1_500..4_000),
         ][rng.below(3)];
+        // Nodes react to a cut only after some seconds, so it lasts longer.
+        let duration_ms = match kind {
+            Kind::EngineCut => 3 * duration_ms,
+            _ => duration_ms,
+        };
         faults.push(PlannedFault {
             kind,
             at_ms,

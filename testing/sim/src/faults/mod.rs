@@ -3,6 +3,7 @@
 mod clock_jump;
 mod crash;
 mod divergence;
+mod engine_cut;
 mod engine_restart;
 mod event_gap;
 mod full_disk;
@@ -66,6 +67,8 @@ pub enum Kind {
     Pause,
     /// An engine restarts.
     EngineRestart,
+    /// One node loses its connection to one engine.
+    EngineCut,
     /// Batches are lost between engines and subscribers.
     EventGap,
     /// An operator adds, removes, replaces or restarts nodes, changes votes, or transfers leadership.
@@ -170,6 +173,7 @@ pub(crate) async fn inject(world: Arc<World>, planned: PlannedFault) {
         Kind::ClockJump => clock_jump::inject(fault).await,
         Kind::Pause => pause::inject(fault).await,
         Kind::EngineRestart => engine_restart::inject(fault).await,
+        Kind::EngineCut => engine_cut::inject(fault).await,
         Kind::EventGap => event_gap::inject(fault).await,
         Kind::Membership => membership::inject(fault).await,
         Kind::SnapshotNow => snapshot_now::inject(fault).await,

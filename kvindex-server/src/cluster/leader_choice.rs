@@ -1,0 +1,242 @@
+//! Decides whether a shard's leader hands the shard over, and to which voter. One pure function holds all reasons, so
+//! that they cannot work against each other.
+//!
+//! Only the leader's subscriptions feed the index. A voter *receives* a stream if it is connected to the engine and has
+//! not fallen silent while batches reached other voters. The stream is *settled* there if that connection is also old
+//! enough to cover all batches that the index still lacks. The first rule that applies decides:
+//!
+//! | cause | the shard goes to |
+//! |---|---|
+//! | the leader must not lead | the best voter that may |
+//! | the leader was just elected | a voter with more settled streams than the leader |
+//! | connections | a voter with more settled streams than the leader receives |
+//! | balance | the preferred voter, if each stream that the leader receives is settled there |
+//!
+//! For example, the leader receives engine A. It keeps the shard if another voter receives only B, even the preferred
+//! one. It hands the shard to a voter that receives B and C. No transfer but the first kind lowers the number of
+//! received streams, so the shard comes to rest as long as the connections do not change.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use kvindex_core::StreamId;
+use kvindex_core::replication::NodeId;
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+
+use crate::node::MAX_DELAY;
+
+/// Age at which a connection covers all batches that the index still lacks. It is longer than an election, and than the
+/// time that batches are queued on a busy node.
+pub(super) const MIN_CONNECTION_AGE: Duration = Duration::from_secs(5);
+/// Time for which another voter must have the better connections without interruption. With [`MIN_CONNECTION_AGE`], it
+/// exceeds the longest pause between two attempts to connect, so the restart of an engine moves no shard.
+const MIN_ADVANTAGE: Duration = Duration::from_secs(5);
+/// Time for which a leader keeps a shard before it hands it over for balance.
+const MIN_TENURE: Duration = Duration::from_secs(5);
+
+/// How well a node could lead a shard, as reported by that node.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Candidacy {
+    /// Why the node must not lead the shard; `None` if it may.
+    pub(super) obstacle: Option<String>,
+    /// The node has recently handed the shard to a voter with better connections. Its own may be unstable, so it does not
+    /// get the shard back for balance.
+    pub(super) has_yielded: bool,
+    /// Last log entry that the node has applied.
+    pub(super) applied: Option<u64>,
+    /// The shard's streams that the node is connected to.
+    pub(super) streams: BTreeMap<StreamId, ConnectedStream>,
+}
+
+/// A node's connection to the engine of a stream. Ages need no common clock.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct ConnectedStream {
+    pub(super) age: Duration,
+    /// Number and age of the last batch that the node has received.
+    pub(super) last_batch: Option<(u64, Duration)>,
+    /// The node follows the log, but a batch that it has received has not appeared there for [`MAX_DELAY`].
+    pub(super) is_overdue: bool,
+}
+
+impl ConnectedStream {
+    /// Returns the time since the last batch or, if that is shorter, since the connection was made.
+    fn silence(&self) -> Duration {
+        self.last_batch
+            .map_or(self.age, |(_, age)| age.min(self.age))
+    }
+
+    /// Returns true if `other` received a batch long after this connection had fallen silent.
+    fn has_missed_batch_of(&self, other: &Self) -> bool {
+        other
+            .last_batch
+            .is_some_and(|(_, age)| age.saturating_add(MAX_DELAY) < self.silence())
+    }
+
+    fn last_seq(&self) -> Option<u64> {
+        self.last_batch.map(|(seq, _)| seq)
+    }
+}
+
+/// A voter other than the leader.
+#[derive(Debug, Clone)]
+pub(super) struct OtherVoter {
+    pub(super) node: NodeId,
+    pub(super) candidacy: Candidacy,
+    /// The voter holds nearly all entries. A shard accepts no changes until its next leader has them all.
+    pub(super) is_caught_up: bool,
+    /// Last entry that the voter is known to hold.
+    pub(super) matched: Option<u64>,
+}
+
+/// What a leader knows about the voters of its shard.
+#[derive(Debug, Clone)]
+pub(super) struct Voters {
+    pub(super) leader: Candidacy,
+    /// The other voters that have answered.
+    pub(super) others: Vec<OtherVoter>,
+    /// The voter that leads the shard if the shards are spread evenly.
+    pub(super) preferred: Option<NodeId>,
+}
+
+/// Reason for a transfer; see the table in the module's header.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum TransferCause {
+    Obstacle,
+    Election,
+    Connections,
+    Balance,
+}
+
+/// A transfer of leadership.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Transfer {
+    pub(super) to: NodeId,
+    pub(super) cause: TransferCause,
+}
+
+/// Whether a leader already proposes the events of its shard.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum LeaderStage {
+    /// Not yet. Without a replay socket, batches that it has not received are lost once it begins.
+    Elected,
+    Established,
+}
+
+impl Voters {
+    /// Returns the transfer that the present connections call for; `None` if the leader keeps the shard. O(streams ×
+    /// voters²).
+    pub(super) fn choose(&self, stage: LeaderStage) -> Option<Transfer> {
+        let mut eligible = self
+            .others
+            .iter()
+            .filter(|voter| voter.candidacy.obstacle.is_none());
+        let best = eligible.clone().max_by_key(|voter| {
+            let settled = self.settled(&voter.candidacy).len();
+            let is_preferred = Some(voter.node) == self.preferred;
+            (voter.is_caught_up, settled, voter.matched, is_preferred)
+        })?;
+        let to_best = |cause| Transfer {
+            to: best.node,
+            cause,
+        };
+        if self.leader.obstacle.is_some() {
+            return Some(to_best(TransferCause::Obstacle));
+        }
+        if !best.is_caught_up {
+            return None;
+        }
+        let most_settled = self.settled(&best.candidacy).len();
+        if stage == LeaderStage::Elected {
+            let is_better = most_settled > self.settled(&self.leader).len();
+            return is_better.then(|| to_best(TransferCause::Election));
+        }
+        let received = self.received(&self.leader);
+        if most_settled > received.len() {
+            return Some(to_best(TransferCause::Connections));
+        }
+        let preferred = eligible.find(|voter| Some(voter.node) == self.preferred)?;
+        let loses_nothing = preferred.is_caught_up
+            && !preferred.candidacy.has_yielded
+            && self.settled(&preferred.candidacy).is_superset(&received);
+        loses_nothing.then_some(Transfer {
+            to: preferred.node,
+            cause: TransferCause::Balance,
+        })
+    }
+
+    /// Returns the streams of which another voter holds an overdue batch that has not reached the leader. The leader
+    /// cannot tell this by itself, because a connection that loses everything looks like an idle engine.
+    pub(super) fn missed_by_leader(&self) -> impl Iterator<Item = &StreamId> {
+        let streams = self.leader.streams.iter();
+        let missed = streams.filter(|(stream, own)| {
+            let has_other_batch =
+                |other: &ConnectedStream| other.is_overdue && other.last_seq() != own.last_seq();
+            own.silence() > MAX_DELAY && self.connections_to(stream).any(has_other_batch)
+        });
+        missed.map(|(stream, _)| stream)
+    }
+
+    /// Returns the connections of all voters to a stream's engine.
+    fn connections_to(&self, stream: &StreamId) -> impl Iterator<Item = &ConnectedStream> {
+        let others = self.others.iter().map(|voter| &voter.candidacy);
+        others
+            .chain([&self.leader])
+            .filter_map(move |candidacy| candidacy.streams.get(stream))
+    }
+
+    fn received<'a>(&self, candidacy: &'a Candidacy) -> BTreeSet<&'a StreamId> {
+        let mut received = BTreeSet::new();
+        for (stream, own) in &candidacy.streams {
+            let mut connections = self.connections_to(stream);
+            if !connections.any(|other| own.has_missed_batch_of(other)) {
+                received.insert(stream);
+            }
+        }
+        received
+    }
+
+    fn settled<'a>(&self, candidacy: &'a Candidacy) -> BTreeSet<&'a StreamId> {
+        let mut streams = self.received(candidacy);
+        streams.retain(|stream| candidacy.streams[*stream].age >= MIN_CONNECTION_AGE);
+        streams
+    }
+}
+
+/// One term of a leader. Delays the transfers that are not urgent.
+#[derive(Debug)]
+pub(super) struct Tenure {
+    pub(super) term: u64,
+    began: Instant,
+    /// Since when another voter has had the better connections.
+    outdone_since: Option<Instant>,
+}
+
+impl Tenure {
+    pub(super) fn begin(term: u64, now: Instant) -> Self {
+        Self {
+            term,
+            began: now,
+            outdone_since: None,
+        }
+    }
+
+    /// Records the choice of a round, and returns the transfer if it is due.
+    pub(super) fn due(&mut self, choice: Option<Transfer>, now: Instant) -> Option<Transfer> {
+        let outdone_since = self.outdone_since.take().unwrap_or(now);
+        let transfer = choice?;
+        let is_due = match transfer.cause {
+            TransferCause::Obstacle | TransferCause::Election => true,
+            TransferCause::Connections => {
+                self.outdone_since = Some(outdone_since);
+                now - outdone_since >= MIN_ADVANTAGE
+            }
+            TransferCause::Balance => now - self.began >= MIN_TENURE,
+        };
+        is_due.then_some(transfer)
+    }
+}
+
+#[cfg(test)]
+#[path = "leader_choice_test.rs"]
+mod tests;

@@ -1,0 +1,50 @@
+//! Finds the shards whose log entries are not being applied, for example because the disk hangs. A pushed batch waits
+//! only there, so no stream's task notices its delay.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+use kvindex_core::replication::{ShardId, ShardStatus};
+
+use super::Cluster;
+use crate::node::MAX_DELAY;
+
+/// Interval between two checks.
+const PERIOD: Duration = Duration::from_millis(250);
+
+/// The last entry of a shard's log at the recent checks, oldest first.
+#[derive(Debug, Default)]
+struct LogEnds(VecDeque<(Instant, Option<u64>)>);
+
+impl LogEnds {
+    /// Records a check. Returns true if an entry that the log had [`MAX_DELAY`] ago is still not applied.
+    fn is_stalled(&mut self, status: &ShardStatus) -> bool {
+        self.0.push_back((Instant::now(), status.last));
+        let is_old = |(at, _): &(Instant, Option<u64>)| at.elapsed() >= MAX_DELAY;
+        while self.0.get(1).is_some_and(is_old) {
+            self.0.pop_front();
+        }
+        let Some((_, old_end)) = self.0.front().copied().filter(is_old) else {
+            return false;
+        };
+        // A new leader may have removed entries since.
+        status.lag.applied < old_end.min(status.last)
+    }
+}
+
+/// Reports the stalled shards to the node, for as long as it runs.
+pub(super) async fn run(cluster: Arc<Cluster>) {
+    let mut ends: BTreeMap<ShardId, LogEnds> = BTreeMap::new();
+    loop {
+        sleep(PERIOD).await;
+        let mut stalled = BTreeSet::new();
+        for status in cluster.status() {
+            if ends.entry(status.shard).or_default().is_stalled(&status) {
+                stalled.insert(status.shard);
+            }
+        }
+        cluster.node.delays().set_stalled_shards(stalled);
+    }
+}
