@@ -15,6 +15,7 @@ from rig.node import Node
 from rig.processes import cpu_seconds, until
 from rig.publisher import BLOCKS_PER_BATCH, Publisher
 
+# 2,000 streams need a hard limit of 65,536 open files (docs/limits.md).
 STREAMS = (20, 2000)
 ROUNDS = 3
 BATCHES_PER_S = 4000

@@ -51,7 +51,7 @@ fn main() -> ExitCode {
     run(cli).unwrap_or_else(|error| failure::report(&error))
 }
 
-/// Raises the soft limit of open files to the hard one. The usual 1,024 are too few for 200 engines.
+/// Raises the soft limit of open files to the hard one. The usual 1,024 are enough for only 30 engines.
 fn raise_open_file_limit() {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
     let maximum = getrlimit(Resource::Nofile).maximum;

@@ -3,7 +3,9 @@
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Uri, header};
 use hyper::body::Incoming;
-use kvindex_net::{HttpClient, HttpClientOptions, HttpError, ServerTrust, read_body};
+use kvindex_net::{
+    ConnectionBudget, HttpClient, HttpClientOptions, HttpError, ServerTrust, read_body,
+};
 use std::fmt;
 use std::time::Duration;
 
@@ -133,17 +135,23 @@ pub struct EngineClient(HttpClient);
 
 impl Default for EngineClient {
     fn default() -> Self {
+        Self::new(ConnectionBudget::default())
+    }
+}
+
+impl EngineClient {
+    /// Creates a client whose connections count in `budget`.
+    #[must_use]
+    pub fn new(budget: ConnectionBudget) -> Self {
         Self(HttpClient::new(HttpClientOptions {
             connect_timeout: Some(CONNECT_TIMEOUT),
             idle_timeout: IDLE_TIMEOUT,
             max_buffer_bytes: Some(BUFFER_BYTES),
             trust: ServerTrust::AnyCertificate,
-            ..HttpClientOptions::default()
+            budget,
         }))
     }
-}
 
-impl EngineClient {
     /// Sends a request, and returns when the response's headers have arrived.
     ///
     /// # Errors

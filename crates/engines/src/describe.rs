@@ -4,7 +4,7 @@
 //! and no error contains text of a response.
 
 use bytes::Bytes;
-use http::{HeaderMap, StatusCode};
+use http::StatusCode;
 use kvindex_core::EngineKind;
 use kvindex_core::engine::UnsupportedEngine;
 use kvindex_core::limits::{MAX_BLOCK_SIZE, MAX_NAME_BYTES};
@@ -13,16 +13,15 @@ use serde::{Deserialize, Deserializer};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::client::{EngineAddress, EngineCall, EngineClient, EngineError};
+use crate::client::{EngineCall, EngineError};
 use crate::event_sources::{self, EventSource, PublisherConfig};
 use crate::metrics::{CacheConfig, EngineMetrics};
 use crate::models::ServedModels;
+use crate::reader::MeteredCalls;
 use crate::render::is_missing_route;
 
-/// Time limit for [`describe`] and for [`list_models`]. It fits into the deadline of a Register call.
+/// Time limit for asking an engine for its names, or for all that it tells. It fits into the deadline of a Register call.
 pub const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(4);
-/// Maximum size of a JSON response: about 8,000 model cards of vLLM.
-const MAX_JSON_BYTES: usize = 4 << 20;
 /// Maximum memory of one engine's names, each with its `String`. Every list of workers contains them.
 const MAX_NAMES_BYTES: usize = 256 << 10;
 const MODELS_PATH: &str = "/v1/models";
@@ -177,56 +176,12 @@ pub enum DescribeError {
     TooManyNames,
 }
 
-/// Asks an engine for its model's names and its adapters, with one request. `headers` may contain an API key.
-///
-/// # Errors
-/// If the engine does not list a model within [`DESCRIBE_TIMEOUT`].
-pub async fn list_models(
-    client: &EngineClient,
-    engine: &EngineAddress,
-    headers: &HeaderMap,
-) -> Result<ModelList, DescribeError> {
-    let questions = Questions {
-        client,
-        engine,
-        headers,
-    };
-    tokio::time::timeout(DESCRIBE_TIMEOUT, questions.models())
-        .await
-        .unwrap_or(Err(DescribeError::Timeout))
-}
+/// The requests by which an engine is described. They have no time limit.
+pub(crate) struct Questions(pub(crate) MeteredCalls);
 
-/// Asks an engine for all that it tells, with about five requests. `headers` may contain an API key.
-///
-/// # Errors
-/// If the engine does not list a model, fails to answer a route that it has, or takes more than [`DESCRIBE_TIMEOUT`]. So
-/// a passing failure never looks like an engine with other settings. Only the facts from `/metrics` and about rendering
-/// may then be missing.
-pub async fn describe(
-    client: &EngineClient,
-    engine: &EngineAddress,
-    headers: &HeaderMap,
-) -> Result<EngineDescription, DescribeError> {
-    let questions = Questions {
-        client,
-        engine,
-        headers,
-    };
-    tokio::time::timeout(DESCRIBE_TIMEOUT, questions.all())
-        .await
-        .unwrap_or(Err(DescribeError::Timeout))
-}
-
-struct Questions<'a> {
-    client: &'a EngineClient,
-    engine: &'a EngineAddress,
-    headers: &'a HeaderMap,
-}
-
-impl Questions<'_> {
-    async fn get(&self, path: &str, max_bytes: usize) -> Result<(StatusCode, Bytes), EngineError> {
-        let call = EngineCall::get(path).with_headers(self.headers.clone());
-        self.client.fetch(self.engine, call, max_bytes).await
+impl Questions {
+    async fn get(&self, path: &str) -> Result<(StatusCode, Bytes), EngineError> {
+        self.0.json(EngineCall::get(path)).await
     }
 
     /// Returns `None` if the engine lacks the route, or answers in another format.
@@ -234,15 +189,15 @@ impl Questions<'_> {
         &self,
         path: &'static str,
     ) -> Result<Option<T>, DescribeError> {
-        match self.get(path, MAX_JSON_BYTES).await? {
+        match self.get(path).await? {
             (StatusCode::OK, body) => Ok(serde_json::from_slice(&body).ok()),
             (status, _) if is_passing_failure(status) => Err(DescribeError::Status(path, status)),
             _ => Ok(None),
         }
     }
 
-    async fn models(&self) -> Result<ModelList, DescribeError> {
-        match self.get(MODELS_PATH, MAX_JSON_BYTES).await? {
+    pub(crate) async fn models(&self) -> Result<ModelList, DescribeError> {
+        match self.get(MODELS_PATH).await? {
             (StatusCode::OK, body) => ModelList::parse(&body),
             (status @ (StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN), _) => {
                 Err(DescribeError::Unauthorized(status))
@@ -251,7 +206,7 @@ impl Questions<'_> {
         }
     }
 
-    async fn all(&self) -> Result<EngineDescription, DescribeError> {
+    pub(crate) async fn all(&self) -> Result<EngineDescription, DescribeError> {
         let models = self.models().await?;
         let mut description = EngineDescription {
             kind: models.owner,
@@ -265,7 +220,7 @@ impl Questions<'_> {
             self.ask_vllm(&mut description).await?;
         }
         if let Some(sources) = &mut description.events {
-            event_sources::use_engine_host(sources, self.engine).await?;
+            event_sources::use_engine_host(sources, &self.0.engine.address).await?;
         }
         description.version.take_if(|version| !is_name(version));
         description
@@ -293,11 +248,8 @@ impl Questions<'_> {
         if description.kind.is_some() {
             description.renders_messages = self.renders_messages().await;
         }
-        match self
-            .get(EngineMetrics::PATH, EngineMetrics::MAX_BYTES)
-            .await
-        {
-            Ok((StatusCode::OK, page)) => description.read_metrics(&String::from_utf8_lossy(&page)),
+        match self.0.wanted_metrics().await {
+            Ok((StatusCode::OK, lines)) => description.read_metrics(&lines),
             Ok((StatusCode::NOT_FOUND, _)) => description.has_metrics = Some(false),
             _ => {}
         }
@@ -306,13 +258,8 @@ impl Questions<'_> {
 
     /// Posts an empty request, which a working route rejects as invalid. A GET would not tell it from a disabled one.
     async fn renders_messages(&self) -> Option<bool> {
-        let call = EngineCall::post("/v1/messages/render", "").with_headers(self.headers.clone());
-        match self
-            .client
-            .fetch(self.engine, call, MAX_JSON_BYTES)
-            .await
-            .ok()?
-        {
+        let call = EngineCall::post("/v1/messages/render", "");
+        match self.0.json(call).await.ok()? {
             (status, body) if is_missing_route(status, &body) => Some(false),
             (StatusCode::BAD_REQUEST | StatusCode::UNPROCESSABLE_ENTITY, _) => Some(true),
             _ => None,

@@ -1,10 +1,11 @@
-//! Tests of [`describe`] against servers that give fixed responses. The end-to-end tests ask real engines.
+//! Tests of [`Questions`] against servers that give fixed responses. The end-to-end tests ask real engines.
 #![allow(clippy::unwrap_used)]
 
 use kvindex_testkit::engine::ScriptedEngine;
 use serde_json::{Value, json};
 
 use super::*;
+use crate::{AskedEngine, EngineAddress, EngineReader};
 
 /// Describes a server that has these routes. A number stands for a status without a body.
 async fn described(routes: Value) -> Result<EngineDescription, DescribeError> {
@@ -19,14 +20,15 @@ async fn described(routes: Value) -> Result<EngineDescription, DescribeError> {
         server.answer(path, (status, body));
     }
     let engine = EngineAddress::parse(&format!("localhost:{}", server.address().port())).unwrap();
+    let engine = AskedEngine {
+        address: engine,
+        headers: http::HeaderMap::new(),
+        meter: std::sync::Arc::default(),
+    };
     // Without the time limit, which a busy machine could exceed.
-    Questions {
-        client: &EngineClient::default(),
-        engine: &engine,
-        headers: &HeaderMap::new(),
-    }
-    .all()
-    .await
+    Questions(EngineReader::default().calls_to(engine))
+        .all()
+        .await
 }
 
 /// Returns rank, rank header and both endpoints of each source.

@@ -1,7 +1,7 @@
 //! The HTTP side of inference engines (vLLM, SGLang): what an engine serves, its load, and the way from a request to
 //! its prompt. The node, the command line, the picker and the router all use this crate.
 //!
-//! [`describe`] asks an engine for its names, version, event endpoints and settings. [`workers`] makes a worker's
+//! [`EngineReader`] asks an engine for its names, version, event endpoints and settings. [`workers`] makes a worker's
 //! definition from that and from what an operator has written.
 //!
 //! A request becomes a prompt in three steps:
@@ -29,10 +29,12 @@ mod event_sources;
 mod json;
 pub mod large_work;
 mod memory;
+mod meter;
 mod metrics;
 mod models;
 mod outline;
 mod prompt;
+mod reader;
 mod render;
 mod response;
 pub mod workers;
@@ -40,14 +42,14 @@ pub mod workers;
 pub use api::Api;
 pub use body::{MAX_MODEL_BYTES, RequestBody, TRANSFER};
 pub use client::{EngineAddress, EngineCall, EngineClient, EngineError};
-pub use describe::{
-    DESCRIBE_TIMEOUT, DescribeError, EngineDescription, ModelList, describe, list_models,
-};
+pub use describe::{DESCRIBE_TIMEOUT, DescribeError, EngineDescription, ModelList};
 pub use event_sources::{EventSocket, EventSource};
 pub use memory::{BlockHashing, KnownBeginning, PromptMemory};
-pub use metrics::{EngineMetrics, PromptCounters};
+pub use meter::ReadMeter;
+pub use metrics::{EngineMetrics, MetricsError, PromptCounters};
 pub use models::{EngineModel, ModelSelection, ServedModels, UnknownModel, select_model};
 pub use outline::{Outline, PrefixKey};
 pub use prompt::{HIDDEN_FIELDS, MAX_RENDERED_BYTES, PartialPrompt, PromptError, PromptRequest};
+pub use reader::{AskedEngine, EngineReader};
 pub use render::Renderer;
 pub use response::{EngineFault, PromptUsage, ResponsePiece, ResponseReader};

@@ -1,9 +1,15 @@
 //! Reads an engine's `/metrics`, a page in Prometheus' text format. The names are those of vLLM, SGLang and
 //! TensorRT-LLM.
+//!
+//! A page is read as it arrives, and only the few lines that kvindex uses are kept.
 
 use kvindex_net::{MetricSample, metric_samples};
 use std::collections::BTreeMap;
+use std::time::Duration;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use crate::client::EngineError;
+use crate::meter::ReadMeter;
 
 const WAITING: [&str; 5] = [
     "vllm:num_requests_waiting",
@@ -27,8 +33,150 @@ const PROGRESS: [&str; 5] = [
     "sglang:token_usage",
 ];
 const SLEEP_STATE: &str = "vllm:engine_sleep_state";
+const CACHE_CONFIG: &str = "vllm:cache_config_info";
+/// The counters that [`prompt_counters`] reads.
+const PROMPTS: [&str; 7] = [
+    "vllm:prompt_tokens_total",
+    "vllm:prompt_tokens_cached_total",
+    "vllm:prefix_cache_queries_total",
+    "vllm:prefix_cache_hits_total",
+    "vllm:external_prefix_cache_hits_total",
+    "sglang:prompt_tokens_total",
+    "sglang:cached_tokens_total",
+];
 /// More requests than any engine holds. Keeps costs from overflowing.
 const MAX_REQUESTS: f64 = 100_000.0;
+
+/// Maximum size of a page: about 150 ranks of vLLM.
+const MAX_PAGE_BYTES: usize = 16 << 20;
+/// Maximum lines of a page. The lines of real pages have more than 64 bytes on average.
+const MAX_LINES: usize = MAX_PAGE_BYTES / 64;
+/// Maximum size of the lines that are kept. A rank of vLLM has about 2 KiB.
+const MAX_KEPT_BYTES: usize = 1 << 20;
+/// The start of a line that decides whether it is kept; longer than every name above.
+const NAME_BYTES: usize = 64;
+/// Estimated time for receiving and scanning a byte.
+const BYTE_WORK: Duration = Duration::from_nanos(1);
+/// Estimated time for finding the name of a line.
+const LINE_WORK: Duration = Duration::from_nanos(100);
+/// Estimated time for parsing a byte that is kept.
+const KEPT_BYTE_WORK: Duration = Duration::from_nanos(20);
+
+/// Why an engine's page of metrics was not read.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum MetricsError {
+    /// The request has no complete response.
+    #[error(transparent)]
+    Call(#[from] EngineError),
+    /// The page exceeds a limit.
+    #[error(
+        "the page exceeds {} MiB or {MAX_LINES} lines, or its series that kvindex uses exceed {} MiB",
+        MAX_PAGE_BYTES >> 20,
+        MAX_KEPT_BYTES >> 20
+    )]
+    TooLarge,
+    /// The page was not complete within this time.
+    #[error("the page did not arrive within {0:?}")]
+    Timeout(Duration),
+}
+
+/// Keeps the lines of a page that kvindex uses, while the page arrives in pieces.
+pub(crate) struct MetricsScanner<'a> {
+    meter: &'a ReadMeter,
+    /// The kept lines, followed by the start of the current line.
+    kept: Vec<u8>,
+    line_start: usize,
+    line: LineState,
+    bytes: usize,
+    lines: usize,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum LineState {
+    NameIncomplete,
+    Kept,
+    Skipped,
+}
+
+impl<'a> MetricsScanner<'a> {
+    pub(crate) fn new(meter: &'a ReadMeter) -> Self {
+        Self {
+            meter,
+            kept: Vec::new(),
+            line_start: 0,
+            line: LineState::NameIncomplete,
+            bytes: 0,
+            lines: 0,
+        }
+    }
+
+    /// Reads the next bytes of the page. O(bytes).
+    pub(crate) fn push(&mut self, chunk: &[u8]) -> Result<(), MetricsError> {
+        let lines_before = self.lines;
+        let kept_before = self.kept.len();
+        let mut start = 0;
+        for newline in memchr::memchr_iter(b'\n', chunk) {
+            self.continue_line(&chunk[start..=newline]);
+            self.line_start = self.kept.len();
+            self.line = LineState::NameIncomplete;
+            self.lines += 1;
+            start = newline + 1;
+        }
+        self.continue_line(&chunk[start..]);
+        self.bytes += chunk.len();
+        self.meter.charge(BYTE_WORK, chunk.len());
+        self.meter.charge(LINE_WORK, self.lines - lines_before);
+        self.meter
+            .charge(KEPT_BYTE_WORK, self.kept.len().saturating_sub(kept_before));
+        if self.bytes > MAX_PAGE_BYTES || self.lines > MAX_LINES || self.kept.len() > MAX_KEPT_BYTES
+        {
+            return Err(MetricsError::TooLarge);
+        }
+        Ok(())
+    }
+
+    /// Returns the kept lines.
+    pub(crate) fn finish(mut self) -> Result<String, MetricsError> {
+        self.push(b"\n")?;
+        Ok(String::from_utf8_lossy(&self.kept).into_owned())
+    }
+
+    fn continue_line(&mut self, mut piece: &[u8]) {
+        if self.line == LineState::NameIncomplete {
+            let (head, rest) = piece.split_at(piece.len().min(NAME_BYTES));
+            self.kept.extend_from_slice(head);
+            piece = rest;
+            let line = &self.kept[self.line_start..];
+            self.line = match memchr::memchr3(b'{', b' ', b'\n', line) {
+                Some(end) if is_wanted(&line[..end]) => LineState::Kept,
+                None if line.len() < NAME_BYTES => LineState::NameIncomplete,
+                _ => LineState::Skipped,
+            };
+        }
+        match self.line {
+            LineState::Kept => self.kept.extend_from_slice(piece),
+            LineState::Skipped => self.kept.truncate(self.line_start),
+            LineState::NameIncomplete => {}
+        }
+    }
+}
+
+fn is_wanted(name: &[u8]) -> bool {
+    if !matches!(name.first(), Some(b'v' | b's' | b't')) {
+        return false;
+    }
+    let lists: [&[&str]; 5] = [
+        &WAITING,
+        &RUNNING,
+        &PROGRESS,
+        &PROMPTS,
+        &[SLEEP_STATE, CACHE_CONFIG],
+    ];
+    lists
+        .into_iter()
+        .flatten()
+        .any(|wanted| wanted.as_bytes() == name)
+}
 
 /// Prompt tokens since an engine's start, as in the `usage` of its responses.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -57,12 +205,9 @@ pub struct EngineMetrics {
 impl EngineMetrics {
     /// The path of the page.
     pub const PATH: &str = "/metrics";
-    /// Maximum size of the page.
-    pub const MAX_BYTES: usize = 8 << 20;
 
-    /// Reads a page, and skips lines that it does not understand. O(bytes).
-    #[must_use]
-    pub fn parse(page: &str) -> Self {
+    /// Reads the lines that a [`MetricsScanner`] has kept, and skips those that it does not understand. O(bytes).
+    pub(crate) fn parse(page: &str) -> Self {
         let samples: Vec<MetricSample<'_>> = metric_samples(page).collect();
         let named = |names: &'static [&str]| {
             samples
@@ -99,7 +244,7 @@ pub(crate) struct CacheConfig {
 impl CacheConfig {
     pub(crate) fn parse(page: &str) -> Self {
         let samples = metric_samples(page);
-        let mut ranks = samples.filter(|sample| sample.name == "vllm:cache_config_info");
+        let mut ranks = samples.filter(|sample| sample.name == CACHE_CONFIG);
         let Some(first) = ranks.next() else {
             return Self::default();
         };
@@ -171,7 +316,62 @@ fn value_of(sample: &MetricSample<'_>) -> f64 {
 
 #[cfg(test)]
 mod tests {
+    #![allow(clippy::unwrap_used)]
     use super::*;
+
+    fn scan(page: &str, piece_bytes: usize) -> Result<String, MetricsError> {
+        let meter = ReadMeter::default();
+        let mut scanner = MetricsScanner::new(&meter);
+        for piece in page.as_bytes().chunks(piece_bytes) {
+            scanner.push(piece)?;
+        }
+        scanner.finish()
+    }
+
+    fn read_page(page: &str) -> EngineMetrics {
+        EngineMetrics::parse(&scan(page, 7).unwrap())
+    }
+
+    #[test]
+    fn only_wanted_lines_are_kept_however_the_page_is_cut() {
+        let labels = "a=\"b\",".repeat(40);
+        let wanted = format!("{CACHE_CONFIG}{{{labels}}} 1\n");
+        let long_name = "v".repeat(200);
+        let page =
+            format!("# {wanted}{long_name} 1\n\n{wanted}{CACHE_CONFIG}_2 {wanted}vllm:\n{wanted}v");
+        for piece_bytes in 1..page.len() {
+            assert_eq!(scan(&page, piece_bytes).unwrap(), wanted.repeat(2));
+        }
+    }
+
+    #[test]
+    fn page_of_many_ranks_is_read() {
+        let rank = |rank| {
+            let labels =
+                format!("engine=\"{rank}\",model_name=\"organisation/a-model-70b-instruct\"");
+            let buckets =
+                format!("vllm:e2e_request_latency_seconds_bucket{{{labels},le=\"0.5\"}} 7.0\n");
+            format!(
+                "{}vllm:num_requests_waiting{{{labels}}} 1.0\n",
+                buckets.repeat(600)
+            )
+        };
+        let page: String = (0..128).map(rank).collect();
+        let lines = scan(&page, 32 << 10).unwrap();
+        assert_eq!(EngineMetrics::parse(&lines).waiting, Some(128));
+    }
+
+    #[test]
+    fn page_above_a_limit_is_refused() {
+        for page in [
+            "x".repeat(MAX_PAGE_BYTES + 1),
+            " \n".repeat(MAX_LINES + 1),
+            "vllm:num_requests_waiting 1\n".repeat(MAX_KEPT_BYTES / 20),
+            format!("vllm:num_requests_waiting{}", "{".repeat(MAX_KEPT_BYTES)),
+        ] {
+            assert_eq!(scan(&page, 32 << 10), Err(MetricsError::TooLarge));
+        }
+    }
 
     #[test]
     fn each_waiting_request_counts_once() {
@@ -187,9 +387,9 @@ mod tests {
             "sglang:num_queue_reqs 1\nsglang:num_decode_prealloc_queue_reqs 2",
             "trtllm_num_requests_waiting 3\nvllm:num_requests_waiting NaN",
         ] {
-            assert_eq!(EngineMetrics::parse(page).waiting, Some(3), "{page}");
+            assert_eq!(read_page(page).waiting, Some(3), "{page}");
         }
-        assert_eq!(EngineMetrics::parse("<html>"), EngineMetrics::default());
+        assert_eq!(read_page("<html>"), EngineMetrics::default());
     }
 
     #[test]
@@ -216,7 +416,7 @@ mod tests {
             ("sglang:num_queue_reqs 0", Some((0, 0))),
             ("vllm:prompt_tokens_total 100", None),
         ] {
-            let read = EngineMetrics::parse(page).prompts;
+            let read = read_page(page).prompts;
             assert_eq!(
                 read.map(|counters| (counters.tokens, counters.cached)),
                 expected,
@@ -233,11 +433,10 @@ mod tests {
             )
         };
         assert_eq!(
-            [0, 1].map(|awake| EngineMetrics::parse(&states(awake)).is_asleep),
+            [0, 1].map(|awake| read_page(&states(awake)).is_asleep),
             [true, false]
         );
-        let progress =
-            |usage| EngineMetrics::parse(&format!("vllm:kv_cache_usage_perc {usage}")).progress;
+        let progress = |usage| read_page(&format!("vllm:kv_cache_usage_perc {usage}")).progress;
         assert_eq!(
             (
                 progress(0.5) == progress(0.5),

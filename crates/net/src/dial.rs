@@ -98,7 +98,7 @@ fn interleaved(found: impl IntoIterator<Item = SocketAddr>) -> Vec<SocketAddr> {
 }
 
 /// Returns the first successful connection. The other attempts are dropped, which closes them.
-pub async fn race<T, F>(
+async fn race<T, F>(
     targets: Vec<SocketAddr>,
     deadline: Instant,
     connect: impl Fn(SocketAddr) -> F,

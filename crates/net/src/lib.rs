@@ -21,7 +21,7 @@ pub mod trace;
 
 pub use address::{AddressError, AddressScope, Host, HostPort, canonical};
 pub use advertise::{IpFamily, advertised_address, own_address};
-pub use dial::{DialError, dial, race, resolve};
+pub use dial::{DialError, dial, resolve};
 pub use endpoints::Endpoint;
 pub use file_watcher::FileWatcher;
 #[cfg(feature = "http")]

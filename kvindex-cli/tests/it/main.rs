@@ -16,6 +16,7 @@ mod hits;
 mod misses;
 mod node;
 mod odd_engines;
+mod open_files;
 mod picture;
 mod reload;
 mod round_trip;

@@ -204,7 +204,11 @@ impl SglangProfile {
             cache_salt: event.cache_salt.as_deref(),
             ..MirrorPrompt::default()
         };
-        let hashes = |profile: &Self| profile.block_hashes(&prompt, event.block_size as usize);
+        let hashes = |profile: &Self| {
+            let mut hashes = Vec::new();
+            profile.extend_hashes(&prompt, event.block_size as usize, &mut hashes, usize::MAX);
+            hashes
+        };
         let expected = hashes(self);
         let pairs = || {
             expected

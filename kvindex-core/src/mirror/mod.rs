@@ -154,6 +154,23 @@ impl HashProfile {
         prompt: &MirrorPrompt<'_>,
         block_size: usize,
     ) -> Result<Vec<MirrorHash>, MirrorError> {
+        let mut hashes = Vec::new();
+        self.extend_block_hashes(prompt, block_size, &mut hashes, usize::MAX)?;
+        Ok(hashes)
+    }
+
+    /// Continues `hashes`, the first hashes of the same prompt, until it has `blocks` hashes or the prompt ends.
+    /// O(new tokens + items).
+    ///
+    /// # Errors
+    /// See [`Self::block_hashes`]. The errors do not depend on `blocks`.
+    pub fn extend_block_hashes(
+        &self,
+        prompt: &MirrorPrompt<'_>,
+        block_size: usize,
+        hashes: &mut Vec<MirrorHash>,
+        blocks: usize,
+    ) -> Result<(), MirrorError> {
         if block_size == 0 {
             return Err(MirrorError {
                 field: "block_size",
@@ -162,8 +179,9 @@ impl HashProfile {
         }
         prompt.check()?;
         match self {
-            Self::Vllm(profile) => profile.block_hashes(prompt, block_size),
-            Self::Sglang(profile) => Ok(profile.block_hashes(prompt, block_size)),
+            Self::Vllm(profile) => profile.extend_hashes(prompt, block_size, hashes, blocks)?,
+            Self::Sglang(profile) => profile.extend_hashes(prompt, block_size, hashes, blocks),
         }
+        Ok(())
     }
 }

@@ -39,18 +39,25 @@ pub struct SglangProfile {
 }
 
 impl SglangProfile {
-    /// Returns the hashes of all full pages. With EAGLE, a page also needs the token after its last one.
-    pub(super) fn block_hashes(
+    /// Continues `hashes` up to `blocks` hashes of full pages. With EAGLE, a page also needs the token after its last
+    /// one.
+    pub(super) fn extend_hashes(
         &self,
         prompt: &MirrorPrompt<'_>,
         page_size: usize,
-    ) -> Vec<MirrorHash> {
+        hashes: &mut Vec<MirrorHash>,
+        blocks: usize,
+    ) {
         let salt = non_empty(prompt.cache_salt);
         let namespace = self.namespace(prompt);
         let pages = prompt.tokens.len().saturating_sub(usize::from(self.eagle)) / page_size;
-        let mut parent = salt.map(salt_seed);
-        let mut hashes = Vec::with_capacity(pages);
-        for page in 0..pages {
+        let mut parent = match hashes.last() {
+            Some(last) => last.digest.as_bytes().first_chunk::<32>().copied(),
+            None => salt.map(salt_seed),
+        };
+        let missing = hashes.len()..pages.min(blocks);
+        hashes.reserve(missing.len());
+        for page in missing {
             let start = page * page_size;
             let end = (page + 1) * page_size;
             let digest = match self.eagle {
@@ -66,7 +73,6 @@ impl SglangProfile {
                 wire: published_hash(&digest, namespace.as_ref()),
             });
         }
-        hashes
     }
 
     fn namespace(&self, prompt: &MirrorPrompt<'_>) -> Option<[u8; 32]> {

@@ -142,19 +142,22 @@ pub(super) enum Key<'a> {
 }
 
 impl VllmProfile {
-    /// Returns the hashes of all full blocks that are followed by enough lookahead tokens.
-    pub(super) fn block_hashes(
+    /// Continues `hashes` up to `blocks` hashes. Only full blocks that are followed by enough lookahead tokens have one.
+    pub(super) fn extend_hashes(
         &self,
         prompt: &MirrorPrompt<'_>,
         block_size: usize,
-    ) -> Result<Vec<MirrorHash>, MirrorError> {
+        hashes: &mut Vec<MirrorHash>,
+        blocks: usize,
+    ) -> Result<(), MirrorError> {
         let lora = self.lora_key(prompt)?;
         let hashable = prompt.tokens.len().saturating_sub(self.lookahead) / block_size;
-        let mut hashes = Vec::with_capacity(hashable);
-        let mut parent = self.none_hash;
+        let missing = hashes.len()..hashable.min(blocks);
+        hashes.reserve(missing.len());
+        let mut parent = hashes.last().map_or(self.none_hash, |last| last.digest);
         let mut bytes = Vec::new();
         let mut keys = Vec::new();
-        for block in 0..hashable {
+        for block in missing {
             let start = block * block_size;
             let end = (block + 1) * block_size;
             let covered = end + self.lookahead;
@@ -182,7 +185,7 @@ impl VllmProfile {
             );
             hashes.push(mirror_hash(parent));
         }
-        Ok(hashes)
+        Ok(())
     }
 
     fn lora_key<'a>(&self, prompt: &MirrorPrompt<'a>) -> Result<Option<Key<'a>>, MirrorError> {

@@ -12,7 +12,7 @@ mod workers;
 use futures_util::future::join_all;
 use kvindex_client::{Client, v1};
 use kvindex_core::hash::HashScheme;
-use kvindex_engines::{BlockHashing, EngineCall, EngineClient};
+use kvindex_engines::{BlockHashing, EngineCall, EngineClient, EngineReader};
 use kvindex_kubernetes::PoolPod;
 use parking_lot::RwLock;
 use std::collections::{HashMap, HashSet};
@@ -43,8 +43,9 @@ const DEFAULT_BLOCK_SIZE: u32 = 16;
 #[derive(Debug)]
 pub struct Fleet {
     client: Client,
-    /// The client for all calls to engines.
+    /// The client for all calls to engines, apart from scrapes.
     pub(crate) http: EngineClient,
+    reader: EngineReader,
     form: AddressForm,
     state: RwLock<FleetState>,
     /// Held during a refresh, so that an older list cannot replace a newer one.
@@ -74,6 +75,7 @@ impl Fleet {
         Arc::new(Self {
             client,
             http,
+            reader: EngineReader::default(),
             form,
             state,
             refreshing,

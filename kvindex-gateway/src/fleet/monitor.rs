@@ -1,8 +1,8 @@
 //! Watches the engines: reads their metrics, which include the requests of other replicas, and probes doubtful ones.
 
-use axum::http::StatusCode;
+use axum::http::{HeaderMap, StatusCode};
 use kvindex_engines::{
-    EngineCall, EngineError, EngineFault, EngineMetrics, ResponsePiece, ResponseReader,
+    AskedEngine, EngineCall, EngineError, EngineFault, MetricsError, ResponsePiece, ResponseReader,
 };
 use serde_json::json;
 use std::sync::Arc;
@@ -54,14 +54,15 @@ impl Fleet {
         let Ok(_scraping) = engine.state.scraping.try_lock() else {
             return;
         };
-        let call = self.http.fetch(
-            &engine.address,
-            EngineCall::get(EngineMetrics::PATH),
-            EngineMetrics::MAX_BYTES,
-        );
-        let scrape = match timeout(STALE_TIME, call).await {
-            Ok(Ok((status, page))) if !status.is_server_error() => {
-                let metrics = EngineMetrics::parse(std::str::from_utf8(&page).unwrap_or_default());
+        let meter = Arc::clone(&engine.state.read_meter);
+        meter.until_allowed().await;
+        let asked = AskedEngine {
+            address: engine.address.clone(),
+            headers: HeaderMap::new(),
+            meter,
+        };
+        let scrape = match self.reader.metrics(asked, STALE_TIME).await {
+            Ok((status, metrics)) if !status.is_server_error() => {
                 let waiting = metrics.waiting.unwrap_or(0);
                 let running = metrics.running.unwrap_or(0);
                 let ranks = Vec::from_iter(engine.rank_refs().map(|rank| rank.id()));
@@ -69,9 +70,9 @@ impl Fleet {
                 self.scheduler.record_metrics(&ranks, waiting, running);
                 Scrape::Answered(metrics)
             }
-            Ok(Err(EngineError::Unreachable(_))) => Scrape::Unreachable,
-            Ok(_) => Scrape::Failed,
-            Err(_) => Scrape::TimedOut,
+            Err(MetricsError::Call(EngineError::Unreachable(_))) => Scrape::Unreachable,
+            Err(MetricsError::Timeout(_)) => Scrape::TimedOut,
+            Ok(_) | Err(_) => Scrape::Failed,
         };
         engine
             .state

@@ -1,7 +1,7 @@
 //! What this process knows about the engine at one address: its load and its health.
 
 use axum::http::HeaderMap;
-use kvindex_engines::EngineFault;
+use kvindex_engines::{EngineFault, ReadMeter};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,6 +17,8 @@ pub(crate) struct LiveState {
     pub(super) health: Mutex<Health>,
     /// Notified each time that a probe shows the engine to hang.
     pub(super) hangs: Notify,
+    /// Spaces the scrapes of an engine whose page is costly.
+    pub(super) read_meter: Arc<ReadMeter>,
     /// Held during a scrape, and during a probe.
     pub(super) scraping: tokio::sync::Mutex<()>,
     pub(super) probing: tokio::sync::Mutex<()>,

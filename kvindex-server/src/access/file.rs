@@ -93,6 +93,7 @@ struct RawTenant {
     name: String,
     max_workers: Option<u64>,
     max_streams: Option<u64>,
+    max_event_streams: Option<u64>,
     queries_per_s: Option<u64>,
     burst: Option<u64>,
     engines: Vec<String>,
@@ -121,6 +122,7 @@ pub(super) struct Tenant {
     pub(super) name: String,
     pub(super) max_workers: Option<usize>,
     pub(super) max_streams: Option<usize>,
+    max_event_streams: Option<usize>,
     pub(super) bucket: Option<Arc<Bucket>>,
     /// Hosts that the tenant's callers may register as engines.
     pub(super) engines: Vec<HostPattern>,
@@ -164,6 +166,10 @@ impl Token {
 }
 
 impl AccessTable {
+    pub(super) fn max_event_streams(&self, tenant: &str) -> Option<usize> {
+        self.tenants.get(tenant)?.max_event_streams
+    }
+
     /// Parses an access file. Limits that are also in `before` keep their current usage.
     pub(super) fn parse(text: &str, before: Option<&Self>) -> Result<Self, AccessError> {
         let raw: RawFile = Figment::from(Toml::string(text))
@@ -296,6 +302,7 @@ impl RawTenant {
             name: self.name.clone(),
             max_workers: count("max_workers", self.max_workers)?,
             max_streams: count("max_streams", self.max_streams)?,
+            max_event_streams: count("max_event_streams", self.max_event_streams)?,
             bucket: bucket(rate, before.and_then(|tenant| tenant.bucket.as_ref())),
             engines: engines(&self.engines)?,
             streams: before

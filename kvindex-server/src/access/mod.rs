@@ -83,6 +83,11 @@ impl Access {
         self.table.is_none()
     }
 
+    /// Returns a tenant's `max_event_streams`, if the access file sets it.
+    pub(crate) fn event_stream_limit(&self, tenant: &str) -> Option<usize> {
+        self.table.as_ref()?.load().max_event_streams(tenant)
+    }
+
     /// Returns the metrics of access control.
     pub(crate) fn metrics(&self) -> &AccessMetrics {
         &self.metrics

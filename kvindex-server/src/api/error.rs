@@ -329,6 +329,9 @@ impl From<RegisterError> for ApiError {
             RegisterError::Differs { .. } => {
                 Self::for_field(ApiErrorKind::Exists, "worker_id", error.to_string())
             }
+            RegisterError::TooManyStreams(_) => {
+                Self::for_field(ApiErrorKind::Exhausted, "streams", error.to_string())
+            }
             RegisterError::TooMany { .. } => {
                 Self::for_field(ApiErrorKind::Exhausted, "worker_id", error.to_string())
             }

@@ -96,7 +96,7 @@ impl Api {
         Self {
             node,
             cluster,
-            pools: Pools::start(&config.pools, tasks),
+            pools: Pools::start(&config.pools, engines.connections(), tasks),
             process_id: format!("{:016x}", fastrand::u64(..)),
             access,
             engines,

@@ -18,7 +18,7 @@ use crate::cluster::{
     Cluster, ClusterDeps, ClusterSettings, DataDirectory, GrpcTransport, InMemory, LinkSettings,
     NoPeers, NodeStorage, PeerHandler, PeerListener, SnapshotContent, serve_peers,
 };
-use crate::config::{ClusterConfig, Config};
+use crate::config::{ClusterConfig, Config, DescriptorBudget};
 use crate::node::{Metrics, Node};
 use kvindex_net::{HostPort, IpFamily, PeerTls, TaskFailure, Tasks, advertised_address};
 
@@ -164,7 +164,11 @@ async fn start_with_peers(
     let handler = Arc::new(PeerAcceptor(Arc::clone(&cluster)));
     let serving = serve_peers(
         listener,
-        PeerListener { tls, metrics },
+        PeerListener {
+            tls,
+            metrics,
+            max_connections: DescriptorBudget::of(config).side_connections,
+        },
         handler,
         tasks.stopping(),
     );

@@ -8,14 +8,11 @@ use tokio::net::TcpListener;
 use tokio::sync::watch;
 
 use crate::api::{self, Api};
-use crate::config::{Config, LiveConfig};
+use crate::config::{Config, DescriptorBudget, LiveConfig};
 use crate::node::Metrics;
 use kvindex_net::{
     ConnectionLimiter, PublicTls, Remote, Server, Tasks, Timeouts, TlsError, TlsMode,
 };
-
-/// Maximum number of connections to the metrics listener: a few scrapers and probes.
-const METRICS_CONNECTIONS: usize = 256;
 
 /// A node's listeners for clients.
 #[derive(Debug)]
@@ -97,6 +94,14 @@ pub(crate) fn serve(
     tasks: &mut Tasks,
 ) {
     let config = live.get();
+    let budget = DescriptorBudget::of(&config);
+    if budget.public_connections < config.net.max_connections {
+        tracing::warn!(
+            open_files = config.limits.open_files,
+            connections = budget.public_connections,
+            "the limit of open files is too low for limits.max_connections; accepting fewer"
+        );
+    }
     let timeouts = Timeouts {
         write: config.access.body_timeout,
         ..Timeouts::default()
@@ -107,7 +112,7 @@ pub(crate) fn serve(
     let public = Server {
         listener: listeners.public,
         remote: Remote::Client,
-        limiter: limiter("public", config.net.max_connections),
+        limiter: limiter("public", budget.public_connections),
         tls_mode: tls_mode(TlsMode::Public),
         timeouts,
     };
@@ -121,7 +126,7 @@ pub(crate) fn serve(
         serve_and_drain(public, routes, live.clone(), tasks.stopping()),
     );
     if let Some(listener) = listeners.metrics {
-        let limiter = limiter("metrics", METRICS_CONNECTIONS);
+        let limiter = limiter("metrics", budget.side_connections);
         let server = Server {
             listener,
             remote: Remote::Client,

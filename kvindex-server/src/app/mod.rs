@@ -16,7 +16,7 @@ use crate::cluster::{Cluster, JoinError};
 use crate::compat;
 use crate::config::{Config, LiveConfig};
 use crate::engines::{EngineKeyError, Engines, Poller, read_loads};
-use crate::node::{Metrics, Node};
+use crate::node::{Metrics, Node, TenantStreamLimits};
 use crate::workers::{StaticWorkers, discovery};
 use cluster::ClusterRuntime;
 pub use cluster::read_data_dir;
@@ -95,6 +95,12 @@ fn log_task_failure(failure: &TaskFailure) {
     );
 }
 
+impl TenantStreamLimits for Access {
+    fn max_event_streams(&self, tenant: &str) -> Option<usize> {
+        self.event_stream_limit(tenant)
+    }
+}
+
 /// The kvindex server.
 #[derive(Debug)]
 pub struct App;
@@ -135,7 +141,9 @@ impl App {
         node.metrics()
             .register_module(|registry| counters.register(registry));
         let access = Arc::new(Access::open(&config, counters)?);
-        let engines = Arc::new(Engines::open(config.engine_key_file.as_deref())?);
+        let engines = Arc::new(Engines::open(&config)?);
+        node.stream_budget()
+            .set_tenant_limits(Arc::clone(&access) as _);
         if let (None, Some(wanted)) = (&listeners.metrics, config.net.metrics_listen) {
             listeners.metrics = Some(listeners::bind("server.metrics_listen", wanted)?);
         }

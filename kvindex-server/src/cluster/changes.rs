@@ -13,6 +13,7 @@ use super::directory::{DirectoryAnswer, DirectoryChange, MemberCommand};
 use super::member_commands::{self, MemberError};
 use super::messages::{Greeting, HostCommand, MemberRequest, NodeRequest, NodeResponse};
 use super::state_machine::DIRECTORY_SHARD;
+use super::stream_claims::HeldClaim;
 use crate::node::{
     ChangeAnswer, IfDifferent, PublishError, Published, RegisterError, Registered, WorkerChange,
     WorkerOrigin,
@@ -111,15 +112,17 @@ impl Cluster {
         self.node.check_worker_limit(&definition.spec.id, 0)?;
         let worker = definition.spec.id.clone();
         let streams = definition.streams.len();
+        let claim = HeldClaim::acquire(self, &definition).await?;
         let definition = Box::new(definition);
-        let answer = self
+        let result = self
             .change(WorkerChange::Register {
                 definition,
                 origin,
                 if_different,
             })
-            .await?;
-        match answer {
+            .await;
+        claim.release(self, &result).await;
+        match result? {
             ChangeAnswer::Registered(Registered::Unchanged) => Ok(Registered::Unchanged),
             ChangeAnswer::Registered(registered) => {
                 tracing::info!(%worker, streams, replaced = registered == Registered::Replaced, "registered");
@@ -132,6 +135,24 @@ impl Cluster {
             .into()),
             other => Err(ClusterError::Refused(format!("unexpected response: {other:?}")).into()),
         }
+    }
+
+    /// Replaces a worker's definition by one with its engine's new settings, unless it has been changed or removed.
+    ///
+    /// # Errors
+    /// See [`RegisterError`] and [`ClusterError`].
+    pub(crate) async fn update(
+        &self,
+        before: WorkerDefinition,
+        after: WorkerDefinition,
+    ) -> Result<(), WorkerError> {
+        let claim = HeldClaim::acquire(self, &after).await?;
+        let before = Box::new(before);
+        let after = Box::new(after);
+        let result = self.change(WorkerChange::Update { before, after }).await;
+        claim.release(self, &result).await;
+        result?;
+        Ok(())
     }
 
     /// Removes a worker and all its blocks on every node. Returns true if the worker was registered.

@@ -12,7 +12,7 @@ use super::eviction::EvictionRequest;
 use super::leader_choice::Candidacy;
 use super::member_commands::CommandProgress;
 use crate::hits::{ModelTimeline, RouteReport};
-use crate::node::WorkerChange;
+use crate::node::{StreamClaim, StreamLimitError, WorkerChange};
 use crate::schedule::{ModelKey, SchedulerCall, SchedulerReply};
 
 /// A node's identity and the cluster that it belongs to or wants to found. Nodes of any version must be able to read it,
@@ -102,6 +102,10 @@ pub(crate) enum MemberRequest {
     CanVote(NodeId),
     /// Asks how far the shards are with a command.
     Progress(MemberCommand),
+    /// Asks the leader of shard 0 to count the streams of a worker that is about to change.
+    ClaimStreams(StreamClaim),
+    /// Tells the node that has granted a claim that its change has ended.
+    ReleaseStreams { ticket: u64 },
 }
 
 /// Reply to a [`NodeRequest`] or a [`MemberRequest`].
@@ -137,6 +141,8 @@ pub(crate) enum NodeResponse {
     Candidacies(BTreeMap<ShardId, Candidacy>),
     /// The replying node cannot write to its disk: its id, the cause and the remedy.
     DiskFault(String),
+    /// The ticket of a granted claim.
+    StreamsClaimed(Result<u64, StreamLimitError>),
 }
 
 impl NodeResponse {

@@ -31,6 +31,7 @@ mod settings;
 mod stalls;
 mod state_machine;
 mod storage;
+mod stream_claims;
 mod streams;
 mod succession;
 mod transport;
@@ -206,6 +207,7 @@ pub struct Cluster {
     former_member_seen: tokio::sync::Notify,
     assignment: StreamAssignment,
     leadership: leadership::Leadership,
+    claims: stream_claims::OpenClaims,
     /// Number of times that this node has copied a shard because it differed.
     shard_copies: AtomicU64,
     pub(crate) schedulers: Schedulers,
@@ -253,6 +255,7 @@ impl Cluster {
         Arc::new(Self {
             assignment: StreamAssignment::new(streams),
             leadership: leadership::Leadership::default(),
+            claims: stream_claims::OpenClaims::default(),
             shard_copies: AtomicU64::new(0),
             schedulers: Schedulers::new(Arc::clone(&node)),
             settings,

@@ -9,7 +9,9 @@ use kvindex_core::replication::{
 };
 
 use super::messages::{MemberRequest, NodeRequest, NodeResponse};
-use super::{Cluster, comparison, disk, eviction, leadership, member_commands, succession};
+use super::{
+    Cluster, comparison, disk, eviction, leadership, member_commands, stream_claims, succession,
+};
 
 /// Sends an encoded request. After an error, the other node may or may not have processed it.
 pub(super) async fn send(
@@ -75,6 +77,13 @@ async fn of_member(cluster: &Cluster, replica: &Replica, request: MemberRequest)
         MemberRequest::CanVote(node) => member_commands::can_vote(cluster, node),
         MemberRequest::Progress(command) => {
             member_commands::report_progress(cluster, command).await
+        }
+        MemberRequest::ClaimStreams(claim) => {
+            NodeResponse::StreamsClaimed(stream_claims::grant(cluster, &claim).await)
+        }
+        MemberRequest::ReleaseStreams { ticket } => {
+            stream_claims::release(cluster, ticket).await;
+            NodeResponse::Done
         }
         MemberRequest::Report(report) => {
             cluster.node.hits().report_route(report);

@@ -18,12 +18,10 @@ use tonic::{Request, Response, Status};
 use tower::ServiceExt;
 
 use super::link::{MAX_BODY, MAX_MESSAGE};
+use crate::config::{Config, DescriptorBudget};
 
 /// How long open calls may continue after the node is told to stop.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(2);
-
-/// Maximum number of peer connections: a few for each node, and those that are being replaced.
-const MAX_CONNECTIONS: usize = 256;
 
 /// Maximum number of running calls. HTTP/2 limits only those that the caller has not cancelled.
 const MAX_CALLS: usize = 8 * Remote::Peer.http2().max_streams as usize;
@@ -35,13 +33,25 @@ pub trait PeerHandler: Send + Sync + 'static {
     fn handle(&self, request: Bytes) -> BoxFuture<'_, Bytes>;
 }
 
-/// TLS and metrics of a listener for peers.
-#[derive(Debug, Clone, Default)]
+/// Settings of a listener for peers.
+#[derive(Debug, Clone)]
 pub struct PeerListener {
     /// Encryption and authentication of connections; `None` for neither.
     pub tls: Option<PeerTls>,
     /// Metrics of the connections.
     pub metrics: NetMetrics,
+    /// Maximum number of connections.
+    pub max_connections: usize,
+}
+
+impl Default for PeerListener {
+    fn default() -> Self {
+        Self {
+            tls: None,
+            metrics: NetMetrics::default(),
+            max_connections: DescriptorBudget::of(&Config::defaults()).side_connections,
+        }
+    }
 }
 
 /// Serves peers on `listener` until `stopping` is true or its sender is dropped. Open calls then have two seconds to
@@ -55,7 +65,7 @@ pub async fn serve_peers(
     let server = Server {
         listener,
         remote: Remote::Peer,
-        limiter: ConnectionLimiter::new("peer", MAX_CONNECTIONS, options.metrics),
+        limiter: ConnectionLimiter::new("peer", options.max_connections, options.metrics),
         tls_mode: options.tls.map_or(TlsMode::Plaintext, TlsMode::Peer),
         timeouts: Timeouts::default(),
     };

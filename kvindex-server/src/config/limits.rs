@@ -6,6 +6,7 @@ use std::thread::available_parallelism;
 use std::time::Duration;
 
 use super::ConfigError;
+use super::descriptors::open_file_limit;
 use super::forms::{ByteSize, Count, FilePath, LIST, Optional, OrZero, Switch, ValueSyntax};
 use super::keys::{Key, Section, Shown, section};
 use super::load::Reader;
@@ -44,6 +45,8 @@ section! {
         pub streams: usize => 1024;
         /// Changes buffered for a slow watcher before some are dropped.
         pub watch_buffer: usize => 4096;
+        /// The process's limit of open files, which [`DescriptorBudget`](super::DescriptorBudget) divides.
+        pub open_files: usize => open_file_limit();
         /// Maximum registered workers. The default is higher if max_index is above 256 MiB: one worker for every
         /// 64 KiB.
         pub workers: usize = "limits.max_workers", "4096", Count(1..=MAX_WORKERS);

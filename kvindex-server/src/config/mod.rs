@@ -6,6 +6,7 @@
 //! Every key is a field of a struct in this module, defined once with `keys::section`.
 
 mod cluster;
+mod descriptors;
 mod dialects;
 mod discovery;
 mod forms;
@@ -29,6 +30,7 @@ use kvindex_core::limits::IndexLimits;
 use kvindex_engines::EngineAddress;
 
 pub use cluster::{ClusterConfig, DEFAULT_SHARDS};
+pub use descriptors::DescriptorBudget;
 pub use dialects::{Dialects, DialectsConfig, L3Source, MooncakeJson};
 use forms::{FilePath, Listen, ModelAddresses, Optional, Time};
 pub use forms::{parse_duration, parse_size};

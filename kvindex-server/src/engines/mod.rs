@@ -4,17 +4,22 @@
 mod load;
 mod poller;
 mod problems;
+mod turns;
 
 use arc_swap::ArcSwap;
 use axum::http::{HeaderMap, HeaderValue, header};
-use kvindex_engines::{DescribeError, EngineClient, Renderer, describe};
+use kvindex_engines::{
+    AskedEngine, DescribeError, EngineAddress, EngineClient, EngineReader, Renderer,
+};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use crate::config::{Config, DescriptorBudget};
 use kvindex_engines::workers::{FieldError, WorkerDefinition};
-use kvindex_net::{FileWatcher, Tasks};
+use kvindex_net::{ConnectionBudget, FileWatcher, Tasks};
 pub(crate) use load::read_loads;
 pub(crate) use poller::Poller;
+use turns::{CallQueue, CallTurn, Turns};
 
 /// The file with the engines' API key cannot be used.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -27,7 +32,9 @@ pub struct EngineKeyError {
 /// The client and the API key for calls to engines.
 #[derive(Debug)]
 pub struct Engines {
-    client: EngineClient,
+    connections: ConnectionBudget,
+    reader: EngineReader,
+    turns: Turns,
     pub(crate) renderer: Renderer,
     key_file: Option<PathBuf>,
     /// The header with the key; empty without one.
@@ -39,15 +46,38 @@ impl Engines {
     ///
     /// # Errors
     /// Returns an error if the file cannot be read, or does not contain one line of text.
-    pub fn open(key_file: Option<&Path>) -> Result<Self, EngineKeyError> {
+    pub fn open(config: &Config) -> Result<Self, EngineKeyError> {
+        let key_file = config.engine_key_file.as_deref();
         let credentials = key_file.map(read_key).transpose()?.unwrap_or_default();
-        let client = EngineClient::default();
+        let max_connections = DescriptorBudget::of(config).outgoing_connections;
+        let connections = ConnectionBudget::new(max_connections);
         Ok(Self {
-            renderer: Renderer::new(client.clone()),
-            client,
+            renderer: Renderer::new(EngineClient::new(connections.clone())),
+            reader: EngineReader::new(connections.clone()),
+            turns: Turns::new(max_connections),
+            connections,
             key_file: key_file.map(Path::to_owned),
             credentials: ArcSwap::from_pointee(credentials),
         })
+    }
+
+    /// Returns the budget of all the node's HTTP calls.
+    pub(crate) fn connections(&self) -> &ConnectionBudget {
+        &self.connections
+    }
+
+    /// Returns what the reader needs for one call to a worker's engine, or to one of its ranks.
+    fn asked(
+        &self,
+        worker: &WorkerDefinition,
+        address: &EngineAddress,
+        turn: &CallTurn,
+    ) -> AskedEngine {
+        AskedEngine {
+            address: address.clone(),
+            headers: self.headers_for(worker),
+            meter: Arc::clone(turn.meter()),
+        }
     }
 
     /// Reloads the API key whenever its file changes.
@@ -103,7 +133,15 @@ impl Engines {
         else {
             return Ok(worker.clone());
         };
-        match describe(&self.client, &address, &self.headers_for(worker)).await {
+        let turn = self
+            .turns
+            .take(&worker.spec.tenant, CallQueue::Registration)
+            .await;
+        match self
+            .reader
+            .describe(self.asked(worker, &address, &turn))
+            .await
+        {
             Ok(told) => worker.completed(&told),
             Err(_) if !worker.needs_engine() => Ok(worker.with_told_fields_of(registered)),
             Err(error) => {
@@ -158,7 +196,7 @@ mod tests {
 
     #[test]
     fn key_is_not_sent_to_an_address_that_a_tenant_has_chosen() {
-        let engines = Engines::open(None).unwrap();
+        let engines = Engines::open(&Config::defaults()).unwrap();
         let key =
             HeaderMap::from_iter([(header::AUTHORIZATION, HeaderValue::from_static("Bearer k"))]);
         engines.credentials.store(Arc::new(key));

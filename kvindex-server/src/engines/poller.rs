@@ -10,19 +10,17 @@ use futures_util::future::{AbortHandle, abortable};
 use futures_util::stream::FuturesUnordered;
 use kvindex_core::WorkerId;
 use kvindex_core::replication::Role;
-use kvindex_engines::{
-    DESCRIBE_TIMEOUT, DescribeError, EngineAddress, EngineCall, EngineMetrics, ServedModels,
-    describe, list_models,
-};
+use kvindex_engines::{DESCRIBE_TIMEOUT, DescribeError, EngineAddress, MetricsError, ServedModels};
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::load::METRICS_TIMEOUT;
+use super::turns::{CallQueue, CallTurn};
 use super::{Engines, problems, remedy};
 use crate::cluster::Cluster;
-use crate::node::{EngineProblem, EngineReport, Node, WorkerChange};
+use crate::node::{EngineProblem, EngineReport, Node};
 use kvindex_engines::workers::WorkerDefinition;
 
 /// Mean time between two requests for an engine's names. Below the time for which an idle connection is reused.
@@ -33,9 +31,6 @@ const DESCRIBE_INTERVAL: Duration = Duration::from_secs(60);
 const DESCRIBE_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// Least time between two readings of an engine's counters. Its page of metrics is large.
 const COUNTERS_INTERVAL: Duration = Duration::from_secs(8);
-/// Number of engines that are asked at the same time. As many again may be asked whose last poll has failed or hung, so that
-/// engines which hang do not delay the others.
-const MAX_CONCURRENT_POLLS: usize = 32;
 /// Time for which changes of workers are collected, because each comparison reads all workers.
 const CHANGE_DELAY: Duration = Duration::from_millis(50);
 
@@ -45,8 +40,6 @@ pub(crate) struct Poller {
     engines: Arc<Engines>,
     node: Arc<Node>,
     cluster: Arc<Cluster>,
-    slots: Semaphore,
-    slots_after_failure: Semaphore,
 }
 
 /// A worker whose engine is polled, and the handle that ends this.
@@ -54,14 +47,10 @@ type Polled = HashMap<WorkerId, (WorkerDefinition, AbortHandle)>;
 
 impl Poller {
     pub(crate) fn new(engines: Arc<Engines>, node: Arc<Node>, cluster: Arc<Cluster>) -> Self {
-        let slots = Semaphore::new(MAX_CONCURRENT_POLLS);
-        let slots_after_failure = Semaphore::new(MAX_CONCURRENT_POLLS);
         Self {
             engines,
             node,
             cluster,
-            slots,
-            slots_after_failure,
         }
     }
 
@@ -142,38 +131,52 @@ impl Poller {
             counted_at: None,
             is_unsettled: false,
         };
-        let mut has_failed = false;
+        let mut queue = CallQueue::Healthy;
         loop {
-            let slots = if has_failed {
-                &self.slots_after_failure
-            } else {
-                &self.slots
-            };
-            let slot = slots.acquire().await;
+            let turn = self
+                .engines
+                .turns
+                .take(&poll.worker.spec.tenant, queue)
+                .await;
             let began = Instant::now();
-            has_failed = !poll.run().await || began.elapsed() >= DESCRIBE_TIMEOUT;
-            drop(slot);
+            let has_names = poll.run(&turn).await;
+            drop(turn);
+            let has_hung =
+                began.elapsed() >= DESCRIBE_TIMEOUT || poll.report.metrics_problem.is_some();
+            queue = if has_names && !has_hung {
+                CallQueue::Healthy
+            } else {
+                CallQueue::Failing
+            };
             // Varied, so that workers which were registered together are not asked together.
             sleep(NAMES_INTERVAL.mul_f32(0.8 + 0.4 * fastrand::f32())).await;
         }
     }
 
     /// Replaces a definition, unless it has been changed or removed meanwhile. Only the leader of the
-    /// worker's shard does so.
+    /// worker's shard does so, but every node returns the limit that the new definition exceeds.
     async fn update(
         &self,
         before: &WorkerDefinition,
         after: WorkerDefinition,
     ) -> Result<(), String> {
-        let before = Box::new(before.clone());
-        let after = Box::new(after);
+        // Discovery registers its candidates itself.
+        if !self.node.is_registered(&before.spec.id) {
+            return Ok(());
+        }
+        before
+            .check_told_ranks(&after)
+            .map_err(|error| error.to_string())?;
+        let claim = self.node.stream_budget().claim_for(&after);
+        let within_limits = self.node.check_stream_limits(&claim, std::iter::empty());
+        within_limits.map_err(|error| error.to_string())?;
         let cluster = &self.cluster;
         let shard = cluster
             .replica()
             .and_then(|replica| replica.shard_status(replica.shard_of(&before.spec.id)));
         if shard.is_some_and(|shard| shard.role == Role::Leader) {
             cluster
-                .change(WorkerChange::Update { before, after })
+                .update(before.clone(), after)
                 .await
                 .map_err(|error| error.to_string())?;
         }
@@ -197,15 +200,10 @@ struct WorkerPoll<'a> {
 
 impl WorkerPoll<'_> {
     /// Asks for the names, and for a full description if one is due. Returns false if the engine lists no names.
-    async fn run(&mut self) -> bool {
+    async fn run(&mut self, turn: &CallTurn) -> bool {
         let Poller { engines, .. } = self.poller;
-        let models = match list_models(
-            &engines.client,
-            &self.address,
-            &engines.headers_for(&self.worker),
-        )
-        .await
-        {
+        let asked = engines.asked(&self.worker, &self.address, turn);
+        let models = match engines.reader.list_models(asked).await {
             Ok(models) => models.served(&self.worker.base_names),
             Err(error) => {
                 // The last names are kept: they are the best guess for an engine that is busy or restarts.
@@ -227,20 +225,21 @@ impl WorkerPoll<'_> {
             .counted_at
             .is_none_or(|at| at.elapsed() >= COUNTERS_INTERVAL)
         {
-            self.read_counters().await;
+            self.read_counters(turn).await;
         }
         let is_due = self.needs_description(&models);
         self.report.models = Some(models);
         self.publish();
         if is_due {
-            self.describe().await;
+            self.describe(turn).await;
             self.publish();
         }
         true
     }
 
-    /// Passes the engine's counters to the hit statistics. After a failure, the next reading has the missed tokens.
-    async fn read_counters(&mut self) {
+    /// Passes the engine's counters to the hit statistics, and reports a page that is too large or too slow.
+    /// After a failure, the next reading has the missed tokens.
+    async fn read_counters(&mut self, turn: &CallTurn) {
         let Poller { engines, node, .. } = self.poller;
         let worker = &self.worker;
         self.counted_at = Some(Instant::now());
@@ -254,22 +253,28 @@ impl WorkerPoll<'_> {
             is_https: worker.https,
         });
         let addresses = Vec::from_iter(of_ranks.chain([self.address.clone()]));
-        let call = EngineCall::get(EngineMetrics::PATH).with_headers(engines.headers_for(worker));
+        let mut problem = None;
         let read_all = async {
             for address in &addresses {
-                if let Ok((_, page)) = engines
-                    .client
-                    .fetch(address, call.clone(), EngineMetrics::MAX_BYTES)
-                    .await
-                    && let Some(counters) =
-                        EngineMetrics::parse(&String::from_utf8_lossy(&page)).prompts
-                {
-                    node.hits()
-                        .record_prompt_counters(&worker.spec.id, address, counters);
+                let asked = engines.asked(worker, address, turn);
+                match engines.reader.metrics(asked, METRICS_TIMEOUT).await {
+                    Ok((_, metrics)) => {
+                        if let Some(counters) = metrics.prompts {
+                            node.hits()
+                                .record_prompt_counters(&worker.spec.id, address, counters);
+                        }
+                    }
+                    Err(MetricsError::Call(_)) => {}
+                    Err(error) => {
+                        problem = Some(problems::of_metrics_page(&error));
+                        break;
+                    }
                 }
+                turn.meter().until_allowed().await;
             }
         };
         let _ = timeout(DESCRIBE_TIMEOUT, read_all).await;
+        self.report.metrics_problem = problem;
     }
 
     fn needs_description(&self, models: &ServedModels) -> bool {
@@ -287,19 +292,22 @@ impl WorkerPoll<'_> {
                 .is_none_or(|before| before.names != models.names)
     }
 
-    async fn describe(&mut self) {
+    async fn describe(&mut self, turn: &CallTurn) {
         let Poller { engines, node, .. } = self.poller;
         let worker = &self.worker;
         self.described_at = Some(Instant::now());
         self.is_unsettled = true;
-        let told =
-            match describe(&engines.client, &self.address, &engines.headers_for(worker)).await {
-                Ok(told) => told,
-                Err(error) => {
-                    self.report.problems = vec![self.failure(&error)];
-                    return;
-                }
-            };
+        let told = match engines
+            .reader
+            .describe(engines.asked(worker, &self.address, turn))
+            .await
+        {
+            Ok(told) => told,
+            Err(error) => {
+                self.report.problems = vec![self.failure(&error)];
+                return;
+            }
+        };
         self.report.description = Some(Arc::new(told.clone()));
         if let Err(error) = told.check_version() {
             let problem = EngineProblem::error(

@@ -2,7 +2,7 @@
 
 use kvindex_core::EngineKind;
 use kvindex_core::engine::parse_version;
-use kvindex_engines::{EngineDescription, EventSource};
+use kvindex_engines::{EngineDescription, EventSource, MetricsError};
 
 use crate::node::EngineProblem;
 use kvindex_engines::workers::{EngineField, WorkerDefinition, events_flag};
@@ -46,6 +46,14 @@ pub(super) fn find(
         }
     }
     problems
+}
+
+/// Returns the problem of an engine whose page of metrics exceeds a limit.
+pub(super) fn of_metrics_page(error: &MetricsError) -> EngineProblem {
+    EngineProblem::warning(
+        format!("the node does not read the engine's load from /metrics: {error}"),
+        "check that the address is that of an engine, and turn off metrics with many labels",
+    )
 }
 
 /// Decode workers often have neither a prefix cache nor events, because they get no prompts to compute.

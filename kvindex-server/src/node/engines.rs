@@ -33,6 +33,7 @@ pub(super) fn health_of(status: StreamStatus) -> StreamHealth {
         halted: status.halted,
         cut_off: false,
         diverged: false,
+        lacks_descriptors: false,
         unsupported_engine: false,
         drained: false,
     }

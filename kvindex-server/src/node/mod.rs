@@ -17,6 +17,8 @@ mod publish;
 mod query;
 mod registry;
 mod served;
+mod stream_budget;
+mod stream_costs;
 mod trust;
 
 use arc_swap::ArcSwap;
@@ -33,7 +35,7 @@ use kvindex_core::state::{IndexStats, StreamStamp, Usage};
 use kvindex_core::{Command, IndexLimits, KvIndex, Outcome, StreamId, WorkerId};
 use kvindex_ingest::{StreamStatuses, Subscription};
 
-use crate::config::{Config, DEFAULT_SHARDS};
+use crate::config::{Config, DEFAULT_SHARDS, DescriptorBudget};
 use crate::hits::HitTracker;
 pub(crate) use change::AppliedEntry;
 pub use change::{ChangeAnswer, IfDifferent, WorkerChange};
@@ -52,6 +54,9 @@ pub(crate) use query::query_for_rollup;
 pub use query::{ExplainResult, FindOptions, FindResult, ListedStream, ListedWorker, TrustedMatch};
 pub use registry::{RegisterError, Registered, RegisteredWorker, WorkerOrigin};
 pub use served::{EngineProblem, EngineReport, EngineReports};
+pub use stream_budget::StreamLimitError;
+pub(crate) use stream_budget::{RAISE_OPEN_FILES, StreamClaim, TenantStreamLimits};
+pub(crate) use stream_costs::{StreamCost, USUAL_STREAM_DESCRIPTORS};
 pub use trust::{Trust, TrustState};
 
 use apply::NodeWriter;
@@ -59,6 +64,7 @@ use delays::Delays;
 use feed::Feed;
 use hits::NodeHits;
 use registry::Registry;
+use stream_budget::StreamBudget;
 
 /// A node. Shared by reference between the API, ingest and timers.
 #[derive(Debug)]
@@ -77,6 +83,7 @@ pub struct Node {
     /// When this node was created, in milliseconds since the Unix epoch.
     started_ms: u64,
     max_workers: usize,
+    stream_budget: StreamBudget,
     /// Memory cap of the index in bytes; 0 for none.
     index_cap: usize,
     /// Empty until the shards have started.
@@ -88,6 +95,8 @@ impl Node {
     /// Creates a node with an empty index.
     #[must_use]
     pub fn new(config: &Config, metrics: Metrics) -> Self {
+        let stream_budget = StreamBudget::new(DescriptorBudget::of(config).streams);
+        metrics.register_module(|registry| stream_budget.register_metrics(registry));
         Self {
             index: ArcSwap::from_pointee(KvIndex::with_shards(DEFAULT_SHARDS, config.index)),
             index_limits: config.index,
@@ -100,6 +109,7 @@ impl Node {
             hits: HitTracker::default(),
             started_ms: unix_ms(),
             max_workers: config.limits.workers,
+            stream_budget,
             index_cap: config.limits.index_bytes,
             lags: ArcSwap::default(),
             delays: Delays::default(),
@@ -268,13 +278,39 @@ impl Node {
         self.lags.store(Arc::new(lags));
     }
 
-    /// Returns the subscriptions of all workers, each with its worker's [`RegisteredWorker::since`].
+    /// Returns the subscriptions that this node has descriptors for, each with its worker's
+    /// [`RegisteredWorker::since`]. Reports the others in the log and the metrics.
     pub(crate) fn subscriptions(&self) -> Vec<(Subscription, u64)> {
         let registry = self.registry.read();
+        self.stream_budget.report(&registry);
+        let unfollowed = self.stream_budget.unfollowed(&registry).unwrap_or_default();
         registry
             .all()
             .flat_map(|known| engines::subscriptions(known).map(|source| (source, known.since)))
+            .filter(|(source, _)| !unfollowed.contains(&source.stream))
             .collect()
+    }
+
+    /// Returns the node's descriptors for event streams.
+    pub(crate) fn stream_budget(&self) -> &StreamBudget {
+        &self.stream_budget
+    }
+
+    /// Returns true if the claim's worker would have more streams or descriptors than now.
+    pub(crate) fn adds_streams(&self, claim: &StreamClaim) -> bool {
+        !claim.adds_nothing(&self.registry.read())
+    }
+
+    /// Checks that a claim is within its limits, while the changes of `pending` are being made.
+    ///
+    /// # Errors
+    /// Returns the limit that it exceeds.
+    pub(crate) fn check_stream_limits<'a>(
+        &self,
+        claim: &'a StreamClaim,
+        pending: impl Iterator<Item = &'a StreamClaim>,
+    ) -> Result<(), StreamLimitError> {
+        claim.check(&self.registry.read(), pending)
     }
 
     /// Returns a registered worker.

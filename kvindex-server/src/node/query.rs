@@ -253,7 +253,11 @@ impl Node {
         let unsupported = self.reports().unsupported();
         let statuses = self.streams.lookup();
         let registry = self.registry.read();
+        let unfollowed = self.stream_budget.unfollowed(&registry);
         move |stream| {
+            let lacks_descriptors = unfollowed
+                .as_ref()
+                .is_some_and(|streams| streams.contains(&stream));
             let health = match statuses(stream) {
                 Some(status) => health_of(status),
                 None if registry.has_source(stream) => StreamHealth::default(),
@@ -273,6 +277,7 @@ impl Node {
                 delay: health.delay.or_else(|| delays(stream)),
                 cut_off,
                 diverged,
+                lacks_descriptors,
                 unsupported_engine,
                 drained: registry.is_drained(stream.worker),
                 ..health
@@ -293,6 +298,29 @@ impl Node {
         })
     }
 
+    /// Returns the report of a worker's engine, with a problem if this node does not follow all its streams.
+    fn listed_report(&self, worker: &WorkerDefinition) -> Option<Arc<EngineReport>> {
+        let report = self.reports.get(&worker.spec.id);
+        let Some(unfollowed) = self.stream_budget.unfollowed(&self.registry.read()) else {
+            return report;
+        };
+        let is_unfollowed = |source: &StreamSource| {
+            unfollowed.contains(&StreamRef {
+                worker: &worker.spec.id,
+                dp_rank: source.dp_rank,
+            })
+        };
+        if !worker.streams.iter().any(is_unfollowed) {
+            return report;
+        }
+        let mut report = Arc::unwrap_or_clone(report.unwrap_or_default());
+        report.problems.push(super::EngineProblem::error(
+            "this node has too few file descriptors to follow all streams of the worker",
+            format!("unregister workers, or {}", super::RAISE_OPEN_FILES),
+        ));
+        Some(Arc::new(report))
+    }
+
     /// Returns every registered worker with its streams, sorted by worker id.
     #[must_use]
     pub fn list_workers(&self) -> Vec<ListedWorker> {
@@ -306,7 +334,7 @@ impl Node {
                 let indexed = found
                     .and_then(|at| indexed.get(at))
                     .map_or(&[][..], |w| w.streams.as_slice());
-                let report = self.reports.get(&known.definition.spec.id);
+                let report = self.listed_report(&known.definition);
                 // A new lookup for each worker, so that queries do not wait for the whole list.
                 let mut listed = listed_worker(known, report, indexed, &self.health_lookup());
                 for stream in listed

@@ -7,6 +7,8 @@ use kvindex_core::ids::{Registration, StreamRef};
 use kvindex_core::{StreamId, WorkerId};
 
 use super::block_sizes::BlockSizes;
+use super::stream_budget::StreamLimitError;
+use super::stream_costs::StreamTotals;
 use kvindex_engines::workers::WorkerDefinition;
 
 /// Source of a registration.
@@ -95,6 +97,9 @@ pub enum RegisterError {
         /// The limit.
         limit: usize,
     },
+    /// The worker's event streams exceed a limit.
+    #[error(transparent)]
+    TooManyStreams(#[from] StreamLimitError),
 }
 
 #[derive(Debug, Default)]
@@ -105,6 +110,7 @@ pub(super) struct Registry {
     /// The drained workers, for the same reason.
     drained: hashbrown::HashSet<WorkerId>,
     pub(super) block_sizes: BlockSizes,
+    pub(super) stream_totals: StreamTotals,
     /// Number of changes.
     pub(super) version: u64,
 }
@@ -118,6 +124,7 @@ impl Registry {
     pub(super) fn insert(&mut self, worker: RegisteredWorker) -> Option<RegisteredWorker> {
         let before = self.remove(&worker.definition.spec.id);
         self.block_sizes.add(&worker.definition);
+        self.stream_totals.add(&worker.definition);
         self.with_source.extend(sourced_streams(&worker));
         self.drained
             .extend(worker.drained.then(|| worker.definition.spec.id.clone()));
@@ -132,6 +139,7 @@ impl Registry {
         let known = self.workers.remove(worker)?;
         self.drained.remove(worker);
         self.block_sizes.remove(&known.definition);
+        self.stream_totals.remove(&known.definition);
         for stream in sourced_streams(&known) {
             self.with_source.remove(&stream);
         }

@@ -13,6 +13,7 @@
 //! | the stream's task is halted | `Suspect` |
 //! | the shard's digest differs from other nodes | `Suspect` |
 //! | no batch was applied | `Pending` |
+//! | the node has no file descriptors for the stream | `Suspect` |
 //! | the engine's version is not supported | `Suspect` |
 //! | the node is cut off from the shard's leader | `Suspect` |
 //! | coverage is `Suspect`, or the engine's messages have the wrong frames | `Suspect` |
@@ -117,6 +118,8 @@ pub struct StreamHealth {
     pub cut_off: bool,
     /// This node's digest of the stream's shard differs from a voter's, and no majority confirms it.
     pub diverged: bool,
+    /// This node does not subscribe to the stream, because it has too few file descriptors.
+    pub lacks_descriptors: bool,
     /// After its registration, the engine has told a version that the index does not support.
     pub unsupported_engine: bool,
     /// The stream's worker is drained. This does not affect its events.
@@ -138,6 +141,7 @@ impl StreamHealth {
         halted: false,
         cut_off: false,
         diverged: false,
+        lacks_descriptors: false,
         unsupported_engine: false,
         drained: false,
     };
@@ -173,6 +177,13 @@ fn state_and_reason(stamp: &StreamStamp, health: StreamHealth) -> (TrustState, &
             TrustState::Suspect,
             "this node's digest of the shard differs from other nodes; the nodes repair this by copying the shard",
         );
+    }
+    if health.lacks_descriptors {
+        let state = match stamp.applied {
+            Some(_) => TrustState::Suspect,
+            None => TrustState::Pending,
+        };
+        return (state, LACKS_DESCRIPTORS);
     }
     if stamp.applied.is_none() {
         let reason = match (health.connected, health.behind) {
@@ -267,6 +278,7 @@ fn incomplete_reason(health: StreamHealth) -> &'static str {
     }
 }
 
+const LACKS_DESCRIPTORS: &str = "this node has too few file descriptors to follow the stream";
 const BEHIND: &str = "some batches are not applied yet";
 const UNREADABLE: &str = "some of the engine's messages could not be read";
 const SEVERAL_RANKS: &str = "several data-parallel ranks publish on this port, and this stream follows one of them: \

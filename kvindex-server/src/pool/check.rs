@@ -5,11 +5,13 @@
 
 use kvindex_core::Query;
 use kvindex_core::mirror::{Digest, HashProfile};
+use kvindex_net::ConnectionBudget;
 use serde::Serialize;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use super::lookup::{digests, keys_of};
+use super::hashes::PromptHashes;
+use super::lookup::keys_of;
 use super::master::Master;
 use crate::config::{HASH_PLACEHOLDER, PoolConfig, PoolKeyForm, PoolKeys};
 use kvindex_engines::workers::RawHashProfile;
@@ -48,7 +50,9 @@ pub struct PoolDifference {
 /// # Errors
 /// Returns the address of a master, and why it cannot be used.
 pub async fn check_master(pool: &PoolConfig) -> Result<(), String> {
-    Master::leader(&pool.masters).await.map(drop)
+    Master::leader(&pool.masters, &ConnectionBudget::default())
+        .await
+        .map(drop)
 }
 
 /// Finds the keys of a prompt that an engine has stored. Searches all keys if there are at most `max_keys`, which costs
@@ -66,7 +70,7 @@ pub async fn check(pool: &PoolConfig, tokens: &[u32], max_keys: u64) -> Result<P
     };
     let digest = first_digest(&pool.hash_profile, pool.block_size, tokens).ok_or_else(too_short)?;
     let expected: Vec<String> = keys_of(&digest, &pool.keys.expand()).collect();
-    let master = Master::leader(&pool.masters).await?;
+    let master = Master::leader(&pool.masters, &ConnectionBudget::default()).await?;
     let key_count = master.key_count().await?;
     let searched = key_count <= max_keys;
     let (found, differences) = if searched {
@@ -95,13 +99,10 @@ pub async fn check(pool: &PoolConfig, tokens: &[u32], max_keys: u64) -> Result<P
 }
 
 fn first_digest(profile: &HashProfile, block_size: usize, tokens: &[u32]) -> Option<Digest> {
-    digests(
-        profile,
-        block_size,
-        &Query::tokens("", tokens.get(..block_size)?),
-    )
-    .ok()?
-    .pop()
+    let query = Query::tokens("", tokens.get(..block_size)?);
+    let mut prompt = PromptHashes::new(profile, block_size, &query).ok()?;
+    let first = prompt.hash_first(1).ok()?.first();
+    first.map(|hash| hash.digest)
 }
 
 /// Returns the keys of the first block, with the settings that differ. If several models have stored the prompt, the

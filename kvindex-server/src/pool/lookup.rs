@@ -1,13 +1,14 @@
 //! Finds the part of a prompt that a pool holds, and what each worker can reach with it.
 
-use kvindex_core::mirror::{Digest, HashProfile, MirrorItem, MirrorLora, MirrorPrompt};
-use kvindex_core::{Prompt, Query, WorkerMatch};
+use kvindex_core::mirror::{Digest, HashProfile};
+use kvindex_core::{Query, WorkerMatch};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use super::hashes::PromptHashes;
 use super::master::{Master, SegmentHosts};
 use super::{Pool, PoolState, PoolStateKind};
 use crate::config::HASH_PLACEHOLDER;
@@ -29,13 +30,13 @@ pub(super) struct PoolBlock {
     hosts: Option<Arc<SegmentHosts>>,
 }
 
-/// A prompt, hashed for a lookup in its model's pool.
+/// A prompt, ready for a lookup in its model's pool.
 #[derive(Debug)]
 pub(crate) struct PoolLookup {
     pool: Arc<Pool>,
     began: Instant,
-    /// The master and the engine's hash of each block, or why there is no lookup.
-    input: Result<(Arc<Master>, Vec<Digest>), String>,
+    /// The master and the prompt, or why there is no lookup.
+    input: Result<(Arc<Master>, PromptHashes), String>,
 }
 
 /// The result of a lookup.
@@ -100,7 +101,7 @@ impl PoolLookup {
         let input = pool.leader().and_then(|master| {
             Ok((
                 master,
-                digests(&config.hash_profile, config.block_size, query)?,
+                PromptHashes::new(&config.hash_profile, config.block_size, query)?,
             ))
         });
         Self {
@@ -125,10 +126,10 @@ impl PoolLookup {
             .chain([0])
             .collect();
         let lookup = async {
-            let (master, digests) = input?;
+            let (master, mut hashes) = input?;
             let content = tokio::time::timeout_at(
                 (began + timeout).into(),
-                pool.content(&master, &digests, starts),
+                pool.content(&master, &mut hashes, starts),
             )
             .await;
             content.map_err(|_| {
@@ -164,7 +165,7 @@ impl Pool {
     async fn content(
         &self,
         master: &Master,
-        digests: &[Digest],
+        hashes: &mut PromptHashes,
         starts: BTreeSet<usize>,
     ) -> Result<PoolContent, String> {
         let size = self.config.block_size;
@@ -182,9 +183,7 @@ impl Pool {
             {
                 continue;
             }
-            let blocks = scan
-                .prefix(digests.get(first..).unwrap_or_default())
-                .await?;
+            let blocks = scan.prefix(hashes, first).await?;
             content
                 .ranges
                 .push(first * size..(first + blocks.len()) * size);
@@ -216,14 +215,20 @@ struct PoolScan<'a> {
 }
 
 impl PoolScan<'_> {
-    /// Returns the hosts of each block before the first missing one.
-    async fn prefix(&mut self, digests: &[Digest]) -> Result<Vec<Arc<SegmentHosts>>, String> {
+    /// Returns the hosts of each block from block `first` on, until one is missing.
+    async fn prefix(
+        &mut self,
+        hashes: &mut PromptHashes,
+        first: usize,
+    ) -> Result<Vec<Arc<SegmentHosts>>, String> {
         let mut blocks = Vec::new();
-        let mut end = 0;
+        let mut end = first;
         let mut keys = FIRST_STEP_KEYS;
-        while blocks.len() == end && end < digests.len() {
-            end = (end + keys.div_ceil(self.pool.templates.len())).min(digests.len());
-            blocks.extend(self.step(&digests[blocks.len()..end]).await?);
+        while first + blocks.len() == end {
+            let start = end;
+            end += keys.div_ceil(self.pool.templates.len());
+            let digests = hashes.digests(start..end).await?;
+            blocks.extend(self.step(&digests).await?);
             keys = (keys * 4).min(MAX_STEP_KEYS);
         }
         Ok(blocks)
@@ -289,49 +294,45 @@ pub(super) fn keys_of(digest: &Digest, templates: &[String]) -> impl Iterator<It
         .map(move |template| template.replace(HASH_PLACEHOLDER, &hash))
 }
 
-/// Returns the hashes that the engine puts into the keys of the prompt's blocks.
-pub(super) fn digests(
-    profile: &HashProfile,
-    block_size: usize,
-    query: &Query<'_>,
-) -> Result<Vec<Digest>, String> {
-    let Prompt::Tokens {
-        tokens,
-        salt,
-        items,
-    } = query.prompt
-    else {
-        return Err("keys cannot be computed from block hashes; query by token ids".into());
-    };
-    if matches!(profile, HashProfile::Sglang(_))
-        && (salt.is_some() || query.lora.is_some() || !items.is_empty())
-    {
-        return Err(
-            "SGLang's keys cannot be computed for prompts with a salt, an adapter or images".into(),
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use crate::config::Config;
+    use kvindex_net::{ConnectionBudget, HostPort};
+
+    /// The master's answers are in the cache, so it is not called.
+    #[tokio::test]
+    async fn lookup_hashes_only_as_far_as_it_gets() {
+        let file = "[[pools]]\nid = 'a'\nmodel = 'm'\nmasters = ['http://h']\nblock_size = 16\n\
+                    keys = { form = 'vllm', model = 'M' }\nhash_profile = { algorithm = 'sha256' }\n";
+        let config = Config::from_toml(file).unwrap();
+        let pool = Pool::new(&config.pools[0], ConnectionBudget::default());
+        let master = Master::new(
+            HostPort::parse("127.0.0.1:1").unwrap(),
+            ConnectionBudget::default(),
         );
+        let tokens = Vec::from_iter(0..1_000_000);
+        let query = Query::tokens("m", &tokens);
+        let prompt = || PromptHashes::new(&pool.config.hash_profile, 16, &query).unwrap();
+        let first_step = FIRST_STEP_KEYS.div_ceil(pool.templates.len());
+        for (stored, hashed) in [(0, first_step), (first_step + 1, 5 * first_step)] {
+            let digests = prompt().digests(0..stored + 1).await.unwrap();
+            for (block, digest) in digests.into_iter().enumerate() {
+                let answer = PoolBlock {
+                    // So that no stall of the machine makes it expire.
+                    asked_at: Instant::now() + Duration::from_secs(3_600),
+                    hosts: (block < stored).then(Arc::default),
+                };
+                pool.cache.insert(digest, answer);
+            }
+            let mut hashes = prompt();
+            let content = pool
+                .content(&master, &mut hashes, [0].into())
+                .await
+                .unwrap();
+            assert_eq!(content.end_from(0), stored * 16);
+            assert_eq!(hashes.hashed_blocks(), hashed);
+        }
     }
-    let position = |number: u64| usize::try_from(number).unwrap_or(usize::MAX);
-    let items = items.iter().map(|item| MirrorItem {
-        identifier: item.identifier,
-        offset: position(item.offset),
-        length: position(item.length),
-    });
-    let mut items: Vec<_> = items.collect();
-    items.sort_by_key(|item| item.offset);
-    let tokens: Vec<u64> = tokens.to_vec().into_iter().map(u64::from).collect();
-    let lora = query.lora.map(|name| MirrorLora {
-        name,
-        id: None,
-        path: None,
-    });
-    let prompt = MirrorPrompt {
-        lora,
-        cache_salt: salt,
-        items: &items,
-        ..MirrorPrompt::tokens(&tokens)
-    };
-    let hashes = profile
-        .block_hashes(&prompt, block_size)
-        .map_err(|error| format!("keys cannot be computed: {error}"))?;
-    Ok(hashes.iter().map(|hash| hash.digest).collect())
 }

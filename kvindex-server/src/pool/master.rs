@@ -11,7 +11,7 @@ use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
 
-use kvindex_net::{HostPort, HttpClient, metric_value};
+use kvindex_net::{ConnectionBudget, HostPort, HttpClient, HttpClientOptions, metric_value};
 
 /// Time in which a master must answer a probe.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -59,13 +59,21 @@ struct MemoryReplica<'a> {
 }
 
 impl Master {
+    pub(super) fn new(address: HostPort, budget: ConnectionBudget) -> Self {
+        let client = HttpClient::new(HttpClientOptions {
+            budget,
+            ..HttpClientOptions::default()
+        });
+        Self { address, client }
+    }
+
     /// Returns the first of `addresses` that answers as the leader.
-    pub(super) async fn leader(addresses: &[HostPort]) -> Result<Self, String> {
+    pub(super) async fn leader(
+        addresses: &[HostPort],
+        budget: &ConnectionBudget,
+    ) -> Result<Self, String> {
         let attempts = addresses.iter().map(|address| {
-            let master = Self {
-                address: address.clone(),
-                client: HttpClient::default(),
-            };
+            let master = Self::new(address.clone(), budget.clone());
             async move { master.probe().await.map(|()| master) }
         });
         let mut attempts = FuturesUnordered::from_iter(attempts);
@@ -218,7 +226,9 @@ mod tests {
             );
             // A stall can make a probe time out.
             let error = wait::until("the master responds", async || {
-                let error = Master::leader(&address).await.unwrap_err();
+                let error = Master::leader(&address, &ConnectionBudget::default())
+                    .await
+                    .unwrap_err();
                 wait::satisfies(error, |error| !error.contains("no response"))
             })
             .await;
@@ -232,10 +242,7 @@ mod tests {
         let address = HostPort::parse(&listener.local_addr().unwrap().to_string()).unwrap();
         let router = axum::Router::new().fallback(async || vec![b'k'; 2 * MAX_RESPONSE_BYTES]);
         tokio::spawn(axum::serve(listener, router).into_future());
-        let master = Master {
-            address,
-            client: HttpClient::default(),
-        };
+        let master = Master::new(address, ConnectionBudget::default());
         assert!(
             master
                 .all_keys(10)

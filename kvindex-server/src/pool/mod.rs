@@ -5,11 +5,12 @@
 //! This file tracks the state of each pool. `lookup.rs` answers queries.
 
 mod check;
+mod hashes;
 mod lookup;
 mod master;
 
 use kvindex_core::Query;
-use kvindex_net::Tasks;
+use kvindex_net::{ConnectionBudget, Tasks};
 use parking_lot::RwLock;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -68,10 +69,14 @@ pub(crate) struct Pools(Vec<Arc<Pool>>);
 
 impl Pools {
     /// Starts a task for each pool that probes its masters until the node stops.
-    pub(crate) fn start(configs: &[PoolConfig], tasks: &mut Tasks) -> Self {
+    pub(crate) fn start(
+        configs: &[PoolConfig],
+        budget: &ConnectionBudget,
+        tasks: &mut Tasks,
+    ) -> Self {
         let pools: Vec<_> = configs
             .iter()
-            .map(|config| Arc::new(Pool::new(config)))
+            .map(|config| Arc::new(Pool::new(config, budget.clone())))
             .collect();
         for pool in &pools {
             let pool = Arc::clone(pool);
@@ -85,7 +90,7 @@ impl Pools {
             .any(|(pool, _)| pool.tenant == tenant && pool.model == model)
     }
 
-    /// Computes the engine's hashes of the prompt, if its model has a pool. O(tokens).
+    /// Copies the prompt for a lookup, if its model has a pool. O(tokens).
     pub(crate) fn prepare(&self, query: &Query<'_>) -> Option<PoolLookup> {
         let pool = self
             .0
@@ -143,6 +148,7 @@ struct Pool {
     leader: RwLock<Result<Arc<Master>, String>>,
     has_found_block: AtomicBool,
     open_lookups: Semaphore,
+    connections: ConnectionBudget,
     cache: BlockCache,
     /// Number of lookups for each [`PoolStateKind`].
     lookups: [Counter; PoolStateKind::VARIANTS.len()],
@@ -150,13 +156,14 @@ struct Pool {
 }
 
 impl Pool {
-    fn new(config: &PoolConfig) -> Self {
+    fn new(config: &PoolConfig, connections: ConnectionBudget) -> Self {
         Self {
             config: config.clone(),
             templates: config.keys.expand(),
             leader: RwLock::new(Err("no master has answered yet".into())),
             has_found_block: AtomicBool::new(false),
             open_lookups: Semaphore::new(MAX_OPEN_LOOKUPS),
+            connections,
             cache: BlockCache::new(CACHED_BLOCKS),
             lookups: Default::default(),
             keys_sent: Counter::default(),
@@ -188,7 +195,9 @@ impl Pool {
                 self.leader.write().clone_from(&leader);
             }
             if leader.is_err() {
-                leader = Master::leader(&self.config.masters).await.map(Arc::new);
+                leader = Master::leader(&self.config.masters, &self.connections)
+                    .await
+                    .map(Arc::new);
             }
             match (&leader, was_available.replace(leader.is_ok())) {
                 (Ok(_), None | Some(false)) => tracing::info!(pool, "pool available"),

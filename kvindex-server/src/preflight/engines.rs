@@ -24,7 +24,7 @@ const SIGNATURE_START: u8 = 0xff;
 const SIGNATURE_END: u8 = 0x7f;
 
 pub(super) async fn check(config: &Config, findings: &mut Vec<Finding>) {
-    let engines = match Engines::open(config.engine_key_file.as_deref()) {
+    let engines = match Engines::open(config) {
         Ok(engines) => engines,
         Err(error) => {
             return findings.push(Finding::failed(

@@ -4,14 +4,13 @@ use std::io::Write;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use super::finding::Finding;
-use crate::config::{Config, MemoryLimit};
+use kvindex_engines::workers::WorkerDefinition;
+use kvindex_net::is_within_fair_share;
 
-/// Open files of a node besides those for engines and callers: logs, peers and event descriptors.
-const BASE_FILES: u64 = 128;
-/// Open files for each stream: libzmq opens sockets and event descriptors for the stream and for its replay,
-/// and the node keeps a connection to the engine's HTTP port.
-const FILES_PER_STREAM: u64 = 9;
+use super::finding::Finding;
+use crate::config::{Config, DescriptorBudget, MemoryLimit};
+use crate::node::{RAISE_OPEN_FILES, StreamCost, USUAL_STREAM_DESCRIPTORS};
+
 /// Minimum free disk space in bytes. With less, the log fills the disk within minutes at full ingest.
 const MIN_FREE_BYTES: u64 = 1 << 30;
 /// Percentage of free disk space below which there is a warning.
@@ -48,25 +47,32 @@ pub(super) async fn check(config: &Config, findings: &mut Vec<Finding>) {
 }
 
 fn files(config: &Config, findings: &mut Vec<Finding>) {
-    let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
-    let Some(limit) = limit else {
-        return findings.push(Finding::ok("open files", "no limit"));
+    let limit = config.limits.open_files;
+    let budget = DescriptorBudget::of(config);
+    let of_worker = |worker: &WorkerDefinition| {
+        if worker.streams.is_empty() && worker.needs_engine() {
+            USUAL_STREAM_DESCRIPTORS
+        } else {
+            StreamCost::of_worker(worker).descriptors
+        }
     };
-    let streams: usize = config
-        .workers
-        .iter()
-        .map(|worker| worker.streams.len().max(worker.needs_engine().into()))
-        .sum();
-    let needed = BASE_FILES + FILES_PER_STREAM * streams as u64 + config.limits.streams as u64;
+    let listed: usize = config.workers.iter().map(of_worker).sum();
     let what = format!(
-        "the limit is {limit}; {streams} engine streams and the allowed calls need about {needed}"
+        "the limit is {limit}, enough for {} connections and {} event streams with replay",
+        budget.public_connections,
+        budget.streams / USUAL_STREAM_DESCRIPTORS
     );
-    findings.push(if limit < needed {
-        Finding::failed(
-            "open files",
-            what,
-            "raise the hard limit: `ulimit -n` as root, or LimitNOFILE= of systemd",
-        )
+    let needed = listed.max(USUAL_STREAM_DESCRIPTORS);
+    let has_enough = budget
+        .streams
+        .checked_sub(needed)
+        .is_some_and(|free| is_within_fair_share(needed, free));
+    findings.push(if !has_enough {
+        let what = format!("{what}; the workers' streams need {needed} descriptors, and a tenant gets nine tenths of {}", budget.streams);
+        Finding::failed("open files", what, RAISE_OPEN_FILES)
+    } else if budget.public_connections < config.net.max_connections {
+        let what = format!("{what}; limits.max_connections is {}", config.net.max_connections);
+        Finding::warning("open files", what, RAISE_OPEN_FILES)
     } else {
         Finding::ok("open files", what)
     });

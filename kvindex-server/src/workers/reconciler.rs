@@ -151,7 +151,8 @@ impl Reconciler {
             let refused = node
                 .check_worker_limit(worker, new_workers)
                 .err()
-                .map(|error| error.to_string());
+                .map(|error| error.to_string())
+                .or_else(|| refused_ranks(node, &definition));
             let reason = if is_free {
                 refused
             } else {
@@ -182,6 +183,19 @@ impl Reconciler {
         }
         outcome
     }
+}
+
+/// Returns the reason if the engine in a pod has raised its own ranks too far. A new pod is a new registration.
+fn refused_ranks(node: &Node, found: &WorkerDefinition) -> Option<String> {
+    let pod = found.spec.pod.as_ref()?;
+    let known = node.registered_worker(&found.spec.id)?.definition;
+    if known.spec.pod.as_ref() != Some(pod) {
+        return None;
+    }
+    known
+        .check_told_ranks(found)
+        .err()
+        .map(|error| error.to_string())
 }
 
 /// Shards in which a change has failed for lack of a quorum. Each further change there would time out too.

@@ -18,6 +18,7 @@ mod api_tokenize;
 mod api_watch;
 mod architecture;
 mod asking_engines;
+mod budgets;
 mod cluster_bad_input;
 mod cluster_cap;
 mod cluster_damage;

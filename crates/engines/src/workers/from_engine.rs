@@ -12,6 +12,10 @@ use super::{
     Choice, FieldError, RankRouting, RawStream, RawWorker, StreamSource, WorkerDefinition, sources,
 };
 
+/// Most ranks that a registered worker gets because its engine tells them. Each rank costs every node several sockets,
+/// and an engine needs no token to change its answer.
+const MAX_SELF_RAISED_RANKS: usize = 64;
+
 /// A field of a definition that its engine can tell.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -86,6 +90,23 @@ impl WorkerDefinition {
         }
         kept.rank_routing = registered.rank_routing;
         kept
+    }
+
+    /// Checks that this registered definition may become `told` without a new registration.
+    ///
+    /// # Errors
+    /// Returns an error if `told` raises the number of ranks to more than 64.
+    pub fn check_told_ranks(&self, told: &Self) -> Result<(), FieldError> {
+        let before = self.streams.len();
+        let after = told.streams.len();
+        if after <= before.max(MAX_SELF_RAISED_RANKS) {
+            return Ok(());
+        }
+        let message = format!(
+            "the engine tells {after} ranks, but was registered with {before}, and may raise this only to \
+             {MAX_SELF_RAISED_RANKS}; if the number is right, register the worker again"
+        );
+        Err(FieldError::new("data_parallel_size", message))
     }
 
     /// Returns the definition with the engine's values in the fields that are left to it.

@@ -1,16 +1,16 @@
 //! Resolves the host names of engine endpoints. libzmq tries only one address of a name, an IPv6 one if there is any,
-//! and never reaches an engine that listens on the other family. Here all addresses are tried in parallel, and ZeroMQ
-//! gets the first one that accepts a connection.
+//! and never reaches an engine that listens on the other family. Here the addresses are tried in turn, and ZeroMQ
+//! gets the first one that accepts a connection. Parallel attempts would multiply a stream's descriptors.
 
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use tokio::net::TcpStream;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
-use kvindex_net::{HostPort, race, resolve};
+use kvindex_net::{HostPort, resolve};
 
-/// Time limit for one lookup.
+/// Time limit for resolving a name, and for trying all its addresses.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Shortest pause between two lookups for one engine, in milliseconds. Same as ZeroMQ's reconnect intervals.
@@ -21,16 +21,18 @@ const MAX_BACKOFF_MS: u64 = 5_000;
 /// Returns the first address that accepts a TCP connection. The connection is closed without sending data.
 pub(super) async fn find_reachable(host: HostPort) -> Option<SocketAddr> {
     let deadline = Instant::now() + LOOKUP_TIMEOUT;
-    let found = match resolve(&host, deadline).await {
-        Ok(targets) => {
-            let connect = |target| async move { TcpStream::connect(target).await.map(|_| target) };
-            race(targets, deadline, connect).await
-        }
-        Err(error) => Err(error),
-    };
-    found
+    let targets = resolve(&host, deadline)
+        .await
         .inspect_err(|error| tracing::debug!(%host, %error, "engine host lookup failed; retrying"))
-        .ok()
+        .ok()?;
+    let time_per_target = LOOKUP_TIMEOUT.checked_div(u32::try_from(targets.len()).ok()?)?;
+    for target in targets {
+        if let Ok(Ok(_)) = timeout(time_per_target, TcpStream::connect(target)).await {
+            return Some(target);
+        }
+    }
+    tracing::debug!(%host, "no address of the engine accepts a connection; retrying");
+    None
 }
 
 /// The resolved address of one engine, and the schedule of its lookups.

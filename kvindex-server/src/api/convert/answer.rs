@@ -507,7 +507,7 @@ pub(crate) fn worker(listed: ListedWorker) -> v1::Worker {
         problems: listed
             .report
             .iter()
-            .flat_map(|report| &report.problems)
+            .flat_map(|report| report.problems.iter().chain(&report.metrics_problem))
             .map(engine_problem)
             .collect(),
     }

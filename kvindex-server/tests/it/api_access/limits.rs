@@ -218,6 +218,32 @@ async fn concurrent_registrations_respect_the_worker_limit() {
     assert_eq!(answers.iter().filter(|answer| answer.is_ok()).count(), 3);
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn event_streams_of_a_tenant_are_limited_in_sum() {
+    let tenants = "[[tenants]]\nname = \"a\"\nmax_event_streams = 5\n";
+    let node = Guarded::start(&[tenants, &token("root", ALL, "*", "")].concat()).await;
+    let register = |worker: &str, ranks: u32| {
+        let request = json!({
+            "worker_id": worker,
+            "tenant": &worker[..1],
+            "model": "llama",
+            "endpoint": "tcp://127.77.0.1:200",
+            "data_parallel_size": ranks,
+        });
+        node.call(Way::Http, "root", "register", request)
+    };
+    register("a/1", 3).await.unwrap();
+    let refusal = register("a/2", 3).await.unwrap_err();
+    assert!(
+        refusal
+            .message
+            .contains("6 event streams, the limit is 5 (max_event_streams)"),
+        "{refusal:?}"
+    );
+    register("a/2", 2).await.unwrap();
+    register("b/1", 6).await.unwrap();
+}
+
 /// Every size limit of a call, over both transports.
 #[tokio::test(flavor = "multi_thread")]
 async fn size_limit_errors_name_the_field_and_limit() {

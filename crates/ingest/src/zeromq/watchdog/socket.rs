@@ -15,6 +15,7 @@ use super::context::CopyingContext;
 use super::kernel::Descriptor;
 use super::usage::{ConnectionUsage, Reading, wire_bytes};
 use crate::error::catch_panic;
+use crate::limits::MAX_PEERS_OF_BOUND_SOCKET;
 
 /// Monitor events that open or end a connection.
 const CONNECTION_EVENTS: [SocketEvent; 4] = [
@@ -60,6 +61,8 @@ struct Meter {
     connections: Vec<MeteredConnection>,
     /// Whether connections are accepted, so that there can be several.
     accepts: bool,
+    /// Counts opened connections and delivered messages, to order them.
+    clock: u64,
     /// Bytes of ended connections. Their complete messages stay in the queue.
     ended_bytes: u64,
     /// A connection ended since the last check, so its last bytes were not counted.
@@ -72,6 +75,10 @@ struct Meter {
 struct MeteredConnection {
     descriptor: Descriptor,
     usage: ConnectionUsage,
+    /// When it was opened, by [`Meter::clock`].
+    opened_at: u64,
+    /// When its last message was delivered, by the same clock.
+    delivered_at: Option<u64>,
 }
 
 impl MeteredSocket {
@@ -102,6 +109,7 @@ impl MeteredSocket {
             events: Vec::new(),
             connections: Vec::new(),
             accepts: false,
+            clock: 0,
             ended_bytes: 0,
             has_uncounted_bytes: false,
             cut_at: None,
@@ -294,9 +302,13 @@ impl Meter {
             if matches!(event, SocketEvent::CONNECTED | SocketEvent::ACCEPTED)
                 && let Some(descriptor) = Descriptor::new(fd)
             {
+                self.make_space_for_connection();
+                self.clock += 1;
                 self.connections.push(MeteredConnection {
                     descriptor,
                     usage: ConnectionUsage::default(),
+                    opened_at: self.clock,
+                    delivered_at: None,
                 });
             }
             if self.wanted.contains(&event) {
@@ -304,6 +316,22 @@ impl Meter {
             }
         }
         Ok(())
+    }
+
+    /// Closes the connection that has been silent for longest, if a bound socket has as many as it may have. libzmq
+    /// accepts any number, so idle ones could use up the node's descriptors.
+    fn make_space_for_connection(&mut self) {
+        if self.connections.len() < MAX_PEERS_OF_BOUND_SOCKET {
+            return;
+        }
+        let connections = self.connections.iter();
+        let silent =
+            connections.min_by_key(|connection| (connection.delivered_at, connection.opened_at));
+        if let Some(silent) = silent {
+            silent.descriptor.reset();
+            let opened_at = silent.opened_at;
+            self.end_connections(|connection| connection.opened_at == opened_at);
+        }
     }
 
     fn end_connections(&mut self, has_ended: impl FnMut(&mut MeteredConnection) -> bool) {
@@ -356,7 +384,11 @@ impl Meter {
             .iter_mut()
             .find(|connection| is_source(connection))
         {
-            Some(connection) => connection.usage.deliver(bytes),
+            Some(connection) => {
+                self.clock += 1;
+                connection.delivered_at = Some(self.clock);
+                connection.usage.deliver(bytes);
+            }
             None => self.ended_bytes = self.ended_bytes.saturating_sub(bytes),
         }
         Ok(())

@@ -1,0 +1,200 @@
+//! Reads what engines tell about themselves, on a thread of its own. An engine may answer with very much, and parsing
+//! that must not delay queries or requests.
+
+use bytes::Bytes;
+use http::{HeaderMap, StatusCode};
+use hyper::body::Incoming;
+use kvindex_net::{ConnectionBudget, next_chunk};
+use std::sync::{Arc, LazyLock};
+use std::time::Duration;
+use tokio::runtime::{Builder, Runtime};
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+
+use crate::client::{EngineAddress, EngineCall, EngineClient, EngineError};
+use crate::describe::{DESCRIBE_TIMEOUT, DescribeError, EngineDescription, ModelList, Questions};
+use crate::meter::ReadMeter;
+use crate::metrics::{EngineMetrics, MetricsError, MetricsScanner};
+
+/// Maximum size of a JSON response: about 8,000 model cards of vLLM.
+const MAX_JSON_BYTES: usize = 4 << 20;
+/// Size from which a JSON response counts as large.
+const LARGE_JSON_BYTES: usize = 128 << 10;
+/// Estimated time for receiving and parsing a byte of JSON with many small values.
+const JSON_BYTE_WORK: Duration = Duration::from_nanos(12);
+
+/// Estimated time for receiving a piece of a body, which may be a single byte.
+const CHUNK_WORK: Duration = Duration::from_micros(5);
+/// Most pieces of a body. An engine sends a few hundred at most; each costs a switch between two tasks.
+const MAX_CHUNKS: usize = 16_384;
+
+/// One thread for the process, which bounds the cores that all engines' answers use together.
+static THREAD: LazyLock<Runtime> = LazyLock::new(|| {
+    Builder::new_multi_thread()
+        .worker_threads(1)
+        .thread_name("engine-reader")
+        .enable_all()
+        .build()
+        .expect("the system refuses a thread for reading engines")
+});
+
+/// Asks engines for their names, settings and metrics. No request changes an engine, or makes it compute.
+#[derive(Debug, Clone, Default)]
+pub struct EngineReader {
+    /// Used only on the reader's thread, because a connection is served by the runtime that has opened it.
+    client: EngineClient,
+}
+
+/// An engine to ask.
+#[derive(Debug, Clone)]
+pub struct AskedEngine {
+    /// Where it serves HTTP.
+    pub address: EngineAddress,
+    /// Headers of each request, such as an API key.
+    pub headers: HeaderMap,
+    /// Counts the work for its answers.
+    pub meter: Arc<ReadMeter>,
+}
+
+impl EngineReader {
+    /// Creates a reader whose connections count in `budget`.
+    #[must_use]
+    pub fn new(budget: ConnectionBudget) -> Self {
+        Self {
+            client: EngineClient::new(budget),
+        }
+    }
+
+    /// Asks an engine for its model's names and its adapters, with one request.
+    ///
+    /// # Errors
+    /// If the engine does not list a model within [`DESCRIBE_TIMEOUT`].
+    pub async fn list_models(&self, engine: AskedEngine) -> Result<ModelList, DescribeError> {
+        let questions = Questions(self.calls_to(engine));
+        on_reader_thread(async move {
+            let answer = timeout(DESCRIBE_TIMEOUT, questions.models()).await;
+            answer.unwrap_or(Err(DescribeError::Timeout))
+        })
+        .await
+    }
+
+    /// Asks an engine for all that it tells, with about five requests.
+    ///
+    /// # Errors
+    /// If the engine does not list a model, fails to answer a route that it has, or takes more than
+    /// [`DESCRIBE_TIMEOUT`]. So a passing failure never looks like an engine with other settings. Only the facts from
+    /// `/metrics` and about rendering may then be missing.
+    pub async fn describe(&self, engine: AskedEngine) -> Result<EngineDescription, DescribeError> {
+        let questions = Questions(self.calls_to(engine));
+        on_reader_thread(async move {
+            let answer = timeout(DESCRIBE_TIMEOUT, questions.all()).await;
+            answer.unwrap_or(Err(DescribeError::Timeout))
+        })
+        .await
+    }
+
+    /// Returns the status and the content of an engine's page of metrics.
+    ///
+    /// # Errors
+    /// If the page exceeds a limit, or is not complete within `time_limit`. An error status is no error.
+    pub async fn metrics(
+        &self,
+        engine: AskedEngine,
+        time_limit: Duration,
+    ) -> Result<(StatusCode, EngineMetrics), MetricsError> {
+        let calls = self.calls_to(engine);
+        on_reader_thread(async move {
+            let answer = timeout(time_limit, calls.wanted_metrics()).await;
+            let (status, lines) = answer.unwrap_or(Err(MetricsError::Timeout(time_limit)))?;
+            Ok((status, EngineMetrics::parse(&lines)))
+        })
+        .await
+    }
+
+    pub(crate) fn calls_to(&self, engine: AskedEngine) -> MeteredCalls {
+        MeteredCalls {
+            client: self.client.clone(),
+            engine,
+        }
+    }
+}
+
+/// Runs `work` on the reader's thread. Dropping the future cancels it, and a panic reaches the caller.
+async fn on_reader_thread<T: Send + 'static>(work: impl Future<Output = T> + Send + 'static) -> T {
+    let mut task = JoinSet::new();
+    task.spawn_on(work, THREAD.handle());
+    match task.join_next().await.expect("a task was spawned") {
+        Ok(result) => result,
+        // The runtime never stops, so the task was not cancelled.
+        Err(error) => std::panic::resume_unwind(error.into_panic()),
+    }
+}
+
+/// Calls to one engine, whose answers are limited in size and charged to its meter.
+pub(crate) struct MeteredCalls {
+    client: EngineClient,
+    pub(crate) engine: AskedEngine,
+}
+
+impl MeteredCalls {
+    async fn send(&self, call: EngineCall) -> Result<MeteredResponse<'_>, EngineError> {
+        let call = call.with_headers(self.engine.headers.clone());
+        let response = self.client.send(&self.engine.address, call).await?;
+        Ok(MeteredResponse {
+            status: response.status(),
+            body: response.into_body(),
+            meter: &self.engine.meter,
+            chunks: 0,
+        })
+    }
+
+    /// Returns the status and the whole body.
+    pub(crate) async fn json(&self, call: EngineCall) -> Result<(StatusCode, Bytes), EngineError> {
+        let meter = &self.engine.meter;
+        let mut response = self.send(call).await?;
+        let mut body = Vec::new();
+        let mut large_answer = None;
+        while let Some(chunk) = response.next_chunk().await? {
+            meter.charge(JSON_BYTE_WORK, chunk.len());
+            let length = body.len() + chunk.len();
+            if length > MAX_JSON_BYTES {
+                let limit = MAX_JSON_BYTES >> 20;
+                return Err(EngineError::Broken(format!("it exceeds {limit} MiB")));
+            }
+            if length > LARGE_JSON_BYTES && large_answer.is_none() {
+                large_answer = meter.admit_large_answer().await;
+            }
+            body.extend_from_slice(&chunk);
+        }
+        Ok((response.status, body.into()))
+    }
+
+    /// Returns the status of the page of metrics, and those of its lines that kvindex uses.
+    pub(crate) async fn wanted_metrics(&self) -> Result<(StatusCode, String), MetricsError> {
+        let mut response = self.send(EngineCall::get(EngineMetrics::PATH)).await?;
+        let mut scanner = MetricsScanner::new(&self.engine.meter);
+        while let Some(chunk) = response.next_chunk().await? {
+            scanner.push(&chunk)?;
+        }
+        Ok((response.status, scanner.finish()?))
+    }
+}
+
+struct MeteredResponse<'a> {
+    status: StatusCode,
+    body: Incoming,
+    meter: &'a ReadMeter,
+    chunks: usize,
+}
+
+impl MeteredResponse<'_> {
+    async fn next_chunk(&mut self) -> Result<Option<Bytes>, EngineError> {
+        self.chunks += 1;
+        if self.chunks > MAX_CHUNKS {
+            let cause = format!("it comes in more than {MAX_CHUNKS} pieces");
+            return Err(EngineError::Broken(cause));
+        }
+        self.meter.charge(CHUNK_WORK, 1);
+        Ok(next_chunk(&mut self.body).await?)
+    }
+}

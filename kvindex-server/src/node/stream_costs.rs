@@ -1,0 +1,90 @@
+//! What the event streams of registered workers cost a node in file descriptors.
+
+use serde::{Deserialize, Serialize};
+use std::collections::HashMap;
+
+use kvindex_engines::workers::{StreamSource, WorkerDefinition};
+use kvindex_ingest::limits::{DESCRIPTORS_PER_SOCKET, MAX_PEERS_OF_BOUND_SOCKET};
+use kvindex_net::Endpoint;
+
+/// Descriptors of a stream with a replay endpoint.
+pub(crate) const USUAL_STREAM_DESCRIPTORS: usize = 2 * DESCRIPTORS_PER_SOCKET;
+
+/// Some event streams, and the most descriptors that they have open.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct StreamCost {
+    pub(crate) streams: usize,
+    pub(crate) descriptors: usize,
+}
+
+impl StreamCost {
+    pub(super) fn of_stream(source: &StreamSource) -> Self {
+        let mut descriptors = DESCRIPTORS_PER_SOCKET;
+        if source.replay_endpoint.is_some() {
+            descriptors += DESCRIPTORS_PER_SOCKET;
+        }
+        if Endpoint::parse(&source.endpoint).is_ok_and(|endpoint| endpoint.binds()) {
+            descriptors += MAX_PEERS_OF_BOUND_SOCKET;
+        }
+        Self {
+            streams: 1,
+            descriptors,
+        }
+    }
+
+    pub(crate) fn of_worker(worker: &WorkerDefinition) -> Self {
+        let costs = worker.streams.iter().map(Self::of_stream);
+        costs.fold(Self::default(), Self::plus)
+    }
+
+    pub(super) fn plus(self, other: Self) -> Self {
+        Self {
+            streams: self.streams.saturating_add(other.streams),
+            descriptors: self.descriptors.saturating_add(other.descriptors),
+        }
+    }
+
+    /// Returns by how much each number exceeds that of `other`.
+    pub(super) fn beyond(self, other: Self) -> Self {
+        Self {
+            streams: self.streams.saturating_sub(other.streams),
+            descriptors: self.descriptors.saturating_sub(other.descriptors),
+        }
+    }
+}
+
+/// The sums of the registered workers' costs.
+#[derive(Debug, Default)]
+pub(super) struct StreamTotals {
+    pub(super) all: StreamCost,
+    /// Only tenants with a stream.
+    by_tenant: HashMap<String, StreamCost>,
+}
+
+impl StreamTotals {
+    pub(super) fn of_tenant(&self, tenant: &str) -> StreamCost {
+        self.by_tenant.get(tenant).copied().unwrap_or_default()
+    }
+
+    pub(super) fn add(&mut self, worker: &WorkerDefinition) {
+        let cost = StreamCost::of_worker(worker);
+        let tenant = &worker.spec.tenant;
+        self.all = self.all.plus(cost);
+        self.set_tenant(tenant, self.of_tenant(tenant).plus(cost));
+    }
+
+    pub(super) fn remove(&mut self, worker: &WorkerDefinition) {
+        let cost = StreamCost::of_worker(worker);
+        let tenant = &worker.spec.tenant;
+        self.all = self.all.beyond(cost);
+        self.set_tenant(tenant, self.of_tenant(tenant).beyond(cost));
+    }
+
+    fn set_tenant(&mut self, tenant: &str, cost: StreamCost) {
+        if cost.streams == 0 {
+            self.by_tenant.remove(tenant);
+        } else {
+            self.by_tenant.insert(tenant.to_owned(), cost);
+        }
+    }
+}
