@@ -91,7 +91,7 @@ fn requests() -> Vec<Request> {
         Request::Vote {
             vote: (&Vote::new(8, NodeId(3))).into(),
             last,
-            transfer: false,
+            transfer: Some((&Vote::new_committed(7, NodeId(1))).into()),
             trial: true,
         },
         Request::Transfer {
@@ -121,7 +121,6 @@ fn responses() -> Vec<Response> {
     let vote = Vote::new(8, NodeId(3));
     let last = Some(at(7, 9).into());
     vec![
-        Response::Appended,
         Response::AppendedUpTo(last),
         Response::Conflict,
         Response::HigherVote((&vote).into()),

@@ -7,7 +7,7 @@ use openraft::errors::{
 };
 use openraft::network::{RPCOption, RPCTypes, RaftNetworkFactory, v2::RaftNetworkV2};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::type_config::TypeConfigExt;
@@ -243,10 +243,9 @@ impl RaftNetworkV2<Raft> for PeerLink {
         &mut self,
         rpc: AppendEntriesRequest<Raft>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<Raft>, RPCError<Raft>> {
+    ) -> Result<AppendResult<Raft>, RPCError<Raft>> {
         let vote = rpc.vote;
         let previous = rpc.prev_log_id;
-        let end = rpc.entries.last().map(|entry| entry.log_id).or(previous);
         // Read before the request is sent: the follower may handle the request before it acknowledges later entries.
         let acked = self.network.acked_entries.get(self.target, &vote);
         let timeout = append_timeout(
@@ -254,26 +253,18 @@ impl RaftNetworkV2<Raft> for PeerLink {
             rpc.entries.iter().map(payload_bytes).sum(),
         );
         let answer = self
-            .rpc(
-                &rpc.into(),
-                RPCTypes::AppendEntries,
-                timeout,
-                Response::into_append,
-            )
+            .rpc(&rpc.into(), RPCTypes::AppendEntries, timeout, |response| {
+                response.into_append(previous)
+            })
             .await?;
         match &answer {
-            AppendEntriesResponse::Success => {
-                self.network.acked_entries.record(self.target, &vote, end);
-            }
-            AppendEntriesResponse::PartialSuccess(at) => {
-                self.network.acked_entries.record(self.target, &vote, *at);
-            }
-            AppendEntriesResponse::Conflict => {
+            Ok(last) => self.network.acked_entries.record(self.target, &vote, *last),
+            Err(AppendError::Conflict { .. }) => {
                 if let Some(acked) = acked.filter(|acked| previous <= Some(*acked)) {
                     return Err(self.report_log_loss(acked, option.hard_ttl()).await);
                 }
             }
-            AppendEntriesResponse::HigherVote(_) => {}
+            Err(AppendError::HigherVote(_)) => {}
         }
         Ok(answer)
     }

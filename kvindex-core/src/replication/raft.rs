@@ -41,6 +41,7 @@ openraft::declare_raft_types!(
 );
 
 pub(crate) type LogEntry = openraft::type_config::alias::EntryOf<Raft>;
+pub(crate) type Membership = openraft::Membership<NodeId, NodeAddress>;
 pub(crate) type LogId = openraft::type_config::alias::LogIdOf<Raft>;
 pub(crate) type Vote = openraft::type_config::alias::VoteOf<Raft>;
 pub(crate) type StoredMembership = openraft::type_config::alias::StoredMembershipOf<Raft>;

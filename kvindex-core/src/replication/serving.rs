@@ -55,7 +55,7 @@ pub(crate) async fn handle_raft(
             trial,
         } => {
             let mut rpc = VoteRequest::new(vote.into(), last.map(Into::into));
-            rpc.leadership_transfer = transfer;
+            rpc.leadership_transfer_from = transfer.map(Into::into);
             let answer = if trial {
                 group.pre_vote(rpc).await
             } else {

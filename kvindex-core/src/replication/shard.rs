@@ -6,7 +6,7 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{
     ClientWriteError, ForwardToLeader, InitializeError, LinearizableReadError, RaftError,
 };
-use openraft::raft::linearizable_read::{Linearizer, ReadLogId};
+use openraft::raft::linearizable_read::Linearizer;
 use openraft::{ChangeMembers, ReadPolicy, ServerState};
 use openraft_rt::deterministic_rng::DeterministicRng;
 use std::collections::{BTreeMap, BTreeSet};
@@ -296,8 +296,8 @@ impl Shard {
             Err(Response::Failed(reason)) => return Err(reason),
             Err(_) => return Err("no leader is known".into()),
         };
-        let log_id = ReadLogId::from_log_id(at.into());
-        let linearizer = Linearizer::<Raft>::new(self.node, log_id, None);
+        // `at` is already the later of the leader's first entry and its commit position.
+        let linearizer = Linearizer::<Raft>::new(self.node, at.into(), None, None);
         linearizer
             .await_ready(&self.raft)
             .await

@@ -12,7 +12,9 @@ use super::ids::ShardId;
 use super::machine::{LogPosition, StateMachine};
 use super::network::Addresses;
 use super::progress::LagTracker;
-use super::raft::{Answer, EncodedCommands, LogId, Raft, SnapshotMeta, StoredMembership};
+use super::raft::{
+    Answer, EncodedCommands, LogId, Membership, Raft, SnapshotMeta, StoredMembership,
+};
 use super::replica::StartError;
 use super::snapshot::format::SnapshotFileError;
 use super::snapshot::{Applied, ShardSnapshot, SnapshotFile, Snapshots};
@@ -72,7 +74,7 @@ impl ShardState {
         &self,
         applied: &mut Applied,
         at: LogId,
-        payload: EntryPayload<EncodedCommands, super::NodeId, super::NodeAddress>,
+        payload: EntryPayload<EncodedCommands, Membership>,
     ) -> io::Result<Answer> {
         let answer = match payload {
             EntryPayload::Blank => Answer::default(),

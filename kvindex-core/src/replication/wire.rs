@@ -6,10 +6,10 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
 use openraft::EntryPayload;
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest, VoteResponse};
+use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult, VoteRequest, VoteResponse};
 
 use super::ids::{NodeAddress, NodeId};
-use super::raft::{EncodedCommands, LogEntry, LogId, Raft, StoredMembership, Vote};
+use super::raft::{EncodedCommands, LogEntry, LogId, Membership, Raft, StoredMembership, Vote};
 
 /// Log position: term, index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -63,8 +63,6 @@ struct MembershipParts {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(into = "MembershipParts", try_from = "MembershipParts")]
 pub(crate) struct WireMembership(Membership);
-
-type Membership = openraft::Membership<NodeId, NodeAddress>;
 
 impl From<WireMembership> for MembershipParts {
     fn from(WireMembership(membership): WireMembership) -> Self {
@@ -166,8 +164,8 @@ pub(crate) enum Request {
         vote: WireVote,
         /// Position of the candidate's last entry.
         last: Option<WirePosition>,
-        /// Whether the previous leader requested this election.
-        transfer: bool,
+        /// Vote of the leader that requested this election, if one did.
+        transfer: Option<WireVote>,
         /// Whether this is a pre-vote: the receiver only answers whether it would grant the vote.
         trial: bool,
     },
@@ -215,8 +213,6 @@ pub(crate) enum Request {
 /// Response to a [`Request`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Response {
-    /// All entries are in the log.
-    Appended,
     /// The entries up to this position are in the log.
     AppendedUpTo(Option<WirePosition>),
     /// The entry before the first one is missing, or differs.
@@ -283,19 +279,18 @@ impl Request {
         Self::Vote {
             vote: (&rpc.vote).into(),
             last: rpc.last_log_id.map(Into::into),
-            transfer: rpc.leadership_transfer,
+            transfer: rpc.leadership_transfer_from.as_ref().map(Into::into),
             trial: ballot == Ballot::PreVote,
         }
     }
 }
 
-impl From<AppendEntriesResponse<Raft>> for Response {
-    fn from(answer: AppendEntriesResponse<Raft>) -> Self {
+impl From<AppendResult<Raft>> for Response {
+    fn from(answer: AppendResult<Raft>) -> Self {
         match answer {
-            AppendEntriesResponse::Success => Self::Appended,
-            AppendEntriesResponse::PartialSuccess(at) => Self::AppendedUpTo(at.map(Into::into)),
-            AppendEntriesResponse::Conflict => Self::Conflict,
-            AppendEntriesResponse::HigherVote(vote) => Self::HigherVote((&vote).into()),
+            Ok(last) => Self::AppendedUpTo(last.map(Into::into)),
+            Err(AppendError::Conflict { .. }) => Self::Conflict,
+            Err(AppendError::HigherVote(vote)) => Self::HigherVote((&vote).into()),
         }
     }
 }
@@ -311,13 +306,17 @@ impl From<VoteResponse<Raft>> for Response {
 }
 
 impl Response {
-    /// Converts to a response to an append request. Returns `None` for a response of another kind.
-    pub(crate) fn into_append(self) -> Option<AppendEntriesResponse<Raft>> {
+    /// Converts to a response to an append request whose entries follow `previous`. Returns `None` for a response of
+    /// another kind.
+    pub(crate) fn into_append(self, previous: Option<LogId>) -> Option<AppendResult<Raft>> {
         Some(match self {
-            Self::Appended => AppendEntriesResponse::Success,
-            Self::AppendedUpTo(at) => AppendEntriesResponse::PartialSuccess(at.map(Into::into)),
-            Self::Conflict => AppendEntriesResponse::Conflict,
-            Self::HigherVote(vote) => AppendEntriesResponse::HigherVote(vote.into()),
+            Self::AppendedUpTo(last) => Ok(last.map(Into::into)),
+            // Without a hint, the leader finds the last common entry by binary search.
+            Self::Conflict => Err(AppendError::Conflict {
+                log_id: previous?,
+                hint: None,
+            }),
+            Self::HigherVote(vote) => Err(AppendError::HigherVote(vote.into())),
             _ => return None,
         })
     }

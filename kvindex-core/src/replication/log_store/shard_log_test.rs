@@ -11,8 +11,8 @@ use strum::VariantArray;
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
 
-use super::super::ids::{NodeAddress, NodeId, ShardId};
-use super::super::raft::{EncodedCommands, LogEntry, LogId, Raft, Vote};
+use super::super::ids::{NodeId, ShardId};
+use super::super::raft::{EncodedCommands, LogEntry, LogId, Membership, Raft, Vote};
 use super::record;
 use super::{
     BackendKind, LogBackend, LogChange, LogError, LogStore, MemoryBackend, SegmentBackend,
@@ -60,11 +60,7 @@ impl Storage {
     }
 }
 
-fn entry(
-    term: u64,
-    index: u64,
-    payload: EntryPayload<EncodedCommands, NodeId, NodeAddress>,
-) -> LogEntry {
+fn entry(term: u64, index: u64, payload: EntryPayload<EncodedCommands, Membership>) -> LogEntry {
     LogEntry {
         log_id: LogId::new_term_index(term, index),
         payload,

@@ -9,8 +9,8 @@ use std::io;
 use std::sync::{Arc, Mutex};
 use tempfile::TempDir;
 
-use super::super::ids::{NodeAddress, NodeId, ShardId};
-use super::super::raft::{Answer, LogId, Raft, SnapshotMeta, StoredMembership};
+use super::super::ids::{NodeId, ShardId};
+use super::super::raft::{Answer, LogId, Membership, Raft, SnapshotMeta, StoredMembership};
 use super::{
     BackendKind, LogBackend, LogStore, MemoryBackend, SegmentBackend, ShardLog, SledBackend,
 };
@@ -27,7 +27,7 @@ struct Machine(Arc<Mutex<(Applied, Option<SnapshotMeta>)>>);
 
 type Applied = (Option<LogId>, StoredMembership);
 type StoredSnapshot =
-    Snapshot<openraft::type_config::alias::CommittedLeaderIdOf<Raft>, NodeId, NodeAddress, ()>;
+    Snapshot<openraft::type_config::alias::CommittedLeaderIdOf<Raft>, Membership, ()>;
 
 impl RaftSnapshotBuilder<Raft> for Machine {
     type SnapshotData = ();

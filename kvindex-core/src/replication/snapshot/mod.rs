@@ -23,19 +23,18 @@ use tokio::sync::{Mutex, MutexGuard, Notify, watch};
 
 use super::machine::StateMachine;
 use super::open_files::lacks_descriptors;
-use super::raft::{LogId, Raft, SnapshotMeta};
+use super::raft::{LogId, Membership, Raft, SnapshotMeta};
 use super::replica::StartError;
 use super::state::{position, run_blocking};
 use super::wire::WirePosition;
-use super::{NodeAddress, NodeId, ShardId, entry};
+use super::{ShardId, entry};
 use crate::ids::StreamId;
 use crate::sharded::StreamRange;
 use format::{Frame, SnapshotFileError, Writer};
 
 pub(crate) type ShardSnapshot = Snapshot<
     openraft::type_config::alias::CommittedLeaderIdOf<Raft>,
-    NodeId,
-    NodeAddress,
+    Membership,
     Arc<dyn SnapshotFile>,
 >;
 
