@@ -28,7 +28,7 @@ pub(crate) use backend::RankRef;
 pub(crate) use health::{Condition, OpenRequest, ResponseForm};
 pub(crate) use local::{LocalReservation, LocalScheduler};
 pub(crate) use state::{LiveState, LoadGuard};
-use workers::WorkerList;
+use workers::{ListAge, WorkerList};
 
 /// Interval at which the list of workers is refreshed.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
@@ -48,7 +48,7 @@ pub struct Fleet {
     reader: EngineReader,
     form: AddressForm,
     state: RwLock<FleetState>,
-    /// Held during a refresh, so that an older list cannot replace a newer one.
+    /// Held during a refresh, so that older addresses cannot replace newer ones.
     refreshing: tokio::sync::Mutex<()>,
     pub(crate) scheduler: Arc<LocalScheduler>,
     pub(crate) ejections: CountsByLabel,
@@ -111,7 +111,7 @@ impl Fleet {
             tenant: Some(String::new()),
             model: None,
         };
-        let mut listed = self.client.list_workers(request).await?;
+        let listed = self.client.list_workers(request).await?;
         let (known, registered) = {
             let state = self.state.read();
             let workers = listed.workers.iter().chain(state.workers.all());
@@ -126,8 +126,16 @@ impl Fleet {
         let addresses = known.updated(registered, self.form).await;
         let mut state = self.state.write();
         state.addresses = Arc::new(addresses);
-        state.hashings = std::mem::take(&mut listed.hashings);
-        state.workers.update(listed);
+        let version = listed.list_version.unwrap_or_default();
+        match state.workers.update(listed.workers, &version) {
+            ListAge::Newest => state.hashings = listed.hashings,
+            ListAge::Outdated => {
+                tracing::debug!(
+                    ?version,
+                    "a node's list of workers is outdated; keeping the newer one"
+                );
+            }
+        }
         state.update_backends();
         Ok(())
     }

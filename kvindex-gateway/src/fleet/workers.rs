@@ -1,41 +1,70 @@
 //! The workers of the index, and those that it has lost.
 //!
-//! A worker that is missing from a node's list was unregistered, if the same process has listed it before, or is a
-//! *replica*: it once had the same workers as the process that was asked before it. Any other node may never have known
-//! the worker. The worker is then *lost*: it stays while its engine answers.
+//! Lists come from any node, also from one that is behind or cut off. So each list names its cluster and its position
+//! in the log of each shard, and a shard's workers are taken only from a list that is not older in that shard. For
+//! example, after a list at positions (7, 4), one at (6, 5) changes only the workers of the second shard.
+//!
+//! A worker that is missing from such a list was unregistered. But another cluster may never have known the worker, and
+//! neither may a node that was restored from a backup. The worker is then *lost*: it stays while its engine answers.
 
 use kvindex_client::v1;
-use std::collections::{HashSet, VecDeque};
+use std::collections::{BTreeMap, HashSet, VecDeque};
+use std::time::Duration;
+use tokio::time::Instant;
 
-/// Number of remembered node processes: all nodes of a cluster, through several restarts.
-const MAX_PROCESSES: usize = 16;
+/// Number of remembered earlier clusters.
+const MAX_FORMER_CLUSTERS: usize = 16;
 /// Failed checks in a row after which a lost worker is dropped. A busy engine may miss a few.
 const MAX_FAILED_CHECKS: u32 = 5;
+/// A node whose state is older than this is cut off from its cluster. The nodes' trust states use the same limit.
+const MAX_AGE_MS: u64 = 3_000;
+/// Time after which a version that no node has shown again counts as gone for good. A node that is not cut off may then
+/// replace it by an earlier one.
+const VERSION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The workers that requests may be sent to.
 #[derive(Debug, Default)]
 pub(crate) struct WorkerList {
+    /// Sorted by id, the lost ones last.
     workers: Vec<KnownWorker>,
-    /// The node processes that have answered, the last one first.
-    processes: VecDeque<NodeProcess>,
-    /// Number of the last list.
-    lists: u64,
+    /// The cluster whose lists are followed; `None` before the first list of a member.
+    cluster: Option<FollowedCluster>,
+    /// Ids of the clusters that were followed before, the last one first.
+    former_clusters: VecDeque<String>,
 }
 
-#[derive(Debug, Default)]
-struct NodeProcess {
+#[derive(Debug)]
+struct FollowedCluster {
     id: String,
-    /// The worker ids in its last list.
-    listed: HashSet<String>,
-    is_replica: bool,
+    /// When the last list came from a node that was not cut off.
+    heard_at: Instant,
+    /// The position from which each shard's workers were taken, and when a list last had it.
+    positions: BTreeMap<u32, (Option<u64>, Instant)>,
 }
 
 #[derive(Debug)]
 struct KnownWorker {
     worker: v1::Worker,
-    /// Number of the last list that had the worker.
-    last_listed: u64,
-    failed_checks: u32,
+    listing: Listing,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Listing {
+    Listed,
+    Lost { failed_checks: u32 },
+}
+
+/// How much of a list was used.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ListAge {
+    /// All of it.
+    Newest,
+    /// Not all of it, because it is older in some shards, or is of a cluster that was replaced.
+    Outdated,
+}
+
+fn is_current(position: &v1::ShardPosition) -> bool {
+    position.age_ms.is_some_and(|age_ms| age_ms <= MAX_AGE_MS)
 }
 
 impl WorkerList {
@@ -48,179 +77,300 @@ impl WorkerList {
     pub(crate) fn lost(&self) -> impl Iterator<Item = &v1::Worker> {
         self.workers
             .iter()
-            .filter(|known| known.last_listed < self.lists)
+            .filter(|known| known.listing != Listing::Listed)
             .map(|known| &known.worker)
     }
 
-    /// Takes over a node's list.
-    pub(crate) fn update(&mut self, listed: v1::ListWorkersResponse) {
-        self.lists += 1;
-        let mut process = self.take_process(listed.process_id);
-        let ids: HashSet<_> = listed
-            .workers
-            .iter()
-            .map(|worker| worker.worker_id.clone())
-            .collect();
-        let addresses: HashSet<_> = listed
-            .workers
-            .iter()
-            .map(|worker| &worker.address)
-            .collect();
-        let mut lost = std::mem::take(&mut self.workers);
-        lost.retain(|known| {
-            let is_replaced =
-                ids.contains(&known.worker.worker_id) || addresses.contains(&known.worker.address);
-            let was_listed = known.last_listed + 1 == self.lists;
-            let is_unregistered = process.listed.contains(&known.worker.worker_id)
-                || process.is_replica && was_listed;
-            !is_unregistered && !is_replaced
+    /// Takes over those parts of a node's list that are not older than the known ones.
+    pub(crate) fn update(
+        &mut self,
+        workers: Vec<v1::Worker>,
+        version: &v1::ListVersion,
+    ) -> ListAge {
+        let lost_before = self.lost().count();
+        if !self.follow(version) {
+            return ListAge::Outdated;
+        }
+        let outdated = self.advance_shards(&version.shards);
+        self.workers.retain(|known| {
+            known.listing != Listing::Listed || outdated.contains(&known.worker.shard)
         });
-        process.listed = ids;
-        self.put_process(process);
-        let newly_lost = lost
-            .iter()
-            .filter(|known| known.last_listed + 1 == self.lists)
-            .count();
-        if newly_lost > 0 {
+        for worker in workers {
+            if !outdated.contains(&worker.shard) {
+                let listing = Listing::Listed;
+                self.workers.push(KnownWorker { worker, listing });
+            }
+        }
+        self.drop_replaced();
+        self.workers.sort_by_cached_key(|known| {
+            let is_lost = known.listing != Listing::Listed;
+            (is_lost, known.worker.worker_id.clone())
+        });
+        let lost = self.lost().count();
+        if lost > lost_before {
             tracing::warn!(
-                workers = newly_lost,
-                "a node of the index does not know some workers; using them while they answer"
+                workers = lost,
+                "the index no longer knows some workers; using them while they answer"
             );
         }
-        let known = |worker| KnownWorker {
-            worker,
-            last_listed: self.lists,
-            failed_checks: 0,
+        if outdated.is_empty() {
+            ListAge::Newest
+        } else {
+            ListAge::Outdated
+        }
+    }
+
+    /// Returns true if a list is of the followed cluster, or if its cluster is followed from now on.
+    fn follow(&mut self, version: &v1::ListVersion) -> bool {
+        let id = &version.cluster_id;
+        let is_member = !version.shards.is_empty();
+        let is_node_current = is_member && version.shards.iter().all(is_current);
+        if let Some(followed) = &mut self.cluster {
+            if followed.id == *id {
+                if is_node_current {
+                    followed.heard_at = Instant::now();
+                }
+                return true;
+            }
+            let is_followed_alive = followed.heard_at.elapsed() < VERSION_TIMEOUT;
+            if !is_node_current || is_followed_alive && self.former_clusters.contains(id) {
+                return false;
+            }
+            tracing::info!(
+                from = followed.id,
+                to = id,
+                "following another cluster's list of workers"
+            );
+            self.former_clusters.push_front(followed.id.clone());
+            self.former_clusters.truncate(MAX_FORMER_CLUSTERS);
+            self.mark_lost(|_| true);
+        }
+        self.cluster = is_member.then(|| FollowedCluster {
+            id: id.clone(),
+            heard_at: Instant::now(),
+            positions: BTreeMap::new(),
+        });
+        true
+    }
+
+    /// Records the positions of a list of the followed cluster. Returns the shards in which it is outdated.
+    fn advance_shards(&mut self, positions: &[v1::ShardPosition]) -> HashSet<u32> {
+        let mut outdated = HashSet::new();
+        let Some(cluster) = &mut self.cluster else {
+            return outdated;
         };
-        self.workers = listed.workers.into_iter().map(known).chain(lost).collect();
+        let mut restored = HashSet::new();
+        for (shard, position) in (0..).zip(positions) {
+            if let Some((known, seen_at)) = cluster.positions.get(&shard)
+                && position.applied < *known
+            {
+                if !is_current(position) || seen_at.elapsed() < VERSION_TIMEOUT {
+                    outdated.insert(shard);
+                    continue;
+                }
+                // A node that is not cut off would have this entry by now, so the log itself has gone back.
+                restored.insert(shard);
+            }
+            cluster
+                .positions
+                .insert(shard, (position.applied, Instant::now()));
+        }
+        self.mark_lost(|worker| restored.contains(&worker.shard));
+        outdated
+    }
+
+    fn mark_lost(&mut self, is_lost: impl Fn(&v1::Worker) -> bool) {
+        for known in &mut self.workers {
+            if known.listing == Listing::Listed && is_lost(&known.worker) {
+                known.listing = Listing::Lost { failed_checks: 0 };
+            }
+        }
+    }
+
+    /// Drops the lost workers whose id or address a listed worker has.
+    fn drop_replaced(&mut self) {
+        let mut ids = HashSet::new();
+        let mut addresses = HashSet::new();
+        for known in &self.workers {
+            if known.listing == Listing::Listed {
+                ids.insert(known.worker.worker_id.clone());
+                addresses.insert(known.worker.address.clone());
+            }
+        }
+        self.workers.retain(|KnownWorker { worker, listing }| {
+            let is_replaced =
+                ids.contains(&worker.worker_id) || addresses.contains(&worker.address);
+            *listing == Listing::Listed || !is_replaced
+        });
     }
 
     /// Records a check of all lost workers. `answering` has the ids of those whose engines answered.
     pub(crate) fn record_check(&mut self, answering: &HashSet<String>) {
-        self.workers.retain_mut(|known| {
-            let is_ok =
-                known.last_listed == self.lists || answering.contains(&known.worker.worker_id);
-            known.failed_checks = if is_ok { 0 } else { known.failed_checks + 1 };
-            if known.failed_checks == MAX_FAILED_CHECKS {
+        self.workers.retain_mut(|KnownWorker { worker, listing }| {
+            let Listing::Lost { failed_checks } = listing else {
+                return true;
+            };
+            let has_answered = answering.contains(&worker.worker_id);
+            *failed_checks = if has_answered { 0 } else { *failed_checks + 1 };
+            if *failed_checks == MAX_FAILED_CHECKS {
                 tracing::info!(
-                    worker = known.worker.worker_id,
+                    worker = worker.worker_id,
                     "dropped a worker that the index lost; it does not answer"
                 );
             }
-            known.failed_checks < MAX_FAILED_CHECKS
+            *failed_checks < MAX_FAILED_CHECKS
         });
-    }
-
-    /// Removes and returns what is known about a process.
-    fn take_process(&mut self, id: String) -> NodeProcess {
-        let position = self.processes.iter().position(|process| process.id == id);
-        let known = position.and_then(|position| self.processes.remove(position));
-        known.unwrap_or(NodeProcess {
-            id,
-            ..NodeProcess::default()
-        })
-    }
-
-    /// Remembers a process that has just answered, and compares its list with that of the other one asked last.
-    fn put_process(&mut self, mut process: NodeProcess) {
-        if let Some(other) = self.processes.front_mut()
-            && !process.listed.is_empty()
-            && other.listed == process.listed
-        {
-            process.is_replica = true;
-            other.is_replica = true;
-        }
-        self.processes.push_front(process);
-        self.processes.truncate(MAX_PROCESSES);
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use tokio::time::advance;
+
+    /// A node of a cluster with two shards. The workers `a` to `m` are in the first shard.
+    #[derive(Debug, Clone, Copy)]
+    struct NodeAt {
+        cluster: &'static str,
+        applied: [u64; 2],
+        age_ms: u64,
+    }
+
+    fn current(cluster: &'static str, applied: [u64; 2]) -> NodeAt {
+        NodeAt {
+            cluster,
+            applied,
+            age_ms: 100,
+        }
+    }
+
+    fn cut_off(cluster: &'static str, applied: [u64; 2]) -> NodeAt {
+        NodeAt {
+            age_ms: 60_000,
+            ..current(cluster, applied)
+        }
+    }
 
     /// Applies a list in which each letter is a worker, and returns all workers. Letter case differs only in the id.
-    fn update(list: &mut WorkerList, process: &str, workers: &str) -> String {
+    fn update(list: &mut WorkerList, node: NodeAt, workers: &str) -> String {
         let worker = |letter: char| v1::Worker {
             worker_id: letter.into(),
             address: Some(format!("{}:1", letter.to_lowercase())),
+            shard: (letter.to_ascii_lowercase() > 'm').into(),
             ..v1::Worker::default()
         };
-        let workers = workers.chars().map(worker).collect();
-        list.update(v1::ListWorkersResponse {
-            workers,
-            process_id: process.into(),
-            ..Default::default()
-        });
+        let position = |applied| v1::ShardPosition {
+            applied: Some(applied),
+            age_ms: Some(node.age_ms),
+        };
+        let version = v1::ListVersion {
+            cluster_id: node.cluster.into(),
+            shards: node.applied.map(position).into(),
+        };
+        list.update(workers.chars().map(worker).collect(), &version);
         list.all().map(|worker| worker.worker_id.as_str()).collect()
     }
 
     #[test]
     fn unregistered_workers_go_and_lost_ones_stay() {
         let mut list = WorkerList::default();
-        for (process, listed, expected, why) in [
-            ("first", "abcd", "abcd", "the start"),
-            ("first", "abc", "abc", "d was unregistered"),
-            ("restarted", "", "abc", "the index lost all"),
-            ("restarted", "", "abc", "they are still lost"),
+        for (cluster, at, listed, expected, why) in [
+            ("first", 8, "abcd", "abcd", "the start"),
+            ("first", 9, "abc", "abc", "d was unregistered"),
+            ("second", 1, "", "abc", "the index lost all"),
+            ("second", 1, "", "abc", "they are still lost"),
             (
-                "restarted",
+                "second",
+                3,
                 "aB",
-                "aBc",
+                "Bac",
                 "two are back, one with another id",
             ),
-            ("restarted", "B", "Bc", "a was unregistered"),
-            ("peer", "Bc", "Bc", "another node of the cluster"),
-            ("peer", "", "", "all were unregistered"),
+            ("second", 4, "B", "Bc", "a was unregistered"),
+            ("second", 5, "Bc", "Bc", "c is back"),
+            ("second", 7, "", "", "all were unregistered"),
         ] {
-            assert_eq!(update(&mut list, process, listed), expected, "{why}");
+            let node = current(cluster, [at, 0]);
+            assert_eq!(update(&mut list, node, listed), expected, "{why}");
         }
     }
 
     #[test]
     fn lost_worker_goes_when_its_engine_stops_answering() {
         let mut list = WorkerList::default();
-        update(&mut list, "first", "abc");
+        let restarted = current("second", [1, 0]);
+        update(&mut list, current("first", [3, 0]), "abc");
         for _ in 0..MAX_FAILED_CHECKS {
-            assert_eq!(update(&mut list, "restarted", "a"), "abc");
+            assert_eq!(update(&mut list, restarted, "a"), "abc");
             list.record_check(&HashSet::from(["b".to_owned()]));
         }
-        assert_eq!(update(&mut list, "restarted", "a"), "ab");
+        assert_eq!(update(&mut list, restarted, "a"), "ab");
     }
 
-    #[test]
-    fn workers_outlive_an_index_whose_successor_overlaps_it() {
+    #[tokio::test(start_paused = true)]
+    async fn workers_outlive_an_index_whose_successor_overlaps_it() {
         let mut list = WorkerList::default();
-        update(&mut list, "new", "");
-        for (process, listed) in [
-            ("old", "ab"),
-            ("new", ""),
-            ("old", "ab"),
-            ("new", "a"),
-            ("old", "ab"),
-            ("new", "a"),
-        ] {
-            assert_eq!(
-                update(&mut list, process, listed),
-                "ab",
-                "{process}: {listed}"
-            );
+        let old = current("old", [2, 0]);
+        update(&mut list, current("new", [0, 0]), "");
+        for (at, listed) in [(0, ""), (1, "a"), (1, "a")] {
+            assert_eq!(update(&mut list, old, "ab"), "ab");
+            assert_eq!(update(&mut list, current("new", [at, 0]), listed), "ab");
+        }
+        advance(VERSION_TIMEOUT).await;
+        assert_eq!(update(&mut list, current("new", [2, 0]), "ac"), "acb");
+    }
+
+    /// In any order of lists, each shard has the workers of its highest position so far.
+    #[test]
+    fn each_shard_follows_its_newest_list() {
+        let histories = [["a", "ab", "b"], ["x", "", "y"]];
+        let positions = |number: usize| [number % 3, number / 3 % 3];
+        for order in 0..9 * 9 * 9 {
+            let mut list = WorkerList::default();
+            let mut newest = [0, 0];
+            for at in [order, order / 9, order / 81].map(positions) {
+                let workers = |at: [usize; 2]| [histories[0][at[0]], histories[1][at[1]]].concat();
+                newest = [newest[0].max(at[0]), newest[1].max(at[1])];
+                let node = current("one", at.map(|entry| entry as u64));
+                assert_eq!(update(&mut list, node, &workers(at)), workers(newest));
+            }
         }
     }
 
-    #[test]
-    fn unregistration_takes_effect_at_any_node_of_a_cluster() {
-        for next in ["first", "second", "third"] {
+    #[tokio::test(start_paused = true)]
+    async fn cut_off_node_never_brings_a_worker_back() {
+        for cluster in ["old", "new", "never seen"] {
             let mut list = WorkerList::default();
-            for (process, listed) in [
-                ("first", "a"),
-                ("second", "a"),
-                ("third", "a"),
-                ("first", "ab"),
-            ] {
-                update(&mut list, process, listed);
+            update(&mut list, current("old", [5, 0]), "ab");
+            update(&mut list, current("new", [6, 0]), "ab");
+            update(&mut list, current("new", [7, 0]), "a");
+            for _ in 0..3 {
+                let node = cut_off(cluster, [6, 0]);
+                assert_eq!(update(&mut list, node, "ab"), "a", "{cluster}");
+                advance(VERSION_TIMEOUT).await;
             }
-            assert_eq!(update(&mut list, next, "a"), "a", "{next}");
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn replaced_cluster_is_ignored_while_its_successor_answers() {
+        let mut list = WorkerList::default();
+        let old = current("old", [5, 0]);
+        update(&mut list, old, "ab");
+        update(&mut list, current("new", [6, 0]), "ab");
+        for _ in 0..5 {
+            assert_eq!(update(&mut list, current("new", [7, 0]), "a"), "a");
+            advance(VERSION_TIMEOUT / 2).await;
+            assert_eq!(update(&mut list, old, "ab"), "a");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn node_that_was_restored_from_a_backup_is_followed_again() {
+        let mut list = WorkerList::default();
+        update(&mut list, current("one", [9, 0]), "ab");
+        assert_eq!(update(&mut list, current("one", [3, 0]), "c"), "ab");
+        advance(VERSION_TIMEOUT).await;
+        assert_eq!(update(&mut list, current("one", [3, 0]), "c"), "cab");
     }
 }

@@ -289,6 +289,8 @@ impl Api {
                 && tenant.is_none_or(|tenant| tenant == its_tenant)
                 && caller.can_access(its_tenant)
         };
+        // Read first, so that the list is at least as new.
+        let list_version = self.list_version();
         let workers = self.node.list_workers().into_iter();
         let workers = workers.filter(|listed| {
             is_listed(
@@ -311,7 +313,7 @@ impl Api {
             pools: pools
                 .map(|(config, state)| convert::pool(config, &state))
                 .collect(),
-            process_id: self.process_id.clone(),
+            list_version: Some(list_version),
         })
     }
 

@@ -78,6 +78,22 @@ impl Api {
         Ok(())
     }
 
+    /// Returns the version of a list of workers that is read now.
+    pub(super) fn list_version(&self) -> v1::ListVersion {
+        let Some(replica) = self.cluster.replica() else {
+            return v1::ListVersion::default();
+        };
+        let lags = replica.lags().iter();
+        let positions = lags.map(|lag| v1::ShardPosition {
+            applied: lag.applied,
+            age_ms: lag.age.map(millis),
+        });
+        v1::ListVersion {
+            cluster_id: replica.identity().cluster.to_string(),
+            shards: positions.collect(),
+        }
+    }
+
     /// Returns how fresh an answer given now is. Must be called before the index is queried.
     pub(super) fn freshness(&self, caller: &Caller, detail: FreshnessDetail) -> v1::Freshness {
         let mut freshness = v1::Freshness {

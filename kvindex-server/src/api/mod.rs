@@ -58,8 +58,6 @@ pub(crate) use wire_scanner::{walk as walk_message, with_message_limits};
 pub(crate) struct Api {
     node: Arc<Node>,
     cluster: Arc<Cluster>,
-    /// See `ListWorkersResponse.process_id`.
-    process_id: String,
     pools: Pools,
     engines: Arc<Engines>,
     /// The render service of each model that has one.
@@ -97,7 +95,6 @@ impl Api {
             node,
             cluster,
             pools: Pools::start(&config.pools, engines.connections(), tasks),
-            process_id: format!("{:016x}", fastrand::u64(..)),
             access,
             engines,
             render_services: config.render_services.clone(),

@@ -8,6 +8,7 @@ use prometheus_client::registry::Registry;
 
 use kvindex_core::ids::StreamRef;
 use kvindex_core::query::{NoMatch, QueryCost, WorkerExplanation};
+use kvindex_core::replication::ShardId;
 use kvindex_core::sharded::PreparedQuery;
 use kvindex_core::state::StreamStamp;
 use kvindex_core::worker::Namespace;
@@ -101,6 +102,8 @@ pub struct ExplainResult {
 pub struct ListedWorker {
     /// Definition of the worker.
     pub definition: WorkerDefinition,
+    /// Shard that holds the worker.
+    pub shard: ShardId,
     /// Streams of the worker, subscribed and pushed.
     pub streams: Vec<ListedStream>,
     /// Whether routers must send no new requests to the worker.
@@ -335,8 +338,10 @@ impl Node {
                     .and_then(|at| indexed.get(at))
                     .map_or(&[][..], |w| w.streams.as_slice());
                 let report = self.listed_report(&known.definition);
+                let shard = ShardId(self.index.load().shard_of(&known.definition.spec.id));
                 // A new lookup for each worker, so that queries do not wait for the whole list.
-                let mut listed = listed_worker(known, report, indexed, &self.health_lookup());
+                let mut listed =
+                    listed_worker(known, shard, report, indexed, &self.health_lookup());
                 for stream in listed
                     .streams
                     .iter_mut()
@@ -410,6 +415,7 @@ fn listed_worker(
         drained,
         ..
     }: RegisteredWorker,
+    shard: ShardId,
     report: Option<Arc<EngineReport>>,
     indexed: &[(DpRank, StreamStamp, usize)],
     health: &impl Fn(StreamRef<'_>) -> StreamHealth,
@@ -448,6 +454,7 @@ fn listed_worker(
     let streams = ranks.into_iter().map(stream).collect();
     ListedWorker {
         definition,
+        shard,
         streams,
         drained,
         report,

@@ -242,3 +242,23 @@ async fn workers_are_listed_with_their_streams() {
         (200, 1, "purge")
     );
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn list_version_rises_in_the_shard_of_a_changed_worker() {
+    let mut server = TestNode::start().await;
+    let mut lists = Vec::new();
+    for name in ["a", "b", "c", "d"] {
+        server.register(name).await;
+        let request = v1::ListWorkersRequest::default();
+        let listed = server.query.list_workers(request).await.unwrap();
+        lists.push(listed.into_inner());
+    }
+    for pair in lists.windows(2) {
+        let shard = pair[1].workers.last().unwrap().shard as usize;
+        let before = pair[0].list_version.as_ref().unwrap();
+        let after = pair[1].list_version.as_ref().unwrap();
+        assert!(!after.cluster_id.is_empty() && after.cluster_id == before.cluster_id);
+        assert!(after.shards[shard].applied > before.shards[shard].applied);
+        assert!(after.shards[shard].age_ms.is_some());
+    }
+}

@@ -462,6 +462,7 @@ pub(crate) fn worker(listed: ListedWorker) -> v1::Worker {
         ..
     } = listed.definition;
     v1::Worker {
+        shard: listed.shard.0.into(),
         worker_id: spec.id.as_str().to_owned(),
         engine: engine_kind(spec.engine).into(),
         copies: match spec.copies {

@@ -359,13 +359,13 @@ pub(super) fn every_call() -> Vec<(&'static str, Value)> {
     ]
 }
 
-/// Removes times and the id of the process, which differ between runs.
+/// Removes times and the version of a list, which differ between runs.
 pub(super) fn without_times(mut answer: Value) -> Value {
     match &mut answer {
         Value::Object(fields) => {
             for gone in [
                 "timing",
-                "process_id",
+                "list_version",
                 "at_ms",
                 "lag_ms",
                 "share",
