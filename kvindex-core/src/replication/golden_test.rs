@@ -87,6 +87,7 @@ fn requests() -> Vec<Request> {
             previous: last,
             entries: entries.collect(),
             commit: None,
+            has_quorum: true,
         },
         Request::Vote {
             vote: (&Vote::new(8, NodeId(3))).into(),

@@ -5,7 +5,7 @@ use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
 use openraft::type_config::alias::WatchReceiverOf;
 use std::fmt;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use super::agreement::{Agreement, Standing};
@@ -71,6 +71,51 @@ impl LagReader {
     fn read(&self) -> ShardLag {
         self.progress
             .lag(since_quorum_ack(&self.metrics.borrow_watched()))
+    }
+}
+
+/// Whether a quorum has confirmed this node as the leader within the lease.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum LeaseState {
+    Valid,
+    Expired,
+}
+
+/// Tells a shard's connections the state of its leader's lease. They are created before the shard.
+#[derive(Clone, Default)]
+pub(crate) struct LeaderLease(Arc<OnceLock<LeaseSource>>);
+
+struct LeaseSource {
+    metrics: WatchReceiverOf<Raft, openraft::RaftMetrics<Raft>>,
+    duration: Duration,
+}
+
+impl LeaderLease {
+    /// Starts to follow the shard's metrics. Until then, the lease counts as expired.
+    pub(super) fn follow(
+        &self,
+        metrics: WatchReceiverOf<Raft, openraft::RaftMetrics<Raft>>,
+        duration: Duration,
+    ) {
+        self.0.get_or_init(|| LeaseSource { metrics, duration });
+    }
+
+    pub(super) fn state(&self) -> LeaseState {
+        let Some(source) = self.0.get() else {
+            return LeaseState::Expired;
+        };
+        let age = since_quorum_ack(&source.metrics.borrow_watched());
+        if age.is_some_and(|age| age <= source.duration) {
+            LeaseState::Valid
+        } else {
+            LeaseState::Expired
+        }
+    }
+}
+
+impl fmt::Debug for LeaderLease {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("LeaderLease").field(&self.state()).finish()
     }
 }
 

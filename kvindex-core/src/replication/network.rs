@@ -23,6 +23,7 @@ use super::acked_entries::AckedEntries;
 use super::agreement::{Agreement, Standing};
 use super::envelope::{Envelope, ReplyError, ShardSender, decode_response};
 use super::ids::{NodeAddress, NodeId};
+use super::lags::LeaderLease;
 use super::raft::{EncodedCommands, LogEntry, LogId, Raft, StoredMembership, Vote};
 use super::snapshot::{ShardSnapshot, SnapshotFile, format};
 use super::transport::{Transport, TransportError};
@@ -60,6 +61,7 @@ pub(crate) struct Network {
     pub(crate) transfers: Arc<AtomicU64>,
     /// Addresses from the last applied membership. A connection outlives changes of its node's address.
     pub(crate) addresses: Addresses,
+    pub(crate) lease: LeaderLease,
     acked_entries: AckedEntries,
     standing: Arc<Standing>,
 }
@@ -93,6 +95,7 @@ impl Network {
             transport,
             transfers: Arc::default(),
             addresses,
+            lease: LeaderLease::default(),
             acked_entries: AckedEntries::default(),
             standing,
         }
@@ -252,8 +255,9 @@ impl RaftNetworkV2<Raft> for PeerLink {
             option.hard_ttl(),
             rpc.entries.iter().map(payload_bytes).sum(),
         );
+        let request = Request::append(rpc, self.network.lease.state());
         let answer = self
-            .rpc(&rpc.into(), RPCTypes::AppendEntries, timeout, |response| {
+            .rpc(&request, RPCTypes::AppendEntries, timeout, |response| {
                 response.into_append(previous)
             })
             .await?;

@@ -25,12 +25,14 @@ pub(crate) async fn handle_raft(
             previous,
             entries,
             commit,
+            has_quorum,
         } => {
             let vote: Vote = vote.into();
             let commit: Option<LogId> = commit.map(Into::into);
-            // Until a new leader commits an entry of its own term, its commit position may be too low.
+            // Until a new leader commits an entry of its own term, its commit position may be too low. So may that of a
+            // leader without a quorum, which goes on sending heartbeats.
             let commit_is_current =
-                commit.is_some_and(|at| at.leader_id.term == vote.leader_id.term);
+                has_quorum && commit.is_some_and(|at| at.leader_id.term == vote.leader_id.term);
             let rpc = AppendEntriesRequest {
                 vote,
                 prev_log_id: previous.map(Into::into),

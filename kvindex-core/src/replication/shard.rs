@@ -176,6 +176,9 @@ impl Shard {
         let raft = raft
             .await
             .map_err(|error| StartError::Other(format!("{shard}: {error}")))?;
+        network
+            .lease
+            .follow(raft.metrics(), settings.max_election_timeout);
         let copier = Copier {
             shard,
             raft: raft.clone(),

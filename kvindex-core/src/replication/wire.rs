@@ -9,6 +9,7 @@ use openraft::EntryPayload;
 use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult, VoteRequest, VoteResponse};
 
 use super::ids::{NodeAddress, NodeId};
+use super::lags::LeaseState;
 use super::raft::{EncodedCommands, LogEntry, LogId, Membership, Raft, StoredMembership, Vote};
 
 /// Log position: term, index.
@@ -157,6 +158,8 @@ pub(crate) enum Request {
         entries: Vec<WireEntry>,
         /// Position up to which the leader has committed.
         commit: Option<WirePosition>,
+        /// Whether a quorum has recently confirmed the leader. If not, another leader may have committed more.
+        has_quorum: bool,
     },
     /// Requests a vote or, with `trial`, a pre-vote.
     Vote {
@@ -255,13 +258,15 @@ pub(crate) enum Response {
     },
 }
 
-impl From<AppendEntriesRequest<Raft>> for Request {
-    fn from(rpc: AppendEntriesRequest<Raft>) -> Self {
+impl Request {
+    /// Creates the append of a leader whose lease is in this state.
+    pub(crate) fn append(rpc: AppendEntriesRequest<Raft>, lease: LeaseState) -> Self {
         Self::Append {
             vote: (&rpc.vote).into(),
             previous: rpc.prev_log_id.map(Into::into),
             entries: rpc.entries.into_iter().map(Into::into).collect(),
             commit: rpc.leader_commit.map(Into::into),
+            has_quorum: lease == LeaseState::Valid,
         }
     }
 }

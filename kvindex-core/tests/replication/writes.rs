@@ -170,6 +170,28 @@ async fn disconnected_nodes_report_their_lag() {
     );
 }
 
+/// A leader without a quorum goes on sending heartbeats, while the majority commits entries without it.
+#[tokio::test]
+async fn follower_of_a_leader_without_a_quorum_reports_its_lag() {
+    let rig = Rig::found(5, 1).await;
+    rig.propose(ShardId(0), &word("x")).await;
+    rig.until_all_have(0, &["x"]).await;
+    let leader = rig.leader(0).unwrap();
+    let minority = [leader, leader % 5 + 1];
+    for other in (1..=5).filter(|node| !minority.contains(node)) {
+        for node in minority {
+            rig.wires
+                .isolate(&address(node).peer, &[&address(other).peer]);
+        }
+    }
+    rig.until("the follower's age grows", |rig| {
+        let status = rig.replica(minority[1]).shard_status(ShardId(0));
+        let age = status.unwrap().lag.age;
+        age.is_none_or(|age| age > Duration::from_secs(3))
+    })
+    .await;
+}
+
 #[tokio::test]
 async fn restarted_nodes_keep_acknowledged_entries() {
     let mut rig = Rig::found(3, 2).await;
