@@ -166,8 +166,9 @@ impl Directory {
         }
     }
 
-    /// Applies a change.
-    pub fn apply(&mut self, change: DirectoryChange) -> DirectoryAnswer {
+    /// Applies a change by the rules of its log entry's version, which are the same in all versions so far. A changed
+    /// rule must not depend on [`version`](Self::version) instead: the entry may be older.
+    pub fn apply(&mut self, change: DirectoryChange, _version: Version) -> DirectoryAnswer {
         let before = self.nodes.clone();
         let answer = self.apply_to_nodes(change);
         if self.nodes != before {
@@ -301,7 +302,7 @@ mod tests {
         directory.apply(DirectoryChange::Found {
             nodes,
             version: Version(1),
-        });
+        }, Version::NEWEST);
         directory
     }
 
@@ -311,12 +312,12 @@ mod tests {
             nonce,
             size: 2,
             versions: Versions::OWN,
-        })
+        }, Version::NEWEST)
     }
 
     fn command(directory: &mut Directory, command: MemberCommand) -> DirectoryAnswer {
         let revision = directory.revision();
-        directory.apply(DirectoryChange::Command { command, revision })
+        directory.apply(DirectoryChange::Command { command, revision }, Version::NEWEST)
     }
 
     #[test]
@@ -325,7 +326,7 @@ mod tests {
         let revision = directory.revision();
         let answers = [1, 2].map(|node| {
             let command = MemberCommand::Remove(NodeId(node));
-            directory.apply(DirectoryChange::Command { command, revision })
+            directory.apply(DirectoryChange::Command { command, revision }, Version::NEWEST)
         });
         assert_eq!(answers, [DirectoryAnswer::Done, DirectoryAnswer::Outdated]);
         assert!(directory.get(NodeId(2)).is_some());
@@ -359,7 +360,7 @@ mod tests {
         directory.apply(DirectoryChange::Found {
             nodes: BTreeMap::new(),
             version: Version(1),
-        });
+        }, Version::NEWEST);
         assert!(directory.get(NodeId(4)).is_some());
     }
 
@@ -408,7 +409,7 @@ mod tests {
             directory.apply(DirectoryChange::Upgrade {
                 version: Version(version),
                 nodes,
-            });
+            }, Version::NEWEST);
             directory.version().map(|version| version.0)
         };
         assert_eq!(
@@ -423,7 +424,7 @@ mod tests {
         directory.apply(DirectoryChange::Upgrade {
             version: Version(3),
             nodes: vec![NodeId(1), NodeId(2)],
-        });
+        }, Version::NEWEST);
         let before = directory.clone();
         for (oldest, newest, expected) in [(1, 2, "too old"), (4, 5, "too new")] {
             let versions = Versions {
@@ -435,7 +436,7 @@ mod tests {
                 nonce: 9,
                 size: 2,
                 versions,
-            });
+            }, Version::NEWEST);
             assert!(
                 matches!(answer, DirectoryAnswer::Incompatible(error) if error.to_string().contains(expected))
             );
@@ -450,7 +451,7 @@ mod tests {
             node: NodeId(1),
             address: address(9),
         };
-        assert_eq!(directory.apply(change), DirectoryAnswer::Done);
+        assert_eq!(directory.apply(change, Version::NEWEST), DirectoryAnswer::Done);
         assert_eq!(
             directory.get(NodeId(1)).map(|known| &known.address),
             Some(&address(9))
@@ -459,6 +460,6 @@ mod tests {
             node: NodeId(7),
             address: address(8),
         };
-        assert_eq!(directory.apply(unknown), DirectoryAnswer::Unknown);
+        assert_eq!(directory.apply(unknown, Version::NEWEST), DirectoryAnswer::Unknown);
     }
 }

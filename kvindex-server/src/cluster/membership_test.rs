@@ -32,7 +32,7 @@ fn directory_of(voters: &BTreeSet<NodeId>) -> Directory {
     directory.apply(DirectoryChange::Found {
         nodes: listed.map(|node| (*node, known(node))).collect(),
         version: Version(1),
-    });
+    }, Version::NEWEST);
     directory
 }
 

@@ -121,7 +121,7 @@ impl NodeStateMachine {
             }
             HostCommand::Directory(change) => {
                 let mut directory = self.directory();
-                let answer = directory.apply(change);
+                let answer = directory.apply(change, at.version);
                 self.set_directory(directory)?;
                 answer_bytes(answer)
             }
