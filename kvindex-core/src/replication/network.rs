@@ -12,8 +12,6 @@ use openraft::raft::{
 };
 use openraft::type_config::TypeConfigExt;
 use openraft::{EntryPayload, StorageError};
-use parking_lot::Mutex;
-use std::collections::BTreeMap;
 use std::future::Future;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -24,7 +22,7 @@ use super::agreement::{Agreement, Standing};
 use super::envelope::{Envelope, ReplyError, ShardSender, decode_response};
 use super::ids::{NodeAddress, NodeId};
 use super::lags::LeaderLease;
-use super::raft::{EncodedCommands, LogEntry, LogId, Raft, StoredMembership, Vote};
+use super::raft::{EncodedCommands, LogEntry, LogId, Raft, Vote};
 use super::snapshot::{ShardSnapshot, SnapshotFile, format};
 use super::transport::{Transport, TransportError};
 use super::wire::{Ballot, Request, Response};
@@ -59,42 +57,21 @@ pub(crate) struct Network {
     pub(crate) sender: ShardSender,
     pub(crate) transport: Arc<dyn Transport>,
     pub(crate) transfers: Arc<AtomicU64>,
-    /// Addresses from the last applied membership. A connection outlives changes of its node's address.
-    pub(crate) addresses: Addresses,
     pub(crate) lease: LeaderLease,
     acked_entries: AckedEntries,
     standing: Arc<Standing>,
-}
-
-/// Addresses of a shard's members. Updated by the state machine.
-#[derive(Debug, Clone, Default)]
-pub(crate) struct Addresses(Arc<Mutex<BTreeMap<NodeId, String>>>);
-
-impl Addresses {
-    pub(crate) fn update(&self, members: &StoredMembership) {
-        let known = members
-            .nodes()
-            .map(|(node, address)| (*node, address.peer.clone()));
-        *self.0.lock() = known.collect();
-    }
-
-    fn get(&self, node: NodeId) -> Option<String> {
-        self.0.lock().get(&node).cloned()
-    }
 }
 
 impl Network {
     pub(crate) fn new(
         sender: ShardSender,
         transport: Arc<dyn Transport>,
-        addresses: Addresses,
         standing: Arc<Standing>,
     ) -> Self {
         Self {
             sender,
             transport,
             transfers: Arc::default(),
-            addresses,
             lease: LeaderLease::default(),
             acked_entries: AckedEntries::default(),
             standing,
@@ -135,7 +112,7 @@ pub(crate) enum CallError {
 pub(crate) struct PeerLink {
     network: Network,
     target: NodeId,
-    /// Address when the connection was created. Used if the current one is unknown.
+    /// Address of the node. openraft creates a new connection if it changes.
     address: String,
     /// Last entry of the snapshot that was verified after a refusal. The peer may refuse it many times.
     verified: Option<LogId>,
@@ -152,9 +129,11 @@ impl PeerLink {
             to: self.target,
         };
         let bytes = envelope.encode_request(request);
-        let current = self.network.addresses.get(self.target);
-        let address = current.as_ref().unwrap_or(&self.address);
-        let answer = self.network.transport.call(address, bytes, timeout).await?;
+        let answer = self
+            .network
+            .transport
+            .call(&self.address, bytes, timeout)
+            .await?;
         Ok(decode_response(&answer)?)
     }
 

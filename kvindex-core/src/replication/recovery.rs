@@ -128,7 +128,6 @@ async fn open_state(
         Arc::clone(machine),
         Arc::new(snapshots),
         Arc::default(),
-        Default::default(),
     )
     .await
 }

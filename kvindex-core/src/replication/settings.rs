@@ -59,7 +59,7 @@ impl RaftSettings {
             max_payload_entries: 1024,
             install_snapshot_timeout: ms(self.install_timeout),
             enable_pre_vote: Some(true),
-            // A leader restored after a restart could serve older data than clients have already read.
+            // A restarted leader waits like a follower. It has no events in its backlog, so another voter should lead.
             enable_leader_restore: Some(false),
             ..Config::default()
         };

@@ -22,7 +22,7 @@ use super::ids::{NodeAddress, NodeId, ShardId};
 use super::lags::{LagReader, since_quorum_ack};
 use super::log_store::ShardLog;
 use super::machine::{LogPosition, StateMachine};
-use super::network::{Addresses, Network};
+use super::network::Network;
 use super::progress::LagTracker;
 use super::raft::{EncodedCommands, LogId, Raft};
 use super::replica::StartError;
@@ -153,13 +153,11 @@ impl Shard {
             build_lock,
         ));
         let progress = Arc::new(LagTracker::default());
-        let addresses = Addresses::default();
         let state = ShardState::open(
             shard,
             machine,
             Arc::clone(&snapshots),
             Arc::clone(&progress),
-            addresses.clone(),
         )
         .await?;
         snapshots.check_covers(log.purged_index())?;
@@ -169,7 +167,7 @@ impl Shard {
             shard,
         };
         let standing = Arc::new(Standing::new(&settings));
-        let network = Network::new(sender, transport, addresses, Arc::clone(&standing));
+        let network = Network::new(sender, transport, Arc::clone(&standing));
         let config = Arc::new(settings.raft_config(shard).map_err(StartError::Other)?);
         let raft = openraft::Raft::new(node, config, network.clone(), log.clone(), state);
         let raft = DeterministicRng::<openraft::TokioRuntime>::scope(settings.seed_of(shard), raft);

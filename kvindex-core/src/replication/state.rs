@@ -10,7 +10,6 @@ use tokio::runtime::{Handle, RuntimeFlavor};
 use super::entry;
 use super::ids::ShardId;
 use super::machine::{LogPosition, StateMachine};
-use super::network::Addresses;
 use super::progress::LagTracker;
 use super::raft::{
     Answer, EncodedCommands, LogId, Membership, Raft, SnapshotMeta, StoredMembership,
@@ -26,7 +25,6 @@ pub(crate) struct ShardState {
     machine: Arc<dyn StateMachine>,
     snapshots: Arc<Snapshots>,
     progress: Arc<LagTracker>,
-    addresses: Addresses,
 }
 
 impl ShardState {
@@ -39,7 +37,6 @@ impl ShardState {
         machine: Arc<dyn StateMachine>,
         snapshots: Arc<Snapshots>,
         progress: Arc<LagTracker>,
-        addresses: Addresses,
     ) -> Result<Self, StartError> {
         let meta = snapshots.load().await.map_err(|error| {
             let text = format!("snapshot of {shard}: {error}");
@@ -57,14 +54,12 @@ impl ShardState {
             machine,
             snapshots,
             progress,
-            addresses,
         };
         state.record_import(&meta);
         Ok(state)
     }
 
     fn record_import(&self, meta: &SnapshotMeta) {
-        self.addresses.update(&meta.last_membership);
         if let Some(applied) = meta.last_log_id {
             self.progress.record_applied(applied.index);
         }
@@ -87,7 +82,6 @@ impl ShardState {
             }
             EntryPayload::Membership(membership) => {
                 applied.meta.last_membership = StoredMembership::new(Some(at), membership);
-                self.addresses.update(&applied.meta.last_membership);
                 Answer::default()
             }
         };

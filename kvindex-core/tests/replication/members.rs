@@ -157,19 +157,23 @@ async fn next_leader_can_finish_a_voter_change() {
     let shard = ShardId(0);
     let mut rig = Rig::found(3, 1).await;
     rig.start(4).await;
+    rig.start(5).await;
     let leader = rig.leader(0).unwrap();
     // Once this is committed, the initial voters are committed too.
     rig.propose(shard, &word("first")).await;
-    rig.replica(leader)
-        .add(shard, NodeId(4), address(4))
-        .await
-        .unwrap();
+    // A change of one voter has only one step.
+    for node in [4, 5] {
+        rig.replica(leader)
+            .add(shard, NodeId(node), address(node))
+            .await
+            .unwrap();
+    }
     let others: Vec<u64> = (1..=3).filter(|node| *node != leader).collect();
     let next = others[0];
     let away = others[1];
-    // Without these two nodes, the old set of voters has a quorum, but the new one has not.
-    for node in [away, 4] {
-        let all = [1, 2, 3, 4].map(|other| address(other).peer);
+    // Without these three nodes, the old set of voters has a quorum, but the new one has not.
+    for node in [away, 4, 5] {
+        let all = [1, 2, 3, 4, 5].map(|other| address(other).peer);
         let all: Vec<&str> = all
             .iter()
             .filter(|other| **other != address(node).peer)
@@ -180,7 +184,7 @@ async fn next_leader_can_finish_a_voter_change() {
     let promoting = std::sync::Arc::clone(rig.replica(leader));
     let promotion = tokio::spawn(async move {
         promoting
-            .set_voters(shard, [1, 2, 3, 4].map(NodeId).into())
+            .set_voters(shard, [1, 2, 3, 4, 5].map(NodeId).into())
             .await
     });
     let changing = |rig: &Rig| {
@@ -206,6 +210,6 @@ async fn next_leader_can_finish_a_voter_change() {
             .values()
             .filter(|member| member.voter)
             .count(),
-        4
+        5
     );
 }

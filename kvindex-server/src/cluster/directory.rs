@@ -299,25 +299,34 @@ mod tests {
             voter: true,
         };
         let nodes = BTreeMap::from([(NodeId(1), founder(1)), (NodeId(2), founder(2))]);
-        directory.apply(DirectoryChange::Found {
-            nodes,
-            version: Version(1),
-        }, Version::NEWEST);
+        directory.apply(
+            DirectoryChange::Found {
+                nodes,
+                version: Version(1),
+            },
+            Version::NEWEST,
+        );
         directory
     }
 
     fn admit(directory: &mut Directory, port: u16, nonce: u64) -> DirectoryAnswer {
-        directory.apply(DirectoryChange::Admit {
-            address: address(port),
-            nonce,
-            size: 2,
-            versions: Versions::OWN,
-        }, Version::NEWEST)
+        directory.apply(
+            DirectoryChange::Admit {
+                address: address(port),
+                nonce,
+                size: 2,
+                versions: Versions::OWN,
+            },
+            Version::NEWEST,
+        )
     }
 
     fn command(directory: &mut Directory, command: MemberCommand) -> DirectoryAnswer {
         let revision = directory.revision();
-        directory.apply(DirectoryChange::Command { command, revision }, Version::NEWEST)
+        directory.apply(
+            DirectoryChange::Command { command, revision },
+            Version::NEWEST,
+        )
     }
 
     #[test]
@@ -326,7 +335,10 @@ mod tests {
         let revision = directory.revision();
         let answers = [1, 2].map(|node| {
             let command = MemberCommand::Remove(NodeId(node));
-            directory.apply(DirectoryChange::Command { command, revision }, Version::NEWEST)
+            directory.apply(
+                DirectoryChange::Command { command, revision },
+                Version::NEWEST,
+            )
         });
         assert_eq!(answers, [DirectoryAnswer::Done, DirectoryAnswer::Outdated]);
         assert!(directory.get(NodeId(2)).is_some());
@@ -357,10 +369,13 @@ mod tests {
         );
         assert!(directory.was_removed(NodeId(3)) && !directory.was_removed(NodeId(5)));
         // A second founding has no effect.
-        directory.apply(DirectoryChange::Found {
-            nodes: BTreeMap::new(),
-            version: Version(1),
-        }, Version::NEWEST);
+        directory.apply(
+            DirectoryChange::Found {
+                nodes: BTreeMap::new(),
+                version: Version(1),
+            },
+            Version::NEWEST,
+        );
         assert!(directory.get(NodeId(4)).is_some());
     }
 
@@ -406,10 +421,13 @@ mod tests {
         admit(&mut directory, 3, 7);
         let mut upgrade = |version, nodes: u64| {
             let nodes = (1..=nodes).map(NodeId).collect();
-            directory.apply(DirectoryChange::Upgrade {
-                version: Version(version),
-                nodes,
-            }, Version::NEWEST);
+            directory.apply(
+                DirectoryChange::Upgrade {
+                    version: Version(version),
+                    nodes,
+                },
+                Version::NEWEST,
+            );
             directory.version().map(|version| version.0)
         };
         assert_eq!(
@@ -421,22 +439,28 @@ mod tests {
     #[test]
     fn node_that_is_too_old_or_too_new_is_not_admitted_and_replaces_none() {
         let mut directory = founded();
-        directory.apply(DirectoryChange::Upgrade {
-            version: Version(3),
-            nodes: vec![NodeId(1), NodeId(2)],
-        }, Version::NEWEST);
+        directory.apply(
+            DirectoryChange::Upgrade {
+                version: Version(3),
+                nodes: vec![NodeId(1), NodeId(2)],
+            },
+            Version::NEWEST,
+        );
         let before = directory.clone();
         for (oldest, newest, expected) in [(1, 2, "too old"), (4, 5, "too new")] {
             let versions = Versions {
                 oldest: Version(oldest),
                 newest: Version(newest),
             };
-            let answer = directory.apply(DirectoryChange::Admit {
-                address: address(2),
-                nonce: 9,
-                size: 2,
-                versions,
-            }, Version::NEWEST);
+            let answer = directory.apply(
+                DirectoryChange::Admit {
+                    address: address(2),
+                    nonce: 9,
+                    size: 2,
+                    versions,
+                },
+                Version::NEWEST,
+            );
             assert!(
                 matches!(answer, DirectoryAnswer::Incompatible(error) if error.to_string().contains(expected))
             );
@@ -451,7 +475,10 @@ mod tests {
             node: NodeId(1),
             address: address(9),
         };
-        assert_eq!(directory.apply(change, Version::NEWEST), DirectoryAnswer::Done);
+        assert_eq!(
+            directory.apply(change, Version::NEWEST),
+            DirectoryAnswer::Done
+        );
         assert_eq!(
             directory.get(NodeId(1)).map(|known| &known.address),
             Some(&address(9))
@@ -460,6 +487,9 @@ mod tests {
             node: NodeId(7),
             address: address(8),
         };
-        assert_eq!(directory.apply(unknown, Version::NEWEST), DirectoryAnswer::Unknown);
+        assert_eq!(
+            directory.apply(unknown, Version::NEWEST),
+            DirectoryAnswer::Unknown
+        );
     }
 }

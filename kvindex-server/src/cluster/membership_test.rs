@@ -29,10 +29,13 @@ fn directory_of(voters: &BTreeSet<NodeId>) -> Directory {
     };
     let listed = voters.iter().chain([&BYSTANDER]);
     let mut directory = Directory::default();
-    directory.apply(DirectoryChange::Found {
-        nodes: listed.map(|node| (*node, known(node))).collect(),
-        version: Version(1),
-    }, Version::NEWEST);
+    directory.apply(
+        DirectoryChange::Found {
+            nodes: listed.map(|node| (*node, known(node))).collect(),
+            version: Version(1),
+        },
+        Version::NEWEST,
+    );
     directory
 }
 
