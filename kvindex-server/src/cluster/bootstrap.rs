@@ -140,7 +140,10 @@ impl Cluster {
         let GreetingReplies {
             greetings, errors, ..
         } = self.greet(self.greeting()).await;
-        let members: Vec<_> = (greetings.values())
+        let mut peers: Vec<_> = greetings.values().collect();
+        // A member that was removed or is cut off cannot admit this node, so the others are asked first.
+        peers.sort_by_key(|(_, greeting)| !greeting.led);
+        let members: Vec<_> = (peers.into_iter())
             .filter_map(|(at, greeting)| Some((at, greeting.member?.0, greeting.shards)))
             .collect();
         if let Some((first, cluster, shards)) = members.first() {
