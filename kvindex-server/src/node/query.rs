@@ -22,7 +22,8 @@ use super::groups::{GroupBest, best_of_groups};
 use super::lengths::group_lengths;
 use super::metrics::{StreamGauges, escape_label};
 use super::registry::RegisteredWorker;
-use super::served::EngineReport;
+use super::served::{EngineProblem, EngineReport};
+use super::stream_budget::RAISE_OPEN_FILES;
 use super::trust::{StreamHealth, Trust, TrustState};
 use crate::hits::QueryContext;
 use kvindex_engines::workers::{StreamSource, WorkerDefinition};
@@ -301,26 +302,32 @@ impl Node {
         })
     }
 
-    /// Returns the report of a worker's engine, with a problem if this node does not follow all its streams.
+    /// Returns the report of a worker's engine, with the problems that this node has with the worker.
     fn listed_report(&self, worker: &WorkerDefinition) -> Option<Arc<EngineReport>> {
-        let report = self.reports.get(&worker.spec.id);
-        let Some(unfollowed) = self.stream_budget.unfollowed(&self.registry.read()) else {
-            return report;
-        };
+        let id = &worker.spec.id;
+        let mut problems = Vec::from_iter(self.reports.refusal(id));
+        let unfollowed = self.stream_budget.unfollowed(&self.registry.read());
         let is_unfollowed = |source: &StreamSource| {
-            unfollowed.contains(&StreamRef {
-                worker: &worker.spec.id,
+            let stream = StreamRef {
+                worker: id,
                 dp_rank: source.dp_rank,
-            })
+            };
+            unfollowed
+                .as_ref()
+                .is_some_and(|streams| streams.contains(&stream))
         };
-        if !worker.streams.iter().any(is_unfollowed) {
+        if worker.streams.iter().any(is_unfollowed) {
+            problems.push(EngineProblem::error(
+                "this node has too few file descriptors to follow all streams of the worker",
+                format!("unregister workers, or {RAISE_OPEN_FILES}"),
+            ));
+        }
+        let report = self.reports.get(id);
+        if problems.is_empty() {
             return report;
         }
         let mut report = Arc::unwrap_or_clone(report.unwrap_or_default());
-        report.problems.push(super::EngineProblem::error(
-            "this node has too few file descriptors to follow all streams of the worker",
-            format!("unregister workers, or {}", super::RAISE_OPEN_FILES),
-        ));
+        report.problems.extend(problems);
         Some(Arc::new(report))
     }
 

@@ -62,6 +62,9 @@ struct StoredReport {
     tenant: String,
     model: Arc<str>,
     report: Arc<EngineReport>,
+    /// Why the worker does not have the definition that discovery or the configuration file wants. It ends with the
+    /// report, because the engine may have changed back.
+    refusal: Option<String>,
 }
 
 impl StoredReport {
@@ -181,8 +184,25 @@ impl EngineReports {
             tenant,
             model,
             report: Arc::new(report.clone()),
+            refusal: None,
         };
         self.0.write().insert(worker.id.clone(), stored);
+    }
+
+    /// Sets why a worker's new definition was not registered; `None` before another attempt.
+    pub(crate) fn set_refusal(&self, worker: &WorkerId, reason: Option<String>) {
+        if let Some(stored) = self.0.write().workers.get_mut(worker) {
+            stored.refusal = reason;
+        }
+    }
+
+    /// Returns the problem of a worker whose new definition was not registered.
+    pub(super) fn refusal(&self, worker: &WorkerId) -> Option<EngineProblem> {
+        let reason = self.0.read().workers.get(worker)?.refusal.clone()?;
+        Some(EngineProblem::error(
+            "the worker's new settings are not registered",
+            reason,
+        ))
     }
 
     pub(crate) fn remove(&self, worker: &WorkerId) {

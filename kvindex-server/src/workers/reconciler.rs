@@ -160,6 +160,7 @@ impl Reconciler {
             };
             match reason {
                 None => {
+                    node.reports().set_refusal(worker, None);
                     new_workers += usize::from(!node.is_registered(worker));
                     additions.push(register(
                         cluster,
@@ -180,6 +181,9 @@ impl Reconciler {
                 Ok(()) => outcome.registered += 1,
                 Err(failure) => outcome.failed.push(failure),
             }
+        }
+        for FailedChange { worker, reason } in &outcome.failed {
+            node.reports().set_refusal(worker, Some(reason.clone()));
         }
         outcome
     }

@@ -322,3 +322,32 @@ async fn engine_tells_what_its_command_line_hides_and_failed_calls_change_nothin
     );
     server.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn engine_in_a_pod_cannot_raise_its_ranks_above_64() {
+    let engine = ScriptedEngine::start();
+    let pods = [("hidden", ready_pod("vllm serve --config /b.yaml", &engine))];
+    let (_kube, mut server) = start(&pods).await;
+    workers(&mut server, 1).await;
+
+    let source = |rank: u32| {
+        (
+            rank.to_string(),
+            json!({"endpoint": format!("tcp://*:{}", 200 + rank)}),
+        )
+    };
+    let sources = Value::Object((0..65).map(source).collect());
+    engine.answer("/kv_event_sources", Json(sources));
+    // A new name makes the node ask for the ranks.
+    let names = json!({"data": [{"id": "llama", "owned_by": "vllm"}, {"id": "latest"}]});
+    engine.answer("/v1/models", Json(names));
+    let worker = wait::until("the worker has the problem", async || {
+        let worker = workers(&mut server, 1).await.remove("hidden").unwrap();
+        wait::satisfies(worker, |worker| {
+            format!("{:?}", worker.problems).contains("tells 65 ranks")
+        })
+    })
+    .await;
+    assert_eq!(worker.streams.len(), 1);
+    server.stop().await;
+}
