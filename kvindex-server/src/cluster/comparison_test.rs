@@ -20,8 +20,9 @@ use crate::node::{
 };
 
 const SECOND: Duration = Duration::from_secs(1);
-/// Longer than the interval between two checkpoints.
-const COMPARISON_TIME: Duration = Duration::from_secs(70);
+const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(2);
+/// Enough for a checkpoint, its comparison and a change of leaders.
+const COMPARISON_TIME: Duration = Duration::from_secs(6);
 const PROMPT: [u32; 3] = [1, 2, 3];
 const EXACT: (usize, TrustState) = (2, TrustState::Live);
 
@@ -55,9 +56,10 @@ struct Nodes {
 impl Nodes {
     async fn start(size: u16) -> Self {
         let rig = Arc::<Rig>::default();
+        *rig.checkpoint_interval.lock() = Some(CHECKPOINT_INTERVAL);
         let start = |number| rig.start(number, size, SlowDisk::default());
         let mut all: Vec<Arc<Cluster>> = (1..=size).map(start).collect();
-        sleep(30 * SECOND).await;
+        sleep(12 * SECOND).await;
         let raw = RawWorker {
             worker_id: "w".into(),
             model: "m".into(),
@@ -117,7 +119,8 @@ async fn outvoted_replica_is_suspect_and_does_not_lead_until_it_has_copied_the_s
         sleep(COMPARISON_TIME).await;
         let mut expected = [EXACT; 3];
         expected[wrong] = (3, TrustState::Suspect);
-        for _ in 0..100 {
+        // Longer than balancing waits before it returns a shard to its preferred leader.
+        for _ in 0..40 {
             assert_eq!(nodes.answers(), expected);
             assert!(!leads(&nodes.all[wrong], nodes.shard));
             sleep(SECOND / 5).await;
@@ -158,7 +161,7 @@ async fn idle_shard_is_compared_after_an_import_and_otherwise_writes_nothing() {
     sleep(COMPARISON_TIME).await;
     let last_entry = || nodes.all[0].status()[usize::from(nodes.shard.0)].last;
     let before = last_entry();
-    sleep(2 * COMPARISON_TIME).await;
+    sleep(COMPARISON_TIME).await;
     assert_eq!(last_entry(), before);
 
     // As if an import had lost the worker.
@@ -180,13 +183,13 @@ async fn difference_that_returns_after_each_copy_stays_suspect_and_causes_few_co
         worker: worker(),
         drained: true,
     };
-    for step in 0..2000 {
+    for step in 0..300 {
         follower
             .node
             .apply_change(drain.clone(), AppliedEntry::at(0));
         sleep(SECOND / 10).await;
-        assert!(step < 700 || follower.has_diverged(nodes.shard), "{step}");
+        assert!(step < 60 || follower.has_diverged(nodes.shard), "{step}");
     }
     let copies = nodes.copies()[1];
-    assert!((3..=9).contains(&copies), "{copies}");
+    assert!((3..=6).contains(&copies), "{copies}");
 }

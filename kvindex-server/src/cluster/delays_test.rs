@@ -79,6 +79,8 @@ pub(super) struct Rig {
     lagging: Mutex<Option<String>>,
     /// Whether all requests for the copy of a shard are lost.
     pub(super) loses_copies: AtomicBool,
+    /// Replaces the usual time between two checkpoints, for nodes that start from now on.
+    pub(super) checkpoint_interval: Mutex<Option<Duration>>,
     is_led: AtomicBool,
     /// When the last node subscribed. All nodes count as connected since then.
     subscribed_at: Mutex<Option<tokio::time::Instant>>,
@@ -166,7 +168,7 @@ impl Rig {
                 },
                 snapshot_content: SnapshotContent::Full,
                 change_timeout: 10 * SECOND,
-                checkpoint_interval: 60 * SECOND,
+                checkpoint_interval: self.checkpoint_interval.lock().unwrap_or(60 * SECOND),
             },
             node: Arc::new(Node::new(&Config::defaults(), Metrics::new())),
             storage: Arc::new(disk),
