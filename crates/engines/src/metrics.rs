@@ -49,8 +49,8 @@ const MAX_REQUESTS: f64 = 100_000.0;
 
 /// Maximum size of a page: about 150 ranks of vLLM.
 const MAX_PAGE_BYTES: usize = 16 << 20;
-/// Maximum lines of a page. The lines of real pages have more than 64 bytes on average.
-const MAX_LINES: usize = MAX_PAGE_BYTES / 64;
+/// Maximum lines of a page. A rank of vLLM has about 600.
+const MAX_LINES: usize = 1 << 17;
 /// Maximum size of the lines that are kept. A rank of vLLM has about 2 KiB.
 const MAX_KEPT_BYTES: usize = 1 << 20;
 /// The start of a line that decides whether it is kept; longer than every name above.
@@ -142,6 +142,11 @@ impl<'a> MetricsScanner<'a> {
     }
 
     fn continue_line(&mut self, mut piece: &[u8]) {
+        // Comments and the series of other libraries need no search for their name.
+        if self.kept.len() == self.line_start && !matches!(piece, [] | [b'v' | b's' | b't', ..]) {
+            self.line = LineState::Skipped;
+            return;
+        }
         if self.line == LineState::NameIncomplete {
             let (head, rest) = piece.split_at(piece.len().min(NAME_BYTES));
             self.kept.extend_from_slice(head);
@@ -162,9 +167,6 @@ impl<'a> MetricsScanner<'a> {
 }
 
 fn is_wanted(name: &[u8]) -> bool {
-    if !matches!(name.first(), Some(b'v' | b's' | b't')) {
-        return false;
-    }
     let lists: [&[&str]; 5] = [
         &WAITING,
         &RUNNING,
