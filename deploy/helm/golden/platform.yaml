@@ -777,8 +777,17 @@ spec:
             severity: warning
           annotations:
             summary: "Nodes hold different data of shard {{ $labels.shard }}"
-            description: "Nodes that applied the same entries have different digests, so their answers may differ."
+            description: "Nodes that applied the same entries have different digests, and have not repaired this yet."
             runbook_url: https://runbooks.example/kvindex#kvindexnodesdiverged
+        - alert: KvindexShardCopied
+          expr: 'increase(kvindex_shard_copies_total[30m]) > 0'
+          for: 1m
+          labels:
+            severity: warning
+          annotations:
+            summary: "{{ $labels.instance }} differed from the other nodes and copied a shard"
+            description: "The node repairs itself, but the cause is a bug."
+            runbook_url: https://runbooks.example/kvindex#kvindexshardcopied
         - alert: KvindexFrequentElections
           expr: 'max by (namespace, job) (sum by (namespace, job, shard) (changes(kvindex_shard_term[15m]))) > 15'
           for: 5m
@@ -815,6 +824,15 @@ spec:
             summary: "Log commits at {{ $labels.instance }} take {{ $value | humanizeDuration }} (p99)"
             description: "The disk is slow and delays all shards that this node leads."
             runbook_url: https://runbooks.example/kvindex#kvindexlogslow
+        - alert: KvindexDiskFails
+          expr: 'kvindex_data_dir_fault == 1'
+          for: 1m
+          labels:
+            severity: critical
+          annotations:
+            summary: "{{ $labels.instance }} cannot write to its data directory ({{ $labels.fault }})"
+            description: "The node is not ready and stores nothing. A single node accepts no changes."
+            runbook_url: https://runbooks.example/kvindex#kvindexdiskfails
         - alert: KvindexDiskFills
           expr: 'kvindex_data_dir_free_bytes / kvindex_data_dir_total_bytes < 0.1'
           for: 5m

@@ -30,20 +30,22 @@ class ClusterStatusRequest(_message.Message):
     def __init__(self, digests: bool = ..., probe: bool = ...) -> None: ...
 
 class ClusterStatusResponse(_message.Message):
-    __slots__ = ("cluster_id", "node_id", "nodes", "shards", "waits_for", "warning")
+    __slots__ = ("cluster_id", "node_id", "nodes", "shards", "waits_for", "warning", "disk_faults")
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     NODE_ID_FIELD_NUMBER: _ClassVar[int]
     NODES_FIELD_NUMBER: _ClassVar[int]
     SHARDS_FIELD_NUMBER: _ClassVar[int]
     WAITS_FOR_FIELD_NUMBER: _ClassVar[int]
     WARNING_FIELD_NUMBER: _ClassVar[int]
+    DISK_FAULTS_FIELD_NUMBER: _ClassVar[int]
     cluster_id: str
     node_id: int
     nodes: _containers.RepeatedCompositeFieldContainer[ClusterNode]
     shards: _containers.RepeatedCompositeFieldContainer[ShardState]
     waits_for: str
     warning: str
-    def __init__(self, cluster_id: _Optional[str] = ..., node_id: _Optional[int] = ..., nodes: _Optional[_Iterable[_Union[ClusterNode, _Mapping]]] = ..., shards: _Optional[_Iterable[_Union[ShardState, _Mapping]]] = ..., waits_for: _Optional[str] = ..., warning: _Optional[str] = ...) -> None: ...
+    disk_faults: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, cluster_id: _Optional[str] = ..., node_id: _Optional[int] = ..., nodes: _Optional[_Iterable[_Union[ClusterNode, _Mapping]]] = ..., shards: _Optional[_Iterable[_Union[ShardState, _Mapping]]] = ..., waits_for: _Optional[str] = ..., warning: _Optional[str] = ..., disk_faults: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class ClusterNode(_message.Message):
     __slots__ = ("node_id", "peer_address", "address", "voter", "down")
@@ -60,7 +62,7 @@ class ClusterNode(_message.Message):
     def __init__(self, node_id: _Optional[int] = ..., peer_address: _Optional[str] = ..., address: _Optional[str] = ..., voter: bool = ..., down: bool = ...) -> None: ...
 
 class ShardState(_message.Message):
-    __slots__ = ("shard", "role", "leader", "term", "applied", "entries_behind", "age_ms", "last", "snapshot", "members", "changing", "stopped", "digest")
+    __slots__ = ("shard", "role", "leader", "term", "applied", "entries_behind", "age_ms", "last", "snapshot", "members", "changing", "stopped", "digest", "diverged")
     SHARD_FIELD_NUMBER: _ClassVar[int]
     ROLE_FIELD_NUMBER: _ClassVar[int]
     LEADER_FIELD_NUMBER: _ClassVar[int]
@@ -74,6 +76,7 @@ class ShardState(_message.Message):
     CHANGING_FIELD_NUMBER: _ClassVar[int]
     STOPPED_FIELD_NUMBER: _ClassVar[int]
     DIGEST_FIELD_NUMBER: _ClassVar[int]
+    DIVERGED_FIELD_NUMBER: _ClassVar[int]
     shard: int
     role: ShardRole
     leader: int
@@ -87,7 +90,8 @@ class ShardState(_message.Message):
     changing: bool
     stopped: str
     digest: int
-    def __init__(self, shard: _Optional[int] = ..., role: _Optional[_Union[ShardRole, str]] = ..., leader: _Optional[int] = ..., term: _Optional[int] = ..., applied: _Optional[int] = ..., entries_behind: _Optional[int] = ..., age_ms: _Optional[int] = ..., last: _Optional[int] = ..., snapshot: _Optional[int] = ..., members: _Optional[_Iterable[_Union[ShardMember, _Mapping]]] = ..., changing: bool = ..., stopped: _Optional[str] = ..., digest: _Optional[int] = ...) -> None: ...
+    diverged: bool
+    def __init__(self, shard: _Optional[int] = ..., role: _Optional[_Union[ShardRole, str]] = ..., leader: _Optional[int] = ..., term: _Optional[int] = ..., applied: _Optional[int] = ..., entries_behind: _Optional[int] = ..., age_ms: _Optional[int] = ..., last: _Optional[int] = ..., snapshot: _Optional[int] = ..., members: _Optional[_Iterable[_Union[ShardMember, _Mapping]]] = ..., changing: bool = ..., stopped: _Optional[str] = ..., digest: _Optional[int] = ..., diverged: bool = ...) -> None: ...
 
 class ShardMember(_message.Message):
     __slots__ = ("node_id", "voter", "matched")
@@ -100,12 +104,10 @@ class ShardMember(_message.Message):
     def __init__(self, node_id: _Optional[int] = ..., voter: bool = ..., matched: _Optional[int] = ...) -> None: ...
 
 class RemoveNodeRequest(_message.Message):
-    __slots__ = ("node_id", "force")
+    __slots__ = ("node_id",)
     NODE_ID_FIELD_NUMBER: _ClassVar[int]
-    FORCE_FIELD_NUMBER: _ClassVar[int]
     node_id: int
-    force: bool
-    def __init__(self, node_id: _Optional[int] = ..., force: bool = ...) -> None: ...
+    def __init__(self, node_id: _Optional[int] = ...) -> None: ...
 
 class SetVoterRequest(_message.Message):
     __slots__ = ("node_id", "voter")
