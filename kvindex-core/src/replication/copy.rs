@@ -168,7 +168,12 @@ impl Copier {
         let total = file.size();
         let offset = offset.min(total);
         let len = SNAPSHOT_PART.min(total - offset);
-        match file.read(offset, len as usize).await {
+        let read = file.read(offset, len as usize).await;
+        // The receiver does not report a damaged file, but asks for it again.
+        if read.is_err() || offset + len == total {
+            self.snapshots.request_check();
+        }
+        match read {
             Ok(part) => Response::CopyPart { index, total, part },
             Err(error) => Response::Failed(format!("the source cannot read its snapshot: {error}")),
         }

@@ -10,8 +10,7 @@ use openraft::raft::{
     AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
-use openraft::type_config::TypeConfigExt;
-use openraft::{EntryPayload, StorageError};
+use openraft::EntryPayload;
 use std::future::Future;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -23,7 +22,7 @@ use super::envelope::{Envelope, ReplyError, ShardSender, decode_response};
 use super::ids::{NodeAddress, NodeId};
 use super::lags::LeaderLease;
 use super::raft::{EncodedCommands, LogEntry, LogId, Raft, Vote};
-use super::snapshot::{ShardSnapshot, SnapshotFile, format};
+use super::snapshot::{ShardSnapshot, SnapshotFile, Snapshots};
 use super::transport::{Transport, TransportError};
 use super::wire::{Ballot, Request, Response};
 
@@ -60,6 +59,7 @@ pub(crate) struct Network {
     pub(crate) lease: LeaderLease,
     acked_entries: AckedEntries,
     standing: Arc<Standing>,
+    snapshots: Arc<Snapshots>,
 }
 
 impl Network {
@@ -67,6 +67,7 @@ impl Network {
         sender: ShardSender,
         transport: Arc<dyn Transport>,
         standing: Arc<Standing>,
+        snapshots: Arc<Snapshots>,
     ) -> Self {
         Self {
             sender,
@@ -75,6 +76,7 @@ impl Network {
             lease: LeaderLease::default(),
             acked_entries: AckedEntries::default(),
             standing,
+            snapshots,
         }
     }
 
@@ -83,7 +85,6 @@ impl Network {
             network: self.clone(),
             target,
             address: address.peer.clone(),
-            verified: None,
         }
     }
 }
@@ -114,8 +115,6 @@ pub(crate) struct PeerLink {
     target: NodeId,
     /// Address of the node. openraft creates a new connection if it changes.
     address: String,
-    /// Last entry of the snapshot that was verified after a refusal. The peer may refuse it many times.
-    verified: Option<LogId>,
 }
 
 impl PeerLink {
@@ -308,16 +307,9 @@ impl RaftNetworkV2<Raft> for PeerLink {
                 Ok(SnapshotResponse::new(answered))
             }
             Err(error) => {
-                // A damaged file would be rejected forever. This node stops instead, and finds the damage at its start.
-                if matches!(error, CallError::Failed(_))
-                    && std::mem::replace(&mut self.verified, last) != last
-                    && let Err(damage) =
-                        format::verify(self.network.sender.shard, &*snapshot.snapshot).await
-                    && !matches!(damage, format::SnapshotFileError::Io(_))
-                {
-                    return Err(
-                        StorageError::read_snapshot(None, Raft::err_from_error(&damage)).into(),
-                    );
+                // A damaged file would be rejected forever.
+                if matches!(error, CallError::Failed(_)) {
+                    self.network.snapshots.request_check();
                 }
                 Err(StreamingError::Network(NetworkError::new(&error)))
             }

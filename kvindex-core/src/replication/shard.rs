@@ -12,6 +12,7 @@ use openraft_rt::deterministic_rng::DeterministicRng;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::agreement::Standing;
@@ -28,7 +29,7 @@ use super::raft::{EncodedCommands, LogId, Raft};
 use super::replica::StartError;
 use super::settings::RaftSettings;
 use super::snapshot::incoming::{IncomingSnapshot, Received, Transfer};
-use super::snapshot::{SnapshotStore, Snapshots};
+use super::snapshot::{SnapshotStore, Snapshots, repair};
 use super::state::ShardState;
 use super::status::{MemberStatus, Role, ShardStatus, next_change};
 use super::transport::Transport;
@@ -121,6 +122,8 @@ pub(crate) struct Shard {
     snapshots: Arc<Snapshots>,
     standing: Arc<Standing>,
     copier: Copier,
+    /// Runs [`repair::run`] until the shard is dropped.
+    _repair: JoinSet<()>,
 }
 
 impl Shard {
@@ -167,7 +170,7 @@ impl Shard {
             shard,
         };
         let standing = Arc::new(Standing::new(&settings));
-        let network = Network::new(sender, transport, Arc::clone(&standing));
+        let network = Network::new(sender, transport, Arc::clone(&standing), Arc::clone(&snapshots));
         let config = Arc::new(settings.raft_config(shard).map_err(StartError::Other)?);
         let raft = openraft::Raft::new(node, config, network.clone(), log.clone(), state);
         let raft = DeterministicRng::<openraft::TokioRuntime>::scope(settings.seed_of(shard), raft);
@@ -184,6 +187,8 @@ impl Shard {
             store,
             standing: Arc::clone(&standing),
         };
+        let mut repair_task = JoinSet::new();
+        repair_task.spawn(repair::run(Arc::clone(&snapshots), raft.clone()));
         Ok(Self {
             id: shard,
             node,
@@ -195,6 +200,7 @@ impl Shard {
             snapshots,
             standing,
             copier,
+            _repair: repair_task,
         })
     }
 

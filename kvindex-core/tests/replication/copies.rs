@@ -1,6 +1,7 @@
 //! A replica replaces its state by that of another one, and a diverged replica does not spread its state.
 
-use kvindex_core::replication::{Agreement, CopyError, NodeId, Role, ShardId};
+use kvindex_core::replication::{Agreement, CopyError, NodeId, Role, ShardId, SnapshotStore};
+use kvindex_testkit::wait;
 use std::time::Duration;
 use tokio::time::sleep;
 
@@ -127,4 +128,39 @@ async fn diverged_replica_loses_elections_unless_only_it_can_lead() {
     rig.propose(SHARD, &word("b")).await;
     rig.stop(1).await;
     rig.until("node 3 leads", |rig| leads(rig, 3)).await;
+}
+
+async fn store_damaged_snapshot(rig: &Rig, node: u64) {
+    store_snapshot(rig, node).await;
+    let stored = rig.disks[&node].snapshots.load(SHARD).await.unwrap();
+    stored.unwrap().append("garbage".into()).await.unwrap();
+}
+
+#[tokio::test]
+async fn leader_replaces_its_damaged_snapshot_for_a_new_node() {
+    let mut rig = Rig::found(1, 1).await;
+    let words = ["a", "b", "c", "d", "e", "f", "g", "h"];
+    for text in words {
+        rig.propose(SHARD, &word(text)).await;
+    }
+    store_damaged_snapshot(&rig, 1).await;
+    rig.start(2).await;
+    let added = rig.replica(1).add(SHARD, NodeId(2), address(2));
+    added.await.unwrap();
+    rig.until_all_have(0, &words).await;
+    assert_eq!(rig.replica(1).failure(), None);
+    rig.stop(1).await;
+    rig.start(1).await;
+    rig.until_all_have(0, &words).await;
+}
+
+#[tokio::test]
+async fn source_of_a_copy_replaces_its_damaged_snapshot() {
+    let rig = cluster_with_a_wrong_word().await;
+    store_damaged_snapshot(&rig, 2).await;
+    wait::until("the copy succeeds", async || {
+        rig.replica(3).copy_shard(SHARD, NodeId(2)).await
+    })
+    .await;
+    assert_eq!(rig.nodes[&3].machine.words(0), ["a"]);
 }

@@ -7,6 +7,7 @@
 mod files;
 pub(super) mod format;
 pub(super) mod incoming;
+pub(super) mod repair;
 pub(super) mod replace;
 mod store;
 
@@ -87,6 +88,7 @@ pub(crate) struct Snapshots {
     apply_limit: watch::Sender<u64>,
     pause_lock: Mutex<()>,
     backlog_taken: Notify,
+    check_requested: Notify,
     commit_lock: Mutex<()>,
     current: parking_lot::Mutex<Option<ShardSnapshot>>,
     closed: AtomicBool,
@@ -110,6 +112,7 @@ impl Snapshots {
             apply_limit: watch::Sender::new(replace::NO_LIMIT),
             pause_lock: Mutex::default(),
             backlog_taken: Notify::new(),
+            check_requested: Notify::new(),
             commit_lock: Mutex::default(),
             current: parking_lot::Mutex::default(),
             closed: AtomicBool::new(false),
@@ -119,6 +122,11 @@ impl Snapshots {
     /// Returns the stored snapshot.
     pub(crate) fn current(&self) -> Option<ShardSnapshot> {
         self.current.lock().clone()
+    }
+
+    /// Has the stored snapshot verified in the background, and replaced if it is damaged.
+    pub(crate) fn request_check(&self) {
+        self.check_requested.notify_one();
     }
 
     /// Checks that the stored snapshot contains the entries that the log has dropped, up to the index `purged`.
