@@ -83,6 +83,15 @@ struct WatchedFile {
     was_seen: bool,
 }
 
+/// Keeps other processes out of a log's directory.
+#[derive(Debug)]
+struct DirectoryLock {
+    /// The directory itself, whose lock outlasts a deleted lock file.
+    _directory: File,
+    /// The lock file. NFS shows only the locks of regular files to other machines.
+    _file: File,
+}
+
 /// The directory of an open log, locked by this process.
 #[derive(Debug)]
 pub(super) struct DataDir {
@@ -92,7 +101,7 @@ pub(super) struct DataDir {
     engine: File,
     watched: Mutex<Vec<WatchedFile>>,
     /// Keeps the directory locked while the log is open.
-    _lock: File,
+    _lock: DirectoryLock,
 }
 
 impl DataDir {
@@ -243,14 +252,23 @@ fn refused(path: &Path, why: String) -> LogError {
     }
 }
 
-fn lock(path: &Path) -> Result<File, LogError> {
-    let file = File::create(path.join(LOCK))
-        .map_err(|error| refused(path, format!("cannot be used: {error}")))?;
+fn lock(path: &Path) -> Result<DirectoryLock, LogError> {
+    let unusable = |error: io::Error| refused(path, format!("cannot be used: {error}"));
+    let in_use = || LogError::InUse {
+        path: path.to_owned(),
+    };
+    let directory = File::open(path).map_err(unusable)?;
+    // Other errors mean that the file system locks only regular files.
+    if matches!(directory.try_lock(), Err(TryLockError::WouldBlock)) {
+        return Err(in_use());
+    }
+    let file = File::create(path.join(LOCK)).map_err(unusable)?;
     match file.try_lock() {
-        Ok(()) => Ok(file),
-        Err(TryLockError::WouldBlock) => Err(LogError::InUse {
-            path: path.to_owned(),
+        Ok(()) => Ok(DirectoryLock {
+            _directory: directory,
+            _file: file,
         }),
+        Err(TryLockError::WouldBlock) => Err(in_use()),
         Err(TryLockError::Error(error)) => Err(refused(path, format!("cannot be locked: {error}"))),
     }
 }

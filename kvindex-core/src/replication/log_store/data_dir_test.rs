@@ -101,3 +101,14 @@ fn interrupted_creation_is_repeated() {
     drop(dir);
     drop(SegmentBackend::open(folder.path()).unwrap());
 }
+
+#[test]
+fn log_stays_locked_without_its_lock_file() {
+    let folder = TempDir::new().unwrap();
+    let _first = SegmentBackend::open(folder.path()).unwrap();
+    fs::remove_file(folder.path().join("lock")).unwrap();
+    assert_contains(
+        &open_error(folder.path()),
+        &["another process has this log open"],
+    );
+}
