@@ -88,7 +88,9 @@ impl SledBackend {
         let commits = if dir.is_fresh() {
             CommitCounter::create(folder)
         } else {
-            let stored = db.get(COMMIT_KEY).map_err(failed)?;
+            let stored = catch_unwind(AssertUnwindSafe(|| db.get(COMMIT_KEY)))
+                .map_err(|_| broken(&"its files are damaged"))?
+                .map_err(failed)?;
             let last = stored
                 .and_then(|bytes| bytes.as_ref().try_into().ok())
                 .map_or(0, u64::from_be_bytes);
@@ -146,6 +148,31 @@ impl SledInner {
             place: self.location.clone(),
             why: error.to_string(),
         }
+    }
+
+    /// Returns the error for files that sled cannot read. They are not damaged if their directory has gone.
+    fn unreadable(&self, cause: &dyn fmt::Display) -> LogError {
+        match self.check_in_place() {
+            Err(gone) => gone,
+            Ok(()) => LogError::Broken {
+                path: PathBuf::from(&self.location),
+                why: format!("sled cannot read this log: {cause}"),
+            },
+        }
+    }
+
+    fn read_failed(&self, error: &::sled::Error) -> LogError {
+        if is_damage(error) {
+            self.unreadable(error)
+        } else {
+            self.failed("reading the log", error)
+        }
+    }
+
+    /// Runs a read. sled panics at some damage, such as a missing file of a large value.
+    fn catch_damage<T>(&self, read: impl FnOnce() -> Result<T, LogError>) -> Result<T, LogError> {
+        catch_unwind(AssertUnwindSafe(read))
+            .unwrap_or_else(|_| Err(self.unreadable(&"its files are damaged")))
     }
 
     fn flush(&self) -> Result<(), LogError> {
@@ -225,7 +252,7 @@ impl SledInner {
             .db()?
             .range(keys::entry(shard, first)..=keys::entry(shard, last))
         {
-            let (key, record) = item.map_err(|error| self.failed("reading the log", &error))?;
+            let (key, record) = item.map_err(|error| self.read_failed(&error))?;
             bytes += record.len();
             if bytes > max_bytes && !found.is_empty() {
                 break;
@@ -241,7 +268,7 @@ impl SledInner {
     }
 
     fn shard(&self, shard: ShardId) -> Result<StoredShard, LogError> {
-        let failed = |error: ::sled::Error| self.failed("reading the log", &error);
+        let failed = |error: ::sled::Error| self.read_failed(&error);
         let mut entries = self
             .db()?
             .range(keys::entry(shard, 0)..=keys::entry(shard, u64::MAX));
@@ -297,7 +324,7 @@ impl LogBackend for SledBackend {
     ) -> BoxFuture<'_, Result<Vec<(u64, Bytes)>, LogError>> {
         let inner = self.inner.clone();
         blocking(self.location(), "reading the log", move || {
-            inner.read(shard, first, last, max_bytes)
+            inner.catch_damage(|| inner.read(shard, first, last, max_bytes))
         })
         .boxed()
     }
@@ -305,7 +332,7 @@ impl LogBackend for SledBackend {
     fn shard(&self, shard: ShardId) -> BoxFuture<'_, Result<StoredShard, LogError>> {
         let inner = self.inner.clone();
         blocking(self.location(), "reading the log", move || {
-            inner.shard(shard)
+            inner.catch_damage(|| inner.shard(shard))
         })
         .boxed()
     }
@@ -327,5 +354,26 @@ impl LogBackend for SledBackend {
 
     fn location(&self) -> String {
         self.inner.location.clone()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use std::io;
+
+    #[test]
+    fn failed_reads_are_damage_unless_the_directory_has_gone() {
+        let folder = tempfile::tempdir().unwrap();
+        let log = SledBackend::open(folder.path()).unwrap();
+        let read_errors = || {
+            let missing = ::sled::Error::Io(io::ErrorKind::NotFound.into());
+            let panicked = log.inner.catch_damage::<()>(|| panic!("cannot find pid 3"));
+            [log.inner.read_failed(&missing), panicked.unwrap_err()]
+        };
+        assert!(read_errors().iter().all(LogError::is_damage));
+        std::fs::remove_file(folder.path().join("log-store")).unwrap();
+        assert!(read_errors().iter().all(LogError::is_temporary));
     }
 }
