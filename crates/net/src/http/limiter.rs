@@ -7,6 +7,9 @@
 //! more. So idle and slow connections keep no client out. A connection on which an authorized call is being answered is
 //! replaced only by the first connection of another address, and only if it is not the last one of its own.
 //!
+//! A new connection is idle until its first call has arrived. So that new connections do not replace each other while
+//! others use the whole port, they get a tenth of the limit, at the cost of the address that has the most.
+//!
 //! If no connection can be replaced, the new one is closed immediately: a client that is refused at once tries another
 //! node, one that waits in a queue does not.
 
@@ -19,6 +22,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::Instant;
 
 use super::activity::{Activity, ConnectionUse};
 use super::metrics::NetMetrics;
@@ -27,6 +31,12 @@ use crate::log_throttle::LogThrottle;
 
 /// Maximum connections of an address per free connection. An address without competition gets nine tenths of the limit.
 const MAX_HELD_PER_FREE: usize = 9;
+
+/// Connections that are not in use may keep one part in this many of the limit, as long as they are new.
+const NEWCOMER_PARTS: usize = 10;
+
+/// An idle connection counts as new for this long: the time that a handshake may take.
+const NEW_FOR: Duration = Duration::from_secs(10);
 
 /// Length of the IPv6 prefix by which clients are counted: a host can choose the remaining bits freely. Unique local
 /// addresses are counted whole.
@@ -94,9 +104,42 @@ impl OpenConnections {
         Some(activity)
     }
 
+    /// Returns true if all connections that are not in use are new, and fewer than their part of `limit`.
+    fn lacks_newcomer_slots(&self, limit: usize) -> bool {
+        let now = Instant::now();
+        let mut new = 0;
+        for activity in self.by_address.values().flat_map(HashMap::values) {
+            match activity.current_use() {
+                ConnectionUse::IdleSince(since) if since + NEW_FOR <= now => return false,
+                ConnectionUse::IdleSince(since) if since <= now => new += 1,
+                ConnectionUse::IdleSince(_) | ConnectionUse::Busy => {}
+            }
+        }
+        new < limit / NEWCOMER_PARTS
+    }
+
+    /// Returns the least used connection of the address that has the most, if it has several.
+    fn least_used_of_largest(&self) -> Option<ConnectionKey> {
+        let (&address, connections) = self
+            .by_address
+            .iter()
+            .filter(|(_, connections)| connections.len() > 1)
+            .max_by_key(|(_, connections)| connections.len())?;
+        let (&id, _) = connections
+            .iter()
+            .min_by_key(|(_, activity)| activity.current_use())?;
+        Some(ConnectionKey { id, address })
+    }
+
     /// Returns the connection that a new one from `newcomer` may replace. O(connections).
-    fn replaceable_by(&self, newcomer: IpAddr) -> Option<ConnectionKey> {
+    fn replaceable_by(&self, newcomer: IpAddr, limit: usize) -> Option<ConnectionKey> {
         let held = self.count_of(newcomer);
+        if held == 0
+            && self.lacks_newcomer_slots(limit)
+            && let Some(key) = self.least_used_of_largest()
+        {
+            return Some(key);
+        }
         let mut least_used = None;
         for (&address, connections) in &self.by_address {
             if address != newcomer && connections.len() <= held {
@@ -193,7 +236,7 @@ impl ConnectionLimiter {
         let mut replaced = None;
         if !is_within_fair_share(has, free) {
             replaced = open
-                .replaceable_by(address)
+                .replaceable_by(address, limit)
                 .and_then(|key| open.remove(key));
             if replaced.is_none() {
                 drop(open);
@@ -316,6 +359,20 @@ mod tests {
         let kept = flood.iter().flatten().filter(|permit| !is_evicted(permit));
         assert_eq!(kept.count(), 5);
         assert!(limiter.admit([198, 51, 100, 1].into()).is_some());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn newcomers_get_a_tenth_of_a_port_that_is_full_of_calls() {
+        let limiter = ConnectionLimiter::new("public", 100, NetMetrics::default());
+        let busy: Vec<_> = (1..=4)
+            .flat_map(|host| admitted(&limiter, &format!("192.0.2.{host}"), 25))
+            .collect();
+        let connect = |host: u8| limiter.admit([203, 0, 113, host].into()).unwrap();
+        let newcomers: Vec<_> = (0..10).map(connect).collect();
+        assert!(!newcomers.iter().any(is_evicted));
+        let _flood: Vec<_> = (10..200).map(connect).collect();
+        let kept = busy.iter().filter(|(permit, _)| !is_evicted(permit));
+        assert_eq!(kept.count(), 90);
     }
 
     #[test]
