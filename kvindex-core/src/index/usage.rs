@@ -94,6 +94,9 @@ pub(crate) fn of_tenants(index: &Index) -> BTreeMap<&str, (usize, usize)> {
     for worker in workers.iter() {
         let (entries, bytes) = tenants.entry(&worker.spec.tenant).or_default();
         *bytes += worker.heap_bytes();
+        for stream in workers.streams_of(worker) {
+            *bytes += size_of_val(stream) + stream.heap_bytes();
+        }
         for owner in workers.streams_of(worker).flat_map(|stream| &stream.owners) {
             *entries += blocks.owner(owner.number).len();
             *bytes += blocks.owner_bytes(owner.number);

@@ -115,17 +115,19 @@ impl KvIndex {
 
     /// Returns the limits of the shards that must evict so that the index takes at most `target` bytes, by shard
     /// number. This is an estimate, like [`eviction_to_bytes`](Self::eviction_to_bytes), at the same cost.
+    ///
+    /// No tenant is reduced below its fair share. Empty streams cannot be evicted, so the index stays above `target`
+    /// if they take more than the share of their tenant.
     #[must_use]
     pub fn shard_limits(&self, target: usize) -> BTreeMap<u16, ShardLimit> {
         // One reading of each shard: with two, an eviction between them would be subtracted twice.
         let mut by_shard = Vec::new();
         let usage = self.usage_and(|index| by_shard.push(eviction::holdings(index, |_| true)));
-        let Usage {
-            bytes, mut tenants, ..
-        } = usage;
-        tenants.retain(|tenant| tenant.entries > 0);
-        let budget = budget_for_bytes(&tenants, bytes.saturating_sub(target));
-        let held: usize = tenants.iter().map(|tenant| tenant.entries).sum();
+        // Tenants without entries count too, so that the others do not pay for their empty streams.
+        let excess = usage.bytes.saturating_sub(target);
+        let level = level_for_bytes(&usage.tenants, excess).max(equal_share(&usage, target));
+        let budget = budget(&usage.tenants, level);
+        let held: usize = usage.tenants.iter().map(|tenant| tenant.entries).sum();
         let index_entries = held.saturating_sub(budget.values().sum());
         let mut limits = BTreeMap::new();
         for (shard, tenants) in (0..).zip(kept_by_shard(&by_shard, &budget)) {
@@ -260,15 +262,28 @@ fn budget_for_limits(
     budget
 }
 
+/// Returns the bytes that each tenant may always keep: an equal part of `target`, less its proportion of overhead.
+/// Overhead shrinks with the tenants that cause it, so its present amount must not take all blocks of a small tenant.
+fn equal_share(usage: &Usage, target: usize) -> usize {
+    let of_tenants = usage.bytes - usage.overhead;
+    let for_tenants = target as u128 * of_tenants as u128 / usage.bytes.max(1) as u128;
+    for_tenants as usize / usage.tenants.len().max(1)
+}
+
 /// Returns the entries that the tenants must lose to free `bytes` bytes.
 fn budget_for_bytes(tenants: &[TenantUsage], bytes: usize) -> EvictionBudget {
+    budget(tenants, level_for_bytes(tenants, bytes))
+}
+
+/// Returns the level to which the tenants must be reduced to free `bytes` bytes.
+fn level_for_bytes(tenants: &[TenantUsage], bytes: usize) -> usize {
     let freed_at = |level| -> usize {
         tenants
             .iter()
             .map(|tenant| above_level(tenant, level))
             .sum()
     };
-    budget(tenants, level(tenants, |level| freed_at(level) >= bytes))
+    level(tenants, |level| freed_at(level) >= bytes)
 }
 
 fn above_level(tenant: &TenantUsage, level: usize) -> usize {

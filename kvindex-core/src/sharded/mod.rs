@@ -244,6 +244,18 @@ impl KvIndex {
             .map(|stream| stream.stamp)
     }
 
+    /// Returns the number of a tenant's streams to which a command was applied. O(streams).
+    #[must_use]
+    pub fn tenant_stream_count(&self, tenant: &str) -> usize {
+        let mut count = 0;
+        for shard in &self.shards {
+            let index = shard.read();
+            let streams = index.workers.streams();
+            count += streams.filter(|stream| stream.spec.tenant == tenant).count();
+        }
+        count
+    }
+
     /// Returns true if the stream has missed events, and can learn their blocks from requests with vLLM's
     /// `kv_cache_report_mode: full`. On other streams such requests make matches too long.
     #[must_use]

@@ -382,3 +382,27 @@ fn old_limit_evicts_nothing_from_an_index_that_has_shrunk() {
     }
     assert_eq!(index.plan_shard_eviction(shard, &limit, usize::MAX, 9), []);
 }
+
+#[test]
+fn empty_streams_of_one_tenant_cost_another_no_blocks() {
+    kvindex_testkit::print_seed();
+    let mut rig = tenants(&["a", "b"]);
+    fill(&mut rig, "b", 100);
+    let target = 4 * rig.index.bytes();
+    let mut workers = 0;
+    while rig.index.bytes() < 3 * target {
+        let name = format!("a{workers}");
+        let spec = spec(&name).with_tenant("a".into());
+        rig.index.apply(&Command::register(spec));
+        rig.store(&name, "x", 0);
+        rig.remove(&name, "x");
+        workers += 1;
+    }
+    assert_eq!(rig.index.tenant_stream_count("a"), workers);
+    assert_eq!(rig.index.shard_limits(target), BTreeMap::new());
+
+    fill(&mut rig, "a", 100);
+    let limits = rig.index.shard_limits(target);
+    let mut losers = limits.values().flat_map(|limit| limit.tenants.keys());
+    assert!(!limits.is_empty() && losers.all(|tenant| tenant == "a"));
+}

@@ -19,7 +19,7 @@ use super::error::{ApiError, ApiErrorKind};
 use crate::access::{Caller, Right};
 use crate::node::{
     ChangeAnswer, FindOptions, IfDifferent, PublishError, Registered, WorkerChange, WorkerOrigin,
-    query_for_rollup, unix_ms,
+    check_pushed_stream, query_for_rollup, unix_ms,
 };
 use crate::pool::PoolLookup;
 use kvindex_engines::workers::{RawWorker, WorkerDefinition};
@@ -591,6 +591,9 @@ impl Api {
             // It may just have been registered through another node.
             self.catch_up_on(worker).await?;
         }
+        check_pushed_stream(&self.node, &publication.stream).map_err(|error| {
+            ApiError::for_field(ApiErrorKind::Exhausted, "dp_rank", error.to_string())
+        })?;
         let published = self.cluster.publish(publication.hash(&self.node)?).await?;
         Ok(v1::PublishResponse {
             applied_seq: published.applied.0,

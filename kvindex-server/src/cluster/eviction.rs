@@ -77,9 +77,16 @@ pub(super) async fn run(cluster: Arc<Cluster>) {
         return;
     };
     let node = replica.identity().node;
+    let mut warned_at: Option<Instant> = None;
     loop {
         sleep(PERIOD).await;
-        let limits = in_place(|| limits_for_cap(&cluster.node.index(), cap));
+        let Some(limits) = in_place(|| limits_for_cap(&cluster.node.index(), cap)) else {
+            continue;
+        };
+        if limits.is_empty() && warned_at.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
+            warned_at = Some(Instant::now());
+            in_place(|| warn_of_empty_streams(&cluster.node.index(), cap));
+        }
         let requests = limits.into_iter().map(async |(shard, limit)| {
             let shard = ShardId(shard);
             let request = EvictionRequest { node, shard, limit };
@@ -91,13 +98,28 @@ pub(super) async fn run(cluster: Arc<Cluster>) {
     }
 }
 
-/// Returns the limits of the shards that must evict; none if the index takes at most `cap` bytes.
-fn limits_for_cap(index: &KvIndex, cap: usize) -> BTreeMap<u16, ShardLimit> {
+/// Returns the limits of the shards that must evict; `None` if the index takes at most `cap` bytes.
+fn limits_for_cap(index: &KvIndex, cap: usize) -> Option<BTreeMap<u16, ShardLimit>> {
     if index.bytes() <= cap {
-        return BTreeMap::new();
+        return None;
     }
     // 5 % below the cap, so that evictions are not needed constantly.
-    index.shard_limits(cap / 20 * 19)
+    Some(index.shard_limits(cap / 20 * 19))
+}
+
+/// Logs that no eviction brings the index below its cap, with the largest tenant.
+fn warn_of_empty_streams(index: &KvIndex, cap: usize) {
+    let usage = index.usage();
+    if usage.bytes > cap
+        && let Some(largest) = usage.tenants.iter().max_by_key(|tenant| tenant.bytes)
+    {
+        tracing::warn!(
+            bytes = usage.bytes,
+            cap,
+            tenant = %largest.tenant,
+            "workers without blocks keep the index above its cap; unregister them, or raise limits.max_index"
+        );
+    }
 }
 
 /// Has the shard's leader run one round, and waits for its end.

@@ -197,16 +197,20 @@ impl StreamBudget {
         let _ = self.tenant_limits.set(limits);
     }
 
+    /// Returns a tenant's `max_event_streams`, if it is set.
+    pub(super) fn tenant_limit(&self, tenant: &str) -> Option<usize> {
+        self.tenant_limits.get()?.max_event_streams(tenant)
+    }
+
     /// Returns the claim of a worker that is about to get this definition.
     pub(crate) fn claim_for(&self, worker: &WorkerDefinition) -> StreamClaim {
         let tenant = &worker.spec.tenant;
-        let limits = self.tenant_limits.get();
         StreamClaim {
             worker: worker.spec.id.clone(),
             tenant: tenant.clone(),
             cost: StreamCost::of_worker(worker),
             max_descriptors: self.descriptors,
-            max_tenant_streams: limits.and_then(|limits| limits.max_event_streams(tenant)),
+            max_tenant_streams: self.tenant_limit(tenant),
         }
     }
 

@@ -244,6 +244,24 @@ async fn event_streams_of_a_tenant_are_limited_in_sum() {
     register("b/1", 6).await.unwrap();
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn pushed_streams_of_a_tenant_are_limited() {
+    let tenants = "[[tenants]]\nname = \"a\"\nmax_event_streams = 2\n";
+    let node = Guarded::start(&[tenants, &token("a", ALL, "a", "")].concat()).await;
+    let worker = json!({"worker_id": "a/w", "model": "llama"});
+    node.call(Way::Http, "a", "register", worker).await.unwrap();
+    let publish = |rank: u32, seq: u64| {
+        let event = json!({"type": "stored", "block_hashes": [seq + 1], "token_ids": [seq], "block_size": 1});
+        let request = json!({"worker_id": "a/w", "dp_rank": rank, "generation": 1, "seq": seq, "events": [event]});
+        node.call(Way::Http, "a", "publish", request)
+    };
+    publish(0, 0).await.unwrap();
+    publish(7, 0).await.unwrap();
+    let refusal = publish(1, 0).await.unwrap_err();
+    assert!(refusal.message.contains("max_event_streams"), "{refusal:?}");
+    publish(7, 1).await.unwrap();
+}
+
 /// Every size limit of a call, over both transports.
 #[tokio::test(flavor = "multi_thread")]
 async fn size_limit_errors_name_the_field_and_limit() {

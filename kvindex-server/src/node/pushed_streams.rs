@@ -1,0 +1,41 @@
+//! Limits the streams that a tenant creates by pushing events. They need no descriptors, but memory that no eviction
+//! frees. The node that receives a call checks it, because `apply` must not depend on one node's limits.
+
+use kvindex_core::StreamId;
+
+use super::{Node, StreamLimitError};
+
+/// Memory of a stream without blocks, if it has used all tiers and groups.
+const MAX_EMPTY_STREAM_BYTES: usize = 64 << 10;
+/// Streams that a tenant without a limit may have under any memory cap.
+const MIN_DEFAULT_STREAMS: usize = 4096;
+
+/// Checks that events may be pushed to a stream. O(streams) if the stream is new.
+///
+/// # Errors
+/// Returns an error if the stream is new, and its tenant may have no more.
+pub(crate) fn check_pushed_stream(node: &Node, stream: &StreamId) -> Result<(), StreamLimitError> {
+    let index = node.index();
+    if index.stream(stream).is_some() {
+        return Ok(());
+    }
+    let Some(tenant) = node.tenant_of(&stream.worker) else {
+        return Ok(());
+    };
+    let limit = match node.stream_budget.tenant_limit(&tenant) {
+        Some(limit) => limit,
+        None if node.index_cap == 0 => return Ok(()),
+        None => (node.index_cap / MAX_EMPTY_STREAM_BYTES)
+            .max(MIN_DEFAULT_STREAMS)
+            .max(node.max_workers),
+    };
+    let streams = index.tenant_stream_count(&tenant) + 1;
+    if streams <= limit {
+        return Ok(());
+    }
+    Err(StreamLimitError::Tenant {
+        tenant,
+        streams,
+        limit,
+    })
+}
