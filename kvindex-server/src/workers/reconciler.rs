@@ -10,7 +10,7 @@ use kvindex_core::replication::{Role, ShardId};
 
 use crate::cluster::{Cluster, ClusterError, WorkerError};
 use crate::node::{IfDifferent, Node, RegisteredWorker, WorkerOrigin};
-use kvindex_engines::workers::WorkerDefinition;
+use kvindex_engines::workers::{EngineField, WorkerDefinition};
 
 /// Maximum number of concurrent changes. Each waits for a quorum, and they share its round trips.
 const MAX_CONCURRENT_CHANGES: usize = 64;
@@ -189,11 +189,15 @@ impl Reconciler {
     }
 }
 
-/// Returns the reason if the engine in a pod has raised its own ranks too far. A new pod is a new registration.
+/// Returns the reason if an engine has raised its own ranks too far. A new pod or a new address is a new registration.
 fn refused_ranks(node: &Node, found: &WorkerDefinition) -> Option<String> {
-    let pod = found.spec.pod.as_ref()?;
     let known = node.registered_worker(&found.spec.id)?.definition;
-    if known.spec.pod.as_ref() != Some(pod) {
+    let tells_ranks = |worker: &WorkerDefinition| worker.from_engine.contains(&EngineField::Streams);
+    let is_same_engine = match &found.spec.pod {
+        Some(pod) => known.spec.pod.as_ref() == Some(pod),
+        None => known.spec.address == found.spec.address && tells_ranks(&known) && tells_ranks(found),
+    };
+    if !is_same_engine {
         return None;
     }
     known

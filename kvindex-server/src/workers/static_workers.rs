@@ -24,6 +24,8 @@ use kvindex_engines::workers::WorkerDefinition;
 const FIRST_BACKOFF: Duration = Duration::from_secs(1);
 /// Longest delay before failed changes are retried.
 const MAX_BACKOFF: Duration = Duration::from_secs(10);
+/// Time limit for catching up with a worker's shard.
+const BARRIER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Number of engines that are asked for their settings at the same time.
 const MAX_CONCURRENT_QUESTIONS: usize = 32;
 /// Maximum number of workers named in one log line.
@@ -160,15 +162,28 @@ impl StaticWorkers {
         result.failed
     }
 
+    /// Returns the definition with what its engine tells.
+    async fn complete(&self, worker: &WorkerDefinition) -> Result<WorkerDefinition, String> {
+        let registered = self.reconciler.known_worker(&worker.spec.id);
+        let completed = self.engines.complete(worker, registered.as_ref()).await;
+        let completed = completed.map_err(|error| error.to_string())?;
+        if worker.check_told_ranks(&completed).is_err() {
+            // So many ranks are compared with the registered ones, which a node that has just started may not know.
+            let cluster = self.reconciler.cluster();
+            let caught_up = cluster.barrier_of(&worker.spec.id, BARRIER_TIMEOUT).await;
+            caught_up.map_err(|error| error.to_string())?;
+        }
+        Ok(completed)
+    }
+
     /// Asks the engines of the pending workers that leave fields to them, and registers these workers. Returns the
     /// changes that have failed.
     async fn apply_asked(&self) -> Vec<FailedChange> {
         let ask = |worker: WorkerDefinition| async move {
-            let registered = self.reconciler.known_worker(&worker.spec.id);
-            let completed = self.engines.complete(&worker, registered.as_ref()).await;
-            completed.map_err(|error| FailedChange {
+            let completed = self.complete(&worker).await;
+            completed.map_err(|reason| FailedChange {
                 worker: worker.spec.id,
-                reason: error.to_string(),
+                reason,
             })
         };
         let mut pending = self.to_register.clone();

@@ -66,6 +66,35 @@ async fn engine_needs_a_new_registration_for_more_than_64_ranks() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn reload_of_the_configuration_is_no_new_registration() {
+    let engine = ScriptedEngine::start();
+    let raw = RawWorker {
+        worker_id: "a".into(),
+        address: Some(engine.address().to_string()),
+        ..RawWorker::default()
+    };
+    let listed = vec![raw.check(GapPolicy::Purge).unwrap()];
+    let node = TestNode::with(config(|config| config.workers = listed)).await;
+    wait::until("the worker is registered", async || {
+        !node.running.node().registered_workers().is_empty()
+    })
+    .await;
+
+    tell_ranks(&engine, 65);
+    let other = RawWorker {
+        worker_id: "b".into(),
+        model: "m".into(),
+        ..RawWorker::default()
+    };
+    let mut reloaded = node.running.live_config().get();
+    reloaded.workers.push(other.check(GapPolicy::Purge).unwrap());
+    node.running.live_config().apply(&reloaded, &[]);
+    wait_for_problem(&node, "the engine tells 65 ranks").await;
+    crate::static_workers::until_waiting(&node, "enter", 1).await;
+    assert_eq!(stream_count(&node), 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn engine_cannot_raise_its_ranks_above_the_descriptors() {
     let engine = ScriptedEngine::start();
     let mut node = TestNode::with(config(|config| config.limits.open_files = 512)).await;
