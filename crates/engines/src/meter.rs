@@ -4,14 +4,19 @@
 //! would include every stall of the machine.
 
 use parking_lot::Mutex;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, sleep_until};
 
-/// Work may take one part in this many of a core.
-const TIME_PER_WORK: u32 = 10;
-/// Work that need not wait after a pause: about one answer of the largest size.
-const BURST: Duration = Duration::from_millis(50);
+/// Thousandths of a core that work may take without any ranks.
+const BASE_SHARE: u32 = 100;
+/// Ranks that add a thousandth of a core. Reading the metrics of a rank once a second takes a fifth of that.
+const RANKS_PER_SHARE: usize = 4;
+/// Thousandths of a core that work may take with any number of ranks.
+const MAX_SHARE: u32 = 500;
+/// Debt that delays no answer. At the base share, it is about one answer of the largest size.
+const MAX_DEBT: Duration = Duration::from_millis(500);
 /// Large answers that may be in memory at once.
 const MAX_LARGE_ANSWERS: usize = 4;
 
@@ -20,6 +25,8 @@ const MAX_LARGE_ANSWERS: usize = 4;
 pub struct ReadMeter {
     /// The time at which the work so far is within its part of a core.
     paid_at: Mutex<Instant>,
+    /// Thousandths of a core that the work may take.
+    share: AtomicU32,
     large_answers: Semaphore,
 }
 
@@ -27,21 +34,29 @@ impl Default for ReadMeter {
     fn default() -> Self {
         Self {
             paid_at: Mutex::new(Instant::now()),
+            share: AtomicU32::new(BASE_SHARE),
             large_answers: Semaphore::new(MAX_LARGE_ANSWERS),
         }
     }
 }
 
 impl ReadMeter {
+    /// Sets the number of registered ranks whose engines are read. A large fleet gets a larger part of a core.
+    pub fn set_ranks(&self, ranks: usize) {
+        let extra = u32::try_from(ranks / RANKS_PER_SHARE).unwrap_or(u32::MAX);
+        let share = BASE_SHARE.saturating_add(extra).min(MAX_SHARE);
+        self.share.store(share, Ordering::Relaxed);
+    }
+
     /// Waits until another answer may be read.
     pub async fn until_allowed(&self) {
         loop {
             let paid_at = *self.paid_at.lock();
             let debt = paid_at.saturating_duration_since(Instant::now());
-            if debt <= BURST * TIME_PER_WORK {
+            if debt <= MAX_DEBT {
                 return;
             }
-            sleep_until(paid_at - BURST * TIME_PER_WORK).await;
+            sleep_until(paid_at - MAX_DEBT).await;
         }
     }
 
@@ -55,7 +70,7 @@ impl ReadMeter {
     pub(crate) fn charge(&self, each: Duration, count: usize) {
         let work = each * u32::try_from(count).unwrap_or(u32::MAX);
         let mut paid_at = self.paid_at.lock();
-        *paid_at = Instant::now().max(*paid_at) + work * TIME_PER_WORK;
+        *paid_at = Instant::now().max(*paid_at) + work * 1000 / self.share.load(Ordering::Relaxed);
     }
 
     /// Waits until another large answer may be in memory.
@@ -78,5 +93,19 @@ mod tests {
         }
         assert_eq!(began.elapsed().as_secs(), 9);
         assert!(!meter.is_settled());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn share_grows_with_the_ranks_up_to_half_of_the_time() {
+        for (ranks, seconds) in [(400, 9), (1_600, 3), (100_000, 3)] {
+            let meter = ReadMeter::default();
+            meter.set_ranks(ranks);
+            let began = Instant::now();
+            for _ in 0..200 {
+                meter.until_allowed().await;
+                meter.charge(Duration::from_millis(1), 10);
+            }
+            assert_eq!(began.elapsed().as_secs(), seconds, "{ranks} ranks");
+        }
     }
 }

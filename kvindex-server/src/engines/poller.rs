@@ -138,6 +138,8 @@ impl Poller {
                 .turns
                 .take(&poll.worker.spec.tenant, queue)
                 .await;
+            let ranks = self.node.tenant_rank_count(&poll.worker.spec.tenant);
+            turn.meter().set_ranks(ranks);
             let began = Instant::now();
             let has_names = poll.run(&turn).await;
             drop(turn);
@@ -254,26 +256,28 @@ impl WorkerPoll<'_> {
         });
         let addresses = Vec::from_iter(of_ranks.chain([self.address.clone()]));
         let mut problem = None;
-        let read_all = async {
-            for address in &addresses {
-                let asked = engines.asked(worker, address, turn);
-                match engines.reader.metrics(asked, METRICS_TIMEOUT).await {
-                    Ok((_, metrics)) => {
-                        if let Some(counters) = metrics.prompts {
-                            node.hits()
-                                .record_prompt_counters(&worker.spec.id, address, counters);
-                        }
-                    }
-                    Err(MetricsError::Call(_)) => {}
-                    Err(error) => {
-                        problem = Some(problems::of_metrics_page(&error));
-                        break;
+        // Waiting for the meter does not count, or the last ranks would never be read.
+        let mut remaining = DESCRIBE_TIMEOUT;
+        for address in &addresses {
+            turn.meter().until_allowed().await;
+            let began = Instant::now();
+            let asked = engines.asked(worker, address, turn);
+            match timeout(remaining, engines.reader.metrics(asked, METRICS_TIMEOUT)).await {
+                Ok(Ok((_, metrics))) => {
+                    if let Some(counters) = metrics.prompts {
+                        node.hits()
+                            .record_prompt_counters(&worker.spec.id, address, counters);
                     }
                 }
-                turn.meter().until_allowed().await;
+                Ok(Err(MetricsError::Call(_))) => {}
+                Ok(Err(error)) => {
+                    problem = Some(problems::of_metrics_page(&error));
+                    break;
+                }
+                Err(_) => break,
             }
-        };
-        let _ = timeout(DESCRIBE_TIMEOUT, read_all).await;
+            remaining = remaining.saturating_sub(began.elapsed());
+        }
         self.report.metrics_problem = problem;
     }
 

@@ -358,6 +358,11 @@ impl Node {
             .map(|known| known.definition.spec.tenant.clone())
     }
 
+    /// Returns the number of ranks with an endpoint that a tenant's workers have. O(1).
+    pub(crate) fn tenant_rank_count(&self, tenant: &str) -> usize {
+        self.registry.read().stream_totals.of_tenant(tenant).streams
+    }
+
     /// Returns the number of registered workers of a tenant.
     pub(crate) fn tenant_worker_count(&self, tenant: &str) -> usize {
         self.registry
