@@ -57,10 +57,12 @@ fn files(config: &Config, findings: &mut Vec<Finding>) {
         }
     };
     let listed: usize = config.workers.iter().map(of_worker).sum();
+    // A tenant gets less than nine tenths.
+    let of_tenant = budget.streams.saturating_mul(9).saturating_sub(1) / 10;
     let what = format!(
         "the limit is {limit}, enough for {} connections and {} event streams with replay",
         budget.public_connections,
-        budget.streams / USUAL_STREAM_DESCRIPTORS
+        of_tenant / USUAL_STREAM_DESCRIPTORS
     );
     let needed = listed.max(USUAL_STREAM_DESCRIPTORS);
     let has_enough = budget
