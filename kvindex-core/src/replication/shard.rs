@@ -170,7 +170,12 @@ impl Shard {
             shard,
         };
         let standing = Arc::new(Standing::new(&settings));
-        let network = Network::new(sender, transport, Arc::clone(&standing), Arc::clone(&snapshots));
+        let network = Network::new(
+            sender,
+            transport,
+            Arc::clone(&standing),
+            Arc::clone(&snapshots),
+        );
         let config = Arc::new(settings.raft_config(shard).map_err(StartError::Other)?);
         let raft = openraft::Raft::new(node, config, network.clone(), log.clone(), state);
         let raft = DeterministicRng::<openraft::TokioRuntime>::scope(settings.seed_of(shard), raft);

@@ -251,7 +251,9 @@ impl KvIndex {
         for shard in &self.shards {
             let index = shard.read();
             let streams = index.workers.streams();
-            count += streams.filter(|stream| stream.spec.tenant == tenant).count();
+            count += streams
+                .filter(|stream| stream.spec.tenant == tenant)
+                .count();
         }
         count
     }

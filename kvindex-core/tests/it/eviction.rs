@@ -388,7 +388,7 @@ fn empty_streams_of_one_tenant_cost_another_no_blocks() {
     kvindex_testkit::print_seed();
     let mut rig = tenants(&["a", "b"]);
     fill(&mut rig, "b", 100);
-    let target = 4 * rig.index.bytes();
+    let target = 8 * rig.index.bytes();
     let mut workers = 0;
     while rig.index.bytes() < 3 * target {
         let name = format!("a{workers}");

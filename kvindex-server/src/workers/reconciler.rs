@@ -192,10 +192,13 @@ impl Reconciler {
 /// Returns the reason if an engine has raised its own ranks too far. A new pod or a new address is a new registration.
 fn refused_ranks(node: &Node, found: &WorkerDefinition) -> Option<String> {
     let known = node.registered_worker(&found.spec.id)?.definition;
-    let tells_ranks = |worker: &WorkerDefinition| worker.from_engine.contains(&EngineField::Streams);
+    let tells_ranks =
+        |worker: &WorkerDefinition| worker.from_engine.contains(&EngineField::Streams);
     let is_same_engine = match &found.spec.pod {
         Some(pod) => known.spec.pod.as_ref() == Some(pod),
-        None => known.spec.address == found.spec.address && tells_ranks(&known) && tells_ranks(found),
+        None => {
+            known.spec.address == found.spec.address && tells_ranks(&known) && tells_ranks(found)
+        }
     };
     if !is_same_engine {
         return None;

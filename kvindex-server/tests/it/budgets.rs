@@ -87,7 +87,9 @@ async fn reload_of_the_configuration_is_no_new_registration() {
         ..RawWorker::default()
     };
     let mut reloaded = node.running.live_config().get();
-    reloaded.workers.push(other.check(GapPolicy::Purge).unwrap());
+    reloaded
+        .workers
+        .push(other.check(GapPolicy::Purge).unwrap());
     node.running.live_config().apply(&reloaded, &[]);
     wait_for_problem(&node, "the engine tells 65 ranks").await;
     crate::static_workers::until_waiting(&node, "enter", 1).await;

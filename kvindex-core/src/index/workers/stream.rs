@@ -248,7 +248,7 @@ impl Stream {
         rule
     }
 
-    pub(super) fn heap_bytes(&self) -> usize {
+    pub(crate) fn heap_bytes(&self) -> usize {
         vec_bytes::<Owner>(self.owners.capacity())
             + vec_bytes::<Incident>(self.incidents.capacity())
             + self.groups.heap_bytes()
