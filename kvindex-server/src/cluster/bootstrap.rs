@@ -18,7 +18,7 @@ use super::changes::ClusterError;
 use super::directory::{DirectoryAnswer, DirectoryChange, KnownNode, MemberCommand};
 use super::member_commands::{self, CommandProgress};
 use super::messages::{BootstrapPlan, Greeting, NodeRequest, NodeResponse};
-use super::{Cluster, NodeRecord, discovery, membership, succession};
+use super::{Cluster, NodeRecord, NotReady, discovery, membership, readiness, succession};
 use crate::config::DEFAULT_SHARDS;
 use crate::node::is_cut_off;
 
@@ -28,7 +28,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(300);
 const GREETING_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval of the check whether this node still belongs to the cluster.
 const MEMBERSHIP_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a node waits for an up-to-date directory. It then announces its address even if the directory may have it.
+/// How long a node waits for an up-to-date directory. It then announces its address even if the directory may have it,
+/// and refuses an admission.
 const DIRECTORY_TIMEOUT: Duration = Duration::from_secs(2);
 /// An unchanged reason for waiting is logged again after this number of rounds.
 const LOG_EVERY_ROUNDS: u32 = 30;
@@ -137,6 +138,7 @@ impl Cluster {
 
     /// Runs one round of a node without data. The error is the reason why it has to wait.
     pub(super) async fn join_or_bootstrap(&self) -> Result<(), String> {
+        let _joining = readiness::begin_join(self).map_err(|reason| reason.to_string())?;
         let GreetingReplies {
             greetings, errors, ..
         } = self.greet(self.greeting()).await;
@@ -394,8 +396,8 @@ impl Cluster {
     }
 
     /// Returns once this node is removed from the cluster. The process must keep running: a service manager would
-    /// restart it, and it would join as a new node at once. Only a node that was removed before it started needs that
-    /// restart.
+    /// restart it, and it would join as a new node at once. Only a node that no operator wants to stop needs that
+    /// restart: one that was removed before it started, or by an admission at its own address.
     async fn watch_membership(&self) {
         let Some(member) = self.member.get() else {
             return;
@@ -414,11 +416,20 @@ impl Cluster {
                 continue;
             };
             let removed = format!("{node} was removed from its cluster (reported by {by})");
-            if was_member {
+            let directory = member.machine.directory();
+            let is_replaced = directory.nodes().any(|(other, known)| {
+                other > node && known.address.peer == self.settings.address.peer
+            });
+            // The reason is set only here, and once.
+            if is_replaced {
+                let _ = self.removed.set(format!(
+                    "{removed}, because a node without data was admitted at its address: start it again to let it \
+                     join as a new node"
+                ));
+            } else if was_member {
                 tracing::warn!(%removed, "node is no longer ready");
                 self.lifecycle.set_removed(node);
             } else {
-                // Set only here, and once.
                 let _ = self.removed.set(format!(
                     "{removed} before it started: start it again to let it join as a new node"
                 ));
@@ -442,6 +453,10 @@ impl Cluster {
     }
 
     pub(super) fn handle_hello(&self, other: &Greeting) -> NodeResponse {
+        // A new node must neither wait for this one to admit it, nor count it as a founder.
+        if other.member.is_none() && readiness::is_departing(self) {
+            return NodeResponse::Refused(NotReady::Stopping.to_string());
+        }
         if let (Some(member), Some((cluster, node))) = (self.member.get(), other.member)
             && cluster == member.replica.identity().cluster
             // The node gives up its data when it hears this, so no shard may still need its vote.
@@ -463,6 +478,10 @@ impl Cluster {
                 NodeResponse::Refused(format!("this node belongs to cluster {ours} already"))
             };
         }
+        let _joining = match readiness::begin_join(self) {
+            Ok(guard) => guard,
+            Err(reason) => return NodeResponse::Refused(reason.to_string()),
+        };
         let own = &self.settings.address.peer;
         let Some((node, _)) = plan
             .nodes
@@ -492,9 +511,6 @@ impl Cluster {
     /// or that has become a member through the bootstrap plan. Admitting it would remove the node that is now at this
     /// address.
     async fn check_still_joining(&self, address: &NodeAddress, nonce: u64) -> Result<(), String> {
-        if self.directory().is_empty() {
-            return Err("the cluster is still being created; retry later".into());
-        }
         let peer = &address.peer;
         match self
             .call_peer(peer, &NodeRequest::Hello(self.greeting()), GREETING_TIMEOUT)
@@ -524,6 +540,22 @@ impl Cluster {
         let NodeIdentity {
             cluster, shards, ..
         } = replica.identity();
+        let _admitting = match readiness::begin_join(self) {
+            Ok(guard) => guard,
+            Err(reason) => return NodeResponse::Refused(reason.to_string()),
+        };
+        if self.directory().is_empty() {
+            return NodeResponse::Refused("the cluster is still being created; retry later".into());
+        }
+        // An entry that is proposed without a quorum is committed when the voters return. It would then remove the one
+        // that has returned with its data at this address.
+        if !self.directory_is_fresh(replica).await {
+            return NodeResponse::Refused(
+                "the cluster has no quorum; start the voters that are down with their data, or see `kvindex cluster \
+                 recover --help` if it is lost"
+                    .into(),
+            );
+        }
         if let Err(reason) = self.check_still_joining(&address, nonce).await {
             return NodeResponse::Refused(reason);
         }

@@ -341,6 +341,44 @@ async fn removed_node_leaves_the_shard_that_it_leads() {
     }
 }
 
+/// Asks `member` to admit a node without data at the address of node `number`.
+async fn ask_to_admit(member: &Cluster, number: u16) -> NodeResponse {
+    member.admit(address(number), 99, Versions::OWN).await
+}
+
+#[tokio::test(start_paused = true)]
+async fn admission_without_a_quorum_is_not_committed_later() {
+    let rig = Arc::<Rig>::default();
+    let nodes = [1, 2].map(|number| rig.start(number, 2, SlowDisk::default()));
+    sleep(30 * SECOND).await;
+    let before = nodes[0].directory();
+    let leads = |node: &&Arc<Cluster>| node.status()[0].role == Role::Leader;
+    let leader = nodes.iter().find(leads).unwrap();
+    let follower = if leads(&&nodes[0]) { 2 } else { 1 };
+    let reachable = std::mem::take(&mut *rig.nodes.lock());
+    let answer = ask_to_admit(leader, follower).await;
+    assert!(matches!(answer, NodeResponse::Refused(_)), "{answer:?}");
+    *rig.nodes.lock() = reachable;
+    sleep(30 * SECOND).await;
+    assert_eq!(leader.directory(), before);
+}
+
+#[tokio::test(start_paused = true)]
+async fn running_node_fails_if_another_is_admitted_at_its_address() {
+    let rig = Arc::<Rig>::default();
+    let [first, _, third] = [1, 2, 3].map(|number| rig.start(number, 3, SlowDisk::default()));
+    sleep(30 * SECOND).await;
+    let admission = DirectoryChange::Admit {
+        address: address(3),
+        nonce: 99,
+        size: 3,
+        versions: Versions::OWN,
+    };
+    first.change_directory(admission).await.unwrap();
+    let reason = tokio::time::timeout(60 * SECOND, third.until_failed()).await;
+    assert!(reason.unwrap().contains("admitted at its address"));
+}
+
 /// A node with a new subscription, for example after its restart, lacks the batches that the engine published just
 /// before. No engine without a replay socket can send them again.
 #[tokio::test(start_paused = true)]

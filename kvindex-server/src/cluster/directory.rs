@@ -24,6 +24,8 @@ pub struct Directory {
     nodes: BTreeMap<NodeId, KnownNode>,
     version: Option<Version>,
     revision: u64,
+    /// Number of voters after an operator last changed it; 0 if none has.
+    chosen_voters: usize,
 }
 
 /// An operator's change of one node.
@@ -57,13 +59,14 @@ pub enum DirectoryChange {
         /// The first version of the cluster.
         version: Version,
     },
-    /// Admits a node without data. Removes the previous node at this address, because its data is lost.
+    /// Admits a node without data. Removes the previous node at this address, because its data is lost, and
+    /// passes its vote on.
     Admit {
         /// Addresses of the node.
         address: NodeAddress,
         /// See [`KnownNode::nonce`].
         nonce: u64,
-        /// The node becomes a voter if there are fewer voters than this: `cluster.size` of the admitting node.
+        /// `cluster.size` of the admitting node. See [`Directory::wanted_voters`].
         size: u16,
         /// Versions that the node speaks. They must include the cluster's.
         versions: Versions,
@@ -71,6 +74,13 @@ pub enum DirectoryChange {
     /// Records an operator's command, unless the nodes have changed since it was judged.
     Command {
         /// The command.
+        command: MemberCommand,
+        /// The [revision](Directory::revision) by which it was judged.
+        revision: u64,
+    },
+    /// Like [`Self::Command`], for a node that leaves because it stops. The wanted number of voters stays the same.
+    Departure {
+        /// The node's removal, or the promotion of its successor.
         command: MemberCommand,
         /// The [revision](Directory::revision) by which it was judged.
         revision: u64,
@@ -156,6 +166,18 @@ impl Directory {
         self.revision
     }
 
+    /// Returns the number of voters below which a new node gets a vote: `size`, or more if an operator has promoted more.
+    #[must_use]
+    pub fn wanted_voters(&self, size: u16) -> usize {
+        self.chosen_voters.max(usize::from(size))
+    }
+
+    /// Returns the number of nodes that are meant to vote.
+    #[must_use]
+    pub fn voter_count(&self) -> usize {
+        self.nodes.values().filter(|known| known.voter).count()
+    }
+
     /// Returns true if the directory is as the command leaves it.
     #[must_use]
     pub fn asks_for(&self, command: MemberCommand) -> bool {
@@ -223,16 +245,28 @@ impl Directory {
                     nodes: BTreeMap::from([(node, survivor)]),
                     version: Some(version),
                     revision: self.revision,
+                    chosen_voters: 0,
                 };
                 DirectoryAnswer::Done
             }
             DirectoryChange::Move { node, address } => {
                 self.update(node, |known| known.address = address)
             }
-            DirectoryChange::Command { revision, .. } if revision != self.revision => {
+            DirectoryChange::Command { revision, .. }
+            | DirectoryChange::Departure { revision, .. }
+                if revision != self.revision =>
+            {
                 DirectoryAnswer::Outdated
             }
-            DirectoryChange::Command { command, .. } => self.record(command),
+            DirectoryChange::Command { command, .. } => {
+                let before = self.voter_count();
+                let answer = self.record(command);
+                if self.voter_count() != before {
+                    self.chosen_voters = self.voter_count();
+                }
+                answer
+            }
+            DirectoryChange::Departure { command, .. } => self.record(command),
         }
     }
 
@@ -262,12 +296,13 @@ impl Directory {
         if let Some((id, _)) = self.nodes.iter().find(|(_, known)| same(known)) {
             return *id;
         }
+        let voters_before = self.voter_count();
         self.nodes
             .retain(|_, known| known.address.peer != address.peer);
         self.last_id += 1;
         let id = NodeId(self.last_id);
-        let voters = self.nodes.values().filter(|known| known.voter).count();
-        let voter = voters < usize::from(size);
+        let replaces_voter = self.voter_count() < voters_before;
+        let voter = replaces_voter || self.voter_count() < self.wanted_voters(size);
         self.nodes.insert(
             id,
             KnownNode {
@@ -413,6 +448,27 @@ mod tests {
         assert!(directory.get(NodeId(3)).is_some_and(|known| !known.voter));
         command(&mut directory, MemberCommand::Promote(NodeId(3)));
         assert!(directory.get(NodeId(3)).is_some_and(|known| known.voter));
+    }
+
+    #[test]
+    fn promoted_vote_outlives_its_node_until_an_operator_takes_it() {
+        let mut directory = founded();
+        admit(&mut directory, 5, 1);
+        command(&mut directory, MemberCommand::Promote(NodeId(3)));
+        // Node 4 replaces node 3.
+        admit(&mut directory, 5, 2);
+        assert_eq!(directory.voter_count(), 3);
+        let departure = DirectoryChange::Departure {
+            command: MemberCommand::Remove(NodeId(4)),
+            revision: directory.revision(),
+        };
+        directory.apply(departure, Version::NEWEST);
+        assert_eq!(directory.voter_count(), 2);
+        admit(&mut directory, 6, 3);
+        assert_eq!(directory.voter_count(), 3);
+        command(&mut directory, MemberCommand::Remove(NodeId(5)));
+        admit(&mut directory, 6, 4);
+        assert_eq!(directory.voter_count(), 2);
     }
 
     #[test]

@@ -3,6 +3,8 @@
 //! A command has three parts. The node *judges* it by the voters that each shard really has, and by which of them
 //! respond. It then *records* the command in the directory, unless the directory has changed since the judgement.
 //! Finally it *waits* until every shard's leader has taken its steps, so that the operator may stop a node at once.
+//!
+//! A node without a data directory [leaves](leave) by the same commands when it stops.
 
 use futures_util::FutureExt;
 use futures_util::future::{join_all, select_ok};
@@ -100,13 +102,12 @@ pub(super) async fn run(cluster: &Cluster, command: MemberCommand) -> Result<(),
 }
 
 /// Removes this node from its cluster, because it is about to stop and cannot come back under its id.
-pub(super) async fn leave(cluster: &Cluster, me: NodeId) {
-    let left = timeout(LEAVE_TIMEOUT, try_to_leave(cluster, me)).await;
+pub(super) async fn leave(cluster: &Cluster) {
+    let left = timeout(LEAVE_TIMEOUT, try_to_leave(cluster)).await;
     let timed_out = || MemberError::Pending("the time for leaving is over".into());
     match left.unwrap_or_else(|_| Err(timed_out())) {
-        Ok(()) => {
-            tracing::info!(node = %me, "left the cluster, because this node has no data directory");
-        }
+        Ok(()) => tracing::info!("left the cluster, because this node has no data directory"),
+        Err(MemberError::Cluster(ClusterError::NotJoined)) => {}
         Err(MemberError::LastVoter(_)) => {
             tracing::warn!(
                 "the last voter stops without a data directory; the cluster ends with it"
@@ -116,17 +117,61 @@ pub(super) async fn leave(cluster: &Cluster, me: NodeId) {
     }
 }
 
-async fn try_to_leave(cluster: &Cluster, me: NodeId) -> Result<(), MemberError> {
-    let command = MemberCommand::Remove(me);
-    let deadline = Instant::now() + QUORUM_TIMEOUT;
-    // No operator can repeat this command, and another voter may have missed only one probe.
-    while let Err(error) = record(cluster, command, deadline).await {
-        if matches!(error, MemberError::LastVoter(_)) || Instant::now() >= deadline {
+async fn try_to_leave(cluster: &Cluster) -> Result<(), MemberError> {
+    cluster.lifecycle.until_joins_have_ended().await;
+    let replica = cluster.replica().ok_or(ClusterError::NotJoined)?;
+    let me = replica.identity().node;
+    let removal = MemberCommand::Remove(me);
+    let mut deadline = Instant::now() + QUORUM_TIMEOUT;
+    // No operator can repeat this command, and another node may have missed only one probe.
+    while !cluster.directory().asks_for(removal) {
+        let error = match record_departure_step(cluster, me).await {
+            Ok(command) if command == removal => break,
+            Ok(_) => {
+                deadline = Instant::now() + QUORUM_TIMEOUT;
+                continue;
+            }
+            Err(error) => error,
+        };
+        let directory = cluster.directory();
+        let is_last_voter = matches!(error, MemberError::LastVoter(_));
+        let is_only_node = is_last_voter && directory.nodes().count() == 1;
+        let successor_is_coming = is_last_voter && directory.voter_count() > 1;
+        if is_only_node || (Instant::now() >= deadline && !successor_is_coming) {
             return Err(error);
         }
         sleep(RETRY_DELAY).await;
     }
-    wait_until_complete(cluster, command, Instant::now() + LEAVE_TIMEOUT).await
+    wait_until_complete(cluster, removal, Instant::now() + LEAVE_TIMEOUT).await
+}
+
+/// Records the next command of a node that leaves, and returns it. A voter that the cluster would miss first promotes a
+/// live learner.
+async fn record_departure_step(
+    cluster: &Cluster,
+    me: NodeId,
+) -> Result<MemberCommand, MemberError> {
+    let barrier = cluster.barrier(ReadLevel::Linearizable, QUORUM_TIMEOUT);
+    barrier.await.map_err(MemberError::NoQuorum)?;
+    let directory = cluster.directory();
+    let shards = cluster.status();
+    let live = live_nodes(cluster, &shards).await;
+    let mut command = MemberCommand::Remove(me);
+    let is_voter = directory.get(me).is_some_and(|known| known.voter);
+    if is_voter && directory.voter_count() <= directory.wanted_voters(cluster.settings.size) {
+        let learners = directory.nodes().filter(|(_, known)| !known.voter);
+        command = learners
+            .map(|(learner, _)| MemberCommand::Promote(learner))
+            .find(|promotion| judge(*promotion, &directory, &shards, &live).is_ok())
+            .unwrap_or(command);
+    }
+    judge(command, &directory, &shards, &live)?;
+    let revision = directory.revision();
+    let change = DirectoryChange::Departure { command, revision };
+    match cluster.change_directory(change).await? {
+        DirectoryAnswer::Done => Ok(command),
+        _ => Err(MemberError::Contended),
+    }
 }
 
 /// Judges the command and records it in the directory.

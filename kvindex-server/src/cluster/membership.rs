@@ -28,7 +28,7 @@ use kvindex_core::replication::{
 
 use super::leadership::is_caught_up;
 use super::state_machine::DIRECTORY_SHARD;
-use super::{Cluster, Directory};
+use super::{Cluster, Directory, readiness};
 
 /// Interval at which a leader looks for a step.
 const PERIOD: Duration = Duration::from_millis(100);
@@ -90,8 +90,16 @@ fn due_step(cluster: &Cluster, replica: &Replica, shard: ShardId) -> Option<Step
     if directory.is_empty() || follows_directory(&status, &directory) {
         return None;
     }
+    let me = replica.identity().node;
+    // This node has failed to leave. A new voter would become ready, and lose its quorum a moment later.
+    if cluster.lifecycle.is_stopping()
+        && readiness::is_departing(cluster)
+        && !directory.was_removed(me)
+    {
+        return None;
+    }
     let view = LeaderView {
-        leader: replica.identity().node,
+        leader: me,
         directory: &directory,
         status: &status,
         all_shards: &replica.status(),

@@ -198,7 +198,7 @@ pub struct Cluster {
     /// Turns true once the node is a member.
     joined: watch::Sender<bool>,
     lifecycle: readiness::Lifecycle,
-    /// Set if this node was removed from its cluster before it started: it must be restarted to join as a new node.
+    /// Set if this node was removed from its cluster, and must be restarted to join as a new node.
     removed: OnceLock<String>,
     evictions: eviction::EvictionRounds,
     /// Set once this node has met a cluster that was recovered from its own. The node must stop.
@@ -528,8 +528,8 @@ impl Cluster {
     }
 
     /// Resolves with the reason when this node must stop: its log is damaged or cannot be written, a shard has stopped,
-    /// the node was removed from its cluster before it started, or a recovered cluster has replaced its own. It then
-    /// acknowledges no further changes.
+    /// the node was removed from its cluster before it started or by an admission at its address, or a recovered cluster
+    /// has replaced its own. It then acknowledges no further changes.
     pub async fn until_failed(&self) -> String {
         loop {
             // A service manager would restart the node with an empty directory, which hides the loss.
@@ -557,12 +557,11 @@ impl Cluster {
     /// Prepares a planned stop: ends readiness, and transfers leadership of this node's shards where possible. A node
     /// without a data directory first leaves its cluster, because it cannot come back as the same voter.
     pub async fn prepare_stop(&self) {
-        if let Some(replica) = self.replica()
-            && !self.storage.survives_restart()
+        if !self.storage.survives_restart()
             && !self.settings.is_alone()
             && self.lifecycle.begin_leaving()
         {
-            member_commands::leave(self, replica.identity().node).await;
+            member_commands::leave(self).await;
         }
         self.lifecycle.set_stopping();
         if let Some(replica) = self.replica() {

@@ -8,6 +8,7 @@
 
 use parking_lot::Mutex;
 use std::time::Duration;
+use tokio::sync::{RwLock, RwLockReadGuard};
 
 use kvindex_core::replication::log_store::DiskFault;
 use kvindex_core::replication::{NodeId, ShardId, ShardStatus};
@@ -93,19 +94,26 @@ enum Phase {
 
 /// The phase of a node.
 #[derive(Debug)]
-pub(super) struct Lifecycle(Mutex<Phase>);
+pub(super) struct Lifecycle {
+    phase: Mutex<Phase>,
+    /// Locked for reading while the node joins a cluster, or admits another node.
+    joins: RwLock<()>,
+}
 
 impl Default for Lifecycle {
     fn default() -> Self {
         let obstacle = "it is looking for other nodes".into();
-        Self(Mutex::new(Phase::Starting { obstacle }))
+        Self {
+            phase: Mutex::new(Phase::Starting { obstacle }),
+            joins: RwLock::default(),
+        }
     }
 }
 
 impl Lifecycle {
     /// Records why the node cannot join. Returns true if the reason is new.
     pub(super) fn set_obstacle(&self, new: &str) -> bool {
-        match &mut *self.0.lock() {
+        match &mut *self.phase.lock() {
             Phase::Starting { obstacle } if obstacle != new => {
                 new.clone_into(obstacle);
                 true
@@ -115,7 +123,7 @@ impl Lifecycle {
     }
 
     pub(super) fn set_removed(&self, node: NodeId) {
-        let mut phase = self.0.lock();
+        let mut phase = self.phase.lock();
         if *phase != Phase::Stopping {
             *phase = Phase::Removed(node);
         }
@@ -123,7 +131,7 @@ impl Lifecycle {
 
     /// Returns false if the node has no membership to give up, or is already stopping.
     pub(super) fn begin_leaving(&self) -> bool {
-        let mut phase = self.0.lock();
+        let mut phase = self.phase.lock();
         let is_member = matches!(*phase, Phase::Starting { .. } | Phase::Started);
         if is_member {
             *phase = Phase::Leaving;
@@ -131,23 +139,43 @@ impl Lifecycle {
         is_member
     }
 
+    /// Waits for the joins and admissions that [began](begin_join) before the node was departing.
+    pub(super) async fn until_joins_have_ended(&self) {
+        drop(self.joins.write().await);
+    }
+
     pub(super) fn set_stopping(&self) {
-        *self.0.lock() = Phase::Stopping;
+        *self.phase.lock() = Phase::Stopping;
     }
 
     pub(super) fn is_stopping(&self) -> bool {
-        *self.0.lock() == Phase::Stopping
+        *self.phase.lock() == Phase::Stopping
     }
 
     fn set_started(&self) {
-        let mut phase = self.0.lock();
+        let mut phase = self.phase.lock();
         if matches!(*phase, Phase::Starting { .. }) {
             *phase = Phase::Started;
         }
     }
 
     fn phase(&self) -> Phase {
-        self.0.lock().clone()
+        self.phase.lock().clone()
+    }
+}
+
+/// Returns true if the node is about to stop, and its id ends with it.
+pub(super) fn is_departing(cluster: &Cluster) -> bool {
+    let phase = cluster.lifecycle.phase();
+    matches!(phase, Phase::Leaving | Phase::Stopping) && !cluster.storage.survives_restart()
+}
+
+/// Permits this node to join a cluster or to admit a node, while the guard lives. A [departing](is_departing) node does
+/// neither, because a new node would then depend on a vote that is about to be lost.
+pub(super) fn begin_join(cluster: &Cluster) -> Result<RwLockReadGuard<'_, ()>, NotReady> {
+    match cluster.lifecycle.joins.try_read() {
+        Ok(guard) if !is_departing(cluster) => Ok(guard),
+        _ => Err(NotReady::Stopping),
     }
 }
 

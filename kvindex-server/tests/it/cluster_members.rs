@@ -314,6 +314,39 @@ async fn two_voters_without_data_directories_survive_a_rolling_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn last_voter_without_a_data_directory_passes_its_vote_to_a_learner() {
+    let mut rig = TestCluster::with_slots(2);
+    rig.base.cluster.size = 1;
+    rig.start_as(0, in_memory).await.unwrap();
+    rig.wait_ready().await;
+    // The second node must not found a cluster of its own if a greeting times out.
+    rig.base.cluster.size = 2;
+    rig.start_as(1, in_memory).await.unwrap();
+    rig.wait_ready().await;
+    rig.wait_members(&[(1, true), (2, false)]).await;
+    rig.stop(0).await;
+    rig.wait_members(&[(2, true)]).await;
+    assert_writable(&mut rig, 1).await;
+    // Passing a vote on does not raise the number of voters.
+    assert_eq!(rig.running(1).cluster().directory().wanted_voters(1), 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn draining_last_voter_without_a_data_directory_admits_no_node() {
+    let mut rig = TestCluster::with_slots(2);
+    rig.base.cluster.size = 1;
+    rig.start_as(0, in_memory).await.unwrap();
+    rig.wait_ready().await;
+    rig.running(0).cluster().prepare_stop().await;
+    rig.start_as(1, in_memory).await.unwrap();
+    let started = rig.running(1).cluster().until_started();
+    wait::within_timeout("the new node is ready", started).await;
+    assert_eq!(rig.known(0), [(1, true)]);
+    rig.stop(0).await;
+    assert_writable(&mut rig, 1).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn dead_and_then_live_voter_are_removed_and_can_stop_at_once() {
     // The second command goes to the node that stays, or to the one that leaves.
     for through in [1, 2] {

@@ -176,8 +176,8 @@ impl Operator<'_> {
     }
 
     async fn restart(&self, node: &Arc<Node>, procedure: Procedure) {
-        // One of two voters can go only if it manages to leave, which another fault could prevent.
-        let can_leave = self.voters() >= 2 && self.world.plan.has_only_operators();
+        // The last voter, or one of two, can go only if it manages to leave, which another fault could prevent.
+        let can_leave = self.world.nodes().len() >= 2 && self.world.plan.has_only_operators();
         let is_documented = match procedure {
             Procedure::ReplaceAll => self.can_spare_a_voter(),
             Procedure::RestartAllWithoutData => self.can_spare_a_voter() || can_leave,
@@ -282,7 +282,7 @@ impl Operator<'_> {
         let latest = directories
             .max_by_key(Directory::revision)
             .unwrap_or_default();
-        latest.nodes().filter(|(_, known)| known.voter).count()
+        latest.voter_count()
     }
 
     fn can_spare_a_voter(&self) -> bool {

@@ -15,7 +15,7 @@ pub(super) async fn inject(mut fault: ActiveFault) {
     }
     let voters = world.members().first().map(|running| {
         let directory = running.cluster.directory();
-        directory.nodes().filter(|(_, known)| known.voter).count()
+        directory.voter_count()
     });
     let Some(node) = fault.any_node().filter(|_| voters >= Some(3)) else {
         return;
