@@ -105,6 +105,19 @@ def test_rejects_bad_values_with_the_reason(file):
     )
 
 
+@pytest.mark.parametrize("is_cluster", [True, False])
+def test_without_volumes_only_a_single_node_has_a_data_directory(is_cluster):
+    """A member leaves its cluster when it stops only if it has no data directory."""
+    values = {
+        "persistence": {"enabled": False},
+        "cluster": {"enabled": is_cluster},
+        "replicaCount": 3 if is_cluster else 1,
+    }
+    text = chart.template(values=values).stdout
+    assert ("data_dir =" in text) != is_cluster
+    assert text.count("- name: data\n") == (0 if is_cluster else 2)
+
+
 def test_requires_an_image():
     done = chart.template("--set", "image.repository=", check=False)
     assert done.returncode != 0

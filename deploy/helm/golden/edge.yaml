@@ -273,7 +273,7 @@ spec:
               memory: 512Mi
             requests:
               cpu: 100m
-              memory: 128Mi
+              memory: 512Mi
           volumeMounts:
             - name: config
               mountPath: /etc/kvindex/node

@@ -348,7 +348,7 @@ spec:
               memory: 4Gi
             requests:
               cpu: 500m
-              memory: 2Gi
+              memory: 4Gi
           volumeMounts:
             - name: config
               mountPath: /etc/kvindex/node

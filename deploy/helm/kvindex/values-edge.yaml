@@ -5,7 +5,7 @@ cluster:
 persistence:
   size: 2Gi
 resources:
-  requests: {cpu: 100m, memory: 128Mi}
+  requests: {cpu: 100m, memory: 512Mi}
   limits: {memory: 512Mi}
 service:
   ipFamilyPolicy: SingleStack

@@ -104,7 +104,7 @@ serviceAccount:
   annotations: {}
 
 persistence:
-  enabled: true             # false: an emptyDir; a pod that moves to another machine must rejoin
+  enabled: true             # false: see docs/kubernetes.md, "Without volumes"
   storageClass: ""          # "": the cluster's default. A local disk is recommended
   size: 10Gi                # to change it after installation see docs/kubernetes.md, "Larger volumes"
   whenDeleted: Retain       # Retain or Delete: what happens to the volumes when the release is uninstalled
@@ -160,11 +160,11 @@ monitoring:
       grafana_dashboard: "1"
 
 # No CPU limit, because throttling would delay heartbeats. The index may take half of the memory limit above 320 MiB:
-# 1.8 GiB of 4 GiB. A pod with a full index uses more than this request, so raise the request if the index will fill.
+# 1.8 GiB of 4 GiB (docs/sizing.md). A full index can need the whole limit, so change the request and the limit together.
 resources:
   requests:
     cpu: 500m
-    memory: 2Gi
+    memory: 4Gi
   limits:
     memory: 4Gi
 

@@ -1,9 +1,18 @@
 {{/* The file kvindex.toml: the keys that the chart sets itself, and those of .Values.config. In these templates a key has
 its section in front, such as discovery.resync. */}}
 
+{{/* Not empty if nodes have a data directory. A member of a cluster gets none without a volume: only then does it leave
+the cluster when it stops, instead of taking its vote with it. */}}
+{{- define "kvindex.hasDataDir" -}}
+{{- if or .Values.persistence.enabled (not .Values.cluster.enabled) }}true{{ end -}}
+{{- end -}}
+
 {{- define "kvindex.ownKeys" -}}
 {{- $tls := "/etc/kvindex/tls" -}}
-{{- $keys := dict "server.listen" "[::]:9590" "server.data_dir" "/var/lib/kvindex/node" -}}
+{{- $keys := dict "server.listen" "[::]:9590" -}}
+{{- if include "kvindex.hasDataDir" . -}}
+  {{- $_ := set $keys "server.data_dir" "/var/lib/kvindex/node" -}}
+{{- end -}}
 {{- if .Values.cluster.enabled -}}
   {{- $_ := set $keys "cluster.listen" "[::]:9591" -}}
   {{- $_ := set $keys "cluster.peers" (printf "dns:%s:9591" (include "kvindex.peersHost" .)) -}}
@@ -124,6 +133,9 @@ its section in front, such as discovery.resync. */}}
 {{- $config := include "kvindex.config" . | fromJson -}}
 {{- if and $v.cluster.enabled (lt (int $v.replicaCount) (int $v.cluster.size)) -}}
   {{- fail (printf "replicaCount = %d is below cluster.size = %d: the cluster is created only when cluster.size nodes run; raise replicaCount or lower cluster.size" (int $v.replicaCount) (int $v.cluster.size)) -}}
+{{- end -}}
+{{- if and $v.cluster.enabled (eq (int $v.cluster.size) 1) (gt (int $v.replicaCount) 1) -}}
+  {{- fail (printf "replicaCount = %d with cluster.size = 1: each node could create a cluster of its own; raise cluster.size, or set replicaCount to 1" (int $v.replicaCount)) -}}
 {{- end -}}
 {{- if and (not $v.cluster.enabled) (ne (int $v.replicaCount) 1) -}}
   {{- fail (printf "replicaCount = %d without a cluster: the nodes would have separate indexes; set replicaCount to 1, or cluster.enabled to true" (int $v.replicaCount)) -}}

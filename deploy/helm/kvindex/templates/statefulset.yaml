@@ -131,8 +131,10 @@ spec:
             - name: config
               mountPath: /etc/kvindex/node
               readOnly: true
+            {{- if include "kvindex.hasDataDir" . }}
             - name: data
               mountPath: /var/lib/kvindex
+            {{- end }}
             {{- if $public }}
             - name: public-tls
               mountPath: /etc/kvindex/tls/public
@@ -184,7 +186,7 @@ spec:
             secretName: {{ . }}
             defaultMode: 0440
         {{- end }}
-        {{- if not .Values.persistence.enabled }}
+        {{- if and (include "kvindex.hasDataDir" .) (not .Values.persistence.enabled) }}
         - name: data
           emptyDir:
             sizeLimit: {{ .Values.persistence.size }}
