@@ -17,7 +17,10 @@ use kvindex_core::replication::{
 use super::changes::ClusterError;
 use super::directory::{DirectoryAnswer, DirectoryChange, KnownNode, MemberCommand};
 use super::member_commands::{self, CommandProgress};
-use super::messages::{BootstrapPlan, Greeting, NodeRequest, NodeResponse};
+use super::messages::{
+    BootstrapPlan, Greeting, HostCommand, MemberRequest, NodeRequest, NodeResponse,
+};
+use super::state_machine::DIRECTORY_SHARD;
 use super::{Cluster, NodeRecord, NotReady, discovery, membership, readiness, succession};
 use crate::config::DEFAULT_SHARDS;
 use crate::node::is_cut_off;
@@ -377,7 +380,7 @@ impl Cluster {
                         address: address.clone(),
                     };
                     // Failures are retried without limit.
-                    if self.change_directory(change).await.is_ok() {
+                    if self.offer_to_all_nodes(&member.replica, change).await {
                         return;
                     }
                 }
@@ -386,6 +389,29 @@ impl Cluster {
             }
             tokio::time::sleep(RETRY_DELAY).await;
         }
+    }
+
+    /// Sends a change to every listed node, and returns true if the leader among them has made it. A node at a new
+    /// address does not know the leader, whose messages go to the old address.
+    async fn offer_to_all_nodes(&self, replica: &Replica, change: DirectoryChange) -> bool {
+        let shard = DIRECTORY_SHARD;
+        let directory = self.directory();
+        let mut calls = Vec::new();
+        for (node, known) in directory.nodes() {
+            let command = HostCommand::Directory(change.clone());
+            calls.push(async move {
+                if node == replica.identity().node {
+                    return Ok(self.handle_change(replica, shard, command).await);
+                }
+                let request = MemberRequest::Change { shard, command };
+                self.call_member(&known.address.peer, request, DIRECTORY_TIMEOUT)
+                    .await
+            });
+        }
+        let answers = futures_util::future::join_all(calls).await;
+        answers
+            .iter()
+            .any(|answer| matches!(answer, Ok(NodeResponse::Changed(_))))
     }
 
     async fn directory_is_fresh(&self, replica: &Replica) -> bool {

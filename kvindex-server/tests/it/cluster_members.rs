@@ -245,6 +245,24 @@ async fn node_without_data_rejoins_and_replaces_its_old_voter() {
     rig.wait_equal().await;
 }
 
+/// The node must report its address without knowing the leader, which has changed meanwhile.
+#[tokio::test(flavor = "multi_thread")]
+async fn node_keeps_its_id_at_a_new_address() {
+    let mut rig = filled(1).await;
+    let slot = rig.wait_leader(0).await;
+    let id = rig.id(slot);
+    rig.stop(slot).await;
+    let successor = rig.wait_leader(0).await;
+    let third = 3 - slot - successor;
+    rig.move_leader(successor, 0, third).await;
+    let listen = rig.config(3).cluster.listen;
+    let moved = |config: &mut Config| config.cluster.listen = listen;
+    rig.start_as(slot, moved).await.unwrap();
+    rig.wait_ready().await;
+    assert_eq!(rig.id(slot), id);
+    assert_writable(&mut rig, slot).await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn needed_voter_cannot_be_removed_or_demoted() {
     let mut rig = filled(0).await;
