@@ -788,6 +788,24 @@ tests:
               description: 'With none left, the node cannot accept connections.'
               runbook_url: 'docs/runbook.md#kvindexfiledescriptorslow'
               summary: '10.0.0.1:9590 uses 90% of its file descriptors'
+  - name: a node lacks descriptors for twelve streams
+    interval: 1m
+    input_series:
+      - series: 'kvindex_streams_unfollowed{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590"}'
+        values: '12x60'
+    alert_rule_test:
+      - eval_time: 10m
+        alertname: KvindexStreamsUnfollowed
+        exp_alerts:
+          - exp_labels:
+              instance: '10.0.0.1:9590'
+              job: 'kvindex-peers'
+              namespace: 'ai-inference'
+              severity: 'warning'
+            exp_annotations:
+              description: "The node's limit of open files is too low for the registered workers."
+              runbook_url: 'docs/runbook.md#kvindexstreamsunfollowed'
+              summary: '10.0.0.1:9590 does not follow 12 event streams'
   - name: two of five ready engines have sent no events
     interval: 1m
     input_series:
@@ -1165,6 +1183,8 @@ tests:
         values: '200x150'
       - series: 'process_max_fds{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590"}'
         values: '1000x150'
+      - series: 'kvindex_streams_unfollowed{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590"}'
+        values: '0x150'
       - series: 'kvindex_discovery_engines{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",state="silent"}'
         values: '0x150'
       - series: 'kvindex_discovery_engines{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",state="silent_decode"}'
@@ -1220,6 +1240,7 @@ tests:
       - {eval_time: 140m, alertname: KvindexDiskFills, exp_alerts: []}
       - {eval_time: 140m, alertname: KvindexRestarts, exp_alerts: []}
       - {eval_time: 140m, alertname: KvindexFileDescriptorsLow, exp_alerts: []}
+      - {eval_time: 140m, alertname: KvindexStreamsUnfollowed, exp_alerts: []}
       - {eval_time: 140m, alertname: KvindexReadyEngineWithoutEvents, exp_alerts: []}
       - {eval_time: 140m, alertname: KvindexDecodeEnginePublishes, exp_alerts: []}
       - {eval_time: 140m, alertname: KvindexDiscoveryInactive, exp_alerts: []}

@@ -560,6 +560,15 @@ spec:
             summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its file descriptors"
             description: "With none left, the node cannot accept connections."
             runbook_url: https://runbooks.example/kvindex#kvindexfiledescriptorslow
+        - alert: KvindexStreamsUnfollowed
+          expr: 'kvindex_streams_unfollowed > 0'
+          for: 5m
+          labels:
+            severity: warning
+          annotations:
+            summary: "{{ $labels.instance }} does not follow {{ $value }} event streams"
+            description: "The node's limit of open files is too low for the registered workers."
+            runbook_url: https://runbooks.example/kvindex#kvindexstreamsunfollowed
     - name: kvindex engines
       rules:
         - alert: KvindexStreamsNotLive
