@@ -2,8 +2,11 @@
 
 cargo build --release -p kvindex-cli
 KVINDEX_BIN=target/release/kvindex testing/e2e/python bench/streams.py
+
+2,000 streams need a hard limit of 48,000 open files (docs/limits.md). A limit of 20,000 fits `--streams 600`.
 """
 
+import argparse
 import time
 from statistics import median
 
@@ -15,8 +18,7 @@ from rig.node import Node
 from rig.processes import cpu_seconds, until
 from rig.publisher import BLOCKS_PER_BATCH, Publisher
 
-# 2,000 streams need a hard limit of 65,536 open files (docs/limits.md).
-STREAMS = (20, 2000)
+FEW_STREAMS = 20
 ROUNDS = 3
 BATCHES_PER_S = 4000
 SECONDS = 10
@@ -50,9 +52,17 @@ def microseconds_per_batch(streams):
         return play(engines, node, batches) / batches * 1e6
 
 
+parser = argparse.ArgumentParser(
+    description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+)
+parser.add_argument(
+    "--streams", type=int, default=2000, help="the larger number of streams"
+)
+stream_counts = (FEW_STREAMS, parser.parse_args().streams)
+
 processes.isolate_network()
 rounds = [
-    [microseconds_per_batch(streams) for streams in STREAMS] for _ in range(ROUNDS)
+    [microseconds_per_batch(streams) for streams in stream_counts] for _ in range(ROUNDS)
 ]
 rows = [
     {
@@ -61,7 +71,7 @@ rows = [
         "µs/batch (min)": min(times),
         "µs/batch (max)": max(times),
     }
-    for streams, times in zip(STREAMS, zip(*rounds, strict=True), strict=True)
+    for streams, times in zip(stream_counts, zip(*rounds, strict=True), strict=True)
 ]
 ratio = {"many ÷ few streams": median(many / few for few, many in rounds)}
 print_results(
