@@ -62,7 +62,8 @@ stream_counts = (FEW_STREAMS, parser.parse_args().streams)
 
 processes.isolate_network()
 rounds = [
-    [microseconds_per_batch(streams) for streams in stream_counts] for _ in range(ROUNDS)
+    [microseconds_per_batch(streams) for streams in stream_counts]
+    for _ in range(ROUNDS)
 ]
 rows = [
     {
