@@ -279,6 +279,7 @@ impl Node {
                 since = known.since;
             } else if !known.definition.keeps_blocks_of(&definition) {
                 self.apply(&[Command::Unregister { worker: id.clone() }], at.version);
+                self.delays.forget_push_gaps(&id);
             }
         }
         let registration = self.register_in_index(&definition, at);
@@ -335,7 +336,10 @@ impl Node {
                     duplicate: true,
                 };
             }
-            _ if seq != expected => return ChangeAnswer::PublishGap { expected },
+            _ if seq != expected => {
+                self.delays.record_push_gap(events.stream, &stamp);
+                return ChangeAnswer::PublishGap { expected };
+            }
             _ => {}
         }
         writer.apply(&Command::Events(events), version);
@@ -425,6 +429,7 @@ impl Node {
             worker: worker.clone(),
         };
         self.apply(&[unregister], version);
+        self.delays.forget_push_gaps(worker);
         let known = self.registry.write().remove(worker);
         self.registry_changed.notify_one();
         known.iter().for_each(|known| self.drop_unused_stats(known));

@@ -5,9 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use kvindex_core::StreamId;
-use kvindex_core::ids::StreamRef;
+use kvindex_core::ids::{Generation, StreamRef};
 use kvindex_core::replication::{ShardId, shard_of};
+use kvindex_core::state::StreamStamp;
+use kvindex_core::{BatchSeq, StreamId, WorkerId};
+use parking_lot::RwLock;
 
 /// Longest time for which a batch may wait before its stream is suspect. A change of leaders takes less.
 pub(crate) const MAX_DELAY: Duration = Duration::from_secs(3);
@@ -23,11 +25,30 @@ pub(super) enum Delay {
     OtherNodes,
 }
 
+/// The last applied batch of a pushed stream at the time when a later one was refused, because batches between them
+/// were missing. The gap is open until the stream goes on.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct PushGap {
+    generation: Generation,
+    after: Option<BatchSeq>,
+}
+
+impl PushGap {
+    fn after(stamp: &StreamStamp) -> Self {
+        Self { generation: stamp.generation, after: stamp.applied }
+    }
+
+    pub(super) fn is_open(self, stamp: &StreamStamp) -> bool {
+        self == Self::after(stamp)
+    }
+}
+
 /// The latest reports of the cluster's tasks.
 #[derive(Debug, Default)]
 pub(crate) struct Delays {
     stalled_shards: ArcSwap<BTreeSet<ShardId>>,
     missed_streams: ArcSwap<hashbrown::HashSet<StreamId>>,
+    push_gaps: RwLock<hashbrown::HashMap<StreamId, PushGap>>,
 }
 
 impl Delays {
@@ -40,6 +61,24 @@ impl Delays {
     pub(crate) fn set_missed_streams(&self, streams: Vec<StreamId>) {
         let streams = streams.into_iter().collect();
         self.missed_streams.store(Arc::new(streams));
+    }
+
+    /// Records that a pushed batch was refused because it does not follow `stamp`.
+    pub(super) fn record_push_gap(&self, stream: StreamId, stamp: &StreamStamp) {
+        // A stream without a batch has no blocks, and may not count in any limit yet.
+        if stamp.applied.is_some() {
+            self.push_gaps.write().insert(stream, PushGap::after(stamp));
+        }
+    }
+
+    /// Returns the last gap of a pushed stream, which may have closed since.
+    pub(super) fn push_gap(&self, stream: StreamRef<'_>) -> Option<PushGap> {
+        self.push_gaps.read().get(&stream).copied()
+    }
+
+    /// Forgets the gaps of a worker that is removed or replaced.
+    pub(super) fn forget_push_gaps(&self, worker: &WorkerId) {
+        self.push_gaps.write().retain(|stream, _| stream.worker != *worker);
     }
 
     /// Returns a function that looks up the delay of a stream, on a node with `shards` shards.

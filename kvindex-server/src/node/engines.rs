@@ -26,6 +26,7 @@ pub(super) fn health_of(status: StreamStatus) -> StreamHealth {
         behind: status.phase == SyncPhase::CatchingUp || status.behind_ms.is_some(),
         lag_ms: status.behind_ms.unwrap_or(0),
         delay: (lag > MAX_DELAY).then_some(Delay::Ingest),
+        push_gap: None,
         binds: status.binds,
         multiple_publishers: status.publishers > 1,
         warnings: status.warnings,

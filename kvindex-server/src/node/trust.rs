@@ -19,6 +19,7 @@
 //! | coverage is `Suspect`, or the engine's messages have the wrong frames | `Suspect` |
 //! | the engine is disconnected, or several engines are connected | `Suspect` |
 //! | the phase is `Unverified` | `Suspect` |
+//! | a pushed batch was refused because an earlier one is missing | `Suspect`, until the stream goes on |
 //! | a batch has waited for more than [`MAX_DELAY`](super::MAX_DELAY): here, in the log or on another node | `Suspect` |
 //! | *behind*: the phase is `CatchingUp`, or a received batch is not applied | `Rebuilding`, until it is applied |
 //! | *incomplete*: coverage is `Incomplete` | `Rebuilding`, until the engine restarts or clears its cache |
@@ -31,7 +32,7 @@ use kvindex_proto::v1;
 
 use kvindex_ingest::{HashCheck, Warning, Warnings};
 
-use super::delays::Delay;
+use super::delays::{Delay, PushGap};
 
 /// Reliability of an answer about one stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, strum::IntoStaticStr, strum::VariantArray)]
@@ -104,6 +105,8 @@ pub struct StreamHealth {
     pub lag_ms: u64,
     /// Where batches of the stream have waited for too long, if anywhere.
     pub(super) delay: Option<Delay>,
+    /// The last gap in the batches of a pushed stream.
+    pub(super) push_gap: Option<PushGap>,
     /// kvindex binds the endpoint of the stream, and the engine connects to it.
     pub binds: bool,
     /// Several engines publish into this stream, so its events describe several caches.
@@ -134,6 +137,7 @@ impl StreamHealth {
         behind: false,
         lag_ms: 0,
         delay: None,
+        push_gap: None,
         binds: false,
         multiple_publishers: false,
         warnings: Warnings::NONE,
@@ -234,6 +238,9 @@ fn state_and_reason(stamp: &StreamStamp, health: StreamHealth) -> (TrustState, &
             TrustState::Suspect,
             "the engine has sent nothing since it was connected: it may have restarted",
         );
+    }
+    if health.push_gap.is_some_and(|gap| gap.is_open(stamp)) {
+        return (TrustState::Suspect, "a pushed batch is missing: send it again, or begin a new generation");
     }
     if let Some(delay) = health.delay {
         return (TrustState::Suspect, delay_reason(delay));
