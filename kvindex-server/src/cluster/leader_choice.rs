@@ -10,7 +10,7 @@
 //! | the leader must not lead | the best voter that may |
 //! | the leader was just elected | a voter with more settled streams than the leader |
 //! | connections | a voter with more settled streams than the leader receives |
-//! | balance | the preferred voter, if each stream that the leader receives is settled there |
+//! | balance | the preferred voter, if each stream that the leader receives, or has recently received, is settled there |
 //!
 //! For example, the leader receives engine A. It keeps the shard if another voter receives only B, even the preferred
 //! one. It hands the shard to a voter that receives B and C. No transfer but the first kind lowers the number of
@@ -34,6 +34,9 @@ pub(super) const MIN_CONNECTION_AGE: Duration = Duration::from_secs(5);
 const MIN_ADVANTAGE: Duration = Duration::from_secs(5);
 /// Time for which a leader keeps a shard before it hands it over for balance.
 const MIN_TENURE: Duration = Duration::from_secs(5);
+/// Time for which a stream that the preferred voter lacked keeps the shard from it, although the leader no longer receives
+/// the stream either. It covers the restart of an engine.
+const UNREACHED_MEMORY: Duration = Duration::from_secs(10 * 60);
 
 /// How well a node could lead a shard, as reported by that node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -210,6 +213,8 @@ pub(super) struct Tenure {
     began: Instant,
     /// Since when another voter has had the better connections.
     outdone_since: Option<Instant>,
+    /// The streams that are not settled at the preferred voter, and when the leader last received each.
+    unreached: BTreeMap<StreamId, Instant>,
 }
 
 impl Tenure {
@@ -218,11 +223,32 @@ impl Tenure {
             term,
             began: now,
             outdone_since: None,
+            unreached: BTreeMap::new(),
         }
     }
 
+    /// Records the connections of a round, and returns the transfer that is due.
+    pub(super) fn next_transfer(&mut self, voters: &Voters, now: Instant) -> Option<Transfer> {
+        self.record_unreached(voters, now);
+        self.due(voters.choose(LeaderStage::Established), now)
+    }
+
+    fn record_unreached(&mut self, voters: &Voters, now: Instant) {
+        let mut others = voters.others.iter();
+        let Some(preferred) = others.find(|voter| Some(voter.node) == voters.preferred) else {
+            return;
+        };
+        let settled = voters.settled(&preferred.candidacy);
+        for stream in voters.received(&voters.leader).difference(&settled) {
+            self.unreached.insert(StreamId::clone(stream), now);
+        }
+        self.unreached.retain(|stream, received_at| {
+            !settled.contains(stream) && now - *received_at < UNREACHED_MEMORY
+        });
+    }
+
     /// Records the choice of a round, and returns the transfer if it is due.
-    pub(super) fn due(&mut self, choice: Option<Transfer>, now: Instant) -> Option<Transfer> {
+    fn due(&mut self, choice: Option<Transfer>, now: Instant) -> Option<Transfer> {
         let outdone_since = self.outdone_since.take().unwrap_or(now);
         let transfer = choice?;
         let is_due = match transfer.cause {
@@ -231,7 +257,7 @@ impl Tenure {
                 self.outdone_since = Some(outdone_since);
                 now - outdone_since >= MIN_ADVANTAGE
             }
-            TransferCause::Balance => now - self.began >= MIN_TENURE,
+            TransferCause::Balance => now - self.began >= MIN_TENURE && self.unreached.is_empty(),
         };
         is_due.then_some(transfer)
     }

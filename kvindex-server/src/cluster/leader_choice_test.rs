@@ -208,3 +208,25 @@ fn better_connections_must_last() {
     assert_eq!(due(choice, 9), None);
     assert_eq!(due(choice, 10), choice);
 }
+
+#[test]
+fn engine_that_is_down_does_not_move_its_shard_to_a_voter_that_never_reached_it() {
+    let start = Instant::now();
+    let next = |tenure: &mut Tenure, leader, preferred, after| {
+        let voters = Shard::of(&[&[Old, leader], &[Old, preferred]]).voters();
+        let transfer = tenure.next_transfer(&voters, start + after);
+        transfer.map(|transfer| transfer.cause)
+    };
+    let during_restart = || {
+        let mut tenure = Tenure::begin(1, start);
+        assert_eq!(next(&mut tenure, Old, Down, 60 * SECOND), None);
+        assert_eq!(next(&mut tenure, Down, Down, 61 * SECOND), None);
+        assert_eq!(next(&mut tenure, Down, Down, 300 * SECOND), None);
+        tenure
+    };
+    let balance = Some(TransferCause::Balance);
+    let after_repair = next(&mut during_restart(), Old, Old, 301 * SECOND);
+    assert_eq!(after_repair, balance);
+    let long_after = 60 * SECOND + UNREACHED_MEMORY;
+    assert_eq!(next(&mut during_restart(), Down, Down, long_after), balance);
+}

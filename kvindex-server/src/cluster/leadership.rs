@@ -244,7 +244,7 @@ pub(super) async fn run(cluster: Arc<Cluster>) {
             if tenure.term != status.term {
                 *tenure = begin();
             }
-            if let Some(transfer) = tenure.due(voters.choose(LeaderStage::Established), now) {
+            if let Some(transfer) = tenure.next_transfer(&voters, now) {
                 start_transfer(&cluster, replica, &status, transfer).await;
             }
         }
