@@ -42,11 +42,15 @@ impl ClusterId {
         Self(u128::from(origin) << u64::BITS | u128::from(low))
     }
 
-    fn origin(self) -> u64 {
+    /// Returns the random number from the founding, which recoveries keep.
+    #[must_use]
+    pub fn origin(self) -> u64 {
         (self.0 >> u64::BITS) as u64
     }
 
-    fn recoveries(self) -> u16 {
+    /// Returns how often the cluster was recovered since its founding.
+    #[must_use]
+    pub fn recoveries(self) -> u16 {
         (self.0 >> TAIL_BITS) as u16
     }
 }

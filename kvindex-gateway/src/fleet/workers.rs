@@ -8,6 +8,7 @@
 //! neither may a node that was restored from a backup. The worker is then *lost*: it stays while its engine answers.
 
 use kvindex_client::v1;
+use std::cmp::Ordering;
 use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -36,6 +37,8 @@ pub(crate) struct WorkerList {
 #[derive(Debug)]
 struct FollowedCluster {
     id: String,
+    origin: u64,
+    recoveries: u32,
     /// When the last list came from a node that was not cut off.
     heard_at: Instant,
     /// The position from which each shard's workers were taken, and when a list last had it.
@@ -133,7 +136,13 @@ impl WorkerList {
                 return true;
             }
             let is_followed_alive = followed.heard_at.elapsed() < VERSION_TIMEOUT;
-            if !is_node_current || is_followed_alive && self.former_clusters.contains(id) {
+            let has_same_origin = version.origin == followed.origin;
+            let is_replaced = match version.recoveries.cmp(&followed.recoveries) {
+                Ordering::Less if has_same_origin => true,
+                Ordering::Greater if has_same_origin => false,
+                _ => self.former_clusters.contains(id),
+            };
+            if !is_node_current || is_followed_alive && is_replaced {
                 return false;
             }
             tracing::info!(
@@ -147,6 +156,8 @@ impl WorkerList {
         }
         self.cluster = is_member.then(|| FollowedCluster {
             id: id.clone(),
+            origin: version.origin,
+            recoveries: version.recoveries,
             heard_at: Instant::now(),
             positions: BTreeMap::new(),
         });
@@ -232,6 +243,7 @@ mod tests {
     #[derive(Debug, Clone, Copy)]
     struct NodeAt {
         cluster: &'static str,
+        recoveries: u32,
         applied: [u64; 2],
         age_ms: u64,
     }
@@ -239,6 +251,7 @@ mod tests {
     fn current(cluster: &'static str, applied: [u64; 2]) -> NodeAt {
         NodeAt {
             cluster,
+            recoveries: 0,
             applied,
             age_ms: 100,
         }
@@ -265,6 +278,8 @@ mod tests {
         };
         let version = v1::ListVersion {
             cluster_id: node.cluster.into(),
+            origin: 1,
+            recoveries: node.recoveries,
             shards: node.applied.map(position).into(),
         };
         list.update(workers.chars().map(worker).collect(), &version);
@@ -363,6 +378,24 @@ mod tests {
             advance(VERSION_TIMEOUT / 2).await;
             assert_eq!(update(&mut list, old, "ab"), "a");
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn recovered_cluster_wins_whichever_was_seen_first() {
+        let mut list = WorkerList::default();
+        let former = current("former", [9, 0]);
+        let recovered = NodeAt {
+            recoveries: 1,
+            ..current("recovered", [7, 0])
+        };
+        update(&mut list, recovered, "a");
+        assert_eq!(update(&mut list, former, "ab"), "a");
+
+        // While the recovered cluster is silent, any list is better than none.
+        advance(VERSION_TIMEOUT).await;
+        assert_eq!(update(&mut list, former, "ab"), "ab");
+        assert_eq!(update(&mut list, recovered, "ac"), "acb");
+        assert_eq!(update(&mut list, former, "abd"), "acb");
     }
 
     #[tokio::test(start_paused = true)]

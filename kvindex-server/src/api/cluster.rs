@@ -88,8 +88,11 @@ impl Api {
             applied: lag.applied,
             age_ms: lag.age.map(millis),
         });
+        let cluster = replica.identity().cluster;
         v1::ListVersion {
-            cluster_id: replica.identity().cluster.to_string(),
+            cluster_id: cluster.to_string(),
+            origin: cluster.origin(),
+            recoveries: cluster.recoveries().into(),
             shards: positions.collect(),
         }
     }

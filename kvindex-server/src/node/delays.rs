@@ -35,7 +35,10 @@ pub(super) struct PushGap {
 
 impl PushGap {
     fn after(stamp: &StreamStamp) -> Self {
-        Self { generation: stamp.generation, after: stamp.applied }
+        Self {
+            generation: stamp.generation,
+            after: stamp.applied,
+        }
     }
 
     pub(super) fn is_open(self, stamp: &StreamStamp) -> bool {
@@ -78,7 +81,9 @@ impl Delays {
 
     /// Forgets the gaps of a worker that is removed or replaced.
     pub(super) fn forget_push_gaps(&self, worker: &WorkerId) {
-        self.push_gaps.write().retain(|stream, _| stream.worker != *worker);
+        self.push_gaps
+            .write()
+            .retain(|stream, _| stream.worker != *worker);
     }
 
     /// Returns a function that looks up the delay of a stream, on a node with `shards` shards.

@@ -265,7 +265,10 @@ impl Node {
             let health = match statuses(stream) {
                 Some(status) => health_of(status),
                 None if registry.has_source(stream) => StreamHealth::default(),
-                None => StreamHealth { push_gap: self.delays.push_gap(stream), ..StreamHealth::PUSHED },
+                None => StreamHealth {
+                    push_gap: self.delays.push_gap(stream),
+                    ..StreamHealth::PUSHED
+                },
             };
             let cut_off = late
                 .as_ref()

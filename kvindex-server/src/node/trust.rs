@@ -240,7 +240,10 @@ fn state_and_reason(stamp: &StreamStamp, health: StreamHealth) -> (TrustState, &
         );
     }
     if health.push_gap.is_some_and(|gap| gap.is_open(stamp)) {
-        return (TrustState::Suspect, "a pushed batch is missing: send it again, or begin a new generation");
+        return (
+            TrustState::Suspect,
+            "a pushed batch is missing: send it again, or begin a new generation",
+        );
     }
     if let Some(delay) = health.delay {
         return (TrustState::Suspect, delay_reason(delay));

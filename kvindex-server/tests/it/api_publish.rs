@@ -71,11 +71,17 @@ async fn a_stream_is_suspect_while_a_pushed_batch_is_missing() {
         server.push("a", 0, vec![stored(2)]).await;
         let too_early = batch("a", missing_generation, missing_seq + 1, vec![]);
         server.ingest.publish(too_early).await.unwrap_err();
-        assert_eq!(state(server.find(prompt(tokens(32))).await), v1::TrustState::Suspect);
+        assert_eq!(
+            state(server.find(prompt(tokens(32))).await),
+            v1::TrustState::Suspect
+        );
 
         let missing = batch("a", missing_generation, missing_seq, vec![stored(2)]);
         server.ingest.publish(missing).await.unwrap();
-        assert_eq!(state(server.find(prompt(tokens(32))).await), v1::TrustState::Live);
+        assert_eq!(
+            state(server.find(prompt(tokens(32))).await),
+            v1::TrustState::Live
+        );
     }
 }
 
