@@ -2,9 +2,9 @@
 
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Uri, header};
-use hyper::body::Incoming;
 use kvindex_net::{
-    ConnectionBudget, HttpClient, HttpClientOptions, HttpError, ServerTrust, read_body,
+    ConnectionBudget, HttpClient, HttpClientOptions, HttpError, NameOwner, ReceivedBody,
+    ServerTrust, read_body,
 };
 use std::fmt;
 use std::time::Duration;
@@ -160,7 +160,17 @@ impl EngineClient {
         &self,
         engine: &EngineAddress,
         call: EngineCall,
-    ) -> Result<Response<Incoming>, EngineError> {
+    ) -> Result<Response<ReceivedBody>, EngineError> {
+        self.send_for(NameOwner::Process, engine, call).await
+    }
+
+    /// Like [`Self::send`], but the engine's name is looked up for `owner`.
+    pub(crate) async fn send_for(
+        &self,
+        owner: NameOwner,
+        engine: &EngineAddress,
+        call: EngineCall,
+    ) -> Result<Response<ReceivedBody>, EngineError> {
         let EngineCall {
             method,
             path,
@@ -184,6 +194,7 @@ impl EngineClient {
         *request.method_mut() = method;
         *request.uri_mut() = uri;
         *request.headers_mut() = headers;
+        request.extensions_mut().insert(owner);
         Ok(self.0.send(request).await?)
     }
 

@@ -220,7 +220,8 @@ impl Questions {
             self.ask_vllm(&mut description).await?;
         }
         if let Some(sources) = &mut description.events {
-            event_sources::use_engine_host(sources, &self.0.engine.address).await?;
+            let engine = &self.0.engine;
+            event_sources::use_engine_host(sources, &engine.address, &engine.owner).await?;
         }
         description.version.take_if(|version| !is_name(version));
         description

@@ -23,6 +23,7 @@ async fn described(routes: Value) -> Result<EngineDescription, DescribeError> {
     let engine = AskedEngine {
         address: engine,
         headers: http::HeaderMap::new(),
+        owner: kvindex_net::NameOwner::Process,
         meter: std::sync::Arc::default(),
     };
     // Without the time limit, which a busy machine could exceed.

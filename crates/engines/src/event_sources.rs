@@ -4,6 +4,7 @@
 //! lie. [`EventSocket::endpoint`] therefore returns only endpoints on the host that the operator has named.
 
 use kvindex_core::limits::MAX_DP_RANKS;
+use kvindex_net::{NameOwner, look_up};
 use serde::Deserialize;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -163,6 +164,7 @@ pub(crate) fn of_sglang(
 pub(crate) async fn use_engine_host(
     sources: &mut [EventSource],
     engine: &EngineAddress,
+    owner: &NameOwner,
 ) -> Result<(), EngineError> {
     let sockets = sources
         .iter_mut()
@@ -172,9 +174,9 @@ pub(crate) async fn use_engine_host(
     if hosts.is_empty() {
         return Ok(());
     }
-    let found = tokio::net::lookup_host(&engine.authority).await;
+    let found = look_up(engine.host().trim_matches(['[', ']']), owner).await;
     let found = found.map_err(|error| EngineError::Unreachable(error.to_string()))?;
-    let addresses: Vec<IpAddr> = found.map(|address| address.ip()).collect();
+    let addresses: Vec<IpAddr> = found.iter().map(|address| address.ip()).collect();
     for host in hosts {
         if ip_address(host).is_some_and(|ip| addresses.contains(&ip)) {
             engine.host().clone_into(host);

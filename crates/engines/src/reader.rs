@@ -3,8 +3,7 @@
 
 use bytes::Bytes;
 use http::{HeaderMap, StatusCode};
-use hyper::body::Incoming;
-use kvindex_net::{ConnectionBudget, next_chunk};
+use kvindex_net::{ConnectionBudget, MAX_OVERHEAD_BYTES, NameOwner, ReceivedBody, next_chunk};
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 use tokio::runtime::{Builder, Runtime};
@@ -23,6 +22,10 @@ const LARGE_JSON_BYTES: usize = 128 << 10;
 /// Estimated time for receiving and parsing a byte of JSON with many small values.
 const JSON_BYTE_WORK: Duration = Duration::from_nanos(12);
 
+/// Estimated time for a byte that is not part of a body, such as one of an interim response.
+const OVERHEAD_BYTE_WORK: Duration = Duration::from_nanos(12);
+/// Estimated time for a TLS handshake, which a server can make necessary for each call.
+const HANDSHAKE_WORK: Duration = Duration::from_micros(200);
 /// Estimated time for receiving a piece of a body, which may be a single byte.
 const CHUNK_WORK: Duration = Duration::from_micros(5);
 /// Most pieces of a body. An engine sends a few hundred at most; each costs a switch between two tasks.
@@ -52,6 +55,8 @@ pub struct AskedEngine {
     pub address: EngineAddress,
     /// Headers of each request, such as an API key.
     pub headers: HeaderMap,
+    /// For whom its name is looked up.
+    pub owner: NameOwner,
     /// Counts the work for its answers.
     pub meter: Arc<ReadMeter>,
 }
@@ -120,7 +125,9 @@ impl EngineReader {
 }
 
 /// Runs `work` on the reader's thread. Dropping the future cancels it, and a panic reaches the caller.
-async fn on_reader_thread<T: Send + 'static>(work: impl Future<Output = T> + Send + 'static) -> T {
+pub(crate) async fn on_reader_thread<T: Send + 'static>(
+    work: impl Future<Output = T> + Send + 'static,
+) -> T {
     let mut task = JoinSet::new();
     task.spawn_on(work, THREAD.handle());
     match task.join_next().await.expect("a task was spawned") {
@@ -139,17 +146,41 @@ pub(crate) struct MeteredCalls {
 impl MeteredCalls {
     async fn send(&self, call: EngineCall) -> Result<MeteredResponse<'_>, EngineError> {
         let call = call.with_headers(self.engine.headers.clone());
-        let response = self.client.send(&self.engine.address, call).await?;
+        let AskedEngine {
+            address,
+            owner,
+            meter,
+            ..
+        } = &self.engine;
+        if address.is_https {
+            meter.charge(HANDSHAKE_WORK, 1);
+        }
+        let sent = self.client.send_for(owner.clone(), address, call).await;
+        if matches!(sent, Err(EngineError::Broken(_))) {
+            // Without a response, the received bytes are unknown.
+            meter.charge(OVERHEAD_BYTE_WORK, MAX_OVERHEAD_BYTES);
+        }
+        let response = sent?;
         Ok(MeteredResponse {
             status: response.status(),
             body: response.into_body(),
-            meter: &self.engine.meter,
+            meter,
             chunks: 0,
+            body_bytes: 0,
         })
     }
 
     /// Returns the status and the whole body.
     pub(crate) async fn json(&self, call: EngineCall) -> Result<(StatusCode, Bytes), EngineError> {
+        self.json_up_to(call, MAX_JSON_BYTES).await
+    }
+
+    /// Returns the status and the whole body, which may have `max_bytes`.
+    pub(crate) async fn json_up_to(
+        &self,
+        call: EngineCall,
+        max_bytes: usize,
+    ) -> Result<(StatusCode, Bytes), EngineError> {
         let meter = &self.engine.meter;
         let mut response = self.send(call).await?;
         let mut body = Vec::new();
@@ -157,8 +188,8 @@ impl MeteredCalls {
         while let Some(chunk) = response.next_chunk().await? {
             meter.charge(JSON_BYTE_WORK, chunk.len());
             let length = body.len() + chunk.len();
-            if length > MAX_JSON_BYTES {
-                let limit = MAX_JSON_BYTES >> 20;
+            if length > max_bytes {
+                let limit = max_bytes >> 20;
                 return Err(EngineError::Broken(format!("it exceeds {limit} MiB")));
             }
             if length > LARGE_JSON_BYTES && large_answer.is_none() {
@@ -182,9 +213,20 @@ impl MeteredCalls {
 
 struct MeteredResponse<'a> {
     status: StatusCode,
-    body: Incoming,
+    body: ReceivedBody,
     meter: &'a ReadMeter,
     chunks: usize,
+    body_bytes: usize,
+}
+
+impl Drop for MeteredResponse<'_> {
+    fn drop(&mut self) {
+        let overhead = self
+            .body
+            .take_received_bytes()
+            .saturating_sub(self.body_bytes);
+        self.meter.charge(OVERHEAD_BYTE_WORK, overhead);
+    }
 }
 
 impl MeteredResponse<'_> {
@@ -195,6 +237,8 @@ impl MeteredResponse<'_> {
             return Err(EngineError::Broken(cause));
         }
         self.meter.charge(CHUNK_WORK, 1);
-        Ok(next_chunk(&mut self.body).await?)
+        let chunk = next_chunk(&mut self.body).await?;
+        self.body_bytes += chunk.as_ref().map_or(0, Bytes::len);
+        Ok(chunk)
     }
 }

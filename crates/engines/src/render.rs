@@ -11,9 +11,10 @@ use serde::Deserialize;
 use std::time::{Duration, Instant};
 
 use crate::api::Api;
-use crate::client::{EngineAddress, EngineCall, EngineClient};
+use crate::client::{EngineAddress, EngineCall, EngineClient, EngineError};
 use crate::large_work;
 use crate::prompt::{IdSource, PromptError, PromptRequest, pack};
+use crate::reader::{AskedEngine, EngineReader, on_reader_thread};
 
 /// Maximum size of a response: four million token ids.
 const MAX_RESPONSE_BYTES: usize = 32 << 20;
@@ -28,6 +29,24 @@ pub struct Renderer {
     client: EngineClient,
     /// When an engine last answered that it has no render route for an API.
     missing_routes: Cache<(EngineAddress, Api), Instant>,
+}
+
+/// The engine that renders, and how its answers are read.
+#[derive(Clone, Copy)]
+enum RenderTarget<'a> {
+    /// By the caller's task.
+    Trusted(&'a EngineAddress),
+    /// On the reader's thread, and charged to the engine's meter.
+    Metered(&'a EngineReader, &'a AskedEngine),
+}
+
+impl RenderTarget<'_> {
+    fn address(&self) -> &EngineAddress {
+        match self {
+            Self::Trusted(address) => address,
+            Self::Metered(_, engine) => &engine.address,
+        }
+    }
 }
 
 impl Renderer {
@@ -52,6 +71,34 @@ impl Renderer {
         engine: &EngineAddress,
         headers: &HeaderMap,
     ) -> Result<Bytes, PromptError> {
+        self.render(request, RenderTarget::Trusted(engine), headers)
+            .await
+    }
+
+    /// Like [`Self::token_ids`], for an engine that a tenant may control: `reader` calls it, and meters its answers.
+    ///
+    /// # Errors
+    /// Those of [`Self::token_ids`].
+    pub async fn metered_token_ids(
+        &self,
+        request: &PromptRequest,
+        reader: &EngineReader,
+        engine: &AskedEngine,
+    ) -> Result<Bytes, PromptError> {
+        self.render(
+            request,
+            RenderTarget::Metered(reader, engine),
+            &engine.headers,
+        )
+        .await
+    }
+
+    async fn render(
+        &self,
+        request: &PromptRequest,
+        engine: RenderTarget<'_>,
+        headers: &HeaderMap,
+    ) -> Result<Bytes, PromptError> {
         let body = match &request.source {
             IdSource::Missing(error) => return Err(error.clone()),
             IdSource::Given(ids) => return unless_truncated(ids.clone(), request),
@@ -60,7 +107,7 @@ impl Renderer {
         let call =
             |path: String| EngineCall::post(path, body.clone()).with_headers(headers.clone());
         let has_tokenize = !matches!(request.api, Api::Responses | Api::Messages);
-        let route = (engine.clone(), request.api);
+        let route = (engine.address().clone(), request.api);
         let is_missing = self
             .missing_routes
             .get(&route)
@@ -87,7 +134,7 @@ impl Renderer {
     /// A server that lacks the route may close the connection before it has read a long body. An empty request tells.
     async fn call_render_route(
         &self,
-        engine: &EngineAddress,
+        engine: RenderTarget<'_>,
         call: EngineCall,
     ) -> Result<Bytes, PromptError> {
         let empty = EngineCall {
@@ -104,19 +151,32 @@ impl Renderer {
         }
     }
 
-    async fn call(&self, engine: &EngineAddress, call: EngineCall) -> Result<Bytes, PromptError> {
-        let response = self.client.fetch(engine, call, MAX_RESPONSE_BYTES).await;
-        let (status, body) = response.map_err(|error| PromptError::Failed(error.to_string()))?;
-        if status.is_success() {
-            let ids = large_work::run(body.len(), || read_ids(&body)).await;
-            ids.ok_or_else(|| PromptError::Failed("the response has no token ids".into()))
-        } else if is_missing_route(status, &body) {
-            Err(PromptError::NoRenderRoute)
-        } else if status.is_server_error() {
-            Err(PromptError::Failed(format!("status {}", status.as_u16())))
-        } else {
-            Err(PromptError::Rejected(status.as_u16()))
+    async fn call(&self, engine: RenderTarget<'_>, call: EngineCall) -> Result<Bytes, PromptError> {
+        match engine {
+            RenderTarget::Trusted(address) => {
+                ids_of(self.client.fetch(address, call, MAX_RESPONSE_BYTES).await).await
+            }
+            RenderTarget::Metered(reader, engine) => {
+                let calls = reader.calls_to(engine.clone());
+                let read =
+                    async move { ids_of(calls.json_up_to(call, MAX_RESPONSE_BYTES).await).await };
+                on_reader_thread(read).await
+            }
         }
+    }
+}
+
+async fn ids_of(response: Result<(StatusCode, Bytes), EngineError>) -> Result<Bytes, PromptError> {
+    let (status, body) = response.map_err(|error| PromptError::Failed(error.to_string()))?;
+    if status.is_success() {
+        let ids = large_work::run(body.len(), || read_ids(&body)).await;
+        ids.ok_or_else(|| PromptError::Failed("the response has no token ids".into()))
+    } else if is_missing_route(status, &body) {
+        Err(PromptError::NoRenderRoute)
+    } else if status.is_server_error() {
+        Err(PromptError::Failed(format!("status {}", status.as_u16())))
+    } else {
+        Err(PromptError::Rejected(status.as_u16()))
     }
 }
 
@@ -185,6 +245,40 @@ mod tests {
         renderer
             .token_ids(&request, engine, &HeaderMap::new())
             .await
+    }
+
+    #[tokio::test]
+    async fn metered_answer_is_charged() {
+        let (server, address) = start_engine();
+        server.answer("/v1/completions/render", r#"{"token_ids": [3]}"#);
+        // The meter is read on a clock that stands still.
+        let clock = tokio::runtime::Builder::new_current_thread()
+            .enable_time()
+            .start_paused(true)
+            .build()
+            .unwrap();
+        let meter = {
+            let _entered = clock.enter();
+            std::sync::Arc::default()
+        };
+        let engine = AskedEngine {
+            address,
+            headers: HeaderMap::new(),
+            owner: kvindex_net::NameOwner::Process,
+            meter,
+        };
+        let body = RequestBody::parse(&r#"{"prompt": "a"}"#.into()).unwrap();
+        let request = PromptRequest::read(Api::Completions, &body, EngineKind::Vllm).unwrap();
+        let renderer = Renderer::new(EngineClient::default());
+        let reader = EngineReader::default();
+        let ids = renderer.metered_token_ids(&request, &reader, &engine).await;
+        let is_settled = {
+            let _entered = clock.enter();
+            engine.meter.is_settled()
+        };
+        clock.shutdown_background();
+        assert_eq!(ids, Ok(pack(&[3])));
+        assert!(!is_settled);
     }
 
     #[tokio::test]

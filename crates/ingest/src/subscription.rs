@@ -13,6 +13,8 @@ use crate::batcher::RegisteredStream;
 pub struct Subscription {
     /// Worker and data-parallel rank.
     pub stream: StreamId,
+    /// Tenant of the worker. The lookups of host names count for it.
+    pub tenant: String,
     /// Registration of the worker. Commands of the stream apply to this registration only.
     pub registration: Registration,
     /// Engine properties that decoding and hashing depend on.
@@ -42,6 +44,7 @@ impl Subscription {
                 worker: worker.id.clone(),
                 dp_rank: DpRank(0),
             },
+            tenant: worker.tenant.clone(),
             registration: Registration::default(),
             profile: worker.profile(),
             endpoint: endpoint.into(),

@@ -11,6 +11,7 @@ use tokio::net::{TcpSocket, TcpStream};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::address::{HostPort, canonical};
+use super::lookup::{NameOwner, look_up};
 use super::remote::Remote;
 
 /// Delay between the starts of two attempts, as recommended by RFC 8305.
@@ -45,21 +46,24 @@ pub async fn dial(address: &str, timeout: Duration) -> Result<TcpStream, DialErr
     let deadline = Instant::now() + timeout;
     let address =
         HostPort::parse(address).map_err(|error| DialError::new(format!("{address:?} {error}")))?;
-    let targets = resolve(&address, deadline).await?;
+    let targets = resolve(&address, &NameOwner::Process, deadline).await?;
     race(targets, deadline, connect).await
 }
 
 /// Returns the addresses of a host, alternating between IPv6 and IPv4.
-pub async fn resolve(address: &HostPort, deadline: Instant) -> Result<Vec<SocketAddr>, DialError> {
+pub async fn resolve(
+    address: &HostPort,
+    owner: &NameOwner,
+    deadline: Instant,
+) -> Result<Vec<SocketAddr>, DialError> {
     let started = Instant::now();
     let host = address.host.lookup_name();
-    let lookup = timeout_at(
-        deadline,
-        tokio::net::lookup_host((host.as_str(), address.port)),
-    )
-    .await;
-    match lookup {
-        Ok(Ok(found)) => match interleaved(found) {
+    let with_port = |mut target: SocketAddr| {
+        target.set_port(address.port);
+        target
+    };
+    match timeout_at(deadline, look_up(&host, owner)).await {
+        Ok(Ok(found)) => match interleaved(found.into_iter().map(with_port)) {
             targets if targets.is_empty() => {
                 Err(DialError::new("DNS lookup returned no address".into()))
             }

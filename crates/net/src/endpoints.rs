@@ -123,13 +123,15 @@ impl Endpoint {
         ))
     }
 
-    /// Returns the host and port if the host is a DNS name.
+    /// Returns the host and port if kvindex connects to a host that is no IP address.
     pub fn dns_address(&self) -> Option<HostPort> {
         match self {
-            Self::Tcp { host, port } => match Host::parse(host) {
-                Ok(host @ Host::Name(_)) => Some(HostPort { host, port: *port }),
-                _ => None,
-            },
+            Self::Tcp { host, port } => {
+                let host = Host::parse(host).unwrap_or_else(|_| Host::Name(host.clone()));
+                host.ip()
+                    .is_none()
+                    .then_some(HostPort { host, port: *port })
+            }
             Self::Bind { .. } | Self::Local(_) => None,
         }
     }

@@ -136,6 +136,10 @@ fn only_host_names_are_resolved() {
         named("tcp://engine-0.engines:5557"),
         Some("engine-0.engines:5557".into())
     );
+    assert!(
+        named("tcp://not..valid:1").is_some(),
+        "libzmq would look it up"
+    );
     for text in [
         "tcp://10.0.0.7:5557",
         "tcp://[fd00::7]:5557",

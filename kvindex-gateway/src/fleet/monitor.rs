@@ -59,6 +59,7 @@ impl Fleet {
         let asked = AskedEngine {
             address: engine.address.clone(),
             headers: HeaderMap::new(),
+            owner: kvindex_net::NameOwner::Process,
             meter,
         };
         let scrape = match self.reader.metrics(asked, STALE_TIME).await {

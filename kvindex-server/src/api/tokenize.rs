@@ -202,18 +202,10 @@ impl Api {
             "no worker of this model has an HTTP address; register one, or use token ids"
                 .to_owned();
         for (address, headers) in targets {
-            let ids = tokio::time::timeout(
-                timeout,
-                self.engines.renderer.token_ids(prompt, &address, &headers),
-            )
-            .await;
-            let timed_out = |_| {
-                Err(PromptError::Failed(format!(
-                    "no response within {} s",
-                    timeout.as_secs()
-                )))
-            };
-            let error = match ids.unwrap_or_else(timed_out) {
+            let ids = self
+                .engines
+                .token_ids(tenant, prompt, &address, headers, timeout);
+            let error = match ids.await {
                 Ok(ids) => return Ok(ids),
                 Err(PromptError::Rejected(404)) if name.is_some_and(|name| name != model) => {
                     return Err(self.model_error(tenant, name));

@@ -458,6 +458,7 @@ mod tests {
     fn followed(stream: &StreamId, led: Option<u64>) -> OpenSubscription {
         let source = Subscription {
             stream: stream.clone(),
+            tenant: String::new(),
             registration: Registration(1),
             profile: EngineProfile::default(),
             endpoint: "tcp://127.0.0.1:1".into(),

@@ -8,15 +8,18 @@ mod turns;
 
 use arc_swap::ArcSwap;
 use axum::http::{HeaderMap, HeaderValue, header};
+use bytes::Bytes;
 use kvindex_engines::{
-    AskedEngine, DescribeError, EngineAddress, EngineClient, EngineReader, Renderer,
+    AskedEngine, DescribeError, EngineAddress, EngineClient, EngineReader, PromptError,
+    PromptRequest, Renderer,
 };
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use crate::config::{Config, DescriptorBudget};
 use kvindex_engines::workers::{FieldError, WorkerDefinition};
-use kvindex_net::{ConnectionBudget, FileWatcher, Tasks};
+use kvindex_net::{ConnectionBudget, FileWatcher, NameOwner, Tasks};
 pub(crate) use load::read_loads;
 pub(crate) use poller::Poller;
 use turns::{CallQueue, CallTurn, Turns};
@@ -35,7 +38,7 @@ pub struct Engines {
     connections: ConnectionBudget,
     reader: EngineReader,
     turns: Turns,
-    pub(crate) renderer: Renderer,
+    renderer: Renderer,
     key_file: Option<PathBuf>,
     /// The header with the key; empty without one.
     credentials: ArcSwap<HeaderMap>,
@@ -76,6 +79,7 @@ impl Engines {
         AskedEngine {
             address: address.clone(),
             headers: self.headers_for(worker),
+            owner: NameOwner::Tenant(worker.spec.tenant.clone()),
             meter: Arc::clone(turn.meter()),
         }
     }
@@ -116,6 +120,36 @@ impl Engines {
         HeaderMap::clone(&self.credentials.load())
     }
 
+    /// Has an engine render a prompt for a tenant. `time_limit` begins with the tenant's turn.
+    pub(crate) async fn token_ids(
+        &self,
+        tenant: &str,
+        prompt: &PromptRequest,
+        address: &EngineAddress,
+        headers: HeaderMap,
+        time_limit: Duration,
+    ) -> Result<Bytes, PromptError> {
+        let turn = self.turns.take(tenant, CallQueue::Registration).await;
+        let engine = AskedEngine {
+            address: address.clone(),
+            headers,
+            owner: NameOwner::Tenant(tenant.into()),
+            meter: Arc::clone(turn.meter()),
+        };
+        let ids = self
+            .renderer
+            .metered_token_ids(prompt, &self.reader, &engine);
+        let timed_out = |_| {
+            let seconds = time_limit.as_secs();
+            Err(PromptError::Failed(format!(
+                "no response within {seconds} s"
+            )))
+        };
+        tokio::time::timeout(time_limit, ids)
+            .await
+            .unwrap_or_else(timed_out)
+    }
+
     /// Fills the fields that a definition leaves to its engine. If the engine does not respond and the definition does
     /// not need it, they stay as in the `registered` worker, so that it keeps its blocks; the poller completes them
     /// later.
@@ -145,7 +179,12 @@ impl Engines {
             Ok(told) => worker.completed(&told),
             Err(_) if !worker.needs_engine() => Ok(worker.with_told_fields_of(registered)),
             Err(error) => {
-                let remedy = remedy(&error, worker);
+                let remedy = match error {
+                    DescribeError::Timeout if self.connections.is_exhausted() => {
+                        "all of this node's connections to engines are in use; try again, raise its limit of open files"
+                    }
+                    _ => remedy(&error, worker),
+                };
                 let message =
                     format!("{address}: {error}; {remedy}, or give --model and --endpoint");
                 Err(FieldError::new("address", message))

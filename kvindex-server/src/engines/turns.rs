@@ -18,7 +18,7 @@ pub(super) enum CallQueue {
     Healthy,
     /// Regular calls to engines whose last one has failed or hung.
     Failing,
-    /// Calls for which a registration waits.
+    /// Calls for which a client waits: for a registration, or for `Tokenize`.
     Registration,
 }
 

@@ -47,6 +47,7 @@ pub(super) fn subscriptions(known: &RegisteredWorker) -> impl Iterator<Item = Su
             worker: definition.spec.id.clone(),
             dp_rank: source.dp_rank,
         },
+        tenant: definition.spec.tenant.clone(),
         registration: known.registration,
         profile: definition.spec.profile(),
         endpoint: source.endpoint.clone(),

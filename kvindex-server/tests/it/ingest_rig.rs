@@ -96,6 +96,7 @@ pub(crate) fn stream_id(number: u32) -> StreamId {
 pub(crate) fn subscription(number: u32, endpoint: &str, replay: Option<&str>) -> Subscription {
     Subscription {
         stream: stream_id(number),
+        tenant: String::new(),
         registration: REGISTRATION,
         profile: EngineProfile::default(),
         endpoint: endpoint.into(),

@@ -8,8 +8,7 @@
 use bytes::Bytes;
 use http_body_util::BodyExt;
 use hyper::HeaderMap;
-use hyper::body::Incoming;
-use kvindex_net::{HttpClient, HttpError, read_body};
+use kvindex_net::{HttpClient, HttpError, ReceivedBody, read_body};
 use serde_json::Value;
 
 use crate::wait;
@@ -96,7 +95,7 @@ impl Request {
     ///
     /// # Errors
     /// Returns an error if no response begins.
-    pub async fn open(self) -> Result<hyper::Response<Incoming>, HttpError> {
+    pub async fn open(self) -> Result<hyper::Response<ReceivedBody>, HttpError> {
         let request = self.head.body(self.body).unwrap();
         let what = format!("{} {} is answered", request.method(), request.uri());
         let client = HttpClient::default();
@@ -124,14 +123,14 @@ impl Request {
 /// The lines of a response that is a stream, such as server-sent events.
 #[derive(Debug)]
 pub struct Lines {
-    body: Incoming,
+    body: ReceivedBody,
     /// Bytes that were received but not returned yet.
     buffer: Vec<u8>,
 }
 
 impl Lines {
     /// Wraps a response of [`Request::open`].
-    pub fn of(response: hyper::Response<Incoming>) -> Self {
+    pub fn of(response: hyper::Response<ReceivedBody>) -> Self {
         Self {
             body: response.into_body(),
             buffer: Vec::new(),

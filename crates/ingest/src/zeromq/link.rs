@@ -3,6 +3,7 @@
 
 use std::io;
 use std::net::SocketAddr;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
@@ -10,14 +11,14 @@ use std::time::{Duration, Instant};
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, MaybeDone, maybe_done};
 use kvindex_core::{BatchSeq, StreamId};
-use kvindex_net::Endpoint;
+use kvindex_net::{Endpoint, NameOwner};
 use zmq::SocketEvent;
 
 use super::connection::{LinkFailure, ReconnectTracker};
 use super::peers::{MonitorEvent, PublisherTracker};
 use super::readiness::AsyncSocket;
 use super::replay;
-use super::resolver::{ResolvedEndpoint, find_reachable};
+use super::resolver::{ResolvedEndpoint, find_reachable, until_reachable};
 use super::sequence_frame;
 use super::watchdog::{MeteredContext, MeteredSocket};
 use crate::error::catch_panic;
@@ -58,7 +59,28 @@ pub(super) struct ZeroMqLink {
     resolved: Option<ResolvedEndpoint>,
     lookup: Option<MaybeDone<BoxFuture<'static, Option<SocketAddr>>>>,
     replay_endpoint: Option<String>,
-    replay: Option<AsyncSocket>,
+    replay: Option<ReplayStage>,
+    owner: NameOwner,
+}
+
+/// How far a replay has come.
+enum ReplayStage {
+    /// The request waits for the address of the replay endpoint's host.
+    Resolving {
+        from: BatchSeq,
+        lookup: MaybeDone<BoxFuture<'static, SocketAddr>>,
+    },
+    /// The request was sent on this socket.
+    Requested(AsyncSocket),
+}
+
+impl ReplayStage {
+    fn is_ready(&mut self, context: &mut Context<'_>) -> bool {
+        match self {
+            Self::Resolving { lookup, .. } => lookup.poll_unpin(context).is_ready(),
+            Self::Requested(socket) => socket.has_message(context) || socket.get().was_cut(),
+        }
+    }
 }
 
 /// Creates a stream's SUB socket, which is not connected yet.
@@ -93,6 +115,7 @@ impl ZeroMqLink {
             lookup: None,
             replay_endpoint: source.replay_endpoint.clone(),
             replay: None,
+            owner: NameOwner::Tenant(source.tenant.clone()),
         };
         if endpoint.binds() {
             link.subscription.get().lock().bind(&endpoint.address())?;
@@ -120,7 +143,7 @@ impl ZeroMqLink {
         } else {
             resolved.due_lookup(now_ms)
         };
-        self.lookup = due.map(|host| maybe_done(find_reachable(host).boxed()));
+        self.lookup = due.map(|host| maybe_done(find_reachable(host, self.owner.clone()).boxed()));
         resolved
             .set_resolved(found)
             .map_or(Ok(()), |address| self.connect(&format!("tcp://{address}")))
@@ -157,18 +180,12 @@ impl ZeroMqLink {
         Ok(self.connection.reconnecting())
     }
 
-    /// Returns the replay endpoint in ZeroMQ's form. If it has the publisher's host name, the publisher's resolved
-    /// address is used.
-    fn replay_address(&self, endpoint: &str) -> String {
-        let named = Endpoint::parse_replay(endpoint)
-            .ok()
-            .and_then(|endpoint| endpoint.dns_address());
-        let same_host = self
-            .resolved
-            .as_ref()
-            .zip(named)
-            .and_then(|(resolved, named)| resolved.same_host_address(&named));
-        same_host.map_or_else(|| endpoint.to_owned(), |address| format!("tcp://{address}"))
+    /// Sends the request of a replay to `address`, which is in ZeroMQ's form and has no host name.
+    fn send_replay_request(&mut self, address: &str, from: BatchSeq) -> io::Result<()> {
+        self.replay = None;
+        let socket = catch_panic(|| replay::request(&self.context, &self.stream, address, from))??;
+        self.replay = Some(ReplayStage::Requested(socket));
+        Ok(())
     }
 
     fn on_event(&mut self, event: SocketEvent, value: u32, now_ms: u64) -> Option<LinkEvent> {
@@ -225,7 +242,7 @@ impl EngineLink for ZeroMqLink {
     fn poll_ready(&mut self, context: &mut Context<'_>, interest: Interest) -> Poll<()> {
         let replay = match interest {
             Interest::Live => None,
-            Interest::LiveAndReplay => self.replay.as_ref(),
+            Interest::LiveAndReplay => self.replay.as_mut(),
         };
         let is_ready = self
             .lookup
@@ -233,7 +250,7 @@ impl EngineLink for ZeroMqLink {
             .is_some_and(|lookup| lookup.poll_unpin(context).is_ready())
             || self.subscription.has_message(context)
             || self.subscription.has_events(context)
-            || replay.is_some_and(|replay| replay.has_message(context) || replay.get().was_cut());
+            || replay.is_some_and(|replay| replay.is_ready(context));
         if is_ready {
             Poll::Ready(())
         } else {
@@ -283,15 +300,29 @@ impl EngineLink for ZeroMqLink {
             .replay_endpoint
             .as_deref()
             .ok_or_else(|| io::Error::other("no replay endpoint"))?;
-        let endpoint = self.replay_address(endpoint);
-        self.replay = Some(catch_panic(|| {
-            replay::request(&self.context, &self.stream, &endpoint, from)
-        })??);
+        let endpoint = Endpoint::parse_replay(endpoint).map_err(io::Error::other)?;
+        let Some(named) = endpoint.dns_address() else {
+            return self.send_replay_request(&endpoint.address(), from);
+        };
+        let publisher = self.resolved.as_ref();
+        if let Some(address) = publisher.and_then(|publisher| publisher.same_host_address(&named)) {
+            return self.send_replay_request(&format!("tcp://{address}"), from);
+        }
+        let lookup = maybe_done(until_reachable(named, self.owner.clone()).boxed());
+        self.replay = Some(ReplayStage::Resolving { from, lookup });
         Ok(())
     }
 
     fn next_replayed(&mut self) -> io::Result<ReplayMessage> {
-        let Some(socket) = &self.replay else {
+        // A busy stream does not call `poll_ready`, so the lookup advances here too.
+        if let Some(ReplayStage::Resolving { from, lookup }) = &mut self.replay
+            && (&mut *lookup).now_or_never().is_some()
+            && let Some(address) = Pin::new(lookup).take_output()
+        {
+            let from = *from;
+            self.send_replay_request(&format!("tcp://{address}"), from)?;
+        }
+        let Some(ReplayStage::Requested(socket)) = &self.replay else {
             return Ok(ReplayMessage::WouldBlock);
         };
         Ok(replay::next_message(socket.get())?)
@@ -397,6 +428,32 @@ mod tests {
         link.keep_connected(60_000, EarlierMessages::AllRead)
             .unwrap();
         assert!(!result.is_closed());
+    }
+
+    #[tokio::test]
+    async fn replay_gets_a_socket_only_when_its_host_is_resolved() {
+        let zeromq = ZeroMq::start(tokio::runtime::Handle::current(), 0, Arc::default()).unwrap();
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let port = listener.local_addr().unwrap().port();
+        let worker = WorkerSpec::new(WorkerId::new("w").unwrap(), "m");
+        let source = Subscription::new(&worker, "tcp://engine:1")
+            .with_replay(format!("tcp://localhost:{port}"));
+        let context = zeromq.contexts.lock().acquire().unwrap();
+        let endpoint = Endpoint::parse(&source.endpoint).unwrap();
+        let socket =
+            AsyncSocket::new(open_subscriber(&context, &source, &endpoint).unwrap()).unwrap();
+        let mut link = ZeroMqLink::open(context, socket, &source, &endpoint).unwrap();
+        link.request_replay(BatchSeq(0)).unwrap();
+        assert!(matches!(link.replay, Some(ReplayStage::Resolving { .. })));
+        let requested = async {
+            while !matches!(link.replay, Some(ReplayStage::Requested(_))) {
+                std::future::poll_fn(|context| link.poll_ready(context, Interest::LiveAndReplay))
+                    .await;
+                tokio::task::yield_now().await;
+                link.next_replayed().unwrap();
+            }
+        };
+        wait::within_timeout("the replay is requested", requested).await;
     }
 
     /// Regression test for a bug found by the soak test: after many engines had come and gone, a node received no

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use futures_util::future::BoxFuture;
-use kvindex_net::Endpoint;
+use kvindex_net::{Endpoint, Host};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
@@ -59,9 +59,12 @@ impl Environment for ZeroMq {
             .lock()
             .acquire()
             .map_err(IngestError::System)?;
-        if let Some(replay) = &source.replay_endpoint {
-            check_endpoint("replay_endpoint", replay, Endpoint::parse_replay)?;
-            // Opened once, to validate the endpoint.
+        if let Some(replay) = &source.replay_endpoint
+            && check_endpoint("replay_endpoint", replay, Endpoint::parse_replay)?
+                .dns_address()
+                .is_none()
+        {
+            // Opened once, to validate the endpoint. Not with a name, which libzmq would look up.
             let opened = catch_panic(|| open_dealer(&context, &source.stream, replay).map(drop));
             opened
                 .map_err(IngestError::System)?
@@ -131,12 +134,18 @@ fn check_text(field: &'static str, text: &str) -> Result<(), IngestError> {
 }
 
 /// Rejects endpoints that ZeroMQ accepts but that cannot belong to an engine (other transports), or whose errors ZeroMQ
-/// would detect only later and not report (invalid ports).
+/// would detect only later and not report (invalid ports and host names).
 fn check_endpoint(
     field: &'static str,
     endpoint: &str,
     parse: impl Fn(&str) -> Result<Endpoint, String>,
 ) -> Result<Endpoint, IngestError> {
     check_text(field, endpoint)?;
-    parse(endpoint).map_err(|message| IngestError::UnsupportedEndpoint { field, message })
+    let parsed = parse(endpoint).map_err(|message| IngestError::UnsupportedEndpoint { field, message })?;
+    match &parsed {
+        Endpoint::Tcp { host, .. } if Host::parse(host).is_err() => {
+            Err(bad_endpoint(field, endpoint, zmq::Error::EINVAL))
+        }
+        _ => Ok(parsed),
+    }
 }

@@ -1,14 +1,16 @@
 //! Resolves the host names of engine endpoints. libzmq tries only one address of a name, an IPv6 one if there is any,
 //! and never reaches an engine that listens on the other family. Here the addresses are tried in turn, and ZeroMQ
 //! gets the first one that accepts a connection. Parallel attempts would multiply a stream's descriptors.
+//!
+//! libzmq never gets a name: it would look it up on an I/O thread, which many streams share.
 
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use tokio::net::TcpStream;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
-use kvindex_net::{HostPort, resolve};
+use kvindex_net::{HostPort, NameOwner, resolve};
 
 /// Time limit for resolving a name, and for trying all its addresses.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
@@ -19,9 +21,9 @@ const MIN_BACKOFF_MS: u64 = 100;
 const MAX_BACKOFF_MS: u64 = 5_000;
 
 /// Returns the first address that accepts a TCP connection. The connection is closed without sending data.
-pub(super) async fn find_reachable(host: HostPort) -> Option<SocketAddr> {
+pub(super) async fn find_reachable(host: HostPort, owner: NameOwner) -> Option<SocketAddr> {
     let deadline = Instant::now() + LOOKUP_TIMEOUT;
-    let targets = resolve(&host, deadline)
+    let targets = resolve(&host, &owner, deadline)
         .await
         .inspect_err(|error| tracing::debug!(%host, %error, "engine host lookup failed; retrying"))
         .ok()?;
@@ -33,6 +35,18 @@ pub(super) async fn find_reachable(host: HostPort) -> Option<SocketAddr> {
     }
     tracing::debug!(%host, "no address of the engine accepts a connection; retrying");
     None
+}
+
+/// Repeats [`find_reachable`] until it has a result.
+pub(super) async fn until_reachable(host: HostPort, owner: NameOwner) -> SocketAddr {
+    let mut backoff_ms = MIN_BACKOFF_MS;
+    loop {
+        if let Some(address) = find_reachable(host.clone(), owner.clone()).await {
+            return address;
+        }
+        sleep(Duration::from_millis(backoff_ms)).await;
+        backoff_ms = (backoff_ms * 2).min(MAX_BACKOFF_MS);
+    }
 }
 
 /// The resolved address of one engine, and the schedule of its lookups.
@@ -142,11 +156,11 @@ mod tests {
         // `localhost` may also resolve to ::1, where no socket listens.
         let host = HostPort::parse(&format!("localhost:{port}")).unwrap();
         assert_eq!(
-            find_reachable(host).await,
+            find_reachable(host, NameOwner::Process).await,
             Some(listener.local_addr().unwrap())
         );
         let closed = kvindex_testkit::ReservedPort::new().unwrap();
         let host = HostPort::parse(&format!("localhost:{}", closed.port())).unwrap();
-        assert_eq!(find_reachable(host).await, None);
+        assert_eq!(find_reachable(host, NameOwner::Process).await, None);
     }
 }

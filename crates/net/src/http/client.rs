@@ -2,11 +2,9 @@
 
 use axum::body::Bytes;
 use http_body_util::{BodyExt, Full, Limited};
-use hyper::body::Incoming;
 use hyper::{Request, Response};
-use hyper_rustls::HttpsConnector;
 use hyper_util::client::legacy::Client;
-use hyper_util::client::legacy::connect::{HttpConnector, capture_connection};
+use hyper_util::client::legacy::connect::capture_connection;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
 use std::error::Error;
 use std::sync::Arc;
@@ -20,7 +18,9 @@ use tokio_rustls::rustls::{
     self, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme,
 };
 
-use super::connector::{BudgetedConnector, ConnectionBudget};
+use super::allowance::ReceivedBody;
+use super::connector::{BudgetedConnector, ConnectionBudget, run_call};
+use crate::lookup::NameOwner;
 
 /// The default of hyper's pool.
 const DEFAULT_IDLE_TIMEOUT: Duration = Duration::from_secs(90);
@@ -105,10 +105,6 @@ impl HttpClient {
     /// Panics if `max_buffer_bytes` is less than 8 KiB.
     #[must_use]
     pub fn new(options: HttpClientOptions) -> Self {
-        let mut tcp = HttpConnector::new();
-        tcp.set_connect_timeout(options.connect_timeout);
-        tcp.set_nodelay(true);
-        tcp.enforce_http(false);
         let mut builder = Client::builder(TokioExecutor::new());
         builder
             .pool_timer(TokioTimer::new())
@@ -117,26 +113,31 @@ impl HttpClient {
             builder.http1_max_buf_size(bytes);
         }
         Self(builder.build(BudgetedConnector {
-            connector: HttpsConnector::from((tcp, tls_config(options.trust))),
+            tls: Arc::new(tls_config(options.trust)),
+            connect_timeout: options.connect_timeout,
             budget: options.budget,
         }))
     }
 
-    /// Sends a request, and returns when the response's headers have arrived. Only connecting has a time limit.
+    /// Sends a request, and returns when the response's headers have arrived. Only connecting has a time limit. A
+    /// [`NameOwner`] in the request's extensions says for whom the server's name is looked up.
     ///
     /// # Errors
     /// If no response begins.
-    pub async fn send(&self, request: Request<Bytes>) -> Result<Response<Incoming>, HttpError> {
+    pub async fn send(&self, request: Request<Bytes>) -> Result<Response<ReceivedBody>, HttpError> {
         let has_body = !request.body().is_empty();
         let mut request = request.map(Full::new);
         let connection = capture_connection(&mut request);
-        let response = self.0.request(request).await.map_err(|error| {
-            if error.is_connect() {
-                HttpError::Unreachable(root_cause(&error))
-            } else {
-                HttpError::Broken(root_cause(&error))
-            }
-        })?;
+        let owner: NameOwner = request.extensions_mut().remove().unwrap_or_default();
+        let response = run_call(owner, self.0.request(request))
+            .await
+            .map_err(|error| {
+                if error.is_connect() {
+                    HttpError::Unreachable(root_cause(&error))
+                } else {
+                    HttpError::Broken(root_cause(&error))
+                }
+            })?;
         // A server that rejects a request before it has read the body may close the connection without notice.
         if has_body
             && !response.status().is_success()
@@ -144,7 +145,7 @@ impl HttpClient {
         {
             connection.poison();
         }
-        Ok(response)
+        Ok(ReceivedBody::wrap(response))
     }
 
     /// Sends a request, and returns the response with its whole body.
@@ -185,7 +186,7 @@ impl HttpClient {
 /// # Errors
 /// If the body is incomplete, or exceeds `max_bytes`.
 pub async fn read_body(
-    response: Response<Incoming>,
+    response: Response<ReceivedBody>,
     max_bytes: usize,
 ) -> Result<Response<Bytes>, HttpError> {
     let (head, body) = response.into_parts();
@@ -200,7 +201,7 @@ pub async fn read_body(
 ///
 /// # Errors
 /// If the body is incomplete.
-pub async fn next_chunk(body: &mut Incoming) -> Result<Option<Bytes>, HttpError> {
+pub async fn next_chunk(body: &mut ReceivedBody) -> Result<Option<Bytes>, HttpError> {
     while let Some(frame) = body.frame().await {
         let frame = frame.map_err(|error| HttpError::Broken(root_cause(&error)))?;
         if let Ok(chunk) = frame.into_data() {
@@ -275,6 +276,8 @@ mod tests {
     use axum::body::Body;
     use axum::extract::{ConnectInfo, Path};
     use hyper::StatusCode;
+    use kvindex_testkit::wait;
+    use std::io::{BufRead, BufReader, Write};
     use std::net::SocketAddr;
     use tokio::net::TcpListener;
 
@@ -333,6 +336,77 @@ mod tests {
                 assert_ne!(first.body(), second.body(), "server {server}");
             }
         }
+    }
+
+    fn read_request(connection: &std::net::TcpStream) {
+        let mut lines = BufReader::new(connection).lines();
+        assert!(lines.any(|line| line.unwrap().is_empty()));
+    }
+
+    #[tokio::test]
+    async fn opening_of_a_connection_ends_with_its_call() {
+        let url = serve(Router::new().fallback(async || "")).await;
+        let budget = ConnectionBudget::new(2);
+        let client = HttpClient::new(HttpClientOptions {
+            budget: budget.clone(),
+            ..HttpClientOptions::default()
+        });
+        let mut connector = BudgetedConnector {
+            tls: Arc::new(tls_config(ServerTrust::AnyCertificate)),
+            connect_timeout: None,
+            budget: budget.clone(),
+        };
+        // The kernel accepts connections, and nobody answers their handshakes.
+        let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let server: hyper::Uri = format!("https://{}", silent.local_addr().unwrap())
+            .parse()
+            .unwrap();
+        let mut openings = Vec::new();
+        for _ in 0..2 {
+            // As hyper does when the call gets a connection from the pool.
+            let call = async {
+                openings.push(tokio::spawn(tower::Service::call(
+                    &mut connector,
+                    server.clone(),
+                )));
+                tokio::task::yield_now().await;
+            };
+            run_call(NameOwner::Process, call).await;
+        }
+        for opening in openings {
+            let error = opening.await.unwrap().err().unwrap();
+            assert_eq!(error.to_string(), "the call needs no connection any more");
+        }
+        assert!(!budget.is_exhausted());
+        client.get(&url, 100, NEVER).await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn endless_bytes_that_are_no_response_end_the_call() {
+        let chunked = "HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n1";
+        for (beginning, repeated) in [("", "HTTP/1.1 102 Processing\r\n\r\n"), (chunked, " ")] {
+            let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+            let url = format!("http://{}", listener.local_addr().unwrap());
+            std::thread::spawn(move || {
+                let (mut connection, _) = listener.accept().unwrap();
+                read_request(&connection);
+                connection.write_all(beginning.as_bytes()).unwrap();
+                let filler = repeated.repeat(1000);
+                while connection.write_all(filler.as_bytes()).is_ok() {}
+            });
+            let client = HttpClient::default();
+            let result = wait::within_timeout("the call ends", client.get(&url, 100, NEVER)).await;
+            assert!(matches!(result, Err(HttpError::Broken(_))), "{result:?}");
+        }
+    }
+
+    #[tokio::test]
+    async fn body_may_exceed_the_limit_on_overhead() {
+        const LENGTH: usize = 16 * crate::MAX_OVERHEAD_BYTES;
+        let url = serve(Router::new().fallback(async || "a".repeat(LENGTH))).await;
+        let client = HttpClient::default();
+        let response = client.get(&url, LENGTH, NEVER).await.unwrap();
+        assert_eq!(response.body().len(), LENGTH);
     }
 
     #[tokio::test]

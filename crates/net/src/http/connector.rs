@@ -2,29 +2,53 @@
 //!
 //! Half of a budget is for connections that are reused. When these are all open, further calls get a connection that is
 //! closed after its response. So idle connections to some servers never keep a client from calling others.
+//!
+//! A connection is opened only while its call waits for a response. hyper would go on after the call has got another
+//! connection, and then a limit on calls would not limit connections.
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use hyper::Uri;
 use hyper::rt::{Read, ReadBufCursor, Write};
 use hyper_rustls::{HttpsConnector, MaybeHttpsStream};
+use hyper_util::client::legacy::connect::dns::Name;
 use hyper_util::client::legacy::connect::{Connected, Connection, HttpConnector};
 use hyper_util::rt::TokioIo;
 use std::error::Error;
 use std::io::{self, IoSlice};
+use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
-use tokio::net::TcpStream;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+use tokio_rustls::rustls::ClientConfig;
 use tower::Service;
 
-/// Time limit for opening a connection, with the wait for the budget and the TLS handshake. hyper continues to open a
-/// connection after its call has got another one, so the call's own limit is not enough.
+use super::allowance::{Allowance, CountedSocket};
+use crate::lookup::{NameOwner, look_up};
+
+/// Time limit for opening a connection, with the wait for the budget and the TLS handshake.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
 
 type ConnectError = Box<dyn Error + Send + Sync>;
+
+tokio::task_local! {
+    /// The call for which hyper asks for a connection.
+    static CALL: WaitingCall;
+}
+
+struct WaitingCall {
+    owner: NameOwner,
+    /// Ends the opening of a connection: it changes at the call's next attempt, and is dropped with the call.
+    attempts: watch::Sender<()>,
+}
+
+/// Runs a call of a client that has a [`BudgetedConnector`].
+pub(super) async fn run_call<F: Future>(owner: NameOwner, call: F) -> F::Output {
+    let attempts = watch::Sender::new(());
+    CALL.scope(WaitingCall { owner, attempts }, call).await
+}
 
 /// The number of connections that one or several clients may have open. Clones share it. The default has no limit.
 #[derive(Debug, Clone)]
@@ -48,6 +72,12 @@ impl ConnectionBudget {
             single_use: Arc::new(Semaphore::new(connections.div_ceil(2))),
         }
     }
+
+    /// Returns true if a call that needs a new connection has to wait.
+    #[must_use]
+    pub fn is_exhausted(&self) -> bool {
+        self.reused.available_permits() == 0 && self.single_use.available_permits() == 0
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -59,12 +89,13 @@ enum Reuse {
 /// Opens connections within a budget.
 #[derive(Debug, Clone)]
 pub(super) struct BudgetedConnector {
-    pub(super) connector: HttpsConnector<HttpConnector>,
+    pub(super) tls: Arc<ClientConfig>,
+    pub(super) connect_timeout: Option<Duration>,
     pub(super) budget: ConnectionBudget,
 }
 
 impl BudgetedConnector {
-    async fn open(mut self, server: Uri) -> Result<BudgetedStream, ConnectError> {
+    async fn open(self, server: Uri, owner: NameOwner) -> Result<BudgetedStream, ConnectError> {
         let (permit, reuse) = match self.budget.reused.try_acquire_owned() {
             Ok(permit) => (permit, Reuse::Allowed),
             Err(_) => (
@@ -72,9 +103,14 @@ impl BudgetedConnector {
                 Reuse::Forbidden,
             ),
         };
-        std::future::poll_fn(|cx| self.connector.poll_ready(cx)).await?;
+        let mut tcp = HttpConnector::new_with_resolver(OwnerResolver(owner));
+        tcp.set_connect_timeout(self.connect_timeout);
+        tcp.set_nodelay(true);
+        tcp.enforce_http(false);
+        let mut connector = HttpsConnector::from((CountingConnector(tcp), self.tls));
+        std::future::poll_fn(|cx| connector.poll_ready(cx)).await?;
         Ok(BudgetedStream {
-            stream: self.connector.call(server).await?,
+            stream: connector.call(server).await?,
             reuse,
             _permit: permit,
         })
@@ -91,18 +127,69 @@ impl Service<Uri> for BudgetedConnector {
     }
 
     fn call(&mut self, server: Uri) -> Self::Future {
-        let opened = self.clone().open(server);
+        let owner = CALL.with(|call| call.owner.clone());
+        let mut superseded = CALL.with(|call| {
+            call.attempts.send_replace(());
+            call.attempts.subscribe()
+        });
+        let opened = self.clone().open(server, owner);
         let limited = async move {
-            let result = tokio::time::timeout(OPEN_TIMEOUT, opened).await;
-            result.unwrap_or_else(|elapsed| Err(elapsed.into()))
+            tokio::select! {
+                result = tokio::time::timeout(OPEN_TIMEOUT, opened) => {
+                    result.unwrap_or_else(|elapsed| Err(elapsed.into()))
+                }
+                _ = superseded.changed() => Err(ConnectError::from("the call needs no connection any more")),
+            }
         };
         limited.boxed()
     }
 }
 
+/// Looks up names within the limits of their owner.
+#[derive(Clone)]
+struct OwnerResolver(NameOwner);
+
+impl Service<Name> for OwnerResolver {
+    type Response = std::vec::IntoIter<SocketAddr>;
+    type Error = io::Error;
+    type Future = BoxFuture<'static, io::Result<Self::Response>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, name: Name) -> Self::Future {
+        let owner = self.0.clone();
+        async move { look_up(name.as_str(), &owner).await.map(Vec::into_iter) }.boxed()
+    }
+}
+
+/// Opens TCP connections that have an allowance.
+struct CountingConnector(HttpConnector<OwnerResolver>);
+
+impl Service<Uri> for CountingConnector {
+    type Response = TokioIo<CountedSocket>;
+    type Error = ConnectError;
+    type Future = BoxFuture<'static, Result<Self::Response, ConnectError>>;
+
+    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), ConnectError>> {
+        self.0.poll_ready(cx).map_err(ConnectError::from)
+    }
+
+    fn call(&mut self, server: Uri) -> Self::Future {
+        let connecting = self.0.call(server);
+        let counted = async move {
+            let socket = connecting.await?.into_inner();
+            let allowance = Allowance::default();
+            Ok::<_, ConnectError>(TokioIo::new(CountedSocket { socket, allowance }))
+        };
+        counted.boxed()
+    }
+}
+
 /// A connection that counts in its budget until it is dropped.
 pub(super) struct BudgetedStream {
-    stream: MaybeHttpsStream<TokioIo<TcpStream>>,
+    stream: MaybeHttpsStream<TokioIo<CountedSocket>>,
     reuse: Reuse,
     _permit: OwnedSemaphorePermit,
 }

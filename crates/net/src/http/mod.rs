@@ -1,6 +1,7 @@
 //! The HTTP server and client, with TLS and connection limits. A program that only follows engines builds none of it.
 
 mod activity;
+mod allowance;
 mod client;
 mod coalescing;
 mod connector;
@@ -11,6 +12,7 @@ mod response_body;
 mod server;
 mod tls;
 
+pub use allowance::{MAX_OVERHEAD_BYTES, ReceivedBody};
 pub use client::{HttpClient, HttpClientOptions, HttpError, ServerTrust, next_chunk, read_body};
 pub use connector::ConnectionBudget;
 pub use limiter::{ConnectionLimiter, is_within_fair_share};

@@ -1,0 +1,202 @@
+//! Looks up host names within limits. The system's resolver blocks a thread and keeps a socket until the name server
+//! answers, and it cannot be cancelled. So a lookup counts for its owner until its thread returns, also if every caller
+//! has left. Callers of a name share its running lookup, and no runtime's threads are used.
+
+use parking_lot::Mutex;
+use std::collections::HashMap;
+use std::io;
+use std::net::{SocketAddr, ToSocketAddrs};
+use std::sync::{Arc, LazyLock};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+
+/// Lookups that may run for one tenant.
+const LOOKUPS_PER_TENANT: usize = 4;
+/// Lookups that may run for all tenants together.
+const LOOKUPS_OF_TENANTS: usize = 32;
+/// Lookups that may run for the process itself. Tenants cannot delay them.
+const LOOKUPS_OF_PROCESS: usize = 8;
+
+static RESOLVER: LazyLock<Arc<Resolver>> = LazyLock::new(|| {
+    Resolver::new(Box::new(|name| {
+        (name, 0_u16).to_socket_addrs().map(Vec::from_iter)
+    }))
+});
+
+/// For whom a host name is looked up. Slow names delay only the lookups of their owner.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub enum NameOwner {
+    /// The process itself, for the names in its settings, such as those of its peers.
+    #[default]
+    Process,
+    /// A tenant, for the names of its workers.
+    Tenant(String),
+}
+
+/// Returns the addresses of a name, each with port 0. Has no time limit.
+///
+/// # Errors
+/// If the name is unknown, or the name server fails.
+pub async fn look_up(name: &str, owner: &NameOwner) -> io::Result<Vec<SocketAddr>> {
+    match name.parse() {
+        Ok(ip) => Ok(vec![SocketAddr::new(ip, 0)]),
+        Err(_) => RESOLVER.look_up(name, owner).await,
+    }
+}
+
+type BlockingLookup = Box<dyn Fn(&str) -> io::Result<Vec<SocketAddr>> + Send + Sync>;
+/// Gets the result of a running lookup.
+type PendingAnswer = watch::Receiver<Option<Result<Vec<SocketAddr>, String>>>;
+
+struct Resolver {
+    system: BlockingLookup,
+    running: Mutex<HashMap<String, PendingAnswer>>,
+    process: Arc<Semaphore>,
+    all_tenants: Arc<Semaphore>,
+    tenants: Mutex<HashMap<String, Arc<Semaphore>>>,
+}
+
+impl Resolver {
+    fn new(system: BlockingLookup) -> Arc<Self> {
+        Arc::new(Self {
+            system,
+            running: Mutex::default(),
+            process: Arc::new(Semaphore::new(LOOKUPS_OF_PROCESS)),
+            all_tenants: Arc::new(Semaphore::new(LOOKUPS_OF_TENANTS)),
+            tenants: Mutex::default(),
+        })
+    }
+
+    async fn look_up(
+        self: &Arc<Self>,
+        name: &str,
+        owner: &NameOwner,
+    ) -> io::Result<Vec<SocketAddr>> {
+        let running = self.running.lock().get(name).cloned();
+        let mut pending = match running {
+            Some(pending) => pending,
+            None => {
+                let mut permits = Vec::new();
+                for limit in self.limits_of(owner) {
+                    permits.push(limit.acquire_owned().await.map_err(io::Error::other)?);
+                }
+                self.start(name, permits)?
+            }
+        };
+        pending.changed().await.map_err(io::Error::other)?;
+        let answer = pending.borrow().clone();
+        answer
+            .expect("only an answer is sent")
+            .map_err(io::Error::other)
+    }
+
+    /// Returns the limits that a lookup counts in, the narrowest first.
+    fn limits_of(&self, owner: &NameOwner) -> Vec<Arc<Semaphore>> {
+        let NameOwner::Tenant(tenant) = owner else {
+            return vec![Arc::clone(&self.process)];
+        };
+        let mut tenants = self.tenants.lock();
+        if !tenants.contains_key(tenant) {
+            tenants.retain(|_, limit| Arc::strong_count(limit) > 1);
+        }
+        let limit = tenants
+            .entry(tenant.clone())
+            .or_insert_with(|| Arc::new(Semaphore::new(LOOKUPS_PER_TENANT)));
+        vec![Arc::clone(limit), Arc::clone(&self.all_tenants)]
+    }
+
+    /// Starts a lookup, unless another caller has done so meanwhile.
+    fn start(
+        self: &Arc<Self>,
+        name: &str,
+        permits: Vec<OwnedSemaphorePermit>,
+    ) -> io::Result<PendingAnswer> {
+        let mut running = self.running.lock();
+        if let Some(pending) = running.get(name) {
+            return Ok(pending.clone());
+        }
+        let (sender, pending) = watch::channel(None);
+        let resolver = Arc::clone(self);
+        let asked = name.to_owned();
+        std::thread::Builder::new()
+            .name("dns-lookup".into())
+            .spawn(move || {
+                let answer = (resolver.system)(&asked).map_err(|error| error.to_string());
+                resolver.running.lock().remove(&asked);
+                drop(permits);
+                sender.send_replace(Some(answer));
+            })?;
+        running.insert(name.to_owned(), pending.clone());
+        Ok(pending)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use futures_util::FutureExt;
+    use kvindex_testkit::wait;
+
+    /// A resolver whose names that begin with `slow` get their answer when `release` is dropped.
+    struct SlowNames {
+        resolver: Arc<Resolver>,
+        release: std::sync::mpsc::SyncSender<()>,
+    }
+
+    fn slow_names() -> SlowNames {
+        let (release, released) = std::sync::mpsc::sync_channel::<()>(0);
+        let released = Mutex::new(released);
+        let resolver = Resolver::new(Box::new(move |name| {
+            if name.starts_with("slow") {
+                released.lock().recv().unwrap_err();
+            }
+            Ok(Vec::new())
+        }));
+        SlowNames { resolver, release }
+    }
+
+    fn tenant(name: impl Into<String>) -> NameOwner {
+        NameOwner::Tenant(name.into())
+    }
+
+    /// Begins a lookup, and leaves.
+    fn abandon(resolver: &Arc<Resolver>, name: &str, owner: &NameOwner) {
+        let lookup = tokio::task::unconstrained(resolver.look_up(name, owner));
+        assert!(lookup.now_or_never().is_none());
+    }
+
+    async fn assert_found(resolver: &Arc<Resolver>, owner: &NameOwner) {
+        let lookup = resolver.look_up("fast", owner);
+        wait::within_timeout("the name is found", lookup)
+            .await
+            .unwrap();
+    }
+
+    #[tokio::test]
+    async fn abandoned_lookups_delay_only_their_owner() {
+        let SlowNames { resolver, release } = slow_names();
+        for number in 0..100 {
+            abandon(&resolver, &format!("slow-{number}"), &tenant("a"));
+        }
+        assert_eq!(resolver.running.lock().len(), LOOKUPS_PER_TENANT);
+        assert_found(&resolver, &tenant("b")).await;
+        for number in 0..100 {
+            let name = format!("slow-{number}");
+            abandon(&resolver, &name, &tenant(&name));
+        }
+        assert_eq!(resolver.running.lock().len(), LOOKUPS_OF_TENANTS);
+        assert_found(&resolver, &NameOwner::Process).await;
+        drop(release);
+        assert_found(&resolver, &tenant("a")).await;
+    }
+
+    #[tokio::test]
+    async fn callers_of_a_name_share_its_lookup() {
+        let SlowNames { resolver, release } = slow_names();
+        for _ in 0..100 {
+            abandon(&resolver, "slow", &tenant("a"));
+        }
+        assert_found(&resolver, &tenant("a")).await;
+        drop(release);
+    }
+}
