@@ -724,3 +724,30 @@ fn generation_verified_by_a_replay_stays_verified_on_standby() {
         .reconnect()
         .standing(5, SyncPhase::Unverified, None);
 }
+
+#[test]
+fn first_batch_verifies_a_connection_only_when_the_index_reaches_it() {
+    let reconnected = |first: Content| {
+        let mut story = BufferStory::new(WithReplay);
+        story.receive(&[batch(1, 4)]).trim_all(at(0, batch(1, 4)));
+        story.reconnect().receive(&[first]);
+        story.trim_not_all(at(0, batch(1, 4)));
+        story
+    };
+    reconnected(batch(1, 5)).standing(10, SyncPhase::CaughtUp, None);
+    // Batches are missing before it, or the engine has restarted.
+    for (first, reached) in [
+        (batch(1, 7), at(0, batch(1, 6))),
+        (batch(1, 7), at(0, batch(1, 7))),
+        (batch(2, 0), at(1, batch(2, 0))),
+        (batch(2, 4), at(1, batch(2, 4))),
+    ] {
+        let mut story = reconnected(first);
+        story.standing(10, SyncPhase::Unverified, None);
+        story.receive(&[batch(first.run, first.seq + 1)]);
+        story.standing(10, SyncPhase::Unverified, None);
+        story
+            .trim_not_all(reached)
+            .standing(10, SyncPhase::CaughtUp, None);
+    }
+}

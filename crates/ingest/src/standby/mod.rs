@@ -48,6 +48,21 @@ enum Overlap {
     WithBatches,
 }
 
+/// The first batch of a connection on standby. Batches of any age may lie between the index and it.
+#[derive(Debug, Clone, Copy)]
+struct FirstBatch {
+    seq: u64,
+    received_ms: u64,
+}
+
+impl FirstBatch {
+    /// Returns true if the index needs this batch next, or has no batch that a missing one could undo.
+    fn follows(self, applied: Option<Resume>) -> bool {
+        let last = applied.and_then(|applied| applied.applied);
+        last.is_none_or(|last| last.0.saturating_add(1) == self.seq)
+    }
+}
+
 /// The backlog of one stream, and its sequencer while the stream is led.
 #[derive(Debug)]
 pub struct StreamBuffer<B> {
@@ -63,6 +78,8 @@ pub struct StreamBuffer<B> {
     was_cut: bool,
     /// A batch was received that certainly came on the current connection.
     received_on_connection: bool,
+    /// The first such batch, until the index is known to have reached it.
+    unreached: Option<FirstBatch>,
     /// There was a connection before.
     was_connected: bool,
     /// Batches that were decided on but rejected.
@@ -91,6 +108,7 @@ impl<B: Clone> StreamBuffer<B> {
             overlap: Overlap::None,
             was_cut: false,
             received_on_connection: false,
+            unreached: None,
             was_connected: false,
             not_applied: None,
             probe: LivenessProbe::default(),
@@ -109,6 +127,7 @@ impl<B: Clone> StreamBuffer<B> {
     /// position.
     pub fn lead(&mut self, resume: Option<Resume>) {
         self.probe.cancel();
+        self.unreached = None;
         self.not_applied = None;
         self.backlog.rewind();
         let verified = resume.and_then(|resume| {
@@ -171,6 +190,12 @@ impl<B: Clone> StreamBuffer<B> {
     pub fn receive(&mut self, arrival: Arrival<B>, now_ms: u64) {
         // While messages of an earlier connection may be unread, this batch may be one of them.
         if self.overlap == Overlap::None {
+            if !self.received_on_connection {
+                self.unreached = (!self.is_led()).then_some(FirstBatch {
+                    seq: arrival.seq,
+                    received_ms: now_ms,
+                });
+            }
             self.received_on_connection = true;
         } else {
             self.overlap = Overlap::WithBatches;
@@ -332,6 +357,21 @@ impl<B: Clone> StreamBuffer<B> {
         if let (Some(applied), None) = (&applied, &self.sequencer) {
             self.backlog.trim(applied);
         }
+        let oldest_ms = self.backlog.oldest_ms();
+        self.unreached = self.unreached.filter(|first| {
+            let is_buffered = oldest_ms.is_some_and(|oldest_ms| oldest_ms <= first.received_ms);
+            is_buffered && !first.follows(applied)
+        });
+    }
+
+    /// Returns true if the connection's first batch waits for a [`trim`](Self::trim) that finds the index next to it.
+    pub(super) fn awaits_index(&self) -> bool {
+        self.received_on_connection && self.unreached.is_some()
+    }
+
+    /// Returns true if the backlog holds all that the index lacks of the connected engine, so that its age is the lag.
+    fn backlog_continues_index(&self) -> bool {
+        self.received_on_connection && self.unreached.is_none_or(|first| first.follows(self.applied))
     }
 
     fn set_index_position(&mut self, applied: Option<Resume>) {
@@ -407,7 +447,7 @@ impl<B: Clone> StreamBuffer<B> {
         }
         let is_behind = self.overdue_since_ms.is_some() || self.not_applied.is_some();
         let phase = match (
-            self.received_on_connection || self.probe.is_verified(),
+            self.backlog_continues_index() || self.probe.is_verified(),
             is_behind,
         ) {
             (false, _) => SyncPhase::Unverified,

@@ -119,7 +119,7 @@ impl StreamTask {
             }
             self.buffer.drained();
         }
-        if self.buffer.is_large() {
+        if self.buffer.is_large() || self.buffer.awaits_index() {
             self.buffer.trim(self.sink.position(&self.source.stream));
         }
         inbox
