@@ -191,7 +191,7 @@ fn requests() -> Vec<Bytes> {
             to: NodeId(2),
         }),
         member(MemberRequest::Candidacies {
-            shards: [ShardId(1)].into(),
+            shards: [(ShardId(1), [].into())].into(),
         }),
         member(MemberRequest::Evict(eviction::EvictionRequest {
             node: NodeId(2),

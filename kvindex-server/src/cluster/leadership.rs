@@ -20,6 +20,7 @@ use super::leader_choice::{
     TransferCause, Voters,
 };
 use super::messages::{MemberRequest, NodeResponse};
+use super::missed_streams::MissedStreams;
 use crate::node::{MAX_DELAY, is_cut_off};
 
 /// Interval between two rounds.
@@ -40,6 +41,7 @@ const PAUSE_AFTER_YIELDING: Duration = Duration::from_secs(300);
 pub(super) struct Leadership {
     /// When this node last handed each shard to a voter with better connections.
     yielded_at: Mutex<BTreeMap<ShardId, Instant>>,
+    missed: MissedStreams,
 }
 
 /// Returns why this node must not lead the shard; `None` if it may. A leader with a reason hands the shard over at
@@ -83,8 +85,21 @@ fn streams_by_shard(cluster: &Cluster, replica: &Replica) -> BTreeMap<ShardId, V
     streams
 }
 
+/// Records the streams that the leader of some shards misses, and returns this node's candidacies for these shards.
+pub(super) fn answer_survey(
+    cluster: &Cluster,
+    replica: &Replica,
+    missed_by_shard: BTreeMap<ShardId, BTreeSet<StreamId>>,
+) -> BTreeMap<ShardId, Candidacy> {
+    let shards: BTreeSet<ShardId> = missed_by_shard.keys().copied().collect();
+    for (shard, streams) in missed_by_shard {
+        cluster.leadership.missed.set(shard, streams);
+    }
+    own_candidacies(cluster, replica, &shards)
+}
+
 /// Returns the candidacies of this node for some shards.
-pub(super) fn own_candidacies(
+fn own_candidacies(
     cluster: &Cluster,
     replica: &Replica,
     shards: &BTreeSet<ShardId>,
@@ -131,6 +146,8 @@ async fn candidacies_at(
     shards: BTreeSet<ShardId>,
     timeout: Duration,
 ) -> Result<BTreeMap<ShardId, Candidacy>, String> {
+    let with_missed = |shard: ShardId| (shard, cluster.leadership.missed.of(shard));
+    let shards = shards.into_iter().map(with_missed).collect();
     let request = MemberRequest::Candidacies { shards };
     match cluster.call_member(address, request, timeout).await? {
         NodeResponse::Candidacies(candidacies) => Ok(candidacies),
@@ -232,10 +249,15 @@ pub(super) async fn run(cluster: Arc<Cluster>) {
         sleep(PERIOD).await;
         let led = transferable_shards(replica);
         let surveyed = survey(&cluster, replica, led, SURVEY_TIMEOUT).await;
-        let mut missed = Vec::new();
-        for (_, voters) in &surveyed {
-            missed.extend(voters.missed_by_leader().cloned());
+        for (status, voters) in &surveyed {
+            let streams: BTreeSet<StreamId> = voters.missed_by_leader().cloned().collect();
+            // A voter that has not answered may be the one that holds the batches.
+            let have_all_answered = voters.others.len() + 1 >= voters_of(status).count();
+            if have_all_answered || !streams.is_empty() {
+                cluster.leadership.missed.set(status.shard, streams);
+            }
         }
+        let missed = cluster.leadership.missed.all();
         cluster.node.delays().set_missed_streams(missed);
         for (status, voters) in surveyed {
             let now = Instant::now();

@@ -5,6 +5,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
+use kvindex_core::StreamId;
 use kvindex_core::replication::{ClusterId, NodeAddress, NodeId, ShardId, Version, Versions};
 
 use super::directory::{DirectoryChange, KnownNode, MemberCommand};
@@ -81,8 +82,11 @@ pub(crate) enum MemberRequest {
     },
     /// Asks the shard's leader to transfer leadership to `to`.
     HandOver { shard: ShardId, to: NodeId },
-    /// Asks how well the receiver could lead some shards.
-    Candidacies { shards: BTreeSet<ShardId> },
+    /// Asks how well the receiver could lead some shards. Each comes with the streams whose batches do not reach the
+    /// sender, which leads it.
+    Candidacies {
+        shards: BTreeMap<ShardId, BTreeSet<StreamId>>,
+    },
     /// Asks a shard's leader to evict blocks.
     Evict(EvictionRequest),
     /// Asks for the receiver's digest of a shard at the checkpoint entry `index`.

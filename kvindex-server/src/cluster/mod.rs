@@ -20,6 +20,7 @@ mod member_commands;
 mod membership;
 mod messages;
 pub(crate) mod metrics;
+mod missed_streams;
 mod proposer;
 mod readiness;
 mod recovery;

@@ -66,7 +66,7 @@ async fn of_member(cluster: &Cluster, replica: &Replica, request: MemberRequest)
             }
         }
         MemberRequest::Candidacies { shards } => {
-            NodeResponse::Candidacies(leadership::own_candidacies(cluster, replica, &shards))
+            NodeResponse::Candidacies(leadership::answer_survey(cluster, replica, shards))
         }
         MemberRequest::Evict(request) => eviction::handle(cluster, replica, &request).await,
         MemberRequest::Digest { shard, index } => NodeResponse::Digest {

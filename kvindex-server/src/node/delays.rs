@@ -21,7 +21,7 @@ pub(super) enum Delay {
     Ingest,
     /// In the log of the stream's shard.
     Log,
-    /// On other nodes, because they have not reached this leader.
+    /// On other nodes, because they have not reached the shard's leader.
     OtherNodes,
 }
 
@@ -60,7 +60,7 @@ impl Delays {
         self.stalled_shards.store(Arc::new(shards));
     }
 
-    /// Sets the led streams whose batches have reached only other nodes.
+    /// Sets the streams whose batches have reached other nodes, but not their leader.
     pub(crate) fn set_missed_streams(&self, streams: Vec<StreamId>) {
         let streams = streams.into_iter().collect();
         self.missed_streams.store(Arc::new(streams));

@@ -371,7 +371,10 @@ impl<B: Clone> StreamBuffer<B> {
 
     /// Returns true if the backlog holds all that the index lacks of the connected engine, so that its age is the lag.
     fn backlog_continues_index(&self) -> bool {
-        self.received_on_connection && self.unreached.is_none_or(|first| first.follows(self.applied))
+        self.received_on_connection
+            && self
+                .unreached
+                .is_none_or(|first| first.follows(self.applied))
     }
 
     fn set_index_position(&mut self, applied: Option<Resume>) {

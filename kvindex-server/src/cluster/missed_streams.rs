@@ -1,0 +1,76 @@
+//! Streams whose batches do not reach their shard's leader. The leader finds them in its survey and tells the other
+//! voters with the next one, because a voter whose own connection is silent cannot see the delay.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use kvindex_core::StreamId;
+use kvindex_core::replication::ShardId;
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+/// Time for which a finding holds unless it is replaced. It outlasts a survey that times out.
+const LIFETIME: Duration = Duration::from_secs(2);
+
+#[derive(Debug)]
+struct MissedInShard {
+    streams: BTreeSet<StreamId>,
+    found_at: Instant,
+}
+
+/// The latest finding of each shard's leader.
+#[derive(Debug, Default)]
+pub(super) struct MissedStreams(Mutex<BTreeMap<ShardId, MissedInShard>>);
+
+impl MissedStreams {
+    /// Replaces the finding for a shard.
+    pub(super) fn set(&self, shard: ShardId, streams: BTreeSet<StreamId>) {
+        let found_at = Instant::now();
+        let missed = MissedInShard { streams, found_at };
+        self.0.lock().insert(shard, missed);
+    }
+
+    /// Returns the missed streams of a shard.
+    pub(super) fn of(&self, shard: ShardId) -> BTreeSet<StreamId> {
+        match self.0.lock().get(&shard) {
+            Some(missed) if missed.found_at.elapsed() < LIFETIME => missed.streams.clone(),
+            _ => BTreeSet::new(),
+        }
+    }
+
+    /// Returns the missed streams of all shards.
+    pub(super) fn all(&self) -> Vec<StreamId> {
+        let mut shards = self.0.lock();
+        shards.retain(|_, missed| missed.found_at.elapsed() < LIFETIME);
+        let streams = shards.values().flat_map(|missed| &missed.streams);
+        streams.cloned().collect()
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use kvindex_core::{DpRank, WorkerId};
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn finding_holds_until_it_is_replaced_or_old() {
+        let stream = StreamId {
+            worker: WorkerId::new("w".to_owned()).unwrap(),
+            dp_rank: DpRank(0),
+        };
+        let missed = MissedStreams::default();
+        missed.set(ShardId(0), [stream.clone()].into());
+        missed.set(ShardId(1), BTreeSet::new());
+        tokio::time::advance(LIFETIME / 2).await;
+        assert_eq!(missed.of(ShardId(0)).len(), 1);
+        assert_eq!(missed.all().len(), 1);
+        missed.set(ShardId(0), BTreeSet::new());
+        assert_eq!(missed.all().len(), 0);
+        missed.set(ShardId(0), [stream].into());
+        tokio::time::advance(LIFETIME).await;
+        assert_eq!(missed.of(ShardId(0)).len(), 0);
+        assert_eq!(missed.all().len(), 0);
+    }
+}
