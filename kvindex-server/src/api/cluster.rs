@@ -4,7 +4,7 @@ use futures_util::future::join_all;
 use std::time::Duration;
 
 use kvindex_core::WorkerId;
-use kvindex_core::replication::{NodeId, ReadLevel, Role, ShardId, ShardStatus};
+use kvindex_core::replication::{Agreement, NodeId, ReadLevel, Role, ShardId, ShardStatus};
 use kvindex_proto::v1;
 
 use super::Api;
@@ -84,9 +84,15 @@ impl Api {
             return v1::ListVersion::default();
         };
         let lags = replica.lags().iter();
-        let positions = lags.map(|lag| v1::ShardPosition {
-            applied: lag.applied,
-            age_ms: lag.age.map(millis),
+        let positions = lags.zip(0..).map(|(lag, shard)| {
+            // The registry of a diverged shard may be wrong, or half copied, whatever its position in the log.
+            if replica.agreement(ShardId(shard)) == Agreement::Diverged {
+                return v1::ShardPosition::default();
+            }
+            v1::ShardPosition {
+                applied: lag.applied,
+                age_ms: lag.age.map(millis),
+            }
         });
         let cluster = replica.identity().cluster;
         v1::ListVersion {
