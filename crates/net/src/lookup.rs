@@ -1,12 +1,16 @@
 //! Looks up host names within limits. The system's resolver blocks a thread and keeps a socket until the name server
 //! answers, and it cannot be cancelled. So a lookup counts for its owner until its thread returns, also if every caller
 //! has left. Callers of a name share its running lookup, and no runtime's threads are used.
+//!
+//! Slow names get half of each limit, and together with new names three quarters. So a name that was answered quickly
+//! last time does not wait for names without an answer.
 
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::io;
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::sync::{Arc, LazyLock};
+use std::time::{Duration, Instant};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
 /// Lookups that may run for one tenant.
@@ -15,11 +19,16 @@ const LOOKUPS_PER_TENANT: usize = 4;
 const LOOKUPS_OF_TENANTS: usize = 32;
 /// Lookups that may run for the process itself. Tenants cannot delay them.
 const LOOKUPS_OF_PROCESS: usize = 8;
+/// Time from which a lookup is slow.
+const SLOW_LOOKUP: Duration = Duration::from_secs(1);
+/// Names whose speed is remembered. With more, all count as new again.
+const MAX_KNOWN_NAMES: usize = 16_384;
 
 static RESOLVER: LazyLock<Arc<Resolver>> = LazyLock::new(|| {
-    Resolver::new(Box::new(|name| {
-        (name, 0_u16).to_socket_addrs().map(Vec::from_iter)
-    }))
+    Resolver::new(
+        SLOW_LOOKUP,
+        Box::new(|name| (name, 0_u16).to_socket_addrs().map(Vec::from_iter)),
+    )
 });
 
 /// For whom a host name is looked up. Slow names delay only the lookups of their owner.
@@ -47,21 +56,60 @@ type BlockingLookup = Box<dyn Fn(&str) -> io::Result<Vec<SocketAddr>> + Send + S
 /// Gets the result of a running lookup.
 type PendingAnswer = watch::Receiver<Option<Result<Vec<SocketAddr>, String>>>;
 
+/// How long the last lookup of a name took.
+#[derive(Debug, Clone, Copy)]
+enum NameSpeed {
+    Quick,
+    Unknown,
+    Slow,
+}
+
+/// A number of lookups, and its parts for names that may take long.
+struct LookupLimit {
+    all: Arc<Semaphore>,
+    not_quick: Arc<Semaphore>,
+    slow: Arc<Semaphore>,
+}
+
+impl LookupLimit {
+    fn new(lookups: usize) -> Self {
+        Self {
+            all: Arc::new(Semaphore::new(lookups)),
+            not_quick: Arc::new(Semaphore::new(lookups * 3 / 4)),
+            slow: Arc::new(Semaphore::new(lookups / 2)),
+        }
+    }
+
+    /// Returns the parts that a lookup counts in, the narrowest first.
+    fn parts(&self, speed: NameSpeed) -> Vec<Arc<Semaphore>> {
+        let parts = match speed {
+            NameSpeed::Quick => vec![&self.all],
+            NameSpeed::Unknown => vec![&self.not_quick, &self.all],
+            NameSpeed::Slow => vec![&self.slow, &self.not_quick, &self.all],
+        };
+        parts.into_iter().cloned().collect()
+    }
+}
+
 struct Resolver {
     system: BlockingLookup,
+    slow_lookup: Duration,
     running: Mutex<HashMap<String, PendingAnswer>>,
-    process: Arc<Semaphore>,
-    all_tenants: Arc<Semaphore>,
-    tenants: Mutex<HashMap<String, Arc<Semaphore>>>,
+    speeds: Mutex<HashMap<String, NameSpeed>>,
+    process: LookupLimit,
+    all_tenants: LookupLimit,
+    tenants: Mutex<HashMap<String, LookupLimit>>,
 }
 
 impl Resolver {
-    fn new(system: BlockingLookup) -> Arc<Self> {
+    fn new(slow_lookup: Duration, system: BlockingLookup) -> Arc<Self> {
         Arc::new(Self {
             system,
+            slow_lookup,
             running: Mutex::default(),
-            process: Arc::new(Semaphore::new(LOOKUPS_OF_PROCESS)),
-            all_tenants: Arc::new(Semaphore::new(LOOKUPS_OF_TENANTS)),
+            speeds: Mutex::default(),
+            process: LookupLimit::new(LOOKUPS_OF_PROCESS),
+            all_tenants: LookupLimit::new(LOOKUPS_OF_TENANTS),
             tenants: Mutex::default(),
         })
     }
@@ -76,7 +124,7 @@ impl Resolver {
             Some(pending) => pending,
             None => {
                 let mut permits = Vec::new();
-                for limit in self.limits_of(owner) {
+                for limit in self.limits_of(name, owner) {
                     permits.push(limit.acquire_owned().await.map_err(io::Error::other)?);
                 }
                 self.start(name, permits)?
@@ -90,18 +138,33 @@ impl Resolver {
     }
 
     /// Returns the limits that a lookup counts in, the narrowest first.
-    fn limits_of(&self, owner: &NameOwner) -> Vec<Arc<Semaphore>> {
+    fn limits_of(&self, name: &str, owner: &NameOwner) -> Vec<Arc<Semaphore>> {
+        let known = self.speeds.lock().get(name).copied();
+        let speed = known.unwrap_or(NameSpeed::Unknown);
         let NameOwner::Tenant(tenant) = owner else {
-            return vec![Arc::clone(&self.process)];
+            return self.process.parts(speed);
         };
         let mut tenants = self.tenants.lock();
         if !tenants.contains_key(tenant) {
-            tenants.retain(|_, limit| Arc::strong_count(limit) > 1);
+            tenants.retain(|_, limit| Arc::strong_count(&limit.all) > 1);
         }
         let limit = tenants
             .entry(tenant.clone())
-            .or_insert_with(|| Arc::new(Semaphore::new(LOOKUPS_PER_TENANT)));
-        vec![Arc::clone(limit), Arc::clone(&self.all_tenants)]
+            .or_insert_with(|| LookupLimit::new(LOOKUPS_PER_TENANT));
+        [limit.parts(speed), self.all_tenants.parts(speed)].concat()
+    }
+
+    fn record_speed(&self, name: &str, took: Duration) {
+        let speed = if took < self.slow_lookup {
+            NameSpeed::Quick
+        } else {
+            NameSpeed::Slow
+        };
+        let mut speeds = self.speeds.lock();
+        if speeds.len() >= MAX_KNOWN_NAMES {
+            speeds.clear();
+        }
+        speeds.insert(name.to_owned(), speed);
     }
 
     /// Starts a lookup, unless another caller has done so meanwhile.
@@ -120,7 +183,9 @@ impl Resolver {
         std::thread::Builder::new()
             .name("dns-lookup".into())
             .spawn(move || {
+                let began = Instant::now();
                 let answer = (resolver.system)(&asked).map_err(|error| error.to_string());
+                resolver.record_speed(&asked, began.elapsed());
                 resolver.running.lock().remove(&asked);
                 drop(permits);
                 sender.send_replace(Some(answer));
@@ -146,12 +211,15 @@ mod tests {
     fn slow_names() -> SlowNames {
         let (release, released) = std::sync::mpsc::sync_channel::<()>(0);
         let released = Mutex::new(released);
-        let resolver = Resolver::new(Box::new(move |name| {
-            if name.starts_with("slow") {
-                released.lock().recv().unwrap_err();
-            }
-            Ok(Vec::new())
-        }));
+        let resolver = Resolver::new(
+            Duration::MAX,
+            Box::new(move |name| {
+                if name.starts_with("slow") {
+                    released.lock().recv().unwrap_err();
+                }
+                Ok(Vec::new())
+            }),
+        );
         SlowNames { resolver, release }
     }
 
@@ -178,16 +246,34 @@ mod tests {
         for number in 0..100 {
             abandon(&resolver, &format!("slow-{number}"), &tenant("a"));
         }
-        assert_eq!(resolver.running.lock().len(), LOOKUPS_PER_TENANT);
+        assert_eq!(resolver.running.lock().len(), LOOKUPS_PER_TENANT * 3 / 4);
         assert_found(&resolver, &tenant("b")).await;
         for number in 0..100 {
             let name = format!("slow-{number}");
             abandon(&resolver, &name, &tenant(&name));
         }
-        assert_eq!(resolver.running.lock().len(), LOOKUPS_OF_TENANTS);
+        assert_eq!(resolver.running.lock().len(), LOOKUPS_OF_TENANTS * 3 / 4);
         assert_found(&resolver, &NameOwner::Process).await;
         drop(release);
         assert_found(&resolver, &tenant("a")).await;
+    }
+
+    #[tokio::test]
+    async fn slow_names_leave_room_for_new_names_and_those_for_quick_ones() {
+        for owner in [NameOwner::Process, tenant("a")] {
+            let SlowNames { resolver, release } = slow_names();
+            for number in 0..100 {
+                let name = format!("slow-{number}");
+                resolver.record_speed(&name, Duration::MAX);
+                abandon(&resolver, &name, &owner);
+            }
+            assert_found(&resolver, &owner).await;
+            for number in 0..100 {
+                abandon(&resolver, &format!("slow-new-{number}"), &owner);
+            }
+            assert_found(&resolver, &owner).await;
+            drop(release);
+        }
     }
 
     #[tokio::test]

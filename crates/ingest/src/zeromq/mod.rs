@@ -141,7 +141,8 @@ fn check_endpoint(
     parse: impl Fn(&str) -> Result<Endpoint, String>,
 ) -> Result<Endpoint, IngestError> {
     check_text(field, endpoint)?;
-    let parsed = parse(endpoint).map_err(|message| IngestError::UnsupportedEndpoint { field, message })?;
+    let parsed =
+        parse(endpoint).map_err(|message| IngestError::UnsupportedEndpoint { field, message })?;
     match &parsed {
         Endpoint::Tcp { host, .. } if Host::parse(host).is_err() => {
             Err(bad_endpoint(field, endpoint, zmq::Error::EINVAL))
