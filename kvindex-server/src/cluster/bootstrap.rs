@@ -574,8 +574,8 @@ impl Cluster {
             return NodeResponse::Refused("the cluster is still being created; retry later".into());
         }
         // An entry that is proposed without a quorum is committed when the voters return. It would then remove the one
-        // that has returned with its data at this address.
-        if !self.directory_is_fresh(replica).await {
+        // that has returned with its data at this address. A request must not wait for their return either.
+        if !self.is_up_to_date() || !self.directory_is_fresh(replica).await {
             return NodeResponse::Refused(
                 "the cluster has no quorum; start the voters that are down with their data, or see `kvindex cluster \
                  recover --help` if it is lost"

@@ -364,6 +364,20 @@ async fn admission_without_a_quorum_is_not_committed_later() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn admission_does_not_wait_for_a_lost_quorum() {
+    let rig = Arc::<Rig>::default();
+    let [first, _] = [1, 2].map(|number| rig.start(number, 2, SlowDisk::default()));
+    sleep(20 * SECOND).await;
+    rig.nodes.lock().clear();
+    sleep(20 * SECOND).await;
+    let answer = ask_to_admit(&first, 2).now_or_never();
+    assert!(
+        matches!(answer, Some(NodeResponse::Refused(_))),
+        "{answer:?}"
+    );
+}
+
+#[tokio::test(start_paused = true)]
 async fn running_node_fails_if_another_is_admitted_at_its_address() {
     let rig = Arc::<Rig>::default();
     let [first, _, third] = [1, 2, 3].map(|number| rig.start(number, 3, SlowDisk::default()));

@@ -137,7 +137,8 @@ async fn try_to_leave(cluster: &Cluster) -> Result<(), MemberError> {
         let is_last_voter = matches!(error, MemberError::LastVoter(_));
         let is_only_node = is_last_voter && directory.nodes().count() == 1;
         let successor_is_coming = is_last_voter && directory.voter_count() > 1;
-        if is_only_node || (Instant::now() >= deadline && !successor_is_coming) {
+        let is_making_progress = successor_is_coming || error == MemberError::Contended;
+        if is_only_node || (Instant::now() >= deadline && !is_making_progress) {
             return Err(error);
         }
         sleep(RETRY_DELAY).await;
@@ -230,10 +231,13 @@ async fn live_nodes(cluster: &Cluster, shards: &[ShardStatus]) -> BTreeSet<NodeI
 pub(super) fn can_vote(cluster: &Cluster, node: NodeId) -> NodeResponse {
     let me = cluster.replica().map(|replica| replica.identity().node);
     let keeps_voting = match cluster.readiness() {
-        // A node that is leaving keeps its vote until the shards no longer need it.
-        Ok(())
-        | Err(NotReady::NoVote { .. } | NotReady::ReplacedNodeVotes { .. } | NotReady::Leaving) => {
-            true
+        Ok(()) | Err(NotReady::NoVote { .. } | NotReady::ReplacedNodeVotes { .. }) => true,
+        // A node that is leaving keeps its vote until the shards no longer need it, but must not get one.
+        Err(NotReady::Leaving) => {
+            let shards = cluster.status();
+            shards
+                .iter()
+                .any(|status| voters_of(status).contains(&node))
         }
         Err(_) => false,
     };
