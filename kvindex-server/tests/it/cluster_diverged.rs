@@ -2,7 +2,7 @@
 
 use kvindex_core::replication::ShardId;
 use kvindex_core::{Command, DpRank, StreamId, WorkerId};
-use kvindex_proto::v1::TrustState;
+use kvindex_proto::v1::{ListWorkersRequest, TrustState};
 use kvindex_testkit::wait;
 use kvindex_testkit_node::TestCluster;
 use kvindex_testkit_node::messages::{prompt, stored, tokens};
@@ -19,6 +19,13 @@ async fn wait_for_answer(rig: &mut TestCluster, slot: usize, blocks: u64, state:
         wait::equal(found, Some((blocks, state)))
     })
     .await;
+}
+
+/// Returns the log position that the node's list of workers claims. Routers ignore a list without one.
+async fn listed_position(rig: &mut TestCluster, slot: usize) -> Option<u64> {
+    let request = ListWorkersRequest::default();
+    let list = rig.node(slot).query.list_workers(request).await.unwrap();
+    list.into_inner().list_version.unwrap().shards[0].applied
 }
 
 /// Drops the worker's blocks on one node, without a log entry.
@@ -64,6 +71,7 @@ async fn difference_is_suspect_until_a_majority_decides_and_is_then_repaired_for
     .await;
     wait_for_answer(&mut rig, 1, 3, TrustState::Suspect).await;
     assert!(rig.status(1).await.shards[0].diverged);
+    assert_eq!(listed_position(&mut rig, 1).await, None);
     rig.move_leader(1, 0, 0).await;
 
     rig.start(2).await;
@@ -71,6 +79,7 @@ async fn difference_is_suspect_until_a_majority_decides_and_is_then_repaired_for
         wait_for_answer(&mut rig, slot, 3, TrustState::Live).await;
     }
     assert_eq!(rig.wait_equal().await, before);
+    assert!(listed_position(&mut rig, 1).await.is_some());
     let metrics = rig.node_ref(0).metrics().await;
     assert!(metrics.count("kvindex_shard_copies_total") >= 1);
 

@@ -190,6 +190,16 @@ async fn shard_leaves_a_leader_that_cannot_reach_its_engine() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn matches_are_suspect_while_batches_reach_only_nodes_that_do_not_lead() {
+    check_missed_batches(0).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn follower_that_misses_the_same_batches_as_its_leader_is_suspect_too() {
+    check_missed_batches(1).await;
+}
+
+/// The leader and `silent_followers` followers stop receiving engine A, and all followers stop receiving engine B.
+async fn check_missed_batches(silent_followers: usize) {
     let (mut rig, old) = start().await;
     let engines = [
         RelayedEngine::register(&mut rig, "a").await,
@@ -210,6 +220,10 @@ async fn matches_are_suspect_while_batches_reach_only_nodes_that_do_not_lead() {
 
     // Each node receives one engine, so no leader would be better.
     leader_to_a.set_frozen(true);
+    let followers_to_a = engines[0].connections.lock().clone();
+    for connection in &followers_to_a[..silent_followers] {
+        connection.set_frozen(true);
+    }
     for connection in &followers_to_b {
         connection.set_frozen(true);
     }
@@ -219,17 +233,19 @@ async fn matches_are_suspect_while_batches_reach_only_nodes_that_do_not_lead() {
         }
         engines.iter().any(|engine| {
             let trusts = [0, 1, 2].map(|slot| engine.trust(rig, slot));
-            let is_reported = |cause: &str| {
-                let mut trusts = trusts.iter();
-                trusts
-                    .any(|trust| trust.state == TrustState::Suspect && trust.reason.contains(cause))
+            let reports = |cause: &str| {
+                let suspect = trusts
+                    .iter()
+                    .filter(|trust| trust.state == TrustState::Suspect);
+                suspect.filter(|trust| trust.reason.contains(cause)).count()
             };
-            is_reported("batches have waited") && is_reported("did not reach this node")
+            reports("batches have waited") > 0
+                && reports("did not reach this node") > silent_followers
         })
     })
     .await;
 
-    for connection in &followers_to_b {
+    for connection in followers_to_a.iter().chain(&followers_to_b) {
         connection.set_frozen(false);
     }
     rig.wait("a node that receives both engines leads", |rig| {
