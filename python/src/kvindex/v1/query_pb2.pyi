@@ -674,12 +674,16 @@ class ListWorkersResponse(_message.Message):
     def __init__(self, workers: _Optional[_Iterable[_Union[Worker, _Mapping]]] = ..., pools: _Optional[_Iterable[_Union[Pool, _Mapping]]] = ..., list_version: _Optional[_Union[ListVersion, _Mapping]] = ..., hashings: _Optional[_Iterable[_Union[BlockHashing, _Mapping]]] = ...) -> None: ...
 
 class ListVersion(_message.Message):
-    __slots__ = ("cluster_id", "shards")
+    __slots__ = ("cluster_id", "shards", "origin", "recoveries")
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     SHARDS_FIELD_NUMBER: _ClassVar[int]
+    ORIGIN_FIELD_NUMBER: _ClassVar[int]
+    RECOVERIES_FIELD_NUMBER: _ClassVar[int]
     cluster_id: str
     shards: _containers.RepeatedCompositeFieldContainer[ShardPosition]
-    def __init__(self, cluster_id: _Optional[str] = ..., shards: _Optional[_Iterable[_Union[ShardPosition, _Mapping]]] = ...) -> None: ...
+    origin: int
+    recoveries: int
+    def __init__(self, cluster_id: _Optional[str] = ..., shards: _Optional[_Iterable[_Union[ShardPosition, _Mapping]]] = ..., origin: _Optional[int] = ..., recoveries: _Optional[int] = ...) -> None: ...
 
 class ShardPosition(_message.Message):
     __slots__ = ("applied", "age_ms")
