@@ -497,7 +497,8 @@ fn data_directory_that_has_gone_fails() {
     let folder = Folder::new("doctor-gone");
     let data = folder.file("data");
     let node = KVINDEX.serve(&["--data-dir", &data]);
-    std::fs::remove_dir_all(&data).unwrap();
+    // In one step, because the node may still create files while they are deleted.
+    std::fs::rename(&data, folder.file("elsewhere")).unwrap();
     let examination = wait::until_blocking("the doctor fails", || {
         let examination = examined(&["--server", &node.url], |command| command);
         (examination.code != 0).then_some(examination)

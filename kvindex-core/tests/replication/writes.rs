@@ -30,11 +30,9 @@ async fn follower_error_names_the_leader() {
     let rig = Rig::found(3, 1).await;
     let leader = rig.leader(0).unwrap();
     let follower = (1..=3).find(|node| *node != leader).unwrap();
-    rig.until("the follower knows the leader", |rig| {
-        let status = rig.replica(follower).shard_status(ShardId(0)).unwrap();
-        status.leader.is_some_and(|known| known.0 == leader)
-    })
-    .await;
+    // A follower can name the leader only once it has the entry that lists the members.
+    rig.propose(ShardId(0), &word("first")).await;
+    rig.until_all_have(0, &["first"]).await;
     let entry = encode(Version(1), &unregister("a")).unwrap();
     let refused = rig
         .replica(follower)
