@@ -34,7 +34,7 @@ struct ProgressState {
     /// Commit indexes that are not applied yet, each with the time at which it was received. Oldest first. Under steady
     /// load a follower never reaches the newest one, so the age must follow the older ones.
     pending: VecDeque<(Option<u64>, Instant)>,
-    /// The latest time at which a commit index was received that is now applied.
+    /// The latest time at which a commit index was received that is now applied, or a quorum confirmed this leader.
     caught_up_at: Option<Instant>,
 }
 
@@ -45,7 +45,7 @@ impl ProgressState {
             .front()
             .filter(|(commit, _)| *commit <= self.applied)
         {
-            self.caught_up_at = Some(*at);
+            self.caught_up_at = self.caught_up_at.max(Some(*at));
             self.pending.pop_front();
         }
     }
@@ -79,7 +79,10 @@ impl LagTracker {
     /// Returns the lag. On a leader, `quorum` is the time since a quorum last confirmed its leadership; everything
     /// committed by then is applied.
     pub(crate) fn lag(&self, quorum: Option<Duration>) -> ShardLag {
-        let state = self.state.lock();
+        let mut state = self.state.lock();
+        // Otherwise a leader that hands its shard over would count as cut off until its successor has a quorum.
+        let confirmed_at = quorum.and_then(|age| Instant::now().checked_sub(age));
+        state.caught_up_at = state.caught_up_at.max(confirmed_at);
         let behind = match (state.committed, state.applied) {
             (Some(committed), Some(applied)) => committed.saturating_sub(applied),
             (Some(committed), None) => committed + 1,
@@ -103,6 +106,17 @@ mod tests {
 
     fn age(tracker: &LagTracker) -> Option<Duration> {
         tracker.lag(None).age
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn former_leader_is_as_old_as_its_last_quorum() {
+        let tracker = LagTracker::default();
+        tracker.record_commit(Some(1));
+        advance(60_000 * MS).await;
+        tracker.lag(Some(20 * MS));
+        tracker.record_applied(1);
+        advance(100 * MS).await;
+        assert_eq!(age(&tracker), Some(120 * MS));
     }
 
     #[tokio::test(start_paused = true)]
