@@ -1,6 +1,6 @@
 //! A node whose shard differs from the other nodes' is suspect, and copies the shard again.
 
-use kvindex_core::replication::ShardId;
+use kvindex_core::replication::{Agreement, ShardId};
 use kvindex_core::{Command, DpRank, StreamId, WorkerId};
 use kvindex_proto::v1::{ListWorkersRequest, TrustState};
 use kvindex_testkit::wait;
@@ -71,7 +71,8 @@ async fn difference_is_suspect_until_a_majority_decides_and_is_then_repaired_for
     .await;
     wait_for_answer(&mut rig, 1, 3, TrustState::Suspect).await;
     assert!(rig.status(1).await.shards[0].diverged);
-    assert_eq!(listed_position(&mut rig, 1).await, None);
+    // Either node may be right, and routers need a list from one of them.
+    assert!(listed_position(&mut rig, 1).await.is_some());
     rig.move_leader(1, 0, 0).await;
 
     rig.start(2).await;
@@ -79,7 +80,6 @@ async fn difference_is_suspect_until_a_majority_decides_and_is_then_repaired_for
         wait_for_answer(&mut rig, slot, 3, TrustState::Live).await;
     }
     assert_eq!(rig.wait_equal().await, before);
-    assert!(listed_position(&mut rig, 1).await.is_some());
     let metrics = rig.node_ref(0).metrics().await;
     assert!(metrics.count("kvindex_shard_copies_total") >= 1);
 
@@ -87,4 +87,20 @@ async fn difference_is_suspect_until_a_majority_decides_and_is_then_repaired_for
     rig.stop_all().await;
     rig.start(0).await;
     assert_eq!(rig.running(0).node().entry_count(), 3);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn list_of_a_replica_that_must_copy_its_shard_has_no_position() {
+    let mut rig = TestCluster::with_slots(3);
+    rig.base.cluster.shards = Some(1);
+    rig.start_all().await;
+    rig.wait_ready().await;
+    assert!(listed_position(&mut rig, 0).await.is_some());
+    // The node's own comparison may withdraw the verdict at any time.
+    wait::until("the list has no position", async || {
+        let replica = rig.running(0).cluster().replica().unwrap();
+        replica.set_agreement(SHARD, Agreement::Diverged);
+        wait::equal(listed_position(&mut rig, 0).await, None)
+    })
+    .await;
 }
