@@ -362,10 +362,16 @@ def test_lost_batches_never_make_a_match_too_long(
     until("the relay has dropped these batches", lambda: relay.last_seq >= last_seq)
     relay.drops = False
     assert_miss(observer.check(*prompt("cleared")))
-    state = observer.match([0] * 16)["trust"]["state"]
+
+    def state():
+        return observer.match([0] * 16)["trust"]["state"]
+
     if replay:
+        # The stream is behind until the replay has ended, which may be after its last batch is applied.
+        until("the stream is live", lambda: state() == "live")
         assert_hit(observer.check(*prompt("stored")))
-    assert state == ("live" if replay else "rebuilding")
+    else:
+        assert state() == "rebuilding"
 
 
 @both_engines
