@@ -15,6 +15,7 @@ from rig.processes import ports, until
 from rig.publisher import BLOCKS_PER_BATCH, Publisher, prompt
 
 ENGINES = 24
+PUSHED_TOKENS = [1, 2, 3, 4]
 TOO_OLD = "this node is too old: its cluster has version 2, it speaks up to 1; upgrade this node"
 
 
@@ -68,6 +69,23 @@ def have_equal_digests(nodes):
     return len(digests) == 1
 
 
+def define_pushed_worker(node, step):
+    """Registers or replaces a worker without an engine. No replay brings back a block that it loses."""
+    worker = {"worker_id": "pushed", "model": "pushed", "labels": {"step": step}}
+    node.change("/v1/workers", {**worker, "replace": True})
+
+
+def push_one_block(node):
+    stored = {
+        "type": "stored",
+        "block_size": len(PUSHED_TOKENS),
+        "block_hashes": [1],
+        "token_ids": PUSHED_TOKENS,
+    }
+    batch = {"worker_id": "pushed", "generation": 1, "seq": 0, "events": [stored]}
+    node.change("/v1/publish", batch)
+
+
 def until_all_apply_more(nodes):
     before = max(metrics(nodes, "index_entries"))
     wanted = before + 4 * ENGINES * BLOCKS_PER_BATCH
@@ -82,6 +100,8 @@ def test_rolling_upgrade_with_a_rollback_loses_nothing(next_program, cluster, re
     clients = Clients(cluster)
     with Publisher(ENGINES) as engines, repeating(engines.answer_replays, 0.01):
         workers = engines.register(first, "m")
+        define_pushed_worker(first, "0")
+        push_one_block(first)
         with repeating(engines.publish, 0.01):
             until(
                 "the first batch is applied", lambda: all(map(has_first_batch, cluster))
@@ -93,7 +113,7 @@ def test_rolling_upgrade_with_a_rollback_loses_nothing(next_program, cluster, re
                 assert metrics(cluster, "newest_version") == [2, 2, 1]
                 # By the rules of version 2, each of these would drop the workers' blocks. The
                 # new program applies them now, and again from its log after each restart.
-                engines.register(first, "m", labels={"step": "1"}, replace=True)
+                define_pushed_worker(first, "1")
                 for worker in workers:
                     first.change("/v1/drain", {"worker_id": worker})
                     first.change("/v1/drain", {"worker_id": worker, "undrain": True})
@@ -119,7 +139,8 @@ def test_rolling_upgrade_with_a_rollback_loses_nothing(next_program, cluster, re
                     lambda: metrics(cluster, "cluster_version") == [2, 2, 2],
                 )
                 until_all_apply_more(cluster)
-        entries = engines.batches * BLOCKS_PER_BATCH
+        pushed_blocks = 1
+        entries = engines.batches * BLOCKS_PER_BATCH + pushed_blocks
         until(
             "every batch is applied",
             lambda: metrics(cluster, "index_entries") == [entries] * 3,
@@ -136,10 +157,11 @@ def test_rolling_upgrade_with_a_rollback_loses_nothing(next_program, cluster, re
         )
         assert have_equal_digests(cluster)
 
-        engines.register(first, "m", labels={"step": "2"}, replace=True)
+        remaining = first.metric("index_entries") - pushed_blocks
+        define_pushed_worker(first, "2")
         until(
             "the index's new rule applies",
-            lambda: metrics(cluster, "index_entries") == [0] * 3,
+            lambda: metrics(cluster, "index_entries") == [remaining] * 3,
         )
         until("the digests are equal", lambda: have_equal_digests(cluster))
 

@@ -37,11 +37,8 @@ class Publisher:
         socket.bind(f"tcp://127.0.0.1:{next(ports)}")
         return socket
 
-    def register(self, node, model, **fields):
-        """Registers the engines as `engine-0`, `engine-1` and so on, and returns these ids.
-
-        `fields` are added to each request.
-        """
+    def register(self, node, model):
+        """Registers the engines as `engine-0`, `engine-1` and so on, and returns these ids."""
         ids = [f"engine-{number}" for number in range(len(self._events))]
         for worker_id, events, replay in zip(
             ids, self._events, self._replays, strict=True
@@ -52,7 +49,7 @@ class Publisher:
             }
             node.change(
                 "/v1/workers",
-                {"worker_id": worker_id, "model": model, "streams": [stream], **fields},
+                {"worker_id": worker_id, "model": model, "streams": [stream]},
             )
         return ids
 
