@@ -30,7 +30,7 @@ use super::wire::{Request, Response};
 
 /// Timeout of one request. The replica applies nothing meanwhile, so a dead source must be noticed soon.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long the source waits to reach the requested entry. A source that is further behind is of no use.
+/// How long the source waits until it has applied the requested entry. After that, the copy fails.
 const SOURCE_LAG_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval between two checks while the source builds its snapshot, or this replica applies its log.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

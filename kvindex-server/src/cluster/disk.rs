@@ -16,7 +16,7 @@ pub(super) fn own_fault(cluster: &Cluster) -> Option<DiskFault> {
     cluster.replica()?.disk_fault()
 }
 
-/// Answers [`MemberRequest::DiskFault`].
+/// Returns this node's disk fault, if it has one, as the response to [`MemberRequest::DiskFault`].
 pub(super) fn handle(cluster: &Cluster) -> NodeResponse {
     let (Some(replica), Some(fault)) = (cluster.replica(), own_fault(cluster)) else {
         return NodeResponse::Done;

@@ -227,7 +227,8 @@ async fn live_nodes(cluster: &Cluster, shards: &[ShardStatus]) -> BTreeSet<NodeI
     join_all(probes).await.into_iter().flatten().collect()
 }
 
-/// Answers whether this node is `node`, is up to date in all shards, and will go on voting.
+/// Returns a response that says whether this node can vote: it must have the id `node`, be up to date in all shards,
+/// and not be about to leave.
 pub(super) fn can_vote(cluster: &Cluster, node: NodeId) -> NodeResponse {
     let me = cluster.replica().map(|replica| replica.identity().node);
     let keeps_voting = match cluster.readiness() {
@@ -347,7 +348,7 @@ pub(super) async fn progress(
     first_answer.map(|(progress, _)| progress)
 }
 
-/// Answers how far the shards are with a command, by their latest members.
+/// Returns a response that says whether the shards have carried out a command, judged by their latest members.
 pub(super) async fn report_progress(cluster: &Cluster, command: MemberCommand) -> NodeResponse {
     if let Err(error) = cluster
         .barrier(ReadLevel::Linearizable, QUORUM_TIMEOUT)

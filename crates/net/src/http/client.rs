@@ -356,7 +356,7 @@ mod tests {
             connect_timeout: None,
             budget: budget.clone(),
         };
-        // The kernel accepts connections, and nobody answers their handshakes.
+        // The kernel accepts connections, but this listener never replies to a TLS handshake.
         let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let server: hyper::Uri = format!("https://{}", silent.local_addr().unwrap())
             .parse()
