@@ -1,8 +1,12 @@
 //! Summary of a run.
 
+use std::ops::Range;
+
 /// The times and tokens of one request.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Served {
+    pub(crate) request: usize,
+    pub(crate) engine: usize,
     pub(crate) came_s: f64,
     pub(crate) first_token_s: f64,
     pub(crate) finished_s: f64,
@@ -10,6 +14,58 @@ pub(crate) struct Served {
     /// Prompt tokens that the engine had cached.
     pub(crate) saved: u64,
     pub(crate) output: u64,
+}
+
+impl Served {
+    pub(crate) fn wait_s(&self) -> f64 {
+        self.first_token_s - self.came_s
+    }
+}
+
+/// What has become of the requests that went through the router.
+pub(crate) struct Run {
+    pub(crate) served: Vec<Served>,
+    /// The requests that have arrived in this time count.
+    pub(crate) measured: Range<f64>,
+}
+
+impl Run {
+    pub(crate) fn measured(&self) -> impl Iterator<Item = &Served> + Clone {
+        self.served
+            .iter()
+            .filter(|served| self.measured.contains(&served.came_s))
+    }
+
+    pub(crate) fn figures(&self) -> Figures {
+        let waits = sorted(self.measured().map(Served::wait_s));
+        let arrivals = self.measured().map(|served| served.came_s);
+        let arrivals_s =
+            arrivals.clone().fold(0.0, f64::max) - arrivals.fold(f64::INFINITY, f64::min);
+        // A very short answer says little about the time between tokens.
+        let answers = self.measured().filter(|served| served.output > 8);
+        let per_token = |served: &Served| {
+            (served.finished_s - served.first_token_s) / (served.output - 1) as f64
+        };
+        let completed = self
+            .served
+            .iter()
+            .filter(|served| self.measured.contains(&served.finished_s));
+        Figures {
+            mean: mean(waits.iter().copied()),
+            p90: quantile(&waits, 0.9),
+            p99: quantile(&waits, 0.99),
+            longest: quantile(&waits, 1.0),
+            per_token: mean(answers.map(per_token)),
+            to_end: mean(
+                self.measured()
+                    .map(|served| served.finished_s - served.came_s),
+            ),
+            rate: waits.len() as f64 / arrivals_s,
+            completed: completed.count() as f64 / (self.measured.end - self.measured.start),
+            hit_rate: mean(self.measured().map(|served| served.saved as f64))
+                / mean(self.measured().map(|served| served.tokens as f64)),
+        }
+    }
 }
 
 /// Figures of a run. Times are in seconds.
@@ -25,8 +81,12 @@ pub struct Figures {
     pub longest: f64,
     /// Mean time for each further token.
     pub per_token: f64,
-    /// Requests per second.
+    /// Mean time to the end of the answer.
+    pub to_end: f64,
+    /// Requests that arrive in a second.
     pub rate: f64,
+    /// Requests that end in a second, while others arrive. It is 0 for a whole trace with timestamps.
+    pub completed: f64,
     /// Share of the prompt tokens that were cached.
     pub hit_rate: f64,
 }
@@ -41,30 +101,50 @@ impl Figures {
             p99: never,
             longest: never,
             per_token: never,
+            to_end: never,
             rate: 0.0,
+            completed: 0.0,
             hit_rate: 0.0,
         }
     };
 
-    pub(crate) fn of(served: &[Served]) -> Self {
-        let mut times = Vec::from_iter(served.iter().map(|it| it.first_token_s - it.came_s));
-        times.sort_unstable_by(f64::total_cmp);
-        let arrivals = || served.iter().map(|it| it.came_s);
-        // A very short answer says little about the time between tokens.
-        let answers = served.iter().filter(|it| it.output > 8);
-        Self {
-            mean: mean(times.iter().copied()),
-            p90: quantile(&times, 0.9),
-            p99: quantile(&times, 0.99),
-            longest: quantile(&times, 1.0),
-            per_token: mean(
-                answers.map(|it| (it.finished_s - it.first_token_s) / (it.output - 1) as f64),
-            ),
-            rate: served.len() as f64
-                / (arrivals().fold(0.0, f64::max) - arrivals().fold(f64::INFINITY, f64::min)),
-            hit_rate: mean(served.iter().map(|it| it.saved as f64))
-                / mean(served.iter().map(|it| it.tokens as f64)),
-        }
+    pub(crate) fn to_numbers(self) -> Vec<f64> {
+        vec![
+            self.mean,
+            self.p90,
+            self.p99,
+            self.longest,
+            self.per_token,
+            self.to_end,
+            self.rate,
+            self.completed,
+            self.hit_rate,
+        ]
+    }
+
+    pub(crate) fn from_numbers(numbers: &[f64]) -> Option<Self> {
+        let [
+            mean,
+            p90,
+            p99,
+            longest,
+            per_token,
+            to_end,
+            rate,
+            completed,
+            hit_rate,
+        ] = numbers.try_into().ok()?;
+        Some(Self {
+            mean,
+            p90,
+            p99,
+            longest,
+            per_token,
+            to_end,
+            rate,
+            completed,
+            hit_rate,
+        })
     }
 
     /// Returns the mean of each figure.
@@ -72,13 +152,15 @@ impl Figures {
     pub fn mean_of(runs: &[Self]) -> Self {
         let of = |figure: fn(&Self) -> f64| mean(runs.iter().map(figure));
         Self {
-            mean: of(|it| it.mean),
-            p90: of(|it| it.p90),
-            p99: of(|it| it.p99),
-            longest: of(|it| it.longest),
-            per_token: of(|it| it.per_token),
-            rate: of(|it| it.rate),
-            hit_rate: of(|it| it.hit_rate),
+            mean: of(|run| run.mean),
+            p90: of(|run| run.p90),
+            p99: of(|run| run.p99),
+            longest: of(|run| run.longest),
+            per_token: of(|run| run.per_token),
+            to_end: of(|run| run.to_end),
+            rate: of(|run| run.rate),
+            completed: of(|run| run.completed),
+            hit_rate: of(|run| run.hit_rate),
         }
     }
 
@@ -89,13 +171,23 @@ impl Figures {
     }
 }
 
-fn mean(values: impl Iterator<Item = f64>) -> f64 {
+pub(crate) fn mean(values: impl Iterator<Item = f64>) -> f64 {
     let (sum, count) = values.fold((0.0, 0), |(sum, count), value| (sum + value, count + 1));
     sum / f64::from(count.max(1))
 }
 
+pub(crate) fn geometric_mean(values: impl Iterator<Item = f64>) -> f64 {
+    mean(values.map(f64::ln)).exp()
+}
+
+pub(crate) fn sorted(values: impl Iterator<Item = f64>) -> Vec<f64> {
+    let mut values = Vec::from_iter(values);
+    values.sort_unstable_by(f64::total_cmp);
+    values
+}
+
 /// Returns the smallest of the sorted values that at least this share of all values does not exceed.
-fn quantile(sorted: &[f64], share: f64) -> f64 {
+pub(crate) fn quantile(sorted: &[f64], share: f64) -> f64 {
     let rank = (share * sorted.len() as f64).ceil() as usize;
     sorted
         .get(rank.saturating_sub(1))
@@ -118,6 +210,7 @@ mod tests {
                 tokens: 1000,
                 saved: 250,
                 output: 11,
+                ..Served::default()
             }
         };
         let expected = Figures {
@@ -126,12 +219,19 @@ mod tests {
             p99: 99.0,
             longest: 100.0,
             per_token: 0.5,
+            to_end: 55.5,
             rate: 100.0 / 99.0,
+            completed: 48.0 / 102.0,
             hit_rate: 0.25,
         };
+        let run = Run {
+            served: (1..=100).map(served).collect(),
+            measured: 0.0..102.0,
+        };
+        assert_eq!(run.figures(), expected);
         assert_eq!(
-            Figures::of(&Vec::from_iter((1..=100).map(served))),
-            expected
+            Figures::from_numbers(&expected.to_numbers()),
+            Some(expected)
         );
     }
 }

@@ -7,10 +7,13 @@ use kvindex_demo::model::EngineEvent;
 /// Seconds from the end of a step until the index has its events.
 pub const EVENT_LAG_S: f64 = 0.02;
 
+/// The most engines of a fleet.
+pub const MAX_ENGINES: usize = u128::BITS as usize;
+
 #[derive(Default)]
 pub(crate) struct LaggingIndex {
     /// For each block, a bit for each engine that has it.
-    holders: Vec<u64>,
+    holders: Vec<u128>,
     in_transit: VecDeque<(f64, usize, EngineEvent)>,
 }
 
@@ -28,18 +31,22 @@ impl LaggingIndex {
     }
 
     pub(crate) fn advance(&mut self, now: f64) {
-        let due = self.in_transit.partition_point(|(at, ..)| *at <= now);
+        let due = self
+            .in_transit
+            .iter()
+            .take_while(|(at, ..)| *at <= now)
+            .count();
         for (_, engine, event) in self.in_transit.drain(..due) {
             match event {
                 EngineEvent::Stored { blocks, .. } => {
                     blocks
                         .iter()
-                        .for_each(|it| self.holders[*it as usize] |= 1 << engine);
+                        .for_each(|block| self.holders[*block as usize] |= 1 << engine);
                 }
                 EngineEvent::Removed(blocks) => {
                     blocks
                         .iter()
-                        .for_each(|it| self.holders[*it as usize] &= !(1 << engine));
+                        .for_each(|block| self.holders[*block as usize] &= !(1 << engine));
                 }
                 EngineEvent::FirstToken { .. } | EngineEvent::Finished(_) => {}
             }

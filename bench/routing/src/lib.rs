@@ -1,12 +1,19 @@
-//! Replays request traces on simulated engines, with kvindex's scheduler and with the formulas of other routers.
-//! `bench/results/routing.md` has the model and the results.
+//! Runs traces and generated scenarios on simulated engines, with kvindex's scheduler and with the formulas of other
+//! routers. `bench/results/routing.md` has the method and the results.
 
+pub mod client;
 pub mod figures;
+pub mod generator;
 mod index;
 mod peers;
 pub mod replay;
 mod router;
+mod scenario;
 mod scheduled;
 pub mod setup;
+pub mod store;
+pub mod tables;
 pub mod trace;
 mod traffic;
+
+pub use index::MAX_ENGINES;

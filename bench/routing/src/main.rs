@@ -1,258 +1,192 @@
-//! Compares the scheduler with the best peer of each cell, and prints the results as JSON.
+//! Compares the scheduler with other routers on simulated engines, and prints the results as JSON.
 
-use anyhow::ensure;
-use clap::Parser;
-use kvindex_bench_output::Results;
-use kvindex_routing_bench::figures::Figures;
-use kvindex_routing_bench::replay::replay;
-use kvindex_routing_bench::setup::{Peer, Routing, Setup};
-use kvindex_routing_bench::trace::{self, Request};
+use std::ops::RangeInclusive;
 use std::path::PathBuf;
 
-/// Times are compared at this share of the highest load that a peer sustains.
-const LOAD_SHARE: f64 = 0.9;
-/// Steps of the search for that load.
-const BISECTIONS: usize = 8;
-const REPLICAS: usize = 4;
+use clap::builder::RangedU64ValueParser;
+use clap::{Args, Parser, Subcommand};
+use kvindex_bench_output::Results;
+use kvindex_routing_bench::MAX_ENGINES;
+use kvindex_routing_bench::generator::{Generator, REPORT_SEEDS, TUNING_SEEDS};
+use kvindex_routing_bench::store::Store;
+use kvindex_routing_bench::tables::cells::{CellOptions, Extent};
+use kvindex_routing_bench::tables::{Bench, cells, joining, no_node, saturation, scenarios};
+use kvindex_routing_bench::trace::Trace;
 
 /// Compares routing policies on simulated engines
 #[derive(Parser)]
-struct Args {
-    /// Traces in Mooncake's format, with timestamps or with sessions; optionally gzipped
-    #[arg(required = true)]
+struct Cli {
+    #[command(subcommand)]
+    command: Command,
+    /// Traces in Mooncake's format, with timestamps or with sessions; optionally gzipped. Without them, a third of the
+    /// seeds is left out
+    #[arg(long, global = true, num_args = 1.., value_name = "FILE")]
     traces: Vec<PathBuf>,
-    /// Number of engines
-    #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u8).range(1..=64))]
-    engines: u8,
-    /// Number of runs whose mean is a time
-    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..))]
-    seeds: u64,
+    /// Keeps capacities and the peers' figures for later runs. Delete it after a change of the simulation
+    #[arg(long, global = true, value_name = "FILE")]
+    cache: Option<PathBuf>,
+    /// Appends the scheduler's figures in `scenarios` and `cells` to a file, for --earlier
+    #[arg(long, global = true, value_name = "FILE")]
+    record: Option<PathBuf>,
+    /// Shows recorded figures beside the scheduler's. A first line `# NAME` in the file names them
+    #[arg(long, global = true, value_name = "FILE")]
+    earlier: Option<PathBuf>,
+    /// Number of threads [default: one for each core]
+    #[arg(long, global = true)]
+    threads: Option<usize>,
 }
 
-/// A trace on one kind of fleet.
-#[derive(Clone, Copy)]
-struct Cell<'a> {
-    requests: &'a [Request],
-    setup: Setup,
-    seeds: u64,
+#[derive(Subcommand)]
+enum Command {
+    /// Compares the scheduler with the best peer of each generated scenario
+    Scenarios(Selection),
+    /// Shows the figures of each policy in one generated scenario
+    Seed {
+        /// The scenario's seed
+        seed: u64,
+        #[command(flatten)]
+        fleet: FleetSize,
+    },
+    /// Replays each whole trace on four fleets of equal engines
+    Cells {
+        /// Number of engines
+        #[arg(long, default_value_t = CellOptions::default().engines, value_parser = engine_count(1))]
+        engines: usize,
+        /// Number of runs whose mean is a time
+        #[arg(long, default_value_t = CellOptions::default().runs, value_parser = clap::value_parser!(u64).range(1..))]
+        runs: u64,
+        /// Also measures goodput, half the load, mixed speeds and replicas
+        #[arg(long)]
+        all: bool,
+    },
+    /// Measures priorities and fair shares in a saturated fleet
+    Saturation,
+    /// Measures the share of an engine that joins a busy fleet
+    Joining(Selection),
+    /// Compares four replicas without a node with four of SGLang's policy
+    NoNode {
+        #[command(flatten)]
+        selection: Selection,
+        /// Also compares them on the whole traces
+        #[arg(long, requires = "traces")]
+        cells: bool,
+    },
 }
 
-/// The named values of a cell, for each table.
-type Rows = [Vec<(&'static str, f64)>; TABLES.len()];
+#[derive(Args)]
+struct Selection {
+    /// FIRST-LAST, or `report` for 1000-1199. Tune only on seeds below 1000
+    #[arg(long, default_value = "0-99", value_parser = parse_seeds)]
+    seeds: RangeInclusive<u64>,
+    /// Number of worst seeds to name
+    #[arg(long, default_value_t = 10)]
+    worst: usize,
+    #[command(flatten)]
+    fleet: FleetSize,
+}
 
-const TABLES: [&str; 4] = [
-    "mean, s",
-    "÷ best peer",
-    "mean ÷ one replica",
-    "goodput, requests/s",
-];
+#[derive(Args)]
+struct FleetSize {
+    /// Number of engines in every fleet [default: 2 to 32, by the seed]
+    #[arg(long, value_parser = engine_count(2))]
+    engines: Option<usize>,
+}
 
-impl Cell<'_> {
-    fn with(mut self, change: impl FnOnce(&mut Setup)) -> Self {
-        change(&mut self.setup);
-        self
+impl FleetSize {
+    fn generator<'a>(&self, traces: &'a [Trace]) -> Generator<'a> {
+        let generator = Generator::new(traces);
+        self.engines
+            .map_or(generator, |engines| generator.with_engines(engines))
     }
+}
 
-    fn run(self, routing: Routing) -> Figures {
-        let run = |seed| {
-            replay(
-                self.requests,
-                Setup {
-                    routing,
-                    seed,
-                    ..self.setup
-                },
-                &mut (),
-            )
-        };
-        Figures::mean_of(&Vec::from_iter((1..=self.seeds).map(run)))
-    }
+type SeedTables = fn(&Bench, Generator<'_>, RangeInclusive<u64>, usize) -> Results;
 
-    fn run_peers(self) -> [Figures; Peer::CACHE_AWARE.len()] {
-        Peer::CACHE_AWARE.map(|peer| self.run(Routing::Peer(peer)))
-    }
-
-    /// Returns the highest load with good figures, and its requests per second.
-    fn goodput(self, routing: Routing) -> (f64, f64) {
-        let (mut low, mut high, seeds) = if self.requests[0].session.is_some() {
-            (1.0, 40.0, 2)
-        } else {
-            (0.2, 6.0, 1)
-        };
-        let mut rate = 0.0;
-        for _ in 0..BISECTIONS {
-            let load = f64::sqrt(low * high);
-            let figures = Self { seeds, ..self }
-                .with(|setup| setup.load = load)
-                .run(routing);
-            if figures.is_good() {
-                low = load;
-                rate = figures.rate;
-            } else {
-                high = load;
-            }
+impl Selection {
+    fn measure(&self, tables: SeedTables, bench: &Bench, traces: &[Trace]) -> Results {
+        if traces.is_empty() {
+            eprintln!("the seeds that replay a trace are left out; name the files with --traces");
         }
-        (low, rate)
-    }
-
-    fn measure(self) -> Rows {
-        let goodputs = Peer::CACHE_AWARE.map(|peer| self.goodput(Routing::Peer(peer)));
-        let (_, goodput) = self.goodput(Routing::Scheduler);
-        let limit = goodputs.iter().map(|(load, _)| *load).fold(0.0, f64::max);
-        let cell = self.with(|setup| setup.load = LOAD_SHARE * limit);
-        let ours = cell.run(Routing::Scheduler);
-        let peers = cell.run_peers();
-        let ratio = |figure: fn(&Figures) -> f64| figure(&ours) / best(&peers, figure);
-        let mean_ratio =
-            |cell: Self| cell.run(Routing::Scheduler).mean / best(&cell.run_peers(), |it| it.mean);
-        let against_peers = vec![
-            ("mean", ratio(|it| it.mean)),
-            ("p90", ratio(|it| it.p90)),
-            ("p99", ratio(|it| it.p99)),
-            ("longest", ratio(|it| it.longest)),
-            (
-                "goodput",
-                goodput / goodputs.iter().map(|(_, rate)| *rate).fold(0.0, f64::max),
-            ),
-            (
-                "mean, half the load",
-                mean_ratio(cell.with(|setup| setup.load = 0.5 * limit)),
-            ),
-            // Every second engine has half the speed, so the fleet has three quarters.
-            (
-                "mean, mixed speeds",
-                mean_ratio(cell.with(|setup| {
-                    setup.slowness = 2.0;
-                    setup.load *= 0.75;
-                })),
-            ),
-        ];
-        let by_router = |peers: [f64; 6], ours| {
-            Peer::CACHE_AWARE
-                .map(Peer::name)
-                .into_iter()
-                .zip(peers)
-                .chain([("kvindex", ours)])
-                .collect()
-        };
-        [
-            by_router(peers.map(|it| it.mean), ours.mean),
-            against_peers,
-            cell.variants(ours.mean),
-            by_router(goodputs.map(|(_, rate)| rate), goodput),
-        ]
-    }
-
-    fn variants(self, mean: f64) -> Vec<(&'static str, f64)> {
-        let replicated = self.with(|setup| setup.replicas = REPLICAS);
-        let in_bursts = |cell: Self| {
-            cell.with(|setup| setup.bursts = true)
-                .run(Routing::Scheduler)
-                .mean
-        };
-        vec![
-            ("no holding", self.run(Routing::NoHolding).mean / mean),
-            ("4 replicas", replicated.run(Routing::Scheduler).mean / mean),
-            ("4, both in bursts", in_bursts(replicated) / in_bursts(self)),
-            (
-                "4 of the best peer",
-                best(&replicated.run_peers(), |it| it.mean) / mean,
-            ),
-            (
-                "4 without a node",
-                replicated.run(Routing::NoNode(1.0)).mean / mean,
-            ),
-            (
-                "the same, metrics every 50 ms",
-                replicated.run(Routing::NoNode(0.05)).mean / mean,
-            ),
-        ]
-    }
-}
-
-fn best(runs: &[Figures], figure: fn(&Figures) -> f64) -> f64 {
-    runs.iter().map(figure).fold(f64::INFINITY, f64::min)
-}
-
-/// Measures a prefill pool and engines that also decode, each with a small and a large cache.
-fn measure_trace(name: &str, requests: &[Request], args: &Args) -> Vec<(String, Rows)> {
-    let small = Setup {
-        engines: args.engines.into(),
-        ..Setup::default()
-    };
-    let large = Setup {
-        cache_blocks: if requests[0].session.is_some() {
-            4000
+        let mut results = tables(
+            bench,
+            self.fleet.generator(traces),
+            self.seeds.clone(),
+            self.worst,
+        );
+        let purpose = if TUNING_SEEDS.contains(self.seeds.start()) {
+            "for tuning"
         } else {
-            8000
-        },
-        ..small
-    };
-    let decoding = |setup| Setup {
-        decodes: true,
-        ..setup
-    };
-    let fleets = [
-        ("P S", small),
-        ("P L", large),
-        ("A S", decoding(small)),
-        ("A L", decoding(large)),
-    ];
-    std::thread::scope(|scope| {
-        let threads = fleets.map(|(fleet, setup)| {
-            scope.spawn(move || {
-                (
-                    format!("{name} {fleet}"),
-                    Cell {
-                        requests,
-                        setup,
-                        seeds: args.seeds,
-                    }
-                    .measure(),
-                )
-            })
-        });
-        threads
-            .map(|thread| thread.join().expect("a run has panicked"))
-            .into()
-    })
+            "not for tuning"
+        };
+        let seeds = format!("{} to {}, {purpose}", self.seeds.start(), self.seeds.end());
+        results.conditions.set("seeds", seeds);
+        results
+    }
 }
 
-fn add_table(results: &mut Results, table: usize, cells: &[(String, Rows)]) {
-    for (name, rows) in cells {
-        let row = results.row(TABLES[table]).set("cell", name.as_str());
-        for (column, value) in &rows[table] {
-            row.set(column, *value);
-        }
+fn engine_count(least: u64) -> RangedU64ValueParser<usize> {
+    RangedU64ValueParser::new().range(least..=MAX_ENGINES as u64)
+}
+
+fn parse_seeds(text: &str) -> Result<RangeInclusive<u64>, &'static str> {
+    if text == "report" {
+        return Ok(REPORT_SEEDS);
     }
-    let row = results.row(TABLES[table]).set("cell", "geometric mean");
-    for (i, (column, _)) in cells[0].1[table].iter().enumerate() {
-        let log_sum: f64 = cells.iter().map(|(_, rows)| rows[table][i].1.ln()).sum();
-        row.set(column, (log_sum / cells.len() as f64).exp());
-    }
+    let range = |(first, last): (&str, &str)| Some(first.parse().ok()?..=last.parse().ok()?);
+    let seeds = text.split_once('-').and_then(range);
+    seeds
+        .filter(|seeds| !seeds.is_empty())
+        .ok_or("must be FIRST-LAST, such as 0-99, or `report`")
 }
 
 fn main() -> anyhow::Result<()> {
-    let args = Args::parse();
-    let mut cells = Vec::new();
-    for path in &args.traces {
-        let name = trace::name(path);
-        let requests = trace::read(path)?;
-        let largest = requests.iter().map(Request::all_blocks).max().unwrap_or(0);
-        let limit = Setup::default().cache_blocks;
-        ensure!(
-            largest <= limit,
-            "{name}: a request needs {largest} blocks, the small cache has {limit}; remove it"
-        );
-        eprintln!("measuring {name}");
-        cells.extend(measure_trace(&name, &requests, &args));
-    }
-    let mut results = Results::default();
-    results
-        .conditions
-        .set("engines", args.engines)
-        .set("seeds", args.seeds);
-    (0..TABLES.len()).for_each(|table| add_table(&mut results, table, &cells));
+    let cli = Cli::parse();
+    let traces = cli.traces.iter().map(|path| Trace::read(path));
+    let mut traces = traces.collect::<anyhow::Result<Vec<_>>>()?;
+    // A seed must give the same scenario in whichever order the files are named.
+    traces.sort_by(|one, other| one.name.cmp(&other.name));
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    let bench = Bench {
+        cache: cli
+            .cache
+            .as_deref()
+            .map(Store::open)
+            .transpose()?
+            .unwrap_or_default(),
+        record: cli
+            .record
+            .as_deref()
+            .map(Store::open)
+            .transpose()?
+            .unwrap_or_default(),
+        earlier: cli.earlier.as_deref().map(Store::read).transpose()?,
+        threads: cli.threads.unwrap_or(cores),
+    };
+    let results = match cli.command {
+        Command::Scenarios(selection) => selection.measure(scenarios::compare, &bench, &traces),
+        Command::Seed { seed, fleet } => scenarios::show(&bench, fleet.generator(&traces), seed)?,
+        Command::Cells { engines, runs, all } => {
+            anyhow::ensure!(
+                !traces.is_empty(),
+                "the cells replay traces; name the files with --traces"
+            );
+            let extent = if all {
+                Extent::Everything
+            } else {
+                Extent::Times
+            };
+            cells::compare(&bench, &traces, CellOptions { engines, runs }, extent)?
+        }
+        Command::Saturation => saturation::measure(&bench),
+        Command::Joining(selection) => selection.measure(joining::measure, &bench, &traces),
+        Command::NoNode { selection, cells } => {
+            let mut results = selection.measure(no_node::compare, &bench, &traces);
+            if cells {
+                no_node::add_cells(&mut results, &bench, &traces)?;
+            }
+            results
+        }
+    };
     results.print();
     Ok(())
 }

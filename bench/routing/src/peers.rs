@@ -1,10 +1,14 @@
 //! The default policies of other routers, by their published formulas. A replica knows only its own requests.
+//! It sees their first tokens even if the client does not stream.
 
+use kvindex_demo::model::{BlockCache, Metrics, Stages, saved_tokens};
+
+use crate::client::Lookup;
 use crate::index::EVENT_LAG_S;
-use crate::router::{Router, Timer, World};
-use crate::setup::{Peer, Setup};
+use crate::router::{Progress, Response, Router, Timer, World};
+use crate::scenario::{Member, Scenario};
+use crate::setup::Peer;
 use crate::trace::Request;
-use kvindex_demo::model::{BlockCache, EngineEvent, Metrics};
 
 const SCRAPE_INTERVAL_S: f64 = 0.05;
 /// SGLang's tree of sent prompts is far larger than a cache.
@@ -14,10 +18,11 @@ const STICKY_TOKENS: f64 = 18.0 * 15_928.0;
 
 pub(crate) struct PeerRouter<'a> {
     peer: Peer,
-    setup: Setup,
-    requests: &'a [Request],
+    scenario: &'a Scenario<'a>,
     /// By replica and engine.
     records: Vec<Vec<EngineRecord<'a>>>,
+    /// The number of requests so far, by replica.
+    sent: Vec<usize>,
     metrics: Vec<Metrics>,
     scrapes: Timer,
     random: fastrand::Rng,
@@ -26,17 +31,19 @@ pub(crate) struct PeerRouter<'a> {
 
 /// What one replica has sent to one engine.
 struct EngineRecord<'a> {
-    flights: Vec<Flight<'a>>,
+    unfinished: Vec<Flight<'a>>,
+    /// The prompts that the index may not show yet, each with the time at which it does.
+    unindexed: Vec<(&'a Request, f64)>,
+    /// As in [`Signals`].
+    backlog: f64,
+    active_tokens: f64,
     tree: BlockCache,
-    sent: usize,
 }
 
 struct Flight<'a> {
     request: &'a Request,
     new_tokens: f64,
     own_tokens: f64,
-    first_token_at: f64,
-    is_finished: bool,
 }
 
 /// The inputs of the formulas, for one request at one engine.
@@ -51,163 +58,220 @@ struct Signals {
     /// Sum of `own_tokens` of the unfinished requests.
     active_tokens: f64,
     requests: f64,
-    sent: f64,
     waiting: f64,
     usage: f64,
 }
 
 impl<'a> PeerRouter<'a> {
-    pub(crate) fn new(peer: Peer, setup: Setup, requests: &'a [Request]) -> Self {
-        let record = |_| EngineRecord {
-            flights: Vec::new(),
-            tree: BlockCache::new(SGLANG_TREE_CACHES * setup.cache_blocks),
-            sent: 0,
+    pub(crate) fn new(peer: Peer, scenario: &'a Scenario<'a>) -> Self {
+        let record = |member: &Member| EngineRecord {
+            unfinished: Vec::new(),
+            unindexed: Vec::new(),
+            backlog: 0.0,
+            active_tokens: 0.0,
+            tree: BlockCache::new(SGLANG_TREE_CACHES * member.spec.cache_blocks),
         };
         Self {
             peer,
-            setup,
-            requests,
-            records: (0..setup.replicas)
-                .map(|_| (0..setup.engines).map(record).collect())
+            scenario,
+            records: (0..scenario.replicas)
+                .map(|_| scenario.fleet.iter().map(record).collect())
                 .collect(),
-            metrics: vec![Metrics::default(); setup.engines],
+            sent: vec![0; scenario.replicas],
+            metrics: vec![Metrics::default(); scenario.fleet.len()],
             scrapes: Timer::new(SCRAPE_INTERVAL_S),
-            random: fastrand::Rng::with_seed(!setup.seed),
+            random: fastrand::Rng::with_seed(!scenario.seed),
             routed: Vec::new(),
         }
+    }
+
+    /// Returns the leading blocks of a prompt that the peer expects at an engine.
+    fn cached_blocks(
+        &self,
+        world: &World,
+        replica: usize,
+        engine: usize,
+        request: &Request,
+    ) -> usize {
+        let record = &self.records[replica][engine];
+        match self.peer {
+            Peer::RoundRobin | Peer::LeastRequests => 0,
+            // It compares text, so it needs no lookup.
+            Peer::Sglang => record.tree.prefix(&request.blocks),
+            _ if request.client.lookup == Lookup::Missing => 0,
+            Peer::Dynamo | Peer::Hermes => world.index.prefix(engine, &request.blocks),
+            Peer::Llmd | Peer::LlmdSticky | Peer::Lmetric | Peer::Smg => {
+                let indexed = world.index.prefix(engine, &request.blocks);
+                let unindexed = record
+                    .unindexed
+                    .iter()
+                    .filter(|(_, indexed_at)| *indexed_at > world.now);
+                unindexed.fold(indexed, |known, (other, _)| {
+                    request.common_blocks(other, known)
+                })
+            }
+        }
+    }
+
+    /// Returns the leading blocks of a prompt that unfinished requests share, if the peer's formula needs them.
+    fn shared_blocks(&self, record: &EngineRecord<'_>, request: &Request) -> usize {
+        if !matches!(self.peer, Peer::Dynamo | Peer::Hermes)
+            || request.client.lookup == Lookup::Missing
+        {
+            return 0;
+        }
+        let flights = record.unfinished.iter();
+        flights.fold(0, |known, flight| {
+            request.common_blocks(flight.request, known)
+        })
     }
 
     fn signals(&self, world: &World, replica: usize, engine: usize, request: &Request) -> Signals {
         let record = &self.records[replica][engine];
         let metrics = self.metrics[engine];
-        let unfinished = || record.flights.iter().filter(|flight| !flight.is_finished);
-        let common = |flight: &Flight<'_>| request.common_blocks(flight.request);
-        let indexed = world.index.prefix(engine, &request.blocks);
-        let cached = match self.peer {
-            Peer::Sglang => record.tree.prefix(&request.blocks),
-            Peer::RoundRobin | Peer::Dynamo | Peer::Hermes => indexed,
-            Peer::Llmd | Peer::LlmdSticky | Peer::Lmetric => {
-                let unindexed = record
-                    .flights
-                    .iter()
-                    .filter(|it| it.first_token_at + EVENT_LAG_S > world.now);
-                unindexed.map(common).fold(indexed, usize::max)
-            }
-        };
-        let beyond = |blocks| (request.tokens - request.saved_by(blocks)) as f64;
+        let block_tokens = self.scenario.block_tokens();
+        let beyond =
+            |blocks| (request.tokens - saved_tokens(request.tokens, blocks, block_tokens)) as f64;
+        let new_tokens = beyond(self.cached_blocks(world, replica, engine, request));
         Signals {
-            hit: 1.0 - beyond(cached) / request.tokens as f64,
-            new_tokens: beyond(cached),
-            own_tokens: beyond(unfinished().map(common).max().unwrap_or(0)),
-            backlog: unfinished()
-                .filter(|it| it.first_token_at > world.now)
-                .map(|it| it.new_tokens)
-                .sum(),
-            active_tokens: unfinished().map(|flight| flight.own_tokens).sum(),
-            requests: unfinished().count() as f64,
-            sent: record.sent as f64,
+            hit: 1.0 - new_tokens / request.tokens as f64,
+            new_tokens,
+            own_tokens: beyond(self.shared_blocks(record, request)),
+            backlog: record.backlog,
+            active_tokens: record.active_tokens,
+            requests: record.unfinished.len() as f64,
             waiting: metrics.waiting as f64,
             usage: metrics.usage,
         }
     }
 
-    /// Returns the cost of `own`, which is one of `all`. The lowest wins.
-    fn cost(&self, own: &Signals, all: &[Signals]) -> f64 {
+    /// Returns the cost of each engine. The lowest wins.
+    fn costs(&self, all: &[Signals]) -> Vec<f64> {
         let max = |of: fn(&Signals) -> f64| all.iter().map(of).fold(0.0, f64::max);
         let min = |of: fn(&Signals) -> f64| all.iter().map(of).fold(f64::INFINITY, f64::min);
-        let prefill = own.backlog + own.new_tokens;
+        let each = |cost: &dyn Fn(&Signals) -> f64| all.iter().map(cost).collect();
+        let prefill = |own: &Signals| own.backlog + own.new_tokens;
         match self.peer {
-            Peer::RoundRobin => own.sent,
-            Peer::Dynamo if self.setup.decodes => prefill + own.active_tokens + own.own_tokens,
-            Peer::Dynamo => prefill,
+            Peer::RoundRobin | Peer::LeastRequests => each(&|own| own.requests),
+            Peer::Dynamo if self.scenario.stages() == Stages::Prefill => each(&prefill),
+            Peer::Dynamo => each(&|own| prefill(own) + own.active_tokens + own.own_tokens),
             Peer::Llmd => {
-                let least = min(|it| it.waiting);
-                let most = max(|it| it.waiting);
-                2.0 * (own.waiting - least) / (most - least).max(1.0) + 2.0 * own.usage
-                    - 3.0 * own.hit
+                let least = min(|engine| engine.waiting);
+                let range = (max(|engine| engine.waiting) - least).max(1.0);
+                each(&|own| 2.0 * (own.waiting - least) / range + 2.0 * own.usage - 3.0 * own.hit)
             }
             Peer::LlmdSticky => {
-                let best_sticky = min(|it| {
-                    if it.hit >= 0.8 {
-                        it.backlog
+                let best_sticky = min(|engine| {
+                    if engine.hit >= 0.8 {
+                        engine.backlog
                     } else {
                         f64::INFINITY
                     }
                 });
-                let is_excluded =
-                    own.hit < 0.8 && best_sticky <= min(|it| it.backlog) + STICKY_TOKENS;
-                if is_excluded { f64::INFINITY } else { prefill }
+                let sticks = best_sticky <= min(|engine| engine.backlog) + STICKY_TOKENS;
+                each(&|own| {
+                    if sticks && own.hit < 0.8 {
+                        f64::INFINITY
+                    } else {
+                        prefill(own)
+                    }
+                })
             }
-            Peer::Sglang => {
-                let least = min(|it| it.requests);
-                let most = max(|it| it.requests);
-                let best_hit = max(|it| it.hit);
+            Peer::Sglang | Peer::Smg => {
+                let least = min(|engine| engine.requests);
+                let most = max(|engine| engine.requests);
+                let best_hit = max(|engine| engine.hit);
                 let is_balanced = most - least <= 64.0 || most <= 1.5 * least;
-                if is_balanced && best_hit > 0.3 && own.hit < best_hit {
-                    f64::INFINITY
-                } else {
-                    own.requests
-                }
+                let follows_match = is_balanced && best_hit > 0.3;
+                each(&|own| {
+                    if follows_match && own.hit < best_hit {
+                        f64::INFINITY
+                    } else {
+                        own.requests
+                    }
+                })
             }
             Peer::Hermes => {
-                let queue = own.waiting / max(|it| it.waiting).max(1.0);
-                (1.0 - own.hit)
-                    + own.usage
-                    + queue
-                    + own.active_tokens / max(|it| it.active_tokens).max(1.0)
+                let most_waiting = max(|engine| engine.waiting).max(1.0);
+                let most_active = max(|engine| engine.active_tokens).max(1.0);
+                each(&|own| {
+                    (1.0 - own.hit)
+                        + own.usage
+                        + own.waiting / most_waiting
+                        + own.active_tokens / most_active
+                })
             }
-            Peer::Lmetric => prefill * (own.requests + 1.0),
+            Peer::Lmetric => each(&|own| prefill(own) * (own.requests + 1.0)),
         }
+    }
+
+    fn choose(&mut self, replica: usize, all: &[Signals]) -> usize {
+        if self.peer == Peer::RoundRobin {
+            return self.sent[replica] % all.len();
+        }
+        let mut costs = Vec::from_iter(self.costs(all).into_iter().enumerate());
+        self.random.shuffle(&mut costs);
+        let cheapest = costs
+            .into_iter()
+            .min_by(|one, other| one.1.total_cmp(&other.1));
+        cheapest.map_or(0, |(engine, _)| engine)
     }
 }
 
 impl Router for PeerRouter<'_> {
     fn arrive(&mut self, world: &World, replica: usize, number: usize) {
-        let request = &self.requests[number];
+        let request = &self.scenario.requests[number];
         let all = Vec::from_iter(
-            (0..self.setup.engines).map(|engine| self.signals(world, replica, engine, request)),
+            (0..world.joined).map(|engine| self.signals(world, replica, engine, request)),
         );
-        let mut costs = Vec::from_iter(all.iter().map(|own| self.cost(own, &all)).enumerate());
-        if self.peer != Peer::RoundRobin {
-            self.random.shuffle(&mut costs);
-        }
-        let (engine, _) = costs
-            .into_iter()
-            .min_by(|one, other| one.1.total_cmp(&other.1))
-            .unwrap_or_default();
-        let record = &mut self.records[replica][engine];
+        let engine = self.choose(replica, &all);
         let Signals {
             new_tokens,
             own_tokens,
             ..
-        } = &all[engine];
-        record
-            .flights
-            .retain(|it| !it.is_finished || it.first_token_at + EVENT_LAG_S > world.now);
-        record.flights.push(Flight {
+        } = all[engine];
+        let record = &mut self.records[replica][engine];
+        record.unfinished.push(Flight {
             request,
-            new_tokens: *new_tokens,
-            own_tokens: *own_tokens,
-            first_token_at: f64::INFINITY,
-            is_finished: false,
+            new_tokens,
+            own_tokens,
         });
-        record.sent += 1;
+        record.backlog += new_tokens;
+        record.active_tokens += own_tokens;
+        record
+            .unindexed
+            .retain(|(_, indexed_at)| *indexed_at > world.now);
+        if request.client.lookup == Lookup::Answered {
+            record.unindexed.push((request, f64::INFINITY));
+        }
         if self.peer == Peer::Sglang {
             record.tree.touch(&request.blocks);
         }
+        self.sent[replica] += 1;
         self.routed.push((number, engine));
     }
 
-    fn respond(&mut self, now: f64, replica: usize, engine: usize, event: &EngineEvent) {
-        for flight in &mut self.records[replica][engine].flights {
-            match *event {
-                EngineEvent::FirstToken { request, .. } if request == flight.request.number => {
-                    flight.first_token_at = now;
+    fn respond(&mut self, now: f64, response: Response) {
+        let record = &mut self.records[response.replica][response.engine];
+        let is_meant = |request: &Request| request.number == response.request;
+        let position = record
+            .unfinished
+            .iter()
+            .position(|flight| is_meant(flight.request));
+        let position = position.expect("a response follows its request");
+        match response.progress {
+            Progress::FirstToken => {
+                record.backlog -= record.unfinished[position].new_tokens;
+                if let Some((_, indexed_at)) = record
+                    .unindexed
+                    .iter_mut()
+                    .find(|(request, _)| is_meant(request))
+                {
+                    *indexed_at = now + EVENT_LAG_S;
                 }
-                EngineEvent::Finished(request) if request == flight.request.number => {
-                    flight.is_finished = true;
-                }
-                _ => {}
+            }
+            Progress::End => {
+                record.active_tokens -= record.unfinished.swap_remove(position).own_tokens;
             }
         }
     }

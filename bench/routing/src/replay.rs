@@ -1,24 +1,25 @@
-//! Replays one trace under one setup.
+//! The event loop: runs one scenario with one policy.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
-use crate::figures::{Figures, Served};
+use kvindex_demo::model::{EngineEvent, EngineModel, Job};
+
+use crate::client::Path;
+use crate::figures::{Figures, Run, Served};
 pub use crate::index::EVENT_LAG_S;
 use crate::index::LaggingIndex;
 use crate::peers::PeerRouter;
-use crate::router::{Router, World};
+use crate::router::{Progress, Response, Router, World};
+use crate::scenario::{Patience, Scenario};
 use crate::scheduled::ScheduledRouter;
 use crate::setup::{Routing, Setup};
-use crate::trace::{BLOCK_TOKENS, Request, block_count};
-use crate::traffic::Traffic;
-use kvindex_demo::model::{EngineEvent, EngineModel, Stages};
+use crate::trace::{Request, block_count};
+use crate::traffic::{Start, Traffic};
 
 /// Seconds from a router to an engine's queue, and for each token of the prompt.
 const HOP_S: f64 = 0.005;
 const HOP_TOKEN_S: f64 = 1e-6;
-/// A run ends as overloaded with this many open requests for each engine.
-const MAX_OPEN: usize = 200;
 
 /// Follows a replay.
 pub trait Observer {
@@ -47,177 +48,289 @@ struct Arrival {
     engine: Option<usize>,
 }
 
-struct Replay<'a> {
-    requests: &'a [Request],
-    setup: Setup,
-    world: World,
-    router: Box<dyn Router + 'a>,
-    traffic: Traffic<'a>,
-    observer: &'a mut dyn Observer,
-    arrivals: BinaryHeap<Reverse<Arrival>>,
-    served: Vec<Served>,
-    open: usize,
+/// A request that has arrived.
+#[derive(Clone, Copy)]
+struct Arrived {
+    served: Served,
+    has_first_token: bool,
+    unfinished_choices: u32,
 }
 
-/// Returns the figures of a run, or [`Figures::OVERLOADED`].
+struct Replay<'a> {
+    scenario: &'a Scenario<'a>,
+    world: World,
+    router: Box<dyn Router + 'a>,
+    traffic: Traffic,
+    observer: &'a mut dyn Observer,
+    /// The arrivals that depend on no answer, the next one last. They would only slow down the heap.
+    starts: Vec<Arrival>,
+    arrivals: BinaryHeap<Reverse<Arrival>>,
+    /// By request.
+    arrived: Vec<Option<Arrived>>,
+    open: usize,
+    /// The number of requests that have waited longer than [`Patience::Wait`] allows.
+    late: usize,
+}
+
+/// Replays a whole trace. Returns the figures of the run, or [`Figures::OVERLOADED`].
 ///
 /// # Panics
 /// Panics if there is no request, or if one does not fit into an engine's memory.
 pub fn replay(requests: &[Request], setup: Setup, observer: &mut dyn Observer) -> Figures {
-    let stages = if setup.decodes {
-        Stages::PrefillAndDecode
-    } else {
-        Stages::Prefill
-    };
-    let engine = |number| {
-        EngineModel::new(
-            setup.cache_blocks,
-            BLOCK_TOKENS,
-            stages,
-            [1.0, setup.slowness][number % 2],
-        )
-    };
-    let (traffic, first) = Traffic::start(requests, setup);
+    let run = run(&setup.scenario(requests), setup.routing, observer);
+    run.map_or(Figures::OVERLOADED, |run| run.figures())
+}
+
+/// Returns `None` if the scenario's patience ends.
+///
+/// # Panics
+/// Panics if a request never ends.
+pub(crate) fn run(
+    scenario: &Scenario<'_>,
+    routing: Routing,
+    observer: &mut dyn Observer,
+) -> Option<Run> {
+    let mut starts = Vec::from_iter(
+        scenario
+            .traffic
+            .starts
+            .iter()
+            .map(|start| Arrival::at_router(*start)),
+    );
+    starts.sort_unstable_by(|one, other| other.cmp(one));
     let mut replay = Replay {
-        requests,
-        setup,
+        scenario,
         world: World {
             now: 0.0,
-            index: LaggingIndex::new(block_count(requests)),
-            engines: (0..setup.engines).map(engine).collect(),
+            index: LaggingIndex::new(block_count(scenario.requests)),
+            engines: scenario
+                .fleet
+                .iter()
+                .map(|member| EngineModel::new(member.spec))
+                .collect(),
+            joined: 0,
         },
-        router: match setup.routing {
-            Routing::Peer(peer) => Box::new(PeerRouter::new(peer, setup, requests)),
-            _ => Box::new(ScheduledRouter::new(setup, requests)),
+        router: match routing {
+            Routing::Peer(peer) => Box::new(PeerRouter::new(peer, scenario)),
+            _ => Box::new(ScheduledRouter::new(routing, scenario)),
         },
-        traffic,
+        traffic: scenario.traffic.clone(),
         observer,
+        starts,
         arrivals: BinaryHeap::new(),
-        served: vec![Served::default(); requests.len()],
+        arrived: vec![None; scenario.requests.len()],
         open: 0,
+        late: 0,
     };
-    first
-        .into_iter()
-        .for_each(|(time, request)| replay.expect(time, request, None));
     while replay.step() {
-        if replay.open > MAX_OPEN * setup.engines {
-            return Figures::OVERLOADED;
+        if replay.is_hopeless() {
+            return None;
         }
     }
     assert_eq!(
         replay.open, 0,
         "requests were never served; is the cache too small for them?"
     );
-    replay
-        .served
-        .retain(|served| served.tokens > 0 && replay.traffic.measured.contains(&served.came_s));
-    Figures::of(&replay.served)
+    let served = replay
+        .arrived
+        .iter()
+        .flatten()
+        .map(|arrived| arrived.served);
+    let is_routed = |served: &Served| scenario.requests[served.request].client.path == Path::Router;
+    Some(Run {
+        served: served.filter(is_routed).collect(),
+        measured: replay.traffic.measured,
+    })
+}
+
+impl Arrival {
+    fn at_router(start: Start) -> Self {
+        Self {
+            time: start.at_s.to_bits(),
+            request: start.request,
+            engine: None,
+        }
+    }
 }
 
 impl Replay<'_> {
-    fn expect(&mut self, time: f64, request: usize, engine: Option<usize>) {
-        self.arrivals.push(Reverse(Arrival {
-            time: time.to_bits(),
-            request,
-            engine,
-        }));
+    fn is_hopeless(&self) -> bool {
+        match self.scenario.patience {
+            Patience::Endless => false,
+            Patience::OpenRequests(most) => self.open > most,
+            Patience::Wait { requests, .. } => self.late > requests,
+        }
     }
 
-    fn replica_of(&self, request: usize) -> usize {
-        fastrand::Rng::with_seed(self.setup.seed << 32 | request as u64)
-            .usize(..self.setup.replicas)
+    fn next_arrival_at(&mut self) -> f64 {
+        if let Some(start) = self.starts.last()
+            && self.arrivals.peek().is_none_or(|next| *start < next.0)
+        {
+            self.arrivals.extend(self.starts.pop().map(Reverse));
+        }
+        self.arrivals
+            .peek()
+            .map_or(f64::INFINITY, |next| f64::from_bits(next.0.time))
     }
 
     /// Processes the next event. Returns false after the last one.
     fn step(&mut self) -> bool {
-        let arrival_at = self
-            .arrivals
-            .peek()
-            .map_or(f64::INFINITY, |next| f64::from_bits(next.0.time));
-        let now = self
-            .world
-            .engines
-            .iter()
-            .map(EngineModel::next_time)
-            .fold(arrival_at.min(self.router.next_time()), f64::min);
+        let arrival_at = self.next_arrival_at();
+        let mut step_ends_at = f64::INFINITY;
+        let mut engine = 0;
+        for (number, model) in self.world.engines.iter().enumerate() {
+            if model.next_time() < step_ends_at {
+                step_ends_at = model.next_time();
+                engine = number;
+            }
+        }
+        let now = step_ends_at.min(arrival_at).min(self.router.next_time());
         if now.is_infinite() {
             return false;
         }
         self.world.now = now;
+        let to_come = &self.scenario.fleet[self.world.joined..];
+        self.world.joined += to_come
+            .iter()
+            .take_while(|member| member.joins_at_s <= now)
+            .count();
         self.world.index.advance(now);
         self.router.advance(&self.world);
-        if let Some(engine) = self
-            .world
-            .engines
-            .iter()
-            .position(|engine| engine.next_time() == now)
-        {
-            self.world.engines[engine]
-                .end_steps()
-                .into_iter()
-                .for_each(|event| self.handle_event(engine, event));
+        if step_ends_at == now {
+            for event in self.world.engines[engine].end_steps() {
+                self.handle_event(engine, event);
+            }
         } else if arrival_at == now
             && let Some(Reverse(arrival)) = self.arrivals.pop()
         {
-            self.arrive(&arrival);
+            let request = &self.scenario.requests[arrival.request];
+            match arrival.engine {
+                Some(engine) => self.submit(request, engine),
+                None => self.arrive(request),
+            }
         }
         for (number, engine) in self.router.take_routed() {
-            let request = &self.requests[number];
+            let request = &self.scenario.requests[number];
             self.observer
                 .routed(now, request, engine, &self.world.engines);
-            self.expect(
-                now + HOP_S + HOP_TOKEN_S * request.tokens as f64,
-                number,
-                Some(engine),
-            );
+            self.send(request, engine);
         }
         true
     }
 
-    fn arrive(&mut self, arrival: &Arrival) {
-        let now = self.world.now;
-        let request = &self.requests[arrival.request];
-        if let Some(engine) = arrival.engine {
-            return self.world.engines[engine].submit(now, request.job());
-        }
+    fn arrive(&mut self, request: &Request) {
         self.open += 1;
-        self.served[request.number] = Served {
-            came_s: now,
-            tokens: request.tokens,
-            output: request.output,
-            ..Served::default()
-        };
-        self.router
-            .arrive(&self.world, self.replica_of(request.number), request.number);
+        self.arrived[request.number] = Some(Arrived {
+            served: Served {
+                request: request.number,
+                came_s: self.world.now,
+                tokens: request.tokens,
+                output: request.output,
+                ..Served::default()
+            },
+            has_first_token: false,
+            unfinished_choices: request.client.choices,
+        });
+        match request.client.path {
+            Path::Router => self.router.arrive(
+                &self.world,
+                self.scenario.replica_of(request),
+                request.number,
+            ),
+            Path::Direct(engine) => self.send(request, engine),
+        }
+    }
+
+    fn send(&mut self, request: &Request, engine: usize) {
+        let time = self.world.now + HOP_S + HOP_TOKEN_S * request.tokens as f64;
+        self.arrivals.push(Reverse(Arrival {
+            time: time.to_bits(),
+            request: request.number,
+            engine: Some(engine),
+        }));
+    }
+
+    /// As in vLLM, each choice is a request of its own in the engine.
+    fn submit(&mut self, request: &Request, engine: usize) {
+        let job = request.job();
+        for choice in 0..request.client.choices {
+            let number = self.scenario.job_number(request, choice);
+            self.world.engines[engine].submit(
+                self.world.now,
+                Job {
+                    number,
+                    ..job.clone()
+                },
+            );
+        }
     }
 
     fn handle_event(&mut self, engine: usize, event: EngineEvent) {
         let now = self.world.now;
         self.observer
             .handle_event(now, engine, &event, &self.world.engines);
-        let request = match event {
+        match event {
             EngineEvent::Stored { .. } | EngineEvent::Removed(_) => {
-                return self.world.index.publish(now, engine, event);
+                self.world.index.publish(now, engine, event);
             }
             EngineEvent::FirstToken { request, saved } => {
-                self.served[request] = Served {
-                    first_token_s: now,
-                    saved,
-                    ..self.served[request]
-                };
-                request
+                self.begin_choice(self.scenario.request_of(request), engine, saved);
             }
-            EngineEvent::Finished(request) => {
-                self.open -= 1;
-                self.served[request].finished_s = now;
-                if let Some((time, next)) = self.traffic.next_after(now, request) {
-                    self.expect(time, next, None);
-                }
-                request
-            }
+            EngineEvent::Finished(job) => self.end_choice(self.scenario.request_of(job), engine),
+        }
+    }
+
+    fn arrived_mut(&mut self, request: &Request) -> &mut Arrived {
+        self.arrived[request.number]
+            .as_mut()
+            .expect("an engine has only requests that have arrived")
+    }
+
+    fn begin_choice(&mut self, request: &Request, engine: usize, saved: u64) {
+        let now = self.world.now;
+        let arrived = self.arrived_mut(request);
+        if arrived.has_first_token {
+            return;
+        }
+        arrived.has_first_token = true;
+        arrived.served.engine = engine;
+        arrived.served.first_token_s = now;
+        arrived.served.saved = saved;
+        let wait_s = arrived.served.wait_s();
+        if matches!(self.scenario.patience, Patience::Wait { seconds, .. } if wait_s > seconds) {
+            self.late += 1;
+        }
+        self.respond(request, engine, Progress::FirstToken);
+    }
+
+    fn end_choice(&mut self, request: &Request, engine: usize) {
+        let now = self.world.now;
+        let arrived = self.arrived_mut(request);
+        arrived.unfinished_choices -= 1;
+        if arrived.unfinished_choices > 0 {
+            return;
+        }
+        arrived.served.finished_s = now;
+        self.open -= 1;
+        let next =
+            self.traffic
+                .next_after(now, request, self.scenario.requests, self.scenario.stages());
+        self.arrivals
+            .extend(next.map(Arrival::at_router).map(Reverse));
+        self.respond(request, engine, Progress::End);
+    }
+
+    fn respond(&mut self, request: &Request, engine: usize, progress: Progress) {
+        if request.client.path != Path::Router {
+            return;
+        }
+        let response = Response {
+            replica: self.scenario.replica_of(request),
+            engine,
+            request: request.number,
+            progress,
         };
-        self.router
-            .respond(now, self.replica_of(request), engine, &event);
+        self.router.respond(self.world.now, response);
     }
 }
 
@@ -225,6 +338,7 @@ impl Replay<'_> {
 mod tests {
     use super::*;
     use crate::setup::Peer;
+    use crate::trace::BLOCK_TOKENS;
 
     /// Returns 120 conversations that begin with a long prompt and grow by a block in each of ten turns.
     fn sessions() -> Vec<Request> {
@@ -243,6 +357,7 @@ mod tests {
                 session: Some(session),
                 conversation: session,
                 has_history: turn > 0,
+                ..Request::default()
             }
         };
         (0..1200).map(request).collect()

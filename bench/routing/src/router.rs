@@ -1,7 +1,7 @@
 //! What the simulation needs from a router.
 
 use crate::index::LaggingIndex;
-use kvindex_demo::model::{EngineEvent, EngineModel};
+use kvindex_demo::model::EngineModel;
 
 /// The state of the fleet at one moment.
 pub(crate) struct World {
@@ -9,6 +9,23 @@ pub(crate) struct World {
     pub(crate) index: LaggingIndex,
     /// Routers may read only their metrics.
     pub(crate) engines: Vec<EngineModel>,
+    /// The number of engines that have joined the fleet. They are the first ones.
+    pub(crate) joined: usize,
+}
+
+/// What a replica sees of a response.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Response {
+    pub(crate) replica: usize,
+    pub(crate) engine: usize,
+    pub(crate) request: usize,
+    pub(crate) progress: Progress,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Progress {
+    FirstToken,
+    End,
 }
 
 /// All replicas of a router. Requests and engines are numbers.
@@ -16,7 +33,7 @@ pub(crate) trait Router {
     fn arrive(&mut self, world: &World, replica: usize, request: usize);
 
     /// Shows a replica the first token or the end of one of its requests.
-    fn respond(&mut self, now: f64, replica: usize, engine: usize, event: &EngineEvent);
+    fn respond(&mut self, now: f64, response: Response);
 
     /// Called before each change of the world, and at [`next_time`](Self::next_time).
     fn advance(&mut self, world: &World);

@@ -1,11 +1,20 @@
-//! The conditions of one run.
+//! The policies, and the conditions for replaying a whole trace.
 
-/// A fleet, its routers and its load.
+use kvindex_demo::model::{EngineSpec, Stages};
+
+use crate::scenario::{Member, Patience, Scenario};
+use crate::trace::{BLOCK_TOKENS, Request};
+use crate::traffic::Traffic;
+
+/// A run ends as overloaded with this many open requests for each engine.
+const MAX_OPEN: usize = 200;
+
+/// A fleet, its routers and its load, for a whole trace.
 #[derive(Debug, Clone, Copy)]
 pub struct Setup {
     /// How requests are routed.
     pub routing: Routing,
-    /// Number of engines, at most 64.
+    /// Number of engines, at most 128.
     pub engines: usize,
     /// Memory of an engine in blocks of the trace.
     pub cache_blocks: usize,
@@ -40,6 +49,34 @@ impl Default for Setup {
     }
 }
 
+impl Setup {
+    pub(crate) fn spec(&self) -> EngineSpec {
+        let stages = if self.decodes {
+            Stages::PrefillAndDecode
+        } else {
+            Stages::Prefill
+        };
+        EngineSpec::new(self.cache_blocks, BLOCK_TOKENS, stages)
+    }
+
+    pub(crate) fn scenario<'a>(&self, requests: &'a [Request]) -> Scenario<'a> {
+        let member = |number: usize| {
+            let slowness = [1.0, self.slowness][number % 2];
+            Member::from_start(self.spec().with_slowness(slowness))
+        };
+        Scenario {
+            replicas: self.replicas,
+            seed: self.seed,
+            patience: Patience::OpenRequests(MAX_OPEN * self.engines),
+            ..Scenario::new(
+                requests,
+                (0..self.engines).map(member).collect(),
+                Traffic::of_trace(requests, self),
+            )
+        }
+    }
+}
+
 /// A way to route.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub enum Routing {
@@ -58,14 +95,18 @@ pub enum Routing {
 pub enum Peer {
     /// Each engine in turn.
     RoundRobin,
+    /// The engine with the fewest unfinished requests.
+    LeastRequests,
     /// NVIDIA Dynamo's KV router.
     Dynamo,
     /// The scorers of llm-d's chart.
     Llmd,
     /// The "optimized baseline" of llm-d 1.0.
     LlmdSticky,
-    /// `cache_aware` of SGLang's gateway and SMG.
+    /// `cache_aware` of SGLang's gateway and SMG, with its own tree of the prompts that it has sent.
     Sglang,
+    /// The same formula with the exact index.
+    Smg,
     /// InferNex's hermes-router.
     Hermes,
     /// arXiv 2603.15202.
@@ -73,7 +114,19 @@ pub enum Peer {
 }
 
 impl Peer {
-    /// The peers that consider caches.
+    /// The peers of a generated scenario. All that consider caches have the exact index.
+    pub const WITH_INDEX: [Self; 8] = [
+        Self::RoundRobin,
+        Self::LeastRequests,
+        Self::Dynamo,
+        Self::Llmd,
+        Self::LlmdSticky,
+        Self::Smg,
+        Self::Hermes,
+        Self::Lmetric,
+    ];
+
+    /// The peers that consider caches, each with the source of matches that it has by default.
     pub const CACHE_AWARE: [Self; 6] = [
         Self::Dynamo,
         Self::Llmd,
@@ -88,6 +141,8 @@ impl Peer {
     pub fn name(self) -> &'static str {
         match self {
             Self::RoundRobin => "round robin",
+            Self::LeastRequests => "least requests",
+            Self::Smg => "SMG",
             Self::Dynamo => "Dynamo",
             Self::Llmd => "llm-d",
             Self::LlmdSticky => "llm-d sticky",

@@ -12,12 +12,14 @@ use flate2::read::MultiGzDecoder;
 use kvindex_demo::model::{Job, saved_tokens};
 use serde::Deserialize;
 
+use crate::client::Client;
+
 /// Tokens per hash in the published traces.
 pub const BLOCK_TOKENS: u64 = 512;
 /// Sessions are repeated this often with other content, so that high loads do not run out of them.
 pub(crate) const SESSION_COPIES: usize = 4;
 
-/// A request of the trace.
+/// A request of a trace or of a generated load.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Request {
     /// Index in the trace.
@@ -30,12 +32,16 @@ pub struct Request {
     pub output: u64,
     /// The prompt's full blocks, as small numbers that stand for their prefixes. Engines never cache the last, partial one.
     pub blocks: Vec<u64>,
-    /// Its session, in a trace for a closed loop.
+    /// Its session. The turns of a session are neighbours, and each follows the answer to the one before.
     pub session: Option<u64>,
     /// The key that a gateway would derive from the prompt's beginning.
     pub conversation: u64,
     /// Whether an earlier request has the same key.
     pub has_history: bool,
+    /// Its user, if several users share its conversation's key.
+    pub user: Option<u64>,
+    /// How it is sent.
+    pub client: Client,
 }
 
 impl Request {
@@ -65,17 +71,38 @@ impl Request {
         usize::try_from(self.tokens.div_ceil(BLOCK_TOKENS)).unwrap_or(usize::MAX)
     }
 
-    pub(crate) fn common_blocks(&self, other: &Self) -> usize {
-        self.blocks
-            .iter()
-            .zip(&other.blocks)
-            .take_while(|(one, other)| one == other)
-            .count()
+    /// Returns the number of leading blocks that both prompts have, but at least `known`. O(1) if they have no more.
+    pub(crate) fn common_blocks(&self, other: &Self, known: usize) -> usize {
+        let own = self.blocks.iter().skip(known);
+        let pairs = own.zip(other.blocks.iter().skip(known));
+        known + pairs.take_while(|(own, other)| own == other).count()
     }
 
     /// Returns the prompt tokens that need no computation if `held` blocks are cached.
     pub fn saved_by(&self, held: usize) -> u64 {
         saved_tokens(self.tokens, held, BLOCK_TOKENS)
+    }
+}
+
+/// The requests of a file.
+#[derive(Debug)]
+pub struct Trace {
+    /// Its name in tables.
+    pub name: String,
+    /// Never empty.
+    pub requests: Vec<Request>,
+}
+
+impl Trace {
+    /// Reads a file.
+    ///
+    /// # Errors
+    /// See [`read`].
+    pub fn read(path: &Path) -> anyhow::Result<Self> {
+        Ok(Self {
+            name: name(path),
+            requests: read(path)?,
+        })
     }
 }
 

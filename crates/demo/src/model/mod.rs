@@ -1,28 +1,17 @@
 //! A simulated engine that schedules steps like vLLM: one token of each answer, then chunks of prompts in order of
-//! arrival, within a budget of tokens. A request reserves all its memory when it starts, so none is preempted.
-//!
-//! The times are about those of a dense model with 32 B parameters on two H100.
+//! arrival, within a budget of tokens. An [`EngineSpec`] has its sizes and speeds.
 
 mod cache;
+mod spec;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 pub use cache::BlockCache;
+pub use spec::{AnswerMemory, EngineSpec, Stages};
 
-const STEP_TOKENS: u64 = 8192;
-const MAX_RUNNING: usize = 256;
-/// Seconds of a step, of each token in it, and of each token in the context of its answers.
-const STEP_S: f64 = 0.012;
-const TOKEN_S: f64 = 55e-6;
-const CONTEXT_S: f64 = 25e-9;
-/// Position at which attention doubles the time of a prompt's token.
-const ATTENTION_POSITION: f64 = 32_768.0;
-
-/// Returns the seconds for computing the first `tokens` tokens of a prompt.
-pub fn prefill_s(tokens: u64) -> f64 {
-    TOKEN_S * tokens as f64 * (1.0 + tokens as f64 / (2.0 * ATTENTION_POSITION))
-}
+/// Growing answers take the memory for at most this many steps at once, so that blocks are not evicted much too early.
+const MAX_STEPS_AHEAD: u64 = 64;
 
 /// A request for an engine.
 #[derive(Debug, Clone, Default)]
@@ -71,15 +60,6 @@ pub enum EngineEvent {
     Removed(Vec<u64>),
 }
 
-/// The stages of a request that an engine computes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Stages {
-    /// A request leaves with its first token.
-    Prefill,
-    /// A request stays until its last token.
-    PrefillAndDecode,
-}
-
 /// What an engine's `/metrics` shows.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Metrics {
@@ -91,11 +71,31 @@ pub struct Metrics {
     pub usage: f64,
 }
 
+/// A request in the engine.
+struct Sequence {
+    job: Job,
+    /// Tokens that it had generated when it was preempted.
+    generated: u64,
+}
+
+impl Sequence {
+    /// Returns the tokens that must be computed before the next one is generated.
+    fn tokens(&self) -> u64 {
+        self.job.tokens + self.generated
+    }
+}
+
 struct Prefill {
-    request: Job,
+    sequence: Sequence,
     saved: u64,
     computed: u64,
     stored_blocks: usize,
+}
+
+struct Answer {
+    sequence: Sequence,
+    /// The step that has ended its prefill.
+    first_step: u64,
 }
 
 /// Steps of equal duration. Those without a prompt are simulated together, until the next answer ends.
@@ -108,33 +108,34 @@ struct Steps {
 
 /// State of an engine. All times are simulated seconds.
 pub struct EngineModel {
-    block_tokens: u64,
-    stages: Stages,
-    slowness: f64,
+    spec: EngineSpec,
     cache: BlockCache,
-    waiting: VecDeque<Job>,
+    waiting: VecDeque<Sequence>,
     prefills: VecDeque<Prefill>,
     /// By their last step and their number.
-    answers: BTreeMap<(u64, usize), Job>,
+    answers: BTreeMap<(u64, usize), Answer>,
     context_tokens: u64,
+    /// Tokens that the answers have added since their prefill, and the blocks that growing answers share for them.
+    added_tokens: u64,
+    added_blocks: usize,
     steps_done: u64,
     current: Option<Steps>,
     events: Vec<EngineEvent>,
 }
 
 impl EngineModel {
-    /// Creates an idle engine. `slowness` multiplies all times.
+    /// Creates an idle engine.
     #[must_use]
-    pub fn new(cache_blocks: usize, block_tokens: u64, stages: Stages, slowness: f64) -> Self {
+    pub fn new(spec: EngineSpec) -> Self {
         Self {
-            block_tokens,
-            stages,
-            slowness,
-            cache: BlockCache::new(cache_blocks),
+            spec,
+            cache: BlockCache::new(spec.cache_blocks),
             waiting: VecDeque::new(),
             prefills: VecDeque::new(),
             answers: BTreeMap::new(),
             context_tokens: 0,
+            added_tokens: 0,
+            added_blocks: 0,
             steps_done: 0,
             current: None,
             events: Vec::new(),
@@ -157,13 +158,23 @@ impl EngineModel {
         }
     }
 
+    /// Returns the number of each request that is decoding, with the tokens that it has generated until `now`.
+    pub fn generated(&self, now: f64) -> impl Iterator<Item = (usize, u64)> {
+        let steps_since = |steps: Steps| ((now - steps.start) / steps.each_s) as u64;
+        let step = self.steps_done + self.current.map_or(0, steps_since);
+        self.answers.values().map(move |answer| {
+            let Sequence { job, generated } = &answer.sequence;
+            (job.number, generated + 1 + step - answer.first_step)
+        })
+    }
+
     fn running(&self) -> usize {
         self.prefills.len() + self.answers.len()
     }
 
     /// Adds a request to the queue. It can start with the next step. It must fit into the empty cache.
-    pub fn submit(&mut self, now: f64, request: Job) {
-        self.waiting.push_back(request);
+    pub fn submit(&mut self, now: f64, job: Job) {
+        self.waiting.push_back(Sequence { job, generated: 0 });
         match &mut self.current {
             Some(steps) => {
                 steps.count =
@@ -174,6 +185,7 @@ impl EngineModel {
     }
 
     /// Returns the time for [`end_steps`](Self::end_steps); infinite if the engine is idle.
+    #[inline]
     pub fn next_time(&self) -> f64 {
         self.current.map_or(f64::INFINITY, |steps| {
             steps.start + steps.count as f64 * steps.each_s
@@ -186,95 +198,153 @@ impl EngineModel {
         let count = self.current.map_or(0, |steps| steps.count);
         self.steps_done += count;
         self.context_tokens += count * self.answers.len() as u64;
-        while let Some(answer) = self
-            .answers
-            .first_entry()
-            .filter(|first| first.key().0 <= self.steps_done)
+        self.added_tokens += count * self.answers.len() as u64;
+        while let Some(first) = self.answers.first_entry()
+            && first.key().0 <= self.steps_done
         {
-            let request = answer.remove();
-            self.context_tokens -= request.tokens + request.output - 1;
-            self.release(&request);
+            let answer = first.remove();
+            self.release_answer(&answer);
+            self.events
+                .push(EngineEvent::Finished(answer.sequence.job.number));
         }
-        let computed = self
-            .prefills
-            .iter()
-            .take_while(|it| it.computed == it.request.tokens)
-            .count();
-        for Prefill { request, saved, .. } in Vec::from_iter(self.prefills.drain(..computed)) {
-            self.events.push(EngineEvent::FirstToken {
-                request: request.number,
-                saved,
-            });
-            if self.stages == Stages::PrefillAndDecode && request.output > 1 {
-                self.context_tokens += request.tokens;
-                self.answers.insert(
-                    (self.steps_done + request.output - 1, request.number),
-                    request,
-                );
-            } else {
-                self.release(&request);
-            }
+        while let Some(first) = self.prefills.front()
+            && first.computed == first.sequence.tokens()
+            && let Some(prefill) = self.prefills.pop_front()
+        {
+            self.end_prefill(prefill);
         }
         let events = std::mem::take(&mut self.events);
         self.begin_steps(now);
         events
     }
 
+    fn end_prefill(&mut self, prefill: Prefill) {
+        let Prefill {
+            sequence, saved, ..
+        } = prefill;
+        let request = sequence.job.number;
+        if sequence.generated == 0 {
+            self.events.push(EngineEvent::FirstToken { request, saved });
+        }
+        let tokens_left = sequence.job.output.saturating_sub(sequence.generated + 1);
+        if self.spec.stages == Stages::Prefill || tokens_left == 0 {
+            self.release(&sequence);
+            self.events.push(EngineEvent::Finished(request));
+            return;
+        }
+        self.context_tokens += sequence.tokens();
+        let first_step = self.steps_done;
+        let answer = Answer {
+            sequence,
+            first_step,
+        };
+        self.answers
+            .insert((first_step + tokens_left, request), answer);
+    }
+
     fn begin_steps(&mut self, now: f64) {
+        let answers_before = self.answers.len();
+        while !self.grow_answers(1) {
+            self.preempt();
+        }
+        // As in vLLM, a step that preempts starts no request.
+        let may_admit = self.answers.len() == answers_before || self.running() == 0;
         let answers = self.answers.len() as u64;
-        let mut budget = STEP_TOKENS - answers;
-        let mut seconds = STEP_S;
+        let mut budget = self.spec.step_tokens - answers;
+        let mut seconds = self.spec.step_s;
         let mut prompts = 0;
-        while budget > 0 && (prompts < self.prefills.len() || self.admit()) {
+        while budget > 0 && (prompts < self.prefills.len() || may_admit && self.admit()) {
             seconds += self.compute_chunk(prompts, &mut budget);
             prompts += 1;
         }
-        let until_answer_ends = self
-            .answers
-            .keys()
-            .next()
-            .map(|(last_step, _)| last_step - self.steps_done);
         let count = if prompts > 0 {
             Some(1)
         } else {
-            until_answer_ends
+            self.plan_decoding()
         };
         self.current = count.map(|count| {
             let mean_context = self.context_tokens + answers * (count - 1) / 2;
-            seconds += TOKEN_S * answers as f64 + CONTEXT_S * mean_context as f64;
+            seconds +=
+                self.spec.token_s * answers as f64 + self.spec.context_s * mean_context as f64;
             Steps {
                 start: now,
                 count,
-                each_s: seconds * self.slowness,
+                each_s: seconds * self.spec.slowness,
             }
         });
     }
 
-    /// Starts the first waiting request. Returns false if there is none, or no memory for it.
-    fn admit(&mut self) -> bool {
-        let Some(request) = self
-            .waiting
-            .front()
-            .filter(|_| self.running() < MAX_RUNNING)
-        else {
-            return false;
-        };
-        let stored_blocks = self.cache.prefix(&request.blocks);
-        let Some(evicted) = self.cache.reserve(&request.blocks, self.blocks_of(request)) else {
-            return false;
-        };
-        if !evicted.is_empty() {
-            self.events.push(EngineEvent::Removed(evicted));
+    /// Takes the memory for steps without a prompt. Returns their number, or `None` if there is no answer.
+    fn plan_decoding(&mut self) -> Option<u64> {
+        let (last_step, _) = self.answers.keys().next()?;
+        let mut count = last_step - self.steps_done;
+        if self.spec.answer_memory == AnswerMemory::Growing {
+            count = count.min(MAX_STEPS_AHEAD);
         }
-        if request.reports_hit && stored_blocks > 0 {
+        while !self.grow_answers(count) {
+            count /= 2;
+        }
+        Some(count)
+    }
+
+    /// Gives the answers the memory for their next steps. Returns false if there is not enough.
+    fn grow_answers(&mut self, steps: u64) -> bool {
+        if self.spec.answer_memory == AnswerMemory::Reserved {
+            return true;
+        }
+        let tokens = self.added_tokens + steps * self.answers.len() as u64;
+        let blocks = (tokens / self.spec.block_tokens) as usize;
+        if blocks < self.added_blocks {
+            self.cache.release(&[], self.added_blocks - blocks);
+        } else if blocks > self.added_blocks {
+            let Some(evicted) = self.cache.reserve(&[], blocks - self.added_blocks) else {
+                return false;
+            };
+            self.announce_evictions(evicted);
+        }
+        self.added_blocks = blocks;
+        true
+    }
+
+    /// Returns the newest answer to the front of the queue.
+    fn preempt(&mut self) {
+        let newest = self
+            .answers
+            .iter()
+            .max_by_key(|(_, answer)| answer.first_step);
+        let key = newest.map(|(key, _)| *key);
+        let answer = key.and_then(|key| self.answers.remove(&key));
+        let mut answer = answer.expect("only answers need more memory");
+        self.release_answer(&answer);
+        answer.sequence.generated += 1 + self.steps_done - answer.first_step;
+        self.waiting.push_front(answer.sequence);
+    }
+
+    /// Starts the first waiting request. Returns false if there is none, or no place or memory for it.
+    fn admit(&mut self) -> bool {
+        if self.running() >= self.spec.places {
+            return false;
+        }
+        let Some(sequence) = self.waiting.front() else {
+            return false;
+        };
+        let job = &sequence.job;
+        let stored_blocks = self.cache.prefix(&job.blocks);
+        let Some(evicted) = self.cache.reserve(&job.blocks, self.blocks_of(sequence)) else {
+            return false;
+        };
+        let saved = saved_tokens(job.tokens, stored_blocks, self.spec.block_tokens);
+        let reported_blocks = if job.reports_hit { stored_blocks } else { 0 };
+        let blocks = job.blocks[..reported_blocks].to_vec();
+        self.announce_evictions(evicted);
+        if !blocks.is_empty() {
             self.events.push(EngineEvent::Stored {
-                blocks: request.blocks[..stored_blocks].to_vec(),
+                blocks,
                 parent: None,
             });
         }
-        let saved = saved_tokens(request.tokens, stored_blocks, self.block_tokens);
-        let started = |request| Prefill {
-            request,
+        let started = |sequence| Prefill {
+            sequence,
             saved,
             computed: saved,
             stored_blocks,
@@ -283,17 +353,24 @@ impl EngineModel {
         true
     }
 
+    fn announce_evictions(&mut self, blocks: Vec<u64>) {
+        if !blocks.is_empty() {
+            self.events.push(EngineEvent::Removed(blocks));
+        }
+    }
+
     /// Computes as much of a prompt as the budget allows. Returns the seconds for that.
     fn compute_chunk(&mut self, position: usize, budget: &mut u64) -> f64 {
         let Prefill {
-            request,
+            sequence,
             computed,
             stored_blocks,
             ..
         } = &mut self.prefills[position];
-        let before = std::mem::replace(computed, request.tokens.min(*computed + *budget));
+        let before = std::mem::replace(computed, sequence.tokens().min(*computed + *budget));
         *budget -= *computed - before;
-        let blocks = &request.blocks[..(*computed / self.block_tokens) as usize];
+        let job = &sequence.job;
+        let blocks = &job.blocks[..(job.tokens.min(*computed) / self.spec.block_tokens) as usize];
         if self.cache.store(blocks, *stored_blocks) > 0 {
             let (known, new) = blocks.split_at(std::mem::replace(stored_blocks, blocks.len()));
             self.events.push(EngineEvent::Stored {
@@ -301,25 +378,32 @@ impl EngineModel {
                 parent: known.last().copied(),
             });
         }
-        if request.is_transferred {
+        if job.is_transferred {
             0.0
         } else {
-            prefill_s(*computed) - prefill_s(before)
+            self.spec.prefill_s(*computed) - self.spec.prefill_s(before)
         }
     }
 
-    fn blocks_of(&self, request: &Job) -> usize {
-        let output = if self.stages == Stages::PrefillAndDecode {
-            request.output
-        } else {
-            0
+    /// Returns the blocks that a request takes when it starts.
+    fn blocks_of(&self, sequence: &Sequence) -> usize {
+        let output = match (self.spec.stages, self.spec.answer_memory) {
+            (Stages::PrefillAndDecode, AnswerMemory::Reserved) => sequence.job.output,
+            _ => 0,
         };
-        (request.tokens + output).div_ceil(self.block_tokens) as usize
+        (sequence.tokens() + output).div_ceil(self.spec.block_tokens) as usize
     }
 
-    fn release(&mut self, request: &Job) {
-        self.cache.release(&request.blocks, self.blocks_of(request));
-        self.events.push(EngineEvent::Finished(request.number));
+    fn release_answer(&mut self, answer: &Answer) {
+        let added = self.steps_done - answer.first_step;
+        self.added_tokens -= added;
+        self.context_tokens -= answer.sequence.tokens() + added;
+        self.release(&answer.sequence);
+    }
+
+    fn release(&mut self, sequence: &Sequence) {
+        self.cache
+            .release(&sequence.job.blocks, self.blocks_of(sequence));
     }
 }
 

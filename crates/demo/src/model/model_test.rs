@@ -14,7 +14,8 @@ fn request(number: usize, tokens: u64, output: u64, first: u64) -> Job {
 }
 
 /// Submits the requests at time 0. Returns all events with their times in milliseconds.
-fn run(mut engine: EngineModel, requests: &[Job]) -> Vec<(u64, EngineEvent)> {
+fn run(spec: EngineSpec, requests: &[Job]) -> Vec<(u64, EngineEvent)> {
+    let mut engine = EngineModel::new(spec);
     requests
         .iter()
         .for_each(|request| engine.submit(0.0, request.clone()));
@@ -29,7 +30,7 @@ fn run(mut engine: EngineModel, requests: &[Job]) -> Vec<(u64, EngineEvent)> {
 #[test]
 fn long_prompt_is_computed_in_chunks_and_shares_its_last_step() {
     let seen = run(
-        EngineModel::new(100, 512, Stages::Prefill, 1.0),
+        EngineSpec::new(100, 512, Stages::Prefill),
         &[request(0, 10_240, 9, 0), request(1, 1100, 9, 0)],
     );
     // 12 ms + 8,192 × 1.125 × 55 µs. Then 12 ms + (11,840 − 9,216 + 78) × 55 µs.
@@ -74,7 +75,7 @@ fn prompt_delays_a_running_answer() {
     // A prompt takes 57.2 ms, and a step with one answer 12.08 ms.
     assert_eq!(
         run(
-            EngineModel::new(100, 512, Stages::PrefillAndDecode, 1.0),
+            EngineSpec::new(100, 512, Stages::PrefillAndDecode),
             &requests[..1]
         )
         .last(),
@@ -82,7 +83,7 @@ fn prompt_delays_a_running_answer() {
     );
     assert_eq!(
         run(
-            EngineModel::new(100, 512, Stages::PrefillAndDecode, 1.0),
+            EngineSpec::new(100, 512, Stages::PrefillAndDecode),
             &requests
         )
         .last(),
@@ -90,7 +91,7 @@ fn prompt_delays_a_running_answer() {
     );
     assert_eq!(
         run(
-            EngineModel::new(100, 512, Stages::PrefillAndDecode, 2.0),
+            EngineSpec::new(100, 512, Stages::PrefillAndDecode).with_slowness(2.0),
             &requests[..1]
         )
         .last(),
@@ -101,7 +102,7 @@ fn prompt_delays_a_running_answer() {
 #[test]
 fn prompt_waits_for_memory_and_evicts_the_end_of_another() {
     let seen = run(
-        EngineModel::new(4, 512, Stages::PrefillAndDecode, 1.0),
+        EngineSpec::new(4, 512, Stages::PrefillAndDecode),
         &[request(0, 1024, 11, 0), request(1, 1024, 1, 50)],
     );
     for event in [
@@ -116,4 +117,60 @@ fn prompt_waits_for_memory_and_evicts_the_end_of_another() {
     ] {
         assert!(seen.contains(&event), "{seen:?}");
     }
+}
+
+/// Returns the first tokens and the ends, without their times.
+fn progress(seen: Vec<(u64, EngineEvent)>) -> Vec<EngineEvent> {
+    let events = seen.into_iter().map(|(_, event)| event);
+    events
+        .filter(|event| matches!(event, FirstToken { .. } | Finished(_)))
+        .collect()
+}
+
+fn first_token(request: usize) -> EngineEvent {
+    FirstToken { request, saved: 0 }
+}
+
+#[test]
+fn request_waits_for_a_place() {
+    let spec = EngineSpec {
+        places: 1,
+        ..EngineSpec::new(100, 512, Stages::PrefillAndDecode)
+    };
+    let seen = run(spec, &[request(0, 1024, 11, 0), request(1, 1024, 2, 50)]);
+    assert_eq!(
+        progress(seen),
+        [first_token(0), Finished(0), first_token(1), Finished(1)]
+    );
+}
+
+#[test]
+fn newest_answer_is_preempted_when_memory_runs_out() {
+    let growing = |cache_blocks| EngineSpec {
+        answer_memory: AnswerMemory::Growing,
+        ..EngineSpec::new(cache_blocks, 512, Stages::PrefillAndDecode)
+    };
+    let requests = [request(0, 1024, 2000, 0), request(1, 1024, 1900, 50)];
+    assert_eq!(
+        progress(run(growing(100), &requests)),
+        [first_token(0), first_token(1), Finished(1), Finished(0)]
+    );
+    // Each of the two needs six blocks in the end.
+    assert_eq!(
+        progress(run(growing(8), &requests)),
+        [first_token(0), first_token(1), Finished(0), Finished(1)]
+    );
+}
+
+#[test]
+fn generated_tokens_grow_within_steps_that_are_simulated_together() {
+    let mut engine = EngineModel::new(EngineSpec::new(100, 512, Stages::PrefillAndDecode));
+    engine.submit(0.0, request(7, 1024, 100, 0));
+    let first_token_at = engine.next_time();
+    engine.end_steps();
+    // A step takes 12.08 ms.
+    assert_eq!(
+        Vec::from_iter(engine.generated(first_token_at + 0.125)),
+        [(7, 11)]
+    );
 }
